@@ -4,7 +4,7 @@
 
 pub mod changes;
 mod control_socket;
-pub mod director;
+mod driver;
 pub mod discovery;
 mod edge;
 pub mod health;

@@ -1,15 +1,10 @@
-//! What has to be rebuilt after events of gossip, and when.
+//! The order of the director's work, and the one table of its deadlines.
 //!
-//! One small datagram of a member can ask for a rebuild that costs work for every member. Rebuilds run at once until they have used
-//! up a reserve; after that they take at most a fifth of the director's time, and each covers all changes since the last.
+//! One small datagram of a member can ask for a rebuild that costs work for every member. Such rebuilds run at once until they have
+//! used up a reserve; after that they take at most a fifth of the director's time, and each covers all changes since the last.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
-
-use overlay_routing::gossip::GossipEvent;
-use overlay_wire::HostId;
-use overlay_wire::gossip::RecordKind;
 
 /// A rebuild is charged this many times its duration.
 const CHARGE_FACTOR: u32 = 5;
@@ -17,129 +12,203 @@ const CHARGE_FACTOR: u32 = 5;
 const CHARGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 /// How much may be charged before rebuilds have to wait.
 const RESERVE: Duration = Duration::from_secs(2);
+/// How long after the start peers are probed quickly.
+const QUICK_PROBES_FOR: Duration = Duration::from_secs(5);
+/// A chore that is less late than this keeps its rhythm.
+const ON_TIME: Duration = Duration::from_millis(5);
 
-/// What is out of date.
-#[derive(Debug, Default)]
-pub(super) struct Outdated {
-    /// The packet path's snapshot.
-    pub(super) snapshot: bool,
-    /// The gates of network policies. They are swapped on their own, unless the whole snapshot is rebuilt.
-    pub(super) gates: bool,
-    /// The zone of names.
-    pub(super) zone: bool,
-    /// Where members have moved.
-    pub(super) moved: BTreeMap<HostId, SocketAddr>,
+/// The steps of a recomputation. The first stale one runs next, and marks those that depend on what it has changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Step {
+    /// Publishes the labels of this host's containers.
+    Labels,
+    /// Publishes their names.
+    Names,
+    /// Publishes this host's instances and definitions.
+    Instances,
+    /// Builds the frontends of Kubernetes Services.
+    Frontends,
+    /// Chooses the Kubernetes gateway, and assembles the catalogue in the ranges that Kubernetes leaves free.
+    Catalogue,
+    /// Builds the DNS zone, which includes the catalogue.
+    Zone,
+    /// Builds the gates of network policies.
+    Gates,
+    /// Builds peers, owners and the filter, whose rules may name services.
+    Routes,
+    /// Places edge addresses, which lead to services and peers.
+    Edge,
+    /// Joins the frontends of services, of Kubernetes and of public addresses.
+    ServiceTable,
+    /// Joins routes, gates and egress rules for the packet path.
+    Snapshot,
+    /// Joins them for the kernel.
+    Plumbing,
+    /// Tries the cluster's newest policy against all of the above, and tells members which is in force.
+    Policy,
 }
 
-/// What is out of date, and the budget for rebuilding it.
-#[derive(Debug, Default)]
-pub(crate) struct Stale {
-    pub(super) outdated: Outdated,
+/// Timed work that needs input or output, and is therefore the driver's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Chore {
+    /// Probe the data path to every member.
+    Probe,
+    /// Probe the members that are late or lost, and ask for path MTUs. A stream stalls until a smaller MTU is found, so this comes
+    /// well before TCP backs off for long.
+    CheckPaths,
+    /// Read the wall clock, and scan the underlay's addresses and routes.
+    ScanUnderlay,
+    /// Save the membership.
+    Save,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Timer {
+    Step(Step),
+    Chore(Chore),
+}
+
+#[derive(Debug)]
+pub(crate) struct Agenda {
+    started: Instant,
+    deadlines: BTreeMap<Timer, Instant>,
+    /// Stale steps that wait for the budget.
+    deferred: BTreeSet<Step>,
     /// When the reserve will be full again.
-    paid_off: Option<Instant>,
+    paid_off: Instant,
+    /// Whether this turn ignores the budget.
+    is_urgent: bool,
+    /// Whether this turn has drawn on it.
+    has_drawn: bool,
 }
 
-impl Stale {
-    /// Notes what an event has outdated.
-    pub(super) fn note(&mut self, event: &GossipEvent) {
-        self.outdated.snapshot |= matters(event);
-        self.outdated.zone |= super::names::concerns(event);
-        if let GossipEvent::EndpointChanged { host, endpoint } = event {
-            self.outdated.moved.insert(*host, *endpoint);
+impl Agenda {
+    pub(crate) fn new(now: Instant) -> Self {
+        let deadlines = [Chore::Probe, Chore::CheckPaths, Chore::ScanUnderlay].map(|it| (Timer::Chore(it), now)).into();
+        Self { started: now, deadlines, deferred: BTreeSet::new(), paid_off: now, is_urgent: true, has_drawn: false }
+    }
+
+    /// Marks steps to run at once.
+    pub(crate) fn mark(&mut self, steps: &[Step]) {
+        steps.iter().flat_map(|step| with_prerequisite(*step)).for_each(|step| self.mark_at(step, self.started));
+    }
+
+    pub(crate) fn mark_if(&mut self, is_stale: bool, step: Step) {
+        self.mark(is_stale.then_some(step).as_slice());
+    }
+
+    /// Marks a step to run at a time, if not before. A run clears the deadline.
+    pub(crate) fn mark_at(&mut self, step: Step, at: Instant) {
+        self.set(Timer::Step(step), at);
+    }
+
+    /// Marks a step to run as soon as the budget allows.
+    pub(crate) fn defer(&mut self, step: Step) {
+        self.deferred.extend(with_prerequisite(step));
+    }
+
+    pub(crate) fn is_deferred(&self, step: Step) -> bool {
+        self.deferred.contains(&step)
+    }
+
+    /// Lets deferred steps run in this turn, whatever the budget says.
+    pub(crate) fn hurry(&mut self) {
+        self.is_urgent = true;
+    }
+
+    pub(crate) fn schedule(&mut self, chore: Chore, at: Instant) {
+        self.set(Timer::Chore(chore), at);
+    }
+
+    pub(crate) fn poll_step(&mut self, now: Instant) -> Option<Step> {
+        let due = self.due(now).find_map(|timer| if let Timer::Step(step) = timer { Some(step) } else { None });
+        let deferred = self.deferred.first().copied().filter(|_| self.is_urgent || self.budget_at() <= now);
+        let step = due.into_iter().chain(deferred).min()?;
+        self.deadlines.remove(&Timer::Step(step));
+        self.has_drawn |= self.deferred.remove(&step) && !self.is_urgent;
+        Some(step)
+    }
+
+    pub(crate) fn poll_chore(&mut self, now: Instant) -> Option<Chore> {
+        let chore = self.due(now).find_map(|timer| if let Timer::Chore(chore) = timer { Some(chore) } else { None })?;
+        let due = self.deadlines.remove(&Timer::Chore(chore)).filter(|due| now < *due + ON_TIME).unwrap_or(now);
+        let period_ms = match chore {
+            Chore::Probe if now < self.started + QUICK_PROBES_FOR => 100,
+            Chore::Probe => 1_000,
+            Chore::CheckPaths => 250,
+            Chore::ScanUnderlay => 10_000,
+            Chore::Save => return Some(chore),
+        };
+        self.schedule(chore, due + Duration::from_millis(period_ms));
+        Some(chore)
+    }
+
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        self.deadlines.values().copied().chain(self.deferred.first().map(|_| self.budget_at())).min()
+    }
+
+    pub(crate) fn end_turn(&mut self, began: Instant, took: Duration) {
+        if self.has_drawn {
+            self.paid_off = self.paid_off.max(began) + (took * CHARGE_FACTOR).clamp(CHARGE.0, CHARGE.1);
         }
+        (self.is_urgent, self.has_drawn) = (false, false);
     }
 
-    /// When the next rebuild may run; `None` while everything is up to date.
-    pub(super) fn due(&self, now: Instant) -> Option<Instant> {
-        let debt = self.paid_off.map_or(Duration::ZERO, |at| at.saturating_duration_since(now));
-        (self.outdated.snapshot || self.outdated.gates || self.outdated.zone)
-            .then(|| now + debt.saturating_sub(RESERVE))
+    fn due(&self, now: Instant) -> impl Iterator<Item = Timer> {
+        self.deadlines.iter().filter(move |(_, at)| **at <= now).map(|(timer, _)| *timer)
     }
 
-    /// Charges a rebuild that began at `now`.
-    pub(super) fn charge(&mut self, now: Instant, took: Duration) {
-        let charge = (took * CHARGE_FACTOR).clamp(CHARGE.0, CHARGE.1);
-        self.paid_off = Some(self.paid_off.map_or(now, |at| at.max(now)) + charge);
+    fn budget_at(&self) -> Instant {
+        self.paid_off.checked_sub(RESERVE).unwrap_or(self.started)
+    }
+
+    fn set(&mut self, timer: Timer, at: Instant) {
+        self.deadlines.entry(timer).and_modify(|due| *due = at.min(*due)).or_insert(at);
     }
 }
 
-/// Whether what is built from gossip may be another after an event.
-fn matters(event: &GossipEvent) -> bool {
-    match event {
-        // What follows from records of other kinds has events of its own, and those come only where it changed.
-        GossipEvent::RecordChanged { key } => {
-            matches!(key.kind, RecordKind::HOST | RecordKind::CERTIFICATE | RecordKind::REISSUED)
-        }
-        GossipEvent::MemberUp { .. }
-        | GossipEvent::MemberDegraded { .. }
-        | GossipEvent::MemberDown { .. }
-        | GossipEvent::KeysChanged { .. }
-        | GossipEvent::EndpointChanged { .. }
-        | GossipEvent::OwnAddressChanged { .. }
-        | GossipEvent::SourceValidated { .. }
-        | GossipEvent::PlainStatusChanged { .. }
-        | GossipEvent::PlainStatusHeard { .. }
-        | GossipEvent::RoutesChanged
-        | GossipEvent::NetworksChanged
-        | GossipEvent::LabelsChanged
-        | GossipEvent::RouteRefused(_)
-        | GossipEvent::VerdictsReceived { .. }
-        | GossipEvent::MemberAdded { .. }
-        | GossipEvent::MemberRevoked { .. }
-        | GossipEvent::StandingChanged { .. }
-        | GossipEvent::TrustChanged => true,
-        GossipEvent::Equivocation { .. }
-        | GossipEvent::LabelsRefused { .. }
-        | GossipEvent::SharingChanged(_)
-        | GossipEvent::PodsChanged
-        | GossipEvent::OwnIdentityElsewhere { .. }
-        | GossipEvent::IdentityInUseTwice { .. }
-        | GossipEvent::CheckAnswered { .. }
-        | GossipEvent::ClockAsked { .. }
-        | GossipEvent::ClockAnswered { .. }
-        | GossipEvent::TraceAsked { .. }
-        | GossipEvent::TraceAnswered { .. }
-        | GossipEvent::ReflexiveAddress { .. }
-        | GossipEvent::OwnIdentityRevoked
-        | GossipEvent::JoinReceived { .. }
-        | GossipEvent::CertificateRequested { .. }
-        | GossipEvent::RegrantRequested { .. }
-        | GossipEvent::CertificateRenewed { .. }
-        | GossipEvent::PolicyChanged(_)
-        | GossipEvent::ClockSuspected { .. } => false,
-    }
+/// Gates hold the prefixes of nodes, so whatever outdates routes outdates them too.
+fn with_prerequisite(step: Step) -> impl Iterator<Item = Step> {
+    (step == Step::Routes).then_some(Step::Gates).into_iter().chain([step])
 }
 
 #[cfg(test)]
 mod tests {
-    use overlay_wire::gossip::RecordKey;
-
     use super::*;
 
+    fn turn(agenda: &mut Agenda, now: Instant) -> Vec<Step> {
+        let steps = std::iter::from_fn(|| agenda.poll_step(now)).collect();
+        agenda.end_turn(now, Duration::from_millis(20));
+        steps
+    }
+
     #[test]
-    fn record_has_everything_built_anew_only_where_no_other_event_tells_of_it() {
-        let key = |kind| RecordKey { owner: HostId([1; 16]), kind, shard: 0 };
-        let is_built = |kind| matters(&GossipEvent::RecordChanged { key: key(kind) });
-        assert!(is_built(RecordKind::HOST) && is_built(RecordKind::CERTIFICATE));
-        assert!(!is_built(RecordKind::IDENTITIES) && !is_built(RecordKind::POLICY_STATUS));
-        assert!(matters(&GossipEvent::LabelsChanged));
+    fn stale_steps_run_once_in_their_order_and_not_before_their_time() {
+        let (now, wait) = (Instant::now(), Duration::from_millis(20));
+        let mut agenda = Agenda::new(now);
+        agenda.mark(&[Step::Plumbing, Step::Routes, Step::Labels]);
+        agenda.defer(Step::Routes);
+        agenda.mark_at(Step::Edge, now + wait);
+        agenda.mark_at(Step::Edge, now + 2 * wait);
+        assert_eq!(turn(&mut agenda, now), [Step::Labels, Step::Gates, Step::Routes, Step::Plumbing]);
+        assert_eq!(turn(&mut agenda, now + wait), [Step::Edge]);
+        assert_eq!(turn(&mut agenda, now + 2 * wait), []);
     }
 
     #[test]
     fn member_that_moves_all_the_time_takes_a_fifth_of_the_time_at_most() {
-        let (mut stale, start, took) = (Stale::default(), Instant::now(), Duration::from_millis(20));
-        let (host, mut rebuilds) = (HostId([1; 16]), Vec::new());
-        assert_eq!(stale.due(start), None);
-        for step in 0..60_000u16 {
-            let now = start + Duration::from_millis(step.into());
-            stale.note(&GossipEvent::EndpointChanged { host, endpoint: ([192, 0, 2, 1], step).into() });
-            if stale.due(now) == Some(now) {
-                assert_eq!(std::mem::take(&mut stale.outdated).moved[&host].port(), step);
-                stale.charge(now, took);
-                rebuilds.push(step);
+        let start = Instant::now();
+        let (mut agenda, mut rebuilds) = (Agenda::new(start), Vec::new());
+        turn(&mut agenda, start);
+        for ms in 0..60_000 {
+            agenda.defer(Step::Routes);
+            if turn(&mut agenda, start + Duration::from_millis(ms)).contains(&Step::Routes) {
+                rebuilds.push(ms);
             }
         }
         assert_eq!(rebuilds[..3], [0, 1, 2], "the first changes count at once");
         assert!((600..=621).contains(&rebuilds.len()), "{}", rebuilds.len());
+        agenda.hurry();
+        assert_eq!(turn(&mut agenda, start + Duration::from_millis(59_999)), [Step::Gates, Step::Routes]);
     }
 }

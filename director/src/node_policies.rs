@@ -9,21 +9,22 @@ use overlay_wire::kubernetes::policy::{Pod, PolicyTables};
 
 /// One state of the tables' policy part. A pod is never seen with older policies than those that it was sent with.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct NodePolicies {
+pub struct NodePolicies {
     /// Absent unless the node enforces policies.
-    pub(crate) tables: Option<Arc<PolicyTables>>,
+    pub tables: Option<Arc<PolicyTables>>,
     /// The policies of `tables`.
-    pub(crate) compiled: Arc<Policies>,
+    pub compiled: Arc<Policies>,
     /// Whether the agent has sent tables in this run, or had switched policies off before. Until then there may be policies that this
     /// node does not know.
-    pub(crate) is_current: bool,
+    pub is_current: bool,
     /// Whether this run began with the file of a release that did not know policies.
-    pub(crate) is_upgrade: bool,
+    pub is_upgrade: bool,
 }
 
 impl NodePolicies {
     /// The state with other tables. It compiles only if policies, namespaces or nodes differ.
-    pub(crate) fn with_tables(&self, tables: Option<Arc<PolicyTables>>) -> Self {
+    #[must_use]
+    pub fn with_tables(&self, tables: Option<Arc<PolicyTables>>) -> Self {
         let compiled = match (self.tables.as_deref(), tables.as_deref()) {
             (Some(old), Some(new))
                 if (&old.policies, &old.namespaces, &old.nodes) == (&new.policies, &new.namespaces, &new.nodes) =>
@@ -36,7 +37,8 @@ impl NodePolicies {
     }
 
     /// The pod that an endpoint is for, with its UID. An endpoint that has a UID never gets another pod of the same name.
-    pub(crate) fn find(&self, claim: &PodClaim) -> Option<(&String, &Arc<Pod>)> {
+    #[must_use]
+    pub fn find(&self, claim: &PodClaim) -> Option<(&String, &Arc<Pod>)> {
         let pods = &self.tables.as_ref()?.pods;
         match &claim.uid {
             Some(uid) => pods.get_key_value(uid),
@@ -47,17 +49,20 @@ impl NodePolicies {
     }
 
     /// Whether the policies can be applied to a pod: its namespace is known, or there are none.
-    pub(crate) fn can_judge(&self, pod: &Pod) -> bool {
+    #[must_use]
+    pub fn can_judge(&self, pod: &Pod) -> bool {
         self.compiled.is_empty() || self.tables.as_ref().is_some_and(|it| it.namespaces.contains_key(&pod.namespace))
     }
 
     /// Whether the agent has switched policies off.
-    pub(crate) fn are_off(&self) -> bool {
+    #[must_use]
+    pub fn are_off(&self) -> bool {
         self.is_current && self.tables.is_none()
     }
 
     /// Whether a pod can be attached now. Restored tables do not do: policies may have changed while the node was down.
-    pub(crate) fn admits(&self, claim: &PodClaim) -> bool {
+    #[must_use]
+    pub fn admits(&self, claim: &PodClaim) -> bool {
         self.are_off() || self.is_current && self.find(claim).is_some_and(|(_, pod)| self.can_judge(pod))
     }
 }

@@ -1,14 +1,14 @@
-//! Every peer that this run has known, each with its place in the packet path.
+//! Every peer that this run has known, each with its index in the packet path.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use dashmap::DashMap;
 use overlay_forwarder::peers::{Peer, PeerKind};
-use overlay_wire::PeerIndex;
+use overlay_wire::{HostId, PeerIndex};
 use parking_lot::Mutex;
 
-/// The peers, by kind and by place.
+/// The peers, by kind and by index.
 #[derive(Debug, Default)]
 pub struct PeerTable {
     peers: DashMap<PeerKind, Arc<Peer>>,
@@ -23,14 +23,14 @@ struct PeerOrder {
 
 impl PeerTable {
     /// The peer of this kind, made when it is new.
-    pub fn peer(&self, kind: &PeerKind, name: &str) -> Arc<Peer> {
+    pub fn peer(&self, kind: &PeerKind, name: &str, random: impl Fn() -> u32) -> Arc<Peer> {
         if let Some(peer) = self.peers.get(kind) {
             return Arc::clone(peer.value());
         }
         let mut order = self.order.lock();
         let index = PeerIndex(order.all.len() as u32);
         let receiver = loop {
-            let candidate = rand_core::RngCore::next_u32(&mut rand_core::OsRng) >> 8;
+            let candidate = random() >> 8;
             if !order.receivers.contains_key(&candidate) {
                 break candidate;
             }
@@ -48,7 +48,13 @@ impl PeerTable {
         self.peers.get(kind).map(|peer| Arc::clone(peer.value()))
     }
 
-    /// Every peer that ever was, by place.
+    /// The peer of a member, if there ever was one.
+    #[must_use]
+    pub fn member(&self, host: HostId) -> Option<Arc<Peer>> {
+        self.find_peer(&PeerKind::Member(host))
+    }
+
+    /// Every peer that ever was, by index.
     #[must_use]
     pub fn all_peers(&self) -> Vec<Arc<Peer>> {
         self.order.lock().all.clone()

@@ -2,229 +2,229 @@
 //! other members, rolls back if nobody confirms, and publishes changes requested on this host.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use overlay_control::{ApiError, Code};
-use overlay_routing::gossip::{GossipError, GossipEvent};
+use overlay_routing::gossip::{Gossip, GossipError, GossipEvent};
 use overlay_routing::policy::{HISTORY, PolicyRefusal, PolicyTracker, read_rules};
 use overlay_wire::gossip::RecordKind;
-use overlay_wire::membership::{PolicyDocument, PolicyMade};
+use overlay_wire::membership::PolicyMade;
+use overlay_wire::policy::PolicySet;
 
-use super::Director;
-use crate::changes::director_handle::Change;
-use crate::director::DirectorParts;
-use crate::director::rebuild::{Known, host_policy};
-use crate::process::clock::unix_now;
-use crate::state::cluster_policy::{PolicyChange, PolicyState, PolicyStatuses};
-use crate::state::gossip_view::HostKind;
+use crate::agenda::Agenda;
+use crate::gates::PodGates;
+use crate::inputs::Facts;
+use crate::rules::{Known, host_policy};
+use crate::services::Services;
+use crate::turn::Turn;
+use crate::{HostKind, Now, Outputs, PolicyState, PolicyStatuses, PolicyTrial, Step, View};
 
-/// The director's part that knows of the cluster's policy.
+/// The shortest pause before the step runs again by itself.
+const MIN_PAUSE: Duration = Duration::from_millis(10);
+
+/// The number and the hash of a revision.
+pub type Revision = (u64, [u8; 32]);
+
+/// A change to the cluster's policy. With a number of seconds, it lapses after them unless it is confirmed.
 #[derive(Debug)]
-pub(crate) struct PolicyDriver {
+pub enum PolicyChange {
+    /// Publish these rules, which have been checked.
+    Apply(String, Option<u32>),
+    /// Keep the rules on trial.
+    Confirm,
+    /// Put this revision in force again; 0 stands for no policy of the cluster.
+    Rollback(u64, Option<u32>),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Policy {
     tracker: PolicyTracker,
-    /// Whether something changed since the last turn.
-    has_moved: bool,
+    /// The rules in force, if they are the cluster's.
+    rules: Option<Arc<PolicySet>>,
+    statuses: Arc<PolicyStatuses>,
     /// Whether rules are being tried in the kernel.
     is_trying: bool,
 }
 
-impl PolicyDriver {
-    /// Goes on from what the core was made with.
-    pub(crate) fn new(parts: &DirectorParts) -> Self {
-        let tracker = parts.policy_state.state.load().tracker.clone();
-        Self { tracker, has_moved: true, is_trying: false }
+impl Policy {
+    pub(crate) fn new(state: PolicyState) -> Self {
+        Self { tracker: state.tracker, rules: state.rules, ..Self::default() }
     }
 
-    /// When the next turn is due.
-    pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.tracker.poll_timeout()
+    /// The cluster's rules, or else this host's own.
+    pub(crate) fn in_force(&self, facts: &Facts) -> Arc<PolicySet> {
+        Arc::clone(self.rules.as_ref().unwrap_or(&facts.config.policy))
     }
 
-    /// What is to be kept.
-    pub(super) fn save(&self) -> overlay_routing::policy::SavedPolicy {
-        self.tracker.save()
-    }
-}
-
-impl Director {
-    /// Takes what an event says about the cluster's policy.
-    pub(super) fn policy_event(&mut self, event: &GossipEvent) {
+    pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>, view: &View) {
         match event {
             GossipEvent::PolicyChanged(policy) => {
-                let by = self.parts.gossip_view.name_of(policy.author, &self.parts.peer_table);
-                self.policy.tracker.handle_policy((**policy).clone(), unix_now(), Instant::now());
-                let made = self.policy.tracker.document().map_or_else(String::new, |document| {
-                    let trial =
-                        document.trial.as_ref().map(|trial| format!(", for {} s unless confirmed", trial.seconds));
-                    format!(": {}{}", made(document.made), trial.unwrap_or_default())
+                let by = view.name_of(policy.author, turn.host.peers());
+                self.tracker.handle_policy((**policy).clone(), turn.unix_ms / 1000, turn.now);
+                let made = self.tracker.document().map_or_else(String::new, |document| {
+                    let trial = document.trial.as_ref().map(|it| format!(", for {} s unless confirmed", it.seconds));
+                    format!(": {}{}", describe_origin(document.made), trial.unwrap_or_default())
                 });
-                let message = format!("{by} published revision {}{made}", policy.revision);
-                self.parts.events.info("policy-published", None, message);
-                self.policy.has_moved = true;
+                turn.out.info("policy-published", None, format!("{by} published revision {}{made}", policy.revision));
             }
-            GossipEvent::RecordChanged { key } if key.kind == RecordKind::POLICY_STATUS => self.hear_policy(),
-            GossipEvent::MemberRevoked { .. } => {
-                self.hear_policy();
-                self.policy.has_moved = true;
-            }
-            GossipEvent::StandingChanged { .. } => self.policy.has_moved = true,
-            _ => {}
+            GossipEvent::RecordChanged { key } if key.kind == RecordKind::POLICY_STATUS => return self.read_statuses(turn),
+            GossipEvent::MemberRevoked { .. } => self.read_statuses(turn),
+            GossipEvent::StandingChanged { .. } => {}
+            _ => return,
+        }
+        turn.agenda.mark(&[Step::Policy]);
+    }
+
+    fn read_statuses(&mut self, turn: &mut Turn<'_>) {
+        let statuses = turn.gossip.policy_statuses().into_iter().map(|(host, status)| {
+            let since = self.statuses.get(&host).filter(|(old, _)| *old == status).map_or(turn.now, |it| it.1);
+            (host, (status, since))
+        });
+        self.statuses = Arc::new(statuses.collect());
+        turn.out.policy_statuses = Some(Arc::clone(&self.statuses));
+    }
+
+    /// Ends a trial whose time is over. The wall clock can jump, so this is asked in every turn.
+    pub(crate) fn handle_timeout(&mut self, agenda: &mut Agenda, out: &mut Outputs, now: Now) {
+        if self.tracker.handle_timeout(now.unix_ms / 1000, now.instant) {
+            out.warn("policy-lapsed", None, "nobody confirmed the policy on trial: the one before counts again");
+            agenda.mark(&[Step::Policy]);
         }
     }
 
-    /// Notes what members say they made of it.
-    fn hear_policy(&mut self) {
-        let before = self.parts.policy_state.heard.load_full();
-        let now = Instant::now();
-        let statuses = self.gossip.policy_statuses().into_iter();
-        let heard: PolicyStatuses = statuses
-            .map(|(host, status)| {
-                let since = before.get(&host).filter(|(old, _)| *old == status).map_or(now, |(_, since)| *since);
-                (host, (status, since))
-            })
-            .collect();
-        self.parts.policy_state.heard.store(Arc::new(heard));
+    /// Begins to put the wanted revision in force, and publishes this host's progress.
+    pub(crate) fn advance(&mut self, turn: &mut Turn<'_>, services: &Services, gates: &PodGates) {
+        // A trial may have arrived in this turn, after its end.
+        self.handle_timeout(turn.agenda, turn.out, Now { instant: turn.now, unix_ms: turn.unix_ms });
+        self.adopt(turn);
+        if !self.is_trying {
+            self.try_in_kernel(turn, services, gates);
+        }
+        if let Some(status) = self.tracker.status() {
+            turn.gossip.publish_policy_status(status, turn.now);
+            self.read_statuses(turn);
+        }
+        turn.out.policy = Some(PolicyState { tracker: self.tracker.clone(), rules: self.rules.clone() });
+        if let Some(due) = self.tracker.poll_timeout() {
+            turn.agenda.mark_at(Step::Policy, due.max(turn.now + MIN_PAUSE));
+        }
     }
 
-    /// Ends a trial whose time is over, begins to put in force what should be, and tells where this host stands.
-    pub(super) fn policy_turn(&mut self) {
-        let now = Instant::now();
-        let is_due = self.policy.poll_timeout().is_some_and(|due| due <= now);
-        if self.policy.tracker.handle_timeout(unix_now(), now) {
-            self.parts.events.warn(
-                "policy-lapsed",
-                None,
-                "nobody confirmed the policy on trial: the one before counts again",
-            );
-            self.policy.has_moved = true;
-        }
-        if !self.policy.has_moved && !is_due {
-            return;
-        }
-        self.policy.has_moved = false;
-        self.adopt_policy();
-        self.try_policy();
-        if let Some(status) = self.policy.tracker.status() {
-            self.gossip.publish_policy_status(status, now);
-            self.hear_policy();
-        }
-        let rules = self.parts.policy_state.state.load().rules.clone();
-        self.parts.policy_state.state.store(Arc::new(PolicyState { tracker: self.policy.tracker.clone(), rules }));
-        self.must_save = true;
-    }
-
-    /// Publishes the newest as this host's own where its author may not write any more: its records go with it, and hosts
-    /// that join later would have no policy.
-    fn adopt_policy(&mut self) {
-        let Some(newest) = self.policy.tracker.newest() else { return };
+    /// Publishes the newest revision as this host's own if its author has lost the right to write. The author's records go with it,
+    /// and hosts that join later would have no policy.
+    fn adopt(&mut self, turn: &mut Turn<'_>) {
+        let Some(newest) = self.tracker.newest() else { return };
         let (author, revision) = (newest.author, newest.revision);
-        if self.gossip.has_policy_right(author) || !self.gossip.has_policy_right(self.parts.host_facts.id) {
+        if turn.gossip.has_policy_right(author) || !turn.gossip.has_policy_right(turn.gossip.host_id()) {
             return;
         }
-        let Some(text) = self.policy.tracker.adoption().and_then(|document| document.emit().ok()) else { return };
-        // Refused where a newer one is on its way: then that one counts.
-        let now = Instant::now();
-        let next = self.gossip.next_policy_revision(now);
-        if self.gossip.publish_policy(next, &text, now).is_ok() {
+        let Some(text) = self.tracker.adoption().and_then(|document| document.emit().ok()) else { return };
+        // It is refused if a newer one is on its way, which then counts.
+        let next = turn.gossip.next_policy_revision(turn.now);
+        if turn.gossip.publish_policy(next, &text, turn.now).is_ok() {
             let why = format!("revision {revision} is published again as {next}: its author may not write any more");
-            self.parts.events.info("policy-adopted", None, why);
+            turn.out.info("policy-adopted", None, why);
         }
     }
 
-    /// The kernel first: it is the part that can refuse. The packet path follows with one swap when it did not.
-    fn try_policy(&mut self) {
-        if self.policy.is_trying {
-            return;
+    /// The kernel comes first, because only it can refuse. The packet path follows with one swap.
+    fn try_in_kernel(&mut self, turn: &mut Turn<'_>, services: &Services, gates: &PodGates) {
+        let Some(rules) = self.tracker.poll_rules() else { return };
+        let parsed = match rules.text.as_deref().map(read_rules).transpose() {
+            Ok(parsed) => parsed.map(Arc::new),
+            Err(refusal) => return self.tracker.handle_outcome(rules, Err(refusal), turn.now),
+        };
+        let (config, gossip) = (&turn.facts.config, &*turn.gossip);
+        let (rib, networks, identities) = (&gossip.rib(), &gossip.networks(), &gossip.identities());
+        let kind = HostKind::in_gossip(gossip);
+        let known = Known { rib, networks, identities, services: &services.watched.catalogue, kind };
+        let policy = host_policy(config, parsed.as_ref().unwrap_or(&config.policy), known, services.served.clone());
+        self.is_trying = true;
+        turn.out.trial = Some(PolicyTrial { host_policy: Arc::new(gates.added_to(turn, policy)), rules, parsed });
+    }
+
+    pub(crate) fn handle_outcome(&mut self, trial: PolicyTrial, outcome: Result<(), PolicyRefusal>, out: &mut Outputs, now: Instant) {
+        self.is_trying = false;
+        let revision = trial.rules.revision;
+        if let Err(refusal) = &outcome {
+            out.warn("policy-refused", None, format!("revision {revision} is not in force here: {refusal}"));
+        } else {
+            let cause = match trial.parsed {
+                Some(_) => format!("revision {revision} of the cluster's policy is in force"),
+                None => "no policy of the cluster: this host's own counts".to_owned(),
+            };
+            out.info("policy-in-force", None, cause);
+            self.rules = trial.parsed;
         }
-        let Some(rules) = self.policy.tracker.poll_rules() else { return };
-        let config = self.parts.settings.config.load_full();
-        let (read, wanted) = match rules.text.as_deref().map(read_rules).transpose() {
-            Ok(read) => {
-                let (rib, networks, identities) = (self.gossip.rib(), self.gossip.networks(), self.gossip.identities());
-                let services = &self.parts.service_state.catalogue.load().catalogue;
-                let (kind, gateways) = (HostKind::in_gossip(&self.gossip), &self.kubernetes.gateways);
-                let known = Known { rib: &rib, networks: &networks, identities: &identities, services, kind, gateways };
-                let policy = host_policy(
-                    &config,
-                    read.as_ref().unwrap_or(&config.policy),
-                    known,
-                    self.parts.service_state.catalogue.served(),
-                );
-                (read.map(Arc::new), Arc::new(self.behind_current_gates(policy)))
-            }
-            Err(refusal) => {
-                self.policy.tracker.handle_outcome(rules, Err(refusal), Instant::now());
-                return;
+        self.tracker.handle_outcome(trial.rules, outcome, now);
+    }
+
+    pub(crate) fn publish(&self, request: PolicyChange, gossip: &mut Gossip, now: Now) -> Result<Revision, ApiError> {
+        let (made, rules, trial_secs) = match request {
+            PolicyChange::Apply(text, secs) => (PolicyMade::Applied, Some(text), secs),
+            PolicyChange::Rollback(to, secs) => (PolicyMade::RolledBack(to), self.past_rules(to)?, secs),
+            PolicyChange::Confirm => {
+                let of = self.tracker.newest().map_or(0, |newest| newest.revision);
+                (PolicyMade::Confirmed(of), self.rules_on_trial()?, None)
             }
         };
-        self.policy.is_trying = true;
-        let (plumbing, changes) = (self.parts.plumbing.clone(), self.parts.director.changes.clone());
-        tokio::spawn(async move {
-            let outcome = plumbing.change(async move |plumber| plumber.apply_host_policy(&wanted)).await;
-            let outcome = outcome.map_err(|error| PolicyRefusal::System(error.to_string()));
-            // The director may have ended meanwhile.
-            let _ = changes.send(Change::Policy(PolicyChange::Tried { rules, read, outcome })).await;
-        });
-    }
-
-    pub(super) fn policy_change(&mut self, change: PolicyChange) {
-        match change {
-            PolicyChange::Apply { text, trial_secs, done } => {
-                let draft = self.policy.tracker.draft(PolicyMade::Applied, Some(text), trial_secs, unix_now());
-                let _ = done.send(self.publish_policy(&draft));
-            }
-            PolicyChange::Confirm { done } => {
-                let _ = done.send(self.confirm_policy());
-            }
-            PolicyChange::Rollback { revision, trial_secs, done } => {
-                let _ = done.send(self.roll_policy_back(revision, trial_secs));
-            }
-            PolicyChange::Tried { rules, read, outcome } => {
-                self.policy.is_trying = false;
-                let revision = rules.revision;
-                match &outcome {
-                    Ok(()) => {
-                        self.parts.events.info("policy-in-force", None, in_force(revision, rules.text.is_some()));
-                    }
-                    Err(refusal) => {
-                        let why = format!("revision {revision} is not in force here: {refusal}");
-                        self.parts.events.warn("policy-refused", None, why);
-                    }
-                }
-                let is_ok = outcome.is_ok();
-                self.policy.tracker.handle_outcome(rules, outcome, Instant::now());
-                if is_ok {
-                    let tracker = self.policy.tracker.clone();
-                    self.parts.policy_state.state.store(Arc::new(PolicyState { tracker, rules: read }));
-                    // A rebuild in between may have given the kernel the old one again.
-                    self.desired = None;
-                    self.rebuild();
-                }
-                self.policy.has_moved = true;
-                self.drain(false);
-            }
-        }
-    }
-
-    fn publish_policy(&mut self, document: &PolicyDocument) -> Result<(u64, [u8; 32]), ApiError> {
-        let text = document.emit().map_err(|error| {
+        let text = self.tracker.draft(made, rules, trial_secs, now.unix_ms / 1000).emit().map_err(|error| {
             let next = "shorten the rules: a prefix or a port list in one rule says what many rules do";
             ApiError::new(Code::Invalid, "the policy is too long for the whole cluster", error.to_string(), next)
         })?;
-        let revision = self.gossip.next_policy_revision(Instant::now());
-        let hash = self.gossip.publish_policy(revision, &text, Instant::now()).map_err(|error| match error {
-            GossipError::NoPolicyRight => self.no_policy_right(),
-            other => ApiError::new(Code::Conflict, "nothing was changed", other.to_string(), "try again"),
-        })?;
-        self.drain(false);
-        Ok((revision, hash))
+        let revision = gossip.next_policy_revision(now.instant);
+        match gossip.publish_policy(revision, &text, now.instant) {
+            Ok(hash) => Ok((revision, hash)),
+            Err(GossipError::NoPolicyRight) => Err(no_policy_right(gossip)),
+            Err(other) => Err(ApiError::new(Code::Conflict, "nothing was changed", other.to_string(), "try again")),
+        }
     }
 
-    fn no_policy_right(&self) -> ApiError {
-        let members = self.gossip.members();
+    fn rules_on_trial(&self) -> Result<Option<String>, ApiError> {
+        let conflict = |what: &str, why: &str, next: &str| ApiError::new(Code::Conflict, what, why, next);
+        let Some(document) = self.tracker.document().filter(|document| document.trial.is_some()) else {
+            return Err(conflict(
+                "nothing waits for a confirmation",
+                "the newest policy is in force for good",
+                "see `overlayctl policy status`",
+            ));
+        };
+        if self.tracker.has_lapsed() {
+            return Err(conflict(
+                "the confirmation comes too late",
+                "the time of the trial is over and the policy before it counts again",
+                "apply the file again, with a longer time: `overlayctl policy apply FILE --confirm 5m`",
+            ));
+        }
+Ok(document.rules.clone())
+}
+
+fn past_rules(&self, revision: u64) -> Result<Option<String>, ApiError> {
+        let past = self.tracker.history();
+        match past.iter().find(|past| past.revision == revision) {
+            Some(past) => Ok(past.rules.clone()),
+            None if revision == 0 => Ok(None),
+            None => {
+                let known: Vec<String> = past.iter().map(|past| past.revision.to_string()).collect();
+                let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+                Err(ApiError::new(
+ Code::NotFound,
+                    format!("revision {revision} of the policy is not known here"),
+                    format!(
+                        "a host keeps the last {HISTORY} that it got, and fewer if they are very long; this one has: {known}"
+                    ),
+                    "roll back to one of these, to 0 for no policy of the cluster, or apply a file",
+))
+            }
+}
+}
+}
+
+    fn no_policy_right(gossip: &Gossip) -> ApiError {
+        let members = gossip.members();
         let writers: Vec<&str> = members
             .iter()
-            .filter(|member| self.gossip.has_policy_right(member.host))
+            .filter(|member| gossip.has_policy_right(member.host))
             .map(|member| &*member.name)
             .collect();
         let next = if writers.is_empty() {
@@ -241,54 +241,9 @@ impl Director {
         )
     }
 
-    fn confirm_policy(&mut self) -> Result<(u64, [u8; 32]), ApiError> {
-        let conflict = |what: &str, why: &str, next: &str| ApiError::new(Code::Conflict, what, why, next);
-        self.policy_turn();
-        let Some(document) = self.policy.tracker.document().filter(|document| document.trial.is_some()) else {
-            return Err(conflict(
-                "nothing waits for a confirmation",
-                "the newest policy is in force for good",
-                "see `overlayctl policy status`",
-            ));
-        };
-        if self.policy.tracker.has_lapsed() {
-            return Err(conflict(
-                "the confirmation comes too late",
-                "the time of the trial is over and the policy before it counts again",
-                "apply the file again, with a longer time: `overlayctl policy apply FILE --confirm 5m`",
-            ));
-        }
-        let of = self.policy.tracker.newest().map_or(0, |newest| newest.revision);
-        let (made, rules) = (PolicyMade::Confirmed(of), document.rules.clone());
-        let draft = self.policy.tracker.draft(made, rules, None, unix_now());
-        self.publish_policy(&draft)
-    }
-
-    fn roll_policy_back(&mut self, revision: u64, trial_secs: Option<u32>) -> Result<(u64, [u8; 32]), ApiError> {
-        let past = self.policy.tracker.history();
-        let rules = match past.iter().find(|past| past.revision == revision) {
-            Some(past) => past.rules.clone(),
-            None if revision == 0 => None,
-            None => {
-                let known: Vec<String> = past.iter().map(|past| past.revision.to_string()).collect();
-                let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-                return Err(ApiError::new(
-                    Code::NotFound,
-                    format!("revision {revision} of the policy is not known here"),
-                    format!(
-                        "a host keeps the last {HISTORY} that it got, and fewer if they are very long; this one has: {known}"
-                    ),
-                    "roll back to one of these, to 0 for no policy of the cluster, or apply a file",
-                ));
-            }
-        };
-        let draft = self.policy.tracker.draft(PolicyMade::RolledBack(revision), rules, trial_secs, unix_now());
-        self.publish_policy(&draft)
-    }
-}
-
 /// How a revision came to be, in words.
-pub(crate) fn made(made: PolicyMade) -> String {
+#[must_use]
+pub fn describe_origin(made: PolicyMade) -> String {
     match made {
         PolicyMade::Applied => "applied from a file".to_owned(),
         PolicyMade::Confirmed(of) => format!("confirms {of}"),
@@ -297,10 +252,3 @@ pub(crate) fn made(made: PolicyMade) -> String {
     }
 }
 
-fn in_force(revision: u64, has_rules: bool) -> String {
-    if has_rules {
-        format!("revision {revision} of the cluster's policy is in force")
-    } else {
-        "no policy of the cluster: this host's own counts".to_owned()
-    }
-}

@@ -1,19 +1,18 @@
-//! What is known by name: hosts from their records, containers from the plumbing here and from members' records.
+//! The DNS zone: hosts from their records, containers from the plumbing here and from members' records.
 
 use std::sync::Arc;
-use std::time::Instant;
 
-use overlay_plumbing::resident::linked;
+use serde::{Deserialize, Serialize};
 use overlay_routing::gossip::GossipEvent;
 use overlay_services::Zone;
 use overlay_wire::gossip::RecordKind;
 
-use super::Director;
-use super::services::is_restarting;
-use crate::state::host_facts::host_addresses;
+use crate::services::{Services, is_restarting};
+use crate::turn::Turn;
+use crate::{Step, host_addresses};
 
-/// Whether an event may change what is known by name.
-pub(super) fn concerns(event: &GossipEvent) -> bool {
+/// Whether an event may change the zone.
+fn concerns(event: &GossipEvent) -> bool {
     match event {
         GossipEvent::RecordChanged { key } => matches!(key.kind, RecordKind::NAMES | RecordKind::HOST),
         GossipEvent::MemberUp { .. }
@@ -26,34 +25,39 @@ pub(super) fn concerns(event: &GossipEvent) -> bool {
     }
 }
 
-impl Director {
-    /// Publishes the names of this host's containers.
-    pub(super) fn publish_names(&mut self) {
-        let names = self.parts.plumbing.names().borrow().clone();
-        self.gossip.publish_names(names, Instant::now());
-        self.stale.outdated.zone = true;
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct ZoneBuilder {
+    /// The number of zones built. The empty zone before the first has the serial 1.
+    count: u32,
+}
+
+impl ZoneBuilder {
+    pub(crate) fn handle_event(event: &GossipEvent, turn: &mut Turn<'_>) {
+        if concerns(event) {
+            turn.agenda.defer(Step::Zone);
+        }
     }
 
-    /// Builds the zone that the server of names answers from.
-    pub(super) fn rebuild_zone(&mut self) {
-        let config = self.parts.settings.config.load();
+    pub(crate) fn build(&mut self, turn: &mut Turn<'_>, services: &Services) {
+        let config = &turn.facts.config;
         let prefixes = config.overlay.pool.iter().chain(&config.node.prefixes).chain(&config.services.cidr);
         let prefixes: Vec<_> = prefixes.copied().collect();
-        let serial = self.parts.name_state.zone.load().serial().wrapping_add(1);
-        let Ok(mut zone) = Zone::new(&config.dns.domain, &prefixes, &self.parts.host_facts.addresses, serial) else {
+        self.count = self.count.wrapping_add(1);
+let serial = self.count.wrapping_add(1);
+        let Ok(mut zone) = Zone::new(&config.dns.domain, &prefixes, &turn.facts.addresses, serial) else {
             // The configuration was checked.
             return;
         };
-        for (name, network) in self.gossip.networks().iter() {
+        for (name, network) in turn.gossip.networks().iter() {
             let name = Arc::from(name);
             network.blocks().for_each(|block| zone.add_block(&name, block));
         }
-        linked(&self.parts.plumbing.residents().borrow()).for_each(|addresses| zone.add_linked(&addresses));
-        zone.add_host(&config.node.name, &self.parts.host_facts.addresses);
-        let published = self.gossip.names();
-        let (members, now) = (self.gossip.members(), Instant::now());
-        let own = self.parts.plumbing.names();
-        // What cannot be reached is not named, so that another container of the name is found.
+        turn.inputs.linked.iter().for_each(|addresses| zone.add_linked(addresses));
+        zone.add_host(&config.node.name, &turn.facts.addresses);
+        let published = turn.gossip.names();
+        let (members, now) = (turn.gossip.members(), turn.now);
+        let own = &turn.inputs.names;
+        // Unreachable containers are left out, so that another container of the name is found.
         let reachable = || members.iter().filter(|it| it.state.is_reachable()).filter_map(|it| published.get(&it.host));
         reachable().flatten().for_each(|(name, addresses)| zone.add_container(name, addresses));
         for member in &members {
@@ -64,18 +68,18 @@ impl Director {
             for (name, addresses) in
                 published.get(&member.host).filter(|_| is_restarting(member, now)).into_iter().flatten()
             {
-                if !own.borrow().contains_key(name) && !reachable().any(|names| names.contains_key(name)) {
+                if !own.contains_key(name) && !reachable().any(|names| names.contains_key(name)) {
                     zone.add_container(name, addresses);
                 }
             }
         }
-        own.borrow().iter().for_each(|(name, addresses)| zone.add_container(name, addresses));
+        own.iter().for_each(|(name, addresses)| zone.add_container(name, addresses));
         let datacenter = config.services.consul_dns.map(|_| config.services.datacenter.clone());
         zone.set_services(
-            Arc::clone(&self.parts.service_state.catalogue.load().catalogue),
+            Arc::clone(&services.watched.catalogue),
             &config.node.name,
             datacenter,
         );
-        self.parts.name_state.zone.store(Arc::new(zone));
+        turn.out.zone = Some(zone);
     }
 }

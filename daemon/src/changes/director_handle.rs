@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use overlay_director::{Input, PolicyChange, Revision};
 use overlay_config::Config;
 use overlay_control::ApiError;
 use overlay_routing::gossip::{Introduction, MemberView};
@@ -13,9 +14,8 @@ use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::changes::asking::{MemberAnswer, Question};
 use crate::process::errors::ended;
-use crate::state::cluster_policy::PolicyChange;
 
-/// What the API asks of the director, the one task that may change things.
+/// A request to the director.
 #[derive(Debug)]
 pub enum Change {
     /// Read file and CLI layer again and apply the result.
@@ -24,7 +24,7 @@ pub enum Change {
     Apply(Box<Config>, oneshot::Sender<Result<Vec<overlay_config::Change>, ApiError>>),
     /// Ask members something by gossip. Answers are delivered until the receiver is dropped. Changes nothing.
     Ask(Vec<HostId>, Question, mpsc::Sender<MemberAnswer>),
-    /// What is known of a member at this moment. Changes nothing.
+    /// Get the current view of a member. Changes nothing.
     Member(HostId, oneshot::Sender<Option<MemberView>>),
     /// Ask a member what it would do with a packet; `None` when it cannot be asked. Changes nothing.
     AskTrace(HostId, Box<TracedPacket>, oneshot::Sender<Option<TraceAnswer>>),
@@ -34,8 +34,10 @@ pub enum Change {
     Rebuild(oneshot::Sender<()>),
     /// Something about membership.
     Membership(MembershipChange),
-    /// Something about the policy of the whole cluster.
-    Policy(PolicyChange),
+    /// Publish a revision of the cluster's policy.
+    Policy(PolicyChange, oneshot::Sender<Result<Revision, ApiError>>),
+    /// Pass an input on.
+    Input(Box<Input>),
     /// Announce the networks that the plumbing has now.
     Networks(oneshot::Sender<Result<(), ApiError>>),
     /// Publish the services registered here, and reply once this host uses them.
@@ -56,7 +58,7 @@ pub enum Change {
     SearchLabels(Labels, oneshot::Sender<usize>),
 }
 
-/// What the issuer and the API ask of the director about membership.
+/// A request about membership, from the issuer or the API.
 #[derive(Debug)]
 pub enum MembershipChange {
     /// Publish records of the authority.

@@ -1,64 +1,59 @@
-//! The echo requests by which the director finds out whether packets reach each member.
+//! The echo requests by which this host finds out whether packets reach each member.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
 
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::probe::{self, DataState};
+use overlay_director::{Director, Input, move_path};
+use overlay_routing::gossip::{DataPath, Gossip};
 use overlay_wire::HostId;
 
+use super::DriverParts;
 use super::path_probes::echo_ends;
-use super::{Director, services};
 
-impl Director {
-    /// Sends one probe to every member whose address is known.
-    pub(super) fn probe(&mut self) {
-        self.probe_some(|_| true);
+/// The most late members, and the most lost ones, that are probed more often.
+const MAX_LATE: usize = 64;
+
+/// Probes the members that are late or lost, so that others take over soon, and they are used again as soon as they are back.
+pub(super) fn probe_late(parts: &DriverParts, gossip: &mut Gossip, director: &mut Director) {
+    let (now, lost) = (Instant::now(), director.lost_members().clone());
+    let peers = parts.peer_table.all_peers().into_iter().filter(|peer| peer.probes.lock().is_late(now));
+    let late = peers.filter_map(|peer| if let PeerKind::Member(host) = peer.kind { Some(host) } else { None });
+    let wanted: BTreeSet<HostId> = late.take(MAX_LATE).chain(lost.iter().copied().take(MAX_LATE)).collect();
+    probe(parts, gossip, director, |host| wanted.contains(&host));
+    if !lost.is_subset(director.lost_members()) {
+        lost.difference(director.lost_members()).for_each(|host| gossip.check(*host, now));
+        gossip.handle_timeout(now);
     }
+}
 
-    /// Members whose last echo is late, or that were lost, are probed more often: others are to take over soon, and they are to
-    /// be used as soon as they are back.
-    pub(super) fn probe_lost(&mut self) {
-        let (now, lost) = (Instant::now(), self.services.lost.clone());
-        let peers = self.parts.peer_table.all_peers().into_iter().filter(|peer| peer.probes.lock().is_late(now));
-        let late = peers.filter_map(|peer| if let PeerKind::Member(host) = peer.kind { Some(host) } else { None });
-        let wanted: BTreeSet<HostId> =
-            late.take(services::MAX_LOST).chain(lost.iter().copied().take(services::MAX_LOST)).collect();
-        if wanted.is_empty() {
-            return;
-        }
-        self.probe_some(|host| wanted.contains(&host));
-        let back: Vec<HostId> = lost.difference(&self.services.lost).copied().collect();
-        if !back.is_empty() {
-            back.iter().for_each(|host| self.gossip.check(*host, now));
-            self.gossip.handle_timeout(now);
-            self.drain(false);
-        }
-    }
-
-    fn probe_some(&mut self, wanted: impl Fn(HostId) -> bool) {
-        let now = Instant::now();
-        let view = self.parts.gossip_view.view.load_full();
-        for member in view.members.iter().filter(|member| wanted(member.host)) {
-            let Some(peer) = self.parts.peer_table.find_peer(&PeerKind::Member(member.host)) else { continue };
-            let Some((from, to)) = echo_ends(&self.parts.host_facts, member) else { continue };
-            let (sequence, before) = {
-                let mut probes = peer.probes.lock();
-                let before = probes.state();
-                (probes.send(now), before)
-            };
-            let after = peer.probes.lock().state();
-            self.services.note_data_path(member, after, now);
-            self.note_data_path(member, after, now);
-            if before != after && after == DataState::Down {
-                self.parts.events.warn("data-down", Some(&member.name), "three data-path probes in a row were lost");
+/// Sends one probe to each wanted member whose address is known.
+pub(super) fn probe(parts: &DriverParts, gossip: &mut Gossip, director: &mut Director, wanted: impl Fn(HostId) -> bool) {
+    let (now, view) = (Instant::now(), parts.gossip_view.view.load_full());
+    for member in view.members.iter().filter(|member| wanted(member.host)) {
+        let Some(peer) = parts.peer_table.member(member.host) else { continue };
+        let Some((from, to)) = echo_ends(&parts.host_facts, member) else { continue };
+        let (before, sequence, after) = {
+            let mut probes = peer.probes.lock();
+            (probes.state(), probes.send(now), probes.state())
+        };
+        if after == DataState::Down {
+            director.handle_input(Input::DataPathLost(member.host), now);
+            gossip.note_data_path(member.host, DataPath::Fails, now);
+            if let Some(endpoint) = member.endpoint.filter(|_| member.state.is_reachable()) {
+                // The tunnel may have been led astray by a packet that came another way.
+                move_path(&parts.peer_table, gossip, member.host, endpoint);
             }
-            if let Some(packet) =
-                probe::echo_request(from, to, self.parts.packet_path.shared.probe_id, sequence, probe::PAYLOAD)
-            {
-                self.parts.packet_path.workers.inject(packet);
+            if before != after {
+                parts.events.warn("data-down", Some(&member.name), "three data-path probes in a row were lost");
             }
+        } else {
+            director.handle_input(Input::DataPathFound(member.host), now);
+            gossip.note_data_path(member.host, DataPath::Works, now);
         }
-        self.transmit();
+        if let Some(packet) = probe::echo_request(from, to, parts.packet_path.shared.probe_id, sequence, probe::PAYLOAD) {
+            parts.packet_path.workers.inject(packet);
+        }
     }
 }

@@ -1,37 +1,37 @@
 //! The endpoints of this host and of members. This host's addresses are discovered, published, and updated when the
-//! kernel reports a change. Paths that lose packets are abandoned.
+//! kernel reports a change.
 
 mod lookup;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_config::{Config, Role};
-use overlay_forwarder::peers::{Peer, PeerKind};
-use overlay_forwarder::probe::DataState;
-use overlay_forwarder::shared::Datagram;
 use overlay_forwarder::underlay::route::route_to;
 use overlay_plumbing::uplinks::{Ours, Uplinks, watch};
-use overlay_routing::gossip::{DataPath, Gossip, GossipError, MemberView, OwnHost, ReflexiveUse, is_private};
-use overlay_wire::HostId;
+use overlay_routing::gossip::{Gossip, GossipError, MemberView, OwnHost, ReflexiveUse, is_private};
 use overlay_wire::gossip::body::{BodyError, MAX_ENDPOINTS};
 use tokio::sync::Notify;
 
-use super::sources::Sources;
-use super::{ANYWHERE, Director};
-use crate::director::DirectorParts;
+use super::DriverParts;
 use crate::state::host_facts::plumbing_config;
 use lookup::Lookups;
 
 /// Addresses of this host that are published at most: room is left for one of each family seen from outside.
 const MAX_OWN: usize = MAX_ENDPOINTS - 2;
-/// How long word of changes is gathered before a look, and the least pause between two looks.
+/// How long notifications are gathered before a scan, and the shortest pause between two scans.
 const GATHER: Duration = Duration::from_millis(100);
 const MIN_GAP: Duration = Duration::from_secs(1);
 
-/// What is known of this host's underlay.
+/// Documentation addresses (RFC 5737, RFC 3849), used to look up the default route.
+pub(crate) const ANYWHERE: [SocketAddr; 2] = [
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9),
+    SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)), 9),
+];
+
+/// The result of the last scan of this host's underlay.
 #[derive(Debug, Default)]
 pub struct Underlay {
     uplinks: Option<Uplinks>,
@@ -40,13 +40,12 @@ pub struct Underlay {
     /// The source address that the kernel uses towards each address of a member.
     ways: BTreeMap<SocketAddr, IpAddr>,
     last_scan: Option<Instant>,
-    pub(super) sources: Sources,
     lookups: Lookups,
 }
 
 impl Underlay {
-    /// Opens netlink; what is told whenever the kernel reports a change. Without netlink the timer alone brings looks.
-    pub(super) fn open(&mut self, parts: &DirectorParts) -> Arc<Notify> {
+    /// Opens netlink, and returns the signal for its notifications. Without netlink, only the timer causes scans.
+    pub(super) fn open(&mut self, parts: &DriverParts) -> Arc<Notify> {
         let changed = Arc::clone(&parts.director.underlay_changed);
         let config = plumbing_config(&parts.settings.config.load(), parts.host_facts.mtu);
         let opened = watch(&config, Arc::clone(&changed)).and_then(|()| Uplinks::open());
@@ -65,94 +64,68 @@ impl Underlay {
         &self.found
     }
 
-    /// When to look after word of a change.
+    /// The time of the scan after a notification.
     pub(super) fn next_scan(&self, now: Instant) -> Instant {
         self.last_scan.map_or(now + GATHER, |last| (now + GATHER).max(last + MIN_GAP))
     }
-}
 
-impl Director {
-    /// Hands a datagram to gossip.
-    pub(super) fn take_datagram(&mut self, datagram: &Datagram) {
-        self.gossip.handle_datagram_to(datagram.local, datagram.from, &datagram.bytes, Instant::now());
-    }
-
-    /// Looks at the underlay again: own addresses may have changed, the sources the kernel uses, and MTUs.
-    pub(super) async fn refresh_underlay(&mut self) {
-        self.resolve_names(Instant::now());
-        self.point_to_members(Instant::now());
-        let config = self.parts.settings.config.load_full();
-        let view = self.parts.gossip_view.view.load_full();
+    /// Scans the underlay again. Own addresses may have changed, and so may the sources that the kernel uses.
+    pub(super) async fn scan(&mut self, parts: &DriverParts, gossip: &mut Gossip) {
+        self.lookups.resolve_names(parts, gossip, Instant::now());
+        self.lookups.point_to_members(parts, gossip, Instant::now());
+        let config = parts.settings.config.load_full();
+        let view = parts.gossip_view.view.load_full();
         let ways = ways(&config, &view.members);
         let sources: BTreeSet<IpAddr> = ways.values().copied().collect();
-        let is_first = self.underlay.last_scan.is_none();
-        self.underlay.last_scan = Some(Instant::now());
-        if let Some(uplinks) = &self.underlay.uplinks {
+        let is_first = self.last_scan.is_none();
+        self.last_scan = Some(Instant::now());
+        if let Some(uplinks) = &self.uplinks {
             // Members that were reached from an address return to it after an outage, as long as it is published.
-            let used = &sources | &self.underlay.found;
+            let used = &sources | &self.found;
             match uplinks.addresses(&used, &config.overlay.trusted_underlay, &ours(&config)).await {
-                Ok(found) => self.underlay.found = found,
+                Ok(found) => self.found = found,
                 Err(error) => tracing::warn!(cause = %error, "own addresses could not be listed"),
             }
             // Where the configuration says how hosts meet, nothing is guessed.
             let is_open = config.node.endpoints.is_empty() && config.overlay.trusted_underlay.is_empty();
             let private: BTreeSet<IpAddr> =
-                self.underlay.found.iter().copied().filter(|ip| is_open && is_private(*ip)).collect();
+                self.found.iter().copied().filter(|ip| is_open && is_private(*ip)).collect();
             if private.is_empty() {
-                self.gossip.set_links(Vec::new());
+                gossip.set_links(Vec::new());
             } else if let Ok(links) = uplinks.networks(&private, &ours(&config)).await {
-                self.gossip.set_links(links);
+                gossip.set_links(links);
             }
         }
         let now = Instant::now();
         let reflexive = if config.node.endpoints.is_empty() { ReflexiveUse::Publish } else { ReflexiveUse::Ignore };
-        let local = self.underlay.found.union(&sources).copied().collect();
-        self.gossip.set_local_addresses(local, reflexive, now);
-        let endpoints = endpoints_of(&config, &ways, &self.underlay.found);
+        let local = self.found.union(&sources).copied().collect();
+        gossip.set_local_addresses(local, reflexive, now);
+        let endpoints = endpoints_of(&config, &ways, &self.found);
         let is_other =
-            |(to, source): (&SocketAddr, &IpAddr)| self.underlay.ways.get(to).is_some_and(|before| before != source);
+            |(to, source): (&SocketAddr, &IpAddr)| self.ways.get(to).is_some_and(|before| before != source);
         let is_rerouted = ways.iter().any(is_other);
-        self.underlay.ways = ways;
-        let is_moved = endpoints != self.endpoints;
+        self.ways = ways;
+        let is_moved = endpoints != **parts.gossip_view.own_endpoints.load();
         if is_moved {
             if !is_first {
-                self.parts.events.info("underlay-changed", None, format!("own endpoints are now {endpoints:?}"));
+                parts.events.info("underlay-changed", None, format!("own endpoints are now {endpoints:?}"));
             }
-            self.endpoints = endpoints;
-            self.parts.gossip_view.own_endpoints.store(Arc::new(self.endpoints.clone()));
-            let own = super::own_host(&self.parts.host_facts, &config, &self.endpoints);
-            if let Err(error) = set_own(&mut self.gossip, &config, own, now) {
-                self.parts.events.warn("own-record", None, error.to_string());
+            parts.gossip_view.own_endpoints.store(Arc::new(endpoints.clone()));
+            let own = super::own_host(&parts.host_facts, &config, &endpoints);
+            if let Err(error) = set_own(gossip, &config, own, now) {
+                parts.events.warn("own-record", None, error.to_string());
             }
         }
         if is_moved || is_rerouted {
-            // What is sent now leaves from where the kernel says, and its arrival tells the members where we are.
-            for peer in self.parts.peer_table.all_peers() {
+            // Datagrams now leave from the source that the kernel chooses, which tells the members where we are.
+            for peer in parts.peer_table.all_peers() {
                 if let Some(path) = &mut peer.state.lock().path {
                     path.source = None;
                 }
             }
-            self.gossip.probe_now(now);
+            gossip.probe_now(now);
         }
-        self.drain(true);
-    }
-
-    /// A member answers at another address: its tunnel follows unless packets prove a newer one later.
-    pub(super) fn move_path(&self, host: HostId, endpoint: SocketAddr) {
-        if let Some(peer) = self.parts.peer_table.find_peer(&PeerKind::Member(host)) {
-            Peer::learn_path(&mut peer.state.lock(), endpoint, self.gossip.source_towards(host, endpoint));
-        }
-    }
-
-    /// Takes note of what data-path probes of a member found.
-    pub(super) fn note_data_path(&mut self, member: &MemberView, state: DataState, now: Instant) {
-        let found = if state == DataState::Down { DataPath::Fails } else { DataPath::Works };
-        self.gossip.note_data_path(member.host, found, now);
-        if let (DataPath::Fails, true, Some(endpoint)) = (found, member.state.is_reachable(), member.endpoint) {
-            // The tunnel may have been led astray by a packet that came another way.
-            self.move_path(member.host, endpoint);
-        }
-    }
+}
 }
 
 /// Publishes what this host says about itself; addresses that were found give way where all do not fit.

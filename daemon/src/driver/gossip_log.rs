@@ -16,9 +16,9 @@ const NOBODY: HostId = HostId([0; 16]);
 
 /// The budgets of all members, and how many lines were left out, by kind.
 #[derive(Debug, Default)]
-pub(crate) struct Journal(BTreeMap<&'static str, (Shares, u64)>);
+pub(crate) struct GossipLog(BTreeMap<&'static str, (Shares, u64)>);
 
-impl Journal {
+impl GossipLog {
     /// Records an event, unless the member it is about has used up its share.
     pub(super) fn record(
         &mut self,
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn member_that_repeats_itself_fills_no_journal_and_hides_nobody() {
-        let (mut journal, log, now) = (Journal::default(), EventLog::default(), Instant::now());
+        let (mut journal, log, now) = (GossipLog::default(), EventLog::default(), Instant::now());
         let mut lines = log.subscribe();
         for member in std::iter::repeat_n(1, 1000).chain([2]) {
             let key = RecordKey { owner: HostId([member; 16]), kind: RecordKind::ROUTES, shard: 0 };

@@ -1,14 +1,14 @@
-//! The director's part in certificate-based membership: it gives gossip the saved state, saves what gossip learns, and
+//! The driver's part in certificate-based membership: it gives gossip the saved state, saves what gossip learns, and
 //! cuts off hosts that an authority has revoked.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use overlay_control::api::Severity;
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::FlowSelector;
-use overlay_forwarder::peers::PeerKind;
+use tokio::sync::{mpsc, watch};
 use overlay_routing::gossip::{Gossip, GossipEvent, Introduction, Membership};
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::HostId;
@@ -16,12 +16,14 @@ use overlay_wire::gossip::codec::Reader;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::membership::SignedCertificate;
 
-use super::Director;
+use super::DriverParts;
 use crate::changes::director_handle::MembershipChange;
 use crate::membership::{Bytes, MembershipState, SavedMembership, Work};
 use crate::process::clock::unix_now;
 
-/// The kinds of records that an issuer goes by.
+/// The shortest pause between two saves of what gossip has learned.
+const SAVE_EVERY: Duration = Duration::from_secs(2);
+/// The kinds of records that an issuer reads.
 const FOR_ISSUERS: [RecordKind; 4] =
     [RecordKind::CERTIFICATE, RecordKind::AUTHORITY, RecordKind::ISSUER, RecordKind::REISSUED];
 
@@ -84,62 +86,70 @@ pub(crate) fn enter(
     })
 }
 
-impl Director {
-    /// Gives gossip the current wall-clock time.
-    pub(super) fn update_wall_clock(&mut self) {
-        self.gossip.set_unix_time(unix_now(), Instant::now());
+/// The driver's connection to the issuer's task, and to the keeper that writes the membership.
+pub(crate) struct MembershipLink {
+    work: mpsc::Sender<Work>,
+    keeper: watch::Sender<Option<SavedMembership>>,
+    has_unsaved_changes: bool,
+    /// Whether they must be saved in this turn.
+    pub(super) must_save: bool,
+    next_save: Instant,
+}
+
+impl MembershipLink {
+    pub(crate) fn new(work: mpsc::Sender<Work>, keeper: watch::Sender<Option<SavedMembership>>) -> Self {
+        Self { work, keeper, has_unsaved_changes: false, must_save: false, next_save: Instant::now() }
     }
 
-    pub(super) fn membership_change(&mut self, change: MembershipChange) {
+    /// Returns whether the membership has changed.
+    pub(super) fn handle_change(&mut self, change: MembershipChange, parts: &DriverParts, gossip: &mut Gossip) -> bool {
         let now = Instant::now();
         match change {
-            MembershipChange::PublishAuthority(records) => self.gossip.publish_authority(records, now),
+            MembershipChange::PublishAuthority(records) => gossip.publish_authority(records, now),
             MembershipChange::AnswerCertificate { host, nonce, certificate } => {
-                self.gossip.answer_certificate_request(host, nonce, *certificate, now);
+                gossip.answer_certificate_request(host, nonce, *certificate, now);
             }
             MembershipChange::OwnCertificate(certificate) => {
-                if let Err(error) = self.gossip.set_certificate(*certificate, now) {
-                    self.parts.events.warn("certificate-refused", None, error.to_string());
+                if let Err(error) = gossip.set_certificate(*certificate, now) {
+                    parts.events.warn("certificate-refused", None, error.to_string());
                 }
             }
-            MembershipChange::BecomeIssuer => self.gossip.set_issuer(true),
-            MembershipChange::StopIssuing => self.gossip.set_issuer(false),
-            MembershipChange::Introduce(introduction) => self.gossip.introduce(*introduction, now),
-            MembershipChange::RenewNow => self.gossip.renew_certificate(now),
-            MembershipChange::Reissued(certificate) => self.gossip.publish_reissued(&certificate, now),
+            MembershipChange::BecomeIssuer => gossip.set_issuer(true),
+            MembershipChange::StopIssuing => gossip.set_issuer(false),
+            MembershipChange::Introduce(introduction) => gossip.introduce(*introduction, now),
+            MembershipChange::RenewNow => gossip.renew_certificate(now),
+            MembershipChange::Reissued(certificate) => gossip.publish_reissued(&certificate, now),
             MembershipChange::Hear(answer) => {
-                let _ = answer.send(self.gossip.heard());
-                return;
+                let _ = answer.send(gossip.heard());
+return false;
             }
             MembershipChange::PublishIssuer(version, body) => {
-                self.gossip.publish_issuer(version, &body, now);
-                return self.drain_in_time();
+                gossip.publish_issuer(version, &body, now);
+                return false;
             }
             MembershipChange::RequestRegrant { request, attempt, sent } => {
-                let _ = sent.send(self.gossip.request_regrant(request, attempt));
-                return self.transmit();
+                let _ = sent.send(gossip.request_regrant(request, attempt));
+                return false;
             }
         }
-        self.drain(true);
-        self.keep();
+        self.must_save = true;
+true
     }
 
-    /// Does what an event about membership asks for, beyond the rebuild that follows. Gives the host to be cut off.
-    pub(super) fn membership_event(&mut self, event: &GossipEvent) -> Option<HostId> {
-        // `status` hears of it when something is kept.
+pub(super) fn handle_event(&mut self, event: &GossipEvent, parts: &DriverParts, gossip: &Gossip) {
+        // `status` learns of it through the save.
         self.must_save |= matches!(event, GossipEvent::ClockSuspected { .. });
-        let events = self.parts.events.clone();
-        let name = |host: &HostId| self.parts.gossip_view.name_of(*host, &self.parts.peer_table);
+        let events = &parts.events;
+        let name = |host: &HostId| parts.gossip_view.name_of(*host, &parts.peer_table);
         match event {
             GossipEvent::MemberAdded { host } => {
-                let name = self.gossip.member(*host).map_or_else(|| host.to_string(), |member| member.name);
+                let name = gossip.member(*host).map_or_else(|| host.to_string(), |member| member.name);
                 events.info("member-added", Some(&name), "its certificate is of a trusted authority");
                 self.has_unsaved_changes = true;
             }
             GossipEvent::MemberRevoked { host } => {
                 events.warn("member-revoked", Some(&name(host)), "an authority revoked it: its sessions and flows are cut");
                 self.must_save = true;
-                return Some(*host);
             }
             GossipEvent::OwnIdentityRevoked => {
                 events.record(
@@ -179,47 +189,51 @@ impl Director {
             GossipEvent::RecordChanged { key } => {
                 self.has_unsaved_changes = true;
                 if FOR_ISSUERS.contains(&key.kind) {
-                    self.parts.member_state.issuer_news.send_modify(|_| ());
+                    parts.member_state.issuer_news.send_modify(|_| ());
                 }
             }
             _ => {}
         }
-        None
     }
 
-    /// Cuts the flows of a host that is no member any more; its session went with the rebuild.
-    pub(super) fn cut(&self, host: HostId) {
-        if let Some(peer) = self.parts.peer_table.find_peer(&PeerKind::Member(host)) {
-            let selector = FlowSelector { peer: Some(peer.index), ..FlowSelector::default() };
-            self.parts.packet_path.offloader.take_over();
-            let cut = self.parts.packet_path.conntrack.kill(&selector);
-            tracing::info!(peer = %peer.name, flows = cut, "flows cut");
+    /// Saves what cannot wait, and returns when the rest should be saved.
+    pub(super) fn end_turn(&mut self, parts: &DriverParts, gossip: &Gossip, now: Instant) -> Option<Instant> {
+        if gossip.has_caught_up() {
+            parts.member_state.issuer_news.send_if_modified(|has_caught_up| !std::mem::replace(has_caught_up, true));
         }
+        let is_due = self.has_unsaved_changes && self.next_save <= now;
+        if is_due {
+            self.next_save = now + SAVE_EVERY;
+        }
+        if is_due || self.must_save {
+            (self.has_unsaved_changes, self.must_save) = (false, false);
+            self.save(parts, gossip);
+        }
+        self.has_unsaved_changes.then_some(self.next_save)
     }
 
-    /// The membership to save now; `None` on a host without a certificate.
-    fn membership_to_save(&self) -> Option<SavedMembership> {
-        let mut saved = self.keeper.borrow().clone()?;
-        saved.authorities =
-            self.gossip.trusted().iter().map(|key| overlay_config::PublicKey(*key.as_bytes())).collect();
-        if let Some(certificate) = self.gossip.certificate() {
+    fn save(&self, parts: &DriverParts, gossip: &Gossip) {
+        // A host without a certificate has nothing to save.
+        let Some(mut saved) = self.keeper.borrow().clone() else { return };
+        saved.authorities = gossip.trusted().iter().map(|key| overlay_config::PublicKey(*key.as_bytes())).collect();
+        if let Some(certificate) = gossip.certificate() {
             saved.certificate = Bytes(certificate.to_bytes());
         }
-        saved.records = records_to_save(&self.gossip, &saved.records);
-        saved.cluster_policy = self.policy.save();
-        Some(saved)
+        saved.records = records_to_save(gossip, &saved.records);
+        saved.cluster_policy = parts.policy_state.state.load().tracker.save();
+        publish(&parts.member_state, gossip);
+        self.keeper.send_if_modified(|newest| newest.replace(saved) != *newest);
     }
+}
 
-    /// Gives the keeper what changed.
-    pub(super) fn keep(&mut self) {
-        (self.has_unsaved_changes, self.must_save) = (false, false);
-        let Some(saved) = self.membership_to_save() else { return };
-        publish(&self.parts.member_state, &self.gossip);
-        self.keeper.send_if_modified(|newest| {
-            let differs = newest.as_ref() != Some(&saved);
-            *newest = Some(saved);
-            differs
-        });
+/// Cuts the flows of a revoked member. Its session has gone with the rebuild.
+pub(super) fn cut_revoked(event: &GossipEvent, parts: &DriverParts) {
+    if let GossipEvent::MemberRevoked { host } = event
+        && let Some(peer) = parts.peer_table.member(*host)
+    {
+        parts.packet_path.offloader.take_over();
+        let cut = parts.packet_path.conntrack.kill(&FlowSelector { peer: Some(peer.index), ..FlowSelector::default() });
+        tracing::info!(peer = %peer.name, flows = cut, "flows cut");
     }
 }
 

@@ -7,7 +7,7 @@ use std::ops::Bound;
 use overlay_forwarder::underlay::route::route_to;
 use overlay_routing::gossip::Authority;
 
-use crate::director::DirectorParts;
+use crate::director::DriverParts;
 use crate::director::rebuild::foreign_address;
 
 /// Members asked about at a time, beside new ones. Each question takes a socket; in the largest cluster every member has its
@@ -23,7 +23,7 @@ pub(super) struct PathMtus {
 
 impl PathMtus {
     /// Asks the kernel again; whether a way has another MTU than before, or is new.
-    pub(super) fn have_moved(&mut self, parts: &DirectorParts) -> bool {
+    pub(super) fn have_moved(&mut self, parts: &DriverParts) -> bool {
         let (config, view) = (parts.settings.config.load(), parts.gossip_view.view.load());
         let configured = config.members.iter().filter_map(|member| member.endpoint);
         let certified = view.members.iter().filter(|member| member.authority != Authority::Static);

@@ -11,7 +11,7 @@ use overlay_forwarder::snapshot::Snapshot;
 use overlay_routing::gossip::MemberView;
 use overlay_wire::Prefix;
 
-use crate::director::DirectorParts;
+use crate::director::DriverParts;
 use crate::health::events::EventLog;
 use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;
@@ -33,7 +33,7 @@ pub(super) struct PathProbes {
 
 impl PathProbes {
     /// Sends the probes that are due; whether any finding has changed.
-    pub(super) fn advance(&mut self, parts: &DirectorParts, now: Instant) -> bool {
+    pub(super) fn advance(&mut self, parts: &DriverParts, now: Instant) -> bool {
         let (view, snapshot) = (parts.gossip_view.view.load(), parts.packet_path.shared.snapshot.load());
         let every = CHECK_EVERY.max(PER_MEMBER * view.members.len() as u32);
         let mut paths: Vec<Path<'_>> =
@@ -70,7 +70,7 @@ struct Path<'a> {
 }
 
 impl<'a> Path<'a> {
-    fn to(member: &'a MemberView, parts: &DirectorParts, snapshot: &Snapshot) -> Option<Self> {
+    fn to(member: &'a MemberView, parts: &DriverParts, snapshot: &Snapshot) -> Option<Self> {
         let peer = parts.peer_table.find_peer(&PeerKind::Member(member.host))?;
         let probed = snapshot.peer(peer.index)?.probed?;
         let is_checking = {
@@ -81,7 +81,7 @@ impl<'a> Path<'a> {
     }
 
     /// Sends what is due. Returns the findings before, whether anything was sent, and the findings after.
-    fn advance(&self, parts: &DirectorParts, every: Duration, now: Instant) -> (Findings, bool, Findings) {
+    fn advance(&self, parts: &DriverParts, every: Duration, now: Instant) -> (Findings, bool, Findings) {
         let (before, round, after) = {
             let mut probes = self.peer.probes.lock();
             let pace = Pace { every, round_trip: probes.round_trip().unwrap_or_default() };

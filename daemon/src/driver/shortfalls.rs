@@ -2,16 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use overlay_control::ProblemCode;
+use overlay_control::{ProblemCode, first_names};
 use overlay_control::api::Problem;
-use overlay_routing::gossip::{MissingDocument, Shortfalls};
+use overlay_routing::gossip::{Gossip, MissingDocument, Shortfalls};
 use overlay_wire::HostId;
 use overlay_wire::gossip::RecordKind;
 
-use crate::health::problem_board::first_names;
+use super::DriverParts;
+use crate::health::problem_board::Reporter;
 
 /// How long a document may take to arrive. The largest takes 90 s from a single member.
-const PATIENCE: Duration = Duration::from_secs(120);
+const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The kinds of entries that a host publishes: a label for metrics, the words for them, and what follows where they are missing.
 pub(crate) const SUBJECTS: [(RecordKind, &str, &str, &str); 11] = [
@@ -38,8 +39,18 @@ pub(crate) const SUBJECTS: [(RecordKind, &str, &str, &str); 11] = [
     (RecordKind::MORE_TAGS, "more_tags", "tags beyond an instance's first 700 bytes", "clients do not see them"),
 ];
 
-/// The problems that follow from what gossip reports.
-pub(super) fn problems(found: &Shortfalls, name_of: impl Fn(HostId) -> String, now: Instant) -> Vec<Problem> {
+/// Shows gossip's shortfalls as problems, and logs each new kind.
+pub(super) fn report(parts: &DriverParts, gossip: &Gossip) {
+    let found = gossip.shortfalls();
+    let problems = problems(&found, |host| parts.gossip_view.name_of(host, &parts.peer_table), Instant::now());
+    let known = parts.problem_board.set(Reporter::Gossip, problems.clone());
+    for problem in problems.iter().filter(|problem| known.iter().all(|it| it.code != problem.code)) {
+        parts.events.warn("records-short", None, format!("{}: {}", problem.what, problem.why));
+    }
+    parts.problem_board.set_unpublished(found.left_out);
+}
+
+fn problems(found: &Shortfalls, name_of: impl Fn(HostId) -> String, now: Instant) -> Vec<Problem> {
     let full = found.left_out.iter().map(|(kind, count)| {
         let (subject, effect) = words(*kind);
         Problem {
@@ -69,7 +80,7 @@ pub(super) fn problems(found: &Shortfalls, name_of: impl Fn(HostId) -> String, n
         why: format!("releases before 0.3.0 have no room for some {}", beyond.join(", some ")),
         next: "upgrade overlayd there".to_owned(),
     });
-    let is_overdue = |it: &&MissingDocument| !it.has_room || now.saturating_duration_since(it.since) > PATIENCE;
+    let is_overdue = |it: &&MissingDocument| !it.has_room || now.saturating_duration_since(it.since) > DOCUMENT_TIMEOUT;
     let missing = found.missing.iter().find(is_overdue).map(|first| {
         let (subject, effect) = words(first.kind);
         let owners = found.missing.iter().filter(is_overdue).filter(|it| it.kind == first.kind);
@@ -116,6 +127,6 @@ mod tests {
             "some instances of h2 have not arrived, so they get no connections here",
         ];
         assert_eq!(said(now), expected[..2]);
-        assert_eq!(said(now + PATIENCE * 2), expected);
+        assert_eq!(said(now + DOCUMENT_TIMEOUT * 2), expected);
     }
 }

@@ -10,7 +10,7 @@ use overlay_forwarder::underlay::route::{Whereabouts, whereabouts};
 use overlay_plumbing::tables::edge::destinations_in_use;
 
 /// How long an address is surplus before it is handed over. Hosts that have just come may go again.
-const SETTLE: Duration = Duration::from_secs(5);
+const HANDOVER_DELAY: Duration = Duration::from_secs(5);
 /// The pause after a handover, in which its records spread, and after a search that found only busy addresses.
 const AFTER_HANDOVER: Duration = Duration::from_secs(2);
 const AFTER_NONE_IDLE: Duration = Duration::from_secs(30);
@@ -20,7 +20,7 @@ const AFTER_RETURN: Duration = Duration::from_secs(1800);
 
 /// Where this host could announce an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum Attachment {
     /// On this interface.
     Link(Interface),
     /// The host has the address on an interface, so its kernel announces it.
@@ -29,19 +29,19 @@ pub(super) enum Place {
     Nowhere(String),
 }
 
-/// Finds the place of each address, by the routes of packets with the daemon's mark.
-pub(super) fn places(addresses: &[IpAddr], mark: u32) -> BTreeMap<IpAddr, Place> {
+/// Finds the attachment of each address, by the routes of packets with the daemon's mark.
+pub(super) fn attachments(addresses: &[IpAddr], mark: u32) -> BTreeMap<IpAddr, Attachment> {
     let mut interfaces = BTreeMap::new();
-    let mut place = |address| match whereabouts(address, mark) {
-        Whereabouts::Here => Place::Own,
-        Whereabouts::Elsewhere => Place::Nowhere("no interface of this host is in its network".to_owned()),
+    let mut attachment = |address| match whereabouts(address, mark) {
+        Whereabouts::Here => Attachment::Own,
+        Whereabouts::Elsewhere => Attachment::Nowhere("no interface of this host is in its network".to_owned()),
         Whereabouts::OnLink(index) => match interfaces.entry(index).or_insert_with(|| Interface::find(index)) {
-            Some(interface) if interface.is_running => Place::Link(interface.clone()),
-            Some(interface) => Place::Nowhere(format!("{} has no carrier", interface.name)),
-            None => Place::Nowhere("this host's interface in its network is not Ethernet".to_owned()),
+            Some(interface) if interface.is_running => Attachment::Link(interface.clone()),
+            Some(interface) => Attachment::Nowhere(format!("{} has no carrier", interface.name)),
+            None => Attachment::Nowhere("this host's interface in its network is not Ethernet".to_owned()),
         },
     };
-    addresses.iter().map(|address| (*address, place(*address))).collect()
+    addresses.iter().map(|address| (*address, attachment(*address))).collect()
 }
 
 /// Chooses addresses to hand over, so that they are spread evenly. A move would end their connections, so only idle ones move.
@@ -60,7 +60,7 @@ impl Spreader {
             self.due = None;
             return None;
         }
-        if now < *self.due.get_or_insert(now + SETTLE) {
+        if now < *self.due.get_or_insert(now + HANDOVER_DELAY) {
             return None;
         }
         self.handed.retain(|_, at| now < *at + RETURN_TIME);

@@ -11,46 +11,17 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use overlay_director::elections::{Orders, Outcome, Outcomes};
 use overlay_forwarder::neighbours::{NeighbourSocket, wait};
 use overlay_services::edge::{Announcer, Candidacy, Standing};
 use overlay_wire::HostId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::links::{self, Place, Spreader};
+use super::links::{self, Attachment, Spreader};
 
 /// How often routes and interfaces are looked at.
 const SCAN_EVERY: Duration = Duration::from_secs(1);
-
-/// What the director says about an address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Order {
-    /// How many hosts should take it before this one.
-    pub(crate) turn: u8,
-    /// Whether this host announces it, and should hand it over when it is idle.
-    pub(crate) is_surplus: bool,
-}
-
-/// The addresses that this host may announce, and how many other members it reaches.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Orders {
-    pub(crate) addresses: BTreeMap<IpAddr, Order>,
-    pub(crate) reach: u8,
-}
-
-/// What has become of an address.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    /// This host takes part in its election, on the interface with this name.
-    OnLink(String, Standing),
-    /// This host has it on an interface.
-    Own,
-    /// This host cannot announce it, for this reason.
-    Unfit(String),
-}
-
-/// What has become of each address.
-pub(crate) type Outcomes = BTreeMap<IpAddr, Outcome>;
 
 /// What the director and both threads share.
 #[derive(Debug)]
@@ -63,7 +34,7 @@ struct Shared {
 #[derive(Debug, Clone, Default)]
 struct Input {
     orders: Orders,
-    places: BTreeMap<IpAddr, Place>,
+    attachments: BTreeMap<IpAddr, Attachment>,
     hand_over: Option<IpAddr>,
     is_stopping: bool,
 }
@@ -135,13 +106,13 @@ impl Drop for Neighbours {
 fn scan(shared: &Shared, mark: u32) {
     let mut spreader = Spreader::default();
     loop {
-        let Input { orders, places: before, is_stopping, .. } = shared.input.lock().clone();
+        let Input { orders, attachments: before, is_stopping, .. } = shared.input.lock().clone();
         if is_stopping {
             return;
         }
-        let places = links::places(&orders.addresses.keys().copied().collect::<Vec<_>>(), mark);
-        if places != before {
-            shared.change(|input| input.places = places);
+        let attachments = links::attachments(&orders.addresses.keys().copied().collect::<Vec<_>>(), mark);
+        if attachments != before {
+            shared.change(|input| input.attachments = attachments);
         }
         let surplus: Vec<IpAddr> = orders.addresses.iter().filter(|(_, it)| it.is_surplus).map(|(at, _)| *at).collect();
         if let Some(address) = spreader.choose(&surplus, Instant::now()) {
@@ -194,11 +165,11 @@ impl Elections {
         let (mut candidacies, mut listening) = (BTreeMap::new(), BTreeMap::<_, Vec<IpAddr>>::new());
         self.fixed.clear();
         for (address, order) in &input.orders.addresses {
-            let outcome = match input.places.get(address) {
+            let outcome = match input.attachments.get(address) {
                 None => continue,
-                Some(Place::Own) => Outcome::Own,
-                Some(Place::Nowhere(why)) => Outcome::Unfit(why.clone()),
-                Some(Place::Link(interface)) => {
+                Some(Attachment::Own) => Outcome::Own,
+                Some(Attachment::Nowhere(why)) => Outcome::Unfit(why.clone()),
+                Some(Attachment::Link(interface)) => {
                     let key = (interface.index, address.is_ipv4());
                     let opened = match self.sockets.entry(key) {
                         Entry::Occupied(_) => Ok(()),

@@ -1,9 +1,9 @@
 //! The Kubernetes state that tasks share.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use overlay_director::{Census, NodePolicies};
 use overlay_control::ProblemCode;
 use overlay_control::api::{KubeProxyMode, NetworkPolicyStatus, Problem, ServiceTraffic};
 use overlay_services::kubernetes::Receiver;
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::kube_proxy::Process;
-use super::{NodePolicies, Restored};
+use super::Restored;
 
 /// `overlay-kubernetes` reports every few seconds; after this long it counts as gone.
 const SILENT_AFTER: Duration = Duration::from_secs(30);
@@ -36,19 +36,6 @@ pub(crate) struct KubernetesState {
     pub(crate) traffic: Mutex<Option<ServiceTraffic>>,
     /// The last report and its time; until the first one, the time of the start.
     report: Mutex<(Report, Instant)>,
-}
-
-/// The pods that the gates know, and those that they cannot serve.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Census {
-    /// How many pods of this node have labels and a link.
-    pub(crate) own: usize,
-    /// How many pods of other nodes are known.
-    pub(crate) remote: usize,
-    /// The pods that are cut off until their labels are known, and since when.
-    pub(crate) awaited: BTreeMap<String, Instant>,
-    /// The pods whose labels are too large to tell other nodes.
-    pub(crate) too_large: Vec<String>,
 }
 
 /// What the agent has reported.

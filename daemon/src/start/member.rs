@@ -21,30 +21,22 @@ use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::underlay::route::route_to;
 use overlay_forwarder::wireguard::Keys;
 use overlay_forwarder::worker::{WorkerHandle, Workers};
-use overlay_plumbing::lease::LeaseStore;
-use overlay_plumbing::ledger::Ledger;
 use overlay_plumbing::{self, PlumbingHandle};
-use overlay_routing::gossip::{Gossip, GossipConfig, SERVICES_LABEL, cluster_id};
+use overlay_routing::gossip::{Gossip, GossipConfig, cluster_id};
 use overlay_routing::identity::IdentityKey;
-use overlay_services::Catalogue;
 use overlay_wire::{Encapsulation, Mtu};
 use rand_core::{OsRng, RngCore};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::first_policy::remembered_host_policy;
 use super::parts::{Ingredients, assemble};
 use super::signals::{SignalAction, Signals, monotonic, notify};
 use super::sockets::{Sockets, open_sockets};
 use super::tasks::{Starting, Tasks};
 use super::threads::{STOP_WITHIN, ThreadInputs, Threads, WorkerInbox};
 use super::{Next, Process};
-use crate::changes::asking::Listeners;
 use crate::changes::director_handle::Change;
-use crate::director::rebuild::{Remembered, first_host_policy};
-use crate::director::{
-    ANYWHERE, Director, DirectorParts, PolicyDriver, Underlay, announcements, enter, foreign_prefixes, own_endpoints,
-    own_host, publish, static_members,
-};
-use crate::director::{GateDriver, WaysIn, behind_gates, first_gates};
+use crate::driver::{ANYWHERE, Driver, DriverParts, Links, MembershipLink, Traces, announcements, enter, foreign_prefixes, own_endpoints, own_host, publish, static_members};
 use crate::discovery::services::{Registry, ServiceFlowFile};
 use crate::edge::EdgeState;
 use crate::health::events::EventLog;
@@ -53,7 +45,7 @@ use crate::membership::{IssuerTask, SavedMembership, Work};
 use crate::process::clock::unix_ms;
 use crate::process::errors::{device_error, internal, key_remedy, plumbing_error};
 use crate::requests::{Api, Parts};
-use crate::state::cluster_policy::PolicyState;
+use crate::state::cluster_policy::restore_policy;
 use crate::state::fast_path::{self, Offloader};
 use crate::state::host_facts::{host_addresses, plumbing_config};
 use crate::state::limits::Limits;
@@ -157,10 +149,10 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     let (device, queues, found) = open_device(&config, mtu, workers, &mut sockets)?;
 
     let saved_policy = membership.as_ref().map(|membership| membership.cluster_policy.clone()).unwrap_or_default();
-    let policy = PolicyState::restored(saved_policy, Instant::now());
+    let policy = restore_policy(saved_policy, Instant::now());
     let events = process.events.clone();
     let kubernetes = restored_kubernetes(process, identity.public().host_id(), &events);
-    let first_policy = remembered_host_policy(process, &config, membership.as_ref(), (&policy, &kubernetes))?;
+    let first_policy = remembered_host_policy(process, &config, &policy, &kubernetes)?;
     let (plumbing, plumbing_thread) = start_plumbing(&config, mtu, first_policy, &queues[0], found).await?;
     let kernel_tunnels = check_kernel_tunnels(&config, &plumbing, &queues[0], found).await?;
 
@@ -173,7 +165,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     let service_flows =
         ServiceFlowFile::new(process.store.directory(), &config.paths.runtime_dir, &config.overlay.interface);
     let (shared, Inboxes { handshake_messages, datagrams, worker_events }) =
-        shared_state(&config, &queues[0], &service_flows, (start, found));
+        shared_state(&config, &queues[0], &service_flows, start, found);
     let (packet_path, worker_inboxes) = packet_path(&config, mtu, shared, queues.len())?;
     let limits = Limits::open(process.store.directory()).map_err(|error| error.to_api())?;
     let ingredients = Ingredients {
@@ -312,7 +304,7 @@ fn packet_path(
         (0..workers).map(|_| WorkerHandle::channel().map(|(handle, commands, wake)| (handle, (commands, wake))));
     let (handles, inboxes): (Vec<_>, Vec<_>) = channels.collect::<Result<_, _>>().map_err(no_descriptor)?;
     Ok((
-        PacketPath { shared, workers: Workers::new(handles), conntrack, offloader, revision: Default::default() },
+        PacketPath { shared, workers: Workers::new(handles), conntrack, offloader },
         inboxes,
     ))
 }
@@ -381,36 +373,6 @@ fn restored_kubernetes(process: &Process, host: HostId, events: &EventLog) -> Ku
     KubernetesState::new(restored, Instant::now())
 }
 
-/// The policy between containers and this host, built from what the last run saved.
-fn remembered_host_policy(
-    process: &Process,
-    config: &Config,
-    membership: Option<&SavedMembership>,
-    (policy, kubernetes): (&PolicyState, &KubernetesState),
-) -> Result<HostPolicy, ApiError> {
-    let ledger = Ledger::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
-    let journal = LeaseStore::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
-    let mut labels = Arc::unwrap_or_clone(journal.labels());
-    drop(journal);
-    if let Some(own) = membership.and_then(SavedMembership::certificate) {
-        labels.known.extend(
-            host_addresses(&config.node.prefixes)
-                .into_iter()
-                .map(|address| (address, own.certificate.labels.clone().into())),
-        );
-    }
-    let (services, served) = saved_services(process, config, membership);
-    let own = membership.and_then(SavedMembership::certificate);
-    let kind = crate::state::gossip_view::HostKind::of(own.as_ref().map(|own| &own.certificate));
-    let gates =
-        (kind == crate::state::gossip_view::HostKind::Node).then(|| first_gates(config, &labels, kubernetes)).flatten();
-    let remembered = Remembered { networks: ledger.networks(), labels, services, served, kind };
-    let policy = first_host_policy(config, policy.rules.as_deref().unwrap_or(&config.policy), remembered);
-    // The plumbing finds the other ways, which stay closed to restricted pods until the director begins.
-    let ways = WaysIn { addresses: host_addresses(&config.node.prefixes), ..WaysIn::default() };
-    Ok(behind_gates(policy, gates.as_ref(), &ways))
-}
-
 /// The receiving ends of the workers' channels.
 struct Inboxes {
     handshake_messages: crossbeam_channel::Receiver<HandshakeMessage>,
@@ -423,7 +385,7 @@ fn shared_state(
     config: &Config,
     queue: &Queue,
     service_flows: &ServiceFlowFile,
-    (start, found): (Instant, Found),
+    start: Instant, found: Found,
 ) -> (Arc<Shared>, Inboxes) {
     let (handshakes, handshake_messages) = crossbeam_channel::bounded::<HandshakeMessage>(HANDSHAKE_QUEUE);
     let (gossip_datagrams, datagrams) = mpsc::channel(GOSSIP_QUEUE);
@@ -453,7 +415,7 @@ fn shared_state(
     (shared, Inboxes { handshake_messages, datagrams, worker_events })
 }
 
-/// What a start finds on the host.
+/// The state of the host at a start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Found {
     /// Nothing of ours.
@@ -477,25 +439,6 @@ fn remove_device(queue: &Queue, found: Found) {
     {
         tracing::warn!(cause = %error, "the TUN device stays");
     }
-}
-
-/// The instances of the last run, and the ports at which programs of this host serve them: containers may be connected there.
-fn saved_services(
-    process: &Process,
-    config: &Config,
-    membership: Option<&SavedMembership>,
-) -> (Catalogue, BTreeSet<SocketAddr>) {
-    // The registry is opened for good when the time of its checks begins, and an error is reported then.
-    let Ok(registry) = Registry::open(process.store.directory(), EventLog::default(), Instant::now()) else {
-        return Default::default();
-    };
-    let (name, prefixes) = (&config.node.name, &config.node.prefixes);
-    registry.follow_host(&host_addresses(prefixes), prefixes);
-    let certificate = membership.and_then(SavedMembership::certificate);
-    let granted = certificate.as_ref().and_then(|own| own.certificate.labels.get(SERVICES_LABEL));
-    let catalogue = registry.first_catalogue(name, granted.map(String::as_str));
-    let served = registry.served(&catalogue, name);
-    (catalogue, served)
 }
 
 /// Restores the flows of the last run, and returns their store.
@@ -567,7 +510,7 @@ fn issuer(
     })
 }
 
-/// What the director is made of beside the shared parts.
+/// The driver's channels, and the number of this start.
 struct DirectorInputs {
     boot_epoch: u64,
     datagrams: mpsc::Receiver<overlay_forwarder::shared::Datagram>,
@@ -584,7 +527,7 @@ fn director(
     sockets: &Sockets,
     inputs: DirectorInputs,
     is_issuer: bool,
-) -> Result<Director, ApiError> {
+) -> Result<Driver, ApiError> {
     let config = parts.settings.config.load_full();
     let endpoints = own_endpoints(&config, &[], &BTreeSet::new());
     parts.gossip_view.own_endpoints.store(Arc::new(endpoints.clone()));
@@ -610,10 +553,7 @@ fn director(
     if let Err(error) = gossip.publish_networks(&parts.plumbing.own_networks(), now) {
         tracing::error!(cause = %error, "the networks of this host cannot be announced");
     }
-    let labels_published = parts.plumbing.labels().borrow().clone();
-    gossip.await_labels(&labels_published.awaited);
-    gossip.publish_labels(&labels_published.known, now);
-    let parts = Arc::new(DirectorParts {
+    let parts = DriverParts {
         director: parts.director.clone(),
         edge: parts.edge.clone(),
         events: parts.events.clone(),
@@ -630,42 +570,15 @@ fn director(
         problem_board: parts.problem_board.clone(),
         service_state: parts.service_state.clone(),
         settings: parts.settings.clone(),
-    });
-    let gates = GateDriver::new(parts.packet_path.shared.learned.clone());
+    };
     let tracer = Arc::clone(&api.tracer);
-    let answer_trace: crate::director::AnswerTrace = Box::new(move |host, packet| {
+    let traces = Traces::new(Box::new(move |host, packet| {
         let tracer = Arc::clone(&tracer);
         Box::pin(async move { tracer.answer_trace(host, &packet).await })
-    });
-    Ok(Director {
-        services: crate::director::ServiceDriver::default(),
-        kubernetes: crate::director::KubernetesDriver::default(),
-        gates,
-        edge: crate::director::EdgeDriver::default(),
-        answer_trace,
-        policy: PolicyDriver::new(&parts),
-        parts,
-        gossip,
-        sockets: sockets.gossip()?,
-        datagrams: inputs.datagrams,
-        worker_events: inputs.worker_events,
-        changes: inputs.changes,
-        underlay: Underlay::default(),
-        endpoints,
-        desired: None,
-        labels_published,
-        host_policy_taken: true,
-        host_policies_given: 0,
-        loop_reported_at: None,
-        journal: crate::director::Journal::default(),
-        stale: crate::director::Stale::default(),
-        listeners: Listeners::default(),
-        traces: crate::director::Traces::default(),
-        work: inputs.work,
-        keeper: inputs.keeper,
-        has_unsaved_changes: false,
-        must_save: false,
-    })
+    }));
+    let DirectorInputs { datagrams, worker_events, changes, work, keeper, .. } = inputs;
+    let (sockets, membership) = (sockets.gossip()?, MembershipLink::new(work, keeper));
+    Ok(Driver::new(parts, gossip, Links { sockets, datagrams, worker_events, changes, membership, traces }))
 }
 
 /// How the time as a member ended.

@@ -2,6 +2,7 @@
 //! a member until the host leaves or the daemon is stopped. The locks, state, control socket and signals last through
 //! both.
 
+mod first_policy;
 mod locks;
 mod member;
 mod parts;

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::task;
 
 use super::Process;
-use crate::director::Director;
+use crate::director::Driver;
 use crate::discovery::names::{self, InternalClients, NameParts};
 use crate::discovery::services::checks::CheckParts;
 use crate::discovery::services::{self, ServiceFlowFile};
@@ -25,7 +25,7 @@ use crate::{http, storage};
 
 /// What the tasks begin with.
 pub(super) struct Starting {
-    pub(super) director: Director,
+    pub(super) director: Driver,
     pub(super) issuer: IssuerTask,
     pub(super) boot_epoch: storage::BootEpoch,
     pub(super) membership: watch::Receiver<Option<SavedMembership>>,

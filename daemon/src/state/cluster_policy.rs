@@ -1,36 +1,18 @@
-//! The control plane's shared state of the cluster-wide policy: what the director publishes, and the changes that the
-//! API requests.
+//! The cluster's policy, as the director publishes it for the other tasks.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
-use overlay_control::ApiError;
-use overlay_routing::policy::{PolicyRefusal, PolicyTracker, Rules, SavedPolicy, read_rules};
-use overlay_wire::HostId;
-use overlay_wire::membership::PolicyStatus;
+use overlay_director::{PolicyState, PolicyStatuses};
+use overlay_routing::policy::{PolicyTracker, SavedPolicy, read_rules};
 use overlay_wire::policy::PolicySet;
-use tokio::sync::oneshot;
 
 use crate::process::clock::unix_now;
 use crate::state::settings::Settings;
 
-/// What each host made of the newest policies, and when that was heard first.
-pub(crate) type PolicyStatuses = BTreeMap<HostId, (PolicyStatus, Instant)>;
-
-/// What the director last published.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct PolicyState {
-    /// What is newest, in force, on trial and past.
-    pub(crate) tracker: PolicyTracker,
-    /// The rules in force, where they are the cluster's.
-    pub(crate) rules: Option<Arc<PolicySet>>,
-}
-
-impl PolicyState {
-    /// Takes up what was kept, so that it is in force before the first packet.
-    pub(crate) fn restored(saved: SavedPolicy, now: Instant) -> Self {
+/// Loads the saved policy, so that it is in force before the first packet.
+pub(crate) fn restore_policy(saved: SavedPolicy, now: Instant) -> PolicyState {
         let tracker = PolicyTracker::restore(saved, unix_now(), now);
         // Rules that this release cannot read were refused at once when they came, unless a newer release ran here.
         let in_force = tracker.in_force().and_then(|rules| rules.text.as_deref());
@@ -41,56 +23,12 @@ impl PolicyState {
                 None
             }
         });
-        Self { tracker, rules }
-    }
+        PolicyState { tracker, rules }
 }
 
-/// Where the outcome of a change goes: the revision it made, and its hash.
-pub(crate) type Written = oneshot::Sender<Result<(u64, [u8; 32]), ApiError>>;
-
-/// What is asked of the director about the policy of the whole cluster.
-#[derive(Debug)]
-pub enum PolicyChange {
-    /// Publish rules, on trial for so many seconds or for good.
-    Apply {
-        /// The rules, read already.
-        text: String,
-        /// How long the trial is.
-        trial_secs: Option<u32>,
-        /// The outcome.
-        done: Written,
-    },
-    /// Keep what is on trial.
-    Confirm {
-        /// The outcome.
-        done: Written,
-    },
-    /// Put an earlier revision in force again; 0: no policy for the whole cluster.
-    Rollback {
-        /// Which.
-        revision: u64,
-        /// How long the trial is.
-        trial_secs: Option<u32>,
-        /// The outcome.
-        done: Written,
-    },
-    /// Rules that were to be put in force are, or are not.
-    Tried {
-        /// Which.
-        rules: Rules,
-        /// The same, read.
-        read: Option<Arc<PolicySet>>,
-        /// What became of them.
-        outcome: Result<(), PolicyRefusal>,
-    },
-}
-
-/// The policy of the whole cluster, as the director publishes it.
 #[derive(Debug)]
 pub(crate) struct ClusterPolicy {
-    /// The policy of the whole cluster, and what this host made of it.
     pub(crate) state: ArcSwap<PolicyState>,
-    /// What members, this host included, made of it, and when that was heard first.
     pub(crate) heard: ArcSwap<PolicyStatuses>,
 }
 

@@ -4,21 +4,15 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::SystemTime;
 
+use overlay_director::host_addresses;
 use overlay_config::Config;
 use overlay_forwarder::wireguard::Keys;
 use overlay_plumbing::{self, Masquerade, PlumbingConfig, UnderlayTracking};
 use overlay_routing::identity::IdentityPublic;
-use overlay_wire::{HostId, Mtu, Prefix};
+use overlay_wire::{HostId, Mtu};
 
 /// Length of the TUN's queue, in packets or super-packets.
 const TX_QUEUE_LEN: u32 = 1000;
-
-/// The host's addresses: that of the first prefix of each family.
-#[must_use]
-pub fn host_addresses(prefixes: &[Prefix]) -> Vec<IpAddr> {
-    let first = |ipv4: bool| prefixes.iter().find(|prefix| prefix.is_ipv4() == ipv4).map(Prefix::host_address);
-    [first(true), first(false)].into_iter().flatten().collect()
-}
 
 /// What the plumbing is to make of this configuration.
 pub(crate) fn plumbing_config(config: &Config, mtu: Mtu) -> PlumbingConfig {

@@ -6,5 +6,4 @@ pub mod gossip_view;
 pub mod host_facts;
 pub mod limits;
 pub mod packet_path;
-pub mod peer_table;
 pub mod settings;

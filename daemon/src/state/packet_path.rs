@@ -1,7 +1,7 @@
 //! The control plane's handles to the packet path.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use overlay_dataplane::Conntrack;
@@ -23,14 +23,12 @@ pub struct PacketPath {
     pub(crate) conntrack: Arc<Conntrack>,
     /// The kernel's fast path.
     pub(crate) offloader: Offloader,
-    /// The revision of the tables in force.
-    pub(crate) revision: AtomicU64,
 }
 
 impl PacketPath {
     /// Puts a snapshot in force, for the workers and for the flows in the kernel.
-    pub(crate) fn apply(&self, snapshot: Snapshot) {
-        self.shared.snapshot.store(Arc::new(snapshot));
+    pub(crate) fn apply(&self, snapshot: Arc<Snapshot>) {
+        self.shared.snapshot.store(snapshot);
         self.offloader.revise();
         if self.shared.waits_for_labels.load(Ordering::Relaxed) != 0 {
             self.workers.notify_tables_changed();
@@ -44,15 +42,10 @@ impl PacketPath {
         self.workers.notify_tables_changed();
     }
 
-    /// The next revision of the packet path's tables.
-    pub(crate) fn next_revision(&self) -> u64 {
-        self.revision.fetch_add(1, Ordering::Relaxed) + 1
-    }
-
     /// The revision in force.
     #[must_use]
     pub(crate) fn revision(&self) -> u64 {
-        self.revision.load(Ordering::Relaxed)
+        self.shared.snapshot.load().tables.revision
     }
 
     /// How long ago something at `millis` after the start was.

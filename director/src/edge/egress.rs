@@ -14,7 +14,7 @@ use overlay_wire::kubernetes::Cluster;
 use overlay_wire::kubernetes::policy::{Namespaces, Occupant, PodSet, PolicyTables};
 
 use super::WantedAddresses;
-use crate::kubernetes::OwnPods;
+use crate::gates::OwnPods;
 
 /// Containers, each with the egress addresses that it uses.
 pub(crate) type Sources = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
@@ -62,7 +62,7 @@ impl Rule {
     }
 }
 
-/// Which rules choose each container, by their places.
+/// Which rules choose each container, by their indices.
 #[derive(Debug, Default)]
 pub(crate) struct Choice {
     /// This host's containers. Those whose labels are not known yet are left out.
@@ -88,15 +88,15 @@ impl Choice {
                 Some(is_in_namespace && set.pods.matches(&pod.labels))
             }
         };
-        let places = |address: &IpAddr, has: &Labels| {
-            let mut places = Vec::new();
-            for (place, rule) in rules.iter().enumerate().filter(|(_, it)| address_for(&it.exit, *address).is_some()) {
-                places.extend(chooses(rule, address, has)?.then_some(place));
+        let indices = |address: &IpAddr, has: &Labels| {
+            let mut indices = Vec::new();
+            for (index, rule) in rules.iter().enumerate().filter(|(_, it)| address_for(&it.exit, *address).is_some()) {
+                indices.extend(chooses(rule, address, has)?.then_some(index));
             }
-            Some((*address, places))
+            Some((*address, indices))
         };
         let known = labels.known.iter().filter(|(address, _)| !rules.is_empty() && !labels.awaited.contains(address));
-        Self { own: known.filter_map(|(address, has)| places(address, has)).collect(), others: BTreeMap::new() }
+        Self { own: known.filter_map(|(address, has)| indices(address, has)).collect(), others: BTreeMap::new() }
     }
 
     /// Adds a container of another host, for those of its rules that name this host.
@@ -104,33 +104,33 @@ impl Choice {
         &mut self,
         rules: &[Rule],
         this_host: &str,
-        (container, uses): (IpAddr, &BTreeSet<IpAddr>),
+        container: IpAddr, uses: &BTreeSet<IpAddr>,
     ) {
         let is_meant = |rule: &Rule| {
             rule.usable.iter().any(|address| uses.contains(address)) && rule.gateways().iter().any(|it| it == this_host)
         };
-        let places: Vec<usize> = (0..rules.len()).filter(|place| is_meant(&rules[*place])).collect();
-        if !places.is_empty() {
-            self.others.insert(container, places);
+        let indices: Vec<usize> = (0..rules.len()).filter(|index| is_meant(&rules[*index])).collect();
+        if !indices.is_empty() {
+            self.others.insert(container, indices);
         }
     }
 
-    /// What gateways have to know about this host's containers.
+    /// This host's containers with their egress addresses, for the gateways.
     pub(crate) fn sources(&self, rules: &[Rule]) -> Sources {
-        let uses = |container: &IpAddr, places: &[usize]| {
-            let addresses = places.iter().flat_map(|place| &rules[*place].usable).copied();
+        let uses = |container: &IpAddr, indices: &[usize]| {
+            let addresses = indices.iter().flat_map(|index| &rules[*index].usable).copied();
             addresses.filter(|address| address.is_ipv4() == container.is_ipv4()).collect::<BTreeSet<_>>()
         };
-        self.own.iter().map(|(it, places)| (*it, uses(it, places))).filter(|(_, uses)| !uses.is_empty()).collect()
+        self.own.iter().map(|(it, indices)| (*it, uses(it, indices))).filter(|(_, uses)| !uses.is_empty()).collect()
     }
 
     /// The rules as `overlayctl` shows them.
     pub(crate) fn infos(&self, rules: &[Rule]) -> Vec<EgressInfo> {
-        let info = |(place, rule): (usize, &Rule)| EgressInfo {
+        let info = |(index, rule): (usize, &Rule)| EgressInfo {
             name: rule.name.to_string(),
             labels: if let Chooser::Labels(labels) = &rule.chooser { Some(labels.clone()) } else { None },
             exit: Exit::clone(&rule.exit),
-            chosen: self.own.iter().filter(|(_, places)| places.contains(&place)).map(|(it, _)| *it).collect(),
+            chosen: self.own.iter().filter(|(_, indices)| indices.contains(&index)).map(|(it, _)| *it).collect(),
         };
         rules.iter().enumerate().map(info).collect()
     }
@@ -142,20 +142,20 @@ pub(crate) fn table(
     choice: &Choice,
     gateway: impl Fn(IpAddr, IpAddr, &Exit) -> Gateway,
 ) -> EgressTable {
-    let ways = |container: IpAddr, places: &[usize]| {
+    let ways = |container: IpAddr, indices: &[usize]| {
         let way = |rule: &Rule| {
             let address = address_for(&rule.exit, container)?;
             let gateway =
                 if rule.usable.contains(&address) { gateway(container, address, &rule.exit) } else { Gateway::Missing };
             Some(WayOut { rule: Arc::clone(&rule.name), exit: Arc::clone(&rule.exit), address, gateway })
         };
-        places.iter().filter_map(|place| way(&rules[*place])).collect::<Vec<_>>()
+        indices.iter().filter_map(|index| way(&rules[*index])).collect::<Vec<_>>()
     };
-    let own = choice.own.iter().map(|(it, places)| (*it, ways(*it, places)));
-    let others = choice.others.iter().map(|(it, places)| {
-        (*it, ways(*it, places).into_iter().filter(|way| way.gateway == Gateway::Here).collect::<Vec<_>>())
+    let own = choice.own.iter().map(|(it, indices)| (*it, ways(*it, indices)));
+    let others = choice.others.iter().map(|(it, indices)| {
+        (*it, ways(*it, indices).into_iter().filter(|way| way.gateway == Gateway::Here).collect::<Vec<_>>())
     });
-    let unchosen = choice.own.iter().filter(|(_, places)| places.is_empty()).map(|(it, _)| *it);
+    let unchosen = choice.own.iter().filter(|(_, indices)| indices.is_empty()).map(|(it, _)| *it);
     EgressTable {
         chosen: own.chain(others).filter(|(_, ways)| !ways.is_empty()).collect(),
         unchosen: (!rules.is_empty()).then(|| unchosen.collect()),
@@ -167,9 +167,9 @@ pub(crate) fn table(
 /// The kernel's translations for the rules that name this host as a gateway.
 pub(crate) fn kernel_rules(rules: &[Rule], choice: &Choice, this_host: &str) -> Vec<Translation> {
     let mut translations = Vec::new();
-    for (place, rule) in rules.iter().enumerate().filter(|(_, it)| it.gateways().iter().any(|it| it == this_host)) {
+    for (index, rule) in rules.iter().enumerate().filter(|(_, it)| it.gateways().iter().any(|it| it == this_host)) {
         for address in &rule.usable {
-            let chosen = choice.own.iter().chain(&choice.others).filter(|(_, places)| places.contains(&place));
+            let chosen = choice.own.iter().chain(&choice.others).filter(|(_, indices)| indices.contains(&index));
             let sources = chosen.map(|(it, _)| *it).filter(|it| it.is_ipv4() == address.is_ipv4()).collect();
             translations.push(Translation { address: *address, exit: Arc::clone(&rule.exit), sources });
         }

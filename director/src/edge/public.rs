@@ -42,11 +42,11 @@ impl PublicPorts {
     }
 
     /// The ports for these definitions and services. It notes in `wanted` where an address lacks an instance.
-    /// The `blocked` addresses get no ports, so that the machines that use them stay within reach.
+    /// Blocked addresses get no ports, so that the machines that use them stay within reach.
     pub(crate) fn next(
         &self,
-        (definitions, services): (&[(String, EdgeDefinition)], &ServiceTable),
-        (wanted, blocked): (&mut WantedAddresses, &BTreeSet<IpAddr>),
+        definitions: &[(String, EdgeDefinition)], services: &ServiceTable,
+        wanted: &mut WantedAddresses,
         is_own_container: impl Fn(IpAddr) -> bool,
     ) -> Self {
         let mut next = Self::default();
@@ -63,11 +63,12 @@ impl PublicPorts {
             let is_local = *traffic == TrafficPolicy::Local;
             let serves = |backend: &Backend| !is_local || is_own_container(backend.address.ip());
             for address in addresses {
-                let is_its = wanted.belongs_to(*address, Purpose::Public, name);
+                let is_blocked = wanted.blocked.contains(address);
+let is_its = wanted.belongs_to(*address, Purpose::Public, name);
                 let Some(wanted) = wanted.usable.get_mut(address).filter(|_| is_its) else { continue };
                 let ports = by_service.get(name.as_str()).into_iter().flatten();
                 let ports: Vec<_> = ports.filter(|port| port.vip.is_ipv4() == address.is_ipv4()).collect();
-                for port in ports.iter().filter(|_| !blocked.contains(address)) {
+                for port in ports.iter().filter(|_| !is_blocked) {
                     let at = SocketAddr::new(*address, port.vip.port());
                     let first = *taken.entry((at, port.protocol)).or_insert(name);
                     if first != name {

@@ -13,10 +13,11 @@ use overlay_wire::edge::Purpose;
 use overlay_wire::gossip::body::FEATURE_EDGE;
 
 use super::wanted::Wanted;
-use super::{Outcome, Outcomes, WantedAddresses};
+use super::Plan;
+use crate::elections::{Outcome, Outcomes};
 
 /// How long an address may be without an announcer before that is a problem. An election takes less.
-const PATIENCE: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The most standbys, and the most problems, that are shown.
 const MAX_STANDBYS: usize = 3;
 const MAX_PROBLEMS: usize = 8;
@@ -32,11 +33,11 @@ impl Reporting {
     /// The addresses as this host sees them, and their problems.
     pub(crate) fn report(
         &mut self,
-        (wanted, outcomes): (&WantedAddresses, &Outcomes),
-        placements: &BTreeMap<IpAddr, Placement>,
+        plan: &Plan, outcomes: &Outcomes,
         name_of: impl Fn(HostId) -> String,
         now: Instant,
     ) -> (Vec<EdgeAddress>, Vec<Problem>) {
+let Plan { wanted, placements, .. } = plan;
         let (before, mut problems) = (std::mem::take(&mut self.vacant_since), wanted.problems.clone());
         let (doubled, mut addresses) = (std::mem::take(&mut self.doubled_since), Vec::new());
         for (address, wanted) in &wanted.usable {
@@ -46,7 +47,7 @@ impl Reporting {
                 let since = *self.vacant_since.entry(*address).or_insert(before.get(address).copied().unwrap_or(now));
                 let problem = vacancy(*address, wanted, placement, &note);
                 note.clone_from(&problem.why);
-                let is_lasting = !wanted.is_unserved && now.saturating_duration_since(since) >= PATIENCE;
+                let is_lasting = !wanted.is_unserved && now.saturating_duration_since(since) >= GRACE_PERIOD;
                 if (is_lasting || placement.blocked_by.is_some()) && problems.len() < MAX_PROBLEMS {
                     problems.push(problem);
                 }
@@ -55,7 +56,7 @@ impl Reporting {
             }
             if let Some(both) = placement.announcer.zip(placement.rival) {
                 let since = *self.doubled_since.entry(*address).or_insert(doubled.get(address).copied().unwrap_or(now));
-                if now.saturating_duration_since(since) >= PATIENCE && problems.len() < MAX_PROBLEMS {
+                if now.saturating_duration_since(since) >= GRACE_PERIOD && problems.len() < MAX_PROBLEMS {
                     problems.push(split(*address, [both.0, both.1].map(&name_of)));
                 }
             }

@@ -1,6 +1,6 @@
 //! Which edge addresses there are, from Kubernetes' tables and from definitions, and whether this host may announce each.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay_control::ProblemCode;
@@ -53,14 +53,15 @@ impl Wanted {
 }
 
 /// The hosts that two lists both allow; `None` if there is none. An empty list allows all.
-pub(crate) fn common_hosts(one: &[String], other: &[String]) -> Option<Vec<String>> {
+#[must_use]
+pub fn common_hosts(one: &[String], other: &[String]) -> Option<Vec<String>> {
     if one.is_empty() || other.is_empty() {
         return Some([one, other].concat());
     }
     Some(one.iter().filter(|host| other.contains(host)).cloned().collect::<Vec<_>>()).filter(|both| !both.is_empty())
 }
 
-/// What makes an address unusable, or this host no candidate.
+/// The facts that make an address unusable, or this host no candidate.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Surroundings<'a> {
     /// This host's name.
@@ -75,6 +76,8 @@ pub(crate) struct Surroundings<'a> {
 pub(crate) struct WantedAddresses {
     pub(crate) usable: BTreeMap<IpAddr, Wanted>,
     pub(crate) problems: Vec<Problem>,
+    /// The addresses that machines outside the cluster use.
+    pub(crate) blocked: BTreeSet<IpAddr>,
 }
 
 impl WantedAddresses {

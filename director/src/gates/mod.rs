@@ -3,46 +3,43 @@
 //! Pods come and go all the time, so their changes swap only the gates of the snapshot. The revision moves, and live flows are
 //! checked again, only if a decision can have changed.
 
+mod pods;
+
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use overlay_config::Config;
 use overlay_dataplane::policy::gates::{GateBuilder, Gates, LearnedNames, Policies};
 use overlay_dataplane::{HostPolicy, Published};
-use overlay_forwarder::snapshot::Snapshot;
-use overlay_plumbing::Openings;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_routing::gossip::GossipEvent;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::{Gate, Occupant};
-use tokio::sync::oneshot;
 
-use super::Director;
-use crate::kubernetes::{KubernetesState, OwnPods, Roster, local_pods};
-use crate::state::gossip_view::HostKind;
+pub(crate) use self::pods::{OwnPods, Roster, SavedRoster};
+use crate::turn::Turn;
+use crate::{Census, HostKind, NodePolicies, Step, host_addresses};
 
 /// How long news of other nodes' pods is gathered while no policy needs it. The flow history and `trace` still read it.
 const GATHER: Duration = Duration::from_millis(250);
 
-/// What the director keeps about network policies.
 #[derive(Debug, Default)]
-pub(crate) struct GateDriver {
+pub(crate) struct PodGates {
     builder: GateBuilder,
-    roster: Roster,
+    pub(crate) roster: Roster,
     /// The gates in the snapshot, with what they were built from.
     built: Option<(Arc<Gates>, Basis)>,
     /// Whether gossip knows other pods than the gates do.
     remote_pods: RemotePods,
-    /// When gathered news is due.
-    gathered_until: Option<Instant>,
+    /// Whether a decision can have changed since the last snapshot.
+    pub(crate) has_new_decisions: bool,
     kernel: KernelPart,
-    /// The requests that wait for the next swap.
-    waiting: Vec<oneshot::Sender<Option<u64>>>,
+    census: Census,
 }
 
-/// What gates are built from, apart from the pods of other nodes.
+/// The sources of gates, apart from the pods of other nodes.
 #[derive(Debug)]
 struct Basis {
     policies: Arc<Policies>,
@@ -62,11 +59,10 @@ struct KernelPart {
 
 /// Where pods can address this node.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct WaysIn {
-    /// Its addresses.
-    pub(crate) addresses: Vec<IpAddr>,
+struct WaysIn {
+    addresses: Vec<IpAddr>,
     /// Its hostPorts.
-    pub(crate) published: Published,
+    published: Published,
 }
 
 /// How new gates differ from those before.
@@ -119,180 +115,110 @@ enum RemotePods {
     Changed,
 }
 
-impl GateDriver {
-    /// A driver whose gates look up domain names in `names`.
+impl PodGates {
+    /// Gates that look up domain names in `names`.
     pub(crate) fn new(names: Arc<dyn LearnedNames>) -> Self {
         Self { builder: GateBuilder::new(names), ..Self::default() }
     }
 
     /// The gates for the snapshot.
-    pub(super) fn current(&self) -> Option<Arc<Gates>> {
+    pub(crate) fn current(&self) -> Option<Arc<Gates>> {
         self.built.as_ref().map(|(gates, _)| Arc::clone(gates))
     }
 
     /// Whether the node at the other end of a flow needs the labels of the pod that opens it.
-    pub(super) fn introduces(&self) -> bool {
+    pub(crate) fn introduces(&self) -> bool {
         self.basis().is_some_and(|basis| basis.policies.needs_counterparts(Gate::Ingress))
     }
 
-    /// Who has this node's addresses, if it has gates.
-    pub(super) fn own_pods(&self) -> Option<&OwnPods> {
+    /// The occupants of this node's addresses, if it has gates.
+    pub(crate) fn own_pods(&self) -> Option<&OwnPods> {
         self.basis().map(|basis| &basis.own)
-    }
-
-    /// When gathered news is due.
-    pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.gathered_until
-    }
-
-    /// Returns whether the gates are to be built now.
-    pub(super) fn handle_timeout(&mut self, now: Instant) -> bool {
-        self.gathered_until.take_if(|due| *due <= now).is_some()
     }
 
     fn basis(&self) -> Option<&Basis> {
         self.built.as_ref().map(|(_, basis)| basis)
     }
-}
 
-impl Director {
-    /// Notes that the pods of other nodes have changed.
-    pub(super) fn gate_event(&mut self, event: &GossipEvent, now: Instant) {
-        if !matches!(event, GossipEvent::PodsChanged) {
-            return;
-        }
-        self.gates.remote_pods = RemotePods::Changed;
-        if self.gates.basis().is_some_and(Basis::needs_remote_pods) {
-            self.stale.outdated.gates = true;
-        } else {
-            self.gates.gathered_until.get_or_insert(now + GATHER);
-        }
-    }
-
-    /// Asks other nodes which pods have these addresses.
-    pub(super) fn want_pods(&mut self, addresses: &[IpAddr]) {
-        if self.gates.built.is_some() {
-            self.gossip.ask_pods(addresses, Instant::now());
-            self.transmit();
-        }
-    }
-
-    /// Puts the compiled policies in force as soon as the budget for rebuilds allows, and replies then.
-    pub(super) fn request_gates(&mut self, done: oneshot::Sender<Option<u64>>) {
-        self.gates.waiting.push(done);
-        self.stale.outdated.gates = true;
-        self.drain_in_time();
-    }
-
-    /// Replies to the requests whose policies are in the snapshot.
-    pub(super) fn answer_gate_requests(&mut self) {
-        if !self.stale.outdated.gates {
-            let given = self.host_policy_taken.then_some(self.host_policies_given);
-            for done in self.gates.waiting.drain(..) {
-                // The request may have timed out.
-                let _ = done.send(given);
+    pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) {
+        if matches!(event, GossipEvent::PodsChanged) {
+            self.remote_pods = RemotePods::Changed;
+            if self.basis().is_some_and(Basis::needs_remote_pods) {
+                turn.agenda.defer(Step::Gates);
+            } else {
+                turn.agenda.mark_at(Step::Gates, turn.now + GATHER);
             }
         }
     }
 
-    /// Replaces the gates of the snapshot and of the kernel, and nothing else.
-    pub(super) fn swap_gates(&mut self) {
-        let difference = self.build_gates();
-        if difference == Difference::None {
-            return;
-        }
-        let path = &self.parts.packet_path;
-        let mut snapshot = Snapshot::clone(&path.shared.snapshot.load());
-        snapshot.tables.policy = snapshot.tables.policy.with_gates(self.gates.current());
-        if difference == Difference::Decisions {
-            snapshot.tables.revision = path.next_revision();
-        }
-        path.apply(snapshot);
-        // Without a desired state, the plumbing was behind and a rebuild is on its way.
-        if let Some(desired) = self.desired.as_ref().filter(|_| self.gates.kernel.gated.is_none()) {
-            let routes = desired.routes.clone();
-            let policy = self.gated_host_policy(self.gates.kernel.rules.clone());
-            self.apply_to_host(routes, policy);
-        }
-    }
-
-    /// Brings the gates up to date for a snapshot that is built whole.
-    pub(super) fn refresh_gates(&mut self) {
-        self.build_gates();
-    }
-
     /// Adds the gates to the rules in force, and remembers the result.
-    pub(super) fn gated_host_policy(&mut self, rules: HostPolicy) -> HostPolicy {
-        let (ways, gates) = (self.ways_in(), self.gates.current());
-        let kernel = &mut self.gates.kernel;
-        if (&kernel.rules, &kernel.ways) != (&rules, &ways) {
-            *kernel = KernelPart { rules, ways, gated: None };
+    pub(crate) fn gated_host_policy(&mut self, turn: &Turn<'_>, rules: &HostPolicy) -> &HostPolicy {
+        let (ways, gates, kernel) = (ways_in(turn), self.current(), &mut self.kernel);
+        if (&kernel.rules, &kernel.ways) != (rules, &ways) {
+            *kernel = KernelPart { rules: rules.clone(), ways, gated: None };
         }
-        let compute = || behind_gates(kernel.rules.clone(), gates.as_deref(), &kernel.ways);
-        kernel.gated.get_or_insert_with(compute).clone()
+        kernel.gated.get_or_insert_with(|| behind_gates(rules.clone(), gates.as_deref(), &kernel.ways))
     }
 
     /// Adds the gates to rules that are only tried.
-    pub(super) fn behind_current_gates(&self, rules: HostPolicy) -> HostPolicy {
-        behind_gates(rules, self.gates.current().as_deref(), &self.ways_in())
+    pub(crate) fn added_to(&self, turn: &Turn<'_>, rules: HostPolicy) -> HostPolicy {
+        behind_gates(rules, self.current().as_deref(), &ways_in(turn))
     }
 
-    fn ways_in(&self) -> WaysIn {
-        let Openings { published, mut addresses, .. } = self.parts.plumbing.openings().borrow().clone();
-        addresses.extend(&self.parts.host_facts.addresses);
-        WaysIn { addresses, published }
+    pub(crate) fn build(&mut self, turn: &mut Turn<'_>) {
+        let difference = self.update(turn);
+        self.has_new_decisions |= difference == Difference::Decisions;
+        turn.agenda.mark_if(difference != Difference::None, Step::Snapshot);
+        turn.agenda.mark_if(self.kernel.gated.is_none(), Step::Plumbing);
+        turn.agenda.mark(&[Step::Edge]);
+        turn.out.census = Some(self.census.clone());
     }
 
-    fn build_gates(&mut self) -> Difference {
-        let policies = self.parts.kubernetes.policies.borrow().clone();
-        let learned = &self.parts.packet_path.shared.learned;
-        learned.set_pods(local_pods(&self.labels_published));
-        learned.set_policies(&policies.compiled);
-        let is_node = HostKind::in_gossip(&self.gossip) == HostKind::Node;
-        let own = is_node.then(|| self.gates.roster.join(&self.labels_published, &policies));
+    fn update(&mut self, turn: &mut Turn<'_>) -> Difference {
+        let policies = &turn.inputs.policies;
+        let is_node = HostKind::in_gossip(turn.gossip) == HostKind::Node;
+        let own = is_node.then(|| self.roster.join(&turn.inputs.labels, policies));
         if let Some(own) = &own {
-            self.publish_pods(own);
+            self.publish_pods(turn, own);
         }
-        let basis = own.filter(|own| own.need_gates(&policies)).map(|own| Basis {
+        let basis = own.filter(|own| own.need_gates(policies)).map(|own| Basis {
             policies: Arc::clone(&policies.compiled),
             own,
-            own_prefixes: self.parts.settings.config.load().node.prefixes.clone(),
-            node_prefixes: self.gossip.node_prefixes(),
+            own_prefixes: turn.facts.config.node.prefixes.clone(),
+            node_prefixes: turn.gossip.node_prefixes(),
         });
-        self.gates.gathered_until = None;
-        let remote = std::mem::take(&mut self.gates.remote_pods);
-        let difference = difference(self.gates.basis(), basis.as_ref(), remote);
+        let remote = std::mem::take(&mut self.remote_pods);
+        let difference = difference(self.basis(), basis.as_ref(), remote);
         if difference == Difference::None {
             return difference;
         }
-        if !self.gates.basis().zip(basis.as_ref()).is_some_and(|(old, new)| old.is_same_here(new)) {
-            self.gates.kernel.gated = None;
+        if !self.basis().zip(basis.as_ref()).is_some_and(|(old, new)| old.is_same_here(new)) {
+            self.kernel.gated = None;
         }
         let mut counts = (0, 0);
-        self.gates.built = basis.map(|basis| {
+        self.built = basis.map(|basis| {
             let mut population = basis.own.population(&basis.own_prefixes);
             population.node_prefixes.clone_from(&basis.node_prefixes);
             let is_remote = |address: IpAddr| !basis.own_prefixes.iter().any(|own| own.contains(address));
-            let remote = self.gossip.pods().filter(|(address, _)| is_remote(*address));
+            let remote = turn.gossip.pods().filter(|(address, _)| is_remote(*address));
             population.occupants.extend(remote.map(|(address, occupant)| (address, occupant.clone())));
             let (own, remote) = population.occupants.split_at(basis.own.occupants.len());
             counts = (pod_count(own), pod_count(remote));
-            (Arc::new(self.gates.builder.build(&basis.policies, &population)), basis)
+            (Arc::new(self.builder.build(&basis.policies, &population)), basis)
         });
-        let mut census = self.parts.kubernetes.census.lock();
-        (census.own, census.remote) = counts;
+(self.census.own, self.census.remote) = counts;
         difference
     }
 
     /// Lets other nodes ask for this node's pods, and records which pods cannot be served.
-    fn publish_pods(&mut self, own: &OwnPods) {
-        let now = Instant::now();
-        let too_large = self.gossip.publish_pods(&own.occupants, now);
+    fn publish_pods(&mut self, turn: &mut Turn<'_>, own: &OwnPods) {
+ let now = turn.now;
+        let too_large = turn.gossip.publish_pods(&own.occupants, now);
         let name = |address| match own.occupants.get(address)? {
             Occupant::Pod(pod) => Some(format!("{}/{}", pod.namespace, pod.name)),
             Occupant::Other => None,
         };
-        let mut census = self.parts.kubernetes.census.lock();
+        let census = &mut self.census;
         census.too_large = too_large.iter().filter_map(name).collect::<BTreeSet<_>>().into_iter().collect();
         let since = |name: &String| (name.clone(), census.awaited.get(name).copied().unwrap_or(now));
         census.awaited = own.awaited_names.iter().map(since).collect();
@@ -308,16 +234,23 @@ fn pod_count(occupants: &[(IpAddr, Occupant)]) -> usize {
     names.collect::<HashSet<_>>().len()
 }
 
-/// The gates of a node that has just started, for the kernel's first table.
-pub(crate) fn first_gates(config: &Config, leases: &OwnLabels, state: &KubernetesState) -> Option<Gates> {
-    let policies = state.policies.borrow().clone();
-    let own = Roster::default().join(leases, &policies);
-    own.need_gates(&policies)
-        .then(|| GateBuilder::default().build(&policies.compiled, &own.population(&config.node.prefixes)))
+fn ways_in(turn: &Turn<'_>) -> WaysIn {
+    let openings = &turn.inputs.openings;
+    WaysIn { addresses: [&openings.addresses[..], &turn.facts.addresses].concat(), published: openings.published.clone() }
+}
+
+/// Adds the gates of a node that has just started to the kernel's first policy.
+#[must_use]
+pub fn with_first_gates(rules: HostPolicy, config: &Config, leases: &OwnLabels, policies: &NodePolicies) -> HostPolicy {
+    let own = Roster::default().join(leases, policies);
+    let build = || GateBuilder::default().build(&policies.compiled, &own.population(&config.node.prefixes));
+    // The plumbing finds the other ways, which stay closed to restricted pods until the director begins.
+    let ways = WaysIn { addresses: host_addresses(&config.node.prefixes), ..WaysIn::default() };
+    behind_gates(rules, own.need_gates(policies).then(build).as_ref(), &ways)
 }
 
 /// Adds the gates of this node's pods to the policy between containers and this host.
-pub(crate) fn behind_gates(rules: HostPolicy, gates: Option<&Gates>, ways: &WaysIn) -> HostPolicy {
+fn behind_gates(rules: HostPolicy, gates: Option<&Gates>, ways: &WaysIn) -> HostPolicy {
     match gates {
         Some(gates) => rules.with_gates(gates, &ways.addresses).with_host_ports(gates, &ways.published),
         None => rules,

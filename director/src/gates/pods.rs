@@ -9,9 +9,9 @@ use overlay_plumbing::lease::OwnLabels;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::{Occupant, Pod};
 
-use super::NodePolicies;
+use crate::NodePolicies;
 
-/// Who has this node's addresses.
+/// The occupants of this node's addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct OwnPods {
     /// The addresses whose occupants are known.
@@ -46,7 +46,17 @@ pub(crate) struct Roster {
     pods: BTreeMap<u64, (String, Arc<Pod>)>,
 }
 
+pub(crate) type SavedRoster = Vec<(u64, String, Pod)>;
+
 impl Roster {
+    pub(crate) fn save(&self) -> SavedRoster {
+        self.pods.iter().map(|(lease, (uid, pod))| (*lease, uid.clone(), Pod::clone(pod))).collect()
+    }
+
+    pub(crate) fn load(saved: SavedRoster) -> Self {
+        Self { pods: saved.into_iter().map(|(lease, uid, pod)| (lease, (uid, Arc::new(pod)))).collect() }
+    }
+
     /// Says who has the addresses of these leases.
     pub(crate) fn join(&mut self, leases: &OwnLabels, policies: &NodePolicies) -> OwnPods {
         let mut before = std::mem::take(&mut self.pods);

@@ -39,7 +39,8 @@ impl ThisNode<'_> {
 /// Service, or the port that carries the overlay.
 pub(super) fn entrances<'a>(
     external: &'a External,
-    (cluster_ip, port): (IpAddr, &Port),
+    cluster_ip: IpAddr,
+    port: &Port,
     node: ThisNode<'_>,
     service_ranges: &[Prefix],
 ) -> Vec<(Entrance, Option<&'a [Prefix]>)> {

@@ -126,7 +126,7 @@ impl Builder<'_> {
             self.add(vip, port, Clients::Gateway, &targets(TrafficPolicy::Cluster));
         }
         let Some(external) = &service.external else { return };
-        let entrances = external::entrances(external, (vip.ip(), port), node, tables.service_ranges());
+        let entrances = external::entrances(external, vip.ip(), port, node, tables.service_ranges());
         if entrances.is_empty() {
             return;
         }

@@ -1,87 +1,71 @@
-//! Building the packet path's snapshot from configuration and gossip: peers, tunnels, encapsulations, owners, policy.
+//! Builds the snapshot's peers and owners from configuration and gossip: tunnels, encapsulations, sizes, and the table of prefixes.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_config::{Config, ForeignKind, ForeignPeer};
-use overlay_dataplane::policy::{HostResolver, Node};
 use overlay_dataplane::probing::{ProbedPath, Runs};
-use overlay_dataplane::{HostPolicy, LocalAddresses, PeerInfo, Route, Served, Tables};
-use overlay_forwarder::netlink::has_ipsec_policies;
+use overlay_dataplane::{LocalAddresses, PeerInfo, Route, Tables};
 use overlay_forwarder::peers::{Peer, PeerKind, PeerState, TunnelSettings};
 use overlay_forwarder::probe::ProbeState;
 use overlay_forwarder::sizes;
 use overlay_forwarder::snapshot::{GreOptions, PathPeer, Sending, Snapshot};
 use overlay_forwarder::underlay::Destination;
-use overlay_forwarder::underlay::route::{UnderlayRoute, interface_to, route_to};
-use overlay_forwarder::wireguard::{Tunnel, is_low_order};
-use overlay_plumbing::lease::OwnLabels;
+use overlay_forwarder::underlay::route::UnderlayRoute;
+use overlay_forwarder::wireguard::is_low_order;
+use overlay_plumbing::LearnedRoutes;
 use overlay_plumbing::protected::ProtectedNetworks;
-use overlay_plumbing::{LearnedRoutes, Openings};
 use overlay_routing::fib::Fib;
 use overlay_routing::gossip::MemberView;
-use overlay_routing::identities::{HostLabels, Identities};
-use overlay_routing::networks::{Announcement, Networks};
 use overlay_routing::ownership::Owner;
 use overlay_routing::peering::{KeyHolders, Negotiation, PlainRules, Underlay};
-use overlay_routing::rib::{LocalClaims, Rib, RibInput};
-use overlay_services::Catalogue;
+use overlay_routing::rib::Rib;
+use overlay_wire::gossip::PlainStatus;
 use overlay_wire::gossip::body::FEATURE_UNFINISHED_UDP;
-use overlay_wire::gossip::{NetworkEntry, PlainStatus};
-use overlay_wire::policy::{Action, PolicySet, Protocol, Selector};
-use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex, Prefix};
+use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex};
 
-use crate::director::{DirectorParts, flannel};
-use crate::state::gossip_view::{Gateways, HostKind, announced_in_use};
-use crate::state::peer_table::PeerTable;
+use super::flannel;
+use crate::inputs::Facts;
+use crate::kubernetes::Kubernetes;
+use crate::turn::Turn;
+use crate::view::announced_in_use;
+use crate::{Host, Outputs, PeerTable};
 
 /// MTU assumed while a peer's address is not known.
 const ASSUMED_MTU: u16 = 1500;
 
 /// A member together with its configuration and keys.
-#[derive(Debug)]
-pub struct MemberInput<'a> {
-    /// What gossip says.
-    pub view: &'a MemberView,
+pub(super) struct MemberInput<'a> {
+    pub(super) view: &'a MemberView,
     /// The own address that gossip sends to it from, where that is not the kernel's choice.
-    pub source: Option<IpAddr>,
+    pub(super) source: Option<IpAddr>,
     /// The encapsulation that the configuration asks for with it, where it names one.
-    pub encapsulation: Option<Encapsulation>,
-    /// GRE key shared with it, and the previous one.
-    pub gre: Option<(u32, Option<u32>)>,
+    pub(super) encapsulation: Option<Encapsulation>,
+    /// The GRE key shared with it, and the previous one.
+    pub(super) gre: Option<(u32, Option<u32>)>,
 }
 
-/// The snapshot, and what gossip must be told.
-#[derive(Debug)]
-pub struct Rebuilt {
-    /// For the packet path.
-    pub snapshot: Snapshot,
-    /// What we accept from each member.
-    pub plain: BTreeMap<HostId, PlainStatus>,
-    /// Prefixes owned by others and the underlay addresses inside them, for the kernel's routes.
-    pub learned: LearnedRoutes,
-    /// What the kernel is to let pass between this host and its containers.
-    pub host_policy: HostPolicy,
-    /// What the tables of Kubernetes said about a move from flannel.
-    pub listed_unmoved: Option<Vec<Prefix>>,
+pub(super) struct Built {
+    /// The snapshot without its filter.
+    pub(super) snapshot: Snapshot,
+    /// The plain packets that this host accepts from each member.
+    pub(super) plain: BTreeMap<HostId, PlainStatus>,
+    pub(super) learned: LearnedRoutes,
+    /// The overlay addresses of all hosts.
+    pub(super) hosts: Vec<IpAddr>,
 }
 
-/// Builds everything anew. Tunnels are kept unless the peer's key changed.
-#[must_use]
-pub(crate) fn rebuild(
-    parts: &DirectorParts,
-    config: &Config,
-    members: &[MemberInput<'_>],
-    known: Known<'_>,
-) -> Rebuilt {
-    let has_kernel_tunnels = !parts.host_facts.kernel_tunnels.is_empty();
+/// Builds all peers again. Tunnels are kept unless the peer's key changed.
+pub(super) fn build(turn: &mut Turn<'_>, members: &[MemberInput<'_>], kubernetes: &Kubernetes) -> Built {
+    let (facts, host, rib) = (turn.facts, turn.host, turn.gossip.rib());
+    let (config, has_kernel_tunnels) = (&*facts.config, facts.has_kernel_tunnels);
     let underlay = Underlay { trusted: &config.overlay.trusted_underlay, has_kernel_tunnels };
     let validated_sources = members.iter().filter_map(|member| member.view.validated_source);
     let mut builder = Builder {
-        parts,
+facts, host, out: turn.out,
         config,
-        holders: key_holders(&parts.peer_table, config, members),
+        holders: key_holders(host.peers(), config, members),
         plain_rules: PlainRules::new(underlay, validated_sources.map(|source| source.ip())),
         paths: HashMap::new(),
         infos: HashMap::new(),
@@ -90,33 +74,16 @@ pub(crate) fn rebuild(
         owners: HashMap::new(),
         hosts: Vec::new(),
         // The kernel encrypts what leaves a raw socket, and not what a program redirects.
-        may_redirect: config.overlay.offload && config.may_send_plain() && !has_ipsec_policies(),
-        untested: sending_where_untested(&parts.peer_table, members),
+        may_redirect: config.overlay.offload && config.may_send_plain() && !host.has_ipsec_policies(),
+        untested: sending_where_untested(host.peers(), members),
     };
     for member in members {
         builder.member(member);
     }
-    for (place, foreign) in config.peers.iter().enumerate() {
-        builder.foreign(place as u32, foreign);
+    for (index, foreign) in config.peers.iter().enumerate() {
+        builder.foreign(index as u32, foreign);
     }
-    builder.finish(known, members)
-}
-
-/// What gossip knows of the overlay's addresses.
-#[derive(Debug, Clone, Copy)]
-pub struct Known<'a> {
-    /// Whose they are.
-    pub rib: &'a Rib,
-    /// Which networks they are in.
-    pub networks: &'a Networks,
-    /// Which labels they carry.
-    pub identities: &'a Identities,
-    /// Which services they belong to.
-    pub services: &'a Catalogue,
-    /// Whether this host is a Kubernetes node.
-    pub kind: HostKind,
-    /// Who translates the addresses of Kubernetes Services.
-    pub gateways: &'a Gateways,
+    builder.finish(&rib, kubernetes, members)
 }
 
 /// Decides who holds each WireGuard key, given the tunnels that exist now.
@@ -125,21 +92,21 @@ fn key_holders<'a>(peer_table: &PeerTable, config: &'a Config, members: &[Member
         ForeignKind::Wireguard { public_key, .. } => Some((peer.name.as_str(), public_key.0)),
         ForeignKind::Gre { .. } | ForeignKind::Ipip { .. } => None,
     });
-    let tunnel_key = |host| peer_table.find_peer(&PeerKind::Member(host)).and_then(|peer| peer.state.lock().public_key);
+    let tunnel_key = |host| peer_table.member(host).and_then(|peer| peer.state.lock().public_key);
     KeyHolders::new(foreign, members.iter().map(|member| (member.view, tunnel_key(member.view.host))))
 }
 
 /// Runs are spoiled by this host's kernel or card, so paths that were not probed go by the majority of those that were. One member
 /// cannot outvote the others.
 fn sending_where_untested(peer_table: &PeerTable, members: &[MemberInput<'_>]) -> Sending {
-    let peers = members.iter().filter_map(|member| peer_table.find_peer(&PeerKind::Member(member.view.host)));
+    let peers = members.iter().filter_map(|member| peer_table.member(member.view.host));
     let found: Vec<Runs> = peers.map(|peer| peer.probes.lock().path.findings().runs).collect();
     let count = |runs: Runs| found.iter().filter(|found| **found == runs).count();
     if count(Runs::Spoiled) > count(Runs::Intact) { Sending::OneByOne } else { Sending::InRuns }
 }
 
 struct Builder<'a> {
-    parts: &'a DirectorParts,
+facts: &'a Facts, host: &'a dyn Host, out: &'a mut Outputs,
     config: &'a Config,
     holders: KeyHolders<'a>,
     plain_rules: PlainRules<'a>,
@@ -157,15 +124,11 @@ struct Builder<'a> {
 }
 
 impl Builder<'_> {
-    fn route(&self, to: SocketAddr) -> Option<UnderlayRoute> {
-        route_to(to, self.config.plumbing.mark_socket).ok()
-    }
-
     fn member(&mut self, input: &MemberInput<'_>) {
         let view = input.view;
-        let peer = self.parts.peer_table.peer(&PeerKind::Member(view.host), &view.name);
+        let peer = self.host.peers().peer(&PeerKind::Member(view.host), &view.name, || self.host.random());
         let endpoint = view.validated_source.or(view.endpoint);
-        let route = endpoint.and_then(|endpoint| self.route(endpoint));
+        let route = endpoint.and_then(|endpoint| self.host.route_to(endpoint));
         if let Some(record) = &view.host_record {
             match self.holders.other_holder(&record.wireguard_key, view.host) {
                 Some(holder) => self.refuse_key(&peer, &record.wireguard_key, holder),
@@ -204,7 +167,7 @@ impl Builder<'_> {
         self.add(path, &view.name, endpoint.map(|to| (to.ip(), route)), theirs_mtu);
     }
 
-    fn foreign(&mut self, place: u32, foreign: &ForeignPeer) {
+    fn foreign(&mut self, index: u32, foreign: &ForeignPeer) {
         let encapsulation = foreign.kind.encapsulation();
         let endpoint = configured_address(&foreign.kind);
         let gre = match &foreign.kind {
@@ -213,16 +176,16 @@ impl Builder<'_> {
             }
             ForeignKind::Wireguard { .. } | ForeignKind::Ipip { .. } => GreOptions::default(),
         };
-        let peer = self.parts.peer_table.peer(&PeerKind::foreign(&foreign.kind), &foreign.name);
+        let peer = self.host.peers().peer(&PeerKind::foreign(&foreign.kind), &foreign.name, || self.host.random());
         if let ForeignKind::Wireguard { public_key, preshared_key_file, persistent_keepalive, .. } = &foreign.kind {
-            let preshared = peer.state.lock().read_preshared(preshared_key_file.as_deref());
+            let preshared = self.host.preshared_key(&peer, preshared_key_file.as_deref());
             if let Ok(preshared) = preshared {
                 let settings = TunnelSettings { preshared, keepalive: *persistent_keepalive, endpoint };
                 self.tunnel(&peer, &public_key.0, endpoint, settings);
             }
         }
         let asked = whereabouts(&peer, endpoint);
-        let route = asked.and_then(|endpoint| self.route(endpoint));
+        let route = asked.and_then(|endpoint| self.host.route_to(endpoint));
         let mut plain = None;
         if let ForeignKind::Gre { endpoint, .. } | ForeignKind::Ipip { endpoint } = &foreign.kind
             && let Some(route) = route.filter(|route| self.plain_rules.allows(route.source, *endpoint))
@@ -231,21 +194,20 @@ impl Builder<'_> {
             self.by_source.insert((*endpoint, encapsulation), peer.index);
         }
         let accepts_plain = plain.map(|_| encapsulation);
-        self.owners.insert(Owner::Foreign(place), peer.index);
+        self.owners.insert(Owner::Foreign(index), peer.index);
         let path = PathPeer { encapsulation, accepts_plain, plain, gre, ..PathPeer::of(peer) };
         self.add(path, &foreign.name, asked.map(|to| (to.ip(), route)), None);
     }
 
     /// Builds a peer's tunnel, or keeps the one it has when nothing it was built from changed.
-    fn tunnel(&self, peer: &Peer, public_key: &[u8; 32], found: Option<SocketAddr>, settings: TunnelSettings) {
+    fn tunnel(&mut self, peer: &Peer, public_key: &[u8; 32], found: Option<SocketAddr>, settings: TunnelSettings) {
         let mut state = peer.state.lock();
         if !state.keep_tunnel(public_key, &settings) {
             if is_low_order(public_key) {
-                tracing::error!(peer = %peer.name, "the peer's WireGuard key is a low-order point; no tunnel");
+                self.out.low_order_keys.push(peer.name.clone());
                 return;
             }
-            let (preshared, keepalive) = (settings.preshared, settings.keepalive);
-            let tunnel = Tunnel::new(&self.parts.host_facts.keys, public_key, preshared, keepalive, peer.receiver);
+let tunnel = self.host.tunnel(peer, public_key, &settings);
             state.tunnel = Some(tunnel.with_pace(peer.kind.pace()));
             state.public_key = Some(*public_key);
             state.settings = settings;
@@ -257,7 +219,7 @@ impl Builder<'_> {
     }
 
     /// Leaves a member without a tunnel that says it has the key of another peer.
-    fn refuse_key(&self, peer: &Peer, public_key: &[u8; 32], holder: &str) {
+    fn refuse_key(&mut self, peer: &Peer, public_key: &[u8; 32], holder: &str) {
         let mut state = peer.state.lock();
         (state.tunnel, state.public_key, state.path) = (None, None, None);
         if state.refused_key.replace(*public_key) != Some(*public_key) {
@@ -265,7 +227,7 @@ impl Builder<'_> {
                 "it and {holder} say that they have the same WireGuard key; {holder} is believed, so there is no tunnel with this \
                  one. Where {holder} is gone for good: overlayctl node forget {holder}"
             );
-            self.parts.events.warn("key-refused", Some(&peer.name), cause);
+            self.out.warn("key-refused", Some(&peer.name), cause);
         }
     }
 
@@ -285,7 +247,7 @@ impl Builder<'_> {
         let route_mtu = route.map_or(ASSUMED_MTU, |route| route.mtu);
         let path_mtu = findings.path_mtu.map_or(route_mtu, |found| found.min(route_mtu));
         let [ceiling, inner_mtu] =
-            [route_mtu, path_mtu].map(|mtu| sizes::inner_mtu(mtu, overhead, self.parts.host_facts.mtu, theirs));
+            [route_mtu, path_mtu].map(|mtu| sizes::inner_mtu(mtu, overhead, self.facts.mtu, theirs));
         let is_wireguard = encapsulation == Encapsulation::Wireguard;
         let tcp_mtu =
             if is_wireguard { sizes::tcp_mtu(inner_mtu, path_mtu.saturating_sub(overhead), theirs) } else { inner_mtu };
@@ -300,9 +262,8 @@ impl Builder<'_> {
         };
         let probed = |from| ProbedPath { from, to, encapsulation, ceiling: ceiling.get(), overhead, has_runs };
         path.probed = route.filter(|_| member).map(|route| probed(route.source));
-        let (plain, mark) = (path.plain.filter(|_| self.may_redirect), self.config.plumbing.mark_socket);
-        path.interface = plain.and_then(|plain| interface_to(plain.to.ip(), plain.source, mark).ok());
-        // Who may also send in clear is not authenticated, whatever is sent to it.
+path.interface = path.plain.filter(|_| self.may_redirect).and_then(|plain| self.host.interface_to(&plain));
+        // A peer that may also send in clear is not authenticated, whatever is sent to it.
         let authenticated = encapsulation.is_encrypted() && path.accepts_plain.is_none_or(Encapsulation::is_encrypted);
         self.infos
             .insert(path.peer.index, PeerInfo { name: name.to_owned(), inner_mtu, tcp_mtu, authenticated, member });
@@ -326,8 +287,8 @@ impl Builder<'_> {
         all.filter(|address| claimant(*address).is_some()).collect()
     }
 
-    fn finish(mut self, known: Known<'_>, members: &[MemberInput<'_>]) -> Rebuilt {
-        let Known { rib, networks, kind, gateways, .. } = known;
+    fn finish(mut self, rib: &Rib, kubernetes: &Kubernetes, members: &[MemberInput<'_>]) -> Built {
+let gateways = &kubernetes.gateways;
         let mut routes = Vec::new();
         let mut remote = Vec::new();
         for claim in rib.best() {
@@ -350,55 +311,34 @@ impl Builder<'_> {
             }
         }
         routes.extend(gateways.translated.iter().map(|range| (*range, Route::Local)));
-        let listed_unmoved = self.parts.kubernetes.receiver.lock().tables().unmoved().map(<[Prefix]>::to_vec);
         let views = members.iter().map(|member| member.view);
         let unmoved =
-            listed_unmoved.as_ref().map(|listed| flannel::unmoved(listed, &self.config.overlay.pool, rib, views));
+            kubernetes.unmoved.as_ref().map(|listed| flannel::unmoved(listed, &self.config.overlay.pool, rib, views));
         if let Some(unmoved) = &unmoved {
             let of_flannel: ProtectedNetworks = unmoved.iter().copied().collect();
             routes.retain(|(prefix, _)| !of_flannel.covers(prefix));
             routes.extend(of_flannel.all().iter().map(|prefix| (*prefix, Route::Local)));
         }
         let owners = Fib::build(routes);
-        // What a member says counts where the address is its own.
+        // A member's host address counts only if the member owns it.
         self.hosts.retain(|(address, peer)| owners.lookup(*address) == Some(&Route::Peer(*peer)));
         let hosts =
-            self.hosts.iter().map(|(address, _)| *address).chain(self.parts.host_facts.addresses.iter().copied());
+            self.hosts.iter().map(|(address, _)| *address).chain(self.facts.addresses.iter().copied()).collect();
         let learned = LearnedRoutes {
-            remote,
+remote, announced: announced_in_use(rib),
             underlay: self.claimed_underlay(&owners, members),
             translated: gateways.translated.clone(),
             unmoved: unmoved.clone(),
             ..LearnedRoutes::default()
         };
-        let Openings { published, protected, addresses } = self.parts.plumbing.openings().borrow().clone();
-        let names = Names::new(self.config, known).without(&protected, self.config);
-        let in_force = self.parts.policy_state.in_force(&self.parts.settings);
-        let served = Served::new(self.parts.service_state.catalogue.served(), &in_force, &names);
-        let host_policy = host_policy_of(self.config, &in_force, &names, &served);
-        let node = (kind == HostKind::Node).then(|| Node { pods: self.config.node.prefixes.clone(), addresses });
-        let before = self.parts.packet_path.shared.snapshot.load();
-        let policy = before
-            .tables
-            .policy
-            .recompile(&in_force, &names)
-            .with_published(published)
-            .with_served(served)
-            .with_node(node)
-            .with_networks(networks)
-            .with_hosts(hosts);
         let mut snapshot = Snapshot {
             tables: Tables {
                 owners,
-                protected: Fib::build(protected.all().iter().map(|network| (*network, ())).collect()),
-                policy,
-                revision: self.parts.packet_path.next_revision(),
-                peers: Vec::new(),
                 local: LocalAddresses {
-                    host: self.parts.host_facts.addresses.clone(),
+                    host: self.facts.addresses.clone(),
                     prefixes: self.config.node.prefixes.clone(),
                     pool: self.config.overlay.pool.clone(),
-                    announced: [announced_in_use(rib), gateways.translated.clone()].concat(),
+                    announced: [&learned.announced[..], &gateways.translated].concat(),
                     unmoved: unmoved.unwrap_or_default(),
                 },
                 ..Tables::default()
@@ -406,142 +346,21 @@ impl Builder<'_> {
             by_source: std::mem::take(&mut self.by_source),
             ..Snapshot::default()
         };
-        for peer in self.parts.peer_table.all_peers() {
+        for peer in self.host.peers().all_peers() {
             let (path, info) = match (self.paths.remove(&peer.index), self.infos.remove(&peer.index)) {
                 (Some(path), Some(info)) => {
                     snapshot.by_receiver.insert(peer.receiver, peer.index);
                     (path, info)
                 }
-                // Removed from the configuration: it keeps its place and nothing else.
-                _ => gone(peer, self.parts.host_facts.mtu),
+                // Removed from the configuration: it keeps its index and nothing else.
+                _ => gone(peer, self.facts.mtu),
             };
             snapshot.peers.push(path);
             snapshot.tables.peers.push(info);
         }
-        snapshot.tables.rates = self.parts.limits.table(|name| snapshot.named(name));
-        Rebuilt { snapshot, plain: self.plain, learned, host_policy, listed_unmoved }
+        snapshot.tables.rates = self.host.rates(&snapshot);
+        Built { snapshot, plain: self.plain, learned, hosts }
     }
-}
-
-/// What rules name: members and networks.
-#[derive(Debug)]
-pub(crate) struct Names<'a> {
-    members: HashMap<String, Vec<Prefix>>,
-    networks: &'a Networks,
-    identities: &'a Identities,
-    services: &'a Catalogue,
-    kind: HostKind,
-}
-
-impl<'a> Names<'a> {
-    pub(crate) fn new(config: &Config, known: Known<'a>) -> Self {
-        let Known { rib, networks, identities, services, kind, .. } = known;
-        let mut members: HashMap<String, Vec<Prefix>> = HashMap::new();
-        members.insert(config.node.name.clone(), config.node.prefixes.clone());
-        for claim in rib.best() {
-            members.entry(claim.name.clone()).or_default().push(claim.prefix);
-        }
-        for member in &config.members {
-            members.entry(member.name.clone()).or_default();
-        }
-        Self { members, networks, identities, services, kind }
-    }
-
-    /// Takes this host's own networks out of the prefixes of peers: a rule about a peer says nothing about machines here.
-    fn without(mut self, protected: &ProtectedNetworks, config: &Config) -> Self {
-        let rest = |prefix: &Prefix| {
-            let is_in_pool = config.overlay.pool.iter().any(|pool| pool.covers(prefix));
-            if is_in_pool { vec![*prefix] } else { protected.rest_of(*prefix) }
-        };
-        for (_, prefixes) in self.members.iter_mut().filter(|(name, _)| **name != config.node.name) {
-            *prefixes = prefixes.iter().flat_map(rest).collect();
-        }
-        self
-    }
-}
-
-impl HostResolver for Names<'_> {
-    fn prefixes(&self, name: &str) -> Option<Vec<Prefix>> {
-        self.members.get(name).cloned()
-    }
-
-    fn network(&self, name: &str) -> Option<Vec<Prefix>> {
-        self.networks.prefixes(name)
-    }
-
-    fn service(&self, name: &str) -> Option<Vec<Prefix>> {
-        let service = self.services.services.get(name)?;
-        Some(service.members.iter().map(|member| Prefix::host(member.instance.address)).collect())
-    }
-
-    fn identities(&self) -> Option<&Identities> {
-        Some(self.identities)
-    }
-}
-
-/// What the kernel is to let pass between this host and its containers under a policy.
-#[must_use]
-pub fn host_policy(config: &Config, policy: &PolicySet, known: Known<'_>, served: BTreeSet<SocketAddr>) -> HostPolicy {
-    let names = Names::new(config, known);
-    let served = Served::new(served, policy, &names);
-    host_policy_of(config, policy, &names, &served)
-}
-
-fn host_policy_of(config: &Config, policy: &PolicySet, names: &Names<'_>, served: &Served) -> HostPolicy {
-    let policy = if names.kind == HostKind::Node {
-        HostPolicy::of_node(policy, names, &config.node.prefixes, names.networks)
-    } else {
-        HostPolicy::new(policy, names, &config.node.prefixes)
-    };
-    policy.with_served(served, names.networks)
-}
-
-/// What this host has kept about itself from its last run.
-#[derive(Debug)]
-pub struct Remembered {
-    /// Its networks.
-    pub networks: BTreeMap<String, NetworkEntry>,
-    /// The labels of its addresses.
-    pub labels: OwnLabels,
-    /// Its instances.
-    pub services: Catalogue,
-    /// The ports at which its own programs serve them.
-    pub served: BTreeSet<SocketAddr>,
-    /// Whether it is a Kubernetes node.
-    pub kind: HostKind,
-}
-
-/// What the kernel is to let pass between this host and its containers before anything is learned of other members.
-#[must_use]
-pub fn first_host_policy(config: &Config, policy: &PolicySet, own: Remembered) -> HostPolicy {
-    let Remembered { networks, labels, services, mut served, kind } = own;
-    // Not all instances in containers are known yet, so a port that is closed to those of a service waits for them.
-    for rule in policy.rules.iter().filter(|rule| rule.action != Action::Allow) {
-        if matches!(rule.from, Selector::Service(_)) && [Protocol::Any, Protocol::TCP].contains(&rule.protocol) {
-            served.retain(|at| !rule.ports.is_empty() && !rule.ports.iter().any(|range| range.contains(at.port())));
-        }
-    }
-    let announcement = Announcement { host: None, name: config.node.name.clone(), decides: true, networks };
-    let local =
-        LocalClaims { name: config.node.name.clone(), prefixes: config.node.prefixes.clone(), announced: Vec::new() };
-    let rib = Rib::build(&RibInput { local, ..RibInput::default() });
-    let networks = Networks::new(&[announcement], &rib, Vec::new());
-    let addresses = labels.known.into_iter().collect();
-    let hosts = BTreeMap::from([(None, Arc::new(HostLabels { addresses }))]);
-    let identities = Identities::new(hosts, labels.awaited.into_iter().map(Prefix::host).collect());
-    host_policy(
-        config,
-        policy,
-        Known {
-            rib: &rib,
-            networks: &networks,
-            identities: &identities,
-            services: &services,
-            kind,
-            gateways: &Gateways::default(),
-        },
-        served,
-    )
 }
 
 /// Where plain packets go. They have no port.
@@ -550,7 +369,8 @@ fn plain_destination(local: IpAddr, remote: IpAddr) -> Destination {
 }
 
 /// Where a foreign peer is on the underlay, as far as that is known.
-pub(crate) fn foreign_address(peer_table: &PeerTable, foreign: &ForeignPeer) -> Option<SocketAddr> {
+#[must_use]
+pub fn foreign_address(peer_table: &PeerTable, foreign: &ForeignPeer) -> Option<SocketAddr> {
     whereabouts(&*peer_table.find_peer(&PeerKind::foreign(&foreign.kind))?, configured_address(&foreign.kind))
 }
 
@@ -584,10 +404,9 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::discovery::services::{Registry, UnnamedChecks};
 
-    fn peer(place: u32, name: &str) -> Arc<Peer> {
-        Arc::new(Peer::new(PeerIndex(place), PeerKind::Member(HostId([place as u8; 16])), name.to_owned(), place))
+    fn peer(index: u32, name: &str) -> Arc<Peer> {
+        Arc::new(Peer::new(PeerIndex(index), PeerKind::Member(HostId([index as u8; 16])), name.to_owned(), index))
     }
 
     #[test]
@@ -595,8 +414,8 @@ mod tests {
         let mut snapshot = Snapshot::default();
         // The first name of each, and the one now; without one it is gone.
         let peers = [("h1", None), ("h2", Some("h2")), ("h1", Some("h1")), ("h3", None), ("old", Some("new"))];
-        for (place, (first, now)) in (0u32..).zip(peers) {
-            let peer = peer(place, first);
+        for (index, (first, now)) in (0u32..).zip(peers) {
+            let peer = peer(index, first);
             let (path, mut info) = gone(Arc::clone(&peer), Mtu::ETHERNET);
             if let Some(now) = now {
                 info.name = now.to_owned();
@@ -605,8 +424,8 @@ mod tests {
             snapshot.peers.push(path);
             snapshot.tables.peers.push(info);
         }
-        for (name, place) in [("h1", Some(2)), ("h2", Some(1)), ("h3", None), ("old", None), ("new", Some(4))] {
-            assert_eq!(snapshot.named(name), place.map(PeerIndex), "{name}");
+        for (name, index) in [("h1", Some(2)), ("h2", Some(1)), ("h3", None), ("old", None), ("new", Some(4))] {
+            assert_eq!(snapshot.named(name), index.map(PeerIndex), "{name}");
         }
     }
 
@@ -636,33 +455,4 @@ mod tests {
         assert_eq!(peer.state.lock().pop_pending(), None);
     }
 
-    #[test]
-    fn first_table_opens_a_registered_port_unless_a_rule_may_keep_it_closed() {
-        let mut config = Config::parse("", "empty").expect("an empty file is one of a host in standby");
-        config.node.prefixes = vec!["10.42.1.0/24".parse().expect("a prefix")];
-        let place = tempfile::tempdir().expect("a directory");
-        let directory = Arc::new(crate::storage::StateDir::open(place.path()).expect("it is ours"));
-        let registry = Registry::open(&directory, Default::default(), Instant::now()).expect("it is empty");
-        let nomad = overlay_wire::service::Registration::new("nomad", [10, 42, 1, 1].into(), 4646);
-        registry.register_on_host(nomad, UnnamedChecks::Go).expect("a registration");
-        for (policy, is_open) in [
-            ("default members", true),
-            ("allow tcp/4646 from role=admin to service:nomad", false),
-            ("deny tcp/4646 from service:web to any", false),
-            ("deny tcp/22 from service:web to any", true),
-        ] {
-            let services = registry.first_catalogue("h1", None);
-            let served = registry.served(&services, "h1");
-            let own = Remembered {
-                networks: BTreeMap::new(),
-                labels: OwnLabels::default(),
-                services,
-                served,
-                kind: HostKind::Plain,
-            };
-            let table = first_host_policy(&config, &policy.parse().expect("a policy"), own);
-            let rules = table.rules(overlay_dataplane::HostWay::ToHost);
-            assert_eq!(rules.iter().any(|rule| rule.action == Action::Allow), is_open, "{policy}");
-        }
-    }
 }

@@ -15,14 +15,16 @@ use overlay_services::locality::shares;
 use overlay_wire::Prefix;
 use overlay_wire::packet::protocol;
 use overlay_wire::service::{Health, OnFail, PortProtocol};
+use serde::{Deserialize, Serialize};
 
 /// A frontend by its address and protocol.
 type Key = (SocketAddr, u8);
 
-/// What a table is made from.
+/// A backend by its service, host and id.
+type BackendKey = (Arc<str>, Arc<str>, String);
+
 #[derive(Debug)]
 pub(crate) struct TableInput<'a> {
-    /// Everything there is.
     pub(crate) catalogue: &'a Catalogue,
     /// This host's name.
     pub(crate) own: &'a str,
@@ -44,7 +46,7 @@ pub(crate) struct TableInput<'a> {
 
 /// A backend that was there before.
 #[derive(Debug)]
-struct SavedMembership {
+struct Tracked {
     state: Arc<BackendState>,
     /// Since when it is draining.
     draining: Option<u64>,
@@ -52,13 +54,17 @@ struct SavedMembership {
     away: Option<u64>,
 }
 
-/// For so long connections to a host that is gone are kept, in milliseconds: it may be back from a restart.
+/// How long connections to a host that is gone are kept, in milliseconds: it may be back from a restart.
 const AWAY_MS: u64 = 10_000;
+
+/// The key of a backend, and for how many milliseconds it has been usable, draining and away.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SavedBackend([String; 3], [Option<u64>; 3]);
 
 /// Makes one table after the other.
 #[derive(Debug, Default)]
 pub(crate) struct TableBuilder {
-    backends: HashMap<(Arc<str>, Arc<str>, String), SavedMembership>,
+    backends: HashMap<BackendKey, Tracked>,
     frontends: BTreeMap<Key, Arc<Frontend>>,
     /// What each service has counted, whatever ports it had.
     counts: HashMap<Arc<str>, Arc<ServiceCounts>>,
@@ -66,6 +72,25 @@ pub(crate) struct TableBuilder {
 }
 
 impl TableBuilder {
+    pub(crate) fn save(&self, now_ms: u64) -> Vec<SavedBackend> {
+        let save = |((service, host, id), it): (&BackendKey, &Tracked)| {
+            let times = [Some(it.state.since_ms.load(Relaxed)), it.draining, it.away];
+            let ages = times.map(|since| Some(now_ms.saturating_sub(since?)));
+            SavedBackend([service.to_string(), host.to_string(), id.clone()], ages)
+        };
+        BTreeMap::from_iter(&self.backends).into_iter().map(save).collect()
+    }
+
+    pub(crate) fn load(saved: Vec<SavedBackend>, now_ms: u64) -> Self {
+        let load = |SavedBackend([service, host, id], ages)| {
+            let [usable, draining, away] = ages.map(|age| Some(now_ms.saturating_sub(age?)));
+            let state = Arc::new(BackendState::default());
+            state.since_ms.store(usable.unwrap_or(now_ms), Relaxed);
+            ((service.into(), host.into(), id), Tracked { state, draining, away })
+        };
+        Self { backends: saved.into_iter().map(load).collect(), ..Self::default() }
+    }
+
     /// Makes the next table.
     pub(crate) fn build(&mut self, input: &TableInput<'_>) -> ServiceTable {
         let mut frontends = BTreeMap::new();
@@ -114,7 +139,7 @@ impl TableBuilder {
         &mut self,
         service: &Service,
         now_ms: u64,
-        to: &mut HashMap<(Arc<str>, Arc<str>, String), SavedMembership>,
+        to: &mut HashMap<BackendKey, Tracked>,
     ) {
         for member in &service.members {
             let key = (Arc::clone(&service.name), Arc::clone(&member.node), member.instance.id.clone());
@@ -122,7 +147,7 @@ impl TableBuilder {
             let mut tracked = self.backends.remove(&key).unwrap_or_else(|| {
                 let state = BackendState::default();
                 state.since_ms.store(now_ms, Relaxed);
-                SavedMembership { state: Arc::new(state), draining: None, away: None }
+                Tracked { state: Arc::new(state), draining: None, away: None }
             });
             if !member.is_usable() {
                 // It begins anew when it is back.
@@ -139,7 +164,7 @@ impl TableBuilder {
         service: &Service,
         key: Key,
         members: &[(&Member, u16, u16)],
-        known: &HashMap<(Arc<str>, Arc<str>, String), SavedMembership>,
+        known: &HashMap<BackendKey, Tracked>,
         counts: &Arc<ServiceCounts>,
         input: &TableInput<'_>,
     ) -> Arc<Frontend> {

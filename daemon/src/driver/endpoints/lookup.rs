@@ -8,16 +8,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_routing::gossip::Gossip;
 use overlay_config::{Config, EndpointOwner, HostName};
 use overlay_forwarder::peers::PeerKind;
 use tokio::sync::{Notify, mpsc};
 
-use crate::director::{Director, static_members};
+use crate::director::{DriverParts, static_members};
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
 use crate::state::peer_table::PeerTable;
 
-/// Questions under way at most.
+/// The most concurrent lookups.
 const AT_ONCE: usize = 8;
 /// The first and the longest pause between two questions about one name.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
@@ -26,10 +27,10 @@ const MAX_ADDRESSES: usize = 8;
 /// A foreign peer from which nothing came for so long may have moved: WireGuard's sessions live for three minutes.
 const FOREIGN_SILENCE: Duration = Duration::from_secs(180);
 
-/// What became of a question.
+/// The result of a lookup.
 type Found = (HostName, Result<Vec<SocketAddr>, String>);
 
-/// How those that a name stands for are doing.
+/// The state of the peers behind a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Standing {
     /// They answer: nothing is looked up.
@@ -40,9 +41,8 @@ enum Standing {
     Silent,
 }
 
-/// What is known of names.
 #[derive(Debug, Default)]
-pub(in crate::director) struct Lookups {
+pub(super) struct Lookups {
     names: BTreeMap<HostName, Resolution>,
     answers: Option<(mpsc::Sender<Found>, mpsc::Receiver<Found>)>,
 }
@@ -127,53 +127,45 @@ impl Lookups {
             None => known.problem = Some("it has no address outside the overlay".to_owned()),
         }
     }
-}
 
-impl Director {
     /// Puts in force what was found about names, and asks again about those where nobody answers.
-    pub(in crate::director) fn resolve_names(&mut self, now: Instant) {
-        let config = self.parts.settings.config.load_full();
-        let lookups = &mut self.underlay.lookups;
-        while let Some(found) = lookups.answers.as_mut().and_then(|(_, answers)| answers.try_recv().ok()) {
-            lookups.take(found, |address| config.is_underlay(address.ip()), now);
+    pub(super) fn resolve_names(&mut self, parts: &DriverParts, gossip: &mut Gossip, now: Instant) {
+        let config = parts.settings.config.load_full();
+        while let Some(found) = self.answers.as_mut().and_then(|(_, answers)| answers.try_recv().ok()) {
+            self.take(found, |address| config.is_underlay(address.ip()), now);
         }
-        let wanted = standings(&self.parts.gossip_view, &self.parts.packet_path, &self.parts.peer_table, &config, now);
-        if wanted.is_empty() && lookups.names.is_empty() {
+        let wanted = standings(&parts.gossip_view, &parts.packet_path, &parts.peer_table, &config, now);
+        if wanted.is_empty() && self.names.is_empty() {
             return;
         }
-        let due = lookups.due(&wanted, now);
-        let (answer, _) = lookups.answers.get_or_insert_with(|| mpsc::channel(2 * AT_ONCE));
+        let due = self.due(&wanted, now);
+        let (answer, _) = self.answers.get_or_insert_with(|| mpsc::channel(2 * AT_ONCE));
         for name in due {
-            ask(name, answer.clone(), Arc::clone(&self.parts.director.underlay_changed));
+            ask(name, answer.clone(), Arc::clone(&parts.director.underlay_changed));
         }
-        let mut settled = (*config).clone();
-        if self.apply_resolved_names(&mut settled) {
-            if let Err(error) = self.gossip.set_members(static_members(&settled), now) {
+        let mut resolved = (*config).clone();
+        if resolved.apply_resolved_names(|name| self.address(name)) {
+            if let Err(error) = gossip.set_members(static_members(&resolved), now) {
                 tracing::warn!(cause = %error, "members keep the addresses they had");
             }
-            self.parts.settings.config.store(Arc::new(settled));
+            parts.settings.config.store(Arc::new(resolved));
         }
-    }
-
-    /// Gives entries whose endpoint is a name the address it has; whether that changes anything.
-    pub(in crate::director) fn apply_resolved_names(&self, config: &mut Config) -> bool {
-        config.apply_resolved_names(|name| self.underlay.lookups.address(name))
     }
 
     /// Tells gossip where the command line says that members by certificate are reached.
-    pub(in crate::director) fn point_to_members(&mut self, now: Instant) {
-        let config = self.parts.settings.config.load();
+    pub(super) fn point_to_members(&self, parts: &DriverParts, gossip: &mut Gossip, now: Instant) {
+        let config = parts.settings.config.load();
         let given = |name: &String| match config.given.get(name)? {
             overlay_config::Endpoint::Address(address) => Some(*address),
-            overlay_config::Endpoint::Name(name) => self.underlay.lookups.address(name),
+            overlay_config::Endpoint::Name(name) => self.address(name),
         };
-        let view = self.parts.gossip_view.view.load();
+        let view = parts.gossip_view.view.load();
         let given = view.members.iter().filter_map(|member| Some((member.host, given(&member.name)?))).collect();
-        self.gossip.set_endpoints(&given, now);
+        gossip.set_endpoints(&given, now);
     }
 }
 
-/// How those are doing whose endpoints are written as names.
+/// The state of the peers whose endpoints are names.
 fn standings(
     gossip_view: &GossipView,
     packet_path: &PacketPath,

@@ -1,0 +1,237 @@
+//! Handles the requests of other tasks and the events of workers.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use overlay_config::{Applies, Config};
+use overlay_control::{ApiError, Code};
+use overlay_dataplane::RuleEvent;
+use overlay_director::{Input, Step};
+use overlay_forwarder::peers::PeerKind;
+use overlay_forwarder::shared::WorkerEvent;
+use tokio::sync::oneshot;
+
+use super::{Driver, announcements, endpoints, foreign_prefixes, own_endpoints, own_host, static_members};
+use crate::changes::asking::{MemberAnswer, Question};
+use crate::changes::director_handle::Change;
+use crate::process::clock::unix_ms;
+use crate::state::settings::check_identities;
+
+impl Driver {
+    /// Replies may find their request timed out, which is no error.
+    pub(super) fn handle_change(&mut self, change: Change) {
+        let now = Instant::now();
+        match change {
+            Change::Apply(config, done) => _ = done.send(self.apply_config(*config)),
+            Change::Reload(done) => _ = done.send(self.reload()),
+            Change::Input(input) => self.feed(*input),
+            Change::Rebuild(done) => {
+                self.feed(Input::Host);
+                self.reply_after(&[], done, ());
+            }
+            Change::Services(done) => self.reply_after(&[Step::Instances, Step::Catalogue], done, ()),
+            Change::Edge(done) => self.reply_after(&[Step::Edge], done, ()),
+            Change::Kubernetes(done) => self.reply_after(&[Step::Frontends], done, ()),
+            Change::Gates(done) => self.io.gate_requests.push(done),
+            Change::Labels(done) => {
+                self.director.request(&[]);
+                self.io.gate_requests.push(done);
+            }
+            Change::Policy(change, done) => {
+                let outcome = self.director.change_policy(change, &mut self.gossip, super::now());
+                self.reply_after(&[], done, outcome);
+            }
+            Change::Networks(done) => {
+                let outcome = self.gossip.publish_networks(&self.parts.plumbing.own_networks(), now).map_err(|error| {
+                    let next = "remove networks that are not used: `overlayctl network list`";
+                    ApiError::new(Code::Invalid, "the networks of this host cannot be announced", error.to_string(), next)
+                });
+                self.feed(Input::Host);
+                self.reply_after(&[], done, outcome);
+            }
+            Change::Membership(change) => {
+                if self.links.membership.handle_change(change, &self.parts, &mut self.gossip) {
+                    self.feed(Input::Host);
+                }
+            }
+            Change::Ask(members, question, listener) => {
+                for host in members {
+                    match question {
+                        Question::Reach => self.gossip.check(host, now),
+                        Question::Clock if self.gossip.ask_clock(host, now) => {}
+                        Question::Clock => _ = listener.try_send(MemberAnswer::NoClock { host }),
+                    }
+                }
+                self.io.listeners.add(listener);
+                // First contact with a member that is not reachable is due at once.
+                self.gossip.handle_timeout(now);
+                self.director.request(&[]);
+            }
+            Change::Member(host, answer) => _ = answer.send(self.gossip.member(host)),
+            Change::AskTrace(host, packet, answer) => self.links.traces.ask(&mut self.gossip, host, *packet, answer),
+            Change::AnswerTrace(host, nonce, answer) => self.gossip.tell_trace(host, nonce, answer),
+            Change::AskPods(addresses) => self.director.ask_pods(&addresses, &mut self.gossip, now),
+            Change::AskLabels(addresses, done) => {
+                let missing = self.gossip.labels_to_ask_for(&addresses);
+                self.gossip.ask_labels(&missing, now);
+                let _ = done.send(missing);
+            }
+            Change::SearchLabels(labels, done) => _ = done.send(self.gossip.search_labels(&labels)),
+        }
+    }
+
+    /// Replies once these steps, and all that are stale, are in force.
+    fn reply_after<T>(&mut self, steps: &[Step], done: oneshot::Sender<T>, outcome: T) {
+        self.director.request(steps);
+        self.turn();
+        let _ = done.send(outcome);
+    }
+
+    fn reload(&mut self) -> Result<Vec<overlay_config::Change>, ApiError> {
+                let (path, layer) = (&self.parts.settings.path, self.parts.settings.layer.as_ref());
+                let text = if layer.is_some() { Config::text_or_empty(path) } else { Config::text(path) };
+                let loaded = text.and_then(|text| Ok((Config::load_text(&text, path, layer)?, text)));
+                let outcome = match loaded {
+                    Ok((config, text)) => self.apply_config(config).inspect(|_| {
+                        *self.parts.settings.file_text.lock() = text;
+                        self.parts.packet_path.offloader.take_over();
+                        self.parts.tell_fast_path_the_rules();
+                    }),
+                    Err(problems) => Err(ApiError::new(
+                        Code::Config,
+                        "the configuration was not reloaded",
+                        problems.to_string(),
+                        "correct the file and reload; the old configuration stays in force",
+                    )),
+                };
+                match &outcome {
+                    Ok(changes) => {
+                        self.parts.settings.reloads.applied.fetch_add(1, Relaxed);
+                        self.parts.events.info("config-reloaded", None, format!("{} values changed", changes.len()));
+                    }
+                    Err(error) => {
+                        self.parts.settings.reloads.refused.fetch_add(1, Relaxed);
+                        self.parts.events.warn("config-refused", None, error.why.clone());
+                    }
+                }
+outcome
+}
+
+    /// Puts a configuration in force whole, or refuses it whole.
+    fn apply_config(&mut self, next: Config) -> Result<Vec<overlay_config::Change>, ApiError> {
+        let now = Instant::now();
+        check_identities(&next)?;
+        let changes = overlay_config::diff(&self.parts.settings.config.load(), &next);
+        let restart: Vec<&str> = changes
+            .iter()
+            .filter(|change| change.applies == Applies::Restart)
+            .map(|change| change.key.as_str())
+            .collect();
+        if !restart.is_empty() {
+            return Err(ApiError::new(
+                Code::RestartNeeded,
+                "nothing was changed",
+                format!("{} takes effect at a restart only", restart.join(", ")),
+                "restart overlayd, or take these values back and reload",
+            ));
+        }
+        let refused = |error: overlay_routing::gossip::GossipError| {
+            ApiError::new(Code::Config, "nothing was changed", error.to_string(), "shorten the list and try again")
+        };
+        let endpoints = own_endpoints(&next, &self.parts.gossip_view.view.load().members, self.io.underlay.found());
+        let old = self.parts.settings.config.load_full();
+        // Each step refuses or takes effect; earlier ones are taken back when a later one refuses.
+        let steps = self
+            .gossip
+            .set_members(static_members(&next), now)
+            .and_then(|()| self.gossip.announce(announcements(&next), now))
+            .and_then(|()| {
+                endpoints::set_own(&mut self.gossip, &next, own_host(&self.parts.host_facts, &next, &endpoints), now)
+            });
+        if let Err(error) = steps {
+            let _ = self.gossip.set_members(static_members(&old), now);
+            let _ = self.gossip.announce(announcements(&old), now);
+            return Err(refused(error));
+        }
+        self.gossip.set_foreign(foreign_prefixes(&next), now);
+        self.parts.gossip_view.own_endpoints.store(Arc::new(endpoints));
+        if next.log.level != old.log.level {
+            crate::process::logging::set_level(next.log.level);
+        }
+        if let Err(error) = self.parts.service_state.registry.apply(
+            &next.services,
+            &self.parts.service_state.catalogue.load().catalogue,
+            unix_ms(),
+        ) {
+            self.parts.events.warn("services", None, format!("those of the file are not on disk yet: {error}"));
+        }
+        self.parts.settings.config.store(Arc::new(next));
+        self.feed_config();
+self.turn();
+        Ok(changes)
+    }
+
+    pub(super) async fn handle_worker_event(&mut self, event: WorkerEvent) {
+        let events = &self.parts.events;
+        match event {
+            WorkerEvent::DeviceLost => events.warn("device-lost", None, "the TUN device vanished; it is made again"),
+            WorkerEvent::DeviceBack => match self.parts.plumbing.reconcile().await {
+                Ok(_) => events.info("device-back", None, "addresses and routes are back"),
+                Err(error) => events.warn("device-back", None, error.to_string()),
+            },
+            WorkerEvent::Loop => {
+                let now = Instant::now();
+                if self.io.loop_reported_at.is_none_or(|at| now.saturating_duration_since(at) > Duration::from_secs(10)) {
+                    self.io.loop_reported_at = Some(now);
+                    events.warn(
+                        "underlay-loop",
+                        None,
+                        "our own datagrams came back through the TUN and were dropped; rules are looked at again",
+                    );
+                    // The outcome is reported by the plumbing itself.
+                    let _ = self.parts.plumbing.reconcile().await;
+                }
+            }
+            WorkerEvent::Rules(decided, suppressed) => self.record_rules(&decided, suppressed),
+            WorkerEvent::LabelsWanted(addresses) => {
+                if self.parts.packet_path.shared.snapshot.load().tables.policy.speaks_of_labels() {
+                    self.gossip.ask_labels(&addresses, Instant::now());
+                }
+                self.director.ask_pods(&addresses, &mut self.gossip, Instant::now());
+            }
+            WorkerEvent::FlowsBegan(pairs) => {
+                let snapshot = self.parts.packet_path.shared.snapshot.load();
+                for (container, peer) in &pairs {
+                    if let Some(PeerKind::Member(host)) = snapshot.peer(*peer).map(|path| &path.peer.kind) {
+                        self.director.introduce(*container, *host, &mut self.gossip, Instant::now());
+                    }
+                }
+            }
+            WorkerEvent::SegmentationLost => {
+                events.warn(
+                    "segmentation-off",
+                    None,
+                    "the kernel refused UDP_SEGMENT towards a peer; its datagrams go one by one",
+                );
+            }
+        }
+    }
+
+    fn record_rules(&self, decided: &[RuleEvent], suppressed: u64) {
+        let snapshot = self.parts.packet_path.shared.snapshot.load();
+        let policy = &snapshot.tables.policy;
+        for event in decided {
+            // Rules that were replaced meanwhile no longer say which one it was.
+            let rule = (event.list == policy.list())
+                .then(|| policy.rules().get(event.rule as usize))
+                .flatten()
+                .map_or_else(|| format!("rule {}", event.rule + 1), ToString::to_string);
+            let kind = if event.audit { "policy-audit" } else { "policy-log" };
+            self.parts.events.info(kind, Some(&event.tuple.to_string()), format!("{}: {rule}", event.action));
+        }
+        if suppressed > 0 {
+            self.parts.events.warn("policy-log", None, format!("{suppressed} more decisions were not logged"));
+        }
+    }
+}

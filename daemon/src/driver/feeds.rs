@@ -1,0 +1,108 @@
+//! The watch channels from which the director gets its inputs.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_director::elections::Outcomes;
+use overlay_director::{Input, NodePolicies};
+use overlay_plumbing::Openings;
+use overlay_plumbing::lease::OwnLabels;
+use overlay_plumbing::resident::{Residents, linked};
+use overlay_plumbing::tables::edge::EdgeRules;
+use tokio::sync::watch;
+
+use super::DriverParts;
+use crate::kubernetes::local_pods;
+
+pub(super) struct Feeds {
+    /// The threads of the elections write to it.
+    pub(super) outcomes: watch::Sender<Outcomes>,
+    elections: Feed<Outcomes>,
+    openings: Feed<Openings>,
+    names: Feed<BTreeMap<String, Vec<IpAddr>>>,
+    labels: Feed<Arc<OwnLabels>>,
+    residents: Feed<Residents>,
+    edge_rules: Feed<Arc<EdgeRules>>,
+    policies: Feed<NodePolicies>,
+    registry: Feed<u64>,
+}
+
+impl Feeds {
+    pub(super) fn new(parts: &DriverParts) -> Self {
+        let (outcomes, elections) = watch::channel(Outcomes::new());
+        Self {
+            outcomes,
+            elections: Feed::new(elections),
+            openings: Feed::new(parts.plumbing.openings()),
+            names: Feed::new(parts.plumbing.names()),
+            labels: Feed::new(parts.plumbing.labels()),
+            residents: Feed::new(parts.plumbing.residents()),
+            edge_rules: Feed::new(parts.plumbing.edge_rules()),
+            policies: Feed::new(parts.kubernetes.policies.subscribe()),
+            registry: Feed::new(parts.service_state.registry.subscribe()),
+        }
+    }
+
+    /// Waits until there is something to deliver.
+    pub(super) async fn changed(&mut self) {
+        tokio::select! {
+            () = self.elections.changed() => {}
+            () = self.openings.changed() => {}
+            () = self.names.changed() => {}
+            () = self.labels.changed() => {}
+            () = self.residents.changed() => {}
+            () = self.edge_rules.changed() => {}
+            () = self.policies.changed() => {}
+            () = self.registry.changed() => {}
+        }
+    }
+
+    /// Delivers every value that has changed, so that a request sees whatever happened before it was sent.
+    pub(super) fn deliver(&mut self, parts: &DriverParts, feed: impl FnMut(Input)) {
+        let (registry, learned) = (&parts.service_state.registry, &parts.packet_path.shared.learned);
+        let residents = self.residents.take().inspect(|residents| _ = registry.keep_attached(residents));
+        let registered = self.registry.take().map(|_| {
+            // A new instance may be at a container's address, and a change that was taken back may have revived one.
+            let residents = self.residents.0.borrow().clone();
+            registry.keep_attached(&residents);
+            registry.follow_host(&parts.host_facts.addresses, &parts.settings.config.load().node.prefixes);
+            Input::Registry
+        });
+        let inputs = [
+            residents.map(|residents| Input::Linked(linked(&residents).collect())),
+            registered,
+            self.elections.take().map(Input::Elections),
+            self.openings.take().map(Input::Openings),
+            self.names.take().map(Input::Names),
+            self.labels.take().inspect(|labels| learned.set_pods(local_pods(labels))).map(Input::Labels),
+            self.edge_rules.take().map(Input::EdgeRules),
+            self.policies.take().inspect(|policies| learned.set_policies(&policies.compiled)).map(Input::NodePolicies),
+        ];
+        inputs.into_iter().flatten().for_each(feed);
+    }
+}
+
+/// A watch channel whose first value counts as a change.
+struct Feed<T>(watch::Receiver<T>);
+
+impl<T: Clone> Feed<T> {
+    fn new(mut receiver: watch::Receiver<T>) -> Self {
+        receiver.mark_changed();
+        Self(receiver)
+    }
+
+    /// Waits for a change, and leaves it for [`Self::take`].
+    async fn changed(&mut self) {
+        match self.0.changed().await {
+            Ok(()) => self.0.mark_changed(),
+            Err(_) => std::future::pending().await,
+        }
+    }
+
+    fn take(&mut self) -> Option<T> {
+        // Borrowing would wait for a sender that is at work. A closed channel may still hold an unseen value.
+        let value = self.0.has_changed().unwrap_or(true).then(|| self.0.borrow_and_update())?;
+        value.has_changed().then(|| value.clone())
+    }
+}

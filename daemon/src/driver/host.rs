@@ -1,0 +1,113 @@
+//! The real host, as the director sees it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use overlay_control::ProblemCode;
+use overlay_control::api::Problem;
+use overlay_dataplane::RateTable;
+use overlay_director::{Host, PeerTable};
+use overlay_forwarder::peers::{Peer, TunnelSettings, Unread};
+use overlay_forwarder::snapshot::Snapshot;
+use overlay_forwarder::underlay::Destination;
+use overlay_forwarder::underlay::route::{UnderlayRoute, interface_to, route_to};
+use overlay_forwarder::wireguard::Tunnel;
+use overlay_plumbing::PlumbingHandle;
+use overlay_services::Catalogue;
+use overlay_services::edge::Book;
+use overlay_services::kubernetes::Receiver;
+use overlay_wire::gossip::services::TimedDefinition;
+use overlay_wire::service::Instance;
+use parking_lot::Mutex;
+use rand_core::{OsRng, RngCore as _};
+
+use crate::changes::director_handle::DirectorHandle;
+use crate::discovery::names::NameState;
+use crate::discovery::services::ServiceState;
+use crate::edge::EdgeState;
+use crate::health::events::EventLog;
+use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::kubernetes::KubernetesState;
+use crate::membership::MembershipState;
+use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::gossip_view::GossipView;
+use crate::state::host_facts::HostFacts;
+use crate::state::limits::Limits;
+use crate::state::packet_path::PacketPath;
+use crate::state::settings::Settings;
+
+/// The parts that the driver reads and publishes to.
+#[derive(Debug)]
+pub(crate) struct DriverParts {
+    pub(crate) director: Arc<DirectorHandle>,
+    pub(crate) edge: Arc<EdgeState>,
+    pub(crate) events: EventLog,
+    pub(crate) gossip_view: Arc<GossipView>,
+    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) kubernetes: Arc<KubernetesState>,
+    pub(crate) limits: Arc<Limits>,
+    pub(crate) member_state: Arc<MembershipState>,
+    pub(crate) name_state: Arc<NameState>,
+    pub(crate) packet_path: Arc<PacketPath>,
+    pub(crate) peer_table: Arc<PeerTable>,
+    pub(crate) plumbing: PlumbingHandle,
+    pub(crate) policy_state: Arc<ClusterPolicy>,
+    pub(crate) problem_board: Arc<ProblemBoard>,
+    pub(crate) service_state: Arc<ServiceState>,
+    pub(crate) settings: Arc<Settings>,
+}
+
+impl DriverParts {
+    /// Tells the fast path which configuration file and policy are in force.
+    pub(super) fn tell_fast_path_the_rules(&self) {
+        let policy = self.policy_state.in_force(&self.settings);
+        self.packet_path.offloader.set_rules(&self.settings.file_text.lock(), &policy);
+    }
+
+    /// Replaces a reporter's problems, and logs the new ones under their kind of event.
+    pub(super) fn report(&self, reporter: Reporter, by_kind: &[(&str, Vec<Problem>)]) {
+        let known = self.problem_board.set(reporter, by_kind.iter().flat_map(|(_, problems)| problems.clone()));
+        for (kind, problems) in by_kind {
+            for problem in problems.iter().filter(|problem| !known.contains(problem)) {
+                self.events.warn(kind, None, format!("{}: {}", problem.what, problem.why));
+            }
+        }
+    }
+}
+
+impl Host for DriverParts {
+fn peers(&self) -> &PeerTable { &self.peer_table }
+
+fn kubernetes(&self) -> &Mutex<Receiver> { &self.kubernetes.receiver }
+
+fn edge_book(&self) -> &Mutex<Book> { &self.edge.book }
+
+fn instances(&self) -> BTreeMap<String, Instance> { self.service_state.registry.published() }
+
+fn definitions(&self) -> (BTreeMap<String, TimedDefinition>, BTreeSet<String>) { self.service_state.registry.definitions() }
+
+fn served(&self, catalogue: &Catalogue) -> BTreeSet<SocketAddr> { self.service_state.registry.served(catalogue, &self.settings.config.load().node.name) }
+
+fn balancer_ms(&self, now: Instant) -> u64 { self.packet_path.shared.translator.now_ms(now) }
+
+fn has_service_flows(&self) -> bool { !self.packet_path.shared.translator.is_empty() }
+
+fn rates(&self, snapshot: &Snapshot) -> RateTable { self.limits.table(|name| snapshot.named(name)) }
+
+fn route_to(&self, to: SocketAddr) -> Option<UnderlayRoute> { route_to(to, self.settings.config.load().plumbing.mark_socket).ok() }
+
+fn interface_to(&self, to: &Destination) -> Option<u32> { interface_to(to.to.ip(), to.source, self.settings.config.load().plumbing.mark_socket).ok() }
+
+fn has_ipsec_policies(&self) -> bool { overlay_forwarder::netlink::has_ipsec_policies() }
+
+fn drops_forwarded(&self) -> bool { self.plumbing.problems().iter().any(|problem| problem.code == ProblemCode::ForwardDropped.name()) }
+
+fn preshared_key(&self, peer: &Peer, file: Option<&Path>) -> Result<Option<[u8; 32]>, Unread> { peer.state.lock().read_preshared(file) }
+
+fn tunnel(&self, peer: &Peer, public_key: &[u8; 32], settings: &TunnelSettings) -> Tunnel { Tunnel::new(&self.host_facts.keys, public_key, settings.preshared, settings.keepalive, peer.receiver) }
+
+fn random(&self) -> u32 { OsRng.next_u32() }
+}

@@ -1,0 +1,276 @@
+//! The director: it routes inputs and events to its parts, and runs their steps in order.
+
+use std::collections::BTreeSet;
+use std::mem::{replace, take};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use overlay_control::ApiError;
+use overlay_routing::gossip::{Gossip, GossipEvent};
+use overlay_wire::HostId;
+use serde::{Deserialize, Serialize};
+
+use crate::agenda::Agenda;
+use crate::edge::{Edge, SavedEdge};
+use crate::gates::{PodGates, Roster, SavedRoster};
+use crate::inputs::{Facts, Inputs};
+use crate::install::{Installer, Revisions};
+use crate::kubernetes::{Kubernetes, SavedGateway};
+use crate::policy::Policy;
+use crate::routes::Routes;
+use crate::services::{self, SavedServices, Services};
+use crate::turn::Turn;
+use crate::zone::ZoneBuilder;
+use crate::{Chore, Host, Input, Now, Outputs, PolicyChange, Revision, Start, Step, host_addresses};
+
+/// How long a host needs after its start to hear from the members.
+const LISTENING_TIME: Duration = Duration::from_secs(5);
+/// The most steps of one recomputation. Each rarely runs more than twice, and the rest would stay due.
+const MAX_STEPS: usize = 100;
+
+/// The state machine that turns configuration, gossip and the state of the host into tables.
+#[derive(Debug)]
+pub struct Director {
+    facts: Facts,
+    inputs: Inputs,
+    agenda: Agenda,
+    out: Outputs,
+    parts: Parts,
+}
+
+#[derive(Debug, Default)]
+struct Parts {
+    kubernetes: Kubernetes,
+    services: Services,
+    zone: ZoneBuilder,
+    gates: PodGates,
+    routes: Routes,
+    edge: Edge,
+    installer: Installer,
+    policy: Policy,
+}
+
+/// The state that a successor cannot recompute from gossip, the inputs and [`Start`]. Times count from the moment of saving.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SavedDirector {
+    listening_for: Duration,
+    gateway: SavedGateway,
+    services: SavedServices,
+    zone: ZoneBuilder,
+    pods: SavedRoster,
+    edge: SavedEdge,
+    revisions: Revisions,
+}
+
+impl Parts {
+    fn run(&mut self, step: Step, turn: &mut Turn<'_>) {
+        let Self { kubernetes, services, zone, gates, routes, edge, installer, policy } = self;
+        match step {
+            Step::Labels => {
+                turn.gossip.await_labels(&turn.inputs.labels.awaited);
+                turn.gossip.publish_labels(&turn.inputs.labels.known, turn.now);
+            }
+            Step::Names => _ = turn.gossip.publish_names(turn.inputs.names.clone(), turn.now),
+            Step::Instances => services::publish(turn),
+            Step::Frontends => kubernetes.update_frontends(turn),
+            Step::Catalogue => services.assemble(turn, kubernetes, &policy.in_force(turn.facts)),
+            Step::Zone => zone.build(turn, services),
+            Step::Gates => gates.build(turn),
+            Step::Routes => routes.build(turn, kubernetes, services, &policy.in_force(turn.facts)),
+            Step::Edge => edge.refresh(turn, &routes.view, services, gates.own_pods()),
+            Step::ServiceTable => installer.service_table(turn, services, kubernetes, edge),
+            Step::Snapshot => installer.snapshot(turn, routes, gates, edge),
+            Step::Plumbing => installer.plumbing(turn, routes, gates, edge),
+            Step::Policy => policy.advance(turn, services, gates),
+        }
+    }
+
+    fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) {
+        Services::handle_event(event, turn);
+        ZoneBuilder::handle_event(event, turn);
+        self.gates.handle_event(event, turn);
+        self.routes.handle_event(event, turn);
+        self.edge.handle_event(event, turn);
+        self.policy.handle_event(event, turn, &self.routes.view);
+    }
+}
+
+impl Director {
+    /// A director whose first recomputation builds everything.
+    #[must_use]
+    pub fn new(start: Start) -> Self {
+        let Start { at, config, mtu, has_kernel_tunnels, policy, catalogue, learned_names } = start;
+        let addresses = host_addresses(&config.node.prefixes);
+        let facts = Facts { config, addresses, mtu, has_kernel_tunnels, listening_until: at + LISTENING_TIME };
+        let gates = learned_names.map(PodGates::new).unwrap_or_default();
+        let parts = Parts { services: Services::new(catalogue), gates, policy: Policy::new(policy), ..Parts::default() };
+        let mut agenda = Agenda::new(at);
+        agenda.mark(&[Step::Labels, Step::Names, Step::Instances, Step::Frontends, Step::Catalogue]);
+        agenda.mark(&[Step::Zone, Step::Routes, Step::Policy]);
+        Self { facts, inputs: Inputs::default(), agenda, out: Outputs::default(), parts }
+    }
+
+    /// Stores an input, and marks the steps that read it.
+    pub fn handle_input(&mut self, input: Input, now: Instant) {
+        let Self { facts, inputs, agenda, out, parts } = self;
+        let stale: &[Step] = match input {
+            Input::Config(config) => {
+                facts.config = config;
+                return self.handle_input(Input::Host, now);
+            }
+            Input::Openings(openings) => {
+                inputs.openings = openings;
+                return self.handle_input(Input::Host, now);
+            }
+            Input::Host => {
+                agenda.mark_at(Step::Catalogue, now + services::GATHER);
+                &[Step::Zone, Step::Routes]
+            }
+            Input::Registry => {
+                agenda.mark_at(Step::Catalogue, now + services::GATHER);
+                &[Step::Instances]
+            }
+            Input::Labels(labels) => store(&mut inputs.labels, labels, &[Step::Labels, Step::Gates]),
+            Input::Names(names) => store(&mut inputs.names, names, &[Step::Names, Step::Zone]),
+            Input::Linked(linked) => store(&mut inputs.linked, linked, &[Step::Zone]),
+            Input::Endpoints(endpoints) => store(&mut inputs.endpoints, endpoints, &[Step::Edge]),
+            Input::EdgeRules(rules) => store(&mut inputs.edge_rules, rules, &[Step::Edge]),
+            Input::Elections(outcomes) => store(&mut inputs.elections, outcomes, &[Step::Edge]),
+            Input::PolicyTried(trial, outcome) => {
+                if outcome.is_ok() {
+                    // A rebuild during the trial may have given the kernel the old policy again.
+                    parts.installer.forget_plumbing();
+                    agenda.mark(&[Step::Routes]);
+                }
+                parts.policy.handle_outcome(trial, outcome, out, now);
+                &[Step::Policy]
+            }
+            Input::NodePolicies(policies) => {
+                inputs.policies = policies;
+                return agenda.defer(Step::Gates);
+            }
+            Input::Paths => return agenda.defer(Step::Routes),
+            Input::DataPathLost(host) => return agenda.mark_if(parts.services.lost.insert(host), Step::Catalogue),
+            Input::DataPathFound(host) => return agenda.mark_if(parts.services.lost.remove(&host), Step::Catalogue),
+        };
+        self.request(stale);
+    }
+
+    /// Has the next recomputation run these steps, and also those that wait for the budget.
+    pub fn request(&mut self, steps: &[Step]) {
+        self.agenda.mark(steps);
+        self.agenda.hurry();
+    }
+
+    /// Publishes a new revision of the cluster's policy.
+    ///
+    /// # Errors
+    /// When this host lacks the right, or the request does not fit the revisions that there are.
+    pub fn change_policy(&mut self, request: PolicyChange, gossip: &mut Gossip, now: Now) -> Result<Revision, ApiError> {
+        self.parts.policy.handle_timeout(&mut self.agenda, &mut self.out, now);
+        self.agenda.hurry();
+        self.parts.policy.publish(request, gossip, now)
+    }
+
+    /// Takes gossip's events, and runs every step that is stale or due. Call [`Self::end_turn`] once the result is applied.
+    pub fn recompute(&mut self, gossip: &mut Gossip, host: &dyn Host, now: Now) -> Outputs {
+        let Self { facts, inputs, agenda, out, parts } = self;
+        parts.policy.handle_timeout(agenda, out, now);
+        let mut turn = Turn { facts, inputs, host, now: now.instant, unix_ms: now.unix_ms, gossip, agenda, out };
+        for _ in 0..MAX_STEPS {
+            // A step that publishes causes events too.
+            while let Some(event) = turn.gossip.poll_event() {
+                parts.handle_event(&event, &mut turn);
+                turn.out.gossip.push(event);
+            }
+            let Some(step) = turn.agenda.poll_step(turn.now) else { break };
+            parts.run(step, &mut turn);
+            turn.out.steps.insert(step);
+        }
+        take(&mut self.out)
+    }
+
+    /// Charges a turn to the budget, if members caused it.
+    pub fn end_turn(&mut self, began: Instant, took: Duration) {
+        self.agenda.end_turn(began, took);
+    }
+
+    /// When the next step or chore is due.
+    #[must_use]
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        self.agenda.poll_timeout()
+    }
+
+    /// The next chore that is due.
+    pub fn poll_chore(&mut self, now: Instant) -> Option<Chore> {
+        self.agenda.poll_chore(now)
+    }
+
+    /// Makes a chore due at a time, if not before.
+    pub fn schedule(&mut self, chore: Chore, at: Instant) {
+        self.agenda.schedule(chore, at);
+    }
+
+    /// Whether a stale step waits for the budget.
+    #[must_use]
+    pub fn is_deferred(&self, step: Step) -> bool {
+        self.agenda.is_deferred(step)
+    }
+
+    /// The members whose data path is lost.
+    #[must_use]
+    pub fn lost_members(&self) -> &BTreeSet<HostId> {
+        &self.parts.services.lost
+    }
+
+    /// Asks other nodes which pods have these addresses, if this host has gates.
+    pub fn ask_pods(&self, addresses: &[IpAddr], gossip: &mut Gossip, now: Instant) {
+        if self.parts.gates.own_pods().is_some() {
+            gossip.ask_pods(addresses, now);
+        }
+    }
+
+    /// Tells a member about a container that opens a flow to it, as far as its filter will need that.
+    pub fn introduce(&self, container: IpAddr, member: HostId, gossip: &mut Gossip, now: Instant) {
+        if self.parts.routes.snapshot.tables.policy.speaks_of_labels() {
+            gossip.introduce_labels(member, container, now);
+        }
+        if self.parts.gates.introduces() {
+            gossip.introduce_pod(member, container, now);
+        }
+    }
+
+    /// The state for a successor.
+    #[must_use]
+    pub fn save(&self, host: &dyn Host, now: Instant) -> SavedDirector {
+        let Parts { kubernetes, services, zone, gates, routes: _, edge, installer, policy: _ } = &self.parts;
+        SavedDirector {
+            listening_for: self.facts.listening_until.saturating_duration_since(now),
+            gateway: kubernetes.save(now),
+            services: services.save(host, now),
+            zone: zone.clone(),
+            pods: gates.roster.save(),
+            edge: edge.save(),
+            revisions: installer.revisions,
+        }
+    }
+
+    /// A director that goes on where another has stopped. Give it all inputs again before its first recomputation.
+    #[must_use]
+    pub fn load(start: Start, saved: SavedDirector, host: &dyn Host) -> Self {
+        let SavedDirector { listening_for, gateway, services, zone, pods, edge, revisions } = saved;
+        let (now, mut director) = (start.at, Self::new(start));
+        director.facts.listening_until = now + listening_for.min(LISTENING_TIME);
+        let parts = &mut director.parts;
+        parts.kubernetes.load(gateway, now);
+        parts.services.load(services, host, now);
+        (parts.zone, parts.gates.roster, parts.installer.revisions) = (zone, Roster::load(pods), revisions);
+        parts.edge = Edge::load(edge);
+        director
+    }
+}
+
+/// Stores an input, and returns the steps that read it if it has changed.
+fn store<T: PartialEq>(known: &mut T, value: T, readers: &'static [Step]) -> &'static [Step] {
+    if replace(known, value) == *known { &[] } else { readers }
+}

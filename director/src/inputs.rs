@@ -1,0 +1,164 @@
+//! Everything that the director learns about its own host: facts at the start, inputs, and answers to its questions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use overlay_config::Config;
+use overlay_dataplane::policy::gates::LearnedNames;
+use overlay_dataplane::RateTable;
+use overlay_forwarder::peers::{Peer, TunnelSettings, Unread};
+use overlay_forwarder::snapshot::Snapshot;
+use overlay_forwarder::underlay::Destination;
+use overlay_forwarder::underlay::route::UnderlayRoute;
+use overlay_forwarder::wireguard::Tunnel;
+use overlay_plumbing::Openings;
+use overlay_plumbing::lease::OwnLabels;
+use overlay_plumbing::tables::edge::EdgeRules;
+use overlay_routing::policy::PolicyRefusal;
+use overlay_services::edge::Book;
+use overlay_services::kubernetes::Receiver;
+use overlay_services::{Catalogue, Watched};
+use overlay_wire::gossip::services::TimedDefinition;
+use overlay_wire::service::Instance;
+use overlay_wire::{HostId, Mtu, Prefix};
+use parking_lot::Mutex;
+
+use crate::elections::Outcomes;
+use crate::{NodePolicies, PeerTable, PolicyState, PolicyTrial};
+
+/// One reading of both clocks.
+#[derive(Debug, Clone, Copy)]
+pub struct Now {
+    /// The monotonic clock.
+    pub instant: Instant,
+    /// The wall clock, in milliseconds since 1970.
+    pub unix_ms: u64,
+}
+
+/// The state in which a director begins.
+#[derive(Debug)]
+pub struct Start {
+    /// When this host began to listen to members.
+    pub at: Instant,
+    /// The configuration in force.
+    pub config: Arc<Config>,
+    /// The MTU of the TUN device.
+    pub mtu: Mtu,
+    /// Whether a kernel tunnel rules out plain encapsulations.
+    pub has_kernel_tunnels: bool,
+    /// The cluster's policy, as it was saved.
+    pub policy: PolicyState,
+    /// The catalogue, with the index that watchers last saw.
+    pub catalogue: Watched,
+    /// The table in which gates look up domain names.
+    pub learned_names: Option<Arc<dyn LearnedNames>>,
+}
+
+/// A change on this host. It only marks steps as stale.
+#[derive(Debug)]
+pub enum Input {
+    /// A new configuration.
+    Config(Arc<Config>),
+    /// The underlay addresses that this host publishes.
+    Endpoints(Vec<SocketAddr>),
+    /// The labels of its containers.
+    Labels(Arc<OwnLabels>),
+    /// The addresses of its containers, by name.
+    Names(BTreeMap<String, Vec<IpAddr>>),
+    /// The addresses of each container that has several links.
+    Linked(Vec<Vec<IpAddr>>),
+    /// Its published ports and own networks.
+    Openings(Openings),
+    /// The rules for edge addresses that its kernel has.
+    EdgeRules(Arc<EdgeRules>),
+    /// The outcomes of the elections on its links.
+    Elections(Outcomes),
+    /// The compiled network policies.
+    NodePolicies(NodePolicies),
+    /// The kernel's answer to a trial.
+    PolicyTried(PolicyTrial, Result<(), PolicyRefusal>),
+    /// Probes of a member's data path fail.
+    DataPathLost(HostId),
+    /// They do not fail.
+    DataPathFound(HostId),
+    /// Its instances or service definitions have changed.
+    Registry,
+    /// The MTU of a path has changed. Peers can cause that, so the rebuild is subject to the budget.
+    Paths,
+    /// Its routes, limits, networks or membership have changed.
+    Host,
+}
+
+/// The tables that the director shares with other tasks, and its questions to the host.
+pub trait Host {
+    /// The peers, whose tunnels the director opens and closes.
+    fn peers(&self) -> &PeerTable;
+    /// The Kubernetes tables.
+    fn kubernetes(&self) -> &Mutex<Receiver>;
+    /// The definitions of edge addresses, into which the director merges those of members.
+    fn edge_book(&self) -> &Mutex<Book>;
+    /// The instances to publish, by id.
+    fn instances(&self) -> BTreeMap<String, Instance>;
+    /// The service definitions to publish, and which of them are copies.
+    fn definitions(&self) -> (BTreeMap<String, TimedDefinition>, BTreeSet<String>);
+    /// The ports at which programs of the host itself serve instances of this catalogue.
+    fn served(&self, catalogue: &Catalogue) -> BTreeSet<SocketAddr>;
+    /// The load balancer's clock at an instant, in milliseconds.
+    fn balancer_ms(&self, now: Instant) -> u64;
+    /// Whether there are connections through virtual addresses.
+    fn has_service_flows(&self) -> bool;
+    /// The rate limits for the peers of this snapshot.
+    fn rates(&self, snapshot: &Snapshot) -> RateTable;
+    /// The kernel's route to an underlay address.
+    fn route_to(&self, to: SocketAddr) -> Option<UnderlayRoute>;
+    /// The interface by which plain packets would leave.
+    fn interface_to(&self, to: &Destination) -> Option<u32>;
+    /// Whether the kernel has IPsec policies.
+    fn has_ipsec_policies(&self) -> bool;
+    /// Whether another firewall drops forwarded packets.
+    fn drops_forwarded(&self) -> bool;
+    /// A foreign peer's preshared key.
+    ///
+    /// # Errors
+    /// When there should be one, and it cannot be read.
+    fn preshared_key(&self, peer: &Peer, file: Option<&Path>) -> Result<Option<[u8; 32]>, Unread>;
+    /// A new tunnel to a peer.
+    fn tunnel(&self, peer: &Peer, public_key: &[u8; 32], settings: &TunnelSettings) -> Tunnel;
+    /// An unpredictable number.
+    fn random(&self) -> u32;
+}
+
+/// The facts of the start, and the configuration.
+#[derive(Debug)]
+pub(crate) struct Facts {
+    pub(crate) config: Arc<Config>,
+    pub(crate) addresses: Vec<IpAddr>,
+    pub(crate) mtu: Mtu,
+    pub(crate) has_kernel_tunnels: bool,
+    /// Until then, something unknown may only not have been heard yet.
+    pub(crate) listening_until: Instant,
+}
+
+/// The latest value of each [`Input`].
+#[derive(Debug, Default)]
+pub(crate) struct Inputs {
+    pub(crate) endpoints: Vec<SocketAddr>,
+    pub(crate) labels: Arc<OwnLabels>,
+    pub(crate) names: BTreeMap<String, Vec<IpAddr>>,
+    pub(crate) linked: Vec<Vec<IpAddr>>,
+    pub(crate) openings: Openings,
+    pub(crate) edge_rules: Arc<EdgeRules>,
+    pub(crate) elections: Outcomes,
+    pub(crate) policies: NodePolicies,
+}
+
+/// The host's addresses: that of the first prefix of each family.
+#[must_use]
+pub fn host_addresses(prefixes: &[Prefix]) -> Vec<IpAddr> {
+    let first = |ipv4: bool| prefixes.iter().find(|prefix| prefix.is_ipv4() == ipv4).map(Prefix::host_address);
+    [first(true), first(false)].into_iter().flatten().collect()
+}
+

@@ -1,0 +1,101 @@
+//! Joins the results of the other parts into the three things that are put in force: service table, snapshot and plumbing.
+
+use std::sync::Arc;
+
+use overlay_config::Config;
+use overlay_dataplane::service::NodeAddresses;
+use overlay_plumbing::tables::external_ports::ExternalPorts;
+use overlay_plumbing::{Desired, LearnedRoutes};
+use overlay_wire::Prefix;
+use serde::{Deserialize, Serialize};
+
+use crate::edge::Edge;
+use crate::gates::PodGates;
+use crate::kubernetes::Kubernetes;
+use crate::routes::Routes;
+use crate::services::Services;
+use crate::turn::Turn;
+use crate::{HostKind, Step};
+
+#[derive(Debug, Default)]
+pub(crate) struct Installer {
+    pub(crate) revisions: Revisions,
+    /// The ranges of the overlay's own services in the last table, and the ways into those of Kubernetes.
+    own_ranges: Vec<Prefix>,
+    node_ports: Arc<ExternalPorts>,
+    desired: Option<Desired>,
+}
+
+/// Live flows are checked again when the revision of a table moves.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Revisions {
+    services: u64,
+    snapshot: u64,
+}
+
+impl Installer {
+    pub(crate) fn service_table(&mut self, turn: &mut Turn<'_>, services: &Services, kubernetes: &Kubernetes, edge: &Edge) {
+        let frontends = &kubernetes.frontends;
+        self.revisions.services += 1;
+        let further = frontends.all().chain(edge.public.frontends());
+        let table = services.table.joined(frontends.ranges(), further, self.revisions.services);
+        let has_outside_clients = !frontends.ranges().is_empty() || edge.public.entrances.is_some();
+        let addresses = has_outside_clients.then(|| node_addresses(&turn.facts.config));
+        turn.out.services = Some(table.on_node(addresses.unwrap_or_default()));
+        if self.own_ranges != services.table.ranges() || !Arc::ptr_eq(&self.node_ports, frontends.external_ports()) {
+            (self.own_ranges, self.node_ports) = (services.table.ranges().to_vec(), frontends.external_ports().clone());
+            turn.agenda.mark(&[Step::Plumbing]);
+        }
+    }
+
+    pub(crate) fn snapshot(&mut self, turn: &mut Turn<'_>, routes: &mut Routes, gates: &mut PodGates, edge: &Edge) {
+        let is_rebuilt = std::mem::take(&mut routes.is_rebuilt);
+        // Only a snapshot that is in force already has to be copied.
+        let tables = &mut Arc::make_mut(&mut routes.snapshot).tables;
+        let has_new_decisions = std::mem::take(&mut gates.has_new_decisions);
+        self.revisions.snapshot += u64::from(is_rebuilt || has_new_decisions || tables.egress.chosen != edge.table.chosen);
+        let policy = std::mem::take(&mut tables.policy);
+        let policy = if is_rebuilt { policy.with_exposed(&edge.public.exposed) } else { policy };
+        tables.policy = policy.with_gates(gates.current());
+        (tables.egress, tables.revision) = (edge.table.clone(), self.revisions.snapshot);
+        turn.out.snapshot = Some(Arc::clone(&routes.snapshot));
+    }
+
+    pub(crate) fn plumbing(&mut self, turn: &mut Turn<'_>, routes: &Routes, gates: &mut PodGates, edge: &Edge) {
+        let is_node = HostKind::in_gossip(turn.gossip) == HostKind::Node;
+        let external_ports = match &edge.public.entrances {
+            None => is_node.then(|| Arc::clone(&self.node_ports)),
+            Some(entrances) => {
+                let mut ports = ExternalPorts { is_plain_host: !is_node, ..ExternalPorts::clone(&self.node_ports) };
+                ports.service_ranges.extend(&self.own_ranges);
+                ports.entrances.extend(entrances.clone());
+                Some(Arc::new(ports))
+            }
+        };
+        let virtuals = [&self.own_ranges[..], &self.node_ports.service_ranges].concat();
+        let policy = gates.gated_host_policy(turn, &routes.host_policy);
+        let routes = LearnedRoutes { virtuals, external_ports, edge: edge.kernel.clone(), ..routes.learned.clone() };
+        let host_policy = match self.desired.as_ref().filter(|desired| *desired.host_policy == *policy) {
+            Some(desired) if desired.routes == routes => return,
+            Some(desired) => Arc::clone(&desired.host_policy),
+            None => Arc::new(policy.clone()),
+        };
+        self.desired = Some(Desired { routes, host_policy });
+        turn.out.plumbing.clone_from(&self.desired);
+    }
+
+    /// Has the next desired state handed over even if it is unchanged.
+    pub(crate) fn forget_plumbing(&mut self) {
+        self.desired = None;
+    }
+}
+
+/// The addresses that tell inside clients from outside ones.
+fn node_addresses(config: &Config) -> NodeAddresses {
+    let own = &config.node.prefixes;
+    let gateway = |ipv4: bool| own.iter().find(|prefix| prefix.is_ipv4() == ipv4)?.nth(3);
+    NodeAddresses {
+        inside: config.overlay.pool.iter().chain(own).chain(&config.node.announce).copied().collect(),
+        gateway: [true, false].into_iter().filter_map(gateway).collect(),
+    }
+}

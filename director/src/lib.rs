@@ -1,0 +1,38 @@
+//! The director decides what a host puts in force: the packet path's tables, the kernel's routes and rules, names, and its own records.
+//!
+//! It has no sockets, files, threads or clock, so the daemon and the simulator run the same code. A driver gives it [`Input`]s, calls
+//! [`Director::recompute`], applies the [`Outputs`], and only then sends gossip's datagrams. [`Step`] has the order of the work.
+
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+
+mod agenda;
+mod director;
+mod edge;
+pub mod elections;
+mod gates;
+mod inputs;
+mod install;
+mod kubernetes;
+mod node_policies;
+mod outputs;
+mod peer_table;
+mod policy;
+mod routes;
+pub mod rules;
+mod services;
+mod turn;
+mod view;
+mod zone;
+
+pub use agenda::{Chore, Step};
+pub use director::{Director, SavedDirector};
+pub use edge::common_hosts;
+pub use gates::with_first_gates;
+pub use inputs::{Host, Input, Now, Start, host_addresses};
+pub use node_policies::NodePolicies;
+pub use outputs::{Census, Event, Outputs, PolicyState, PolicyStatuses, PolicyTrial};
+pub use peer_table::PeerTable;
+pub use policy::{PolicyChange, Revision, describe_origin};
+pub use routes::{foreign_address, move_path};
+pub use view::{Gateways, HostKind, View};

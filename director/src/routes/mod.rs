@@ -1,0 +1,192 @@
+//! Peers, routes and the filter: the part of the snapshot and of the plumbing that is rebuilt whole.
+
+mod builder;
+mod flannel;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use overlay_config::Member;
+use overlay_dataplane::policy::Node;
+use overlay_dataplane::{HostPolicy, Served};
+use overlay_forwarder::peers::Peer;
+use overlay_forwarder::snapshot::Snapshot;
+use overlay_plumbing::{LearnedRoutes, Openings};
+use overlay_routing::fib::Fib;
+use overlay_routing::gossip::{Authority, Gossip, GossipEvent, MemberView};
+use overlay_routing::identity::IdentityPublic;
+use overlay_wire::HostId;
+use overlay_wire::gossip::RecordKind;
+use overlay_wire::policy::{PolicySet, Selector};
+
+pub use self::builder::foreign_address;
+use self::builder::{Built, MemberInput};
+use crate::kubernetes::Kubernetes;
+use crate::rules::{Known, Names, host_policy_of};
+use crate::services::Services;
+use crate::turn::Turn;
+use crate::{HostKind, PeerTable, Step, View};
+
+#[derive(Debug, Default)]
+pub(crate) struct Routes {
+    pub(crate) snapshot: Arc<Snapshot>,
+    /// Whether the snapshot still lacks its gates and edge addresses.
+    pub(crate) is_rebuilt: bool,
+    pub(crate) learned: LearnedRoutes,
+    /// The kernel's part of the policy, without the gates.
+    pub(crate) host_policy: HostPolicy,
+    pub(crate) view: Arc<View>,
+    /// The new endpoints of members that have moved.
+    moved: BTreeMap<HostId, SocketAddr>,
+}
+
+impl Routes {
+    pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) {
+        if matters(event) {
+            turn.agenda.defer(Step::Routes);
+        }
+        match event {
+            GossipEvent::EndpointChanged { host, endpoint } => _ = self.moved.insert(*host, *endpoint),
+            GossipEvent::MemberRevoked { .. } => turn.agenda.hurry(),
+            _ => {}
+        }
+    }
+
+    pub(crate) fn build(&mut self, turn: &mut Turn<'_>, kubernetes: &Kubernetes, services: &Services, policy: &Arc<PolicySet>) {
+        let (config, members) = (&turn.facts.config, turn.gossip.members());
+        let Built { mut snapshot, plain, learned, hosts } = builder::build(turn, &member_inputs(turn, &members), kubernetes);
+        let gossip = &mut *turn.gossip;
+        let (rib, networks, identities) = (gossip.rib(), gossip.networks(), gossip.identities());
+        let (kind, catalogue) = (HostKind::in_gossip(gossip), &services.watched.catalogue);
+        let known = Known { rib: &rib, networks: &networks, identities: &identities, services: catalogue, kind };
+        let Openings { published, protected, addresses } = turn.inputs.openings.clone();
+        let names = Names::new(config, known).without(&protected, config);
+        let served = Served::new(services.served.clone(), policy, &names);
+        self.host_policy = host_policy_of(config, policy, &names, &served);
+        let node = (kind == HostKind::Node).then(|| Node { pods: config.node.prefixes.clone(), addresses });
+        let before = &self.snapshot.tables.policy;
+        let filter = before.recompile(policy, &names).with_published(published).with_served(served);
+        snapshot.tables.policy = filter.with_node(node).with_networks(&networks).with_hosts(hosts);
+        snapshot.tables.protected = Fib::build(protected.all().iter().map(|network| (*network, ())).collect());
+        for (host, status) in plain {
+            gossip.set_plain_status(host, status, turn.now);
+        }
+        if !before.shares_source_with(&snapshot.tables.policy) {
+            let selectors = policy.rules.iter().flat_map(|rule| [&rule.from, &rule.to]);
+            let keys = selectors.filter_map(|it| if let Selector::Label { key, .. } = it { Some(key) } else { None });
+            gossip.prefer_labels(keys.collect::<BTreeSet<_>>().into_iter().cloned().collect(), turn.now);
+        }
+        for (host, endpoint) in std::mem::take(&mut self.moved) {
+            move_path(turn.host.peers(), gossip, host, endpoint);
+        }
+        let options = networks.iter().map(|(name, network)| (name.to_owned(), network.options.clone())).collect();
+        self.learned = LearnedRoutes { networks: options, ..learned };
+        (self.snapshot, self.is_rebuilt) = (Arc::new(snapshot), true);
+        self.view = Arc::new(View {
+            verdicts: gossip.announced_verdicts(),
+            observed: gossip.observed_addresses().into_iter().collect(),
+            outside: gossip.outside_endpoints().to_vec(),
+            is_behind_nat: gossip.is_behind_nat(),
+            counters: gossip.counters(),
+            rib,
+            members,
+            networks,
+            identities,
+            unaware: gossip.unaware_members(),
+            shadowed: gossip.shadowed_members(),
+            kind,
+            gateways: kubernetes.gateways.clone(),
+        });
+        turn.out.view = Some(Arc::clone(&self.view));
+        turn.agenda.mark(&[Step::Edge, Step::Snapshot, Step::Plumbing]);
+    }
+}
+
+fn member_inputs<'a>(turn: &Turn<'_>, members: &'a [MemberView]) -> Vec<MemberInput<'a>> {
+    let config = &turn.facts.config;
+    let id = |member: &Member| Some(IdentityPublic::from_bytes(&member.identity.0).ok()?.host_id());
+    let in_file: BTreeMap<HostId, &Member> = config.members.iter().filter_map(|it| Some((id(it)?, it))).collect();
+    let input = |view: &'a MemberView| {
+        let encapsulation = match in_file.get(&view.host) {
+            Some(member) => member.encapsulation,
+            // Gossip may still hold a member that has left the file.
+            None if view.authority == Authority::Static => return None,
+            None => config.certified.get(&view.name).copied(),
+        };
+        let source = view.validated_source.and_then(|to| turn.gossip.source_towards(view.host, to));
+        Some(MemberInput { view, source, encapsulation, gre: turn.gossip.gre_keys(view.host, turn.now) })
+    };
+    members.iter().filter_map(input).collect()
+}
+
+/// Points a member's tunnel at the endpoint where it answers, until packets prove a newer one.
+pub fn move_path(peers: &PeerTable, gossip: &Gossip, host: HostId, endpoint: SocketAddr) {
+    if let Some(peer) = peers.member(host) {
+        Peer::learn_path(&mut peer.state.lock(), endpoint, gossip.source_towards(host, endpoint));
+    }
+}
+
+/// Whether an event can change peers or routes.
+fn matters(event: &GossipEvent) -> bool {
+    match event {
+        // Records of other kinds cause events of their own if they change anything.
+        GossipEvent::RecordChanged { key } => {
+            matches!(key.kind, RecordKind::HOST | RecordKind::CERTIFICATE | RecordKind::REISSUED)
+        }
+        GossipEvent::MemberUp { .. }
+        | GossipEvent::MemberDegraded { .. }
+        | GossipEvent::MemberDown { .. }
+        | GossipEvent::KeysChanged { .. }
+        | GossipEvent::EndpointChanged { .. }
+        | GossipEvent::OwnAddressChanged { .. }
+        | GossipEvent::SourceValidated { .. }
+        | GossipEvent::PlainStatusChanged { .. }
+        | GossipEvent::PlainStatusHeard { .. }
+        | GossipEvent::RoutesChanged
+        | GossipEvent::NetworksChanged
+        | GossipEvent::LabelsChanged
+        | GossipEvent::RouteRefused(_)
+        | GossipEvent::VerdictsReceived { .. }
+        | GossipEvent::MemberAdded { .. }
+        | GossipEvent::MemberRevoked { .. }
+        | GossipEvent::StandingChanged { .. }
+        | GossipEvent::TrustChanged => true,
+        GossipEvent::Equivocation { .. }
+        | GossipEvent::LabelsRefused { .. }
+        | GossipEvent::SharingChanged(_)
+        | GossipEvent::PodsChanged
+        | GossipEvent::OwnIdentityElsewhere { .. }
+        | GossipEvent::IdentityInUseTwice { .. }
+        | GossipEvent::CheckAnswered { .. }
+        | GossipEvent::ClockAsked { .. }
+        | GossipEvent::ClockAnswered { .. }
+        | GossipEvent::TraceAsked { .. }
+        | GossipEvent::TraceAnswered { .. }
+        | GossipEvent::ReflexiveAddress { .. }
+        | GossipEvent::OwnIdentityRevoked
+        | GossipEvent::JoinReceived { .. }
+        | GossipEvent::CertificateRequested { .. }
+        | GossipEvent::RegrantRequested { .. }
+        | GossipEvent::CertificateRenewed { .. }
+        | GossipEvent::PolicyChanged(_)
+        | GossipEvent::ClockSuspected { .. } => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_wire::gossip::RecordKey;
+
+    use super::*;
+
+    #[test]
+    fn record_has_everything_built_anew_only_where_no_other_event_tells_of_it() {
+        let key = |kind| RecordKey { owner: HostId([1; 16]), kind, shard: 0 };
+        let is_built = |kind| matters(&GossipEvent::RecordChanged { key: key(kind) });
+        assert!(is_built(RecordKind::HOST) && is_built(RecordKind::CERTIFICATE));
+        assert!(!is_built(RecordKind::IDENTITIES) && !is_built(RecordKind::POLICY_STATUS));
+        assert!(matters(&GossipEvent::LabelsChanged));
+    }
+
+}

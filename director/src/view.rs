@@ -1,0 +1,111 @@
+//! The state of gossip from which the routes in force were built.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use overlay_routing::gossip::{Gossip, GossipCounters, MemberView};
+use overlay_routing::identities::Identities;
+use overlay_routing::networks::Networks;
+use overlay_routing::peering::Gateway;
+use overlay_routing::rib::{ClaimSource, Rib};
+use overlay_wire::gossip::RouteVerdict;
+use overlay_wire::kubernetes::NODE_LABEL;
+use overlay_wire::membership::Certificate;
+use overlay_wire::{HostId, Prefix};
+
+use crate::PeerTable;
+
+/// What gossip last reported.
+#[derive(Debug, Default)]
+pub struct View {
+    /// Every member.
+    pub members: Vec<MemberView>,
+    /// Routes.
+    pub rib: Arc<Rib>,
+    /// What members made of our announcements.
+    pub verdicts: BTreeMap<HostId, Vec<(Prefix, RouteVerdict)>>,
+    /// Where members see us.
+    pub observed: Vec<SocketAddr>,
+    /// Addresses of a NAT in front of this host, as members see it there.
+    pub outside: Vec<SocketAddr>,
+    /// Whether members see this host at an address that is not its own.
+    pub is_behind_nat: bool,
+    /// What became of gossip datagrams.
+    pub counters: GossipCounters,
+    /// The networks of the cluster.
+    pub networks: Arc<Networks>,
+    /// Which labels addresses carry.
+    pub identities: Arc<Identities>,
+    /// Members that answer and have not said yet that they have all that this host published.
+    pub unaware: Vec<HostId>,
+    /// Members whose entry in the file hides their certificate.
+    pub shadowed: Vec<HostId>,
+    /// Whether this host is a Kubernetes node.
+    pub kind: HostKind,
+    /// The gateways of a Kubernetes cluster.
+    pub gateways: Gateways,
+}
+
+/// What a host is to Kubernetes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum HostKind {
+    /// A node of the cluster.
+    Node,
+    /// Any other host.
+    #[default]
+    Plain,
+}
+
+impl HostKind {
+    /// Says what the host with this certificate is.
+    #[must_use]
+    pub fn of(certificate: Option<&Certificate>) -> Self {
+        if certificate.is_some_and(|own| own.labels.contains_key(NODE_LABEL)) { Self::Node } else { Self::Plain }
+    }
+
+    /// Says what this host is, by the certificate that gossip holds for it.
+    pub(crate) fn in_gossip(gossip: &Gossip) -> Self {
+        Self::of(gossip.certificate().map(|own| &own.certificate))
+    }
+}
+
+/// The nodes that translate the addresses of Kubernetes Services for members outside the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Gateways {
+    /// The names of all of them.
+    pub names: Vec<String>,
+    /// The one that this host uses, unless it is a node itself.
+    pub chosen: Option<Gateway>,
+    /// The ranges that this host translates, if it is one of them.
+    pub translated: Vec<Prefix>,
+}
+
+impl Gateways {
+    /// The ranges that this host reaches through its gateway, with that gateway. A member's claim on the same prefix comes first.
+    pub fn routes<'a>(&'a self, rib: &'a Rib) -> impl Iterator<Item = (Prefix, &'a Gateway)> {
+        let all = self.chosen.iter().flat_map(|gateway| gateway.ranges.iter().map(move |range| (*range, gateway)));
+        all.filter(|(range, _)| !rib.best().any(|claim| claim.prefix == *range))
+    }
+}
+
+impl View {
+    /// The last known name of a host.
+    #[must_use]
+    pub fn name_of(&self, host: HostId, peers: &PeerTable) -> String {
+        let peer = || peers.member(host).map(|peer| peer.name.clone());
+        self.member(host).map(|member| member.name.clone()).or_else(peer).unwrap_or_else(|| host.to_string())
+    }
+
+    /// A member by host id.
+    #[must_use]
+    pub fn member(&self, host: HostId) -> Option<&MemberView> {
+        self.members.iter().find(|member| member.host == host)
+    }
+}
+
+/// The prefixes behind this host that no other owner's prefix overlaps.
+pub(crate) fn announced_in_use(rib: &Rib) -> Vec<Prefix> {
+    rib.best().filter(|claim| claim.source == ClaimSource::OwnAnnouncement).map(|claim| claim.prefix).collect()
+}
+
