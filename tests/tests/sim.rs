@@ -120,6 +120,22 @@ fn all_hosts_end_with_the_same_catalogue() {
 }
 
 #[test]
+fn each_edge_address_ends_with_one_announcer_that_all_hosts_use() {
+    for seed in 1..=2 {
+        let outcome = hold("edge", request(5, 10.0, seed));
+        assert!(value(&outcome, "addresses announced") > 4.0 && value(&outcome, "containers with a gateway") > 4.0);
+    }
+}
+
+#[test]
+fn gates_admit_only_what_their_policies_allow() {
+    for seed in 1..=2 {
+        let outcome = hold("network-policies", request(5, 20.0, seed));
+        assert!(value(&outcome, "flows admitted") > 10.0 && value(&outcome, "flows denied") > 10.0);
+    }
+}
+
+#[test]
 fn nodes_have_the_labels_that_they_need_while_pods_come_and_go() {
     for scenario in ["pods", "pods-no-rules"] {
         let outcome = hold(scenario, Request { runs: Some(20), minutes: Some(0.5), ..request(40, 5.0, 1) });

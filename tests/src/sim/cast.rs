@@ -9,6 +9,7 @@ use overlay_wire::gossip::Grant;
 use overlay_wire::gossip::body::{FEATURE_LABEL_REQUESTS, FEATURE_PODS};
 use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::{CaId, Certificate, ClusterSettings, Labels, Rights, Serial, SignedCertificate};
+use overlay_wire::neighbour::Mac;
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, Mtu, Prefix};
 use rand_chacha::ChaCha8Rng;
@@ -30,6 +31,17 @@ pub(crate) fn identity(index: usize) -> IdentityKey {
 pub(crate) fn address(index: usize) -> SocketAddr {
     let [high, low] = (index as u16).to_be_bytes();
     SocketAddr::from(([198, 18, high, low], PORT))
+}
+
+/// A host's hardware address on the LAN that all share.
+pub(crate) fn mac(index: usize) -> Mac {
+    let [high, low] = (index as u16).to_be_bytes();
+    Mac([2, 0, 0, 0, high, low])
+}
+
+/// The address of one of a host's containers.
+pub(crate) fn container(index: usize, number: u8) -> IpAddr {
+    subnet(index).nth((4 + number).into()).expect("a /24 has this address")
 }
 
 /// The host that lives at an address.

@@ -1,17 +1,20 @@
 //! Controls of the referee: each invariant is broken on purpose, and must be seen.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_wire::edge::{EdgeDefinition, Egress, Exit, Purpose};
 use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::service::Definition;
 use overlay_wire::{Encapsulation, Prefix};
 
 use super::cast;
-use super::director::HostConfig;
 use super::disk::Damage;
 use super::errors::{EQUIVOCATION, LOW_ORDER_KEY, REVOKED};
 use super::fault::Fault;
+use super::machine::{HostConfig, Machine};
 use super::world::{Members, Settings, Start, World};
+use super::{edge_model, pod_model};
 
 fn world(nodes: usize) -> World {
     World::new(Settings { nodes, loss: 0.0, seed: 1, start: Start::Introduced, liars: 0, members: Members::Configured })
@@ -233,7 +236,7 @@ fn ends_with_different_encapsulations_break_s8() {
 #[test]
 fn two_tunnels_with_one_key_break_s9() {
     let mut world = deciding(|_| ());
-    let director = world.nodes[0].director.as_mut().expect("it runs");
+    let director = world.nodes[0].machine.as_mut().expect("it runs");
     director.tunnels.insert(cast::identity(9).host_id(), cast::own_host(1).wireguard_key);
     assert_eq!(world.configure(0, |_| ()).expect_err("a second holder").invariant, "S9");
 }
@@ -256,4 +259,79 @@ fn different_catalogues_break_s10() {
     world.apply(Fault::Partition(vec![0, 0, 1, 1])).expect("a fault");
     world.run_for(Duration::from_secs(20)).expect("each side declares the other down");
     assert_eq!(world.require_agreement().expect_err("the sides differ in who is there").invariant, "S10");
+}
+
+/// Four hosts that agree on an egress rule with the gateways h1 and h3, which chooses a container on h2.
+fn with_egress() -> World {
+    let mut world = deciding(|_| ());
+    let (addresses, gateways) = (vec![[198, 18, 200, 1].into()], vec!["h1".to_owned(), "h3".to_owned()]);
+    let rule =
+        Egress { labels: [("a".into(), "b".into())].into(), exit: Exit { addresses, gateways, ..Exit::default() } };
+    let now_ms = world.unix_ms(1);
+    let define = |config: &mut HostConfig| {
+        config.containers.known.insert(cast::container(1, 0), Arc::new(rule.labels.clone()));
+        config.edge_book.lock().write((Purpose::Egress, "mail".into()), Some(EdgeDefinition::Egress(rule)), now_ms);
+    };
+    world.configure(1, define).expect("nothing wrong yet");
+    world.require_agreement().expect("one gateway is elected");
+    world
+}
+
+#[test]
+fn two_announcers_break_s11() {
+    let mut world = with_egress();
+    world.apply(Fault::Partition(vec![0, 0, 1, 1])).expect("a fault");
+    world.run_for(Duration::from_secs(10)).expect("each side elects one");
+    let broken = edge_model::check_agreement(&world.directors().collect::<Vec<_>>()).expect_err("both announce");
+    assert!(broken.1.contains("2 announcers"), "{broken:?}");
+    world.apply(Fault::Heal).expect("the end of it");
+    world.require_agreement().expect("one has yielded");
+}
+
+#[test]
+fn container_that_leaves_untranslated_breaks_s11() {
+    for damage in [|it: &mut Machine| it.kernel = Arc::default(), |it: &mut Machine| it.snapshot = Arc::default()] {
+        let mut world = with_egress();
+        world.nodes.iter_mut().flat_map(|node| &mut node.machine).for_each(damage);
+        assert_eq!(world.run_for(Duration::from_secs(2)).expect_err("the next turn shows it").invariant, "S11");
+    }
+}
+
+/// Two nodes that admit each other's pod.
+fn with_pods() -> World {
+    let settings = Settings { members: Members::Nodes, ..world(2).settings };
+    let mut world = World::new(settings).expect("nothing wrong yet");
+    for node in 0..2 {
+        world.configure(node, |config| pod_model::deploy(config, node, &["web"], "web")).expect("nothing wrong yet");
+    }
+    world.require_agreement().expect("each has asked for the other's pod");
+    world
+}
+
+#[test]
+fn pod_that_is_admitted_without_its_role_breaks_s12() {
+    let mut world = with_pods();
+    world.configure(1, |config| pod_model::deploy(config, 1, &["db"], "web")).expect("it has had the role");
+    assert_eq!(world.check_agreement().expect_err("h1 has not heard of it").0, "S12");
+    world.model.pods.ever.clear();
+    assert_eq!(world.configure(0, |_| ()).expect_err("it never had the role").invariant, "S12");
+}
+
+#[test]
+fn successor_without_the_saved_state_breaks_s13() {
+    // A pod that was deleted by force, of which only the director knows the labels.
+    let mut deleted = with_pods();
+    let delete =
+        |config: &mut HostConfig| Arc::make_mut(config.policies.tables.as_mut().expect("deployed")).pods.clear();
+    deleted.configure(0, delete).expect("nothing wrong yet");
+    // A host that has lost all others at once, and so keeps their instances in doubt.
+    let mut alone = world(5);
+    (0..5).try_for_each(|host| alone.configure(host, |_| ())).expect("nothing wrong yet");
+    alone.apply(Fault::Partition(vec![0, 1, 1, 1, 1])).expect("a fault");
+    alone.run_for(Duration::from_secs(40)).expect("it declares them down");
+    for mut world in [deleted, alone] {
+        world.hand_over(0).expect("the state is saved");
+        let forget = |it: &mut Machine, config: &HostConfig, now| it.director = Machine::new(config, now).director;
+        assert_eq!(world.replace_director(0, forget).expect_err("the state is lost").invariant, "S13");
+    }
 }

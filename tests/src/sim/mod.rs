@@ -1,4 +1,4 @@
-//! Simulation of whole clusters: the real gossip state machines of N hosts under virtual time.
+//! Simulation of whole clusters: the real gossip state machines and directors of N hosts under virtual time.
 //!
 //! One thread, one event queue, one 64-bit seed that decides everything: the same seed gives the same datagrams, byte for
 //! byte. [`World`] carries time, hosts and links; [`Referee`] is the reference model that watches every event and stops
@@ -8,15 +8,16 @@ mod calm;
 mod cast;
 #[cfg(test)]
 mod controls;
-mod decisions;
-mod director;
 mod disk;
+mod edge_model;
 mod errors;
 mod fault;
 mod liar;
 pub(crate) mod link;
+mod machine;
 mod node;
 mod outcome;
+mod pod_model;
 mod pods;
 mod referee;
 mod scenario;

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use overlay_routing::gossip::Gossip;
 
-use super::director::{Director, HostConfig};
 use super::disk::Disk;
 use super::liar::Liar;
+use super::machine::{HostConfig, Machine};
 
 /// Bytes the socket of a stalled host keeps.
 const SOCKET_BUFFER: usize = 212_992;
@@ -36,7 +36,7 @@ pub(crate) struct Node {
     pub(crate) disk: Disk,
     /// Its configuration, if it runs a director. Most scenarios measure gossip alone.
     pub(crate) config: Option<HostConfig>,
-    pub(crate) director: Option<Director>,
+    pub(crate) machine: Option<Machine>,
     /// How far its clock is ahead of virtual time.
     pub(crate) ahead: Duration,
     /// Its process stands still until then.
@@ -58,7 +58,7 @@ impl Node {
             role,
             disk,
             config: None,
-            director: None,
+            machine: None,
             ahead: Duration::ZERO,
             stalled_until: None,
             inbox: VecDeque::new(),
@@ -97,8 +97,8 @@ impl Node {
 
     /// When gossip or the director next has to run, by its own clock.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let director = self.director.as_ref().and_then(Director::poll_timeout);
-        self.engine().and_then(Gossip::poll_timeout).into_iter().chain(director).min()
+        let machine = self.machine.as_ref().and_then(Machine::poll_timeout);
+        self.engine().and_then(Gossip::poll_timeout).into_iter().chain(machine).min()
     }
 
     /// Queues a datagram for a stalled process, as long as the socket has room.

@@ -1,19 +1,21 @@
 //! The simulator: hosts, links and the event queue, moved on by one thread under virtual time.
 
+pub(crate) mod decisions;
+
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeSet, BinaryHeap};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use overlay_routing::gossip::{Gossip, StaticMember, Transmit};
+use overlay_routing::gossip::{Gossip, GossipEvent, StaticMember, Transmit};
 use overlay_routing::membership::Issuer;
 use overlay_wire::gossip::RouteAnnouncement;
+use overlay_wire::neighbour::Frame;
 use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng as _;
 
+use self::decisions::DecisionModel;
 use super::cast;
-use super::decisions::DecisionModel;
-use super::director::Director;
 use super::disk::Damage;
 use super::fault::Fault;
 use super::liar::LIE_GAP;
@@ -74,6 +76,7 @@ pub struct Settings {
 pub(super) enum What {
     Wake(usize),
     Deliver { to: usize, from: SocketAddr, bytes: Vec<u8> },
+    Frame(usize, Frame),
     Resume(usize),
     Lie(usize),
     Fault(usize),
@@ -191,11 +194,13 @@ impl World {
             match entry.what {
                 What::Wake(node) => self.wake(node, entry.at)?,
                 What::Deliver { to, from, bytes } => self.deliver(to, from, bytes)?,
+                What::Frame(to, frame) => self.deliver_frame(to, &frame)?,
                 What::Resume(node) => self.resume(node)?,
                 What::Lie(node) => self.lie(node),
                 What::Fault(fault) => self.apply(self.faults[fault].clone())?,
                 What::Sample => {
                     self.judge(|referee, scene| referee.sample(scene))?;
+                    (0..self.nodes.len()).try_for_each(|node| self.send_pod_traffic(node))?;
                     self.schedule(self.now + SAMPLE_GAP, What::Sample);
                 }
             }
@@ -343,13 +348,10 @@ impl World {
 
     /// Takes everything out of a state machine, and sets its next wake-up.
     pub(super) fn drain(&mut self, index: usize) -> Result<(), Box<Violation>> {
-        let node = &self.nodes[index];
-        let deadline = node.director.as_ref().and_then(Director::poll_timeout);
-        let is_due = deadline.is_some_and(|deadline| deadline <= node.clock(self.base, self.now));
         // As in the daemon, what an answer says about this host is in force before the answer leaves.
-        if self.take_events(index)? || is_due {
-            self.decide(index)?;
-            self.take_events(index)?;
+        self.decide(index)?;
+        while let Some(event) = self.nodes[index].engine_mut().and_then(Gossip::poll_event) {
+            self.show(index, &event)?;
         }
         while let Some(Transmit { to, bytes, .. }) = self.nodes[index].engine_mut().and_then(Gossip::poll_transmit) {
             self.judge(|referee, _| referee.datagram(index, bytes.len()))?;
@@ -365,15 +367,10 @@ impl World {
         Ok(())
     }
 
-    /// Shows a host's events to the referee; returns whether there were any.
-    fn take_events(&mut self, index: usize) -> Result<bool, Box<Violation>> {
-        let mut has_events = false;
-        while let Some(event) = self.nodes[index].engine_mut().and_then(Gossip::poll_event) {
-            self.trace.push(self.now, Line::Event(index, event.clone()));
-            self.judge(|referee, scene| referee.event(index, &event, scene))?;
-            has_events = true;
-        }
-        Ok(has_events)
+    /// Shows a host's event to the referee.
+    fn show(&mut self, index: usize, event: &GossipEvent) -> Result<(), Box<Violation>> {
+        self.trace.push(self.now, Line::Event(index, event.clone()));
+        self.judge(|referee, scene| referee.event(index, event, scene))
     }
 
     fn carry(&mut self, from: usize, address: SocketAddr, mut bytes: Vec<u8>) {
@@ -492,7 +489,7 @@ impl World {
             return;
         }
         node.role = Role::Dead;
-        node.director = None;
+        node.machine = None;
         node.disk.crash(damage);
         node.stalled_until = None;
         node.take_inbox();

@@ -1,8 +1,11 @@
-//! The director's decisions under loss, partitions and restarts: encapsulations, contested keys, and the catalogue.
+//! The director's decisions under loss, partitions and restarts: encapsulations, contested keys, the catalogue, edge addresses and
+//! network policies. During and after every partition, each director also hands over to a successor.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_wire::edge::{EdgeDefinition, Egress, Exit, Public};
 use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::service::{Definition, Health, Registration};
 use overlay_wire::{Encapsulation, Prefix};
@@ -10,14 +13,14 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng as _;
 
 use super::Request;
-use crate::sim::cast;
-use crate::sim::decisions::AGREEMENT_TIMEOUT;
 use crate::sim::disk::Damage;
 use crate::sim::fault::Fault;
 use crate::sim::link::below;
 use crate::sim::outcome::{Outcome, Row, percentile};
 use crate::sim::referee::Violation;
-use crate::sim::world::{Start, World};
+use crate::sim::world::decisions::AGREEMENT_TIMEOUT;
+use crate::sim::world::{Members, Settings, Start, World};
+use crate::sim::{cast, edge_model, machine, pod_model};
 
 /// How long a partition lasts: long enough for each side to declare the other down.
 const APART: Duration = Duration::from_secs(20);
@@ -34,7 +37,11 @@ struct Cluster {
 
 impl Cluster {
     fn start(request: &Request) -> Result<Self, Box<Violation>> {
-        let mut world = World::new(request.settings(Start::Introduced, 0))?;
+        Self::of(request, Members::Configured)
+    }
+
+    fn of(request: &Request, members: Members) -> Result<Self, Box<Violation>> {
+        let mut world = World::new(Settings { members, ..request.settings(Start::Introduced, 0) })?;
         (0..request.nodes).try_for_each(|host| world.configure(host, |_| ()))?;
         Ok(Self { world, rng: ChaCha8Rng::seed_from_u64(request.seed ^ 5), took: Vec::new() })
     }
@@ -55,9 +62,11 @@ impl Cluster {
             world.plan(world.now() + APART / 2, Fault::Boot(host));
         }
         world.run_for(APART)?;
+        let hand_over = |world: &mut World| (0..world.nodes.len()).try_for_each(|host| world.hand_over(host));
+        hand_over(world)?;
         world.apply(Fault::Heal)?;
         took.push(world.require_agreement()?);
-        Ok(())
+        hand_over(world)
     }
 
     fn outcome(&self, request: &Request, name: &str, mut rows: Vec<Row>) -> Outcome {
@@ -82,8 +91,8 @@ pub(super) fn run_encapsulation(request: &Request) -> Result<Outcome, Box<Violat
     for _ in 0..request.runs(4) {
         let restarted = below(&mut cluster.rng, request.nodes);
         cluster.partition(Some(restarted), reconfigure)?;
-        for choice in cluster.world.directors().flat_map(|(_, _, director)| director.choices.values()) {
-            *used.entry(choice.encapsulation()).or_default() += 1;
+        for (_, path) in cluster.world.directors().flat_map(|(_, _, it)| machine::paths(&it.snapshot)) {
+            *used.entry(path.encapsulation).or_default() += 1;
         }
     }
     let row = |kind| Row::shown(format!("paths over {kind}"), used.get(&kind).copied().unwrap_or(0) as f64, "");
@@ -161,4 +170,80 @@ fn change_services(
         config.copies.remove(&defined);
         config.definitions.insert(defined, said);
     })
+}
+
+pub(super) fn run_edge(request: &Request) -> Result<Outcome, Box<Violation>> {
+    let mut cluster = Cluster::start(request)?;
+    let (mut announced, mut chosen, mut outdated) = (0, 0, 0);
+    let mut newest = BTreeMap::new();
+    for _ in 0..request.runs(4) {
+        let restarted = below(&mut cluster.rng, request.nodes);
+        cluster.partition(Some(restarted), |world, rng| {
+            (0..request.nodes).try_for_each(|host| change_edge(world, host, rng, &mut newest))
+        })?;
+        for (_, config, machine) in cluster.world.directors() {
+            announced += edge_model::announced(machine).count();
+            chosen += machine.snapshot.tables.egress.chosen.len();
+            outdated += usize::from(BTreeMap::from_iter(config.edge_book.lock().in_force()) != newest);
+        }
+    }
+    let rows = vec![
+        Row::shown("addresses announced", announced as f64, ""),
+        Row::shown("containers with a gateway", chosen as f64, ""),
+        Row::limited("hosts with an outdated definition", outdated as f64, "", 0.0),
+    ];
+    Ok(cluster.outcome(request, "edge", rows))
+}
+
+/// Relabels a host's container, and defines or removes a public address or an egress rule there. `newest` has those that count.
+fn change_edge(
+    world: &mut World,
+    host: usize,
+    rng: &mut ChaCha8Rng,
+    newest: &mut BTreeMap<String, EdgeDefinition>,
+) -> Result<(), Box<Violation>> {
+    world.run_for(Duration::from_millis(100))?;
+    let team = |number: usize| BTreeMap::from([("team".to_owned(), number.to_string())]);
+    let (number, first, count) = (below(rng, 6), below(rng, world.nodes.len()), world.nodes.len());
+    let (name, addresses) = (format!("edge-{number}"), vec![[198, 18, 200, 1 + number as u8].into()]);
+    let hosts = (0..count.min(3)).map(|step| cast::own_host((first + step) % count).name).collect();
+    let definition = if number < 3 {
+        EdgeDefinition::Egress(Egress {
+            labels: team(number),
+            exit: Exit { addresses, gateways: hosts, ..Exit::default() },
+        })
+    } else {
+        EdgeDefinition::Public(Public { addresses, hosts, ..Public::default() })
+    };
+    let (key, now_ms) = ((definition.purpose(), name.clone()), world.unix_ms(host));
+    let definition = (below(rng, 5) > 0).then_some(definition);
+    newest.remove(&name);
+    newest.extend(definition.clone().map(|it| (name, it)));
+    world.configure(host, |config| {
+        config.containers.known.insert(cast::container(host, 0), Arc::new(team(below(rng, 4))));
+        config.edge_book.lock().write(key, definition, now_ms);
+    })
+}
+
+pub(super) fn run_network_policies(request: &Request) -> Result<Outcome, Box<Violation>> {
+    const ROLES: [&str; 4] = ["web", "api", "db", "batch"];
+    let mut cluster = Cluster::of(request, Members::Nodes)?;
+    let (mut admitted, mut denied) = (0, 0);
+    for _ in 0..request.runs(3) {
+        // The issuer's address is the only one that a restarted host has.
+        let restarted = 1 + below(&mut cluster.rng, request.nodes - 1);
+        cluster.partition(Some(restarted), |world, rng| {
+            (0..request.nodes).try_for_each(|node| {
+                let [policy, roles @ ..] = [(); 4].map(|()| ROLES[below(rng, ROLES.len())]);
+                world.configure(node, |config| pod_model::deploy(config, node, &roles, policy))
+            })
+        })?;
+        for (_, obstacle) in cluster.world.directors().flat_map(|(at, _, it)| cluster.world.model.pods.rulings(at, it))
+        {
+            *if obstacle.is_some() { &mut denied } else { &mut admitted } += 1;
+        }
+    }
+    let rows =
+        vec![Row::shown("flows admitted", f64::from(admitted), ""), Row::shown("flows denied", f64::from(denied), "")];
+    Ok(cluster.outcome(request, "network-policies", rows))
 }

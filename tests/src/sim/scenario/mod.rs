@@ -72,7 +72,7 @@ pub struct Scenario {
 }
 
 /// Every scenario.
-pub const SCENARIOS: [Scenario; 17] = [
+pub const SCENARIOS: [Scenario; 19] = [
     Scenario {
         name: "convergence",
         about: "one host changes its routes: how long until all others use them",
@@ -113,6 +113,16 @@ pub const SCENARIOS: [Scenario; 17] = [
         name: "catalogue",
         about: "both sides of a partition change instances and definitions: all hosts must end with the same catalogue",
         run: deciding::run_catalogue,
+    },
+    Scenario {
+        name: "edge",
+        about: "public addresses and egress rules change during partitions: each must end with one announcer that all hosts use",
+        run: deciding::run_edge,
+    },
+    Scenario {
+        name: "network-policies",
+        about: "pods and network policies change during partitions: no node may admit a pod that its policy never allowed",
+        run: deciding::run_network_policies,
     },
     Scenario {
         name: "pods",

@@ -2,24 +2,32 @@
 //!
 //! S8: plain packets are sent or accepted only where both ends allow them, and both ends come to use the same encapsulation.
 //! S9: no host has two tunnels with one key, and every key ends with one holder. S10: all hosts come to have the same catalogue.
+//! S11 is in `edge_model`, and S12 in `pod_model`. S13: a director that is loaded from saved state decides as the one before.
 //! What must always hold is checked after every decision, the rest by [`World::require_agreement`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use overlay_director::Now;
+use overlay_wire::neighbour::Frame;
 use overlay_wire::{Encapsulation, HostId};
 
-use super::cast;
-use super::director::{Director, HostConfig};
-use super::disk::WALL_CLOCK_START;
-use super::errors::LOW_ORDER_KEY;
-use super::node::{Node, Role};
-use super::referee::{Broken, Violation};
-use super::trace::Line;
-use super::world::World;
+use super::{What, World};
+use crate::sim::cast;
+use crate::sim::disk::WALL_CLOCK_START;
+use crate::sim::edge_model;
+use crate::sim::errors::LOW_ORDER_KEY;
+use crate::sim::machine::{HostConfig, LAN, Machine, paths};
+use crate::sim::node::{Node, Role};
+use crate::sim::pod_model::PodModel;
+use crate::sim::referee::{Broken, Violation};
+use crate::sim::trace::Line;
 
 /// Hosts agree this long after the faults have ended, at the latest.
 pub(crate) const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest way of a frame.
+const LAN_DELAY: Duration = Duration::from_millis(2);
 
 /// What the configurations allow, worked out without the code under test.
 #[derive(Debug, Default)]
@@ -29,6 +37,7 @@ pub(crate) struct DecisionModel {
     /// Pairs in which the first host has allowed plain packets with the second at some time. The second may not have heard yet
     /// that this is over.
     pub(crate) ever_allowed: BTreeSet<(usize, usize)>,
+    pub(crate) pods: PodModel,
 }
 
 impl World {
@@ -46,13 +55,14 @@ impl World {
         let clock = node.clock(self.base, self.now);
         let config = node.config.get_or_insert_with(|| {
             self.model.hosts.insert(cast::identity(index).host_id(), index);
-            HostConfig::new(index)
+            HostConfig::new(index, self.members.len())
         });
         change(config);
+        self.model.pods.note(config);
         let allowed = (0..count).filter(|other| weakest_allowed(config, index, *other) != Encapsulation::Wireguard);
         self.model.ever_allowed.extend(allowed.map(|other| (index, other)));
         if let Role::Honest(gossip) = &mut node.role {
-            node.director.get_or_insert_with(|| Director::new(index, clock)).apply(config, gossip, clock);
+            node.machine.get_or_insert_with(|| Machine::new(config, clock)).feed(config, gossip, clock);
         }
         self.trace.push(self.now, Line::Fault(format!("h{} is configured", index + 1)));
         self.drain(index)
@@ -65,22 +75,84 @@ impl World {
 
     /// Lets a host's director decide, and checks what must always hold.
     pub(super) fn decide(&mut self, index: usize) -> Result<(), Box<Violation>> {
-        let (clock, unix_ms) = (self.nodes[index].clock(self.base, self.now), self.unix_ms(index));
-        let Node { role: Role::Honest(gossip), config: Some(config), director: Some(director), .. } =
+        let now = Now { instant: self.nodes[index].clock(self.base, self.now), unix_ms: self.unix_ms(index) };
+        let Node { role: Role::Honest(gossip), config: Some(config), machine: Some(machine), .. } =
             &mut self.nodes[index]
         else {
             return Ok(());
         };
-        director.decide(config, gossip, clock, unix_ms);
-        let low_order = std::mem::take(&mut director.low_order);
-        let checked = low_order.iter().try_for_each(|host| self.referee.error(index, LOW_ORDER_KEY, host));
-        checked.and_then(|()| self.model.check(index, config, director)).map_err(|broken| self.violation(broken))
+        let out = machine.turn(config, gossip, now);
+        let frames: Vec<_> = std::iter::from_fn(|| machine.announcer.poll_transmit()).collect();
+        let checked = if out.steps.is_empty() { Ok(()) } else { self.model.check(index, config, machine) };
+        out.gossip.iter().try_for_each(|event| self.show(index, event))?;
+        let logged = out.low_order_keys.iter().try_for_each(|name| self.referee.error(index, LOW_ORDER_KEY, name));
+        // Frames meet the same losses and partitions as datagrams.
+        for (_, frame) in frames {
+            for to in (0..self.nodes.len()).filter(|to| *to != index && frame.to.is_none_or(|it| it == cast::mac(*to)))
+            {
+                if let Some(delay) = self.link.carry(index, to, &mut self.rng) {
+                    self.schedule(self.now + delay.min(LAN_DELAY), What::Frame(to, frame));
+                }
+            }
+        }
+        logged.and(checked).map_err(|broken| self.violation(broken))
+    }
+
+    pub(super) fn deliver_frame(&mut self, to: usize, frame: &Frame) -> Result<(), Box<Violation>> {
+        let clock = self.nodes[to].clock(self.base, self.now);
+        let Node { machine: Some(machine), stalled_until: None, .. } = &mut self.nodes[to] else { return Ok(()) };
+        machine.announcer.handle_frame(LAN, frame, clock);
+        self.drain(to)
+    }
+
+    /// Lets a host ask for the pods that its gates wait for, as it does when their packets arrive.
+    pub(super) fn send_pod_traffic(&mut self, index: usize) -> Result<(), Box<Violation>> {
+        let clock = self.nodes[index].clock(self.base, self.now);
+        if let Node { role: Role::Honest(gossip), machine: Some(machine), stalled_until: None, .. } =
+            &mut self.nodes[index]
+        {
+            machine.director.ask_pods(&self.model.pods.awaited(index, machine), gossip, clock);
+            self.drain(index)?;
+        }
+        Ok(())
+    }
+
+    /// Replaces a host's director by its successor.
+    ///
+    /// # Errors
+    /// When members, containers or clients could tell the two apart (S13).
+    pub(crate) fn hand_over(&mut self, index: usize) -> Result<(), Box<Violation>> {
+        self.replace_director(index, Machine::hand_over)
+    }
+
+    pub(crate) fn replace_director(
+        &mut self,
+        index: usize,
+        replace: impl FnOnce(&mut Machine, &HostConfig, Instant),
+    ) -> Result<(), Box<Violation>> {
+        let observe = |world: &mut Self| -> Result<_, Box<Violation>> {
+            // The second turn publishes the copies that the first has stored.
+            (0..2).try_for_each(|_| world.configure(index, |_| ()))?;
+            let node = &world.nodes[index];
+            Ok(node.engine().zip(node.machine.as_ref()).map(|(gossip, it)| {
+                let (egress, rulings) = (it.snapshot.tables.egress.clone(), world.model.pods.rulings(index, it));
+                (gossip.digest(), Arc::clone(&it.catalogue), egress, rulings)
+            }))
+        };
+        let (before, clock) = (observe(self)?, self.nodes[index].clock(self.base, self.now));
+        if let Node { config: Some(config), machine: Some(machine), .. } = &mut self.nodes[index] {
+            replace(machine, config, clock);
+        }
+        let after = observe(self)?;
+        let broken =
+            || self.violation(("S13", format!("the successor on h{} has {after:?}, not {before:?}", index + 1)));
+        if before == after { Ok(()) } else { Err(broken()) }
     }
 
     /// Waits until all running hosts have the same records and agree in their decisions; returns how long that took.
     ///
     /// # Errors
-    /// When they do not agree in time (S8 to S10), and at the first broken invariant.
+    /// When they do not agree in time (S8 to S12), and at the first broken invariant.
     pub(crate) fn require_agreement(&mut self) -> Result<Duration, Box<Violation>> {
         let agree = |world: &World| world.same_records() && world.check_agreement().is_ok();
         let took = self.run_to(AGREEMENT_TIMEOUT, Duration::from_millis(100), agree)?;
@@ -89,55 +161,55 @@ impl World {
     }
 
     /// Each running director, with the number and configuration of its host.
-    pub(crate) fn directors(&self) -> impl Iterator<Item = (usize, &HostConfig, &Director)> {
+    pub(crate) fn directors(&self) -> impl Iterator<Item = (usize, &HostConfig, &Machine)> {
         let nodes = self.nodes.iter().enumerate();
-        nodes.filter_map(|(index, node)| Some((index, node.config.as_ref()?, node.director.as_ref()?)))
+        nodes.filter_map(|(index, node)| Some((index, node.config.as_ref()?, node.machine.as_ref()?)))
     }
 
     /// Checks that the hosts agree right now.
-    pub(super) fn check_agreement(&self) -> Result<(), Broken> {
+    pub(crate) fn check_agreement(&self) -> Result<(), Broken> {
         let ids: BTreeMap<usize, HostId> = self.model.hosts.iter().map(|(host, index)| (*index, *host)).collect();
-        for (at, config, director) in self.directors() {
-            for (other, other_config, other_director) in self.directors().filter(|(other, ..)| *other != at) {
+        for (at, config, machine) in self.directors() {
+            for (other, other_config, other_machine) in self.directors().filter(|(other, ..)| *other != at) {
                 let names = || format!("h{} and h{}", at + 1, other + 1);
                 let expected = weakest_allowed(config, at, other).max(weakest_allowed(other_config, other, at));
-                let choice = director.choices.get(&ids[&other]);
-                if !choice.is_some_and(|choice| choice.encapsulation() == expected && choice.inbound == choice.outbound)
-                {
-                    return Err(("S8", format!("{} should use {expected:?}, but the first has {choice:?}", names())));
+                let path = paths(&machine.snapshot).find(|(host, _)| *host == ids[&other]);
+                let found = path.map(|(_, path)| (path.encapsulation, path.accepts_plain));
+                if found != Some((expected, Some(expected).filter(|it| !it.is_encrypted()))) {
+                    return Err(("S8", format!("{} should use {expected:?}, but the first has {found:?}", names())));
                 }
-                let holders = director.tunnels.values().filter(|key| **key == other_config.wireguard_key).count();
+                let holders = machine.tunnels.values().filter(|key| **key == other_config.wireguard_key).count();
                 if holders != 1 {
                     return Err((
                         "S9",
                         format!("{}: the first has {holders} tunnels with the key of the second", names()),
                     ));
                 }
-                if director.catalogue != other_director.catalogue {
+                if machine.catalogue != other_machine.catalogue {
                     return Err(("S10", format!("{} have different catalogues", names())));
                 }
             }
+            self.model.pods.check_agreement(at, config, machine)?;
         }
-        Ok(())
+        edge_model::check_agreement(&self.directors().collect::<Vec<_>>())
     }
 }
 
 impl DecisionModel {
     /// Checks what must hold of one host's decisions at all times.
-    fn check(&self, at: usize, config: &HostConfig, director: &Director) -> Result<(), Broken> {
-        for (host, choice) in &director.choices {
-            let Some(other) = self.hosts.get(host).copied() else { continue };
-            for path in [choice.inbound, choice.outbound].into_iter().flatten() {
-                if path.encapsulation < weakest_allowed(config, at, other) || !self.ever_allowed.contains(&(other, at))
-                {
+    fn check(&self, at: usize, config: &HostConfig, machine: &Machine) -> Result<(), Broken> {
+        for (host, path) in paths(&machine.snapshot) {
+            let Some(other) = self.hosts.get(&host).copied() else { continue };
+            for path in [path.accepts_plain, path.plain.map(|_| path.encapsulation)].into_iter().flatten() {
+                if path < weakest_allowed(config, at, other) || !self.ever_allowed.contains(&(other, at)) {
                     return Err(("S8", format!("h{} uses {path:?} with h{}, which is not allowed", at + 1, other + 1)));
                 }
             }
         }
-        if director.tunnels.values().collect::<BTreeSet<_>>().len() < director.tunnels.len() {
+        if machine.tunnels.values().collect::<BTreeSet<_>>().len() < machine.tunnels.len() {
             return Err(("S9", format!("h{} has two tunnels with one key", at + 1)));
         }
-        Ok(())
+        edge_model::check(at, config, machine).and_then(|()| self.pods.check(at, config, machine))
     }
 }
 

@@ -1,0 +1,308 @@
+//! A simulated machine under the real director: its disk, its kernel, and its side of the elections on the LAN.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_config::{Config, Member, PublicKey};
+use overlay_control::api::EdgeReport;
+use overlay_dataplane::RateTable;
+use overlay_director::elections::{Outcome, Outcomes};
+use overlay_director::{Director, Host, Input, NodePolicies, Now, Outputs, PeerTable, PolicyState, Start, Step};
+use overlay_forwarder::peers::{Peer, PeerKind, TunnelSettings, Unread};
+use overlay_forwarder::snapshot::{PathPeer, Snapshot};
+use overlay_forwarder::underlay::Destination;
+use overlay_forwarder::underlay::route::UnderlayRoute;
+use overlay_forwarder::wireguard::{Keys, Tunnel};
+use overlay_plumbing::lease::OwnLabels;
+use overlay_plumbing::tables::edge::EdgeRules;
+use overlay_routing::gossip::Gossip;
+use overlay_routing::peering::WireguardKey;
+use overlay_services::edge::{Announcer, Book, Candidacy};
+use overlay_services::kubernetes::Receiver;
+use overlay_services::{Catalogue, Watched};
+use overlay_wire::gossip::body::FEATURE_EDGE;
+use overlay_wire::gossip::services::TimedDefinition;
+use overlay_wire::service::Instance;
+use overlay_wire::{Encapsulation, HostId, Prefix};
+use parking_lot::Mutex;
+use rand_chacha::ChaCha8Rng;
+use rand_core::{RngCore as _, SeedableRng as _};
+
+use super::cast;
+
+/// How long the kernel takes to have new nft rules.
+const NFT_TIME: Duration = Duration::from_millis(30);
+/// The number of the one interface.
+pub(super) const LAN: u32 = 1;
+
+/// A host's configuration, containers and saved state. They survive a crash.
+#[derive(Debug)]
+pub(crate) struct HostConfig {
+    index: usize,
+    members: Vec<Member>,
+    pub(crate) encapsulation: Encapsulation,
+    pub(crate) trusted_underlay: Vec<Prefix>,
+    /// The WireGuard key that it publishes.
+    pub(crate) wireguard_key: WireguardKey,
+    pub(crate) instances: BTreeMap<String, Instance>,
+    pub(crate) definitions: BTreeMap<String, TimedDefinition>,
+    /// Which of the definitions it stores for other hosts.
+    pub(crate) copies: BTreeSet<String>,
+    pub(crate) edge_book: Mutex<Book>,
+    pub(crate) containers: OwnLabels,
+    pub(crate) policies: NodePolicies,
+}
+
+impl HostConfig {
+    /// A host that uses WireGuard, has no containers, and whose file names the first `members` hosts.
+    pub(crate) fn new(index: usize, members: usize) -> Self {
+        let members = (0..members).filter(|other| *other != index).map(cast::member).map(|it| Member {
+            identity: PublicKey(*it.identity.as_bytes()),
+            name: it.name,
+            endpoint: it.endpoints.first().copied(),
+            allow: it.allow,
+            encapsulation: None,
+        });
+        Self {
+            index,
+            members: members.collect(),
+            encapsulation: Encapsulation::Wireguard,
+            trusted_underlay: Vec::new(),
+            wireguard_key: cast::own_host(index).wireguard_key,
+            instances: BTreeMap::new(),
+            definitions: BTreeMap::new(),
+            copies: BTreeSet::new(),
+            edge_book: Mutex::default(),
+            containers: OwnLabels::default(),
+            policies: NodePolicies::default(),
+        }
+    }
+
+    fn file(&self) -> Arc<Config> {
+        let mut config = Config::parse("", "empty").expect("an empty file is valid");
+        (config.node.name, config.node.prefixes) = (cast::own_host(self.index).name, vec![cast::subnet(self.index)]);
+        config.overlay.encapsulation = self.encapsulation;
+        config.overlay.trusted_underlay.clone_from(&self.trusted_underlay);
+        (config.members, config.services.cidr) = (self.members.clone(), vec![cast::service_range()]);
+        Arc::new(config)
+    }
+
+    fn start(&self, at: Instant) -> Start {
+        let (config, mtu) = (self.file(), cast::own_host(self.index).mtu);
+        let (policy, catalogue) = (PolicyState::default(), Watched::default());
+        Start { at, config, mtu, has_kernel_tunnels: false, policy, catalogue, learned_names: None }
+    }
+}
+
+/// One run of a host's daemon, with everything that its director has put in force.
+#[derive(Debug)]
+pub(crate) struct Machine {
+    pub(crate) director: Director,
+    pub(crate) announcer: Announcer,
+    memory: Memory,
+    outcomes: Outcomes,
+    /// Rules on their way into the kernel, and when they arrive.
+    installing: Option<(Instant, Arc<EdgeRules>)>,
+    pub(crate) kernel: Arc<EdgeRules>,
+    pub(crate) snapshot: Arc<Snapshot>,
+    /// The key of the tunnel to each member that has one.
+    pub(crate) tunnels: BTreeMap<HostId, WireguardKey>,
+    pub(crate) catalogue: Arc<Catalogue>,
+    pub(crate) edge: EdgeReport,
+}
+
+/// The tables that a daemon shares with its director.
+#[derive(Debug)]
+struct Memory {
+    started: Instant,
+    peers: PeerTable,
+    kubernetes: Mutex<Receiver>,
+    rng: Mutex<ChaCha8Rng>,
+}
+
+impl Machine {
+    pub(crate) fn new(config: &HostConfig, now: Instant) -> Self {
+        let rng = Mutex::new(ChaCha8Rng::seed_from_u64(config.index as u64));
+        Self {
+            director: Director::new(config.start(now)),
+            announcer: Announcer::new(cast::identity(config.index).host_id(), now),
+            memory: Memory { started: now, peers: PeerTable::default(), kubernetes: Mutex::default(), rng },
+            outcomes: Outcomes::new(),
+            installing: None,
+            kernel: Arc::default(),
+            snapshot: Arc::default(),
+            tunnels: BTreeMap::new(),
+            catalogue: Arc::default(),
+            edge: EdgeReport::default(),
+        }
+    }
+
+    /// Gives gossip and the director the host's present state.
+    pub(crate) fn feed(&mut self, config: &HostConfig, gossip: &mut Gossip, now: Instant) {
+        let mut own = cast::own_node(config.index);
+        (own.wireguard_key, own.encapsulation) = (config.wireguard_key, config.encapsulation);
+        own.features |= FEATURE_EDGE;
+        gossip.set_own_host(own, now).expect("the record is short");
+        for input in [
+            Input::Config(config.file()),
+            Input::Labels(Arc::new(config.containers.clone())),
+            Input::NodePolicies(config.policies.clone()),
+            Input::EdgeRules(Arc::clone(&self.kernel)),
+            Input::Elections(self.outcomes.clone()),
+        ] {
+            self.director.handle_input(input, now);
+        }
+        self.director.request(&[Step::Instances, Step::Catalogue]);
+    }
+
+    /// Replaces the director by a successor that has only its state as text.
+    pub(crate) fn hand_over(&mut self, config: &HostConfig, now: Instant) {
+        let host = Answers(config, &self.memory);
+        let text = serde_json::to_string(&self.director.save(&host, now)).expect("the state is JSON");
+        let saved = serde_json::from_str(&text).expect("it was just written");
+        self.director = Director::load(config.start(now), saved, &host);
+    }
+
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        let installed = self.installing.as_ref().map(|(at, _)| *at);
+        [self.director.poll_timeout(), self.announcer.poll_timeout(), installed].into_iter().flatten().min()
+    }
+
+    /// One turn, as the daemon's driver makes it. Returns the outputs that are left to the referee.
+    pub(crate) fn turn(&mut self, config: &mut HostConfig, gossip: &mut Gossip, clocks: Now) -> Outputs {
+        let now = clocks.instant;
+        // No packets are carried here, and the underlay never changes.
+        while self.director.poll_chore(now).is_some() {}
+        if let Some((_, rules)) = self.installing.take_if(|(at, _)| *at <= now) {
+            self.kernel = Arc::clone(&rules);
+            self.director.handle_input(Input::EdgeRules(rules), now);
+        }
+        self.announcer.handle_timeout(now);
+        let outcomes = self.announcer.standings().map(|(address, it)| (address, Outcome::OnLink("lan0".into(), it)));
+        if std::mem::replace(&mut self.outcomes, outcomes.collect()) != self.outcomes {
+            self.director.handle_input(Input::Elections(self.outcomes.clone()), now);
+        }
+        let mut out = self.director.recompute(gossip, &Answers(config, &self.memory), clocks);
+        self.director.end_turn(now, Duration::ZERO);
+        self.apply(&mut out, config, now);
+        out
+    }
+
+    fn apply(&mut self, out: &mut Outputs, config: &mut HostConfig, now: Instant) {
+        if let Some(snapshot) = out.snapshot.take() {
+            for (host, path) in paths(&snapshot) {
+                self.tunnels.remove(&host);
+                self.tunnels.extend(path.peer.state.lock().public_key.map(|key| (host, key)));
+            }
+            self.snapshot = snapshot;
+        }
+        if let Some(desired) = out.plumbing.take() {
+            self.installing = Some((now + NFT_TIME, desired.routes.edge.unwrap_or_default()));
+        }
+        if let Some(trial) = out.trial.take() {
+            self.director.handle_input(Input::PolicyTried(trial, Ok(())), now);
+        }
+        if let Some(watched) = out.catalogue.take() {
+            self.catalogue = watched.catalogue;
+        }
+        if let Some((report, _)) = out.edge.take() {
+            self.edge = report;
+        }
+        if let Some(orders) = out.elections.take() {
+            let mac = cast::mac(config.index);
+            let wanted =
+                orders.addresses.iter().map(|(address, it)| (*address, Candidacy { link: LAN, mac, turn: it.turn }));
+            self.announcer.set_candidacies(&wanted.collect(), orders.reach, now);
+        }
+        for (name, copy) in std::mem::take(&mut out.copies) {
+            if let Some(definition) = copy {
+                config.definitions.insert(name.clone(), definition);
+                config.copies.insert(name);
+            } else {
+                config.definitions.remove(&name);
+                config.copies.remove(&name);
+            }
+            self.director.handle_input(Input::Registry, now);
+        }
+    }
+}
+
+/// The path to each member.
+pub(crate) fn paths(snapshot: &Snapshot) -> impl Iterator<Item = (HostId, &PathPeer)> {
+    snapshot
+        .peers
+        .iter()
+        .filter_map(|path| if let PeerKind::Member(host) = path.peer.kind { Some((host, path)) } else { None })
+}
+
+/// A host with one underlay address, no firewall, no IPsec and no limits.
+struct Answers<'a>(&'a HostConfig, &'a Memory);
+
+impl Host for Answers<'_> {
+    fn peers(&self) -> &PeerTable {
+        &self.1.peers
+    }
+
+    fn kubernetes(&self) -> &Mutex<Receiver> {
+        &self.1.kubernetes
+    }
+
+    fn edge_book(&self) -> &Mutex<Book> {
+        &self.0.edge_book
+    }
+
+    fn instances(&self) -> BTreeMap<String, Instance> {
+        self.0.instances.clone()
+    }
+
+    fn definitions(&self) -> (BTreeMap<String, TimedDefinition>, BTreeSet<String>) {
+        (self.0.definitions.clone(), self.0.copies.clone())
+    }
+
+    fn served(&self, _: &Catalogue) -> BTreeSet<SocketAddr> {
+        BTreeSet::new()
+    }
+
+    fn balancer_ms(&self, now: Instant) -> u64 {
+        (now - self.1.started).as_millis() as u64
+    }
+
+    fn has_service_flows(&self) -> bool {
+        false
+    }
+
+    fn rates(&self, _: &Snapshot) -> RateTable {
+        RateTable::default()
+    }
+
+    fn route_to(&self, _: SocketAddr) -> Option<UnderlayRoute> {
+        Some(UnderlayRoute { source: cast::address(self.0.index).ip(), mtu: 1500 })
+    }
+
+    fn interface_to(&self, _: &Destination) -> Option<u32> {
+        Some(LAN)
+    }
+
+    fn has_ipsec_policies(&self) -> bool {
+        false
+    }
+
+    fn drops_forwarded(&self) -> bool {
+        false
+    }
+
+    fn preshared_key(&self, _: &Peer, _: Option<&Path>) -> Result<Option<[u8; 32]>, Unread> {
+        Ok(None)
+    }
+
+    fn tunnel(&self, peer: &Peer, public_key: &[u8; 32], _: &TunnelSettings) -> Tunnel {
+        Tunnel::new(&Keys::from_secret([7; 32]), public_key, None, None, peer.receiver)
+    }
+
+    fn random(&self) -> u32 {
+        self.1.rng.lock().next_u32()
+    }
+}
