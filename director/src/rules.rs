@@ -22,7 +22,7 @@ use crate::HostKind;
 /// The facts about the overlay's addresses.
 #[derive(Debug, Clone, Copy)]
 pub struct Known<'a> {
-    /// Whose they are.
+    /// Their owners.
     pub rib: &'a Rib,
     /// Which networks they are in.
     pub networks: &'a Networks,

@@ -16,14 +16,14 @@ use overlay_wire::{HostId, Prefix};
 
 use crate::PeerTable;
 
-/// What gossip last reported.
+/// The state of gossip at the last rebuild.
 #[derive(Debug, Default)]
 pub struct View {
     /// Every member.
     pub members: Vec<MemberView>,
     /// Routes.
     pub rib: Arc<Rib>,
-    /// What members made of our announcements.
+    /// The members' verdicts on our announcements.
     pub verdicts: BTreeMap<HostId, Vec<(Prefix, RouteVerdict)>>,
     /// Where members see us.
     pub observed: Vec<SocketAddr>,
@@ -31,7 +31,7 @@ pub struct View {
     pub outside: Vec<SocketAddr>,
     /// Whether members see this host at an address that is not its own.
     pub is_behind_nat: bool,
-    /// What became of gossip datagrams.
+    /// The counters of gossip datagrams.
     pub counters: GossipCounters,
     /// The networks of the cluster.
     pub networks: Arc<Networks>,
@@ -47,7 +47,7 @@ pub struct View {
     pub gateways: Gateways,
 }
 
-/// What a host is to Kubernetes.
+/// A host's role in Kubernetes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum HostKind {
     /// A node of the cluster.

@@ -16,7 +16,7 @@ use crate::catalogue::{Catalogue, Cooldown, HostReport, Presence};
 use crate::copies;
 use crate::guard::Guard;
 
-/// What one host publishes about services.
+/// One host's records about services.
 #[derive(Clone, Debug, Default)]
 pub struct HostServices {
     /// The host's name.
@@ -40,7 +40,7 @@ pub struct HostServices {
 /// Another member: what it publishes, and how this host sees it.
 #[derive(Clone, Debug)]
 pub struct MemberServices {
-    /// What it publishes.
+    /// Its records.
     pub host: HostServices,
     /// Whether gossip reaches it and its data path is not known to be down.
     pub is_reachable: bool,

@@ -18,7 +18,7 @@ const HOLDERS: usize = 3;
 /// How long the removal of a service is remembered at least, in milliseconds. A host that is away for longer may bring the service back.
 const ENDED_MS: u64 = 24 * 3600 * 1000;
 
-/// What this host has to change in what it publishes: by service, the copy that it stores from now on, or `None` for a definition that
+/// The changes to this host's published definitions: by service, the copy that it stores from now on, or `None` for a definition that
 /// it removes. The first report is its own. `definers` are the identities of the hosts that are present and may define services.
 #[must_use]
 pub(crate) fn changes(
@@ -54,7 +54,7 @@ pub(crate) fn changes(
                 let holders =
                     versions.iter().filter(|(report, said)| report.presence != Presence::Gone && *said == newest);
                 let holders: Vec<&Arc<str>> = holders.map(|(report, _)| &report.id).collect();
-                match (own == newest, place(name, &here.id, holders.iter().copied())) {
+                match (own == newest, rank_among(name, &here.id, holders.iter().copied())) {
                     (true, before) if before < HOLDERS => return None,
                     (false, _) if holders.len() < HOLDERS => Some(newest.clone()),
                     _ => None,
@@ -67,7 +67,7 @@ pub(crate) fn changes(
                 let free = others
                     .iter()
                     .filter(|report| definers.contains(&report.id) && !report.definitions.contains_key(name));
-                if is_over || missing == 0 || place(name, &here.id, free.map(|report| &report.id)) >= missing {
+                if is_over || missing == 0 || rank_among(name, &here.id, free.map(|report| &report.id)) >= missing {
                     return None;
                 }
                 Some(newest.clone())
@@ -79,7 +79,7 @@ pub(crate) fn changes(
 }
 
 /// How many of the others come before a host.
-fn place<'a>(name: &str, own: &str, others: impl Iterator<Item = &'a Arc<str>>) -> usize {
+fn rank_among<'a>(name: &str, own: &str, others: impl Iterator<Item = &'a Arc<str>>) -> usize {
     let rank = |id: &str| {
         let mut hasher = SipHasher13::new();
         hasher.write(name.as_bytes());
@@ -114,7 +114,7 @@ mod tests {
         }
 
         /// Each host in turn does what it has to, until nobody has anything to do.
-        fn settle(&mut self, now_ms: u64) {
+        fn converge(&mut self, now_ms: u64) {
             let here: Vec<usize> = (0..self.0.len()).filter(|at| self.0[*at].presence == Presence::Here).collect();
             let definers: BTreeSet<Arc<str>> = here.iter().map(|at| Arc::clone(&self.0[*at].id)).collect();
             for _ in 0..10 {
@@ -159,13 +159,13 @@ mod tests {
     fn definition_outlives_the_hosts_that_hold_it() {
         let mut hosts = Hosts::new(9);
         hosts.say(0, 5, Some(80));
-        hosts.settle(10);
+        hosts.converge(10);
         assert_eq!((hosts.holders(), hosts.port()), (HOLDERS, Some((80, "h0".into(), 0))));
         // One after the other is removed from the cluster, the author first.
         for left in (1..9).rev() {
             let holder = hosts.0.iter().position(|report| report.definitions.contains_key("web")).unwrap();
             hosts.0.remove(holder);
-            hosts.settle(10);
+            hosts.converge(10);
             assert_eq!((hosts.holders(), hosts.port().map(|it| it.0)), (left.min(HOLDERS), Some(80)));
         }
     }
@@ -174,10 +174,10 @@ mod tests {
     fn definition_is_copied_again_when_its_holders_fail_and_not_only_when_they_are_removed() {
         let mut hosts = Hosts::new(9);
         hosts.say(0, 5, Some(80));
-        hosts.settle(10);
+        hosts.converge(10);
         let holding = hosts.0.iter_mut().filter(|report| report.definitions.contains_key("web"));
         holding.for_each(|report| report.presence = Presence::Gone);
-        hosts.settle(10);
+        hosts.converge(10);
         hosts.0.retain(|report| report.presence == Presence::Here);
         assert_eq!((hosts.holders(), hosts.port().map(|it| it.0)), (HOLDERS, Some(80)));
     }
@@ -186,19 +186,19 @@ mod tests {
     fn host_that_sees_no_more_than_half_copies_nothing() {
         let mut hosts = Hosts::new(8);
         hosts.say(0, 5, Some(80));
-        hosts.settle(10);
+        hosts.converge(10);
         // The holders and one more are out of sight.
         hosts.0.sort_by_key(|report| !report.definitions.contains_key("web"));
         hosts.0[..=HOLDERS].iter_mut().for_each(|report| report.presence = Presence::Gone);
-        hosts.settle(10);
+        hosts.converge(10);
         assert_eq!(hosts.holders(), HOLDERS);
         hosts.0[HOLDERS].presence = Presence::Here;
-        hosts.settle(10);
+        hosts.converge(10);
         assert_eq!(hosts.holders(), 2 * HOLDERS, "the control");
         // One more goes, so that half are out of sight again, the first holders among them.
         let other = hosts.0.iter().position(|report| report.definitions.is_empty()).unwrap();
         hosts.0[other].presence = Presence::Gone;
-        hosts.settle(10);
+        hosts.converge(10);
         assert_eq!(hosts.holders(), 2 * HOLDERS, "the copies that are left are not dropped");
     }
 
@@ -206,14 +206,14 @@ mod tests {
     fn newer_word_takes_the_place_of_copies_and_only_who_said_something_else_is_a_rival() {
         let mut hosts = Hosts::new(6);
         hosts.say(0, 5, Some(80));
-        hosts.settle(10);
+        hosts.converge(10);
         hosts.say(0, 6, Some(81));
         assert_eq!(hosts.port(), Some((81, "h0".into(), 0)), "copies that are behind are no rivals");
-        hosts.settle(10);
+        hosts.converge(10);
         assert_eq!((hosts.holders(), hosts.port()), (HOLDERS, Some((81, "h0".into(), 0))));
         let other = hosts.0.iter().position(|report| report.definitions.is_empty()).unwrap();
         hosts.say(other, 7, Some(82));
-        hosts.settle(10);
+        hosts.converge(10);
         assert_eq!(hosts.port(), Some((82, format!("h{other}"), 1)));
         hosts.0.remove(other);
         assert_eq!(hosts.port().map(|it| it.0), Some(82), "the newest definition counts without its author");
@@ -223,18 +223,18 @@ mod tests {
     fn ended_service_stays_ended_while_anybody_says_otherwise_and_is_forgotten_then() {
         let mut hosts = Hosts::new(5);
         hosts.say(0, 5, Some(80));
-        hosts.settle(10);
+        hosts.converge(10);
         hosts.say(1, 6, None);
-        hosts.settle(10);
+        hosts.converge(10);
         assert_eq!(hosts.port(), None);
         let late = 7 + ENDED_MS;
-        hosts.settle(late);
+        hosts.converge(late);
         assert_eq!(hosts.port(), None, "h0 has not withdrawn its removal");
         hosts.0.remove(1);
-        hosts.settle(late);
+        hosts.converge(late);
         assert_eq!(hosts.port(), None, "nor does it count when who ended it is gone");
         hosts.0.remove(0);
-        hosts.settle(late);
+        hosts.converge(late);
         assert_eq!(hosts.holders(), 0);
     }
 
@@ -242,7 +242,7 @@ mod tests {
     fn host_that_may_not_define_services_keeps_nothing() {
         let mut hosts = Hosts::new(2);
         hosts.say(0, 5, Some(80));
-        hosts.settle(10);
+        hosts.converge(10);
         let (heard, definers) = ([hosts.0[1].clone(), hosts.0[0].clone()], [Arc::clone(&hosts.0[0].id)].into());
         assert_eq!(changes(&heard, &definers, 10), [("web".to_owned(), None)].into());
     }

@@ -8,16 +8,16 @@ use tokio::sync::mpsc;
 
 use crate::process::clock::unix_ms;
 
-/// What members are asked.
+/// A question to members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Question {
     /// Whether they answer.
     Reach,
-    /// What their clocks say.
+    /// The time on their clocks.
     Clock,
 }
 
-/// What a member said.
+/// A member's answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberAnswer {
     /// It answers.

@@ -32,7 +32,7 @@ pub enum Change {
     AnswerTrace(HostId, u64, TraceAnswer),
     /// Rebuild the packet path's snapshot from the limits and from what the plumbing has reported.
     Rebuild(oneshot::Sender<()>),
-    /// Something about membership.
+    /// A request about membership.
     Membership(MembershipChange),
     /// Publish a revision of the cluster's policy.
     Policy(PolicyChange, oneshot::Sender<Result<Revision, ApiError>>),
@@ -82,7 +82,7 @@ pub enum MembershipChange {
     Introduce(Box<Introduction>),
     /// Ask an issuer for a new certificate now.
     RenewNow,
-    /// Say what members hold that an issuer has to go by. Changes nothing.
+    /// Get the members' records that an issuer has to respect. Changes nothing.
     Hear(oneshot::Sender<overlay_routing::membership::ClusterState>),
     /// Publish the version and state of this host's ledger.
     PublishIssuer(u64, IssuerBody),
@@ -102,7 +102,6 @@ pub enum MembershipChange {
 /// The way to the director.
 #[derive(Debug)]
 pub struct DirectorHandle {
-    /// To the director.
     pub(crate) changes: mpsc::Sender<Change>,
     /// Notified when the underlay should be scanned again.
     pub(crate) underlay_changed: Arc<Notify>,

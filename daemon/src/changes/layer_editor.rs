@@ -13,9 +13,7 @@ use crate::state::settings::Settings;
 /// Edits the command line's layer.
 #[derive(Debug)]
 pub(crate) struct LayerEditor {
-    /// The way to the director.
     pub(crate) director: Arc<DirectorHandle>,
-    /// The configuration.
     pub(crate) settings: Arc<Settings>,
 }
 

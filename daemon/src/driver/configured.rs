@@ -1,4 +1,4 @@
-//! What gossip is told from the configuration: members, foreign peers, announced prefixes and this host.
+//! Gossip's share of the configuration: members, foreign peers, announced prefixes and this host.
 
 use std::net::SocketAddr;
 
@@ -50,7 +50,7 @@ pub fn announcements(config: &Config) -> Vec<RouteAnnouncement> {
     prefixes.into_iter().map(|prefix| RouteAnnouncement { prefix, metric: 0 }).collect()
 }
 
-/// What this host says about itself.
+/// This host's own record.
 #[must_use]
 pub fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[SocketAddr]) -> OwnHost {
     OwnHost {

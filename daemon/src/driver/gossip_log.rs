@@ -9,7 +9,7 @@ use overlay_wire::HostId;
 
 use crate::health::events::EventLog;
 
-/// Lines of one kind about one member: so many at once, and then one in each interval.
+/// The burst of lines of one kind about one member, and the interval after it.
 const SHARE: (u32, Duration) = (20, Duration::from_secs(10));
 /// Stands for the member in lines that are about none.
 const NOBODY: HostId = HostId([0; 16]);

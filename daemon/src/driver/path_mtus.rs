@@ -14,7 +14,7 @@ use crate::director::rebuild::foreign_address;
 /// turn within 2 s.
 const AT_ONCE: usize = 128;
 
-/// What the kernel said last, nothing where there was no route.
+/// The kernel's last answers; `None` where there was no route.
 #[derive(Debug, Default)]
 pub(super) struct PathMtus {
     known: BTreeMap<SocketAddr, Option<u16>>,

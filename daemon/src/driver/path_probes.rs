@@ -25,7 +25,7 @@ const UNDER_WAY: usize = 32;
 /// Checks begun in one turn at most, which spreads them over time.
 const BEGUN: usize = 8;
 
-/// Whose turn it is to begin a check.
+/// The next member to begin a check.
 #[derive(Debug, Default)]
 pub(super) struct PathProbes {
     next: usize,

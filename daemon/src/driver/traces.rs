@@ -29,7 +29,7 @@ pub(crate) type AnswerTrace =
 impl Traces {
 pub(crate) fn new(answer: AnswerTrace) -> Self { Self { asked: Vec::new(), quota: Quota::new(AT_ONCE, AT_ONCE_OF_ONE), answer } }
 
-    /// Asks a member; the answer is told when it comes.
+    /// Asks a member, and replies when its answer arrives.
     pub(super) fn ask(&mut self, gossip: &mut Gossip,
         host: HostId,
         packet: TracedPacket,
@@ -46,7 +46,7 @@ pub(crate) fn new(answer: AnswerTrace) -> Self { Self { asked: Vec::new(), quota
         }
         match gossip.ask_trace(host, packet, Instant::now()) {
             Some(nonce) => self.asked.push((nonce, answer)),
-            // Whoever asked may be gone.
+            // The caller may be gone.
             None => drop(answer.send(None)),
         }
     }
@@ -66,7 +66,7 @@ pub(crate) fn new(answer: AnswerTrace) -> Self { Self { asked: Vec::new(), quota
             GossipEvent::TraceAnswered { nonce, answer } => {
                 if let Some(at) = self.asked.iter().position(|(asked, _)| asked == nonce) {
                     let (_, waiting) = self.asked.swap_remove(at);
-                    // Whoever asked may have given up.
+                    // The caller may have given up.
                     let _ = waiting.send(Some(answer.clone()));
                 }
             }

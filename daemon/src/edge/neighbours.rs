@@ -23,7 +23,7 @@ use super::links::{self, Attachment, Spreader};
 /// How often routes and interfaces are looked at.
 const SCAN_EVERY: Duration = Duration::from_secs(1);
 
-/// What the director and both threads share.
+/// The state shared by the driver and both threads.
 #[derive(Debug)]
 struct Shared {
     input: Mutex<Input>,

@@ -1,4 +1,4 @@
-//! What tasks share about edge addresses: the definitions with their file, and the director's last report.
+//! The shared state of edge addresses: the definitions with their file, and the director's last report.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -69,7 +69,7 @@ impl EdgeState {
         Ok(self.book.lock().write(key, definition, now_ms))
     }
 
-    /// Saves what members have told. It waits for the disk.
+    /// Saves the definitions received from members. It waits for the disk.
     pub(crate) fn save(&self) {
         let mut file = self.file.lock();
         let book = self.book.lock().clone();

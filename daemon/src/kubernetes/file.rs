@@ -33,7 +33,7 @@ struct Content<T> {
     tables: T,
 }
 
-/// What the last run has left.
+/// The tables saved by the last run.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Restored {
     /// Its tables.

@@ -30,7 +30,7 @@ const AUDIT_EVENT: &str = "network-policy-audit";
 pub(crate) struct FlowHistory {
     /// Absent while there are no gates. Only blocking threads lock it.
     observer: Mutex<Option<Observer>>,
-    /// What the observer has counted as audited, by gate.
+    /// The observer's count of audited flows, by gate.
     audited: [AtomicU64; 2],
     /// Held during a trial, which copies the history and compiles all policies twice.
     pub(crate) trial: Arc<tokio::sync::Mutex<()>>,
@@ -52,7 +52,6 @@ pub(crate) struct HistoryKeeper {
     pub(crate) events: EventLog,
     /// The history.
     pub(crate) history: Arc<FlowHistory>,
-    /// The packet path.
     pub(crate) packet_path: Arc<PacketPath>,
 }
 

@@ -16,7 +16,7 @@ const LEGACY_PAUSE: Duration = Duration::from_secs(3);
 /// A pause is at least this many times as long as the look before it.
 const LEGACY_PAUSE_FACTOR: u32 = 100;
 
-/// What the agent says about the process.
+/// The state of the process, according to the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Process {
     Running(KubeProxyMode),
@@ -29,7 +29,7 @@ pub(super) enum Process {
 #[derive(Debug, Default)]
 pub(super) struct RuleFinder {
     found: Option<KubeProxyMode>,
-    /// What the old iptables had, and when to look again.
+    /// The last findings in legacy iptables, and when to look again.
     legacy: Option<(Option<KubeProxyMode>, Instant)>,
 }
 
@@ -67,7 +67,7 @@ pub(super) struct Observer {
 }
 
 impl Observer {
-    /// Who handles what, and what is wrong with that.
+    /// The handler of each kind of traffic, and the problems of that split.
     pub(super) fn handle_sighting(
         &mut self,
         process: Process,

@@ -1,4 +1,4 @@
-//! What keeps network policies from working as they are written, for `status`.
+//! The problems that keep network policies from working as they are written, for `status`.
 
 use std::time::{Duration, Instant};
 

@@ -28,17 +28,17 @@ pub(crate) struct KubernetesState {
     pub(crate) policies: watch::Sender<NodePolicies>,
     /// Held while `policies` is brought up to date, so that an older state never replaces a newer one.
     compiling: Mutex<()>,
-    /// What the director has made of the pods.
+    /// The director's count of pods.
     pub(crate) census: Mutex<Census>,
     /// When the tables last changed in this run.
     pub(crate) changed: watch::Sender<Option<SystemTime>>,
-    /// Who handles which traffic for Services, if this host is a node. The task writes it.
+    /// The handler of each kind of Service traffic, if this host is a node. The task writes it.
     pub(crate) traffic: Mutex<Option<ServiceTraffic>>,
     /// The last report and its time; until the first one, the time of the start.
     report: Mutex<(Report, Instant)>,
 }
 
-/// What the agent has reported.
+/// The agent's report.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Report {
     pub(super) problems: Vec<Problem>,

@@ -37,7 +37,6 @@ pub(crate) struct KubernetesTask {
     pub(crate) file: TableFile,
     /// The membership, whose certificate says whether this host is a node.
     pub(crate) member_state: Arc<MembershipState>,
-    /// What is wrong.
     pub(crate) problem_board: Arc<ProblemBoard>,
 }
 

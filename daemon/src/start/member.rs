@@ -380,7 +380,7 @@ struct Inboxes {
     worker_events: mpsc::Receiver<overlay_forwarder::shared::WorkerEvent>,
 }
 
-/// What the threads of the packet path share.
+/// The shared state of the packet path's threads.
 fn shared_state(
     config: &Config,
     queue: &Queue,

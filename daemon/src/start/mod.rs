@@ -31,13 +31,13 @@ use signals::Signals;
 
 pub use removal::remove_plumbing;
 
-/// What lasts from the start of the daemon to its end.
+/// The state that lasts as long as the process.
 pub(crate) struct Process {
     /// The configuration file.
     pub(crate) config_path: PathBuf,
     /// The text of the file in force.
     pub(crate) text: String,
-    /// What is kept about the membership.
+    /// The saved membership.
     pub(crate) store: Store,
     /// The control socket.
     pub(crate) server: Arc<Server>,
@@ -60,7 +60,7 @@ impl Process {
     }
 }
 
-/// What the daemon is next.
+/// The daemon's next state.
 #[derive(Debug)]
 pub(crate) enum Next {
     /// Gone.

@@ -32,7 +32,7 @@ use crate::state::limits::Limits;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
-/// What has been opened or started before the parts are made.
+/// The files and threads that exist before the parts are made.
 pub(super) struct Ingredients {
     pub(super) packet_path: PacketPath,
     pub(super) identity: IdentityPublic,

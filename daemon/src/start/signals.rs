@@ -12,7 +12,6 @@ pub(crate) struct Signals {
     hup: Signal,
 }
 
-/// What a signal asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SignalAction {
     /// Stop.

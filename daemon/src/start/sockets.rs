@@ -25,7 +25,7 @@ pub(super) struct Sockets {
 fn open_pair(config: &Config, port: Port) -> Result<[Option<Arc<OwnedFd>>; 2], ApiError> {
     let mark = config.plumbing.mark_socket;
     let udp4 = open_udp(Family::V4, port, mark).map_err(socket_error)?;
-    // A kernel without IPv6 has no such socket; anything else that fails is told.
+    // A kernel without IPv6 has no such socket; any other failure is reported.
     let udp6 = match open_udp(Family::V6, port, mark) {
         Ok(fd) => Some(Arc::new(fd)),
         Err(SocketError::Io { source, .. }) if source.raw_os_error() == Some(libc::EAFNOSUPPORT) => None,
@@ -34,7 +34,7 @@ fn open_pair(config: &Config, port: Port) -> Result<[Option<Arc<OwnedFd>>; 2], A
     Ok([Some(Arc::new(udp4)), udp6])
 }
 
-/// Opens the sockets for so many workers. With several, the kernel spreads the peers over them by address and port.
+/// Opens the sockets of all workers. With several, the kernel spreads the peers over them by address and port.
 pub(super) fn open_sockets(config: &Config, workers: u16) -> Result<Sockets, ApiError> {
     let (port, mark) = (config.overlay.listen_port, config.plumbing.mark_socket);
     let alone = open_pair(config, Port::Alone(port))?;
@@ -84,13 +84,13 @@ impl Sockets {
         self.udp[0].clone()
     }
 
-    /// What a worker receives from. Every raw socket would get its own copy of each packet, so only the first has them.
+    /// A worker's receiving sockets. Every raw socket would get its own copy of each packet, so only the first has them.
     pub(super) fn receive(&self, worker: usize) -> ReceiveSockets {
         let raw = if worker == 0 { self.raw.clone() } else { Vec::new() };
         ReceiveSockets { udp: self.udp[worker].iter().flatten().cloned().collect(), raw }
     }
 
-    /// What a worker sends with.
+    /// A worker's sending sockets.
     pub(super) fn send(&self, worker: usize) -> SendSockets {
         let [udp4, udp6] = self.udp[worker].clone();
         let encapsulator = self.encapsulator.clone();

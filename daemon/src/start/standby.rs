@@ -43,7 +43,7 @@ struct Standby {
     store: Store,
     /// Why this host, a member, cannot be one now.
     failure: parking_lot::Mutex<Option<ApiError>>,
-    /// What `overlay-kubernetes` last reported, on a Kubernetes node.
+    /// The last report of `overlay-kubernetes`, on a Kubernetes node.
     reported: parking_lot::Mutex<Vec<Problem>>,
     /// Whether that report says that the cluster is moving over from flannel.
     is_beside_flannel: AtomicBool,
@@ -53,7 +53,7 @@ struct Standby {
     started: SystemTime,
 }
 
-/// What becomes of a pool that overlaps a network of this host.
+/// The handling of a pool that overlaps a network of this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Overlap {
     Refuse,
@@ -63,7 +63,7 @@ enum Overlap {
 /// Runs in standby until there is something to become or the daemon is told to stop.
 ///
 /// # Errors
-/// Never so far; what is refused is told to whoever asked.
+/// None so far: a refusal goes to the client that asked.
 pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> Result<Next, ApiError> {
     // One that is a member, and only kept from running, is to find everything in place.
     if failure.is_none() && !process.store.keeps_plumbing() {
@@ -185,7 +185,7 @@ impl Standby {
         Ok(changes)
     }
 
-    /// Reads the file again for a host that is about to become a member: the next start goes by what stands there now.
+    /// Reads the file again for a host that is about to become a member: the next start will use its present content.
     fn read_for_member(&self, text: &mut String) -> Result<Config, ApiError> {
         let (_, config) = self.read_again(text)?;
         if config.role == Role::Standby {
@@ -374,7 +374,7 @@ fn refuse_overlap(config: &Config, networks: &HostNetworks, next: &str) -> Resul
     ))
 }
 
-/// What a host is told that became a member.
+/// The answer to the command that made this host a member.
 fn joined(saved: &SavedMembership, identity: &IdentityKey) -> Result<Joined, ApiError> {
     let certificate = saved.certificate().ok_or_else(|| {
         ApiError::new(Code::Internal, "the certificate cannot be read", "it was made here", "report this")

@@ -23,7 +23,6 @@ use crate::requests::{Api, Parts};
 use crate::uapi::WgDevice;
 use crate::{http, storage};
 
-/// What the tasks begin with.
 pub(super) struct Starting {
     pub(super) director: Driver,
     pub(super) issuer: IssuerTask,

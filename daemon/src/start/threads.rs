@@ -26,7 +26,7 @@ pub(super) const STOP_WITHIN: Duration = Duration::from_secs(1);
 /// A worker's end of its channel: the commands, and the descriptor that is readable while one waits.
 pub(super) type WorkerInbox = (Receiver<WorkerCommand>, OwnedFd);
 
-/// What the threads take ownership of.
+/// The resources that move into the threads.
 pub(super) struct ThreadInputs {
     /// One TUN queue per worker.
     pub(super) queues: Vec<Queue>,

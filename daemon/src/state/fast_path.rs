@@ -73,7 +73,7 @@ impl Offloader {
     }
 }
 
-/// What `status` shows.
+/// The fast path's entry in `status`.
 pub(crate) fn status(figures: &Figures, shared: &SharedRef) -> FastPathStatus {
     let Figures { flows, limit, counters, failure, underlay_failure } = figures;
     let captured = || shared.captures.is_active().then(|| "a capture is running, and sees every packet".to_owned());

@@ -9,7 +9,7 @@ use overlay_wire::HostId;
 /// The latest [`View`], and how this host is seen.
 #[derive(Debug)]
 pub struct GossipView {
-    /// What gossip last reported.
+    /// The state of gossip at the last rebuild.
     pub(crate) view: ArcSwap<View>,
     /// Where members reach this host.
     pub(crate) own_endpoints: ArcSwap<Vec<SocketAddr>>,

@@ -14,7 +14,7 @@ use overlay_wire::{HostId, Mtu};
 /// Length of the TUN's queue, in packets or super-packets.
 const TX_QUEUE_LEN: u32 = 1000;
 
-/// What the plumbing is to make of this configuration.
+/// The plumbing's share of the configuration.
 pub(crate) fn plumbing_config(config: &Config, mtu: Mtu) -> PlumbingConfig {
     let plumbing = &config.plumbing;
     PlumbingConfig {
@@ -48,14 +48,12 @@ pub(crate) fn plumbing_config(config: &Config, mtu: Mtu) -> PlumbingConfig {
     }
 }
 
-/// What does not change while this host is a member.
+/// The facts that stay fixed while this host is a member.
 #[derive(Debug)]
 pub struct HostFacts {
     /// Whether the raw sockets tell joined UDP from single datagrams.
     pub(crate) tells_joined_udp: bool,
-    /// Our host id.
     pub(crate) id: HostId,
-    /// Our identity.
     pub(crate) identity: IdentityPublic,
     /// Our WireGuard keys.
     pub(crate) keys: Keys,

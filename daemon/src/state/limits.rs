@@ -16,7 +16,7 @@ pub(crate) const MAX_LIMITS: usize = 4096;
 const FILE: &str = "limits";
 const VERSION: u16 = 1;
 
-/// What a limit is about.
+/// The traffic that a limit applies to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Target {
@@ -76,7 +76,7 @@ impl Limits {
         let (file, loaded) = Slots::open(directory, FILE, VERSION)?;
         let saved: Vec<Saved> = match loaded {
             None => Vec::new(),
-            // What this release wrote and cannot read is nothing that packets need: they pass without the limit.
+            // An unreadable entry must not stop packets, so they pass without that limit.
             Some(loaded) => serde_json::from_slice(&loaded.payload).unwrap_or_else(|error| {
                 tracing::error!(cause = %error, "the limits that were kept cannot be read; set them again");
                 Vec::new()

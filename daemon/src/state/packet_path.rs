@@ -17,7 +17,6 @@ use crate::state::fast_path::Offloader;
 pub struct PacketPath {
     /// Shared with the packet path.
     pub(crate) shared: SharedRef,
-    /// The workers.
     pub(crate) workers: Workers,
     /// The flow table.
     pub(crate) conntrack: Arc<Conntrack>,

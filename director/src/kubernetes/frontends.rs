@@ -33,7 +33,7 @@ impl Frontends {
         &self.external_ports.service_ranges
     }
 
-    /// What the kernel has to lead to the frontends. It is another `Arc` only if it is different.
+    /// The ports that the kernel has to lead to the frontends. It is another `Arc` only if it is different.
     pub(crate) fn external_ports(&self) -> &Arc<ExternalPorts> {
         &self.external_ports
     }

@@ -96,7 +96,7 @@ fn key_holders<'a>(peer_table: &PeerTable, config: &'a Config, members: &[Member
     KeyHolders::new(foreign, members.iter().map(|member| (member.view, tunnel_key(member.view.host))))
 }
 
-/// Runs are spoiled by this host's kernel or card, so paths that were not probed go by the majority of those that were. One member
+/// Runs are spoiled by this host's kernel or card, so paths that were not probed follow the majority of those that were. One member
 /// cannot outvote the others.
 fn sending_where_untested(peer_table: &PeerTable, members: &[MemberInput<'_>]) -> Sending {
     let peers = members.iter().filter_map(|member| peer_table.member(member.view.host));
@@ -119,7 +119,7 @@ facts: &'a Facts, host: &'a dyn Host, out: &'a mut Outputs,
     hosts: Vec<(IpAddr, PeerIndex)>,
     /// Whether plain packets may go past the kernel's output.
     may_redirect: bool,
-    /// How datagrams leave on paths where no probe has told.
+    /// How datagrams leave on paths that were not probed.
     untested: Sending,
 }
 

@@ -66,7 +66,7 @@ pub(crate) struct SavedBackend([String; 3], [Option<u64>; 3]);
 pub(crate) struct TableBuilder {
     backends: HashMap<BackendKey, Tracked>,
     frontends: BTreeMap<Key, Arc<Frontend>>,
-    /// What each service has counted, whatever ports it had.
+    /// Each service's counters, which outlive its ports.
     counts: HashMap<Arc<str>, Arc<ServiceCounts>>,
     revision: u64,
 }
@@ -150,7 +150,7 @@ impl TableBuilder {
                 Tracked { state: Arc::new(state), draining: None, away: None }
             });
             if !member.is_usable() {
-                // It begins anew when it is back.
+                // Its slow start begins again when it is back.
                 tracked.state.since_ms.store(now_ms, Relaxed);
             }
             tracked.draining = if is_draining { tracked.draining.or(Some(now_ms)) } else { None };
@@ -290,7 +290,7 @@ mod tests {
         assert_eq!(backend(&table(&mut builder, &here, 1000, settled)), Some((true, 0)));
         let gone = catalogue(Some(Presence::Gone));
         assert_eq!(backend(&table(&mut builder, &gone, 2000, settled)), Some((false, 2000 + AWAY_MS)));
-        // Its time does not begin anew with each table.
+        // Its timer does not restart with each table.
         assert_eq!(backend(&table(&mut builder, &gone, 5000, settled)), Some((false, 2000 + AWAY_MS)));
         assert_eq!(backend(&table(&mut builder, &here, 6000, settled)), Some((true, 0)));
     }
@@ -324,7 +324,7 @@ mod tests {
             let web = here.services.get_mut("web").expect("the service");
             Arc::make_mut(web).ports[0].port = port;
             let next = table(&mut builder, &here, 2, (true, false));
-            // Who still reads the table before sees no less.
+            // A reader of the previous table sees no less.
             assert_eq!([opened(&before), opened(&next)], [[5], [5]], "{port}");
             before = next;
         }

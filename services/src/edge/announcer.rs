@@ -21,7 +21,7 @@ const WATCH_STRANGER_EVERY: Duration = Duration::from_secs(1);
 const STRANGER_SILENCE: Duration = Duration::from_millis(3500);
 /// How much longer each further standby waits.
 const TURN: Duration = Duration::from_millis(400);
-/// A claim is so many probes, each followed by this pause.
+/// The number of probes in a claim, and the pause after each.
 const CLAIM_PROBES: u8 = 3;
 const CLAIM_PAUSE: Duration = Duration::from_millis(150);
 /// How often an announcer probes for each address, and the least pause between its probes for all of them.
@@ -67,7 +67,7 @@ pub enum Standing {
     Blocked(Mac),
 }
 
-/// Who a standby thinks has the address.
+/// The holder of the address, as a standby sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Holder {
     Unknown,
@@ -109,7 +109,7 @@ struct Election {
     probe_at: Instant,
 }
 
-/// What all elections share.
+/// The state shared by all elections.
 #[derive(Debug)]
 struct Voice {
     host: [u8; 8],
@@ -231,7 +231,7 @@ impl Announcer {
         }
     }
 
-    /// After this host has not run for a while, another may have its addresses. It claims them anew before it answers anybody.
+    /// After this host has not run for a while, another may have its addresses. It claims them again before it answers anybody.
     fn notice_stall(&mut self, now: Instant) {
         if now.saturating_duration_since(std::mem::replace(&mut self.voice.now, now)) <= SILENCE {
             return;

@@ -12,7 +12,7 @@ const REMOVAL_LASTS_MS: u64 = 90 * 24 * 3600 * 1000;
 /// The most definitions and removals together.
 const MAX_ENTRIES: usize = 4 * MAX_ADDRESSES;
 
-/// What a definition is known by.
+/// A definition's purpose and name.
 pub type DefinitionKey = (Purpose, String);
 
 /// An entry as it is saved.

@@ -1,4 +1,4 @@
-//! Who announces each edge address, and in which order the others would take it over.
+//! The announcer of each edge address, and the order in which the others would take it over.
 //!
 //! Hosts that have the same records come to the same order. It prefers the hosts with the fewest addresses.
 
@@ -51,7 +51,7 @@ pub fn plan(addresses: &[(IpAddr, &[String])], candidates: &[Candidate<'_>]) -> 
         *loads.entry(announcer).or_default() += 1;
     }
     let load = |host: HostId| loads.get(&host).copied().unwrap_or(0);
-    // What each host would get on top if an announcer failed, or if the addresses that have none were taken.
+    // Each host's extra load if an announcer failed, or if the addresses that have none were taken.
     let mut inherited: BTreeMap<(Option<HostId>, HostId), usize> = BTreeMap::new();
     for (address, placement) in &mut placements {
         let announcer = placement.announcer;

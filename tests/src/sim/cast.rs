@@ -1,4 +1,4 @@
-//! Who takes part: identities, addresses, prefixes and grants, all following from a host's number.
+//! The simulated hosts: identities, addresses, prefixes and grants, all following from a host's number.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -66,7 +66,7 @@ pub(crate) fn announced(index: usize, part: u8) -> Prefix {
     prefix([172, 16 + high, low, part % 16 * 16], 28)
 }
 
-/// What a host may announce.
+/// The prefixes that a host may announce.
 pub(crate) fn grants(index: usize) -> Vec<Grant> {
     let [high, low] = (index as u16).to_be_bytes();
     vec![Grant::explicit(subnet(index)), Grant::explicit(prefix([172, 16 + high, low, 0], 24))]
@@ -81,7 +81,7 @@ fn prefix(octets: [u8; 4], len: u8) -> Prefix {
     Prefix::new(Ipv4Addr::from(octets).into(), len).expect("host bits are zero and the length is in range")
 }
 
-/// What a host says about itself.
+/// A host's own record.
 pub(crate) fn own_host(index: usize) -> OwnHost {
     let mut wireguard_key = [7; 32];
     wireguard_key[..8].copy_from_slice(&(index as u64).to_be_bytes());
@@ -97,7 +97,7 @@ pub(crate) fn own_host(index: usize) -> OwnHost {
     }
 }
 
-/// What a Kubernetes node says about itself.
+/// A Kubernetes node's own record.
 pub(crate) fn own_node(index: usize) -> OwnHost {
     OwnHost { features: FEATURE_LABEL_REQUESTS | FEATURE_PODS, ..own_host(index) }
 }

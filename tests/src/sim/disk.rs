@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-/// What happens to the file at a crash.
+/// The damage to the file at a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Damage {
     /// Nothing: it was synced.
@@ -32,7 +32,7 @@ impl Disk {
         next
     }
 
-    /// What a crash leaves.
+    /// Applies the damage of a crash.
     pub(crate) fn crash(&mut self, damage: Damage) {
         if damage == Damage::Lost {
             self.epoch = None;

@@ -8,7 +8,7 @@ use rand_core::RngCore as _;
 use super::disk::Damage;
 use super::link::{Delay, Link, below, fraction};
 
-/// Something that happens at a time.
+/// A disturbance of the cluster.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Fault {
     /// A host starts for the first time, or again.
@@ -110,7 +110,7 @@ impl Swarm {
         }
     }
 
-    /// What happens in a run of this length; the last third is calm. `nodes` counts the honest hosts, which come first.
+    /// The faults in a run of this length; the last third is calm. `nodes` counts the honest hosts, which come first.
     pub(crate) fn plan(
         &self,
         nodes: usize,

@@ -13,7 +13,7 @@ use super::machine::{HostConfig, Machine};
 /// Bytes the socket of a stalled host keeps.
 const SOCKET_BUFFER: usize = 212_992;
 
-/// What runs on a host.
+/// The process on a host.
 pub(crate) enum Role {
     /// The state machine.
     Honest(Box<Gossip>),
@@ -41,7 +41,7 @@ pub(crate) struct Node {
     pub(crate) ahead: Duration,
     /// Its process stands still until then.
     pub(crate) stalled_until: Option<Duration>,
-    /// What arrives meanwhile.
+    /// The datagrams that arrive meanwhile.
     pub(crate) inbox: VecDeque<(SocketAddr, Vec<u8>)>,
     inbox_bytes: usize,
     /// The wake-up in the event queue.
@@ -111,7 +111,7 @@ impl Node {
         }
     }
 
-    /// What arrived while the process stood still.
+    /// The datagrams that arrived while the process stood still.
     pub(crate) fn take_inbox(&mut self) -> VecDeque<(SocketAddr, Vec<u8>)> {
         self.inbox_bytes = 0;
         std::mem::take(&mut self.inbox)

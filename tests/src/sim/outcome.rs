@@ -1,4 +1,4 @@
-//! What a run showed: rows with their limits, and what it cost.
+//! The result of a run: rows with their limits, and its cost.
 
 use std::fmt;
 use std::time::Duration;
@@ -91,7 +91,7 @@ impl fmt::Display for Outcome {
 /// Memory of one host in a simulated cluster, at most.
 const PEAK_MIB_PER_HOST: f64 = 64.0;
 
-/// What a run cost on this machine.
+/// The cost of a run on this machine.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub struct Cost {
     /// Processor time in seconds.

@@ -26,7 +26,7 @@ const BLAMELESS: Duration = Duration::from_secs(15);
 const STAYS_DEAD: Duration = Duration::from_secs(15);
 /// The same above 10 % loss.
 const STAYS_DEAD_LOSSY: Duration = Duration::from_secs(45);
-/// What no host may exceed (S6).
+/// The caps that no host may exceed (S6).
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Caps {
     /// The largest datagram.
@@ -40,7 +40,7 @@ pub(crate) struct Caps {
 pub struct Violation {
     /// Which, `S1` to `S10`.
     pub invariant: &'static str,
-    /// What was seen.
+    /// The observation that broke it.
     pub what: String,
     /// The seed of the run.
     pub seed: u64,
@@ -59,7 +59,7 @@ impl fmt::Display for Violation {
 
 impl std::error::Error for Violation {}
 
-/// What broke, before the run adds seed, time and trace.
+/// A broken invariant, before the run adds seed, time and trace.
 pub(crate) type Broken = (&'static str, String);
 
 /// The model's own state.
@@ -91,7 +91,7 @@ pub struct Referee {
     pub(crate) caps: Caps,
 }
 
-/// What surrounds the host whose event is looked at.
+/// The surroundings of the host whose event is looked at.
 pub(crate) struct Scene<'a> {
     pub(crate) now: Duration,
     pub(crate) nodes: &'a [Node],
@@ -346,7 +346,7 @@ impl Referee {
     }
 }
 
-/// What must be the same everywhere.
+/// The tables that must be equal everywhere.
 #[derive(Debug, PartialEq, Eq)]
 struct Table {
     versions: BTreeMap<RecordKey, u64>,

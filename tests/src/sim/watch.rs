@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use overlay_wire::HostId;
 
-/// What is waited for.
+/// The news that hosts are to learn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wanted {
     /// This address belongs to this host.

@@ -55,7 +55,7 @@ pub enum Members {
     Nodes,
 }
 
-/// What a run is made of.
+/// The settings of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
     /// Hosts, liars included; at most 1,024.
@@ -116,7 +116,7 @@ pub struct World {
     pub(super) rng: ChaCha8Rng,
     faults: Vec<Fault>,
     pub(super) trace: Trace,
-    /// What every configuration says.
+    /// The members in every configuration.
     pub(super) members: Vec<StaticMember>,
     /// The authority of certified members.
     issuer: Issuer,

@@ -232,7 +232,7 @@ mod tests {
             Self { lookups: Lookups::default(), now: Instant::now() }
         }
 
-        /// Looks after so many seconds, and lets the resolver answer; whether it was asked.
+        /// Scans at this second and lets the resolver answer. Returns whether it was asked.
         fn resolve(&mut self, after: u64, standing: Standing, answer: Result<&[u8], &str>) -> bool {
             self.now += Duration::from_secs(after);
             let due = self.lookups.due(&BTreeMap::from([(name("h2"), standing)]), self.now);

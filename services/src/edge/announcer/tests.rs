@@ -43,7 +43,7 @@ impl Link {
         link
     }
 
-    fn settled(count: usize) -> Self {
+    fn elected(count: usize) -> Self {
         let mut link = Self::new(count, "192.0.2.80");
         link.run(2000);
         assert_eq!(link.announcers(), [0]);
@@ -137,7 +137,7 @@ fn one_host_answers_in_both_families_also_if_all_think_they_are_first() {
 #[test]
 fn each_of_three_standbys_takes_over_within_three_seconds() {
     for (dead, limit) in [(1, 1700), (2, 2100), (3, 2500)] {
-        let mut link = Link::settled(5);
+        let mut link = Link::elected(5);
         link.run(1000);
         link.hosts[..dead].iter_mut().for_each(|host| host.is_running = false);
         assert!(link.until(&[dead]) <= limit);
@@ -147,14 +147,14 @@ fn each_of_three_standbys_takes_over_within_three_seconds() {
 
 #[test]
 fn released_address_is_taken_in_half_a_second() {
-    let mut link = Link::settled(3);
+    let mut link = Link::elected(3);
     link.hosts[0].announcer.set_candidacies(&BTreeMap::new(), 2, link.now);
     assert!(link.until(&[1]) <= 500);
 }
 
 #[test]
 fn thawed_host_answers_nobody_and_leaves_the_address_where_it_is() {
-    let mut link = Link::settled(3);
+    let mut link = Link::elected(3);
     link.hosts[0].is_running = false;
     link.run(5000);
     link.hosts[0].is_running = true;
@@ -167,7 +167,7 @@ fn thawed_host_answers_nobody_and_leaves_the_address_where_it_is() {
 fn of_two_announcers_the_one_that_was_cut_off_gives_way_within_a_second() {
     for (cut, stays) in [(0, 1), (1, 0)] {
         for wait in (4000..4700).step_by(70) {
-            let mut link = Link::settled(3);
+            let mut link = Link::elected(3);
             link.hosts[cut].side = 1;
             (0..3).for_each(|n| link.tell(n, u8::from(n == 2), u8::from(n != cut)));
             link.run(wait);
@@ -182,7 +182,7 @@ fn of_two_announcers_the_one_that_was_cut_off_gives_way_within_a_second() {
 
 #[test]
 fn clients_request_makes_two_announcers_meet_at_once() {
-    let mut link = Link::settled(2);
+    let mut link = Link::elected(2);
     link.hosts[1].side = 1;
     link.run(4000);
     link.hosts[1].side = 0;
@@ -208,7 +208,7 @@ fn host_that_claimed_behind_a_closed_port_gives_way_whichever_has_the_greater_id
 
 #[test]
 fn single_claim_of_a_stranger_is_corrected_at_once() {
-    let mut link = Link::settled(2);
+    let mut link = Link::elected(2);
     link.run(20_000);
     link.carry(0, Frame { kind: Kind::Announcement, address: link.address, from: STRANGER, to: None, tag: None });
     assert_eq!(link.cached, Some(STRANGER));
@@ -219,7 +219,7 @@ fn single_claim_of_a_stranger_is_corrected_at_once() {
 #[test]
 fn announcer_that_reaches_no_member_hands_over_unless_the_others_are_alone_too() {
     for (others, announcer) in [(0, 0), (1, 1)] {
-        let mut link = Link::settled(3);
+        let mut link = Link::elected(3);
         link.tell(0, 0, 0);
         (1..3).for_each(|n| link.tell(n, n as u8 - 1, others));
         link.run(10_000);
@@ -245,7 +245,7 @@ fn stranger_keeps_its_address_and_gets_it_back() {
 #[test]
 fn lost_frames_move_nothing() {
     for loses_every in 3..12 {
-        let mut link = Link::settled(4);
+        let mut link = Link::elected(4);
         link.loses_every = loses_every;
         for _ in 0..600 {
             link.run(100);
@@ -256,7 +256,7 @@ fn lost_frames_move_nothing() {
 
 #[test]
 fn many_hosts_send_no_more_than_a_few() {
-    let mut link = Link::settled(50);
+    let mut link = Link::elected(50);
     link.run(2000);
     let before = link.sent;
     link.run(10_000);

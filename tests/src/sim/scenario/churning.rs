@@ -34,7 +34,7 @@ const FORGET_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most gossip that a node may send and receive together for each thing that it needs to know about pods, in kB/s.
 const MAX_TRAFFIC: f64 = 100.0;
 
-/// What a node has to know about the other end of a flow.
+/// The facts that a node needs about the other end of a flow.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Needs {
     Record,

@@ -1,4 +1,4 @@
-//! What is measured: each scenario sets up a world, disturbs it, and compares what it saw with the figure.
+//! The scenarios: each sets up a world, disturbs it, and compares what it saw with the figure.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ mod spreading;
 mod starting;
 mod subscribing;
 
-/// What a scenario is asked for.
+/// The parameters of a scenario.
 #[derive(Debug, Clone, Copy)]
 pub struct Request {
     /// Hosts.
@@ -66,7 +66,7 @@ impl Request {
 pub struct Scenario {
     /// The name on the command line.
     pub name: &'static str,
-    /// What it does.
+    /// Its description.
     pub about: &'static str,
     run: fn(&Request) -> Result<Outcome, Box<Violation>>,
 }

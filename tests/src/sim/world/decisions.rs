@@ -3,7 +3,7 @@
 //! S8: plain packets are sent or accepted only where both ends allow them, and both ends come to use the same encapsulation.
 //! S9: no host has two tunnels with one key, and every key ends with one holder. S10: all hosts come to have the same catalogue.
 //! S11 is in `edge_model`, and S12 in `pod_model`. S13: a director that is loaded from saved state decides as the one before.
-//! What must always hold is checked after every decision, the rest by [`World::require_agreement`].
+//! Safety is checked after every decision, the rest by [`World::require_agreement`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub(crate) const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest way of a frame.
 const LAN_DELAY: Duration = Duration::from_millis(2);
 
-/// What the configurations allow, worked out without the code under test.
+/// The decisions that the configurations allow, worked out without the code under test.
 #[derive(Debug, Default)]
 pub(crate) struct DecisionModel {
     /// The number of each host that runs a director.
