@@ -23,7 +23,7 @@ pub(crate) const INTRODUCE_SIGNATURE_DOMAIN: &[u8] = b"overlay introduce signatu
 /// A 32-byte symmetric key, wiped when dropped.
 pub(crate) type Key = Zeroizing<[u8; 32]>;
 
-/// One direction of a pair: who seals, who opens, and under which box keys.
+/// One direction of a pair: its sender, its receiver and their box keys.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Direction<'a> {
     pub(crate) cluster: &'a [u8; 32],
@@ -96,7 +96,7 @@ impl IntroduceKeys {
     }
 }
 
-/// What the key of an answer is bound to.
+/// The values that the key of an answer is bound to.
 pub(crate) struct AckTranscript<'a> {
     pub(crate) cluster: &'a [u8; 32],
     pub(crate) initiator: HostId,

@@ -69,7 +69,7 @@ impl Network {
     }
 }
 
-/// What one host announces.
+/// One host's announced networks.
 #[derive(Debug, Clone)]
 pub struct Announcement {
     /// The host; `None` is this one.
@@ -86,7 +86,7 @@ pub struct Announcement {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Networks {
     networks: BTreeMap<String, Network>,
-    /// What members and this host own, without the blocks of networks.
+    /// The prefixes of members and of this host, without the blocks of networks.
     rest: Vec<Prefix>,
     /// The addresses of the hosts themselves, which are in no network.
     hosts: Vec<IpAddr>,

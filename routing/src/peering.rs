@@ -1,4 +1,4 @@
-//! What this host decides about each peer: which encapsulation the two use, and who keeps a contested WireGuard key.
+//! Decisions about each peer: the encapsulation to use, and the holder of a contested WireGuard key.
 //!
 //! Both decisions are functions of plain values. The daemon makes them whenever it rebuilds the snapshot, and the simulator makes
 //! them on every simulated host.

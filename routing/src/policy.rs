@@ -52,14 +52,14 @@ pub struct ClusterPolicy {
     pub revision: u64,
     /// The hash of the text.
     pub hash: [u8; 32],
-    /// Who published it.
+    /// The host that published it.
     pub author: HostId,
     /// The text.
     pub text: String,
 }
 
 impl ClusterPolicy {
-    /// Whether the text only names the policy. An older release may have saved such a one.
+    /// Whether the text only names the policy. An older release may have saved such a notice.
     pub(crate) fn is_notice(&self) -> bool {
         self.text.starts_with(NOTICE)
     }
@@ -81,7 +81,7 @@ pub struct Rules {
 pub struct PastPolicy {
     /// The revision.
     pub revision: u64,
-    /// Who published it.
+    /// The host that published it.
     pub author: HostId,
     /// How it was created.
     pub made: PolicyMade,
@@ -153,7 +153,6 @@ struct Revision {
     /// The same deadline in wall-clock time, saved for the next start.
     ends: Option<u64>,
     has_lapsed: bool,
-    /// Whether that has been reported.
     is_told: bool,
 }
 
@@ -393,7 +392,7 @@ impl PolicyTracker {
         }
     }
 
-    /// What should be in force.
+    /// The rules that should be in force.
     fn wanted(&self) -> Option<Rules> {
         self.overdue().or(self.newest.as_ref())?.rules(self.before.as_ref())
     }

@@ -47,7 +47,7 @@ pub enum ClaimSource {
 pub struct Claim {
     /// The prefix.
     pub prefix: Prefix,
-    /// Who claims it.
+    /// The claimant.
     pub owner: Owner,
     /// The claimant's name in the configuration.
     pub name: String,
@@ -102,7 +102,7 @@ pub enum Refusal {
 pub enum Rule {
     /// This host's own prefixes win on this host.
     OwnPrefixWins,
-    /// What this host announces gives way to prefixes that others own.
+    /// This host's announcements yield to prefixes that others own.
     AnnouncementYields,
     /// A foreign peer's configured prefix wins over what a member takes from the same range.
     ConfigurationWins,

@@ -20,7 +20,6 @@ const MAX_QUESTIONS: usize = 256;
 /// How long an answer may take.
 const QUESTION_LIFE: Duration = Duration::from_secs(5);
 
-/// What was asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Subject {
     Reach,
@@ -28,7 +27,6 @@ enum Subject {
     Trace,
 }
 
-/// An outstanding query.
 #[derive(Debug, Clone, Copy)]
 struct Question {
     host: HostId,
@@ -106,12 +104,12 @@ impl Questions {
         Some(nonce)
     }
 
-    /// The round trip of a probe, if it was asked for on demand.
+    /// The round-trip time of an on-demand probe; `None` for any other probe.
     pub(super) fn handle_ack(&mut self, host: HostId, nonce: u64, now: Instant) -> Option<Duration> {
         self.answered(nonce, host, Subject::Reach, now)
     }
 
-    /// Reports a trace that was asked for.
+    /// Reports the answer to a trace query.
     pub(super) fn handle_trace(
         &mut self,
         outbox: &mut Outbox,
@@ -125,7 +123,7 @@ impl Questions {
         }
     }
 
-    /// Reports a clock that was asked for.
+    /// Reports the answer to a clock query.
     pub(super) fn handle_clock(&mut self, outbox: &mut Outbox, host: HostId, nonce: u64, unix_ms: u64, now: Instant) {
         if let Some(round_trip) = self.answered(nonce, host, Subject::Clock, now) {
             outbox.emit(GossipEvent::ClockAnswered { host, unix_ms, round_trip });

@@ -17,7 +17,7 @@ pub struct GossipConfig {
     pub identity: IdentityKey,
     /// The cluster id; see [`super::cluster_id`].
     pub cluster: [u8; 32],
-    /// What this host says about itself.
+    /// This host's description of itself.
     pub own: OwnHost,
     /// The other members; an entry with this host's own identity is ignored.
     pub members: Vec<StaticMember>,
@@ -25,7 +25,7 @@ pub struct GossipConfig {
     pub foreign: Vec<ForeignPrefixes>,
 }
 
-/// What this host publishes in its HOST record.
+/// The contents of this host's HOST record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnHost {
     /// The host's name.
@@ -55,7 +55,7 @@ pub struct StaticMember {
     pub identity: IdentityPublic,
     /// Where to try first contact.
     pub endpoints: Vec<SocketAddr>,
-    /// What the member may announce.
+    /// The prefixes that the member may announce.
     pub allow: Vec<Grant>,
 }
 

@@ -287,7 +287,6 @@ pub(super) fn mark_up(transport: &mut Transport, host: HostId, now: Instant) -> 
     Some(was)
 }
 
-/// Answers a probe.
 pub(super) fn handle_probe(transport: &mut Transport, host: HostId, from: SocketAddr, nonce: u64, plain: PlainStatus) {
     note_plain(transport, host, plain);
     let Some(ours) = transport.peers.get(&host).map(|peer| peer.plain_ours) else { return };

@@ -22,17 +22,17 @@ use super::view::MemberState;
 
 /// The most pieces of all members' documents together, apart from policies: 256 MiB of memory at worst.
 const MAX_PIECES: usize = 131_072;
-/// Bytes of pieces sent to all members together. Those who get no answer ask another member.
+/// Bytes of pieces sent to all members together. A member that gets no answer asks another.
 const SERVE_RATE: Rate = Rate { per_second: 2 << 20, burst: 4 << 20 };
 /// The first and the longest wait for an answer.
 const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
-/// Members drawn when one is sought that knows documents.
+/// The sample size when looking for a random member that supports documents.
 const DRAWN: usize = 4;
 
 /// The documents of all members, this host included, by the key of their DOCUMENT record.
 pub(super) struct Documents {
     held: BTreeMap<RecordKey, Document>,
-    /// Those that are not complete.
+    /// The downloads of incomplete documents.
     fetches: BTreeMap<RecordKey, Fetch>,
     served: Bucket,
 }
@@ -87,8 +87,8 @@ impl Documents {
         Self { held: BTreeMap::new(), fetches: BTreeMap::new(), served: Bucket::full(SERVE_RATE, now) }
     }
 
-    /// Follows the stored DOCUMENT record of this key. `known` are bodies that this host has by other means and that may be its pieces.
-    /// Returns whether the store's shards have changed.
+    /// Starts fetching the document that a stored DOCUMENT record names, reusing any of the `known` bodies that are its pieces. Returns
+    /// whether the store's shards have changed.
     pub(super) fn handle_record(
         &mut self,
         (transport, store): (&mut Transport, &mut Store),

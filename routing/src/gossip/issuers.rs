@@ -1,4 +1,4 @@
-//! What an issuer needs from gossip: what the members hold, and whether they have had time to report it.
+//! Gossip's input to an issuer: the members' state, and whether they have had time to report it.
 //!
 //! A ledger restored from a backup looks like any other. Only the members can reveal that it is stale, so an issuer
 //! waits for them after every start.
@@ -151,7 +151,7 @@ impl IssuerRole {
     }
 }
 
-/// Collects what an issuer on this host needs to know from gossip.
+/// Collects the cluster state for an issuer on this host.
 pub(super) fn heard(sources: Sources<'_>) -> ClusterState {
     let Sources { host, peers, store, trust, .. } = sources;
     let of_peers = peers.values().filter_map(|peer| Some((peer.host, peer.authority.certificate()?)));

@@ -46,7 +46,7 @@ pub(super) const MAX_RECEIVED: usize = 2048;
 /// certificate.
 type Stamp = (Vec<(u16, u64, [u8; 8])>, Option<Serial>);
 
-/// The labels of this host's containers. Those that the driver gives again unchanged are compared by pointer.
+/// The labels of this host's containers. Unchanged ones are compared by pointer.
 type Given = BTreeMap<IpAddr, Arc<Labels>>;
 
 /// The labels of all addresses in the overlay, with a cache per member.
@@ -126,7 +126,7 @@ impl LabelTable {
         ([gone, changed].concat(), self.remainders.values().flat_map(Remainders::clone).collect())
     }
 
-    /// Sets the keys that shortened labels keep first. If that matters, it hands back this host's labels for [`Self::set_own`].
+    /// Sets the keys that shortened labels keep first. Returns this host's labels for [`Self::set_own`] if they must be shortened again.
     pub(super) fn prefer(&mut self, keys: BTreeSet<String>) -> Option<Given> {
         let is_new = std::mem::replace(&mut self.preferred, keys) != self.preferred;
         (is_new && self.published.values().any(are_shortened)).then(|| std::mem::take(&mut self.given))

@@ -7,7 +7,6 @@ use x25519_dalek::{PublicKey, StaticSecret};
 
 use crate::identity::IdentityKey;
 
-/// Who this host is in this run.
 pub(super) struct LocalHost {
     pub(super) identity: IdentityKey,
     pub(super) host: HostId,

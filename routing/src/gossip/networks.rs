@@ -1,4 +1,4 @@
-//! The networks of the cluster, put together from what all members announce.
+//! The networks of the cluster, merged from all members' announcements.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -11,7 +11,6 @@ use crate::transmit::Transmit;
 /// The most datagrams or events waiting to be polled.
 const MAX_QUEUED: usize = 8192;
 
-/// Datagrams and events that wait to be polled.
 #[derive(Default)]
 pub(super) struct Outbox {
     transmits: VecDeque<Transmit>,
@@ -44,7 +43,6 @@ impl Outbox {
         self.events.push_back(event);
     }
 
-    /// The next datagram to send.
     pub(super) fn poll_transmit(&mut self) -> Option<Transmit> {
         let transmit = self.transmits.pop_front();
         self.counters.sent += u64::from(transmit.is_some());

@@ -55,7 +55,6 @@ pub(super) struct Ended {
     pub(super) newest_seen: Option<(u64, u64)>,
 }
 
-/// An opened datagram.
 pub(super) struct Opened {
     pub(super) message: Vec<u8>,
     /// Whether its sequence is the highest so far.

@@ -55,13 +55,13 @@ const KEEPALIVES_PER_TICK: usize = 64;
 /// Whether packets reach a member and come back, as observed on the data path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DataPath {
-    /// They do.
+    /// Packets get through in both directions.
     Works,
     /// Three in a row were lost.
     Fails,
 }
 
-/// What is known of a member's other addresses.
+/// The state of path selection for one member.
 #[derive(Debug, Default)]
 pub(super) struct Paths {
     /// Path probes whose answers are awaited, at most one per address.
@@ -123,7 +123,7 @@ struct Trial {
     purpose: Purpose,
 }
 
-/// What an answer to a path probe leads to.
+/// The action to take when a path probe is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     /// Switch to this address, because the current one loses packets.

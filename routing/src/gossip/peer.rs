@@ -50,7 +50,6 @@ pub(super) const GRE_KEY_OVERLAP: Duration = Duration::from_secs(5);
 /// Addresses tried for one member.
 pub(super) const MAX_CANDIDATES: usize = 12;
 
-/// One member.
 pub(super) struct Peer {
     pub(super) member: StaticMember,
     pub(super) authority: Authority,

@@ -26,7 +26,7 @@ use super::trust::Trust;
 use super::view::GossipEvent;
 use crate::policy::{ClusterPolicy, NOTICE, highest_revision, rank};
 
-/// The hash that tells policy texts of one revision apart.
+/// The hash that distinguishes policy texts with the same revision.
 pub(super) fn policy_hash(text: &str) -> [u8; 32] {
     Blake2s256::new().chain_update(b"overlay policy v1\0").chain_update(text.as_bytes()).finalize().into()
 }
@@ -84,7 +84,7 @@ impl CurrentPolicy {
         self.current.as_ref().map(|policy| cut(&policy.text)).unwrap_or_default()
     }
 
-    /// Turns an older release's status of a notice into one of the policy that the notice stands for.
+    /// Maps the status that an older release reports for a notice to the policy that the notice names.
     pub(super) fn translate(&self, status: PolicyStatus) -> PolicyStatus {
         match self.current.as_ref().filter(|it| it.hash != status.hash && policy_hash(&notice(&it.hash)) == status.hash)
         {
@@ -161,7 +161,7 @@ fn complete_policy(store: &Store, owner: HostId) -> Option<ClusterPolicy> {
     (text.len() <= MAX_DOCUMENT_BYTES && notice(&hash) == policy.text).then_some(ClusterPolicy { hash, text, ..policy })
 }
 
-/// The text that stands in the records for a policy in a document.
+/// The placeholder text in the records of a policy that travels in a document.
 fn notice(hash: &[u8; 32]) -> String {
     let hex: Vec<String> = hash.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("{NOTICE}{}\n\n", hex.concat())

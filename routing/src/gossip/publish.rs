@@ -36,9 +36,8 @@ pub(super) struct Publisher {
     next_version: u64,
 }
 
-/// What to do when one of our records comes back from the network.
+/// The next step after one of our records has come back from the network.
 pub(super) enum Returned {
-    /// Nothing.
     Done,
     /// It is a kind that outlives a run, so it was stored and takes effect like any new record.
     Restored,

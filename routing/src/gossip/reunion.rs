@@ -18,7 +18,7 @@ use super::view::{DownReason, MemberState};
 const TRIED_FOR_ONE: usize = 4;
 /// The interval after that retry. As usual, it doubles with each attempt.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
-/// They are tried within this time, not in one burst.
+/// The period over which those retries are spread, to avoid a burst.
 const SPREAD: Duration = Duration::from_millis(100);
 /// A member is retried early at most once in this period, and its retry intervals stay short for this long.
 pub(super) const GAP: Duration = Duration::from_secs(15);

@@ -24,7 +24,7 @@ use crate::rib::Rib;
 /// any suffix. Without the label, the host may run any service.
 pub const SERVICES_LABEL: &str = "services";
 
-/// What one member has published about services.
+/// One member's published instances and service definitions.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReceivedServices {
     /// Its location.
@@ -41,13 +41,13 @@ pub struct ReceivedServices {
 #[derive(Debug, Default)]
 pub(super) struct ServiceCache(BTreeMap<HostId, CachedServices>);
 
-/// What the records of one member say.
+/// One member's decoded service records.
 #[derive(Debug)]
 struct CachedServices {
     /// The records with their versions.
     versions: Vec<(RecordKey, u64)>,
     services: Arc<ReceivedServices>,
-    /// What the member published in its previous run, kept while some records still date from that run.
+    /// The services of the member's previous run, kept while some records still date from that run.
     earlier: Option<Arc<ReceivedServices>>,
 }
 

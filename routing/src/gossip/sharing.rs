@@ -1,4 +1,4 @@
-//! Decides whether this host publishes the labels and names of its containers in records, or tells labels only on request.
+//! Decides whether this host publishes the labels and names of its containers in records, or shares labels only on request.
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::FEATURE_LABEL_REQUESTS;
@@ -11,10 +11,10 @@ use super::peer::Peer;
 use super::sources::Sources;
 use super::store::Store;
 
-/// From this many members on, nodes tell labels on request. With a pod starting and one ending every ten seconds on each node,
+/// The cluster size at which nodes start sharing labels on request. With a pod starting and one ending every ten seconds on each node,
 /// records would cost every member about 100 kB/s at this size.
 const LARGE_CLUSTER: usize = 32;
-/// Below this many they publish records again. The gap keeps an autoscaler from switching them back and forth.
+/// The size below which they publish records again. The gap keeps an autoscaler from switching them back and forth.
 const SMALL_CLUSTER: usize = 24;
 
 /// How other members learn about this host's containers.
@@ -29,7 +29,7 @@ pub enum Sharing {
     OnRequest,
 }
 
-/// The current way of sharing, and what is needed to change it.
+/// The current sharing mode, and the data needed to switch it.
 #[derive(Debug, Default)]
 pub(super) struct Sharer {
     pub(super) current: Sharing,
@@ -43,7 +43,7 @@ pub(super) struct Sharer {
 }
 
 impl Sharer {
-    /// Decides again if that is due, and returns the way of sharing before if it has changed.
+    /// Re-evaluates the mode if it is stale. Returns the previous mode if it has changed.
     pub(super) fn decide(&mut self, sources: Sources<'_>) -> Option<Sharing> {
         if !std::mem::take(&mut self.is_stale) {
             return None;

@@ -1,4 +1,4 @@
-//! What the derived tables are computed from.
+//! The inputs of the derived tables.
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::RouteAnnouncement;

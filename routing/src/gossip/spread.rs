@@ -67,7 +67,6 @@ pub(super) struct Offers {
     full_until: Option<Instant>,
 }
 
-/// A record that was offered to a member.
 #[derive(Debug, Clone, Copy)]
 struct Offer {
     version: u64,
@@ -110,7 +109,6 @@ impl Spreader {
         self.next_push = None;
     }
 
-    /// The queued pushes.
     #[cfg(test)]
     pub(super) fn pushes(&mut self) -> &mut BTreeMap<RecordKey, u32> {
         &mut self.pushes

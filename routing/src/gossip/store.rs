@@ -14,13 +14,13 @@ use overlay_wire::gossip::{HostBody, Record, RecordKey, RecordKind};
 use overlay_wire::membership::SignedCertificate;
 use overlay_wire::membership::certificate::decode_certificate_body;
 
-/// The maximum number of records per owner, which is 290 KiB at most. An owner moves the shards that lose their place into a document.
+/// The maximum number of records per owner, which is 290 KiB at most. An owner moves evicted shards into a document.
 pub(super) const MAX_RECORDS_PER_OWNER: usize = 256;
 
 /// The most records kept of one authority: more than 10,000 revoked hosts of a few issuers.
 pub(super) const MAX_RECORDS_PER_AUTHORITY: usize = 512;
 
-/// What merging a record did.
+/// The outcome of merging a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Merge {
     /// It is new or newer.
@@ -219,7 +219,7 @@ impl Store {
     }
 }
 
-/// The hash by which records of one version are told apart: BLAKE2s-256 over the encoded record.
+/// The hash that distinguishes records with the same version: BLAKE2s-256 over the encoded record.
 pub(super) fn record_hash(record: &Record) -> [u8; 32] {
     let mut bytes = Vec::with_capacity(record.encoded_len());
     record.encode(&mut bytes);

@@ -23,19 +23,19 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_
 /// How many repetitions follow each other at the first pause. Packets wait three seconds for labels.
 const QUICK_RETRIES: u32 = 8;
 
-/// What this host tells about its addresses, and the messages for it.
+/// A kind of per-address data that members subscribe to, and its messages.
 pub(super) trait Topic {
-    /// Whether there is something to tell about an address.
+    /// Whether this host has data for an address.
     fn has(&self, address: &IpAddr) -> bool;
 
-    /// The message that asks another member for the same about its addresses.
+    /// The message that requests another member's data for these addresses.
     fn request(&self, addresses: BTreeSet<IpAddr>) -> Message;
 
     /// Sends as many updates as the member's budget allows; the rest goes with a repetition.
     fn send_updates(&self, transport: &mut Transport, member: HostId, version: u64, list: &[IpAddr], now: Instant);
 }
 
-/// Who has subscribed to this host's addresses, and which messages have not been answered.
+/// The subscribers to this host's addresses, and the unanswered messages.
 #[derive(Debug, Default)]
 pub(super) struct Subscriptions {
     /// Goes up with every change to this host's addresses.
@@ -47,7 +47,7 @@ pub(super) struct Subscriptions {
     next_retry: Option<Instant>,
 }
 
-/// What one member has yet to answer.
+/// The requests and updates that one member has yet to answer.
 #[derive(Debug)]
 struct Unanswered {
     /// Its addresses that this host has asked for.
@@ -70,7 +70,7 @@ impl Subscriptions {
         self.version
     }
 
-    /// Asks a member about its addresses, except those that it is being asked for already.
+    /// Asks a member about its addresses, except those with an outstanding request.
     pub(super) fn request(
         &mut self,
         transport: &mut Transport,
@@ -84,12 +84,11 @@ impl Subscriptions {
         send_requests(transport, topic, owner, &addresses.iter().copied().filter(is_new).collect::<Vec<_>>());
     }
 
-    /// Whether a member is told about an address.
     pub(super) fn is_subscribed(&self, member: HostId, address: IpAddr) -> bool {
         self.subscribers.contains(&(address, member))
     }
 
-    /// Tells a member about these addresses, now and whenever they change.
+    /// Subscribes a member to these addresses and sends it their current data.
     pub(super) fn subscribe(
         &mut self,
         transport: &mut Transport,
@@ -103,7 +102,7 @@ impl Subscriptions {
         }
     }
 
-    /// Tells a member about these addresses whenever they change, but not now. Returns whether it will be told.
+    /// Subscribes a member to these addresses without sending their current data. Returns `false` if there are none, or no room.
     pub(super) fn enrol(&mut self, own: &impl Topic, member: HostId, addresses: &[IpAddr]) -> bool {
         // Changes always find room, so this bounds what a member that never acknowledges can leave here.
         if addresses.is_empty() || self.unanswered.get(&member).is_some_and(|it| it.updates.len() >= MAX_RECEIVED) {
@@ -114,11 +113,11 @@ impl Subscriptions {
         true
     }
 
-    /// Tells the subscribers of addresses that have changed or are gone.
+    /// Notifies the subscribers of addresses that have changed or are gone.
     pub(super) fn notify(&mut self, transport: &mut Transport, own: &impl Topic, changed: &[IpAddr], now: Instant) {
         self.version += 1;
-        // A repetition tells what is true by then. A member that has not acknowledged the end of an address will therefore learn of
-        // its next use, and has to be told when that ends too.
+        // A retry carries the data that is current by then. A member that has not acknowledged the removal of an address will therefore
+        // learn of its next use, and must be notified when that ends too.
         for (member, it) in &self.unanswered {
             let reused = changed.iter().filter(|address| it.updates.contains_key(address) && own.has(address));
             self.subscribers.extend(reused.map(|address| (*address, *member)));
@@ -136,8 +135,8 @@ impl Subscriptions {
         by_member.into_iter().for_each(|(member, addresses)| self.update(transport, own, member, &addresses, now));
     }
 
-    /// Acknowledges a member's update of labels, and returns whether it counts. One that a newer one has overtaken does not: it could bring
-    /// back an address that is gone. The member repeats whatever is still true of it.
+    /// Acknowledges a member's label update, and returns whether to apply it. An update that arrives after a newer one is ignored, because
+    /// it could restore a removed address. The member resends any part that still holds.
     pub(super) fn handle_update(
         &mut self,
         transport: &mut Transport,
@@ -164,7 +163,7 @@ impl Subscriptions {
         self.note_answer(member, |it| it.updates.retain(is_open));
     }
 
-    /// Forgets a member that has restarted, since it has lost what it was told.
+    /// Forgets a member that has restarted, since it has lost the updates sent to it.
     pub(super) fn forget(&mut self, member: HostId) {
         self.subscribers.retain(|(_, subscriber)| *subscriber != member);
         self.unanswered.remove(&member);

@@ -75,7 +75,6 @@ impl Tables {
         self.is_stale = true;
     }
 
-    /// Marks the tables as stale.
     pub(super) fn invalidate(&mut self) {
         self.is_stale = true;
     }

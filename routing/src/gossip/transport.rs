@@ -64,7 +64,6 @@ impl Transport {
         }
     }
 
-    /// The id of this host.
     pub(super) fn host(&self) -> HostId {
         self.local.host
     }

@@ -30,12 +30,12 @@ use crate::rib::Rib;
 
 /// The most authorities in one chain of successors.
 const MAX_CHAIN: usize = 16;
-/// Members that are running answer within this time after a start.
+/// The time after a start within which all running members answer.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 /// Datagrams of authority records handed over to a member that came up; a digest exchange brings the rest.
 const MAX_HANDED_OVER: usize = 4;
 
-/// Whom a reissued certificate is for.
+/// The holder of a reissued certificate.
 pub(super) enum Reissued {
     /// A member. The certificate applies to it from now on.
     Member(HostId),

@@ -1,4 +1,4 @@
-//! What the gossip state machine reports: datagrams to send, events, and the state of each member.
+//! The output of the gossip state machine: events, counters, and the state of each member.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -67,7 +67,7 @@ impl DownReason {
     }
 }
 
-/// What happened.
+/// A change or request that the driver may need to act on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GossipEvent {
     /// A member answered for the first time, or again.
@@ -84,7 +84,7 @@ pub enum GossipEvent {
     MemberDown {
         /// The member.
         host: HostId,
-        /// Why.
+        /// The reason.
         reason: DownReason,
     },
     /// A record was stored, replaced or withdrawn.
@@ -133,7 +133,7 @@ pub enum GossipEvent {
     RoutesChanged,
     /// [`super::Gossip::networks`] changed.
     NetworksChanged,
-    /// Other members learn about this host's containers in another way from now on.
+    /// This host changed how it shares its containers' labels and names.
     SharingChanged(super::Sharing),
     /// [`super::Gossip::identities`] changed.
     LabelsChanged,
@@ -273,7 +273,7 @@ pub enum GossipEvent {
     TraceAnswered {
         /// The request's nonce.
         nonce: u64,
-        /// What it said.
+        /// The member's answer.
         answer: TraceAnswer,
     },
 }

@@ -33,7 +33,7 @@ pub enum GrantRefusal {
     Full,
 }
 
-/// What a new grant must not overlap.
+/// The ranges that a new grant must not overlap.
 #[derive(Debug, Clone, Default)]
 pub struct Taken<'a> {
     /// The pool and the addresses of services.

@@ -65,7 +65,7 @@ pub struct TokenRequest {
     pub name: Option<String>,
     /// The subnets for the single host it admits, one per family. A family not listed gets a subnet from the slice.
     pub subnets: Vec<Prefix>,
-    /// What the hosts may announce in addition to their subnets.
+    /// The prefixes that the hosts may announce in addition to their subnets.
     pub allow: Vec<Grant>,
 }
 
@@ -82,7 +82,7 @@ pub struct TokenView {
     pub is_revoked: bool,
     /// The parameters it was created with.
     pub request: TokenRequest,
-    /// Who redeemed it, with the serial of the certificate.
+    /// The hosts that redeemed it, with the serials of their certificates.
     pub redeemed: BTreeMap<HostId, Serial>,
 }
 
@@ -288,7 +288,7 @@ impl Issuer {
         self.state.slots.0.into()
     }
 
-    /// What is left of its slice.
+    /// The unallocated part of its slice.
     #[must_use]
     pub fn slice(&self) -> &Slice {
         &self.state.slice
@@ -409,7 +409,7 @@ impl Issuer {
         ledger::make_room(next, unix_now)?;
         // Check now that a certificate with the longest name would fit, so that the joiner does not run into it.
         let name = request.name.as_deref().unwrap_or(LONGEST_NAME);
-        // A key that can be foreseen could have joined, and so be revoked or hold subnets.
+        // A predictable key could already have joined, and so be revoked or hold subnets.
         let mut seed = Zeroizing::new([0x5a; 32]);
         seed[..random.len()].copy_from_slice(random);
         let nobody = IdentityKey::from_bytes(&seed).public();

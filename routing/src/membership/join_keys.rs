@@ -15,7 +15,7 @@ const JOIN_DOMAIN: &[u8] = b"overlay join v1\0";
 const JOIN_TAG_DOMAIN: &[u8] = b"overlay join tag v1\0";
 const JOIN_ACK_DOMAIN: &[u8] = b"overlay join-ack v1\0";
 
-/// What both sides of one exchange agree on before the first byte.
+/// The values that both sides know before an exchange begins.
 pub(crate) struct JoinTranscript<'a> {
     pub(crate) ca: CaId,
     pub(crate) issuer: HostId,

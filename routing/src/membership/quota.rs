@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-/// At most so many events for each key in any span of a given length.
+/// A sliding-window limit on the number of events per key.
 #[derive(Debug, Clone)]
 pub struct Quota {
     most: usize,
     span_secs: u64,
-    /// When the events of the last span were, oldest first.
+    /// The times of the events in the last span, oldest first.
     recent: BTreeMap<String, Vec<u64>>,
 }
 
@@ -18,7 +18,7 @@ impl Quota {
         Self { most, span_secs, recent: BTreeMap::new() }
     }
 
-    /// For how many more seconds the quota of a key is used up; `None` if it is not.
+    /// The seconds until a key has quota again; `None` if it has some now.
     #[must_use]
     pub fn wait_secs(&self, key: &str, unix_now: u64) -> Option<u64> {
         let times = self.recent.get(key)?;

@@ -28,7 +28,7 @@ impl Slice {
         self.free.iter().copied()
     }
 
-    /// How many blocks of this length are free; `IPv4` or IPv6 by `is_ipv4`.
+    /// The number of free blocks of this length in one family.
     #[must_use]
     pub fn count(&self, family: Family, len: u8) -> u128 {
         self.of(family)

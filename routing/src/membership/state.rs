@@ -55,7 +55,7 @@ pub(super) struct State {
     pub(super) previous: Option<Zeroizing<[u8; 32]>>,
     pub(super) retired: BTreeSet<CaId>,
     pub(super) config: IssuerConfig,
-    /// The own slot, and the end of the slots that may be handed on.
+    /// This issuer's slot, and the end of the range of slots that it may export.
     pub(super) slots: (u8, u16),
     pub(super) next_serial: u64,
     pub(super) slice: Slice,

@@ -694,7 +694,7 @@ proptest! {
         let mut issuers = vec![Bench::new(&["10.42.0.0/19"]).issuer];
         let mut stored: Vec<_> = issuers.iter().map(Issuer::state_bytes).collect();
         let mut now = NOW;
-        // Who holds a subnet, and since when nobody may any more.
+        // Each subnet's holder, and the time at which its claim ends.
         let mut holders: BTreeMap<Prefix, (HostId, u64)> = BTreeMap::new();
         let mut serials = BTreeSet::new();
         for (which, step) in steps {

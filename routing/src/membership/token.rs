@@ -15,14 +15,13 @@ use zeroize::Zeroizing;
 
 use crate::identity::IdentityPublic;
 
-/// What every token begins with.
 const TOKEN_PREFIX: &str = "OVL1-";
 const ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 const CHECKSUM_DOMAIN: &[u8] = b"overlay token checksum v1\0";
 const SECRET_DOMAIN: &[u8] = b"overlay token secret v1\0";
 const FORMAT: u8 = 1;
 const CHECKSUM_BYTES: usize = 4;
-/// The longest token text that is looked at.
+/// The longest token text that is parsed.
 const MAX_TEXT: usize = 512;
 
 /// The contents of a token.

@@ -11,7 +11,7 @@ use overlay_wire::{Encapsulation, Prefix};
 
 use crate::gossip::MemberView;
 
-/// What this host knows about its underlay.
+/// The properties of this host's underlay that restrict plain encapsulations.
 #[derive(Debug, Clone, Copy)]
 pub struct Underlay<'a> {
     /// The addresses between which packets may travel unencrypted.
@@ -28,7 +28,7 @@ pub struct PlainRules<'a> {
     shared_sources: BTreeSet<IpAddr>,
 }
 
-/// Where the negotiation with one member stands.
+/// The state of the negotiation with one member.
 #[derive(Debug, Clone, Copy)]
 pub struct Negotiation {
     /// The encapsulation that this host's configuration asks for.
@@ -39,7 +39,7 @@ pub struct Negotiation {
     pub gossip_source: Option<IpAddr>,
     /// The address from which the member has answered a probe.
     pub validated_source: Option<IpAddr>,
-    /// What the member asks for.
+    /// The member's requested status.
     pub theirs: PlainStatus,
     /// The last status of this host that the member has acknowledged.
     pub acknowledged: PlainStatus,
@@ -59,7 +59,7 @@ pub struct PlainPath {
 /// The decision about one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Choice {
-    /// What gossip is to tell the member.
+    /// The status for gossip to send to the member.
     pub status: PlainStatus,
     /// The plain packets that are accepted from it. WireGuard is always accepted.
     pub inbound: Option<PlainPath>,

@@ -1,4 +1,4 @@
-//! Which node a member outside a Kubernetes cluster sends its packets for Services to.
+//! Gateway selection: the node through which a member outside a Kubernetes cluster reaches Services.
 //!
 //! The authority names gateways in their certificates, so a node cannot make itself one. A gateway keeps the state of the connections
 //! that it translates. A member therefore stays with its gateway for as long as that answers, and members spread over the gateways by

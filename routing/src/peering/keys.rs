@@ -1,4 +1,4 @@
-//! Who keeps a WireGuard key that several peers claim.
+//! Chooses the holder of a WireGuard key that several peers claim.
 //!
 //! A member's record does not prove that the member owns the key in it. If every claim counted, members could cut each other off
 //! by publishing each other's keys. So one peer holds each key, and the others get no tunnel.
@@ -107,7 +107,7 @@ mod tests {
         Claim { name, host: Some(HostId([id; 16])), has_tunnel: false, has_left: false, address }
     }
 
-    /// Who has the key, whoever is heard of first.
+    /// The key's holder, which must not depend on the order of the claims.
     fn holder<'a>(one: Claim<'a>, other: Claim<'a>) -> &'a str {
         let names = [[one, other], [other, one]].map(|order| {
             let mut holders = KeyHolders::default();

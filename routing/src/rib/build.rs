@@ -38,11 +38,11 @@ pub struct RibInput {
     pub members: Vec<MemberClaims>,
     /// The grants in this host's certificate; `None` without one.
     pub own_grants: Option<Vec<Grant>>,
-    /// The members that do not answer, as far as they announce networks.
+    /// The members that announce networks and do not answer.
     pub silent: BTreeSet<HostId>,
 }
 
-/// What this host claims for itself.
+/// This host's own claims.
 #[derive(Debug, Clone, Default)]
 pub struct LocalClaims {
     /// The host's name.
@@ -60,11 +60,11 @@ pub struct MemberClaims {
     pub host: HostId,
     /// Its name in the configuration.
     pub name: String,
-    /// What it may announce.
+    /// The prefixes that it may announce.
     pub allow: Vec<Grant>,
     /// The basis of its membership.
     pub authority: ClaimAuthority,
-    /// What it announces, with the record that each prefix came from.
+    /// Its announced prefixes, each with the record that it came from.
     pub claims: Vec<(RouteAnnouncement, ClaimSource)>,
 }
 
@@ -160,7 +160,6 @@ fn choose_gateways(claims: &mut [Claim], input: &RibInput) {
     }
 }
 
-/// A claim in use.
 struct Settled {
     owner: Owner,
     name: String,

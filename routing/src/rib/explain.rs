@@ -11,13 +11,13 @@ use crate::ownership::Owner;
 /// Why a prefix is routed the way it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Why {
-    /// What was asked about.
+    /// The queried prefix.
     pub asked: Prefix,
-    /// The claim in use: the longest that covers what was asked.
+    /// The claim in use: the longest that covers the queried prefix.
     pub best: Option<Claim>,
     /// Shorter claims in use that also cover it.
     pub covering: Vec<Claim>,
-    /// Refused claims that overlap what was asked.
+    /// Refused claims that overlap the queried prefix.
     pub refused: Vec<Claim>,
 }
 
@@ -132,7 +132,7 @@ impl fmt::Display for Why {
     }
 }
 
-/// The configuration line that would permit a refused claim, where a line is what is missing.
+/// The configuration line that would permit a refused claim, if one would.
 pub(super) fn missing_line(claim: &Claim) -> Option<String> {
     match (&claim.refusal, claim.owner) {
         (Some(Refusal::OutsideAllow | Refusal::TooLong { .. }), Owner::Member(_)) if !claim.is_certified() => {

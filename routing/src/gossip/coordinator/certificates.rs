@@ -192,7 +192,7 @@ impl Gossip {
         self.issuer.has_caught_up()
     }
 
-    /// Collects what an issuer on this host needs to know from gossip.
+    /// Collects the cluster state for an issuer on this host.
     #[must_use]
     pub fn heard(&self) -> ClusterState {
         issuers::heard(self.sources())

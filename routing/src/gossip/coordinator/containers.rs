@@ -1,4 +1,4 @@
-//! The driver's interface to what hosts publish about containers: networks and services.
+//! The driver's interface to networks and services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -13,7 +13,7 @@ use crate::gossip::documents::{self, MissingDocument, document_key};
 use crate::gossip::view::GossipEvent;
 use crate::gossip::{Gossip, labels};
 
-/// Everything that this host publishes or should know, and that does not get there.
+/// Data that has not reached the members from this host, or this host from them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Shortfalls {
     /// The number of this host's entries that no member gets, by kind.
@@ -81,7 +81,7 @@ impl Gossip {
         }
     }
 
-    /// Follows a DOCUMENT record that has just been stored.
+    /// Starts fetching the document of a newly stored DOCUMENT record.
     pub(super) fn note_document(&mut self, key: RecordKey, now: Instant) {
         let known = if key.shard == RecordKind::POLICY.0 { self.policy.pieces() } else { Vec::new() };
         if self.documents.handle_record((&mut self.transport, &mut self.store), key, &known, now) {
@@ -101,7 +101,7 @@ impl Gossip {
         }
     }
 
-    /// Publishes the shards from the first one that the store does not hold as a record.
+    /// Publishes a document with all shards from the first that has no record in the store.
     fn publish_document(&mut self, kind: RecordKind, now: Instant) -> Option<Record> {
         let bodies = &self.shards.get(&kind)?.pieces;
         let is_in_record = |(shard, body): &(u16, &Vec<u8>)| {
@@ -118,7 +118,7 @@ impl Gossip {
         Some(record)
     }
 
-    /// Publishes a body unless it would withdraw what never existed. Returns the record if it has changed.
+    /// Publishes a body, unless it would withdraw a record that never existed. Returns the record if it has changed.
     fn publish_unless_unused(&mut self, key: RecordKey, body: Vec<u8>, now: Instant) -> Option<Record> {
         let held = self.store.get(&key).map(|held| held.version);
         if !body.is_empty() || held.is_some() {

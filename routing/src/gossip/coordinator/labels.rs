@@ -50,7 +50,7 @@ impl Gossip {
         left_out
     }
 
-    /// Sets the keys of the labels that rules name. Of a container with more labels than a record holds, older releases get these first.
+    /// Sets the label keys that rules name. If a container's labels overflow a record, older releases get these first.
     pub fn prefer_labels(&mut self, keys: BTreeSet<String>, now: Instant) {
         if let Some(identities) = self.tables.labels.prefer(keys) {
             self.publish_labels(&identities, now);
@@ -89,7 +89,7 @@ impl Gossip {
         }
     }
 
-    /// Those of the addresses whose labels are unknown and will not arrive unless they are asked for.
+    /// Selects the addresses whose labels are unknown and arrive only on request.
     #[must_use]
     pub fn labels_to_ask_for(&self, addresses: &[IpAddr]) -> Vec<IpAddr> {
         let known = self.tables.labels.get();
@@ -98,8 +98,8 @@ impl Gossip {
         pairs.filter(|(owner, address)| known.of_member(*owner, *address).is_none()).map(|(_, it)| it).collect()
     }
 
-    /// Asks all members that tell labels on request for their addresses that carry these labels. Nothing is repeated.
-    /// Returns how many members were asked.
+    /// Asks all members that share labels on request for their addresses with these labels, without retries. Returns how many members were
+    /// asked.
     pub fn search_labels(&mut self, labels: &Labels) -> usize {
         let reachable = self.transport.peers.values().filter(|peer| peer.state.is_reachable());
         let asked: Vec<HostId> = reachable.map(|peer| peer.host).filter(|host| self.tells_on_request(*host)).collect();
@@ -158,7 +158,7 @@ impl Gossip {
         }
     }
 
-    /// Withdraws the records about this host's containers when the cluster has become large, and publishes them when that ends.
+    /// Withdraws the records about this host's containers when the cluster becomes large, and republishes them when it shrinks.
     pub(super) fn settle_sharing(&mut self, now: Instant) {
         let sources = Sources::new(self.local.host, &self.transport.peers, &self.store, &self.publisher, &self.trust);
         let Some(before) = self.sharer.decide(sources) else { return };
@@ -180,8 +180,7 @@ impl Gossip {
         }
     }
 
-    /// Publishes this host's labels as records, or withdraws those while labels are told on request. Returns how many addresses
-    /// did not fit.
+    /// Publishes this host's label records, or withdraws them while labels are shared on request. Returns how many addresses did not fit.
     fn publish_label_records(&mut self, now: Instant) -> usize {
         let none = Published::new();
         let identities = if self.sharer.current == Sharing::OnRequest { &none } else { self.tables.labels.own() };

@@ -17,12 +17,12 @@ impl Gossip {
         self.pods.publish(&mut self.transport, own, now)
     }
 
-    /// Asks other nodes what has these addresses. Addresses that are known, or belong to no other node, are ignored.
+    /// Asks other nodes for the occupants of these addresses. Addresses that are known, or belong to no other node, are ignored.
     pub fn ask_pods(&mut self, addresses: &[IpAddr], now: Instant) {
         self.pods.ask(&mut self.transport, &self.store, addresses, now);
     }
 
-    /// Tells a node about one of this node's pods, unless it was told before. Call it when a flow from that pod to the node begins.
+    /// Sends a node the record of a local pod, unless it already subscribes. Call it when a flow from that pod to the node begins.
     pub fn introduce_pod(&mut self, member: HostId, address: IpAddr, now: Instant) {
         self.pods.introduce(&mut self.transport, &self.store, (member, address), now);
     }

@@ -13,7 +13,7 @@ use crate::gossip::view::GossipEvent;
 use crate::gossip::{Gossip, membership, paths, sources};
 use crate::rib::ForeignPrefixes;
 
-/// Members are asked this soon about a new record, which gives its push time to arrive.
+/// The delay before members are asked about a new record, which gives its push time to arrive.
 const FIRST_QUESTION: Duration = Duration::from_millis(100);
 
 impl Gossip {
@@ -48,7 +48,6 @@ impl Gossip {
         Ok(())
     }
 
-    /// The body of our HOST record.
     pub(in crate::gossip) fn host_body(&self, own: &OwnHost) -> Result<Vec<u8>, GossipError> {
         self.publisher.host_body(own, &self.reflexive, self.trust.certificate())
     }

@@ -28,7 +28,7 @@ impl Gossip {
         self.local.host
     }
 
-    /// What this host says about itself.
+    /// This host's description of itself.
     #[must_use]
     pub fn own_host(&self) -> &OwnHost {
         self.publisher.own()

@@ -8,12 +8,12 @@ use overlay_wire::gossip::document::{DocumentHead, FAN_OUT, MAX_TOP, PieceHash, 
 /// Pieces and index pieces, by hash.
 pub(super) type Pieces = BTreeMap<PieceHash, Vec<u8>>;
 
-/// How far a document can be read from the pieces at hand.
+/// The result of walking a document's tree with the pieces received so far.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// The hashes that the head leads to so far.
     pub(super) needed: BTreeSet<PieceHash>,
-    /// Those of them whose pieces are missing.
+    /// The needed hashes whose pieces are missing.
     pub(super) missing: Vec<PieceHash>,
     /// Whether all index pieces are there.
     pub(super) has_index: bool,

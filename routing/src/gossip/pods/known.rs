@@ -1,4 +1,4 @@
-//! What this node knows about the pods of other nodes, and the pieces of records that are not complete yet.
+//! The known pods of other nodes, and the pieces of incomplete records.
 //!
 //! Every node has a share of memory that nobody else can use up. A record that is refused, for whatever reason, leaves its address
 //! unknown: the occupant that was known before is not there any more.
@@ -19,7 +19,7 @@ use crate::identity::IdentityPublic;
 const OWN_SHARE_BYTES: usize = 512 << 10;
 /// The most that one node's pods may take.
 const MAX_NODE_BYTES: usize = 8 << 20;
-/// What all nodes together may take beyond their own shares.
+/// The memory pool for nodes that exceed their own shares.
 const COMMON_BYTES: usize = 64 << 20;
 /// The memory of an address, and of a label or port, besides the bytes in the record. Both are estimates on the high side.
 const OVERHEAD_BYTES: (usize, usize) = (768, 128);
@@ -35,7 +35,7 @@ pub(super) struct KnownPods {
     is_changed: bool,
 }
 
-/// The node that has sent a record, and what its signature is checked against.
+/// The sender of a record, with the values needed to verify its signature.
 pub(super) struct Signer<'a> {
     pub(super) host: HostId,
     pub(super) identity: IdentityPublic,
@@ -122,7 +122,7 @@ impl KnownPods {
         true
     }
 
-    /// Starts the versions of a node again, since it has restarted. Its pods stay.
+    /// Resets the versions of a node that has restarted. Its pods stay.
     pub(super) fn begin_run(&mut self, host: HostId) {
         let Some(node) = self.nodes.get_mut(&host) else { return };
         node.newest = 0;
@@ -130,7 +130,7 @@ impl KnownPods {
         node.entries.values_mut().for_each(|entry| entry.version = None);
     }
 
-    /// Forgets the addresses of a node that are not to be kept.
+    /// Forgets a node's addresses for which `keep` is false.
     pub(super) fn retain(&mut self, host: HostId, keep: impl Fn(IpAddr) -> bool) {
         for address in self.addresses_of(host).into_iter().filter(|address| !keep(*address)) {
             self.is_changed |= self.remove(host, address).is_some();
@@ -166,7 +166,7 @@ impl KnownPods {
 }
 
 impl Signer<'_> {
-    /// What a record says, unless it is forged or malformed. A withdrawal has no occupant.
+    /// Verifies and decodes a record; `None` if it is forged or malformed. A withdrawal has no occupant.
     fn open(&self, address: IpAddr, version: u64, record: &[u8]) -> Option<Option<Occupant>> {
         let (body, signature) = record.split_last_chunk::<SIGNATURE_BYTES>()?;
         let head = PodRecordHead { owner: self.host, address, boot_epoch: self.boot_epoch, version };

@@ -50,7 +50,7 @@ pub(super) struct PodExchange {
     nodes: Nodes,
 }
 
-/// Who takes part, as of the last rebuild of the routes.
+/// The participating nodes, as of the last rebuild of the routes.
 #[derive(Default)]
 struct Nodes {
     /// Whether this host is a node.
@@ -96,7 +96,7 @@ impl PodExchange {
         self.subscriptions.retry(transport, &self.own, now);
     }
 
-    /// Replaces this node's occupants, tells those who wait for them, and returns the addresses that do not fit a record.
+    /// Replaces this node's occupants, notifies the nodes that asked for them, and returns the addresses that do not fit a record.
     pub(super) fn publish(
         &mut self,
         transport: &mut Transport,
@@ -191,7 +191,7 @@ impl PodExchange {
         self.confirm(transport, store, host, now);
     }
 
-    /// Asks a member again for all that is known of it. What it can no longer be asked for is forgotten.
+    /// Requests all of a member's known pods again, and forgets those that can no longer be requested.
     pub(super) fn confirm(&mut self, transport: &mut Transport, store: &Store, host: HostId, now: Instant) {
         let addresses = self.known.addresses_of(host);
         if addresses.is_empty() {

@@ -18,17 +18,16 @@ use crate::gossip::transport::Transport;
 
 /// How many signed withdrawals are kept. Others are signed when they are sent.
 const MAX_WITHDRAWALS: usize = 1024;
-/// What a piece is charged besides its bytes, so that a member's budget also covers the heads.
+/// The overhead charged per piece, so that a member's budget also covers the headers.
 const PIECE_CHARGE: usize = 32;
 /// The most labels and named ports of a pod that is published. Receivers pay for each, however short, out of this node's share.
 const MAX_LABELS_AND_PORTS: usize = 200;
 
-/// What this node says about its addresses.
 pub(super) struct OwnPods {
     local: Arc<LocalHost>,
     /// Counts the publications of this run.
     version: u64,
-    /// As the driver gave them.
+    /// The occupants as the driver supplied them.
     occupants: BTreeMap<IpAddr, Occupant>,
     /// The records of the occupants that fit one.
     records: BTreeMap<IpAddr, Vec<Piece>>,

@@ -1,4 +1,4 @@
-//! What attackers send: replays, garbage, forged records, lies about others.
+//! Hostile input: replays, garbage, forged records, lies about others.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -470,7 +470,7 @@ fn records_asked_for_with_another_host_as_sender_are_not_sent_to_it() {
     let keys: Vec<RecordKey> = sim.nodes[asked].gossip.records().map(|record| record.key).collect();
     let gossip = &mut sim.nodes[liar].gossip;
     outputs(gossip);
-    // By name, and as one that has nothing of what is in a bucket.
+    // Request records by key, and by claiming that a bucket is empty.
     let lacking =
         |key: &RecordKey| Message::Versions { bucket: bucket_of(key), after: None, through: None, entries: Vec::new() };
     let mut questions: Vec<Message> = keys.iter().map(lacking).collect();

@@ -23,7 +23,7 @@ pub(super) fn ca(n: u8) -> CaKey {
     CaKey::from_bytes(&[n; 32])
 }
 
-/// What a certificate of node `index` says: its /24, a pool, 30 days.
+/// The certificate contents for node `index`: its /24, a pool, 30 days.
 pub(super) fn said(index: usize) -> Certificate {
     let mut grants: Vec<Grant> = vec![grant(&format!("10.42.{}.0/24", index + 1)), grant("172.16.0.0/12 max 24")];
     grants.sort_unstable();

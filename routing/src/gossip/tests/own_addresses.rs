@@ -28,7 +28,7 @@ fn met(count: usize, endpoints: Vec<SocketAddr>) -> (Sim, Vec<HostId>) {
     (sim, ids)
 }
 
-/// What a host sends to the first host when asked to check that it answers.
+/// The datagram with which a host checks that the first host answers.
 fn question(gossip: &mut Gossip, first: HostId, now: Instant) -> Vec<u8> {
     gossip.check(first, now);
     gossip.poll_transmit().expect("a probe").bytes

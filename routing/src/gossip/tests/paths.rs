@@ -198,7 +198,7 @@ fn hosts_that_prefer_different_families_do_not_move_each_other_for_ever() {
     }
 }
 
-/// What one file says of the other host may differ from what that host publishes first.
+/// A host's configured address may differ from the first one that it publishes.
 #[test]
 fn hosts_listed_at_addresses_of_different_families_do_not_move_each_other_for_ever() {
     let listed: [fn(usize) -> Vec<StaticMember>; 2] = [

@@ -16,7 +16,7 @@ use crate::membership::{COOLDOWN_SECS, CaKey, ca_id};
 /// The most hosts one issuer revokes.
 pub(super) const MAX_REVOKED: usize = 10_000;
 
-/// What [`Issuer::forget`] did.
+/// The result of [`Issuer::forget`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Forgotten {
     /// The authority records to publish.

@@ -32,7 +32,7 @@ pub struct ClusterState {
     pub issuers: Vec<(HostId, IssuerBody)>,
 }
 
-/// What an issuer learned from the members.
+/// The findings from comparing the ledger with the members' state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Noticed {
     /// The ledger was rolled back, so its token entries can no longer be trusted.
@@ -42,7 +42,7 @@ pub struct Noticed {
 }
 
 impl ClusterState {
-    /// What an authority says about revoked hosts.
+    /// An authority's records.
     fn said_by(&self, authority: CaId) -> impl Iterator<Item = &Record> {
         let key = (authority.as_owner(), RecordKind::AUTHORITY);
         self.authority.iter().filter(move |record| (record.key.owner, record.key.kind) == key)

@@ -19,7 +19,7 @@ use crate::membership::join_keys::{JoinKeys, JoinTranscript, join_signed_bytes};
 use crate::membership::state::Entry;
 use crate::membership::token::secret_digest;
 
-/// What [`Issuer::handle_join`] needs in addition to the datagram.
+/// The inputs to [`Issuer::handle_join`] apart from the datagram.
 #[derive(Debug, Clone, Copy)]
 pub struct JoinContext<'a> {
     /// The issuer's host identity.
@@ -51,10 +51,10 @@ pub enum JoinSilence {
     Unauthenticated,
 }
 
-/// What to do about a JOIN.
+/// The response to a JOIN.
 #[must_use = "an admission must be stored, and an answer sent"]
 pub enum JoinDecision {
-    /// Nothing.
+    /// Send nothing.
     Silent(JoinSilence),
     /// Send this: a refusal, or the certificate that the same identity was given before.
     Answer {

@@ -24,7 +24,7 @@ const RESERVED_LABELS: [&str; 3] = [NODE_LABEL, GATEWAY_LABEL, DNS_LABEL];
 /// How many changed certificates are published at a time: half of the records that an issuer has for them.
 const MAX_UNPUBLISHED: usize = 16;
 
-/// What a certificate says about a Node object.
+/// The fields of a Node object that a certificate carries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
     /// Its name as a host.
@@ -204,8 +204,8 @@ impl Issuer {
         Ok(Some(Pending::new(next, ())))
     }
 
-    /// Some of the certificates in the ledger that their holders do not show yet. An earlier issuer may have ended before
-    /// it published them, and what it did publish no longer counts once it has lost its rights.
+    /// A batch of the ledger's certificates that their holders do not present yet. An earlier issuer may have stopped before publishing
+    /// them, and its records are ignored once it has lost its rights.
     #[must_use]
     pub fn unpublished(&self) -> Vec<SignedCertificate> {
         let shown = self.heard.certificates.iter().chain(&self.heard.outdated);
