@@ -10,16 +10,16 @@ use overlay_wire::gossip::{RecordKey, RecordKind};
 use overlay_wire::membership::{IssuerBody, Regrant, Rights, SignedCertificate};
 
 use super::limiter::Shares;
-use super::membership::Standing;
 use super::outbox::Outbox;
 use super::peers::Peers;
-use super::renewal::REQUEST_PAUSE;
 use super::sources::Sources;
 use super::store::Store;
 use super::trust::Trust;
-use super::view::GossipEvent;
+use super::view::{GossipEvent, Standing};
 use crate::membership::ClusterState;
 
+/// The initial and maximum interval between a member's requests for a certificate.
+pub(super) const REQUEST_PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 /// Members notice a restart within some 5 s and retry every 5 s, so by then all that can reach this host have tried.
 const ALONE_AFTER: Duration = Duration::from_secs(10);
 /// How long records take to arrive once a member answers: a base time, plus extra time per member.

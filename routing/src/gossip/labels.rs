@@ -17,17 +17,15 @@ use overlay_wire::{HostId, Prefix};
 
 use super::config::OwnHost;
 use super::documents::document_key;
-use super::membership::Authority;
 use super::networks::host_addresses;
 use super::outbox::Outbox;
 use super::peer::Peer;
 use super::remainders::{MoreLabels, Remainders, are_shortened, shorten_labels, whole_labels};
 use super::sources::Sources;
-use super::spread::record_messages;
 use super::store::Store;
-use super::transport::Transport;
+use super::transport::{Transport, record_messages};
 use super::trust::Trust;
-use super::view::{GossipEvent, MemberState};
+use super::view::{Authority, GossipEvent, MemberState};
 use crate::identities::{HostLabels, Identities};
 use crate::ownership::Owner;
 use crate::rib::{Claim, ClaimSource, Rib};
@@ -69,25 +67,6 @@ pub(super) struct LabelTable {
     awaited: BTreeSet<IpAddr>,
     is_awaiting_changed: bool,
     uncertain: Vec<Prefix>,
-}
-
-/// Which labels were sent to one member, and when it was asked for its own.
-#[derive(Debug, Clone, Default)]
-pub(super) struct LabelExchange {
-    /// The versions of this host's IDENTITIES records sent to the member, by shard.
-    sent: BTreeMap<u16, u64>,
-    /// When the member was last asked for its own.
-    asked: Option<Instant>,
-    /// The version of its newest update in this run.
-    version: u64,
-}
-
-impl LabelExchange {
-    /// Notes the version of an update, and returns whether no newer one came before it.
-    pub(super) fn advance_to(&mut self, version: u64) -> bool {
-        self.version = self.version.max(version);
-        self.version == version
-    }
 }
 
 impl LabelTable {

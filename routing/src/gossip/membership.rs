@@ -5,13 +5,13 @@ use std::time::Instant;
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::Record;
-use overlay_wire::membership::{Rights, SignedCertificate};
+use overlay_wire::membership::SignedCertificate;
 
 use super::peer::Peer;
 use super::peers::Peers;
 use super::store::Store;
 use super::trust::Trust;
-use super::view::MemberState;
+use super::view::{Authority, MemberState, Standing};
 use crate::identity::IdentityPublic;
 use crate::policy::ClusterPolicy;
 use crate::rib::ClaimAuthority;
@@ -43,45 +43,6 @@ pub struct Introduction {
     pub certificate: SignedCertificate,
     /// Its endpoints.
     pub endpoints: Vec<SocketAddr>,
-}
-
-/// The basis of a host's membership.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Authority {
-    /// This host's configuration.
-    Static,
-    /// A certificate.
-    Certificate(Box<SignedCertificate>),
-}
-
-impl Authority {
-    /// The certificate, if the membership is based on one.
-    #[must_use]
-    pub fn certificate(&self) -> Option<&SignedCertificate> {
-        match self {
-            Self::Static => None,
-            Self::Certificate(held) => Some(held),
-        }
-    }
-
-    /// Whether a certificate names these rights, valid or not.
-    #[must_use]
-    pub fn has(&self, rights: Rights) -> bool {
-        self.certificate().is_some_and(|held| held.certificate.rights.contains(rights))
-    }
-}
-
-/// The current standing of a member's certificate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub enum Standing {
-    /// In full standing: the member is configured here, or its certificate is valid.
-    #[default]
-    Full,
-    /// Its certificate has expired. It keeps its path and prefixes, but loses its rights and may not announce anything
-    /// new.
-    Expired,
-    /// Its certificate is not valid yet; treated as expired.
-    NotYet,
 }
 
 /// Bases a membership on the certificate in the member's record. Returns `false` when there is no valid one.

@@ -16,12 +16,12 @@ use overlay_wire::gossip::{HostBody, Message, Record};
 use overlay_wire::{HostId, Prefix};
 use rand_core::RngCore as _;
 
-use super::membership::Authority;
+use super::path_state::{Purpose, Trial};
 use super::peer::{MAX_CANDIDATES, Peer};
 use super::peers::Peers;
 use super::reflexive::{Reflexive, is_private};
 use super::transport::Transport;
-use super::view::{GossipEvent, MemberState};
+use super::view::{Authority, GossipEvent, MemberState};
 
 /// How long the answer to a path probe may take.
 const TRIAL_LIFE: Duration = Duration::from_secs(3);
@@ -29,8 +29,6 @@ const TRIAL_LIFE: Duration = Duration::from_secs(3);
 const RETURN_AFTER: u32 = 3;
 /// The initial and maximum interval between probes of a member's preferred address.
 const RETURN_PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(60));
-/// The minimum and maximum time for which an address is avoided after packets to it were lost.
-const SHUN: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(24 * 3600));
 /// The initial and maximum interval between attempts to leave a path that loses packets.
 const DETOUR_PAUSE: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(64));
 /// How long a path must lose packets before we leave it, since a handshake may be in progress.
@@ -59,81 +57,6 @@ pub enum DataPath {
     Works,
     /// Three in a row were lost.
     Fails,
-}
-
-/// The state of path selection for one member.
-#[derive(Debug, Default)]
-pub(super) struct Paths {
-    /// Path probes whose answers are awaited, at most one per address.
-    trials: Vec<Trial>,
-    /// The preferred address, if we left it because it lost packets while another did not.
-    shunned: Option<Shunned>,
-    /// When the preferred address is next probed, and the interval after that.
-    next_return: Option<Instant>,
-    return_pause: Duration,
-    /// Answers from the preferred address in a row.
-    answers: u32,
-    /// When we next try to leave the current path while it loses packets, and the interval after that.
-    next_detour: Option<Instant>,
-    detour_pause: Duration,
-    /// When the address in use last changed.
-    moved: Option<Instant>,
-    /// When first contact was made, at whichever address answered first.
-    met: Option<Instant>,
-    /// Its address on a private link that this host shares, for as long as that answers.
-    near: Option<SocketAddr>,
-    /// When such an address is next probed.
-    next_near: Option<Instant>,
-}
-
-impl Paths {
-    /// Notes that first contact was made.
-    pub(super) fn meet(&mut self, now: Instant) {
-        (self.met, self.next_return, self.next_near) = (Some(now), None, None);
-    }
-
-    /// Avoids an address that loses packets, for twice as long as before if the last return to it failed.
-    fn shun(&mut self, address: SocketAddr, now: Instant) {
-        // An address gets a clean record once it has carried packets for as long as it was avoided.
-        let before = self.shunned.filter(|shunned| shunned.address == address && now < shunned.until + shunned.time);
-        let time = match before {
-            // The same failure has continued or recurred.
-            Some(shunned) if now < shunned.until => shunned.time,
-            Some(shunned) => (shunned.time * 2).min(SHUN.1),
-            None => SHUN.0,
-        };
-        self.shunned = Some(Shunned { address, until: now + time, time });
-    }
-}
-
-/// An address that is being avoided.
-#[derive(Debug, Clone, Copy)]
-struct Shunned {
-    address: SocketAddr,
-    until: Instant,
-    /// How long it is shunned this time.
-    time: Duration,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Trial {
-    nonce: u64,
-    to: SocketAddr,
-    sent: Instant,
-    purpose: Purpose,
-}
-
-/// The action to take when a path probe is answered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Purpose {
-    /// Switch to this address, because the current one loses packets.
-    Detour,
-    /// Switch to the preferred address, because the current one was chosen only for answering first.
-    Settle,
-    /// This is one of several answers needed before switching to the address.
-    Return,
-    /// Prefer this address from now on, because it is on a shared link.
-    Near,
 }
 
 impl Peer {

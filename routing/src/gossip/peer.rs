@@ -1,25 +1,22 @@
 //! This host's state for one member, apart from its records: channel, addresses, probes and verdicts.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use overlay_wire::gossip::body::MAX_ENDPOINTS;
-use overlay_wire::gossip::{PlainStatus, RecordKey};
+use overlay_wire::gossip::{PlainStatus, RecordKey, RouteVerdict};
 use overlay_wire::{HostId, Prefix};
 use rand_chacha::ChaCha20Rng;
 use rand_core::RngCore as _;
 use x25519_dalek::StaticSecret;
 
 use super::config::StaticMember;
-use super::labels::LabelExchange;
 use super::limiter::{Bucket, Rate};
-use super::membership::{Authority, Standing};
+use super::offers::Offers;
 use super::pair::Pair;
-use super::paths::Paths;
-use super::spread::Offers;
-use super::verdicts::Verdicts;
-use super::view::{DownReason, MemberState};
+use super::path_state::Paths;
+use super::view::{Authority, DownReason, MemberState, Standing};
 use crate::crypto::IntroduceKeys;
 
 /// Datagram bytes accepted from one member.
@@ -110,6 +107,36 @@ pub(super) struct Peer {
     pub(super) labels: LabelExchange,
     /// Its entry in the timer index.
     pub(super) timer: Option<Instant>,
+}
+
+/// The member's verdicts on this host's prefixes.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Verdicts {
+    pub(super) version: u64,
+    pub(super) entries: Vec<(Prefix, RouteVerdict)>,
+    pub(super) next_request: Option<Instant>,
+    pub(super) pause: Duration,
+    /// Whether the last question has no answer yet.
+    pub(super) is_asked: bool,
+}
+
+/// Which labels were sent to one member, and when it was asked for its own.
+#[derive(Debug, Clone, Default)]
+pub(super) struct LabelExchange {
+    /// The versions of this host's IDENTITIES records sent to the member, by shard.
+    pub(super) sent: BTreeMap<u16, u64>,
+    /// When the member was last asked for its own.
+    pub(super) asked: Option<Instant>,
+    /// The version of its newest update in this run.
+    version: u64,
+}
+
+impl LabelExchange {
+    /// Notes the version of an update, and returns whether no newer one came before it.
+    pub(super) fn advance_to(&mut self, version: u64) -> bool {
+        self.version = self.version.max(version);
+        self.version == version
+    }
 }
 
 /// First contact with a member.

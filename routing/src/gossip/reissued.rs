@@ -12,9 +12,7 @@ use super::issuers;
 use super::peers::Peers;
 use super::store::Store;
 use super::transport::Transport;
-
-/// The most REISSUED records of one issuer, one for each member. The oldest makes room for a new one.
-pub(super) const MAX_REISSUED_SHARDS: u16 = 32;
+use super::validation::MAX_REISSUED_SHARDS;
 
 /// Asks an issuer to change a member's grants. Returns `false` if no suitable issuer is reachable. Each `attempt` goes
 /// to the next issuer.

@@ -8,17 +8,13 @@ use overlay_wire::membership::authority::KEYS_SHARD;
 use overlay_wire::membership::{AuthorityBody, CaId, Rights, SignedCertificate};
 use rand_core::RngCore as _;
 
-use super::issuers::IssuerRole;
-use super::membership::Standing;
+use super::issuers::{IssuerRole, REQUEST_PAUSE};
 use super::outbox::Outbox;
 use super::sources::Sources;
 use super::store::Store;
 use super::transport::Transport;
 use super::trust::Trust;
-use super::view::GossipEvent;
-
-/// The initial and maximum interval between two requests.
-pub(super) const REQUEST_PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+use super::view::{GossipEvent, Standing};
 
 /// The progress of this host's renewal.
 #[derive(Debug, Default)]

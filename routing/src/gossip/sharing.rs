@@ -10,24 +10,13 @@ use overlay_wire::membership::SignedCertificate;
 use super::peer::Peer;
 use super::sources::Sources;
 use super::store::Store;
+use super::view::Sharing;
 
 /// The cluster size at which nodes start sharing labels on request. With a pod starting and one ending every ten seconds on each node,
 /// records would cost every member about 100 kB/s at this size.
 const LARGE_CLUSTER: usize = 32;
 /// The size below which they publish records again. The gap keeps an autoscaler from switching them back and forth.
 const SMALL_CLUSTER: usize = 24;
-
-/// How other members learn about this host's containers.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Sharing {
-    /// Every member gets their labels and names in records.
-    #[default]
-    Records,
-    /// The same, although the cluster is large, because this member runs a release that cannot ask for labels.
-    RecordsFor(HostId),
-    /// Members ask for the labels that they need, and get no names.
-    OnRequest,
-}
 
 /// The current sharing mode, and the data needed to switch it.
 #[derive(Debug, Default)]

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::envelope::MAX_MESSAGE_BYTES;
 use overlay_wire::gossip::message::{DIGEST_BUCKETS, MAX_VERSION_ENTRIES, MAX_WANTED, VersionEntry};
 use overlay_wire::gossip::{Message, Record, RecordKey, RecordKind};
 use rand_core::RngCore as _;
@@ -14,7 +13,7 @@ use super::TICK;
 use super::limiter::{Bucket, Rate};
 use super::peer::{ANSWER_RATE, DIGEST_RATE};
 use super::store::{Store, bucket_of};
-use super::transport::Transport;
+use super::transport::{Transport, record_messages};
 use super::trust::Trust;
 
 /// Pause between two pushes.
@@ -23,8 +22,6 @@ pub(super) const PUSH_GAP: Duration = Duration::from_millis(200);
 const GREETING_RATE: Rate = Rate { per_second: 8, burst: 32 };
 /// Digests answered. One answer can take 40 KiB, and in a cluster that starts as a whole every digest differs.
 const EXCHANGE_RATE: Rate = Rate { per_second: 4, burst: 16 };
-/// Offers remembered per member.
-const MAX_OFFERS: usize = 128;
 /// Members a push goes to.
 const FANOUT: usize = 3;
 /// Datagrams of one push to one member.
@@ -37,8 +34,6 @@ const MAX_BUCKETS_PER_EXCHANGE: usize = 16;
 const MAX_WAITING_WANTS: usize = 8 * MAX_WANTED;
 /// Records sent in answer to one version list.
 const MAX_OFFERED: usize = 32;
-/// The initial and maximum interval before a record is offered to the same member again.
-const OFFER_PAUSE: (Duration, Duration) = (Duration::from_millis(900), Duration::from_secs(60));
 
 /// Pushes new records and limits the rate of digest exchanges.
 pub(super) struct Spreader {
@@ -57,21 +52,6 @@ pub(super) struct VersionList {
     pub(super) after: Option<RecordKey>,
     pub(super) through: Option<RecordKey>,
     pub(super) entries: Vec<VersionEntry>,
-}
-
-/// The records recently offered to one member, so that one it does not want is not sent every second.
-#[derive(Debug, Default)]
-pub(super) struct Offers {
-    offered: BTreeMap<RecordKey, Offer>,
-    /// The time until which there is no room for another offer.
-    full_until: Option<Instant>,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Offer {
-    version: u64,
-    next: Instant,
-    pause: Duration,
 }
 
 impl Spreader {
@@ -210,45 +190,6 @@ impl Spreader {
     }
 }
 
-impl Offers {
-    pub(super) fn clear(&mut self) {
-        self.offered.clear();
-    }
-
-    #[cfg(test)]
-    pub(super) fn len(&self) -> usize {
-        self.offered.len()
-    }
-
-    /// Whether a record may be offered to a member now. A record that it keeps ignoring is offered less and less often.
-    pub(super) fn may_offer(&mut self, entry: &VersionEntry, now: Instant) -> bool {
-        match self.offered.get_mut(&entry.key) {
-            Some(offer) if offer.version == entry.version => {
-                if now < offer.next {
-                    return false;
-                }
-                offer.pause = (offer.pause * 2).min(OFFER_PAUSE.1);
-                offer.next = now + offer.pause;
-            }
-            _ => {
-                if self.offered.len() >= MAX_OFFERS {
-                    if self.full_until.is_some_and(|until| now < until) {
-                        return false;
-                    }
-                    self.offered.retain(|_, offer| now < offer.next);
-                    if self.offered.len() >= MAX_OFFERS {
-                        self.full_until = self.offered.values().map(|offer| offer.next).min();
-                        return false;
-                    }
-                }
-                let offer = Offer { version: entry.version, next: now + OFFER_PAUSE.0, pause: OFFER_PAUSE.0 };
-                self.offered.insert(entry.key, offer);
-            }
-        }
-        true
-    }
-}
-
 /// Sends the digest to one member.
 pub(super) fn digest_tick(transport: &mut Transport, store: &Store) {
     let targets = transport.random_reachable(1, transport.host());
@@ -334,23 +275,4 @@ pub(super) fn urgency(key: RecordKey) -> u8 {
         RecordKind::CERTIFICATE => 1,
         _ => 2,
     }
-}
-
-/// Packs records into as few messages as fit a datagram each.
-pub(super) fn record_messages(records: Vec<Record>) -> Vec<Message> {
-    let mut messages = Vec::new();
-    let mut part = Vec::new();
-    let mut size = 2;
-    for record in records {
-        if size + record.encoded_len() > MAX_MESSAGE_BYTES && !part.is_empty() {
-            messages.push(Message::Records(std::mem::take(&mut part)));
-            size = 2;
-        }
-        size += record.encoded_len();
-        part.push(record);
-    }
-    if !part.is_empty() {
-        messages.push(Message::Records(part));
-    }
-    messages
 }

@@ -1,6 +1,6 @@
 //! The members and the sealed channels to them: sealing, opening, and the addresses that datagrams use.
 //!
-//! Every part of gossip that sends borrows the transport, which knows nothing about records, routes or authorities.
+//! Every part of gossip that sends borrows the transport, which knows nothing about the store, routes or authorities.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::{HostBody, Message, PlainStatus};
+use overlay_wire::gossip::envelope::MAX_MESSAGE_BYTES;
+use overlay_wire::gossip::{HostBody, Message, PlainStatus, Record};
 use rand_chacha::ChaCha20Rng;
 use rand_core::RngCore as _;
 
-use super::labels::LabelExchange;
 use super::local::LocalHost;
 use super::outbox::Outbox;
 use super::pair::{Ended, OpenError, Opened, OwnSide, Pair};
-use super::peer::{GRE_KEY_OVERLAP, MEMBER_RATE, Peer, Probe, ProbeStage, REJECTED_RATE, Verification};
+use super::peer::{GRE_KEY_OVERLAP, LabelExchange, MEMBER_RATE, Peer, Probe, ProbeStage, REJECTED_RATE, Verification};
 use super::peers::Peers;
 use super::view::{DownReason, GossipEvent, MemberState};
 use crate::cluster::MAX_MEMBERS;
@@ -356,4 +356,23 @@ impl Transport {
     pub(super) fn newest_before_removal(&self, host: HostId) -> Option<(u64, u64)> {
         self.ended.get(&host)?.newest_seen
     }
+}
+
+/// Packs records into as few messages as fit a datagram each.
+pub(super) fn record_messages(records: Vec<Record>) -> Vec<Message> {
+    let mut messages = Vec::new();
+    let mut part = Vec::new();
+    let mut size = 2;
+    for record in records {
+        if size + record.encoded_len() > MAX_MESSAGE_BYTES && !part.is_empty() {
+            messages.push(Message::Records(std::mem::take(&mut part)));
+            size = 2;
+        }
+        size += record.encoded_len();
+        part.push(record);
+    }
+    if !part.is_empty() {
+        messages.push(Message::Records(part));
+    }
+    messages
 }

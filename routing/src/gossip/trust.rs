@@ -15,14 +15,12 @@ use overlay_wire::membership::{AuthorityBody, CaId, Rights, SignedCertificate};
 
 use super::config::GossipError;
 use super::local::LocalHost;
-use super::membership::{Authority, Standing};
 use super::outbox::Outbox;
 use super::peer::Peer;
 use super::peers::Peers;
-use super::spread::record_messages;
 use super::store::Store;
-use super::transport::Transport;
-use super::view::{GossipEvent, MemberState};
+use super::transport::{Transport, record_messages};
+use super::view::{Authority, GossipEvent, MemberState, Standing};
 use crate::identity::IdentityPublic;
 use crate::membership::{CertificateError, ca_id, is_older, supersedes, verify_certificate};
 use crate::ownership::Owner;

@@ -9,7 +9,8 @@ use overlay_wire::gossip::{
 use overlay_wire::membership::certificate::decode_certificate_body;
 use overlay_wire::membership::{PolicyShard, PolicyStatus};
 
-use super::reissued::MAX_REISSUED_SHARDS;
+/// The most REISSUED records of one issuer, one for each member. The oldest makes room for a new one.
+pub(super) const MAX_REISSUED_SHARDS: u16 = 32;
 
 /// Whether the body of a known kind decodes; bodies of unknown kinds stay opaque. So do the heads of documents, which
 /// older releases relay unread: all members must store the same records.

@@ -13,7 +13,7 @@ use overlay_wire::{HostId, Prefix};
 use rand_core::RngCore as _;
 
 use super::limiter::{Bucket, Rate};
-use super::peer::Peer;
+use super::peer::{Peer, Verdicts};
 use super::peers::Peers;
 use super::publish::Publisher;
 use super::spread;
@@ -43,17 +43,6 @@ pub(super) struct VerdictPoller {
     next_unaware: Option<Instant>,
     /// Limits how many such members are sent what they lack.
     handovers: Bucket,
-}
-
-/// The member's verdicts on this host's prefixes.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Verdicts {
-    version: u64,
-    entries: Vec<(Prefix, RouteVerdict)>,
-    next_request: Option<Instant>,
-    pause: Duration,
-    /// Whether the last question has no answer yet.
-    is_asked: bool,
 }
 
 impl VerdictPoller {

@@ -5,9 +5,8 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::{HostBody, PlainStatus, RecordKey, TraceAnswer, TracedPacket};
-use overlay_wire::membership::{Regrant, SignedCertificate};
+use overlay_wire::membership::{Regrant, Rights, SignedCertificate};
 
-use super::membership::{Authority, Standing};
 use crate::identity::IdentityPublic;
 use crate::policy::ClusterPolicy;
 use crate::rib::Refused;
@@ -65,6 +64,57 @@ impl DownReason {
             Self::Left => "left",
         }
     }
+}
+
+/// The basis of a host's membership.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Authority {
+    /// This host's configuration.
+    Static,
+    /// A certificate.
+    Certificate(Box<SignedCertificate>),
+}
+
+impl Authority {
+    /// The certificate, if the membership is based on one.
+    #[must_use]
+    pub fn certificate(&self) -> Option<&SignedCertificate> {
+        match self {
+            Self::Static => None,
+            Self::Certificate(held) => Some(held),
+        }
+    }
+
+    /// Whether a certificate names these rights, valid or not.
+    #[must_use]
+    pub fn has(&self, rights: Rights) -> bool {
+        self.certificate().is_some_and(|held| held.certificate.rights.contains(rights))
+    }
+}
+
+/// The current standing of a member's certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum Standing {
+    /// In full standing: the member is configured here, or its certificate is valid.
+    #[default]
+    Full,
+    /// Its certificate has expired. It keeps its path and prefixes, but loses its rights and may not announce anything
+    /// new.
+    Expired,
+    /// Its certificate is not valid yet; treated as expired.
+    NotYet,
+}
+
+/// How other members learn about this host's containers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Sharing {
+    /// Every member gets their labels and names in records.
+    #[default]
+    Records,
+    /// The same, although the cluster is large, because this member runs a release that cannot ask for labels.
+    RecordsFor(HostId),
+    /// Members ask for the labels that they need, and get no names.
+    OnRequest,
 }
 
 /// A change or request that the driver may need to act on.
@@ -134,7 +184,7 @@ pub enum GossipEvent {
     /// [`super::Gossip::networks`] changed.
     NetworksChanged,
     /// This host changed how it shares its containers' labels and names.
-    SharingChanged(super::Sharing),
+    SharingChanged(Sharing),
     /// [`super::Gossip::identities`] changed.
     LabelsChanged,
     /// [`super::Gossip::pods`] or [`super::Gossip::node_prefixes`] changed.

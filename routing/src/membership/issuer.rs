@@ -20,9 +20,7 @@ use overlay_wire::gossip::codec::Reader;
 use overlay_wire::gossip::names::is_label;
 use overlay_wire::membership::certificate::MAX_PREFIX_COUNT;
 use overlay_wire::membership::join::MAX_ISSUER_ENDPOINTS;
-use overlay_wire::membership::{
-    CaId, Certificate, ClusterSettings, Labels, Rights, Serial, SignedCertificate, TokenId,
-};
+use overlay_wire::membership::{CaId, Certificate, ClusterSettings, Serial, SignedCertificate, TokenId};
 use overlay_wire::{HostId, Prefix};
 use zeroize::Zeroizing;
 
@@ -32,42 +30,10 @@ pub use join::{JoinContext, JoinDecision, JoinSilence};
 pub use nodes::{Gateways, Node};
 
 use super::slice::Family;
-use super::state::{Entry, State};
+use super::state::{Entry, IssuerConfig, State, TokenRequest};
 use super::{BACKDATE_SECS, CaKey, GrantRefusal, Slice, StateError, Token};
 use crate::cluster::cluster_id;
 use crate::identity::{IdentityKey, IdentityPublic};
-
-/// The parameters of a new cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct IssuerConfig {
-    /// The settings shared by all members.
-    pub settings: ClusterSettings,
-    /// The length of an IPv4 subnet; 24 by default.
-    pub subnet_v4: u8,
-    /// The length of an IPv6 subnet; 64 by default.
-    pub subnet_v6: u8,
-    /// How long a certificate is valid.
-    pub validity_secs: u64,
-}
-
-/// The parameters of a new token.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TokenRequest {
-    /// How many hosts it may admit, at least 1.
-    pub uses: u32,
-    /// How long it may be redeemed.
-    pub ttl_secs: u64,
-    /// Labels of the hosts it admits.
-    pub labels: Labels,
-    /// Their rights.
-    pub rights: Rights,
-    /// The name of the one host it admits; `None`: the joiner chooses.
-    pub name: Option<String>,
-    /// The subnets for the single host it admits, one per family. A family not listed gets a subnet from the slice.
-    pub subnets: Vec<Prefix>,
-    /// The prefixes that the hosts may announce in addition to their subnets.
-    pub allow: Vec<Grant>,
-}
 
 /// A token's entry in the ledger.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -150,6 +116,8 @@ pub enum IssuerError {
 
 /// The most hosts one issuer certifies.
 const MAX_ISSUED: usize = 4096;
+/// The most hosts one issuer revokes.
+const MAX_REVOKED: usize = 10_000;
 /// The longest life of a token.
 const MAX_TTL_SECS: u64 = 365 * 24 * 3600;
 /// A name of maximum length, used to test whether a certificate would fit.

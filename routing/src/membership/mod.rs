@@ -23,13 +23,13 @@ pub(crate) use ca::{is_older, supersedes};
 pub use export::{ExportError, KdfCost};
 pub use grants::{GrantRefusal, Taken, grants_after};
 pub use issuer::{
-    ClusterState, Forgotten, Gateways, Issuer, IssuerConfig, IssuerError, JoinContext, JoinDecision, JoinSilence, Node,
-    Noticed, Pending, StaleError, TokenRequest, TokenView,
+    ClusterState, Forgotten, Gateways, Issuer, IssuerError, JoinContext, JoinDecision, JoinSilence, Node, Noticed,
+    Pending, StaleError, TokenView,
 };
 pub use joiner::{JoinEvent, Joiner, JoinerError};
 pub use quota::Quota;
 pub use slice::{Family, Slice};
-pub use state::StateError;
+pub use state::{IssuerConfig, StateError, TokenRequest};
 pub use token::{Token, TokenError};
 
 /// Validity of a certificate unless the cluster says otherwise: 30 days.

@@ -10,11 +10,11 @@ use overlay_wire::gossip::Grant;
 use overlay_wire::gossip::codec::{DecodeError, Reader, put_name, put_prefix};
 use overlay_wire::membership::certificate::{grants, labels, put_grants, put_labels};
 use overlay_wire::membership::join::{certificate, put_certificate};
-use overlay_wire::membership::{CaId, ClusterSettings, Rights, Serial, SignedCertificate, TokenId};
+use overlay_wire::membership::{CaId, ClusterSettings, Labels, Rights, Serial, SignedCertificate, TokenId};
 use overlay_wire::{HostId, Prefix};
 use zeroize::Zeroizing;
 
-use super::{IssuerConfig, Slice, TokenRequest};
+use super::Slice;
 
 const MAGIC: &[u8; 4] = b"OVIS";
 const FORMAT: u8 = 1;
@@ -22,6 +22,38 @@ const CHECKSUM_DOMAIN: &[u8] = b"overlay issuer state v1\0";
 const CHECKSUM_BYTES: usize = 32;
 /// The most entries of any list in a stored state.
 const MAX_LIST: usize = 1 << 20;
+
+/// The parameters of a new cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IssuerConfig {
+    /// The settings shared by all members.
+    pub settings: ClusterSettings,
+    /// The length of an IPv4 subnet; 24 by default.
+    pub subnet_v4: u8,
+    /// The length of an IPv6 subnet; 64 by default.
+    pub subnet_v6: u8,
+    /// How long a certificate is valid.
+    pub validity_secs: u64,
+}
+
+/// The parameters of a new token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TokenRequest {
+    /// How many hosts it may admit, at least 1.
+    pub uses: u32,
+    /// How long it may be redeemed.
+    pub ttl_secs: u64,
+    /// Labels of the hosts it admits.
+    pub labels: Labels,
+    /// Their rights.
+    pub rights: Rights,
+    /// The name of the one host it admits; `None`: the joiner chooses.
+    pub name: Option<String>,
+    /// The subnets for the single host it admits, one per family. A family not listed gets a subnet from the slice.
+    pub subnets: Vec<Prefix>,
+    /// The prefixes that the hosts may announce in addition to their subnets.
+    pub allow: Vec<Grant>,
+}
 
 /// Why a saved state was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

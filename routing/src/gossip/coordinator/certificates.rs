@@ -10,10 +10,10 @@ use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
 
 use crate::gossip::config::GossipError;
 use crate::gossip::documents::document_key;
-use crate::gossip::membership::{Introduction, Membership, Standing};
+use crate::gossip::membership::{Introduction, Membership};
 use crate::gossip::renewal::Renewal;
 use crate::gossip::trust::Reissued;
-use crate::gossip::view::GossipEvent;
+use crate::gossip::view::{GossipEvent, Standing};
 use crate::gossip::{Gossip, issuers, membership, reissued, sources};
 use crate::identity::IdentityPublic;
 use crate::membership::ClusterState;

@@ -7,7 +7,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::edge::Table;
 
 use crate::gossip::Gossip;
-use crate::gossip::spread::record_messages;
+use crate::gossip::transport::record_messages;
 
 impl Gossip {
     /// Publishes one of this host's tables, and sends what has changed straight to the members that wait for it. Returns how many

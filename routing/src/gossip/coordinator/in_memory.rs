@@ -9,9 +9,8 @@ use crate::cluster::MAX_MEMBERS;
 use crate::crypto::diffie_hellman;
 use crate::gossip::Gossip;
 use crate::gossip::config::StaticMember;
-use crate::gossip::membership::Authority;
 use crate::gossip::peer::Peer;
-use crate::gossip::view::MemberState;
+use crate::gossip::view::{Authority, MemberState};
 use crate::membership::ca_id;
 
 impl Gossip {

@@ -12,9 +12,9 @@ use overlay_wire::gossip::names::ContainerNames;
 use overlay_wire::gossip::{LabelMessage, Labels, Message, RecordKind};
 
 use crate::gossip::remainders::MoreLabels;
-use crate::gossip::sharing::{self, Sharing};
+use crate::gossip::sharing;
 use crate::gossip::sources::{self, Sources};
-use crate::gossip::view::GossipEvent;
+use crate::gossip::view::{GossipEvent, Sharing};
 use crate::gossip::{Gossip, labels, names};
 use crate::identities::Identities;
 use crate::ownership::Owner;

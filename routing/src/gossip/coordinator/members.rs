@@ -11,11 +11,11 @@ use overlay_wire::membership::certificate::decode_certificate_body;
 
 use crate::cluster::MAX_MEMBERS;
 use crate::gossip::config::{GossipError, StaticMember};
-use crate::gossip::membership::{Authority, Introduction, Standing};
+use crate::gossip::membership::Introduction;
 use crate::gossip::peer::Peer;
 use crate::gossip::spread::urgency;
 use crate::gossip::validation::is_valid_body;
-use crate::gossip::view::GossipEvent;
+use crate::gossip::view::{Authority, GossipEvent, Standing};
 use crate::gossip::{Gossip, membership};
 use crate::identity::IdentityPublic;
 

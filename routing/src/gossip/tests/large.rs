@@ -8,8 +8,8 @@ use overlay_wire::gossip::envelope::Envelope;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind, RouteAnnouncement};
 
 use super::sim::{Sim, address, key, member, own_host, prefix};
+use crate::gossip::offers::Offers;
 use crate::gossip::peer::Peer;
-use crate::gossip::spread::Offers;
 use crate::gossip::{Gossip, GossipConfig, MemberState, Transmit};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use super::sim::{Sim, member};
-use crate::gossip::membership::Authority;
 use crate::gossip::peer::Peer;
+use crate::gossip::view::Authority;
 use crate::gossip::{GossipEvent, MemberState};
 
 const SECOND: Duration = Duration::from_secs(1);

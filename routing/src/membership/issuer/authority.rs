@@ -8,13 +8,10 @@ use overlay_wire::membership::{AuthorityBody, CaId, Certificate, REVOKED_PER_REC
 use overlay_wire::{HostId, Prefix};
 
 use super::heard::revoked_in;
-use super::{Issuer, IssuerError, Pending};
+use super::{Issuer, IssuerError, MAX_REVOKED, Pending};
 use crate::identity::IdentityPublic;
 use crate::membership::state::State;
 use crate::membership::{COOLDOWN_SECS, CaKey, ca_id};
-
-/// The most hosts one issuer revokes.
-pub(super) const MAX_REVOKED: usize = 10_000;
 
 /// The result of [`Issuer::forget`].
 #[derive(Debug, Clone, PartialEq, Eq)]

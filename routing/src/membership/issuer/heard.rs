@@ -10,8 +10,7 @@ use overlay_wire::membership::issuer::MAX_FREE_BLOCKS;
 use overlay_wire::membership::{AuthorityBody, CaId, IssuerBody, Rights, SignedCertificate};
 use overlay_wire::{HostId, Prefix};
 
-use super::authority::MAX_REVOKED;
-use super::{Issuer, MAX_ISSUED, Pending};
+use super::{Issuer, MAX_ISSUED, MAX_REVOKED, Pending};
 use crate::membership::ca::is_older;
 use crate::membership::state::State;
 

@@ -1,0 +1,82 @@
+//! One member's outstanding path probes, avoided address and path timers.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+/// The minimum and maximum time for which an address is avoided after packets to it were lost.
+const SHUN: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(24 * 3600));
+
+/// The state of path selection for one member.
+#[derive(Debug, Default)]
+pub(super) struct Paths {
+    /// Path probes whose answers are awaited, at most one per address.
+    pub(super) trials: Vec<Trial>,
+    /// The preferred address, if we left it because it lost packets while another did not.
+    pub(super) shunned: Option<Shunned>,
+    /// When the preferred address is next probed, and the interval after that.
+    pub(super) next_return: Option<Instant>,
+    pub(super) return_pause: Duration,
+    /// Answers from the preferred address in a row.
+    pub(super) answers: u32,
+    /// When we next try to leave the current path while it loses packets, and the interval after that.
+    pub(super) next_detour: Option<Instant>,
+    pub(super) detour_pause: Duration,
+    /// When the address in use last changed.
+    pub(super) moved: Option<Instant>,
+    /// When first contact was made, at whichever address answered first.
+    pub(super) met: Option<Instant>,
+    /// Its address on a private link that this host shares, for as long as that answers.
+    pub(super) near: Option<SocketAddr>,
+    /// When such an address is next probed.
+    pub(super) next_near: Option<Instant>,
+}
+
+impl Paths {
+    /// Notes that first contact was made.
+    pub(super) fn meet(&mut self, now: Instant) {
+        (self.met, self.next_return, self.next_near) = (Some(now), None, None);
+    }
+
+    /// Avoids an address that loses packets, for twice as long as before if the last return to it failed.
+    pub(super) fn shun(&mut self, address: SocketAddr, now: Instant) {
+        // An address gets a clean record once it has carried packets for as long as it was avoided.
+        let before = self.shunned.filter(|shunned| shunned.address == address && now < shunned.until + shunned.time);
+        let time = match before {
+            // The same failure has continued or recurred.
+            Some(shunned) if now < shunned.until => shunned.time,
+            Some(shunned) => (shunned.time * 2).min(SHUN.1),
+            None => SHUN.0,
+        };
+        self.shunned = Some(Shunned { address, until: now + time, time });
+    }
+}
+
+/// An address that is being avoided.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Shunned {
+    pub(super) address: SocketAddr,
+    pub(super) until: Instant,
+    /// How long it is shunned this time.
+    time: Duration,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Trial {
+    pub(super) nonce: u64,
+    pub(super) to: SocketAddr,
+    pub(super) sent: Instant,
+    pub(super) purpose: Purpose,
+}
+
+/// The action to take when a path probe is answered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// Switch to this address, because the current one loses packets.
+    Detour,
+    /// Switch to the preferred address, because the current one was chosen only for answering first.
+    Settle,
+    /// This is one of several answers needed before switching to the address.
+    Return,
+    /// Prefer this address from now on, because it is on a shared link.
+    Near,
+}
