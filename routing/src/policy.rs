@@ -153,7 +153,7 @@ struct Revision {
     /// The same deadline in wall-clock time, saved for the next start.
     ends: Option<u64>,
     has_lapsed: bool,
-    is_told: bool,
+    is_reported: bool,
 }
 
 impl Revision {
@@ -165,7 +165,7 @@ impl Revision {
             let left = Duration::from_secs(ends.unwrap_or(0).saturating_sub(unix_now));
             now + left.min(time_left(trial, unix_now))
         });
-        Self { policy, document, deadline, ends, has_lapsed, is_told: has_lapsed }
+        Self { policy, document, deadline, ends, has_lapsed, is_reported: has_lapsed }
     }
 
     fn trial(&self) -> Option<&PolicyTrial> {
@@ -187,8 +187,8 @@ impl Revision {
     }
 
     /// Whether its trial has ended and that has yet to be reported. Returns true only once.
-    fn tell_end(&mut self) -> bool {
-        self.has_lapsed && !std::mem::replace(&mut self.is_told, true)
+    fn take_lapse(&mut self) -> bool {
+        self.has_lapsed && !std::mem::replace(&mut self.is_reported, true)
     }
 
     /// The rules that this revision calls for; `before` is what was in force here before it.
@@ -325,7 +325,7 @@ impl PolicyTracker {
         (self.refusal, self.retry, self.cannot_return) = (document.as_ref().err().cloned(), None, false);
         self.counters.refused += u64::from(document.is_err());
         let (deadline, ends) = (left.map(|left| now + left), left.map(|left| unix_now.saturating_add(left.as_secs())));
-        self.newest = Some(Revision { policy, document, deadline, ends, has_lapsed: false, is_told: false });
+        self.newest = Some(Revision { policy, document, deadline, ends, has_lapsed: false, is_reported: false });
         self.handle_timeout(unix_now, now);
     }
 
@@ -341,8 +341,8 @@ impl PolicyTracker {
         // Its trial may have ended while the newest revision was still being applied.
         let overdue = self.overdue().map(|trial| trial.policy.revision);
         let mut replaced = self.replaced.iter_mut();
-        let is_overdue = replaced.any(|trial| Some(trial.policy.revision) == overdue && trial.tell_end());
-        let has_lapsed = self.newest.as_mut().is_some_and(Revision::tell_end);
+        let is_overdue = replaced.any(|trial| Some(trial.policy.revision) == overdue && trial.take_lapse());
+        let has_lapsed = self.newest.as_mut().is_some_and(Revision::take_lapse);
         if has_lapsed {
             let trial = self.newest.as_ref().and_then(Revision::trial);
             let previous = trial.and_then(|trial| trial.previous.as_ref()).map(|previous| read_rules(&previous.rules));

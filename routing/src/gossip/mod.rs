@@ -175,7 +175,7 @@ impl Gossip {
         gossip.publish(gossip.local.key(RecordKind::HOST), body, now);
         // Whatever an earlier run announced is withdrawn until it is announced again.
         gossip.publish(gossip.local.key(RecordKind::ROUTES), Vec::new(), now);
-        gossip.settle_routes();
+        gossip.rebuild_tables();
         Ok(gossip)
     }
 

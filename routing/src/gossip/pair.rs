@@ -183,18 +183,18 @@ impl ReplayWindow {
             }
             self.highest = sequence;
         }
-        let (word, bit) = Self::place(sequence);
+        let (word, bit) = Self::word_and_bit(sequence);
         let fresh = self.seen[word] & bit == 0;
         self.seen[word] |= bit;
         fresh
     }
 
     fn clear(&mut self, sequence: u64) {
-        let (word, bit) = Self::place(sequence);
+        let (word, bit) = Self::word_and_bit(sequence);
         self.seen[word] &= !bit;
     }
 
-    fn place(sequence: u64) -> (usize, u64) {
+    fn word_and_bit(sequence: u64) -> (usize, u64) {
         let slot = sequence % WINDOW;
         ((slot / 64) as usize, 1 << (slot % 64))
     }

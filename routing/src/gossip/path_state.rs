@@ -74,7 +74,7 @@ pub(super) enum Purpose {
     /// Switch to this address, because the current one loses packets.
     Detour,
     /// Switch to the preferred address, because the current one was chosen only for answering first.
-    Settle,
+    FirstReturn,
     /// This is one of several answers needed before switching to the address.
     Return,
     /// Prefer this address from now on, because it is on a shared link.

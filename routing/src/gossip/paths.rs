@@ -159,7 +159,7 @@ pub(super) fn handle_path_ack(
         return false;
     }
     let proven = match trial.purpose {
-        Purpose::Detour | Purpose::Settle => true,
+        Purpose::Detour | Purpose::FirstReturn => true,
         Purpose::Near => {
             (peer.paths.near, peer.paths.next_return, peer.paths.answers) = (Some(from), None, 0);
             false
@@ -255,7 +255,7 @@ fn probe_preferred(transport: &mut Transport, host: HostId, home: SocketAddr, no
         let paths = &mut peer.paths;
         let known_for = paths.met.map(|met| now.saturating_duration_since(met));
         let pause = if let Some(time) = known_for.filter(|time| *time < NEW_FOR) {
-            purpose = Purpose::Settle;
+            purpose = Purpose::FirstReturn;
             // The answer may be lost, so retry after one second, then two, four and so on.
             time.max(Duration::from_secs(1))
         } else {

@@ -65,8 +65,8 @@ impl Peers {
     }
 
     /// The member at an index in host id order.
-    pub(super) fn at(&self, place: usize) -> Option<&Peer> {
-        self.members.get(self.order.get(place)?)
+    pub(super) fn at(&self, index: usize) -> Option<&Peer> {
+        self.members.get(self.order.get(index)?)
     }
 
     pub(super) fn insert(&mut self, host: HostId, peer: Peer) {
@@ -86,14 +86,14 @@ impl Peers {
     }
 
     /// Brings the index of timers up to date.
-    pub(super) fn settle_timers(&mut self) {
+    pub(super) fn reindex_timers(&mut self) {
         let touched = std::mem::take(&mut self.touched);
         if std::mem::take(&mut self.all_touched) {
-            self.members.values_mut().for_each(|peer| settle_timer(&mut self.timers, peer));
+            self.members.values_mut().for_each(|peer| reindex_timer(&mut self.timers, peer));
         } else {
             for host in &touched {
                 if let Some(peer) = self.members.get_mut(host) {
-                    settle_timer(&mut self.timers, peer);
+                    reindex_timer(&mut self.timers, peer);
                 }
             }
         }
@@ -101,7 +101,7 @@ impl Peers {
         self.touched.clear();
     }
 
-    /// The members with something due, the longest overdue first; complete after [`Self::settle_timers`].
+    /// The members with something due, the longest overdue first; complete after [`Self::reindex_timers`].
     pub(super) fn due(&self, now: Instant) -> Vec<HostId> {
         self.timers.iter().take_while(|(at, _)| *at <= now).map(|(_, host)| *host).collect()
     }
@@ -117,7 +117,7 @@ impl Peers {
     }
 }
 
-fn settle_timer(timers: &mut BTreeSet<(Instant, HostId)>, peer: &mut Peer) {
+fn reindex_timer(timers: &mut BTreeSet<(Instant, HostId)>, peer: &mut Peer) {
     let due = peer.due();
     if due == peer.timer {
         return;

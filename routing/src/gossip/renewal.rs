@@ -32,7 +32,7 @@ pub(super) struct Renewal {
 
 impl Renewal {
     /// A renewal that is due immediately.
-    pub(super) fn by_hand() -> Self {
+    pub(super) fn forced() -> Self {
         Self { forced: true, ..Self::default() }
     }
 

@@ -134,14 +134,14 @@ impl ServiceCache {
             };
             let services = Arc::clone(&cached.services);
             self.0.insert(peer.host, cached);
-            heard.insert(peer.host, believed(sources, rib, peer.host, services));
+            heard.insert(peer.host, authorised(sources, rib, peer.host, services));
         }
         heard
     }
 }
 
 /// Removes the instances and definitions that a member has no right to publish.
-fn believed(sources: Sources<'_>, rib: &Rib, host: HostId, read: Arc<ReceivedServices>) -> Arc<ReceivedServices> {
+fn authorised(sources: Sources<'_>, rib: &Rib, host: HostId, read: Arc<ReceivedServices>) -> Arc<ReceivedServices> {
     let is_own = |instance: &Instance| match rib.owner(instance.address) {
         Some(owner) => owner == Owner::Member(host),
         None => instance.external,

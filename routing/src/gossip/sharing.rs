@@ -51,7 +51,7 @@ impl Sharer {
 }
 
 /// Whether a member has to be asked for the labels of single addresses. A node that merely has no pods answers too.
-pub(super) fn tells_on_request(store: &Store, peer: &Peer) -> bool {
+pub(super) fn shares_on_request(store: &Store, peer: &Peer) -> bool {
     is_node(peer.authority.certificate())
         && store.of_kind(peer.host, RecordKind::IDENTITIES).all(|record| record.is_withdrawal())
         && has_feature(store, peer.host) == Some(true)

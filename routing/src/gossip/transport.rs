@@ -225,8 +225,8 @@ impl Transport {
             // When most members are up, drawing at random finds enough after looking at only a few.
             let mut found = Vec::with_capacity(count);
             for _ in 0..4 * count {
-                let place = self.rng.next_u64() as usize % members;
-                if let Some(peer) = self.peers.at(place).filter(wanted)
+                let index = self.rng.next_u64() as usize % members;
+                if let Some(peer) = self.peers.at(index).filter(wanted)
                     && !found.contains(&peer.host)
                 {
                     found.push(peer.host);

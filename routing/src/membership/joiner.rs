@@ -78,7 +78,7 @@ impl Joiner {
         name: &str,
         seed: [u8; 32],
         now: Instant,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Self, JoinerError> {
         if name.len() > MAX_NAME_BYTES || !is_name(name.as_bytes()) {
             return Err(JoinerError::Name);
@@ -98,7 +98,7 @@ impl Joiner {
             datagram: Vec::new(),
             pause: FIRST_PAUSE,
             next: Some(now),
-            deadline: now + patience,
+            deadline: now + timeout,
             transmits: VecDeque::new(),
             event: None,
             secret_digest,
@@ -135,7 +135,7 @@ impl Joiner {
         let Some(content) = (Sealed { header, nonce, ciphertext }).open(&key) else { return };
         let event = match JoinAnswer::decode(&content) {
             Ok(JoinAnswer::Refused(refusal)) => JoinEvent::Refused(refusal),
-            Ok(JoinAnswer::Admitted(mut admission)) if self.is_believable(&admission) => {
+            Ok(JoinAnswer::Admitted(mut admission)) if self.matches_token(&admission) => {
                 admission.endpoints.retain(|endpoint| *endpoint != from);
                 admission.endpoints.insert(0, from);
                 JoinEvent::Admitted(admission)
@@ -180,7 +180,7 @@ impl Joiner {
     }
 
     /// The authority must be the one in the token, the certificate ours, and the issuer the one in the token.
-    fn is_believable(&self, admission: &Admission) -> bool {
+    fn matches_token(&self, admission: &Admission) -> bool {
         let Ok(ca) = IdentityPublic::from_bytes(&admission.ca) else { return false };
         if ca_id(&ca) != self.token.ca {
             return false;

@@ -112,7 +112,7 @@ impl Bench {
     }
 
     /// Saves and commits an admission, and returns the answer datagram.
-    fn settle(&mut self, decision: JoinDecision) -> Vec<u8> {
+    fn commit_join(&mut self, decision: JoinDecision) -> Vec<u8> {
         match decision {
             JoinDecision::Admit { pending, .. } => {
                 let stored = pending.state_bytes();
@@ -156,7 +156,7 @@ fn joiner_gets_subnets_labels_and_the_settings_of_the_cluster() {
     let (mut joiner, datagram) = joiner(&text.parse().expect("the printed token parses"), 1, "h1");
     assert_eq!(datagram.len(), MAX_SENT_BYTES);
     let decision = bench.ask(&datagram, NOW);
-    let answer = bench.settle(decision);
+    let answer = bench.commit_join(decision);
     assert!(answer.len() <= datagram.len(), "an answer is never longer than the request");
     joiner.handle_datagram(outside(), &answer);
     let Some(JoinEvent::Admitted(admission)) = joiner.poll_event() else { panic!("not admitted") };
@@ -177,7 +177,7 @@ fn lost_answer_and_repeated_request_give_the_same_certificate_once() {
     let token = bench.invite(request(1), 1);
     let (_, datagram) = joiner(&token, 1, "h1");
     let decision = bench.ask(&datagram, NOW);
-    drop(bench.settle(decision));
+    drop(bench.commit_join(decision));
     let generation = bench.issuer.generation();
     // The same bytes, and a new run of the joiner with other ephemeral keys; even after the token's end.
     for (seed, later) in [(1u8, 0), (1, 7200)] {
@@ -187,7 +187,7 @@ fn lost_answer_and_repeated_request_give_the_same_certificate_once() {
         let datagram = again.poll_transmit().expect("a JOIN").bytes;
         let decision = bench.ask(&datagram, NOW + later);
         assert!(matches!(decision, JoinDecision::Answer { refusal: None, .. }));
-        let answer = bench.settle(decision);
+        let answer = bench.commit_join(decision);
         let certificate = admitted(&mut again, &answer);
         assert_eq!(bench.issuer.issued().filter(|held| **held == certificate).count(), 1);
     }
@@ -218,7 +218,7 @@ fn full_ledger_forgets_tokens_that_admit_nobody_any_more() {
     let for_a_day = || TokenRequest { ttl_secs: 24 * 3600, ..request(1) };
     let used = bench.invite(for_a_day(), 1);
     let decision = bench.ask(&joiner(&used, 1, "h1").1, NOW);
-    bench.settle(decision);
+    bench.commit_join(decision);
     let open = bench.invite(for_a_day(), 2);
     let mut state = state::State::decode(&bench.issuer.state_bytes()).expect("whole");
     let entry = state.tokens[&open.id].clone();
@@ -288,11 +288,11 @@ fn each_refusal_has_its_code_and_reaches_the_joiner() {
     let subnet = TokenRequest { subnets: vec![prefix("10.42.3.0/24")], ..request(1) };
     let (one, two) = (bench.invite(subnet.clone(), 3), bench.invite(subnet, 4));
     let decision = bench.ask(&joiner(&one, 11, "h11").1, NOW);
-    bench.settle(decision);
+    bench.commit_join(decision);
     assert_eq!(ask(&bench, &two, 12, "h12", NOW), Some(JoinRefusal::NoSubnet));
     for n in 13..15 {
         let decision = bench.ask(&joiner(&many, n, &format!("h{n}")).1, NOW);
-        bench.settle(decision);
+        bench.commit_join(decision);
     }
     assert_eq!(ask(&bench, &many, 15, "h15", NOW), Some(JoinRefusal::NoSubnet), "the pool has four");
 }
@@ -302,7 +302,7 @@ fn host_that_another_issuer_revoked_stays_out_and_its_name_is_free() {
     let mut bench = Bench::new(&["10.42.0.0/16"]);
     let token = bench.invite(request(9), 1);
     let decision = bench.ask(&joiner(&token, 1, "web3").1, NOW);
-    bench.settle(decision);
+    bench.commit_join(decision);
     let again = |bench: &Bench, n: u8| refusal(&bench.ask(&joiner(&token, n, "web3").1, NOW));
     assert_eq!(again(&bench, 2), Some(JoinRefusal::NameTaken), "the control");
     bench.revoked.insert(key(1).host_id());
@@ -393,7 +393,7 @@ fn joiner_believes_only_the_authority_in_its_token() {
     };
     assert!(matches!(bench.ask(&datagram, NOW), JoinDecision::Silent(_)));
     let good = real.ask(&datagram, NOW);
-    let answer = real.settle(good);
+    let answer = real.commit_join(good);
     for bit in 0..answer.len() * 8 {
         let mut bytes = answer.clone();
         bytes[bit / 8] ^= 1 << (bit % 8);
@@ -427,7 +427,7 @@ fn host_that_joins_again_keeps_its_subnet_and_seniority() {
     for token in [&one, &two] {
         let (mut joiner, datagram) = joiner(token, 1, "h1");
         let decision = bench.ask(&datagram, NOW);
-        let answer = bench.settle(decision);
+        let answer = bench.commit_join(decision);
         held.push(admitted(&mut joiner, &answer).certificate);
     }
     assert_eq!(held[0].grants, held[1].grants);
@@ -441,7 +441,7 @@ fn renewal_keeps_everything_but_serial_and_validity() {
     let token = bench.invite(request(1), 1);
     let (mut joiner, datagram) = joiner(&token, 1, "h1");
     let decision = bench.ask(&datagram, NOW);
-    let answer = bench.settle(decision);
+    let answer = bench.commit_join(decision);
     let held = admitted(&mut joiner, &answer);
     let later = held.certificate.renewal_due();
     assert_eq!(later, held.certificate.not_before + (DEFAULT_VALIDITY_SECS + BACKDATE_SECS) / 3 * 2);

@@ -82,8 +82,8 @@ impl Token {
         bytes.extend_from_slice(&sum);
         let mut text = Zeroizing::new(String::with_capacity(MAX_TEXT));
         text.push_str("OVL1");
-        for (place, symbol) in symbols(&bytes).iter().enumerate() {
-            if place % 8 == 0 {
+        for (index, symbol) in symbols(&bytes).iter().enumerate() {
+            if index % 8 == 0 {
                 text.push('-');
             }
             text.push(char::from(*symbol));
@@ -228,12 +228,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn one_wrong_character_is_noticed(place in 5usize..140, symbol in 0usize..32) {
+        fn one_wrong_character_is_noticed(index in 5usize..140, symbol in 0usize..32) {
             let text = token(1, 3).to_text();
             let mut bytes = text.as_bytes().to_vec();
-            let place = place % bytes.len();
-            prop_assume!(place >= 5 && bytes[place] != b'-' && bytes[place] != ALPHABET[symbol]);
-            bytes[place] = ALPHABET[symbol];
+            let index = index % bytes.len();
+            prop_assume!(index >= 5 && bytes[index] != b'-' && bytes[index] != ALPHABET[symbol]);
+            bytes[index] = ALPHABET[symbol];
             let damaged = String::from_utf8(bytes).expect("ASCII");
             prop_assert!(damaged.parse::<Token>().is_err());
         }

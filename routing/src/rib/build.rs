@@ -113,7 +113,7 @@ impl Rib {
                     Some(refusal) => claim.refusal = Some(refusal),
                     None => in_use.insert(
                         claim.prefix,
-                        Settled {
+                        ClaimInUse {
                             owner: claim.owner,
                             name: claim.name.clone(),
                             kind: claim.grant.map(|grant| grant.kind()),
@@ -160,7 +160,7 @@ fn choose_gateways(claims: &mut [Claim], input: &RibInput) {
     }
 }
 
-struct Settled {
+struct ClaimInUse {
     owner: Owner,
     name: String,
     kind: Option<GrantKind>,
@@ -171,15 +171,15 @@ struct Settled {
 /// take most of the time.
 #[derive(Default)]
 struct InUse {
-    prefixes: BTreeMap<Prefix, Vec<Settled>>,
+    prefixes: BTreeMap<Prefix, Vec<ClaimInUse>>,
     /// Bit n is set when a prefix of length n, below 128, is in use.
     lengths: u128,
 }
 
 impl InUse {
-    fn insert(&mut self, prefix: Prefix, settled: Settled) {
+    fn insert(&mut self, prefix: Prefix, used: ClaimInUse) {
         self.lengths |= 1u128.checked_shl(prefix.len().into()).unwrap_or(0);
-        self.prefixes.entry(prefix).or_default().push(settled);
+        self.prefixes.entry(prefix).or_default().push(used);
     }
 }
 
@@ -237,7 +237,7 @@ fn member_claims(member: &MemberClaims) -> Vec<Claim> {
     let mut announced = member.claims.clone();
     // HOST prefixes come before ROUTES of the same prefix, so that an overflow never drops a host's own subnet.
     announced.sort_by_key(|(route, source)| (*source, route.prefix));
-    let claims = announced.into_iter().zip(0usize..).map(|((route, source), place)| {
+    let claims = announced.into_iter().zip(0usize..).map(|((route, source), index)| {
         // The smallest permitting grant in (kind, prefix) order: explicit first.
         let grant = member
             .allow
@@ -253,7 +253,7 @@ fn member_claims(member: &MemberClaims) -> Vec<Claim> {
         };
         let is_protected =
             |grant: Grant, kept: &BTreeSet<Prefix>| grant.kind() == GrantKind::Explicit || kept.contains(&route.prefix);
-        let refusal = if place >= most {
+        let refusal = if index >= most {
             Some(Refusal::TooMany)
         } else if route.prefix.is_reserved() {
             Some(Refusal::Reserved)
@@ -306,22 +306,22 @@ fn conflict(in_use: &InUse, claim: &Claim) -> Option<Refusal> {
 /// as the operator wrote it: a foreign peer may hold a default route around everything else, and a smaller prefix inside
 /// a member's. A member's claim lives inside a foreign prefix only where its *grant* is the more specific of the two, so
 /// that no announcement can cut a piece out of a foreign peer's range.
-fn overlaps_badly(settled_prefix: &Prefix, settled: &Settled, claim: &Claim) -> bool {
-    match (settled.owner, claim.owner) {
-        (Owner::Local, Owner::Foreign(_)) => settled_prefix.covers(&claim.prefix),
-        (Owner::Foreign(_), Owner::Foreign(_) | Owner::Local) => *settled_prefix == claim.prefix,
+fn overlaps_badly(used_prefix: &Prefix, used: &ClaimInUse, claim: &Claim) -> bool {
+    match (used.owner, claim.owner) {
+        (Owner::Local, Owner::Foreign(_)) => used_prefix.covers(&claim.prefix),
+        (Owner::Foreign(_), Owner::Foreign(_) | Owner::Local) => *used_prefix == claim.prefix,
         (Owner::Foreign(_), Owner::Member(_)) => {
-            let strictly_inside_claim = claim.prefix.covers(settled_prefix) && claim.prefix != *settled_prefix;
-            let grant_strictly_inside = claim.grant.is_some_and(|grant| {
-                settled_prefix.covers(&grant.prefix()) && settled_prefix.len() < grant.prefix().len()
-            });
+            let strictly_inside_claim = claim.prefix.covers(used_prefix) && claim.prefix != *used_prefix;
+            let grant_strictly_inside = claim
+                .grant
+                .is_some_and(|grant| used_prefix.covers(&grant.prefix()) && used_prefix.len() < grant.prefix().len());
             !strictly_inside_claim && !grant_strictly_inside
         }
         _ => true,
     }
 }
 
-fn rule(winner: &Settled, loser: &Claim) -> Rule {
+fn rule(winner: &ClaimInUse, loser: &Claim) -> Rule {
     match (winner.owner, loser.owner) {
         (_, Owner::Local) => Rule::AnnouncementYields,
         (Owner::Local, _) => Rule::OwnPrefixWins,

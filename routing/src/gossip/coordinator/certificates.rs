@@ -40,15 +40,15 @@ impl Gossip {
         self.policy.restore(membership.policy);
         self.publish(self.local.key(RecordKind::HOST), body, now);
         self.publish_certificate(now);
-        self.settle_trust(now);
+        self.refresh_trust(now);
         self.remember(membership.remembered, now);
         for introduction in membership.introductions {
             self.introduce_member(introduction, now);
         }
         self.transport.refresh_endpoints();
-        self.settle_standing(now);
-        self.settle_policy();
-        self.settle_routes();
+        self.refresh_standings(now);
+        self.refresh_policy();
+        self.rebuild_tables();
         Ok(())
     }
 
@@ -65,7 +65,7 @@ impl Gossip {
             None => self.introduce_member(introduction, now),
         }
         self.transport.refresh_endpoints();
-        self.settle_routes();
+        self.rebuild_tables();
         self.handle_timeout(now);
     }
 
@@ -77,10 +77,10 @@ impl Gossip {
         for key in reissued::stored_keys(&self.transport.peers, &self.store, self.local.host) {
             self.note_reissued(key, now);
         }
-        self.settle_standing(now);
-        self.settle_routes();
+        self.refresh_standings(now);
+        self.rebuild_tables();
         // A revision that was too high for the clock may be valid now.
-        self.settle_policy();
+        self.refresh_policy();
     }
 
     /// Adopts this host's renewed certificate and publishes it.
@@ -93,8 +93,8 @@ impl Gossip {
         self.publisher.host_body(self.publisher.own(), &self.reflexive, Some(&certificate))?;
         self.trust.set_certificate(Some(certificate));
         self.publish_certificate(now);
-        self.settle_standing(now);
-        self.settle_routes();
+        self.refresh_standings(now);
+        self.rebuild_tables();
         Ok(())
     }
 
@@ -106,7 +106,7 @@ impl Gossip {
 
     /// Asks an issuer for a new certificate now, without waiting until renewal is due.
     pub fn renew_certificate(&mut self, now: Instant) {
-        self.renewal = Renewal::by_hand();
+        self.renewal = Renewal::forced();
         self.renewal_tick(now);
     }
 
@@ -129,7 +129,7 @@ impl Gossip {
     /// Publishes authority records of this host's issuer; they are pushed before everything else.
     pub fn publish_authority(&mut self, records: Vec<Record>, now: Instant) {
         records.into_iter().for_each(|record| self.accept_record(record, now));
-        self.settle_routes();
+        self.rebuild_tables();
     }
 
     /// This host's certificate.
@@ -220,7 +220,7 @@ impl Gossip {
         let key = reissued::key_for(&self.store, self.local.host, certificate);
         self.publish(key, certificate_body(certificate), now);
         self.note_reissued(key, now);
-        self.settle_routes();
+        self.rebuild_tables();
     }
 
     /// Extracts the certificate from a stored REISSUED record, if an issuer published it.

@@ -29,7 +29,7 @@ impl Gossip {
     ) -> Result<(), GossipError> {
         self.replace_shards(RecordKind::NETWORKS, NetworksBody::pack(networks)?, MAX_NETWORK_SHARDS, now);
         self.tables.networks.set_own(networks);
-        self.settle_routes();
+        self.rebuild_tables();
         Ok(())
     }
 

@@ -61,7 +61,7 @@ impl Gossip {
         }
         self.shards.insert(kind, placed);
         changed.extend(self.publish_document(kind, now));
-        self.shelter_displaced(now);
+        self.move_displaced_to_documents(now);
         changed
     }
 
@@ -73,7 +73,7 @@ impl Gossip {
     }
 
     /// Moves shards into documents when the store has dropped their records, because this host has too many.
-    pub(super) fn shelter_displaced(&mut self, now: Instant) {
+    pub(super) fn move_displaced_to_documents(&mut self, now: Instant) {
         let mut kinds: Vec<RecordKind> = self.publisher.displaced(&self.store).map(|key| key.kind).collect();
         kinds.dedup();
         for kind in kinds {
@@ -133,7 +133,7 @@ impl Gossip {
         self.tables.record_changed(kind);
         self.transport.outbox.emit(GossipEvent::RecordChanged { key: RecordKey { kind, shard: 0, ..key } });
         if kind == RecordKind::POLICY {
-            self.settle_policy();
+            self.refresh_policy();
         }
     }
 }

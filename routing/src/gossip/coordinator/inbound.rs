@@ -42,8 +42,8 @@ impl Gossip {
                 self.handle_introduce_ack(from, tag, &box_key, &Sealed { header, nonce, ciphertext }, now);
             }
         }
-        self.settle_in_time(now);
-        self.transport.peers.settle_timers();
+        self.rebuild_tables_if_due(now);
+        self.transport.peers.reindex_timers();
     }
 
     fn handle_sealed(&mut self, from: SocketAddr, tag: [u8; 8], sealed: &Sealed<'_>, now: Instant) {
@@ -234,7 +234,7 @@ impl Gossip {
 
     /// Tells a member which of its prefixes were accepted.
     pub(in crate::gossip) fn handle_verdict_request(&mut self, host: HostId, now: Instant) {
-        self.settle_in_time(now);
+        self.rebuild_tables_if_due(now);
         // Do not answer while the routes lag behind the records; the member will ask again.
         if !self.tables.is_stale() {
             verdicts::answer_request(&mut self.transport, &self.store, self.tables.rib(), host);

@@ -35,7 +35,7 @@ impl Gossip {
         identities: &BTreeMap<IpAddr, L>,
         now: Instant,
     ) -> usize {
-        self.settle_sharing(now);
+        self.refresh_sharing(now);
         let given = identities.iter().map(|(address, labels)| (*address, labels.clone().into()));
         let (changed, remainders) = self.tables.labels.set_own(given.collect());
         self.publish_table::<MoreLabels>(&remainders, &[], now);
@@ -46,7 +46,7 @@ impl Gossip {
         } else {
             self.publish_label_records(now)
         };
-        self.settle_routes();
+        self.rebuild_tables();
         left_out
     }
 
@@ -59,12 +59,12 @@ impl Gossip {
 
     /// Publishes the names of this host's containers.
     pub fn publish_names(&mut self, names: ContainerNames, now: Instant) {
-        self.settle_sharing(now);
+        self.refresh_sharing(now);
         if self.sharer.current != Sharing::OnRequest {
             self.publish_name_records(&names, now);
         }
         self.sharer.names = names;
-        self.settle_routes();
+        self.rebuild_tables();
     }
 
     /// Sends a member the labels of a local container, unless they were sent before. Call it when a flow from that
@@ -81,7 +81,7 @@ impl Gossip {
     /// Asks the owners of these addresses for their labels. One that publishes records is asked at most once a second.
     pub fn ask_labels(&mut self, addresses: &[IpAddr], now: Instant) {
         for (owner, addresses) in self.by_owner(addresses) {
-            if self.tells_on_request(owner) {
+            if self.shares_on_request(owner) {
                 self.subscriptions.request(&mut self.transport, self.tables.labels.own(), owner, &addresses, now);
             } else {
                 labels::request(&mut self.transport, owner, now);
@@ -93,7 +93,7 @@ impl Gossip {
     #[must_use]
     pub fn labels_to_ask_for(&self, addresses: &[IpAddr]) -> Vec<IpAddr> {
         let known = self.tables.labels.get();
-        let on_request = self.by_owner(addresses).into_iter().filter(|(owner, _)| self.tells_on_request(*owner));
+        let on_request = self.by_owner(addresses).into_iter().filter(|(owner, _)| self.shares_on_request(*owner));
         let pairs = on_request.flat_map(|(owner, addresses)| addresses.into_iter().map(move |it| (owner, it)));
         pairs.filter(|(owner, address)| known.of_member(*owner, *address).is_none()).map(|(_, it)| it).collect()
     }
@@ -102,7 +102,7 @@ impl Gossip {
     /// asked.
     pub fn search_labels(&mut self, labels: &Labels) -> usize {
         let reachable = self.transport.peers.values().filter(|peer| peer.state.is_reachable());
-        let asked: Vec<HostId> = reachable.map(|peer| peer.host).filter(|host| self.tells_on_request(*host)).collect();
+        let asked: Vec<HostId> = reachable.map(|peer| peer.host).filter(|host| self.shares_on_request(*host)).collect();
         let message = Message::Labels(LabelMessage::Search(labels.clone()));
         asked.iter().for_each(|host| self.transport.send(*host, &message));
         asked.len()
@@ -159,7 +159,7 @@ impl Gossip {
     }
 
     /// Withdraws the records about this host's containers when the cluster becomes large, and republishes them when it shrinks.
-    pub(super) fn settle_sharing(&mut self, now: Instant) {
+    pub(super) fn refresh_sharing(&mut self, now: Instant) {
         let sources = Sources::new(self.local.host, &self.transport.peers, &self.store, &self.publisher, &self.trust);
         let Some(before) = self.sharer.decide(sources) else { return };
         self.transport.outbox.emit(GossipEvent::SharingChanged(self.sharer.current));
@@ -208,8 +208,8 @@ impl Gossip {
         self.publish_shards(RecordKind::NAMES, bodies, now);
     }
 
-    fn tells_on_request(&self, host: HostId) -> bool {
-        self.transport.peers.get(&host).is_some_and(|peer| sharing::tells_on_request(&self.store, peer))
+    fn shares_on_request(&self, host: HostId) -> bool {
+        self.transport.peers.get(&host).is_some_and(|peer| sharing::shares_on_request(&self.store, peer))
     }
 
     /// Groups the addresses that belong to other members.

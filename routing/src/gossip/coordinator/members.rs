@@ -65,8 +65,8 @@ impl Gossip {
         }
         self.transport.refresh_endpoints();
         self.tables.invalidate();
-        self.settle_standing(now);
-        self.settle_routes();
+        self.refresh_standings(now);
+        self.rebuild_tables();
         Ok(())
     }
 
@@ -124,7 +124,7 @@ impl Gossip {
         peer.add_hints(hints);
         self.transport.peers.insert(host, peer);
         self.transport.outbox.emit(GossipEvent::MemberAdded { host });
-        self.settle_standing(now);
+        self.refresh_standings(now);
         self.tables.invalidate();
         true
     }
@@ -166,11 +166,11 @@ impl Gossip {
                     self.transport.peers.get(&key.owner).is_some_and(|peer| peer.authority != Authority::Static);
                 if is_certified {
                     self.fall_back_to_certificate(key.owner);
-                    self.settle_standing(now);
-                    self.settle_policy();
+                    self.refresh_standings(now);
+                    self.refresh_policy();
                 }
             }
-            RecordKind::POLICY => self.settle_policy(),
+            RecordKind::POLICY => self.refresh_policy(),
             RecordKind::DOCUMENT => self.note_document(key, now),
             RecordKind::REISSUED => self.note_reissued(key, now),
             _ => {}
@@ -187,7 +187,7 @@ impl Gossip {
     }
 
     /// Derives trust and revocations from the stored records, and removes the members that they exclude.
-    pub(super) fn settle_trust(&mut self, now: Instant) {
+    pub(super) fn refresh_trust(&mut self, now: Instant) {
         if !self.trust.refresh(&mut self.store) {
             return;
         }
@@ -201,15 +201,15 @@ impl Gossip {
         self.transport.refresh_endpoints();
         self.trust.report_own_revocation(&mut self.transport.outbox);
         self.transport.outbox.emit(GossipEvent::TrustChanged);
-        self.settle_standing(now);
-        self.settle_policy();
+        self.refresh_standings(now);
+        self.refresh_policy();
     }
 
     /// Checks every certificate against the wall clock.
-    pub(super) fn settle_standing(&mut self, now: Instant) {
+    pub(super) fn refresh_standings(&mut self, now: Instant) {
         if self.trust.judge_standings(&mut self.transport.peers, &mut self.transport.outbox, self.tables.rib(), now) {
             self.tables.invalidate();
-            self.settle_policy();
+            self.refresh_policy();
         }
     }
 }

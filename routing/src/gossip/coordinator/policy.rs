@@ -23,8 +23,8 @@ impl Gossip {
         }
         let (hash, pieces) = self.policy.shards(&self.trust, revision, text, now)?;
         self.publish_shards(RecordKind::POLICY, Placed { pieces, left_out: 0 }, now);
-        self.settle_policy();
-        self.settle_routes();
+        self.refresh_policy();
+        self.rebuild_tables();
         Ok(hash)
     }
 
@@ -49,7 +49,7 @@ impl Gossip {
     /// Tells all members the status of the cluster's policy on this host.
     pub fn publish_policy_status(&mut self, status: PolicyStatus, now: Instant) {
         self.publish(self.local.key(RecordKind::POLICY_STATUS), status.encode(), now);
-        self.settle_routes();
+        self.rebuild_tables();
     }
 
     /// The status of the cluster's policy on each member, including this host.
@@ -61,7 +61,7 @@ impl Gossip {
     }
 
     /// Assembles the complete policies and adopts any that outranks the current one.
-    pub(super) fn settle_policy(&mut self) {
+    pub(super) fn refresh_policy(&mut self) {
         let (sources, outbox) = sources::split(&mut self.transport, &self.store, &self.publisher, &self.trust);
         self.policy.update(sources, outbox);
     }

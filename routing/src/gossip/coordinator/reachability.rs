@@ -113,7 +113,7 @@ impl Gossip {
     }
 
     /// Publishes the observed addresses if the accepted set has changed.
-    pub(in crate::gossip) fn settle_reflexive(&mut self, now: Instant) {
+    pub(in crate::gossip) fn refresh_reflexive(&mut self, now: Instant) {
         let own = &self.publisher.own().endpoints;
         if self.reflexive.update(&self.transport.peers, &mut self.transport.outbox, own, now) {
             self.publish_host(now);

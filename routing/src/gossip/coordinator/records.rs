@@ -20,7 +20,7 @@ impl Gossip {
     /// Replaces the foreign peers' prefixes.
     pub fn set_foreign(&mut self, foreign: Vec<ForeignPrefixes>, _now: Instant) {
         self.tables.set_foreign(foreign);
-        self.settle_routes();
+        self.rebuild_tables();
     }
 
     /// Replaces this host's description of itself, and publishes it if it changed.
@@ -32,7 +32,7 @@ impl Gossip {
         self.publisher.set_own(own);
         self.tables.invalidate();
         self.publish(self.local.key(RecordKind::HOST), body, now);
-        self.settle_routes();
+        self.rebuild_tables();
         Ok(())
     }
 
@@ -44,7 +44,7 @@ impl Gossip {
         let body = self.publisher.announce(routes)?;
         self.tables.invalidate();
         self.publish(self.local.key(RecordKind::ROUTES), body, now);
-        self.settle_routes();
+        self.rebuild_tables();
         Ok(())
     }
 
@@ -158,7 +158,7 @@ impl Gossip {
             return;
         }
         self.spread(key, now);
-        self.settle_trust(now);
+        self.refresh_trust(now);
     }
 
     /// Merges a verified record and reports an equivocation. Returns whether the record was stored.
@@ -189,17 +189,17 @@ impl Gossip {
     }
 
     /// Rebuilds stale tables, unless the pause after the last rebuild is still running.
-    pub(super) fn settle_in_time(&mut self, now: Instant) {
+    pub(super) fn rebuild_tables_if_due(&mut self, now: Instant) {
         if self.tables.take_turn(self.transport.peers.len(), now) {
-            self.settle_routes();
+            self.rebuild_tables();
         }
     }
 
     /// Rebuilds stale tables now.
-    pub(in crate::gossip) fn settle_routes(&mut self) {
+    pub(in crate::gossip) fn rebuild_tables(&mut self) {
         let (sources, outbox) = sources::split(&mut self.transport, &self.store, &self.publisher, &self.trust);
         if self.tables.rebuild(sources, outbox) {
-            self.pods.settle(sources, self.tables.rib(), outbox);
+            self.pods.refresh_nodes(sources, self.tables.rib(), outbox);
             self.refresh_published();
             self.sharer.is_stale = true;
         }

@@ -11,10 +11,10 @@ const STALL: Duration = Duration::from_secs(2);
 impl Gossip {
     /// Runs whatever is due: first contacts, probe rounds, pushes and, once a second, the protocol period.
     pub fn handle_timeout(&mut self, now: Instant) {
-        self.transport.peers.settle_timers();
+        self.transport.peers.reindex_timers();
         if self.poll_timeout().is_some_and(|due| now.saturating_duration_since(due) > STALL) {
             detect::forgive_all(&mut self.transport.peers, now);
-            self.transport.peers.settle_timers();
+            self.transport.peers.reindex_timers();
         }
         let due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
         for host in self.transport.peers.due(now) {
@@ -52,8 +52,8 @@ impl Gossip {
         if due(self.verdicts.poll_timeout()) {
             self.verdicts.tick(&mut self.transport, &self.publisher, now);
         }
-        self.settle_in_time(now);
-        self.transport.peers.settle_timers();
+        self.rebuild_tables_if_due(now);
+        self.transport.peers.reindex_timers();
     }
 
     /// When to call [`Self::handle_timeout`] next.
@@ -79,13 +79,13 @@ impl Gossip {
         self.detector.probe_tick(&mut self.transport, now);
         spread::digest_tick(&mut self.transport, &self.store);
         self.verdicts.tick(&mut self.transport, &self.publisher, now);
-        self.settle_standing(now);
-        self.settle_sharing(now);
-        self.shelter_displaced(now);
+        self.refresh_standings(now);
+        self.refresh_sharing(now);
+        self.move_displaced_to_documents(now);
         self.pods.tick(&mut self.transport, now);
         self.renewal_tick(now);
         self.issuer.catch_up_tick(&self.transport.peers, now);
-        self.settle_reflexive(now);
+        self.refresh_reflexive(now);
         self.tables.follow_gateways(&self.transport.peers, now);
         paths::near_tick(&mut self.transport, &self.links, now);
         paths::return_tick(&mut self.transport, now);

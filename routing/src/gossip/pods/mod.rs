@@ -221,7 +221,7 @@ impl PodExchange {
     }
 
     /// Follows a rebuild of the routes: forgets hosts that are no longer nodes, and addresses that have changed their owner.
-    pub(super) fn settle(&mut self, sources: Sources<'_>, rib: &Arc<Rib>, outbox: &mut Outbox) {
+    pub(super) fn refresh_nodes(&mut self, sources: Sources<'_>, rib: &Arc<Rib>, outbox: &mut Outbox) {
         let before = std::mem::replace(&mut self.nodes, Nodes::new(sources, rib));
         let nodes = &self.nodes;
         let has_moved = before.prefixes != nodes.prefixes;

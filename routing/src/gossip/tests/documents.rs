@@ -39,7 +39,7 @@ fn started(count: usize) -> Sim {
     sim
 }
 
-fn settle(sim: &mut Sim) -> Duration {
+fn converge(sim: &mut Sim) -> Duration {
     let is_whole = |sim: &Sim| sim.nodes.iter().all(|node| node.gossip.shortfalls().missing.is_empty());
     let digests_agree = |sim: &Sim| sim.nodes.iter().all(|node| node.gossip.digest() == sim.nodes[0].gossip.digest());
     let took = sim.run_until(SECOND * 120, |sim| digests_agree(sim) && is_whole(sim));
@@ -98,7 +98,7 @@ fn everything_at_once_reaches_every_member_despite_loss() {
         );
     }
     sim.run_for(SECOND * 2);
-    settle(&mut sim);
+    converge(&mut sim);
     let Shortfalls { left_out, in_documents, too_old, .. } = sim.nodes[0].gossip.shortfalls();
     assert!(left_out.is_empty() && too_old.is_empty() && in_documents.contains(&RecordKind::EGRESS_SOURCES));
     for node in &mut sim.nodes[1..] {
@@ -120,7 +120,7 @@ fn one_more_entry_costs_a_few_datagrams_and_a_shrunk_document_is_withdrawn() {
     let publish = |sim: &mut Sim, names: ContainerNames| {
         let (now, sent) = (sim.now, sim.sent.len());
         sim.nodes[0].gossip.publish_names(names.clone(), now);
-        settle(sim);
+        converge(sim);
         assert_eq!(sim.nodes[1].gossip.names()[&host], names);
         sim.sent.len() - sent
     };
@@ -137,7 +137,7 @@ fn member_that_cannot_reach_the_owner_fetches_from_another() {
     sim.partition(&[0], &[2]);
     let (now, host) = (sim.now, sim.id(0));
     sim.nodes[0].gossip.publish_names(names(3000), now);
-    settle(&mut sim);
+    converge(&mut sim);
     assert_eq!(sim.nodes[2].gossip.names()[&host], names(3000));
 }
 
@@ -176,7 +176,7 @@ fn older_member_is_named_and_its_records_hold_the_labels_that_rules_name() {
     assert!(!has_zone(&sim));
     sim.nodes[0].gossip.prefer_labels(["zone".to_owned()].into(), now);
     assert!(has_zone(&sim));
-    settle(&mut sim);
+    converge(&mut sim);
     assert_eq!(sim.nodes[1].gossip.identities().of_member(host, ip(0)), Some(&long.into()));
 }
 
@@ -200,7 +200,7 @@ fn instance_with_many_tags_arrives_whole() {
     large.check().unwrap();
     let (now, host) = (sim.now, sim.id(0));
     assert_eq!(sim.nodes[0].gossip.publish_services(&[(id, large.clone())].into(), now), 0);
-    settle(&mut sim);
+    converge(&mut sim);
     assert_eq!(sim.nodes[1].gossip.services()[&host].instances, [large]);
 }
 
@@ -232,7 +232,7 @@ fn largest_policy_on_trial_reaches_all_and_older_releases_get_a_revision_that_th
     let now = sim.now;
     let hash = sim.nodes[0].gossip.publish_policy(2, &text, now).unwrap();
     // Both texts have nearly all pieces in common.
-    assert!(settle(&mut sim) < SECOND * 12);
+    assert!(converge(&mut sim) < SECOND * 12);
     assert!(sim.nodes.iter().all(|node| node.gossip.policy().is_some_and(|it| it.hash == hash && it.text == text)));
     let records: Vec<_> = sim.nodes[1].gossip.records().filter(|it| it.key.kind == RecordKind::POLICY).collect();
     let [notice] = records[..] else { panic!("{} records", records.len()) };
@@ -241,7 +241,7 @@ fn largest_policy_on_trial_reaches_all_and_older_releases_get_a_revision_that_th
 
     let now = sim.now;
     sim.nodes[0].gossip.publish_policy(3, "small", now).unwrap();
-    settle(&mut sim);
+    converge(&mut sim);
     assert!(sim.nodes.iter().all(|node| node.gossip.policy().is_some_and(|it| it.text == "small")));
     assert_eq!(sim.nodes[0].gossip.shortfalls(), Shortfalls::default());
 }

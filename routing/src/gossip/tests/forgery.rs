@@ -37,7 +37,7 @@ fn target() -> (Gossip, std::time::Instant) {
 /// Hands records over as a member that relays them would.
 fn relay(gossip: &mut Gossip, record: Record, now: std::time::Instant) {
     gossip.accept_record(record, now);
-    gossip.settle_routes();
+    gossip.rebuild_tables();
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn table_of_members_has_a_cap() {
         };
         gossip.accept_record(certificate_record(&key, &certify(&ca(1), certificate)), now);
     }
-    gossip.settle_routes();
+    gossip.rebuild_tables();
     assert_eq!(gossip.members().len(), 1024);
 }
 

@@ -12,7 +12,7 @@ use crate::ownership::Owner;
 
 const LAN: &str = "192.168.7.0/24";
 
-fn settled(count: usize, seed: u64) -> Sim {
+fn running_cluster(count: usize, seed: u64) -> Sim {
     let mut sim = cluster(count, seed);
     sim.run_until(SECOND * 10, all_know_all);
     sim
@@ -53,7 +53,7 @@ fn seen(sim: &Sim) -> (Serial, Standing) {
 
 #[test]
 fn ended_grant_stays_ended_whatever_its_holder_publishes() {
-    let mut sim = settled(4, 301);
+    let mut sim = running_cluster(4, 301);
     let (mut issuer, holder) = (issuer(&sim), Some(Owner::Member(sim.id(1))));
     let all_say = |sim: &Sim, wanted| [0, 2, 3].iter().all(|at| owner(sim, *at, "192.168.7.9") == wanted);
     announce(&mut sim, 1, &[LAN]);
@@ -101,7 +101,7 @@ fn grant_is_refused_where_it_would_take_something_from_others() {
 
 #[test]
 fn only_members_that_may_write_policy_reach_the_issuer_with_a_grant() {
-    let mut sim = settled(3, 302);
+    let mut sim = running_cluster(3, 302);
     let request = Regrant { member: sim.id(1), serial: said(1).serial, prefix: prefix(LAN), action: GrantAction::Give };
     assert!(!sim.nodes[1].gossip.request_regrant(request, 0), "an issuer without a record cannot grant");
     let (version, body) = issuer(&sim).said();
@@ -120,7 +120,7 @@ fn only_members_that_may_write_policy_reach_the_issuer_with_a_grant() {
 
 #[test]
 fn members_inside_an_announced_network_are_still_found() {
-    let mut sim = settled(3, 303);
+    let mut sim = running_cluster(3, 303);
     let (mut issuer, underlay) = (issuer(&sim), overlay_wire::Prefix::truncating(address(0).ip(), 24).expect("fits"));
     announce(&mut sim, 1, &[&underlay.to_string()]);
     regrant(&mut sim, &mut issuer, &underlay.to_string(), GrantAction::Give);
@@ -132,7 +132,7 @@ fn members_inside_an_announced_network_are_still_found() {
 
 #[test]
 fn certificate_from_a_clock_that_is_ahead_waits_until_it_begins() {
-    let mut sim = settled(3, 304);
+    let mut sim = running_cluster(3, 304);
     renew(&mut sim, 100, NOW + 5 * DAY);
     assert_eq!(seen(&sim), (said(1).serial, Standing::Full));
     set_time(&mut sim, NOW + 5 * DAY);
@@ -141,7 +141,7 @@ fn certificate_from_a_clock_that_is_ahead_waits_until_it_begins() {
 
 #[test]
 fn certificate_that_has_not_begun_gives_way_to_one_that_ends_earlier() {
-    let mut sim = settled(3, 305);
+    let mut sim = running_cluster(3, 305);
     let early = Certificate { serial: Serial(100), not_before: NOW + 5 * DAY, not_after: NOW + 35 * DAY, ..said(1) };
     sim.nodes[1].gossip.set_certificate(certify(&ca(1), early), sim.now).expect("its own");
     sim.run_for(SECOND * 3);
@@ -153,7 +153,7 @@ fn certificate_that_has_not_begun_gives_way_to_one_that_ends_earlier() {
 
 #[test]
 fn member_that_asks_for_certificates_all_the_time_gets_few() {
-    let mut sim = settled(3, 306);
+    let mut sim = running_cluster(3, 306);
     let requests = |sim: &Sim| count(sim, |event| matches!(event, GossipEvent::CertificateRequested { .. }));
     for _ in 0..100 {
         sim.nodes[1].gossip.renew_certificate(sim.now);
@@ -168,7 +168,7 @@ fn member_that_asks_for_certificates_all_the_time_gets_few() {
 #[test]
 fn issuer_restored_to_before_any_member_hears_them_before_it_acts() {
     let snapshot = cluster(1, 307).nodes[0].gossip.records_to_save();
-    let mut sim = settled(3, 307);
+    let mut sim = running_cluster(3, 307);
     let body = issuer(&sim).said().1;
     sim.nodes[0].gossip.publish_issuer(7, &body, sim.now);
     sim.run_for(SECOND * 3);
@@ -183,7 +183,7 @@ fn issuer_restored_to_before_any_member_hears_them_before_it_acts() {
 
 #[test]
 fn member_that_has_not_adopted_its_reissued_certificate_still_needs_the_old_key() {
-    let mut sim = settled(2, 308);
+    let mut sim = running_cluster(2, 308);
     let mut issuer = issuer(&sim);
     let pending = issuer.begin_rotation(&ca(2), &[]).expect("none under way");
     sim.nodes[0].gossip.publish_authority(issuer.commit(pending).expect("fresh"), sim.now);
@@ -198,7 +198,7 @@ fn member_that_has_not_adopted_its_reissued_certificate_still_needs_the_old_key(
 
 #[test]
 fn reissued_certificate_counts_once_it_begins_and_only_from_an_issuer() {
-    let mut sim = settled(3, 309);
+    let mut sim = running_cluster(3, 309);
     let dated = |serial, not_before| certify(&ca(1), Certificate { serial: Serial(serial), not_before, ..said(1) });
     sim.nodes[2].gossip.publish_reissued(&dated(100, NOW), sim.now);
     sim.nodes[0].gossip.publish_reissued(&dated(101, NOW + 600), sim.now);

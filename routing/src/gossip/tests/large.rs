@@ -40,7 +40,7 @@ fn index_of_timers_agrees_with_every_member() {
         }
         for node in &mut sim.nodes {
             let asked = node.gossip.transport.peers.next_timer();
-            node.gossip.transport.peers.settle_timers();
+            node.gossip.transport.peers.reindex_timers();
             let slow = node.gossip.transport.peers.values().filter_map(Peer::due).min();
             assert_eq!(node.gossip.transport.peers.next_timer(), slow);
             assert!(asked <= slow || slow.is_none(), "never later than what is due");

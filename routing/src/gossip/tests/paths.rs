@@ -178,7 +178,7 @@ fn listed_member_without_an_address_is_soon_at_the_first_one_that_it_publishes()
 }
 
 /// Where each of two hosts is reached after ten minutes in which neither moved the other.
-fn settled(sim: &mut Sim) -> [Option<SocketAddr>; 2] {
+fn stable_endpoints(sim: &mut Sim) -> [Option<SocketAddr>; 2] {
     sim.run_until(SECOND * 10, |sim| sim.all_up() && sim.converged());
     sim.run_for(SECOND * 120);
     sim.nodes.iter_mut().for_each(|node| node.events.clear());
@@ -194,7 +194,7 @@ fn hosts_that_prefer_different_families_do_not_move_each_other_for_ever() {
         published[odd].reverse();
         let mut sim = introduced(seed, published, |_| Vec::new());
         let higher = usize::from(sim.id(0) < sim.id(1));
-        assert_eq!(settled(&mut sim)[higher], Some(published[higher][0]), "seed {seed}: the lower id decides");
+        assert_eq!(stable_endpoints(&mut sim)[higher], Some(published[higher][0]), "seed {seed}: the lower id decides");
     }
 }
 
@@ -208,7 +208,7 @@ fn hosts_listed_at_addresses_of_different_families_do_not_move_each_other_for_ev
     for (seed, listed) in (0..).zip(listed) {
         let mut sim = introduced(seed, [0, 1].map(|index| [address(index), v6(index)]), listed);
         let higher = usize::from(sim.id(0) < sim.id(1));
-        assert_eq!(settled(&mut sim)[higher], Some(listed(higher)[0].endpoints[0]), "the lower id decides");
+        assert_eq!(stable_endpoints(&mut sim)[higher], Some(listed(higher)[0].endpoints[0]), "the lower id decides");
     }
 }
 
@@ -232,7 +232,7 @@ fn host_with_the_higher_id_returns_where_the_other_has_no_reason_to() {
         assert_eq!(places(&sim), (Some(second), Some(address(higher))), "seed {seed}");
         sim.dead.clear();
         sim.run_until(SECOND * 60, |sim| endpoint(sim, higher, lower) == Some(first));
-        settled(&mut sim);
+        stable_endpoints(&mut sim);
         assert_eq!(places(&sim), (Some(first), Some(address(higher))), "seed {seed}");
     }
 }
@@ -570,7 +570,7 @@ fn published_outside(seen_by: impl Fn(usize) -> SocketAddr) -> Vec<Vec<SocketAdd
         let (now, member) = (began + SECOND / 4 * turn, turn as usize % members.len());
         gossip.note_observed(members[member], Some(seen_by(member)), now);
         if turn % 4 == 3 {
-            gossip.settle_reflexive(now);
+            gossip.refresh_reflexive(now);
             published.push(gossip.outside_endpoints().to_vec());
         }
     }
@@ -597,10 +597,10 @@ fn address_stays_published_while_one_of_those_that_see_it_is_being_verified() {
     for (member, seen) in members.into_iter().zip([outside, outside, other]) {
         gossip.note_observed(member, Some(seen), now);
     }
-    gossip.settle_reflexive(now);
+    gossip.refresh_reflexive(now);
     assert_eq!(gossip.outside_endpoints(), [outside]);
     gossip.transport.peers.get_mut(&members[0]).expect("a member").state = MemberState::Suspect;
-    gossip.settle_reflexive(now + SECOND * 20);
+    gossip.refresh_reflexive(now + SECOND * 20);
     assert_eq!(gossip.outside_endpoints(), [outside]);
 }
 

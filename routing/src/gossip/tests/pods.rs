@@ -299,7 +299,7 @@ fn owner_that_had_removed_the_subscriber_is_asked_again() {
     owner.transport.remove_member(key(ASKER).host_id());
     owner.store.remove_owner(key(ASKER).host_id());
     owner.tables.invalidate();
-    owner.settle_routes();
+    owner.rebuild_tables();
     publish(&mut sim, &[(5, pod("reused"))]);
     expect(&mut sim, SECOND * 10, &[(5, pod("reused"))]);
 }

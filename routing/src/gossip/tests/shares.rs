@@ -12,7 +12,7 @@ use crate::ownership::Owner;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn settled(count: usize, seed: u64) -> Sim {
+fn running_cluster(count: usize, seed: u64) -> Sim {
     let mut sim = Sim::new(count, seed);
     sim.run_until(SECOND * 2, |sim| sim.all_up() && sim.converged());
     sim.run_for(SECOND * 3);
@@ -43,7 +43,7 @@ fn ask(sim: &mut Sim, from: usize, message: &Message) -> Vec<Transmit> {
 
 #[test]
 fn copies_of_one_datagram_do_not_silence_a_member() {
-    let mut sim = settled(2, 91);
+    let mut sim = running_cluster(2, 91);
     let victim = sim.nodes[0].address;
     let (_, _, copy) =
         sim.sent.iter().rfind(|(_, to, bytes)| *to == victim && bytes.len() > 500).cloned().expect("a digest");
@@ -67,7 +67,7 @@ fn copies_of_one_datagram_do_not_silence_a_member() {
 
 #[test]
 fn routes_count_from_the_one_record_in_which_hosts_write_them() {
-    let mut sim = settled(2, 92);
+    let mut sim = running_cluster(2, 92);
     let now = sim.now;
     for shard in 0..40u8 {
         let route = |at: u8| RouteAnnouncement { prefix: prefix(&format!("10.{shard}.{at}.0/24")), metric: 0 };
@@ -82,7 +82,7 @@ fn routes_count_from_the_one_record_in_which_hosts_write_them() {
 
 #[test]
 fn member_that_asks_for_probes_of_others_gets_few() {
-    let mut sim = settled(4, 93);
+    let mut sim = running_cluster(4, 93);
     let target = sim.id(2);
     let mut probes = |from: usize, nonce: u64| {
         let answers = ask(&mut sim, from, &Message::IndirectProbe { nonce, target });
@@ -95,7 +95,7 @@ fn member_that_asks_for_probes_of_others_gets_few() {
 
 #[test]
 fn addresses_that_a_member_left_are_forgotten() {
-    let mut sim = settled(3, 94);
+    let mut sim = running_cluster(3, 94);
     let (host, gossip) = (sim.id(1), &mut sim.nodes[0].gossip);
     let known = |gossip: &Gossip| gossip.transport.address_count();
     let before = known(gossip);
@@ -107,7 +107,7 @@ fn addresses_that_a_member_left_are_forgotten() {
 
 #[test]
 fn records_on_request_are_no_more_than_the_member_takes() {
-    let mut sim = settled(3, 95);
+    let mut sim = running_cluster(3, 95);
     let now = sim.now;
     let records: Vec<Record> = (0..50).map(|shard| signed(2, RecordKind(99), shard, vec![7; 900])).collect();
     let question = Message::Want(records.iter().map(|record| record.key).collect());
@@ -126,7 +126,7 @@ fn records_on_request_are_no_more_than_the_member_takes() {
 
 #[test]
 fn digests_of_one_member_leave_others_their_answers() {
-    let mut sim = settled(3, 96);
+    let mut sim = running_cluster(3, 96);
     let digest = Message::Digest(Box::new([1; 64]));
     let answered = (0..100).filter(|_| !ask(&mut sim, 1, &digest).is_empty()).count();
     assert!((1..=8).contains(&answered), "{answered} digests at once");
@@ -135,7 +135,7 @@ fn digests_of_one_member_leave_others_their_answers() {
 
 #[test]
 fn member_that_is_put_in_again_does_not_bring_back_what_was_recorded() {
-    let mut sim = settled(2, 97);
+    let mut sim = running_cluster(2, 97);
     let (from, to) = (sim.nodes[1].address, sim.nodes[0].address);
     let recorded: Vec<_> = sim.sent.iter().filter(|sent| (sent.0, sent.1) == (from, to)).cloned().collect();
     let now = sim.now;
@@ -156,7 +156,7 @@ fn member_that_is_put_in_again_does_not_bring_back_what_was_recorded() {
 
 #[test]
 fn revocation_is_heard_among_very_many_changes() {
-    let mut sim = settled(2, 98);
+    let mut sim = running_cluster(2, 98);
     let (host, gossip) = (sim.id(1), &mut sim.nodes[0].gossip);
     while gossip.poll_event().is_some() {}
     gossip.transport.outbox.emit(GossipEvent::MemberRevoked { host });
@@ -170,7 +170,7 @@ fn revocation_is_heard_among_very_many_changes() {
 
 #[test]
 fn records_of_one_that_publishes_all_the_time_hold_up_nobody_elses() {
-    let mut sim = settled(3, 99);
+    let mut sim = running_cluster(3, 99);
     let (now, gossip) = (sim.now, &mut sim.nodes[0].gossip);
     // Whichever of them has the lower id.
     for (kind, busy, quiet) in [(RecordKind(98), 1, 2), (RecordKind(99), 2, 1)] {

@@ -84,7 +84,7 @@ fn restored_issuer_gives_nothing_again_and_takes_no_token_of_before() {
     let snapshot = bench.issuer.state_bytes();
     let (mut spender, datagram) = joiner(&token, 1, "h1");
     let decision = bench.ask(&datagram, NOW);
-    let answer = bench.settle(decision);
+    let answer = bench.commit_join(decision);
     let held = admitted(&mut spender, &answer);
     members.take(&held);
     members.know(first, &bench.issuer);

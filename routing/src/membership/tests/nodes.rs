@@ -31,7 +31,7 @@ fn join(bench: &mut Bench, node: &Node, n: u8) -> Certificate {
     let token = invite(bench, node).expect("an invitation");
     let decision = bench.ask(&joiner(&token, n, "any").1, NOW);
     assert_eq!(refusal(&decision), None);
-    bench.settle(decision);
+    bench.commit_join(decision);
     bench.names.insert(node.name.clone(), key(n).host_id());
     held(bench, n).certificate
 }
