@@ -91,7 +91,8 @@ impl Documents {
     /// whether the store's shards have changed.
     pub(super) fn handle_record(
         &mut self,
-        (transport, store): (&mut Transport, &mut Store),
+        transport: &mut Transport,
+        store: &mut Store,
         key: RecordKey,
         known: &[Vec<u8>],
         now: Instant,
@@ -108,20 +109,21 @@ impl Documents {
         let has_room = key.owner == transport.host() || self.has_room_for(key);
         let fetch = Fetch { since, has_room, asked: BTreeSet::new(), source: None, unanswered: 0, retry_at: now };
         self.fetches.insert(key, fetch);
-        self.advance((transport, store), key, now)
+        self.advance(transport, store, key, now)
     }
 
     /// Handles a member's message. Returns the key of a document that is complete now.
     pub(super) fn handle_message(
         &mut self,
-        (transport, store): (&mut Transport, &mut Store),
+        transport: &mut Transport,
+        store: &mut Store,
         host: HostId,
         message: PieceMessage,
         now: Instant,
     ) -> Option<RecordKey> {
         match message {
             PieceMessage::Request(key, hashes) => {
-                self.answer(transport, host, (key, &hashes), now);
+                self.answer(transport, host, key, &hashes, now);
                 None
             }
             PieceMessage::Piece(key, bytes) => {
@@ -130,7 +132,7 @@ impl Documents {
                 fetch.asked.take(&hash)?;
                 fetch.unanswered = 0;
                 document.pieces.insert(hash, bytes);
-                (fetch.asked.is_empty() && self.advance((transport, store), key, now)).then_some(key)
+                (fetch.asked.is_empty() && self.advance(transport, store, key, now)).then_some(key)
             }
         }
     }
@@ -138,7 +140,8 @@ impl Documents {
     /// Asks another member for the pieces that have not arrived. Returns the documents that are complete now.
     pub(super) fn handle_timeout(
         &mut self,
-        (transport, store): (&mut Transport, &mut Store),
+        transport: &mut Transport,
+        store: &mut Store,
         now: Instant,
     ) -> Vec<RecordKey> {
         let mut due: Vec<RecordKey> =
@@ -149,7 +152,7 @@ impl Documents {
             fetch.has_room = has_room;
             // The owner and other members take turns.
             fetch.source = other_source(transport, store, key.owner).filter(|_| fetch.source == Some(key.owner));
-            self.advance((transport, store), *key, now)
+            self.advance(transport, store, *key, now)
         });
         due
     }
@@ -182,7 +185,7 @@ impl Documents {
     }
 
     /// Stores the document if it is complete, and asks for more pieces otherwise. Returns whether the store's shards have changed.
-    fn advance(&mut self, (transport, store): (&mut Transport, &mut Store), key: RecordKey, now: Instant) -> bool {
+    fn advance(&mut self, transport: &mut Transport, store: &mut Store, key: RecordKey, now: Instant) -> bool {
         let (Some(document), Some(fetch)) = (self.held.get_mut(&key), self.fetches.get_mut(&key)) else { return false };
         let Progress { needed, mut missing, bodies, has_index } = tree::walk(&document.head, &document.pieces);
         // Pieces of the previous version may be needed again, which only the index can tell.
@@ -211,13 +214,7 @@ impl Documents {
 
     /// Sends the requested pieces as far as the budgets allow. A member must have answered a probe at its address, because a forged
     /// source address could otherwise direct them at a third party.
-    fn answer(
-        &mut self,
-        transport: &mut Transport,
-        host: HostId,
-        (key, hashes): (RecordKey, &[PieceHash]),
-        now: Instant,
-    ) {
+    fn answer(&mut self, transport: &mut Transport, host: HostId, key: RecordKey, hashes: &[PieceHash], now: Instant) {
         let Some(document) = self.held.get(&key) else { return };
         for piece in hashes.iter().filter_map(|hash| document.pieces.get(hash)) {
             let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.is_proven()) else { return };

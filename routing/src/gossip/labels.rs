@@ -139,7 +139,8 @@ impl LabelTable {
         &mut self,
         peer: &Peer,
         entries: BTreeMap<IpAddr, Option<Labels>>,
-        (store, rib): (&Store, &Rib),
+        store: &Store,
+        rib: &Rib,
         outbox: &mut Outbox,
     ) {
         let mut count = self.received_from(peer.host).count();

@@ -350,7 +350,7 @@ impl Issuer {
             return Err(IssuerError::Request("the labels k8s-node, k8s-gateway and k8s-dns are for Kubernetes nodes"));
         }
         let mut next = self.next(unix_now);
-        let token = self.add_token(&mut next, request, (issuer, endpoints), random, unix_now)?;
+        let token = self.add_token(&mut next, request, issuer, endpoints, random, unix_now)?;
         Ok(Pending { next, value: token })
     }
 
@@ -359,7 +359,8 @@ impl Issuer {
         &self,
         next: &mut State,
         mut request: TokenRequest,
-        (issuer, endpoints): (&IdentityPublic, &[SocketAddr]),
+        issuer: &IdentityPublic,
+        endpoints: &[SocketAddr],
         random: &[u8; 24],
         unix_now: u64,
     ) -> Result<Token, IssuerError> {

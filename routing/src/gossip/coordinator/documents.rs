@@ -84,19 +84,19 @@ impl Gossip {
     /// Starts fetching the document of a newly stored DOCUMENT record.
     pub(super) fn note_document(&mut self, key: RecordKey, now: Instant) {
         let known = if key.shard == RecordKind::POLICY.0 { self.policy.pieces() } else { Vec::new() };
-        if self.documents.handle_record((&mut self.transport, &mut self.store), key, &known, now) {
+        if self.documents.handle_record(&mut self.transport, &mut self.store, key, &known, now) {
             self.document_changed(key);
         }
     }
 
     pub(super) fn handle_piece_message(&mut self, host: HostId, message: PieceMessage, now: Instant) {
-        if let Some(key) = self.documents.handle_message((&mut self.transport, &mut self.store), host, message, now) {
+        if let Some(key) = self.documents.handle_message(&mut self.transport, &mut self.store, host, message, now) {
             self.document_changed(key);
         }
     }
 
     pub(super) fn retry_documents(&mut self, now: Instant) {
-        for key in self.documents.handle_timeout((&mut self.transport, &mut self.store), now) {
+        for key in self.documents.handle_timeout(&mut self.transport, &mut self.store, now) {
             self.document_changed(key);
         }
     }
@@ -112,7 +112,7 @@ impl Gossip {
         let pieces = bodies.get(first..end).unwrap_or_default().to_vec();
         let key = document_key(self.local.host, kind);
         let record = self.publish_unless_unused(key, documents::head_of(first, &pieces), now)?;
-        if self.documents.handle_record((&mut self.transport, &mut self.store), key, &pieces, now) {
+        if self.documents.handle_record(&mut self.transport, &mut self.store, key, &pieces, now) {
             self.document_changed(key);
         }
         Some(record)

@@ -176,7 +176,7 @@ impl Gossip {
         let rib = Arc::clone(self.tables.rib());
         let (sources, outbox) = sources::split(&mut self.transport, &self.store, &self.publisher, &self.trust);
         if let Some(peer) = sources.peers.get(&host) {
-            self.tables.labels.receive(peer, entries, (sources.store, &rib), outbox);
+            self.tables.labels.receive(peer, entries, sources.store, &rib, outbox);
         }
     }
 

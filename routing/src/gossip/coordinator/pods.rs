@@ -24,7 +24,7 @@ impl Gossip {
 
     /// Sends a node the record of a local pod, unless it already subscribes. Call it when a flow from that pod to the node begins.
     pub fn introduce_pod(&mut self, member: HostId, address: IpAddr, now: Instant) {
-        self.pods.introduce(&mut self.transport, &self.store, (member, address), now);
+        self.pods.introduce(&mut self.transport, &self.store, member, address, now);
     }
 
     /// The known occupants of other nodes' addresses. A pod keeps its allocation while it does not change.

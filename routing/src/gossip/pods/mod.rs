@@ -135,7 +135,8 @@ impl PodExchange {
         &mut self,
         transport: &mut Transport,
         store: &Store,
-        (member, address): (HostId, IpAddr),
+        member: HostId,
+        address: IpAddr,
         now: Instant,
     ) {
         let is_news = self.own.has(&address) && !self.subscriptions.is_subscribed(member, address);
@@ -250,7 +251,7 @@ impl PodExchange {
             }
         }
         if self.own.is_published() && self.subscriptions.enrol(&self.own, member, addresses) {
-            self.own.send(transport, member, (Occasion::Answer, self.subscriptions.version()), addresses, now);
+            self.own.send(transport, member, Occasion::Answer, self.subscriptions.version(), addresses, now);
         }
     }
 

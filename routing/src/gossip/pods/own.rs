@@ -76,7 +76,8 @@ impl OwnPods {
         &self,
         transport: &mut Transport,
         member: HostId,
-        (occasion, version): (Occasion, u64),
+        occasion: Occasion,
+        version: u64,
         addresses: &[IpAddr],
         now: Instant,
     ) {
@@ -123,6 +124,6 @@ impl Topic for OwnPods {
     }
 
     fn send_updates(&self, transport: &mut Transport, member: HostId, version: u64, list: &[IpAddr], now: Instant) {
-        self.send(transport, member, (Occasion::Update, version), list, now);
+        self.send(transport, member, Occasion::Update, version, list, now);
     }
 }

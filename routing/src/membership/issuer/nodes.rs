@@ -109,7 +109,7 @@ impl Issuer {
         let mut next = self.next(0);
         check(&next, node)?;
         prune(&mut next, Some(&node.name), unix_now);
-        let token = self.add_token(&mut next, node.request(Rights::NONE), (issuer, endpoints), random, unix_now)?;
+        let token = self.add_token(&mut next, node.request(Rights::NONE), issuer, endpoints, random, unix_now)?;
         Ok(Pending::new(next, token))
     }
 
