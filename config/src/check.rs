@@ -524,7 +524,7 @@ impl Checker {
     }
 }
 
-/// What the layers and the cross checks work on.
+/// The input of the layer merge and the cross checks.
 struct Parts {
     role: Role,
     node: Node,

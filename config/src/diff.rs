@@ -1,4 +1,4 @@
-//! What a reload would change, and whether it can be applied while running.
+//! The changes that a reload would make, and whether they can be applied while running.
 
 use std::collections::BTreeMap;
 

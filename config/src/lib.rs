@@ -1,9 +1,9 @@
 //! Configuration: TOML in, checked values out.
 //!
 //! Every key is declared once, in the table of [`schema`]. `reader` and `raw` parse a file by that table and keep the
-//! place of every value; `check` merges the layers and verifies values against each other; only [`Config`] leaves the
-//! crate. Every problem is reported in one run, each with file, line, key and what was expected. Secrets are never part
-//! of a configuration, only the paths of the files that hold them ([`secret`]).
+//! position of every value; `check` merges the layers and verifies values against each other; only [`Config`] leaves
+//! the crate. Every problem is reported in one run, each with file, line, key and what was expected. Secrets are never
+//! part of a configuration, only the paths of the files that hold them ([`secret`]).
 //!
 //! The crate reads and writes files when asked to ([`durable`]) and is pure otherwise.
 

@@ -25,6 +25,6 @@ pub struct MembershipLayer {
     pub trusted_underlay: Vec<Prefix>,
     /// The UDP port.
     pub listen_port: Option<u16>,
-    /// What happens to packets that no rule matches.
+    /// The action for packets that no rule matches.
     pub policy: Option<DefaultPolicy>,
 }

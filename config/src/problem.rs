@@ -1,11 +1,11 @@
-//! What is wrong with a configuration, and where.
+//! Errors in a configuration, with their positions.
 
 use std::fmt;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// What is expected of a file that the reader may not open.
+/// The `expected` text for a file that the reader may not open.
 const PERMITTED: &str = "a file that this user may read";
 
 /// The place of a value: a file and a line counted from 1.
@@ -30,9 +30,9 @@ pub struct Problem {
     pub place: Location,
     /// The key path, as in `overlay.mtu` or `member[h2].endpoint`; empty when the file itself is the problem.
     pub key: String,
-    /// What is wrong, as in ``got `99999` ``.
+    /// The fault, as in ``got `99999` ``.
     pub what: String,
-    /// What would be right.
+    /// A description of valid values.
     pub expected: String,
     /// Where the file sets what the command line set too, if that is the problem.
     pub in_file: Option<Location>,

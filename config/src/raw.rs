@@ -86,7 +86,7 @@ pub(crate) enum RawKind {
     },
 }
 
-/// What the command line set for a member.
+/// A member's settings from the command line.
 pub(crate) struct RawSet {
     pub(crate) name: Value<Name>,
     pub(crate) endpoint: Value<Endpoint>,
@@ -102,7 +102,6 @@ pub(crate) struct RawPolicy {
 
 const INLINE_SECRET: &str = "secrets are never written in the configuration";
 
-/// Reads a configuration file.
 pub(crate) fn read_file(source: &mut Source<'_>) -> RawFile {
     let table = source.parse();
     // Anything after a syntax error is guesswork, so treat the whole text as empty.

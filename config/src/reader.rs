@@ -134,7 +134,6 @@ impl<'t> Section<'t> {
         self.value(source, key, expected, text)
     }
 
-    /// Reads an integer inside `range`.
     pub(crate) fn integer<T: TryFrom<i64>>(
         &mut self,
         source: &mut Source<'_>,
@@ -153,7 +152,6 @@ impl<'t> Section<'t> {
         self.value(source, key, "true or false", |value| value.as_bool().ok_or_else(|| kind(value)))
     }
 
-    /// Reads an absolute path.
     pub(crate) fn path(&mut self, source: &mut Source<'_>, key: &'static str) -> Option<Located<PathBuf>> {
         self.value(source, key, "an absolute path, as in \"/etc/overlay/identity.key\"", |value| {
             let text = string(value)?;
@@ -399,7 +397,7 @@ impl FromStr for UnicastPrefix {
     }
 }
 
-/// A value without its places.
+/// A value without its source positions.
 fn plain(value: &DeValue<'_>) -> toml::Value {
     match value {
         DeValue::String(text) => toml::Value::String(text.to_string()),
@@ -429,7 +427,7 @@ pub(crate) fn integer(value: &DeValue<'_>) -> Result<i64, String> {
         .map_err(|_| format!("{} is out of range", clip(number.as_str())))
 }
 
-/// What kind of value was written instead.
+/// The type of a value, for error messages.
 pub(crate) fn kind(value: &DeValue<'_>) -> String {
     match value {
         DeValue::String(text) => format!("got {}", quote(text)),

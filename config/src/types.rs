@@ -19,7 +19,7 @@ use crate::origin::Origins;
 use crate::reader::unicast;
 pub use crate::schema::{Dns, Limits, Log, LogLevel, LogLevelError, Metrics, Node, Overlay, Paths, Plumbing, Services};
 
-/// What makes this host a member of a cluster.
+/// The source of this host's cluster membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// Nothing: neither the file nor a membership. Name, prefixes and pool are empty then.
@@ -33,7 +33,7 @@ pub enum Role {
 /// The whole checked configuration of one daemon.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// What makes this host a member.
+    /// The source of this host's cluster membership.
     pub role: Role,
     /// This host.
     pub node: Node,
@@ -140,7 +140,7 @@ pub struct Member {
     pub identity: PublicKey,
     /// Where the member is reached; `None`: it has to reach us first, or its name was not looked up yet.
     pub endpoint: Option<SocketAddr>,
-    /// What the member may announce.
+    /// The prefixes that the member may announce.
     pub allow: Vec<Grant>,
     /// The encapsulation asked for with this member; `None`: the overlay's.
     pub encapsulation: Option<Encapsulation>,

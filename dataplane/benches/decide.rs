@@ -47,7 +47,7 @@ fn established_flows_in_turn(bencher: Bencher, flows: usize) {
     });
 }
 
-/// The first packet of a flow, refused by the last of so many rules: a lookup in the table, then the whole filter.
+/// The first packet of a flow, refused by the last of `rules` rules: a lookup in the table, then the whole filter.
 #[divan::bench(args = [10, 100, 1000, 10_000])]
 fn new_flow_refused_by_the_last_rule(bencher: Bencher, rules: usize) {
     let mut node = Node::new(rules, 100);
@@ -68,7 +68,7 @@ fn new_flow_admitted(bencher: Bencher, rules: usize) {
         .bench_local_values(|packet| black_box(node.forward(&mut [packet])));
 }
 
-/// One packet of an established flow over so many routes.
+/// One packet of an established flow over `routes` routes.
 #[divan::bench(args = [10, 1000, 100_000])]
 fn established_by_routes(bencher: Bencher, routes: usize) {
     let mut node = Node::new(100, routes);

@@ -38,7 +38,7 @@ const SEGMENTS: usize = 45;
 /// Routes of the large table.
 const ROUTES: u32 = 100_000;
 
-/// What callgrind counts: it knows this function by its name.
+/// The function that callgrind counts, which it finds by name.
 #[inline(never)]
 fn counted(work: &mut dyn FnMut()) {
     for _ in 0..ROUNDS {
@@ -46,14 +46,14 @@ fn counted(work: &mut dyn FnMut()) {
     }
 }
 
-/// What all stages did.
+/// The results of all stages.
 #[derive(Default)]
 struct Stages {
     allocations: usize,
 }
 
 impl Stages {
-    /// Runs a stage whose `work` handles so many packets.
+    /// Runs a stage whose `work` handles `packets` packets.
     fn run(&mut self, name: &str, packets: usize, mut work: impl FnMut()) {
         // Tables and buffers take their size.
         work();
@@ -110,7 +110,7 @@ fn headers(stages: &mut Stages) {
     });
 }
 
-/// What happens to few packets of a flow, or to none.
+/// The stages that few packets of a flow reach, if any.
 fn exceptions(stages: &mut Stages) {
     // A SYN with the option for the largest segment, 1460: one more word of header.
     let mut syn = segment("10.42.1.5", 40_000, "10.42.2.5", 80, SYN, 1, 0, 4);

@@ -1,7 +1,7 @@
 //! Which packets a capture takes: a small expression over addresses, ports and protocols.
 //!
-//! `tcp/443 from 10.42.1.5 to any` as rules have it, and the words of tcpdump: `host`, `net`, `port`, `proto`, with `src` or
-//! `dst` in front, and `and`, `or`, `not`, parentheses. Parts that stand beside each other are joined by `and`.
+//! `tcp/443 from 10.42.1.5 to any` as rules have it, and the words of tcpdump: `host`, `net`, `port`, `proto`, with
+//! `src` or `dst` in front, and `and`, `or`, `not`, parentheses. Adjacent parts are joined by `and`.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -26,7 +26,7 @@ pub enum FilterError {
         position: usize,
         /// The word, cut to 64 characters.
         found: String,
-        /// What was expected instead.
+        /// The expected input.
         expected: &'static str,
     },
     /// The expression ends too early.
@@ -149,7 +149,7 @@ impl<'a> Parser<'a> {
         FilterError::Unexpected { position: self.at + 1, found, expected }
     }
 
-    /// The word before is wrong.
+    /// An error about the previous word.
     fn wrong(&mut self, expected: &'static str) -> FilterError {
         self.at -= 1;
         self.unexpected(expected)

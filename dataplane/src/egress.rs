@@ -10,14 +10,14 @@ use std::sync::Arc;
 use overlay_wire::PeerIndex;
 use overlay_wire::edge::Exit;
 
-/// Who announces an egress address.
+/// The announcer of an egress address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Gateway {
     /// This host.
     Here,
     /// A member.
     Peer(PeerIndex),
-    /// Nobody who is ready for the container.
+    /// No announcer is ready for the container.
     Missing,
 }
 
@@ -30,7 +30,7 @@ pub struct WayOut {
     pub exit: Arc<Exit>,
     /// The egress address of the container's family.
     pub address: IpAddr,
-    /// Who announces it.
+    /// Its announcer.
     pub gateway: Gateway,
 }
 
@@ -41,7 +41,7 @@ pub fn address_for(exit: &Exit, container: IpAddr) -> Option<IpAddr> {
     found.or_else(|| exit.check().is_err().then_some(container))
 }
 
-/// What egress rules mean to the packet path.
+/// The egress rules, compiled for the packet path.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EgressTable {
     /// The chosen containers, each with its ways in the order of the rules. Those of other hosts have only ways through this host.

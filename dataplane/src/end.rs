@@ -1,6 +1,6 @@
 //! The kinds of place that an end of a packet can be. Path lookup finds them, and the policy decides by them.
 
-/// What kind of place one end of a packet is; the default policy speaks of these.
+/// The kind of one end of a packet, as the default policy distinguishes them.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum End {
     /// This host itself.

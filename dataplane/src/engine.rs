@@ -66,7 +66,7 @@ enum Outcome {
     Answer(DropReason, Answer),
 }
 
-/// A packet to be decided, and what is known of it.
+/// A packet to be decided, with its context.
 #[derive(Clone, Copy, Debug)]
 pub struct Question<'a> {
     /// Where it comes from.
@@ -471,7 +471,7 @@ impl Engine {
         self.conntrack.kill(selector)
     }
 
-    /// What this engine did so far.
+    /// This engine's totals.
     #[must_use]
     pub fn counters(&self) -> &Counters {
         &self.counters
@@ -519,7 +519,6 @@ fn peers(origin: Origin, path: &Path) -> (Option<PeerIndex>, Option<PeerIndex>) 
     (from, to)
 }
 
-/// Checks the rate limits.
 fn limit<R: Recorder>(recorder: &mut R, input: &Input<'_>, path: &Path) -> Result<Duration, DropReason> {
     recorder.note(|notes| notes.reached = Stage::Rate);
     let Input { tables, origin, headers, segments, now, .. } = *input;

@@ -23,7 +23,7 @@ const MAX_PER_SOURCE: u32 = 512;
 /// How long a datagram is remembered after its first fragment was seen, in milliseconds.
 const LIFETIME_MS: u64 = 5000;
 
-/// What names a datagram (RFC 791 section 3.2; RFC 8200 section 4.5, where the protocol does not count).
+/// The key of a datagram (RFC 791 section 3.2; RFC 8200 section 4.5, where the protocol does not count).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Key {
     origin: u64,
@@ -33,7 +33,7 @@ struct Key {
     protocol: u8,
 }
 
-/// What is known of a datagram's first fragment.
+/// The state of a datagram's first fragment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     Undecided,
@@ -60,7 +60,7 @@ pub(crate) struct Freed {
     pub(crate) path: Path,
 }
 
-/// What to do with a later fragment.
+/// The verdict on a later fragment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Later {
     /// Its datagram passed; this is its way.
@@ -69,7 +69,7 @@ pub(crate) enum Later {
     Drop(DropReason),
 }
 
-/// Datagrams under way.
+/// The datagrams whose fragments are in transit.
 #[derive(Debug, Default)]
 pub(crate) struct Fragments {
     datagrams: BTreeMap<Key, Datagram>,
@@ -147,12 +147,10 @@ impl Datagram {
 }
 
 impl Fragments {
-    /// Whether nothing is remembered.
     pub(crate) fn is_empty(&self) -> bool {
         self.datagrams.is_empty()
     }
 
-    /// Bytes pending.
     #[cfg(test)]
     pub(crate) fn pending_bytes(&self) -> usize {
         self.pending_bytes

@@ -7,7 +7,6 @@ use std::net::IpAddr;
 
 use overlay_wire::PeerIndex;
 
-/// Slots of the cache.
 const SLOTS: usize = 64;
 /// Pairs noted between two calls of [`Introductions::take`].
 const MAX_FRESH: usize = 32;

@@ -1,4 +1,4 @@
-//! What happens to one packet or one super-packet: source checks, packet filter, connection tracking, fragments, MTU.
+//! Decides one packet or one super-packet: source checks, packet filter, connection tracking, fragments, MTU.
 //!
 //! The crate is pure: no sockets, clock or threads of its own. The daemon builds an immutable [`Tables`] snapshot, parses
 //! each inner packet once with `overlay_wire::packet`, and asks its [`Engine`] for a [`Verdict`]: [`Engine::outbound`] for a

@@ -61,11 +61,11 @@ pub struct FlowNote {
 pub struct SizeNote {
     /// The largest IP packet after segmentation.
     pub size: usize,
-    /// What the peer takes.
+    /// The peer's MTU.
     pub mtu: Mtu,
 }
 
-/// What the packet path found out about one packet. Every check before [`reached`](Self::reached) let it pass; the verdict
+/// The packet path's findings about one packet. Every check before [`reached`](Self::reached) let it pass; the verdict
 /// tells how that one ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Notes {
@@ -79,7 +79,7 @@ pub struct Notes {
     pub ends: Option<(End, End)>,
     /// The flow it belongs to; `None` for the first packet of a flow.
     pub flow: Option<FlowNote>,
-    /// What the filter says to its flow.
+    /// The filter's decision on its flow.
     pub decision: Option<Decision>,
     /// How its size compares; `None` where nothing is encapsulated.
     pub size: Option<SizeNote>,

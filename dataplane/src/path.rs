@@ -1,4 +1,4 @@
-//! Who owns the two ends of a packet, and so whether it may be here and where it goes.
+//! The owners of a packet's two ends, which decide whether it may be here and where it goes.
 //!
 //! From the TUN the source must be this host's, or nobody's on its way to a local address (forwarded by the host). From a
 //! peer the owner of the source must be exactly that peer and the destination must be here: nothing is ever passed on
@@ -96,7 +96,6 @@ pub(crate) fn end(tables: &Tables, owner: Option<Route>, address: IpAddr) -> End
     }
 }
 
-/// Slots of the path cache.
 const CACHE_SLOTS: usize = 64;
 
 /// Caches the paths of recent address pairs, so that each packet of a train costs one comparison instead of two table

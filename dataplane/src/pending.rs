@@ -14,11 +14,9 @@ pub const WAIT: Duration = Duration::from_secs(3);
 pub const DENIED: Duration = Duration::from_secs(3);
 /// The interval between two requests for the labels of one address.
 pub const ASK_EVERY: Duration = Duration::from_secs(1);
-/// Most addresses with pending packets.
 const MAX_ADDRESSES: usize = 256;
 /// Most pending packets per address.
 const MAX_PACKETS: usize = 16;
-/// Most pending bytes in total.
 const MAX_BYTES: usize = 4 << 20;
 
 #[derive(Debug)]
@@ -139,7 +137,7 @@ mod tests {
         queue.prune(later);
         assert!(queue.expire(later).is_empty());
         assert_eq!(queue.expire(start + WAIT), [2]);
-        // What comes now is denied at once, and after a while waits anew.
+        // Further packets are denied at once, and are queued again after a while.
         assert_eq!(queue.insert(ip(1), 3, 100, start + WAIT), Err(3));
         assert!(queue.expire(start + WAIT + DENIED).is_empty() && queue.is_empty());
         assert_eq!(queue.insert(ip(1), 4, 100, start + WAIT + DENIED), Ok(()));

@@ -39,7 +39,7 @@ const MAX_DELAY: Duration = Duration::from_millis(500);
 /// The upper bound at a fast rate.
 const MAX_DEFERRED: (u64, u64) = (4 << 20, 4096);
 
-/// What one direction is limited to.
+/// The limit of one direction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Rate {
     /// Bits of inner IP packets per second.
@@ -172,7 +172,7 @@ impl Limit {
         &self.name
     }
 
-    /// What the limited end may send, and what may be sent to it.
+    /// The rates from and to the limited end.
     #[must_use]
     pub fn rates(&self) -> (Rate, Rate) {
         (self.from.rate, self.to.rate)
@@ -341,7 +341,7 @@ mod tests {
         table.check((ip(src), ip(dst)), (None, None), load, true, now).map_err(|(reason, _)| reason)
     }
 
-    /// What passes of an endless supply in one direction, in bits per second after the burst.
+    /// The throughput of an endless supply in one direction, in bits per second after the burst.
     fn measured(rate: Rate, load: Load, gap: Duration, span: Duration) -> f64 {
         let zero = Instant::now();
         let table = table(rate, Rate::default(), zero);
@@ -395,7 +395,7 @@ mod tests {
         assert_eq!(later.len(), 50);
         let dropped = 40;
         assert_eq!(table.limits()[0].dropped(), (dropped, 0));
-        // Those that wait come first.
+        // Deferred packets come first.
         let then = waits(zero + ms(3));
         assert_eq!(then.len(), 3);
         assert!(then.iter().all(|wait| *wait > ms(47)), "{then:?}");

@@ -1,4 +1,4 @@
-//! Why packets are dropped, and the counters: one per reason, and what was accepted.
+//! Drop reasons, and the counters of dropped and accepted packets.
 //!
 //! To add a reason, add a row to the table below and regenerate `docs/reference/drop-reasons.md` with
 //! `UPDATE_GOLDEN=1 cargo test -p overlay-forwarder --lib counters`.
@@ -26,7 +26,7 @@ macro_rules! drop_reasons {
                 }
             }
 
-            /// What the reason means, as the manual says it.
+            /// The manual's description of the reason.
             #[must_use]
             pub fn description(self) -> &'static str {
                 match self {
@@ -134,7 +134,7 @@ impl Traffic {
     }
 }
 
-/// What one engine did, in totals since it was made.
+/// One engine's totals since it was created.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Counters {
     dropped: [u64; DropReason::COUNT],

@@ -1,4 +1,4 @@
-//! What the packet path answers to the sender of a dropped packet.
+//! Replies to the sender of a dropped packet.
 
 use overlay_wire::icmp;
 use overlay_wire::packet::Headers;
@@ -6,14 +6,14 @@ use overlay_wire::packet::Headers;
 use crate::tables::Tables;
 use crate::verdict::Reply;
 
-/// What to tell the sender.
+/// The kind of reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Answer {
     /// Policy forbids it: a TCP reset or an SCTP ABORT, else ICMP "administratively prohibited".
     Rejected,
     /// Nothing is behind the port: a TCP reset or an SCTP ABORT, else ICMP "port unreachable".
     NoPort,
-    /// Nobody owns the destination.
+    /// The destination has no owner.
     Unreachable,
     /// The packet exceeds this MTU.
     TooBig(u16),

@@ -1,4 +1,4 @@
-//! What the daemon and the kernel's fast path both know of a flow: whether it may pass, its counters and its TCP windows.
+//! The flow state that the daemon shares with the kernel's fast path: whether it may pass, its counters and its TCP windows.
 //!
 //! The memory is shared with the programs, so a flow is stopped by one store and read without a system call. While a flow has a
 //! slot, its windows are those in the slot: the programs and the workers both check against them and move them. The layout is
@@ -73,7 +73,7 @@ impl Slot {
         }
     }
 
-    /// What the kernel has carried in each direction.
+    /// The traffic that the kernel has carried in each direction.
     #[must_use]
     pub fn traffic(&self) -> [Traffic; 2] {
         self.0.each_ref().map(|side| Traffic { packets: side.packets.load(Relaxed), bytes: side.bytes.load(Relaxed) })

@@ -11,7 +11,7 @@ pub enum Outcome {
     Pass,
     /// The packet is dropped silently.
     Drop(DropReason),
-    /// The packet is dropped and the sender told.
+    /// The packet is dropped, and the sender gets an error.
     Reject(DropReason),
 }
 
@@ -33,8 +33,8 @@ pub struct Step {
     pub stage: Stage,
     /// How it ends.
     pub outcome: Outcome,
-    /// What was found, in words.
+    /// The finding, in words.
     pub detail: String,
-    /// What decided, where the check is the packet filter.
+    /// The source of the decision, if the check is the packet filter.
     pub decided_by: Option<DecidedBy>,
 }

@@ -18,14 +18,14 @@ pub enum Route {
     Peer(PeerIndex),
 }
 
-/// What the packet path knows of one peer.
+/// The packet path's view of one peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerInfo {
     /// The peer's name in output.
     pub name: String,
     /// The largest inner packet that reaches the peer in one piece.
     pub inner_mtu: Mtu,
-    /// What the MSS is clamped to fit: the inner MTU, or less where the peer's padding would exceed the path.
+    /// The MTU for the MSS clamp: the inner MTU, or less where the peer's padding would exceed the path.
     pub tcp_mtu: Mtu,
     /// Whether the peer's packets are authenticated, so that identity rules may match them.
     pub authenticated: bool,
@@ -51,7 +51,7 @@ pub struct LocalAddresses {
 /// Everything a packet is decided with, built whole by the daemon and swapped whole.
 #[derive(Clone, Debug, Default)]
 pub struct Tables {
-    /// Who claims each overlay address; [`Tables::owner`] says who has it.
+    /// The claim on each overlay address; [`Tables::owner`] gives the actual owner.
     pub owners: Fib<Route>,
     /// The networks that this host reaches without the overlay. Outside the pool no peer owns an address in them.
     pub protected: Fib<()>,

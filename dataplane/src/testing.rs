@@ -42,7 +42,7 @@ pub(crate) fn hosts(name: &str) -> Option<Vec<Prefix>> {
     }
 }
 
-/// Hosts by name, and what is known of labels.
+/// Hosts by name, and the known labels.
 pub(crate) struct FixedIdentities(pub(crate) Identities);
 
 impl policy::HostResolver for FixedIdentities {
@@ -77,7 +77,7 @@ pub(crate) fn identities(list: &[(&str, &str)]) -> Identities {
     Identities::new(hosts.collect(), uncertain.to_vec())
 }
 
-/// What is known of labels in the small world.
+/// The known labels of the test world.
 pub(crate) const LABELS: [(&str, &str); 5] = [
     ("10.42.1.5", "role=web"),
     ("10.42.1.6", "role=batch"),
@@ -257,7 +257,6 @@ pub(crate) fn segment(
     packet(src, dst, 6, &tcp)
 }
 
-/// A UDP datagram.
 pub(crate) fn udp(src: &str, sport: u16, dst: &str, dport: u16, payload_len: usize) -> Vec<u8> {
     packet(src, dst, 17, &udp_bytes(sport, dport, payload_len))
 }

@@ -142,7 +142,7 @@ fn path_words(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, out
     format!("{owners}: {way}")
 }
 
-/// What decided, in words.
+/// Describes the source of a decision.
 #[must_use]
 pub fn policy_words(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
     match by {
@@ -166,7 +166,7 @@ pub fn policy_words(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
     }
 }
 
-/// What Kubernetes' network policies say on this node.
+/// Describes the rulings of Kubernetes' network policies on this node.
 fn gate_words(tables: &Tables, tuple: &Tuple) -> Vec<String> {
     tables.policy.gates().map_or_else(Vec::new, |gates| gates.passage_words(tuple, &gates.judge(tuple, FlowAge::New)))
 }

@@ -1,4 +1,4 @@
-//! What the packet path answers: a verdict, and where due a packet for the sender.
+//! The packet path's result: a verdict, and sometimes a reply to the sender.
 
 use std::net::IpAddr;
 
@@ -15,7 +15,7 @@ pub enum Origin {
     Peer(PeerIndex),
 }
 
-/// What to do with a packet.
+/// The decision about a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
     /// Encapsulate to the peer.

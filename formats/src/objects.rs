@@ -23,9 +23,9 @@ use values::Lenient;
 #[derive(Debug, Clone, Deserialize)]
 #[serde(tag = "kind")]
 pub enum PolicyObject {
-    /// Of `networking.k8s.io/v1`.
+    /// From `networking.k8s.io/v1`.
     NetworkPolicy(NetworkPolicyObject),
-    /// Of `policy.networking.k8s.io`, in version `v1beta1` or `v1alpha2`.
+    /// From `policy.networking.k8s.io`, in version `v1beta1` or `v1alpha2`.
     ClusterNetworkPolicy(ClusterPolicyObject),
 }
 
@@ -45,7 +45,7 @@ impl PolicyObject {
 pub struct Reduced {
     /// `NAMESPACE/NAME` for a NetworkPolicy, and `NAME` for a ClusterNetworkPolicy.
     pub key: String,
-    /// What is enforced. Each rule has the place that it has in the object.
+    /// The policy to enforce. Each rule keeps its position in the object.
     pub policy: Policy,
     /// The parts that are not enforced as they were written.
     pub flaws: Vec<Flaw>,

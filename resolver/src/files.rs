@@ -3,19 +3,18 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
-/// The port of DNS servers.
 const PORT: u16 = 53;
 /// Further `nameserver` lines are ignored.
 const MAX_SERVERS: usize = 3;
 
-/// What `/etc/resolv.conf` says.
+/// The contents of `/etc/resolv.conf`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Settings {
     /// Never empty.
     pub(crate) servers: Vec<SocketAddr>,
     /// The domains that are appended to a name.
     pub(crate) search: Vec<String>,
-    /// A name with so many dots is first tried as it is.
+    /// A name with this many dots is first tried as it is.
     pub(crate) ndots: usize,
     /// How long one server may take for one question.
     pub(crate) timeout: Duration,

@@ -34,7 +34,7 @@ pub enum LookupError {
     Unanswered {
         /// The last server that was asked.
         server: IpAddr,
-        /// What went wrong with it.
+        /// The underlying error.
         cause: io::Error,
     },
 }

@@ -39,7 +39,7 @@ pub enum Transport {
     Tcp,
 }
 
-/// Who asks, and how.
+/// The client and transport of a query.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Asker {
     /// The address that the query comes from: names of containers are looked for in its networks first.
@@ -48,7 +48,7 @@ pub struct Asker {
     pub transport: Transport,
 }
 
-/// What becomes of a query.
+/// The outcome of a query.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Answered {
     /// These bytes go back.
@@ -209,7 +209,7 @@ impl Draft<'_> {
         self.write(|_| true, |authority| authority.push((apex, Class::IN, NEGATIVE_TTL, soa(zone))).is_ok())
     }
 
-    /// What is behind the name of a service. Addresses of instances are kept for a second only.
+    /// Answers for a service's name. Addresses of instances are kept for a second only.
     fn service(
         &self,
         zone: &Zone,

@@ -1,7 +1,7 @@
 //! Every service of the cluster with its instances, merged from what each host publishes.
 //!
-//! The catalogue depends only on what the hosts publish and on which hosts are present, not on the order in which they were heard.
-//! What a failed host said is kept and does not count until it is back.
+//! The catalogue depends only on what the hosts publish and on which hosts are present, not on the order in which they
+//! were heard. A failed host's report is kept and does not count until it is back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -27,7 +27,7 @@ pub enum Presence {
     Gone,
 }
 
-/// What one host publishes.
+/// The data that one host publishes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HostReport {
     /// The host's name.
@@ -68,7 +68,7 @@ pub struct Node {
 pub struct Member {
     /// The host's name.
     pub node: Arc<str>,
-    /// What the host publishes about it.
+    /// The instance as its host publishes it.
     pub instance: Instance,
     /// Whether its host is reachable.
     pub presence: Presence,
@@ -93,7 +93,7 @@ impl Member {
     }
 }
 
-/// Who defined a service.
+/// The author of a service's definition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Author {
     /// The host's name.
@@ -109,7 +109,7 @@ pub struct Service {
     pub name: Arc<str>,
     /// The newest definition, or one derived from its instances.
     pub definition: Definition,
-    /// Who defined it; `None` if it has only instances.
+    /// The author of its definition; `None` if it has only instances.
     pub author: Option<Author>,
     /// Hosts with a conflicting definition that lost, newest first.
     pub rivals: Vec<Author>,

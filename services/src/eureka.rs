@@ -1,4 +1,4 @@
-//! What clients of Eureka send and expect: instances by application, as XML or JSON, and registrations as JSON.
+//! Eureka's requests and responses: instances by application, as XML or JSON, and registrations as JSON.
 //!
 //! An application is a service in upper-case letters. An instance is up while it gets connections.
 //!

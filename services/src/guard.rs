@@ -96,7 +96,7 @@ mod tests {
         let mut guard = Guard::default();
         guard.handle_present(names(0..6), start);
         assert_eq!(guard.handle_present(names(0..0), at(1)), names(0..6));
-        // One stays away, and another goes by itself.
+        // One stays away, and another leaves alone.
         assert_eq!(guard.handle_present(names(0..5), at(20)), names(5..6));
         assert_eq!(guard.handle_present(names(0..4), at(30)), names(5..6));
         let mut doubted = names(0..4);

@@ -44,7 +44,7 @@ pub struct CheckState {
     damping: Duration,
     /// The deadline for the next report.
     expires: Option<Instant>,
-    /// Since when it is critical.
+    /// The time at which it became critical.
     critical_since: Option<Instant>,
 }
 

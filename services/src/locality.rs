@@ -83,7 +83,7 @@ mod tests {
     use overlay_wire::gossip::services::TimedDefinition;
     use overlay_wire::service::{Definition, Locality};
 
-    /// A host in a zone of region `r` with so many healthy and sick instances.
+    /// A host in a zone of region `r` with the given numbers of healthy and sick instances.
     fn host(name: &str, zone: &str, healthy: u8, sick: u8) -> HostReport {
         let health = |n: u8| if n < healthy { Health::Passing } else { Health::Critical };
         let address = |n: u8| format!("10.42.{}.{}", name.as_bytes()[0], n + 4);

@@ -17,7 +17,7 @@ pub struct Group {
 /// Which instances are asked for.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Wanted {
-    /// Of one of these services; none: of all.
+    /// The services to include; empty means all.
     pub services: Vec<String>,
     /// With all of these tags.
     pub tags: Vec<String>,

@@ -1,4 +1,4 @@
-//! Who registers an instance, and which address they mean.
+//! The sender of a registration, and the address that it means.
 //!
 //! Clients of Consul and Eureka describe themselves by whatever they find: a host name, a loopback address, or nothing. Others
 //! cannot use these, so they stand for the registrant's own address on the overlay. Any other address is returned as it is;
@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 /// The longest host name (RFC 1035 section 2.3.4).
 const MAX_NAME_BYTES: usize = 253;
 
-/// What the host knows of itself and of names.
+/// The host's own identity, and its name lookups.
 pub trait Machine {
     /// Its own addresses on the overlay.
     fn overlay(&self) -> &[IpAddr];
@@ -21,7 +21,7 @@ pub trait Machine {
     fn resolve(&self, name: &str) -> Option<Vec<IpAddr>>;
 }
 
-/// Who sends a registration.
+/// The sender of a registration.
 #[derive(Clone, Copy)]
 pub enum Registrant<'a> {
     /// A program of the host.

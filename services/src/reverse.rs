@@ -5,8 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use overlay_wire::Prefix;
 
-/// What the labels before `in-addr.arpa` or `ip6.arpa` stand for: an address, or a prefix of one. `labels` come with the
-/// leftmost first, without the two last.
+/// Parses the labels before `in-addr.arpa` or `ip6.arpa`, leftmost first, into an address or a prefix.
 pub(crate) fn parse(labels: &[&[u8]], ipv4: bool) -> Option<Prefix> {
     let (most, bits_each, radix) = if ipv4 { (4, 8, 10) } else { (32, 4, 16) };
     if labels.len() > most {

@@ -32,7 +32,7 @@ pub struct Target {
     pub(crate) address: IpAddr,
 }
 
-/// What is behind the name of a service.
+/// The DNS data of a service's name.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Record {
     pub(crate) addresses: Addresses,
@@ -41,7 +41,7 @@ pub struct Record {
     pub(crate) is_moving: bool,
 }
 
-/// What a name is.
+/// The result of looking up a name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Lookup {
     Service(Record),
@@ -60,7 +60,7 @@ pub(crate) struct ServiceNames {
     pub(crate) catalogue: Arc<Catalogue>,
     /// This host, from which distance is measured.
     pub(crate) own: Arc<str>,
-    /// What Consul's clients may write behind `service`; `None`: there are no names below `consul`.
+    /// The datacenter that Consul's clients may write after `service`; `None`: there are no names below `consul`.
     pub(crate) datacenter: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! What is known by name: hosts, containers, and the names of addresses.
+//! The DNS zone: names of hosts and containers, and reverse names of addresses.
 //!
 //! | name | what |
 //! | --- | --- |
@@ -61,7 +61,7 @@ pub struct Zone {
     services: ServiceNames,
 }
 
-/// What a name is.
+/// The result of looking up a name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Found<'a> {
     /// Addresses.
@@ -131,7 +131,7 @@ impl Zone {
         Self::add(&mut self.containers, &mut self.names, "ctr", name, addresses);
     }
 
-    /// Adds a block of a network; what is in none belongs to the default one.
+    /// Adds a block of a network. Addresses outside all blocks belong to the default network.
     pub fn add_block(&mut self, network: &Arc<str>, block: Prefix) {
         self.networks.add_block(network, block);
     }

@@ -1,4 +1,4 @@
-//! What the packet path pays per packet for parsing and checksums, and the assertion that it never allocates.
+//! The packet path's cost per packet of parsing and checksums, and the assertion that it never allocates.
 //!
 //! Run with `cargo bench -p overlay-wire`. The assertion runs first, also under `cargo bench -- --test`.
 

@@ -43,7 +43,7 @@ pub enum DecodeError {
     /// The format version is not known.
     #[error("format version {version} of {what} is not known")]
     Version {
-        /// What carries the version.
+        /// The structure that carries the version.
         what: &'static str,
         /// The version found.
         version: u8,

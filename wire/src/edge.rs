@@ -66,7 +66,7 @@ pub struct Egress {
     pub exit: Exit,
 }
 
-/// What an edge address is for.
+/// The purpose of an edge address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Purpose {
@@ -85,7 +85,7 @@ impl fmt::Display for Purpose {
     }
 }
 
-/// What a command has said about edge addresses. It holds for the whole cluster.
+/// A cluster-wide definition of edge addresses, made by a command.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EdgeDefinition {
@@ -96,7 +96,7 @@ pub enum EdgeDefinition {
 }
 
 impl EdgeDefinition {
-    /// What its addresses are for.
+    /// The purpose of its addresses.
     #[must_use]
     pub fn purpose(&self) -> Purpose {
         match self {

@@ -14,7 +14,7 @@ pub const DATA_HEADER_LEN: usize = 16;
 /// Length of the authentication tag that ends a WireGuard data message, in bytes.
 pub const DATA_TAG_LEN: usize = 16;
 
-/// What a UDP datagram holds, judged by its first bytes and length alone.
+/// The kind of a UDP datagram, judged by its first bytes and length alone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Datagram {
     /// WireGuard handshake initiation.

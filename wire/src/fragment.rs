@@ -4,13 +4,12 @@ use crate::checksum;
 use crate::encapsulation::Mtu;
 use crate::packet::{Headers, IPV4_HEADER_LEN, Ipv4Options};
 
-/// Longest IPv4 header, in bytes.
 const MAX_HEADER_LEN: usize = 60;
 
 /// Why a packet was not split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SplitError {
-    /// The packet is IPv6, or carries DF: its sender must be told instead.
+    /// The packet is IPv6, or carries DF: its sender must get an error instead.
     #[error("packet must not be fragmented")]
     Forbidden,
     /// The buffer holds less than one fragment.

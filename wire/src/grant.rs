@@ -1,4 +1,4 @@
-//! What a member may announce, as written in its `allow` list.
+//! The prefixes that a member may announce, as written in its `allow` list.
 
 use std::fmt;
 use std::str::FromStr;

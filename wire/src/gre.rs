@@ -43,7 +43,7 @@ pub enum GreError {
     Cut {
         /// Bytes the header needs.
         needed: usize,
-        /// Bytes there are.
+        /// Bytes available.
         available: usize,
     },
     /// A version other than 0.
@@ -190,7 +190,7 @@ fn is_coalesced(payload: &[u8]) -> bool {
     Headers::parse(payload).is_ok_and(|headers| joined_by_kernel(payload, &headers))
 }
 
-/// The receiving side of GRE sequence numbers: refuses what is older than, or equal to, the newest accepted (RFC 2890,
+/// The receiving side of GRE sequence numbers: refuses numbers older than, or equal to, the newest accepted (RFC 2890,
 /// section 2.2).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReceiveSequence {

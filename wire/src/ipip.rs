@@ -36,7 +36,7 @@ pub enum IpipError {
     Cut {
         /// Bytes the header needs.
         needed: usize,
-        /// Bytes there are.
+        /// Bytes available.
         available: usize,
     },
     /// The version nibble is not the expected one.
@@ -52,7 +52,7 @@ pub enum IpipError {
     Length {
         /// The length that the field claims.
         claimed: usize,
-        /// Bytes there are.
+        /// Bytes available.
         available: usize,
     },
     /// The outer packet is a fragment. The kernel should have reassembled it before we saw it.

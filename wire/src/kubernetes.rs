@@ -1,4 +1,4 @@
-//! What overlayd knows of a Kubernetes cluster: the tables that `overlay-kubernetes` makes from the API's objects, and the
+//! overlayd's view of a Kubernetes cluster: the tables that `overlay-kubernetes` makes from the API's objects, and the
 //! certificate labels that mark nodes and gateways.
 //!
 //! Objects are keyed `NAMESPACE/NAME`. The types are JSON on the control socket and in the state directory, so fields are
@@ -24,7 +24,7 @@ pub const GATEWAY_LABEL: &str = "k8s-gateway";
 /// The certificate label of a gateway that holds the address of the cluster's DNS Service, if there is one.
 pub const DNS_LABEL: &str = "k8s-dns";
 
-/// What holds for the whole cluster.
+/// Cluster-wide settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
     /// The ranges that ClusterIPs come from.
@@ -154,7 +154,7 @@ pub enum EndpointState {
     NotReady,
 }
 
-/// What a topology hint says about an endpoint, seen from the node that has the table.
+/// An endpoint's topology hint, seen from the node that has the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Hint {
@@ -196,7 +196,7 @@ pub struct Endpoint {
     /// The name of its pod, in the Service's namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<String>,
-    /// Whose traffic it is meant for.
+    /// Its topology hints.
     #[serde(default, skip_serializing_if = "Hints::is_empty")]
     pub hints: Hints,
 }

@@ -41,12 +41,12 @@ impl fmt::Display for Mac {
     }
 }
 
-/// What a host of the cluster is doing about an address.
+/// A member's role for an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// It checks that somebody announces it.
+    /// It checks that another host announces it.
     Watching = 1,
-    /// It will announce it unless somebody objects.
+    /// It will announce it unless another host objects.
     Claiming = 2,
     /// It announces it.
     Announcing = 3,
@@ -54,10 +54,10 @@ pub enum Role {
     Releasing = 4,
 }
 
-/// What a host of the cluster says about itself.
+/// A member's description of itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tag {
-    /// What it is doing.
+    /// Its role.
     pub role: Role,
     /// How many other members it reaches, up to 255.
     pub reach: u8,
@@ -67,7 +67,7 @@ pub struct Tag {
     pub host: [u8; 8],
 }
 
-/// What a frame says about its address.
+/// A frame's statement about its address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// Asks who has it. A probe has no source.
@@ -87,7 +87,7 @@ pub enum Kind {
 /// One frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Frame {
-    /// What it says.
+    /// The kind of frame.
     pub kind: Kind,
     /// The address that it is about.
     pub address: IpAddr,

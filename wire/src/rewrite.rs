@@ -8,7 +8,7 @@ use crate::crc32c;
 use crate::icmp::{Quote, QuotedTransport};
 use crate::packet::{Headers, Transport, protocol};
 
-/// What the transport checksum field of a packet holds.
+/// The content of a packet's transport checksum field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sums {
     /// The finished checksum.

@@ -13,11 +13,11 @@ use crate::reader::quote;
 pub enum LogLevel {
     /// Someone must act.
     Error,
-    /// Something is not as it should be.
+    /// Unexpected conditions.
     Warn,
     /// One line per change of state.
     Info,
-    /// What leads to a change of state.
+    /// The steps that lead to a change of state.
     Debug,
     /// Single packets.
     Trace,
@@ -61,7 +61,7 @@ impl fmt::Display for LogLevel {
     }
 }
 
-/// What containers may do through their own host's HTTP interface.
+/// The rights of containers on their own host's HTTP interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ContainerAccess {
     /// Requests are not answered.

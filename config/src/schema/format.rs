@@ -36,7 +36,6 @@ impl<T> From<Located<T>> for Written<T> {
     }
 }
 
-/// `true` or `false`.
 pub(super) struct Boolean;
 
 impl Format<bool> for Boolean {
@@ -49,7 +48,6 @@ impl Format<bool> for Boolean {
     }
 }
 
-/// An integer within a range.
 pub(super) struct Integer(pub(super) RangeInclusive<i64>);
 
 impl<T: TryFrom<i64> + Display> Format<T> for Integer {
@@ -130,7 +128,6 @@ impl<T: FromStr<Err: Display> + Display> Format<T> for Parsed {
     }
 }
 
-/// An absolute path.
 pub(super) struct AbsolutePath;
 
 impl Format<PathBuf> for AbsolutePath {

@@ -78,7 +78,7 @@ section! {
             manual: "Networks behind this host; at most 46, including those from `overlayctl route add`. Each needs a \
                 [grant](../guide/operations.md#a-network-behind-a-host), or an `allow` entry on the other members.",
         }
-        /// Underlay addresses told to the others; empty: found from the routes to them.
+        /// Underlay addresses advertised to other members. If empty, they are taken from the routes to them.
         endpoints: Vec<SocketAddr> {
             format: List(expect::ENDPOINT, |endpoint: OwnEndpoint| endpoint.0),
             default: Vec::new(), // found from the routes to the members
@@ -440,7 +440,7 @@ section! {
             manual: "Service addresses: at most one prefix per family, the same on all hosts, or `[]` for none. It \
                 must not overlap the pool or Kubernetes' Service range, often 10.96.0.0/12.",
         }
-        /// The datacenter that Consul's clients are told.
+        /// The datacenter reported to Consul's clients.
         datacenter: String {
             format: SERVICE_NAME,
             default: "overlay".to_owned(), // clients of Consul ask for one
@@ -463,7 +463,7 @@ section! {
             manual: "Let root and `overlay-admin` change the policy, service definitions and maintenance at `http`. A \
                 container on the host's network that runs as root can then do so too.",
         }
-        /// What containers may do by HTTP.
+        /// The rights of containers on the HTTP interface.
         containers: ContainerAccess {
             format: Parsed("\"off\", \"read\" or \"register\""),
             // they can find services; an instance that they registered would get that service's clients
@@ -503,7 +503,7 @@ section! {
         }
     }
     and {
-        /// What services are, by name.
+        /// Service definitions, by name.
         definitions: BTreeMap<String, Definition>,
         /// Instances on this host.
         instances: Vec<Registration>,

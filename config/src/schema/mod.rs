@@ -31,7 +31,7 @@ pub enum Applies {
     Restart,
 }
 
-/// What the table says about one key.
+/// One key's row in the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Key {
     /// Its section, as in `plumbing`.
@@ -40,7 +40,7 @@ pub struct Key {
     pub name: &'static str,
     /// Its default, as `overlayctl config show` prints it; `None`: the key is absent unless it is written.
     pub default: Option<String>,
-    /// What the manual says instead of the default, where that is not a fixed value.
+    /// The manual's text for a default that is not a fixed value.
     pub default_text: Option<&'static str>,
     /// Its unit and range, for the manual.
     pub range: Option<&'static str>,

@@ -12,7 +12,6 @@ pub(crate) trait Keys: Sized {
     /// The section's name in the file.
     const SECTION: &'static str;
 
-    /// What the table says about each key.
     fn keys() -> Vec<Key>;
 
     /// The values of an empty section.

@@ -1,4 +1,4 @@
-//! What the flow table does for egress gateways.
+//! Flow table lookups for egress gateways.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;

@@ -9,7 +9,6 @@ use crate::reason::{DropReason, Traffic};
 
 /// Tenths of a second since the table was made: what timeouts are counted in.
 pub(crate) type Tick = u32;
-/// Ticks in a second.
 pub(crate) const TICKS_PER_SECOND: u32 = 10;
 
 /// ICMP errors passed per flow and second (RFC 1812, section 4.3.2.8, leaves the figure open).
@@ -21,7 +20,7 @@ pub(super) const MOMENT: Tick = 2 * TICKS_PER_SECOND;
 /// A datagram flow idle for this long may be evicted for another flow once its source has used up its share.
 const QUIET: Tick = 10 * TICKS_PER_SECOND;
 
-/// No place in a list.
+/// The null index of a list.
 pub(super) const NOWHERE: u32 = u32::MAX;
 
 /// State by protocol.
@@ -50,7 +49,6 @@ impl Track {
     }
 }
 
-/// A flow.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     /// The first packet's key.
@@ -155,7 +153,6 @@ impl Entry {
         Duration::from_secs(seconds)
     }
 
-    /// The same in ticks.
     #[inline]
     pub(super) fn timeout_ticks(&self) -> Tick {
         self.timeout().as_secs() as Tick * TICKS_PER_SECOND

@@ -33,12 +33,12 @@ pub struct Handover {
 /// The two ends of a flow that the kernel may carry: the original source, then the original destination.
 pub type FlowOrigins = [Origin; 2];
 
-/// What a review does with a flow's slot.
+/// The outcome of reviewing a flow's slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Renewal {
     /// The slot.
     pub slot: u32,
-    /// What the kernel has carried in each direction since the last review.
+    /// The traffic that the kernel has carried in each direction since the last review.
     pub carried: [Traffic; 2],
     /// The generation for each direction; 0 leaves it to the daemon.
     pub generations: [u32; 2],

@@ -77,7 +77,7 @@ pub struct Conntrack {
     shares: Shares,
     secret: [u8; 16],
     start: Instant,
-    /// Until then a mid-stream segment may create a flow.
+    /// The deadline for creating flows from mid-stream segments.
     pickup_until: AtomicU32,
     sweep: AtomicUsize,
     /// The memory of the kernel's fast path, if there is one.
@@ -133,7 +133,7 @@ impl FlowCache {
     }
 }
 
-/// What the table makes of a packet's upper layer.
+/// A packet's upper layer, classified for the table.
 enum Message<'a> {
     Tcp(&'a overlay_wire::packet::Tcp),
     EchoRequest,

@@ -55,7 +55,7 @@ pub struct Cursor {
     slot: usize,
 }
 
-/// What became of saved flows.
+/// The outcome of restoring saved flows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Restored {
     /// In the table again.

@@ -10,7 +10,7 @@ use super::tcp::{Direction, TCP_BYTES};
 /// How far an association has come.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SctpState {
-    /// The handshake is under way.
+    /// The handshake is in progress.
     Opening = 1,
     /// Both ends have it.
     Established = 2,
@@ -21,7 +21,7 @@ pub(crate) enum SctpState {
 /// The verification tag that each of the two ends sends; 0 until it is seen.
 pub(crate) type Tags = [u32; 2];
 
-/// What is known of an association.
+/// The tracked state of an association.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SctpTrack {
     pub(crate) state: SctpState,

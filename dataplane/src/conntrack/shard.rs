@@ -64,7 +64,6 @@ impl Shard {
         self.live
     }
 
-    /// Bytes reserved.
     pub(super) fn reserved_bytes(&self) -> usize {
         self.entries.capacity() * size_of::<Entry>() + self.free.capacity() * 4 + self.index.capacity() * 8
     }
@@ -187,7 +186,6 @@ impl Shard {
         }
     }
 
-    /// Removes a flow.
     pub(super) fn remove(&mut self, slot: u32, shares: &Shares) {
         let Some(entry) = self.entries.get_mut(slot as usize).filter(|entry| entry.live) else { return };
         entry.live = false;

@@ -23,9 +23,9 @@ pub struct FlowSnapshot {
     pub reply_tuple: Tuple,
     /// The state.
     pub state: FlowState,
-    /// What went in the original direction.
+    /// Traffic in the original direction.
     pub original: Traffic,
-    /// What came back.
+    /// Traffic in the reply direction.
     pub reply: Traffic,
     /// Time since the first packet.
     pub age: Duration,

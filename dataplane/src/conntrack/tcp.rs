@@ -37,7 +37,6 @@ impl Direction {
     }
 }
 
-/// The state of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum TcpState {
     SynSent,
@@ -53,7 +52,7 @@ pub(crate) enum TcpState {
     Closed,
 }
 
-/// What one side has sent and may send. All comparisons are modulo 2^32.
+/// One side's sequence numbers and window. All comparisons are modulo 2^32.
 #[derive(Clone, Copy, Default, Debug)]
 struct Side {
     /// Initial sequence number of the last SYN.
@@ -64,7 +63,6 @@ struct Side {
     max_end: u32,
     /// Largest window offered, scaled; 0 until the side is heard.
     max_window: u32,
-    /// Highest acknowledgement sent.
     max_ack: u32,
     /// The sequence number after the FIN, or after the SYN that [`Side::SYN`] refers to.
     fin_end: u32,
@@ -114,7 +112,7 @@ pub(crate) struct TcpTrack {
     uncertain: bool,
 }
 
-/// What a segment means for its flow.
+/// The effect of a segment on its flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum TcpVerdict {
     /// It belongs to the flow, which lives on.
@@ -127,7 +125,6 @@ pub(crate) enum TcpVerdict {
     Drop(DropReason),
 }
 
-/// `a` comes before `b`.
 #[inline]
 fn before(a: u32, b: u32) -> bool {
     (a.wrapping_sub(b) as i32) < 0

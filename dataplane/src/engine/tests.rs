@@ -186,7 +186,7 @@ fn every_reason_is_reached_and_counted() {
         expect_drop(reason, rules, scenario);
         reached.insert(reason);
     }
-    // Virtual addresses stand before the engine; `service::tests` reaches these.
+    // Virtual addresses are translated before the engine; `service::tests` reaches these.
     reached.extend([R::NoService, R::NoBackend, R::BackendGone, R::ServiceLimit, R::ServiceFlowsFull]);
     // This one needs the fast path; `conntrack::handover::tests` reaches it.
     reached.insert(R::TcpOvertaken);
@@ -489,7 +489,7 @@ fn icmp_error_passes_only_for_the_flow_it_quotes() {
         assert_eq!(world.out(&mut icmp(a, b, kind, 3, 0, &reversed)), unrelated);
         assert_eq!(world.from(H2, &mut udp(b, 53, a, 1000, 20)), Verdict::Deliver);
         assert_eq!(world.out(&mut icmp(a, b, kind, 3, 0, &reversed)), Verdict::Forward(H2));
-        // Addressed to somebody else than the sender of what it quotes.
+        // Not addressed to the sender of the quoted packet.
         let elsewhere = if ip(a).is_ipv4() { "10.42.1.6" } else { "fd42:0:0:1::6" };
         assert_eq!(world.from(H2, &mut icmp(b, elsewhere, kind, 3, 0, &sent)), unrelated);
     }

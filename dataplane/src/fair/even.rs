@@ -14,7 +14,7 @@ const INTERVAL: Duration = Duration::from_millis(10);
 /// The factor by which a source below an even share may grow from one interval to the next.
 const GROWTH: u64 = 8;
 
-/// What each source got in the current interval.
+/// The usage of each source in the current interval.
 #[derive(Debug)]
 pub struct EvenShares {
     ends: Option<Instant>,
@@ -22,9 +22,9 @@ pub struct EvenShares {
     had: Box<[u64; SOURCES]>,
     /// The same on average over the last intervals, the latest weighing most: a TCP stream comes in bursts.
     usual: Box<[u64; SOURCES]>,
-    /// Of the last interval: everything that was passed, over those who sent.
+    /// The mean usage per sender in the last interval.
     even: u64,
-    /// What one source may have now: an even share, plus what light senders leave unused.
+    /// One source's current allowance: an even share, plus what light senders leave unused.
     share: u64,
 }
 
@@ -68,7 +68,7 @@ impl EvenShares {
             self.even = all / sources;
             let little = self.had.iter().filter(|had| **had > 0 && **had * GROWTH < self.even);
             let (few, kept) = little.fold((0, 0), |(count, kept), had| (count + 1, kept + had * GROWTH));
-            // Not all can have so much less than the mean.
+            // At least one source is not that far below the mean.
             self.share = (all - kept) / (sources - few).max(1);
         }
         for (usual, had) in self.usual.iter_mut().zip(self.had.iter_mut()) {
@@ -86,7 +86,7 @@ mod tests {
     const QUIET: QueueKey = QueueKey { source: 2, flow: 0 };
     const STEP: Duration = Duration::from_micros(50);
 
-    /// Offers in turns so many packets of each, of which a step passes one, for so many steps; how many of each passed.
+    /// Offers `loud` and `quiet` packets in each step, of which one passes. Returns how many of each passed.
     fn offer(shares: &mut EvenShares, now: &mut Instant, loud: usize, quiet: usize, steps: usize) -> [usize; 2] {
         let (mut passed, mut at) = ([0; 2], 0);
         for _ in 0..steps {

@@ -77,10 +77,9 @@ struct Flow {
     cost: u64,
 }
 
-/// One source.
 #[derive(Debug, Default)]
 struct Source {
-    /// None before its first packet.
+    /// Empty before its first packet.
     flows: Vec<Flow>,
     turns: Turns,
     cost: u64,
@@ -155,7 +154,7 @@ impl<P> FairQueue<P> {
         self.take(QueueKey { source: source as u8, flow: flow as u8 }).map(|(packet, _)| packet)
     }
 
-    /// What the packets of a source that wait cost, in bytes.
+    /// The cost of a source's queued packets, in bytes.
     #[must_use]
     pub fn waiting(&self, source: u8) -> u64 {
         self.sources[usize::from(source)].cost

@@ -11,7 +11,7 @@ fn place(source: u8, flow: u8) -> QueueKey {
     QueueKey { source, flow }
 }
 
-/// What each source got of so many bytes carried.
+/// Each source's part of the next `bytes` carried.
 fn carried(queue: &mut FairQueue<(u8, usize)>, mut bytes: usize) -> BTreeMap<u8, usize> {
     let mut shares = BTreeMap::new();
     while bytes > 0 {

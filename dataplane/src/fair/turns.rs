@@ -2,15 +2,15 @@
 
 use std::collections::VecDeque;
 
-/// What a member may send in its turn, in bytes: at least the cost of the largest packet, so that one more turn is enough for all but
-/// super-packets of very small segments.
+/// A member's quantum per turn, in bytes: at least the cost of the largest packet, so that one more turn is enough for
+/// all but super-packets of very small segments.
 const TURN: i32 = 68 << 10;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Member {
     /// In one of the lists.
     is_listed: bool,
-    /// What is left of its turn; below zero after a packet that was larger.
+    /// The rest of its quantum; negative after a larger packet.
     left: i32,
 }
 
@@ -18,7 +18,7 @@ struct Member {
 #[derive(Debug, Default)]
 pub(super) struct Turns {
     members: Vec<Member>,
-    /// Those that had nothing waiting; they go first, once.
+    /// Members whose queue was empty; they go first, once.
     fresh: VecDeque<u8>,
     others: VecDeque<u8>,
 }
@@ -39,7 +39,7 @@ impl Turns {
         }
     }
 
-    /// Whose turn it is among those that have something.
+    /// The next member in turn that has packets queued.
     pub(super) fn next(&mut self, has_some: impl Fn(u8) -> bool) -> Option<u8> {
         loop {
             let is_fresh = !self.fresh.is_empty();

@@ -190,7 +190,7 @@ fn same_identification_from_another_peer_is_another_datagram() {
     assert_eq!(world.engine.counters().dropped(DropReason::FragmentOverlap), 0);
 }
 
-/// What a receiver that keeps to RFC 5722 would make of the pieces that got through.
+/// Whether a receiver that follows RFC 5722 could reassemble the fragments that passed.
 fn reassembles(pieces: &[(usize, usize)], len: usize) -> bool {
     let mut sorted = pieces.to_vec();
     sorted.sort_unstable();

@@ -1,6 +1,6 @@
 //! Finds the flows that pass only because a policy is on audit, and words them for the log.
 //!
-//! A flow is logged once a minute. Each source has a share of the lines, and what is left out is counted in a line of its own.
+//! A flow is logged once a minute. Each source has a share of the lines, and suppressed lines are counted in a line of its own.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ use super::ends::traffic_words;
 use crate::policy::Tuple;
 use crate::policy::gates::{FlowAge, Gates, Holder, Ruling};
 
-/// The lines of a node.
+/// The log rate of a node.
 const LINES: Rate = Rate { per_second: 10, burst: 200 };
 /// The same flow is logged again after this time.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
@@ -22,7 +22,7 @@ const REPEAT_AFTER: Duration = Duration::from_secs(60);
 pub(super) const SOURCE_SHARE: usize = 30;
 /// How long a line waits for the name of another node's pod.
 const NAME_WAIT: Duration = Duration::from_secs(2);
-/// The least time between two lines that count what was left out.
+/// The minimum interval between two summaries of suppressed lines.
 const SUMMARY_EVERY: Duration = Duration::from_secs(10);
 /// The least time between two reviews of the live connections. Each is a pass over the flow table.
 const REVIEW_EVERY: Duration = Duration::from_secs(2);
@@ -50,7 +50,7 @@ pub(super) struct Audit {
     /// New connections that were audited, by gate.
     pub(super) counts: [u64; 2],
     bucket: TokenBucket,
-    /// What was logged lately, by source. The bucket bounds it.
+    /// Recent lines, by source. The bucket bounds their number.
     recent: BTreeMap<IpAddr, Vec<Logged>>,
     waiting: Vec<Waiting>,
     left_out: u64,

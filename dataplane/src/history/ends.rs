@@ -20,7 +20,7 @@ const ITEM_BYTES: usize = 64;
 pub struct Profile {
     /// A hash of the rest.
     pub(super) id: u64,
-    /// What they have in common. The name is a pattern such as `web-*` if a controller has made it up.
+    /// Their common properties. The name is a pattern such as `web-*` if a controller has made it up.
     pub pod: Pod,
     pub(super) namespace_labels: Arc<ObjectLabels>,
     /// About how much memory it keeps in use.

@@ -89,7 +89,7 @@ impl Observer {
         self.store.count_missed(connections, now);
     }
 
-    /// Does what is due. Call it about once a second, and after sightings.
+    /// Runs the work that is due. Call it about once a second, and after sightings.
     pub fn handle_timeout(&mut self, tables: &Tables, conntrack: &Conntrack, now: Instant) {
         let Some(gates) = tables.policy.gates() else { return };
         self.store.resolve(gates, now);
@@ -105,7 +105,7 @@ impl Observer {
         }
     }
 
-    /// Notes the long connections that were used lately, and forgets what is too old.
+    /// Notes the long connections that were used lately, and expires old entries.
     ///
     /// An idle connection is left out, because its entry may have outlived its pod, whose address another pod has now.
     pub fn scan(&mut self, tables: &Tables, conntrack: &Conntrack, now: Instant) {
@@ -154,7 +154,7 @@ impl Observer {
         self.audit.counts
     }
 
-    /// Copies what is remembered.
+    /// Copies the history.
     #[must_use]
     pub fn recall(&self, now: Instant) -> Recollection {
         let watched = now.saturating_duration_since(self.since);
@@ -167,7 +167,7 @@ fn is_open(flow: &FlowSnapshot) -> bool {
     matches!(flow.state, FlowState::Established | FlowState::FinWait | FlowState::Replied | FlowState::Unreplied)
 }
 
-/// Whose decision a flow of the table is; `None` while labels are missing.
+/// The decider of a tracked flow; `None` while labels are missing.
 fn decider(tables: &Tables, tuple: &Tuple) -> Option<Decider> {
     let origin = if let Some(Route::Peer(peer)) = tables.owner(tuple.src) { Origin::Peer(peer) } else { Origin::Tun };
     let Ok(path) = path::find(tables, origin, tuple.src, tuple.dst) else { return Some(Decider::Rules) };

@@ -31,15 +31,15 @@ const PERIODS: usize = 12;
 /// Connections of the last hour that every policy treats alike.
 #[derive(Clone, Debug)]
 pub struct Remembered {
-    /// Who opened them.
+    /// The side that opened them.
     pub from: Side,
-    /// To whom.
+    /// Their destination.
     pub to: Side,
     /// The addresses, protocol and destination port of one of them.
     pub tuple: Tuple,
     /// The domain names under which the source knew the destination.
     pub names: Vec<String>,
-    /// Whose decision they were.
+    /// The kind of policy that decided them.
     pub decider: Decider,
     /// How many there were.
     pub connections: u64,
@@ -47,7 +47,7 @@ pub struct Remembered {
     pub idle: Duration,
 }
 
-/// What was seen of a flow.
+/// One observation of a flow.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Count {
     /// This many connections were opened.
@@ -165,7 +165,7 @@ impl Store {
         take_turns(self.unresolved.iter().collect(), |key| (key.from, 1)).into_iter().filter_map(Key::unknown)
     }
 
-    /// Forgets what is older than the window.
+    /// Removes entries older than the window.
     pub(super) fn expire(&mut self, now: Instant) {
         self.entries.retain(|_, entry| {
             entry.pairs.retain(|pair| now.saturating_duration_since(pair.last_seen) < WINDOW);

@@ -15,7 +15,7 @@ use super::turns::take_turns;
 use crate::policy::Decider;
 use crate::policy::gates::{Counterpart, Flow, FlowAge, LearnedNames, Passage, PodClass, Policies, Ruling};
 
-/// What a change does to a flow.
+/// The effect of a change on a flow.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Effect {
     /// It passes now, and would not.
@@ -29,7 +29,7 @@ pub enum Effect {
 pub struct Finding {
     /// The flow.
     pub flow: Remembered,
-    /// What happens to it.
+    /// The change's effect on it.
     pub effect: Effect,
     /// The policy and rule that would decide.
     pub why: String,
@@ -42,16 +42,16 @@ pub struct Finding {
 pub struct Trial {
     /// The flows that are affected. The namespaces and pods that opened them take turns, so the list can be cut short.
     pub findings: Vec<Finding>,
-    /// Those whose outcome stays.
+    /// Flows whose outcome stays.
     pub unchanged: u64,
-    /// Those that the overlay's own rules decide.
+    /// Flows that the overlay's own rules decide.
     pub decided_by_rules: u64,
-    /// Those whose other pod never became known.
+    /// Flows whose other pod never became known.
     pub unknown_pods: u64,
 }
 
-/// Tries changes: each replaces the policy with its key, and `None` removes it. They count as enforced even if they are on audit.
-/// `nodes` stand in if the tables have none, because no policy selects nodes so far.
+/// Tries changes: each replaces the policy with its key, and `None` removes it. They count as enforced even if they are
+/// on audit. `nodes` are used if the tables have none, because no policy selects nodes so far.
 #[must_use]
 pub fn try_policies(
     tables: &PolicyTables,

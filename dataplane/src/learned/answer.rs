@@ -1,4 +1,4 @@
-//! What a DNS response says about the name in its question (RFC 1034, section 3.6.2; RFC 1035, section 4.1).
+//! Reads a DNS response's answer for the name in its question (RFC 1034, section 3.6.2; RFC 1035, section 4.1).
 //!
 //! Only the answer section counts, and in it only the chain of CNAME records from the question to its addresses.
 

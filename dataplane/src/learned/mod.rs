@@ -49,7 +49,7 @@ pub struct TrustedDns {
 /// A pod of this node. Two are the same pod if both fields are equal.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct LocalPod {
-    /// What tells it from an earlier pod with the same addresses.
+    /// The ID that distinguishes it from an earlier pod with the same addresses.
     pub id: String,
     /// Its addresses.
     pub addresses: Vec<IpAddr>,
@@ -66,7 +66,7 @@ pub struct Delivery<'a> {
     pub segment_bytes: Option<usize>,
 }
 
-/// What the table holds and has done.
+/// The table's size and counters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LearnedFigures {
     /// The pairs of a name and an address in it.
@@ -82,7 +82,7 @@ pub struct LearnedFigures {
 pub struct LearnedTable {
     /// An instant, and what the table's clock read then.
     origin: (Instant, Duration),
-    /// The latest time that the table was told.
+    /// The latest time passed to the table.
     now: AtomicU32,
     /// The servers' lowest port in the upper half, and their highest in the lower half.
     ports: AtomicU32,
@@ -222,7 +222,7 @@ impl LearnedTable {
         }
     }
 
-    /// What the table holds and has done.
+    /// The table's size and counters.
     #[must_use]
     pub fn figures(&self) -> LearnedFigures {
         let entries = self.scope.read().pods.values().map(|shard| shard.lock().names.len()).sum();

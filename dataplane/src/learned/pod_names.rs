@@ -1,4 +1,4 @@
-//! What one pod has learned, for how long each entry counts, and which entries go when room is short.
+//! The addresses that one pod has learned, with their lifetimes and order of eviction.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -42,7 +42,6 @@ pub(super) struct Bounds<'a> {
     pub(super) policies: &'a Policies,
 }
 
-/// The entries of one pod.
 #[derive(Debug, Default)]
 pub(super) struct PodNames {
     by_address: BTreeMap<IpAddr, Vec<Entry>>,
@@ -79,7 +78,7 @@ enum Need {
     NewFlows,
     /// A policy allows a live flow by it.
     LiveFlow,
-    /// A policy names it, and the pod has only just been told.
+    /// A policy names it, and the pod has only just received the answer.
     Imminent,
 }
 

@@ -17,7 +17,6 @@ struct Summary {
 }
 
 impl RuleBits {
-    /// The empty set.
     pub(super) const EMPTY: Self = Self { summary: Vec::new(), words: Vec::new() };
 
     /// Builds a set from rule numbers in ascending order.

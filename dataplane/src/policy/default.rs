@@ -1,4 +1,4 @@
-//! What the default policy says where no rule matches.
+//! The default policy, which decides when no rule matches.
 
 use std::fmt;
 

@@ -36,21 +36,21 @@ impl HostWay {
 pub struct HostRule {
     /// The rule's place in the policy, counted from 0.
     pub number: u32,
-    /// What happens to a flow that matches.
+    /// The action for a matching flow.
     pub action: Action,
     /// The protocol that matches.
     pub protocol: Protocol,
     /// Destination ports that match, ascending and apart from each other; empty matches every port.
     pub ports: Vec<PortRange>,
-    /// Who opened the flow; no prefix lies inside another.
+    /// The sources; no prefix lies inside another.
     pub from: Addresses,
-    /// To whom; no prefix lies inside another.
+    /// The destinations; no prefix lies inside another.
     pub to: Addresses,
     /// The rule's options.
     pub options: RuleOptions,
 }
 
-/// What the policy says between this host and its own containers.
+/// The policy between this host and its own containers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct HostPolicy {
     to_host: Vec<HostRule>,
@@ -215,7 +215,7 @@ impl HostPolicy {
         &self.groups[crossing as usize]
     }
 
-    /// The rules that somebody wrote, which stand before the gates. On a node too, they include those for flows to its pods.
+    /// The explicit rules, which come before the gates. On a node too, they include those for flows to its pods.
     #[must_use]
     pub fn written_rules(&self, way: HostWay) -> &[HostRule] {
         let rules = if way == HostWay::ToHost { &self.to_host } else { &self.to_container };
@@ -238,7 +238,7 @@ impl HostPolicy {
         }
     }
 
-    /// What happens to a flow that no rule matches. ICMP stands for echo, as everywhere in the filter.
+    /// The action for a flow that no rule matches. ICMP stands for echo, as everywhere in the filter.
     #[must_use]
     pub fn default_action(&self, way: HostWay, protocol: u8) -> Action {
         if self.is_node && (way == HostWay::ToContainer || default::admits(self.default, End::Member)) {
@@ -286,7 +286,7 @@ fn is_label(selector: &Selector) -> bool {
     matches!(selector, Selector::Label { .. })
 }
 
-/// What of `addresses` can be a container's.
+/// The part of `addresses` that can belong to containers.
 fn within(addresses: &Addresses, containers: &[Prefix]) -> Addresses {
     match addresses {
         Addresses::Any => Addresses::Any,
@@ -349,7 +349,7 @@ mod tests {
              allow any from host:nobody to any\nallow udp from host:h1 to 10.42.2.0/24",
         );
         assert_eq!(numbers(&policy, HostWay::ToHost), [0, 2, 4, 5, 7]);
-        // Who is at the host's end is not known here, so only the container's end leaves rules out.
+        // The address at the host's end is not known here, so only the container's end leaves rules out.
         assert_eq!(numbers(&policy, HostWay::ToContainer), [0, 1, 4, 5]);
     }
 

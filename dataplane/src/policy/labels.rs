@@ -18,7 +18,7 @@ use super::bits::RuleBits;
 /// Whether labels say anything about a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum LabelUse {
-    /// Whoever sends it was authenticated, or is on this host.
+    /// The sender was authenticated, or is on this host.
     Count,
     /// It comes from or goes to a peer without authentication: no rule about labels matches it.
     Ignore,

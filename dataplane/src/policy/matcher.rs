@@ -70,7 +70,6 @@ impl Matcher {
         }
     }
 
-    /// Looks a flow up.
     #[inline]
     pub(super) fn lookup(&self, tuple: &Tuple, labels: LabelUse) -> Matches<'_> {
         let (source, destination) = if self.labels.is_empty() || labels == LabelUse::Ignore {

@@ -54,7 +54,7 @@ use selector::{ResolvedNames, is_name};
 /// The most possible matches that are examined for one flow.
 const MAX_OPEN_RULES: usize = 64;
 
-/// What the filter sees of a flow: the translated tuple of its first packet.
+/// The filter's view of a flow: the translated tuple of its first packet.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Tuple {
     /// Source address.
@@ -88,7 +88,7 @@ impl fmt::Display for Tuple {
     }
 }
 
-/// What decided.
+/// The source of a decision.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum DecidedBy {
     /// The rule at this place, counted from 0.
@@ -99,7 +99,7 @@ pub enum DecidedBy {
     Labels {
         /// The rule's place, counted from 0.
         rule: u32,
-        /// Whose labels are missing.
+        /// The end whose labels are missing.
         of: FlowEnd,
     },
     /// This gate of Kubernetes' network policies is closed to the flow.
@@ -111,9 +111,9 @@ pub enum DecidedBy {
 /// One end of a flow.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum FlowEnd {
-    /// Who opened it.
+    /// The end that opened it.
     Source,
-    /// To whom.
+    /// The end that it was opened to.
     Destination,
 }
 
@@ -128,12 +128,12 @@ impl FlowEnd {
     }
 }
 
-/// What the filter says to a new flow.
+/// The filter's decision on a new flow.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Decision {
     /// Allow, deny or reject.
     pub action: Action,
-    /// What decided.
+    /// The source of the decision.
     pub by: DecidedBy,
 }
 
@@ -144,7 +144,7 @@ impl Decision {
         self.action == Action::Allow
     }
 
-    /// Whose labels must be known before there is an answer; until then the flow is denied.
+    /// The end whose labels must be known before there is an answer; until then the flow is denied.
     #[must_use]
     pub fn missing(self) -> Option<FlowEnd> {
         match self.by {

@@ -1,4 +1,4 @@
-//! Which network each address is in: different networks do not talk unless a rule says so, and nothing passes between an
+//! The network of each address. Networks are isolated unless a rule connects them, and nothing passes between an
 //! internal one and the outside.
 
 use std::net::IpAddr;
@@ -10,10 +10,10 @@ use overlay_wire::Prefix;
 use super::{Grounds, Tuple};
 use crate::end::End;
 
-/// What the networks of the cluster mean to the filter.
+/// The cluster's networks, indexed for the filter.
 #[derive(Clone, Debug, Default)]
 pub(super) struct NetworkIndex {
-    /// The place of an address; what is not found is in the default network.
+    /// Addresses that are not listed are in the default network.
     places: Fib<Place>,
     /// Whether each network is internal, by number.
     internal: Vec<bool>,

@@ -1,4 +1,4 @@
-//! What Kubernetes promises between a node and its own pods.
+//! The connectivity that Kubernetes guarantees between a node and its own pods.
 //!
 //! A node always reaches its pods, or the kubelet's probes would fail and it would kill them. Pods reach the ports of their node unless
 //! a rule or `default deny` forbids it.

@@ -1,10 +1,10 @@
 //! Ports that the host's owner has published: open to the outside where no rule says otherwise.
 //!
-//! The kernel has translated such a packet before it comes here, so its destination is the container. A packet from outside
-//! the overlay gets this far only through a translation on this host, because the kernel takes no overlay address from
-//! outside. Networks behind a member count as outside, but they may send to overlay addresses themselves, so what is published
-//! for the host alone stays closed to them. Containers are not let in by this at the target's own address: between them the
-//! policy decides.
+//! The kernel has translated such a packet before it comes here, so its destination is the container. A packet from
+//! outside the overlay gets this far only through a translation on this host, because the kernel takes no overlay
+//! address from outside. Networks behind a member count as outside, but they may send to overlay addresses themselves,
+//! so a port published for the host alone stays closed to them. Containers are not let in by this at the target's own
+//! address: between them the policy decides.
 
 use std::net::IpAddr;
 

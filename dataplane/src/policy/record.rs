@@ -1,4 +1,4 @@
-//! What is recorded when a rule decides: a count for every rule, and an event for rules that ask for one.
+//! Records of the rules' decisions: a count for every rule, and an event for rules that ask for one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -49,7 +49,7 @@ pub struct RuleEvent {
     pub rule: u32,
     /// Which list that is: [`CompiledPolicy::list`](super::CompiledPolicy::list).
     pub list: u64,
-    /// What was decided about.
+    /// The flow that was decided.
     pub tuple: Tuple,
     /// The decision.
     pub action: Action,

@@ -1,7 +1,7 @@
 //! Notes the new flows of a Kubernetes node, for the [`history`](crate::history).
 //!
-//! Each worker has a table of fixed size, which it hands over a moment after its first entry. The table is allocated for the first
-//! flow, so a host without gates has none. What does not fit is counted.
+//! Each worker has a table of fixed size, which it hands over a moment after its first entry. The table is allocated
+//! for the first flow, so a host without gates has none. Flows that do not fit are counted.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,12 +24,12 @@ const SOURCES: usize = 64;
 /// Once half of the table is used, a source with this many entries gets no more.
 const SOURCE_SHARE: u16 = 64;
 
-/// Whose decision the fate of a flow is.
+/// The kind of policy that decides a flow.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Decider {
     /// It passes if the gates let it.
     Gates,
-    /// The overlay's own rules or their default settle it, whatever Kubernetes' policies say.
+    /// The overlay's own rules or their default decide it, whatever Kubernetes' policies say.
     Rules,
 }
 
@@ -38,13 +38,13 @@ pub enum Decider {
 pub struct Sighting {
     /// The first of them.
     pub tuple: Tuple,
-    /// What decided.
+    /// The source of the decision.
     pub decider: Decider,
     /// How many there were. A denied flow counts with each attempt.
     pub count: u32,
 }
 
-/// What one worker saw within [`SIGHTING_DELAY`].
+/// The flows that one worker saw within [`SIGHTING_DELAY`].
 #[derive(Debug)]
 pub struct SightingBatch {
     /// The gates at the first sighting. They know the pods that have ended since.
@@ -95,7 +95,7 @@ impl Sightings {
 }
 
 impl CompiledPolicy {
-    /// Whose decision this is; `None` while labels are missing.
+    /// The kind of policy that made a decision; `None` while labels are missing.
     pub(crate) fn decider(&self, tuple: &Tuple, decision: Decision, (from, to): (End, End)) -> Option<Decider> {
         let is_up_to_gates = match decision.by {
             DecidedBy::Labels { .. } | DecidedBy::PodLabels(_) => return None,

@@ -167,7 +167,7 @@ prop_compose! {
     }
 }
 
-/// Addresses with labels, without, and of hosts that have not told.
+/// Addresses with labels, without, and of hosts that have not sent theirs.
 const LABELLED: [&str; 7] = ["10.42.1.5", "10.42.1.6", "10.42.1.7", "10.42.2.5", "10.42.2.6", "10.42.2.9", "10.42.3.9"];
 
 fn any_end() -> impl Strategy<Value = Selector> {
@@ -179,7 +179,7 @@ fn any_end() -> impl Strategy<Value = Selector> {
     ]
 }
 
-/// What the rules say, read one after the other: the action, and whether labels are missing for it.
+/// Interprets the rules in order. Returns the action, and whether labels are missing for it.
 fn perhaps(set: &PolicySet, tuple: &Tuple) -> (Action, bool) {
     let identities = identities(&LABELS);
     let matches = |selector: &Selector, address: IpAddr| match selector {

@@ -38,16 +38,16 @@ pub struct ProbedPath {
     pub encapsulation: Encapsulation,
     /// The largest inner packet that the route and both devices allow, in bytes.
     pub ceiling: u16,
-    /// What the encapsulation adds, in bytes.
+    /// The encapsulation's overhead, in bytes.
     pub overhead: u16,
     /// Whether datagrams would be sent in runs.
     pub has_runs: bool,
 }
 
-/// What becomes of runs of datagrams on a path.
+/// A path's treatment of runs of datagrams.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Runs {
-    /// No probe has settled this yet.
+    /// No probe has determined this yet.
     #[default]
     Untested,
     /// They arrive.
@@ -56,12 +56,12 @@ pub enum Runs {
     Spoiled,
 }
 
-/// What probes have found out about a path.
+/// The results of probing a path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Findings {
     /// The largest outer packet that arrives, in bytes, where that is less than the kernel believes.
     pub path_mtu: Option<u16>,
-    /// What becomes of runs.
+    /// The path's treatment of runs.
     pub runs: Runs,
 }
 
@@ -74,10 +74,10 @@ pub struct Probe {
     pub size: u16,
 }
 
-/// What is sent in one round: each inner list as one run, in this order.
+/// The probes of one round, in order. Each inner list is sent as one run.
 pub type Round = Vec<Vec<Probe>>;
 
-/// What a probe is for.
+/// The purpose of a probe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Role {
     /// It tests something; the number is its place in the round.
@@ -86,7 +86,7 @@ enum Role {
     Control,
 }
 
-/// A probe of the check under way.
+/// A probe of the check in progress.
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     probe: Probe,
@@ -128,19 +128,19 @@ pub struct PathProber {
 }
 
 impl PathProber {
-    /// What is known of the path.
+    /// The results so far.
     #[must_use]
     pub fn findings(&self) -> Findings {
         self.findings
     }
 
-    /// Whether a check is under way.
+    /// Whether a check is in progress.
     #[must_use]
     pub fn is_checking(&self) -> bool {
         self.stage != Stage::Resting
     }
 
-    /// Records an answer. Late answers count as long as their check is still under way.
+    /// Records an answer. Late answers count as long as their check is still in progress.
     pub fn handle_answer(&mut self, sequence: u16) {
         if let Some(sent) = self.sent.iter_mut().find(|sent| sent.probe.sequence == sequence) {
             sent.is_answered = true;

@@ -15,7 +15,7 @@ pub(super) fn round(size: u16) -> Vec<Vec<(u16, Role)>> {
     runs.into_iter().chain((0..LENGTH).map(|_| vec![(size, Role::Control)])).collect()
 }
 
-/// What the answers say; [`Runs::Untested`] while that is open. `before` is what the last check found.
+/// Evaluates the answers; [`Runs::Untested`] while they are inconclusive. `before` is the last check's result.
 pub(super) fn verdict(sent: &[Sent], before: Runs) -> Runs {
     let rounds: Vec<&[Sent]> = sent.chunks(usize::from(3 * LENGTH)).collect();
     let is_whole = |probes: &[Sent]| probes.iter().all(|sent| sent.is_answered);

@@ -4,7 +4,7 @@ use overlay_wire::Mtu;
 
 use super::{PROOFS, Role, Sent};
 
-/// Each round divides the range that is still open into so many parts.
+/// Each round divides the range that is still open into this many parts.
 const PARTS: u32 = 7;
 /// Rounds in which larger packets must pass before a narrow path counts as wider. One alone may have been fragmented, because
 /// workers share a socket and take DF off it now and then.

@@ -63,7 +63,6 @@ pub(crate) struct Draw {
     pub(crate) flow_hash: u64,
     /// A hash of the client's address.
     pub(crate) client_hash: u64,
-    /// An unpredictable number.
     pub(crate) random: u64,
     /// Now, in milliseconds of the flow table's clock.
     pub(crate) now_ms: u64,

@@ -54,7 +54,6 @@ pub(crate) fn is_connection(protocol: u8) -> bool {
     matches!(protocol, protocol::TCP | protocol::SCTP)
 }
 
-/// The phase of a flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Phase {
     /// Nothing came back yet.
@@ -88,7 +87,6 @@ impl Phase {
     }
 }
 
-/// One flow.
 #[derive(Debug)]
 pub(crate) struct Flow {
     pub(crate) client: SocketAddr,
@@ -173,7 +171,6 @@ impl Flow {
         has_moved
     }
 
-    /// A flow that begins.
     pub(crate) fn new(
         name: &Name,
         frontend: &Frontend,
@@ -279,7 +276,6 @@ impl Flow {
         self.volume = frontend.limits.bytes_per_sec;
     }
 
-    /// Goes on to another phase.
     pub(crate) fn enter(&mut self, phase: Phase) {
         if phase == Phase::Closing && self.phase != Phase::Closing {
             self.leave_recent();
@@ -327,7 +323,6 @@ impl Flow {
         }
     }
 
-    /// What a later run needs of it.
     pub(crate) fn to_saved(&self, now_ms: u64) -> SavedFlow {
         let Self { protocol, client, vip, backend, mask, expects, .. } = *self;
         SavedFlow { protocol, client, vip, backend, mask, idle_ms: self.idle_ms(now_ms), expects }
@@ -337,12 +332,11 @@ impl Flow {
         Name { protocol: self.protocol, src: self.client, dst: self.vip }
     }
 
-    /// What the backend's packets look like.
+    /// The key of the backend's packets.
     fn backward(&self) -> Name {
         Name { protocol: self.protocol, src: self.backend, dst: self.mask.unwrap_or(self.client) }
     }
 
-    /// Notes that it was used.
     pub(crate) fn touch(&mut self, now_ms: u64) {
         self.used_ms = now_ms;
         if self.phase == Phase::Resting {
@@ -456,7 +450,6 @@ impl Shard {
         }
     }
 
-    /// Adds a flow.
     pub(crate) fn add(&mut self, mut flow: Flow, used_ms: u64) -> Result<(), Full> {
         let client = flow.client.ip();
         if !self.has_room(&flow) {
@@ -469,7 +462,7 @@ impl Shard {
         if self.is_in_use(&forward) || self.is_in_use(&backward) {
             return Err(Full::Taken);
         }
-        // Those that are done make room.
+        // Closed flows make room.
         self.forget(&forward);
         self.forget(&backward);
         flow.began_ms = used_ms;
@@ -596,7 +589,6 @@ impl Shard {
         places.into_iter().filter_map(|at| self.remove(at)).collect()
     }
 
-    /// Every flow.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Flow> {
         self.flows.iter().flatten()
     }
@@ -626,7 +618,7 @@ pub(crate) struct Flows {
 }
 
 impl Flows {
-    /// A table of so many flows at most; `seed` keys its hashes.
+    /// A table of at most `capacity` flows; `seed` keys its hashes.
     pub(crate) fn new(capacity: usize, seed: [u8; 16]) -> Self {
         let key = Keyed(seed);
         let each = capacity.div_ceil(SHARDS);
@@ -661,17 +653,16 @@ impl Flows {
         self.shards.get(number).map(Mutex::lock)
     }
 
-    /// Ends what is over, with a bounded amount of work.
+    /// Removes expired flows, with a bounded amount of work.
     pub(crate) fn expire(&self, now_ms: u64) {
         self.shards.iter().for_each(|shard| shard.lock().sweep(now_ms));
     }
 
-    /// What keys the hashes.
+    /// The hash key.
     pub(crate) fn seed(&self) -> [u8; 16] {
         self.key.0
     }
 
-    /// How many there are.
     pub(crate) fn len(&self) -> usize {
         self.all.load(Ordering::Relaxed)
     }

@@ -21,7 +21,6 @@ const LATE_MS: u64 = 100;
 /// Bytes of first fragments that wait.
 const MAX_PENDING_BYTES: usize = 4 << 20;
 
-/// One fragmented datagram.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct Datagram {
     src: IpAddr,
@@ -37,7 +36,6 @@ impl Datagram {
     }
 }
 
-/// What is known of a datagram.
 #[derive(Debug)]
 struct Known {
     ends: Ends,
@@ -45,7 +43,6 @@ struct Known {
     first: First,
 }
 
-/// Its first fragment.
 #[derive(Debug)]
 enum First {
     Translated,

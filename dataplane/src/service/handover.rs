@@ -10,7 +10,7 @@ use crate::policy::Tuple;
 use crate::slots::Slots;
 use crate::tables::Route;
 
-/// What the translator does with the packets of a tracked flow.
+/// The translation of a tracked flow's packets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Translation {
     /// Nothing.
@@ -95,7 +95,7 @@ impl Translator {
     }
 }
 
-/// What a backend's packets look like if the flow's source is the client, and if its destination is.
+/// The key of a backend's packets if the flow's source is the client, and if its destination is.
 fn answers(tuple: &Tuple) -> [Name; 2] {
     let (src, dst) = (SocketAddr::new(tuple.src, tuple.src_port), SocketAddr::new(tuple.dst, tuple.dst_port));
     [Name { protocol: tuple.protocol, src: dst, dst: src }, Name { protocol: tuple.protocol, src, dst }]

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-/// Flows kept until somebody takes them; more are counted.
+/// The most flows queued for the reader; further ones are only counted.
 const MAX_FLOWS: usize = 4096;
 
 /// How a flow ended.
@@ -36,7 +36,7 @@ impl Outcome {
 pub struct EndedFlow {
     /// IP protocol number.
     pub protocol: u8,
-    /// Who opened it.
+    /// The client's address and port.
     pub client: SocketAddr,
     /// The virtual address.
     pub vip: SocketAddr,

@@ -106,7 +106,7 @@ mod tests {
         Maglev::build(names.iter().map(|name| (name.as_str(), 1))).expect("backends")
     }
 
-    /// Who owns each place, by name.
+    /// The name of the backend in each slot.
     fn owners<'a>(table: &Maglev, names: &'a [String]) -> Vec<&'a str> {
         (0..SIZE as u64).map(|hash| names[table.pick(hash)].as_str()).collect()
     }

@@ -33,7 +33,7 @@ pub use table::{
 };
 pub use translator::{Back, Ending, SavedFlow, Translator, Way};
 
-/// What a packet to or from a virtual address is judged with.
+/// The tables that decide a packet to or from a virtual address.
 #[derive(Clone, Copy, Debug)]
 pub struct Scene<'a> {
     /// Owners and this host's addresses.

@@ -15,14 +15,14 @@ use super::table::{Backend, BackendState, Frontend, Outlier};
 /// The most clients whose failures are remembered per backend. The one that failed longest ago makes room.
 const MAX_CLIENTS: usize = 256;
 
-/// What each client has seen of one backend.
+/// The connect results of one backend, per client.
 #[derive(Debug, Default)]
 pub struct Witnesses {
     /// A bit for each client that got an answer, by the last ten bits of its address.
     answered: [AtomicU64; 16],
     /// Whether `failed` has any client, so that connects need no lock otherwise.
     has_failed: AtomicBool,
-    /// Until when a client leaves the backend out, unless it has answered another since.
+    /// The end of the latest ejection by a single client. Any answer from the backend clears it.
     shown_until: AtomicU64,
     failed: Mutex<Failed>,
 }

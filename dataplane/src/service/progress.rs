@@ -1,4 +1,4 @@
-//! What a packet says about its flow: how many bytes have passed, and whether the flow has opened or ended.
+//! Follows a flow by its packets: the bytes passed, and whether it has opened or ended.
 
 use std::sync::atomic::Ordering;
 
@@ -28,7 +28,7 @@ pub(super) fn passes(flow: &mut Flow, headers: &Headers, from: Side, now_ms: u64
     true
 }
 
-/// What the client's packet says about the flow.
+/// Updates the flow from a client's packet.
 #[inline]
 pub(super) fn note_client(flow: &mut Flow, headers: &Headers) {
     if let Some(sctp) = headers.sctp() {
@@ -50,7 +50,7 @@ pub(super) fn note_client(flow: &mut Flow, headers: &Headers) {
     }
 }
 
-/// What the backend's packet says about the flow. Returns whether the flow has opened with it.
+/// Updates the flow from a backend's packet. Returns whether the packet opened it.
 #[inline]
 pub(super) fn note_backend(flow: &mut Flow, headers: &Headers, now: Now) -> bool {
     if let Some(sctp) = headers.sctp() {

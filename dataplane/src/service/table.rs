@@ -31,7 +31,7 @@ pub struct BackendState {
     pub picked: AtomicU64,
     /// Connects that failed one after the other.
     pub failures: AtomicU32,
-    /// Until when it gets no new flow, in milliseconds of the flow table's clock; 0: it may have some.
+    /// The end of its ejection, in milliseconds of the flow table's clock; 0: not ejected.
     pub ejected_until: AtomicU64,
     /// How often it was ejected since it last answered.
     pub ejections: AtomicU32,
@@ -43,7 +43,7 @@ pub struct BackendState {
     pub latency_at_ms: AtomicU64,
     /// When it first appeared, in milliseconds of the flow table's clock.
     pub since_ms: AtomicU64,
-    /// What each client has seen of it.
+    /// Its connect results, per client.
     pub witnesses: Witnesses,
 }
 
@@ -126,9 +126,9 @@ pub struct ServiceCounts {
 /// The state of a service's port, which survives when tables are replaced.
 #[derive(Debug, Default)]
 pub struct FrontendState {
-    /// What is counted of the whole service.
+    /// The counters of the whole service.
     pub counts: Arc<ServiceCounts>,
-    /// The place in the round.
+    /// The position in the round.
     pub(crate) turn: AtomicU64,
     /// Current flows, not counting answered datagram flows that are idle.
     pub active: AtomicU32,
@@ -154,7 +154,7 @@ impl ServiceCounts {
 }
 
 impl FrontendState {
-    /// That of a new port of a service.
+    /// Creates the state of a new port.
     #[must_use]
     pub fn new(counts: Arc<ServiceCounts>) -> Self {
         Self { counts, ..Self::default() }
@@ -197,11 +197,11 @@ pub struct Frontend {
     pub limits: ServiceLimits,
     /// How long a new backend takes to get its whole share.
     pub slow_start: Duration,
-    /// What is counted of it.
+    /// Its counters and state.
     pub state: Arc<FrontendState>,
-    /// What becomes of the connections to a backend that is no longer listed.
+    /// The treatment of connections to a backend that is no longer listed.
     pub unlisted: Unlisted,
-    /// Whom it serves.
+    /// The kind of client that it serves.
     pub clients: Clients,
     /// Whether a backend is expected back shortly. Without any, clients then wait instead of being refused.
     pub awaits_backend: bool,
@@ -215,7 +215,7 @@ pub struct Frontend {
     maglev: OnceLock<Option<Maglev>>,
 }
 
-/// What becomes of the TCP connections to a backend that its frontend no longer lists.
+/// The treatment of TCP connections to a backend that its frontend no longer lists.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unlisted {
     /// Both ends are reset.
@@ -224,14 +224,15 @@ pub enum Unlisted {
     Keep,
 }
 
-/// Whom a frontend serves. On a Kubernetes node one port of a virtual address may have a frontend for each kind of client.
+/// The kind of client that a frontend serves. On a Kubernetes node one port of a virtual address may have a frontend for each kind of
+/// client.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Clients {
     /// This host, its containers and the networks behind it.
     Inside,
     /// The same, at an address outside the ranges whose other ports are not ours.
     InsideAtExternalAddress,
-    /// Those to whom the kernel has given the gateway address. Without such a frontend they are served as inside.
+    /// Clients to which the kernel has given the gateway address. Without such a frontend they are served as inside.
     Gateway,
     /// Machines outside the overlay, which the kernel has led here. The backend sees their address.
     Outside,
@@ -247,7 +248,7 @@ impl Clients {
     }
 }
 
-/// What tells the kinds of clients apart on a host that serves the outside.
+/// The addresses that distinguish the kinds of clients on a host that serves the outside.
 #[derive(Clone, Debug, Default)]
 pub struct NodeAddresses {
     /// The sources that are inside.
@@ -256,7 +257,7 @@ pub struct NodeAddresses {
     pub gateway: Vec<IpAddr>,
 }
 
-/// What [`Frontend::new`] is made from.
+/// The settings for [`Frontend::new`].
 #[derive(Clone, Debug)]
 pub struct FrontendOptions {
     /// How a backend is chosen.
@@ -273,9 +274,9 @@ pub struct FrontendOptions {
     pub slow_start: Duration,
     /// The most backends that are kept. Only [`Algorithm::Random`] and the two that compare backends suit more than [`MAX_BACKENDS`].
     pub max_backends: usize,
-    /// What becomes of the connections to a backend that is no longer listed.
+    /// The treatment of connections to a backend that is no longer listed.
     pub unlisted: Unlisted,
-    /// Whom it serves.
+    /// The kind of client that it serves.
     pub clients: Clients,
     /// Whether a backend is expected back shortly. Without any, clients then wait instead of being refused.
     pub awaits_backend: bool,

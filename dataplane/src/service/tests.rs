@@ -439,7 +439,7 @@ fn datagrams_leave_a_backend_that_says_that_nobody_takes_them() {
     assert_ne!(second, first);
     let failures = host.states.iter().map(|state| state.failures.load(Ordering::Relaxed));
     assert_eq!(failures.sum::<u32>(), 1);
-    // Nobody is left to be tried: it begins anew.
+    // All backends have been tried, so it starts over.
     next(&mut host, second.ip(), IcmpError::PortUnreachable);
     assert_eq!(host.translator.len(), 1);
     // The container has gone, and its host says so.

@@ -29,14 +29,14 @@ const MAX_SYN: usize = 120;
 /// The same for an INIT, which lists its sender's addresses and extensions.
 const MAX_INIT: usize = 256;
 
-/// What became of a packet from the TUN.
+/// The result of translating a packet from the TUN.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Way {
     /// It is not to a virtual address; nothing was changed.
     Direct,
     /// It was translated and must be parsed again.
     Translated,
-    /// It cannot go anywhere: the sender is to be told.
+    /// It cannot be delivered, and the sender gets an error.
     Refused(DropReason),
     /// It is dropped silently.
     Dropped(DropReason),
@@ -44,7 +44,7 @@ pub enum Way {
     Pending,
 }
 
-/// What became of a packet for the TUN.
+/// The result of translating a packet for the TUN.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Back {
     /// It does not belong to a virtual address; nothing was changed.
@@ -72,7 +72,7 @@ pub struct Translator {
 }
 
 impl Translator {
-    /// A table of so many flows at most. `seed` keys its hashes.
+    /// A table of at most `capacity` flows. `seed` keys its hashes.
     #[must_use]
     pub fn new(capacity: usize, seed: [u8; 16], start: Instant) -> Self {
         let flows = Flows::new(capacity, seed);
@@ -430,7 +430,7 @@ impl Translator {
         }
     }
 
-    /// An error about what was sent to a backend.
+    /// Translates an ICMP error about a packet sent to a backend.
     fn backward_error(
         &self,
         scene: Scene<'_>,
@@ -683,7 +683,7 @@ pub struct Ending {
 pub struct SavedFlow {
     /// IP protocol number.
     pub protocol: u8,
-    /// Who opened it.
+    /// The client's address and port.
     pub client: SocketAddr,
     /// The virtual address.
     pub vip: SocketAddr,

@@ -75,8 +75,8 @@ impl Node {
         Self { tables, engine, reply: Reply::new(), now: start + Duration::from_secs(61) }
     }
 
-    /// A Kubernetes node with so many NetworkPolicies. All select its pod `10.42.1.5`, each with a peer and a port of its own. Only the
-    /// last lets it connect to the pod `10.42.2.5`, at port 80.
+    /// A Kubernetes node with this many NetworkPolicies. All select its pod `10.42.1.5`, each with a peer and a port of
+    /// its own. Only the last lets it connect to the pod `10.42.2.5`, at port 80.
     pub fn with_policies(count: u16) -> Self {
         let app = |name: String| {
             let demand = Requirement { key: "app".to_owned(), operator: Operator::In, values: [name].into() };

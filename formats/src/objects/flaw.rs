@@ -1,4 +1,4 @@
-//! What can be wrong with a policy, and the words for it.
+//! Flaws of a policy, and their messages.
 
 use std::fmt;
 
@@ -12,9 +12,9 @@ const QUOTED_CHARACTERS: usize = 64;
 pub struct Flaw {
     /// Where it is.
     pub part: Part,
-    /// What is wrong there.
+    /// The fault in that part.
     pub fault: Fault,
-    /// What is enforced instead.
+    /// The substitute that is enforced.
     pub fallback: Fallback,
 }
 
@@ -45,7 +45,7 @@ impl fmt::Display for Part {
     }
 }
 
-/// What is wrong with a [`Part`].
+/// The fault in a [`Part`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
     /// It does not have the shape that the API defines.
@@ -54,11 +54,11 @@ pub enum Fault {
     /// It has a value that the API does not define.
     #[error("has the {what} {value:?} instead of {expected}")]
     Invalid {
-        /// What the value stands for.
+        /// The kind of value.
         what: &'static str,
         /// The value, or its start.
         value: String,
-        /// What would be right.
+        /// A description of valid values.
         expected: &'static str,
     },
     /// It breaks another rule of the API. Holds what it has.
@@ -72,7 +72,7 @@ impl Fault {
     }
 }
 
-/// What is enforced in place of a [`Part`].
+/// The substitute that is enforced for a [`Part`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fallback {
     /// The policy is not on audit.

@@ -1,4 +1,4 @@
-//! What the rules of a table may do with the first packet of a UDP flow.
+//! The possible verdicts of a table's rules on the first packet of a UDP flow.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ const CLIENT_PORTS: RangeInclusive<u16> = 1024..=u16::MAX;
 /// The kernel refuses chains that are nested deeper (`NFT_JUMP_STACK_SIZE`).
 const MAX_JUMP_DEPTH: usize = 16;
 
-/// What is known of an interface that a packet passes.
+/// An interface that a packet passes, as far as it is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Link<'a> {
     /// It has this name.
@@ -34,7 +34,7 @@ pub enum Destination {
     ForwardedV6,
 }
 
-/// What connection tracking says of a packet.
+/// The conntrack state of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tracking {
     /// It is not tracked.
@@ -60,7 +60,7 @@ pub struct Packet<'a> {
     pub tracking: Tracking,
 }
 
-/// What may happen to a packet.
+/// The possible verdicts on a packet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Outcomes {
     /// It may be accepted.

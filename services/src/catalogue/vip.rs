@@ -82,8 +82,8 @@ pub(crate) fn assign(services: &mut BTreeMap<Arc<str>, Service>, ranges: &[Prefi
 }
 
 impl Catalogue {
-    /// What a service's new definition must say to keep its addresses. It requests them explicitly if, being the newest
-    /// definition, it would lose them to another service whose name hashes to the same ones.
+    /// Adjusts a service's new definition so that it keeps its addresses. It requests them explicitly if, being the
+    /// newest definition, it would lose them to another service whose name hashes to the same ones.
     #[must_use]
     pub fn with_stable_vips(&self, name: &str, definition: Definition, ranges: &[Prefix]) -> Definition {
         let Some(known) = self.services.get(name).filter(|_| definition.vip.is_empty()) else { return definition };
@@ -246,8 +246,7 @@ mod tests {
             last = said(&[("web", at_ms, &pinned), (other, 2, &plain)]);
             assert_eq!((vip(&last, "web"), vip(&last, other)), (own, vip(&first, other)));
         }
-        // No address is requested needlessly, and an address that somebody chose is released when the choice is
-        // withdrawn.
+        // No address is requested needlessly, and a chosen address is released when the choice is withdrawn.
         assert_eq!(first.with_stable_vips(other, changed.clone(), &ranges), changed);
         let chosen = (4..6).map(|n| IpAddr::from([10, 96, 0, n])).find(|ip| *ip != own).unwrap();
         let chosen = said(&[("web", 1, &Definition { vip: vec![chosen], ..Definition::default() })]);

@@ -1,6 +1,6 @@
 //! Answers to Consul's clients: the catalogue in Consul's words.
 //!
-//! Lists are never `null`, and instances stand in one order everywhere: by host, then by id. With `near`, the nearest hosts come first.
+//! Lists are never `null`, and instances have the same order everywhere: by host, then by id. With `near`, the nearest hosts come first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -208,7 +208,7 @@ impl<'a> Check<'a> {
         &self.id
     }
 
-    /// With what only its own host knows.
+    /// Adds the details that only its own host knows.
     #[must_use]
     pub fn with(mut self, kind: &'static str, output: String, notes: String) -> Self {
         (self.r#type, self.output, self.notes) = (kind, output, notes);
@@ -233,7 +233,7 @@ pub struct Reader<'a> {
     pub datacenter: &'a str,
     /// The index that is returned with the answer.
     pub index: u64,
-    /// What is asked for.
+    /// The query's filter.
     pub filter: &'a Filter,
 }
 
@@ -369,7 +369,7 @@ impl<'a> Reader<'a> {
         all.into_iter()
     }
 
-    /// What hosts are sorted by: the one that `near` names, its zone, its region, the rest. An unknown name changes nothing.
+    /// The sort key of hosts: the one that `near` names, its zone, its region, the rest. An unknown name changes nothing.
     fn remoteness(&self, node: &catalogue::Node) -> (bool, Option<Nearness>) {
         let from = self.filter.near.as_deref().and_then(|name| self.catalogue.nodes.get(name));
         let nearness = from.and_then(|from| distance(&from.name, &from.place, &node.name, &node.place));
@@ -406,7 +406,7 @@ impl<'a> Reader<'a> {
         service_of(&member.instance, port, self.datacenter, self.index)
     }
 
-    /// What is known of the host as a check.
+    /// The host's presence, as a check.
     fn serf(&self, node: &'a catalogue::Node) -> Check<'a> {
         let (health, output) = match node.presence {
             Presence::Gone => (Health::Critical, "the host does not answer"),

@@ -53,7 +53,7 @@ pub fn catalog(bytes: &[u8], by: Registrant<'_>) -> Result<(String, Option<Regis
     Ok((node, service))
 }
 
-/// Reads what is to be taken out of the catalogue: the node it is for, and the id of the instance.
+/// Parses a deregistration from the catalogue: the node it is for, and the id of the instance.
 ///
 /// # Errors
 /// As [`service`].

@@ -1,4 +1,4 @@
-//! What clients of Consul send and expect, as far as a cluster without Consul can give it.
+//! Consul's requests and responses, as far as a cluster without Consul can provide them.
 //!
 //! [`service`] and [`check`] parse their registrations; [`Reader`] answers their queries. An answer is a function of
 //! the catalogue and of the index returned with it, so one index never stands for two different answers.

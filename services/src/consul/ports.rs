@@ -10,7 +10,6 @@ use serde::Serialize;
 /// The key of that pair. Consul allows no dots in keys, so none of its clients uses this one.
 const KEY: &str = "consul.ports";
 
-/// One of the ports.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct NamedPort {

@@ -1,4 +1,4 @@
-//! What Eureka knows of an instance beside address, port and metadata: the secure port, virtual host names and page URLs.
+//! Eureka's fields of an instance besides address, port and metadata: the secure port, virtual host names and page URLs.
 //!
 //! They are carried as metadata whose keys begin with `eureka.`, which hosts of every release pass on. Eureka's clients
 //! see the fields and not these pairs. Only values that differ from the defaults are stored, because a record has
@@ -20,7 +20,7 @@ const DISABLED_PORT: &str = "disabledPort";
 pub(super) const VIPS: [&str; 2] = ["vipAddress", "secureVipAddress"];
 /// The fields with URLs, the most useful first.
 const PAGES: [&str; 4] = ["healthCheckUrl", "secureHealthCheckUrl", "statusPageUrl", "homePageUrl"];
-/// What Eureka gives as the secure port where nobody chose one.
+/// Eureka's default secure port.
 const USUAL_SECURE_PORT: u16 = 443;
 
 /// A port, and whether it is enabled.

@@ -49,7 +49,7 @@ pub const FEATURE_DOCUMENTS: u64 = 2048;
 /// Feature bit: the host knows edge addresses with several users, and networks with several gateways.
 pub const FEATURE_SHARING: u64 = 4096;
 
-/// What a host says about itself in its HOST record.
+/// The body of a HOST record, in which a host describes itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HostBody {
     /// The host's name, 1 to 63 printable ASCII characters without spaces.

@@ -16,7 +16,6 @@ use crate::codec::DecodeError;
 use crate::edge::{EdgeDefinition, Purpose, Stance, is_announceable};
 use crate::service::is_service_name;
 
-/// The body format version.
 const VERSION: u8 = 1;
 
 /// A map that a host publishes.
@@ -25,9 +24,9 @@ pub trait Table {
     const KIND: RecordKind;
     /// The most shards of one host.
     const SHARDS: Shards = Shards::known(Self::KIND);
-    /// What an entry is about.
+    /// The key of an entry.
     type Key: Ord + Clone + Serialize + DeserializeOwned;
-    /// What it says.
+    /// The value of an entry.
     type Value: Eq + Clone + Serialize + DeserializeOwned;
 
     /// Whether an entry is well formed.

@@ -14,7 +14,6 @@ use crate::gossip::pieces::Placed;
 use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
 use crate::policy::{MAX_NAME_BYTES, is_label};
 
-/// The current body format version.
 const VERSION: u8 = 1;
 /// The most labels of one container.
 pub const MAX_LABELS: usize = 128;

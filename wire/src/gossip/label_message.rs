@@ -1,4 +1,4 @@
-//! The messages in which a member asks another for the labels of single addresses, and is told when they change.
+//! The messages in which a member asks another for the labels of single addresses, and is notified when they change.
 //!
 //! They go directly between the two members and are never passed on, so the sealed channel is all the proof they need.
 

@@ -184,7 +184,7 @@ pub enum Message {
     Trace {
         /// The request's nonce.
         nonce: u64,
-        /// What would happen to the packet.
+        /// The predicted handling of the packet.
         answer: TraceAnswer,
     },
     /// Asks an issuer to change a member's grants; the reissued certificate is the answer. Sent only to hosts with an ISSUER record.

@@ -14,7 +14,6 @@ use crate::gossip::document::Shards;
 use crate::gossip::pieces::{self, Placed, Room};
 use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
 
-/// The current body format version.
 const VERSION: u8 = 1;
 /// The maximum number of addresses per name in one record. A name with more is spread over several records.
 pub const MAX_NAME_ADDRESSES: usize = 8;

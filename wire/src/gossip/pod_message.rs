@@ -1,4 +1,4 @@
-//! The messages in which a Kubernetes node asks another for the PODS records of single addresses, and is told when they change.
+//! The messages in which a Kubernetes node asks another for the PODS records of single addresses, and is notified when they change.
 //!
 //! They go directly between the two nodes. A record that is larger than a datagram travels in pieces.
 

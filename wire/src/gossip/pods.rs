@@ -41,7 +41,7 @@ const COMMON_KEYS: [&str; 16] = [
 const OTHER: u8 = 1;
 const POD: u8 = 2;
 
-/// What a signature covers besides the body.
+/// The fields that a signature covers besides the body.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PodRecordHead {
     /// The node that signs.

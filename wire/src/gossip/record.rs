@@ -14,7 +14,7 @@ pub const RECORD_DOMAIN: &[u8] = b"overlay gossip record v1\0";
 /// The size of a record without its body, in bytes.
 pub const RECORD_OVERHEAD_BYTES: usize = 1 + 16 + 2 + 2 + 8 + 2 + 64;
 
-/// What a record describes.
+/// The kind of a record.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RecordKind(pub u16);
 
@@ -43,12 +43,12 @@ impl RecordKind {
     pub const SERVICES: Self = Self(10);
     /// The host's service definitions and its location.
     pub const DEFINITIONS: Self = Self(11);
-    /// What the host can still allocate as an issuer. The record's version is that of its ledger.
+    /// The host's remaining capacity as an issuer. The record's version is that of its ledger.
     pub const ISSUER: Self = Self(12);
     /// Another member's certificate, which the owner reissued with different grants or rights. It applies whether or
     /// not that member publishes it.
     pub const REISSUED: Self = Self(13);
-    /// What has one address of a Kubernetes node. These records are sent on request and never gossiped: see [`super::pods`].
+    /// The occupant of one address of a Kubernetes node. These records are sent on request and never gossiped: see [`super::pods`].
     pub const PODS: Self = Self(14);
     /// The edge addresses that the host could announce, and its part in each.
     pub const EDGE_STANCES: Self = Self(15);
@@ -67,7 +67,7 @@ impl RecordKind {
 pub struct RecordKey {
     /// The host that signed it.
     pub owner: HostId,
-    /// What it describes.
+    /// The record's kind.
     pub kind: RecordKind,
     /// The part number, for data that spans several records.
     pub shard: u16,

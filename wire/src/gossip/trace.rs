@@ -56,7 +56,7 @@ pub struct TraceStep {
     pub name: String,
     /// How it ends.
     pub outcome: TraceOutcome,
-    /// What was found, printable ASCII.
+    /// The finding, printable ASCII.
     pub text: String,
 }
 

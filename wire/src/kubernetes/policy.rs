@@ -69,7 +69,7 @@ impl LabelSelector {
 pub enum Namespaces {
     /// The one with this name.
     Named(String),
-    /// Those with these labels.
+    /// Namespaces with these labels.
     Selected(LabelSelector),
 }
 
@@ -90,7 +90,7 @@ pub enum Party {
     Anyone,
     /// Pods of this cluster.
     Pods(PodSet),
-    /// Addresses, whoever has them.
+    /// Addresses, regardless of their owner.
     Block {
         /// The range.
         range: Prefix,
@@ -164,7 +164,7 @@ pub enum Ports {
     },
 }
 
-/// What a rule does with a flow. The rules of a NetworkPolicy all accept.
+/// The action of a rule. The rules of a NetworkPolicy all accept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum RuleAction {
     /// Lets it through this gate.
@@ -181,7 +181,7 @@ pub struct PolicyRule {
     /// Its name in a ClusterNetworkPolicy; may be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// What it does.
+    /// Its action.
     pub action: RuleAction,
     /// The sources of an ingress rule, or the destinations of an egress rule.
     pub parties: Vec<Party>,
@@ -190,14 +190,14 @@ pub struct PolicyRule {
 }
 
 impl PolicyRule {
-    /// The rule that stands in for a `Deny` or a `Pass` that cannot be enforced as it was written.
+    /// The rule that replaces a `Deny` or a `Pass` that cannot be enforced as it was written.
     #[must_use]
     pub fn denying_all(name: String) -> Self {
         Self { name, action: RuleAction::Deny, parties: vec![Party::Anyone], ports: vec![Ports::All] }
     }
 }
 
-/// When a policy is asked. The order of the values is the order of evaluation; ties go by the policies' keys.
+/// The tier of a policy. Tiers are evaluated in this order, and ties in the order of the policies' keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Tier {
@@ -246,7 +246,7 @@ pub struct Policy {
     /// The same for ingress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress: Option<Vec<PolicyRule>>,
-    /// Whether what it would drop is logged instead. What it accepts or passes on counts as usual.
+    /// Whether its drops are only logged. Its accepts and passes count as usual.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub audit: bool,
 }
@@ -279,7 +279,7 @@ pub struct NamedPort {
     pub port: u16,
 }
 
-/// What policies can know about a pod.
+/// The properties of a pod that policies can use.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Pod {
     /// Its namespace.
@@ -294,7 +294,7 @@ pub struct Pod {
     pub ports: Vec<NamedPort>,
 }
 
-/// What has an address in a node's prefixes, as its node says.
+/// The holder of an address in a node's prefixes, as that node reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Occupant {
     /// A pod.
@@ -330,7 +330,7 @@ pub struct PolicyChanges {
     pub pods: BTreeMap<String, Option<Pod>>,
 }
 
-/// What a node needs to enforce policies, keyed as in [`PolicyChanges`]. Copies share their entries.
+/// The tables that a node needs to enforce policies, keyed as in [`PolicyChanges`]. Copies share their entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PolicyTables {
     /// All policies of the cluster.

@@ -20,7 +20,7 @@ pub fn authority_shard(slot: u8, chunk: u8) -> u16 {
     u16::from(slot) << 8 | u16::from(chunk)
 }
 
-/// What an authority says about keys, or about revoked hosts.
+/// An authority's statement about keys or revoked hosts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AuthorityBody {
     /// About keys.

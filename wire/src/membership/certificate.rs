@@ -108,7 +108,7 @@ impl fmt::Display for Serial {
     }
 }
 
-/// What a member may do besides carrying packets. Unknown bits are preserved and ignored.
+/// A member's rights besides carrying packets. Unknown bits are preserved and ignored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Rights(pub u16);
 
@@ -152,7 +152,7 @@ impl fmt::Debug for Rights {
 /// Labels of a member, by key; keys and values are 1 to 31 printable ASCII characters without spaces or `=`.
 pub type Labels = BTreeMap<String, String>;
 
-/// What an authority says about one member.
+/// An authority's statement about one member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Certificate {
     /// The authority whose key signs it.
@@ -166,13 +166,13 @@ pub struct Certificate {
     /// The serial of the member's first certificate, preserved by renewals. The lower one wins a conflict between
     /// owners.
     pub admitted: Serial,
-    /// What the member may announce, ascending, at most 8.
+    /// The prefixes that the member may announce, ascending, at most 8.
     pub grants: Vec<Grant>,
     /// How many prefixes it may claim, 1 to 64.
     pub max_prefixes: u8,
     /// The labels that policy selectors can match.
     pub labels: Labels,
-    /// What it may do.
+    /// Its rights.
     pub rights: Rights,
     /// The first second of validity, Unix time.
     pub not_before: u64,

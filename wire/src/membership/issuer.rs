@@ -10,7 +10,7 @@ use crate::membership::certificate::CaId;
 /// The maximum number of free blocks in one record. Any more are left out.
 pub const MAX_FREE_BLOCKS: usize = 48;
 
-/// What an issuer says of itself.
+/// An issuer's description of itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IssuerBody {
     /// The authority whose key it signs with.

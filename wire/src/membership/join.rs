@@ -21,7 +21,6 @@ pub const MAX_POOL_PREFIXES: usize = 4;
 pub const MAX_ISSUER_ENDPOINTS: usize = 4;
 /// The domain tag at the start of the bytes that the joiner signs.
 pub const JOIN_SIGNATURE_DOMAIN: &[u8] = b"overlay join signature v1\0";
-/// The current content format version.
 const JOIN_VERSION: u8 = 1;
 
 /// Identifies a token. It is sent in cleartext in a JOIN.
@@ -180,17 +179,17 @@ pub struct ClusterSettings {
     pub name: String,
     /// The prefixes all subnets come from, 1 to 4, ascending.
     pub pool: Vec<Prefix>,
-    /// The encapsulation hosts ask for unless told otherwise.
+    /// The encapsulation that hosts ask for by default.
     pub encapsulation: Encapsulation,
     /// The UDP port of the cluster.
     pub listen_port: u16,
-    /// What the policy does when no rule matches.
+    /// The policy for packets that no rule matches.
     pub policy_default: DefaultPolicy,
     /// The MTU of TUN devices, if it was set manually.
     pub mtu: Option<u16>,
 }
 
-/// What an admitted host is told.
+/// The answer to an admitted host.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Admission {
     /// The authority's Ed25519 key. It is trusted only if its hash matches the one in the token.

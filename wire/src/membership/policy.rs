@@ -86,7 +86,7 @@ pub enum PolicyOutcome {
     Applied,
     /// It could not be applied there, so the previous policy is still in force.
     Refused,
-    /// Nobody confirmed it in time, so the previous policy is back in force.
+    /// It was not confirmed in time, so the previous policy is back in force.
     Lapsed,
 }
 

@@ -4,7 +4,7 @@ use crate::codec::{DecodeError, Reader, put_prefix};
 use crate::membership::Serial;
 use crate::{HostId, Prefix};
 
-/// What happens to a grant.
+/// The change to a grant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum GrantAction {
     /// The member may announce the prefix from now on.

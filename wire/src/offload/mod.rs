@@ -49,9 +49,9 @@ pub enum OffloadError {
     /// The packet's own length field differs from the bytes read.
     #[error("packet says {stated} bytes, {available} were read")]
     Length {
-        /// What the IP header says.
+        /// The length in the IP header.
         stated: usize,
-        /// What was read.
+        /// The bytes read.
         available: usize,
     },
 }

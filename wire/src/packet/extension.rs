@@ -5,7 +5,7 @@
 
 use super::{Fragment, IPV6_HEADER_LEN, MAX_EXTENSION_BYTES, MAX_EXTENSION_HEADERS, ParseError, protocol};
 
-/// What the chain in front of the upper layer holds.
+/// A summary of the extension headers before the upper layer.
 pub(crate) struct Chain {
     pub(crate) protocol: u8,
     pub(crate) l4_offset: u16,

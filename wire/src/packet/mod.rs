@@ -94,7 +94,7 @@ pub struct Fragment {
     pub more: bool,
 }
 
-/// What one pass over a packet's headers found.
+/// The result of one pass over a packet's headers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Headers {
     /// Source address.
@@ -137,7 +137,7 @@ pub enum ParseError {
     IpHeaderCut {
         /// Bytes the header needs.
         needed: u16,
-        /// Bytes there are.
+        /// Bytes available.
         available: u16,
     },
     /// The IPv4 header length field is below five words or beyond the packet.
@@ -148,7 +148,7 @@ pub enum ParseError {
     TotalLength {
         /// The length that the field claims.
         claimed: u32,
-        /// Bytes there are.
+        /// Bytes available.
         available: u32,
     },
     /// An IPv4 option runs past the header or has a length below two.
@@ -185,7 +185,7 @@ pub enum ParseError {
         protocol: u8,
         /// Bytes the header needs.
         needed: u16,
-        /// Bytes there are.
+        /// Bytes available.
         available: u16,
     },
     /// A length field inside the upper-layer header contradicts the packet.
@@ -195,7 +195,7 @@ pub enum ParseError {
         protocol: u8,
         /// The length that the field claims.
         claimed: u16,
-        /// Bytes there are.
+        /// Bytes available.
         available: u16,
     },
 }

@@ -34,21 +34,21 @@ pub const MAX_NAME_BYTES: usize = 63;
 /// One line of the packet filter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Rule {
-    /// What happens to a packet that matches.
+    /// The action for a matching packet.
     pub action: Action,
     /// The upper-layer protocol that matches.
     pub protocol: Protocol,
     /// Destination ports that match, in the order written; empty matches every port. Only for TCP and UDP.
     pub ports: Vec<PortRange>,
-    /// Who the packet comes from.
+    /// The packet's source.
     pub from: Selector,
-    /// Who the packet goes to.
+    /// The packet's destination.
     pub to: Selector,
-    /// What is recorded when the rule matches, and the rule's name.
+    /// The rule's name, and how its matches are recorded.
     pub options: RuleOptions,
 }
 
-/// What a rule does with the packets it matches.
+/// The action of a rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
     /// Lets the packet pass.

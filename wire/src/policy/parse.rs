@@ -23,7 +23,7 @@ pub enum RuleError {
         position: usize,
         /// The word, cut to 64 characters.
         found: String,
-        /// What was expected.
+        /// The expected input.
         expected: &'static str,
     },
     /// The rule ends too early.
@@ -31,7 +31,7 @@ pub enum RuleError {
     Incomplete {
         /// How many words there are.
         position: usize,
-        /// What should follow.
+        /// The expected input.
         expected: &'static str,
     },
     /// A selector looks like a prefix but is not a valid one.
@@ -39,7 +39,7 @@ pub enum RuleError {
     Prefix {
         /// The word's position, counted from 1.
         position: usize,
-        /// What is wrong with the prefix.
+        /// The cause.
         source: PrefixError,
     },
     /// A port or port range is malformed.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Rule, RuleError};
 
-/// What decides a packet that no rule matches.
+/// The policy for packets that no rule matches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DefaultPolicy {
@@ -61,7 +61,7 @@ impl FromStr for DefaultPolicy {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PolicySet {
-    /// What decides when no rule matches.
+    /// The policy for packets that no rule matches.
     #[serde(default)]
     pub default: DefaultPolicy,
     /// The rules, first match first.
@@ -77,7 +77,7 @@ pub enum PolicySetError {
     Rule {
         /// The line, counted from 1.
         line: usize,
-        /// What is wrong with it.
+        /// The cause.
         source: RuleError,
     },
     /// The `default` line names no default policy.
@@ -85,7 +85,7 @@ pub enum PolicySetError {
     Default {
         /// The line, counted from 1.
         line: usize,
-        /// What is wrong with it.
+        /// The cause.
         source: DefaultPolicyError,
     },
     /// A second `default` line.

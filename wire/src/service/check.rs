@@ -10,10 +10,9 @@ use super::{Span, SpecError, is_service_name};
 
 /// The shortest time between two runs of a check.
 pub const MIN_CHECK_INTERVAL: Span = Span::from_millis(100);
-/// The longest URL.
 const MAX_URL_BYTES: usize = 1024;
 
-/// What a check does.
+/// The test that a check runs.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Probe {
@@ -34,7 +33,7 @@ pub struct CheckSpec {
     /// Its display name. If empty, a description of what it does is used.
     #[serde(default)]
     pub name: String,
-    /// What it does.
+    /// The test to run.
     #[serde(flatten)]
     pub probe: Probe,
     /// The time between two runs.

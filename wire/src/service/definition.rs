@@ -164,7 +164,7 @@ impl FromStr for Algorithm {
     }
 }
 
-/// What happens to a connection that exceeds a limit.
+/// The treatment of a connection that exceeds a limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Over {
@@ -187,7 +187,7 @@ pub struct ServiceLimits {
     pub connects_per_sec: u32,
     /// Bytes per second, in both directions combined.
     pub bytes_per_sec: u64,
-    /// What happens to a connection that exceeds a limit.
+    /// The treatment of a connection that exceeds a limit.
     pub over: Over,
 }
 
@@ -300,7 +300,7 @@ impl Default for Locality {
     }
 }
 
-/// What happens to the connections of an instance that fails its checks.
+/// The treatment of the connections of an instance that fails its checks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnFail {
@@ -335,8 +335,8 @@ pub struct Definition {
     pub ports: Vec<ServicePort>,
     /// Whether it has an address of its own.
     pub mode: ServiceMode,
-    /// That address, at most one per family. If absent, one is derived from the service's name within the service
-    /// range.
+    /// The virtual address, at most one per family. If absent, one is derived from the service's name within the
+    /// service range.
     pub vip: Vec<IpAddr>,
     /// How an instance is chosen.
     pub lb: Algorithm,
@@ -356,7 +356,7 @@ pub struct Definition {
     pub outlier: Outlier,
     /// If the percentage of healthy instances falls below this, all instances are used; 0 means never.
     pub panic_threshold: u8,
-    /// What happens to the connections of an instance that fails its checks.
+    /// The treatment of the connections of an instance that fails its checks.
     #[serde(
         skip_serializing_if = "OnFail::is_default",
         serialize_with = "OnFail::write",

@@ -24,7 +24,7 @@ pub(crate) use instance::tests::instance as test_instance;
 pub struct SpecError {
     /// The field, as configuration calls it.
     pub field: &'static str,
-    /// What is wrong with it.
+    /// The reason why it is invalid.
     pub why: String,
 }
 

@@ -13,7 +13,7 @@ use crate::*;
 
 const A: &str = "10.42.1.5";
 const B: &str = "10.42.2.5";
-/// Only h1 may begin; what comes back does so by state alone.
+/// Only h1 may open flows; replies pass by state alone.
 const ONE_WAY: &str = "allow any from host:h1 to any\ndefault deny";
 
 fn save(table: &Conntrack, now: Instant) -> Vec<u8> {
@@ -297,7 +297,7 @@ fn windows_count_after_a_stop_and_not_after_a_kill() {
 fn connection_whose_end_was_missed_gives_way_to_a_new_one() {
     let mut world = World::new(ONE_WAY);
     world.connect(A, 1, B, 80);
-    // How the flow stands behind a new SYN.
+    // The flow's state after a new SYN.
     let again = |world: &mut World| {
         assert_eq!(world.out(&mut segment(A, 1, B, 80, SYN, 77_000, 0, 0)), Verdict::Forward(H2));
         let state = world.flows()[0].state;

@@ -1,4 +1,4 @@
-//! A connection's state as bytes, and what is left of it after a restart.
+//! Saves a connection's state as bytes, and restores it after a restart.
 
 use super::{Side, TcpState, TcpTrack};
 

@@ -15,7 +15,7 @@ impl TcpTrack {
         self.state == TcpState::Established && !self.uncertain && self.sides.iter().all(is_known)
     }
 
-    /// Whether a handshake is under way, so that the numbers have nothing to do with earlier ones.
+    /// Whether a handshake is in progress, so that the numbers have nothing to do with earlier ones.
     pub(crate) fn is_opening(&self) -> bool {
         matches!(self.state, TcpState::SynSent | TcpState::SynReceived)
     }

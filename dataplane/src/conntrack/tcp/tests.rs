@@ -63,7 +63,7 @@ struct Reference {
     ends: [End; 2],
     state: TcpState,
     both_syn: bool,
-    /// Windows are not judged by.
+    /// Windows are not enforced.
     liberal: bool,
     /// The end of the opener's last SYN in an open connection, until one side sends FIN.
     asked: Option<i64>,
@@ -349,7 +349,7 @@ proptest! {
                     let recent = wire.len().min(3);
                     let at = wire.len() - 1 - rng.next_u32() as usize % recent;
                     let s = if rng.next_u32().is_multiple_of(10) { wire[at] } else { wire.remove(at) };
-                    // What is older than a whole window may be taken for forged.
+                    // A segment older than a whole window may be treated as forged.
                     let fresh = s.seq + s.len >= next[s.dir] - real_window
                         && s.ack >= next[1 - s.dir] - real_window;
                     let verdict = see(s);

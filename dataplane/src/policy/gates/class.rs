@@ -7,7 +7,7 @@ use overlay_wire::kubernetes::policy::{Gate, ObjectLabels, Pod, PolicyProtocol, 
 use super::Policies;
 use crate::policy::bits::RuleBits;
 
-/// What the selectors of some [`Policies`] say about a pod. It means nothing to other policies.
+/// The selectors of some [`Policies`] that match a pod. It is valid only with those policies.
 #[derive(Debug, Default)]
 pub struct PodClass(pub(super) [GateClass; 2]);
 

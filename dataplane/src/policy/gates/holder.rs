@@ -1,4 +1,4 @@
-//! Who has an address, for those who keep a record of flows.
+//! The holder of an address, for the flow history.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use overlay_wire::kubernetes::policy::{ObjectLabels, Pod};
 
 use super::{Counterpart, Gates, LearnedNames, Place};
 
-/// What the gates take one end of a flow for.
+/// One end of a flow, as the gates classify it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Holder<'a> {
     /// A pod of this node, with the labels of its namespace.
@@ -23,7 +23,6 @@ pub(crate) enum Holder<'a> {
 }
 
 impl Gates {
-    /// Who has an address.
     pub(crate) fn holder(&self, address: IpAddr) -> Holder<'_> {
         let known = || self.pod(address).and_then(|pod| Some((pod, self.policies.namespaces.get(&pod.namespace)?)));
         match self.place(address) {
@@ -37,7 +36,7 @@ impl Gates {
         }
     }
 
-    /// What this node's pods have learned from DNS.
+    /// The names that this node's pods have learned from DNS.
     pub(crate) fn learned_names(&self) -> Option<&dyn LearnedNames> {
         self.names.as_deref()
     }

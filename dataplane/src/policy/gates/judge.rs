@@ -20,7 +20,7 @@ pub enum Counterpart<'a> {
     Pod(&'a PodClass),
     /// No pod of this cluster.
     Address,
-    /// Probably a pod, whose node has not told its labels.
+    /// Probably a pod, whose node has not sent its labels.
     Unknown,
 }
 
@@ -31,7 +31,7 @@ pub struct Flow<'a> {
     pub tuple: &'a Tuple,
     /// Whether it is new.
     pub age: FlowAge,
-    /// What its source has learned from DNS.
+    /// The names that its source has learned from DNS.
     pub names: Option<&'a dyn LearnedNames>,
 }
 
@@ -44,7 +44,7 @@ pub enum Source {
     Isolation(u32),
 }
 
-/// What one gate says to a flow.
+/// One gate's decision on a flow.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Ruling {
     /// No policy decides, so it passes.

@@ -42,7 +42,7 @@ impl Crossing {
 pub struct PodGroup {
     /// Their addresses, ascending.
     pub pods: Vec<IpAddr>,
-    /// What passes. No flow matches more than one.
+    /// The allowed traffic. No flow matches more than one.
     pub permits: Vec<Permit>,
 }
 
@@ -210,7 +210,7 @@ impl<'a> Survey<'a> {
             return known.clone();
         }
         let ask = |protocol, dst_port| {
-            // Of the two addresses, a gate looks only at that of the other end.
+            // A gate looks only at the address of the other end.
             let tuple = Tuple { src: address, dst: address, protocol, src_port: 0, dst_port };
             self.policies.judge(self.gate, subject, Counterpart::Address, &nameless(&tuple))
         };

@@ -53,7 +53,7 @@ pub trait LearnedNames: fmt::Debug + Send + Sync {
     fn visit(&self, pod: IpAddr, address: IpAddr, age: FlowAge, visit: &mut dyn FnMut(&str));
 }
 
-/// What the gates of one node say to a flow. A gate that is elsewhere, or does not apply, is `None`.
+/// The rulings of one node's gates on a flow. A gate that is elsewhere, or does not apply, is `None`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Passage {
     /// The gate out of the source.
@@ -135,7 +135,7 @@ impl Gates {
         matches!(self.place(address), Place::Elsewhere(Counterpart::Unknown))
     }
 
-    /// What the selectors say about the pod that has an address, if this node knows it.
+    /// The class of the pod at an address, if this node knows it.
     #[must_use]
     pub fn class(&self, address: IpAddr) -> Option<&Arc<PodClass>> {
         match self.occupants.get(&address)? {

@@ -10,7 +10,7 @@ use overlay_wire::kubernetes::policy::{Occupant, Pod};
 
 use super::{Entry, Gates, LearnedNames, PodClass, Policies, Site};
 
-/// Who has which address, as far as one node knows.
+/// The occupant of each address, as far as one node knows.
 #[derive(Clone, Debug, Default)]
 pub struct Population {
     /// The prefixes of this node's pods. While there are policies, an address in them that is not listed below is closed.

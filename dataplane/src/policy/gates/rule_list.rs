@@ -16,7 +16,7 @@ use crate::policy::bits::RuleBits;
 
 static NONE: RuleBits = RuleBits::EMPTY;
 
-/// What the search needs of a rule once it has matched.
+/// The parts of a rule that the search needs after a match.
 #[derive(Debug)]
 pub(super) struct Listed {
     pub(super) origin: RuleRef,
@@ -52,7 +52,6 @@ impl Listed {
     }
 }
 
-/// The rules of one gate.
 #[derive(Debug, Default)]
 pub(super) struct RuleList {
     pub(super) rules: Vec<Listed>,

@@ -1,4 +1,4 @@
-//! What the Services of Kubernetes need of the translator.
+//! The translator with Kubernetes Services.
 
 use super::*;
 use crate::policy::Node;

@@ -1,4 +1,4 @@
-//! Whose failed connects eject a backend, and for whom.
+//! Ejection of backends, for one client and for all.
 
 use std::ops::Range;
 
