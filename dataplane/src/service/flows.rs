@@ -15,8 +15,8 @@ use siphasher::sip::SipHasher13;
 
 use super::log::{EndedFlow, Outcome};
 use super::recent::Entry;
+use super::saved::SavedFlow;
 use super::table::{Backend, BackendState, Frontend, FrontendState};
-use super::translator::SavedFlow;
 use crate::slots::Slots;
 use overlay_wire::packet::protocol;
 

@@ -15,8 +15,11 @@ mod opening;
 mod outlier;
 mod progress;
 mod recent;
+mod saved;
 mod table;
 mod translator;
+mod weights;
+mod witnesses;
 
 #[cfg(test)]
 mod tests;
@@ -27,11 +30,12 @@ pub use handover::Translation;
 pub use log::{EndedFlow, FlowLog, Outcome};
 pub use overlay_wire::service::Algorithm;
 pub use recent::{LastingMemory, RECENT_WORDS, RecentFlows};
+pub use saved::SavedFlow;
 pub use table::{
     Backend, BackendState, CONNECT_BOUNDS_US, Clients, Frontend, FrontendOptions, FrontendState, MAX_BACKENDS,
     NodeAddresses, Outlier, ServiceCounts, ServiceTable, Unlisted,
 };
-pub use translator::{Back, Ending, SavedFlow, Translator, Way};
+pub use translator::{Back, Ending, Translator, Way};
 
 /// The tables that decide a packet to or from a virtual address.
 #[derive(Clone, Copy, Debug)]

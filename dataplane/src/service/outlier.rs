@@ -5,49 +5,12 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
-
-use overlay_wire::prefix::to_bits;
-use parking_lot::Mutex;
 
 use super::table::{Backend, BackendState, Frontend, Outlier};
+use super::witnesses::Client;
 
 /// The most clients whose failures are remembered per backend. The one that failed longest ago makes room.
 const MAX_CLIENTS: usize = 256;
-
-/// The connect results of one backend, per client.
-#[derive(Debug, Default)]
-pub struct Witnesses {
-    /// A bit for each client that got an answer, by the last ten bits of its address.
-    answered: [AtomicU64; 16],
-    /// Whether `failed` has any client, so that connects need no lock otherwise.
-    has_failed: AtomicBool,
-    /// The end of the latest ejection by a single client. Any answer from the backend clears it.
-    shown_until: AtomicU64,
-    failed: Mutex<Failed>,
-}
-
-#[derive(Debug, Default)]
-struct Failed {
-    clients: Vec<Client>,
-    /// The first client that failed since the last answer, whether another did too, and whether one of them was answered before.
-    streak: Option<(IpAddr, bool, bool)>,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Client {
-    address: IpAddr,
-    failures: u32,
-    ejections: u32,
-    until: u64,
-}
-
-impl Witnesses {
-    fn bit(&self, client: IpAddr) -> (&AtomicU64, u64) {
-        let low = (if client.is_ipv4() { to_bits(client) >> 96 } else { to_bits(client) }) as usize;
-        (&self.answered[low / 64 % self.answered.len()], 1 << (low % 64))
-    }
-}
 
 impl BackendState {
     /// Whether new flows leave it out because connects to it failed: those of all clients, or of some while it answers no other.

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use overlay_wire::packet::protocol;
 
-use super::translator::SavedFlow;
+use super::saved::SavedFlow;
 
 /// The state, four addresses of two words each, their ports, and the bytes that the ends wait for.
 const SLOT_WORDS: usize = 11;

@@ -10,10 +10,10 @@ use overlay_wire::Prefix;
 use overlay_wire::bucket::{Millis, Rate, TokenBucket};
 use overlay_wire::service::{Algorithm, ServiceLimits};
 
-use super::balance;
 use super::log::FlowLog;
 use super::maglev::Maglev;
-use super::outlier::Witnesses;
+use super::weights;
+use super::witnesses::Witnesses;
 
 /// The default limit on the backends of one port of a service.
 pub const MAX_BACKENDS: usize = 1024;
@@ -316,8 +316,8 @@ impl Frontend {
         backends.truncate(options.max_backends);
         let weights = || backends.iter().map(Backend::share);
         // A round takes quadratic time to build.
-        let round = if options.algorithm == Algorithm::RoundRobin { balance::round(weights()) } else { Vec::new() };
-        let cumulative = balance::cumulative(weights());
+        let round = if options.algorithm == Algorithm::RoundRobin { weights::round(weights()) } else { Vec::new() };
+        let cumulative = weights::cumulative(weights());
         let mut by_address: Vec<usize> = (0..backends.len()).collect();
         by_address.sort_by_key(|at| backends[*at].address);
         Self {

@@ -17,6 +17,7 @@ use super::fragmented::Fragmented;
 use super::opening::{self, Now};
 use super::progress::{Side, note_backend, note_client, passes};
 use super::recent::RecentFlows;
+use super::saved::SavedFlow;
 use super::table::{Clients, Frontend, ServiceTable, Unlisted};
 use crate::reason::DropReason;
 use crate::tables::Route;
@@ -676,23 +677,4 @@ pub struct Ending {
     pub to_client: Vec<u8>,
     /// From the client to the backend: as if it had come from the TUN.
     pub to_backend: Vec<u8>,
-}
-
-/// One flow through a virtual address, as it is kept on disk.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SavedFlow {
-    /// IP protocol number.
-    pub protocol: u8,
-    /// The client's address and port.
-    pub client: SocketAddr,
-    /// The virtual address.
-    pub vip: SocketAddr,
-    /// Where it leads.
-    pub backend: SocketAddr,
-    /// The source that the backend sees, if it is not the client's own.
-    pub mask: Option<SocketAddr>,
-    /// How long it was unused, in milliseconds.
-    pub idle_ms: u64,
-    /// The next byte that client and backend wait for.
-    pub expects: [u32; 2],
 }

@@ -8,8 +8,6 @@ use overlay_wire::kubernetes::policy::{
     SelectableNode,
 };
 
-use super::tables::shared;
-
 /// How many entries some changes add and remove.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Growth {
@@ -62,6 +60,11 @@ pub(super) fn to_changes(tables: &PolicyTables) -> PolicyChanges {
         nodes: all(&tables.nodes),
         pods: all(&tables.pods),
     }
+}
+
+/// The known entry if it is equal, and otherwise a copy. A copy has none of the spare capacity that parsing leaves in lists.
+pub(super) fn shared<T: Clone + PartialEq>(entry: &T, known: Option<&Arc<T>>) -> Arc<T> {
+    known.filter(|known| ***known == *entry).map_or_else(|| Arc::new(entry.clone()), Arc::clone)
 }
 
 fn apply_one<T: Clone + PartialEq>(table: &mut Table<T>, changes: Changes<T>, other: Option<&Table<T>>) {

@@ -8,7 +8,7 @@ use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::PolicyTables;
 use overlay_wire::kubernetes::{Cluster, EndpointSlice, Service, TableChanges};
 
-use super::policies;
+use super::policies::{self, shared};
 
 /// The most objects, ports, endpoints, rules and labels that the tables hold together. Kubernetes is tested with 10,000 Services and
 /// 150,000 pods.
@@ -164,11 +164,6 @@ impl Tables {
         }
         Some(old.service.clone())
     }
-}
-
-/// The known entry if it is equal, and otherwise a copy. A copy has none of the spare capacity that parsing leaves in lists.
-pub(super) fn shared<T: Clone + PartialEq>(entry: &T, known: Option<&Arc<T>>) -> Arc<T> {
-    known.filter(|known| ***known == *entry).map_or_else(|| Arc::new(entry.clone()), Arc::clone)
 }
 
 /// The packet path has an entry for each pair of address and port, and the kernel one more for each source range.

@@ -28,8 +28,9 @@ pub(crate) use holder::Holder;
 pub use judge::{Counterpart, Flow, Ruling, Source};
 pub(super) use kernel::Residents;
 pub use kernel::{Crossing, Permit, PodGroup, PortSpan, Traffic};
-pub use policies::{Policies, RuleRef};
+pub use policies::Policies;
 pub use population::{GateBuilder, Population};
+pub use rule_list::RuleRef;
 
 use super::Tuple;
 

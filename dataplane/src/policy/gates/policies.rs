@@ -7,16 +7,7 @@ use overlay_wire::kubernetes::policy::{
     Gate, Namespaces, ObjectLabels, Operator, Party, Pod, PodSet, Policy, PolicyRule, PolicyTables,
 };
 
-use super::rule_list::RuleList;
-
-/// A rule of a policy.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct RuleRef {
-    /// The policy's number, for [`Policies::policy`].
-    pub policy: u32,
-    /// The rule's place among the policy's rules for one gate, counted from 0.
-    pub place: u32,
-}
+use super::rule_list::{RuleList, RuleRef};
 
 /// All policies of a cluster, ready to be asked.
 #[derive(Debug, Default)]

@@ -11,10 +11,18 @@ use overlay_wire::kubernetes::policy::{
     Gate, LabelSelector, Party, Policy, PolicyProtocol, PolicyRule, Ports, RuleAction, SelectableNode, Tier,
 };
 
-use super::RuleRef;
 use crate::policy::bits::RuleBits;
 
 static NONE: RuleBits = RuleBits::EMPTY;
+
+/// A rule of a policy.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct RuleRef {
+    /// The policy's number, for [`Policies::policy`](super::Policies::policy).
+    pub policy: u32,
+    /// The rule's place among the policy's rules for one gate, counted from 0.
+    pub place: u32,
+}
 
 /// The parts of a rule that the search needs after a match.
 #[derive(Debug)]
