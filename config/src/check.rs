@@ -43,7 +43,7 @@ impl Config {
     /// Checks a configuration text over a membership, with the layer of the command line merged over it.
     ///
     /// # Errors
-    /// Every problem found in either, and every value that two of them settle.
+    /// Every problem found in either, and every value that two of them set.
     pub fn parse_all(
         text: &str,
         name: &str,

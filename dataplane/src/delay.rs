@@ -97,7 +97,7 @@ mod tests {
     const STEP: Duration = Duration::from_micros(100);
 
     /// Counts the signals over a number of steps in which packets wait for the given time.
-    fn told(delay: &mut QueueDelay, now: &mut Instant, waited: Duration, steps: u32) -> u32 {
+    fn signals(delay: &mut QueueDelay, now: &mut Instant, waited: Duration, steps: u32) -> u32 {
         (0..steps)
             .filter(|_| {
                 *now += STEP;
@@ -110,8 +110,8 @@ mod tests {
     fn burst_that_drains_within_an_interval_is_let_be() {
         let (mut delay, mut now) = (QueueDelay::default(), Instant::now());
         for _ in 0..100 {
-            assert_eq!(told(&mut delay, &mut now, 5 * TARGET, 199), 0);
-            assert_eq!(told(&mut delay, &mut now, TARGET / 2, 1), 0);
+            assert_eq!(signals(&mut delay, &mut now, 5 * TARGET, 199), 0);
+            assert_eq!(signals(&mut delay, &mut now, TARGET / 2, 1), 0);
         }
     }
 
@@ -127,40 +127,40 @@ mod tests {
     #[test]
     fn host_is_overloaded_once_its_queue_has_stood() {
         let (mut delay, mut now) = (QueueDelay::default(), Instant::now());
-        told(&mut delay, &mut now, 50 * TARGET, 100);
+        signals(&mut delay, &mut now, 50 * TARGET, 100);
         assert!(!delay.is_overloaded(50 * TARGET, now));
-        told(&mut delay, &mut now, 50 * TARGET, 200);
+        signals(&mut delay, &mut now, 50 * TARGET, 200);
         assert!(delay.is_overloaded(2 * TARGET, now) && !delay.is_overloaded(TARGET / 2, now));
-        told(&mut delay, &mut now, TARGET / 2, 1);
+        signals(&mut delay, &mut now, TARGET / 2, 1);
         assert!(delay.is_overloaded(2 * TARGET, now) && !delay.is_overloaded(2 * TARGET, now + 20 * INTERVAL));
     }
 
     #[test]
     fn senders_of_a_standing_queue_are_told_ever_more_often() {
         let (mut delay, mut now) = (QueueDelay::default(), Instant::now());
-        let each: Vec<u32> = (0..4).map(|_| told(&mut delay, &mut now, 2 * TARGET, 600)).collect();
+        let each: Vec<u32> = (0..4).map(|_| signals(&mut delay, &mut now, 2 * TARGET, 600)).collect();
         // Three intervals at a time; the sum after n intervals is about (n / 2)².
         assert!(each[0] >= 3 && each.is_sorted_by(|a, b| a < b), "{each:?}");
-        assert_eq!(told(&mut delay, &mut now, TARGET / 2, 2000), 0);
+        assert_eq!(signals(&mut delay, &mut now, TARGET / 2, 2000), 0);
     }
 
     #[test]
     fn queue_that_nothing_shortens_costs_a_bounded_number_of_packets() {
         let (mut delay, mut now) = (QueueDelay::default(), Instant::now());
-        told(&mut delay, &mut now, 100 * TARGET, 600_000);
-        let in_a_second = told(&mut delay, &mut now, 100 * TARGET, 10_000);
+        signals(&mut delay, &mut now, 100 * TARGET, 600_000);
+        let in_a_second = signals(&mut delay, &mut now, 100 * TARGET, 10_000);
         assert!((390..=410).contains(&in_a_second), "{in_a_second}");
     }
 
     #[test]
     fn queue_that_stands_again_soon_is_told_of_at_the_rate_it_had() {
         let (mut delay, mut now) = (QueueDelay::default(), Instant::now());
-        told(&mut delay, &mut now, 2 * TARGET, 10_000);
+        signals(&mut delay, &mut now, 2 * TARGET, 10_000);
         let mut later = (delay.clone(), now + 100 * INTERVAL);
-        told(&mut delay, &mut now, TARGET / 2, 10);
-        told(&mut later.0, &mut later.1, TARGET / 2, 10);
-        let soon = told(&mut delay, &mut now, 2 * TARGET, 1000);
-        let late = told(&mut later.0, &mut later.1, 2 * TARGET, 1000);
+        signals(&mut delay, &mut now, TARGET / 2, 10);
+        signals(&mut later.0, &mut later.1, TARGET / 2, 10);
+        let soon = signals(&mut delay, &mut now, 2 * TARGET, 1000);
+        let late = signals(&mut later.0, &mut later.1, 2 * TARGET, 1000);
         assert!(soon > 2 * late && late > 0, "{soon} {late}");
     }
 }

@@ -306,7 +306,7 @@ impl Engine {
                         fate => fate,
                     };
                     let passed = if let Outcome::Go(path) = &fate { Some(*path) } else { None };
-                    self.fragments.settle(origin, packet.headers, passed);
+                    self.fragments.decide(origin, packet.headers, passed);
                     fate
                 }
                 Err(reason) => Outcome::Drop(reason),

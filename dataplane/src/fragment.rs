@@ -171,7 +171,7 @@ impl Fragments {
     }
 
     /// Decides a datagram by its first fragment: pending ones are freed, or given up.
-    pub(crate) fn settle(&mut self, origin: Origin, headers: &Headers, verdict: Option<Path>) {
+    pub(crate) fn decide(&mut self, origin: Origin, headers: &Headers, verdict: Option<Path>) {
         let Some(key) = key(origin, headers) else { return };
         let Some(path) = verdict else {
             self.condemn(&key, DropReason::FragmentRefused);

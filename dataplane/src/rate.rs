@@ -219,9 +219,9 @@ impl RateTable {
     pub fn build(limits: Vec<(Arc<Limit>, Vec<Prefix>, Option<PeerIndex>)>) -> Self {
         let mut table = Self::default();
         let mut addresses = Vec::new();
-        for (place, (limit, prefixes, peer)) in (0u32..).zip(limits) {
-            addresses.extend(prefixes.into_iter().map(|prefix| (prefix, place)));
-            table.by_peer.extend(peer.map(|peer| (peer, place)));
+        for (index, (limit, prefixes, peer)) in (0u32..).zip(limits) {
+            addresses.extend(prefixes.into_iter().map(|prefix| (prefix, index)));
+            table.by_peer.extend(peer.map(|peer| (peer, index)));
             table.limits.push(limit);
         }
         if !addresses.is_empty() {
@@ -249,7 +249,7 @@ impl RateTable {
 
     fn of_peer(&self, peer: Option<PeerIndex>) -> Option<u32> {
         let peer = peer?;
-        self.by_peer.iter().find(|(own, _)| *own == peer).map(|(_, place)| *place)
+        self.by_peer.iter().find(|(own, _)| *own == peer).map(|(_, index)| *index)
     }
 
     /// Checks every limit on a packet, given its addresses and the peers it comes from and goes to, and charges them
@@ -265,15 +265,15 @@ impl RateTable {
     ) -> Result<Duration, (DropReason, u32)> {
         let hits = self.hits((src, dst), (peer_from, peer_to));
         let mut longest = 0;
-        for (place, side) in hits.into_iter().flatten() {
-            let limit = &self.limits[place as usize];
+        for (index, side) in hits.into_iter().flatten() {
+            let limit = &self.limits[index as usize];
             match limit.side(side).check(limit.now_ns(now)) {
                 Ok(wait) => longest = longest.max(wait),
                 Err(reason) => {
                     if is_real {
                         limit.dropped[side as usize].fetch_add(u64::from(load.packets), Ordering::Relaxed);
                     }
-                    return Err((reason, place));
+                    return Err((reason, index));
                 }
             }
         }
@@ -302,8 +302,8 @@ impl RateTable {
     }
 
     fn charge_all(&self, hits: [Option<(u32, Side)>; 4], load: Load, now: Instant) {
-        for (place, side) in hits.into_iter().flatten() {
-            let limit = &self.limits[place as usize];
+        for (index, side) in hits.into_iter().flatten() {
+            let limit = &self.limits[index as usize];
             limit.side(side).charge(load, limit.now_ns(now));
         }
     }
@@ -316,10 +316,10 @@ impl RateTable {
         (from, to): (Option<PeerIndex>, Option<PeerIndex>),
     ) -> [Option<(u32, Side)>; 4] {
         [
-            self.at(src).map(|place| (place, Side::From)),
-            self.at(dst).map(|place| (place, Side::To)),
-            self.of_peer(from).map(|place| (place, Side::From)),
-            self.of_peer(to).map(|place| (place, Side::To)),
+            self.at(src).map(|index| (index, Side::From)),
+            self.at(dst).map(|index| (index, Side::To)),
+            self.of_peer(from).map(|index| (index, Side::From)),
+            self.of_peer(to).map(|index| (index, Side::To)),
         ]
     }
 }

@@ -248,7 +248,7 @@ impl TcpTrack {
             }
             (TcpState::SynSent, Direction::Reply) => {
                 self.sides[1] = Side::open(tcp, end);
-                self.settle_scales();
+                self.negotiate_scales();
                 self.state = TcpState::SynReceived;
                 self.simultaneous = true;
                 TcpVerdict::Pass
@@ -282,7 +282,7 @@ impl TcpTrack {
                     return TcpVerdict::Drop(DropReason::TcpWindow);
                 }
                 self.sides[1] = Side::open(tcp, segment_end(tcp, payload_len));
-                self.settle_scales();
+                self.negotiate_scales();
                 self.update(tcp, payload_len, direction);
                 self.state = TcpState::SynReceived;
                 TcpVerdict::Pass
@@ -321,7 +321,7 @@ impl TcpTrack {
     }
 
     /// Window scaling counts only when both sides offered it (RFC 7323, section 2.2).
-    fn settle_scales(&mut self) {
+    fn negotiate_scales(&mut self) {
         if !self.sides.iter().all(|side| side.has(Side::OFFERED_SCALE)) {
             for side in &mut self.sides {
                 side.scale = 0;

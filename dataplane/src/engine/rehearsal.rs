@@ -155,18 +155,18 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
             let hits = world.tables.policy.hits();
             let flows = world.flows();
             let counters = world.engine.counters().clone();
-            let told = rehearse(world.engine.conntrack(), &world.tables, &question, &mut packet.clone(), world.now);
+            let dry_run = rehearse(world.engine.conntrack(), &world.tables, &question, &mut packet.clone(), world.now);
             assert_eq!(world.tables.policy.hits(), hits, "a rehearsal is not counted");
             assert_eq!(world.flows(), flows, "a rehearsal leaves the flows alone");
             assert_eq!(*world.engine.counters(), counters);
 
-            let context = format!("seed {seed}, packet {place}: {origin:?} {headers:?}, {told:?}");
+            let context = format!("seed {seed}, packet {place}: {origin:?} {headers:?}, {dry_run:?}");
             // The silent way and the one that tells are the same: take turns.
             let verdict = match (place % 3, origin) {
                 (0, _) => {
                     let (verdict, notes) =
                         world.engine.explained(&world.tables, &question, &mut packet, world.now, &mut world.reply);
-                    assert_eq!(notes, told.1, "{context}");
+                    assert_eq!(notes, dry_run.1, "{context}");
                     verdict
                 }
                 (_, Origin::Tun) => world.engine.outbound(
@@ -188,14 +188,14 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
                     &mut world.reply,
                 ),
             };
-            assert_eq!(told.0, verdict, "{context}");
+            assert_eq!(dry_run.0, verdict, "{context}");
             match verdict.drop_reason() {
-                Some(reason) => assert_eq!(told.1.reached, stage_of(reason), "{context}"),
+                Some(reason) => assert_eq!(dry_run.1.reached, stage_of(reason), "{context}"),
                 None if matches!(verdict, Verdict::PendingLabels(_)) => {
                     waited += 1;
-                    assert_eq!(told.1.reached, Stage::Policy, "{context}");
+                    assert_eq!(dry_run.1.reached, Stage::Policy, "{context}");
                 }
-                None => assert!(told.1.reached >= Stage::Size, "{context}"),
+                None => assert!(dry_run.1.reached >= Stage::Size, "{context}"),
             }
             *reasons.entry(verdict.drop_reason()).or_default() += 1;
             last = Some(packet);

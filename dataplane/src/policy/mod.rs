@@ -440,7 +440,7 @@ impl CompiledPolicy {
     /// The same for a flow that may have been allowed before.
     #[must_use]
     pub fn decide_aged(&self, tuple: &Tuple, (from, to): (End, End), labels: LabelUse, age: FlowAge) -> Decision {
-        let settled = |rule: Option<u32>| match rule {
+        let decision_of = |rule: Option<u32>| match rule {
             Some(rule) => Decision { action: self.action(rule), by: DecidedBy::Rule(rule) },
             None => self.stopped_at_gate(tuple, age).unwrap_or_else(|| self.by_default(tuple, from, to)),
         };
@@ -460,7 +460,7 @@ impl CompiledPolicy {
         for _ in 0..MAX_OPEN_RULES {
             let found = matches.first(next);
             let Some((rule, of)) = found.and_then(|rule| Some((rule, matches.unknown(rule)?))) else {
-                let decision = settled(found);
+                let decision = decision_of(found);
                 // The unknown labels do not matter if the possible matches have the same action as what follows them.
                 return match open {
                     Some((unknown, action)) if action != decision.action => unknown,
@@ -475,7 +475,7 @@ impl CompiledPolicy {
             }
             next = rule + 1;
         }
-        open.map_or_else(|| settled(None), |(unknown, _)| unknown)
+        open.map_or_else(|| decision_of(None), |(unknown, _)| unknown)
     }
 
     fn action(&self, rule: u32) -> Action {

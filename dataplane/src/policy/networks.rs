@@ -14,13 +14,13 @@ use crate::end::End;
 #[derive(Clone, Debug, Default)]
 pub(super) struct NetworkIndex {
     /// Addresses that are not listed are in the default network.
-    places: Fib<Place>,
+    realms: Fib<Realm>,
     /// Whether each network is internal, by number.
     internal: Vec<bool>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Place {
+enum Realm {
     /// A host itself: in no network, so apart from none.
     Host,
     /// The default network.
@@ -34,35 +34,35 @@ impl NetworkIndex {
         // A host's first address is `.1`. Clients of public addresses appear as its `.3`.
         let gateway = |host: &IpAddr| Prefix::truncating(*host, if host.is_ipv4() { 30 } else { 126 }).ok()?.nth(3);
         let hosts = networks.hosts().iter().copied().chain(networks.hosts().iter().filter_map(gateway));
-        let mut places: Vec<(Prefix, Place)> = hosts.map(|host| (Prefix::host(host), Place::Host)).collect();
+        let mut realms: Vec<(Prefix, Realm)> = hosts.map(|host| (Prefix::host(host), Realm::Host)).collect();
         let mut internal = Vec::new();
         for (number, (_, network)) in (0u32..).zip(networks.iter()) {
             internal.push(network.options.internal);
-            places.extend(network.blocks().map(|block| (block, Place::Network(number))));
+            realms.extend(network.blocks().map(|block| (block, Realm::Network(number))));
         }
         if internal.is_empty() {
             return Self::default();
         }
-        Self { places: Fib::build(places), internal }
+        Self { realms: Fib::build(realms), internal }
     }
 
-    fn place(&self, address: IpAddr, end: End) -> Option<Place> {
+    fn realm(&self, address: IpAddr, end: End) -> Option<Realm> {
         match end {
-            End::Member => Some(self.places.lookup(address).copied().unwrap_or(Place::Default)),
+            End::Member => Some(self.realms.lookup(address).copied().unwrap_or(Realm::Default)),
             End::Host | End::Behind | End::Foreign | End::Outside => None,
         }
     }
 
-    fn is_internal(&self, place: Option<Place>) -> bool {
-        match place {
-            Some(Place::Network(number)) => self.internal.get(number as usize).is_some_and(|internal| *internal),
+    fn is_internal(&self, realm: Option<Realm>) -> bool {
+        match realm {
+            Some(Realm::Network(number)) => self.internal.get(number as usize).is_some_and(|internal| *internal),
             _ => false,
         }
     }
 
     /// Whether a container of an internal network opened a flow.
     pub(super) fn is_from_internal(&self, tuple: &Tuple, from: End) -> bool {
-        self.is_internal(self.place(tuple.src, from))
+        self.is_internal(self.realm(tuple.src, from))
     }
 
     /// Why no rule can let a flow pass, where that is so.
@@ -71,8 +71,8 @@ impl NetworkIndex {
             return None;
         }
         let beyond = |end| matches!(end, End::Behind | End::Outside | End::Foreign);
-        let out = beyond(to) && self.is_internal(self.place(tuple.src, from));
-        let into = beyond(from) && self.is_internal(self.place(tuple.dst, to));
+        let out = beyond(to) && self.is_internal(self.realm(tuple.src, from));
+        let into = beyond(from) && self.is_internal(self.realm(tuple.dst, to));
         (out || into).then_some(Grounds::Internal)
     }
 
@@ -81,8 +81,8 @@ impl NetworkIndex {
         if self.internal.is_empty() {
             return false;
         }
-        match (self.place(tuple.src, from), self.place(tuple.dst, to)) {
-            (Some(Place::Host), _) | (_, Some(Place::Host)) | (None, _) | (_, None) => false,
+        match (self.realm(tuple.src, from), self.realm(tuple.dst, to)) {
+            (Some(Realm::Host), _) | (_, Some(Realm::Host)) | (None, _) | (_, None) => false,
             (Some(source), Some(destination)) => source != destination,
         }
     }

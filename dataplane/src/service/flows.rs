@@ -34,7 +34,7 @@ const MAX_AFFINITIES: usize = 4096;
 
 /// One of a flow's two keys.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(crate) struct Name {
+pub(crate) struct NatKey {
     pub(crate) protocol: u8,
     pub(crate) src: SocketAddr,
     pub(crate) dst: SocketAddr,
@@ -46,7 +46,7 @@ const QUIET_MS: u64 = 10_000;
 
 /// A connection idle for this many milliseconds may be evicted when there is no room. Most programs send keepalives after
 /// two hours (RFC 5382 section 5).
-const FORSAKEN_MS: u64 = (2 * 3600 + 600) * 1000;
+const ABANDONED_MS: u64 = (2 * 3600 + 600) * 1000;
 
 /// Whether flows of a protocol have a handshake and an end.
 #[inline]
@@ -69,11 +69,11 @@ pub(crate) enum Phase {
 
 impl Phase {
     /// How long a flow lives without a packet, in milliseconds: a connection as long as in the filter's table ([`crate::Conntrack`]), where
-    /// `is_half` says that one end is done; UDP by RFC 4787 section 4.3.
-    fn patience_ms(self, protocol: u8, is_half: bool) -> u64 {
+    /// `half_closed` says that one end is done; UDP by RFC 4787 section 4.3.
+    fn timeout_ms(self, protocol: u8, half_closed: bool) -> u64 {
         1000 * match (self, is_connection(protocol)) {
             (Self::Opening, _) => 30,
-            (Self::Open | Self::Resting, true) if is_half => 3600,
+            (Self::Open | Self::Resting, true) if half_closed => 3600,
             (Self::Open | Self::Resting, true) => 24 * 3600,
             (Self::Open | Self::Resting, false) => 180,
             (Self::Closing, true) => 120,
@@ -123,7 +123,7 @@ pub(crate) struct Flow {
     /// The sequence number of the backend's SYN, until a client outside has acknowledged it. For SCTP it is 0 until the backend has
     /// accepted the cookie of any client.
     pub(crate) unacknowledged: Option<u32>,
-    /// Its place among the recent connections.
+    /// Its entry among the recent connections.
     pub(crate) recent: Option<Entry>,
     /// Its slot, while the kernel carries it.
     pub(crate) slot: Option<Box<SlotReader>>,
@@ -151,7 +151,7 @@ impl SlotReader {
 }
 
 impl Flow {
-    /// Takes in what the kernel has carried since the last call, and returns whether there was anything.
+    /// Counts the bytes that the kernel has carried since the last call, and returns whether there were any.
     pub(crate) fn read_slot(&mut self) -> bool {
         let Some(SlotReader { slots, number, client, counted }) = self.slot.as_deref_mut() else { return false };
         let Some(slot) = slots.get(*number) else { return false };
@@ -172,16 +172,16 @@ impl Flow {
     }
 
     pub(crate) fn new(
-        name: &Name,
+        key: &NatKey,
         frontend: &Frontend,
         backend: &Backend,
         mask: Option<SocketAddr>,
         now: Instant,
     ) -> Self {
         Self {
-            client: name.src,
-            vip: name.dst,
-            protocol: name.protocol,
+            client: key.src,
+            vip: key.dst,
+            protocol: key.protocol,
             backend: backend.address,
             mask,
             phase: Phase::Opening,
@@ -207,12 +207,12 @@ impl Flow {
     }
 
     /// A flow that keeps its destination but gets another source port.
-    pub(crate) fn detour(name: &Name, mask: SocketAddr, now: Instant) -> Self {
+    pub(crate) fn detour(key: &NatKey, mask: SocketAddr, now: Instant) -> Self {
         let saved = SavedFlow {
-            protocol: name.protocol,
-            client: name.src,
-            vip: name.dst,
-            backend: name.dst,
+            protocol: key.protocol,
+            client: key.src,
+            vip: key.dst,
+            backend: key.dst,
             mask: Some(mask),
             idle_ms: 0,
             expects: [0; 2],
@@ -255,7 +255,7 @@ impl Flow {
         }
     }
 
-    /// Moves its counts to where they belong.
+    /// Moves its counts to this frontend and backend.
     pub(crate) fn count_with(&mut self, frontend: &Frontend, backend: &Backend) {
         if Arc::ptr_eq(&self.state, &backend.state) && Arc::ptr_eq(&self.frontend, &frontend.state) {
             return;
@@ -328,13 +328,13 @@ impl Flow {
         SavedFlow { protocol, client, vip, backend, mask, idle_ms: self.idle_ms(now_ms), expects }
     }
 
-    fn forward(&self) -> Name {
-        Name { protocol: self.protocol, src: self.client, dst: self.vip }
+    fn forward(&self) -> NatKey {
+        NatKey { protocol: self.protocol, src: self.client, dst: self.vip }
     }
 
     /// The key of the backend's packets.
-    fn backward(&self) -> Name {
-        Name { protocol: self.protocol, src: self.backend, dst: self.mask.unwrap_or(self.client) }
+    fn backward(&self) -> NatKey {
+        NatKey { protocol: self.protocol, src: self.backend, dst: self.mask.unwrap_or(self.client) }
     }
 
     pub(crate) fn touch(&mut self, now_ms: u64) {
@@ -354,8 +354,8 @@ impl Flow {
     }
 
     /// Whether a new flow may evict this one, which is most likely no longer in use.
-    fn is_forsaken(&self, now_ms: u64) -> bool {
-        self.is_quiet(now_ms) || self.idle_ms(now_ms) > FORSAKEN_MS
+    fn is_abandoned(&self, now_ms: u64) -> bool {
+        self.is_quiet(now_ms) || self.idle_ms(now_ms) > ABANDONED_MS
     }
 
     /// Whether its client may not exist.
@@ -365,7 +365,7 @@ impl Flow {
 
     fn is_over(&self, now_ms: u64) -> bool {
         self.unacknowledged.is_some() && self.idle_ms(now_ms) > HANDSHAKE_MS
-            || self.idle_ms(now_ms) > self.phase.patience_ms(self.protocol, self.fins != 0)
+            || self.idle_ms(now_ms) > self.phase.timeout_ms(self.protocol, self.fins != 0)
     }
 }
 
@@ -395,7 +395,7 @@ impl BuildHasher for Keyed {
 pub(crate) struct Shard {
     flows: Vec<Option<Flow>>,
     free: Vec<u32>,
-    names: HashMap<Name, u32, Keyed>,
+    by_key: HashMap<NatKey, u32, Keyed>,
     clients: HashMap<IpAddr, u32, Keyed>,
     affinities: HashMap<(IpAddr, SocketAddr), (SocketAddr, u64), Keyed>,
     /// When the affinities may next be searched for room.
@@ -411,14 +411,14 @@ pub(crate) struct Shard {
 }
 
 impl Shard {
-    fn new(capacity: usize, key: &Keyed, all: &Arc<AtomicUsize>) -> Self {
+    fn new(capacity: usize, secret: &Keyed, all: &Arc<AtomicUsize>) -> Self {
         Self {
             all: Arc::clone(all),
             flows: Vec::new(),
             free: Vec::new(),
-            names: HashMap::with_hasher(key.clone()),
-            clients: HashMap::with_hasher(key.clone()),
-            affinities: HashMap::with_hasher(key.clone()),
+            by_key: HashMap::with_hasher(secret.clone()),
+            clients: HashMap::with_hasher(secret.clone()),
+            affinities: HashMap::with_hasher(secret.clone()),
             affinity_search_ms: 0,
             outside: 0,
             capacity,
@@ -428,8 +428,8 @@ impl Shard {
     }
 
     /// The live flow that a packet with this key belongs to, in either direction.
-    pub(crate) fn find(&mut self, name: &Name, now_ms: u64) -> Option<(u32, &mut Flow)> {
-        let at = *self.names.get(name)?;
+    pub(crate) fn find(&mut self, key: &NatKey, now_ms: u64) -> Option<(u32, &mut Flow)> {
+        let at = *self.by_key.get(key)?;
         if self.flows.get(at as usize)?.as_ref()?.is_over(now_ms) {
             self.remove(at);
             return None;
@@ -438,14 +438,14 @@ impl Shard {
     }
 
     /// Whether a key belongs to a flow that is still active.
-    pub(crate) fn is_in_use(&self, name: &Name) -> bool {
-        let flow = self.names.get(name).and_then(|at| self.flows.get(*at as usize)?.as_ref());
+    pub(crate) fn is_in_use(&self, key: &NatKey) -> bool {
+        let flow = self.by_key.get(key).and_then(|at| self.flows.get(*at as usize)?.as_ref());
         flow.is_some_and(|flow| flow.phase != Phase::Closing)
     }
 
     /// Ends the flow that a key belongs to.
-    pub(crate) fn forget(&mut self, name: &Name) {
-        if let Some(at) = self.names.get(name).copied() {
+    pub(crate) fn forget(&mut self, key: &NatKey) {
+        if let Some(at) = self.by_key.get(key).copied() {
             self.remove(at);
         }
     }
@@ -481,8 +481,8 @@ impl Shard {
         });
         self.outside += usize::from(flow.is_outside);
         self.flows[at as usize] = Some(flow);
-        self.names.insert(forward, at);
-        self.names.insert(backward, at);
+        self.by_key.insert(forward, at);
+        self.by_key.insert(backward, at);
         *self.clients.entry(client).or_default() += 1;
         self.all.fetch_add(1, Ordering::Relaxed);
         Ok(())
@@ -507,7 +507,7 @@ impl Shard {
             self.swept = at + 1;
             let gives_way = |flow: &Flow| {
                 let is_rival = is_full || is_outside_full && flow.is_outside || flow.client.ip() == new.client.ip();
-                flow.phase == Phase::Closing || is_rival && (flow.is_forsaken(now_ms) || flow.is_unconfirmed())
+                flow.phase == Phase::Closing || is_rival && (flow.is_abandoned(now_ms) || flow.is_unconfirmed())
             };
             if let Some(flow) = self.flows[at].as_mut().filter(|flow| gives_way(flow)) {
                 flow.enter(Phase::Closing);
@@ -531,8 +531,8 @@ impl Shard {
         self.all.fetch_sub(1, Ordering::Relaxed);
         self.outside -= usize::from(flow.is_outside);
         self.free.push(at);
-        self.names.remove(&flow.forward());
-        self.names.remove(&flow.backward());
+        self.by_key.remove(&flow.forward());
+        self.by_key.remove(&flow.backward());
         if flow.phase.is_active() {
             flow.state.active.fetch_sub(1, Ordering::Relaxed);
             flow.frontend.active.fetch_sub(1, Ordering::Relaxed);
@@ -582,11 +582,11 @@ impl Shard {
         self.flows.len() - self.free.len()
     }
 
-    /// Takes out the flows that a test chooses.
+    /// Removes and returns the flows that match a predicate.
     pub(crate) fn take_out(&mut self, mut ends: impl FnMut(&Flow) -> bool) -> Vec<Flow> {
         let ending = |(at, flow): (usize, &Option<Flow>)| flow.as_ref().is_some_and(&mut ends).then_some(at as u32);
-        let places: Vec<u32> = self.flows.iter().enumerate().filter_map(ending).collect();
-        places.into_iter().filter_map(|at| self.remove(at)).collect()
+        let indexes: Vec<u32> = self.flows.iter().enumerate().filter_map(ending).collect();
+        indexes.into_iter().filter_map(|at| self.remove(at)).collect()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Flow> {
@@ -613,17 +613,17 @@ impl Shard {
 #[derive(Debug)]
 pub(crate) struct Flows {
     shards: Box<[Mutex<Shard>]>,
-    key: Keyed,
+    secret: Keyed,
     all: Arc<AtomicUsize>,
 }
 
 impl Flows {
     /// A table of at most `capacity` flows; `seed` keys its hashes.
     pub(crate) fn new(capacity: usize, seed: [u8; 16]) -> Self {
-        let key = Keyed(seed);
+        let secret = Keyed(seed);
         let each = capacity.div_ceil(SHARDS);
         let all = Arc::default();
-        Self { shards: (0..SHARDS).map(|_| Mutex::new(Shard::new(each, &key, &all))).collect(), key, all }
+        Self { shards: (0..SHARDS).map(|_| Mutex::new(Shard::new(each, &secret, &all))).collect(), secret, all }
     }
 
     /// The shard of flows that the near end, a client or its mask, takes part in.
@@ -633,22 +633,22 @@ impl Flows {
 
     /// The number of that shard.
     pub(crate) fn shard_of(&self, near: SocketAddr) -> usize {
-        (self.key.hash_one(near) >> 32) as usize % SHARDS
+        (self.secret.hash_one(near) >> 32) as usize % SHARDS
     }
 
     /// The shard that remembers the backends of a client.
     pub(crate) fn memory(&self, client: IpAddr) -> MutexGuard<'_, Shard> {
-        self.shards[(self.key.hash_one(client) >> 32) as usize % SHARDS].lock()
+        self.shards[(self.secret.hash_one(client) >> 32) as usize % SHARDS].lock()
     }
 
     /// A keyed hash of the input, which outsiders cannot predict.
     pub(crate) fn secret_hash(&self, words: &[u64]) -> u64 {
-        let mut hasher = self.key.build_hasher();
+        let mut hasher = self.secret.build_hasher();
         words.iter().for_each(|word| hasher.write_u64(*word));
         hasher.finish()
     }
 
-    /// One shard after the other, by its number; `None` behind the last.
+    /// The shard with this number; `None` past the last.
     pub(crate) fn nth(&self, number: usize) -> Option<MutexGuard<'_, Shard>> {
         self.shards.get(number).map(Mutex::lock)
     }
@@ -660,7 +660,7 @@ impl Flows {
 
     /// The hash key.
     pub(crate) fn seed(&self) -> [u8; 16] {
-        self.key.0
+        self.secret.0
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use super::flows::{Name, Phase, SlotReader};
+use super::flows::{NatKey, Phase, SlotReader};
 use super::translator::{Translator, has_valid_backend};
 use super::{Scene, opening};
 use crate::policy::Tuple;
@@ -44,11 +44,11 @@ impl Translator {
             return None;
         }
         let mut found = Translation::None;
-        for (end, name) in answers(tuple).iter().enumerate() {
-            let mut shard = self.flows.shard(name.dst);
-            let Some((_, flow)) = shard.find(name, now_ms).filter(|(_, flow)| flow.backend == name.src) else {
+        for (end, key) in answers(tuple).iter().enumerate() {
+            let mut shard = self.flows.shard(key.dst);
+            let Some((_, flow)) = shard.find(key, now_ms).filter(|(_, flow)| flow.backend == key.src) else {
                 // The next datagram to a service's external address would be translated.
-                if services.is_external(name.src.ip()) {
+                if services.is_external(key.src.ip()) {
                     return None;
                 }
                 continue;
@@ -83,9 +83,9 @@ impl Translator {
 
     /// Separates a flow from its slot, so that the slot can serve another.
     pub fn take_back(&self, tuple: &Tuple, slot: u32, now: Instant) {
-        for name in answers(tuple) {
-            let mut shard = self.flows.shard(name.dst);
-            if let Some((_, flow)) = shard.find(&name, self.now_ms(now))
+        for key in answers(tuple) {
+            let mut shard = self.flows.shard(key.dst);
+            if let Some((_, flow)) = shard.find(&key, self.now_ms(now))
                 && flow.slot.as_ref().is_some_and(|reader| reader.number == slot)
             {
                 flow.read_slot();
@@ -96,7 +96,7 @@ impl Translator {
 }
 
 /// The key of a backend's packets if the flow's source is the client, and if its destination is.
-fn answers(tuple: &Tuple) -> [Name; 2] {
+fn answers(tuple: &Tuple) -> [NatKey; 2] {
     let (src, dst) = (SocketAddr::new(tuple.src, tuple.src_port), SocketAddr::new(tuple.dst, tuple.dst_port));
-    [Name { protocol: tuple.protocol, src: dst, dst: src }, Name { protocol: tuple.protocol, src, dst }]
+    [NatKey { protocol: tuple.protocol, src: dst, dst: src }, NatKey { protocol: tuple.protocol, src, dst }]
 }

@@ -9,7 +9,7 @@ use parking_lot::MutexGuard;
 
 use super::Scene;
 use super::balance::Draw;
-use super::flows::{Flow, Flows, Full, Name, Shard, is_connection};
+use super::flows::{Flow, Flows, Full, NatKey, Shard, is_connection};
 use super::outlier::note_failure;
 use super::table::{Backend, Clients, Frontend};
 use crate::end::End;
@@ -41,7 +41,7 @@ pub(super) fn open(
     flows: &Flows,
     scene: Scene<'_>,
     frontend: &Frontend,
-    name: &Name,
+    key: &NatKey,
     now: Now,
 ) -> Result<Flow, DropReason> {
     let state = &frontend.state;
@@ -55,7 +55,7 @@ pub(super) fn open(
         return Err(DropReason::ServiceLimit);
     }
     let turn = state.counts.opened.fetch_add(1, Ordering::Relaxed);
-    choose(flows, scene, frontend, name, turn, &[], now)
+    choose(flows, scene, frontend, key, turn, &[], now)
 }
 
 /// Chooses a backend none of `tried` and makes the flow to it, which is not added yet.
@@ -63,13 +63,13 @@ fn choose(
     flows: &Flows,
     scene: Scene<'_>,
     frontend: &Frontend,
-    name: &Name,
+    key: &NatKey,
     turn: u64,
     tried: &[SocketAddr],
     now: Now,
 ) -> Result<Flow, DropReason> {
-    let client = name.src.ip();
-    let draw = draw(flows, frontend, name, turn, now.ms);
+    let client = key.src.ip();
+    let draw = draw(flows, frontend, key, turn, now.ms);
     let may_have = |backend: &Backend| !tried.contains(&backend.address);
     let kept = frontend.affinity.and_then(|_| flows.memory(client).affinity(client, frontend.vip, now.ms));
     let kept = kept
@@ -81,32 +81,32 @@ fn choose(
         frontend.state.counts.empty.fetch_add(1, Ordering::Relaxed);
         return Err(DropReason::NoBackend);
     };
-    let stand_in = scene.stand_in(frontend, name.src, backend.address);
-    let mask = mask(flows, scene, backend, name, stand_in, now)?;
+    let stand_in = scene.stand_in(frontend, key.src, backend.address);
+    let mask = mask(flows, scene, backend, key, stand_in, now)?;
     if let Some(timeout) = frontend.affinity {
         let until = now.ms.saturating_add(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX));
         flows.memory(client).remember(client, frontend.vip, backend.address, until, now.ms);
     }
-    let mut flow = Flow::new(name, frontend, backend, mask, now.at);
+    let mut flow = Flow::new(key, frontend, backend, mask, now.at);
     flow.tried = tried.to_vec();
     flow.revision = scene.services.revision;
     flow.asked = scene.tables.revision;
     Ok(flow)
 }
 
-/// Adds a flow, to another backend where the one chosen has a flow of the same ends already.
-pub(super) fn settle(
+/// Inserts a flow. If its backend already has a flow with the same ends, another backend is chosen.
+pub(super) fn insert(
     flows: &Flows,
     scene: Scene<'_>,
     frontend: &Frontend,
     mut flow: Flow,
     now: Now,
 ) -> Result<SocketAddr, DropReason> {
-    let name = Name { protocol: flow.protocol, src: flow.client, dst: flow.vip };
+    let key = NatKey { protocol: flow.protocol, src: flow.client, dst: flow.vip };
     for turn in 0..MAX_CLASHES {
         let (backend, state) = (flow.backend, std::sync::Arc::clone(&flow.state));
         let (tried, syn) = (flow.tried.clone(), flow.syn.clone());
-        match flows.shard(name.src).add(flow, now.ms) {
+        match flows.shard(key.src).add(flow, now.ms) {
             Ok(()) => {
                 state.picked.fetch_add(1, Ordering::Relaxed);
                 return Ok(backend);
@@ -115,7 +115,7 @@ pub(super) fn settle(
             Err(Full::Taken) => {}
         }
         let avoided = [&tried[..], &[backend]].concat();
-        flow = choose(flows, scene, frontend, &name, turn as u64, &avoided, now)?;
+        flow = choose(flows, scene, frontend, &key, turn as u64, &avoided, now)?;
         flow.syn = syn;
     }
     Err(DropReason::ServiceFlowsFull)
@@ -158,32 +158,32 @@ fn move_on(flows: &Flows, scene: Scene<'_>, old: &Flow, now: Now) -> Option<()> 
     if !may_move || old.tried.len() >= frontend.retries.into() {
         return None;
     }
-    let name = Name { protocol: old.protocol, src: old.client, dst: old.vip };
+    let key = NatKey { protocol: old.protocol, src: old.client, dst: old.vip };
     let tried = [&old.tried[..], &[old.backend]].concat();
     let turn = frontend.state.counts.opened.load(Ordering::Relaxed);
-    let mut flow = choose(flows, scene, frontend, &name, turn, &tried, now).ok()?;
+    let mut flow = choose(flows, scene, frontend, &key, turn, &tried, now).ok()?;
     flow.syn = old.syn.clone();
-    settle(flows, scene, frontend, flow, now).ok()?;
+    insert(flows, scene, frontend, flow, now).ok()?;
     frontend.state.counts.retried.fetch_add(1, Ordering::Relaxed);
     Some(())
 }
 
 /// The inputs to the choice of a backend. Those that must agree across hosts are not keyed with this host's secret.
-fn draw(flows: &Flows, frontend: &Frontend, name: &Name, turn: u64, now_ms: u64) -> Draw {
+fn draw(flows: &Flows, frontend: &Frontend, key: &NatKey, turn: u64, now_ms: u64) -> Draw {
     let words = |address: IpAddr| match address {
         IpAddr::V4(v4) => [0, u64::from(u32::from(v4))],
         IpAddr::V6(v6) => [(u128::from(v6) >> 64) as u64, u128::from(v6) as u64],
     };
-    let [high, low] = words(name.src.ip());
+    let [high, low] = words(key.src.ip());
     let client_hash = super::maglev::hash_words(&[high, low]);
     let flow_hash = if frontend.affinity.is_some() {
         client_hash
     } else {
-        let [vip_high, vip_low] = words(name.dst.ip());
-        let ports = u64::from(name.src.port()) << 32 | u64::from(name.dst.port()) << 16 | u64::from(name.protocol);
+        let [vip_high, vip_low] = words(key.dst.ip());
+        let ports = u64::from(key.src.port()) << 32 | u64::from(key.dst.port()) << 16 | u64::from(key.protocol);
         super::maglev::hash_words(&[high, low, vip_high, vip_low, ports])
     };
-    let random = flows.secret_hash(&[high, low, u64::from(name.src.port()), turn, now_ms]);
+    let random = flows.secret_hash(&[high, low, u64::from(key.src.port()), turn, now_ms]);
     Draw { flow_hash, client_hash, random, now_ms }
 }
 
@@ -195,25 +195,25 @@ fn mask(
     flows: &Flows,
     scene: Scene<'_>,
     backend: &Backend,
-    name: &Name,
+    key: &NatKey,
     stand_in: Option<IpAddr>,
     now: Now,
 ) -> Result<Option<SocketAddr>, DropReason> {
-    let client = stand_in.unwrap_or(name.src.ip());
-    let shown = if scene.hides(name.protocol, SocketAddr::new(client, name.src.port()), backend) {
+    let client = stand_in.unwrap_or(key.src.ip());
+    let shown = if scene.hides(key.protocol, SocketAddr::new(client, key.src.port()), backend) {
         scene.services.mask(client).ok_or(DropReason::NoBackend)?
     } else if stand_in.is_some() {
         client
     } else {
-        let answers = Name { protocol: name.protocol, src: backend.address, dst: name.src };
-        let is_taken = flows.shard(name.src).is_in_use(&answers)
-            || scene.conntrack.is_live(name.protocol, name.src, backend.address, now.at);
+        let answers = NatKey { protocol: key.protocol, src: backend.address, dst: key.src };
+        let is_taken = flows.shard(key.src).is_in_use(&answers)
+            || scene.conntrack.is_live(key.protocol, key.src, backend.address, now.at);
         if !is_taken {
             return Ok(None);
         }
         client
     };
-    free_port(flows, scene, name, (backend.address, shown), now).map(Some)
+    free_port(flows, scene, key, (backend.address, shown), now).map(Some)
 }
 
 impl Scene<'_> {
@@ -298,21 +298,21 @@ pub(super) fn recheck(scene: Scene<'_>, flow: &mut Flow) -> Option<DropReason> {
 pub(super) fn free_port(
     flows: &Flows,
     scene: Scene<'_>,
-    name: &Name,
+    key: &NatKey,
     (backend, shown): (SocketAddr, IpAddr),
     now: Now,
 ) -> Result<SocketAddr, DropReason> {
     // Choose the port so that both keys of the flow are in one shard.
-    let shard = flows.shard_of(name.src);
-    let mut held = flows.shard(name.src);
+    let shard = flows.shard_of(key.src);
+    let mut held = flows.shard(key.src);
     let first = held.next_port;
     let (turn, mask) = (0..MAX_PORTS)
         .map(|step| (first + step) % PORTS)
         .map(|turn| (turn, SocketAddr::new(shown, FIRST_PORT + turn)))
         .filter(|(_, mask)| flows.shard_of(*mask) == shard)
-        .filter(|(_, mask)| !held.is_in_use(&Name { protocol: name.protocol, src: backend, dst: *mask }))
+        .filter(|(_, mask)| !held.is_in_use(&NatKey { protocol: key.protocol, src: backend, dst: *mask }))
         .find(|(_, mask)| {
-            !is_connection(name.protocol) || !scene.conntrack.is_live(name.protocol, *mask, backend, now.at)
+            !is_connection(key.protocol) || !scene.conntrack.is_live(key.protocol, *mask, backend, now.at)
         })
         .ok_or(DropReason::ServiceFlowsFull)?;
     held.next_port = turn + 1;
@@ -330,7 +330,7 @@ pub(super) fn foresee(flows: &Flows, frontend: &Frontend, client: IpAddr, now_ms
     }
     let is_by_client = frontend.algorithm == Algorithm::SourceHash
         || frontend.algorithm == Algorithm::Maglev && frontend.affinity.is_some();
-    let name = Name { protocol: frontend.protocol, src: SocketAddr::new(client, 0), dst: frontend.vip };
-    let found = is_by_client.then(|| frontend.pick(&draw(flows, frontend, &name, 0, now_ms), |it| takes(&it)))?;
+    let key = NatKey { protocol: frontend.protocol, src: SocketAddr::new(client, 0), dst: frontend.vip };
+    let found = is_by_client.then(|| frontend.pick(&draw(flows, frontend, &key, 0, now_ms), |it| takes(&it)))?;
     found.map(|backend| backend.id.to_string())
 }

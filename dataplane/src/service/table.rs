@@ -206,9 +206,9 @@ pub struct Frontend {
     /// Whether a backend is expected back shortly. Without any, clients then wait instead of being refused.
     pub awaits_backend: bool,
     backends: Vec<Backend>,
-    /// The places in `backends`, sorted by address.
+    /// The indexes into `backends`, sorted by address.
     by_address: Vec<usize>,
-    /// Each backend's turns in order (round robin), as places in `backends`.
+    /// Each backend's turns in order (round robin), as indexes into `backends`.
     pub(crate) round: Vec<u16>,
     /// Weights added up (random).
     pub(crate) cumulative: Vec<u32>,

@@ -611,15 +611,15 @@ fn connections_of_a_lost_backend_are_reset_at_both_ends() {
     host.answer(first, 1000, SYN | ACK);
     host.forward(&mut segment(CLIENT, 1000, VIP, 80, ACK, 1001, 5001, 0));
     let rest: Vec<&str> = TWO.into_iter().filter(|address| at(address) != first).collect();
-    let settle = |host: &Host| -> Vec<Ending> {
+    let end_orphans = |host: &Host| -> Vec<Ending> {
         (0..)
             .map_while(|part| host.translator.end_orphaned_flows(&host.services, part, host.world.now))
             .flatten()
             .collect()
     };
-    assert!(settle(&host).is_empty());
+    assert!(end_orphans(&host).is_empty());
     host.serve(&rest, &with(Algorithm::RoundRobin), &[], 2);
-    let endings = settle(&host);
+    let endings = end_orphans(&host);
     assert_eq!((endings.len(), host.translator.len()), (1, 0));
     let seq = |packet: &[u8]| Headers::parse(packet).unwrap().tcp().map(|tcp| (tcp.seq, tcp.flags.rst()));
     check(&endings[0].to_client);

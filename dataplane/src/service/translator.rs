@@ -12,7 +12,7 @@ use overlay_wire::service::Over;
 use parking_lot::Mutex;
 
 use super::Scene;
-use super::flows::{Flow, Flows, Name, Phase, is_connection};
+use super::flows::{Flow, Flows, NatKey, Phase, is_connection};
 use super::fragmented::Fragmented;
 use super::opening::{self, Now};
 use super::progress::{Side, note_backend, note_client, passes};
@@ -146,8 +146,8 @@ impl Translator {
         }
         let Some((src_port, dst_port)) = headers.ports() else { return Way::Refused(DropReason::NoService) };
         let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
-        let name = Name { protocol: headers.protocol, src, dst };
-        let ends = match self.backend_of(scene, headers, &name, packet, now) {
+        let key = NatKey { protocol: headers.protocol, src, dst };
+        let ends = match self.backend_of(scene, headers, &key, packet, now) {
             Ok(ends) => ends,
             Err(way) => return way,
         };
@@ -162,18 +162,18 @@ impl Translator {
         if headers.is_later_fragment() {
             return self.fragmented.lock().ends_of(headers, now_ms).is_some();
         }
-        let has_flow = |name: Name| {
-            let mut shard = self.flows.shard(name.src);
-            shard.find(&name, now_ms).is_some_and(|(_, flow)| !flow.is_detour() && flow.client == name.src)
+        let has_flow = |key: NatKey| {
+            let mut shard = self.flows.shard(key.src);
+            shard.find(&key, now_ms).is_some_and(|(_, flow)| !flow.is_detour() && flow.client == key.src)
         };
         if matches!(headers.transport, Transport::Icmp(icmp) if icmp.is_error) {
             let quoted = Quote::parse(packet, headers).and_then(|quote| Some((quote.protocol, quoted_ends(&quote)?)));
-            return quoted.is_some_and(|(protocol, (src, dst))| has_flow(Name { protocol, src: dst, dst: src }));
+            return quoted.is_some_and(|(protocol, (src, dst))| has_flow(NatKey { protocol, src: dst, dst: src }));
         }
         let Some((src_port, dst_port)) = headers.ports() else { return false };
         let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
         opens(headers) && scene.services.find(dst, headers.protocol).is_some()
-            || has_flow(Name { protocol: headers.protocol, src, dst })
+            || has_flow(NatKey { protocol: headers.protocol, src, dst })
     }
 
     /// Checks a packet that is not for a virtual address. It may be for a service's external address, and is then translated.
@@ -189,13 +189,15 @@ impl Translator {
             return Way::Direct;
         };
         let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
-        let (name, answers) =
-            (Name { protocol: headers.protocol, src, dst }, Name { protocol: headers.protocol, src: dst, dst: src });
+        let (key, answers) = (
+            NatKey { protocol: headers.protocol, src, dst },
+            NatKey { protocol: headers.protocol, src: dst, dst: src },
+        );
         let (now_ms, now) = self.both(now);
         let ends = {
             let mut shard = self.flows.shard(src);
             let is_taken = shard.is_in_use(&answers);
-            match shard.find(&name, now_ms) {
+            match shard.find(&key, now_ms) {
                 // The answers of a backend to a client are its own flow's.
                 Some((_, flow)) if !flow.is_detour() || flow.client != src => return Way::Direct,
                 Some((_, flow)) => {
@@ -214,8 +216,8 @@ impl Translator {
         let ends = match ends {
             Some(ends) => ends,
             None => {
-                let opened = opening::free_port(&self.flows, scene, &name, (dst, src.ip()), now).and_then(|mask| {
-                    let mut flow = Flow::detour(&name, mask, now.at);
+                let opened = opening::free_port(&self.flows, scene, &key, (dst, src.ip()), now).and_then(|mask| {
+                    let mut flow = Flow::detour(&key, mask, now.at);
                     flow.revision = scene.services.revision;
                     let ends = forward_ends(&flow);
                     let added = self.flows.shard(src).add(flow, now_ms);
@@ -238,13 +240,13 @@ impl Translator {
         &self,
         scene: Scene<'_>,
         headers: &Headers,
-        name: &Name,
+        key: &NatKey,
         packet: &[u8],
         now: Now,
     ) -> Result<Ends, Way> {
         let (is_first, now_ms) = (opens(headers), now.ms);
-        let mut shard = self.flows.shard(name.src);
-        if let Some((at, flow)) = shard.find(name, now_ms) {
+        let mut shard = self.flows.shard(key.src);
+        if let Some((at, flow)) = shard.find(key, now_ms) {
             if flow.asked != scene.tables.revision
                 && let Some(reason) = opening::recheck(scene, flow)
             {
@@ -280,8 +282,8 @@ impl Translator {
                 // The client retransmits and the backend has not answered: move to another backend, or stay with this
                 // one.
                 drop(opening::retry(&self.flows, shard, scene, at, now));
-                let mut shard = self.flows.shard(name.src);
-                if let Some((_, flow)) = shard.find(name, now_ms) {
+                let mut shard = self.flows.shard(key.src);
+                if let Some((_, flow)) = shard.find(key, now_ms) {
                     flow.touch(now_ms);
                     return Ok(forward_ends(flow));
                 }
@@ -296,14 +298,14 @@ impl Translator {
                 return Err(Way::Refused(if is_tcp { DropReason::TcpNoFlow } else { DropReason::SctpNoFlow }));
             }
         }
-        let is_sure = || scene.services.is_settled || scene.services.has_address(name.dst.ip());
+        let is_sure = || scene.services.is_settled || scene.services.has_address(key.dst.ip());
         let refuse = |reason| if is_sure() { Way::Refused(reason) } else { Way::Dropped(reason) };
-        let frontend = scene.services.find_for(name.src.ip(), name.dst, name.protocol);
+        let frontend = scene.services.find_for(key.src.ip(), key.dst, key.protocol);
         let frontend = frontend.ok_or_else(|| refuse(DropReason::NoService))?;
-        if !frontend.clients.are_outside() && scene.is_outside_client(name.src.ip()) {
+        if !frontend.clients.are_outside() && scene.is_outside_client(key.src.ip()) {
             return Err(Way::Dropped(DropReason::SpoofedSource));
         }
-        let opened = opening::open(&self.flows, scene, frontend, name, now);
+        let opened = opening::open(&self.flows, scene, frontend, key, now);
         let mut flow = opened.map_err(|reason| match (reason, frontend.limits.over) {
             (DropReason::ServiceLimit, Over::Drop) => Way::Dropped(reason),
             // The client repeats its packet, and a load balancer may then choose a node that has an endpoint.
@@ -320,13 +322,13 @@ impl Translator {
         if is_first && is_bare {
             flow.syn = Some(whole.into());
         }
-        let settled = opening::settle(&self.flows, scene, frontend, flow, now);
-        settled.map_err(|reason| match reason {
+        let inserted = opening::insert(&self.flows, scene, frontend, flow, now);
+        inserted.map_err(|reason| match reason {
             DropReason::ServiceFlowsFull => Way::Dropped(reason),
             _ => Way::Refused(reason),
         })?;
-        let mut shard = self.flows.shard(name.src);
-        shard.find(name, now_ms).map(|(_, flow)| forward_ends(flow)).ok_or(Way::Dropped(DropReason::ServiceFlowsFull))
+        let mut shard = self.flows.shard(key.src);
+        shard.find(key, now_ms).map(|(_, flow)| forward_ends(flow)).ok_or(Way::Dropped(DropReason::ServiceFlowsFull))
     }
 
     /// Records that the first packet of a connection was translated and then dropped on this host. The backend never
@@ -338,7 +340,7 @@ impl Translator {
             return;
         };
         let (near, far) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
-        let answers = Name { protocol: headers.protocol, src: far, dst: near };
+        let answers = NatKey { protocol: headers.protocol, src: far, dst: near };
         let mut shard = self.flows.shard(near);
         let found = shard.find(&answers, self.now_ms(now)).filter(|(_, flow)| flow.phase == Phase::Opening);
         let Some((at, flow)) = found else { return };
@@ -354,9 +356,9 @@ impl Translator {
         let quote = Quote::parse(packet, headers).filter(|quote| quote.src == headers.dst);
         let found = quote.and_then(|quote| {
             let (src, dst) = quoted_ends(&quote)?;
-            let name = Name { protocol: quote.protocol, src: dst, dst: src };
-            let mut shard = self.flows.shard(name.src);
-            let (_, flow) = shard.find(&name, now_ms)?;
+            let key = NatKey { protocol: quote.protocol, src: dst, dst: src };
+            let mut shard = self.flows.shard(key.src);
+            let (_, flow) = shard.find(&key, now_ms)?;
             Some((quote, flow.backend, flow.mask))
         });
         let Some((quote, backend, mask)) = found else { return Way::Dropped(DropReason::IcmpUnrelated) };
@@ -388,9 +390,9 @@ impl Translator {
         }
         let Some((src_port, dst_port)) = headers.ports() else { return Back::Direct };
         let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
-        let name = Name { protocol: headers.protocol, src, dst };
+        let key = NatKey { protocol: headers.protocol, src, dst };
         let mut shard = self.flows.shard(dst);
-        let Some((at, flow)) = shard.find(&name, now_ms).filter(|(_, flow)| flow.backend == src) else {
+        let Some((at, flow)) = shard.find(&key, now_ms).filter(|(_, flow)| flow.backend == src) else {
             return Back::Direct;
         };
         if flow.asked != scene.tables.revision
@@ -410,8 +412,8 @@ impl Translator {
             }
             shard = self.flows.shard(dst);
         }
-        let Some((_, flow)) = shard.find(&name, now_ms) else { return Back::Direct };
-        // The flow stays, so that `settle` tells both ends.
+        let Some((_, flow)) = shard.find(&key, now_ms) else { return Back::Direct };
+        // The flow stays, so that `end_orphaned_flows` resets both ends.
         if !is_answer && !keeps_backend(scene.services, flow, now_ms) {
             return Back::Dropped(DropReason::BackendGone);
         }
@@ -445,9 +447,9 @@ impl Translator {
             return Back::Direct;
         };
         let Some((src, dst)) = quoted_ends(&quote) else { return Back::Direct };
-        let name = Name { protocol: quote.protocol, src: dst, dst: src };
+        let key = NatKey { protocol: quote.protocol, src: dst, dst: src };
         let mut shard = self.flows.shard(src);
-        let Some((at, flow)) = shard.find(&name, now_ms).filter(|(_, flow)| flow.backend == dst) else {
+        let Some((at, flow)) = shard.find(&key, now_ms).filter(|(_, flow)| flow.backend == dst) else {
             return Back::Direct;
         };
         let (client, vip) = (flow.mask.map(|_| flow.client), flow.vip);
@@ -629,7 +631,7 @@ impl Translator {
     #[must_use]
     pub fn vip_of(&self, protocol: u8, client: SocketAddr, backend: SocketAddr, now: Instant) -> Option<SocketAddr> {
         let mut shard = self.flows.shard(client);
-        let (_, flow) = shard.find(&Name { protocol, src: backend, dst: client }, self.now_ms(now))?;
+        let (_, flow) = shard.find(&NatKey { protocol, src: backend, dst: client }, self.now_ms(now))?;
         (flow.backend == backend && !flow.is_detour()).then_some(flow.vip)
     }
 
@@ -652,8 +654,8 @@ impl Translator {
             let is_detour = flow.is_detour();
             let mut shard = self.flows.shard(saved.client);
             let is_added = shard.add(flow, now_ms.saturating_sub(saved.idle_ms)).is_ok();
-            let name = Name { protocol: saved.protocol, src: saved.client, dst: saved.vip };
-            if is_added && let Some((_, flow)) = shard.find(&name, now_ms) {
+            let key = NatKey { protocol: saved.protocol, src: saved.client, dst: saved.vip };
+            if is_added && let Some((_, flow)) = shard.find(&key, now_ms) {
                 self.note_recent(flow, now_ms);
             }
             // Without a count their packets are not looked for.

@@ -85,7 +85,7 @@ pub fn check(bytes: &[u8], by: Registrant<'_>) -> Result<(Option<String>, CheckS
 ///
 /// # Errors
 /// As [`service`].
-pub fn told(bytes: &[u8]) -> Result<CheckUpdate, SpecError> {
+pub fn check_update(bytes: &[u8]) -> Result<CheckUpdate, SpecError> {
     let mut fields = Fields::parse(bytes)?;
     let health = fields.health("Status")?.ok_or_else(|| refused("Status", "it is passing, warning or critical"))?;
     Ok(CheckUpdate { health, output: fields.text("Output")? })
@@ -404,9 +404,9 @@ mod tests {
         assert_eq!((instance.as_deref(), spec.id.as_str()), (Some("web-1"), "alive"));
         assert_eq!(check(br#"{"Name":"alive","TTL":"10s"}"#).unwrap().0, None);
         assert_eq!(check(br#"{"Name":"alive","ServiceID":"a"}"#).unwrap_err().field, "TTL");
-        let word = told(br#"{"Status":"warning","Output":"busy"}"#).unwrap();
+        let word = check_update(br#"{"Status":"warning","Output":"busy"}"#).unwrap();
         assert_eq!((word.health, word.output.as_str()), (Health::Warning, "busy"));
-        assert_eq!(told(br#"{"Status":"fine"}"#).unwrap_err().field, "Status");
+        assert_eq!(check_update(br#"{"Status":"fine"}"#).unwrap_err().field, "Status");
     }
 
     #[test]

@@ -12,6 +12,6 @@ pub use answer::{
     CatalogService, Check, Filter, HOST_CHECK, NODE_MAINTENANCE, Node, Reader, Service, ServiceEntry, Weights,
     check_of, host_check, meta, service_of,
 };
-pub use body::{CheckUpdate, catalog, catalog_end, check, service, told};
+pub use body::{CheckUpdate, catalog, catalog_end, check, check_update, service};
 pub use ports::named_ports;
 pub use time::{duration, span};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use overlay_wire::kubernetes::policy::{ObjectLabels, Pod};
 
-use super::{Counterpart, Gates, LearnedNames, Place};
+use super::{Counterpart, Gates, LearnedNames, Placement};
 
 /// One end of a flow, as the gates classify it.
 #[derive(Clone, Copy, Debug)]
@@ -25,14 +25,14 @@ pub(crate) enum Holder<'a> {
 impl Gates {
     pub(crate) fn holder(&self, address: IpAddr) -> Holder<'_> {
         let known = || self.pod(address).and_then(|pod| Some((pod, self.policies.namespaces.get(&pod.namespace)?)));
-        match self.place(address) {
-            Place::Here(_) => known().map_or(Holder::Unknown, |(pod, labels)| Holder::OwnPod(pod, labels)),
-            Place::Elsewhere(Counterpart::Pod(_)) => {
+        match self.locate(address) {
+            Placement::Here(_) => known().map_or(Holder::Unknown, |(pod, labels)| Holder::OwnPod(pod, labels)),
+            Placement::Elsewhere(Counterpart::Pod(_)) => {
                 known().map_or(Holder::Unknown, |(pod, labels)| Holder::OtherPod(pod, labels))
             }
-            Place::AwaitedHere | Place::Elsewhere(Counterpart::Unknown) => Holder::Unknown,
-            Place::Elsewhere(Counterpart::Address) => Holder::Address,
-            Place::Vacant | Place::Masked => Holder::Exempt,
+            Placement::AwaitedHere | Placement::Elsewhere(Counterpart::Unknown) => Holder::Unknown,
+            Placement::Elsewhere(Counterpart::Address) => Holder::Address,
+            Placement::Vacant | Placement::Masked => Holder::Exempt,
         }
     }
 

@@ -103,7 +103,7 @@ enum Entry {
 
 /// One end of a flow.
 #[derive(Clone, Copy)]
-enum Place<'a> {
+enum Placement<'a> {
     Here(&'a PodClass),
     AwaitedHere,
     /// An address of this node that nothing has.
@@ -132,8 +132,8 @@ impl Gates {
 
     /// Whether an address is another node's, and that node has not said who has it.
     #[must_use]
-    pub fn is_untold(&self, address: IpAddr) -> bool {
-        matches!(self.place(address), Place::Elsewhere(Counterpart::Unknown))
+    pub fn awaits_occupant(&self, address: IpAddr) -> bool {
+        matches!(self.locate(address), Placement::Elsewhere(Counterpart::Unknown))
     }
 
     /// The class of the pod at an address, if this node knows it.
@@ -148,39 +148,39 @@ impl Gates {
     /// Asks this node's gates about a flow. The caller knows when the node itself is the source, and then does not ask.
     #[must_use]
     pub fn judge(&self, tuple: &Tuple, age: FlowAge) -> Passage {
-        let (from, to) = (self.place(tuple.src), self.place(tuple.dst));
+        let (from, to) = (self.locate(tuple.src), self.locate(tuple.dst));
         let flow = Flow { tuple, age, names: self.names.as_deref() };
-        let ask = |gate, subject: Place<'_>, other: Place<'_>| match subject {
-            Place::Here(class) => Some(self.policies.judge(gate, class, other.as_counterpart(), &flow)),
-            Place::AwaitedHere => Some(Ruling::AwaitsSubject),
-            Place::Vacant => (!self.policies.is_empty()).then_some(Ruling::Vacant),
-            Place::Masked | Place::Elsewhere(_) => None,
+        let ask = |gate, subject: Placement<'_>, other: Placement<'_>| match subject {
+            Placement::Here(class) => Some(self.policies.judge(gate, class, other.as_counterpart(), &flow)),
+            Placement::AwaitedHere => Some(Ruling::AwaitsSubject),
+            Placement::Vacant => (!self.policies.is_empty()).then_some(Ruling::Vacant),
+            Placement::Masked | Placement::Elsewhere(_) => None,
         };
-        if matches!(from, Place::Masked) {
+        if matches!(from, Placement::Masked) {
             return Passage::default();
         }
         Passage { egress: ask(Gate::Egress, from, to), ingress: ask(Gate::Ingress, to, from) }
     }
 
-    fn place(&self, address: IpAddr) -> Place<'_> {
+    fn locate(&self, address: IpAddr) -> Placement<'_> {
         let Some((prefix, site)) = self.sites.lookup_entry(address) else {
-            return Place::Elsewhere(Counterpart::Address);
+            return Placement::Elsewhere(Counterpart::Address);
         };
         let index = address_bits(address) - address_bits(prefix.addr());
         match (site, self.occupants.get(&address)) {
-            (Site::ThisNode, _) if index == 2 => Place::Masked,
-            _ if index < RESERVED_ADDRESSES => Place::Elsewhere(Counterpart::Address),
-            (_, Some(Entry::Other)) => Place::Elsewhere(Counterpart::Address),
-            (Site::ThisNode, Some(Entry::Pod(_, class))) => Place::Here(class),
-            (Site::ThisNode, Some(Entry::Awaited)) => Place::AwaitedHere,
-            (Site::ThisNode, None) => Place::Vacant,
-            (Site::OtherNode, Some(Entry::Pod(_, class))) => Place::Elsewhere(Counterpart::Pod(class)),
-            (Site::OtherNode, Some(Entry::Awaited) | None) => Place::Elsewhere(Counterpart::Unknown),
+            (Site::ThisNode, _) if index == 2 => Placement::Masked,
+            _ if index < RESERVED_ADDRESSES => Placement::Elsewhere(Counterpart::Address),
+            (_, Some(Entry::Other)) => Placement::Elsewhere(Counterpart::Address),
+            (Site::ThisNode, Some(Entry::Pod(_, class))) => Placement::Here(class),
+            (Site::ThisNode, Some(Entry::Awaited)) => Placement::AwaitedHere,
+            (Site::ThisNode, None) => Placement::Vacant,
+            (Site::OtherNode, Some(Entry::Pod(_, class))) => Placement::Elsewhere(Counterpart::Pod(class)),
+            (Site::OtherNode, Some(Entry::Awaited) | None) => Placement::Elsewhere(Counterpart::Unknown),
         }
     }
 }
 
-impl<'a> Place<'a> {
+impl<'a> Placement<'a> {
     fn as_counterpart(self) -> Counterpart<'a> {
         match self {
             Self::Here(class) => Counterpart::Pod(class),
