@@ -113,7 +113,7 @@ impl Audit {
     fn judge_new_flows(&mut self, gates: &Gates, tuple: &Tuple, count: u32, now: Instant) {
         for (gate, why) in findings(gates, tuple, FlowAge::New) {
             self.counts[gate as usize] += u64::from(count);
-            if !self.log(gates, tuple, ("would be dropped", why), now) {
+            if !self.log(gates, tuple, "would be dropped", why, now) {
                 self.left_out += u64::from(count);
             }
         }
@@ -147,7 +147,7 @@ impl Audit {
         }
         for finding in findings(gates, tuple, FlowAge::Established) {
             if !findings(before, tuple, FlowAge::Established).contains(&finding)
-                && !self.log(gates, tuple, ("is open and would be cut", finding.1), now)
+                && !self.log(gates, tuple, "is open and would be cut", finding.1, now)
             {
                 self.left_out += 1;
             }
@@ -192,7 +192,7 @@ impl Audit {
     }
 
     /// Queues a line unless it repeats a recent one. Returns false if there is no room for it.
-    fn log(&mut self, gates: &Gates, tuple: &Tuple, (fate, why): (&str, String), now: Instant) -> bool {
+    fn log(&mut self, gates: &Gates, tuple: &Tuple, fate: &str, why: String, now: Instant) -> bool {
         let tuple = Tuple { src_port: 0, ..*tuple };
         let recent = self.recent.get(&tuple.src).map_or(&[][..], Vec::as_slice);
         if recent.iter().any(|line| line.tuple == tuple && line.why == why) {

@@ -75,7 +75,7 @@ impl Observer {
         self.store.count_missed(batch.missed, now);
         for sighting in &batch.sightings {
             let tuple = &sighting.tuple;
-            self.store.insert([gates, &batch.gates], (tuple, sighting.decider), Count::Opened(sighting.count), now);
+            self.store.insert([gates, &batch.gates], tuple, sighting.decider, Count::Opened(sighting.count), now);
             if sighting.decider == Decider::Gates {
                 let has_ended = |address| gates.pod(address).is_none() && batch.gates.pod(address).is_some();
                 let gates = if has_ended(tuple.src) || has_ended(tuple.dst) { &batch.gates } else { gates };
@@ -118,7 +118,7 @@ impl Observer {
                 let count = Count::Alive { idle: flow.idle, unsighted: (flow.age > sighted_within).into() };
                 // The gates wait for labels only after the rules have passed the flow on.
                 let decider = decider(tables, &flow.tuple).unwrap_or(Decider::Gates);
-                self.store.insert([gates, gates], (&flow.tuple, decider), count, now);
+                self.store.insert([gates, gates], &flow.tuple, decider, count, now);
             }
         });
     }

@@ -103,13 +103,7 @@ impl Store {
     }
 
     /// Notes a flow. Its pods are looked up in the gates in force, and then in earlier ones.
-    pub(super) fn insert(
-        &mut self,
-        gates: [&Gates; 2],
-        (tuple, decider): (&Tuple, Decider),
-        count: Count,
-        now: Instant,
-    ) {
+    pub(super) fn insert(&mut self, gates: [&Gates; 2], tuple: &Tuple, decider: Decider, count: Count, now: Instant) {
         let Some(from) = self.profiles.side(gates, tuple.src) else { return };
         let Some(to) = self.profiles.side(gates, tuple.dst) else { return };
         if !from.is_own() && !to.is_own() {

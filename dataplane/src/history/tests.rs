@@ -344,7 +344,7 @@ fn kind_of_connection_after_the_16384th_evicts_others() {
     let mut remember = |ports: std::ops::RangeInclusive<u16>| {
         for dst_port in ports {
             let tuple = Tuple { src: ip(WEB), dst: ip(DB), protocol: 17, src_port: 40_000, dst_port };
-            observer.store.insert([gates, gates], (&tuple, Decider::Gates), Count::Opened(1), world.now);
+            observer.store.insert([gates, gates], &tuple, Decider::Gates, Count::Opened(1), world.now);
         }
         let Recollection { flows, missed, .. } = observer.recall(world.now);
         (flows.len() as u64, missed)

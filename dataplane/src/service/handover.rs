@@ -33,7 +33,8 @@ impl Translator {
         &self,
         scene: Scene<'_>,
         tuple: &Tuple,
-        (slots, slot): (&Slots, u32),
+        slots: &Slots,
+        slot: u32,
         now: Instant,
     ) -> Option<Translation> {
         let (services, now_ms) = (scene.services, self.now_ms(now));

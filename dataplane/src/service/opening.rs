@@ -213,7 +213,7 @@ fn mask(
         }
         client
     };
-    free_port(flows, scene, key, (backend.address, shown), now).map(Some)
+    free_port(flows, scene, key, backend.address, shown, now).map(Some)
 }
 
 impl Scene<'_> {
@@ -299,7 +299,8 @@ pub(super) fn free_port(
     flows: &Flows,
     scene: Scene<'_>,
     key: &NatKey,
-    (backend, shown): (SocketAddr, IpAddr),
+    backend: SocketAddr,
+    shown: IpAddr,
     now: Now,
 ) -> Result<SocketAddr, DropReason> {
     // Choose the port so that both keys of the flow are in one shard.

@@ -346,7 +346,8 @@ impl Frontend {
     #[must_use]
     pub fn variant(
         &self,
-        (vip, clients): (SocketAddr, Clients),
+        vip: SocketAddr,
+        clients: Clients,
         keeps: impl Fn(&Backend) -> bool,
         state: Arc<FrontendState>,
     ) -> Self {

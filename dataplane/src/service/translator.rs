@@ -216,7 +216,7 @@ impl Translator {
         let ends = match ends {
             Some(ends) => ends,
             None => {
-                let opened = opening::free_port(&self.flows, scene, &key, (dst, src.ip()), now).and_then(|mask| {
+                let opened = opening::free_port(&self.flows, scene, &key, dst, src.ip(), now).and_then(|mask| {
                     let mut flow = Flow::detour(&key, mask, now.at);
                     flow.revision = scene.services.revision;
                     let ends = forward_ends(&flow);

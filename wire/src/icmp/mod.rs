@@ -141,7 +141,7 @@ pub fn build_tcp_reset(headers: &Headers, out: &mut [u8]) -> usize {
         (0, tcp.seq.wrapping_add(len), TcpFlags::RST | TcpFlags::ACK)
     };
     let (src, dst) = (SocketAddr::new(headers.dst, tcp.dst_port), SocketAddr::new(headers.src, tcp.src_port));
-    write_segment(src, dst, (seq, ack, flags), out)
+    write_segment(src, dst, seq, ack, flags, out)
 }
 
 /// Builds the packet with which an SCTP endpoint refuses one that belongs to no association (RFC 9260, section 8.4). That is an ABORT,
@@ -173,24 +173,24 @@ pub fn build_sctp_abort(original: &[u8], headers: &Headers, out: &mut [u8]) -> u
 /// Builds a reset for an established connection, addressed to the end that expects byte `seq` next.
 #[must_use]
 pub fn tcp_reset(src: SocketAddr, dst: SocketAddr, seq: u32) -> Vec<u8> {
-    bare_segment(src, dst, (seq, 0, TcpFlags::RST))
+    bare_segment(src, dst, seq, TcpFlags::RST)
 }
 
 /// Builds an acknowledgement that lies far behind `seq`, the next byte that its receiver expects. The receiver discards it and
 /// answers with an acknowledgement of its own (RFC 9293, section 3.10.7.4).
 #[must_use]
 pub fn tcp_prompt(src: SocketAddr, dst: SocketAddr, seq: u32) -> Vec<u8> {
-    bare_segment(src, dst, (seq.wrapping_sub(1 << 30), 0, TcpFlags::ACK))
+    bare_segment(src, dst, seq.wrapping_sub(1 << 30), TcpFlags::ACK)
 }
 
-fn bare_segment(src: SocketAddr, dst: SocketAddr, fields: (u32, u32, u8)) -> Vec<u8> {
+fn bare_segment(src: SocketAddr, dst: SocketAddr, seq: u32, flags: u8) -> Vec<u8> {
     let mut packet = vec![0; IPV6_HEADER_LEN + TCP_LEN];
-    let len = write_segment(src, dst, fields, &mut packet);
+    let len = write_segment(src, dst, seq, 0, flags, &mut packet);
     packet.truncate(len);
     packet
 }
 
-fn write_segment(src: SocketAddr, dst: SocketAddr, (seq, ack, flags): (u32, u32, u8), out: &mut [u8]) -> usize {
+fn write_segment(src: SocketAddr, dst: SocketAddr, seq: u32, ack: u32, flags: u8, out: &mut [u8]) -> usize {
     let ip_len = if src.is_ipv4() { IPV4_HEADER_LEN } else { IPV6_HEADER_LEN };
     let Some(packet) = out.get_mut(..ip_len + TCP_LEN).filter(|_| src.is_ipv4() == dst.is_ipv4()) else { return 0 };
     let segment = &mut packet[ip_len..];
