@@ -1,42 +1,36 @@
-//! Who may do what on the control socket, from the credentials the kernel reports for the other end.
+//! Access rights on the control socket, based on the peer credentials that the kernel reports.
 //!
-//! Root and the daemon's own user may change; so may members of the group `overlay-admin`. Members of the group
-//! `overlay` may look. The kernel reports a caller's primary group only, so further groups are looked up by user in
-//! `/etc/group`, at each connection: a change of groups needs no restart.
+//! Root, the daemon's user and the group `overlay-admin` may make changes; the group `overlay` may read. The kernel reports only a
+//! caller's primary group, so other groups are looked up in `/etc/group` for each connection. A change of groups needs no restart.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The group whose members may change.
+/// The group with write access.
 const ADMIN_GROUP: &str = "overlay-admin";
-/// The group whose members may look; it owns the socket file.
+/// The group with read access. It owns the socket file.
 const READ_GROUP: &str = "overlay";
 /// The largest group or user file read, in bytes.
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
-/// What a caller may do.
+/// A caller's access level. Each includes the ones before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Right {
-    /// Nothing.
     None,
-    /// Look.
     Read,
-    /// Look and change.
     Change,
 }
 
-/// Who is at the other end, as the kernel reports it.
+/// The peer credentials of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Caller {
-    /// User id.
     pub(crate) uid: u32,
     /// Primary group id.
     pub(crate) gid: u32,
-    /// Process id, where known.
     pub(crate) pid: Option<i32>,
 }
 
-/// The rules.
+/// Maps callers to their rights.
 #[derive(Debug, Clone)]
 pub(crate) struct Access {
     own_uid: u32,
@@ -45,7 +39,6 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    /// The rules of a daemon that runs as `own_uid`.
     pub(crate) fn new(own_uid: u32) -> Self {
         Self { own_uid, passwd: "/etc/passwd".into(), group: "/etc/group".into() }
     }
@@ -56,7 +49,6 @@ impl Access {
         Self { own_uid, passwd, group }
     }
 
-    /// What a caller may do.
     pub(crate) fn right(&self, caller: Caller) -> Right {
         if caller.uid == 0 || caller.uid == self.own_uid {
             return Right::Change;
@@ -72,10 +64,10 @@ impl Access {
         }
     }
 
-    /// What a user may do, where only that is known of a caller: the primary group is looked up too.
+    /// The right of a caller known only by user id. Its primary group is looked up.
     pub(crate) fn right_of_user(&self, uid: u32) -> Right {
         let users = read(&self.passwd);
-        // Without a line in the file the user is in no group: this one is nobody's.
+        // A user who is not in the file gets a group id that matches no group.
         let gid = primary_group(&users, uid).unwrap_or(u32::MAX);
         self.right(Caller { uid, gid, pid: None })
     }

@@ -10,14 +10,13 @@ use parking_lot::Mutex;
 
 use super::access::Right;
 
-/// Connections at a time; more are refused with a sentence.
+/// Concurrent connections. Further callers get an error.
 const ALL: usize = 64;
-/// Those of users who may only look, together.
+/// Concurrent connections of all read-only users together.
 const READ_ONLY: usize = 48;
-/// Those of one user who may only look.
+/// Concurrent connections of one read-only user.
 const OF_ONE: usize = 24;
 
-/// The places that are taken.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Places(Arc<Mutex<Taken>>);
 
@@ -37,10 +36,10 @@ pub(super) struct Place {
 }
 
 impl Places {
-    /// Takes a place for a user.
+    /// Takes a slot for a user.
     ///
     /// # Errors
-    /// With what to tell them when there is none.
+    /// The refusal to send when no slot is free.
     pub(super) fn take(&self, uid: u32, right: Right) -> Result<Place, ApiError> {
         let mut taken = self.0.lock();
         let read_only = (right < Right::Change).then_some(uid);

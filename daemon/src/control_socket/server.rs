@@ -23,31 +23,29 @@ use super::access::{Access, Caller, Right};
 use super::places::Places;
 use super::socket_file::{self, BindError, SocketFile};
 
-/// How long a request may take to arrive once it has begun, to be worked on, and an answer to be taken.
+/// Timeout for each step of a request: receiving it, handling it, and sending the response.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
-/// How long `doctor` may work: it asks a peer, for 10 s at most, and runs commands of the system.
+/// Timeout for `doctor`, which queries a peer for up to 10 s and runs system commands.
 const DOCTOR_DEADLINE: Duration = Duration::from_secs(25);
 /// How long the steps of an attachment may take. They queue behind each other when an engine starts all its containers.
 const ATTACH_DEADLINE: Duration = Duration::from_secs(60);
-/// How long requests that are being answered may take to end once the server stops.
+/// Grace period for running requests when the server stops.
 const DRAIN_DEADLINE: Duration = Duration::from_secs(2);
-/// How long a connection may say nothing.
 const IDLE_DEADLINE: Duration = Duration::from_secs(60);
 /// How long to wait after a failed accept (out of descriptors, say), so that the loop never spins.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What answers requests.
+/// The handler of control requests.
 pub(crate) trait Backend: Send + Sync + 'static {
-    /// Packets of a capture.
     type Batches: Batches;
 
     /// Answers one request; the caller's right to make it has been checked.
     fn handle(&self, caller: Caller, request: Request) -> impl Future<Output = Result<Response, ApiError>> + Send;
 
-    /// A view of the events from now on.
+    /// Subscribes to future events.
     fn events(&self) -> broadcast::Receiver<Event>;
 
-    /// Begins a capture; it ends when what is returned is dropped.
+    /// Starts a capture, which runs until the result is dropped.
     fn capture(&self, request: &CaptureRequest) -> impl Future<Output = Result<Self::Batches, ApiError>> + Send;
 }
 
@@ -62,7 +60,6 @@ impl Batches for NoBatches {
 
 /// Packets of a capture, batch by batch.
 pub(crate) trait Batches: Send {
-    /// Waits for the next.
     fn next(&mut self) -> impl Future<Output = Captured> + Send;
 }
 
@@ -86,8 +83,8 @@ impl Server {
         Ok(Self { listener, _file: file, access })
     }
 
-    /// Serves until `stop` turns true or its sender goes away. What is being answered then is answered to its end, idle
-    /// connections are closed; the socket stays open for the next to serve on it.
+    /// Serves until `stop` turns true or its sender is dropped. Running requests then finish and idle connections close. The socket
+    /// stays open for the next backend.
     pub(crate) async fn run<B: Backend>(self: Arc<Self>, backend: Arc<B>, mut stop: watch::Receiver<bool>) {
         let places = Places::default();
         let mut connections = tokio::task::JoinSet::new();
@@ -132,7 +129,7 @@ impl Server {
                 }
             });
         }
-        // Whoever is still not done then is cut off with the set.
+        // Dropping the set aborts the connections that are still running.
         let _ = timeout(DRAIN_DEADLINE, async { while connections.join_next().await.is_some() {} }).await;
     }
 }
@@ -270,7 +267,7 @@ async fn receive(stream: &mut UnixStream) -> Result<Option<Request>, FrameError>
         Ok(Ok(have)) => timeout(REQUEST_DEADLINE, async {
             stream.read_exact(&mut header[have..]).await.map_err(truncated)?;
             let length = frame::body_len(header, MAX_REQUEST_BYTES)?;
-            // Grows with what arrives: a header alone makes nobody allocate.
+            // The buffer grows as data arrives, so a header alone cannot force a large allocation.
             let mut body = Vec::new();
             (&mut *stream).take(length as u64).read_to_end(&mut body).await?;
             if body.len() < length {
@@ -307,7 +304,7 @@ fn frame_of(reply: Reply) -> Result<Vec<u8>, FrameError> {
     frame::encode(&ReplyFrame { version: PROTOCOL_VERSION, reply }, MAX_REPLY_BYTES)
 }
 
-/// Tells a surplus caller so without waiting for it.
+/// Sends a refusal without waiting for the caller to read it.
 fn refuse_at_once(stream: &UnixStream, error: &ApiError) {
     if let Ok(frame) = frame_of(Reply::Error(error.clone())) {
         // A fresh socket's buffer holds this frame; if not, the caller sees the connection close.
@@ -325,7 +322,7 @@ fn forbidden(why: &str) -> ApiError {
     )
 }
 
-/// What to tell a caller whose frame was refused; nothing when the stream itself is broken.
+/// The error response for a refused frame; `None` if the stream itself is broken.
 fn explain(error: &FrameError) -> Option<ApiError> {
     match error {
         FrameError::Version { theirs } => Some(ApiError::new(

@@ -13,20 +13,12 @@ use super::access::Access;
 /// Why the socket cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BindError {
-    /// Another daemon answers there.
     #[error("another daemon answers on {0}")]
     InUse(PathBuf),
-    /// The path is something else than a socket.
     #[error("{0} exists and is not a socket")]
     NotASocket(PathBuf),
-    /// The system refused.
     #[error("socket {path}: {error}")]
-    Io {
-        /// The socket.
-        path: PathBuf,
-        /// What the system said.
-        error: io::Error,
-    },
+    Io { path: PathBuf, error: io::Error },
 }
 
 impl BindError {
@@ -67,8 +59,7 @@ impl Drop for SocketFile {
     }
 }
 
-/// Opens a socket with mode 0660 and the group `overlay` where it exists; it does not block. One left over by a killed daemon
-/// is replaced, one that answers is not.
+/// Opens a non-blocking socket with mode 0660 and the group `overlay`, if that exists. Replaces a stale socket, but not one that answers.
 ///
 /// # Errors
 /// When another daemon answers there or the system refuses.

@@ -9,14 +9,14 @@ use std::path::Path;
 
 use overlay_config::{Config, OriginLayer};
 
-/// Where systemd keeps what is enabled, in directories `TARGET.wants`.
+/// systemd links enabled units into `TARGET.wants` directories here.
 const ENABLED: &str = "/etc/systemd/system";
 const UNIT: &str = "consul.service";
 
-/// Refuses the address under `key` where it is left to the agent: one that somebody has written is taken.
+/// Leaves the default address of `key` to the agent. An explicitly configured address is always used.
 ///
 /// # Errors
-/// With the reason.
+/// When the address is left to the agent.
 pub(crate) fn leave_to_agent(config: &Config, key: &str) -> io::Result<()> {
     if is_left(config, key, Path::new(ENABLED)) {
         return Err(io::Error::other(format!(

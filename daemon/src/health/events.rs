@@ -16,7 +16,7 @@ const HISTORY: usize = 1000;
 /// The longest cause or subject kept of a past event, in characters. The log and followers get all of it.
 const MAX_KEPT_CHARS: usize = 500;
 
-/// Where events go.
+/// Sends events to the log, the history and followers.
 #[derive(Clone, Debug)]
 pub struct EventLog {
     followers: broadcast::Sender<Event>,
@@ -78,7 +78,7 @@ impl EventLog {
         self.record(Severity::Info, kind, subject, cause);
     }
 
-    /// Records something that is not as it should be.
+    /// Records a warning.
     pub fn warn(&self, kind: &str, subject: Option<&str>, cause: impl Into<String>) {
         self.record(Severity::Warn, kind, subject, cause);
     }

@@ -8,16 +8,14 @@ use overlay_control::api::Problem;
 use overlay_wire::gossip::RecordKind;
 use parking_lot::Mutex;
 
-/// Who reports. `status` shows problems in this order.
+/// The source of a problem. `status` shows problems in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reporter {
     /// The socket for the wg tools.
     WgTools,
-    /// The page of metrics.
     Metrics,
-    /// The server of names.
+    /// The DNS server.
     Names,
-    /// The HTTP server.
     Http,
     /// Saving the flow table.
     Flows,
@@ -49,7 +47,7 @@ pub(crate) enum Reporter {
 #[derive(Debug, Default)]
 pub(crate) struct ProblemBoard {
     problems: Mutex<BTreeMap<Reporter, Vec<Problem>>>,
-    /// Where another machine uses this host's identity. It has no problem code: `doctor` reports it, `status` does not.
+    /// The location of another machine with this host's identity. It has no problem code: only `doctor` reports it.
     duplicate_identity: Mutex<Option<String>>,
     /// The number of this host's entries that no member gets, by kind.
     unpublished: Mutex<BTreeMap<RecordKind, usize>>,
@@ -68,7 +66,7 @@ impl ProblemBoard {
         self.set(reporter, [problem]);
     }
 
-    /// Records why state was not saved, or that it was; returns the problems of before.
+    /// Records or clears a failure to save state, and returns the previous problems.
     pub(crate) fn set_unsaved(&self, reporter: Reporter, error: Option<&ApiError>) -> Vec<Problem> {
         let problem = |error: &ApiError| Problem {
             code: ProblemCode::StateNotSaved.into(),
@@ -84,7 +82,7 @@ impl ProblemBoard {
         *self.duplicate_identity.lock() = Some(place.to_owned());
     }
 
-    /// Where another machine uses this host's identity, if one was seen.
+    /// The location of another machine with this host's identity, if one was seen.
     pub(crate) fn duplicate_identity(&self) -> Option<String> {
         self.duplicate_identity.lock().clone()
     }

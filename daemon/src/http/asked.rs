@@ -12,13 +12,13 @@ use rand_core::RngCore as _;
 use super::HttpState;
 use super::refusal::Refusal;
 
-/// How long a change is waited for when nothing else is said, and at most.
+/// The default and the longest wait of a blocking query.
 const USUAL_WAIT: Duration = Duration::from_secs(5 * 60);
 const MAX_WAIT: Duration = Duration::from_secs(10 * 60);
-/// Filters that are not there: an answer without them would be a wrong one.
+/// Unsupported filters. They are refused, because ignoring them would give a wrong answer.
 const FILTERS: [&str; 5] = ["filter", "ns", "partition", "peer", "sg"];
 
-/// Names with their values, in order.
+/// Query parameters, in order.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pairs(Vec<(String, String)>);
 
@@ -37,12 +37,11 @@ impl Pairs {
         self.0.iter().filter(|(known, _)| known == name).map(|(_, value)| value.clone()).collect()
     }
 
-    /// Every name with its value.
     pub(super) fn into_pairs(self) -> impl Iterator<Item = (String, String)> {
         self.0.into_iter()
     }
 
-    /// Whether a name is there and its value does not say no.
+    /// Whether a parameter is present and not false.
     pub(super) fn is_set(&self, name: &str) -> bool {
         self.get(name).is_some_and(|value| !["0", "f", "false"].contains(&value.to_ascii_lowercase().as_str()))
     }
@@ -56,18 +55,15 @@ impl<S: Sync> FromRequestParts<S> for Pairs {
     }
 }
 
-/// A question of one of Consul's clients.
+/// A read request of a Consul client.
 #[derive(Clone, Debug)]
 pub(super) struct Question {
-    /// Where it is asked.
     pub(super) path: String,
-    /// Everything that was written.
     pub(super) pairs: Pairs,
-    /// What is asked for.
     pub(super) filter: Filter,
-    /// The number that is known: the answer is wanted when there is another.
+    /// The index that the client knows. The query blocks until it changes.
     pub(super) index: Option<u64>,
-    /// How long that may take.
+    /// The longest time to block.
     pub(super) wait: Duration,
 }
 
@@ -93,7 +89,7 @@ impl Question {
             None => USUAL_WAIT,
         };
         let wait = if wait.is_zero() { USUAL_WAIT } else { wait.min(MAX_WAIT) };
-        // Those who began together do not all come back at once.
+        // Jitter keeps clients that started together from returning together.
         let jitter = (wait / 16).mul_f64(f64::from(rand_core::OsRng.next_u32()) / f64::from(u32::MAX));
         let meta = pairs.all("node-meta").into_iter();
         let filter = Filter {
@@ -102,7 +98,7 @@ impl Question {
             passing: pairs.is_set("passing"),
             near: pairs.get("near").map(str::to_owned),
         };
-        // 0 is what clients write that know nothing yet.
+        // Clients send 0 before they know an index.
         Ok(Self { path: path.to_owned(), filter, index: index.filter(|index| *index != 0), wait: wait + jitter, pairs })
     }
 }
@@ -118,7 +114,7 @@ impl FromRequestParts<Arc<HttpState>> for Question {
         let config = http.parts.settings.config.load();
         let pairs = Pairs::new(parts.uri.query().unwrap_or_default());
         let mut question = Self::new(parts.uri.path(), pairs, &config.services.datacenter)?;
-        // Whoever asks is on this host.
+        // Every client is on this host.
         if let Some(near) = question.filter.near.as_mut().filter(|near| ["_agent", "_ip"].contains(&near.as_str())) {
             near.clone_from(&config.node.name);
         }
@@ -140,7 +136,7 @@ mod tests {
         assert_eq!((prometheus.index, prometheus.filter.tags.len()), (Some(77), 2));
         assert_eq!(prometheus.filter.node_meta, [("zone".to_owned(), "z1".to_owned())]);
         assert!((120.0..=127.5).contains(&prometheus.wait.as_secs_f64()));
-        // npm `consul` begins so.
+        // The first request of npm's `consul`.
         assert_eq!(question("index=0&wait=2s").unwrap().index, None);
         assert!(question("passing").unwrap().filter.passing && question("passing=True").unwrap().filter.passing);
         assert!(!question("passing=false").unwrap().filter.passing);

@@ -19,11 +19,11 @@ use super::refusal::Refusal;
 use crate::control_socket::access::{Access, Right};
 use overlay_forwarder::netlink::{TcpSocket, tcp_socket};
 
-/// An established connection, in the numbers of the kernel.
+/// The kernel's `TCP_ESTABLISHED`.
 const OPEN: u8 = 1;
-/// The same in its list.
+/// The same state in `/proc/net/tcp`.
 const ESTABLISHED: &str = "01";
-/// What may be changed over loopback, and what is a question though it has a body.
+/// Paths that accept writes over loopback. The policy test only reads, but has a body.
 const OVER_LOOPBACK: [&str; 6] = [
     "/v1/agent/service/",
     "/v1/agent/check/",
@@ -36,13 +36,10 @@ const OVER_LOOPBACK: [&str; 6] = [
 /// The client of one connection.
 #[derive(Debug)]
 pub(super) enum Client {
-    /// Somebody on this host.
     User(User),
     /// A container of this host.
     Container {
-        /// Its address.
         address: IpAddr,
-        /// Whether it may register instances.
         may_register: bool,
     },
 }
@@ -52,33 +49,29 @@ pub(super) enum Client {
 pub(super) enum Scope {
     /// Registering services.
     Registration,
-    /// Every change.
     All,
 }
 
 /// A user of this host.
 #[derive(Debug)]
 pub(super) struct User {
-    /// How they came, where not by the socket file.
+    /// The connection, if it came over loopback.
     loopback: Option<Loopback>,
     is_by_file: bool,
     scope: Scope,
-    /// What the user may do, once somebody asked: a connection belongs to one.
+    /// Looked up on first use. A connection never changes its user.
     right: OnceLock<Right>,
 }
 
 impl User {
-    /// One who came over loopback.
     pub(super) fn over(loopback: Loopback, scope: Scope) -> Self {
         Self { loopback: Some(loopback), is_by_file: false, scope, right: OnceLock::new() }
     }
 
-    /// One whose rights are known.
     pub(super) fn with(right: Right) -> Self {
         Self { loopback: None, is_by_file: false, scope: Scope::All, right: right.into() }
     }
 
-    /// One who came by the socket file.
     pub(super) fn by_file(right: Right) -> Self {
         Self { is_by_file: true, ..Self::with(right) }
     }
@@ -96,27 +89,26 @@ impl User {
 pub(super) struct Loopback {
     client: SocketAddr,
     server: SocketAddr,
-    /// The kernel's number of our socket.
+    /// The `SO_COOKIE` of our socket.
     cookie: u64,
-    /// The user of the socket at the other end when the connection was taken.
+    /// The owner of the client's socket when the connection was accepted.
     user: Option<u32>,
 }
 
 impl Loopback {
-    /// Asks whose a connection is.
+    /// Looks up the owner of a new connection.
     pub(super) fn new(stream: &impl AsFd, client: SocketAddr, server: SocketAddr) -> io::Result<Self> {
         let cookie = socket2::SockRef::from(stream).cookie()?;
         let user = is_answered(server).then(|| tcp_socket(client, server, None).and_then(user_by)).flatten();
         Ok(Self { client, server, cookie, user })
     }
 
-    /// The user, where the kernel said who it is.
     pub(super) fn user(&self) -> Option<u32> {
         self.user
     }
 
-    /// The user that the connection belongs to, while it is open at both ends. Where ours still is afterwards, no other connection can
-    /// have been between the same ports when the kernel was asked: a client that went, and whose port somebody else has now, is nobody.
+    /// The owner of the client's socket, if both ends are still open. Our end is checked last, which proves that no other user had
+    /// reused the client's port at the time of the lookup.
     fn owner(&self) -> Option<u32> {
         if !is_answered(self.server) {
             return user_of(self.client, self.server);
@@ -127,15 +119,15 @@ impl Loopback {
     }
 }
 
-/// Whether the kernel answers questions about single sockets, tried with the one that listens. One that does not would look for the
-/// module at each question.
+/// Whether the kernel supports socket lookups, tested on the listener. Cached, because otherwise it would try to load the module on
+/// every lookup.
 fn is_answered(server: SocketAddr) -> bool {
     static ANSWERED: OnceLock<bool> = OnceLock::new();
     let nobody = || SocketAddr::new(if server.is_ipv4() { [0; 4].into() } else { [0; 16].into() }, 0);
     *ANSWERED.get_or_init(|| tcp_socket(server, nobody(), None).is_some())
 }
 
-/// The user of an open socket. One that its program has closed has none: the kernel says 0 there, which is no root.
+/// The owner of an open socket. For a closed one the kernel reports 0, which must not be taken for root.
 fn user_by(socket: TcpSocket) -> Option<u32> {
     (socket.state == OPEN && socket.inode != 0).then_some(socket.user)
 }
@@ -156,7 +148,7 @@ pub(super) fn is_by_file(request: &Request) -> bool {
         .is_some_and(|client| matches!(&**client, Client::User(user) if user.is_by_file))
 }
 
-/// Refuses a request to those who may not make it.
+/// Checks that the client may make this request.
 pub(super) fn may_ask(request: &Request) -> Result<(), Refusal> {
     match request.extensions().get::<Arc<Client>>().map(|client| &**client) {
         Some(Client::User(_)) if guest::is_read(request.method()) => Ok(()),
@@ -167,7 +159,7 @@ pub(super) fn may_ask(request: &Request) -> Result<(), Refusal> {
     }
 }
 
-/// Refuses a change to those who may make none.
+/// Checks that the client may make this change.
 pub(super) fn may_change(request: &Request) -> Result<(), Refusal> {
     let message = "changes are made by root, the daemon's user and the group overlay-admin: add your user to the group \
                 (`groupadd --system overlay-admin` makes it), or ask an administrator";
@@ -181,7 +173,7 @@ pub(super) fn may_change(request: &Request) -> Result<(), Refusal> {
     }
 }
 
-/// Refuses over loopback what is more than registering services.
+/// Refuses changes over loopback other than service registration.
 fn may_change_over_loopback(path: &str) -> Result<(), Refusal> {
     if OVER_LOOPBACK.iter().any(|open| path.starts_with(open)) || super::consul::is_missing(path) {
         return Ok(());
@@ -204,14 +196,14 @@ fn user_of(client: SocketAddr, server: SocketAddr) -> Option<u32> {
     })
 }
 
-/// The user in a line of the list. A socket that its program has closed has none: the list says 0 there, which is no root.
+/// The owner in a line of `/proc/net/tcp`. A closed socket shows 0, which must not be taken for root.
 fn user_in(line: &str) -> Option<u32> {
     let mut fields = line.split_ascii_whitespace().skip(3);
     let (state, user, inode) = (fields.next()?, fields.nth(3)?, fields.nth(1)?);
     if state != ESTABLISHED || inode == "0" { None } else { user.parse().ok() }
 }
 
-/// An address as the list has it: words of 32 bits in the machine's order, in hexadecimal. `wide`: among those of IPv6.
+/// Formats an address as `/proc/net/tcp` does, or `tcp6` if `wide`: native-endian 32-bit words in hexadecimal.
 fn listed(address: SocketAddr, wide: bool) -> String {
     let bytes = match address.ip() {
         IpAddr::V4(ip) if wide => ip.to_ipv6_mapped().octets().to_vec(),
@@ -241,9 +233,9 @@ mod tests {
             assert_eq!(user_of(peer, server), own, "{listen} {connect:?}");
             let loopback = Loopback::new(&accepted, peer, server).expect("a connection");
             assert_eq!((loopback.user(), loopback.owner()), (own, own), "{listen} {connect:?}");
-            // Another socket of ours between the same ends, as after a client that went and one that got its port.
+            // A different socket between the same ports, as when another client reuses the port.
             assert_eq!(Loopback { cookie: loopback.cookie + 1, ..loopback }.owner(), None);
-            // What its program left behind belongs to nobody, whatever the list says.
+            // A closed socket has no owner, whatever the list says.
             let loopback = Loopback::new(&accepted, peer, server).expect("a connection");
             drop(client);
             assert_eq!((user_of(peer, server), loopback.owner()), (None, None), "{listen} {connect:?}");

@@ -1,4 +1,4 @@
-//! Where requests come in: over loopback and by a file for the users of this host, at its overlay addresses for its containers.
+//! The listening sockets: loopback and a socket file for the host's users, and the overlay addresses for its containers.
 
 use std::collections::HashMap;
 use std::io;
@@ -16,27 +16,21 @@ use crate::control_socket::socket_file::SocketFile;
 use crate::control_socket::{Access, Caller};
 use crate::http::HttpParts;
 
-/// One listening socket.
+/// One listening socket, with its quota of connections per user id or container address.
 #[derive(Debug)]
 pub(super) enum Entrance {
-    /// Over loopback.
     Loopback(TcpListener, Guests, Scope),
-    /// By a file, which the kernel guards.
+    /// The socket file, which is removed on drop.
     File {
-        /// The socket.
         listener: UnixListener,
-        /// Who may do what.
         access: Access,
-        /// How many connections each user has.
         users: Guests,
-        /// Removed with it.
         _file: SocketFile,
     },
     /// At an address that containers reach.
     Overlay(TcpListener, Arc<HttpParts>, Guests),
 }
 
-/// One connection.
 #[derive(Debug)]
 pub(super) enum Stream {
     Tcp(TcpStream),
@@ -44,7 +38,7 @@ pub(super) enum Stream {
 }
 
 impl Entrance {
-    /// The address by which this host is asked here.
+    /// The local address to check `Host` headers against.
     pub(super) fn local(&self) -> io::Result<IpAddr> {
         match self {
             Self::Loopback(listener, ..) | Self::Overlay(listener, ..) => Ok(listener.local_addr()?.ip()),
@@ -52,7 +46,7 @@ impl Entrance {
         }
     }
 
-    /// Waits for the next connection; who is at its other end, and what must be kept while it lasts. Who has too many is hung up on.
+    /// Accepts the next connection and identifies its client. Connections over a client's quota are closed.
     pub(super) async fn accept(&self) -> io::Result<(Stream, Client, Option<Guest>)> {
         match self {
             Self::Loopback(listener, users, scope) => loop {
@@ -73,11 +67,11 @@ impl Entrance {
             Self::Overlay(listener, parts, guests) => loop {
                 let (stream, peer) = listener.accept().await?;
                 let address = peer.ip().to_canonical();
-                // Users of this host may ask by this address too, and only look: the kernel's list has another one for them.
+                // The host's users may connect here too, but only to read: redirection hides their socket from the owner lookup.
                 if parts.host_facts.addresses.contains(&address) {
                     return Ok((Stream::Tcp(stream), Client::User(User::with(Right::Read)), None));
                 }
-                // Its source is checked where it leaves the container. Who is none, or has too many, is hung up on.
+                // The source address was checked when the packet left the container. Strangers and containers over quota are disconnected.
                 let is_guest = parts.packet_path.shared.snapshot.load().tables.is_own_container(address);
                 if let Some(guest) = is_guest.then(|| guests.enter(Who::Container(address))).flatten() {
                     let may_register = parts.settings.config.load().services.containers == ContainerAccess::Register;
@@ -88,7 +82,7 @@ impl Entrance {
     }
 }
 
-/// Bounds what a client that does not read keeps in memory: the kernel ends such a connection (RFC 5482).
+/// Makes the kernel close a connection whose client stops reading (RFC 5482), which frees its memory.
 pub(super) fn limit(stream: &TcpStream, answer: Duration) {
     let socket = socket2::SockRef::from(stream);
     let prepared = socket.set_tcp_user_timeout(Some(answer)).and_then(|()| socket.set_tcp_nodelay(true));
@@ -97,12 +91,12 @@ pub(super) fn limit(stream: &TcpStream, answer: Duration) {
     }
 }
 
-/// A place among those of a user; root's programs take what there is.
+/// Takes a slot from a user's quota. Root needs none.
 fn place_of(users: &Guests, user: Option<u32>) -> Result<Option<Guest>, Full> {
     user.filter(|user| *user != 0).map(|user| users.enter(Who::User(user)).ok_or(Full)).transpose()
 }
 
-/// Somebody has as many connections as one may have.
+/// The user's quota is used up.
 struct Full;
 
 /// Who has a share of the connections.
@@ -193,7 +187,7 @@ mod tests {
         let held: Vec<Option<Guest>> = (0..100).filter_map(|_| place_of(&users, Some(1000)).ok()).collect();
         assert_eq!(held.len(), 2);
         assert!(place_of(&users, Some(1001)).is_ok_and(|place| place.is_some()));
-        // Whom the kernel did not name has no share: such a connection is closed already.
+        // An unknown owner needs no slot: such a connection is already closed.
         assert!((0..100).all(|_| [Some(0), None].into_iter().all(|user| place_of(&users, user).is_ok())));
     }
 }

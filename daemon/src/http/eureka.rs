@@ -48,7 +48,7 @@ async fn without_text(response: Response) -> Response {
     if response.status() == StatusCode::NOT_FOUND { StatusCode::NOT_FOUND.into_response() } else { response }
 }
 
-/// How instances are told.
+/// The XML and JSON renderers for a list of instances.
 #[derive(Clone, Copy)]
 struct Forms {
     xml: fn(&[Found<'_>]) -> String,
@@ -58,7 +58,6 @@ struct Forms {
 const APPS: Forms = Forms { xml: eureka::apps_xml, json: eureka::apps_json };
 const APP: Forms = Forms { xml: eureka::app_xml, json: eureka::app_json };
 
-/// Whether the client wants JSON.
 fn wants_json(headers: &HeaderMap) -> bool {
     headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).is_some_and(|accepted| accepted.contains("json"))
 }
@@ -150,7 +149,7 @@ async fn register(
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-/// A heartbeat; one that is not known is to register anew, and 404 tells it so.
+/// Handles a heartbeat. An unknown instance gets 404, which makes the client register again.
 async fn renew(
     State(http): State<Arc<HttpState>>,
     by: By,
@@ -168,7 +167,7 @@ async fn cancel(State(http): State<Arc<HttpState>>, by: By, Path((_, id)): Path<
     Ok(StatusCode::OK.into_response())
 }
 
-/// Anything but up takes the instance out until it is put back.
+/// Any status but `UP` puts the instance in maintenance.
 async fn set_status(
     State(http): State<Arc<HttpState>>,
     by: By,

@@ -1,6 +1,5 @@
-//! What a container may do over HTTP: find services and, if `services.containers` allows it, register instances at its
-//! own address. It may not act on others or make this host act for it, because the host's checks can reach what the
-//! container may not.
+//! The HTTP rights of containers. A container may find services and, if `services.containers` allows it, register instances at its own
+//! address. It may not act on others or make this host act for it, because the host's checks can reach what the container may not.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use super::refusal::Refusal;
 use crate::changes::director_handle::Change;
 use crate::discovery::services::{Actor, Attachment, Origin, UnnamedChecks};
 
-/// Where containers may read: what services there are, and nothing of this host, its flows and its events.
+/// Paths that containers may read: the services, but not the host's status, flows or events.
 const OPEN: [&str; 10] = [
     "/v1/agent/",
     "/v1/catalog/",
@@ -30,9 +29,9 @@ const OPEN: [&str; 10] = [
     "/eureka/",
     "/healthz",
 ];
-/// What lies below and is not open.
+/// Exceptions to [`OPEN`].
 const CLOSED: [&str; 2] = ["/v1/agent/metrics", "/v1/agent/maintenance"];
-/// Where they may write.
+/// Paths that containers may write.
 const WRITABLE: [&str; 3] = ["/v1/agent/service/", "/v1/agent/check/", "/eureka/"];
 
 fn is_below(path: &str, places: &[&str]) -> bool {
@@ -43,7 +42,6 @@ fn forbidden(why: &str) -> Refusal {
     Refusal::new(StatusCode::FORBIDDEN, why)
 }
 
-/// Whether a container may look at a path.
 pub(super) fn may_read(path: &str) -> Result<(), Refusal> {
     if is_below(path, &OPEN) && !is_below(path, &CLOSED) {
         return Ok(());
@@ -51,7 +49,6 @@ pub(super) fn may_read(path: &str) -> Result<(), Refusal> {
     Err(forbidden("this is open to users of the host alone"))
 }
 
-/// Whether it may change anything at a path.
 pub(super) fn may_write(path: &str, may_register: bool) -> Result<(), Refusal> {
     if !may_register {
         let message = "containers find services here and register none: the host's administrator allows that with \
@@ -61,7 +58,7 @@ pub(super) fn may_write(path: &str, may_register: bool) -> Result<(), Refusal> {
     if is_below(path, &WRITABLE) { Ok(()) } else { Err(forbidden("this is open to users of the host alone")) }
 }
 
-/// Who asks, for what only some may do.
+/// The client of a request: a container's address, or `None` for a user of the host.
 #[derive(Debug, Clone)]
 pub(super) struct By(Option<IpAddr>);
 
@@ -78,12 +75,10 @@ impl<S: Sync> FromRequestParts<S> for By {
 }
 
 impl By {
-    /// The container's address, where one asks.
     pub(super) fn container(&self) -> Option<IpAddr> {
         self.0
     }
 
-    /// Who asks, as the registry knows callers.
     pub(super) fn actor(&self) -> Actor {
         self.0.map_or(Actor::Host, Actor::Container)
     }
@@ -134,7 +129,7 @@ impl HttpState {
         });
         register.await?;
         if by.container().is_some() {
-            // The container may have ended meanwhile, and nobody would ask again.
+            // The container may have gone meanwhile, and nothing else would remove the instance.
             self.end_left();
         }
         Ok(self.parts.director.call(Change::Services).await?)
@@ -149,7 +144,7 @@ impl HttpState {
         Ok(Attachment { endpoint: lease.name, lease: lease.id })
     }
 
-    /// Ends the instances of containers that are gone.
+    /// Removes the instances of containers that are gone.
     fn end_left(&self) {
         let parts = &self.parts;
         let residents = parts.plumbing.residents().borrow().clone();
@@ -157,7 +152,6 @@ impl HttpState {
     }
 }
 
-/// Whether a request only looks.
 pub(super) fn is_read(method: &Method) -> bool {
     [Method::GET, Method::HEAD].contains(method)
 }

@@ -1,4 +1,4 @@
-//! What a registration needs to know of this host: its names and addresses, and the addresses of other names.
+//! Host facts for registrations: this host's names and addresses, and name lookups.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -81,7 +81,7 @@ fn is_local(address: IpAddr) -> bool {
 }
 
 impl HttpState {
-    /// Reads a body whose addresses depend on who sent it. For the host that may wait for the resolver, on another thread.
+    /// Parses a body whose addresses depend on its sender. A host user's may need the resolver, so it is parsed on a blocking thread.
     pub(super) async fn read_body<T: Send + 'static>(
         &self,
         by: &By,

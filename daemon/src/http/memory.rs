@@ -10,22 +10,21 @@ use parking_lot::Mutex;
 
 use crate::discovery::names::{Share, Stock};
 
-/// What is no larger is not counted: a connection has as much room for the head of a request.
+/// Bodies up to this size are not counted: a connection may use as much for a request head.
 pub(super) const SMALL_BYTES: usize = 16 * 1024;
-/// Everything else together.
+/// The budget for all larger bodies together.
 const ALL_BYTES: usize = 128 * 1024 * 1024;
 
-/// The memory for clients.
 #[derive(Clone, Debug)]
 pub(super) struct Memory {
     stock: Stock,
-    /// By where they lie: an answer that several get is there once, and counts once.
+    /// Keyed by buffer address, so that a response shared by several clients counts once.
     answers: Arc<Mutex<HashMap<usize, Weak<Share>>>>,
 }
 
-/// A large answer.
+/// A large response with its share of the budget.
 struct SavedMembership {
-    // Given back first: what lies at the same place later is something else.
+    // Dropped before `bytes`, whose address may then be reused.
     _share: Arc<Share>,
     bytes: Bytes,
 }
@@ -47,12 +46,12 @@ impl Memory {
         Self { stock: Stock::new(bytes), answers: Arc::default() }
     }
 
-    /// Room for a body of at most so many bytes; `client` is the container that sends it, if one does.
+    /// Reserves memory for a request body. `client` is the sending container, if any.
     pub(super) fn for_body(&self, client: Option<IpAddr>, bytes: usize) -> Option<Share> {
         self.stock.take(client, bytes)
     }
 
-    /// The same answer, counted until nobody has it any more.
+    /// Charges a response to the budget until its last copy is dropped.
     pub(super) fn for_answer(&self, client: Option<IpAddr>, bytes: Bytes) -> Option<Bytes> {
         let mut answers = self.answers.lock();
         answers.retain(|_, share| share.strong_count() > 0);

@@ -61,43 +61,31 @@ use rendered::Rendered;
 use server::Limits;
 use waiters::Waiters;
 
-/// The file by which the users of this host reach the server, in the daemon's runtime directory.
+/// The socket file, in the daemon's runtime directory.
 const SOCKET: &str = "http.sock";
 
-/// Requests that may wait for a change at once.
+/// Concurrent blocking queries.
 const MAX_WAITING: usize = 16_384;
 
-/// How often to check whether this host has heard of everything.
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The parts that the HTTP server answers from.
 #[derive(Debug)]
 pub(crate) struct HttpParts {
-    /// The way to the director.
     pub(crate) director: Arc<DirectorHandle>,
-    /// What gossip last reported.
     pub(crate) gossip_view: Arc<GossipView>,
-    /// This host.
     pub(crate) host_facts: Arc<HostFacts>,
-    /// What the HTTP server did.
     pub(crate) http_figures: Arc<HttpFigures>,
-    /// The packet path.
     pub(crate) packet_path: Arc<PacketPath>,
-    /// The host plumbing.
     pub(crate) plumbing: PlumbingHandle,
-    /// Services.
     pub(crate) service_state: Arc<ServiceState>,
-    /// The configuration.
     pub(crate) settings: Arc<Settings>,
-    /// Answers control requests.
     pub(crate) api: Arc<Api>,
-    /// Answers requests about services.
     pub(crate) service_requests: Arc<ServiceRequests>,
-    /// Makes the page of metrics.
     pub(crate) metrics_page: Arc<MetricsPage>,
 }
 
-/// What every answer is made from.
+/// The state that all handlers share.
 #[derive(Debug)]
 struct HttpState {
     parts: Arc<HttpParts>,
@@ -107,7 +95,7 @@ struct HttpState {
     settled: watch::Sender<bool>,
 }
 
-/// A place among those who wait.
+/// The slot of one blocking query or event stream.
 #[derive(Debug)]
 struct Place {
     _permit: OwnedSemaphorePermit,
@@ -131,14 +119,13 @@ impl HttpState {
         }
     }
 
-    /// Waits until this host can have heard of every instance. Who asks a daemon that has just started would hear of none, and
-    /// take all that others have out of its own lists.
+    /// Waits until the catalogue is complete. Just after a start, clients would get partial lists and drop the other hosts' instances.
     async fn settled(&self) {
-        // The sender lives in here.
+        // Cannot fail: `self` owns the sender.
         let _ = self.settled.subscribe().wait_for(|settled| *settled).await;
     }
 
-    /// Looks when that is.
+    /// Polls until the warm-up is over, then wakes the waiting requests.
     async fn settle(&self) {
         let shared = &self.parts.packet_path.shared;
         while !has_settled(shared) {
@@ -147,7 +134,6 @@ impl HttpState {
         self.settled.send_replace(true);
     }
 
-    /// A place to wait in, unless all are taken.
     fn place(&self) -> Result<Place, Refusal> {
         let permit = Arc::clone(&self.places).try_acquire_owned().map_err(|_| Refusal::too_many())?;
         let figures = Arc::clone(&self.parts.http_figures);
@@ -155,7 +141,7 @@ impl HttpState {
         Ok(Place { _permit: permit, figures })
     }
 
-    /// What there is, once a part has another number than `known`, or the time is over.
+    /// The catalogue, once the index of `part` differs from `known` or `wait` has passed.
     async fn after(&self, part: &Part, known: Option<u64>, wait: Duration) -> Result<Arc<Watched>, Refusal> {
         let view = &self.parts.service_state.catalogue;
         let now = view.load();
@@ -166,7 +152,7 @@ impl HttpState {
     }
 }
 
-/// Starts the server in this thread's network namespace; it ends when `stop` is told. Where containers reach it.
+/// Starts the server in this thread's network namespace, to run until `stop` changes. Returns its sockets for containers and its thread.
 ///
 /// # Errors
 /// With the problem to show: the daemon works without it.
@@ -231,7 +217,7 @@ impl Sockets {
         })
     }
 
-    /// What containers ask at the usual port is led to these.
+    /// The sockets that containers' requests to the usual port are redirected to.
     fn servers(&self) -> std::io::Result<Vec<OwnServer>> {
         let one = |listener: &TcpListener| {
             Ok(OwnServer { asked: SERVICES_PORT, protocol: PortProtocol::Tcp, address: listener.local_addr()? })
@@ -288,7 +274,7 @@ async fn serve(
         Ok(())
     };
     tokio::select! {
-        // All end together, when they are told to.
+        // All servers stop together.
         Some(ended) = running.join_next() => ended.map_err(std::io::Error::other)?,
         outcome = notifying => outcome,
     }

@@ -27,11 +27,11 @@ use super::{HttpState, Place};
 use crate::control_socket::{Backend as _, Caller};
 use crate::discovery::services::UnnamedChecks;
 
-/// Who asks: nobody that the kernel could name.
+/// Placeholder credentials for requests that come over HTTP.
 const CALLER: Caller = Caller { uid: u32::MAX, gid: u32::MAX, pid: None };
-/// Flows told when nothing else is said.
+/// The default limit of a flow listing.
 const USUAL_FLOWS: u32 = 500;
-/// How often a stream of events says that it is still there.
+/// Keep-alive interval of an event stream.
 const SIGN_EVERY: Duration = Duration::from_secs(15);
 
 pub(super) type Answer = Result<Response, Native>;
@@ -54,7 +54,7 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
 }
 
 impl HttpState {
-    /// Asks as the command line does.
+    /// Makes a control request, as the command line does.
     pub(super) async fn ask(&self, request: Request) -> Result<ControlResponse, Refusal> {
         Ok(self.parts.api.handle(CALLER, request).await?)
     }
@@ -122,7 +122,7 @@ async fn nodes(State(http): State<Arc<HttpState>>) -> Response {
     answer(StatusCode::OK, &watched.catalogue.nodes.values().map(one).collect::<Vec<_>>())
 }
 
-/// A value behind the question mark that is read from text.
+/// Parses a query parameter.
 pub(super) fn value<T: std::str::FromStr>(pairs: &Pairs, name: &str) -> Result<Option<T>, Refusal> {
     let refuse = |text: &str| Refusal::field(name, format!("`{}` cannot be read", text.escape_debug()));
     pairs.get(name).map(|text| text.parse().map_err(|_| refuse(text))).transpose()
@@ -215,7 +215,7 @@ struct Drain {
     draining: bool,
 }
 
-/// Without a body it is to drain.
+/// An empty body means drain.
 async fn drain(State(http): State<Arc<HttpState>>, Path(id): Path<String>, body: Bytes) -> Answer {
     let Drain { draining } = if body.is_empty() { Drain { draining: true } } else { read(&body)? };
     http.change(ServiceRequest::Drain { id, draining }).await
@@ -232,7 +232,6 @@ async fn weigh(State(http): State<Arc<HttpState>>, Path(id): Path<String>, body:
     http.change(ServiceRequest::Weight { id, weight }).await
 }
 
-/// A stream of events under way.
 struct Stream {
     events: tokio::sync::broadcast::Receiver<Event>,
     ready: VecDeque<Bytes>,
@@ -259,7 +258,7 @@ async fn events(State(http): State<Arc<HttpState>>) -> Answer {
     Ok((StatusCode::OK, [(header::CONTENT_TYPE, "text/event-stream")], body).into_response())
 }
 
-/// One event. JSON has no line ends of its own.
+/// Formats one event. Compact JSON contains no newlines.
 fn event_bytes(event: &Event) -> Bytes {
     format!("event: {}\ndata: {}\n\n", event.kind, serde_json::to_string(event).unwrap_or_default()).into()
 }

@@ -15,7 +15,7 @@ use overlay_forwarder::counters::PathDrop;
 
 use super::HttpState;
 
-/// What a browser may do with the page.
+/// The page's content security policy.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self' data:; \
                       frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
@@ -35,7 +35,7 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
     })
 }
 
-/// A file with the descriptions of all drop reasons in the place that the script leaves for them.
+/// Fills the script's placeholder with the descriptions of all drop reasons.
 fn with_reasons(text: &str) -> String {
     let filter = DropReason::ALL.iter().map(|reason| (reason.name(), reason.description()));
     let path = PathDrop::ALL.iter().map(|reason| (reason.name(), reason.description()));
@@ -68,7 +68,7 @@ mod tests {
     fn files_are_small_and_ask_no_other_server() {
         assert!(FILES.iter().map(|(.., text)| text.len()).sum::<usize>() < MAX_BYTES);
         for (path, _, text) in FILES {
-            // The name of the language of drawings is written as an address, and nobody asks there.
+            // The SVG namespace looks like a URL, but is never fetched.
             let text = text.replace("http://www.w3.org/2000/svg", "");
             assert!(!text.contains("http://") && !text.contains("https://") && !text.contains("url("), "{path}");
         }

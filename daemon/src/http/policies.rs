@@ -23,7 +23,7 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
         .route("/v1/overlay/policies/test", post(test))
 }
 
-/// The rules that count on this host.
+/// The rules in force on this host.
 async fn in_force(State(http): State<Arc<HttpState>>) -> Answer {
     match http.ask(Request::PolicyShow).await? {
         ControlResponse::Policy(policy) => Ok(answer(StatusCode::OK, &policy)),
@@ -49,7 +49,7 @@ async fn change(http: &HttpState, request: PolicyRequest) -> Answer {
     }
 }
 
-/// Publishes rules as they are written in a file. `confirm`: seconds until they go again unless they are confirmed.
+/// Publishes a policy file's text. With `confirm`, it is rolled back unless confirmed within that many seconds.
 async fn apply(State(http): State<Arc<HttpState>>, pairs: Pairs, body: Bytes) -> Answer {
     let text = String::from_utf8(body.into()).map_err(|_| Refusal::field("body", "rules are text, one on a line"))?;
     change(&http, PolicyRequest::Apply { text, confirm_s: value(&pairs, "confirm")? }).await
@@ -59,7 +59,7 @@ async fn confirm(State(http): State<Arc<HttpState>>) -> Answer {
     change(&http, PolicyRequest::Confirm).await
 }
 
-/// Takes the cluster's policy back: each host's own counts.
+/// Withdraws the cluster's policy, so that each host's own applies.
 async fn drop_all(State(http): State<Arc<HttpState>>, pairs: Pairs) -> Answer {
     change(&http, PolicyRequest::Rollback { revision: 0, confirm_s: value(&pairs, "confirm")? }).await
 }

@@ -12,7 +12,7 @@ pub(super) struct Refusal {
     pub(super) status: StatusCode,
     pub(super) code: String,
     pub(super) message: String,
-    /// The field that is wrong, where it is one.
+    /// The invalid field, if any.
     pub(super) field: Option<String>,
 }
 
@@ -29,12 +29,12 @@ impl Refusal {
         Self { status, code: code.name().to_owned(), message: message.into(), field: None }
     }
 
-    /// A value that cannot be.
+    /// An invalid value in a field.
     pub(super) fn field(field: &str, why: impl Into<String>) -> Self {
         Self { field: Some(field.to_owned()), ..Self::new(StatusCode::BAD_REQUEST, why) }
     }
 
-    /// Too many wait already.
+    /// Too many blocking queries.
     pub(super) fn too_many() -> Self {
         Self::new(StatusCode::TOO_MANY_REQUESTS, "too many requests wait for a change already; try again later")
     }
@@ -66,7 +66,7 @@ impl From<ApiError> for Refusal {
     }
 }
 
-/// As Consul says it.
+/// Plain text, as Consul sends it.
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
         let text = match &self.field {
@@ -77,7 +77,7 @@ impl IntoResponse for Refusal {
     }
 }
 
-/// The same in our own words.
+/// A refusal in the JSON of the native API.
 #[derive(Debug)]
 pub(super) struct Native(Refusal);
 
@@ -106,7 +106,6 @@ impl IntoResponse for Native {
     }
 }
 
-/// An answer as JSON.
 pub(super) fn json(status: StatusCode, body: &impl Serialize) -> Response {
     match serde_json::to_vec(body) {
         Ok(text) => (status, [(header::CONTENT_TYPE, "application/json")], text).into_response(),

@@ -6,11 +6,11 @@ use axum::body::Bytes;
 use overlay_services::consul::Filter;
 use parking_lot::Mutex;
 
-/// The most that is kept.
+/// Limits of the cache.
 const MAX_ANSWERS: usize = 64;
 const MAX_BYTES: usize = 16 * 1024 * 1024;
 
-/// What an answer is a function of.
+/// Everything that a response depends on.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Key {
     pub(super) path: String,
@@ -23,14 +23,14 @@ pub(super) struct Key {
 pub(super) struct Rendered(Mutex<VecDeque<(Key, Bytes)>>);
 
 impl Rendered {
-    /// The answer that is kept, or a new one.
+    /// Returns the cached response, or renders and caches it.
     pub(super) fn get(&self, key: Key, make: impl FnOnce() -> Vec<u8>) -> Bytes {
         let mut cache = self.0.lock();
         if let Some((_, bytes)) = cache.iter().rev().find(|(known, _)| *known == key) {
             return bytes.clone();
         }
         let bytes = Bytes::from(make());
-        // That with an older number is not asked for again.
+        // Responses with an older index are never requested again.
         cache.retain(|(known, _)| known.path != key.path || known.filter != key.filter);
         cache.push_back((key, bytes.clone()));
         while cache.len() > MAX_ANSWERS || cache.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > MAX_BYTES {

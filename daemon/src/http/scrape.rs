@@ -21,7 +21,7 @@ use super::refusal::{Native, json as answer};
 use super::rendered::Key;
 use crate::health::metrics::{CONTENT_TYPE, Source as _};
 
-/// What the older text is.
+/// The content type of the Prometheus text format.
 const OLDER_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 pub(super) fn routes() -> Router<Arc<HttpState>> {
@@ -42,7 +42,7 @@ async fn discover(State(http): State<Arc<HttpState>>, uri: Uri, pairs: Pairs) ->
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-/// OpenMetrics for those who ask for it, as Prometheus does; the older text for everybody else.
+/// Serves OpenMetrics if the client accepts it, and otherwise the Prometheus text format.
 async fn figures(State(http): State<Arc<HttpState>>, headers: HeaderMap) -> Response {
     let Some(page) = http.parts.metrics_page.page().await else {
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
@@ -54,7 +54,7 @@ async fn figures(State(http): State<Arc<HttpState>>, headers: HeaderMap) -> Resp
     ([(header::CONTENT_TYPE, OLDER_CONTENT_TYPE)], older(&page)).into_response()
 }
 
-/// The same figures as they were written before OpenMetrics: a counter is described under the name that its values have.
+/// Converts OpenMetrics to the Prometheus text format, in which a counter's metadata has the `_total` suffix too.
 fn older(page: &str) -> String {
     let counters: BTreeSet<&str> =
         page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter")).collect();

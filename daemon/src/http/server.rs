@@ -32,33 +32,31 @@ use crate::discovery::names::Share;
 use crate::health::metrics::HttpFigures;
 use crate::net::host_header::{RequestedHost, who_is_asked};
 
-/// The largest body of a request.
 const MAX_BODY_BYTES: usize = 512 * 1024;
-/// The largest head of a request.
 const MAX_HEAD_BYTES: usize = 16 * 1024;
 /// Header fields in a request, at most.
 const MAX_FIELDS: usize = 64;
 /// How long a body may take to arrive.
 const BODY_WITHIN: Duration = Duration::from_secs(10);
-/// Connections beside those that wait.
+/// Connections allowed in addition to the blocking queries.
 const SPARE: usize = 1024;
 /// How long to wait after a failed accept, so that the loop never spins.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What a connection may take.
+/// The connection limits of one listener.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    /// Connections at once; the kernel keeps a few more waiting.
+    /// Concurrent connections. A few more wait in the kernel's backlog.
     pub(super) connections: usize,
-    /// Until a request's head is here, the time between two requests included.
+    /// Timeout for a request head, including the idle time between requests.
     pub(super) head: Duration,
-    /// Until the client has taken its answer.
+    /// Timeout for the client to read a response.
     pub(super) answer: Duration,
 }
 
 impl Limits {
-    /// Where others than programs on loopback come in: by the file, and at an overlay address of each family. All three together have no
-    /// more than half of the descriptors that those leave.
+    /// The limits for the socket file and for the overlay address of each family. Together, these three use at most half of the
+    /// descriptors that loopback leaves.
     pub(super) fn few() -> Self {
         Self::few_within(files())
     }
@@ -112,7 +110,7 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Serves until `stop` is told. Connections end with the runtime.
+    /// Serves until `stop` changes. Connections end with the runtime.
     pub(super) async fn run(self, router: Router, mut stop: watch::Receiver<bool>) -> std::io::Result<()> {
         let places = Arc::new(Semaphore::new(self.limits.connections));
         let figures = Arc::clone(&self.figures);
@@ -177,7 +175,7 @@ async fn connection<S: AsyncRead + AsyncWrite + Unpin>(stream: S, client: Client
     }
 }
 
-/// The routes behind the checks that hold for every request.
+/// Wraps the routes in the checks that apply to every request.
 pub(super) fn guarded(router: Router, local: IpAddr, memory: Memory) -> Router {
     router.layer(middleware::from_fn(move |request, next| guard(local, memory.clone(), request, next)))
 }
@@ -221,23 +219,21 @@ fn names_a_file(headers: &HeaderMap) -> bool {
     hosts.next().is_some_and(is_file) && hosts.next().is_none()
 }
 
-/// Whether a page of another server in a browser makes the request: some may be sent without asking us first.
+/// Whether this is a cross-origin request. Browsers send some of those without a preflight.
 fn is_of_a_page(headers: &HeaderMap) -> bool {
     let text = |name| headers.get(name).and_then(|value: &header::HeaderValue| value.to_str().ok());
     let own = text(header::HOST).map(|host| format!("http://{host}"));
     headers.contains_key(header::ORIGIN) && text(header::ORIGIN) != own.as_deref()
 }
 
-/// Whether a browser can have made the request: every one of them names itself so, and lets no page change that without asking
-/// us first.
+/// Whether a browser may have sent the request. Pages cannot change these headers without a preflight.
 pub(super) fn is_of_a_browser(headers: &HeaderMap) -> bool {
     let agent = headers.get(header::USER_AGENT).map_or(&b""[..], |agent| agent.as_bytes());
     let names = ["sec-fetch-site", "sec-fetch-mode", "origin", "referer"];
     agent.starts_with(b"Mozilla/") || names.iter().any(|name| headers.contains_key(*name))
 }
 
-/// Takes the whole body in before anybody works with it. What comes with a question is read and thrown away, so that the connection can
-/// bring the next one.
+/// Reads the whole body before the handler runs. The body of a read request is discarded, so that the connection can be reused.
 async fn with_body(
     request: Request,
     memory: &Memory,
@@ -256,7 +252,7 @@ async fn with_body(
         let (mut bytes, mut length, mut share) = (Vec::new(), 0, None);
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|_| Refusal::new(StatusCode::BAD_REQUEST, "the body was cut off"))?;
-            // Fields behind the body are nobody's.
+            // Trailers are ignored.
             let Ok(piece) = frame.into_data() else { continue };
             length += piece.len();
             if length > MAX_BODY_BYTES {
@@ -280,7 +276,7 @@ async fn with_body(
     Ok((Request::from_parts(parts, Body::from(bytes)), share))
 }
 
-/// Has a large answer counted until its client has it.
+/// Charges a large response to the memory budget until the client has read it.
 async fn counted(response: Response, memory: &Memory, client: Option<IpAddr>) -> Response {
     // A stream has no length, and little of it is in memory.
     let length = HttpBody::size_hint(response.body()).exact();

@@ -9,12 +9,12 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
-/// A stream with a limit on how long it may be before everything that was written is taken.
+/// A stream whose peer must read all pending output within a time limit.
 #[derive(Debug)]
 pub(super) struct Timely<S> {
     stream: S,
     within: Duration,
-    /// Runs since the client first made us wait.
+    /// The timer, started when a write first blocks.
     end: Option<Pin<Box<Sleep>>>,
 }
 

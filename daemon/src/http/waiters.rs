@@ -10,13 +10,13 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::discovery::services::View;
 
-/// The parts that somebody waits for, with the number that was told last.
+/// The watched parts, each with the last index sent to its waiters.
 #[derive(Debug, Default)]
 pub(super) struct Waiters {
     parts: Mutex<BTreeMap<Part, watch::Sender<u64>>>,
 }
 
-/// Somebody who waits; its part is forgotten with the last one.
+/// One blocking query. The last waiter of a part removes its entry.
 struct Waiter<'a> {
     waiters: &'a Waiters,
     part: &'a Part,
@@ -26,7 +26,7 @@ struct Waiter<'a> {
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         let mut parts = self.waiters.parts.lock();
-        // This one still counts.
+        // The count still includes this waiter.
         if parts.get(self.part).is_some_and(|sender| sender.receiver_count() <= 1) {
             parts.remove(self.part);
         }
@@ -34,16 +34,16 @@ impl Drop for Waiter<'_> {
 }
 
 impl Waiters {
-    /// Waits until a part has another number than `known`, or for so long.
+    /// Waits until the index of `part` differs from `known`, or `wait` has passed.
     pub(super) async fn wait(&self, view: &View, part: &Part, known: u64, wait: Duration) {
         let deadline = Instant::now() + wait;
         let changes = {
             let mut parts = self.parts.lock();
-            // No part has the number 0, so the next change is always told.
+            // No part has index 0, so the next change always notifies.
             parts.entry(part.clone()).or_insert_with(|| watch::Sender::new(0)).subscribe()
         };
         let mut waiter = Waiter { waiters: self, part, changes };
-        // Looked at only after it listens, so that no change falls between.
+        // Check after subscribing, so that no change is missed.
         while view.load().index(part) == known {
             match timeout_at(deadline, waiter.changes.changed()).await {
                 Ok(Ok(())) => {}
@@ -52,7 +52,7 @@ impl Waiters {
         }
     }
 
-    /// Tells each change to those whom it concerns.
+    /// Wakes the waiters of each part that changes.
     pub(super) async fn run(&self, view: &View) {
         let mut changed = view.subscribe();
         while changed.changed().await.is_ok() {
@@ -106,7 +106,7 @@ mod tests {
         // No wait here runs out, so one that ends was woken.
         let (never, patience) = (Duration::from_secs(3600), Duration::from_secs(30));
         let change = async {
-            // The others are asked first, so they wait by now.
+            // The other futures are polled first, so they are waiting by now.
             tokio::task::yield_now().await;
             says(&view, &[("web", 81), ("db", 80)]);
         };

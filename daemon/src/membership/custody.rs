@@ -1,5 +1,4 @@
-//! What standby and the issuer's task share about Kubernetes: founding a cluster, reading a lent state, and replacing a
-//! node's membership.
+//! Kubernetes steps shared by standby and the issuer's task: founding a cluster, reading a lent state, and replacing a node's membership.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -35,7 +34,6 @@ const SEEDS: usize = 16;
 const FOUND_AGAIN: &str = "`kubectl -n overlay-system patch secret overlay-authority -p '{\"data\":null}'` founds the cluster \
                            again; nodes follow by themselves, and other members have to join again";
 
-/// Wraps an answer.
 pub(crate) fn answer(response: CustodyResponse) -> Response {
     Response::Membership(MembershipResponse::Custody(response))
 }
@@ -127,7 +125,7 @@ pub(crate) fn holder(signed: &SignedCertificate) -> Option<HostId> {
     IdentityPublic::from_bytes(&signed.certificate.identity).ok().map(|identity| identity.host_id())
 }
 
-/// What a certificate says about a node; `None` for any other member.
+/// The node facts in a certificate; `None` for other members.
 pub(crate) fn facts(signed: &SignedCertificate, pool: &[Prefix]) -> Option<NodeFacts> {
     Node::of(&signed.certificate, pool).map(|Node { name, label, subnets }| NodeFacts { name, label, subnets })
 }

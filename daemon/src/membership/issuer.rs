@@ -1,8 +1,8 @@
-//! The issuer's task: redeems tokens, renews and revokes certificates, and gives the authority away encrypted.
+//! The issuer's task: redeems tokens, renews and revokes certificates, and exports the authority's key.
 //!
-//! Every change is on disk, in both copies of its file, before an answer leaves. One change is made at a time; what waits
-//! is bounded by the channel. The task runs on every member and refuses its work where the host is no issuer. On a Kubernetes
-//! node the state is lent, and goes to the lender instead of the disk.
+//! Every change is saved to both copies of its file before it is answered. Changes are made one at a time, and the channel bounds the
+//! queue. The task runs on every member, and refuses work unless the host is an issuer. On a Kubernetes node the state is lent, and is
+//! saved by the lender.
 
 mod follow;
 mod keys;
@@ -46,10 +46,10 @@ use crate::state::settings::Settings;
 use lent::Custody;
 use refusals::{clock_doubted, followed, left_to, not_issuer, private_only, refused, retired};
 
-/// How often an idle issuer looks whether members have news for its ledger.
+/// Interval at which an idle issuer checks gossip for news for its ledger.
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
 
-/// What others see of the issuer, replaced after every change.
+/// A snapshot of the issuer for other tasks, replaced after every change.
 #[derive(Debug, Clone)]
 pub(crate) struct IssuerView {
     /// How often the authority was exported from here.
@@ -58,7 +58,6 @@ pub(crate) struct IssuerView {
     pub(crate) room: u64,
     /// The newest certificate of each host that it signed.
     pub(crate) issued: Vec<SignedCertificate>,
-    /// What is wrong with it.
     pub(crate) problems: Vec<Problem>,
     /// The loan, if its state is lent.
     pub(crate) loan: Option<Arc<Loan>>,
@@ -71,20 +70,17 @@ impl IssuerView {
     }
 }
 
-/// What is asked of the issuer through the control socket.
+/// A request to the issuer from the control socket.
 #[derive(Debug)]
 pub(crate) enum IssuerRequest {
     /// Make a token.
     Invite(InviteRequest),
-    /// The tokens.
     Tokens,
-    /// Withdraw a token.
     RevokeToken(TokenId),
     /// A new certificate for this host.
     RenewOwn,
-    /// Cut a host off.
     Revoke(HostId),
-    /// Cut a host off and give its subnets back.
+    /// Revoke a host and release its subnets.
     Forget(HostId),
     /// The authority's key, encrypted.
     Export(SecretText),
@@ -92,7 +88,7 @@ pub(crate) enum IssuerRequest {
     Import(Vec<u8>, SecretText),
     /// Replace the authority's key.
     Rotate,
-    /// Retire the key before.
+    /// Retire the previous key.
     FinishRotation(Unrenewed),
     /// Change a member's grants.
     Regrant(Regrant),
@@ -100,67 +96,43 @@ pub(crate) enum IssuerRequest {
     Custody(CustodyRequest),
 }
 
-/// What becomes of hosts that have no certificate of the new key when the old one is to be retired.
+/// The treatment of hosts that still depend on the old key when a rotation finishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unrenewed {
-    /// They keep the old one in force.
+    /// Refuse to retire the old key.
     Refuse,
-    /// They are members no more.
+    /// Retire it, which ends their membership.
     CutOff,
 }
 
-/// What the issuer is given to do.
+/// An item in the issuer's queue.
 #[derive(Debug)]
 pub(crate) enum Work {
     /// A datagram of a host that wants to become a member.
-    Join {
-        /// Where the answer goes.
-        from: SocketAddr,
-        /// The datagram.
-        datagram: Vec<u8>,
-    },
-    /// A member asks for a new certificate.
-    Renew {
-        /// The member.
-        host: HostId,
-        /// Goes into the answer.
-        nonce: u64,
-        /// The certificate it has now.
-        held: Box<SignedCertificate>,
-    },
+    Join { from: SocketAddr, datagram: Vec<u8> },
+    /// A member asks for a new certificate to replace `held`. The answer echoes `nonce`.
+    Renew { host: HostId, nonce: u64, held: Box<SignedCertificate> },
     /// A member with the right `policy` asks to change a member's grants.
     Regrant(HostId, Regrant),
-    /// Somebody at the control socket asks.
+    /// A request from the control socket.
     Ask(IssuerRequest, oneshot::Sender<Result<Response, ApiError>>),
 }
 
-/// The task's state.
 pub(crate) struct IssuerTask {
-    /// The way to the director.
     pub(crate) director: Arc<DirectorHandle>,
-    /// Events.
     pub(crate) events: EventLog,
-    /// What gossip last reported.
     pub(crate) gossip_view: Arc<GossipView>,
-    /// This host.
     pub(crate) host_facts: Arc<HostFacts>,
-    /// The membership.
     pub(crate) member_state: Arc<MembershipState>,
-    /// The peers.
     pub(crate) peer_table: Arc<PeerTable>,
-    /// What is wrong.
     pub(crate) problem_board: Arc<ProblemBoard>,
-    /// The configuration.
     pub(crate) settings: Arc<Settings>,
-    /// The state files.
     pub(crate) store: Store,
     /// The issuer, where this host is one.
     pub(crate) issuer: Option<Issuer>,
-    /// This host's identity.
     pub(crate) identity: IdentityKey,
-    /// To answer joiners with.
+    /// The sockets for answering hosts that join.
     pub(crate) sockets: GossipSockets,
-    /// What there is to do.
     pub(crate) work: mpsc::Receiver<Work>,
     /// Whether the ledger turned out to be an old copy, until the next token is made.
     pub(crate) was_restored: bool,
@@ -180,7 +152,7 @@ fn done(note: impl Into<String>) -> Response {
 }
 
 impl IssuerTask {
-    /// Works until `stop` is told.
+    /// Runs until `stop` changes.
     pub(crate) async fn run(mut self, mut stop: watch::Receiver<bool>) {
         self.publish();
         let mut news = self.member_state.issuer_news.subscribe();
@@ -199,7 +171,7 @@ impl IssuerTask {
             // Kubernetes assigns the subnets of nodes, so even an old copy of the ledger may admit them at once.
             let is_for_nodes = match &work {
                 None | Some(Work::Ask(IssuerRequest::Custody(_), _)) => true,
-                // One with an unknown token gets no answer, and must not hold up the nodes.
+                // A join with an unknown token gets no answer, and must not hold up the nodes.
                 Some(Work::Join { datagram, .. }) => {
                     !self.issuer.as_ref().is_some_and(|issuer| issuer.may_allocate(datagram))
                 }
@@ -215,7 +187,7 @@ impl IssuerTask {
                 }
             } else if self.issuer.is_some() || matches!(work, Some(Work::Ask(IssuerRequest::Import(..), _))) {
                 let has_news = news.has_changed().unwrap_or(false) || !*news.borrow();
-                // The ledger may be an old copy: nothing is signed before the members have had their say.
+                // The ledger may be an old copy, so sign nothing until gossip has caught up.
                 tokio::select! {
                     _ = stop.changed() => return,
                     _ = news.wait_for(|has_caught_up| *has_caught_up) => {}
@@ -246,13 +218,13 @@ impl IssuerTask {
             // The issuer's pod has given up, and asks again if it still needs to.
             Work::Ask(IssuerRequest::Custody(_), done) if done.is_closed() => {}
             Work::Ask(request, done) => {
-                // Whoever asked may be gone; what was changed stays changed.
+                // The caller may be gone; the change stays.
                 let _ = done.send(self.ask(request).await);
             }
         }
     }
 
-    /// Shows the others what the issuer is like now.
+    /// Publishes a new [`IssuerView`].
     fn publish(&self) {
         let view = self.issuer.as_ref().map(|issuer| IssuerView {
             exports: issuer.exports(),
@@ -287,7 +259,7 @@ impl IssuerTask {
         }
     }
 
-    /// Makes a change durable, then in force, and gives its answer.
+    /// Saves a change durably, applies it, and returns its result.
     async fn commit<T>(&mut self, pending: Pending<T>) -> Result<T, ApiError> {
         match self.custody.loan.clone() {
             None => self.write(pending.state_bytes()).await?,
@@ -311,21 +283,20 @@ impl IssuerTask {
         self.issuer.as_ref().ok_or_else(|| if is_node() { custody::not_lent() } else { not_issuer() })
     }
 
-    /// The issuer, where members still trust its key.
+    /// The issuer, if members still trust its key.
     fn trusted_issuer(&self) -> Result<&Issuer, ApiError> {
         let issuer = self.issuer()?;
         let is_trusted = self.member_state.trusted.load().iter().any(|key| ca_id(key) == issuer.ca());
         if is_trusted { Ok(issuer) } else { Err(retired()) }
     }
 
-    /// The issuer, where it has the authority's newest key: what it signs is to last.
+    /// The issuer, if it has the authority's newest key, so that its signatures outlast a rotation.
     fn signer(&self) -> Result<&Issuer, ApiError> {
         let issuer = self.trusted_issuer()?;
         if issuer.is_followed(&self.held_keys()) { Err(followed()) } else { Ok(issuer) }
     }
 
-    /// The keys that an issuer among the members signs with. A new one that was lost with its host binds nobody any more once that
-    /// host is forgotten.
+    /// The trusted keys that some member issues with. A new key that was lost with its host drops out once that host is forgotten.
     fn held_keys(&self) -> Vec<IdentityPublic> {
         let view = self.gossip_view.view.load();
         let is_held = |key: &IdentityPublic| {
@@ -344,12 +315,12 @@ impl IssuerTask {
         self.member_state.revoked.load().iter().copied().collect()
     }
 
-    /// Refuses while gossip leaves new hosts without an answer: most certificates are out of their time, and the own one does not say
-    /// that the clock is right.
+    /// Fails while the clock is suspect, since gossip then ignores new hosts: most certificates seem outside their validity, and this
+    /// host's own is not fresh.
     fn clock_is_believed(&self) -> Result<(), ApiError> {
         let (now, identity) = (unix_now(), *self.identity.public().as_bytes());
         let held = self.member_state.certificate();
-        // One that was signed a moment ago may not have been taken over yet.
+        // A certificate signed a moment ago may not be in force yet.
         let signed = self.issuer()?.issued().find(|signed| signed.certificate.identity == identity);
         let is_new = held.iter().chain(signed).any(|own| own.certificate.is_new_at(now));
         if is_new || !self.member_state.is_clock_suspect.load(Relaxed) { Ok(()) } else { Err(clock_doubted()) }
@@ -463,7 +434,7 @@ impl IssuerTask {
         Ok(())
     }
 
-    /// Publishes a revocation, and says that it counts only once gossip agrees.
+    /// Publishes a revocation, and reports success only if gossip has accepted it.
     async fn cut_off(&mut self, host: HostId, records: Vec<Record>) -> Result<Vec<String>, ApiError> {
         let name = match self.member_state.certificate_of(host, &self.gossip_view) {
             Some(held) => format!("{} ({host})", held.certificate.name),

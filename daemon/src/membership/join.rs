@@ -17,7 +17,7 @@ use crate::process::errors::{internal, socket_error};
 use overlay_forwarder::underlay::route::are_private_elsewhere;
 use overlay_forwarder::underlay::{Family, Port, SocketError, open_udp};
 
-/// How long an issuer may take to answer: several repetitions over a bad path.
+/// Long enough for several retransmissions over a bad path.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// The largest datagram of the exchange.
 const MAX_DATAGRAM: usize = 2048;
@@ -40,7 +40,7 @@ fn parse(text: &str) -> Result<Token, ApiError> {
 /// Asks the issuer that a token names; nothing is stored yet.
 ///
 /// # Errors
-/// When the token is none, the issuer refuses, or nobody answers.
+/// When the token is invalid, the issuer refuses, or nobody answers.
 pub(crate) async fn join(
     text: &str,
     identity: &IdentityKey,
@@ -67,7 +67,7 @@ pub(crate) async fn join(
 async fn exchange(mut joiner: Joiner, config: &Config) -> Result<JoinEvent, ApiError> {
     let (port, mark) = (config.overlay.listen_port, config.plumbing.mark_socket);
     let v4 = socket(open_udp(Family::V4, Port::Alone(port), mark).map_err(socket_error)?)?;
-    // A kernel without IPv6 has no such socket; anything else that fails is told.
+    // A kernel without IPv6 has no such socket. Any other failure is reported.
     let v6 = match open_udp(Family::V6, Port::Alone(port), mark) {
         Ok(fd) => Some(socket(fd)?),
         Err(SocketError::Io { source, .. }) if source.raw_os_error() == Some(libc::EAFNOSUPPORT) => None,
@@ -115,7 +115,7 @@ fn take(joiner: &mut Joiner, received: std::io::Result<(usize, SocketAddr)>, buf
             tracing::trace!(%from, length, "a datagram while joining");
             joiner.handle_datagram(from, datagram);
         }
-        // An ICMP error of an earlier datagram, say; the time decides.
+        // Possibly an ICMP error for an earlier datagram. Keep trying until the timeout.
         Err(error) => tracing::debug!(cause = %error, "the underlay socket reports an error"),
     }
 }
@@ -178,7 +178,7 @@ fn no_answer(endpoints: &[SocketAddr]) -> ApiError {
     )
 }
 
-/// The same where all addresses are private ones of networks that this host is not connected to: a router may lead there, or none.
+/// Extends a timeout error for a token whose addresses are all in private networks that this host may have no route to.
 fn or_out_of_reach(error: ApiError) -> ApiError {
     let why = format!(
         "{}; or no way leads there: the token has private addresses only, of a network that this host is not connected to",

@@ -16,7 +16,7 @@ use crate::storage::{BootEpoch, save_boot_epoch};
 /// How long to wait before a write that failed is tried again.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// Writes what comes through `updates` until `stop` is told; the newest counts.
+/// Saves the newest value of `updates` until `stop` turns true.
 pub(crate) async fn keep(
     events: EventLog,
     problem_board: Arc<ProblemBoard>,
@@ -47,7 +47,7 @@ pub(crate) async fn keep(
     }
 }
 
-/// Writes the boot epoch until it is on disk or `stop` is told, and shows the problem as long as it is not.
+/// Retries saving the boot epoch until it succeeds or `stop` turns true, and reports a problem meanwhile.
 pub(crate) async fn save_epoch(
     events: EventLog,
     problem_board: Arc<ProblemBoard>,

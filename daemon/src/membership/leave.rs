@@ -6,7 +6,7 @@ use overlay_control::{ApiError, Code};
 use crate::membership::Store;
 use crate::process::errors::config_error;
 
-/// Removes what is kept of a membership, and settings that only it gave a meaning.
+/// Removes the saved membership and the settings that depend on it.
 ///
 /// # Errors
 /// When a file cannot be removed or written.
@@ -27,7 +27,7 @@ pub(crate) fn leave(store: &Store, config: &Config, keep_identity: bool) -> Resu
     }
 }
 
-/// Takes back how members are reached: the next cluster has others, and its underlay need not be trusted.
+/// Clears the encapsulation settings: the next cluster has other members, and its underlay may be untrusted.
 fn forget_encapsulations(config: &Config) -> Result<(), ApiError> {
     let path = config.paths.cli_layer();
     let mut layer = Layer::load(&path).map_err(|problems| config_error(&path, &problems))?;

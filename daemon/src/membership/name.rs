@@ -1,4 +1,4 @@
-//! What a host brings into a cluster: a name and an identity.
+//! The name and identity with which a host enters a cluster.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use crate::process::errors::key_remedy;
 /// The longest name of a host.
 const MAX_NAME: usize = 63;
 
-/// The name asked for, or the machine's own in the form that names have: lower-case letters, digits and hyphens.
+/// The requested name, or the machine's host name reduced to lower-case letters, digits and hyphens.
 pub(crate) fn host_name(asked: Option<&str>) -> Result<String, ApiError> {
     let machine = || std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let name = match asked {
@@ -42,7 +42,7 @@ fn tidy(machine: &str) -> String {
     name.trim_matches('-').to_owned()
 }
 
-/// The host's identity, made where there is none yet. An empty file holds none: earlier releases left one when the disk was full.
+/// Loads the host's identity, or generates one. An empty file counts as missing: earlier releases left one when the disk was full.
 pub(crate) fn identity_or_new(path: &Path) -> Result<IdentityKey, ApiError> {
     let refused = |error: secret::SecretError| {
         ApiError::new(
@@ -96,7 +96,7 @@ mod tests {
         std::fs::write(&path, "not a key").expect("writable");
         assert_eq!(identity_or_new(&path).expect_err("damaged").code, "IDENTITY");
         assert_eq!(std::fs::read_to_string(&path).expect("still there"), "not a key");
-        // What a full disk left behind is no key that anybody could miss.
+        // An empty file left by a full disk can safely be replaced.
         std::fs::write(&path, "").expect("writable");
         let made = identity_or_new(&path).expect("made").host_id();
         assert_eq!(identity_or_new(&path).expect("read").host_id(), made);

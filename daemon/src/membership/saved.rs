@@ -30,29 +30,26 @@ impl<'de> Deserialize<'de> for Bytes {
     }
 }
 
-/// Where a member was seen last.
+/// A member and its last known endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SavedPeer {
-    /// Its certificate.
     pub(crate) certificate: Bytes,
     /// Its endpoints, best first.
     pub(crate) endpoints: Vec<SocketAddr>,
 }
 
-/// What a member keeps.
+/// The membership state that survives a restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SavedMembership {
-    /// The cluster's name.
     pub(crate) cluster: String,
-    /// The cluster's pool.
     pub(crate) pool: Vec<Prefix>,
-    /// What hosts ask for unless told otherwise.
+    /// The cluster's default encapsulation.
     pub(crate) encapsulation: Encapsulation,
     /// The cluster's UDP port.
     pub(crate) listen_port: u16,
-    /// What happens to packets that no rule matches.
+    /// The default for packets that match no rule.
     pub(crate) policy: DefaultPolicy,
     /// The MTU of TUN devices, where it was set by hand.
     pub(crate) mtu: Option<u16>,
@@ -60,21 +57,20 @@ pub(crate) struct SavedMembership {
     pub(crate) trusted_underlay: Vec<Prefix>,
     /// The authorities' public keys, the signing one first.
     pub(crate) authorities: Vec<PublicKey>,
-    /// The own certificate.
+    /// This host's certificate.
     pub(crate) certificate: Bytes,
     /// Records of the authority: trusted keys and revoked hosts.
     pub(crate) records: Vec<Bytes>,
-    /// Members and where they were seen last.
     pub(crate) peers: Vec<SavedPeer>,
     /// Whether a backup of the authority's key was made here.
     pub(crate) has_backup: bool,
-    /// The policy of the whole cluster: what is in force, what is on trial, and what can be gone back to.
+    /// The cluster's policy: the revision in force, any on trial, and those kept for rollback.
     #[serde(default)]
     pub(crate) cluster_policy: SavedPolicy,
 }
 
 impl SavedMembership {
-    /// What a host keeps once it has its certificate.
+    /// The state of a host that has just received its certificate.
     pub(crate) fn new(
         settings: &ClusterSettings,
         authorities: Vec<PublicKey>,
@@ -97,7 +93,7 @@ impl SavedMembership {
         }
     }
 
-    /// The own certificate; `None` when its bytes are none, which their checksum rules out.
+    /// This host's certificate; `None` if it does not decode, which the file's checksum rules out.
     pub(crate) fn certificate(&self) -> Option<SignedCertificate> {
         SignedCertificate::decode(&self.certificate.0).ok()
     }

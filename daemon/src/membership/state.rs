@@ -14,10 +14,9 @@ use tokio::sync::{mpsc, watch};
 use super::{IssuerView, Store, Work, custody};
 use crate::state::gossip_view::GossipView;
 
-/// What this host holds and believes as a member.
+/// This host's certificate, trusted keys and issuer.
 #[derive(Debug)]
 pub(crate) struct MembershipState {
-    /// The own certificate, where there is one.
     pub(crate) own_certificate: ArcSwapOption<SignedCertificate>,
     /// The authorities that are trusted.
     pub(crate) trusted: ArcSwap<Vec<IdentityPublic>>,
@@ -29,18 +28,16 @@ pub(crate) struct MembershipState {
     pub(crate) issuer: ArcSwapOption<IssuerView>,
     /// Whether gossip has caught up with the members; marked as changed whenever it has news for an issuer.
     pub(crate) issuer_news: watch::Sender<bool>,
-    /// To the issuer's task.
+    /// The queue of the issuer's task.
     pub(crate) work: mpsc::Sender<Work>,
-    /// The state files of the membership.
     pub(crate) store: Store,
-    /// Told when this host leaves the cluster.
+    /// Set when this host leaves the cluster.
     pub(crate) leave: watch::Sender<bool>,
-    /// This host.
     pub(crate) host: HostId,
 }
 
 impl MembershipState {
-    /// The own certificate, where there is one.
+    /// This host's certificate, if it has one.
     #[must_use]
     pub(crate) fn certificate(&self) -> Option<SignedCertificate> {
         self.own_certificate.load().as_deref().cloned()

@@ -23,9 +23,9 @@ struct Inner {
     directory: Arc<StateDir>,
     membership: Mutex<(Slots, Option<SavedMembership>)>,
     issuer: Mutex<Slots>,
-    /// What was found damaged and put right at the start.
+    /// Damage that was found and repaired at the start.
     damage: Vec<String>,
-    /// Whether the membership was given up: what still runs writes nothing any more.
+    /// Set after leaving, so that tasks that are still running write nothing.
     is_closed: AtomicBool,
     /// Whether it was given up for another one with the same subnets.
     keeps_plumbing: AtomicBool,
@@ -56,7 +56,6 @@ impl Store {
         })))
     }
 
-    /// The state directory.
     pub(crate) fn directory(&self) -> &Arc<StateDir> {
         &self.0.directory
     }
@@ -70,7 +69,6 @@ impl Store {
         Ok(decode(directory, &loaded)?.layer(directory.path().join(MEMBERSHIP).display().to_string()))
     }
 
-    /// The saved membership.
     pub(crate) fn saved_membership(&self) -> Option<SavedMembership> {
         self.0.membership.lock().1.clone()
     }
@@ -92,7 +90,7 @@ impl Store {
         saved.layer(self.0.directory.path().join(MEMBERSHIP).display().to_string())
     }
 
-    /// What was found damaged and put right at the start.
+    /// Damage that was found and repaired at the start.
     pub(crate) fn damage(&self) -> &[String] {
         &self.0.damage
     }
@@ -173,7 +171,7 @@ impl Store {
         issuer.erase()?;
         membership.0.erase()?;
         membership.1 = None;
-        // Not before: a member that could not leave goes on keeping what it learns.
+        // Last, so that a member that failed to leave keeps saving its state.
         self.0.is_closed.store(true, Ordering::Release);
         Ok(())
     }

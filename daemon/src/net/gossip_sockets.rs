@@ -5,14 +5,12 @@ use overlay_routing::gossip::Transmit;
 /// Sends gossip datagrams.
 #[derive(Debug)]
 pub struct GossipSockets {
-    /// UDP over IPv4.
     pub udp4: Option<std::net::UdpSocket>,
-    /// UDP over IPv6.
     pub udp6: Option<std::net::UdpSocket>,
 }
 
 impl GossipSockets {
-    /// Sends one; what cannot be sent is lost, as any datagram may be.
+    /// Sends a datagram. A failure counts as packet loss.
     pub(crate) fn send(&self, transmit: &Transmit) {
         let socket = if transmit.to.is_ipv4() { &self.udp4 } else { &self.udp6 };
         if let Some(socket) = socket

@@ -9,10 +9,9 @@ use std::net::IpAddr;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, Uri, header};
 
-/// Whom a request is for.
+/// The host that a request is addressed to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RequestedHost {
-    /// This host.
     ThisHost,
     /// A name or an address that is not this host's.
     SomebodyElse,
@@ -20,7 +19,7 @@ pub(crate) enum RequestedHost {
     Unclear,
 }
 
-/// Whom a request to a server at the address `local` is for.
+/// Classifies a request to a server that listens at `local`.
 pub(crate) fn who_is_asked(uri: &Uri, headers: &HeaderMap, local: IpAddr) -> RequestedHost {
     match host(uri, headers) {
         None => RequestedHost::Unclear,
@@ -37,14 +36,14 @@ fn host(uri: &Uri, headers: &HeaderMap) -> Option<String> {
     (fields.next().is_none() && named).then(|| field.host().to_ascii_lowercase())
 }
 
-/// Whether a request for this host is for us and no rebound name.
+/// Whether `host` means this server and cannot come from DNS rebinding.
 fn may_be_named(host: &str, local: IpAddr) -> bool {
     if host == "localhost" {
         return true;
     }
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     match bare.parse::<IpAddr>() {
-        // An address cannot be rebound. Where the page is open to others, it is asked for by one of theirs.
+        // An address cannot be rebound. A server that listens beyond loopback may be reached at any address.
         Ok(address) => address.to_canonical().is_loopback() || !local.is_loopback(),
         Err(_) => false,
     }

@@ -95,7 +95,7 @@ fn tun_refused(what: String, opening: Option<io::Error>) -> ApiError {
     ApiError::new(Code::Capability, what, why, next)
 }
 
-/// What to do about a key file that only has the wrong mode or owner. Replacing such a key would be a mistake.
+/// The remedy for a key file that only has the wrong mode or owner. Replacing such a key would be a mistake.
 pub(crate) fn key_remedy(error: &SecretError) -> Option<String> {
     match error {
         SecretError::Mode { path, .. } => Some(format!("run `chmod 600 {}`", path.display())),
@@ -115,7 +115,7 @@ pub(crate) fn config_error(path: &Path, problems: &Problems) -> ApiError {
     ApiError::new(Code::Config, format!("{} cannot be used", path.display()), problems.to_string(), next)
 }
 
-/// An error fit to be quoted in another message: of a list of problems it keeps the first few, on one line.
+/// Shortens an error for quoting in another message: its first three problems, on one line.
 pub(crate) fn on_one_line(error: &ApiError) -> ApiError {
     let mut lines = error.why.lines().map(|line| line.trim_start_matches("error[CONFIG]: "));
     let first = lines.by_ref().take(3).collect::<Vec<_>>().join("; ");

@@ -18,11 +18,11 @@ static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
 fn filter(level: LogLevel) -> Targets {
     let asked = std::env::var("OVERLAY_LOG").ok().and_then(|text| text.parse().ok()).map(with_all_crates);
-    // boringtun reports what is ordinary to us, such as a peer that does not answer, as errors.
+    // boringtun logs ordinary events, such as a silent peer, as errors.
     asked.unwrap_or_else(|| Targets::new().with_default(enabled(level)).with_target("boringtun", LevelFilter::OFF))
 }
 
-/// Has `overlay_daemon` in a filter stand for all of overlayd, the forwarder and the plumbing included.
+/// Extends a filter's `overlay_daemon` targets to the forwarder and plumbing crates.
 fn with_all_crates(asked: Targets) -> Targets {
     let mut all = Targets::new();
     for (target, level) in &asked {
@@ -32,7 +32,7 @@ fn with_all_crates(asked: Targets) -> Targets {
             all = all.with_target(format!("overlay_plumbing{rest}"), level);
         }
     }
-    // What names those crates itself comes last, and so counts.
+    // Explicit targets for those crates come last, and so win.
     asked.default_level().into_iter().fold(all.with_targets(&asked), Targets::with_default)
 }
 
@@ -68,8 +68,7 @@ pub(crate) fn set_level(level: LogLevel) {
     }
 }
 
-/// Writes each event as one line. Some hold words of callers, as the filter of a capture: a line end in them would begin a line of its
-/// own, which nobody could tell from ours.
+/// Writes each event as one line. Events may quote callers' text, such as a capture filter, in which a newline could forge a log line.
 struct Lines<W>(W);
 
 impl<W: Write> Write for Lines<W> {
@@ -81,7 +80,7 @@ impl<W: Write> Write for Lines<W> {
             match byte {
                 b'\n' => line.extend(b"\\n"),
                 b'\r' => line.extend(b"\\r"),
-                // journald takes what follows for another line.
+                // journald treats NUL as a line end.
                 0 => line.extend(b"\\0"),
                 byte => line.push(*byte),
             }

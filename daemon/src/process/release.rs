@@ -1,4 +1,4 @@
-//! Which release and commit this program is, and how members tell each other.
+//! This program's release and commit, and their form in gossip.
 //!
 //! The program's `main` hands the commit in. If this library knew it at compile time, every commit would rebuild the library.
 
@@ -16,13 +16,13 @@ pub(crate) fn commit() -> Option<String> {
     COMMIT.get().map(|commit| (*commit).to_owned())
 }
 
-/// What this host gossips: the release, with the commit as build metadata (Semantic Versioning 2.0.0, item 10).
+/// The version string for gossip: the release, with the commit as build metadata (Semantic Versioning 2.0.0, item 10).
 pub(crate) fn software() -> String {
     let release = env!("CARGO_PKG_VERSION");
     COMMIT.get().map_or_else(|| release.to_owned(), |commit| format!("{release}+{commit}"))
 }
 
-/// The release and the commit in what a member gossips.
+/// Splits a member's version string into release and commit.
 pub(crate) fn parse(software: &str) -> (&str, Option<&str>) {
     match software.split_once('+') {
         Some((release, commit)) if !release.is_empty() && !commit.is_empty() => (release, Some(commit)),

@@ -23,7 +23,7 @@ pub enum StateError {
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The system's error.
         source: io::Error,
     },
     /// The directory or file belongs to another user.
@@ -36,7 +36,7 @@ pub enum StateError {
         /// The daemon's user.
         own: u32,
     },
-    /// Others than the owner may write to the directory or file.
+    /// The directory or file is writable by group or others.
     #[error("{path} has mode {mode:04o}, so others may write to it")]
     Writable {
         /// The file or directory.
@@ -57,12 +57,12 @@ pub enum StateError {
         /// The newest version known here.
         known: u16,
     },
-    /// No slot holds what was written.
+    /// Neither slot holds an intact copy.
     #[error("no copy of {path} is whole: {why}")]
     Damaged {
-        /// The file without its slot.
+        /// The file's path without the slot suffix.
         path: PathBuf,
-        /// What is wrong with each slot.
+        /// The damage in each slot.
         why: String,
     },
 }
@@ -110,7 +110,7 @@ impl StateError {
     }
 }
 
-/// What to do without a whole copy of a state file. An old copy of the issuer's would give subnets twice.
+/// Recovery advice for a state file without an intact copy. An old copy of the issuer's would assign subnets twice.
 fn way_back(path: &Path) -> &'static str {
     match path.file_name().and_then(OsStr::to_str) {
         Some("membership") => {
@@ -205,7 +205,7 @@ impl StateDir {
         self.replace_with(name, |file| file.write_all(bytes))
     }
 
-    /// Does the same with what `fill` writes.
+    /// Like [`Self::replace`], with contents that `fill` writes.
     ///
     /// # Errors
     /// As [`Self::replace`], and when `fill` fails.

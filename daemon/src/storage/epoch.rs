@@ -13,7 +13,7 @@ const VERSION: &str = "v1";
 /// The largest file read, in bytes: one block, as a torn write may leave.
 const MAX_BYTES: u64 = 4096;
 
-/// How far apart two runs are that the clock does not order: more than one changes its records.
+/// The step between epochs when the clock has not advanced. It exceeds the number of record changes in one run.
 const AHEAD: u64 = 1 << 20;
 
 /// The boot epoch of a run.
@@ -21,13 +21,13 @@ const AHEAD: u64 = 1 << 20;
 pub struct BootEpoch {
     /// The number.
     pub value: u64,
-    /// Why it is not on disk, if so; [`save_boot_epoch`] is to be tried until it is.
+    /// The error, if saving failed. Retry [`save_boot_epoch`] until it succeeds.
     pub unsaved: Option<ApiError>,
 }
 
-/// Draws the boot epoch of this run: greater than every earlier one, and at least `clock_ms`, the wall clock in
-/// milliseconds since 1970, so that a lost state directory does not set it back. A disk that takes nothing stops nobody whose
-/// clock is above the last run: the next start finds that order by the clock, too.
+/// Chooses this run's boot epoch: greater than every earlier one, and at least `clock_ms` (Unix time), so that losing the state
+/// directory does not set it back. A failed save is tolerated if the clock is past the last epoch, because the clock then orders the
+/// next run too.
 ///
 /// # Errors
 /// When the file cannot be read or was written by a newer release; when it cannot be written and the clock went back; when no
@@ -133,7 +133,7 @@ mod tests {
     fn disk_that_takes_nothing_stops_only_a_start_whose_clock_went_back() {
         let directory = tempfile::tempdir().expect("a directory");
         drawn(directory.path(), NOW);
-        // Root writes everywhere, but to no directory.
+        // A directory in the way makes the write fail, even for root.
         let in_the_way = directory.path().join(FILE).with_extension("new");
         std::fs::create_dir(&in_the_way).expect("writable");
         let epoch = next_boot_epoch(directory.path(), NOW + 1).expect("the clock orders the runs");

@@ -1,10 +1,9 @@
 //! Tracked flows kept in the state directory over a restart of the daemon.
 //!
-//! One file, written new, fsynced and renamed, so that it is whole or absent: every few seconds while packets pass, and
-//! once more when they have ended. Its time is the boot's clock (CLOCK_BOOTTIME, sleep included) with the boot's id, so a
-//! wall clock that jumps moves nothing. A file of an earlier boot is not taken up: the containers of that boot are gone and
-//! their addresses may be others' by now, so a flow that passes by state alone could reach a stranger; and connections of
-//! networks behind this host, which may have lived on, are picked up in mid-stream where the rules allow them.
+//! The file is replaced atomically every few seconds, and once more after forwarding stops. Its timestamp is CLOCK_BOOTTIME with the
+//! boot id, so jumps of the wall clock have no effect. A file from an earlier boot is ignored: its containers are gone and their
+//! addresses may be reused, so a restored flow could reach a stranger. Surviving connections of networks behind this host are picked up
+//! mid-stream if the rules allow them.
 //!
 //! Layout, big-endian: magic (8 bytes), version (2), marks (2), boot id (16), host id (16), time in milliseconds (8), flows
 //! of [`FLOW_BYTES`] each, BLAKE2s-256 of all before (32).
@@ -32,9 +31,9 @@ const MAGIC: [u8; 8] = *b"ovlflows";
 const VERSION: u16 = 1;
 const HEADER_BYTES: usize = 52;
 const CHECKSUM_BYTES: usize = 32;
-/// Flows written at most, those that both sides agreed to first: the default size of the table, about 35 MB.
+/// The most flows saved, assured ones first: the default size of the table, about 35 MB.
 const MAX_FLOWS: usize = 262_144;
-/// Packets passed after the file was written, or may have; or not every flow found room in it.
+/// Marks a possibly incomplete file: packets were still passing, or not all flows fit.
 const MARK_RUNNING: u16 = 1;
 
 /// Why a file is not used.
@@ -43,7 +42,7 @@ pub enum FlowFileError {
     /// The file cannot be read or written.
     #[error("{0}")]
     Io(#[from] std::io::Error),
-    /// Not a regular file of ours.
+    /// Another user owns the file.
     #[error("it belongs to user {owner}, not to user {own}")]
     Owner {
         /// The owner.
@@ -57,7 +56,7 @@ pub enum FlowFileError {
     /// Larger than any file we write, or too short to be one.
     #[error("{0} bytes are not the size of such a file")]
     Size(u64),
-    /// Something else.
+    /// The magic number is wrong.
     #[error("it is no file of flows")]
     Magic,
     /// A later release wrote it.
@@ -71,10 +70,10 @@ pub enum FlowFileError {
     OtherHost(HostId),
 }
 
-/// Where the clock of this boot stands.
+/// A reading of the boot clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BootTime {
-    /// Names the boot.
+    /// The boot id.
     pub boot: [u8; 16],
     /// Time since its start, sleep included.
     pub elapsed: Duration,
@@ -93,7 +92,7 @@ impl BootTime {
     }
 }
 
-/// What a file held.
+/// The result of loading the file.
 #[derive(Debug)]
 pub enum Loaded {
     /// There is no file.
@@ -135,7 +134,7 @@ impl FlowStore {
     /// # Errors
     /// When it is not a whole file of this host and version.
     pub fn load(&self, clock: BootTime) -> Result<Loaded, FlowFileError> {
-        // Neither a link nor a pipe is followed or waited for.
+        // Do not follow a link or block on a pipe.
         let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
         let file = match OpenOptions::new().read(true).custom_flags(flags).open(self.path()) {
             Ok(file) => file,
@@ -166,7 +165,7 @@ impl FlowStore {
             return Err(FlowFileError::Magic);
         }
         let Some(header) = Header::parse(&bytes) else { return Err(size) };
-        // A later version may keep its checksum elsewhere: it is named before anything else is judged.
+        // Check the version first, because a later one may keep its checksum elsewhere.
         if header.version > VERSION {
             return Err(FlowFileError::Newer(header.version));
         }
@@ -188,7 +187,7 @@ impl FlowStore {
         Ok(Loaded::Flows { bytes, saved, gap })
     }
 
-    /// Writes every flow of the table; how many there were.
+    /// Saves the table's flows, and returns their number.
     ///
     /// # Errors
     /// When the file cannot be written; the one before it stays.
@@ -199,7 +198,7 @@ impl FlowStore {
     fn write(&self, file: &mut File, table: &Conntrack, saved: SavedWhile) -> std::io::Result<usize> {
         let clock = BootTime::now()?;
         let now = Instant::now();
-        // Whether all flows fit is known at the end, and the table is not counted twice for it.
+        // The header is written first, so judge by the table's size rather than walk it twice.
         let fits = table.len() <= MAX_FLOWS;
         let marks = if saved == SavedWhile::Stopped && fits { 0 } else { MARK_RUNNING };
         let header = Header { version: VERSION, marks, boot: clock.boot, host: self.host, written: clock.elapsed };
@@ -226,10 +225,10 @@ impl FlowStore {
         Ok(MAX_FLOWS - left)
     }
 
-    /// Puts the flows of the last run into the table, before the first packet; what came of it, in one sentence.
+    /// Restores the last run's flows before the first packet, and returns a one-sentence summary.
     ///
     /// # Errors
-    /// With why there are none, in one sentence: the daemon starts without them.
+    /// A sentence that gives the cause. The daemon starts anyway.
     pub fn restore(&self, table: &Conntrack) -> Result<Option<String>, String> {
         let shown = self.path().display().to_string();
         let outcome = BootTime::now().map_err(FlowFileError::from).and_then(|clock| self.load(clock));
@@ -244,7 +243,7 @@ impl FlowStore {
                 Err(format!("{shown} is not used and no flow is restored: {error}{}", self.set_aside(&error)))
             }
         };
-        // From here on packets pass: a file that says none did must not outlive this moment.
+        // Packets pass from now on, so a file marked as saved after a stop must not remain.
         if let Err(error) = self.save(table, SavedWhile::Running) {
             let _ = std::fs::remove_file(self.path());
             return Err(format!("flows cannot be saved: {error}"));
@@ -252,7 +251,7 @@ impl FlowStore {
         restored
     }
 
-    /// A newer release's file is never written over; what it is called then.
+    /// Renames a newer release's file so that it is not overwritten, and returns a note for the message.
     fn set_aside(&self, error: &FlowFileError) -> String {
         if !matches!(error, FlowFileError::Newer(_)) {
             return String::new();
@@ -277,7 +276,6 @@ fn summary(restored: Restored, saved: SavedWhile, gap: Duration) -> String {
     )
 }
 
-/// What stands before the flows.
 struct Header {
     version: u16,
     marks: u16,

@@ -1,7 +1,7 @@
-//! What outlives a restart: the state directory, files in two slots, and the boot epoch.
+//! Persistent state: the state directory, files in two slots, and the boot epoch.
 //!
-//! Nothing here is needed to forward packets: a disk that is full, read-only or gone refuses changes and is reported, and
-//! what is in force stays in force.
+//! Forwarding needs none of this. If the disk is full, read-only or gone, changes are refused and a problem is reported, but the
+//! current state stays in force.
 
 mod directory;
 mod epoch;

@@ -26,19 +26,18 @@ const HEAD_BYTES: usize = HASHED_HEAD_BYTES + HASH_BYTES;
 /// The largest file read, in bytes: a thousand members with their certificates take less than 1 MiB.
 const MAX_BYTES: u64 = 16 << 20;
 
-/// What one slot holds.
 enum Slot {
     Absent,
     Whole { generation: u64, payload: Zeroizing<Vec<u8>> },
     Damaged(&'static str),
 }
 
-/// What was on disk.
+/// The contents of a state file.
 #[derive(Debug)]
 pub struct Loaded {
     /// The newest whole copy.
     pub payload: Zeroizing<Vec<u8>>,
-    /// What was wrong with the other copy, which is written anew.
+    /// The damage in the other copy, which is rewritten.
     pub damage: Option<String>,
 }
 
@@ -52,7 +51,7 @@ pub struct Slots {
 }
 
 impl Slots {
-    /// Opens a state file and reads its newest whole copy; a damaged or older copy beside it is written anew.
+    /// Opens a state file and reads its newest intact copy. A damaged or older second copy is rewritten.
     ///
     /// # Errors
     /// When a copy is of a newer release, when there are copies and none is whole, or when a file cannot be read. Nothing
@@ -66,7 +65,7 @@ impl Slots {
         if let Some(loaded) = &loaded
             && is_behind
         {
-            // A disk that takes nothing now is reported when something has to be written.
+            // A failing disk is reported at the next change.
             if let Err(error) = slots.store(&loaded.payload) {
                 tracing::warn!(cause = %error, "one copy of a state file stays as it is");
             }
@@ -74,7 +73,7 @@ impl Slots {
         Ok((slots, loaded))
     }
 
-    /// Reads the newest whole copy and writes nothing, as before it is known that no other daemon uses the file.
+    /// Reads the newest intact copy without writing, which is safe even while another daemon uses the file.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -118,12 +117,12 @@ impl Slots {
         Ok((slots, Some(Loaded { payload, damage: (!damage.is_empty()).then_some(why) }), behind))
     }
 
-    /// Puts new state on disk, in both slots; it is there for good when this returns.
+    /// Saves new state durably in both slots.
     ///
     /// # Errors
     /// When either copy cannot be written. A later start may then find the old state or the new one.
     pub fn store(&mut self, payload: &[u8]) -> Result<(), StateError> {
-        // Also after a failure: the copy that was written must not be taken for a later one.
+        // Advance even if the write fails, so that two different states never share a generation.
         self.generation += 1;
         let bytes = self.encode(payload);
         for letter in ["a", "b"] {
@@ -132,7 +131,7 @@ impl Slots {
         Ok(())
     }
 
-    /// Removes both copies, and what a crash left of a write.
+    /// Removes both copies, and temporary files left by a crash.
     ///
     /// # Errors
     /// When the system refuses.

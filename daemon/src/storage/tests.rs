@@ -1,4 +1,4 @@
-//! What becomes of state files that are cut, changed, foreign or newer, and of a disk that takes nothing.
+//! Tests with truncated, altered, foreign and newer state files, and with a failing disk.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -58,7 +58,7 @@ fn every_single_byte_changed_in_one_copy_is_seen_and_loses_nothing() {
                 assert_eq!(&**loaded.payload, b"the newest state", "byte {place} of {letter}");
                 let damage = loaded.damage.expect("damage is told");
                 assert!(damage.contains(&format!("{NAME}.{letter}")), "{damage}");
-                // The copy was put right.
+                // The copy was repaired.
                 assert!(open(directory.path()).expect("usable").1.expect("state").damage.is_none());
             }
         }
@@ -135,7 +135,7 @@ fn state_of_a_newer_release_is_refused_and_never_overwritten() {
     let error = open(directory.path()).expect_err("a newer file");
     assert!(matches!(error, StateError::Newer { version: 2, known: 1, .. }), "{error}");
     assert_eq!(error.to_api().code, "STATE_NEWER");
-    // Also beside a whole copy of this release: it would be a step back.
+    // Refused even beside an intact copy of this release, which would be outdated.
     fs::remove_file(slot(directory.path(), "b")).expect("removable");
     assert!(matches!(open(directory.path()), Err(StateError::Newer { .. })));
     assert_eq!(fs::read(slot(directory.path(), "a")).expect("a slot"), before);
@@ -236,7 +236,7 @@ fn is_root(test: &str) -> bool {
     root
 }
 
-/// A mount that goes with the value.
+/// A mount that is removed on drop.
 struct Mount(PathBuf);
 
 impl Mount {

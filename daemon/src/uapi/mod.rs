@@ -1,8 +1,8 @@
 //! The WireGuard cross-platform interface (wireguard.com/xplatform): a socket by which `wg` shows this host's peers and
 //! changes the foreign ones.
 //!
-//! Bounds: 16 connections, 1 MiB per request, 5 s for a request to arrive, to be worked on, and for its answer to be
-//! taken. The socket has mode 0600. Secrets are told to root alone.
+//! Limits: 16 connections, 1 MiB per request, and 5 s each to receive a request, handle it and send the response. The socket has mode
+//! 0600. Only root is shown secrets.
 
 mod plan;
 mod request;
@@ -19,10 +19,10 @@ pub(crate) use state::WgDevice;
 
 use overlay_control::api::Problem;
 
-/// Where `wg` looks for sockets.
+/// The directory in which `wg` looks for sockets.
 const DIRECTORY: &str = "/var/run/wireguard";
 
-/// What is wrong with the directory of the sockets, if others than root and this daemon may write there.
+/// A problem if users other than root and this daemon may write to the socket directory.
 pub(crate) fn exposure() -> Option<Problem> {
     let access = crate::control_socket::Access::new(overlay_forwarder::device::own_uid());
     server::exposure(Path::new(DIRECTORY), access.socket_gid())

@@ -1,5 +1,5 @@
-//! What a `set=1` comes to: the foreign peers of the CLI layer as they shall be, or a refusal. Pure: files are read
-//! through a function and written by the caller.
+//! Turns a `set=1` request into the new foreign peers of the CLI layer, or a refusal. It does no I/O: files are read through a function
+//! and written by the caller.
 //!
 //! Only foreign WireGuard peers of the CLI layer change. Members, peers of the configuration file and the interface itself
 //! are fixed: the same value is accepted, any other is refused. A request that describes the interface whole
@@ -20,59 +20,53 @@ use overlay_forwarder::wireguard::{Keys, PublicKeyBytes, is_low_order};
 /// A peer that the interface shows and does not change.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Fixed {
-    /// Its name.
     pub(super) name: String,
-    /// Its WireGuard key.
     pub(super) public_key: PublicKeyBytes,
-    /// Where its datagrams go.
+    /// Its current endpoint.
     pub(super) endpoint: Option<SocketAddr>,
     /// The endpoint it was given, which it may have moved away from.
     pub(super) configured_endpoint: Option<SocketAddr>,
     /// Seconds between keepalives; zero for none.
     pub(super) keepalive: u16,
-    /// Its preshared key file.
     pub(super) preshared_key_file: Option<PathBuf>,
-    /// What is behind it.
+    /// The prefixes routed to it.
     pub(super) subnets: Vec<Prefix>,
-    /// How it is changed instead.
+    /// Advice on the proper way to change it.
     pub(super) instead: &'static str,
 }
 
-/// What is in force.
+/// The current state of the interface.
 pub(super) struct Present {
-    /// Our public key.
     pub(super) public_key: PublicKeyBytes,
-    /// Our UDP port.
     pub(super) listen_port: u16,
     /// The mark of our datagrams.
     pub(super) fwmark: u32,
-    /// Whether our key is kept, so that foreign peers can know it.
+    /// Whether our key is persistent, which foreign peers need.
     pub(super) has_key_file: bool,
     /// Members and peers of the file.
     pub(super) fixed: Vec<Fixed>,
     /// Names of members and peers of every kind.
     pub(super) names: BTreeSet<String>,
-    /// Where preshared keys are written.
+    /// The directory for preshared key files.
     pub(super) directory: PathBuf,
 }
 
-/// What is to be done.
+/// The changes that a request needs.
 #[derive(Default)]
 pub(super) struct Plan {
     /// The foreign peers of the CLI layer, all kinds.
     pub(super) peers: Vec<ForeignPeer>,
-    /// Preshared keys to write before that.
+    /// Preshared keys to write before the peers are saved.
     pub(super) secrets: Vec<(PathBuf, Secret)>,
 }
 
-/// Why nothing is done.
+/// A refused request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Refusal {
-    /// The error number of the answer.
     pub(super) errno: i32,
-    /// What was asked for and why it is refused.
+    /// The refused change and the reason.
     pub(super) what: String,
-    /// What to do instead.
+    /// The suggested next step.
     pub(super) next: String,
 }
 
@@ -166,7 +160,7 @@ impl Planner<'_> {
         self.change(place, change)
     }
 
-    /// A member or a peer of the file: what is asked must be what is there.
+    /// Refuses any actual change to a member or a peer of the configuration file.
     fn fixed(&self, change: &PeerChange, fixed: &Fixed) -> Result<(), Refusal> {
         if change.remove && self.set.is_whole() {
             return Ok(());
@@ -221,7 +215,7 @@ impl Planner<'_> {
         Ok(self.plan.peers.len() - 1)
     }
 
-    /// `wg-` and the start of the key, longer where another peer is called so.
+    /// `wg-` and the start of the key, extended until the name is unique.
     fn name(&self, public_key: &PublicKeyBytes) -> String {
         let text = name_text(public_key);
         let taken =
@@ -282,7 +276,7 @@ impl Planner<'_> {
     }
 }
 
-/// The key in base64 as a name may hold it: lower case, and `x` for what is neither letter nor digit.
+/// The key in base64, made fit for a name: lower case, with `x` for symbols.
 fn name_text(public_key: &PublicKeyBytes) -> String {
     let text = STANDARD.encode(public_key);
     let allowed = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { 'x' };

@@ -13,23 +13,18 @@ use overlay_forwarder::wireguard::PublicKeyBytes;
 /// A secret of 32 bytes, wiped when dropped.
 pub(super) type Secret = Zeroizing<[u8; 32]>;
 
-/// One request.
 #[derive(PartialEq, Eq)]
 pub(super) enum Request {
-    /// Show everything.
     Get,
-    /// Change something.
     Set(Box<Set>),
 }
 
-/// What a `set=1` asks for.
+/// The contents of a `set=1` request.
 #[derive(Default, PartialEq, Eq)]
 pub(super) struct Set {
     /// `private_key`; zeros where the caller wants none.
     pub(super) private_key: Option<Secret>,
-    /// `listen_port`.
     pub(super) listen_port: Option<u16>,
-    /// `fwmark`.
     pub(super) fwmark: Option<u32>,
     /// Whether peers that are not named go away.
     pub(super) replace_peers: bool,
@@ -45,18 +40,15 @@ impl Set {
     }
 }
 
-/// What is asked for one peer.
+/// The requested changes to one peer.
 #[derive(Default, PartialEq, Eq)]
 pub(super) struct PeerChange {
-    /// Who.
     pub(super) public_key: PublicKeyBytes,
-    /// Remove it.
     pub(super) remove: bool,
     /// Do nothing when there is no such peer.
     pub(super) update_only: bool,
     /// The preshared key; zeros for none.
     pub(super) preshared_key: Option<Secret>,
-    /// Where it is.
     pub(super) endpoint: Option<SocketAddr>,
     /// Seconds between keepalives; zero for none.
     pub(super) keepalive: Option<u16>,
@@ -69,13 +61,11 @@ pub(super) struct PeerChange {
 /// A change to a peer's prefixes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Allowed {
-    /// It gets this one.
     Add(Prefix),
-    /// It loses this one.
     Remove(Prefix),
 }
 
-/// Why a request was refused before anything was done.
+/// A malformed request. Lines are counted from 1.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ParseError {
     /// Not text, or without the empty line at the end.
@@ -86,26 +76,16 @@ pub(super) enum ParseError {
     Operation,
     /// A line without `=`.
     #[error("line {line} is not KEY=VALUE")]
-    Line {
-        /// Counted from 1.
-        line: usize,
-    },
-    /// A key this interface does not have, or not there.
+    Line { line: usize },
+    /// An unknown or misplaced key.
     #[error("line {line} has a key that is unknown or out of place")]
-    Key {
-        /// Counted from 1.
-        line: usize,
-    },
+    Key { line: usize },
     /// A value that does not fit its key.
     #[error("line {line} has a value that does not fit its key")]
-    Value {
-        /// Counted from 1.
-        line: usize,
-    },
+    Value { line: usize },
 }
 
 impl ParseError {
-    /// The error number of the answer.
     pub(super) fn errno(&self) -> i32 {
         match self {
             Self::Framing | Self::Operation => libc::EPROTO,

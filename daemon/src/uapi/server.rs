@@ -19,9 +19,8 @@ use super::request::Request;
 
 /// Connections at a time; more are closed at once.
 const MAX_CONNECTIONS: usize = 16;
-/// The largest request, in bytes.
 const MAX_REQUEST_BYTES: usize = 1 << 20;
-/// How long a request may take to arrive, to be worked on, and its answer to be taken.
+/// Timeout for each step of a request: receiving it, handling it, and sending the response.
 const DEADLINE: Duration = Duration::from_secs(5);
 /// How long to wait after a failed accept, so that the loop never spins.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -113,8 +112,8 @@ impl Server {
     }
 }
 
-/// What is wrong with a directory of sockets that anybody, or the group `readers`, may write to. `wg` asks nobody who listens: who
-/// puts a socket of their own in the place of ours is told the keys.
+/// A problem if everybody, or the group `readers`, may write to the socket directory. `wg` does not authenticate the listener, so
+/// anyone who replaces our socket gets the keys.
 pub(super) fn exposure(directory: &Path, readers: Option<u32>) -> Option<Problem> {
     let metadata = fs::metadata(directory).ok()?;
     let by_group = metadata.mode() & 0o020 != 0 && Some(metadata.gid()) == readers;
@@ -170,7 +169,7 @@ async fn serve(mut stream: UnixStream, api: Arc<WgDevice>) -> io::Result<()> {
     }
 }
 
-/// Reads up to and with the empty line that ends a request; `None` when the caller closed before one began.
+/// Reads a request including its final empty line; `None` if the caller closed before sending one.
 async fn receive(stream: &mut UnixStream) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
     let mut request = Zeroizing::new(Vec::new());
     let mut piece = Zeroizing::new([0; 4096]);
@@ -187,7 +186,7 @@ async fn receive(stream: &mut UnixStream) -> io::Result<Option<Zeroizing<Vec<u8>
         }
         let end = request.get(from..).unwrap_or_default().windows(2).position(|pair| pair == b"\n\n");
         if let Some(end) = end {
-            // What follows belongs to no request: callers wait for the answer before they go on.
+            // Discard the rest: callers wait for the response before they send another request.
             request.truncate(from + end + 2);
             return Ok(Some(request));
         }

@@ -10,12 +10,11 @@ use zeroize::Zeroizing;
 use super::request::Secret;
 use overlay_forwarder::wireguard::PublicKeyBytes;
 
-/// What is shown of the interface.
+/// The interface as `get=1` shows it.
 #[derive(Default)]
 pub(super) struct Device {
     /// Our private key, where it is configured and the caller may see it.
     pub(super) private_key: Option<Secret>,
-    /// Our UDP port.
     pub(super) listen_port: u16,
     /// The mark of our own datagrams.
     pub(super) fwmark: u32,
@@ -23,16 +22,13 @@ pub(super) struct Device {
     pub(super) peers: Vec<Shown>,
 }
 
-/// What is shown of a peer.
+/// A peer as `get=1` shows it.
 #[derive(Default)]
 pub(super) struct Shown {
-    /// Its WireGuard key.
     pub(super) public_key: PublicKeyBytes,
-    /// Its preshared key.
     pub(super) preshared: Preshared,
-    /// Where its datagrams go.
     pub(super) endpoint: Option<SocketAddr>,
-    /// When the last handshake was, since 1970.
+    /// The Unix time of the last handshake.
     pub(super) handshake: Option<Duration>,
     /// Inner bytes sent.
     pub(super) tx_bytes: u64,
@@ -40,11 +36,11 @@ pub(super) struct Shown {
     pub(super) rx_bytes: u64,
     /// Seconds between keepalives; zero for none.
     pub(super) keepalive: u16,
-    /// What is behind it.
+    /// The prefixes routed to it.
     pub(super) subnets: Vec<Prefix>,
 }
 
-/// How much of a preshared key is told.
+/// A preshared key, as far as the caller may see it.
 #[derive(Default)]
 pub(super) enum Preshared {
     /// There is none: zeros.

@@ -26,18 +26,18 @@ use crate::state::host_facts::HostFacts;
 use crate::state::peer_table::PeerTable;
 use crate::state::settings::Settings;
 
-/// Where preshared keys are kept, below the state directory.
+/// The subdirectory of the state directory that holds preshared keys.
 const SECRETS: &str = "uapi";
-/// How a member is changed.
+/// Advice for an attempt to change a member.
 const MEMBER_INSTEAD: &str = "members follow gossip and the [[member]] entries of the configuration file";
-/// How a peer of the file is changed.
+/// Advice for an attempt to change a peer of the configuration file.
 const FILE_INSTEAD: &str = "change its [[peer]] entry in the configuration file and run `overlayctl config reload`";
 
 fn read(path: &Path) -> Option<Secret> {
     secret::read_key(path).ok()
 }
 
-/// Where a peer's datagrams go now.
+/// A peer's current endpoint.
 fn whereabouts(peer: Option<&Peer>) -> Option<SocketAddr> {
     peer?.state.lock().path.map(|path| path.to)
 }
@@ -45,22 +45,16 @@ fn whereabouts(peer: Option<&Peer>) -> Option<SocketAddr> {
 /// The device as the wg tools see it.
 #[derive(Debug)]
 pub(crate) struct WgDevice {
-    /// Events.
     pub(crate) events: EventLog,
-    /// What gossip last reported.
     pub(crate) gossip_view: Arc<GossipView>,
-    /// This host.
     pub(crate) host_facts: Arc<HostFacts>,
-    /// The peers.
     pub(crate) peer_table: Arc<PeerTable>,
-    /// The configuration.
     pub(crate) settings: Arc<Settings>,
-    /// Edits the command line's layer.
     pub(crate) layer_editor: Arc<LayerEditor>,
 }
 
 impl WgDevice {
-    /// What `get=1` shows; secrets for root alone.
+    /// The response to `get=1`. Only root gets secrets.
     pub(super) fn uapi_device(&self, root: bool) -> Device {
         let config = self.settings.config.load();
         let mut device = Device {
@@ -165,7 +159,7 @@ impl WgDevice {
         }
     }
 
-    /// Does what a `set=1` asks for, whole or not at all; the error number, zero when it is done.
+    /// Applies a `set=1` request atomically, and returns its errno, or zero on success.
     pub(super) async fn uapi_set(&self, set: &Set) -> i32 {
         let mut refused: Option<Refusal> = None;
         let mut written = Vec::new();
@@ -211,7 +205,7 @@ impl WgDevice {
         number
     }
 
-    /// Removes preshared keys that no peer uses any more. Nobody changes the peers meanwhile: a key is written before its peer counts.
+    /// Removes unused preshared keys. Holds the layer lock, because a new key is written before its peer is saved.
     async fn forget_secrets(&self) {
         let _no_change = self.settings.layer_lock.lock().await;
         let config = self.settings.config.load();

@@ -10,20 +10,20 @@ use std::rc::Rc;
 use overlay_services::Question;
 use tokio::sync::{Mutex, OnceCell};
 
-/// What one client may have under way of one question: as most resolvers ask, and once more in another way.
+/// Concurrent queries per client and question: the usual one, and one with other flags or options.
 const MAX_OF_CLIENT: usize = 2;
 
-/// An answer, once there is one; none: nobody gave one.
+/// The response that identical queries share; `None` if no server answered.
 pub(super) type Shared = Rc<OnceCell<Option<Vec<u8>>>>;
 
-/// All that is under way.
+/// The queries in flight, by question.
 #[derive(Debug, Default)]
 pub(super) struct Flights(RefCell<HashMap<Question, Flight>>);
 
 #[derive(Debug, Default)]
 struct Flight {
     turn: Rc<Mutex<()>>,
-    /// By everything that decides about the answer.
+    /// Keyed by every part of a query that affects the response.
     variants: HashMap<Vec<u8>, Variant>,
 }
 
@@ -34,21 +34,20 @@ struct Variant {
     answer: Shared,
 }
 
-/// A place among those who wait for an answer.
+/// One client's wait for a response.
 pub(super) struct Seat<'a> {
     flights: &'a Flights,
     question: Question,
     essence: Vec<u8>,
-    /// Whether nobody asks this yet.
+    /// Whether no identical query is in flight.
     pub(super) is_first: bool,
-    /// Held while the question is under way.
+    /// Locked while a query for this question is upstream.
     pub(super) turn: Rc<Mutex<()>>,
-    /// Where the answer comes.
     pub(super) answer: Shared,
 }
 
 impl Flights {
-    /// A place for a client's question; `None` when it has too many of them under way.
+    /// Joins or starts the flight for a query; `None` if the client has started too many for this question.
     pub(super) fn board(&self, question: Question, essence: Vec<u8>, client: IpAddr) -> Option<Seat<'_>> {
         let mut flights = self.0.borrow_mut();
         let flight = flights.entry(question.clone()).or_default();
@@ -65,7 +64,7 @@ impl Flights {
 }
 
 impl Seat<'_> {
-    /// Nobody more is to get this answer: it is there, and who asks from now on asks anew.
+    /// Stops waiting. A response that has arrived is not shared with later queries.
     fn leave(&self) {
         let mut flights = self.flights.0.borrow_mut();
         let Some(flight) = flights.get_mut(&self.question) else { return };
@@ -110,7 +109,7 @@ mod tests {
         // One client cannot make a queue; another one is served all the same.
         assert!(flights.board(asked(), vec![3], one).is_none());
         let third = flights.board(asked(), vec![3], two).unwrap();
-        // Who comes after the answer asks anew, in his turn.
+        // A query that comes after the response is sent again, in its turn.
         first.answer.set(Some(vec![7])).unwrap();
         drop(first);
         let later = flights.board(asked(), vec![1], two).unwrap();

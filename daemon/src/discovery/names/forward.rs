@@ -20,15 +20,15 @@ use tokio::time::timeout;
 use super::flight::Seat;
 use super::server::{REFUSED, State};
 
-/// How long one server is waited for; three of them stay below the four seconds after which clients give up.
+/// Timeout per server. Three of them stay below the four seconds after which clients give up.
 const EACH: Duration = Duration::from_millis(1200);
-/// How long a client is kept waiting in all, also for its turn.
+/// Timeout per query, including the wait for its turn.
 const IN_ALL: Duration = Duration::from_secs(5);
-/// For how long a server that changes the case of names is asked without regard to it.
+/// Time for which case randomisation stays off for a server that folds case.
 const FOLDING: Duration = Duration::from_secs(24 * 3600);
-/// After how many questions in a row without any right answer that is certain.
+/// Consecutive queries answered only in the wrong case, after which a server counts as folding.
 const CERTAIN: u32 = 3;
-/// Such servers remembered.
+/// The most case-folding servers that are remembered.
 const MAX_FOLDING: usize = 64;
 /// The largest answer in a datagram, in bytes.
 const MAX_DATAGRAM: usize = 65_535;
@@ -37,29 +37,29 @@ const SERVFAIL: u8 = 2;
 /// The truncation bit, in the third byte of a message.
 const TRUNCATED: u8 = 2;
 
-/// How the client asked.
+/// The transport of the client's query.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Way {
-    /// In a datagram: a truncated answer is handed on, and the client asks again.
+    /// UDP: a truncated response is passed on, and the client retries.
     Datagram,
-    /// On a connection, where the whole answer is wanted.
+    /// TCP: the client needs the whole response.
     Connection,
 }
 
-/// Servers that answered in another case than they were asked, and nothing else in time.
+/// Servers whose only timely responses had the wrong letter case.
 pub(super) type Folding = RefCell<HashMap<IpAddr, Folds>>;
 
-/// How sure it is that a server changes the case of names.
+/// Evidence that a server changes the case of names.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Folds {
-    /// Questions in a row.
+    /// Consecutive queries answered in the wrong case.
     times: u32,
-    /// Since when it counts as certain.
+    /// The time at which `times` reached [`CERTAIN`].
     since: Option<Instant>,
 }
 
-/// Asks the servers in turn, or waits for who does already; what goes back to the client. A client that has too much under way, or asks
-/// too much that is new, is told of a failure: resolvers ask again soon after one, and late or never after a refusal.
+/// Forwards a query, or waits for an identical one in flight, and returns the response. A client over its quota or rate gets SERVFAIL,
+/// because resolvers retry soon after that, but late or never after REFUSED.
 pub(super) async fn ask(state: &State, query: &[u8], client: IpAddr, way: Way) -> Option<Vec<u8>> {
     let counters = &state.parts.counters;
     let (_, asked) = question(query)?;
@@ -86,7 +86,7 @@ pub(super) async fn ask(state: &State, query: &[u8], client: IpAddr, way: Way) -
 async fn ask_all(state: &State, asked: &Question, query: &[u8], way: Way) -> Option<Vec<u8>> {
     let mut refusal = None;
     for server in state.parts.upstreams.servers_for(asked) {
-        // A server that cannot be reached, says nothing in time, or does not want to, is passed over, as by the C library.
+        // Like the C library, skip a server that is unreachable, times out or refuses.
         let Some(answer) = ask_one(state, server, asked, query, way).await else { continue };
         if !refuses(&answer) {
             return Some(answer);
@@ -96,13 +96,13 @@ async fn ask_all(state: &State, asked: &Question, query: &[u8], way: Way) -> Opt
     refusal
 }
 
-/// Whether another server may know what this one does not tell: it failed, does not have that kind of question, or refused.
+/// Whether the response code is a reason to try the next server.
 fn refuses(answer: &[u8]) -> bool {
     const NOTIMP: u8 = 4;
     answer.get(3).is_some_and(|flags| [SERVFAIL, NOTIMP, REFUSED].contains(&(flags & 15)))
 }
 
-/// Asks one server; what it answers in time.
+/// Queries one server; `None` without a valid response in time.
 async fn ask_one(state: &State, to: SocketAddr, asked: &Question, query: &[u8], way: Way) -> Option<Vec<u8>> {
     let server = to.ip();
     let id = (OsRng.next_u32() >> 16) as u16;
@@ -140,7 +140,7 @@ impl State {
         since.is_some_and(|since| since.elapsed() < FOLDING)
     }
 
-    /// One right answer among forged ones is enough to know that it does not.
+    /// One response in the right case, even among forged ones, proves that the server preserves case.
     fn note_spelled(&self, server: IpAddr) {
         if !self.folds(server) {
             self.folding.borrow_mut().remove(&server);
@@ -170,7 +170,7 @@ async fn by_datagram(to: SocketAddr, query: &[u8], is_wanted: impl Fn(&[u8]) -> 
     let mut buffer = vec![0; MAX_DATAGRAM];
     loop {
         let length = socket.recv(&mut buffer).await?;
-        // A wrong answer ends nothing: the right one may come yet.
+        // Ignore a wrong response: the right one may still come.
         if is_wanted(&buffer[..length]) {
             buffer.truncate(length);
             return Ok(buffer);

@@ -13,21 +13,17 @@ use crate::state::packet_path::PacketPath;
 /// The containers of internal networks.
 #[derive(Debug, Clone)]
 pub(crate) struct InternalClients {
-    /// What gossip last reported.
     pub(crate) gossip_view: Arc<GossipView>,
-    /// The packet path.
     pub(crate) packet_path: Arc<PacketPath>,
-    /// The host plumbing.
     pub(crate) plumbing: PlumbingHandle,
 }
 
 impl InternalClients {
-    /// What the packet path knows of this host.
     pub(super) fn shared(&self) -> &Shared {
         &self.packet_path.shared
     }
 
-    /// Whether a client is one of them: by the network whose block it is in, or by its own lease, as an engine asked.
+    /// Whether a client is in a block of an internal network, or its engine asked for an internal lease.
     pub(super) fn contains(&self, client: IpAddr) -> bool {
         let view = self.gossip_view.view.load();
         let mut internal = view.networks.iter().filter(|(_, network)| network.options.internal);

@@ -6,12 +6,11 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::bucket::{Rate, TokenBucket};
 
-/// Questions of one client per second, and at once. The strictest of the usual servers, Amazon's, take 1,024 packets a second from a whole
-/// host: a client may have half of that.
+/// Forwarded queries per client: half of the 1,024 packets a second that Amazon's resolver, the strictest common one, accepts from a host.
 const RATE: Rate = Rate { per_second: 500, burst: 1000 };
 /// Clients remembered; when there are more, those that have been quiet are forgotten.
 const CLIENTS: usize = 4096;
-/// After this long a bucket is full again.
+/// Time after which an unused bucket is full.
 const REFILLED: Duration = Duration::from_secs(2);
 
 /// A bucket for each client.

@@ -34,22 +34,22 @@ pub use state::NameState;
 pub(crate) use stock::{Share, Stock};
 pub(crate) use upstream::{ClusterDns, Upstreams};
 
-/// What the server did so far.
+/// Counts of DNS queries, by outcome.
 #[derive(Debug, Default)]
 pub struct NameCounters {
     /// Answered from the zone.
     pub answered: AtomicU64,
-    /// Passed on.
+    /// Forwarded upstream.
     pub forwarded: AtomicU64,
-    /// Passed on without an answer.
+    /// Forwarded without getting a response.
     pub failed: AtomicU64,
-    /// Not passed on: too many of one client, too many under way, a circle, or a client of an internal network.
+    /// Refused because of a limit, a forwarding loop, or a client in an internal network.
     pub refused: AtomicU64,
-    /// No queries.
+    /// Messages that were not valid queries.
     pub malformed: AtomicU64,
 }
 
-/// What the server works with.
+/// The shared state that the server uses.
 #[derive(Debug, Clone)]
 pub(crate) struct NameParts {
     pub(crate) zone: Arc<ArcSwap<Zone>>,
@@ -57,11 +57,11 @@ pub(crate) struct NameParts {
     pub(crate) upstreams: Arc<Upstreams>,
     /// This host's addresses on the overlay.
     pub(crate) addresses: Vec<IpAddr>,
-    /// For whom nothing is passed on.
+    /// Clients whose queries are never forwarded.
     pub(crate) internal_clients: InternalClients,
 }
 
-/// Starts the server in this thread's network namespace; it ends when `stop` is told. Where it listens.
+/// Starts the server in this thread's network namespace, to run until `stop` turns true. Returns its overlay sockets and its thread.
 ///
 /// # Errors
 /// When an address cannot be listened on, or there is no thread left.
@@ -71,9 +71,8 @@ pub(crate) fn start(
     stop: watch::Receiver<bool>,
 ) -> std::io::Result<(Vec<OwnServer>, JoinHandle<()>)> {
     let mut sockets = sockets::Sockets::bind(&parts.addresses)?;
-    // Only what listens on the overlay has questions led to it.
+    // Queries are redirected only to the overlay sockets, so list them before adding Consul's.
     let places = sockets.own_servers()?;
-    // Where clients of Consul ask.
     if let Some(address) = config.services.consul_dns
         && let Err(error) = leave_to_agent(config, "services.consul_dns").and_then(|()| sockets.add(address))
     {

@@ -27,26 +27,26 @@ const MAX_QUERY_BYTES: usize = 4096;
 /// The largest answer in a datagram: to this host, and to containers (RFC 9715).
 const CEILING_OWN: u16 = 4096;
 const CEILING: u16 = 1232;
-/// Datagrams taken in one turn.
+/// Datagrams read from one socket before yielding.
 const TURN: usize = 64;
-/// Connections at once, in all and of one client.
+/// Concurrent connections, in total and per client.
 const MAX_CONNECTIONS: usize = 1024;
 const MAX_OF_ONE: usize = 64;
 /// How long a connection may be silent, and how long a message may take.
 const IDLE: Duration = Duration::from_secs(5);
 const PARTIAL: Duration = Duration::from_secs(10);
-/// Questions passed on at once.
+/// Concurrent forwarded queries.
 const MAX_FORWARDED: usize = 1000;
 /// DNS response code: the server refuses (RFC 1035).
 pub(super) const REFUSED: u8 = 5;
-/// How long a listener rests that could not accept.
+/// Pause after a socket error, so that the loop never spins.
 const REST: Duration = Duration::from_millis(100);
 
-/// What the tasks of the thread share.
+/// State shared by the tasks of the DNS thread.
 pub(super) struct State {
     pub(super) parts: NameParts,
     pub(super) limiter: RefCell<Limiter>,
-    /// For questions that are passed on, or wait for an answer to the same.
+    /// Slots for queries that are forwarded or wait for an identical one.
     pub(super) places: Stock,
     pub(super) flights: Flights,
     pub(super) folding: Folding,
@@ -55,8 +55,8 @@ pub(super) struct State {
     settling: Settling,
 }
 
-/// Draws the address that an answer begins with. In turn, clients that ask for IPv4 and IPv6 in pairs would meet every second one
-/// alone.
+/// Picks the first address of each response at random. With round robin, clients that send A and AAAA queries in pairs would only see
+/// every second address first.
 #[derive(Debug, Default)]
 struct Beginnings {
     drawn: Cell<u64>,
@@ -70,7 +70,7 @@ impl Beginnings {
     }
 }
 
-/// Answers until it is told to stop.
+/// Serves until `stop` turns true.
 pub(super) async fn serve(sockets: Sockets, parts: NameParts, mut stop: watch::Receiver<bool>) -> io::Result<()> {
     let state = Rc::new(State {
         parts,
@@ -93,7 +93,7 @@ pub(super) async fn serve(sockets: Sockets, parts: NameParts, mut stop: watch::R
         }
         tokio::task::spawn_local(accept(Rc::clone(&state), TcpListener::from_std(place.listener)?));
     }
-    // An error means that nobody is left who could tell.
+    // A dropped sender also means stop.
     let _ = stop.wait_for(|stop| *stop).await;
     Ok(())
 }
@@ -102,11 +102,11 @@ fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-/// What is to be done with a query.
+/// The next step for a query.
 enum Disposition {
     Reply(Vec<u8>),
     Forward,
-    /// It would be denied, and it is too early for that.
+    /// The answer would be negative, which is not reliable yet.
     Later,
     Nothing,
 }
@@ -129,7 +129,7 @@ impl State {
                 Disposition::Nothing
             }
             Answered::Elsewhere => {
-                // A server that asks us what we would ask it: a circle.
+                // Forwarding a query from one of our upstream servers would make a loop.
                 let circle = self.parts.upstreams.servers().iter().any(|server| server.ip() == client);
                 if !circle && !self.parts.internal_clients.contains(client) {
                     return Disposition::Forward;
@@ -140,7 +140,7 @@ impl State {
         }
     }
 
-    /// What goes back in the end; `None`: nothing.
+    /// Waits or forwards as needed, and returns the response, if any.
     async fn finish(
         &self,
         mut fate: Disposition,
@@ -170,7 +170,7 @@ async fn datagrams(state: Rc<State>, socket: Rc<UdpSocket>) {
             continue;
         }
         for _ in 0..TURN {
-            // What cannot be received any more was meant for nobody.
+            // Nothing more to read for now.
             let Ok((length, client)) = socket.try_recv_from(&mut buffer) else { break };
             let ceiling = if state.is_own(client.ip()) { CEILING_OWN } else { CEILING };
             let transport = Transport::Udp { ceiling };
@@ -227,7 +227,7 @@ async fn accept(state: Rc<State>, listener: TcpListener) {
         }
         let state = Rc::clone(&state);
         tokio::task::spawn_local(async move {
-            // The client is gone, or has had its time.
+            // An error only means that the client is gone or timed out.
             let _ = converse(&state, stream, client).await;
             state.connections.borrow_mut().release(client);
         });
@@ -255,7 +255,7 @@ async fn converse(state: &State, mut stream: TcpStream, client: IpAddr) -> io::R
     }
 }
 
-/// Reads the rest of a query; false when it is empty or larger than any.
+/// Reads the rest of a query; false if it is empty or too large.
 async fn read_query(stream: &mut TcpStream, first: u8, query: &mut Vec<u8>) -> io::Result<bool> {
     let length = usize::from(u16::from_be_bytes([first, stream.read_u8().await?]));
     if length == 0 || length > MAX_QUERY_BYTES {

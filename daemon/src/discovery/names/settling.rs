@@ -9,22 +9,21 @@ use tokio::sync::watch;
 
 use overlay_forwarder::shared::Shared;
 
-/// How long after its start the daemon is believed that it has not heard everything yet.
+/// The longest warm-up after a start.
 const SETTLES_WITHIN: Duration = Duration::from_secs(10);
-/// How often there is a look at what was heard.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Questions kept at once. Who asks one more gets no answer, and asks again.
+/// The most pending queries. Further ones are dropped, and their clients retry.
 const MAX_QUESTIONS: usize = 1000;
 
-/// Whether what this host does not know now is not there, as the packet path has it, or after a while in any case.
+/// Whether negative answers are reliable: the service table is complete, or the warm-up has timed out.
 pub(crate) fn has_settled(shared: &Shared) -> bool {
     shared.services.load().is_settled || shared.start.elapsed() >= SETTLES_WITHIN
 }
 
-/// The time until denials count.
+/// The period after a start in which negative answers are delayed.
 #[derive(Debug)]
 pub(super) struct Settling {
-    /// The serial of the zone; none once denials count.
+    /// The zone's serial; `None` once the warm-up is over.
     heard: watch::Sender<Option<u32>>,
 }
 
@@ -35,12 +34,11 @@ impl Default for Settling {
 }
 
 impl Settling {
-    /// Whether denials count.
     pub(super) fn is_over(&self) -> bool {
         self.heard.borrow().is_none()
     }
 
-    /// Looks at the zone's serial until the host has settled.
+    /// Polls the zone's serial until the warm-up is over.
     pub(super) async fn run(&self, serial: impl Fn() -> u32, has_settled: impl Fn() -> bool) {
         while !has_settled() {
             let now = Some(serial());
@@ -50,7 +48,7 @@ impl Settling {
         self.heard.send_replace(None);
     }
 
-    /// Asks again with everything that is heard until there is an answer; `None`: too many wait for theirs.
+    /// Retries `answer` after each change of the zone until it gives a result; `None` if too many queries are pending.
     pub(super) async fn until<T>(&self, answer: impl Fn() -> Option<T>) -> Option<T> {
         if self.heard.receiver_count() >= MAX_QUESTIONS {
             return None;

@@ -14,33 +14,31 @@ use overlay_forwarder::underlay;
 use overlay_plumbing::ports::own;
 use overlay_plumbing::ports::table::{NAMES_PORT, OwnServer};
 
-/// Sockets for datagrams at one address. Containers of a host have neighbouring addresses, so that up to so many of them
-/// never share one.
+/// UDP sockets per address. A host's containers have consecutive addresses, so up to this many never share a socket.
 const LANES: u32 = 16;
-/// Room for the questions of a lane that come while others are answered, in bytes.
+/// The receive buffer of each lane, in bytes.
 const RECEIVE_BUFFER: usize = 1 << 20;
 
-/// One address and port, for both protocols.
+/// The UDP and TCP sockets of one address.
 #[derive(Debug)]
 pub(super) struct Place {
     pub(super) lanes: Vec<UdpSocket>,
     pub(super) listener: TcpListener,
 }
 
-/// All places.
 #[derive(Debug)]
 pub(super) struct Sockets {
     pub(super) places: Vec<Place>,
 }
 
 impl Sockets {
-    /// Listens on a free port of each address. One that is not there, as where IPv6 is off, keeps the others from nothing.
+    /// Listens on a free port of each address. Skips addresses that cannot be bound, as when IPv6 is off.
     pub(super) fn bind(addresses: &[IpAddr]) -> io::Result<Self> {
         let bind = |ip: &IpAddr| {
             let lanes = lanes(*ip)?;
             let listener = TcpListener::bind(SocketAddr::new(*ip, 0))?;
             listener.set_nonblocking(true)?;
-            // Without the right to it no packets are led here.
+            // Marking needs a capability, and packets are redirected only to marked sockets.
             let marked =
                 lanes.iter().try_for_each(|lane| own::mark(lane, *ip)).and_then(|()| own::mark(&listener, *ip));
             if let Err(error) = marked {
@@ -64,7 +62,7 @@ impl Sockets {
         }
     }
 
-    /// Listens where clients of Consul ask, too; both protocols at one port.
+    /// Also listens at a fixed UDP and TCP port, for Consul clients.
     pub(super) fn add(&mut self, address: SocketAddr) -> io::Result<()> {
         let (udp, listener) = (UdpSocket::bind(address)?, TcpListener::bind(address)?);
         udp.set_nonblocking(true)?;
@@ -73,7 +71,7 @@ impl Sockets {
         Ok(())
     }
 
-    /// What questions are led to.
+    /// The sockets that queries are redirected to.
     pub(super) fn own_servers(&self) -> io::Result<Vec<OwnServer>> {
         let mut servers = Vec::new();
         for Place { lanes, listener } in &self.places {
@@ -88,7 +86,7 @@ impl Sockets {
 
 /// Sockets that share one free port.
 fn lanes(ip: IpAddr) -> io::Result<Vec<UdpSocket>> {
-    // The first is alone at its port when it binds: among sockets that share, the kernel could choose one in use.
+    // Bind the first without `SO_REUSEPORT`, or the kernel could pick a port that is already in use.
     let first = UdpSocket::bind(SocketAddr::new(ip, 0))?;
     let address = first.local_addr()?;
     SockRef::from(&first).set_reuse_port(true)?;
@@ -111,7 +109,7 @@ fn lanes(ip: IpAddr) -> io::Result<Vec<UdpSocket>> {
 mod tests {
     use super::*;
 
-    /// What a place has received, by client.
+    /// The source address of each datagram received.
     fn received(place: &Place) -> Vec<IpAddr> {
         let mut clients = Vec::new();
         for lane in &place.lanes {

@@ -10,16 +10,14 @@ use parking_lot::Mutex;
 
 /// Servers used at most, as by the C library.
 const MAX_SERVERS: usize = 3;
-/// Lines of the file that are looked at.
+/// The most `nameserver` lines that are read.
 const MAX_WRITTEN: usize = 16;
-/// How often the file is looked at.
+/// Interval between checks of the file.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
-/// The port of servers.
 const PORT: u16 = 53;
 /// The largest file read, in bytes.
 const MAX_BYTES: u64 = 64 * 1024;
 
-/// The servers.
 #[derive(Debug)]
 pub(crate) struct Upstreams {
     source: Source,
@@ -93,7 +91,7 @@ impl Upstreams {
             let text = modified.and_then(|_| std::fs::read_to_string(path).ok()).unwrap_or_default();
             read.written = parse(&text).take(MAX_WRITTEN).map(str::to_owned).collect();
         }
-        // Each time: an interface that is made anew has another number.
+        // Resolved each time, because a recreated interface has a new index.
         read.servers = self.usable(read.written.iter().filter_map(|written| address(written)));
     }
 
@@ -101,7 +99,7 @@ impl Upstreams {
         servers.filter(|server| !self.own.contains(&server.ip())).take(MAX_SERVERS).collect()
     }
 
-    /// The servers that the host's file names, where none of them can be asked.
+    /// The servers in the host's file, if none of them is usable.
     pub(crate) fn useless(&self) -> Option<Vec<String>> {
         let is_none = self.servers().is_empty();
         let written = self.read.lock().written.clone();
@@ -109,7 +107,7 @@ impl Upstreams {
     }
 }
 
-/// What stands behind `nameserver` in a resolv.conf(5).
+/// The values of the `nameserver` lines in a resolv.conf(5).
 fn parse(text: &str) -> impl Iterator<Item = &str> {
     text.lines().filter_map(|line| {
         let mut words = line.split_ascii_whitespace();

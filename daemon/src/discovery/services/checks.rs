@@ -21,25 +21,19 @@ use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
-/// How often results are kept on disk.
+/// Interval between saves of check results.
 const SAVE_EVERY: Duration = Duration::from_secs(2);
 
-/// The parts that checks work with.
 #[derive(Debug)]
 pub(crate) struct CheckParts {
-    /// What gossip last reported.
     pub(crate) gossip_view: Arc<GossipView>,
-    /// The packet path.
     pub(crate) packet_path: Arc<PacketPath>,
-    /// Where denied checks and a log that cannot be written are reported.
     pub(crate) problem_board: Arc<ProblemBoard>,
-    /// Services.
     pub(crate) service_state: Arc<ServiceState>,
-    /// The configuration.
     pub(crate) settings: Arc<Settings>,
 }
 
-/// Runs until it is told to stop.
+/// Runs until `stop` changes.
 pub(crate) async fn run(parts: Arc<CheckParts>, flows: ServiceFlowFile, stop: watch::Receiver<bool>) {
     // Side by side: no check waits for the disk.
     tokio::join!(check(&parts, stop.clone()), save_periodically(&parts, &flows, stop));
@@ -75,7 +69,7 @@ async fn check(parts: &Arc<CheckParts>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Writes every now and then, and once more at the end.
+/// Saves at each interval, and once more when stopping.
 async fn save_periodically(parts: &Arc<CheckParts>, flows: &ServiceFlowFile, mut stop: watch::Receiver<bool>) {
     let mut saving = Saving::default();
     let mut turn = tokio::time::interval(SAVE_EVERY);
@@ -132,7 +126,7 @@ fn denied_checks(parts: &CheckParts) -> Option<Problem> {
     })
 }
 
-/// Saves what a restart is to find, writes the log of flows, and renews the problems.
+/// Saves the registry and the flows, writes the flow log, and updates the problems.
 fn save_all(parts: &CheckParts, flows: &ServiceFlowFile, saving: &mut Saving) {
     parts.service_state.registry.find_listeners();
     parts.service_state.registry.settle();
@@ -184,7 +178,7 @@ mod tests {
         assert_eq!(rule, "allow tcp/8080 from 10.42.1.1 to service:web");
         assert_eq!(refusal(&format!("{rule}\ndefault deny"), url), None);
         assert_eq!(refusal("default members", url), None);
-        // What is not a container of this host has other reasons.
+        // For targets other than local containers, the policy is not the cause.
         assert_eq!(refusal("default deny", "http://192.0.2.1/"), None);
     }
 }

@@ -13,17 +13,16 @@ use tokio::sync::watch;
 use super::listener::{Listener, of_family};
 use super::registry::{Attachment, Home};
 
-/// The first part of the id of a check that stands for maintenance.
+/// Id prefix of the synthetic check for maintenance.
 pub(super) const MAINTENANCE: &str = "_service_maintenance:";
-/// The first part of the id of a check that stands for a container that is not there.
+/// Id prefix of the synthetic check for an absent container.
 const AWAY: &str = "_service_away:";
-/// The first part of the id of a check that stands for an address at which nobody reaches the instance.
+/// Id prefix of the synthetic check for an unreachable address.
 const UNREACHABLE: &str = "_service_unreachable:";
-/// What still runs and is well so long after its container was told to end took the signal for something else. Longer than
-/// `docker stop` is told to wait as a rule.
+/// Time after a stop signal at which a healthy container is assumed to keep running. It exceeds the usual timeouts of `docker stop`.
 const ENDS_WITHIN: Duration = Duration::from_secs(600);
 
-/// Who registered something.
+/// The source of a registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Origin {
@@ -31,9 +30,9 @@ pub enum Origin {
     File,
     /// The command line.
     Cli,
-    /// Somebody by HTTP.
+    /// The HTTP API.
     Http,
-    /// A label of a container of Docker's.
+    /// A label of a Docker container.
     Docker,
     /// A container's attachment by CNI.
     Cni,
@@ -60,7 +59,7 @@ pub(super) struct SavedEntry {
     home: Option<Home>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     listener: Option<Listener>,
-    /// Only for taking a change back: a start finds it out anew.
+    /// Used only for rollback. A restart works it out again.
     #[serde(skip)]
     is_away: bool,
     draining: bool,
@@ -77,39 +76,36 @@ pub(super) struct Check {
     pub(super) state: CheckState,
     /// Whether a container added it to its instance.
     pub(super) is_of_guest: bool,
-    /// When it runs next.
     pub(super) due: Instant,
     /// The run under way, which ends when this is dropped.
     pub(super) run: Option<watch::Sender<()>>,
 }
 
-/// One instance.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) registration: Registration,
     pub(super) origin: Origin,
-    /// The endpoint that it ends with.
+    /// The endpoint whose removal also removes the instance.
     pub(super) attachment: Option<Attachment>,
-    /// The container that it is in, where it does not end with one.
+    /// Its container, if the instance outlives that container.
     pub(super) home: Option<Home>,
-    /// Whether that container is not there.
+    /// Whether the `home` container is absent.
     pub(super) is_away: bool,
-    /// Where its program listens, if that runs on the host and registered itself as a client of Consul or Eureka.
+    /// The listening address of a host program that registered itself as a Consul or Eureka client.
     pub(super) listener: Option<Listener>,
     /// Whether its address is no longer in the host's prefixes.
     pub(super) is_stranded: bool,
-    /// Whether it finishes what it has.
     pub(super) draining: bool,
-    /// When its container was told to end, where it finishes for that.
+    /// The time of the container's stop signal, if that is why it drains.
     pub(super) ending: Option<Instant>,
-    /// Why it is in maintenance, if it is.
+    /// The reason, if it is in maintenance.
     pub(super) maintenance: Option<String>,
     pub(super) checks: BTreeMap<String, Check>,
 }
 
 impl Entry {
-    /// A new one. At the address of the one `before`, checks that did not change go on as they were. If the origin is the same too,
-    /// it also keeps its endpoint, its draining and its maintenance. At another address it inherits nothing.
+    /// Makes an entry that replaces `before`. At the same address, unchanged checks keep their state. If the origin is the same too, so
+    /// do the endpoint, draining and maintenance. At another address it inherits nothing.
     pub(super) fn new(registration: Registration, origin: Origin, before: Option<Self>, now: Instant) -> Self {
         let before = before.filter(|it| it.registration.address == registration.address);
         let same = before.as_ref().filter(|it| it.origin == origin);
@@ -203,14 +199,14 @@ impl Entry {
         self.checks.get(id).is_some_and(|check| check.is_of_guest || self.is_of_guest())
     }
 
-    /// Has it finish what it has, because its container was told to end. Where somebody asked for that before, it stays asked for.
+    /// Starts draining because the container got a stop signal. A drain that a user requested earlier stays as it is.
     pub(super) fn end(&mut self, now: Instant) {
         if !self.draining || self.ending.is_some() {
             (self.draining, self.ending) = (true, Some(now));
         }
     }
 
-    /// Gives it connections again if its container was told to end long ago and has not; whether it did.
+    /// Stops draining if the container has survived its stop signal for [`ENDS_WITHIN`]. Returns whether it did.
     pub(super) fn outlast(&mut self, now: Instant) -> bool {
         let is_late = self.ending.is_some_and(|since| now.saturating_duration_since(since) >= ENDS_WITHIN);
         let outlasts = is_late && self.instance(&[]).health != Health::Critical;
@@ -224,7 +220,7 @@ impl Entry {
     pub(super) fn instance(&self, of_host: &[CheckStatus]) -> Instance {
         let health = |id: &str| self.checks.get(id).map_or(Health::Critical, |check| check.state.health());
         let mut instance = self.registration.instance(health);
-        // Maintenance ends no connection before its time.
+        // Maintenance lets open connections finish.
         instance.draining =
             self.draining || self.maintenance.is_some() || of_host.iter().any(|check| check.id == NODE_MAINTENANCE);
         let stand_ins = [
@@ -242,23 +238,23 @@ impl Entry {
         instance
     }
 
-    /// The address that others are told; `overlay` are those of the host.
+    /// The address published to other hosts. `overlay` holds this host's overlay addresses.
     pub(super) fn published_address(&self, overlay: &[IpAddr]) -> IpAddr {
         let registered = self.registration.address;
         let is_moved = self.listener == Some(Listener::Overlay) && !overlay.contains(&registered);
         of_family(overlay, registered).filter(|_| is_moved).unwrap_or(registered)
     }
 
-    /// What others are told of it; nothing if they would refuse it, and its whole record with it.
+    /// The instance as published; `None` if other hosts would reject it, and the whole record with it.
     pub(super) fn published(&self, of_host: &[CheckStatus], overlay: &[IpAddr]) -> Option<Instance> {
         let mut instance = self.instance(of_host);
         instance.address = self.published_address(overlay);
         instance.external &= instance.address == self.registration.address;
-        // Added checks can make it too large, and so can a longer address in the names of its own.
+        // Added checks can make it too large, and so can a longer address in its checks' names.
         while instance.check().is_err() {
             instance.checks.pop()?;
         }
-        // Earlier releases tell Consul's clients the checks and not the health, so what is left must say the same.
+        // Earlier releases show Consul clients the checks, not the health, so the remaining checks must imply the same health.
         if instance.checks.iter().all(|check| check.health < instance.health) {
             match instance.checks.last_mut() {
                 Some(check) => check.health = instance.health,

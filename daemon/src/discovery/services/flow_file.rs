@@ -22,13 +22,13 @@ const RECENT_SUFFIX: &str = ".recent-flows";
 const VERSION: u16 = 1;
 /// The most bytes of one flow in the file.
 const FLOW_BYTES: u64 = 256;
-/// The most bytes of what stands before the flows, and of the few that a table holds beyond its capacity.
+/// Size allowance for the header, and for the few flows that a table holds beyond its capacity.
 const HEAD_BYTES: u64 = 8 << 10;
-/// A file of this size is read in any case: the table that it was written from may have been larger.
+/// Files up to this size are always read, since the previous run may have had a larger table.
 const USUAL_BYTES: u64 = 16 << 20;
-/// A pause is at least this many times as long as the flows took to gather: two hundredths of one processor at most.
+/// Minimum ratio of a pause to the time spent gathering flows. Limits saving to 2 % of one processor.
 const PAUSE_PER_WORK: u32 = 50;
-/// And this many times as long as the save took, the disk included: a slow disk is ours for a tenth at most.
+/// Minimum ratio of a pause to the duration of the whole save. Limits saving to 10 % of a slow disk's time.
 const PAUSE_PER_SAVE: u32 = 10;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -40,13 +40,13 @@ struct Contents {
     flows: Vec<Flow>,
 }
 
-/// Protocol, client, virtual address, instance, mask, idle time in milliseconds, the next bytes that the ends wait for.
+/// Protocol, client, virtual address, instance, mask, idle time in milliseconds, and the sequence number that each end expects.
 type Flow = (u8, SocketAddr, SocketAddr, SocketAddr, Option<SocketAddr>, u64, [u32; 2]);
 
-/// How saving goes on: where it takes long, it is done less often.
+/// The pacing of saves: slow saves happen less often.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Saving {
-    /// Whether the last file had flows; that of the last run may have.
+    /// Whether the last file had flows. Starts as true, because the previous run's may.
     had_any: bool,
     rests_until: Option<Instant>,
 }
@@ -58,13 +58,12 @@ impl Default for Saving {
 }
 
 impl Saving {
-    /// The next save is made whenever it comes.
+    /// Cancels the pause before the next save.
     pub(crate) fn without_rest(self) -> Self {
         Self { rests_until: None, ..self }
     }
 }
 
-/// The file.
 #[derive(Debug, Clone)]
 pub(crate) struct ServiceFlowFile {
     directory: Arc<StateDir>,
@@ -88,7 +87,7 @@ impl ServiceFlowFile {
         let Some(file) = file.filter(|file| file.version == VERSION && Some(file.boot) == boot) else {
             return Translator::new(capacity, seed, now).with_recent(recent);
         };
-        // The same keys put each flow where it was.
+        // The same hash seed puts each flow where it was.
         let translator = Translator::new(capacity, file.seed, now).with_recent(recent);
         let flow = |(protocol, client, vip, backend, mask, idle_ms, expects)| SavedFlow {
             protocol,
@@ -127,7 +126,7 @@ impl ServiceFlowFile {
         read.map(|bytes| serde_json::from_slice(&bytes)).transpose().map_err(|error| error.to_string())
     }
 
-    /// Writes the flows as they are; nothing where there were and are none, and while saving rests.
+    /// Saves the flows, unless saving is paused or both the table and the last file are empty.
     pub(crate) fn save(&self, translator: &Translator, saving: &mut Saving) {
         let start = Instant::now();
         if saving.rests_until.is_some_and(|until| start < until) {
@@ -153,8 +152,8 @@ impl ServiceFlowFile {
     }
 }
 
-/// The flows to restore. A recent one comes first, since its client's port may have been another connection's at the last save.
-/// If it was saved, the saved form knows better how far it has come.
+/// The flows to restore. Recent ones come first, since a client's port may have been reused since the last save. For a flow in both
+/// lists, the saved entry is more up to date.
 fn merge(mut recent: Vec<SavedFlow>, saved: Vec<SavedFlow>) -> Vec<SavedFlow> {
     let key = |flow: &SavedFlow| (flow.protocol, flow.client, flow.vip, flow.backend, flow.mask);
     let known: HashSet<_> = saved.iter().map(key).collect();
@@ -200,7 +199,7 @@ mod tests {
         file.save(&translator, &mut Saving::default());
         let path = place.path().join(FILE);
         let mut bytes = std::fs::read(&path).expect("saved");
-        // Space behind JSON means nothing.
+        // JSON ignores trailing spaces.
         bytes.resize(USUAL_BYTES as usize + 1, b' ');
         std::fs::write(&path, bytes).expect("writable");
         assert_eq!(file.restore(100_000, [8; 16], now).len(), 1);

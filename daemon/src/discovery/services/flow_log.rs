@@ -14,10 +14,9 @@ use serde::Serialize;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
 
-/// The most lines in a second; how many more there were is told in a line of its own.
+/// Flows beyond this rate are only counted, in a separate line.
 const MAX_LINES_PER_SECOND: usize = 1000;
 
-/// One line.
 #[derive(Debug, Serialize)]
 struct Line<'a> {
     time: Timestamp,
@@ -35,7 +34,7 @@ struct Line<'a> {
     result: &'static str,
 }
 
-/// Appends the flows that ended in the last `period`. The file is opened anew each time, so that it can be moved away.
+/// Appends the flows that ended in the last `period`. The file is reopened each time, so that it can be rotated.
 pub(super) fn write(
     gossip_view: &GossipView,
     packet_path: &PacketPath,

@@ -1,4 +1,4 @@
-//! Where a program of this host takes connections, which decides the address that its instance is published at.
+//! Finds the address that a host program listens at, which decides where its instance is published.
 //!
 //! Clients register the address of the host's network card. Most programs listen on all addresses, and are then published at the
 //! host's overlay address, which every member reaches through its tunnel. Others are published where they registered.
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use overlay_forwarder::netlink::tcp_socket;
 
-/// Where the program behind an instance was last seen to listen.
+/// The last known listening address of an instance's program.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Listener {
@@ -46,7 +46,7 @@ impl Listener {
         }
     }
 
-    /// What is known after a look. A program that restarts keeps its address meanwhile.
+    /// The state after a lookup. A program that is restarting keeps its address.
     pub(super) fn after(self, found: Option<Self>) -> Self {
         found.unwrap_or(if self == Self::Loopback { Self::Registered } else { self })
     }
@@ -66,7 +66,7 @@ fn listening_user(at: SocketAddr) -> Option<u32> {
     tcp_socket(at, SocketAddr::new(any(at.ip()), 0), None).map(|socket| socket.user)
 }
 
-/// Whether the kernel answers such questions. One that does not would look for the module each time it is asked.
+/// Whether the kernel supports socket lookups. Cached, because otherwise it would try to load the module on every lookup.
 fn is_answered() -> bool {
     static ANSWERED: OnceLock<bool> = OnceLock::new();
     let finds = |own: TcpListener| own.local_addr().ok().and_then(listening_user).is_some();

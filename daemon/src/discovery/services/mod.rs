@@ -39,36 +39,36 @@ pub struct View {
 }
 
 impl View {
-    /// Begins with an empty one.
+    /// Starts with the catalogue `first`.
     #[must_use]
     pub fn new(first: Watched) -> Self {
         Self { latest: ArcSwap::from_pointee(first), served: ArcSwap::default(), changed: watch::Sender::new(0) }
     }
 
-    /// What there is.
+    /// The current catalogue.
     #[must_use]
     pub fn load(&self) -> Arc<Watched> {
         self.latest.load_full()
     }
 
-    /// Takes a newer one.
+    /// Replaces the catalogue and notifies subscribers.
     pub(crate) fn store(&self, next: Watched) {
         self.latest.store(Arc::new(next));
         self.changed.send_modify(|count| *count += 1);
     }
 
-    /// The ports at which programs of this host serve instances of the catalogue. Only the director changes the two, in one step.
+    /// The ports at which host programs serve instances of the catalogue. The director updates ports and catalogue in one step.
     pub(crate) fn served(&self) -> BTreeSet<SocketAddr> {
         BTreeSet::clone(&self.served.load())
     }
 
-    /// Takes the ports that go with the newest catalogue; whether they changed.
+    /// Stores the ports of the newest catalogue, and returns whether they changed.
     pub(crate) fn store_served(&self, served: BTreeSet<SocketAddr>) -> bool {
         let served = Arc::new(served);
         self.served.swap(Arc::clone(&served)) != served
     }
 
-    /// Told of each newer one.
+    /// Subscribes to changes of the catalogue.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()

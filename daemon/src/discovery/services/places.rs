@@ -8,12 +8,12 @@ use tokio::sync::Semaphore;
 
 use super::registry::Due;
 
-/// Checks under way at once.
+/// Concurrent checks on the host.
 const MAX_RUNNING: usize = 256;
-/// Checks of one container under way at once: as many as one instance can have.
+/// Concurrent checks per container: as many as one instance can have.
 const SHARE: usize = overlay_wire::service::MAX_CHECKS;
 
-/// The places that checks run in.
+/// The queue for running checks. Unlike a quota, it never refuses.
 #[derive(Debug)]
 pub(super) struct Places {
     all: Semaphore,
@@ -26,7 +26,7 @@ impl Places {
         Self { all: Semaphore::new(MAX_RUNNING), shares: Mutex::default() }
     }
 
-    /// Runs `probe` once there is a place. Gives up with `None` as soon as the check is replaced or removed.
+    /// Runs `probe` once a slot is free. Returns `None` as soon as the check is replaced or removed.
     pub(super) async fn run<T>(&self, due: &Due, probe: impl Future<Output = T>) -> Option<T> {
         let in_place = async {
             // Neither is ever closed. The share comes first, so that a container's backlog is not in the common queue.

@@ -11,7 +11,7 @@ use overlay_services::health::MAX_OUTPUT_BYTES;
 use overlay_wire::service::{Health, Probe};
 use tokio::net::TcpStream;
 
-/// Runs it; how it went and what to show.
+/// Runs a probe, and returns the health and the output to show.
 pub(super) async fn run(probe: &Probe, timeout: Duration) -> (Health, String) {
     let outcome = match probe {
         Probe::Tcp(address) => tokio::time::timeout(timeout, connect(*address)).await,
@@ -25,7 +25,7 @@ pub(super) async fn run(probe: &Probe, timeout: Duration) -> (Health, String) {
     }
 }
 
-/// Where it connects to, unless that is told by name or it waits to be told.
+/// The address that a probe connects to; `None` for host names and TTL checks.
 pub(super) fn target(probe: &Probe) -> Option<SocketAddr> {
     match probe {
         Probe::Tcp(address) => Some(*address),
@@ -39,7 +39,7 @@ pub(super) fn target(probe: &Probe) -> Option<SocketAddr> {
 }
 
 async fn connect(address: SocketAddr) -> Result<(Health, String), String> {
-    // Closed in peace: a reset would surprise a server that is about to write.
+    // Close gracefully: a reset would surprise a server that is about to write.
     let _stream = TcpStream::connect(address).await.map_err(|error| format!("{address}: {error}"))?;
     Ok((Health::Passing, format!("{address} accepts connections")))
 }
@@ -82,7 +82,7 @@ async fn get(url: &str) -> Result<(Health, String), String> {
     let mut ask = std::pin::pin!(ask);
     tokio::select! {
         answer = &mut ask => answer,
-        // It carries the request, and may end as soon as the answer is here: who asked knows.
+        // The connection may end as soon as the response has arrived, so `ask` decides the outcome.
         _ = connection => ask.await,
     }
 }
@@ -101,7 +101,7 @@ mod tests {
             let (mut stream, _) = listener.accept().await.expect("a connection");
             let _ = stream.read(&mut [0; 2048]).await;
             let _ = stream.write_all(&answer).await;
-            // Until the other end goes.
+            // Wait until the client closes.
             let _ = stream.read(&mut [0; 1]).await;
         });
         address

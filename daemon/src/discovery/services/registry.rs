@@ -44,7 +44,7 @@ const MAX_INSTANCES: usize = 4096;
 /// Why something was not registered.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    /// A value cannot be.
+    /// A value is invalid.
     #[error("{0}")]
     Spec(#[from] SpecError),
     /// There is nothing of this name.
@@ -55,7 +55,7 @@ pub enum RegistryError {
         /// Its name.
         name: String,
     },
-    /// It is the file's.
+    /// The configuration file owns the entry.
     #[error("{what} `{name}` is set by the configuration file")]
     OfFile {
         /// An instance or a service.
@@ -63,7 +63,7 @@ pub enum RegistryError {
         /// Its name.
         name: String,
     },
-    /// There are too many.
+    /// The host has too many instances.
     #[error("this host has {MAX_INSTANCES} instances already")]
     Full,
     /// A container asked to change an instance that is somewhere else.
@@ -72,24 +72,24 @@ pub enum RegistryError {
     /// A container has registered as many as it may.
     #[error("a container has {} instances at most", guests::MAX_PER_CONTAINER)]
     ShareUsed,
-    /// It waits for nobody.
+    /// A result was reported for a check without a TTL.
     #[error("check `{0}` runs by itself: only one with a TTL can be told how it is")]
     NotTtl(String),
-    /// It cannot be kept, so it is not in force either.
+    /// The change could not be saved, and was rolled back.
     #[error("{0}")]
     State(#[from] StateError),
 }
 
-/// What becomes of an instance's checks that a new registration of it does not name.
+/// The treatment of existing checks that a new registration of their instance omits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnnamedChecks {
-    /// They stay as far as there is room: they were registered by themselves.
+    /// They stay if there is room, because they were registered separately.
     Stay,
-    /// They go: the registration is the whole.
+    /// They are removed: the registration is complete.
     Go,
 }
 
-/// What is on disk.
+/// The contents of the state file.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Saved {
@@ -113,7 +113,7 @@ struct State {
     /// Instances by id, and the checks of the host under [`HOST`].
     entries: BTreeMap<String, Entry>,
     addresses: Vec<IpAddr>,
-    /// What the change that waits for the disk has replaced or removed. These end with their containers too.
+    /// Entries that the change being saved has replaced or removed, for rollback. They too are removed with their containers.
     displaced: BTreeMap<String, Entry>,
     definitions: BTreeMap<String, TimedDefinition>,
     copies: BTreeSet<String>,
@@ -134,7 +134,7 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// Takes up what was kept.
+    /// Loads the saved registry.
     ///
     /// # Errors
     /// When the file is newer, damaged beyond repair, foreign or unreadable.
@@ -161,25 +161,25 @@ impl Registry {
         })
     }
 
-    /// Told of each change that others are to hear.
+    /// Subscribes to changes that must be published.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
-    /// The largest number that an earlier run may have told to who watches.
+    /// The highest catalogue index that an earlier run may have given to clients.
     #[must_use]
     pub fn index(&self) -> u64 {
         self.state.lock().index
     }
 
-    /// Remembers the number told last.
+    /// Records the latest catalogue index.
     pub(crate) fn note_index(&self, index: u64) {
         self.state.lock().index = index;
         self.is_unsaved.store(true, Relaxed);
     }
 
-    /// Changes something, keeps it, and tells; a change that cannot be kept is taken back.
+    /// Applies a change, saves it and notifies subscribers. Rolls it back if saving fails.
     fn change<T>(&self, change: impl FnOnce(&mut State) -> Result<T, RegistryError>) -> Result<T, RegistryError> {
         self.change_with(change, write)
     }
@@ -189,7 +189,7 @@ impl Registry {
         change: impl FnOnce(&mut State) -> Result<T, RegistryError>,
         write: impl FnOnce(&mut Slots, &Saved) -> Result<(), StateError>,
     ) -> Result<T, RegistryError> {
-        // One change after the other. The state is free while the disk is waited for: gossip asks for it all the time.
+        // The file lock serialises changes. The state is unlocked during the write, because gossip reads it constantly.
         let mut file = self.file.lock();
         let mut state = self.state.lock();
         let now = Instant::now();
@@ -203,7 +203,7 @@ impl Registry {
         let mut state = self.state.lock();
         let displaced = std::mem::take(&mut state.displaced);
         if let Err(error) = written {
-            // Only this change is taken back: what happened to other instances meanwhile stands.
+            // Roll back only this change, and keep concurrent changes to other instances.
             for new in only_in(&after, &before) {
                 state.entries.remove(&new.registration.id);
             }
@@ -211,7 +211,7 @@ impl Registry {
             (state.definitions, state.copies) = (before.definitions, before.copies);
             (state.of_file, state.maintenance) = (before.of_file, before.maintenance);
             drop(state);
-            // Somebody may have seen it.
+            // A reader may have seen the change.
             self.notify_changed();
             return Err(error.into());
         }
@@ -224,7 +224,7 @@ impl Registry {
         self.changed.send_modify(|count| *count += 1);
     }
 
-    /// Writes what changed since the last time: results of checks.
+    /// Saves changes that were not written at once, such as check results.
     pub(crate) fn settle(&self) {
         if self.is_unsaved.swap(false, Relaxed) {
             let mut file = self.file.lock();
@@ -236,10 +236,10 @@ impl Registry {
         }
     }
 
-    /// Registers an instance, or replaces it; whether it is new.
+    /// Registers or replaces an instance, and returns whether it is new.
     ///
     /// # Errors
-    /// When a value cannot be, there are too many, or it cannot be kept.
+    /// When a value is invalid, the host has too many instances, or saving fails.
     pub fn register(
         &self,
         registration: Registration,
@@ -251,17 +251,17 @@ impl Registry {
             let whole = with_staying_checks(state, &registration, unnamed)?;
             let is_new = place(state, whole, origin, Actor::Host)?;
             if let Some(entry) = state.entries.get_mut(&registration.id) {
-                // Who registers it means the container that is there now.
+                // The registration refers to the container that has the address now.
                 (entry.home, entry.is_away, entry.listener) = (None, false, None);
             }
             Ok(is_new)
         })
     }
 
-    /// Takes an instance away.
+    /// Removes an instance.
     ///
     /// # Errors
-    /// When there is none, it is the file's, or that cannot be kept.
+    /// When it is unknown or set by the configuration file, or saving fails.
     pub fn deregister(&self, by: Actor, id: &str) -> Result<(), RegistryError> {
         self.change(|state| {
             let entry = state.entries.get(id).filter(|_| id != HOST).ok_or_else(|| unknown("instance", id))?;
@@ -274,7 +274,6 @@ impl Registry {
         })
     }
 
-    /// Changes one instance.
     fn with<T>(
         &self,
         id: &str,
@@ -285,10 +284,10 @@ impl Registry {
         })
     }
 
-    /// Gives an instance one more check, or another one in the place of that with its id.
+    /// Adds a check to an instance, replacing any with the same id.
     ///
     /// # Errors
-    /// When there is no such instance, it is the file's, a value cannot be, or it cannot be kept.
+    /// When the instance is unknown or set by the configuration file, a value is invalid, or saving fails.
     pub fn set_check(&self, by: Actor, instance: &str, check: CheckSpec) -> Result<(), RegistryError> {
         self.change(|state| {
             let id = check.id.clone();
@@ -303,10 +302,10 @@ impl Registry {
         })
     }
 
-    /// Takes a check away from its instance.
+    /// Removes a check from its instance.
     ///
     /// # Errors
-    /// When there is none, its instance is the file's, or that cannot be kept.
+    /// When the check is unknown, its instance is set by the configuration file, or saving fails.
     pub fn remove_check(&self, by: Actor, id: &str) -> Result<(), RegistryError> {
         self.change(|state| {
             let owner = by.holder_of_check(state, id)?.registration.id.clone();
@@ -315,10 +314,10 @@ impl Registry {
         })
     }
 
-    /// Adds metadata to an instance, in the place of pairs with the same keys.
+    /// Adds metadata to an instance, overwriting existing keys.
     ///
     /// # Errors
-    /// When there is no such instance, it is the file's, a value cannot be, or it cannot be kept.
+    /// When the instance is unknown or set by the configuration file, a value is invalid, or saving fails.
     pub fn add_meta(&self, by: Actor, id: &str, pairs: BTreeMap<String, String>) -> Result<(), RegistryError> {
         self.with(id, |entry| {
             by.may_change(entry)?;
@@ -335,7 +334,7 @@ impl Registry {
     /// Sets the share of new connections of an instance.
     ///
     /// # Errors
-    /// When there is none, the weight cannot be, or it cannot be kept.
+    /// When the instance is unknown, the weight is invalid, or saving fails.
     pub fn set_weight(&self, id: &str, weight: u16) -> Result<(), RegistryError> {
         self.with(id, |entry| {
             let next = Registration { weight, ..entry.registration.clone() };
@@ -344,10 +343,10 @@ impl Registry {
         })
     }
 
-    /// Lets an instance finish what it has, or gives it new connections again.
+    /// Starts or stops draining an instance.
     ///
     /// # Errors
-    /// When there is none, or it cannot be kept.
+    /// When the instance is unknown, or saving fails.
     pub fn set_draining(&self, id: &str, draining: bool) -> Result<(), RegistryError> {
         self.with(id, |entry| {
             (entry.draining, entry.ending) = (draining, None);
@@ -355,10 +354,10 @@ impl Registry {
         })
     }
 
-    /// Puts an instance, or the whole host, in maintenance with a reason, or back.
+    /// Starts maintenance of an instance, or of the host if `id` is `None`. Without a reason, ends it.
     ///
     /// # Errors
-    /// When there is no such instance, or it cannot be kept.
+    /// When the instance is unknown, or saving fails.
     pub fn set_maintenance(&self, by: Actor, id: Option<&str>, reason: Option<String>) -> Result<(), RegistryError> {
         match id {
             Some(id) => self.with(id, |entry| {
@@ -373,10 +372,10 @@ impl Registry {
         }
     }
 
-    /// Says what a service is, or that it is no more; `at_ms` is above every word that is known of it.
+    /// Defines a service, or removes its definition. `at_ms` must be later than all its known definitions.
     ///
     /// # Errors
-    /// When a value cannot be, the file says it, or it cannot be kept.
+    /// When a value is invalid, the configuration file defines the service, or saving fails.
     pub fn define(&self, name: &str, definition: Option<Definition>, at_ms: u64) -> Result<(), RegistryError> {
         if !overlay_wire::service::is_service_name(name) {
             return Err(SpecError { field: "service", why: SpecError::name(name) }.into());
@@ -391,12 +390,12 @@ impl Registry {
         })
     }
 
-    /// Changes what is kept here for other hosts: by service the word, or `None` for one that nobody needs here any more. It may reach the
-    /// disk a moment later: what is lost is heard again.
+    /// Updates the definitions kept for other hosts; `None` drops one that is no longer needed. They are saved later, since gossip
+    /// brings lost ones back.
     pub(crate) fn keep_copies(&self, changes: BTreeMap<String, Option<TimedDefinition>>) {
         let mut state = self.state.lock();
         for (name, word) in changes {
-            // Somebody may have said something here meanwhile.
+            // The service may have been defined locally meanwhile.
             let is_own = !state.copies.contains(&name);
             match (word, state.definitions.get(&name)) {
                 (Some(_), Some(_)) if is_own => {}
@@ -416,10 +415,10 @@ impl Registry {
         self.notify_changed();
     }
 
-    /// Takes what the configuration file says now. Where that is new, it counts above what was `heard`.
+    /// Applies the configuration file. Changed definitions supersede those in `heard`.
     ///
     /// # Errors
-    /// When it is not on disk yet. It is in force all the same, and written later: the file will say it again.
+    /// When saving fails. The change still applies and is saved later; a restart would read it from the file again.
     pub fn apply(&self, services: &Services, heard: &Catalogue, now_ms: u64) -> Result<(), StateError> {
         let mut file = self.file.lock();
         let mut state = self.state.lock();
@@ -435,7 +434,7 @@ impl Registry {
         written
     }
 
-    /// Instances that others are told of, by id: their container is there, and their address is the host's to publish.
+    /// The instances to publish, by id: all except those with an absent container or a stranded address.
     #[must_use]
     pub fn published(&self) -> BTreeMap<String, Instance> {
         let state = self.state.lock();
@@ -444,7 +443,7 @@ impl Registry {
         visible.filter_map(|(id, entry)| Some((id.clone(), entry.published(&of_host, &state.addresses)?))).collect()
     }
 
-    /// Instances as they are, by id.
+    /// All instances, by id.
     #[must_use]
     pub fn instances(&self) -> BTreeMap<String, Instance> {
         let state = self.state.lock();
@@ -452,14 +451,14 @@ impl Registry {
         state.instances().map(|(id, entry)| (id.clone(), entry.instance(&of_host))).collect()
     }
 
-    /// What this host says services are, and which of them it keeps for other hosts.
+    /// This host's service definitions, and the names of those that it keeps for other hosts.
     #[must_use]
     pub fn definitions(&self) -> (BTreeMap<String, TimedDefinition>, BTreeSet<String>) {
         let state = self.state.lock();
         (state.definitions.clone(), state.copies.clone())
     }
 
-    /// Registrations with who made them.
+    /// All registrations with their origins.
     #[must_use]
     pub fn registrations(&self) -> Vec<(Registration, Origin)> {
         self.state.lock().instances().map(|(_, entry)| (entry.registration.clone(), entry.origin)).collect()
@@ -471,7 +470,7 @@ impl Registry {
         self.state.lock().maintenance.clone()
     }
 
-    /// The reasons for maintenance that somebody may know, by the id of the check that stands for it.
+    /// The maintenance reasons that `by` may see, by the id of their synthetic check.
     pub(crate) fn reasons_for(&self, by: Actor) -> BTreeMap<String, String> {
         let state = self.state.lock();
         let own = state.instances().filter(|(_, entry)| by.owns(entry));
@@ -486,7 +485,7 @@ impl Registry {
         self.checks_for(Actor::Host)
     }
 
-    /// The checks that somebody may know everything of: a container sees only its own.
+    /// The checks whose details `by` may see. A container sees only its own.
     #[must_use]
     pub fn checks_for(&self, by: Actor) -> Vec<CheckInfo> {
         let state = self.state.lock();
@@ -507,10 +506,10 @@ impl Registry {
         .collect()
     }
 
-    /// Takes word of a check that waits to be told; whether others are to hear of it.
+    /// Records a result for a TTL check, and returns whether there is a change to publish.
     ///
     /// # Errors
-    /// When there is no such check, or it runs by itself.
+    /// When the check is unknown or has no TTL.
     pub fn report_check(&self, by: Actor, id: &str, health: Health, output: String) -> Result<bool, RegistryError> {
         let mut state = self.state.lock();
         let check = by.holder_of_check(&mut state, id)?.checks.get_mut(id).ok_or_else(|| unknown("check", id))?;
@@ -519,7 +518,7 @@ impl Registry {
         }
         let change = check.state.handle_result(health, output, Instant::now());
         drop(state);
-        // After a restart it counts from the last word on.
+        // Save the renewed TTL, so that it survives a restart.
         self.is_unsaved.store(true, Relaxed);
         self.note(id, change);
         Ok(change != Change::None)
@@ -546,7 +545,7 @@ impl State {
         }
         for (name, definition) in &services.definitions {
             let known = self.definitions.get(name).and_then(|said| said.definition.as_ref());
-            // What did not change keeps its time, so that a restart overrules nobody.
+            // An unchanged definition keeps its timestamp, so that a restart overrides no other host.
             if known != Some(definition) {
                 let at_ms = self.next_word(name, heard, now_ms);
                 self.say(name, TimedDefinition { at_ms, definition: Some(definition.clone()) });
@@ -556,13 +555,13 @@ impl State {
         }
     }
 
-    /// Says something about a service here, in the place of what was kept for others.
+    /// Sets this host's own definition, replacing any copy kept for other hosts.
     fn say(&mut self, name: &str, said: TimedDefinition) {
         self.copies.remove(name);
         self.definitions.insert(name.to_owned(), said);
     }
 
-    /// The time of a new word about a service, above what was heard and what is kept here: at the start nobody was heard yet.
+    /// The timestamp for a new definition. It must exceed the local one too, because `heard` is empty at the start.
     fn next_word(&self, name: &str, heard: &Catalogue, now_ms: u64) -> u64 {
         let local = self.definitions.get(name).map_or(0, |said| said.at_ms);
         next_definition_time(local.max(heard.said_at(name)), now_ms)
@@ -581,7 +580,7 @@ fn with_staying_checks(
         let is_there = entry.registration.address == registration.address;
         entry.registration.checks.iter().filter(move |check| is_there || !entry.is_guest_check(&check.id))
     });
-    // Some programs make up a new id with every start: what differs in nothing else is the same check.
+    // Some programs generate a new id at every start, so checks that differ only in their id are the same.
     let is_named = |check: &CheckSpec| {
         let is_it = |own: &CheckSpec| own.id == check.id || *own == CheckSpec { id: own.id.clone(), ..check.clone() };
         registration.checks.iter().any(is_it)
@@ -590,14 +589,14 @@ fn with_staying_checks(
     loop {
         let checks = [&staying[..], &registration.checks[..]].concat();
         match (Registration { checks, ..registration.clone() }).complete() {
-            // Too many, or too long: the oldest, which are first, keep nobody from registering.
+            // Too many or too large: drop the oldest check rather than refuse the registration.
             Err(_) if !staying.is_empty() => drop(staying.remove(0)),
             outcome => return outcome,
         }
     }
 }
 
-/// Puts a complete registration in the place of one with its id; whether there was none.
+/// Inserts a complete registration, replacing any with its id. Returns whether it is new.
 fn place(state: &mut State, registration: Registration, origin: Origin, by: Actor) -> Result<bool, RegistryError> {
     let id = registration.id.clone();
     by.may_use_check_ids(state, &registration)?;
@@ -610,13 +609,13 @@ fn place(state: &mut State, registration: Registration, origin: Origin, by: Acto
         return Err(RegistryError::Full);
     }
     guests::give_way(state, &registration);
-    // Many programs register anew again and again: what did not change goes on as it was.
+    // Many programs re-register periodically, so unchanged parts keep their state.
     let before = state.entries.remove(&id);
     state.entries.insert(id, Entry::new(registration, origin, before, Instant::now()));
     Ok(is_new)
 }
 
-/// Changes the checks of an instance; those that stay go on as they were.
+/// Changes the checks of an instance. Unchanged ones keep their state.
 fn change_checks(
     state: &mut State,
     by: Actor,

@@ -12,10 +12,9 @@ use crate::discovery::services::{self, Registry};
 pub struct ServiceState {
     /// Every service of the cluster.
     pub(crate) catalogue: services::View,
-    /// What is registered on this host.
     pub(crate) registry: Arc<Registry>,
-    /// Whether this host may say what services are, for the whole cluster.
+    /// Whether this host may define services for the cluster.
     pub(crate) may_define: AtomicBool,
-    /// Which services this host's certificate grants it; `None`: all.
+    /// The services that this host's certificate grants; `None` means all.
     pub(crate) grant: ArcSwapOption<String>,
 }

@@ -7,7 +7,7 @@ use overlay_wire::Encapsulation;
 
 use super::checks::Check;
 
-/// What one peer answered.
+/// The results of probing one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerFindings {
     /// Its name.
@@ -31,20 +31,20 @@ pub struct PeerFindings {
 /// Why a member is not reachable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NoPath {
-    /// Why.
+    /// The explanation.
     pub why: String,
-    /// What to do about it.
+    /// The suggested next step.
     pub next: String,
-    /// How much of it is known.
+    /// The kind of cause.
     pub cause: Cause,
 }
 
-/// What is known of why a member is not reachable.
+/// The known cause of a member being unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
-    /// A NAT stands in front of both ends; its router may refuse what is for the host behind it.
+    /// Both ends are behind NAT, so a refusal may come from the peer's router.
     Nats,
-    /// It was never heard, and its addresses are private ones of networks that this host is not connected to.
+    /// It was never heard from, and has only private addresses in networks that this host is not connected to.
     Elsewhere,
     /// The two hosts have no address family in common.
     Families,
@@ -54,12 +54,12 @@ pub enum Cause {
     Silence,
 }
 
-/// What became of probes to the peer's UDP port.
+/// The result of probing the peer's UDP port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Udp {
     /// It answered.
     Answered {
-        /// How long that took.
+        /// The round-trip time.
         round_trip: Duration,
     },
     /// Its host answered that nobody listens there.
@@ -71,7 +71,7 @@ pub enum Udp {
     },
 }
 
-/// What carries packets to a peer.
+/// The protocol that carries packets to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Carrier {
     /// WireGuard in the UDP port.
@@ -106,7 +106,7 @@ impl Carrier {
     }
 }
 
-/// What became of echoes through one protocol.
+/// The result of echo requests over one protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Data {
     /// The protocol.
@@ -119,16 +119,16 @@ pub struct Data {
     pub heard: bool,
 }
 
-/// How large packets may be.
+/// The expected and measured packet sizes on a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sizes {
-    /// What senders are told: the largest inner packet, in bytes.
+    /// The inner MTU advertised to senders, in bytes.
     pub advertised: u16,
     /// The largest inner packet that came back.
     pub largest: u16,
     /// Bytes that the encapsulation in use adds.
     pub overhead: u16,
-    /// The route to the peer in the words of `ip route`, where one was found.
+    /// The route to the peer in `ip route` syntax, if one was found.
     pub route: Option<String>,
 }
 
@@ -169,7 +169,7 @@ fn udp(asked: &PeerFindings) -> Check {
     let name = "peer-udp";
     let peer = &asked.peer;
     let port = asked.endpoint.map_or(0, |endpoint| endpoint.port());
-    // Who refuses is there.
+    // A refusal proves that the address is reachable.
     let says_all = |no: &&NoPath| match no.cause {
         Cause::Nats | Cause::Families => true,
         Cause::Elsewhere => asked.udp != Some(Udp::Refused),
@@ -292,7 +292,7 @@ fn sizes(peer: &str, found: Option<&Sizes>) -> Check {
     );
     let let_through = "let ICMP type 3 (IPv4) and ICMPv6 type 2 through on the way";
     let advice = match route {
-        // What the kernel knows of the route, the daemon takes over within a second.
+        // The daemon picks up the route's MTU from the kernel within a second.
         Some(route) => format!(
             "{let_through}; until then, here and likewise on {peer}: `ip route replace {route} mtu {}`, undone by `ip route \
              del {route}`",

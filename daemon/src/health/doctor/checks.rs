@@ -18,14 +18,14 @@ const CLOCK_TOLERANCE: i64 = 60;
 /// The smallest MTU that IPv6 may be carried over, in bytes.
 const IPV6_MIN_MTU: u32 = 1280;
 
-/// What a check found.
+/// The outcome of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// As it should be.
+    /// No fault was found.
     Ok,
-    /// Not as it should be.
+    /// A fault was found.
     Bad,
-    /// Could not be looked at.
+    /// The check could not run.
     Skipped,
 }
 
@@ -34,13 +34,13 @@ pub enum Outcome {
 pub struct Check {
     /// Its name, stable.
     pub name: &'static str,
-    /// What it found.
+    /// The outcome of a check.
     pub outcome: Outcome,
-    /// What was seen, and what follows from it.
+    /// The observation and its consequence.
     pub why: String,
-    /// What `--fix` does.
+    /// The actions that `--fix` applies.
     pub actions: Vec<Action>,
-    /// What only a person can do.
+    /// Advice for a manual fix.
     pub advice: Option<String>,
 }
 
@@ -61,7 +61,7 @@ impl Check {
         Self { outcome: Outcome::Bad, advice: Some(advice.into()), ..Self::ok(name, why) }
     }
 
-    /// The outcome in the words of the control protocol.
+    /// The outcome as a status of the control protocol.
     #[must_use]
     pub fn status(&self) -> FindingStatus {
         match self.outcome {
@@ -232,7 +232,7 @@ fn clock(facts: &Facts) -> Check {
         .map(|(peer, offset)| format!("{peer} is {} s {}", offset.abs(), if *offset > 0 { "ahead" } else { "behind" }))
         .collect();
     match (offsets.len(), far.len()) {
-        // One other clock of many may be the wrong one; half of them may not.
+        // One differing peer may be wrong itself. If half of them differ, suspect this clock.
         (peers, wrong) if wrong > 0 && wrong * 2 >= peers => Check::advised(
             name,
             format!(

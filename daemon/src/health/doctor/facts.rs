@@ -23,7 +23,7 @@ use super::asked::{PeerFindings, Sizes};
 use super::networkd::Networkd;
 use crate::process::clock::unix_now;
 
-/// What the daemon knows and a look at the host cannot tell.
+/// Facts that only the running daemon knows.
 #[derive(Debug, Clone, Default)]
 pub struct Inputs {
     /// Underlay addresses of peers.
@@ -32,19 +32,19 @@ pub struct Inputs {
     pub plain_in_use: bool,
     /// Bytes that the largest encapsulation in use adds to a packet.
     pub overhead: u32,
-    /// What peers said about packets sent to and from us.
+    /// The results of reachability probes.
     pub reach: Vec<Reach>,
     /// How far peers' clocks are ahead of ours, in seconds, by name.
     pub clock_offsets: Vec<(String, i64)>,
-    /// How large packets to members may be, by name, when no peer is named.
+    /// Packet sizes on the paths to members, by name. Used without `--peer`.
     pub paths: Vec<(String, Sizes)>,
-    /// What the peer answered that `--peer` names.
+    /// The results for the peer that `--peer` names.
     pub asked: Option<PeerFindings>,
-    /// Where another host speaks with this host's identity, if one was seen.
+    /// The location of another machine with this host's identity, if one was seen.
     pub duplicate_identity: Option<String>,
     /// This host's identity.
     pub identity: Option<HostId>,
-    /// Where its key is, on a host that is a member by its file: others get a new one by joining anew.
+    /// The identity's key file, if membership comes from the configuration. Other members get a new key by rejoining.
     pub identity_file: Option<PathBuf>,
 }
 
@@ -53,7 +53,7 @@ pub struct Inputs {
 pub struct Reach {
     /// The peer.
     pub peer: String,
-    /// What was sent, as in `UDP port 51821` or `protocol 47`.
+    /// The kind of packet, as in `UDP port 51821` or `protocol 47`.
     pub what: String,
     /// Whether it arrived.
     pub arrived: bool,
@@ -66,20 +66,20 @@ impl Reach {
     }
 }
 
-/// Which machine a state directory was first used on with the identity it has.
+/// The machine that first used a state directory with its current identity.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     /// The content of `/etc/machine-id`.
     pub id: String,
     /// Hardware addresses of physical interfaces.
     pub hardware: BTreeSet<Vec<u8>>,
-    /// The identity; releases before wrote none.
+    /// The identity. Earlier releases did not save it.
     #[serde(default)]
     pub identity: Option<HostId>,
 }
 
 impl Machine {
-    /// Where it is remembered.
+    /// The file that it is saved in.
     #[must_use]
     pub fn path(state_dir: &Path) -> PathBuf {
         state_dir.join("machine.json")
@@ -117,12 +117,11 @@ pub struct Facts {
     pub machine: Machine,
     /// The machine that first used the state directory with this identity.
     pub first_machine: Option<Machine>,
-    /// What the daemon knows.
+    /// Facts that only the running daemon knows.
     pub inputs: Inputs,
 }
 
-/// Adds to what is known already: looks at the host, and waits for the programs that it asks. The machine is remembered in the state directory when it is not
-/// yet.
+/// Completes `facts` by inspecting the host, blocking on external programs. The first run saves the machine in the state directory.
 #[must_use]
 pub fn gather(config: &PlumbingConfig, mut facts: Facts) -> Facts {
     if let Ok(sysctl) = Sysctl::open(&config.state_dir) {
@@ -174,7 +173,7 @@ fn interface_name(index: u32) -> Option<String> {
     })
 }
 
-/// The route to an address in the words of `ip route`, for a command that gives it another MTU.
+/// The route to an address in `ip route` syntax, for a command that changes its MTU.
 #[must_use]
 pub fn route_words(addr: IpAddr, mark: u32) -> Option<String> {
     let text = said("ip", &["-o", "route", "get", &addr.to_string(), "mark", &mark.to_string()])?;
@@ -201,7 +200,7 @@ fn said(program: &str, arguments: &[&str]) -> Option<String> {
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The machine that is remembered; this one where there is none yet, or another identity was made since.
+/// The saved machine. Saves `now` instead if there is none, or if the identity has changed.
 pub(super) fn first_machine(state_dir: &Path, now: &Machine) -> Option<Machine> {
     let path = Machine::path(state_dir);
     let known: Option<Machine> = match fs::read(&path) {

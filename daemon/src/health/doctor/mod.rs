@@ -24,14 +24,13 @@ pub use remedy::{Action, Remedies};
 use overlay_plumbing::interfaces::interfaces;
 use overlay_plumbing::{PlumbingConfig, foreign_rules};
 
-/// What the largest encapsulation adds: WireGuard in UDP over IPv6 with its padding, in bytes.
+/// The overhead of the largest encapsulation, WireGuard over IPv6 with padding, in bytes.
 pub const OVERHEAD_BYTES: u32 = 80;
 
-/// Held by the one that runs: all write the same journal.
+/// Serialises runs, which share one undo log.
 static RUNNING: Mutex<()> = Mutex::new(());
 
-/// Runs `doctor` in a mode; must run inside a tokio runtime. Programs are waited for on a thread of their own, so that nothing
-/// else of the runtime is held up.
+/// Runs `doctor`. Needs a tokio runtime; external programs run on a blocking thread.
 pub async fn run(mode: DoctorMode, config: &PlumbingConfig, inputs: Inputs) -> Vec<Finding> {
     let interfaces = interfaces().await.unwrap_or_default();
     let rule_conflicts = Some(foreign_rules::conflicts(config).await.map_err(|error| error.to_string()));
@@ -114,7 +113,7 @@ fn finding(check: &Check, status: FindingStatus) -> Finding {
     }
 }
 
-/// Where the undo journal of a state directory is.
+/// The path of the undo log in a state directory.
 #[must_use]
 pub fn journal_path(state_dir: &Path) -> std::path::PathBuf {
     state_dir.join("doctor-undo.json")

@@ -11,18 +11,18 @@ use std::time::SystemTime;
 
 use super::checks::Check;
 
-/// Where systemd looks for its files; the first wins.
+/// systemd's configuration directories, highest priority first.
 const DIRECTORIES: [&str; 4] = ["etc/systemd", "run/systemd", "usr/local/lib/systemd", "usr/lib/systemd"];
 /// The settings that must be off.
 const SETTINGS: [&str; 2] = ["ManageForeignRoutes", "ManageForeignRoutingPolicyRules"];
 const RESTART: &str = "systemctl restart systemd-networkd";
 
-/// What is known of a systemd-networkd that has run since the boot.
+/// The state of a systemd-networkd that has run since boot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Networkd {
     /// Whether its files tell it to remove foreign rules or routes.
     pub removes: bool,
-    /// Whether it was started before the file that tells it not to was written.
+    /// Whether it started before removal was turned off in its files.
     pub is_stale: bool,
     /// The links of ours that it configures.
     pub managed: Vec<String>,
@@ -113,7 +113,7 @@ fn network_section(text: &str) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// Since when a file has been there. dpkg replaces its files at every upgrade, so for those the directory tells.
+/// The creation time of a file. dpkg replaces its files at every upgrade, so for those the directory's time is used.
 fn placed(root: &Path, file: &Path) -> Option<SystemTime> {
     let witness = if file.starts_with(root.join("usr/lib")) { file.parent()? } else { file };
     fs::metadata(witness).and_then(|data| data.created()).ok()

@@ -1,4 +1,4 @@
-//! Fixes and their undo: journalled before they are applied, taken back in reverse order.
+//! Fixes and their undo log. Each fix is logged before it is applied, and they are undone in reverse order.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use overlay_plumbing::firewall::forward::Remedy;
 
-/// Where system programs are, whatever the caller's environment says.
+/// The search path for system programs, independent of the environment.
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Version of the undo journal.
+/// Version of the undo log.
 const VERSION: u32 = 1;
 
-/// One change that can be taken back.
+/// One change that can be undone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Action {
@@ -27,18 +27,18 @@ pub enum Action {
         /// The value it had.
         old: String,
     },
-    /// A program with its arguments, and the one that takes it back.
+    /// A command and its inverse.
     Run {
-        /// What is run.
+        /// The program and its arguments.
         apply: Vec<String>,
-        /// What takes it back.
+        /// The command that undoes it.
         undo: Vec<String>,
     },
     /// An accept rule at the head of a chain.
     Accept {
         /// Family, table and chain.
         chain: Vec<String>,
-        /// What it matches.
+        /// The rule's match expressions.
         matches: Vec<String>,
         /// The rule's handle, known once it is there.
         handle: Option<u64>,
@@ -52,7 +52,7 @@ impl Action {
         Self::Sysctl { key: key.to_owned(), value: value.to_owned(), old: old.to_owned() }
     }
 
-    /// What admits the TUN's packets in a chain that drops by default.
+    /// The actions that admit the TUN's packets in a chain that drops by default.
     #[must_use]
     pub fn admit(remedy: &Remedy) -> Vec<Self> {
         let words = |command: &String| command.split_whitespace().map(str::to_owned).collect();
@@ -73,7 +73,7 @@ impl Action {
         self.apply_words().join(" ")
     }
 
-    /// The command that takes it back.
+    /// The command that undoes it.
     #[must_use]
     pub fn undo_command(&self) -> String {
         self.undo_words().join(" ")
@@ -162,7 +162,7 @@ pub struct Remedies {
 }
 
 impl Remedies {
-    /// Opens the journal of a state directory.
+    /// Opens the undo log of a state directory.
     ///
     /// # Errors
     /// A sentence, when it is unreadable or of a newer release.
@@ -181,7 +181,7 @@ impl Remedies {
         Ok(Self { path, journal })
     }
 
-    /// Applies one action of a check; how to take it back is on disk before and after.
+    /// Applies one action of a check, saving the undo log before and after.
     ///
     /// # Errors
     /// A sentence, when it cannot be journalled or applied; then it is not in force.
@@ -199,7 +199,7 @@ impl Remedies {
         applied
     }
 
-    /// Takes back every fix, newest first: check, command, outcome. What fails stays in the journal.
+    /// Undoes all fixes, newest first, and returns the check, command and outcome of each. Failed ones stay in the log.
     pub fn undo_all(&mut self) -> Vec<(String, String, Result<(), String>)> {
         let mut outcomes = Vec::new();
         let mut remaining = Vec::new();

@@ -50,7 +50,7 @@ fn sizes(largest: u16) -> Sizes {
     Sizes { advertised: 1420, largest, overhead: 60, route: Some("192.0.2.2 via 192.0.2.254 dev eth0 onlink".into()) }
 }
 
-/// A peer that answered everything, but for what is changed.
+/// Adds a peer that answered every probe, modified by `change`.
 fn ask(facts: &mut Facts, change: impl FnOnce(&mut PeerFindings)) {
     let mut asked = PeerFindings {
         peer: "h2".into(),
@@ -223,7 +223,7 @@ fn machine_is_remembered_anew_with_another_identity_and_hardware_is_accepted_by_
     };
     let first = |now: &Machine| first_machine(state.path(), now).unwrap();
     let made = machine("m1", 1, 1);
-    // As releases before wrote it.
+    // The format of earlier releases.
     std::fs::write(Machine::path(state.path()), r#"{"id":"m1","hardware":[[1]]}"#).unwrap();
     assert_eq!(first(&made), made);
     assert_eq!(first(&machine("m2", 2, 1)), made, "a clone with its identity");

@@ -3,14 +3,14 @@
 //! Names are `overlay_<subsystem>_<what>_<unit>`; a counter ends in `_total` on the page. Labels take few values: names of
 //! peers and services, ids of instances and checks, and words from this program; never an address, a port or a flow.
 
-/// What kind of number it is.
+/// The type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// Only grows while the daemon runs.
     Counter,
     /// Goes up and down.
     Gauge,
-    /// Counts by how much each was.
+    /// Counts observations in buckets.
     Histogram,
 }
 
@@ -37,7 +37,7 @@ pub struct Definition {
     pub kind: Kind,
     /// Its labels, in order.
     pub labels: &'static [&'static str],
-    /// What it says, in one sentence.
+    /// Its description, in one sentence.
     pub help: &'static str,
 }
 
@@ -55,7 +55,7 @@ macro_rules! metrics {
     ($($section:literal {
         $($variant:ident = $kind:ident $stem:literal $unit:literal [$($label:literal)*] $help:literal $(manual: $manual:literal)?;)*
     })*) => {
-        /// The sections of the manual with their metrics. A row says there what follows `manual:`, or else its help.
+        /// The manual's sections with their metrics. Each row has the text after `manual:`, or else the help text.
         #[cfg(test)]
         pub(super) const MANUAL: &[(&str, &[(Metric, &str)])] =
             &[$(($section, &[$((Metric::$variant, [$($manual,)? $help][0]),)*]),)*];
@@ -72,7 +72,7 @@ macro_rules! metrics {
             /// Every metric, in the order of the page.
             pub const ALL: &'static [Self] = &[$($(Self::$variant,)*)*];
 
-            /// What it is.
+            /// The metric's definition.
             #[must_use]
             pub fn definition(self) -> Definition {
                 match self {

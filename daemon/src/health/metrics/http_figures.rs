@@ -1,8 +1,8 @@
-//! What the HTTP server counts.
+//! The HTTP server's metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// What the server did so far.
+/// Counts of HTTP responses and blocking queries.
 #[derive(Debug, Default)]
 pub struct HttpFigures {
     /// Answers, by the first digit of their code: 2, 4, 5.
@@ -18,12 +18,10 @@ impl HttpFigures {
         [("2xx", good), ("4xx", refused), ("5xx", failed)].map(|(name, count)| (name, count.load(Relaxed)))
     }
 
-    /// Requests that wait for a change now.
     pub(crate) fn waiting(&self) -> u64 {
         self.waiting.load(Relaxed)
     }
 
-    /// Counts an answer.
     pub(crate) fn count(&self, status: axum::http::StatusCode) {
         let place = match status.as_u16() {
             500.. => 2,

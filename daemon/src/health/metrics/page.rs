@@ -7,14 +7,14 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::definitions::{Kind, Metric};
 
-/// What the text is.
+/// The content type of the page.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 #[derive(Clone, PartialEq, Debug)]
 struct Sample {
     labels: Vec<(&'static str, String)>,
     value: f64,
-    /// Of a histogram, whose sum is `value`: upper bounds with the number of values in each.
+    /// A histogram's upper bounds, each with its count. `value` is then the sum.
     buckets: Vec<(f64, u64)>,
 }
 

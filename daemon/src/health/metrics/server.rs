@@ -26,9 +26,8 @@ use tokio::time::timeout;
 use super::page::CONTENT_TYPE;
 use crate::net::host_header::{RequestedHost, who_is_asked};
 
-/// Where the page is.
 const PATH: &str = "/metrics";
-/// Connections at a time; the kernel keeps a few more waiting.
+/// Concurrent connections. A few more wait in the kernel's backlog.
 const MAX_CONNECTIONS: usize = 8;
 /// The largest head of a request, in bytes: the least that `hyper` allows.
 const MAX_HEAD_BYTES: usize = 8192;
@@ -37,12 +36,12 @@ const MAX_FIELDS: usize = 32;
 /// How long to wait after a failed accept, so that the loop never spins.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How long a request may take.
+/// The timeouts of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Deadlines {
     /// For its head to arrive.
     pub(crate) head: Duration,
-    /// For everything, the answer's taking included.
+    /// For the whole exchange, including the client's reading of the response.
     pub(crate) whole: Duration,
 }
 
@@ -52,7 +51,7 @@ impl Default for Deadlines {
     }
 }
 
-/// Who makes the page.
+/// The producer of the metrics page.
 pub(crate) trait Source: Send + Sync + 'static {
     /// The page as text; `None` while it cannot be made.
     fn page(&self) -> impl Future<Output = Option<String>> + Send;
@@ -84,13 +83,12 @@ impl Server {
         Ok(Self { listener, address, deadlines })
     }
 
-    /// Where it listens.
     #[cfg(test)]
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Serves until `stop` is told.
+    /// Serves until `stop` changes.
     pub(crate) async fn run<S: Source>(self, source: Arc<S>, mut stop: watch::Receiver<bool>) {
         let local = self.address.ip();
         let router = Router::new()
@@ -124,7 +122,7 @@ async fn accept(
     listener: &TcpListener,
     permits: &Arc<Semaphore>,
 ) -> std::io::Result<(TcpStream, tokio::sync::OwnedSemaphorePermit)> {
-    // Each connection ends by itself in bounded time, so that waiting for a place is bounded too.
+    // Every connection times out, so the wait for a permit is bounded.
     let permit = Arc::clone(permits).acquire_owned().await.map_err(std::io::Error::other)?;
     let (stream, _) = listener.accept().await?;
     Ok((stream, permit))
@@ -152,7 +150,7 @@ async fn answer<S: Source>(State(source): State<Arc<S>>) -> Response {
     }
 }
 
-/// Lets only such requests through as a collector on this host makes.
+/// Admits only `GET` requests that are addressed to this host.
 async fn guard(local: IpAddr, request: Request, next: Next) -> Response {
     let mut response = match who_is_asked(request.uri(), request.headers(), local) {
         RequestedHost::Unclear => StatusCode::BAD_REQUEST.into_response(),

@@ -181,7 +181,7 @@ fn silent_connections_end_and_keep_nobody_out_for_long() {
         }
         let answer = status(address, "GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
         assert_eq!(answer, "200");
-        // 40 connections in five rounds of eight places.
+        // 40 connections in five rounds of eight.
         assert!(start.elapsed() < Duration::from_secs(20), "{:?}", start.elapsed());
         for mut stream in silent {
             let mut rest = Vec::new();

@@ -125,7 +125,7 @@ pub(super) async fn service(State(http): State<Arc<HttpState>>, Path(id): Path<S
     http.read_own(&question, Part::All, render).await
 }
 
-/// What only this host knows of its checks, as far as the caller may know it.
+/// Details of local checks that gossip does not carry, limited to those that the caller may see.
 struct LocalChecks {
     checks: BTreeMap<String, CheckInfo>,
     /// Reasons for maintenance, by the id of its check.
@@ -191,7 +191,7 @@ pub(super) async fn health_by_id(
     health_of(&http, &by, &question, |instance| instance.id == id, false).await
 }
 
-/// How instances of this host are, said by the code too.
+/// The health of local instances. The status code reflects the worst one.
 async fn health_of(
     http: &HttpState,
     by: &By,
@@ -243,7 +243,7 @@ fn unknown_service(id: &str) -> Refusal {
 }
 
 impl HttpState {
-    /// Takes an instance of this host away.
+    /// Removes an instance of this host.
     pub(in super::super) async fn deregister(&self, by: &By, id: &str) -> Result<(), Refusal> {
         let (by, own) = (by.actor(), id.to_owned());
         match self.parts.service_requests.in_registry(move |registry| Ok(registry.deregister(by, &own))).await? {
@@ -253,7 +253,7 @@ impl HttpState {
         Ok(self.parts.director.call(Change::Services).await?)
     }
 
-    /// Puts an instance, or the whole host, in maintenance, or back.
+    /// Starts or ends maintenance of an instance, or of the whole host.
     pub(in super::super) async fn maintain(
         &self,
         by: &By,
@@ -279,7 +279,7 @@ pub(super) async fn deregister(State(http): State<Arc<HttpState>>, by: By, Path(
     Ok(StatusCode::OK.into_response())
 }
 
-/// The reason for maintenance; `None`: it is over.
+/// The reason for maintenance; `None` ends it.
 fn reason(pairs: &Pairs) -> Result<Option<String>, Refusal> {
     match pairs.get("enable").map(str::to_ascii_lowercase).as_deref() {
         Some("true" | "1" | "t") => {

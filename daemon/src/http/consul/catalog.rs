@@ -1,4 +1,4 @@
-//! The cluster as every host sees it: `/v1/catalog`, `/v1/health`, `/v1/status`, and the store that is empty.
+//! The cluster-wide endpoints: `/v1/catalog`, `/v1/health`, `/v1/status`, and the empty key-value store.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -19,7 +19,7 @@ use super::super::refusal::{Refusal, json as answer};
 use super::{KV_INDEX, text, with_index};
 use crate::discovery::services::UnnamedChecks;
 
-/// The port that Consul's servers have among themselves; nobody listens there.
+/// Consul's server RPC port. Nothing listens there.
 const SERVER_PORT: u16 = 8300;
 
 type Answer = Result<Response, Refusal>;
@@ -34,7 +34,7 @@ pub(super) async fn nodes(State(http): State<Arc<HttpState>>, question: Question
 }
 
 pub(super) async fn services(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
-    // Which services some hosts have changes with their instances, not with the list.
+    // Filtered by host, the list also changes when instances do.
     let part = if question.filter.node_meta.is_empty() { Part::Services } else { Part::All };
     http.read(&question, part, |reader| text(&reader.services())).await
 }
@@ -115,7 +115,7 @@ pub(super) async fn peers(State(http): State<Arc<HttpState>>) -> Response {
     with_index(answer(StatusCode::OK, &[own_server(&http)]), KV_INDEX)
 }
 
-/// No key is there, and none ever will be: who waits for one waits in peace.
+/// The store is always empty, so a blocking query just runs to its timeout.
 pub(super) async fn key(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
     if question.index == Some(KV_INDEX) {
         let _place = http.place()?;
@@ -124,7 +124,7 @@ pub(super) async fn key(State(http): State<Arc<HttpState>>, question: Question) 
     Ok(with_index(StatusCode::NOT_FOUND.into_response(), KV_INDEX))
 }
 
-/// Refuses what is meant for another host: each speaks for itself.
+/// Refuses requests about another host: each host registers only its own instances.
 fn check_node(http: &HttpState, node: &str) -> Result<(), Refusal> {
     let own = &http.parts.settings.config.load().node.name;
     if node == own {
@@ -144,14 +144,14 @@ pub(super) async fn register(State(http): State<Arc<HttpState>>, by: By, body: B
     Ok(answer(StatusCode::OK, &true))
 }
 
-/// Takes such an instance away.
+/// Removes an instance outside of the overlay.
 pub(super) async fn deregister(State(http): State<Arc<HttpState>>, by: By, body: Bytes) -> Answer {
     let (node, id) = consul::catalog_end(&body)?;
     check_node(&http, &node)?;
     let registry = &http.parts.service_state.registry;
     let known = registry.registrations().into_iter().find(|(known, _)| known.id == id);
     match known {
-        // As Consul, which takes it for done.
+        // Consul reports success here too.
         None => return Ok(answer(StatusCode::OK, &true)),
         Some((known, _)) if !known.external => {
             let message = "ServiceID: this instance is inside the overlay; use /v1/agent/service/deregister";

@@ -33,7 +33,7 @@ fn refused(error: RegistryError) -> Refusal {
 }
 
 impl HttpState {
-    /// Tells a check how it is. Who only says again what is known waits for nobody.
+    /// Reports a result for a TTL check. Waits for the director only if the check's state changes.
     pub(in super::super) async fn report_health(
         &self,
         by: &By,

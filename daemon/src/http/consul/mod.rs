@@ -24,9 +24,9 @@ use super::rendered::Key;
 use super::server::is_of_a_browser;
 
 const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
-/// The number of the keys and values: there are none, and that never changes.
+/// The index of the key-value store, which is always empty.
 const KV_INDEX: u64 = 1;
-/// What Consul has and we have not.
+/// Unsupported parts of Consul's API, with the reason to show.
 const MISSING: [(&str, &str); 7] = [
     ("/v1/kv/", "the store of keys and values is read-only and empty"),
     ("/v1/session/", "there are no sessions and locks"),
@@ -37,7 +37,7 @@ const MISSING: [(&str, &str); 7] = [
     ("/v1/event/", "there are no user events"),
 ];
 
-/// Whether a path belongs to a part of Consul that is not here, so that nothing can be changed by it.
+/// Whether a path belongs to an unsupported part of Consul's API, and so cannot change anything.
 pub(super) fn is_missing(path: &str) -> bool {
     MISSING.iter().any(|(prefix, _)| path.starts_with(prefix))
 }
@@ -79,8 +79,7 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
         .route("/v1/kv/{*key}", get(catalog::key).fallback(unknown))
 }
 
-/// Older clients write by `GET`, as python-consul 0.7 does. A page of any server can make a browser do that too, so these
-/// requests are taken from other programs alone.
+/// Older clients, such as python-consul 0.7, write with `GET`. Any web page can make a browser send that, so browsers are refused.
 fn by_get(method: MethodRouter<Arc<HttpState>>) -> MethodRouter<Arc<HttpState>> {
     method.layer(middleware::from_fn(async |request: Request, next: Next| {
         if is_of_a_browser(request.headers()) {
@@ -93,7 +92,7 @@ fn by_get(method: MethodRouter<Arc<HttpState>>) -> MethodRouter<Arc<HttpState>> 
     }))
 }
 
-/// What is not there, with the reason where Consul has it.
+/// Answers an unknown path, with a reason if Consul supports it.
 pub(super) async fn unknown(method: Method, uri: Uri) -> Response {
     let missing = MISSING.iter().find(|(prefix, _)| uri.path().starts_with(prefix));
     match missing {
@@ -103,7 +102,7 @@ pub(super) async fn unknown(method: Method, uri: Uri) -> Response {
 }
 
 impl HttpState {
-    /// Answers a read from one state of the catalogue and from nothing else, when there is another than is known.
+    /// Answers a possibly blocking query that depends only on the catalogue, and caches the response.
     async fn read(
         &self,
         question: &Question,
@@ -119,7 +118,7 @@ impl HttpState {
         self.read_own(question, part, render).await
     }
 
-    /// The same for answers that also tell what only this host knows.
+    /// Answers a possibly blocking query without the cache, so the response may include local state.
     async fn read_own(
         &self,
         question: &Question,
@@ -134,7 +133,6 @@ impl HttpState {
     }
 }
 
-/// A value as JSON.
 pub(super) fn text(value: &impl serde::Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("the catalogue has texts for keys, and is written to memory")
 }

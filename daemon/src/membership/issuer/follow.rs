@@ -12,14 +12,14 @@ use super::refusals::{refused, retired};
 use crate::changes::director_handle::MembershipChange;
 
 impl IssuerTask {
-    /// Asks gossip what members hold. Everything that the director was told before is in force by then.
+    /// The cluster's state according to gossip, after the director has applied all earlier changes.
     pub(super) async fn heard(&self) -> ClusterState {
         let (answer, answered) = oneshot::channel();
         self.send_to_director(MembershipChange::Hear(answer)).await;
         answered.await.unwrap_or_default()
     }
 
-    /// Tells the issuer what members hold now.
+    /// Passes the cluster's current state to the issuer.
     pub(super) async fn listen(&mut self) {
         let heard = self.heard().await;
         if let Some(issuer) = &mut self.issuer {
@@ -27,7 +27,7 @@ impl IssuerTask {
         }
     }
 
-    /// Brings the ledger up to what members hold, and publishes what they lack.
+    /// Updates the ledger from the members' state, and publishes the records that they lack.
     pub(super) async fn follow(&mut self) {
         if self.issuer.is_none() {
             return;
@@ -60,14 +60,14 @@ impl IssuerTask {
         Ok(())
     }
 
-    /// Tells the members how far the ledger on disk is.
+    /// Publishes the version of the saved ledger.
     pub(super) async fn publish_ledger(&self) -> Result<(), ApiError> {
         let (version, body) = self.issuer()?.said();
         self.send_to_director(MembershipChange::PublishIssuer(version, body)).await;
         Ok(())
     }
 
-    /// What `status` says about this issuer.
+    /// The issuer's problems, for `status`.
     pub(super) fn problems(&self, issuer: &Issuer) -> Vec<Problem> {
         let mut problems = Vec::new();
         if self.was_restored {

@@ -20,7 +20,7 @@ use crate::changes::asking::{MemberAnswer, Question};
 use crate::changes::director_handle::{Change, MembershipChange};
 use crate::process::clock::unix_now;
 
-/// How often another issuer is asked whether it is there, and how long each answer may take.
+/// Attempts to reach another issuer, and the timeout of each.
 const ROLL_CALL: (u32, Duration) = (3, Duration::from_secs(1));
 
 impl IssuerTask {
@@ -50,7 +50,7 @@ impl IssuerTask {
     }
 
     pub(super) async fn import(&mut self, file: Vec<u8>, passphrase: SecretText) -> Result<Response, ApiError> {
-        // One with the authority's old key takes the new one, with another slice.
+        // An issuer with the old key may import the new one, and gets another slice.
         if self.signer().is_ok() {
             return Err(ApiError::new(
                 Code::Conflict,
@@ -88,7 +88,7 @@ impl IssuerTask {
             return Err(imported_by(&self.gossip_view.name_of(*host, &self.peer_table)));
         }
         if let Some(old) = &self.issuer {
-            // What was revoked here with the old key stays revoked. The next change writes it to disk.
+            // Revocations made with the old key carry over. The next change saves them.
             let pending = issuer.revoke_all(old.revoked()).map_err(|error| refused(&error))?;
             issuer.commit(pending).map_err(not_committed)?;
         }
@@ -137,7 +137,7 @@ impl IssuerTask {
         Ok(done("the old key is retired"))
     }
 
-    /// Refuses while hosts rest on the key before alone.
+    /// Fails while any host has a certificate of the old key only.
     fn all_renewed(&self) -> Result<(), ApiError> {
         let view = self.gossip_view.view.load();
         let members = view.members.iter().filter_map(|member| match &member.authority {

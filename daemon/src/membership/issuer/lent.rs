@@ -23,9 +23,9 @@ use crate::membership::custody::{self, node_refused, not_lent};
 use crate::membership::loan::Loan;
 use crate::process::clock::unix_now;
 
-/// How often a Node may get a new identity, and in how many seconds. Each time costs a revocation, which is kept for ever.
+/// New identities allowed per Node, and the period in seconds. Each costs a permanent revocation.
 const REPLACEMENTS: (usize, u64) = (5, 24 * 3600);
-/// How many tokens a Node may get, and in how many seconds. Each costs a write to the Secret.
+/// Tokens allowed per Node, and the period in seconds. Each costs a write to the Secret.
 const INVITATIONS: (usize, u64) = (12, 60);
 
 /// The loan, and the limits on each Node, which outlast it.
@@ -74,7 +74,7 @@ impl IssuerTask {
         self.events.info("issuer-ended", None, format!("this host no longer holds the authority's key: {cause}"));
     }
 
-    /// Where a new host reaches this one.
+    /// The endpoints at which a joining host reaches this one.
     pub(super) fn endpoints(&self) -> Vec<SocketAddr> {
         let mut endpoints = self.gossip_view.reached_at();
         let of_node = self.custody.loan.as_ref().map_or(&[][..], |loan| &loan.endpoints);

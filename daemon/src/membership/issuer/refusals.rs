@@ -75,7 +75,7 @@ pub(super) fn export_refused(error: &ExportError) -> ApiError {
     }
 }
 
-/// What to know of a token that only hosts of the same network can use.
+/// The warning for a token that has only private addresses.
 pub(super) fn private_only(endpoints: &[SocketAddr]) -> Option<String> {
     let shown: Vec<String> = endpoints.iter().map(ToString::to_string).collect();
     endpoints.iter().all(|endpoint| is_private(endpoint.ip())).then(|| {

@@ -15,15 +15,14 @@ use super::FlowStore;
 use crate::health::events::EventLog;
 use crate::health::problem_board::{ProblemBoard, Reporter};
 
-/// How often flows are saved. Those opened since are lost by a kill, so it is short; a table of usual size takes a few
-/// milliseconds.
+/// Interval between saves. It is short because a kill loses newer flows, and a typical save takes a few milliseconds.
 const EVERY: Duration = Duration::from_secs(3);
-/// A pause is at least this many times the processor time of the save before it: two hundredths of one processor at most.
+/// Minimum ratio of a pause to the last save's processor time. Limits saving to 2 % of one processor.
 const PAUSE_PER_WORK: u32 = 50;
-/// And this many times as long as the save took, waiting for the disk included: a slow disk is ours for a tenth at most.
+/// Minimum ratio of a pause to the last save's duration. Limits saving to 10 % of a slow disk's time.
 const PAUSE_PER_SAVE: u32 = 10;
 
-/// What saving did so far, for metrics.
+/// Metrics about saving flows.
 #[derive(Debug, Default)]
 pub struct SaveFigures {
     /// Saves that succeeded.
@@ -54,15 +53,15 @@ impl FlowSaver {
         Ok(Self { stop, thread })
     }
 
-    /// Saves once more and ends; call it when no packet passes any more, or say that they may.
+    /// Saves once more and stops the thread. `saved` says whether packets may still pass.
     pub(crate) fn finish(self, saved: SavedWhile) {
-        // The thread ends only on this word.
+        // The thread runs until it gets this message.
         let _ = self.stop.send(saved);
         let _ = self.thread.join();
     }
 }
 
-/// What the thread saves, where to, and where it reports.
+/// The shared state that the thread uses.
 pub(crate) struct SaverParts {
     pub(crate) store: FlowStore,
     /// The state directory, which the problem names.
@@ -129,7 +128,7 @@ impl SaverParts {
     }
 }
 
-/// What the calling thread has had of a processor so far.
+/// The processor time that the calling thread has used.
 fn processor_time() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(u64::try_from(now.tv_sec).unwrap_or(0), u32::try_from(now.tv_nsec).unwrap_or(0))

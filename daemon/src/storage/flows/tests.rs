@@ -1,4 +1,4 @@
-//! What a file is used for, and every way in which it is not.
+//! Tests of restoring a flow file, and of every reason to reject one.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::sync::Arc;

@@ -10,21 +10,21 @@ use serde::{Deserialize, Serialize};
 use super::{Actor, Entry, Origin, Registry, RegistryError, home, place};
 use overlay_plumbing::resident::Resident;
 
-/// The endpoint that an instance ends with.
+/// The endpoint whose removal also removes an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
     /// Its name.
     pub endpoint: String,
-    /// The number of its lease: a name that is attached anew has another.
+    /// The number of its lease, which changes when the name is attached again.
     pub lease: u64,
 }
 
 impl Registry {
-    /// Says which instances run in a container, in place of those that were named before; one that did not change goes on
-    /// as it was. What was refused, with the reason; the others are registered.
+    /// Replaces the instances of a container; unchanged ones keep their state. Returns a message for each refused instance, and
+    /// registers the others.
     ///
     /// # Errors
-    /// When it cannot be kept; then nothing has changed.
+    /// When saving fails. Nothing has changed then.
     pub fn attach(
         &self,
         attachment: &Attachment,
@@ -42,7 +42,7 @@ impl Registry {
                 }
             }
             let wanted: BTreeSet<&String> = whole.iter().map(|instance| &instance.id).collect();
-            // What a container registered itself is not among what is named here, and stays.
+            // Instances that the container registered itself are not in this list, and stay.
             let was_named = |entry: &Entry| is_of(entry, &attachment.endpoint) && entry.origin != Origin::Http;
             state.entries.retain(|id, entry| !was_named(entry) || wanted.contains(id));
             for instance in whole {
@@ -56,7 +56,7 @@ impl Registry {
                     Ok(_) => {
                         if let Some(entry) = state.entries.get_mut(&id) {
                             if entry.attachment.as_ref() != Some(attachment) {
-                                // A container that was started anew has not been told to end.
+                                // The stop signal does not apply to a restarted container.
                                 (entry.draining, entry.ending) = (false, None);
                             }
                             entry.attachment = Some(attachment.clone());
@@ -69,10 +69,10 @@ impl Registry {
         })
     }
 
-    /// Lets the instances in a container that is told to end finish what they have; whether it has any.
+    /// Drains the instances of a container that is stopping, and returns whether it has any.
     ///
     /// # Errors
-    /// When it cannot be kept.
+    /// When saving fails.
     pub fn drain_endpoint(&self, endpoint: &str) -> Result<bool, RegistryError> {
         if !self.is_attached(endpoint) {
             return Ok(false);
@@ -88,7 +88,7 @@ impl Registry {
     /// Maintenance that a person asked for stays.
     ///
     /// # Errors
-    /// When it cannot be kept.
+    /// When saving fails.
     pub fn set_fitness(&self, endpoint: &str, fault: Option<&str>) -> Result<bool, RegistryError> {
         const REASON: &str = "its engine says that the container is ";
         let reason = fault.map(|fault| format!("{REASON}{fault}"));
@@ -112,8 +112,8 @@ impl Registry {
         self.state.lock().entries.values().any(|entry| is_of(entry, endpoint))
     }
 
-    /// Takes instances away whose endpoint is not among these, and those out whose container is not there; whether others are to hear
-    /// of it. It may reach the disk a moment later: a start asks again.
+    /// Removes instances whose endpoint is gone, and hides those whose container is absent. Returns whether there is a change to
+    /// publish. It is saved later, since a restart repeats this step.
     pub fn keep_attached(&self, residents: &BTreeMap<String, Resident>) -> bool {
         let is_there = |it: &Attachment| residents.get(&it.endpoint).is_some_and(|resident| resident.lease == it.lease);
         let is_over = |entry: &Entry| entry.attachment.as_ref().is_some_and(|it| !is_there(it));
@@ -195,7 +195,7 @@ mod tests {
         registry.attach(&of("a", 1), vec![instance("a1"), instance("a2")], Origin::Docker).unwrap();
         registry.attach(&of("b", 2), vec![instance("b1")], Origin::Cni).unwrap();
         assert_eq!(ids(&registry), ["a1", "a2", "b1", "own"]);
-        // Named anew: what is not named goes, what is the same goes on as it was.
+        // Attached again: omitted instances go, and unchanged ones keep their state.
         pass(&registry, &["a1"]);
         registry.attach(&of("a", 1), vec![instance("a1")], Origin::Docker).unwrap();
         assert_eq!(ids(&registry), ["a1", "b1", "own"]);
@@ -238,7 +238,7 @@ mod tests {
         assert!(published(&again).is_empty());
         again.keep_attached(&at("bank", 4, "10.42.1.4"));
         assert_eq!((published(&again), again.homeless().len()), (vec!["bank".to_owned()], 0));
-        // Who registers it for the other container means that one.
+        // Registering it again binds it to the other container.
         again.keep_attached(&at("stranger", 5, "10.42.1.4"));
         again.register(own(), Origin::Cli, UnnamedChecks::Go).unwrap();
         again.keep_attached(&at("stranger", 5, "10.42.1.4"));

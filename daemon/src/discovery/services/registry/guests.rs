@@ -1,4 +1,4 @@
-//! What a container may change in the registry, and how the host takes precedence.
+//! The limits on containers' changes to the registry, and the host's precedence over them.
 //!
 //! Ownership is checked as part of the change, under the registry's lock, because an id may change owner while a
 //! request waits for the disk.
@@ -14,7 +14,7 @@ use super::{
 /// The most instances that a container registers: the host has room for 4,096 in all.
 pub(super) const MAX_PER_CONTAINER: usize = 16;
 
-/// Who asks for a change.
+/// The requester of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Actor {
     /// A user of the host or a container engine, who may change every instance.

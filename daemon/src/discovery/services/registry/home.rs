@@ -25,7 +25,7 @@ impl Home {
         Self { lease: resident.lease, network: resident.network.clone(), names: resident.names.clone() }
     }
 
-    /// Whether a container is this one, or was made anew in its place.
+    /// Whether `resident` is this container or its replacement.
     fn is(&self, resident: &Resident) -> bool {
         let shares_name = || resident.names.iter().any(|name| self.names.contains(name));
         self.lease == resident.lease || (self.network == resident.network && shares_name())
@@ -35,15 +35,12 @@ impl Home {
 /// An instance whose container is not there.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Homeless {
-    /// The instance's id.
     pub(crate) id: String,
-    /// Its address.
     pub(crate) address: IpAddr,
-    /// The container.
     pub(crate) container: String,
 }
 
-/// Looks where the container of each instance is; whether that changes what others are told, and what is to be kept.
+/// Matches instances with their containers. Returns whether there is a change to publish, and whether there is one to save.
 pub(super) fn settle(entries: &mut BTreeMap<String, Entry>, residents: &BTreeMap<String, Resident>) -> (bool, bool) {
     let addresses = residents.values().flat_map(|one| one.addresses.iter().map(move |ip| (*ip, one)));
     let at = LazyCell::new(|| addresses.collect::<BTreeMap<IpAddr, &Resident>>());
@@ -64,7 +61,7 @@ pub(super) fn settle(entries: &mut BTreeMap<String, Entry>, residents: &BTreeMap
 }
 
 impl Registry {
-    /// Instances of which nobody is told, because their container is not there.
+    /// Instances that are unpublished because their container is absent.
     pub(crate) fn homeless(&self) -> Vec<Homeless> {
         let state = self.state.lock();
         let away = state.entries.iter().filter(|(_, entry)| entry.is_away);

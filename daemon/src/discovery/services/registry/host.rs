@@ -1,4 +1,4 @@
-//! What belongs to the host itself: instances that its own programs serve, its address on the overlay, and checks of the whole host.
+//! The host's own part of the registry: instances that its programs serve, its overlay addresses, and host-wide checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -51,7 +51,7 @@ impl Registry {
         })
     }
 
-    /// Looks where the programs of this host listen now. Many register before they start to.
+    /// Updates the listening addresses of host programs. Many register before they listen.
     pub(crate) fn find_listeners(&self) {
         let state = self.state.lock();
         let on_host = state.entries.values().filter(|entry| entry.listener.is_some());
@@ -70,8 +70,8 @@ impl Registry {
         }
     }
 
-    /// The TCP ports at which programs of this host serve instances of a catalogue, in which the host is named `own`. Rules that
-    /// name a service go by the catalogue, so a port must not open before its instance is in there.
+    /// The TCP ports at which host programs serve instances of `catalogue`; `own` is this host's name. Rules that name a service use
+    /// the catalogue, so a port must not open before its instance is listed.
     pub(crate) fn served(&self, catalogue: &Catalogue, own: &str) -> BTreeSet<SocketAddr> {
         let state = self.state.lock();
         let is_served = |listed: &&Instance| {
@@ -114,8 +114,8 @@ impl Registry {
         Catalogue::new(&[voice], &[], &Catalogue::default())
     }
 
-    /// Takes the host's addresses and prefixes as they are now. Instances and checks at an address that the host had before move to
-    /// its new one; other instances outside its prefixes are stranded.
+    /// Updates the host's addresses and prefixes. Instances and checks at a former host address move to the new one; other instances
+    /// outside the prefixes are stranded.
     pub(crate) fn follow_host(&self, addresses: &[IpAddr], prefixes: &[Prefix]) {
         let mut state = self.state.lock();
         if state.addresses != addresses {
@@ -155,7 +155,7 @@ impl Registry {
         })
     }
 
-    /// The checks of the host and its maintenance, as they stand beside each instance.
+    /// The host's checks and maintenance status, which apply to each of its instances.
     pub(crate) fn host_checks(&self) -> Vec<CheckStatus> {
         self.state.lock().host_checks()
     }
@@ -180,7 +180,7 @@ impl State {
     }
 }
 
-/// Changes the checks of the host; those that stay go on as they were.
+/// Changes the checks of the host. Unchanged ones keep their state.
 pub(super) fn change_checks(state: &mut State, change: impl FnOnce(&mut Vec<CheckSpec>)) -> Result<(), RegistryError> {
     let mut checks = state.entries.get(HOST).map(|entry| entry.registration.checks.clone()).unwrap_or_default();
     change(&mut checks);

@@ -28,7 +28,7 @@ fn seventeenth_instance_of_a_container_is_refused() {
 
 #[test]
 fn instance_after_the_4096th_is_refused() {
-    // `place` would search all earlier entries for each of them.
+    // `insert` would search all earlier entries for each of them.
     let entry =
         |instance: Registration| (instance.id.clone(), Entry::new(instance, Origin::Http, None, Instant::now()));
     let mut state = State { entries: (1..4096).map(instance).map(entry).collect(), ..State::default() };

@@ -11,34 +11,29 @@ use tokio::sync::watch;
 
 use super::{Origin, Registry};
 
-/// The longest that a run holds its place, whatever its check says: six times the default of Consul's clients.
+/// Upper limit on a check's timeout: six times the default of Consul's clients.
 const MAX_RUN: Duration = Duration::from_secs(60);
 
-/// A check whose turn it is.
+/// A check that is due to run.
 #[derive(Debug)]
 pub(crate) struct Due {
-    /// Its id.
     pub(crate) check: String,
     /// The id of its instance.
     pub(crate) instance: String,
-    /// The lease of the container whose share of the places it uses; `None` for a check of the host.
+    /// The lease of the container whose share of the slots it uses; `None` for a check of the host.
     pub(crate) share: Option<u64>,
     /// Closed once the check is replaced or removed.
     pub(crate) wanted: watch::Receiver<()>,
-    /// The service of its instance.
     pub(crate) service: String,
-    /// What it does.
     pub(crate) probe: Probe,
-    /// How long it may take.
     pub(crate) timeout: Duration,
 }
 
 impl Registry {
-    /// Takes the result of a run.
     pub(crate) fn handle_result(&self, run: &Due, health: Health, output: String) {
         let mut state = self.state.lock();
         let check = state.entries.get_mut(&run.instance).and_then(|entry| entry.checks.get_mut(&run.check));
-        // It may have been taken away or replaced meanwhile.
+        // The check may have been removed or replaced meanwhile.
         let Some(check) = check.filter(|_| run.wanted.has_changed().is_ok()) else { return };
         check.run = None;
         let change = check.state.handle_result(health, output, Instant::now());
@@ -59,7 +54,7 @@ impl Registry {
         self.notify_changed();
     }
 
-    /// What the time does: the checks whose turn it is, and when to ask again.
+    /// Advances the timers. Returns the checks that are due, and the next deadline.
     pub(crate) fn handle_timeout(&self, now: Instant, mut jitter: impl FnMut() -> f64) -> (Vec<Due>, Instant) {
         let mut next = now + Duration::from_secs(10);
         let (mut due, mut changes, mut ended, mut back) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
@@ -75,14 +70,14 @@ impl Registry {
                 }
                 let timeout = check.spec.deregister_after;
                 let is_over = |past: Duration| !timeout.is_zero() && past >= timeout.duration();
-                // Eureka's clients say with each heartbeat how they are: who still sends them has not ended.
+                // A Eureka client that still sends heartbeats is alive, even if they report it as down.
                 let is_heard = *id == eureka::heartbeat(instance) && !check.state.left(now).is_zero();
                 if entry.origin != Origin::File && !is_heard && check.state.critical_for(now).is_some_and(is_over) {
                     ended.push(instance.clone());
                 }
                 if !matches!(check.spec.probe, Probe::Ttl(_)) {
                     if check.due <= now {
-                        // Not all at once, and none twice at a time.
+                        // Jitter spreads the checks out. Runs of one check never overlap.
                         let interval = check.spec.interval.duration();
                         check.due = now + interval.mul_f64(0.9 + 0.2 * jitter());
                         if check.run.is_none() {
@@ -103,7 +98,7 @@ impl Registry {
                 next = check.state.poll_timeout().map_or(next, |at| next.min(at.max(now)));
             }
         }
-        // The disk may hear of it later: after a restart they are critical for as long again.
+        // Saving can wait: after a restart, these instances would just time out again.
         let ended: BTreeSet<String> = ended.into_iter().filter(|id| state.entries.remove(id).is_some()).collect();
         drop(state);
         for (id, change) in changes {

@@ -1,4 +1,4 @@
-//! The registry against its file, a disk that takes nothing, and containers that get in the way.
+//! Tests of the registry with the configuration file, a failing disk, and conflicting containers.
 
 use std::future::{pending, ready};
 use std::net::{IpAddr, Ipv4Addr};
@@ -59,10 +59,10 @@ fn new_word_of_the_file_counts_above_one_from_a_clock_that_is_ahead() {
     let heard = Catalogue { removed: BTreeMap::from([("web".into(), 1500)]), ..Catalogue::default() };
     registry.apply(&file, &heard, 1000).unwrap();
     assert_eq!(said_at(), 1501);
-    // What did not change keeps its time, also when others said something since.
+    // An unchanged definition keeps its timestamp, even if other hosts have newer ones.
     registry.apply(&file, &Catalogue::default(), 9000).unwrap();
     assert_eq!(said_at(), 1501);
-    // Taken out of the file by a clock that was set back.
+    // Removed from the file after the clock was set back.
     registry.apply(&Services::default(), &Catalogue::default(), 1000).unwrap();
     assert_eq!(said_at(), 1502);
 }
@@ -73,7 +73,7 @@ fn what_the_file_says_is_in_force_also_where_the_disk_takes_nothing() {
     let directory = Arc::new(StateDir::open(place.path()).unwrap());
     let open = || Registry::open(&directory, EventLog::default(), Instant::now()).unwrap();
     let registry = open();
-    // Root writes everywhere, but to no directory.
+    // A directory in the way makes the write fail, even for root.
     let in_the_way = place.path().join("services.a.new");
     std::fs::create_dir(&in_the_way).unwrap();
     let definitions = BTreeMap::from([("web".to_owned(), Definition::default())]);
