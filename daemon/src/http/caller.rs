@@ -11,10 +11,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
 use std::sync::{Arc, OnceLock};
 
-use axum::extract::Request;
+use axum::extract::{FromRequestParts, Request};
 use axum::http::StatusCode;
+use axum::http::request::Parts;
 
-use super::guest;
+use super::guest::{self, By};
 use super::refusal::Refusal;
 use crate::control_socket::access::{Access, Right};
 use overlay_forwarder::netlink::{TcpSocket, tcp_socket};
@@ -132,6 +133,18 @@ fn user_by(socket: TcpSocket) -> Option<u32> {
     (socket.state == OPEN && socket.inode != 0).then_some(socket.user)
 }
 
+impl<S: Sync> FromRequestParts<S> for By {
+    type Rejection = Refusal;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Refusal> {
+        match parts.extensions.get::<Arc<Client>>().map(|client| &**client) {
+            Some(Client::User(_)) => Ok(Self(None)),
+            Some(Client::Container { address, .. }) => Ok(Self(Some(*address))),
+            None => Err(Refusal::new(StatusCode::FORBIDDEN, "this is open to this host and its containers")),
+        }
+    }
+}
+
 /// The address of the container that makes a request, if one does.
 pub(super) fn container(request: &Request) -> Option<IpAddr> {
     match request.extensions().get::<Arc<Client>>().map(|client| &**client) {
@@ -175,7 +188,7 @@ pub(super) fn may_change(request: &Request) -> Result<(), Refusal> {
 
 /// Refuses changes over loopback other than service registration.
 fn may_change_over_loopback(path: &str) -> Result<(), Refusal> {
-    if OVER_LOOPBACK.iter().any(|open| path.starts_with(open)) || super::consul::is_missing(path) {
+    if OVER_LOOPBACK.iter().any(|open| path.starts_with(open)) || super::unsupported::is_missing(path) {
         return Ok(());
     }
     let message = format!(

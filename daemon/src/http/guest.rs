@@ -2,16 +2,12 @@
 //! address. It may not act on others or make this host act for it, because the host's checks can reach what the container may not.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 
-use axum::extract::FromRequestParts;
-use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, Uri};
 use overlay_services::consul::{HOST_CHECK, NODE_MAINTENANCE};
 use overlay_wire::service::{CheckSpec, Probe, Registration};
 
 use super::HttpState;
-use super::caller::Client;
 use super::refusal::Refusal;
 use crate::changes::director_handle::Change;
 use crate::discovery::services::{Actor, Attachment, Origin, UnnamedChecks};
@@ -60,19 +56,7 @@ pub(super) fn may_write(path: &str, may_register: bool) -> Result<(), Refusal> {
 
 /// The client of a request: a container's address, or `None` for a user of the host.
 #[derive(Debug, Clone)]
-pub(super) struct By(Option<IpAddr>);
-
-impl<S: Sync> FromRequestParts<S> for By {
-    type Rejection = Refusal;
-
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Refusal> {
-        match parts.extensions.get::<Arc<Client>>().map(|client| &**client) {
-            Some(Client::User(_)) => Ok(Self(None)),
-            Some(Client::Container { address, .. }) => Ok(Self(Some(*address))),
-            None => Err(forbidden("this is open to this host and its containers")),
-        }
-    }
-}
+pub(super) struct By(pub(super) Option<IpAddr>);
 
 impl By {
     pub(super) fn container(&self) -> Option<IpAddr> {

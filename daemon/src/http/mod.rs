@@ -24,6 +24,7 @@ mod server;
 #[cfg(test)]
 mod tests;
 mod timely;
+mod unsupported;
 mod waiters;
 
 use std::net::{SocketAddr, TcpListener};
@@ -260,7 +261,7 @@ async fn serve(
         .merge(page::routes())
         .merge(eureka::routes())
         .merge(scrape::routes())
-        .fallback(consul::unknown)
+        .fallback(unsupported::unknown)
         .with_state(Arc::clone(&http));
     let (memory, mut running) = (Memory::default(), tokio::task::JoinSet::new());
     for entrance in sockets.entrances(&parts)? {

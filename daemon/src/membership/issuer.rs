@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use overlay_control::api::{
-    CustodyRequest, Invitation, InviteRequest, MembershipResponse, Problem, Response, SecretText, TokenInfo,
+    CustodyRequest, Invitation, InviteRequest, MembershipResponse, Response, SecretText, TokenInfo,
 };
 use overlay_control::{ApiError, Code, Timestamp};
 use overlay_routing::gossip::{Authority, Transmit};
@@ -26,12 +26,12 @@ use overlay_routing::membership::{
 };
 use overlay_wire::HostId;
 use overlay_wire::gossip::Record;
-use overlay_wire::membership::{GrantAction, Regrant, Rights, SignedCertificate, TokenId};
+use overlay_wire::membership::{GrantAction, Regrant, Rights, SignedCertificate};
 use rand_core::{OsRng, RngCore};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 
 use super::custody;
-use super::loan::Loan;
+use super::messages::{IssuerRequest, IssuerView, Unrenewed, Work};
 use super::store::Store;
 use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange};
 use crate::health::events::EventLog;
@@ -48,75 +48,6 @@ use refusals::{clock_doubted, followed, left_to, not_issuer, private_only, refus
 
 /// Interval at which an idle issuer checks gossip for news for its ledger.
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
-
-/// A snapshot of the issuer for other tasks, replaced after every change.
-#[derive(Debug, Clone)]
-pub(crate) struct IssuerView {
-    /// How often the authority was exported from here.
-    pub(crate) exports: u32,
-    /// How many hosts it can still admit.
-    pub(crate) room: u64,
-    /// The newest certificate of each host that it signed.
-    pub(crate) issued: Vec<SignedCertificate>,
-    pub(crate) problems: Vec<Problem>,
-    /// The loan, if its state is lent.
-    pub(crate) loan: Option<Arc<Loan>>,
-}
-
-impl IssuerView {
-    /// Whether this issuer knows of no copy of the authority's key but its own.
-    pub(crate) fn lacks_backup(&self) -> bool {
-        self.exports == 0 && self.loan.is_none()
-    }
-}
-
-/// A request to the issuer from the control socket.
-#[derive(Debug)]
-pub(crate) enum IssuerRequest {
-    /// Make a token.
-    Invite(InviteRequest),
-    Tokens,
-    RevokeToken(TokenId),
-    /// A new certificate for this host.
-    RenewOwn,
-    Revoke(HostId),
-    /// Revoke a host and release its subnets.
-    Forget(HostId),
-    /// The authority's key, encrypted.
-    Export(SecretText),
-    /// Become an issuer.
-    Import(Vec<u8>, SecretText),
-    /// Replace the authority's key.
-    Rotate,
-    /// Retire the previous key.
-    FinishRotation(Unrenewed),
-    /// Change a member's grants.
-    Regrant(Regrant),
-    /// A request of the issuer's pod.
-    Custody(CustodyRequest),
-}
-
-/// The treatment of hosts that still depend on the old key when a rotation finishes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unrenewed {
-    /// Refuse to retire the old key.
-    Refuse,
-    /// Retire it, which ends their membership.
-    CutOff,
-}
-
-/// An item in the issuer's queue.
-#[derive(Debug)]
-pub(crate) enum Work {
-    /// A datagram of a host that wants to become a member.
-    Join { from: SocketAddr, datagram: Vec<u8> },
-    /// A member asks for a new certificate to replace `held`. The answer echoes `nonce`.
-    Renew { host: HostId, nonce: u64, held: Box<SignedCertificate> },
-    /// A member with the right `policy` asks to change a member's grants.
-    Regrant(HostId, Regrant),
-    /// A request from the control socket.
-    Ask(IssuerRequest, oneshot::Sender<Result<Response, ApiError>>),
-}
 
 pub(crate) struct IssuerTask {
     pub(crate) director: Arc<DirectorHandle>,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use overlay_plumbing::resident::Resident;
 use overlay_services::consul::NODE_MAINTENANCE;
 use overlay_services::health::CheckState;
 use overlay_wire::service::{CheckSpec, CheckStatus, Health, Instance, Registration};
@@ -11,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::listener::{Listener, of_family};
-use super::registry::{Attachment, Home};
 
 /// Id prefix of the synthetic check for maintenance.
 pub(super) const MAINTENANCE: &str = "_service_maintenance:";
@@ -36,6 +36,36 @@ pub enum Origin {
     Docker,
     /// A container's attachment by CNI.
     Cni,
+}
+
+/// The endpoint whose removal also removes an instance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attachment {
+    /// Its name.
+    pub endpoint: String,
+    /// The number of its lease, which changes when the name is attached again.
+    pub lease: u64,
+}
+
+/// The container at an instance's address when it was registered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Home {
+    /// The number of its lease.
+    pub(super) lease: u64,
+    network: String,
+    pub(super) names: Vec<String>,
+}
+
+impl Home {
+    pub(super) fn of(resident: &Resident) -> Self {
+        Self { lease: resident.lease, network: resident.network.clone(), names: resident.names.clone() }
+    }
+
+    /// Whether `resident` is this container or its replacement.
+    pub(super) fn is(&self, resident: &Resident) -> bool {
+        let shares_name = || resident.names.iter().any(|name| self.names.contains(name));
+        self.lease == resident.lease || (self.network == resident.network && shares_name())
+    }
 }
 
 /// A check as it is kept on disk.

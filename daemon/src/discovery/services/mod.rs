@@ -23,9 +23,9 @@ use arc_swap::ArcSwap;
 use overlay_services::Watched;
 use tokio::sync::watch;
 
-pub use entry::Origin;
+pub use entry::{Attachment, Origin};
 pub(crate) use flow_file::ServiceFlowFile;
-pub use registry::{Actor, Attachment, Registry, RegistryError, UnnamedChecks};
+pub use registry::{Actor, Registry, RegistryError, UnnamedChecks};
 pub(crate) use registry::{Homeless, Unreachable};
 pub use state::ServiceState;
 pub(crate) use table::{TableBuilder, TableInput};

@@ -24,20 +24,19 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::entry::{Entry, MAINTENANCE, Origin, SavedEntry};
+use super::entry::{Attachment, Entry, Home, MAINTENANCE, Origin, SavedEntry};
 use crate::health::events::EventLog;
 use crate::storage::{Slots, StateDir, StateError};
-use host::HOST;
 
-pub use attached::Attachment;
 pub use guests::Actor;
-pub(super) use home::Home;
 pub(crate) use home::Homeless;
 pub(crate) use host::Unreachable;
 pub(super) use runs::Due;
 
 const FILE: &str = "services";
 const VERSION: u16 = 1;
+/// The key of the entry that holds the checks of the host. No instance has an empty id.
+const HOST: &str = "";
 /// The most instances of one host.
 const MAX_INSTANCES: usize = 4096;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use overlay_wire::Encapsulation;
 
-use super::checks::Check;
+use super::outcome::Check;
 
 /// The results of probing one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! The checks: pure functions from [`Facts`] to a verdict with its reason, fix and undo.
 
-use overlay_control::api::{FindingStatus, Problem};
+use overlay_control::api::Problem;
 use overlay_formats::ruleset::tables;
 use overlay_plumbing::PlumbingConfig;
 use overlay_plumbing::desired::{Family, uses};
@@ -9,6 +9,7 @@ use overlay_plumbing::interfaces::tunnels_in_the_way;
 
 use super::asked;
 use super::facts::{Facts, Inputs, Machine};
+use super::outcome::Check;
 use super::remedy::Action;
 use crate::process::clock::EARLIEST_UNIX;
 
@@ -17,60 +18,6 @@ const CLOCK_TOLERANCE: i64 = 60;
 
 /// The smallest MTU that IPv6 may be carried over, in bytes.
 const IPV6_MIN_MTU: u32 = 1280;
-
-/// The outcome of a check.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
-    /// No fault was found.
-    Ok,
-    /// A fault was found.
-    Bad,
-    /// The check could not run.
-    Skipped,
-}
-
-/// One check with its result.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Check {
-    /// Its name, stable.
-    pub name: &'static str,
-    /// The outcome of a check.
-    pub outcome: Outcome,
-    /// The observation and its consequence.
-    pub why: String,
-    /// The actions that `--fix` applies.
-    pub actions: Vec<Action>,
-    /// Advice for a manual fix.
-    pub advice: Option<String>,
-}
-
-impl Check {
-    pub(super) fn ok(name: &'static str, why: impl Into<String>) -> Self {
-        Self { name, outcome: Outcome::Ok, why: why.into(), actions: Vec::new(), advice: None }
-    }
-
-    pub(super) fn skipped(name: &'static str, why: impl Into<String>) -> Self {
-        Self { outcome: Outcome::Skipped, ..Self::ok(name, why) }
-    }
-
-    fn fixable(name: &'static str, why: impl Into<String>, actions: Vec<Action>) -> Self {
-        Self { outcome: Outcome::Bad, actions, ..Self::ok(name, why) }
-    }
-
-    pub(super) fn advised(name: &'static str, why: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { outcome: Outcome::Bad, advice: Some(advice.into()), ..Self::ok(name, why) }
-    }
-
-    /// The outcome as a status of the control protocol.
-    #[must_use]
-    pub fn status(&self) -> FindingStatus {
-        match self.outcome {
-            Outcome::Ok => FindingStatus::Ok,
-            Outcome::Bad => FindingStatus::Bad,
-            Outcome::Skipped => FindingStatus::Skipped,
-        }
-    }
-}
 
 /// Every check, in the order they are shown.
 #[must_use]

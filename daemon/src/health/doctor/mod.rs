@@ -7,6 +7,7 @@ pub mod asked;
 pub mod checks;
 pub mod facts;
 pub mod networkd;
+mod outcome;
 pub mod remedy;
 #[cfg(test)]
 mod tests;
@@ -17,8 +18,8 @@ use overlay_control::api::{DoctorMode, Finding, FindingStatus};
 use parking_lot::Mutex;
 
 pub use asked::{Carrier, Cause, Data, NoPath, PeerFindings, Sizes, Udp};
-pub use checks::{Check, Outcome};
 pub use facts::{Facts, Inputs, Reach, gather, route_words};
+pub use outcome::{Check, Outcome};
 pub use remedy::{Action, Remedies};
 
 use overlay_plumbing::interfaces::interfaces;

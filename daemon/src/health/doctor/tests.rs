@@ -7,7 +7,7 @@ use std::time::Duration;
 use overlay_control::api::{DoctorMode, FindingStatus};
 use overlay_wire::HostId;
 
-use super::checks::{Check, Outcome, all};
+use super::checks::all;
 use super::facts::{Facts, Machine, Reach, first_machine};
 use super::*;
 use crate::test_host::config;

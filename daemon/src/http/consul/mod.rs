@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::Request;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get, put};
@@ -22,25 +22,11 @@ use super::caller::may_change;
 use super::refusal::Refusal;
 use super::rendered::Key;
 use super::server::is_of_a_browser;
+use super::unsupported::unknown;
 
 const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
 /// The index of the key-value store, which is always empty.
 const KV_INDEX: u64 = 1;
-/// Unsupported parts of Consul's API, with the reason to show.
-const MISSING: [(&str, &str); 7] = [
-    ("/v1/kv/", "the store of keys and values is read-only and empty"),
-    ("/v1/session/", "there are no sessions and locks"),
-    ("/v1/txn", "there are no transactions"),
-    ("/v1/acl/", "there are no access tokens: the user of a program decides what it may change"),
-    ("/v1/connect/", "there is no mesh of proxies"),
-    ("/v1/query", "there are no prepared queries"),
-    ("/v1/event/", "there are no user events"),
-];
-
-/// Whether a path belongs to an unsupported part of Consul's API, and so cannot change anything.
-pub(super) fn is_missing(path: &str) -> bool {
-    MISSING.iter().any(|(prefix, _)| path.starts_with(prefix))
-}
 
 pub(super) fn routes() -> Router<Arc<HttpState>> {
     Router::new()
@@ -90,15 +76,6 @@ fn by_get(method: MethodRouter<Arc<HttpState>>) -> MethodRouter<Arc<HttpState>> 
         }
         next.run(request).await
     }))
-}
-
-/// Answers an unknown path, with a reason if Consul supports it.
-pub(super) async fn unknown(method: Method, uri: Uri) -> Response {
-    let missing = MISSING.iter().find(|(prefix, _)| uri.path().starts_with(prefix));
-    match missing {
-        Some((_, why)) => Refusal::new(StatusCode::NOT_IMPLEMENTED, format!("{method}: {why}")).into_response(),
-        None => Refusal::new(StatusCode::NOT_FOUND, "there is nothing at this path").into_response(),
-    }
 }
 
 impl HttpState {

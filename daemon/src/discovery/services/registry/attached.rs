@@ -5,19 +5,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use overlay_wire::service::Registration;
-use serde::{Deserialize, Serialize};
 
-use super::{Actor, Entry, Origin, Registry, RegistryError, home, place};
+use super::{Actor, Attachment, Entry, Origin, Registry, RegistryError, home, place};
 use overlay_plumbing::resident::Resident;
-
-/// The endpoint whose removal also removes an instance.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attachment {
-    /// Its name.
-    pub endpoint: String,
-    /// The number of its lease, which changes when the name is attached again.
-    pub lease: u64,
-}
 
 impl Registry {
     /// Replaces the instances of a container; unchanged ones keep their state. Returns a message for each refused instance, and

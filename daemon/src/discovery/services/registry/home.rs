@@ -6,31 +6,8 @@ use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use serde::{Deserialize, Serialize};
-
-use super::{Entry, Registry};
+use super::{Entry, Home, Registry};
 use overlay_plumbing::resident::Resident;
-
-/// The container at an instance's address when it was registered.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::discovery::services) struct Home {
-    /// The number of its lease.
-    pub(super) lease: u64,
-    network: String,
-    names: Vec<String>,
-}
-
-impl Home {
-    fn of(resident: &Resident) -> Self {
-        Self { lease: resident.lease, network: resident.network.clone(), names: resident.names.clone() }
-    }
-
-    /// Whether `resident` is this container or its replacement.
-    fn is(&self, resident: &Resident) -> bool {
-        let shares_name = || resident.names.iter().any(|name| self.names.contains(name));
-        self.lease == resident.lease || (self.network == resident.network && shares_name())
-    }
-}
 
 /// An instance whose container is not there.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -17,10 +17,7 @@ use overlay_wire::service::{
 };
 
 use super::super::listener::{Listener, of_family};
-use super::{Actor, Entry, Origin, Registry, RegistryError, State, UnnamedChecks, place, with_staying_checks};
-
-/// The key of the entry that holds the checks of the host. No instance has an empty id.
-pub(super) const HOST: &str = "";
+use super::{Actor, Entry, HOST, Origin, Registry, RegistryError, State, UnnamedChecks, place, with_staying_checks};
 
 /// Why nobody can connect to an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
