@@ -5,7 +5,7 @@
 //! error and is disconnected. The backend decides what requests mean; this module only decides who may make them.
 
 pub(crate) mod access;
-mod places;
+mod limits;
 mod server;
 pub(crate) mod socket_file;
 #[cfg(test)]

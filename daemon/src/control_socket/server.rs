@@ -20,7 +20,7 @@ use tokio::sync::{broadcast, watch};
 use tokio::time::timeout;
 
 use super::access::{Access, Caller, Right};
-use super::places::Places;
+use super::limits::ConnectionLimits;
 use super::socket_file::{self, BindError, SocketFile};
 
 /// Timeout for each step of a request: receiving it, handling it, and sending the response.
@@ -86,7 +86,7 @@ impl Server {
     /// Serves until `stop` turns true or its sender is dropped. Running requests then finish and idle connections close. The socket
     /// stays open for the next backend.
     pub(crate) async fn run<B: Backend>(self: Arc<Self>, backend: Arc<B>, mut stop: watch::Receiver<bool>) {
-        let places = Places::default();
+        let limits = ConnectionLimits::default();
         let mut connections = tokio::task::JoinSet::new();
         loop {
             let accepted = tokio::select! {
@@ -108,9 +108,9 @@ impl Server {
                 if right == Right::None {
                     return Err(forbidden("open to root and the groups overlay and overlay-admin"));
                 }
-                Ok((caller, right, places.take(caller.uid, right)?))
+                Ok((caller, right, limits.take(caller.uid, right)?))
             });
-            let (caller, right, place) = match entered {
+            let (caller, right, slot) = match entered {
                 Ok(Ok(entered)) => entered,
                 Ok(Err(refusal)) => {
                     refuse_at_once(&stream, &refusal);
@@ -123,7 +123,7 @@ impl Server {
             };
             let (backend, stop) = (Arc::clone(&backend), stop.clone());
             connections.spawn(async move {
-                let _place = place;
+                let _slot = slot;
                 if let Err(error) = serve(stream, &*backend, caller, right, stop).await {
                     tracing::debug!(%error, "control connection ended");
                 }

@@ -74,7 +74,7 @@ async fn list(
     forms: Forms,
     find: impl FnOnce(&Catalogue) -> Option<Vec<Found<'_>>>,
 ) -> Answer {
-    http.settled().await;
+    http.warmed_up().await;
     let watched = http.parts.service_state.catalogue.load();
     let found = find(&watched.catalogue).ok_or_else(missing)?;
     let kind = if wants_json(headers) { "application/json" } else { "application/xml" };
@@ -110,7 +110,7 @@ async fn secure_vip(
 }
 
 async fn one(http: &HttpState, headers: &HeaderMap, app: Option<&str>, id: &str) -> Answer {
-    http.settled().await;
+    http.warmed_up().await;
     let watched = http.parts.service_state.catalogue.load();
     let all = eureka::instances(&watched.catalogue, app);
     let found: &Found<'_> = all.iter().find(|it| it.id() == id).ok_or_else(missing)?;

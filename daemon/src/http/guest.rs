@@ -30,8 +30,8 @@ const CLOSED: [&str; 2] = ["/v1/agent/metrics", "/v1/agent/maintenance"];
 /// Paths that containers may write.
 const WRITABLE: [&str; 3] = ["/v1/agent/service/", "/v1/agent/check/", "/eureka/"];
 
-fn is_below(path: &str, places: &[&str]) -> bool {
-    places.iter().any(|place| path.starts_with(place))
+fn is_below(path: &str, prefixes: &[&str]) -> bool {
+    prefixes.iter().any(|prefix| path.starts_with(prefix))
 }
 
 fn forbidden(why: &str) -> Refusal {

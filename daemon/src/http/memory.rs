@@ -23,13 +23,13 @@ pub(super) struct Memory {
 }
 
 /// A large response with its share of the budget.
-struct SavedMembership {
+struct ChargedBytes {
     // Dropped before `bytes`, whose address may then be reused.
     _share: Arc<Share>,
     bytes: Bytes,
 }
 
-impl AsRef<[u8]> for SavedMembership {
+impl AsRef<[u8]> for ChargedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -55,16 +55,16 @@ impl Memory {
     pub(super) fn for_answer(&self, client: Option<IpAddr>, bytes: Bytes) -> Option<Bytes> {
         let mut answers = self.answers.lock();
         answers.retain(|_, share| share.strong_count() > 0);
-        let place = bytes.as_ptr().addr();
-        let share = match answers.get(&place).and_then(Weak::upgrade) {
+        let address = bytes.as_ptr().addr();
+        let share = match answers.get(&address).and_then(Weak::upgrade) {
             Some(share) => share,
             None => {
                 let share = Arc::new(self.stock.take(client, bytes.len())?);
-                answers.insert(place, Arc::downgrade(&share));
+                answers.insert(address, Arc::downgrade(&share));
                 share
             }
         };
-        Some(Bytes::from_owner(SavedMembership { _share: share, bytes }))
+        Some(Bytes::from_owner(ChargedBytes { _share: share, bytes }))
     }
 }
 

@@ -47,7 +47,7 @@ use crate::changes::director_handle::DirectorHandle;
 use crate::control_socket::Access;
 use crate::control_socket::socket_file::{self, SocketFile};
 use crate::discovery::consul_agent::leave_to_agent;
-use crate::discovery::names::has_settled;
+use crate::discovery::names::is_warmed_up;
 use crate::discovery::services::ServiceState;
 use crate::health::metrics::HttpFigures;
 use crate::requests::{Api, MetricsPage, ServiceRequests};
@@ -68,7 +68,7 @@ const SOCKET: &str = "http.sock";
 /// Concurrent blocking queries.
 const MAX_WAITING: usize = 16_384;
 
-const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const WARM_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The parts that the HTTP server answers from.
 #[derive(Debug)]
@@ -91,55 +91,55 @@ pub(crate) struct HttpParts {
 struct HttpState {
     parts: Arc<HttpParts>,
     waiters: Waiters,
-    places: Arc<Semaphore>,
+    wait_slots: Arc<Semaphore>,
     rendered: Rendered,
-    settled: watch::Sender<bool>,
+    warmed_up: watch::Sender<bool>,
 }
 
 /// The slot of one blocking query or event stream.
 #[derive(Debug)]
-struct Place {
+struct WaitSlot {
     _permit: OwnedSemaphorePermit,
     figures: Arc<HttpFigures>,
 }
 
-impl Drop for Place {
+impl Drop for WaitSlot {
     fn drop(&mut self) {
         self.figures.waiting.fetch_sub(1, Relaxed);
     }
 }
 
 impl HttpState {
-    fn new(parts: Arc<HttpParts>, places: usize) -> Self {
+    fn new(parts: Arc<HttpParts>, wait_slots: usize) -> Self {
         Self {
             parts,
             waiters: Waiters::default(),
-            places: Arc::new(Semaphore::new(places)),
+            wait_slots: Arc::new(Semaphore::new(wait_slots)),
             rendered: Rendered::default(),
-            settled: watch::Sender::new(false),
+            warmed_up: watch::Sender::new(false),
         }
     }
 
     /// Waits until the catalogue is complete. Just after a start, clients would get partial lists and drop the other hosts' instances.
-    async fn settled(&self) {
+    async fn warmed_up(&self) {
         // Cannot fail: `self` owns the sender.
-        let _ = self.settled.subscribe().wait_for(|settled| *settled).await;
+        let _ = self.warmed_up.subscribe().wait_for(|warmed_up| *warmed_up).await;
     }
 
     /// Polls until the warm-up is over, then wakes the waiting requests.
-    async fn settle(&self) {
+    async fn poll_warm_up(&self) {
         let shared = &self.parts.packet_path.shared;
-        while !has_settled(shared) {
-            tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
+        while !is_warmed_up(shared) {
+            tokio::time::sleep(WARM_UP_POLL_INTERVAL).await;
         }
-        self.settled.send_replace(true);
+        self.warmed_up.send_replace(true);
     }
 
-    fn place(&self) -> Result<Place, Refusal> {
-        let permit = Arc::clone(&self.places).try_acquire_owned().map_err(|_| Refusal::too_many())?;
+    fn wait_slot(&self) -> Result<WaitSlot, Refusal> {
+        let permit = Arc::clone(&self.wait_slots).try_acquire_owned().map_err(|_| Refusal::too_many())?;
         let figures = Arc::clone(&self.parts.http_figures);
         figures.waiting.fetch_add(1, Relaxed);
-        Ok(Place { _permit: permit, figures })
+        Ok(WaitSlot { _permit: permit, figures })
     }
 
     /// The catalogue, once the index of `part` differs from `known` or `wait` has passed.
@@ -147,7 +147,7 @@ impl HttpState {
         let view = &self.parts.service_state.catalogue;
         let now = view.load();
         let Some(known) = known.filter(|known| now.index(part) == *known) else { return Ok(now) };
-        let _place = self.place()?;
+        let _slot = self.wait_slot()?;
         self.waiters.wait(view, part, known, wait).await;
         Ok(view.load())
     }
@@ -249,10 +249,10 @@ impl Sockets {
 async fn serve(
     sockets: Sockets,
     parts: Arc<HttpParts>,
-    places: usize,
+    wait_slots: usize,
     stop: watch::Receiver<bool>,
 ) -> std::io::Result<()> {
-    let http = Arc::new(HttpState::new(parts, places));
+    let http = Arc::new(HttpState::new(parts, wait_slots));
     let parts = Arc::clone(&http.parts);
     let router = Router::new()
         .merge(consul::routes())
@@ -271,7 +271,7 @@ async fn serve(
         running.spawn(server.run(router, stop.clone()));
     }
     let notifying = async {
-        tokio::join!(http.settle(), http.waiters.run(&parts.service_state.catalogue));
+        tokio::join!(http.poll_warm_up(), http.waiters.run(&parts.service_state.catalogue));
         Ok(())
     };
     tokio::select! {

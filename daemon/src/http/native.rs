@@ -23,7 +23,7 @@ use tokio::sync::broadcast::error::RecvError;
 use super::asked::Pairs;
 use super::guest::By;
 use super::refusal::{Native, Refusal, json as answer};
-use super::{HttpState, Place};
+use super::{HttpState, WaitSlot};
 use crate::control_socket::{Backend as _, Caller};
 use crate::discovery::services::UnnamedChecks;
 
@@ -235,13 +235,13 @@ async fn weigh(State(http): State<Arc<HttpState>>, Path(id): Path<String>, body:
 struct Stream {
     events: tokio::sync::broadcast::Receiver<Event>,
     ready: VecDeque<Bytes>,
-    _place: Place,
+    _slot: WaitSlot,
 }
 
 /// Events as they come (server-sent events), until the client goes.
 async fn events(State(http): State<Arc<HttpState>>) -> Answer {
     let hello = Bytes::from_static(b": events of this host follow\n\n");
-    let stream = Stream { events: http.parts.api.events(), ready: [hello].into(), _place: http.place()? };
+    let stream = Stream { events: http.parts.api.events(), ready: [hello].into(), _slot: http.wait_slot()? };
     let next = async |mut stream: Stream| {
         let text = match stream.ready.pop_front() {
             Some(text) => text,

@@ -34,7 +34,7 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
 }
 
 async fn discover(State(http): State<Arc<HttpState>>, uri: Uri, pairs: Pairs) -> Response {
-    http.settled().await;
+    http.warmed_up().await;
     let wanted = Wanted { services: pairs.all("service"), tags: pairs.all("tag"), passing: pairs.is_set("passing") };
     let watched = http.parts.service_state.catalogue.load();
     let key = Key { path: uri.to_string(), filter: Filter::default(), index: watched.index(&Part::All) };
@@ -77,7 +77,7 @@ async fn ready(State(http): State<Arc<HttpState>>) -> Result<Response, Native> {
         Answer::Ready { missing, .. } => missing,
         _ => Vec::new(),
     };
-    if !*http.settled.borrow() {
+    if !*http.warmed_up.borrow() {
         missing.push("other hosts may have services that this one has not heard of yet".to_owned());
     }
     let ready = missing.is_empty();

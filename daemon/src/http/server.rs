@@ -30,7 +30,7 @@ use super::timely::Timely;
 use super::{MAX_WAITING, guest};
 use crate::discovery::names::Share;
 use crate::health::metrics::HttpFigures;
-use crate::net::host_header::{RequestedHost, who_is_asked};
+use crate::net::host_header::{RequestedHost, requested_host};
 
 const MAX_BODY_BYTES: usize = 512 * 1024;
 const MAX_HEAD_BYTES: usize = 16 * 1024;
@@ -112,7 +112,7 @@ pub(super) struct Server {
 impl Server {
     /// Serves until `stop` changes. Connections end with the runtime.
     pub(super) async fn run(self, router: Router, mut stop: watch::Receiver<bool>) -> std::io::Result<()> {
-        let places = Arc::new(Semaphore::new(self.limits.connections));
+        let permits = Arc::new(Semaphore::new(self.limits.connections));
         let figures = Arc::clone(&self.figures);
         let router = router.layer(middleware::from_fn(move |request, next: Next| {
             let figures = Arc::clone(&figures);
@@ -125,10 +125,10 @@ impl Server {
         loop {
             let accepted = tokio::select! {
                 _ = stop.changed() => return Ok(()),
-                accepted = accept(&self.entrance, &places) => accepted,
+                accepted = accept(&self.entrance, &permits) => accepted,
             };
             match accepted {
-                Ok((place, (stream, client, guest))) => {
+                Ok((permit, (stream, client, guest))) => {
                     let (router, limits) = (router.clone(), self.limits);
                     tokio::spawn(async move {
                         match stream {
@@ -138,7 +138,7 @@ impl Server {
                             }
                             Stream::Unix(stream) => connection(stream, client, router, limits).await,
                         }
-                        drop((place, guest));
+                        drop((permit, guest));
                     });
                 }
                 Err(error) => {
@@ -152,10 +152,10 @@ impl Server {
 
 async fn accept(
     entrance: &Entrance,
-    places: &Arc<Semaphore>,
+    permits: &Arc<Semaphore>,
 ) -> std::io::Result<(OwnedSemaphorePermit, (Stream, Client, Option<Guest>))> {
-    let place = Arc::clone(places).acquire_owned().await.map_err(std::io::Error::other)?;
-    Ok((place, entrance.accept().await?))
+    let permit = Arc::clone(permits).acquire_owned().await.map_err(std::io::Error::other)?;
+    Ok((permit, entrance.accept().await?))
 }
 
 async fn connection<S: AsyncRead + AsyncWrite + Unpin>(stream: S, client: Client, router: Router, limits: Limits) {
@@ -197,7 +197,7 @@ async fn guard(local: IpAddr, memory: Memory, request: Request, next: Next) -> R
 }
 
 fn check(local: IpAddr, request: &Request) -> Result<(), Refusal> {
-    match who_is_asked(request.uri(), request.headers(), local) {
+    match requested_host(request.uri(), request.headers(), local) {
         RequestedHost::ThisHost => {}
         RequestedHost::SomebodyElse => {
             let message = "this is another host: ask by its address or as localhost";

@@ -22,7 +22,7 @@ const MEMORY: usize = 1024 * 1024;
 /// More than the kernel keeps for a connection.
 const LARGE: usize = 64 * 1024 * 1024;
 /// How long to wait for something that must happen.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// A deadline that no test reaches.
 const NEVER: Duration = Duration::from_secs(3600);
 
@@ -150,7 +150,7 @@ fn large_bodies_share_their_room_and_small_ones_need_none() {
         first.write_all(begin).await.expect("written");
         assert_eq!(status(address, &request("PUT /eureka/body", OURS, "small")).await, "200");
         let until_full = async { while status(address, &large).await != "429" {} };
-        tokio::time::timeout(PATIENCE, until_full).await.expect("there is no room for two");
+        tokio::time::timeout(TIMEOUT, until_full).await.expect("there is no room for two");
         first.write_all(end).await.expect("written");
         let mut answer = String::new();
         first.read_to_string(&mut answer).await.expect("an answer");
@@ -190,7 +190,7 @@ fn client_that_takes_its_answer_too_slowly_is_hung_up_on() {
         let _ = stream.read_to_end(&mut rest).await;
         assert!(taken + rest.len() < LARGE, "all of it was sent");
         let whole = async { while status(address, &request("GET /large", OURS, "")).await != "200" {} };
-        tokio::time::timeout(PATIENCE, whole).await.expect("the room is free again");
+        tokio::time::timeout(TIMEOUT, whole).await.expect("the room is free again");
     });
 }
 
@@ -209,7 +209,7 @@ async fn silent_connections(address: SocketAddr) -> Vec<TcpStream> {
 fn silent_connections_delay_nobody() {
     with_server(Limits { head: NEVER, ..Limits::default() }, async |address, _| {
         let _silent = silent_connections(address).await;
-        let answer = tokio::time::timeout(PATIENCE, status(address, &request("GET /page", OURS, ""))).await;
+        let answer = tokio::time::timeout(TIMEOUT, status(address, &request("GET /page", OURS, ""))).await;
         assert_eq!(answer.expect("it is answered while they are open"), "200");
     });
 }
@@ -218,7 +218,7 @@ fn silent_connections_delay_nobody() {
 fn silent_connections_end() {
     with_server(Limits { head: Duration::from_secs(1), ..Limits::default() }, async |address, _| {
         for mut stream in silent_connections(address).await {
-            let _ = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut Vec::new())).await.expect("it ends");
+            let _ = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut Vec::new())).await.expect("it ends");
         }
     });
 }
@@ -233,9 +233,9 @@ fn request_ends_with_its_client() {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(PATIENCE, until(1)).await.expect("it waits");
+        tokio::time::timeout(TIMEOUT, until(1)).await.expect("it waits");
         drop(stream);
-        tokio::time::timeout(PATIENCE, until(0)).await.expect("its place is free again");
+        tokio::time::timeout(TIMEOUT, until(0)).await.expect("its place is free again");
     });
 }
 
@@ -275,6 +275,6 @@ fn connection_beyond_the_limit_is_served_when_another_ends() {
             () = watch => assert_eq!(figures.waiting(), 2),
         }
         held.drain(..2);
-        assert_eq!(tokio::time::timeout(PATIENCE, fourth).await.expect("an answer"), "200");
+        assert_eq!(tokio::time::timeout(TIMEOUT, fourth).await.expect("an answer"), "200");
     });
 }

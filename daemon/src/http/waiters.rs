@@ -104,7 +104,7 @@ mod tests {
         let (web, db) = (part("web"), part("db"));
         let known = |part: &Part| view.load().index(part);
         // No wait here runs out, so one that ends was woken.
-        let (never, patience) = (Duration::from_secs(3600), Duration::from_secs(30));
+        let (never, timeout) = (Duration::from_secs(3600), Duration::from_secs(30));
         let change = async {
             // The other futures are polled first, so they are waiting by now.
             tokio::task::yield_now().await;
@@ -115,14 +115,14 @@ mod tests {
         tokio::select! {
             biased;
             () = wait(&db) => panic!("woken by a change of another service"),
-            outcome = tokio::time::timeout(patience, work) => assert!(outcome.is_ok(), "not both were woken"),
+            outcome = tokio::time::timeout(timeout, work) => assert!(outcome.is_ok(), "not both were woken"),
             () = waiters.run(&view) => unreachable!("the view lives"),
         }
         assert!(waiters.parts.lock().is_empty(), "nothing is left of those who waited");
-        let old = tokio::time::timeout(patience, waiters.wait(&view, &web, 5, never)).await;
+        let old = tokio::time::timeout(timeout, waiters.wait(&view, &web, 5, never)).await;
         assert!(old.is_ok(), "who knows an old number does not wait");
         let short = Duration::from_millis(10);
-        let unchanged = tokio::time::timeout(patience, waiters.wait(&view, &db, known(&db), short)).await;
+        let unchanged = tokio::time::timeout(timeout, waiters.wait(&view, &db, known(&db), short)).await;
         assert!(unchanged.is_ok(), "a wait without a change runs out");
     }
 }

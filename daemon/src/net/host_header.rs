@@ -20,7 +20,7 @@ pub(crate) enum RequestedHost {
 }
 
 /// Classifies a request to a server that listens at `local`.
-pub(crate) fn who_is_asked(uri: &Uri, headers: &HeaderMap, local: IpAddr) -> RequestedHost {
+pub(crate) fn requested_host(uri: &Uri, headers: &HeaderMap, local: IpAddr) -> RequestedHost {
     match host(uri, headers) {
         None => RequestedHost::Unclear,
         Some(host) if may_be_named(&host, local) => RequestedHost::ThisHost,

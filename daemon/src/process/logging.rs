@@ -54,7 +54,7 @@ pub(crate) fn start(level: LogLevel) {
     // Both are set once: the daemon starts its log once.
     let _ = FILTER.set(handle);
     let _ = if std::env::var_os("JOURNAL_STREAM").is_some() {
-        registry.with(lines.event_format(Journal)).try_init()
+        registry.with(lines.event_format(JournaldFormat)).try_init()
     } else {
         let lines = lines.with_target(false).with_ansi(std::io::stderr().is_terminal()).with_timer(Clock);
         registry.with(lines).try_init()
@@ -105,9 +105,9 @@ impl FormatTime for Clock {
 }
 
 /// Lines for journald: `<PRIORITY>` in front (sd-daemon(3)), no time of our own.
-struct Journal;
+struct JournaldFormat;
 
-impl<S, N> FormatEvent<S, N> for Journal
+impl<S, N> FormatEvent<S, N> for JournaldFormat
 where
     S: tracing::Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,

@@ -104,14 +104,14 @@ impl StateError {
                 "start the newer release again, and leave the file where it is",
             ),
             Self::Damaged { path, .. } => {
-                ApiError::new(Code::StateDamaged, format!("{} is damaged", path.display()), why, way_back(path))
+                ApiError::new(Code::StateDamaged, format!("{} is damaged", path.display()), why, recovery_advice(path))
             }
         }
     }
 }
 
 /// Recovery advice for a state file without an intact copy. An old copy of the issuer's would assign subnets twice.
-fn way_back(path: &Path) -> &'static str {
+fn recovery_advice(path: &Path) -> &'static str {
     match path.file_name().and_then(OsStr::to_str) {
         Some("membership") => {
             "move membership.a and membership.b away and join again; on the only issuer look into docs/guide/operations.md first"

@@ -147,17 +147,17 @@ impl Planner<'_> {
         if let Some(fixed) = self.present.fixed.iter().find(|fixed| fixed.public_key == change.public_key) {
             return self.fixed(change, fixed);
         }
-        let place = self.plan.peers.iter().position(|peer| key_of(peer) == Some(change.public_key));
+        let index = self.plan.peers.iter().position(|peer| key_of(peer) == Some(change.public_key));
         if change.remove {
-            place.map(|place| self.plan.peers.remove(place));
+            index.map(|index| self.plan.peers.remove(index));
             return Ok(());
         }
-        let place = match place {
-            Some(place) => place,
+        let index = match index {
+            Some(index) => index,
             None if change.update_only => return Ok(()),
             None => self.add(change.public_key)?,
         };
-        self.change(place, change)
+        self.change(index, change)
     }
 
     /// Refuses any actual change to a member or a peer of the configuration file.
@@ -227,7 +227,7 @@ impl Planner<'_> {
             .unwrap_or_else(|| format!("wg-{text}"))
     }
 
-    fn change(&mut self, place: usize, change: &PeerChange) -> Result<(), Refusal> {
+    fn change(&mut self, index: usize, change: &PeerChange) -> Result<(), Refusal> {
         for allowed in &change.allowed_ips {
             let Allowed::Add(prefix) = allowed else { continue };
             if let Some(owner) = self.present.fixed.iter().find(|fixed| fixed.subnets.contains(prefix)) {
@@ -236,7 +236,7 @@ impl Planner<'_> {
             }
             // A prefix has one peer: the last one that asks for it.
             for (other, peer) in self.plan.peers.iter_mut().enumerate() {
-                if other != place && key_of(peer).is_some() {
+                if other != index && key_of(peer).is_some() {
                     peer.allowed_ips.retain(|have| have != prefix);
                 }
             }
@@ -246,7 +246,7 @@ impl Planner<'_> {
             ForeignKind::Wireguard { preshared_key_file, .. } => preshared_key_file.clone(),
             _ => None,
         });
-        let Some(peer) = self.plan.peers.get_mut(place) else { return Ok(()) };
+        let Some(peer) = self.plan.peers.get_mut(index) else { return Ok(()) };
         if change.replace_allowed_ips {
             peer.allowed_ips.clear();
         }

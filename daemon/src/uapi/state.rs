@@ -38,7 +38,7 @@ fn read(path: &Path) -> Option<Secret> {
 }
 
 /// A peer's current endpoint.
-fn whereabouts(peer: Option<&Peer>) -> Option<SocketAddr> {
+fn current_endpoint(peer: Option<&Peer>) -> Option<SocketAddr> {
     peer?.state.lock().path.map(|path| path.to)
 }
 
@@ -75,7 +75,7 @@ impl WgDevice {
             let peer = self.peer_table.find_peer(&PeerKind::ForeignWireguard(public_key.0));
             let fixed = Fixed {
                 public_key: public_key.0,
-                endpoint: whereabouts(peer.as_deref()).or(*endpoint),
+                endpoint: current_endpoint(peer.as_deref()).or(*endpoint),
                 keepalive: persistent_keepalive.unwrap_or(0),
                 subnets: configured.allowed_ips.clone(),
                 ..Fixed::default()
@@ -116,7 +116,7 @@ impl WgDevice {
             let fixed = Fixed {
                 name: member.name.clone(),
                 public_key: record.wireguard_key,
-                endpoint: whereabouts(peer.as_deref()).or(member.endpoint),
+                endpoint: current_endpoint(peer.as_deref()).or(member.endpoint),
                 configured_endpoint: member.endpoint,
                 subnets,
                 instead: MEMBER_INSTEAD,
@@ -139,7 +139,7 @@ impl WgDevice {
             fixed.push(Fixed {
                 name: peer.name.clone(),
                 public_key: public_key.0,
-                endpoint: whereabouts(running.as_deref()),
+                endpoint: current_endpoint(running.as_deref()),
                 configured_endpoint: *endpoint,
                 keepalive: persistent_keepalive.unwrap_or(0),
                 preshared_key_file: preshared_key_file.clone(),

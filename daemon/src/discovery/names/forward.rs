@@ -21,9 +21,9 @@ use super::flight::Seat;
 use super::server::{REFUSED, State};
 
 /// Timeout per server. Three of them stay below the four seconds after which clients give up.
-const EACH: Duration = Duration::from_millis(1200);
+const SERVER_TIMEOUT: Duration = Duration::from_millis(1200);
 /// Timeout per query, including the wait for its turn.
-const IN_ALL: Duration = Duration::from_secs(5);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which case randomisation stays off for a server that folds case.
 const FOLDING: Duration = Duration::from_secs(24 * 3600);
 /// Consecutive queries answered only in the wrong case, after which a server counts as folding.
@@ -64,8 +64,8 @@ pub(super) async fn ask(state: &State, query: &[u8], client: IpAddr, way: Way) -
     let counters = &state.parts.counters;
     let (_, asked) = question(query)?;
     let essence = [&essence(query)[..], &[u8::from(way == Way::Connection)]].concat();
-    let place = state.places.take(Some(client), 1);
-    let seat = place.as_ref().and_then(|_| state.flights.board(asked.clone(), essence, client));
+    let slot = state.slots.take(Some(client), 1);
+    let seat = slot.as_ref().and_then(|_| state.flights.board(asked.clone(), essence, client));
     let may_ask = |seat: &Seat<'_>| !seat.is_first || state.limiter.borrow_mut().take(client, Instant::now());
     let Some(seat) = seat.filter(may_ask) else {
         counters.refused.fetch_add(1, Ordering::Relaxed);
@@ -76,7 +76,7 @@ pub(super) async fn ask(state: &State, query: &[u8], client: IpAddr, way: Way) -
         let _turn = seat.turn.lock().await;
         ask_all(state, &asked, query, way).await
     });
-    let answer = timeout(IN_ALL, work).await.ok().and_then(|answer| Some(as_asked(answer.as_deref()?, query)));
+    let answer = timeout(QUERY_TIMEOUT, work).await.ok().and_then(|answer| Some(as_asked(answer.as_deref()?, query)));
     answer.or_else(|| {
         counters.failed.fetch_add(1, Ordering::Relaxed);
         failure(query, SERVFAIL)
@@ -119,7 +119,7 @@ async fn ask_one(state: &State, to: SocketAddr, asked: &Question, query: &[u8], 
         misspelled.set(misspelled.get() || (is_answer && !is_right));
         is_answer && is_right
     };
-    let answer = timeout(EACH, by_datagram(to, &own, is_wanted)).await.ok().and_then(Result::ok);
+    let answer = timeout(SERVER_TIMEOUT, by_datagram(to, &own, is_wanted)).await.ok().and_then(Result::ok);
     match &answer {
         Some(_) => state.note_spelled(server),
         None if misspelled.get() => state.note_misspelled(server),
@@ -128,7 +128,7 @@ async fn ask_one(state: &State, to: SocketAddr, asked: &Question, query: &[u8], 
     let answer = answer?;
     let is_truncated = answer.get(2).is_some_and(|flags| flags & TRUNCATED != 0);
     if is_truncated && way == Way::Connection {
-        let whole = timeout(EACH, by_connection(to, &own)).await.ok()?.ok()?;
+        let whole = timeout(SERVER_TIMEOUT, by_connection(to, &own)).await.ok()?.ok()?;
         return is_wanted(&whole).then_some(whole);
     }
     Some(answer)

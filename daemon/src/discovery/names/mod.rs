@@ -9,11 +9,11 @@ mod forward;
 mod internal_clients;
 mod limit;
 mod server;
-mod settling;
 mod sockets;
 mod state;
 mod stock;
 mod upstream;
+mod warm_up;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -29,10 +29,10 @@ use crate::discovery::consul_agent::leave_to_agent;
 use overlay_plumbing::ports::table::OwnServer;
 
 pub(crate) use internal_clients::InternalClients;
-pub(crate) use settling::has_settled;
 pub use state::NameState;
 pub(crate) use stock::{Share, Stock};
 pub(crate) use upstream::{ClusterDns, Upstreams};
+pub(crate) use warm_up::is_warmed_up;
 
 /// Counts of DNS queries, by outcome.
 #[derive(Debug, Default)]
@@ -72,7 +72,7 @@ pub(crate) fn start(
 ) -> std::io::Result<(Vec<OwnServer>, JoinHandle<()>)> {
     let mut sockets = sockets::Sockets::bind(&parts.addresses)?;
     // Queries are redirected only to the overlay sockets, so list them before adding Consul's.
-    let places = sockets.own_servers()?;
+    let servers = sockets.own_servers()?;
     if let Some(address) = config.services.consul_dns
         && let Err(error) = leave_to_agent(config, "services.consul_dns").and_then(|()| sockets.add(address))
     {
@@ -87,5 +87,5 @@ pub(crate) fn start(
             tracing::error!(cause = %error, "the server of names ended; names are not answered until a restart");
         }
     };
-    Ok((places, std::thread::Builder::new().name("names".into()).spawn(body)?))
+    Ok((servers, std::thread::Builder::new().name("names".into()).spawn(body)?))
 }

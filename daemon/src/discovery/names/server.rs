@@ -18,8 +18,8 @@ use tokio::time::timeout;
 use super::flight::Flights;
 use super::forward::{Folding, Way};
 use super::limit::Limiter;
-use super::settling::{Settling, has_settled};
 use super::sockets::Sockets;
+use super::warm_up::{WarmUp, is_warmed_up};
 use super::{NameParts, Stock, forward};
 
 /// The largest query taken, in bytes: a name and an OPT record need far less.
@@ -40,19 +40,19 @@ const MAX_FORWARDED: usize = 1000;
 /// DNS response code: the server refuses (RFC 1035).
 pub(super) const REFUSED: u8 = 5;
 /// Pause after a socket error, so that the loop never spins.
-const REST: Duration = Duration::from_millis(100);
+const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// State shared by the tasks of the DNS thread.
 pub(super) struct State {
     pub(super) parts: NameParts,
     pub(super) limiter: RefCell<Limiter>,
     /// Slots for queries that are forwarded or wait for an identical one.
-    pub(super) places: Stock,
+    pub(super) slots: Stock,
     pub(super) flights: Flights,
     pub(super) folding: Folding,
     connections: RefCell<Connections>,
     beginnings: Beginnings,
-    settling: Settling,
+    warm_up: WarmUp,
 }
 
 /// Picks the first address of each response at random. With round robin, clients that send A and AAAA queries in pairs would only see
@@ -75,23 +75,23 @@ pub(super) async fn serve(sockets: Sockets, parts: NameParts, mut stop: watch::R
     let state = Rc::new(State {
         parts,
         limiter: RefCell::default(),
-        places: Stock::new(MAX_FORWARDED),
+        slots: Stock::new(MAX_FORWARDED),
         flights: Flights::default(),
         folding: Folding::default(),
         connections: RefCell::default(),
         beginnings: Beginnings::default(),
-        settling: Settling::default(),
+        warm_up: WarmUp::default(),
     });
-    let settle = Rc::clone(&state);
+    let polled = Rc::clone(&state);
     tokio::task::spawn_local(async move {
-        let NameParts { zone, internal_clients, .. } = &settle.parts;
-        settle.settling.run(|| zone.load().serial(), || has_settled(internal_clients.shared())).await;
+        let NameParts { zone, internal_clients, .. } = &polled.parts;
+        polled.warm_up.run(|| zone.load().serial(), || is_warmed_up(internal_clients.shared())).await;
     });
-    for place in sockets.places {
-        for lane in place.lanes {
+    for listeners in sockets.bound {
+        for lane in listeners.lanes {
             tokio::task::spawn_local(datagrams(Rc::clone(&state), Rc::new(UdpSocket::from_std(lane)?)));
         }
-        tokio::task::spawn_local(accept(Rc::clone(&state), TcpListener::from_std(place.listener)?));
+        tokio::task::spawn_local(accept(Rc::clone(&state), TcpListener::from_std(listeners.listener)?));
     }
     // A dropped sender also means stop.
     let _ = stop.wait_for(|stop| *stop).await;
@@ -119,7 +119,7 @@ impl State {
     fn judge(&self, query: &[u8], client: IpAddr, transport: Transport) -> Disposition {
         let counters = &self.parts.counters;
         match answer(&self.parts.zone.load(), query, Asker { address: client, transport }, self.beginnings.draw()) {
-            Answered::Denial(_) if !self.settling.is_over() => Disposition::Later,
+            Answered::Denial(_) if !self.warm_up.is_over() => Disposition::Later,
             Answered::Reply(bytes) | Answered::Denial(bytes) => {
                 count(&counters.answered);
                 Disposition::Reply(bytes)
@@ -143,18 +143,20 @@ impl State {
     /// Waits or forwards as needed, and returns the response, if any.
     async fn finish(
         &self,
-        mut fate: Disposition,
+        mut disposition: Disposition,
         query: &[u8],
         client: IpAddr,
         transport: Transport,
     ) -> Option<Vec<u8>> {
-        if let Disposition::Later = fate {
-            let again =
-                || Some(self.judge(query, client, transport)).filter(|fate| !matches!(fate, Disposition::Later));
-            fate = self.settling.until(again).await?;
+        if let Disposition::Later = disposition {
+            let again = || {
+                Some(self.judge(query, client, transport))
+                    .filter(|disposition| !matches!(disposition, Disposition::Later))
+            };
+            disposition = self.warm_up.until(again).await?;
         }
         let way = if transport == Transport::Tcp { Way::Connection } else { Way::Datagram };
-        match fate {
+        match disposition {
             Disposition::Reply(bytes) => Some(bytes),
             Disposition::Forward => forward::ask(self, query, client, way).await,
             Disposition::Later | Disposition::Nothing => None,
@@ -166,7 +168,7 @@ async fn datagrams(state: Rc<State>, socket: Rc<UdpSocket>) {
     let mut buffer = vec![0; MAX_QUERY_BYTES];
     loop {
         if socket.readable().await.is_err() {
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(ERROR_PAUSE).await;
             continue;
         }
         for _ in 0..TURN {
@@ -178,10 +180,10 @@ async fn datagrams(state: Rc<State>, socket: Rc<UdpSocket>) {
                 // A client whose buffer is full asks again.
                 Disposition::Reply(bytes) => drop(socket.try_send_to(&bytes, client)),
                 Disposition::Nothing => {}
-                fate @ (Disposition::Forward | Disposition::Later) => {
+                disposition @ (Disposition::Forward | Disposition::Later) => {
                     let (state, socket, query) = (Rc::clone(&state), Rc::clone(&socket), buffer[..length].to_vec());
                     tokio::task::spawn_local(async move {
-                        if let Some(bytes) = state.finish(fate, &query, client.ip(), transport).await {
+                        if let Some(bytes) = state.finish(disposition, &query, client.ip(), transport).await {
                             let _ = socket.send_to(&bytes, client).await;
                         }
                     });
@@ -217,7 +219,7 @@ impl Connections {
 async fn accept(state: Rc<State>, listener: TcpListener) {
     loop {
         let Ok((stream, client)) = listener.accept().await else {
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(ERROR_PAUSE).await;
             continue;
         };
         let client = client.ip();
@@ -244,8 +246,8 @@ async fn converse(state: &State, mut stream: TcpStream, client: IpAddr) -> io::R
         if !read? {
             return Ok(());
         }
-        let fate = state.judge(&query, client, Transport::Tcp);
-        let Some(reply) = state.finish(fate, &query, client, Transport::Tcp).await else { return Ok(()) };
+        let disposition = state.judge(&query, client, Transport::Tcp);
+        let Some(reply) = state.finish(disposition, &query, client, Transport::Tcp).await else { return Ok(()) };
         let Ok(length) = u16::try_from(reply.len()) else { return Ok(()) };
         let message = [&length.to_be_bytes()[..], &reply].concat();
         match timeout(PARTIAL, stream.write_all(&message)).await {
@@ -291,9 +293,9 @@ mod tests {
 
     #[test]
     fn forwarded_query_after_the_thousandth_has_no_place() {
-        let places = Stock::new(MAX_FORWARDED);
+        let slots = Stock::new(MAX_FORWARDED);
         let clients = (0..1001u32).map(|number| Some(number.to_be_bytes().into()));
-        let pending: Vec<_> = clients.filter_map(|client| places.take(client, 1)).collect();
+        let pending: Vec<_> = clients.filter_map(|client| slots.take(client, 1)).collect();
         assert_eq!(pending.len(), 1000);
     }
 }

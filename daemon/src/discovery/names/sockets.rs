@@ -21,14 +21,14 @@ const RECEIVE_BUFFER: usize = 1 << 20;
 
 /// The UDP and TCP sockets of one address.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct Listeners {
     pub(super) lanes: Vec<UdpSocket>,
     pub(super) listener: TcpListener,
 }
 
 #[derive(Debug)]
 pub(super) struct Sockets {
-    pub(super) places: Vec<Place>,
+    pub(super) bound: Vec<Listeners>,
 }
 
 impl Sockets {
@@ -44,12 +44,12 @@ impl Sockets {
             if let Err(error) = marked {
                 tracing::warn!(address = %ip, cause = %error, "no names are answered at this address: its sockets cannot be marked as ours");
             }
-            Ok(Place { lanes, listener })
+            Ok(Listeners { lanes, listener })
         };
-        let (mut places, mut refused) = (Vec::new(), None);
+        let (mut bound, mut refused) = (Vec::new(), None);
         for ip in addresses {
             match bind(ip) {
-                Ok(place) => places.push(place),
+                Ok(listeners) => bound.push(listeners),
                 Err(error) => {
                     tracing::warn!(address = %ip, cause = %error, "no names are answered at this address");
                     refused = Some(error);
@@ -57,8 +57,8 @@ impl Sockets {
             }
         }
         match refused {
-            Some(error) if places.is_empty() => Err(error),
-            _ => Ok(Self { places }),
+            Some(error) if bound.is_empty() => Err(error),
+            _ => Ok(Self { bound }),
         }
     }
 
@@ -67,14 +67,14 @@ impl Sockets {
         let (udp, listener) = (UdpSocket::bind(address)?, TcpListener::bind(address)?);
         udp.set_nonblocking(true)?;
         listener.set_nonblocking(true)?;
-        self.places.push(Place { lanes: vec![udp], listener });
+        self.bound.push(Listeners { lanes: vec![udp], listener });
         Ok(())
     }
 
     /// The sockets that queries are redirected to.
     pub(super) fn own_servers(&self) -> io::Result<Vec<OwnServer>> {
         let mut servers = Vec::new();
-        for Place { lanes, listener } in &self.places {
+        for Listeners { lanes, listener } in &self.bound {
             let udp = lanes.first().ok_or(io::ErrorKind::NotFound)?.local_addr()?;
             for (protocol, address) in [(PortProtocol::Udp, udp), (PortProtocol::Tcp, listener.local_addr()?)] {
                 servers.push(OwnServer { asked: NAMES_PORT, protocol, address });
@@ -110,9 +110,9 @@ mod tests {
     use super::*;
 
     /// The source address of each datagram received.
-    fn received(place: &Place) -> Vec<IpAddr> {
+    fn received(listeners: &Listeners) -> Vec<IpAddr> {
         let mut clients = Vec::new();
-        for lane in &place.lanes {
+        for lane in &listeners.lanes {
             while let Ok((_, client)) = lane.recv_from(&mut [0; 64]) {
                 clients.push(client.ip());
             }
@@ -123,8 +123,8 @@ mod tests {
     #[test]
     fn client_that_fills_its_queue_takes_no_room_of_another() {
         let sockets = Sockets::bind(&["127.0.0.1".parse().unwrap()]).unwrap();
-        let place = &sockets.places[0];
-        let server = place.lanes[0].local_addr().unwrap();
+        let listeners = &sockets.bound[0];
+        let server = listeners.lanes[0].local_addr().unwrap();
         let client = |ip: &str| UdpSocket::bind((ip, 0)).unwrap();
         // Several ports make no more room: only the address counts.
         let loud: Vec<_> = (0..64).map(|_| client("127.0.0.2")).collect();
@@ -132,7 +132,7 @@ mod tests {
             loud[number % loud.len()].send_to(b"garbage", server).unwrap();
         }
         client("127.0.0.3").send_to(b"question", server).unwrap();
-        let clients = received(place);
+        let clients = received(listeners);
         assert!(clients.len() < 100_000, "the queue was never full");
         assert_eq!(clients.iter().filter(|ip| **ip == IpAddr::from([127, 0, 0, 3])).count(), 1);
     }
@@ -141,11 +141,11 @@ mod tests {
     fn all_sockets_of_an_address_share_a_port() {
         for ip in ["127.0.0.1", "::1"] {
             let sockets = Sockets::bind(&[ip.parse().unwrap()]).unwrap();
-            let place = &sockets.places[0];
-            let server = place.lanes[0].local_addr().unwrap();
-            assert!(place.lanes.iter().all(|lane| lane.local_addr().unwrap() == server));
+            let listeners = &sockets.bound[0];
+            let server = listeners.lanes[0].local_addr().unwrap();
+            assert!(listeners.lanes.iter().all(|lane| lane.local_addr().unwrap() == server));
             UdpSocket::bind((ip, 0)).unwrap().send_to(b"question", server).unwrap();
-            assert_eq!(received(place), [ip.parse::<IpAddr>().unwrap()]);
+            assert_eq!(received(listeners), [ip.parse::<IpAddr>().unwrap()]);
         }
     }
 }

@@ -12,8 +12,8 @@ use overlay_wire::service::{Health, Probe};
 use rand_core::{OsRng, RngCore as _};
 use tokio::sync::watch;
 
+use super::check_queue::CheckQueue;
 use super::flow_file::Saving;
-use super::places::Places;
 use super::{ServiceFlowFile, flow_log, probe};
 use crate::discovery::services::ServiceState;
 use crate::health::problem_board::{ProblemBoard, Reporter, first_names};
@@ -41,14 +41,14 @@ pub(crate) async fn run(parts: Arc<CheckParts>, flows: ServiceFlowFile, stop: wa
 
 async fn check(parts: &Arc<CheckParts>, mut stop: watch::Receiver<bool>) {
     let registry = Arc::clone(&parts.service_state.registry);
-    let places = Arc::new(Places::new());
+    let queue = Arc::new(CheckQueue::new());
     let mut changed = registry.subscribe();
     loop {
         let (due, next) = registry.handle_timeout(Instant::now(), || f64::from(OsRng.next_u32()) / f64::from(u32::MAX));
         for due in due {
-            let (parts, places) = (Arc::clone(parts), Arc::clone(&places));
+            let (parts, queue) = (Arc::clone(parts), Arc::clone(&queue));
             tokio::spawn(async move {
-                let Some((health, mut output)) = places.run(&due, probe::run(&due.probe, due.timeout)).await else {
+                let Some((health, mut output)) = queue.run(&due, probe::run(&due.probe, due.timeout)).await else {
                     return;
                 };
                 let snapshot = parts.packet_path.shared.snapshot.load();
@@ -129,7 +129,7 @@ fn denied_checks(parts: &CheckParts) -> Option<Problem> {
 /// Saves the registry and the flows, writes the flow log, and updates the problems.
 fn save_all(parts: &CheckParts, flows: &ServiceFlowFile, saving: &mut Saving) {
     parts.service_state.registry.find_listeners();
-    parts.service_state.registry.settle();
+    parts.service_state.registry.flush();
     flows.save(&parts.packet_path.shared.translator, saving);
     parts.problem_board.set(Reporter::Checks, denied_checks(parts));
     let path = &parts.settings.config.load().services.flow_log;

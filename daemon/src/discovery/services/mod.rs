@@ -4,12 +4,12 @@
 //! The [`Registry`] holds this host's entries. The director publishes them, merges them with those of other hosts, and
 //! shares the result through [`View`]. Checks run separately (`checks.rs`).
 
+mod check_queue;
 pub(crate) mod checks;
 mod entry;
 mod flow_file;
 mod flow_log;
 mod listener;
-mod places;
 mod probe;
 mod registry;
 mod state;

@@ -224,7 +224,7 @@ impl Registry {
     }
 
     /// Saves changes that were not written at once, such as check results.
-    pub(crate) fn settle(&self) {
+    pub(crate) fn flush(&self) {
         if self.is_unsaved.swap(false, Relaxed) {
             let mut file = self.file.lock();
             let saved = save(&self.state.lock(), Instant::now());
@@ -248,7 +248,7 @@ impl Registry {
         let registration = registration.complete()?;
         self.change(|state| {
             let whole = with_staying_checks(state, &registration, unnamed)?;
-            let is_new = place(state, whole, origin, Actor::Host)?;
+            let is_new = insert(state, whole, origin, Actor::Host)?;
             if let Some(entry) = state.entries.get_mut(&registration.id) {
                 // The registration refers to the container that has the address now.
                 (entry.home, entry.is_away, entry.listener) = (None, false, None);
@@ -384,7 +384,7 @@ impl Registry {
             if state.of_file.contains(name) {
                 return Err(RegistryError::OfFile { what: "service", name: name.to_owned() });
             }
-            state.say(name, TimedDefinition { at_ms, definition });
+            state.define(name, TimedDefinition { at_ms, definition });
             Ok(())
         })
     }
@@ -393,10 +393,10 @@ impl Registry {
     /// brings lost ones back.
     pub(crate) fn keep_copies(&self, changes: BTreeMap<String, Option<TimedDefinition>>) {
         let mut state = self.state.lock();
-        for (name, word) in changes {
+        for (name, copy) in changes {
             // The service may have been defined locally meanwhile.
             let is_own = !state.copies.contains(&name);
-            match (word, state.definitions.get(&name)) {
+            match (copy, state.definitions.get(&name)) {
                 (Some(_), Some(_)) if is_own => {}
                 (None, Some(said)) if is_own && said.definition.is_some() => {}
                 (Some(said), _) => {
@@ -421,7 +421,7 @@ impl Registry {
     pub fn apply(&self, services: &Services, heard: &Catalogue, now_ms: u64) -> Result<(), StateError> {
         let mut file = self.file.lock();
         let mut state = self.state.lock();
-        state.take_file(services, heard, now_ms);
+        state.apply_file(services, heard, now_ms);
         let saved = save(&state, Instant::now());
         drop(state);
         let written = write(&mut file, &saved);
@@ -526,12 +526,12 @@ impl Registry {
 
 impl State {
     /// See [`Registry::apply`].
-    fn take_file(&mut self, services: &Services, heard: &Catalogue, now_ms: u64) {
+    fn apply_file(&mut self, services: &Services, heard: &Catalogue, now_ms: u64) {
         let now = Instant::now();
         let ids: BTreeSet<&String> = services.instances.iter().map(|instance| &instance.id).collect();
         self.entries.retain(|id, entry| entry.origin != Origin::File || ids.contains(id));
         for instance in &services.instances {
-            guests::give_way(self, instance);
+            guests::free_check_ids(self, instance);
             let before = self.entries.remove(&instance.id);
             let entry = Entry::new(instance.clone(), Origin::File, before, now);
             self.entries.insert(instance.id.clone(), entry);
@@ -539,15 +539,15 @@ impl State {
         let gone =
             std::mem::take(&mut self.of_file).into_iter().filter(|name| !services.definitions.contains_key(name));
         for name in gone {
-            let at_ms = self.next_word(&name, heard, now_ms);
-            self.say(&name, TimedDefinition { at_ms, definition: None });
+            let at_ms = self.next_timestamp(&name, heard, now_ms);
+            self.define(&name, TimedDefinition { at_ms, definition: None });
         }
         for (name, definition) in &services.definitions {
             let known = self.definitions.get(name).and_then(|said| said.definition.as_ref());
             // An unchanged definition keeps its timestamp, so that a restart overrides no other host.
             if known != Some(definition) {
-                let at_ms = self.next_word(name, heard, now_ms);
-                self.say(name, TimedDefinition { at_ms, definition: Some(definition.clone()) });
+                let at_ms = self.next_timestamp(name, heard, now_ms);
+                self.define(name, TimedDefinition { at_ms, definition: Some(definition.clone()) });
             }
             self.copies.remove(name);
             self.of_file.insert(name.clone());
@@ -555,13 +555,13 @@ impl State {
     }
 
     /// Sets this host's own definition, replacing any copy kept for other hosts.
-    fn say(&mut self, name: &str, said: TimedDefinition) {
+    fn define(&mut self, name: &str, said: TimedDefinition) {
         self.copies.remove(name);
         self.definitions.insert(name.to_owned(), said);
     }
 
     /// The timestamp for a new definition. It must exceed the local one too, because `heard` is empty at the start.
-    fn next_word(&self, name: &str, heard: &Catalogue, now_ms: u64) -> u64 {
+    fn next_timestamp(&self, name: &str, heard: &Catalogue, now_ms: u64) -> u64 {
         let local = self.definitions.get(name).map_or(0, |said| said.at_ms);
         next_definition_time(local.max(heard.said_at(name)), now_ms)
     }
@@ -596,7 +596,7 @@ fn with_staying_checks(
 }
 
 /// Inserts a complete registration, replacing any with its id. Returns whether it is new.
-fn place(state: &mut State, registration: Registration, origin: Origin, by: Actor) -> Result<bool, RegistryError> {
+fn insert(state: &mut State, registration: Registration, origin: Origin, by: Actor) -> Result<bool, RegistryError> {
     let id = registration.id.clone();
     by.may_use_check_ids(state, &registration)?;
     let before = state.entries.get(&id);
@@ -607,7 +607,7 @@ fn place(state: &mut State, registration: Registration, origin: Origin, by: Acto
     if is_new && id != HOST && state.entries.len() - usize::from(state.entries.contains_key(HOST)) >= MAX_INSTANCES {
         return Err(RegistryError::Full);
     }
-    guests::give_way(state, &registration);
+    guests::free_check_ids(state, &registration);
     // Many programs re-register periodically, so unchanged parts keep their state.
     let before = state.entries.remove(&id);
     state.entries.insert(id, Entry::new(registration, origin, before, Instant::now()));
@@ -630,7 +630,7 @@ fn change_checks(
     let mut next = entry.registration.clone();
     change(&mut next.checks);
     let (next, origin) = (next.complete()?, entry.origin);
-    place(state, next, origin, by).map(drop)
+    insert(state, next, origin, by).map(drop)
 }
 
 fn unknown(what: &'static str, name: &str) -> RegistryError {

@@ -161,7 +161,7 @@ pub fn checks(asked: &PeerFindings) -> Vec<Check> {
     checks
 }
 
-fn place(asked: &PeerFindings) -> String {
+fn name_and_endpoint(asked: &PeerFindings) -> String {
     asked.endpoint.map_or_else(|| asked.peer.clone(), |endpoint| format!("{} ({endpoint})", asked.peer))
 }
 
@@ -187,7 +187,7 @@ fn udp(asked: &PeerFindings) -> Check {
         ),
         Some(Udp::Answered { round_trip }) => {
             let ms = round_trip.as_secs_f64() * 1000.0;
-            Check::ok(name, format!("{} answers on UDP port {port} within {ms:.1} ms", place(asked)))
+            Check::ok(name, format!("{} answers on UDP port {port} within {ms:.1} ms", name_and_endpoint(asked)))
         }
         Some(Udp::Refused | Udp::Silent { .. }) if known.is_some() => {
             let (why, next) = known.map_or(("", ""), |no| (&no.why, &no.next));
@@ -195,7 +195,10 @@ fn udp(asked: &PeerFindings) -> Check {
         }
         Some(Udp::Refused) => Check::advised(
             name,
-            format!("{} says that nobody listens on UDP port {port}: overlayd is not running there", place(asked)),
+            format!(
+                "{} says that nobody listens on UDP port {port}: overlayd is not running there",
+                name_and_endpoint(asked)
+            ),
             format!("on {peer}: `systemctl start overlayd`, and compare overlay.listen_port with the endpoint here"),
         ),
         Some(Udp::Silent { heard: true }) => Check::advised(
@@ -203,7 +206,7 @@ fn udp(asked: &PeerFindings) -> Check {
             format!(
                 "{} does not answer on UDP port {port}, but its own datagrams arrive: the port is closed in its firewall \
                  or on the way there",
-                place(asked)
+                name_and_endpoint(asked)
             ),
             open_port(peer, port),
         ),
@@ -212,7 +215,7 @@ fn udp(asked: &PeerFindings) -> Check {
             format!(
                 "{} does not answer on UDP port {port} and nothing comes from it{tried}: the port is closed on the way, its \
                  host is down, or one of the two does not list the other's identity",
-                place(asked)
+                name_and_endpoint(asked)
             ),
             format!("{}; on {peer}: `overlayctl status`", open_port(peer, port)),
         ),

@@ -176,7 +176,7 @@ fn interface_name(index: u32) -> Option<String> {
 /// The route to an address in `ip route` syntax, for a command that changes its MTU.
 #[must_use]
 pub fn route_words(addr: IpAddr, mark: u32) -> Option<String> {
-    let text = said("ip", &["-o", "route", "get", &addr.to_string(), "mark", &mark.to_string()])?;
+    let text = output_of("ip", &["-o", "route", "get", &addr.to_string(), "mark", &mark.to_string()])?;
     let words: Vec<&str> = text.split_whitespace().collect();
     let behind = |key: &str| words.windows(2).find(|pair| pair[0] == key).map(|pair| pair[1]);
     let device = behind("dev")?;
@@ -188,14 +188,14 @@ pub fn route_words(addr: IpAddr, mark: u32) -> Option<String> {
 }
 
 fn clock_synchronised() -> Option<bool> {
-    match said("timedatectl", &["show", "--property=NTPSynchronized", "--value"])?.trim() {
+    match output_of("timedatectl", &["show", "--property=NTPSynchronized", "--value"])?.trim() {
         "yes" => Some(true),
         "no" => Some(false),
         _ => None,
     }
 }
 
-fn said(program: &str, arguments: &[&str]) -> Option<String> {
+fn output_of(program: &str, arguments: &[&str]) -> Option<String> {
     let output = Command::new(program).args(arguments).env("PATH", super::remedy::PATH).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }

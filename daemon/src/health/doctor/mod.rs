@@ -116,6 +116,6 @@ fn finding(check: &Check, status: FindingStatus) -> Finding {
 
 /// The path of the undo log in a state directory.
 #[must_use]
-pub fn journal_path(state_dir: &Path) -> std::path::PathBuf {
+pub fn undo_log_path(state_dir: &Path) -> std::path::PathBuf {
     state_dir.join("doctor-undo.json")
 }

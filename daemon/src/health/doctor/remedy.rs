@@ -149,7 +149,7 @@ fn run(words: &[String]) -> Result<String, String> {
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Journal {
+struct UndoLog {
     version: u32,
     done: Vec<(String, Action)>,
 }
@@ -158,7 +158,7 @@ struct Journal {
 #[derive(Debug)]
 pub struct Remedies {
     path: PathBuf,
-    journal: Journal,
+    log: UndoLog,
 }
 
 impl Remedies {
@@ -167,33 +167,33 @@ impl Remedies {
     /// # Errors
     /// A sentence, when it is unreadable or of a newer release.
     pub fn open(state_dir: &Path) -> Result<Self, String> {
-        let path = super::journal_path(state_dir);
-        let journal = match fs::read(&path) {
+        let path = super::undo_log_path(state_dir);
+        let log = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| format!("{}: {error}", path.display()))?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                Journal { version: VERSION, done: Vec::new() }
+                UndoLog { version: VERSION, done: Vec::new() }
             }
             Err(error) => return Err(format!("{}: {error}", path.display())),
         };
-        if journal.version > VERSION {
+        if log.version > VERSION {
             return Err(format!("{} was written by a newer release", path.display()));
         }
-        Ok(Self { path, journal })
+        Ok(Self { path, log })
     }
 
     /// Applies one action of a check, saving the undo log before and after.
     ///
     /// # Errors
-    /// A sentence, when it cannot be journalled or applied; then it is not in force.
+    /// A sentence, when it cannot be logged or applied; then it is not in force.
     pub fn apply(&mut self, check: &str, action: &Action) -> Result<(), String> {
-        self.journal.done.push((check.to_owned(), action.clone()));
+        self.log.done.push((check.to_owned(), action.clone()));
         self.save()?;
-        let applied = match self.journal.done.last_mut() {
-            Some((_, journalled)) => journalled.apply(),
+        let applied = match self.log.done.last_mut() {
+            Some((_, logged)) => logged.apply(),
             None => Ok(()),
         };
         if applied.is_err() {
-            self.journal.done.pop();
+            self.log.done.pop();
         }
         self.save()?;
         applied
@@ -203,7 +203,7 @@ impl Remedies {
     pub fn undo_all(&mut self) -> Vec<(String, String, Result<(), String>)> {
         let mut outcomes = Vec::new();
         let mut remaining = Vec::new();
-        for (check, action) in std::mem::take(&mut self.journal.done).into_iter().rev() {
+        for (check, action) in std::mem::take(&mut self.log.done).into_iter().rev() {
             let result = action.undo();
             outcomes.push((check.clone(), action.undo_command(), result.clone()));
             if result.is_err() {
@@ -211,7 +211,7 @@ impl Remedies {
             }
         }
         remaining.reverse();
-        self.journal.done = remaining;
+        self.log.done = remaining;
         if let Err(why) = self.save() {
             outcomes.push(("undo".to_owned(), String::new(), Err(why)));
         }
@@ -220,13 +220,13 @@ impl Remedies {
 
     fn save(&self) -> Result<(), String> {
         let failed = |error: std::io::Error| format!("{}: {error}", self.path.display());
-        if self.journal.done.is_empty() {
+        if self.log.done.is_empty() {
             return match fs::remove_file(&self.path) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(failed(error)),
                 _ => Ok(()),
             };
         }
-        let bytes = serde_json::to_vec_pretty(&self.journal).map_err(|error| error.to_string())?;
+        let bytes = serde_json::to_vec_pretty(&self.log).map_err(|error| error.to_string())?;
         overlay_plumbing::lease::write_durably(&self.path, &bytes).map_err(|error| error.to_string())
     }
 }

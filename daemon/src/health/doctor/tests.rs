@@ -279,7 +279,7 @@ fn fixes_are_applied_once_and_undone_exactly() {
         assert!(undone.iter().all(|finding| finding.status == FindingStatus::Undone), "{undone:?}");
         assert_eq!(sh("nft list ruleset"), before);
         assert_eq!(sh_result("cat /proc/sys/net/ipv4/ip_forward").1.trim(), "0");
-        assert!(!journal_path(&config.state_dir).exists());
+        assert!(!undo_log_path(&config.state_dir).exists());
         assert_eq!(run(DoctorMode::Undo, &config, Inputs::default()).await, []);
     });
 }

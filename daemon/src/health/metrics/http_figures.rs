@@ -23,11 +23,11 @@ impl HttpFigures {
     }
 
     pub(crate) fn count(&self, status: axum::http::StatusCode) {
-        let place = match status.as_u16() {
+        let index = match status.as_u16() {
             500.. => 2,
             400.. => 1,
             _ => 0,
         };
-        self.answered[place].fetch_add(1, Relaxed);
+        self.answered[index].fetch_add(1, Relaxed);
     }
 }

@@ -24,7 +24,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use super::page::CONTENT_TYPE;
-use crate::net::host_header::{RequestedHost, who_is_asked};
+use crate::net::host_header::{RequestedHost, requested_host};
 
 const PATH: &str = "/metrics";
 /// Concurrent connections. A few more wait in the kernel's backlog.
@@ -152,7 +152,7 @@ async fn answer<S: Source>(State(source): State<Arc<S>>) -> Response {
 
 /// Admits only `GET` requests that are addressed to this host.
 async fn guard(local: IpAddr, request: Request, next: Next) -> Response {
-    let mut response = match who_is_asked(request.uri(), request.headers(), local) {
+    let mut response = match requested_host(request.uri(), request.headers(), local) {
         RequestedHost::Unclear => StatusCode::BAD_REQUEST.into_response(),
         RequestedHost::SomebodyElse => StatusCode::MISDIRECTED_REQUEST.into_response(),
         RequestedHost::ThisHost if request.method() != Method::GET => {

@@ -118,7 +118,7 @@ pub(super) async fn peers(State(http): State<Arc<HttpState>>) -> Response {
 /// The store is always empty, so a blocking query just runs to its timeout.
 pub(super) async fn key(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
     if question.index == Some(KV_INDEX) {
-        let _place = http.place()?;
+        let _slot = http.wait_slot()?;
         tokio::time::sleep(question.wait).await;
     }
     Ok(with_index(StatusCode::NOT_FOUND.into_response(), KV_INDEX))

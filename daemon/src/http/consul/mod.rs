@@ -86,7 +86,7 @@ impl HttpState {
         part: Part,
         answer: impl FnOnce(&Reader<'_>) -> Vec<u8>,
     ) -> Result<Response, Refusal> {
-        self.settled().await;
+        self.warmed_up().await;
         let (path, filter) = (question.path.clone(), question.filter.clone());
         let render = |reader: &Reader<'_>| {
             let body = self.rendered.get(Key { path, filter, index: reader.index }, || answer(reader));

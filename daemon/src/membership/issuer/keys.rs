@@ -21,7 +21,8 @@ use crate::changes::director_handle::{Change, MembershipChange};
 use crate::process::clock::unix_now;
 
 /// Attempts to reach another issuer, and the timeout of each.
-const ROLL_CALL: (u32, Duration) = (3, Duration::from_secs(1));
+const REACH_ATTEMPTS: u32 = 3;
+const REACH_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl IssuerTask {
     pub(super) async fn export(&mut self, passphrase: SecretText) -> Result<Response, ApiError> {
@@ -159,7 +160,7 @@ impl IssuerTask {
 
     /// Asks these members now, and returns those that do not answer: gossip takes seconds to notice that one is gone.
     async fn silent_among(&self, mut hosts: BTreeSet<HostId>) -> BTreeSet<HostId> {
-        for _ in 0..ROLL_CALL.0 {
+        for _ in 0..REACH_ATTEMPTS {
             if hosts.is_empty() {
                 break;
             }
@@ -170,7 +171,7 @@ impl IssuerTask {
                 .changes
                 .send(Change::Ask(hosts.iter().copied().collect(), Question::Reach, listener))
                 .await;
-            let deadline = tokio::time::Instant::now() + ROLL_CALL.1;
+            let deadline = tokio::time::Instant::now() + REACH_TIMEOUT;
             while !hosts.is_empty()
                 && let Ok(Some(answer)) = tokio::time::timeout_at(deadline, answers.recv()).await
             {

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use overlay_wire::service::Registration;
 
-use super::{Actor, Attachment, Entry, Origin, Registry, RegistryError, home, place};
+use super::{Actor, Attachment, Entry, Origin, Registry, RegistryError, home, insert};
 use overlay_plumbing::resident::Resident;
 
 impl Registry {
@@ -42,7 +42,7 @@ impl Registry {
                 if state.entries.get(&id).is_some_and(is_same) {
                     continue;
                 }
-                match place(state, instance, origin, Actor::Host) {
+                match insert(state, instance, origin, Actor::Host) {
                     Ok(_) => {
                         if let Some(entry) = state.entries.get_mut(&id) {
                             if entry.attachment.as_ref() != Some(attachment) {
@@ -109,11 +109,11 @@ impl Registry {
         let is_over = |entry: &Entry| entry.attachment.as_ref().is_some_and(|it| !is_there(it));
         let mut state = self.state.lock();
         state.displaced.retain(|_, entry| !is_over(entry));
-        home::settle(&mut state.displaced, residents);
+        home::locate(&mut state.displaced, residents);
         let before = state.entries.len();
         state.entries.retain(|_, entry| !is_over(entry));
         let has_ended = state.entries.len() < before;
-        let (has_moved, is_unsaved) = home::settle(&mut state.entries, residents);
+        let (has_moved, is_unsaved) = home::locate(&mut state.entries, residents);
         drop(state);
         if has_ended || is_unsaved {
             self.is_unsaved.store(true, Relaxed);
@@ -219,7 +219,7 @@ mod tests {
         let homeless = registry.homeless();
         assert_eq!((homeless[0].id.as_str(), homeless[0].container.as_str()), ("bank", "bank"));
         // Also after a restart of the daemon.
-        registry.settle();
+        registry.flush();
         let again = self::registry(directory.path());
         again.keep_attached(&at("stranger", 2, "10.42.1.4"));
         assert!(published(&again).is_empty());

@@ -8,7 +8,8 @@ use std::net::IpAddr;
 use overlay_wire::service::{Registration, SpecError};
 
 use super::{
-    Attachment, Entry, HOST, Origin, Registry, RegistryError, State, UnnamedChecks, place, unknown, with_staying_checks,
+    Attachment, Entry, HOST, Origin, Registry, RegistryError, State, UnnamedChecks, insert, unknown,
+    with_staying_checks,
 };
 
 /// The most instances that a container registers: the host has room for 4,096 in all.
@@ -63,7 +64,7 @@ impl Actor {
 
 /// Frees the ids of checks that containers chose and `wanted` needs. An instance that a container registered goes as a whole: without
 /// its check it would pass for healthy.
-pub(super) fn give_way(state: &mut State, wanted: &Registration) {
+pub(super) fn free_check_ids(state: &mut State, wanted: &Registration) {
     state.entries.retain(|id, other| {
         for check in wanted.checks.iter().filter(|_| *id != wanted.id) {
             if other.is_guest_check(&check.id) {
@@ -102,7 +103,7 @@ impl Registry {
                 None => {}
             }
             let whole = with_staying_checks(state, &registration, unnamed)?;
-            place(state, whole, Origin::Http, by)?;
+            insert(state, whole, Origin::Http, by)?;
             if let Some(entry) = state.entries.get_mut(&registration.id) {
                 (entry.attachment, entry.home) = (Some(attachment), None);
             }

@@ -18,7 +18,7 @@ pub(crate) struct Homeless {
 }
 
 /// Matches instances with their containers. Returns whether there is a change to publish, and whether there is one to save.
-pub(super) fn settle(entries: &mut BTreeMap<String, Entry>, residents: &BTreeMap<String, Resident>) -> (bool, bool) {
+pub(super) fn locate(entries: &mut BTreeMap<String, Entry>, residents: &BTreeMap<String, Resident>) -> (bool, bool) {
     let addresses = residents.values().flat_map(|one| one.addresses.iter().map(move |ip| (*ip, one)));
     let at = LazyCell::new(|| addresses.collect::<BTreeMap<IpAddr, &Resident>>());
     let (mut is_news, mut is_unsaved) = (false, false);

@@ -17,7 +17,7 @@ use overlay_wire::service::{
 };
 
 use super::super::listener::{Listener, of_family};
-use super::{Actor, Entry, HOST, Origin, Registry, RegistryError, State, UnnamedChecks, place, with_staying_checks};
+use super::{Actor, Entry, HOST, Origin, Registry, RegistryError, State, UnnamedChecks, insert, with_staying_checks};
 
 /// Why nobody can connect to an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl Registry {
         let found = Listener::find(&registration, &overlay);
         self.change(|state| {
             let whole = with_staying_checks(state, &registration, unnamed)?;
-            place(state, whole, Origin::Http, Actor::Host)?;
+            insert(state, whole, Origin::Http, Actor::Host)?;
             if let Some(entry) = state.entries.get_mut(&registration.id) {
                 entry.listener = Some(entry.listener.unwrap_or_default().after(found));
             }
@@ -191,7 +191,7 @@ pub(super) fn change_checks(state: &mut State, change: impl FnOnce(&mut Vec<Chec
         return Ok(());
     }
     let holder = Registration { checks, ..Registration::new(HOST, Ipv4Addr::UNSPECIFIED.into(), 0) };
-    place(state, holder, Origin::Http, Actor::Host).map(drop)
+    insert(state, holder, Origin::Http, Actor::Host).map(drop)
 }
 
 fn move_entry(entry: &mut Entry, old: IpAddr, new: IpAddr) {

@@ -32,7 +32,7 @@ fn instance_after_the_4096th_is_refused() {
     let entry =
         |instance: Registration| (instance.id.clone(), Entry::new(instance, Origin::Http, None, Instant::now()));
     let mut state = State { entries: (1..4096).map(instance).map(entry).collect(), ..State::default() };
-    let mut register = |number| place(&mut state, instance(number), Origin::Http, Actor::Host);
+    let mut register = |number| insert(&mut state, instance(number), Origin::Http, Actor::Host);
     assert!(matches!(register(4096), Ok(true)));
     assert!(matches!(register(4097), Err(RegistryError::Full)));
     assert!(matches!(register(1), Ok(false)), "one that it has can be registered again");

@@ -7,8 +7,8 @@ use futures_util::FutureExt as _;
 use overlay_wire::service::Span;
 
 use super::*;
+use crate::discovery::services::check_queue::CheckQueue;
 use crate::discovery::services::listener::Listener;
-use crate::discovery::services::places::Places;
 
 const GUEST: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 42, 1, 4));
 const NEIGHBOUR: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 42, 1, 5));
@@ -82,7 +82,7 @@ fn what_the_file_says_is_in_force_also_where_the_disk_takes_nothing() {
     assert_eq!(registry.definitions().0["web"].at_ms, 1000);
     assert!(open().definitions().0.is_empty(), "the control: it is not on disk");
     std::fs::remove_dir(&in_the_way).unwrap();
-    registry.settle();
+    registry.flush();
     assert_eq!(open().definitions().0["web"].at_ms, 1000);
 }
 
@@ -147,27 +147,27 @@ fn due(registry: &Registry) -> Vec<Due> {
 
 #[test]
 fn container_that_never_answers_leaves_places_for_other_checks() {
-    let ((registry, _place), places) = (empty(), Places::new());
+    let ((registry, _place), queue) = (empty(), CheckQueue::new());
     let many = (0..32).map(|number| instance(&format!("s{number}"), GUEST, &vec![slow_check(GUEST); 8]));
     registry.attach(&guest(), many.collect(), Origin::Docker).unwrap();
     let stuck = due(&registry);
     assert_eq!((stuck.len(), stuck[0].timeout.as_secs()), (256, 60));
-    let mut runs: Vec<_> = stuck.iter().map(|due| Box::pin(places.run(due, pending::<()>()))).collect();
+    let mut runs: Vec<_> = stuck.iter().map(|due| Box::pin(queue.run(due, pending::<()>()))).collect();
     assert!(runs.iter_mut().all(|run| run.now_or_never().is_none()));
     by_host(&registry, Origin::Docker, instance("web", NEIGHBOUR, &[slow_check(NEIGHBOUR)]));
-    assert_eq!(places.run(&due(&registry)[0], ready(())).now_or_never(), Some(Some(())));
+    assert_eq!(queue.run(&due(&registry)[0], ready(())).now_or_never(), Some(Some(())));
 }
 
 #[test]
 fn run_of_a_replaced_check_ends_and_its_result_does_not_count() {
-    let ((registry, _place), places) = (empty(), Places::new());
+    let ((registry, _place), queue) = (empty(), CheckQueue::new());
     let register = |notes: &str| {
         let check = CheckSpec { notes: notes.into(), ..slow_check(GUEST) };
         registry.register_guest(guest(), instance("web", GUEST, &[check]), UnnamedChecks::Go).unwrap();
         due(&registry).remove(0)
     };
     let (old, new) = (register("one"), register("two"));
-    assert_eq!(places.run(&old, pending::<()>()).now_or_never(), Some(None));
+    assert_eq!(queue.run(&old, pending::<()>()).now_or_never(), Some(None));
     for (run, health) in [(old, Health::Critical), (new, Health::Passing)] {
         registry.handle_result(&run, Health::Passing, String::new());
         assert_eq!(registry.instances()["web"].health, health);
@@ -192,7 +192,7 @@ fn change_that_the_disk_refuses_brings_back_no_instance_that_ended_meanwhile() {
     let change = |state: &mut State| {
         ["b", "c", "d"]
             .iter()
-            .try_for_each(|id| place(state, instance(id, NEIGHBOUR, &[ttl(id)]), Origin::Cli, Actor::Host).map(drop))
+            .try_for_each(|id| insert(state, instance(id, NEIGHBOUR, &[ttl(id)]), Origin::Cli, Actor::Host).map(drop))
     };
     let outcome = registry.change_with(change, |_, _| {
         registry.keep_attached(&BTreeMap::new());

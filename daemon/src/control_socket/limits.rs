@@ -18,7 +18,7 @@ const READ_ONLY: usize = 48;
 const OF_ONE: usize = 24;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Places(Arc<Mutex<Taken>>);
+pub(super) struct ConnectionLimits(Arc<Mutex<Taken>>);
 
 #[derive(Debug, Default)]
 struct Taken {
@@ -27,20 +27,20 @@ struct Taken {
     read_only: BTreeMap<u32, usize>,
 }
 
-/// One place; free again on drop.
+/// One slot; free again on drop.
 #[derive(Debug)]
-pub(super) struct Place {
-    places: Places,
+pub(super) struct ConnectionSlot {
+    limits: ConnectionLimits,
     /// The user, where they may only look.
     read_only: Option<u32>,
 }
 
-impl Places {
+impl ConnectionLimits {
     /// Takes a slot for a user.
     ///
     /// # Errors
     /// The refusal to send when no slot is free.
-    pub(super) fn take(&self, uid: u32, right: Right) -> Result<Place, ApiError> {
+    pub(super) fn take(&self, uid: u32, right: Right) -> Result<ConnectionSlot, ApiError> {
         let mut taken = self.0.lock();
         let read_only = (right < Right::Change).then_some(uid);
         if taken.all >= ALL {
@@ -57,13 +57,13 @@ impl Places {
             *own += 1;
         }
         taken.all += 1;
-        Ok(Place { places: self.clone(), read_only })
+        Ok(ConnectionSlot { limits: self.clone(), read_only })
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut taken = self.places.0.lock();
+        let mut taken = self.limits.0.lock();
         taken.all -= 1;
         if let Some(uid) = self.read_only
             && let Some(own) = taken.read_only.get_mut(&uid)
@@ -86,15 +86,16 @@ mod tests {
 
     #[test]
     fn who_may_only_look_keeps_nobody_out() {
-        let places = Places::default();
-        let fill = |uid, right| -> Vec<Place> { std::iter::from_fn(|| places.take(uid, right).ok()).collect() };
-        let held: Vec<Vec<Place>> = (1000..1010).map(|uid| fill(uid, Right::Read)).collect();
+        let limits = ConnectionLimits::default();
+        let fill =
+            |uid, right| -> Vec<ConnectionSlot> { std::iter::from_fn(|| limits.take(uid, right).ok()).collect() };
+        let held: Vec<Vec<ConnectionSlot>> = (1000..1010).map(|uid| fill(uid, Right::Read)).collect();
         assert_eq!(held.iter().map(Vec::len).collect::<Vec<_>>(), [24, 24, 0, 0, 0, 0, 0, 0, 0, 0]);
         let root = fill(0, Right::Change);
         assert_eq!(root.len(), 16);
-        assert_eq!(places.take(0, Right::Change).expect_err("full").code, "BUSY");
+        assert_eq!(limits.take(0, Right::Change).expect_err("full").code, "BUSY");
         drop((held, root));
-        assert!(places.0.lock().all == 0 && places.0.lock().read_only.is_empty());
+        assert!(limits.0.lock().all == 0 && limits.0.lock().read_only.is_empty());
         assert_eq!(fill(0, Right::Change).len(), ALL);
     }
 }

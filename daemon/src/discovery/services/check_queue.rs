@@ -15,31 +15,31 @@ const SHARE: usize = overlay_wire::service::MAX_CHECKS;
 
 /// The queue for running checks. Unlike a quota, it never refuses.
 #[derive(Debug)]
-pub(super) struct Places {
+pub(super) struct CheckQueue {
     all: Semaphore,
     /// By the container's lease.
     shares: Mutex<BTreeMap<u64, Arc<Semaphore>>>,
 }
 
-impl Places {
+impl CheckQueue {
     pub(super) fn new() -> Self {
         Self { all: Semaphore::new(MAX_RUNNING), shares: Mutex::default() }
     }
 
     /// Runs `probe` once a slot is free. Returns `None` as soon as the check is replaced or removed.
     pub(super) async fn run<T>(&self, due: &Due, probe: impl Future<Output = T>) -> Option<T> {
-        let in_place = async {
+        let queued = async {
             // Neither is ever closed. The share comes first, so that a container's backlog is not in the common queue.
             let _share = match due.share {
                 Some(lease) => self.share(lease).acquire_owned().await.ok(),
                 None => None,
             };
-            let _place = self.all.acquire().await;
+            let _slot = self.all.acquire().await;
             probe.await
         };
         let mut wanted = due.wanted.clone();
         tokio::select! {
-            outcome = in_place => Some(outcome),
+            outcome = queued => Some(outcome),
             _ = wanted.changed() => None,
         }
     }
@@ -73,8 +73,8 @@ mod tests {
         let (check, instance, service) = Default::default();
         let probe = Probe::Ttl(Span::from_secs(60));
         let due = Due { check, instance, share, wanted, service, probe, timeout: Duration::ZERO };
-        let (places, started) = (Places::new(), Cell::new(0));
-        let mut runs: Vec<_> = (0..count).map(|_| Box::pin(places.run(&due, never_ending(&started)))).collect();
+        let (queue, started) = (CheckQueue::new(), Cell::new(0));
+        let mut runs: Vec<_> = (0..count).map(|_| Box::pin(queue.run(&due, never_ending(&started)))).collect();
         assert!(runs.iter_mut().all(|run| run.now_or_never().is_none()));
         started.get()
     }

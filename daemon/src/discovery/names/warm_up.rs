@@ -10,37 +10,37 @@ use tokio::sync::watch;
 use overlay_forwarder::shared::Shared;
 
 /// The longest warm-up after a start.
-const SETTLES_WITHIN: Duration = Duration::from_secs(10);
+const WARM_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The most pending queries. Further ones are dropped, and their clients retry.
 const MAX_QUESTIONS: usize = 1000;
 
 /// Whether negative answers are reliable: the service table is complete, or the warm-up has timed out.
-pub(crate) fn has_settled(shared: &Shared) -> bool {
-    shared.services.load().is_settled || shared.start.elapsed() >= SETTLES_WITHIN
+pub(crate) fn is_warmed_up(shared: &Shared) -> bool {
+    shared.services.load().is_settled || shared.start.elapsed() >= WARM_UP_TIMEOUT
 }
 
 /// The period after a start in which negative answers are delayed.
 #[derive(Debug)]
-pub(super) struct Settling {
+pub(super) struct WarmUp {
     /// The zone's serial; `None` once the warm-up is over.
     heard: watch::Sender<Option<u32>>,
 }
 
-impl Default for Settling {
+impl Default for WarmUp {
     fn default() -> Self {
         Self { heard: watch::Sender::new(Some(0)) }
     }
 }
 
-impl Settling {
+impl WarmUp {
     pub(super) fn is_over(&self) -> bool {
         self.heard.borrow().is_none()
     }
 
     /// Polls the zone's serial until the warm-up is over.
-    pub(super) async fn run(&self, serial: impl Fn() -> u32, has_settled: impl Fn() -> bool) {
-        while !has_settled() {
+    pub(super) async fn run(&self, serial: impl Fn() -> u32, is_warmed_up: impl Fn() -> bool) {
+        while !is_warmed_up() {
             let now = Some(serial());
             self.heard.send_if_modified(|known| std::mem::replace(known, now) != now);
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -71,13 +71,13 @@ mod tests {
 
     #[tokio::test]
     async fn question_is_kept_until_its_name_is_heard_or_denials_count() {
-        let (settling, serial, has_settled) = (Settling::default(), Cell::new(1), Cell::new(false));
+        let (warm_up, serial, is_warmed_up) = (WarmUp::default(), Cell::new(1), Cell::new(false));
         let known = |name: u32| (serial.get() >= name).then_some("there");
-        let denied = || settling.is_over().then_some("not there");
+        let denied = || warm_up.is_over().then_some("not there");
         let early = async {
-            let found = settling.until(|| known(2).or_else(denied)).await;
-            assert!(!settling.is_over(), "it is answered as soon as it can be");
-            has_settled.set(true);
+            let found = warm_up.until(|| known(2).or_else(denied)).await;
+            assert!(!warm_up.is_over(), "it is answered as soon as it can be");
+            is_warmed_up.set(true);
             found
         };
         let others = async {
@@ -85,18 +85,18 @@ mod tests {
             tokio::task::yield_now().await;
             serial.set(2);
         };
-        let never = settling.until(|| known(3).or_else(denied));
-        let running = settling.run(|| serial.get(), || has_settled.get());
+        let never = warm_up.until(|| known(3).or_else(denied));
+        let running = warm_up.run(|| serial.get(), || is_warmed_up.get());
         let (early, never, (), ()) = tokio::join!(early, never, others, running);
         assert_eq!((early, never), (Some("there"), Some("not there")));
     }
 
     #[tokio::test]
     async fn no_more_than_so_many_questions_are_kept() {
-        let settling = Settling::default();
-        let pending: Vec<_> = (0..MAX_QUESTIONS).map(|_| settling.heard.subscribe()).collect();
-        assert_eq!(settling.until(|| Some(())).await, None);
+        let warm_up = WarmUp::default();
+        let pending: Vec<_> = (0..MAX_QUESTIONS).map(|_| warm_up.heard.subscribe()).collect();
+        assert_eq!(warm_up.until(|| Some(())).await, None);
         drop(pending);
-        assert_eq!(settling.until(|| Some(())).await, Some(()));
+        assert_eq!(warm_up.until(|| Some(())).await, Some(()));
     }
 }
