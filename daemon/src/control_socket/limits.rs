@@ -1,14 +1,11 @@
 //! Limits concurrent connections, in total and per user. Read-only users must leave slots for those who may make
 //! changes, since without a slot no container can be attached and nothing can be repaired.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
 use overlay_control::api::ApiError;
 use overlay_control::codes::Code;
-use parking_lot::Mutex;
 
 use super::access::Right;
+use crate::net::quota::{Exceeded, Quota, Slot};
 
 /// Concurrent connections. Further callers get an error.
 const ALL: usize = 64;
@@ -17,61 +14,27 @@ const READ_ONLY: usize = 48;
 /// Concurrent connections of one read-only user.
 const OF_ONE: usize = 24;
 
-#[derive(Debug, Clone, Default)]
-pub(super) struct ConnectionLimits(Arc<Mutex<Taken>>);
-
-#[derive(Debug, Default)]
-struct Taken {
-    all: usize,
-    /// Users who may only look.
-    read_only: BTreeMap<u32, usize>,
+/// The quotas of connections, by user id.
+pub(super) struct ConnectionLimits {
+    all: Quota<u32>,
+    read_only: Quota<u32>,
 }
 
-/// One slot; free again on drop.
-#[derive(Debug)]
-pub(super) struct ConnectionSlot {
-    limits: ConnectionLimits,
-    /// The user, where they may only look.
-    read_only: Option<u32>,
-}
+/// A connection's slot in each quota that applies to its user.
+type ConnectionSlot = (Slot<u32>, Option<Slot<u32>>);
 
 impl ConnectionLimits {
-    /// Takes a slot for a user.
-    ///
-    /// # Errors
-    /// The refusal to send when no slot is free.
-    pub(super) fn take(&self, uid: u32, right: Right) -> Result<ConnectionSlot, ApiError> {
-        let mut taken = self.0.lock();
-        let read_only = (right < Right::Change).then_some(uid);
-        if taken.all >= ALL {
-            return Err(busy(ALL, "that is as many as the daemon allows"));
-        }
-        if let Some(uid) = read_only {
-            if taken.read_only.values().sum::<usize>() >= READ_ONLY {
-                return Err(busy(READ_ONLY, "that is as many as users who may only look have together"));
-            }
-            let own = taken.read_only.entry(uid).or_default();
-            if *own >= OF_ONE {
-                return Err(busy(OF_ONE, "that is as many as one user who may only look has"));
-            }
-            *own += 1;
-        }
-        taken.all += 1;
-        Ok(ConnectionSlot { limits: self.clone(), read_only })
+    pub(super) fn new() -> Self {
+        Self { all: Quota::new(ALL, ALL), read_only: Quota::new(READ_ONLY, OF_ONE) }
     }
-}
 
-impl Drop for ConnectionSlot {
-    fn drop(&mut self) {
-        let mut taken = self.limits.0.lock();
-        taken.all -= 1;
-        if let Some(uid) = self.read_only
-            && let Some(own) = taken.read_only.get_mut(&uid)
-        {
-            *own -= 1;
-            if *own == 0 {
-                taken.read_only.remove(&uid);
-            }
+    /// Takes a slot for a user, or returns the refusal to send.
+    pub(super) fn take(&self, uid: u32, right: Right) -> Result<ConnectionSlot, ApiError> {
+        let slot = self.all.take(uid).ok_or_else(|| busy(ALL, "that is as many as the daemon allows"))?;
+        match (right < Right::Change).then(|| self.read_only.take_units(uid, 1)).transpose() {
+            Ok(read_only) => Ok((slot, read_only)),
+            Err(Exceeded::Total) => Err(busy(READ_ONLY, "that is as many as users who may only look have together")),
+            Err(Exceeded::PerClient) => Err(busy(OF_ONE, "that is as many as one user who may only look has")),
         }
     }
 }
@@ -86,7 +49,7 @@ mod tests {
 
     #[test]
     fn who_may_only_look_keeps_nobody_out() {
-        let limits = ConnectionLimits::default();
+        let limits = ConnectionLimits::new();
         let fill =
             |uid, right| -> Vec<ConnectionSlot> { std::iter::from_fn(|| limits.take(uid, right).ok()).collect() };
         let held: Vec<Vec<ConnectionSlot>> = (1000..1010).map(|uid| fill(uid, Right::Read)).collect();
@@ -95,7 +58,7 @@ mod tests {
         assert_eq!(root.len(), 16);
         assert_eq!(limits.take(0, Right::Change).expect_err("full").code, "BUSY");
         drop((held, root));
-        assert!(limits.0.lock().all == 0 && limits.0.lock().read_only.is_empty());
+        assert!(limits.all.is_unused() && limits.read_only.is_unused());
         assert_eq!(fill(0, Right::Change).len(), ALL);
     }
 }

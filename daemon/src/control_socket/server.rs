@@ -86,7 +86,7 @@ impl Server {
     /// Serves until `stop` turns true or its sender is dropped. Running requests then finish and idle connections close. The socket
     /// stays open for the next backend.
     pub(crate) async fn run<B: Backend>(self: Arc<Self>, backend: Arc<B>, mut stop: watch::Receiver<bool>) {
-        let limits = ConnectionLimits::default();
+        let limits = ConnectionLimits::new();
         let mut connections = tokio::task::JoinSet::new();
         loop {
             let accepted = tokio::select! {

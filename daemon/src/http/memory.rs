@@ -8,7 +8,10 @@ use std::sync::{Arc, Weak};
 use axum::body::Bytes;
 use parking_lot::Mutex;
 
-use crate::discovery::names::{Share, Stock};
+use crate::net::quota::{Quota, Slot};
+
+/// A part of the budget, charged to a container's address. The host's users count as one client, `None`.
+pub(super) type Share = Slot<Option<IpAddr>>;
 
 /// Bodies up to this size are not counted: a connection may use as much for a request head.
 pub(super) const SMALL_BYTES: usize = 16 * 1024;
@@ -17,7 +20,7 @@ const ALL_BYTES: usize = 128 * 1024 * 1024;
 
 #[derive(Clone, Debug)]
 pub(super) struct Memory {
-    stock: Stock,
+    quota: Quota<Option<IpAddr>>,
     /// Keyed by buffer address, so that a response shared by several clients counts once.
     answers: Arc<Mutex<HashMap<usize, Weak<Share>>>>,
 }
@@ -43,12 +46,12 @@ impl Default for Memory {
 
 impl Memory {
     pub(super) fn new(bytes: usize) -> Self {
-        Self { stock: Stock::new(bytes), answers: Arc::default() }
+        Self { quota: Quota::fair(bytes), answers: Arc::default() }
     }
 
     /// Reserves memory for a request body. `client` is the sending container, if any.
     pub(super) fn for_body(&self, client: Option<IpAddr>, bytes: usize) -> Option<Share> {
-        self.stock.take(client, bytes)
+        self.quota.take_units(client, bytes).ok()
     }
 
     /// Charges a response to the budget until its last copy is dropped.
@@ -59,7 +62,7 @@ impl Memory {
         let share = match answers.get(&address).and_then(Weak::upgrade) {
             Some(share) => share,
             None => {
-                let share = Arc::new(self.stock.take(client, bytes.len())?);
+                let share = Arc::new(self.quota.take_units(client, bytes.len()).ok()?);
                 answers.insert(address, Arc::downgrade(&share));
                 share
             }

@@ -55,7 +55,7 @@ use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
-use entrance::{Entrance, Guests};
+use entrance::{Entrance, per_client};
 use memory::Memory;
 use refusal::Refusal;
 use rendered::Rendered;
@@ -227,15 +227,15 @@ impl Sockets {
     }
 
     fn entrances(self, parts: &Arc<HttpParts>) -> std::io::Result<Vec<Entrance>> {
-        let guests = Guests::new(Limits::few().of_one());
-        let users = Guests::new(Limits::default().of_user());
+        let guests = per_client(Limits::few().of_one());
+        let users = per_client(Limits::default().of_user());
         let is_open = parts.settings.config.load().services.changes_over_loopback;
         let scope = if is_open { caller::Scope::All } else { caller::Scope::Registration };
         let mut all = vec![Entrance::Loopback(tokio::net::TcpListener::from_std(self.loopback)?, users, scope)];
         if let Some((listener, file)) = self.file {
             let listener = tokio::net::UnixListener::from_std(listener)?;
             let (access, users) =
-                (Access::new(overlay_forwarder::device::own_uid()), Guests::new(Limits::few().of_user()));
+                (Access::new(overlay_forwarder::device::own_uid()), per_client(Limits::few().of_user()));
             all.push(Entrance::File { listener, access, users, _file: file });
         }
         for listener in self.overlay {

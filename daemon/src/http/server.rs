@@ -23,12 +23,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::caller::{Client, container, is_by_file, may_ask};
-use super::entrance::{self, Entrance, Guest, Stream};
-use super::memory::{Memory, SMALL_BYTES};
+use super::entrance::{self, ClientSlot, Entrance, Stream};
+use super::memory::{Memory, SMALL_BYTES, Share};
 use super::refusal::Refusal;
 use super::timely::Timely;
 use super::{MAX_WAITING, guest};
-use crate::discovery::names::Share;
 use crate::health::metrics::HttpFigures;
 use crate::net::host_header::{RequestedHost, requested_host};
 
@@ -128,7 +127,7 @@ impl Server {
                 accepted = accept(&self.entrance, &permits) => accepted,
             };
             match accepted {
-                Ok((permit, (stream, client, guest))) => {
+                Ok((permit, (stream, client, slot))) => {
                     let (router, limits) = (router.clone(), self.limits);
                     tokio::spawn(async move {
                         match stream {
@@ -138,7 +137,7 @@ impl Server {
                             }
                             Stream::Unix(stream) => connection(stream, client, router, limits).await,
                         }
-                        drop((permit, guest));
+                        drop((permit, slot));
                     });
                 }
                 Err(error) => {
@@ -153,7 +152,7 @@ impl Server {
 async fn accept(
     entrance: &Entrance,
     permits: &Arc<Semaphore>,
-) -> std::io::Result<(OwnedSemaphorePermit, (Stream, Client, Option<Guest>))> {
+) -> std::io::Result<(OwnedSemaphorePermit, (Stream, Client, Option<ClientSlot>))> {
     let permit = Arc::clone(permits).acquire_owned().await.map_err(std::io::Error::other)?;
     Ok((permit, entrance.accept().await?))
 }

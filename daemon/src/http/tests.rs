@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use super::caller::Scope;
-use super::entrance::{Entrance, Guests};
+use super::entrance::{Entrance, per_client};
 use super::memory::Memory;
 use super::server::{Limits, Server, guarded};
 use super::*;
@@ -48,7 +48,7 @@ fn with_server<T>(limits: Limits, work: impl AsyncFnOnce(SocketAddr, Arc<HttpFig
         let address = listener.local_addr().expect("bound");
         let (stop, stopped) = watch::channel(false);
         let server = Server {
-            entrance: Entrance::Loopback(listener, Guests::new(usize::MAX), Scope::Registration),
+            entrance: Entrance::Loopback(listener, per_client(usize::MAX), Scope::Registration),
             limits,
             figures: Arc::clone(&figures),
         };

@@ -1,5 +1,6 @@
-//! Socket and name handling that several tasks share.
+//! Sockets, name handling and quotas that several tasks share.
 
 pub(crate) mod gossip_sockets;
 pub(crate) mod host_header;
 pub(crate) mod host_names;
+pub(crate) mod quota;

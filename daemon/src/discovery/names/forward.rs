@@ -64,7 +64,7 @@ pub(super) async fn ask(state: &State, query: &[u8], client: IpAddr, way: Way) -
     let counters = &state.parts.counters;
     let (_, asked) = question(query)?;
     let essence = [&essence(query)[..], &[u8::from(way == Way::Connection)]].concat();
-    let slot = state.slots.take(Some(client), 1);
+    let slot = state.slots.take(client);
     let seat = slot.as_ref().and_then(|_| state.flights.board(asked.clone(), essence, client));
     let may_ask = |seat: &Seat<'_>| !seat.is_first || state.limiter.borrow_mut().take(client, Instant::now());
     let Some(seat) = seat.filter(may_ask) else {

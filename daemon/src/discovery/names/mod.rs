@@ -11,7 +11,6 @@ mod limit;
 mod server;
 mod sockets;
 mod state;
-mod stock;
 mod upstream;
 mod warm_up;
 
@@ -30,7 +29,6 @@ use overlay_plumbing::ports::table::OwnServer;
 
 pub(crate) use internal_clients::InternalClients;
 pub use state::NameState;
-pub(crate) use stock::{Share, Stock};
 pub(crate) use upstream::{ClusterDns, Upstreams};
 pub(crate) use warm_up::is_warmed_up;
 

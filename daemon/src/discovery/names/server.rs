@@ -1,7 +1,6 @@
 //! How the DNS server handles datagrams and connections, and the limits on connections.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::IpAddr;
@@ -20,7 +19,8 @@ use super::forward::{Folding, Way};
 use super::limit::Limiter;
 use super::sockets::Sockets;
 use super::warm_up::{WarmUp, is_warmed_up};
-use super::{NameParts, Stock, forward};
+use super::{NameParts, forward};
+use crate::net::quota::Quota;
 
 /// The largest query taken, in bytes: a name and an OPT record need far less.
 const MAX_QUERY_BYTES: usize = 4096;
@@ -47,10 +47,10 @@ pub(super) struct State {
     pub(super) parts: NameParts,
     pub(super) limiter: RefCell<Limiter>,
     /// Slots for queries that are forwarded or wait for an identical one.
-    pub(super) slots: Stock,
+    pub(super) slots: Quota<IpAddr>,
     pub(super) flights: Flights,
     pub(super) folding: Folding,
-    connections: RefCell<Connections>,
+    connections: Quota<IpAddr>,
     beginnings: Beginnings,
     warm_up: WarmUp,
 }
@@ -75,10 +75,10 @@ pub(super) async fn serve(sockets: Sockets, parts: NameParts, mut stop: watch::R
     let state = Rc::new(State {
         parts,
         limiter: RefCell::default(),
-        slots: Stock::new(MAX_FORWARDED),
+        slots: Quota::fair(MAX_FORWARDED),
         flights: Flights::default(),
         folding: Folding::default(),
-        connections: RefCell::default(),
+        connections: Quota::new(MAX_CONNECTIONS, MAX_OF_ONE),
         beginnings: Beginnings::default(),
         warm_up: WarmUp::default(),
     });
@@ -194,28 +194,6 @@ async fn datagrams(state: Rc<State>, socket: Rc<UdpSocket>) {
     }
 }
 
-/// The number of open connections of each client.
-#[derive(Default)]
-struct Connections(HashMap<IpAddr, usize>);
-
-impl Connections {
-    /// Counts one more, unless the client or all together have too many.
-    fn admit(&mut self, client: IpAddr) -> bool {
-        let own = self.0.get(&client).copied().unwrap_or(0);
-        let has_room = own < MAX_OF_ONE && self.0.values().sum::<usize>() < MAX_CONNECTIONS;
-        if has_room {
-            self.0.insert(client, own + 1);
-        }
-        has_room
-    }
-
-    fn release(&mut self, client: IpAddr) {
-        if let Some(own @ 2..) = self.0.remove(&client) {
-            self.0.insert(client, own - 1);
-        }
-    }
-}
-
 async fn accept(state: Rc<State>, listener: TcpListener) {
     loop {
         let Ok((stream, client)) = listener.accept().await else {
@@ -223,15 +201,15 @@ async fn accept(state: Rc<State>, listener: TcpListener) {
             continue;
         };
         let client = client.ip();
-        if !state.connections.borrow_mut().admit(client) {
+        let Some(slot) = state.connections.take(client) else {
             count(&state.parts.counters.refused);
             continue;
-        }
+        };
         let state = Rc::clone(&state);
         tokio::task::spawn_local(async move {
             // An error only means that the client is gone or timed out.
             let _ = converse(&state, stream, client).await;
-            state.connections.borrow_mut().release(client);
+            drop(slot);
         });
     }
 }
@@ -272,7 +250,7 @@ async fn read_query(stream: &mut TcpStream, first: u8, query: &mut Vec<u8>) -> i
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{Beginnings, Connections, MAX_FORWARDED, Stock};
+    use super::*;
 
     #[test]
     fn every_second_answer_begins_with_any_address() {
@@ -283,19 +261,19 @@ mod tests {
 
     #[test]
     fn client_has_64_connections_and_all_together_1024() {
-        let mut open = Connections::default();
-        let mut admitted = |last: u8| (0..65).filter(|_| open.admit([10, 42, 1, last].into())).count();
-        assert!((1..=16).all(|last| admitted(last) == 64));
-        assert_eq!(admitted(17), 0);
-        open.release([10, 42, 1, 1].into());
-        assert_eq!([17, 17].map(|last| open.admit([10, 42, 1, last].into())), [true, false]);
+        let quota = Quota::new(MAX_CONNECTIONS, MAX_OF_ONE);
+        let admitted = |client: u8| -> Vec<_> { (0..65).filter_map(|_| quota.take(client)).collect() };
+        let mut open: Vec<_> = (1..=16).map(admitted).collect();
+        assert!(open.iter().all(|slots| slots.len() == 64));
+        assert_eq!(admitted(17).len(), 0);
+        open[0].pop();
+        assert_eq!(admitted(17).len(), 1);
     }
 
     #[test]
     fn forwarded_query_after_the_thousandth_has_no_place() {
-        let slots = Stock::new(MAX_FORWARDED);
-        let clients = (0..1001u32).map(|number| Some(number.to_be_bytes().into()));
-        let pending: Vec<_> = clients.filter_map(|client| slots.take(client, 1)).collect();
+        let slots = Quota::fair(MAX_FORWARDED);
+        let pending: Vec<_> = (0..1001).filter_map(|client| slots.take(client)).collect();
         assert_eq!(pending.len(), 1000);
     }
 }
