@@ -17,8 +17,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use super::flight::Seat;
-use super::server::{REFUSED, State};
+use super::NameParts;
+use super::flight::{Flights, Seat};
+use super::limit::Limiter;
+use crate::net::quota::Quota;
 
 /// Timeout per server. Three of them stay below the four seconds after which clients give up.
 const SERVER_TIMEOUT: Duration = Duration::from_millis(1200);
@@ -32,10 +34,24 @@ const CERTAIN: u32 = 3;
 const MAX_FOLDING: usize = 64;
 /// The largest answer in a datagram, in bytes.
 const MAX_DATAGRAM: usize = 65_535;
+/// Concurrent forwarded queries.
+pub(super) const MAX_FORWARDED: usize = 1000;
+/// DNS response code: the server refuses (RFC 1035).
+pub(super) const REFUSED: u8 = 5;
 /// DNS response code: the server failed (RFC 1035).
 const SERVFAIL: u8 = 2;
 /// The truncation bit, in the third byte of a message.
 const TRUNCATED: u8 = 2;
+
+/// The state that all forwarded queries share.
+pub(super) struct Forwarding {
+    parts: NameParts,
+    limiter: RefCell<Limiter>,
+    /// Slots for queries that are forwarded or wait for an identical one.
+    slots: Quota<IpAddr>,
+    flights: Flights,
+    folding: Folding,
+}
 
 /// The transport of the client's query.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,11 +63,11 @@ pub(super) enum Way {
 }
 
 /// Servers whose only timely responses had the wrong letter case.
-pub(super) type Folding = RefCell<HashMap<IpAddr, Folds>>;
+type Folding = RefCell<HashMap<IpAddr, Folds>>;
 
 /// Evidence that a server changes the case of names.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Folds {
+struct Folds {
     /// Consecutive queries answered in the wrong case.
     times: u32,
     /// The time at which `times` reached [`CERTAIN`].
@@ -60,7 +76,7 @@ pub(super) struct Folds {
 
 /// Forwards a query, or waits for an identical one in flight, and returns the response. A client over its quota or rate gets SERVFAIL,
 /// because resolvers retry soon after that, but late or never after REFUSED.
-pub(super) async fn ask(state: &State, query: &[u8], client: IpAddr, way: Way) -> Option<Vec<u8>> {
+pub(super) async fn ask(state: &Forwarding, query: &[u8], client: IpAddr, way: Way) -> Option<Vec<u8>> {
     let counters = &state.parts.counters;
     let (_, asked) = question(query)?;
     let essence = [&essence(query)[..], &[u8::from(way == Way::Connection)]].concat();
@@ -83,7 +99,7 @@ pub(super) async fn ask(state: &State, query: &[u8], client: IpAddr, way: Way) -
     })
 }
 
-async fn ask_all(state: &State, asked: &Question, query: &[u8], way: Way) -> Option<Vec<u8>> {
+async fn ask_all(state: &Forwarding, asked: &Question, query: &[u8], way: Way) -> Option<Vec<u8>> {
     let mut refusal = None;
     for server in state.parts.upstreams.servers_for(asked) {
         // Like the C library, skip a server that is unreachable, times out or refuses.
@@ -103,7 +119,7 @@ fn refuses(answer: &[u8]) -> bool {
 }
 
 /// Queries one server; `None` without a valid response in time.
-async fn ask_one(state: &State, to: SocketAddr, asked: &Question, query: &[u8], way: Way) -> Option<Vec<u8>> {
+async fn ask_one(state: &Forwarding, to: SocketAddr, asked: &Question, query: &[u8], way: Way) -> Option<Vec<u8>> {
     let server = to.ip();
     let id = (OsRng.next_u32() >> 16) as u16;
     let folds = state.folds(server);
@@ -134,7 +150,17 @@ async fn ask_one(state: &State, to: SocketAddr, asked: &Question, query: &[u8], 
     Some(answer)
 }
 
-impl State {
+impl Forwarding {
+    pub(super) fn new(parts: NameParts) -> Self {
+        Self {
+            parts,
+            limiter: RefCell::default(),
+            slots: Quota::fair(MAX_FORWARDED),
+            flights: Flights::default(),
+            folding: Folding::default(),
+        }
+    }
+
     fn folds(&self, server: IpAddr) -> bool {
         let since = self.folding.borrow().get(&server).and_then(|folds| folds.since);
         since.is_some_and(|since| since.elapsed() < FOLDING)

@@ -1,6 +1,6 @@
 //! How the DNS server handles datagrams and connections, and the limits on connections.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::IpAddr;
@@ -14,9 +14,7 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::flight::Flights;
-use super::forward::{Folding, Way};
-use super::limit::Limiter;
+use super::forward::{Forwarding, REFUSED, Way};
 use super::sockets::Sockets;
 use super::warm_up::{WarmUp, is_warmed_up};
 use super::{NameParts, forward};
@@ -35,21 +33,13 @@ const MAX_OF_ONE: usize = 64;
 /// How long a connection may be silent, and how long a message may take.
 const IDLE: Duration = Duration::from_secs(5);
 const PARTIAL: Duration = Duration::from_secs(10);
-/// Concurrent forwarded queries.
-const MAX_FORWARDED: usize = 1000;
-/// DNS response code: the server refuses (RFC 1035).
-pub(super) const REFUSED: u8 = 5;
 /// Pause after a socket error, so that the loop never spins.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// State shared by the tasks of the DNS thread.
-pub(super) struct State {
-    pub(super) parts: NameParts,
-    pub(super) limiter: RefCell<Limiter>,
-    /// Slots for queries that are forwarded or wait for an identical one.
-    pub(super) slots: Quota<IpAddr>,
-    pub(super) flights: Flights,
-    pub(super) folding: Folding,
+struct State {
+    parts: NameParts,
+    forwarding: Forwarding,
     connections: Quota<IpAddr>,
     beginnings: Beginnings,
     warm_up: WarmUp,
@@ -73,11 +63,8 @@ impl Beginnings {
 /// Serves until `stop` turns true.
 pub(super) async fn serve(sockets: Sockets, parts: NameParts, mut stop: watch::Receiver<bool>) -> io::Result<()> {
     let state = Rc::new(State {
+        forwarding: Forwarding::new(parts.clone()),
         parts,
-        limiter: RefCell::default(),
-        slots: Quota::fair(MAX_FORWARDED),
-        flights: Flights::default(),
-        folding: Folding::default(),
         connections: Quota::new(MAX_CONNECTIONS, MAX_OF_ONE),
         beginnings: Beginnings::default(),
         warm_up: WarmUp::default(),
@@ -158,7 +145,7 @@ impl State {
         let way = if transport == Transport::Tcp { Way::Connection } else { Way::Datagram };
         match disposition {
             Disposition::Reply(bytes) => Some(bytes),
-            Disposition::Forward => forward::ask(self, query, client, way).await,
+            Disposition::Forward => forward::ask(&self.forwarding, query, client, way).await,
             Disposition::Later | Disposition::Nothing => None,
         }
     }
@@ -272,7 +259,7 @@ mod tests {
 
     #[test]
     fn forwarded_query_after_the_thousandth_has_no_place() {
-        let slots = Quota::fair(MAX_FORWARDED);
+        let slots = Quota::fair(forward::MAX_FORWARDED);
         let pending: Vec<_> = (0..1001).filter_map(|client| slots.take(client)).collect();
         assert_eq!(pending.len(), 1000);
     }
