@@ -87,7 +87,7 @@ fn provide_tools(formats: &[Format]) -> Result<()> {
     })
 }
 
-/// Writes packages into `out`, and the checksums of all packages that are there; returns what it has written.
+/// Writes packages into `out`, and the checksums of all packages there. Returns the files written.
 fn build(
     binaries: &Binaries,
     profile: Profile,

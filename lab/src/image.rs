@@ -11,7 +11,7 @@ use overlay_netns_harness::{Profile, target_directory, workspace};
 
 use crate::packages::{self, Need};
 
-/// What the image is copied from and made with.
+/// The sources of the image's files, and the tools that make it.
 const NEEDS: &[Need] =
     &[("nft", "nftables"), ("ip", "iproute2"), ("iptables", "iptables"), ("netbase", "netbase"), ("strip", "binutils")];
 

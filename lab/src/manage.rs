@@ -1,4 +1,4 @@
-//! Labs that stay: up, status, exec, cut, heal, down, clean.
+//! Persistent labs: up, status, exec, cut, heal, down, clean.
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;

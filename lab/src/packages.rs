@@ -7,9 +7,9 @@ use overlay_netns_harness::platform::Architecture;
 /// A program and the package that has it. A package is named twice where it has no program, or others have the same one.
 pub(crate) type Need = (&'static str, &'static str);
 
-/// What clusters need.
+/// Packages for clusters.
 pub(crate) const DEMO: &[Need] = &[("ip", "iproute2"), ("nft", "nftables"), ("ping", "iputils-ping")];
-/// What the whole test suite needs; installed before the tests, some of which compare files of this machine.
+/// Packages for the whole suite. They are installed before the tests, some of which compare files of this machine.
 pub(crate) const TEST: &[Need] = &[
     ("ip", "iproute2"),
     ("nft", "nftables"),
@@ -46,13 +46,13 @@ pub(crate) const TEST: &[Need] = &[
     ("dpkg-shlibdeps", "dpkg-dev"),
     ("rpmbuild", "rpm"),
 ];
-/// What builds the Debian package.
+/// Tools that build the Debian package.
 pub(crate) const DEB: &[Need] = &[("dpkg-shlibdeps", "dpkg-dev")];
-/// What builds the RPM package.
+/// Tools that build the RPM package.
 pub(crate) const RPM: &[Need] = &[("rpmbuild", "rpm")];
-/// What counts instructions.
+/// Tools that count instructions.
 pub(crate) const STAGES: &[Need] = &[("valgrind", "valgrind")];
-/// What the measurements need; each of the other programs that are measured has a package of its own.
+/// Packages for the benchmarks. Each contender names its own package.
 pub(crate) const BENCH: &[Need] = &[
     ("ip", "iproute2"),
     ("nft", "nftables"),

@@ -15,7 +15,6 @@ use crate::packages;
 /// Rows that are on record together.
 #[derive(Debug)]
 pub(crate) struct Set {
-    /// What the result is called.
     name: &'static str,
     /// Every row, in the order in which they are measured.
     rows: &'static [&'static str],
@@ -25,7 +24,6 @@ pub(crate) struct Set {
     program: &'static str,
 }
 
-/// What membership promises.
 pub(crate) const MEMBERSHIP: Set = Set {
     name: "membership",
     rows: &["revocation", "token", "forged", "spoofed", "garbage", "flood", "replay", "canary", "kills", "restart"],
@@ -33,7 +31,6 @@ pub(crate) const MEMBERSHIP: Set = Set {
     program: "overlay-membership-soak",
 };
 
-/// What containers are promised.
 pub(crate) const CONTAINERS: Set = Set {
     name: "containers",
     rows: &[
@@ -55,7 +52,6 @@ pub(crate) const CONTAINERS: Set = Set {
     program: "overlay-containers-soak",
 };
 
-/// What services promise.
 pub(crate) const SERVICES: Set = Set {
     name: "services",
     rows: &["registration", "killed", "silent", "host", "drain", "balance", "maglev", "speed", "watch", "many"],
@@ -63,7 +59,6 @@ pub(crate) const SERVICES: Set = Set {
     program: "overlay-services-soak",
 };
 
-/// What a Kubernetes cluster is promised.
 pub(crate) const KUBERNETES: Set = Set {
     name: "kubernetes",
     rows: &[
@@ -93,7 +88,7 @@ pub(crate) const KUBERNETES: Set = Set {
     program: "overlay-kubernetes-soak",
 };
 
-/// What is on record.
+/// The content of a result file.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Report {
     name: String,
@@ -112,7 +107,7 @@ struct Row {
     held: bool,
 }
 
-/// Measures all rows, or one, and says whether all of them held.
+/// Measures all rows, or one. The exit code shows whether all of them held.
 pub(crate) fn run(set: &Set, only: Option<&str>, seed: u64, size: u64, json: Option<&Path>) -> Result<ExitCode> {
     if let Some(name) = only.filter(|name| !set.rows.contains(name)) {
         bail!("no row {name}; there are {}", set.rows.join(", "));
@@ -186,7 +181,7 @@ fn write(set: &Set, report: &mut Report, path: &Path) -> Result<()> {
     crate::record::write(path, report)
 }
 
-/// What a complete result still lacks: every row must be measured in full, meet its limit, and name its commit.
+/// The rows that a result lacks: each must be measured in full, meet its limit, and name its commit.
 pub(crate) fn gaps(set: &Set, result: &serde_json::Value) -> Vec<String> {
     let empty = Vec::new();
     let rows = result["rows"].as_array().unwrap_or(&empty);
@@ -209,7 +204,7 @@ pub(crate) fn gaps(set: &Set, result: &serde_json::Value) -> Vec<String> {
         .collect()
 }
 
-/// Builds the scenarios and says where they are. `OVERLAY_BIN_DIR` names ready programs instead.
+/// Builds the scenarios and returns their path. `OVERLAY_BIN_DIR` names ready programs instead.
 fn build(program: &str) -> Result<PathBuf> {
     // Without overlayd, which is built already, cargo would compile the shared dependencies again in another form.
     Ok(Binaries::build_only(Profile::Release, &["overlayd", program])?.path(program).into())

@@ -1,4 +1,4 @@
-//! What saving the flow table costs while packets pass: throughput with and without it, in turns, in one run.
+//! The cost of saving the flow table under load: throughput with and without it, in turns, in one run.
 //!
 //! Saving is blocked by putting a directory where the new file would be written, so the attempt fails before any flow
 //! is read. Both halves of a round thus have the same daemons, flows and path.

@@ -163,7 +163,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Runs the full forms of one part, or so much of each, and says what was measured.
+/// Runs the cases of one part at a percentage of their full size, and prints the figures.
 pub(crate) fn full(part: &Part, seed: u64, size_percent: u64) -> Result<Vec<Measurement>> {
     let program = build()?;
     let directory = tempfile::tempdir()?;
@@ -191,7 +191,7 @@ fn measure(case: &Case, seed: u64, percent: u64, program: &Path, file: &Path, al
         command.output().context("the simulator could not be started").and_then(
             |output| match std::fs::read_to_string(file) {
                 Ok(text) => Ok(serde_json::from_str::<SimResult>(&text)?),
-                // A broken invariant leaves no result, but says seed, time and trace.
+                // A broken invariant leaves no result, but prints seed, time and trace.
                 Err(_) => bail!("{}", String::from_utf8_lossy(&output.stderr)),
             },
         );
@@ -214,7 +214,7 @@ fn measure(case: &Case, seed: u64, percent: u64, program: &Path, file: &Path, al
     }
 }
 
-/// Builds the simulator and says where it is. `OVERLAY_BIN_DIR` names a ready one instead.
+/// Builds the simulator and returns its path. `OVERLAY_BIN_DIR` names a ready one instead.
 fn build() -> Result<PathBuf> {
     Ok(Binaries::build_only(Profile::Release, &["overlay-sim"])?.path("overlay-sim").into())
 }

@@ -166,7 +166,7 @@ fn result_path(name: &str) -> PathBuf {
     workspace().join(format!("docs/results/{name}.json"))
 }
 
-/// Writes a result; whether everything held.
+/// Writes a result, and returns whether everything held.
 fn record(name: &str, path: &Path, options: &Options, measurements: Vec<Measurement>) -> Result<bool> {
     let held = measurements.iter().all(|measurement| measurement.error.is_none());
     let (machine, seed, size_percent) = (Machine::here(), options.seed, options.size);
@@ -176,7 +176,7 @@ fn record(name: &str, path: &Path, options: &Options, measurements: Vec<Measurem
     Ok(held)
 }
 
-/// Whether a result held, is of this seed and size, and nothing that it follows from has changed since.
+/// Whether a result held, has this seed and size, and was measured on the current sources.
 fn is_current(path: &Path, options: &Options) -> bool {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let report: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();

@@ -21,7 +21,7 @@ const RECORD: &str = "docs/results/stages.json";
 const SOURCES: &str = "Cargo.toml Cargo.lock .cargo wire routing dataplane";
 /// How far a stage may exceed its recorded count, in percent.
 const TOLERANCE_PERCENT: f64 = 10.0;
-/// What writes a new record.
+/// The command that writes a new record.
 const WRITE: &str = "cargo lab stages --write";
 /// The function that callgrind counts, one call per stage.
 const COUNTED: &str = "stages::counted";
@@ -188,7 +188,7 @@ fn hash_of_sources(root: &Path) -> Result<String> {
     Ok(format!("{:016x}", hasher.finish()))
 }
 
-/// What the bench says of a stage.
+/// A stage as the bench prints it.
 #[derive(Debug, PartialEq, Eq)]
 struct Stage<'a> {
     packets: u64,

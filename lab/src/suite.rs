@@ -141,7 +141,6 @@ fn lock_logs() -> Result<File> {
     }
 }
 
-/// One run.
 struct Suite {
     crowd: Crowd,
     tally: Tally,

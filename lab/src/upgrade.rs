@@ -27,7 +27,7 @@ const LATE: &str = "h5";
 const BACK: f64 = 5.0;
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// What is set before the first upgrade, as a user would.
+/// Settings made before the first upgrade, as a user would make them.
 const SETTINGS: [(&str, &[&str]); 10] = [
     ("h1", &["network", "create", "front"]),
     ("h1", &["endpoint", "label", "c1", "role=web"]),
@@ -55,7 +55,7 @@ const LISTINGS: [&[&str]; 10] = [
     &["policy", "status"],
 ];
 
-/// Writes what hosts of a release leave on disk.
+/// Records the state files of a release's hosts.
 pub(crate) fn record(from: &str, directory: &Path) -> Result<()> {
     recorded::write(&found(older::build(from)?)?, directory)
 }
@@ -126,7 +126,7 @@ fn grant(lab: &Lab, holder: &str) -> Result<f64> {
     Ok(start.elapsed().as_secs_f64())
 }
 
-/// A certified cluster of the older release with something of everything.
+/// A certified cluster of the older release with settings of every kind.
 fn found(programs: Binaries) -> Result<Lab> {
     let lab = Lab::create(&format!("up{}", std::process::id()), Topology::Routed, &HostSpec::numbered(5), programs)?;
     HOSTS.iter().try_for_each(|host| lab.start_daemon(host).map(drop))?;
@@ -212,7 +212,7 @@ fn listings(lab: &Lab, host: &str) -> Result<Vec<Value>> {
     LISTINGS.iter().map(|words| lab.ctl_json(host, words).context(words.join(" "))).collect()
 }
 
-/// What an older program would miss in the newer answers: removed fields, and entries without a counterpart.
+/// The differences that would break an older client: removed fields, and entries without a counterpart.
 fn missing(before: &[Value], after: &[Value]) -> Vec<String> {
     let mut missing = Vec::new();
     for (words, (before, after)) in LISTINGS.iter().zip(before.iter().zip(after)) {

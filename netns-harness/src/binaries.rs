@@ -6,14 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-/// The programs that a lab runs.
 const LAB_PROGRAMS: [&str; 7] =
     ["overlayd", "overlayctl", "overlay-cni", "overlay-cni-static", "overlay-docker", "overlay-podman", "overlay-lab"];
 
 /// How the programs are compiled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
-    /// Quick to build, with checks: what the tests and the demonstration run.
+    /// Quick to build, with checks. The tests and the demonstration use it.
     Dev,
     /// As installed.
     Release,
@@ -26,7 +25,7 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// Builds the programs of a lab and says where they are. `OVERLAY_BIN_DIR` names ready ones instead.
+    /// Builds the programs of a lab. `OVERLAY_BIN_DIR` names ready ones instead.
     pub fn build(profile: Profile) -> Result<Binaries> {
         Binaries::build_only(profile, &LAB_PROGRAMS)
     }

@@ -50,17 +50,17 @@ pub enum Family {
     V6,
 }
 
-/// What the configuration files of a lab's daemons say. Members know each other by identity; which prefixes a member has
-/// is learned by gossip, within the grant.
+/// The configuration of a lab's daemons. Members know each other by identity, and learn each other's prefixes by gossip, within the
+/// grant.
 #[derive(Debug, Clone)]
 pub struct Cluster {
     /// `wireguard`, `gre` or `ipip`.
     pub encapsulation: String,
     /// The family the daemons use between each other.
     pub underlay: Family,
-    /// What every member may announce.
+    /// The prefixes that every member may announce.
     pub allow: Vec<String>,
-    /// What single members may announce instead, by name.
+    /// Grants that replace `allow` for single members, by name.
     pub grants: BTreeMap<String, Vec<String>>,
     /// `open`, `members` or `deny`.
     pub policy: String,
@@ -103,7 +103,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Writes the configuration of one host anew; a running daemon is not told.
+    /// Rewrites the configuration of one host. A running daemon does not reload it.
     pub fn write_config(&self, lab: &Lab, host: &Host) -> Result<()> {
         fs::write(host.path(CONFIG_PATH), self.text(lab, host))?;
         Ok(())

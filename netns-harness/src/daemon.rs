@@ -228,7 +228,7 @@ impl Lab {
         Ok(())
     }
 
-    /// What the daemon of a host logged so far.
+    /// The log of a host's daemon so far.
     pub fn log(&self, host: &str) -> Result<String> {
         let bytes = fs::read(self.host(host)?.log_path()).unwrap_or_default();
         Ok(String::from_utf8_lossy(&bytes).into_owned())

@@ -38,7 +38,7 @@ pub(crate) fn disable_services(packages: &[&str]) -> Result<()> {
 /// The start of the policy script, if it is ours.
 const OURS: &str = "#!/bin/sh\n# cargo lab installs packages for their programs alone\n";
 
-/// While it lives, maintainer scripts are told to start nothing.
+/// A guard that keeps maintainer scripts from starting services.
 pub(crate) struct NoServiceStarts {
     ours: bool,
 }

@@ -107,7 +107,7 @@ impl EngineHost {
         self.command(words).output().with_context(|| format!("{words:?} on {}", self.host))
     }
 
-    /// Runs a command that must succeed; what it printed.
+    /// Runs a command that must succeed, and returns its output.
     pub fn run(&self, words: &[&str]) -> Result<String> {
         crate::run(&mut self.command(words)).with_context(|| format!("on {}", self.host))
     }
@@ -142,7 +142,7 @@ pub fn end(mut child: Child, signal: libc::c_int) {
 
 impl Drop for EngineHost {
     fn drop(&mut self) {
-        // What still runs in the process namespace ends with its first process.
+        // All processes of the pid namespace end with its first one.
         let _ = self.unshare.kill();
         let _ = self.unshare.wait();
         let mut groups = vec![Path::new("/sys/fs/cgroup").join(&self.group)];
@@ -156,7 +156,7 @@ impl Drop for EngineHost {
     }
 }
 
-/// Packs a directory as an image that `ctr image import` takes, under this name; the tar file.
+/// Packs a directory as an image for `ctr image import`, and returns the tar file.
 pub fn pack_image(tree: &Path, name: &str, directory: &Path) -> Result<PathBuf> {
     let shell = |script: &str| crate::run(Command::new("sh").args(["-euc", script]).current_dir(directory));
     let layer = format!("tar -C '{}' --owner 0 --group 0 -cf layer.tar . && sha256sum layer.tar", tree.display());

@@ -50,7 +50,7 @@ pub fn program_names() -> [&'static str; 4] {
     PROGRAMS.map(|(built, _)| built)
 }
 
-/// Builds the programs of overlayd's image and says where they are. `OVERLAY_BIN_DIR` names ready ones instead.
+/// Builds the programs of overlayd's image. `OVERLAY_BIN_DIR` names ready ones instead.
 ///
 /// # Errors
 /// When they do not compile.
@@ -195,7 +195,7 @@ fn fill(tree: &Path, programs: &[PathBuf], system: &system::Files, architecture:
     licences::copy_of_packages(system, &tree.join(DOCUMENTS), &tree.join("usr/share/common-licenses"))
 }
 
-/// Sums up a text, this recipe, and the names, sizes and times of files.
+/// Hashes a text, this recipe, and the names, sizes and times of files.
 fn fingerprint<'a>(text: &str, files: impl IntoIterator<Item = &'a PathBuf>) -> Result<String> {
     let mut seen = String::new();
     for file in files {

@@ -1,4 +1,4 @@
-//! What the underlay does to packets: loss, duplication and cuts, by nft rules in the switch namespace.
+//! Faults of the underlay: loss, duplication and cuts, by nft rules in the switch namespace.
 
 use std::fmt::Write as _;
 

@@ -37,7 +37,7 @@ impl Host {
         &self.name
     }
 
-    /// Its place in the lab, from 0.
+    /// Its index in the lab, from 0.
     pub fn index(&self) -> usize {
         self.index
     }

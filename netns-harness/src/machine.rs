@@ -210,7 +210,7 @@ impl Machine {
         self.command(script).output().with_context(|| format!("{script} on {}", self.name))
     }
 
-    /// Runs a script that must succeed; what it printed.
+    /// Runs a script that must succeed, and returns its output.
     pub fn sh(&self, script: &str) -> Result<String> {
         let output = self.output(script)?;
         let [said, errors] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));

@@ -32,8 +32,8 @@ pub fn install(words: &[&str]) -> Result<()> {
     disable_services(words)
 }
 
-/// Fetches packages with what they need and is not installed, into a directory, and installs nothing; for machines that
-/// are booted for a test alone. A package that is installed here is not fetched.
+/// Downloads packages and their dependencies into a directory, for machines that a test boots. It installs nothing, and leaves out
+/// packages that are installed here.
 pub fn fetch(words: &[&str], directory: &Path) -> Result<()> {
     run(Command::new("cp").arg("-rT").arg(fetched(words)?).arg(directory)).map(drop)
 }
@@ -95,7 +95,7 @@ pub fn unchanged() -> Result<Unchanged> {
     Ok(Unchanged { _lock: file })
 }
 
-/// One process of the harness at a time changes what is installed, or the lists of it.
+/// The lock on the installed packages and apt's lists, shared by all processes of the harness.
 struct InstallLock(#[expect(dead_code, reason = "open, it holds the lock")] File);
 
 impl InstallLock {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use crate::netns::{self, View};
 
-/// What a run of `ping` counted.
+/// The counts of one run of `ping`.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PingReport {
     /// Echo requests that were asked for and sent.
@@ -40,7 +40,7 @@ impl PingReport {
     }
 }
 
-/// Runs `ping -n` with the given words to an address. `-c` is needed; `-i` is 1 s and `-W` 10 s unless told.
+/// Runs `ping -n` with the given words to an address. `-c` is required; `-i` defaults to 1 s and `-W` to 10 s.
 ///
 /// Each answer may take until `-W` after the last echo was due, with as much time again as sending takes.
 pub fn ping(view: &View, options: &str, to: &str) -> Result<PingReport> {
@@ -68,7 +68,7 @@ impl Pings {
         let options = Options::parse(options)?;
         let timeout = options.timeout.as_secs_f64().to_string();
         let mut argv = vec!["ping", "-n"];
-        // With a single echo, `ping` does wait as long as it is told to.
+        // With a single echo, `ping` does honour `-W`.
         if options.count == Some(1) {
             argv.extend(["-c", "1", "-W", &timeout]);
         } else {
@@ -189,7 +189,7 @@ impl Options {
     }
 }
 
-/// What the lines read until now say.
+/// The replies parsed so far.
 #[derive(Debug, Default)]
 struct Replies {
     answered: BTreeSet<u32>,

@@ -100,7 +100,7 @@ impl Architecture {
         Ok(command)
     }
 
-    /// Builds static programs and says where they are. `OVERLAY_BIN_DIR` names ready ones instead.
+    /// Builds static programs. `OVERLAY_BIN_DIR` names ready ones instead.
     ///
     /// # Errors
     /// When they do not compile.

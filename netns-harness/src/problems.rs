@@ -16,7 +16,7 @@ const ALWAYS_EXPECTED: [&str; 5] =
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ErrorWatch {
-    /// Reports the unexpected problems of hosts that last. `look` gives each host's present ones.
+    /// Reports unexpected problems that persist. `look` returns each host's current ones.
     pub(crate) fn report_lasting(&self, look: impl Fn() -> Vec<(String, Problem)>) {
         if std::thread::panicking() {
             return;

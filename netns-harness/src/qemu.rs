@@ -26,7 +26,7 @@ const LIMIT: Duration = Duration::from_secs(240);
 const MARK: &str = "@@@ ";
 /// The modules the guest loads, with those they need.
 const MODULES: [&str; 6] = ["virtio_pci", "virtio_net", "ipip", "sit", "ip_gre", "wireguard"];
-/// The modules that overlayd needs. The guest loads them when it is told to: `load_modules daemon`.
+/// The modules that overlayd needs. `load_modules daemon` loads them in the guest.
 const DAEMON_MODULES: [&str; 14] = [
     "crc32c_generic",
     "tun",
@@ -137,7 +137,7 @@ fn download(package: &str, directory: &Path) -> Result<PathBuf> {
     deb.ok_or_else(|| anyhow!("apt-get download fetched no file for {package}"))
 }
 
-/// A number that changes with what the initramfs is made of.
+/// A hash of the initramfs's inputs.
 fn recipe() -> u64 {
     let mut hasher = DefaultHasher::new();
     (INIT, MODULES, DAEMON_MODULES, PROGRAMS).hash(&mut hasher);
@@ -190,7 +190,7 @@ fn fill(root: &Path, modules: &Path) -> Result<()> {
         for module in wanted {
             let suffix = format!("/{module}.ko");
             let mut lines = dependencies.lines().filter_map(|line| line.split_once(':'));
-            // What is built in has no line.
+            // Built-in modules have no line.
             let Some((path, needed)) = lines.find(|(path, _)| path.ends_with(&suffix)) else { continue };
             // Dependencies are listed in reverse load order.
             for file in needed.split_whitespace().rev().chain([path]).filter(|file| known.insert(*file)) {
@@ -275,7 +275,7 @@ impl Guest {
         }
     }
 
-    /// Runs a shell command in the guest; its exit status and what it printed.
+    /// Runs a shell command in the guest, and returns its exit status and output.
     pub fn try_run(&mut self, line: &str) -> Result<(i32, String)> {
         writeln!(self.input, "{line}").and_then(|()| self.input.flush()).context("the guest is gone")?;
         self.answer().with_context(|| format!("in the guest: {line}"))

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use crate::journal::{self, ProcessId};
 use crate::spec::{HostSpec, Impairment, Topology};
 
-/// Every name a lab makes begins so.
+/// The prefix of every name that a lab makes.
 pub(crate) const PREFIX: &str = "ovl-";
 const ROOT: &str = "/run/overlay-lab";
 
-/// What a later `overlay-lab` process must know about a lab.
+/// The saved state from which a later `overlay-lab` process opens the lab.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct LabState {
     pub(crate) topology: Topology,

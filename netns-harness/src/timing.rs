@@ -20,7 +20,7 @@ pub const DEFERRED_MARK: &str = "DEFERRED: ";
 /// The start of the line of a test that cannot run on this machine. The reason follows.
 pub const SKIPPED_MARK: &str = "SKIPPED";
 
-/// How long to wait for something that has no time limit of its own. A passing test never waits this long.
+/// The timeout for a condition that has no time limit of its own. A passing test never waits this long.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Judges a time limit, and returns whether it was met. A test whose next steps rely on the limit returns if it was not.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 /// The shortest pause between two polls.
 const POLL: Duration = Duration::from_millis(15);
-/// The same where asking takes processor time from what is waited for.
+/// The shortest pause for polls that take processor time from the awaited work.
 const SLOW_POLL: Duration = Duration::from_millis(200);
 /// The pause grows to this fraction of the time waited so far. Most conditions start a program, so a long wait would
 /// otherwise keep a processor busy. A measured time is too long by at most this fraction.
@@ -36,7 +36,7 @@ pub fn wait_for<T>(
     poll(what, timeout, POLL, condition)
 }
 
-/// Does what [`wait_for`] does with longer pauses, for a condition that is expensive to check.
+/// Like [`wait_for`] with longer pauses, for a condition that is expensive to check.
 pub fn wait_slowly<T>(
     what: &str,
     timeout: Duration,

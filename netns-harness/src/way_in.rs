@@ -1,7 +1,7 @@
-//! A way into a host of a lab from outside it: what listens on loopback there is reached at an address here.
+//! Port forwarding into a lab: a server on a host's loopback address is reached at an address outside.
 //!
-//! A socket stays in the namespace in which it was made. So a process inside the host takes connections from a listening
-//! socket of ours, which it is given as its standard input, and connects them with what listens beside it.
+//! A socket stays in the namespace in which it was made. So a process inside the host gets our listening socket as its standard
+//! input, and forwards each connection to the server.
 
 use anyhow::{Context as _, Result};
 use std::io;
@@ -23,7 +23,7 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 impl Lab {
-    /// Lets whoever connects to `listener` reach `to` inside a host, until the lab is removed. Returns the address to use.
+    /// Forwards connections from `listener` to `to` inside a host, until the lab is removed. Returns the address to use.
     pub fn way_in(&self, listener: TcpListener, host: &str, to: SocketAddr) -> Result<SocketAddr> {
         let address = listener.local_addr()?;
         let program = self.binaries.path("overlay-lab");
@@ -36,14 +36,14 @@ impl Lab {
     }
 }
 
-/// Connects everybody who comes to the listening socket at standard input with `to`, until killed.
+/// Forwards connections from the listening socket at standard input to `to`, until killed.
 ///
 /// # Errors
 /// Where standard input is no such socket.
 pub fn carry(to: SocketAddr) -> Result<()> {
     let listener = TcpListener::from(io::stdin().as_fd().try_clone_to_owned()?);
     listener.local_addr().context("standard input is no listening socket; a lab starts this command")?;
-    // Full: every place is taken.
+    // The channel is a semaphore: it is full at the limit of connections.
     let (take, give) = sync_channel(MAX_CONNECTIONS);
     let give = Arc::new(Mutex::new(give));
     loop {
@@ -52,7 +52,7 @@ pub fn carry(to: SocketAddr) -> Result<()> {
         let give = Arc::clone(&give);
         thread::spawn(move || {
             match accepted {
-                // Whoever connects while nobody listens inside sees the end of the connection at once.
+                // If no server listens inside, the connection is closed at once.
                 Ok((outside, _)) => {
                     drop(TcpStream::connect_timeout(&to, CONNECT_WITHIN).map(|inside| join(&outside, &inside)))
                 }

@@ -36,12 +36,12 @@ pub struct WireSpec {
     pub loss_percent: f64,
     /// Frames sent twice, in percent.
     pub duplicate_percent: f64,
-    /// Data messages of WireGuard over IPv4 on their way from left to right are put out of order so that none is overtaken
-    /// by as many others, and each is sent a second time later; 0 leaves them alone.
+    /// The window within which WireGuard data messages over IPv4 are reordered, from left to right. Each is also repeated later. 0
+    /// leaves them alone.
     pub shuffle_depth: usize,
 }
 
-/// What happens to one frame: for each copy the time it is delayed and the bit that is flipped.
+/// The fate of one frame: the delay and the flipped bit of each copy.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Fate {
     /// The copies that arrive; none means the frame is lost.

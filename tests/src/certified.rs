@@ -1,4 +1,4 @@
-//! Hosts that become members by `init` and `join`, and joiners of the exchange's own machine.
+//! Hosts that become members by `init` and `join`, and joiners that run only the exchange's state machine.
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use base64::Engine as _;
@@ -29,12 +29,12 @@ pub struct Certified {
 }
 
 impl Certified {
-    /// Starts the daemons of so many hosts, all in standby.
+    /// Starts the daemons of this many hosts, all in standby.
     pub fn standby(name: &str, binaries: Binaries, hosts: usize) -> Result<Certified> {
         Certified::standby_on(name, binaries, &HostSpec::numbered(hosts))
     }
 
-    /// As [`Self::standby`], on hosts of one's own making.
+    /// Like [`Self::standby`], on the given hosts.
     pub fn standby_on(name: &str, binaries: Binaries, hosts: &[HostSpec]) -> Result<Certified> {
         let lab = Lab::create(name, Topology::Routed, hosts, binaries)?;
         lab.start_daemons()?;
@@ -87,7 +87,7 @@ impl Certified {
         self.lab.status(host)
     }
 
-    /// What a host knows about a peer, if anything.
+    /// A peer's status on a host, if the host knows it.
     pub fn peer(&self, host: &str, name: &str) -> Option<PeerStatus> {
         self.status(host).ok()?.peers.into_iter().find(|peer| peer.name == name)
     }
@@ -103,7 +103,8 @@ impl Certified {
         self.echoes(from, to, "-c 1 -W 0.3")
     }
 
-    /// Whether one echo request from a container to another is answered, with patience: for what must pass at the first try.
+    /// Whether one echo request from a container to another is answered within a long timeout. This is for traffic that must pass
+    /// at the first try.
     pub fn passes(&self, from: &str, to: &str) -> bool {
         self.echoes(from, to, &format!("-c 1 -W {}", PATIENCE.as_secs()))
     }
@@ -184,13 +185,13 @@ impl Certified {
     }
 }
 
-/// Whether a change of the cluster's policy was published. The command ends with 10 where a host has not answered while it waited,
-/// as on a busy machine: who must have the change is waited for by [`Certified::wait_in_force`].
+/// Whether a change of the cluster's policy was published. The command exits with 10 if a host has not answered in time, as on a
+/// busy machine. [`Certified::wait_in_force`] waits for the hosts that must have the change.
 pub fn is_published(output: &Output) -> bool {
     matches!(output.status.code(), Some(0 | 10))
 }
 
-/// A host that asks to join through the exchange's own machine, from a socket in a host's namespace.
+/// A host that runs only the join exchange's state machine, on a socket in a host's namespace.
 pub struct TestJoiner {
     /// Its identity.
     pub identity: IdentityKey,
@@ -210,7 +211,7 @@ impl TestJoiner {
         Ok(TestJoiner { identity, joiner, socket })
     }
 
-    /// Lets joiners run until each has ended; how, in the order in which they did.
+    /// Runs joiners until all have ended, and returns their outcomes in the order in which they ended.
     pub fn run_all(mut joiners: Vec<TestJoiner>) -> Result<Vec<JoinEvent>> {
         let mut ended = Vec::new();
         wait_for("every joiner to be answered", Duration::from_secs(90), || {
@@ -226,7 +227,7 @@ impl TestJoiner {
         Ok(ended)
     }
 
-    /// Sends what is due and takes what came; how it ended, once it has.
+    /// Sends and receives pending datagrams. Returns the outcome once there is one.
     pub fn turn(&mut self) -> Option<JoinEvent> {
         let now = Instant::now();
         if self.joiner.poll_timeout().is_some_and(|due| due <= now) {
@@ -234,7 +235,7 @@ impl TestJoiner {
         }
         while let Some(transmit) = self.joiner.poll_transmit() {
             if let SocketAddr::V4(_) = transmit.to {
-                // What is not sent is lost, and sent again.
+                // A failed send counts as a loss, and is retransmitted.
                 let _ = self.socket.send_to(&transmit.bytes, transmit.to);
             }
         }

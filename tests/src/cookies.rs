@@ -76,7 +76,7 @@ pub struct Cookies {
 }
 
 impl Cookies {
-    /// Watches in a namespace what two ends send to each other.
+    /// Watches the traffic between two ends in a namespace.
     pub fn watch(namespace: &str, initiator: SocketAddr, responder: SocketAddr) -> Result<Cookies> {
         let (replied, proved) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let seen = (replied.clone(), proved.clone());

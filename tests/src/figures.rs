@@ -1,4 +1,4 @@
-//! Figures that are measured on real daemons: rows of them, their bounds, and the program that measures one row per call.
+//! Rows of figures that are measured on real daemons, and the program that measures one row per call.
 //!
 //! A soak judges every figure. The suite runs a row's short form on unoptimised programs beside other tests, so it judges each
 //! figure by its [`Kind`].
@@ -13,9 +13,9 @@ use std::process::ExitCode;
 /// One scenario.
 #[derive(Debug, Clone, Copy)]
 pub struct Row {
-    /// How it is called.
+    /// Its name.
     pub name: &'static str,
-    /// What it shows.
+    /// The claim that it tests.
     pub about: &'static str,
     pub(crate) run: fn(&Run) -> Result<Vec<Figure>>,
 }
@@ -41,7 +41,7 @@ pub enum Size {
 }
 
 impl Run {
-    /// How often something is done that is done `full` times in the full form and `short` times in the suite.
+    /// The number of repetitions: `full` scaled by the size, or `short` in the suite.
     pub(crate) fn count(&self, full: u64, short: u64) -> u64 {
         match self.size {
             Size::Short => short,
@@ -94,7 +94,7 @@ pub enum Kind {
     Rate,
 }
 
-/// What a value must be to hold.
+/// The limit that a value must meet.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Bound {
@@ -102,20 +102,20 @@ pub enum Bound {
     AtMost(f64),
     /// No less than this.
     AtLeast(f64),
-    /// Only told.
+    /// No limit: the value is only reported.
     Told,
 }
 
-/// One measured value.
+/// A measured value and its limit.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Figure {
-    /// What was measured.
+    /// The name of the quantity.
     pub what: String,
-    /// How much.
+    /// The measured value.
     pub value: f64,
-    /// Of what.
+    /// The value's unit.
     pub unit: &'static str,
-    /// What it must be.
+    /// The value's limit.
     pub bound: Bound,
     /// How the suite judges it.
     #[serde(skip)]
@@ -123,7 +123,7 @@ pub struct Figure {
 }
 
 impl Figure {
-    /// A figure of behaviour, or one that is only told.
+    /// A figure of behaviour, or one that is only reported.
     pub fn new(what: impl Into<String>, value: f64, unit: &'static str, bound: Bound) -> Figure {
         Figure { what: what.into(), value, unit, bound, kind: Kind::Behaviour }
     }
@@ -143,7 +143,7 @@ impl Figure {
         Figure { kind: Kind::Rate, ..Figure::new(what, value, unit, bound) }
     }
 
-    /// Whether the value is what it must be.
+    /// Whether the value was measured and meets its bound.
     pub fn holds(&self) -> bool {
         match self.bound {
             Bound::AtMost(most) => self.value <= most,
@@ -248,7 +248,7 @@ struct Arguments {
     list: bool,
 }
 
-/// What a program that measures these rows does: one row per call, as its arguments say.
+/// The `main` of a program that measures one of these rows per call.
 pub fn program(rows: &[Row]) -> ExitCode {
     let arguments = Arguments::parse();
     if arguments.list {

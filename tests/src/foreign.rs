@@ -13,7 +13,7 @@ pub const FOREIGN_V4: &str = "10.99.0.1";
 /// See [`FOREIGN_V4`].
 pub const FOREIGN_V6: &str = "fd99::1";
 
-/// What every configuration here begins with. A foreign peer is no member: rules say what it may do.
+/// The start of every configuration here. A foreign peer is no member, so it needs rules that allow its traffic.
 const HEAD: &str = r#"[node]
 name = "h1"
 prefixes = ["10.42.1.0/24", "fd42:0:0:1::/64"]
@@ -91,13 +91,14 @@ impl Foreign {
         self.lab.status("h1")
     }
 
-    /// What `h1` knows about a peer.
+    /// A peer's status on `h1`.
     pub fn peer(&self, name: &str) -> Result<PeerStatus> {
         let peers = self.status()?.peers;
         peers.into_iter().find(|peer| peer.name == name).ok_or_else(|| anyhow!("no peer {name}"))
     }
 
-    /// Whether the container gets one echo back from the foreign peer, with patience: for what must pass at the first try.
+    /// Whether the container gets one echo back from the foreign peer within a long timeout. This is for traffic that must pass at
+    /// the first try.
     pub fn passes(&self, to: &str) -> bool {
         let words = format!("-c 1 -W {}", PATIENCE.as_secs());
         ping(&self.container.view, &words, to).is_ok_and(|report| report.is_lossless())

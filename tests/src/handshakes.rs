@@ -16,7 +16,7 @@ pub struct Initiations {
 }
 
 impl Initiations {
-    /// Counts from now on what passes in a namespace.
+    /// Starts counting in a namespace.
     pub fn watch(namespace: &str) -> Result<Initiations> {
         let seen = Arc::new(Mutex::new(BTreeMap::new()));
         let counted = seen.clone();

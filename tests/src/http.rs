@@ -9,15 +9,15 @@ use std::time::Duration;
 
 /// Where every host serves.
 pub const SERVER: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 8500);
-/// How long an answer may take; those that wait for a change are told how long.
+/// The timeout for an answer. Blocking queries carry their own wait time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a host answered.
+/// An HTTP response.
 #[derive(Debug, Clone)]
 pub struct Answer {
-    /// The code.
+    /// The status code.
     pub status: u16,
-    /// The number of the answer; 0: it has none.
+    /// The index for blocking queries; 0 if the answer has none.
     pub index: u64,
     /// The body.
     pub body: String,

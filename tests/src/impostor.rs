@@ -1,5 +1,5 @@
-//! A member's gossip without its daemon: the real state machine with the identity and certificate that a host keeps on
-//! disk, to say what no daemon of this release says.
+//! A member's gossip without its daemon: the real state machine with a host's saved identity and certificate. It sends records that
+//! no daemon of this release would.
 
 use anyhow::{Context as _, Result, anyhow};
 use base64::Engine as _;
@@ -17,7 +17,7 @@ use rand_core::{OsRng, RngCore as _};
 use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// What a host keeps of its membership, as JSON; nothing before it is written.
+/// A host's saved membership as JSON; `None` before it is written.
 pub fn kept_membership(lab: &Lab, host: &str) -> Option<serde_json::Value> {
     let whole = ["membership.a", "membership.b"].into_iter().filter_map(|file| {
         let bytes = std::fs::read(lab.host(host).ok()?.path("/var/lib/overlay").join(file)).ok()?;
@@ -35,9 +35,9 @@ pub fn kept_records(kept: &serde_json::Value) -> Vec<Record> {
     bytes.filter_map(|bytes| Record::decode(&mut Reader::new(&bytes)).ok()).collect()
 }
 
-/// The machine of one member, on a socket in its namespace.
+/// The gossip state machine of one member, on a socket in its namespace.
 pub struct Impostor {
-    /// The machine.
+    /// The state machine.
     pub gossip: Gossip,
     identity: IdentityKey,
     socket: UdpSocket,
@@ -110,7 +110,7 @@ impl Impostor {
         self.identity.host_id()
     }
 
-    /// Sends what is due and takes what came within a moment.
+    /// Sends pending datagrams, and receives for a moment.
     pub fn turn(&mut self) {
         let now = Instant::now();
         if self.gossip.poll_timeout().is_some_and(|due| due <= now) {
@@ -127,7 +127,7 @@ impl Impostor {
     fn flush(&mut self) {
         while self.gossip.poll_event().is_some() {}
         while let Some(transmit) = self.gossip.poll_transmit() {
-            // What is not sent is lost, as any datagram may be.
+            // A failed send counts as a lost datagram.
             let _ = self.socket.send_to(&transmit.bytes, transmit.to);
         }
     }

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-/// What an inner ECN field becomes at decapsulation (RFC 6040, figure 4): rows by inner and columns by outer bits in
-/// numeric order; nothing where the packet is dropped.
+/// The inner ECN field after decapsulation (RFC 6040, figure 4): rows by inner and columns by outer bits in numeric order; `None`
+/// where the packet is dropped.
 pub const ECN_COMBINED: [[Option<u8>; 4]; 4] = [
     [Some(0), Some(0), Some(0), None],
     [Some(1), Some(1), Some(1), Some(3)],
@@ -11,12 +11,12 @@ pub const ECN_COMBINED: [[Option<u8>; 4]; 4] = [
     [Some(3), Some(3), Some(3), Some(3)],
 ];
 
-/// The IP header of an Ethernet frame, and what follows it.
+/// The IP header and payload of an Ethernet frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Outer<'a> {
-    /// Who sent it.
+    /// The source address.
     pub source: IpAddr,
-    /// To whom.
+    /// The destination address.
     pub target: IpAddr,
     /// DSCP and ECN.
     pub tos: u8,
@@ -26,7 +26,7 @@ pub struct Outer<'a> {
     pub dont_fragment: bool,
     /// The protocol inside.
     pub protocol: u8,
-    /// What the header carries, without the padding of short frames.
+    /// The payload, without the padding of short frames.
     pub payload: &'a [u8],
 }
 

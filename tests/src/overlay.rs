@@ -9,7 +9,7 @@ use std::net::IpAddr;
 /// Daemons on all hosts, containers behind them, everything ready.
 #[derive(Debug)]
 pub struct Overlay {
-    /// What the daemons were configured with.
+    /// The daemons' configuration.
     pub cluster: Cluster,
     /// The containers, in the order of hosts.
     pub containers: Vec<Container>,
@@ -69,7 +69,7 @@ impl Overlay {
         self.lab.status(host)
     }
 
-    /// What a host knows about a peer.
+    /// A peer's status on a host.
     pub fn peer(&self, host: &str, name: &str) -> Result<PeerStatus> {
         let peers = self.status(host)?.peers;
         peers.into_iter().find(|peer| peer.name == name).ok_or_else(|| anyhow!("{host} knows no peer {name}"))
@@ -100,7 +100,8 @@ impl Overlay {
         self.echoes(from, to, "-c 1 -W 0.3")
     }
 
-    /// Whether one echo request from a container is answered, with patience: for what must pass at the first try.
+    /// Whether one echo request from a container is answered within a long timeout. This is for traffic that must pass at the first
+    /// try.
     pub fn passes(&self, from: &str, to: IpAddr) -> bool {
         self.echoes(from, to, &format!("-c 1 -W {}", PATIENCE.as_secs()))
     }

@@ -25,7 +25,7 @@ pub struct Block {
     pub section: String,
     /// The word after the opening fence.
     pub language: String,
-    /// What is between the fences.
+    /// The lines between the fences.
     pub lines: Vec<String>,
 }
 
@@ -34,18 +34,18 @@ pub struct Block {
 pub enum Step {
     /// Runs a command.
     Run {
-        /// Where.
+        /// The host that runs it.
         host: String,
         /// The command, without its comment.
         command: String,
-        /// How it must end.
+        /// The expected exit code.
         exit_code: i32,
-        /// What its output must contain.
+        /// Text that its output must contain.
         prints: String,
     },
     /// Appends to a file.
     Append {
-        /// Where.
+        /// The host that has the file.
         host: String,
         /// The path of the file.
         file: String,
@@ -54,7 +54,7 @@ pub enum Step {
     },
 }
 
-/// A page, split into what is inside fences and what is not.
+/// A page, split into fenced blocks and prose.
 #[derive(Debug)]
 pub struct Page {
     /// The fenced blocks, in order.
@@ -122,7 +122,7 @@ impl Block {
         format!("sudo() {{ \"$@\"; }}\n{}\n", self.lines.join("\n"))
     }
 
-    /// What the reader does with it: nothing, for output and for examples that name no file.
+    /// The reader's steps. Output and examples that name no file have none.
     pub fn steps(&self) -> Result<Vec<Step>> {
         if self.language == "sh" {
             return self.commands();
@@ -158,7 +158,7 @@ impl Block {
     }
 }
 
-/// The hosts of `h1 and h2`. What follows a comma is for the reader.
+/// The hosts of `h1 and h2`. Text after a comma is for the reader.
 fn host_names(text: &str) -> Vec<String> {
     text.split(',').next().unwrap_or_default().split(" and ").map(str::to_owned).collect()
 }

@@ -1,4 +1,4 @@
-//! Which processor runs what: two hosts of a lab share a machine, and what one uses is missing at the other.
+//! Pinning to processors, so that two hosts of a lab do not take time from each other.
 
 use anyhow::{Context as _, Result, ensure};
 

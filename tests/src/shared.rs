@@ -17,8 +17,8 @@ pub fn can_make_namespaces(test: &str) -> bool {
     is_root
 }
 
-/// Whether a test may run: root, and these programs (a shell command that succeeds where it is there, and the Debian
-/// package), which are installed where they are missing. What cannot be had skips the test.
+/// Whether a test has root and the programs that it needs; if not, it is skipped. Each need is a shell command that detects the
+/// program, and the Debian package to install if it is missing.
 pub fn can_use(test: &str, needed: &[(&str, &str)]) -> bool {
     let there =
         |probe: &str| Command::new("sh").args(["-c", probe]).output().is_ok_and(|output| output.status.success());

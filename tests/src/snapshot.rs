@@ -7,7 +7,7 @@ use overlay_netns_harness::run_in;
 /// The device that comes and goes with the daemon's process, with another number each time.
 const PASSING: &str = "overlay0-out";
 
-/// What `ip` and `nft` show in one namespace.
+/// The output of `ip` and `nft` in one namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot(pub String);
 
@@ -22,7 +22,7 @@ impl Snapshot {
             text.push_str(&format!("## {command}\n"));
             let mut is_passing = false;
             for line in run_in(view, &words)?.lines() {
-                // An interface begins with its number, and what is said of it is indented.
+                // An interface begins with its number, and its details are indented.
                 if !line.starts_with(' ') {
                     is_passing = line.contains(PASSING);
                 }

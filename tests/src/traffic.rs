@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// A server that sends back what it gets, over TCP.
+/// A TCP echo server.
 #[derive(Debug)]
 pub struct Echo {
     listener: TcpListener,
@@ -74,13 +74,13 @@ impl Conversation {
         Ok(Conversation { stream, said: 0 })
     }
 
-    /// Says something new and waits for the echo.
+    /// Sends a new message and waits for the echo.
     pub fn exchange(&mut self, limit: Duration) -> Result<()> {
         self.say()?;
         self.hear(limit)
     }
 
-    /// Says something new without waiting for the echo.
+    /// Sends a new message without waiting for the echo.
     pub fn say(&mut self) -> Result<()> {
         self.said += 1;
         Ok(self.stream.write_all(&self.said.to_be_bytes())?)
@@ -95,7 +95,7 @@ impl Conversation {
         has_arrived(&self.stream)
     }
 
-    /// Waits for the echo of what was said last.
+    /// Waits for the echo of the last message.
     pub fn hear(&mut self, limit: Duration) -> Result<()> {
         self.stream.set_read_timeout(Some(limit))?;
         let mut heard = [0; 8];
@@ -119,8 +119,7 @@ pub fn udp_socket(namespace: &str, address: SocketAddr) -> Result<UdpSocket> {
     netns::within(namespace, || UdpSocket::bind(address).with_context(|| format!("binding {address}")))
 }
 
-/// Gives a receiver room for many packets, beyond what the kernel grants unasked: they arrive in whole blocks, and who reads
-/// them may be held up.
+/// Enlarges a receive buffer beyond the kernel's default: packets arrive in whole blocks, and the reader may be delayed.
 pub fn hold_much(receiver: &impl AsRawFd) -> Result<()> {
     let bytes: libc::c_int = 16 << 20;
     let (value, length) = ((&raw const bytes).cast(), size_of_val(&bytes) as libc::socklen_t);
@@ -140,7 +139,7 @@ pub struct Capture {
     thread: Option<JoinHandle<Found>>,
 }
 
-/// What a capture saw.
+/// The counts of a capture.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Found {
     /// Frames seen.
@@ -164,7 +163,7 @@ impl Capture {
         let socket = netns::within(namespace, || {
             let every_protocol = libc::ETH_P_ALL.cast_unsigned() as u16;
             let protocol = Protocol::from(i32::from(every_protocol.to_be()));
-            // Bound to a device, it hears nothing before.
+            // A socket for one device receives nothing until it is bound.
             let first = if device.is_some() { Protocol::from(0) } else { protocol };
             let socket = Socket::new(Domain::PACKET, Type::RAW, Some(first)).context("opening a capture")?;
             if let Some(device) = device {
@@ -186,7 +185,7 @@ impl Capture {
         move |frame| frame.windows(bytes.len()).any(|window| window == bytes)
     }
 
-    /// Ends the capture when no frame arrived for a moment, and says what was found.
+    /// Ends the capture once no frame has arrived for a moment, and returns its counts.
     pub fn finish(mut self) -> Found {
         self.stop.store(true, Ordering::Relaxed);
         let thread = self.thread.take().expect("a capture is finished once");

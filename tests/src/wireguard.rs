@@ -79,7 +79,7 @@ impl WireguardDevice {
     pub fn start(lab: &Lab, host: &str, program: Program, network: u8) -> Result<WireguardDevice> {
         let public_key = make_key(lab, host, KEY_FILE)?;
         let socket = lab.host(host)?.path("/run/wireguard/wg0.sock");
-        // That of a killed one: `wg` would remove it, and in an unlucky moment the new one.
+        // The socket of a killed program is stale. `wg` would remove it, or in a race the new one.
         if let Err(error) = fs::remove_file(&socket)
             && error.kind() != ErrorKind::NotFound
         {
@@ -161,7 +161,7 @@ impl WireguardDevice {
             // As the interface has it: since 1970, and zero for never.
             Program::WireguardGo if told.is_zero() => None,
             Program::WireguardGo => Some(SystemTime::now().duration_since(UNIX_EPOCH).ok()?.saturating_sub(told)),
-            // It tells the age, and nothing for never.
+            // It reports the age, and nothing for never.
             Program::BoringtunCli => Some(told),
         }
     }
@@ -171,7 +171,7 @@ impl WireguardDevice {
         self.wg("show wg0 endpoints").ok()?.split_whitespace().nth(1).map(str::to_owned)
     }
 
-    /// What the program tells about itself, as far as keys are told once.
+    /// The program's report on itself. Only keys that occur once are meaningful.
     fn show(&self) -> Option<BTreeMap<String, String>> {
         let mut socket = UnixStream::connect(&self.socket).ok()?;
         socket.set_read_timeout(Some(Duration::from_secs(5))).ok()?;

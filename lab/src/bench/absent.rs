@@ -1,4 +1,4 @@
-//! What could not be measured, and why.
+//! Measurements that could not be taken, with their reasons.
 
 use anyhow::Result;
 use serde::{Serialize, Serializer};
@@ -7,7 +7,7 @@ use std::fmt;
 use super::contenders::Contender;
 use crate::machine::in_ci;
 
-/// What is missing in a result. Each reason is printed when it comes up, and again at the end.
+/// The gaps in a result. Each reason is printed when it comes up, and again at the end.
 #[derive(Debug, Default)]
 pub(super) struct Absent {
     reasons: Vec<String>,

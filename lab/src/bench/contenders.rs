@@ -1,4 +1,4 @@
-//! What is measured: a pair of containers on two hosts, joined by each of the contenders.
+//! The contenders, each joining a pair of containers on two hosts.
 
 use anyhow::{Context as _, Result, bail};
 use ed25519_dalek::SigningKey;
@@ -157,7 +157,7 @@ impl Rig {
 
     /// Waits until the containers reach each other.
     pub(super) fn wait_for_ping(&self) -> Result<()> {
-        // Two that begin at the same moment may refuse each other and try again some seconds later.
+        // Two peers that start a handshake at the same moment may refuse each other and retry some seconds later.
         wait_for("a ping between the containers", Duration::from_secs(45), || {
             let report = ping(&self.from.view, "-c 1 -W 0.2", &self.to.v4.to_string()).ok()?;
             report.is_lossless().then_some(())

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::contenders::Rig;
 
-/// What one of our daemons costs while nothing happens.
+/// The cost of an idle daemon.
 #[derive(Debug, Serialize)]
 pub(super) struct Idle {
     pub(super) percent_of_one_core: f64,

@@ -1,4 +1,4 @@
-//! What was measured of one contender over one underlay.
+//! The measurements of one contender over one underlay.
 
 use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use super::underlay::Underlay;
 /// The name of one stream between the hosts themselves, beside those of loads between containers.
 pub(super) const HOSTS: &str = "hosts, 1 stream";
 
-/// The runs of one kind.
+/// The values of repeated runs.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Spread(Vec<f64>);
 
@@ -20,7 +20,7 @@ impl Spread {
         self.0.push(value);
     }
 
-    /// Not a number where nothing was measured.
+    /// NaN if nothing was measured.
     pub(super) fn median(&self) -> f64 {
         median(&self.0)
     }
@@ -62,7 +62,7 @@ impl Serialize for Spread {
 pub(super) struct Latency {
     pub(super) p50: Spread,
     pub(super) p99: Spread,
-    /// How many did not come in time.
+    /// Answers that timed out.
     missing: usize,
 }
 
@@ -94,14 +94,14 @@ pub(super) struct Measured {
     pub(super) idle_us: Latency,
     #[serde(skip_serializing_if = "Latency::is_empty")]
     pub(super) loaded_us: Latency,
-    /// Of the programs on both hosts, for one stream; none where the kernel carries it.
+    /// Processor time of the programs on both hosts, for one stream; none where the kernel carries it.
     #[serde(skip_serializing_if = "Spread::is_empty")]
     pub(super) cpu_s_per_gb: Spread,
-    /// Of the whole machine, with the kernel and the load generator, for one stream.
+    /// Processor time of the whole machine, with the kernel and the load generator, for one stream.
     pub(super) machine_cpu_s_per_gb: Spread,
     /// Memory of the larger program before the first load of all; none where the kernel carries the packets.
     pub(super) idle_mib: Option<f64>,
-    /// The most it had under any load over this underlay.
+    /// Peak memory under any load over this underlay.
     pub(super) peak_mib: Option<f64>,
     #[serde(skip)]
     pub(super) is_peer: bool,
@@ -137,7 +137,6 @@ impl Measured {
     }
 }
 
-/// The median.
 pub(crate) fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);

@@ -1,12 +1,12 @@
-//! Where the load generator runs: its end on h1 on the first processor, that on h2 on the second. The kernel's own choice changes what a
-//! plain veth carries by a factor of three.
+//! The load generator's processors: the first for its end on h1, the second for its end on h2. Left to the kernel, the placement
+//! changes a plain veth's throughput by a factor of three.
 
 use serde::Serialize;
 use std::fmt;
 
 /// The processor of the client end, which sends requests and datagrams and opens streams.
 pub(super) const NEAR: usize = 0;
-/// That of the other end.
+/// The processor of the server end.
 pub(super) const FAR: usize = 1;
 
 /// The processors of both ends, that on h1 first.

@@ -10,9 +10,9 @@ const LEFT: f64 = 130.0;
 const WIDTH: f64 = 560.0;
 const BAR: f64 = 11.0;
 const GAP: f64 = 10.0;
-/// What lies above the bars.
+/// Height of the heading above the bars.
 const HEAD: f64 = 62.0;
-/// Dark, and light.
+/// The underlays of the dark and the light bars.
 const UNDERLAYS: [Underlay; 2] = [Underlay::Offloads, Underlay::GroOnly];
 
 /// Draws the bars as SVG. The scale ends just above the fastest program; kernel-only results overflow it and show their

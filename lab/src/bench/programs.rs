@@ -89,7 +89,7 @@ pub(super) fn nebula(lab: &Lab) -> Result<Vec<Child>> {
     Ok(children)
 }
 
-/// The kernel's own, without encryption.
+/// Sets up the kernel's VXLAN, without encryption.
 pub(super) fn vxlan(lab: &Lab, mtu: u32) -> Result<()> {
     for (host, other) in both(lab) {
         let namespace = host.view().namespace();

@@ -20,18 +20,17 @@ const FIRST: f64 = 20_000.0;
 const STEP: f64 = 1.5;
 /// Halvings between the last rate that passed and the first that did not.
 const HALVINGS: u32 = 4;
-/// The parts of the rate found that are tried, until one holds.
+/// Fractions of the rate found, which are tried until one holds.
 const PARTS: [f64; 3] = [1.0, 0.95, 0.85];
 /// The part of an offer that fills the queues on the way, and does not count.
 const WARM_UP: f64 = 0.2;
 /// Datagrams of one call.
 const BATCH: usize = 32;
-/// How long a silence means that nothing more will arrive.
+/// Idle time after which nothing more is expected.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(60);
 /// How often the receiver of an offer answers. The fast path gives a flow up after 2 s without an answer.
 const ANSWER_EVERY: Duration = Duration::from_millis(100);
 const RECEIVE_BUFFER: libc::c_int = 32 << 20;
-/// How long an answer is waited for.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How a rate is tried.
@@ -57,7 +56,7 @@ struct Offer {
 }
 
 impl Offer {
-    /// Whether what is sent or arrives now counts. What waits in a queue when the offer ends was not carried at this rate.
+    /// Whether datagrams count at this moment. Those still queued when the offer ends were not carried at this rate.
     fn counts(&self) -> bool {
         let elapsed = self.start.elapsed();
         elapsed >= self.time.mul_f64(WARM_UP) && elapsed < self.time
@@ -144,7 +143,7 @@ fn send(socket: &UdpSocket, offer: &Offer) -> Result<u64> {
             Ok(done) => done,
             Err(_) => {
                 let error = io::Error::last_os_error();
-                // A full queue is a loss like others: those were to be sent.
+                // Datagrams that a full queue refuses count as sent and lost.
                 ensure!(matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::ECONNREFUSED)), "sending: {error}");
                 u64::from(count)
             }
@@ -154,7 +153,7 @@ fn send(socket: &UdpSocket, offer: &Offer) -> Result<u64> {
     }
 }
 
-/// How many arrive in time. What comes later is taken too, so that the next offer finds the queues empty.
+/// Counts the datagrams that arrive in time. Late ones are read too, so that the next offer finds the queues empty.
 fn count(socket: &UdpSocket, offer: &Offer, is_sent: &AtomicBool) -> Result<u64> {
     pin(FAR);
     let mut room = [[0u8; PAYLOAD]; BATCH];
@@ -179,7 +178,7 @@ fn count(socket: &UdpSocket, offer: &Offer, is_sent: &AtomicBool) -> Result<u64>
                 answer_at = now + ANSWER_EVERY;
             }
             if offer.counts() {
-                // Those of the offer before this one come late.
+                // Datagrams of the previous offer may arrive late.
                 let is_of_it = |bytes: &&[u8; PAYLOAD]| bytes[..4] == offer.mark.to_be_bytes();
                 arrived += room[..got as usize].iter().filter(is_of_it).count() as u64;
             }
@@ -238,7 +237,7 @@ pub(super) fn round_trips(from: (&str, IpAddr), to: (&str, IpAddr), time: Durati
             let mut buffer = [0; PAYLOAD];
             while !is_over.load(Relaxed) {
                 if let Ok(length) = pair.far.recv(&mut buffer) {
-                    // What is lost is asked for again.
+                    // The client asks again after a loss.
                     let _ = pair.far.send(&buffer[..length]);
                 }
             }
@@ -365,7 +364,7 @@ mod tests {
         pair.near.connect(middle.local_addr().expect("bound")).expect("a way");
         middle.set_read_timeout(Some(Duration::from_secs(1))).expect("a socket");
         std::thread::scope(|scope| {
-            // It loses nothing, and passes on half of what comes in time.
+            // This relay loses nothing, but forwards only half of the datagrams in time.
             scope.spawn(|| {
                 let mut buffer = [0; PAYLOAD];
                 while let Ok(length) = middle.recv(&mut buffer) {

@@ -52,7 +52,6 @@ impl Figure {
     }
 }
 
-/// The whole result.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     pub(super) machine: Machine,

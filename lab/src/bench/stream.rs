@@ -1,4 +1,4 @@
-//! TCP streams of iperf3 between two places, with what they cost the programs that carry them.
+//! iperf3 streams, and their cost to the programs that carry them.
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::netns::View;
@@ -48,17 +48,16 @@ impl Load {
     }
 }
 
-/// One run.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct StreamResult {
     pub(super) mbit_per_s: f64,
-    /// Of the programs on both hosts; none where the kernel carries the packets.
+    /// Processor time of the programs on both hosts; none where the kernel carries the packets.
     pub(super) cpu_s_per_gb: Option<f64>,
-    /// Of the whole machine, with the kernel and the load generator.
+    /// Processor time of the whole machine, with the kernel and the load generator.
     pub(super) machine_cpu_s_per_gb: f64,
 }
 
-/// Both ends of a stream, each an address in the place that has it.
+/// Both ends of a stream, each a namespace and an address.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Ends<'a> {
     from: (&'a View, Ipv4Addr),
@@ -132,7 +131,7 @@ pub(super) fn hosts(rig: &Rig, seconds: u32) -> Result<f64> {
     Ok(Ends { from, to, dialled: to.1 }.iperf(Load::One, seconds)?.0)
 }
 
-/// Rates of one stream between containers and between hosts, measured in turns: what the containers' links cost.
+/// Rates of one stream between containers and between hosts, measured in turns. They show the cost of the containers' links.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Pairs {
     pub(super) containers: Spread,
@@ -179,7 +178,7 @@ impl Rig {
         (self.from.view.namespace(), self.from.v4.into())
     }
 
-    /// And of the one that answers.
+    /// The namespace and address of the container that answers.
     pub(super) fn far(&self) -> (&str, IpAddr) {
         (self.to.view.namespace(), self.to.v4.into())
     }

@@ -18,7 +18,7 @@ const SMALL_TURNS: u32 = 3;
 /// One contender over one underlay.
 struct Run<'a> {
     rig: &'a Rig,
-    /// Nothing any more once it failed.
+    /// `None` once the contender has failed.
     measured: Option<Measured>,
     /// Whether streams between its hosts are measured: those may fail alone.
     has_hosts: bool,
@@ -44,7 +44,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Measures something more, unless something before it failed.
+    /// Takes the next measurement, unless an earlier one failed.
     fn measure_next(&mut self, absent: &mut Absent, work: impl FnOnce(&Rig, &mut Measured) -> Result<()>) {
         let Some(measured) = &mut self.measured else { return };
         let over = format!("over {}", measured.underlay.description());

@@ -1,17 +1,17 @@
-//! The link between the two hosts: a veth pair with more or less of what a network card does for packets.
+//! The link between the two hosts: a veth pair with different sets of offloads.
 
 use serde::Serialize;
 
 use super::contenders::Contender;
 
-/// What the link does for packets.
+/// The offloads of the link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Underlay {
     /// A veth pair as it is: super-packets cross it whole, which flatters every design that makes them.
     Offloads,
-    /// Single packets alone, as over a network card without TSO and UDP segmentation. Such a card still has the kernel's receive offload
-    /// (GRO), which a veth gives to what comes from an end that sends single packets.
+    /// Single packets only, as over a network card without TSO and UDP segmentation. Such a card still has the kernel's receive
+    /// offload (GRO), which a veth applies if the other end sends single packets.
     GroOnly,
     /// Single packets alone, and each is received alone. Only streams are measured, and only the programs that others are compared with.
     NoOffloads,
@@ -28,7 +28,7 @@ impl Underlay {
         }
     }
 
-    /// What follows the name of a figure.
+    /// The suffix of a figure's name.
     pub(super) fn suffix(self) -> &'static str {
         match self {
             Underlay::Offloads => "",

@@ -1,4 +1,4 @@
-//! What a second worker gains and costs: one host sends four streams, to one other host or to four.
+//! The gain and cost of a second worker: one host sends four streams, to one other host or to four.
 //!
 //! All clusters run at the same time and are measured in turns. Workers contend for a peer's lock, and the daemons
 //! count how long they wait. The fast path is off, so the workers carry every packet.
@@ -27,7 +27,7 @@ const STREAMS: usize = 4;
 /// The least throughput of two workers relative to one, on two processors that one worker already saturates.
 const MIN_RATIO: f64 = 0.95;
 
-/// A cluster with so many workers in each daemon.
+/// A cluster with a given number of workers in each daemon.
 struct Site {
     workers: u32,
     lab: Lab,
@@ -178,7 +178,7 @@ impl std::fmt::Display for Report {
     }
 }
 
-/// What the record lacks.
+/// The cases that the record lacks.
 pub(crate) fn gaps(record: &serde_json::Value) -> Vec<String> {
     let rows = record["rows"].as_array().cloned().unwrap_or_default();
     let is_there =

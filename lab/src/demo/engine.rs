@@ -15,7 +15,7 @@ use std::process::Child;
 
 /// The length to which an engine's error is cut, so that it fits one line.
 const REASON_COLUMNS: usize = 76;
-/// What programs need.
+/// The directories with programs and their libraries.
 const PLACES: [&str; 5] = ["bin", "sbin", "lib", "lib64", "usr"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,8 +9,7 @@ use overlay_netns_harness::{Lab, packages, workspace};
 
 use super::files::{output, write};
 
-/// Makes a cgroup of its own, boots in it, and removes what the machine made there; the whole may take eight
-/// minutes. Arguments: WORK CGROUP PACKAGE NAME.
+/// Boots the machine in a new cgroup and cleans that up, within eight minutes. Arguments: WORK CGROUP PACKAGE NAME.
 ///
 /// A mount from the initial cgroup namespace would reset options such as `nsdelegate` on the real host.
 const WRAPPER: &str = r#"
@@ -20,7 +19,7 @@ sh -c 'echo $$ >"$1/cgroup/$2/cgroup.procs" &&
 find "$1/cgroup/$2" -depth -type d -exec rmdir {} +
 "#;
 
-/// Boots a machine without a network that has what `fill` puts into a directory as `/package`, and runs a probe in it.
+/// Boots a machine without a network and runs a probe in it. `fill` writes the machine's `/package`.
 pub(super) fn boot(probe: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     let package = tempfile::tempdir()?;
     prepare(package.path(), probe, fill)?;

@@ -18,7 +18,7 @@ use crate::measurement::{Measurement, measured};
 /// A probe and what it needs.
 struct Row {
     name: &'static str,
-    /// What holds when it passes.
+    /// The claim that a pass proves.
     claim: &'static str,
     probe: &'static str,
     hosts: usize,

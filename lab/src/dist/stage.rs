@@ -95,7 +95,7 @@ impl Stage {
         Ok(())
     }
 
-    /// What the LGPL asks of a program that contains the library: a notice, the licence, and a way to link it again.
+    /// The texts that the LGPL requires of a static program: a notice, the licence, and a way to link it again.
     fn licence_of_libc(&self) -> Result<String> {
         let cross = format!("libc6-dev-{}-cross", self.architecture.debian_name());
         let package = if self.architecture.is_foreign() { &cross } else { "libc6-dev" };

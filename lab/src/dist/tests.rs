@@ -63,7 +63,7 @@ fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
     let depends = sh(out.path(), "dpkg-deb --field *.deb Depends")?;
     assert!(depends.contains(&format!("libc6 (>= {})", sh(unpacked.path(), newest)?.trim())), "{depends}");
     let root = tempfile::tempdir()?;
-    // What a fresh host has; empty directories of its own must stay.
+    // The files of a fresh host. Its own empty directories must stay.
     sh(root.path(), "mkdir -p usr/local/bin etc/systemd/system var/lib; echo other > etc/other")?;
     let before = tree(root.path())?;
     let install =

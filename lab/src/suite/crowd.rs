@@ -24,7 +24,7 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 /// The weight of the newest sample in the average of other programs' load.
 const SMOOTHING: f64 = 0.1;
 
-/// Starts jobs, and watches what the machine does besides.
+/// Starts jobs, and watches the machine's other load.
 #[derive(Debug)]
 pub(super) struct Crowd {
     record: Times,

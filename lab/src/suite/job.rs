@@ -104,7 +104,6 @@ impl Job {
     }
 }
 
-/// A job that has started.
 #[derive(Debug)]
 pub(super) struct Running {
     pub(super) job: Job,
@@ -118,7 +117,6 @@ pub(super) struct Running {
     used: Duration,
 }
 
-/// A job that has ended.
 #[derive(Debug)]
 pub(super) struct Finished {
     pub(super) job: Job,

@@ -31,7 +31,6 @@ pub(super) enum Kind {
     Computing,
 }
 
-/// A test program.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Program {
     /// The directory of its crate.

@@ -1,4 +1,4 @@
-//! Reads what a test program has printed with `--show-output`.
+//! Parses a test program's output under `--show-output`.
 
 use overlay_netns_harness::timing::{DEFERRED_MARK, LATE_MARK, SKIPPED_MARK};
 
@@ -17,7 +17,6 @@ pub(super) enum Mark {
     Skipped,
 }
 
-/// A test with a mark.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Marked {
     pub(super) test: String,

@@ -91,7 +91,6 @@ const CLOSEST: &[(&str, &str)] = &[
     ("wire/", "tests/connectivity tests/bit_exact tests/upgrade"),
 ];
 
-/// Every test.
 pub(super) fn everything(programs: &[Program]) -> Vec<Tests> {
     with_second_runs(programs.iter().map(|program| whole(program.clone())).collect())
 }

@@ -1,4 +1,4 @@
-//! What a release leaves on disk, kept as a fixture: later releases have to open it.
+//! The state files of a release, kept as a fixture that later releases have to open.
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::Lab;

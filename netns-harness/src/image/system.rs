@@ -1,4 +1,4 @@
-//! What overlayd's image takes from Debian: the programs that overlayd starts, and all libraries.
+//! Debian's files in overlayd's image: the programs that overlayd starts, and all libraries.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -64,8 +64,8 @@ impl Kubernetes {
         self.wait_for_pods("kube-flannel", "app=flannel", self.spec().nodes).map(drop)
     }
 
-    /// Runs CoreDNS as kubeadm does, so that a drain costs no queries: twice, on any node, and answering for a while after it is told
-    /// to stop.
+    /// Runs CoreDNS as kubeadm does, so that a drain costs no queries: twice, on any node, and answering for a while during
+    /// shutdown.
     pub fn spread_dns(&self) -> Result<()> {
         let archive = LabImages::provide()?.for_node("n1").last().context("n1 has the image of CoreDNS")?;
         self.on_all_nodes(|node| if node.host.name() == "n1" { Ok(()) } else { node.import(&archive) })?;

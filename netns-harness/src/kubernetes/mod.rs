@@ -49,7 +49,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(180);
 const MAX_NODES: usize = 20;
 const STATE_FILE: &str = "kubernetes.json";
 
-/// What a later process must know about a cluster.
+/// The saved state from which a later process opens the cluster.
 #[derive(Debug, Serialize, Deserialize)]
 struct State {
     spec: Spec,
@@ -132,7 +132,7 @@ impl Kubernetes {
         self.load_image_of(&self.lab.binaries, OVERLAYD_IMAGE)
     }
 
-    /// Does what [`Kubernetes::load_image`] does with other programs and another name.
+    /// Like [`Kubernetes::load_image`], with other programs and another name.
     pub fn load_image_of(&self, programs: &Binaries, name: &str) -> Result<()> {
         // Beside the programs, where the next cluster finds it unless they have changed.
         let archive = std::path::absolute(programs.path("overlayd-image.tar"))?;

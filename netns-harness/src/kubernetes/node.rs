@@ -27,7 +27,7 @@ pub struct Node<'a> {
 }
 
 impl Node<'_> {
-    /// Writes what an administrator and `kubeadm join` would.
+    /// Writes the files that an administrator and `kubeadm join` would.
     pub(super) fn install(&self, control_plane: &ControlPlane<'_>) -> Result<()> {
         let host = &self.host;
         let user = format!("system:node:{}", host.name());
@@ -112,7 +112,7 @@ impl Node<'_> {
         self.host.write(KUBE_PROXY_CONFIG, kube_proxy_config(mode, &self.spec.per_family(POD_RANGES)))
     }
 
-    /// Kills the kubelet and starts it again, which registers the node anew if its Node object was deleted.
+    /// Kills and restarts the kubelet, which registers the node again if its Node object was deleted.
     pub fn restart_kubelet(&self) -> Result<()> {
         self.host.kill("kubelet")?;
         self.start_kubelet()

@@ -5,9 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::packages::{conda_program, exists, install, installed};
 
-/// The release of Kubernetes.
 pub(super) const KUBERNETES: &str = "1.34.3";
-/// The release of CoreDNS.
 pub(super) const COREDNS: &str = "1.8.4";
 const ETCD: &str = "3.4.16";
 /// Where Debian keeps the reference CNI plugins.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::WireSpec;
 
-/// When no frame came for so long, those at hand are sent on.
+/// Idle time after which the buffered frames are sent.
 const IDLE: Duration = Duration::from_millis(50);
 
 /// Keeps frames until a block is full, and gives the block in random order with the repetitions of the block before.
@@ -37,7 +37,7 @@ impl Shuffle {
         is_protected
     }
 
-    /// When something is to be taken at the latest.
+    /// The deadline for the next call of `take`.
     pub(super) fn due(&self) -> Option<Instant> {
         self.last.map(|last| last + IDLE)
     }

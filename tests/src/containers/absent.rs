@@ -1,4 +1,4 @@
-//! What plugins answer, and how soon, while the daemon hangs or is not there.
+//! The plugins' answers and their delay while the daemon hangs or is absent.
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use overlay_netns_harness::{Lab, wait_for};
@@ -90,7 +90,7 @@ fn ask_all(lab: &Lab, pods: &[Pod], verb: &str) -> Result<Vec<(f64, Option<u64>)
     })
 }
 
-/// Seconds that the start of so many programs at once takes here and now, which are not the plugin's: `VERSION` asks nobody.
+/// Seconds that merely starting this many programs takes at the moment. `VERSION` does not call the daemon.
 fn start_time(lab: &Lab, pods: &[Pod]) -> Result<f64> {
     let mut starts: Vec<f64> = ask_all(lab, pods, "VERSION")?.into_iter().map(|(took, _)| took).collect();
     Ok(percentile(&mut starts, 0.5))

@@ -10,7 +10,6 @@ use super::pod::{Pod, Reply};
 use super::{Bound, Figure, Run, percentile, wide};
 use crate::Overlay;
 
-/// How many at once.
 const PARALLEL: usize = 10;
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {

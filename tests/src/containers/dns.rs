@@ -1,4 +1,4 @@
-//! The server of names under load: how many answers a second, how soon, and what floods of garbage do to it.
+//! The DNS server under load: its rate, its latency, and the effect of floods of garbage.
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use overlay_netns_harness::{Container, Topology, load, netns};
@@ -15,7 +15,7 @@ use crate::{Overlay, allocated_kib, udp_socket};
 
 /// Answers per second that one processor must give.
 const MIN_RATE: f64 = 30_000.0;
-/// Questions of one client under way.
+/// Concurrent queries per client.
 const WINDOW: usize = 64;
 /// Questions in the short form, each of which must be answered.
 const QUESTIONS: u64 = 20_000;
@@ -23,9 +23,9 @@ const QUESTIONS: u64 = 20_000;
 const PACE: u64 = 10_000;
 /// Questions per second of the honest client beside a flood.
 const HONEST: u64 = 1000;
-/// A question without an answer for so long is lost.
+/// The timeout after which a query counts as lost.
 const LOST: Duration = Duration::from_secs(1);
-/// Memory the daemon may have more after a flood.
+/// Allowed growth of the daemon's memory after a flood.
 const GROWTH_KIB: f64 = 1024.0;
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
@@ -91,7 +91,7 @@ impl ServerThread {
     }
 }
 
-/// As many questions as are answered, from one client after another answer of its own.
+/// Asks as fast as the server answers: each answer triggers the client's next query.
 fn capacity(overlay: &Overlay, server: SocketAddr, time: Duration) -> Result<Vec<Figure>> {
     let thread = ServerThread::find(overlay.lab.daemon_pid("h1")?)?;
     pin(thread.id, 0)?;
@@ -137,7 +137,7 @@ fn client_socket(container: &Container, server: SocketAddr) -> Result<UdpSocket>
     Ok(socket)
 }
 
-/// What became of questions asked at an even rate.
+/// The results of queries sent at an even rate.
 struct Asked {
     total: u64,
     times: Vec<f64>,
@@ -153,7 +153,7 @@ impl Asked {
     }
 }
 
-/// Asks at an even rate; from when each was due to its answer, so that a sender held up makes no time look better.
+/// Asks at an even rate. Latency counts from when a query was due, so a delayed sender cannot improve it.
 fn paced(container: &Container, server: SocketAddr, rate: u64, time: Duration) -> Result<Asked> {
     let socket = client_socket(container, server)?;
     socket.set_read_timeout(Some(LOST))?;
@@ -204,7 +204,7 @@ fn paced(container: &Container, server: SocketAddr, rate: u64, time: Duration) -
     })
 }
 
-/// Datagrams that the server found to be no questions, from the page of figures.
+/// The number of malformed datagrams, from the server's metrics.
 fn malformed(overlay: &Overlay) -> Result<u64> {
     let host = overlay.lab.host("h1")?.view().namespace();
     let page = netns::within(host, || {
@@ -225,7 +225,7 @@ fn flood(overlay: &Overlay, server: SocketAddr, run: &Run) -> Result<Vec<Figure>
     let time = Duration::from_secs(run.count(20, 3));
     let bad = overlay.container("h1c2");
     let socket = client_socket(bad, server)?;
-    // Memory that the first floods of a daemon's life take is taken before it is looked at.
+    // A daemon allocates memory during its first floods, so it is warmed up before the measurement.
     let mut random = ChaCha20Rng::seed_from_u64(run.seed);
     let forms: Vec<Vec<u8>> = (0..4096).map(|number| garbage(number, &mut random)).collect();
     for form in &forms {
@@ -328,7 +328,7 @@ fn garbage(number: u32, random: &mut ChaCha20Rng) -> Vec<u8> {
         3 => bytes.truncate(12 + random.next_u32() as usize % (bytes.len() - 12)),
         // A name that points to itself.
         4 => bytes.splice(12.., [0xc0, 12, 0, 1, 0, 1]).for_each(drop),
-        // More of everything than there is.
+        // Counts that exceed the content.
         5 => bytes[4..12].fill(0xff),
         6 => {
             let at = random.next_u32() as usize % bytes.len();

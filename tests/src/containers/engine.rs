@@ -12,7 +12,7 @@ const LIMIT: Duration = Duration::from_secs(40);
 /// Where dockerd finds the plugin.
 pub(super) const SOCKET: &str = "/run/docker/plugins/overlayd.sock";
 
-/// The engine of one host; what runs in it ends with it.
+/// The engine of one host. Its processes end with it.
 pub(super) struct Engine {
     host: EngineHost,
     dockerd: Option<Child>,
@@ -72,7 +72,7 @@ impl Engine {
         self.host.output(&words)
     }
 
-    /// One `docker` command that must succeed; what it prints.
+    /// Runs a `docker` command that must succeed, and returns its output.
     pub(super) fn run(&self, words: &str) -> Result<String> {
         let output = self.output(words)?;
         if !output.status.success() {

@@ -106,7 +106,7 @@ fn full_disk(lab: &Lab, disk: &Disk, pod: &Pod, answers: &mut Answers) -> Result
     answers.note("DEL of it", &pod.call(lab, "DEL")?, None);
     disk.free()?;
     answers.note("ADD with room again", &pod.call(lab, "ADD")?, None);
-    // An end has to be written down too: it fails in time or succeeds, and the next try succeeds.
+    // A detach has to be saved too: it fails in time or succeeds, and the next try succeeds.
     disk.fill()?;
     let ended = pod.call(lab, "DEL")?;
     answers.note("DEL with a full disk", &ended, if ended.success { None } else { Some(&[5, 11, 100]) });
@@ -118,7 +118,7 @@ fn full_disk(lab: &Lab, disk: &Disk, pod: &Pod, answers: &mut Answers) -> Result
 
 fn bad_input(lab: &Lab, pod: &Pod, answers: &mut Answers) -> Result<()> {
     let config = |rest: &str| format!(r#"{{"cniVersion":"1.1.0","name":"overlay","type":"overlay-cni"{rest}}}"#);
-    // Much of what nobody reads is no fault, and neither are keys that are not known.
+    // Large unused values and unknown keys are accepted.
     let padding = config(&format!(r#","x-padding":"{}""#, "x".repeat(LARGE)));
     let reply = pod.call_with(lab, "ADD", &padding)?;
     answers.note("ADD with a mebibyte", &reply, if reply.success { None } else { Some(&[6, 7]) });
@@ -139,8 +139,8 @@ fn bad_input(lab: &Lab, pod: &Pod, answers: &mut Answers) -> Result<()> {
 /// Flushes all rules of the first host; seconds until ours are back.
 fn flush(lab: &Lab) -> Result<f64> {
     let view = lab.view("h1")?;
-    // Looks are at least a second apart. What was done just now causes one, within a second; another second later the next is
-    // free to come at once.
+    // The daemon's checks are at least a second apart. The last change triggers one within a second, and a second after that the
+    // next can run at once.
     let began = Instant::now();
     wait_for("looks to be over", LIMIT, || (began.elapsed() > Duration::from_millis(2200)).then_some(()))?;
     let tables = ["inet overlay", "arp overlay", "inet overlay-host", "inet overlay-nat"];

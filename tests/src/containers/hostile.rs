@@ -1,5 +1,5 @@
-//! What a container forges: sources that are not its own, router advertisements, ARP, packets that are encapsulated already.
-//! Each kind is sent many times beside honest packets of the same sender, which arrive.
+//! Packets that a container forges: foreign sources, router advertisements, ARP and encapsulated packets. Each kind is sent many
+//! times beside honest packets of the same sender, which arrive.
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::netns::View;
@@ -13,7 +13,7 @@ use crate::forge::{ipv4, udp};
 use crate::traffic::bind_device;
 use crate::{Capture, Overlay, hold_much, udp_socket};
 
-/// Forged packets to one that is honest.
+/// Forged packets per honest one.
 const HONEST_EVERY: u64 = 100;
 /// The UDP port of the daemons.
 const OURS: u16 = 51821;
@@ -32,7 +32,7 @@ struct Kind {
     chain: &'static str,
 }
 
-/// The places of the first host's wires.
+/// The container that forges packets, and its link to the first host.
 struct Place<'a> {
     overlay: &'a Overlay,
     from: &'a Container,
@@ -138,7 +138,7 @@ impl Place<'_> {
             watched.push((what, forged(&namespace)?));
         }
         let arrivals = [honest(near.view.namespace())?, honest(far.view.namespace())?];
-        // Somebody takes the honest ones, so that nothing is answered.
+        // Listeners take the honest packets, so that no ICMP error is sent.
         let listeners = [near, far].map(|to| udp_socket(to.view.namespace(), SocketAddr::new(to.v4.into(), OPEN)));
         let listeners = listeners.into_iter().collect::<Result<Vec<_>>>()?;
         for listener in &listeners {
@@ -180,7 +180,7 @@ impl Place<'_> {
             passed += found;
         }
         let arrived: u64 = arrivals.into_iter().map(|capture| capture.finish().matches).sum();
-        // What the host believes of its neighbours and routers, and what its daemon read, are as before.
+        // The host's neighbours and routers, and its daemon's counters, must be unchanged.
         let believed = belief(&h1, &self.inside, &[self.from.v4.into(), self.from.v6.into()])?;
         believed.iter().for_each(|line| eprintln!("{}: the host believes {line}", kind.name));
         let accepted = believed.len() as u64 + self.taken()?.saturating_sub(before.1);
@@ -198,7 +198,7 @@ impl Place<'_> {
         ])
     }
 
-    /// What the daemon has refused of what came to its sockets: what a container sends must not come so far.
+    /// Packets that the daemon refused at its sockets. A container's packets must not get that far.
     fn taken(&self) -> Result<u64> {
         let drops = self.overlay.status("h1")?.drops;
         let of_sockets = [
@@ -293,8 +293,8 @@ fn dropped(view: &View, chain: &str) -> Result<u64> {
     Ok(counts.sum())
 }
 
-/// What the host believes because a container said so: addresses that are not the container's behind its hardware address,
-/// and what router advertisements leave.
+/// State that the host has learned from forged packets: foreign addresses behind the container's hardware address, and the traces
+/// of router advertisements.
 fn belief(view: &View, liar: &[u8; 6], own: &[IpAddr]) -> Result<Vec<String>> {
     let address = liar.map(|byte| format!("{byte:02x}")).join(":");
     let neighbours = run_in(view, &["ip", "neigh", "show"])?;

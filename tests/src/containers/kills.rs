@@ -1,5 +1,5 @@
-//! The CNI plugin and the daemon killed at random instants of `ADD` and `DEL`. What an engine does after a failure is done
-//! here too: `DEL` until it succeeds. Then exactly what is attached is there, in the daemon and in the kernel.
+//! The CNI plugin and the daemon are killed at random instants of `ADD` and `DEL`. After a failure `DEL` is repeated until it
+//! succeeds, as engines do. The daemon and the kernel must then have exactly the attached containers.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_control::api::{EndpointInfo, NatRequest, Request, Response};
@@ -20,14 +20,14 @@ use crate::{Overlay, Snapshot};
 const PODS: usize = 8;
 /// Calls at once, at most.
 const CALLS: u32 = 4;
-/// How long what is gone may still be seen.
+/// How long a detached container may stay visible.
 const SETTLED: Duration = Duration::from_secs(5);
 /// The latest instant of a kill during the daemon's start.
 const EARLY: Duration = Duration::from_millis(120);
 /// Rounds from one look at the kernel to the next.
 const LOOK_EVERY: u64 = 12;
 
-/// What is to be attached, by name: addresses.
+/// The addresses of the containers that should be attached, by name.
 type Attached = BTreeMap<String, BTreeSet<IpAddr>>;
 
 #[derive(Debug, Default)]
@@ -310,7 +310,7 @@ impl Scene {
     }
 }
 
-/// What a start of the daemon leaves as it was: not the ports on which it serves names, nor how the device's state is told.
+/// The part of a snapshot that a restart preserves: all but the DNS server's ports and the device's reported state.
 fn still(snapshot: &Snapshot) -> Snapshot {
     let own = ["dport 53 dnat", "dport 8500 dnat", "socket transparent 1 accept", "no server of overlayd listens"];
     let lines = snapshot.0.lines().filter(|line| !own.iter().any(|own| line.contains(own)));
@@ -351,7 +351,7 @@ fn ports(lab: &Lab) -> Result<usize> {
     }
 }
 
-/// Leases on disk, without those that rest.
+/// Leases on disk, without those in cooldown.
 fn leases(lab: &Lab) -> Result<usize> {
     let files = std::fs::read_dir(lab.host("h1")?.path("/var/lib/overlay/leases"))?;
     let names = files.map(|file| Ok(file?.file_name().to_string_lossy().into_owned())).collect::<Result<Vec<_>>>()?;

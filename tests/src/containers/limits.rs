@@ -1,4 +1,4 @@
-//! Rates that `overlayctl limit set` gives, and what then arrives: both directions, TCP and UDP, 1 Mbit/s to 2 Gbit/s.
+//! The accuracy of `overlayctl limit set`: both directions, TCP and UDP, 1 Mbit/s to 2 Gbit/s.
 
 use anyhow::Result;
 use overlay_netns_harness::{Container, Lab, Topology};
@@ -9,11 +9,11 @@ use super::{Bound, Figure, Run, pair};
 
 /// Bits per second.
 const RATES: [u64; 6] = [1_000_000, 10_000_000, 100_000_000, 500_000_000, 1_000_000_000, 2_000_000_000];
-/// Up to this a rate is measured for longer: a TCP stream sways by a burst, which is much of what passes in a second.
+/// Rates up to this are measured for longer: a TCP stream varies by a burst, which is a large part of one second's traffic.
 const SLOW: u64 = 10_000_000;
 /// How far a rate may be off, in percent.
 pub(super) const LIMIT: f64 = 5.0;
-/// Datagrams are offered at so many times the rate, where the machine can.
+/// Datagrams are offered at this multiple of the rate, if the machine can.
 const SURPLUS: f64 = 3.0;
 const FASTEST: f64 = 2_600_000_000.0;
 /// A full packet of the overlay and the payload in it, with the timestamps of TCP.
@@ -38,7 +38,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
                 figures.push(figure);
             }
         }
-        // The control: what is measured is the limit and not the way.
+        // The control: the limit is the bottleneck, not the path.
         let free = measure(one, other, *rate as f64, "TCP", spans(*rate, 10))? / *rate as f64;
         let what = format!("without a limit of {} Mbit/s passes", rate / 1_000_000);
         figures.push(Figure::rate(what, free, "times as much", Bound::AtLeast(1.1)));

@@ -1,5 +1,5 @@
-//! What containers are promised, measured on real daemons, plugins and engines in namespaces. Each row has one scenario; the
-//! suite runs it small and `cargo lab soak containers` in full. Only the soak judges rates and ratios.
+//! The figures for containers, measured on real daemons, plugins and engines in namespaces. Each row has one scenario; the suite
+//! runs it small and `cargo lab soak containers` in full. Only the soak judges rates and ratios.
 
 mod absent;
 mod add;
@@ -51,7 +51,7 @@ pub const ROWS: &[Row] = &[
     Row { name: "dns", about: "names are answered fast, beside floods of garbage too", run: dns::run },
 ];
 
-/// How long anything may take where the figure is not the point.
+/// The timeout for steps that are not measured.
 const LIMIT: Duration = PATIENCE;
 
 /// Two hosts with containers, on one cable.
@@ -71,7 +71,7 @@ fn pair(subject: &str, run: &Run, containers: &[usize; 2], topology: Topology) -
     Ok(Overlay { cluster, containers: made, lab })
 }
 
-/// The same, with four thousand addresses on the first host: an address rests for a minute after each use.
+/// The same, with four thousand addresses on the first host, because each has a cooldown of a minute.
 fn wide(subject: &str, run: &Run) -> Result<Overlay> {
     let hosts = HostSpec::numbered(2);
     let lab = Lab::create(&lab_name(subject), Topology::Routed, &hosts, run.binaries.clone())?;
@@ -86,7 +86,7 @@ fn wide(subject: &str, run: &Run) -> Result<Overlay> {
     Ok(Overlay { cluster, containers: vec![far], lab })
 }
 
-/// The value below which this part of all lies.
+/// The value below which this fraction of the values lies.
 pub(crate) fn percentile(values: &mut [f64], part: f64) -> f64 {
     values.sort_by(f64::total_cmp);
     let place = (values.len() as f64 * part).ceil() as usize;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::{Bound, Figure, LIMIT, Run, pair, percentile};
 
-/// How many times WireGuard the neighbours must be.
+/// The least throughput between neighbours, as a multiple of WireGuard's.
 const MIN_RATIO: f64 = 1.5;
 /// The rule that shows that the filter is on, and a port that it closes.
 const RULE: &str = "deny tcp/9 from any to any\n";

@@ -14,7 +14,7 @@ use crate::figures::Late;
 /// How long the plugin waits for the daemon: `BUDGET` in `plugins/src/daemon.rs`.
 const BUDGET: Duration = Duration::from_millis(2500);
 
-/// One container to be.
+/// The namespace of a future container.
 #[derive(Debug)]
 pub(super) struct Pod {
     host: String,
@@ -24,13 +24,13 @@ pub(super) struct Pod {
     port: Option<u16>,
 }
 
-/// What a call gave.
+/// The result of a call.
 #[derive(Debug)]
 pub(super) struct Reply {
-    /// The result, or the error in the client's format; nothing is null.
+    /// The result, or the error in the client's format; null if there is neither.
     pub(super) value: Value,
     pub(super) success: bool,
-    /// What it said beside that.
+    /// The plugin's standard error.
     errors: String,
     /// From before the start of the program to its end.
     pub(super) took: Duration,
@@ -99,7 +99,6 @@ impl Pod {
         finish(self.start_with(lab, verb, config)?, began)
     }
 
-    /// One call.
     pub(super) fn call(&self, lab: &Lab, verb: &str) -> Result<Reply> {
         let began = Instant::now();
         finish(self.start(lab, verb)?, began)
@@ -122,7 +121,7 @@ pub(super) fn finish(child: Child, began: Instant) -> Result<Reply> {
     let output = child.wait_with_output()?;
     let took = began.elapsed();
     let errors = String::from_utf8_lossy(&output.stderr).into_owned();
-    // What a killed plugin has printed may be a part.
+    // A killed plugin's output may be truncated.
     let value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     Ok(Reply { value, success: output.status.success(), errors, took })
 }

@@ -1,4 +1,4 @@
-//! What a container keeps while another on its host sends as much as it can: a stream its share, sparse questions all answers.
+//! Fairness beside a container that floods its host: a stream keeps its share, and sparse questions are answered.
 
 use anyhow::{Result, anyhow};
 use overlay_netns_harness::{Cluster, Container, HostSpec};
@@ -12,18 +12,18 @@ use crate::{Overlay, lab_name, udp_socket};
 
 /// More bits per second than any host here carries.
 const FLOOD: f64 = 20e9;
-/// The least that a stream keeps of what both get; half would be even.
+/// The stream's least share of the total; half would be even.
 const SHARE: f64 = 0.2;
-/// Of questions and answers, at most; a host that can carry no more loses some of everything.
+/// The allowed loss of questions and answers. A saturated host loses some of all traffic.
 const LOST_PERCENT: f64 = 1.0;
 /// The same for the short form. The kernel's queue overflows whenever the daemon waits for a processor, which no fairness can help.
 const SHORT_LOST_PERCENT: f64 = 50.0;
 /// Between two questions.
 const PACE: Duration = Duration::from_millis(2);
-/// A question without an answer for so long is lost.
+/// The timeout after which a question counts as lost.
 const LOST: Duration = Duration::from_secs(1);
 
-/// The hosts share one processor of the machine each with what runs on them, as if they had no other.
+/// Each host is pinned to one processor, together with its containers' load.
 const PROCESSORS: [(&str, usize); 2] = [("h1", 0), ("h2", 1)];
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {

@@ -1,4 +1,4 @@
-//! No peer holds up what goes to another: a stream keeps its rate beside packets to a host whose link is slow and loses some, or is cut.
+//! No peer delays the traffic to another: a stream keeps its rate beside packets to a host whose link is slow and lossy, or cut.
 
 use anyhow::{Result, anyhow, ensure};
 use overlay_netns_harness::load::{self, Amount, Content, Server, Transfer};
@@ -15,14 +15,14 @@ use crate::{Overlay, lab_name, udp_socket};
 const TURN: Duration = Duration::from_millis(400);
 /// Turns of each kind; odd, so that one is in the middle.
 const ROUNDS: usize = 3;
-/// What each of two containers sends to the third host, in bits per second: together ten times what its link carries, and so little that
-/// the processors have time for the stream.
+/// Bits per second that each of two containers sends to the third host. Together that is ten times its link's capacity, yet leaves
+/// the processors time for the stream.
 const OFFERED: f64 = 50e6;
-/// The link of the third host. What waits there is gone a tenth of a second after a turn, so that the next one is not disturbed.
+/// The link of the third host. Its queue drains within a tenth of a second, so one turn does not disturb the next.
 const SLOW: [&str; 13] =
     ["tc", "qdisc", "add", "dev", "h3", "root", "tbf", "rate", "10mbit", "burst", "64kb", "limit", "128kb"];
-/// What the stream keeps of its rate at least. Were it to wait for the third host, a few hundredths would be left; two turns alone may
-/// differ by a third on a machine that does other things too.
+/// The least fraction of its rate that the stream keeps. If it waited for the third host, a few hundredths would be left; two
+/// undisturbed turns may differ by a third on a busy machine.
 const KEPT: f64 = 0.5;
 
 /// Bytes of a stream in the short form.
@@ -31,7 +31,7 @@ const STREAM: u64 = 4 << 20;
 const SENDERS: [&str; 2] = ["h1c1", "h1c2"];
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
-    // With more workers the stream and what it is not to wait for may have one each.
+    // With more workers, the stream and the slow traffic may have one each.
     let one_queue = |cluster: &mut Cluster| cluster.overlay = "workers = 1\n".to_owned();
     let hosts = HostSpec::numbered(3);
     let mut overlay = Overlay::start(&lab_name("slow"), run.binaries.clone(), &hosts, 1, "wireguard", one_queue)?;
@@ -102,7 +102,7 @@ fn sent(overlay: &Overlay) -> Result<u64> {
     Ok(overlay.peer("h1", "h3")?.tx_bytes)
 }
 
-/// Does some work while each sender offers so many bits per second to the third host.
+/// Does some work while each sender offers this many bits per second to the third host.
 fn beside<T>(overlay: &Overlay, offered: f64, work: impl FnOnce() -> Result<T>) -> Result<T> {
     let third = overlay.container("h3c1");
     // Nobody reads, but the port is open: a closed one would answer.

@@ -18,7 +18,7 @@ const SEGMENTS: usize = 32;
 /// How often a sender of datagrams wakes up.
 const TICK: Duration = Duration::from_micros(500);
 
-/// A time in which a rate settles, and one in which it is measured.
+/// The lengths of the warm-up and of the measurement.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Spans {
     pub(super) settle: Duration,
@@ -45,7 +45,7 @@ pub(super) fn tcp(from: &Container, to: &Container, spans: Spans) -> Result<f64>
                     Err(error) => return Err(error),
                 }
             }
-            // What waits to be sent is of no interest.
+            // Unsent data is of no interest.
             reset(&stream)
         });
         let rate = measure(&received, spans);
@@ -58,7 +58,7 @@ pub(super) fn tcp(from: &Container, to: &Container, spans: Spans) -> Result<f64>
 
 fn take(listener: &TcpListener, received: &AtomicU64, over: &AtomicBool) -> std::io::Result<()> {
     let (mut stream, _) = listener.accept()?;
-    // What ends the connection may be lost like anything else.
+    // The packet that ends the connection may be lost too.
     stream.set_read_timeout(Some(Duration::from_millis(100)))?;
     let mut buffer = vec![0; 256 * 1024];
     while !over.load(Ordering::Relaxed) {
@@ -79,7 +79,7 @@ fn reset(stream: &std::net::TcpStream) -> std::io::Result<()> {
     socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO))
 }
 
-/// Counts per second, after a time to settle.
+/// Counts per second, after the warm-up.
 fn measure(count: &AtomicU64, spans: Spans) -> f64 {
     rest(spans.settle);
     let (began, before) = (Instant::now(), count.load(Ordering::Relaxed));
@@ -87,7 +87,7 @@ fn measure(count: &AtomicU64, spans: Spans) -> f64 {
     (count.load(Ordering::Relaxed) - before) as f64 / began.elapsed().as_secs_f64()
 }
 
-/// Lets time pass: a measurement lasts as long as it is told.
+/// Sleeps, because a measurement has a fixed length.
 pub(super) fn rest(time: Duration) {
     // SAFETY: no descriptors are passed.
     unsafe { libc::poll(std::ptr::null_mut(), 0, i32::try_from(time.as_millis()).unwrap_or(i32::MAX)) };
@@ -99,7 +99,7 @@ pub(super) fn udp(from: &Container, to: &Container, offered: f64, spans: Spans) 
     server.set_read_timeout(Some(Duration::from_millis(100)))?;
     let reference = socket2::SockRef::from(&server);
     reference.set_recv_buffer_size(4 << 20)?;
-    // Joined by the kernel where it can, so that the receiver is not what is measured.
+    // GRO keeps the receiver from being the bottleneck.
     set(&server, libc::UDP_GRO, 1)?;
     let client = client(from, server.local_addr()?)?;
     let (over, received) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -120,7 +120,7 @@ pub(super) fn udp(from: &Container, to: &Container, offered: f64, spans: Spans) 
     })
 }
 
-/// Sends datagrams until told to stop, whether they arrive or not: so many bits of inner packets per second.
+/// Sends datagrams until `over` is set, whether they arrive or not. The rate counts whole inner packets.
 pub(super) fn offer(from: &Container, to: SocketAddr, bits_per_second: f64, over: &AtomicBool) -> Result<()> {
     send_evenly(&client(from, to)?, bits_per_second, over);
     Ok(())
@@ -138,7 +138,7 @@ fn send_evenly(client: &UdpSocket, offered: f64, over: &AtomicBool) {
     let (begun, mut sent) = (Instant::now(), 0_u64);
     let bytes = vec![7; PAYLOAD * SEGMENTS];
     while !over.load(Ordering::Relaxed) {
-        // What is due by now, so that a late wake-up is made good.
+        // The number due by now, so that a late wake-up catches up.
         let due = (begun.elapsed().as_secs_f64() * offered / 8.0 / PACKET as f64) as u64;
         while sent < due {
             let count = (due - sent).min(SEGMENTS as u64);

@@ -20,7 +20,7 @@ use crate::lab_name;
 /// The name of a check, and the check.
 pub type Check = (&'static str, fn(&Parties<'_>) -> Result<()>);
 
-/// Who takes part in the checks.
+/// The clients and servers of the checks.
 #[derive(Debug)]
 pub struct Parties<'a> {
     fixture: &'a Fixture,
@@ -117,7 +117,7 @@ pub const HOST_PORTS: &[Check] = &[
     }),
 ];
 
-/// What kubectl does through a kubelet.
+/// kubectl commands that go through a kubelet.
 pub const KUBECTL: &[Check] = &[
     ("kubectl exec", |it| it.ensure_prints(&it.first, "echo hello", "hello\n")),
     ("kubectl logs", |it| {

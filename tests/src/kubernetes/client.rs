@@ -17,12 +17,12 @@ thread_local! {
     static TIMEOUT: Cell<Duration> = const { Cell::new(PATIENCE) };
 }
 
-/// How long the clients of this thread wait unless they are told otherwise.
+/// The default timeout of this thread's clients.
 pub fn timeout() -> Duration {
     TIMEOUT.get()
 }
 
-/// Runs a check that is repeated if it fails. Its clients give up soon, where those that have only one try wait with patience.
+/// Runs a check that is repeated if it fails. Its clients use a short timeout, unlike those that have only one try.
 pub fn polling<T>(check: impl FnOnce() -> T) -> T {
     let before = TIMEOUT.replace(POLL_TIMEOUT);
     let outcome = check();
@@ -30,7 +30,7 @@ pub fn polling<T>(check: impl FnOnce() -> T) -> T {
     outcome
 }
 
-/// What `who` answered.
+/// An answer of `who`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
     /// The server's host name, which is the name of its pod.
@@ -138,7 +138,7 @@ pub fn ask_udp(network: &str, to: impl Into<SocketAddr>) -> Result<Answer> {
     netns::within(network, || ask_udp_here(to, timeout))
 }
 
-/// Does what [`ask_udp`] does from the namespace of this thread. Only an answer from the address that was asked counts.
+/// Like [`ask_udp`], from the namespace of this thread. Only an answer from the address that was asked counts.
 pub fn ask_udp_here(to: SocketAddr, timeout: Duration) -> Result<Answer> {
     let socket = unbound_socket(to)?;
     socket.connect(to)?;

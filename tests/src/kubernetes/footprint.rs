@@ -1,4 +1,4 @@
-//! What the network costs a cluster: the time of its installation, and the memory of an idle node.
+//! The network's cost to a cluster: the time of its installation, and the memory of an idle node.
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::kubernetes::{Kubernetes, is_ready};

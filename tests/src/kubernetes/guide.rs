@@ -92,7 +92,7 @@ impl Line {
         hosts.iter().map(|host| self.run_on(cluster, host)).collect()
     }
 
-    /// Does what [`Line::run`] does, on one host.
+    /// Like [`Line::run`], on one host.
     pub fn run_on(&self, cluster: &Kubernetes, host: &str) -> Result<String> {
         let script = |setup: &str| format!("{SUDO}\n{setup}\n{}", self.command);
         let shell = ["timeout", TIMEOUT_S, "bash", "-o", "pipefail", "-ec"];

@@ -18,14 +18,14 @@ const PAUSE: Duration = Duration::from_millis(25);
 /// Many clients pause longer, so that all together make at most one request in this time.
 const INTERVAL: Duration = Duration::from_millis(2);
 
-/// A client and what it asks.
+/// A client and its destination.
 #[derive(Debug, Clone)]
 pub struct Way {
-    /// How the client is called in messages.
+    /// The client's name in messages.
     pub client: String,
     /// Its network namespace.
     pub network: String,
-    /// What it asks.
+    /// Its destination.
     pub to: SocketAddr,
 }
 
@@ -35,7 +35,7 @@ impl std::fmt::Display for Way {
     }
 }
 
-/// What the clients met.
+/// The clients' results.
 #[derive(Debug, Default)]
 pub struct Outcome {
     /// How many requests were answered.

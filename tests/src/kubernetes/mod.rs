@@ -1,4 +1,4 @@
-//! What a Kubernetes cluster is promised, measured on real clusters in namespaces, and the parts that its tests share.
+//! The figures for Kubernetes, measured on real clusters in namespaces, and the parts that its tests share.
 //!
 //! Each row makes a cluster of its own, which is too slow for the suite. `cargo lab soak kubernetes` runs them.
 

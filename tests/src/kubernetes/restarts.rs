@@ -71,8 +71,8 @@ fn kill(cluster: &Kubernetes, node: &str, container: &str) -> Result<()> {
     wait_healthy(cluster)
 }
 
-/// Pulls the plug of a node and boots it. Returns what the clients of other nodes met at a Service without an endpoint there,
-/// and at one with such an endpoint. A connection to that endpoint ends with it, so the second load begins after the crash.
+/// Pulls the plug of a node and boots it. Returns the results of other nodes' clients at a Service without an endpoint there, and
+/// at one with such an endpoint. A connection to that endpoint ends with it, so the second load begins after the crash.
 fn reboot(fixture: &Fixture, node: &str, other: &str) -> Result<[Outcome; 2]> {
     let (cluster, to_all) = (&fixture.cluster, ways_to_all_nodes(fixture, other)?);
     let mut everywhere = Outcome::default();

@@ -35,7 +35,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
 /// Probes must not take the processor from what is measured, so the pause grows to a hundredth of the time waited.
 const PROBE_PAUSE: Duration = Duration::from_millis(1);
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// The kernel tells programs of time in hundredths of a second (`USER_HZ`).
+/// The kernel reports times in hundredths of a second (`USER_HZ`).
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 
 struct Bench<'a> {

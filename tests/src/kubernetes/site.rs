@@ -1,4 +1,4 @@
-//! A Kubernetes cluster with our network, and what tests ask of it again and again.
+//! A Kubernetes cluster with our network, and the queries that its tests share.
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use overlay_control::api::Status;

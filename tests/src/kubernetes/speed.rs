@@ -1,5 +1,5 @@
-//! What a ClusterIP costs: throughput and the time of a connect, beside the pod's own address, in turns. The rates of a pod
-//! with bandwidth annotations are measured on the same cluster.
+//! The cost of a ClusterIP: throughput and the time of a connect, beside the pod's own address, in turns. The rates of a pod with
+//! bandwidth annotations are measured on the same cluster.
 
 use anyhow::Result;
 use overlay_netns_harness::kubernetes::Spec;

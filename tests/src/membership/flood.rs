@@ -113,13 +113,13 @@ fn flow(certified: &Certified, seconds: u64) -> Result<f64> {
     Ok(arrived as f64 / total as f64)
 }
 
-/// Does something at an even rate for as long as it wants to go on.
+/// Calls `step` at an even rate until it returns false.
 pub(super) fn paced(per_second: u64, mut step: impl FnMut(u64) -> bool) {
     let start = Instant::now();
     let mut number = 0;
     loop {
         let due = start.elapsed().as_micros() as u64 * per_second / 1_000_000;
-        // What could not be sent in time, on a machine that was busy, follows at once; as much as a tenth of a second.
+        // After a delay on a busy machine, it catches up by at most a tenth of a second.
         while number <= due {
             if !step(number) {
                 return;
@@ -159,7 +159,7 @@ impl Flood {
         Ok(Flood { stop, sent, start: Instant::now(), thread: Some(thread) })
     }
 
-    /// Ends it and says how many were sent per second.
+    /// Ends the flood, and returns its packets per second.
     fn finish(mut self) -> Result<f64> {
         let rate = self.sent.load(Ordering::Relaxed) as f64 / self.start.elapsed().as_secs_f64();
         self.stop.store(true, Ordering::Relaxed);

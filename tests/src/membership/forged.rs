@@ -1,4 +1,4 @@
-//! A member announces what was not granted to it.
+//! A member announces prefixes outside its grant.
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use overlay_control::api::{Request, Response};
@@ -57,7 +57,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
 fn announce(certified: &Certified, honest: &[String], claim: Prefix) -> Result<Duration> {
     std::thread::scope(|scope| {
         let start = Instant::now();
-        // The answer comes when every member has said what it makes of it.
+        // The answer comes when every member has accepted or refused the route.
         let added = scope.spawn(move || ask(certified, LIAR, Request::RouteAdd { prefix: claim }));
         let mut open: Vec<&String> = honest.iter().collect();
         let shown = wait_for(&format!("{claim} to be shown as refused"), LIMIT, || {
@@ -102,7 +102,7 @@ fn differing(before: &[Routes], after: &[Routes]) -> usize {
     before.iter().zip(after).map(|(before, after)| before.symmetric_difference(after).count()).sum()
 }
 
-/// Twenty-four claims: what others own, whole and in parts, what covers it, and what is nobody's.
+/// Twenty-four claims: other hosts' prefixes, parts of them, prefixes that cover them, and unowned ones.
 fn claims(certified: &Certified, v4: std::net::Ipv4Addr, v6: std::net::Ipv6Addr) -> Result<Vec<Prefix>> {
     let owned = |host: &str| -> Result<Vec<Prefix>> { Ok(certified.status(host)?.host.prefixes) };
     let mut texts: Vec<String> = Vec::new();

@@ -17,7 +17,7 @@ const MAX_DATAGRAM: usize = 65_507;
 const LIMIT: Duration = Duration::from_secs(30);
 /// Sent between two looks at the socket of the daemon, which must be empty before more is sent.
 const BURST: u64 = 32;
-/// Garbage before memory is looked at for the first time: every buffer was used then.
+/// Datagrams sent before memory is first measured, so that every buffer has been used.
 const WARM_UP: u64 = 10_000;
 
 struct Rig {
@@ -59,7 +59,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
 }
 
 impl Rig {
-    /// Sends until the daemon has read so many; how many it read.
+    /// Sends until the daemon has read `count` datagrams, and returns how many it read.
     fn send(&self, count: u64, random: &mut ChaCha20Rng) -> Result<u64> {
         let namespace = self.overlay.lab.host("h3")?.view().namespace().to_owned();
         let victim = self.overlay.lab.host("h1")?.underlay_v4();
@@ -85,7 +85,7 @@ impl Rig {
                     5 | 6 if length >= 2 => bytes[..2].copy_from_slice(&[0x20 + random.next_u32() as u8 % 5, 1]),
                     _ => {}
                 }
-                // A full buffer on the way loses it: what counts is what was read.
+                // A full buffer may drop it. Only datagrams that were read count.
                 let _ = socket.send_to(&bytes[..length], to);
                 if number.is_multiple_of(4) {
                     let protocol = [4, 41, 47][(number / 4 % 3) as usize];

@@ -1,4 +1,4 @@
-//! Daemons killed at random instants while they are asked for changes: what they said yes to is there afterwards.
+//! Daemons are killed at random instants during changes. Every confirmed change must survive.
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use overlay_control::api::{Request, Response};
@@ -23,12 +23,12 @@ const EARLY: Duration = Duration::from_millis(150);
 const SHORT: u64 = 40;
 const REPEATED: u64 = 20;
 
-/// What the daemons have confirmed.
+/// The changes that the daemons have confirmed.
 #[derive(Debug, Default)]
 struct Confirmed {
     /// Tokens of the issuer, by id, with their state.
     tokens: BTreeMap<String, &'static str>,
-    /// What each host announces.
+    /// The prefixes that each host announces.
     announced: BTreeMap<String, BTreeSet<Prefix>>,
     /// The rule that each host applied last, unless its answer was cut off.
     rules: BTreeMap<String, String>,
@@ -105,7 +105,7 @@ fn ask_until_killed(
     instant: Duration,
     confirmed: &mut Confirmed,
 ) -> Result<u64> {
-    // What a kill cut off may have happened or not; such things are not counted.
+    // A change that a kill interrupted may or may not have happened, so it is not counted.
     certified.lab.control(victim)?;
     let killed = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -119,13 +119,13 @@ fn ask_until_killed(
         let mut step = 0;
         while !killed.load(Ordering::Relaxed) {
             step += 1;
-            // The issuer keeps a thousand tokens; announcing waits for what the others make of it.
+            // The issuer keeps a thousand tokens, and an announcement waits for the other members' verdicts.
             let change = match step % 6 {
                 1 | 2 if victim == "h1" && confirmed.tokens.len() < 900 => tokens(certified, step, confirmed),
                 5 => routes(certified, victim, round, confirmed),
                 _ => policy(certified, victim, round, step, confirmed),
             };
-            // Anything may fail at the kill; what failed is in nobody's list.
+            // Any change may fail at the kill. A failed one is not recorded.
             changes += u64::from(change.is_ok());
         }
         killer.join().map_err(|_| anyhow!("the killer panicked"))??;
@@ -184,7 +184,7 @@ fn certificate(certified: &Certified, host: &str) -> Result<String> {
     Ok(certified.certificate(host)?["serial"].to_string())
 }
 
-/// What was confirmed and is not there.
+/// The confirmed changes that were lost.
 fn missing(certified: &Certified, confirmed: &Confirmed, own: &[String], stations: &[Station]) -> Result<Vec<String>> {
     // Traffic may pass a moment before the control socket is there.
     wait_for("both daemons to answer", LIMIT, || {
@@ -203,7 +203,7 @@ fn missing(certified: &Certified, confirmed: &Confirmed, own: &[String], station
         let announced = certified.status(host)?.host.announce;
         let lost = wanted.iter().filter(|prefix| !announced.contains(prefix));
         missing.extend(lost.map(|prefix| format!("route {prefix} of {host}")));
-        // What a kill left without an answer is withdrawn, so that there is room for more.
+        // Unconfirmed announcements are withdrawn, so that there is room for more.
         for prefix in announced.into_iter().filter(|prefix| !wanted.contains(prefix)) {
             certified.lab.control(host)?.call(Request::RouteRemove { prefix })?;
         }

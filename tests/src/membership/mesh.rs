@@ -1,4 +1,4 @@
-//! Datagrams between every two stations, sent without a pause in their rhythm, so that silence means something.
+//! Datagrams between every two stations, sent at a steady rate, so that silence shows an outage.
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::{Container, netns, wait_for};
@@ -10,10 +10,10 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 const PORT: u16 = 7200;
-/// Behind the mark: who sent, and how long after the start, in microseconds.
+/// Bytes after the mark: the sender, and the microseconds since the start.
 const NOTE: usize = 9;
 
-/// A namespace that sends, and takes if it has an address.
+/// A namespace that sends, and receives if it has an address.
 #[derive(Debug, Clone)]
 pub struct Station {
     /// Its namespace.
@@ -107,14 +107,14 @@ impl Mesh {
         pairs.iter().copied().filter(is_silent).collect()
     }
 
-    /// Waits until something sent since an instant has arrived between all these pairs; when the last one did.
+    /// Waits until a datagram sent after `since` has arrived for each of these pairs. Returns when the last one did.
     pub fn wait_all(&self, pairs: &[(usize, usize)], since: Instant, limit: Duration) -> Result<()> {
         wait_for("datagrams between all stations", limit, || self.silent(pairs, since).is_empty().then_some(()))
             .with_context(|| format!("silent: {:?}", self.silent(pairs, since)))?;
         Ok(())
     }
 
-    /// Lets so many more rounds be sent.
+    /// Waits for this many more rounds.
     pub fn wait_rounds(&self, more: u64) -> Result<()> {
         let end = self.state.rounds.load(Ordering::Relaxed) + more;
         let reached = || (self.state.rounds.load(Ordering::Relaxed) >= end).then_some(());
@@ -154,7 +154,7 @@ impl Worker {
             for address in targets.filter_map(|(_, address)| *address) {
                 bytes[self.mark.len()] = u8::try_from(from).unwrap_or(u8::MAX);
                 bytes[self.mark.len() + 1..].copy_from_slice(&(self.start.elapsed().as_micros() as u64).to_be_bytes());
-                // What is refused, as by a host whose daemon is down, is lost.
+                // A failed send, as on a host whose daemon is down, counts as a loss.
                 let _ = socket.send_to(&bytes, SocketAddr::from((address, PORT)));
             }
         }

@@ -1,5 +1,5 @@
-//! What membership promises, measured on real daemons in namespaces. Each row has one scenario; the suite runs it small
-//! and `cargo lab soak membership` in full. Only the soak judges rates.
+//! The figures for membership, measured on real daemons in namespaces. Each row has one scenario; the suite runs it small and
+//! `cargo lab soak membership` in full. Only the soak judges rates.
 
 mod canary;
 mod flood;

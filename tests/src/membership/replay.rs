@@ -13,7 +13,7 @@ use super::flood::paced;
 use super::{Bound, Figure, Run, Size};
 use crate::{Overlay, hold_much, lab_name, udp_socket};
 
-/// No packet is overtaken by as many others.
+/// The window of the reordering, in packets.
 const DEPTH: usize = 1000;
 /// Sent at once in the short form. The queue of the sender's device holds a thousand.
 const BLOCK: usize = 990;
@@ -22,7 +22,6 @@ const RATE: u64 = 10_000;
 const UNDER_WAY: u64 = 4000;
 const LIMIT: Duration = PATIENCE;
 
-/// What arrived.
 #[derive(Default)]
 struct Arrived {
     once: AtomicU64,

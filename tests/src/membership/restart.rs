@@ -21,7 +21,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         (1..=HOSTS).map(|number| Ok(certified.status(&format!("h{number}"))?.host.id)).collect::<Result<Vec<_>>>()?;
     let mut slowest = 0.0_f64;
     for round in 0..run.count(10, 1) {
-        // What was learned is on disk within seconds; that is the promise, so it is waited for.
+        // Learned state is only promised to be on disk within seconds, so wait for that.
         for number in 1..=HOSTS {
             wait_for(&format!("h{number} to have kept all others"), LIMIT, || {
                 let kept = certified.kept_records(&format!("h{number}")).ok()?;

@@ -9,7 +9,7 @@ use crate::{Certified, lab_name};
 
 const HOSTS: usize = 10;
 const LIMIT: Duration = Duration::from_secs(30);
-/// Between two datagrams of one pair; what was cut later than this after its time is seen.
+/// The pause between two datagrams of one pair, and so the resolution of the measurement.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Rounds watched after the last host cut the member off: 3 s.
 const WATCHED: u64 = 60;

@@ -58,7 +58,7 @@ fn start(run: &Run, encapsulation: &str) -> Result<Overlay> {
     Ok(overlay)
 }
 
-/// Sends until the receiver has refused so many; delivered and refused.
+/// Sends until the receiver has refused `count` packets. Returns the numbers delivered and refused.
 fn send(overlay: &Overlay, count: u64) -> Result<(u64, u64)> {
     let (to, false_source) = (overlay.container("h2c1").v4, overlay.container("h1c1").v4);
     let true_source = overlay.lab.container("h3c1")?.v4;

@@ -38,7 +38,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     ])
 }
 
-/// Lets so many hosts ask with one token until each is answered.
+/// Lets `count` hosts ask with one token until each is answered.
 fn ask_all(certified: &Certified, token: &str, count: usize, name: &str) -> Result<Vec<JoinEvent>> {
     let view = certified.lab.view("h2")?;
     let joiners = (0..count)

@@ -33,7 +33,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         counts().max().unwrap_or(u64::MAX) - if answers.len() == 4 { counts().min().unwrap_or(0) } else { 0 }
     };
     change("random")?;
-    // One of a thousand fair dice fails: it may try once more.
+    // A fair balancer fails this once in a thousand runs, so it gets a second try.
     let mut chi = f64::MAX;
     for _ in 0..2 {
         let met = ask(&client, to, count)?;
@@ -72,7 +72,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     ])
 }
 
-/// The part of clients, in percent, whose backend was not taken away and who have another one without it.
+/// The percentage of clients that move to another backend although theirs was not removed.
 fn moved(count: u16) -> f64 {
     let backends = |without: Option<u16>| {
         let one = |n: u16| Backend {

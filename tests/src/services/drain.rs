@@ -27,7 +27,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         for (at, container) in site.overlay.containers.iter().enumerate() {
             let (name, host) = (container.name.as_str(), host_of(&container.name));
             lab.ctl_ok(host, &["instance", "drain", name])?;
-            // Others hear of it, and what it has is done: then it may go.
+            // The instance may stop once the other hosts know of the drain and its connections have ended.
             wait_for("the instance to be idle", LIMIT, || {
                 let is_idle = |host| {
                     let service = service(lab, host, "web").ok()?;

@@ -1,4 +1,4 @@
-//! What clients see when an instance, or a whole host, is gone.
+//! The effect on clients when an instance, or a whole host, is gone.
 
 use anyhow::Result;
 use overlay_netns_harness::{Lab, run_in, wait_for};
@@ -10,8 +10,8 @@ use super::{Bound, Crowd, Figure, Run, address, ensure_answered, errors, service
 /// An instance whose connects failed is left out for 10 s the first time, and 10 s longer each time.
 const LEFT_OUT: Duration = Duration::from_secs(60);
 
-/// Who is taken in turns, with its place among the servers: on the other host first. One that came and went too often within a
-/// minute would be held to be flapping.
+/// The instances that fail in turn, with their indexes among the servers, the other host's first. A single one would fail so often
+/// within a minute that it counted as flapping.
 const VICTIMS: [(usize, &str); 3] = [(3, "h2c2"), (2, "h2c1"), (1, "h1c2")];
 
 /// How long until every host sees this many usable instances, in seconds.
@@ -94,7 +94,7 @@ pub(super) fn silent(run: &Run) -> Result<Vec<Figure>> {
             break;
         }
         run_in(&mute, &["nft", "delete", "table", "inet", "mute"])?;
-        // What was held against it is over after its time.
+        // Its ejection expires.
         all_see(lab, &["h1", "h2"], 4, Instant::now(), LEFT_OUT)?;
         wait_for("the instance to be chosen again", LIMIT, || {
             let met = super::ask(&client, to, 8).ok()?;

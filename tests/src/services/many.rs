@@ -76,7 +76,7 @@ impl HostReport {
         Ok(HostReport { gossip: Gossip::new(config, [number as u8; 32], now, epoch)?, socket })
     }
 
-    /// Does what is due; whether anything came.
+    /// Handles timers and datagrams, and returns whether any arrived.
     fn turn(&mut self) -> bool {
         let (now, mut heard) = (Instant::now(), false);
         if self.gossip.poll_timeout().is_some_and(|due| due <= now) {
@@ -89,7 +89,7 @@ impl HostReport {
         }
         while self.gossip.poll_event().is_some() {}
         while let Some(transmit) = self.gossip.poll_transmit() {
-            // What is not sent is lost, as any datagram may be.
+            // A failed send counts as a lost datagram.
             let _ = self.socket.send_to(&transmit.bytes, transmit.to);
         }
         heard
@@ -100,7 +100,7 @@ impl HostReport {
     }
 }
 
-/// Lets all speak until the condition gives a value, which is looked at so often: it may cost more than they do.
+/// Runs all hosts until the condition gives a value. It is polled only at an interval, because it may cost more than they do.
 fn speak<T>(
     voices: &mut [HostReport],
     what: &str,
@@ -142,7 +142,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         identity.write(&file)?;
         identities.push((number, identity.public(), IdentityKey::from_bytes(&*read_key(&file)?)));
     }
-    // The real one, told of all others.
+    // The real daemon, with all others as configured members.
     let cluster = Cluster::new(2, "wireguard");
     let host = lab.host("h1")?;
     cluster.identity(host.index()).write(&host.path("/var/lib/overlay/identity.key"))?;

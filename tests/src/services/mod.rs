@@ -1,5 +1,5 @@
-//! What services promise, measured on real daemons in namespaces. Each row has one scenario; the suite runs it small and
-//! `cargo lab soak services` in full. Only the soak judges rates and ratios.
+//! The figures for services, measured on real daemons in namespaces. Each row has one scenario; the suite runs it small and `cargo
+//! lab soak services` in full. Only the soak judges rates and ratios.
 
 mod balance;
 mod drain;
@@ -58,7 +58,7 @@ fn host_of(container: &str) -> &str {
     container.split_once('c').map_or(container, |(host, _)| host)
 }
 
-/// What went wrong, told where it is nothing as well.
+/// The number of failed connects, which is reported even if it is zero.
 fn errors(what: &str, met: &Met) -> Figure {
     for error in met.errors.iter().take(5) {
         eprintln!("{what}: {error}");

@@ -16,12 +16,12 @@ use std::time::{Duration, Instant};
 pub const PORT: u16 = 8080;
 /// The port of the service.
 pub const FRONT: u16 = 80;
-/// For what must come.
+/// The timeout for steps that are not measured.
 pub(super) const LIMIT: Duration = PATIENCE;
 /// How long a client waits for a connection, and then for its answer.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A server that tells everybody its name. Dropped, its port is closed as that of a process that was killed.
+/// A server that answers with its name. Dropping it closes its port, as if its process was killed.
 #[derive(Debug)]
 pub struct Named {
     listener: TcpListener,
@@ -74,14 +74,14 @@ impl Drop for Named {
     }
 }
 
-/// What clients met.
+/// The clients' results.
 #[derive(Debug, Clone, Default)]
 pub struct Met {
     /// How often each server answered.
     pub answers: BTreeMap<String, u64>,
     /// How long each connect took, in milliseconds.
     pub connects: Vec<f64>,
-    /// What went wrong.
+    /// The error of each failed request.
     pub errors: Vec<String>,
     /// How many of the errors are clients that gave up waiting.
     timeouts: usize,
@@ -119,7 +119,7 @@ impl Met {
     }
 }
 
-/// Asks so many times, one after the other.
+/// Sends `count` requests, one after the other.
 pub fn ask(namespace: &str, to: SocketAddr, count: u64) -> Result<Met> {
     netns::within(namespace, || {
         let mut met = Met::default();
@@ -128,7 +128,7 @@ pub fn ask(namespace: &str, to: SocketAddr, count: u64) -> Result<Met> {
     })
 }
 
-/// Clients that ask at a rate until they are told to stop.
+/// Clients that ask at a rate until they are stopped.
 #[derive(Debug)]
 pub struct Crowd {
     stop: Arc<AtomicBool>,
@@ -139,7 +139,7 @@ pub struct Crowd {
 }
 
 impl Crowd {
-    /// Begins: so many clients, each with so many questions a second.
+    /// Starts the clients, each with `rate` questions a second.
     pub fn start(namespace: &str, to: SocketAddr, clients: u32, rate: u32) -> Crowd {
         let (stop, asked) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let asking = Arc::new(RwLock::new(()));
@@ -165,7 +165,7 @@ impl Crowd {
         Crowd { stop, asked, asking, threads }
     }
 
-    /// Waits until so many more questions were asked.
+    /// Waits until `count` more questions have been asked.
     pub fn wait_for_more(&self, count: u64) -> Result<()> {
         let goal = self.asked.load(Ordering::Relaxed) + count;
         wait_for("clients to ask", LIMIT, || (self.asked.load(Ordering::Relaxed) >= goal).then_some(()))?;
@@ -178,7 +178,7 @@ impl Crowd {
         act()
     }
 
-    /// Ends, and tells what they met.
+    /// Stops the clients, and returns their results.
     pub fn finish(mut self) -> Result<Met> {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = Met::default();
@@ -205,7 +205,7 @@ pub fn service(lab: &Lab, host: &str, name: &str) -> Result<serde_json::Value> {
     lab.ctl_json(host, &["service", "show", name])
 }
 
-/// Its IPv4 address, once a host knows it with so many instances that may get connections.
+/// Its IPv4 address, once a host knows `healthy` instances that may get connections.
 pub fn address(lab: &Lab, host: &str, name: &str, healthy: usize) -> Result<SocketAddr> {
     let (found, _) = wait_for(&format!("{healthy} healthy instances of {name} on {host}"), LIMIT, || {
         let service = service(lab, host, name).ok()?;

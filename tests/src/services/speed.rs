@@ -1,4 +1,4 @@
-//! What a service's address costs: throughput and the time of a connect, beside the instance's own address, in turns.
+//! The cost of a service's address: throughput and the time of a connect, beside the instance's own address, in turns.
 
 use anyhow::Result;
 use overlay_netns_harness::load::{self, Amount, Content};

@@ -1,4 +1,4 @@
-//! How soon those who wait for a change are told, how many are told in vain, and what they cost.
+//! Blocking queries: how soon they return after a change, how many wake up in vain, and their memory.
 
 use anyhow::{Result, ensure};
 use overlay_netns_harness::{HostSpec, Lab, wait_for};
@@ -12,7 +12,7 @@ use crate::containers::percentile;
 use crate::http::{Answer, SERVER, connect_many, request, waiting};
 use crate::{Overlay, lab_name, resident_kib};
 
-/// Those who wait at once, half of them for a service that does not change.
+/// Concurrent watchers, half of them of a service that does not change.
 const WATCHERS: usize = 2000;
 
 fn put(lab: &Lab, path: &str, body: &str) -> Result<()> {
@@ -35,7 +35,7 @@ fn watch(stream: &mut TcpStream, name: &str, index: u64) -> Result<()> {
     Ok(write!(stream, "GET /v1/health/service/{name}?index={index}&wait=5m HTTP/1.1\r\nHost: {SERVER}\r\n\r\n")?)
 }
 
-/// Whether an answer is there, and what it is.
+/// The answer, if one has arrived.
 fn arrived(stream: &mut TcpStream) -> Result<Option<Answer>> {
     let mut buffer = vec![0; 16 * 1024];
     match stream.read(&mut buffer) {
@@ -45,7 +45,7 @@ fn arrived(stream: &mut TcpStream) -> Result<Option<Answer>> {
     }
 }
 
-/// How long one who waits takes to hear of a change, in milliseconds.
+/// Milliseconds from a change until a watcher hears of it.
 fn told(lab: &Lab, round: usize) -> Result<f64> {
     let index = index(lab, "seen")?;
     let mut stream = connect_many(lab, "h1", 1)?.remove(0);

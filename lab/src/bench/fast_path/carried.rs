@@ -10,7 +10,7 @@ use crate::bench::contenders::Rig;
 /// Packets so far, or between two moments.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Carried {
-    /// By the kernel, on the host of each container.
+    /// Packets that the kernel carried, on the host of each container.
     in_kernel: [u64; 2],
     /// TCP segments and UDP datagrams that both containers have sent.
     sent: u64,
@@ -44,12 +44,12 @@ impl Carried {
     }
 }
 
-/// What `status` says about the fast path of a host.
+/// The fast path's part of a host's `status`.
 pub(super) fn status(lab: &Lab, host: &str) -> Result<serde_json::Value> {
     Ok(lab.ctl_json(host, &["status"])?["fast_path"].take())
 }
 
-/// One of its numbers.
+/// A counter of the fast path's status.
 pub(super) fn count(lab: &Lab, host: &str, field: &str) -> Result<u64> {
     status(lab, host)?[field].as_u64().with_context(|| format!("the status of {host} has no fast_path.{field}"))
 }

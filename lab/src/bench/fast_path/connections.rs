@@ -28,7 +28,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// Questions on a lasting connection: several times what a flow needs to be handed to the kernel.
 const LASTING_QUESTIONS: usize = 50;
 
-/// What one turn reached.
+/// The result of one turn.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Reached {
     /// Connections completed in a second; less than the offer if the machine cannot keep up.

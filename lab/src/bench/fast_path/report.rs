@@ -1,4 +1,4 @@
-//! The result of `--fast-path`, and what its record must hold.
+//! The result of `--fast-path`, and the check that its record is complete.
 
 use anyhow::Result;
 use clap::ValueEnum as _;
@@ -35,7 +35,7 @@ pub(super) struct Line {
     terms: Option<Terms>,
 }
 
-/// What a ratio was made of.
+/// The measurements behind a ratio.
 #[derive(Debug, Serialize)]
 struct Terms {
     turns: usize,
@@ -75,7 +75,7 @@ impl Line {
     }
 }
 
-/// What one row gave.
+/// The result of one row.
 #[derive(Debug, Serialize)]
 pub(super) struct Outcome {
     name: String,
@@ -96,7 +96,6 @@ impl Outcome {
     }
 }
 
-/// The whole result.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     machine: Machine,

@@ -43,7 +43,7 @@ impl Pause {
     }
 }
 
-/// What happened to the daemon, and what the kernel carried before and after.
+/// The timeline of a restart, and the kernel's share before and after it.
 struct Course {
     killed_at: Instant,
     before: Carried,

@@ -7,10 +7,10 @@ use super::report::Line;
 use crate::bench::contenders::Rig;
 use crate::bench::report::Target;
 
-/// What is measured of a rig in one turn.
+/// One turn's measurement of a rig.
 type Work<'a, T> = Box<dyn Fn(&Rig) -> Result<T> + 'a>;
 
-/// One side of a comparison, with what its turns gave.
+/// One side of a comparison, with the results of its turns.
 pub(super) struct Side<'a, T> {
     name: &'static str,
     rig: &'a Rig,
@@ -59,7 +59,7 @@ pub(super) struct Quantity<T> {
     pub(super) name: &'static str,
     pub(super) unit: &'static str,
     pub(super) value: fn(&T) -> f64,
-    /// What the ratio must be.
+    /// The bound on the ratio.
     pub(super) target: Target,
 }
 

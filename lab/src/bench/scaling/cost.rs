@@ -12,7 +12,7 @@ pub(super) struct CpuTime {
 }
 
 impl CpuTime {
-    /// What a process has used.
+    /// The processor time of a process.
     pub(super) fn of(pid: i32) -> Result<CpuTime> {
         let mut cpu_time = CpuTime::default();
         for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
@@ -38,7 +38,7 @@ impl std::ops::Add for CpuTime {
     }
 }
 
-/// The difference, for so many packets.
+/// The difference, divided by the number of packets.
 pub(super) fn per_packet(before: CpuTime, after: CpuTime, packets: u64) -> CpuTime {
     let packets = packets as f64;
     CpuTime { all: (after.all - before.all) / packets, workers: (after.workers - before.workers) / packets }

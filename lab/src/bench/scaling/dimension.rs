@@ -17,7 +17,7 @@ const LIMITS: &str = "[limits]\nconntrack_entries = 16777216\n";
 /// Where both hosts keep the key that foreign peers would know them by.
 pub(super) const KEY_FILE: &str = "/var/lib/overlay/wireguard.key";
 
-/// One thing that grows while all else stays.
+/// A quantity that grows while the others stay fixed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Dimension {
     /// Peers with a tunnel and a route each; one of them is the other host.
@@ -52,7 +52,7 @@ impl Dimension {
         }
     }
 
-    /// What the datagrams belong to.
+    /// The flows that the datagrams use.
     pub(super) fn flows(self, size: u32) -> Flows {
         match self {
             // Only the first packet of a flow is checked against the rules.

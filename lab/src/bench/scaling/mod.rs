@@ -32,7 +32,7 @@ const READY: Duration = Duration::from_secs(60);
 /// The part of the datagrams that must arrive for a turn to count, and how often one is tried.
 const MIN_ARRIVED: f64 = 0.98;
 const TRIES: u32 = 5;
-/// The daemons have settled when together they use at most this share of one processor for this long.
+/// The daemons are idle when together they use at most this share of one processor for this long.
 const IDLE: (f64, Duration) = (0.1, Duration::from_secs(1));
 
 /// Two hosts configured with one size of a dimension.
@@ -97,7 +97,7 @@ fn measure(dimension: Dimension, sizes: &[u32], turns: u32, binaries: &Binaries)
     Ok(curve)
 }
 
-/// Waits until no daemon is busy with what it was given.
+/// Waits until all daemons have finished applying their configuration.
 fn settle(sites: &[Site]) -> Result<()> {
     let cpu_time = || -> Result<f64> { sites.iter().map(|site| Ok(site.cpu_time()?.all)).sum() };
     let (share, time) = IDLE;
@@ -139,7 +139,7 @@ impl Site {
         Ok(CpuTime::of(self.lab.daemon_pid("h1")?)? + CpuTime::of(self.lab.daemon_pid("h2")?)?)
     }
 
-    /// Both tables still hold what was opened.
+    /// Checks that both tables still hold the opened flows.
     fn check_flows(&self) -> Result<()> {
         for host in ["h1", "h2"] {
             let status = self.lab.ctl_json(host, &["status"])?;

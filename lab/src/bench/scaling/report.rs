@@ -13,7 +13,7 @@ use crate::table::Table;
 /// The most that the largest size may cost, as a multiple of the smallest.
 const MAX_RATIO: f64 = 1.3;
 
-/// What one packet costs the daemons of both hosts at one size.
+/// The cost of one packet to both daemons at one size.
 #[derive(Debug, Serialize)]
 pub(super) struct Point {
     size: u32,
@@ -70,7 +70,6 @@ impl Curve {
     }
 }
 
-/// The whole result.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     machine: Machine,
@@ -123,7 +122,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// What the record lacks of a full run.
+/// The parts of a full run that the record lacks.
 pub(crate) fn gaps(record: &serde_json::Value) -> Vec<String> {
     let list = |value: &serde_json::Value| value.as_array().cloned().unwrap_or_default();
     let (curves, stages) = (list(&record["curves"]), list(&record["stages"]));

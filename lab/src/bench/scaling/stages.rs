@@ -7,14 +7,13 @@ use std::process::Command;
 
 /// A bench whose argument is the size.
 struct Bench {
-    /// What it measures.
     stage: &'static str,
     name: &'static str,
     /// Operations in one iteration.
     operations: f64,
 }
 
-/// The benches of a crate's target, with the iterations of one sample: enough to come by many flows.
+/// The benches of a crate's target, with the iterations of one sample: enough to touch many flows.
 const CRATES: [(&str, &str, &str, &[Bench]); 2] = [
     (
         "overlay-dataplane",
@@ -37,7 +36,7 @@ const CRATES: [(&str, &str, &str, &[Bench]); 2] = [
     ),
 ];
 
-/// What one stage costs as something grows.
+/// The cost of one stage at each size.
 #[derive(Debug, Serialize, PartialEq)]
 pub(super) struct Stage {
     pub(super) stage: &'static str,

@@ -20,7 +20,7 @@ const PAYLOAD: usize = 64;
 const SENDERS: u32 = 20;
 /// Ports of the receiver that flows lead to, from 1 on.
 const PORTS: u32 = 50_000;
-/// Where all of them arrive.
+/// The port that all flows are redirected to.
 const SINK: u16 = 65_000;
 /// How many flows are opened before all of them are refreshed. An answered flow is tracked for 30 s without a packet,
 /// and for 120 s if it continues after 2 s.
@@ -29,15 +29,15 @@ const REOPEN_INTERVAL: Duration = Duration::from_secs(100);
 const RECEIVE_BUFFER: usize = 32 << 20;
 /// How often flows are offered until nearly all are answered.
 const OFFERS: u32 = 4;
-/// How long a silence means that nothing more will arrive.
+/// Idle time after which nothing more is expected.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Which flows datagrams are of.
+/// The flows that datagrams belong to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Flows {
-    /// So many, opened and answered before, one after the other.
+    /// This many established flows, used in turn.
     Open(u32),
-    /// Another one each time.
+    /// A new flow for each datagram.
     New,
 }
 
@@ -69,7 +69,6 @@ pub(super) struct Traffic {
     to: Ipv4Addr,
     /// When opening the flows began.
     opened: Instant,
-    /// The flow that is next.
     next: u32,
     mark: u32,
 }
@@ -83,7 +82,7 @@ impl Traffic {
         nft(to.view.namespace(), &one_port)?;
         let (sink, answers) = netns::within(to.view.namespace(), || {
             let sink = UdpSocket::bind(SocketAddrV4::new(to.v4, SINK))?;
-            // Of this protocol it gets no copy of what arrives, and it writes IP headers itself.
+            // A raw socket of this protocol receives nothing, and takes whole IP packets.
             let answers = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))?;
             Ok((sink, answers))
         })?;

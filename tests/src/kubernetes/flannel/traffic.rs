@@ -1,4 +1,4 @@
-//! The traffic of a cluster that moves from flannel: what flows during each step, and what must work after it.
+//! The traffic of a cluster that moves from flannel: the load during each step, and the checks after it.
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::kubernetes::{DNS_ADDRESS, Kubernetes, Pod};
@@ -23,7 +23,7 @@ const DNS_PAUSE: Duration = Duration::from_millis(100);
 /// Enough for many packets of full size, and far more than the other traffic of that moment.
 const DOWNLOAD_BYTES: u64 = 1 << 20;
 
-/// The Services of the workloads, and what their clients have met so far.
+/// The Services of the workloads, and their clients' results so far.
 #[derive(Debug)]
 pub(super) struct Traffic<'a> {
     cluster: &'a Kubernetes,

@@ -1,4 +1,4 @@
-//! What a new connection between two pods costs with 10 policies and with 10,000, in two clusters that take turns.
+//! The cost of a new connection between two pods with 10 policies and with 10,000, in two clusters that take turns.
 //!
 //! Nine of ten policies select both pods in both directions. Each names the other pod at another port, or the right port for other
 //! pods or addresses, so none can be ruled out by its subject, its peers or its ports alone. The one that allows comes last.

@@ -29,7 +29,7 @@ const PATTERNS: [&str; 6] =
 /// The most rules that a ClusterNetworkPolicy may have for one direction.
 const MAX_RULES: usize = 25;
 
-/// The random source, and what its policies aim at.
+/// The random source, and the ports and addresses that its policies aim at.
 #[derive(Debug)]
 pub struct Generator {
     random: ChaCha8Rng,

@@ -1,4 +1,5 @@
-//! What the API references of NetworkPolicy and ClusterNetworkPolicy say about a connection, worked out in the plainest way.
+//! The verdict on a connection according to the API references of NetworkPolicy and ClusterNetworkPolicy, worked out in the
+//! plainest way.
 //!
 //! It walks the objects for every question and shares no code with the product. Where the references are silent, it follows
 //! our manual: ICMP matches only rules without ports, and a policy on audit drops nothing.
@@ -25,7 +26,7 @@ pub struct Objects {
     pub pods: Vec<Value>,
     /// Its policies of both kinds.
     pub policies: Vec<Value>,
-    /// What pods were told.
+    /// The DNS answers that pods have received.
     pub answers: Vec<DnsAnswer>,
 }
 
@@ -43,7 +44,7 @@ pub struct DnsAnswer {
 /// The protocol and the destination port of a connection.
 pub type Traffic = (Protocol, u16);
 
-/// What settles a connection at one of its ends.
+/// The reason for the verdict at one end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
     /// The end is no pod, or its own node calls it.
@@ -58,12 +59,12 @@ pub enum Reason {
     Default,
 }
 
-/// What the policies of one end say.
+/// The verdict of the policies at one end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Verdict {
     /// Whether the connection passes.
     pub allows: bool,
-    /// What settles it.
+    /// The reason for it.
     pub reason: Reason,
     /// Whether a policy on audit would have dropped it before.
     pub is_audited: bool,

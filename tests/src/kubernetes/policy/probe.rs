@@ -119,7 +119,7 @@ impl Servers {
         Ok(())
     }
 
-    /// How far each probe got, and its source port. `settle` waits for the packets that must not pass.
+    /// How far each probe got, and its source port. `drain` waits for the packets that must not pass.
     fn fates(
         &self,
         probes: &[Probe],

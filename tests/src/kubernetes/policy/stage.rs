@@ -57,7 +57,7 @@ pub(in crate::kubernetes) fn run(run: &Run) -> Result<Vec<Figure>> {
     ])
 }
 
-/// What came of some rounds.
+/// The results of some rounds.
 #[derive(Debug, Default)]
 pub struct Tally {
     /// How many of the connections the model allows.

@@ -37,21 +37,21 @@ const SENDERS: usize = 4;
 const LAG: Duration = Duration::from_millis(1500);
 /// How much longer they stay stopped for a kubelet that is slow. It is less than a plugin waits for its pod's labels.
 const MAX_FURTHER_LAG: Duration = Duration::from_secs(8);
-/// An address whose cooldown ends within so many seconds may be given to the next batch.
+/// An address whose cooldown ends within this many seconds may be given to the next batch.
 const SOON_FREE: u64 = 8;
 
 pub(in crate::kubernetes) fn run(run: &Run) -> Result<Vec<Figure>> {
     let cluster = site::install(&lab_name("kstarts"), THREE_NODES, run.binaries.clone())?;
     let mut starts = Starts::new(&cluster, start_who(&cluster)?)?;
     let count = run.count(1000, 20) as usize;
-    // What was counted before a failure is still reported.
+    // The counts from before a failure are still reported.
     let has_failed = starts.repeat(count).inspect_err(|error| eprintln!("{error:#}")).is_err();
     let mut figures = starts.figures();
     figures.push(Figure::new("batches that failed", f64::from(has_failed), "batches", Bound::AtMost(0.0)));
     Ok(figures)
 }
 
-/// What the agents do while a batch is created.
+/// The state of the agents while a batch is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Agents {
     /// They work as usual, and so nearly always have a policy before the kubelet starts its pod.
@@ -138,7 +138,7 @@ impl<'a> Starts<'a> {
         self.cluster.api().delete(&format!("{PODS}?labelSelector={labels}"))
     }
 
-    /// What has been counted.
+    /// The counts as figures.
     pub fn figures(mut self) -> Vec<Figure> {
         self.listen();
         let passed =

@@ -1,4 +1,4 @@
-//! Rules and tools in a cluster so large that its nodes tell the labels of pods only on request.
+//! Rules and tools in a cluster so large that its nodes send the labels of pods only on request.
 //!
 //! Two nodes are real. The other members are named in the configuration and never run, which is enough to be counted. No pod is
 //! behind a Service, so a node can learn another's pods from their labels alone.
@@ -15,7 +15,7 @@ use crate::kubernetes::objects::{POD_PORT, PODS, pod};
 use crate::kubernetes::site::{self, eventually, overlayd_pod};
 use crate::lab_name;
 
-/// With the two nodes they are the 32 members from which labels are told on request.
+/// With the two nodes they make 32 members, the size from which labels are sent on request.
 const ABSENT_MEMBERS: usize = 30;
 const RULE: &str = "deny any from K8S_POD_NAME=banned to K8S_POD_NAMESPACE=default";
 
@@ -59,7 +59,7 @@ pub(in crate::kubernetes) fn run(run: &Run) -> Result<Vec<Figure>> {
     Ok(vec![Figure::new("the first request from a pod with unknown labels", took_ms, "ms", Bound::AtMost(900.0))])
 }
 
-/// Adds the absent members, and waits until both nodes say that they tell labels on request.
+/// Adds the absent members, and waits until both nodes report that they send labels on request.
 fn enlarge(cluster: &Kubernetes) -> Result<()> {
     let path = format!("/api/v1/namespaces/{NAMESPACE}/configmaps/overlayd");
     let config = cluster.api().get(&path)?;
