@@ -4,7 +4,7 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use overlay_netns_harness::load::{self, Amount, Content, Server};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, Lab, Profile, Topology, ping, wait_for};
 use std::net::{IpAddr, SocketAddr};
 use std::process::ExitCode;
@@ -107,7 +107,7 @@ fn show(lab: &Lab, over: &str, stream_time: Duration) -> Result<()> {
             containers.push(lab.add_container(host.name(), name)?);
         }
     }
-    lab.wait_ready(PATIENCE)?;
+    lab.wait_ready(MAX_WAIT)?;
     let ready = start.elapsed();
     announce(lab)?;
     let (mut sent, mut received, mut round_trips, mut rates) = (0, 0, Vec::new(), Vec::new());
@@ -140,7 +140,7 @@ fn show(lab: &Lab, over: &str, stream_time: Duration) -> Result<()> {
 fn announce(lab: &Lab) -> Result<()> {
     lab.ctl_ok("h1", &["route", "add", ANNOUNCED])?;
     let mut routes = String::new();
-    let learned = wait_for("the routes to arrive at h2", PATIENCE, || {
+    let learned = wait_for("the routes to arrive at h2", MAX_WAIT, || {
         routes = lab.ctl_ok("h2", &["route", "list"]).unwrap_or_default();
         ["10.42.1.0/24", "10.42.3.0/24", ANNOUNCED].iter().all(|prefix| routes.contains(prefix)).then_some(())
     });

@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use std::path::PathBuf;
 
 use crate::state::{Directory, PREFIX};
-use crate::timing::PATIENCE;
+use crate::timing::MAX_WAIT;
 use crate::{cgroup, journal, netns, state, wait_for};
 
 /// The names of all labs on this machine, and whether the process that owns each still runs.
@@ -72,7 +72,7 @@ pub(crate) fn namespace_with_processes(namespace: &str) -> Result<()> {
         }
         processes.is_empty()
     };
-    wait_for(&format!("the processes in {namespace} to end"), PATIENCE, || kill_all().then_some(()))?;
+    wait_for(&format!("the processes in {namespace} to end"), MAX_WAIT, || kill_all().then_some(()))?;
     netns::remove(namespace)
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crate::lab::{Host, Lab, tail};
 use crate::switches::with_switches;
-use crate::timing::PATIENCE;
+use crate::timing::MAX_WAIT;
 use crate::{netns, wait_for};
 
 /// Where a host keeps the configuration of its daemon.
@@ -59,7 +59,7 @@ impl Lab {
         self.spawn_daemon_under(host, program)?;
         let host = self.host(host)?;
         let socket = host.path(SOCKET_PATH);
-        let (ended, took) = wait_for(&format!("the control socket of {}", host.name()), PATIENCE, || {
+        let (ended, took) = wait_for(&format!("the control socket of {}", host.name()), MAX_WAIT, || {
             let ended = self.daemon_ended(host);
             (ended.is_some() || UnixStream::connect(&socket).is_ok()).then_some(ended)
         })
@@ -91,7 +91,7 @@ impl Lab {
         // SAFETY: the child has not been waited for, so the number is still its own.
         unsafe { libc::kill(pid, signal) };
         let (status, _) =
-            wait_for(&format!("overlayd of {} to end", host.name()), PATIENCE, || self.daemon_ended(host))
+            wait_for(&format!("overlayd of {} to end", host.name()), MAX_WAIT, || self.daemon_ended(host))
                 .with_context(|| self.log_tail(host))?;
         host.daemon.lock().unwrap_or_else(PoisonError::into_inner).take();
         Ok(status)
@@ -151,7 +151,7 @@ impl Lab {
 
     /// The status of a host. A daemon that is busy, or lacks its workers' counters, is asked again.
     pub fn status(&self, host: &str) -> Result<Status> {
-        let (answer, _) = wait_for(&format!("the whole status of {host}"), PATIENCE, || {
+        let (answer, _) = wait_for(&format!("the whole status of {host}"), MAX_WAIT, || {
             let answer = self.control(host).and_then(|mut daemon| Ok(daemon.call(Request::Status)?));
             let is_late = match answer.as_ref().map_err(anyhow::Error::downcast_ref) {
                 Ok(Response::Status(status)) => {

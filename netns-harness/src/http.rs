@@ -5,15 +5,15 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
 use crate::netns;
-use crate::timing::PATIENCE;
+use crate::timing::MAX_WAIT;
 
 /// The response to a `GET` at an address inside a namespace. Any status but 200 is an error that contains the response.
 pub fn http_get(namespace: &str, address: &str, path: &str) -> Result<String> {
     let address: SocketAddr = address.parse()?;
     let mut stream = netns::within(namespace, || {
-        TcpStream::connect_timeout(&address, PATIENCE).with_context(|| format!("connecting to {address}"))
+        TcpStream::connect_timeout(&address, MAX_WAIT).with_context(|| format!("connecting to {address}"))
     })?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(MAX_WAIT))?;
     // HTTP/1.0, so that nothing comes in chunks.
     write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
     let mut answer = String::new();

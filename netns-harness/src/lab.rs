@@ -14,7 +14,7 @@ use crate::nat::{self, Nat};
 use crate::netns::{self, View};
 use crate::spec::{HostSpec, Impairment, Topology};
 use crate::state::{Directory, LabState, PREFIX};
-use crate::timing::PATIENCE;
+use crate::timing::MAX_WAIT;
 use crate::wire::WireSpec;
 use crate::{clean, command, impair, underlay, wait_for};
 
@@ -216,7 +216,7 @@ impl Lab {
         self.record(&child, "wire")?;
         self.children.lock().unwrap_or_else(PoisonError::into_inner).push(child);
         let device = |namespace: &str, name: &str| command::ip(&format!("-n {namespace} link show {name}")).is_ok();
-        wait_for("the taps of the userspace wire", PATIENCE, || {
+        wait_for("the taps of the userspace wire", MAX_WAIT, || {
             (device(host.view.namespace(), "eth0") && device(switch, &host.name)).then_some(())
         })?;
         Ok(())

@@ -9,12 +9,12 @@ use std::os::fd::AsRawFd as _;
 use std::time::{Duration, Instant};
 
 use crate::netns;
-use crate::timing::PATIENCE;
+use crate::timing::MAX_WAIT;
 
 /// Bytes per write and read.
 const CHUNK: usize = 256 * 1024;
 /// A stream that makes no progress for this long has failed.
-const STALL: Duration = PATIENCE;
+const STALL: Duration = MAX_WAIT;
 
 /// How much to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,7 +108,7 @@ pub fn serve(listener: &TcpListener) -> Result<()> {
 
 /// Sends a stream to a server from a namespace and waits for its confirmation.
 pub fn send(namespace: &str, to: SocketAddr, amount: Amount, content: Content) -> Result<Transfer> {
-    let stream = netns::within(namespace, || connect(to, PATIENCE))?;
+    let stream = netns::within(namespace, || connect(to, MAX_WAIT))?;
     transmit(stream, amount, content).with_context(|| format!("sending a stream from {namespace} to {to}"))
 }
 

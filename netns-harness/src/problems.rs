@@ -6,7 +6,7 @@ use overlay_control::api::{Problem, Request, Response};
 
 use crate::errors::ErrorWatch;
 use crate::lab::{Host, Lab};
-use crate::timing::PATIENCE;
+use crate::timing::MAX_WAIT;
 use crate::wait_for;
 
 /// Codes that say nothing about a test: every new cluster lacks a backup, and the others depend on the machine's kernel.
@@ -23,7 +23,7 @@ impl ErrorWatch {
         }
         let mut found = Vec::new();
         // A problem that the test has just repaired takes a moment to go.
-        let _ = wait_for("problems to end", PATIENCE, || {
+        let _ = wait_for("problems to end", MAX_WAIT, || {
             found = look();
             found.retain(|(_, it)| !ALWAYS_EXPECTED.contains(&it.code.as_str()) && !self.is_expected(&line(it)));
             found.is_empty().then_some(())

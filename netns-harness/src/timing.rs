@@ -21,7 +21,7 @@ pub const DEFERRED_MARK: &str = "DEFERRED: ";
 pub const SKIPPED_MARK: &str = "SKIPPED";
 
 /// The timeout for a condition that has no time limit of its own. A passing test never waits this long.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const MAX_WAIT: Duration = Duration::from_secs(30);
 
 /// Judges a time limit, and returns whether it was met. A test whose next steps rely on the limit returns if it was not.
 ///

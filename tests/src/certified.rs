@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_control::api::{PeerStatus, Status};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, ip, ip_batch, netns, ping, wait_for};
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{JoinEvent, Joiner, Token};
@@ -51,7 +51,7 @@ impl Certified {
         for number in 1..=hosts {
             certified.lab.add_container(&format!("h{number}"), "c1")?;
         }
-        certified.lab.wait_ready(PATIENCE)?;
+        certified.lab.wait_ready(MAX_WAIT)?;
         Ok(certified)
     }
 
@@ -106,7 +106,7 @@ impl Certified {
     /// Whether one echo request from a container to another is answered within a long timeout. This is for traffic that must pass
     /// at the first try.
     pub fn passes(&self, from: &str, to: &str) -> bool {
-        self.echoes(from, to, &format!("-c 1 -W {}", PATIENCE.as_secs()))
+        self.echoes(from, to, &format!("-c 1 -W {}", MAX_WAIT.as_secs()))
     }
 
     /// Whether neither a datagram nor an echo request gets from the container of one host to that of another. One of the two
@@ -170,11 +170,11 @@ impl Certified {
     pub fn wait_in_force(&self, hosts: &[&str], revision: u64) -> Result<()> {
         for host in hosts {
             // A host that does not answer ends the wait.
-            let settled = || match self.lab.ctl_json(host, &["policy", "status"]) {
+            let in_force = || match self.lab.ctl_json(host, &["policy", "status"]) {
                 Ok(status) if status["in_force"] != revision => None,
                 other => Some(other),
             };
-            wait_for(&format!("revision {revision} on {host}"), PATIENCE, settled)?.0?;
+            wait_for(&format!("revision {revision} on {host}"), MAX_WAIT, in_force)?.0?;
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Load that makes a WireGuard responder ask for cookies, and the handshakes that answer with one.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Lab, wait_for};
 use std::net::SocketAddr;
 use std::process::{Child, Stdio};
@@ -102,7 +102,7 @@ impl Cookies {
     /// came without a cookie. It is never called after silence, which would cut off a slow handshake.
     pub fn expect_handshake(self, mut flood: Flood, begin: impl Fn(), echoes: impl Fn() -> bool) -> Result<()> {
         begin();
-        let came = wait_for("an echo through a handshake by cookie", 4 * PATIENCE, || {
+        let came = wait_for("an echo through a handshake by cookie", 4 * MAX_WAIT, || {
             let is_proved = echoes().then(|| self.proved.load(Ordering::Relaxed))?;
             if !is_proved {
                 begin();

@@ -103,7 +103,8 @@ pub enum Bound {
     /// No less than this.
     AtLeast(f64),
     /// No limit: the value is only reported.
-    Told,
+    #[serde(rename = "told")]
+    None,
 }
 
 /// A measured value and its limit.
@@ -148,7 +149,7 @@ impl Figure {
         match self.bound {
             Bound::AtMost(most) => self.value <= most,
             Bound::AtLeast(least) => self.value >= least,
-            Bound::Told => true,
+            Bound::None => true,
         }
     }
 }
@@ -159,7 +160,7 @@ impl std::fmt::Display for Figure {
         match self.bound {
             Bound::AtMost(most) => write!(f, " (at most {most})")?,
             Bound::AtLeast(least) => write!(f, " (at least {least})")?,
-            Bound::Told => {}
+            Bound::None => {}
         }
         f.write_str(if self.holds() { "" } else { " DOES NOT HOLD" })
     }
@@ -197,7 +198,7 @@ pub fn test(rows: &[Row], name: &str) {
 /// Asserts the behaviour among the figures of a short form, and returns the time limits that were missed.
 fn judge(figures: &[Figure]) -> Vec<&Figure> {
     let judged: Vec<&Figure> = figures.iter().filter(|figure| figure.kind != Kind::Rate).collect();
-    assert!(judged.iter().any(|figure| figure.bound != Bound::Told), "the row has nothing for the suite to judge");
+    assert!(judged.iter().any(|figure| figure.bound != Bound::None), "the row has nothing for the suite to judge");
     judged.iter().for_each(|figure| println!("{figure}"));
     let (late, wrong): (Vec<_>, Vec<_>) =
         judged.into_iter().filter(|figure| !figure.holds()).partition(|figure| figure.kind == Kind::Time);
@@ -290,7 +291,7 @@ mod tests {
             (f64::NAN, Bound::AtMost(2.0), false),
             (0.9, Bound::AtLeast(0.9), true),
             (0.8, Bound::AtLeast(0.9), false),
-            (9.0, Bound::Told, true),
+            (9.0, Bound::None, true),
         ] {
             let figure = Figure::new("something", value, "s", bound);
             assert_eq!(figure.holds(), holds, "{figure}");
@@ -319,7 +320,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "nothing for the suite to judge")]
     fn row_with_nothing_but_rates_fails() {
-        judge(&[Figure::rate("rate", 0.0, "", NONE), Figure::new("told", 0.0, "", Bound::Told)]);
+        judge(&[Figure::rate("rate", 0.0, "", NONE), Figure::new("told", 0.0, "", Bound::None)]);
     }
 
     #[test]

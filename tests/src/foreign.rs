@@ -2,7 +2,7 @@
 
 use anyhow::{Result, anyhow};
 use overlay_control::api::{PeerStatus, Status};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{
     Binaries, CONFIG_PATH, Container, HostSpec, Identity, Lab, Topology, ping, run_in, with_switches,
 };
@@ -100,7 +100,7 @@ impl Foreign {
     /// Whether the container gets one echo back from the foreign peer within a long timeout. This is for traffic that must pass at
     /// the first try.
     pub fn passes(&self, to: &str) -> bool {
-        let words = format!("-c 1 -W {}", PATIENCE.as_secs());
+        let words = format!("-c 1 -W {}", MAX_WAIT.as_secs());
         ping(&self.container.view, &words, to).is_ok_and(|report| report.is_lossless())
     }
 

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use overlay_control::api::{PeerStatus, Request, Response, RouteEntry, Status};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, Lab, Topology, ping, wait_for};
 use std::net::IpAddr;
 
@@ -38,7 +38,7 @@ impl Overlay {
                 containers.push(lab.add_container(host.name(), &format!("c{number}"))?);
             }
         }
-        lab.wait_ready(PATIENCE)?;
+        lab.wait_ready(MAX_WAIT)?;
         Ok(Overlay { cluster, containers, lab })
     }
 
@@ -61,7 +61,7 @@ impl Overlay {
             Ok(other) => Some(Err(anyhow!("an answer of the wrong kind: {}", other.name()))),
             Err(error) => Some(Err(error)),
         };
-        wait_for("the kernel to load the rules", PATIENCE * 2, loaded)?.0
+        wait_for("the kernel to load the rules", MAX_WAIT * 2, loaded)?.0
     }
 
     /// The status of a host.
@@ -103,7 +103,7 @@ impl Overlay {
     /// Whether one echo request from a container is answered within a long timeout. This is for traffic that must pass at the first
     /// try.
     pub fn passes(&self, from: &str, to: IpAddr) -> bool {
-        self.echoes(from, to, &format!("-c 1 -W {}", PATIENCE.as_secs()))
+        self.echoes(from, to, &format!("-c 1 -W {}", MAX_WAIT.as_secs()))
     }
 
     fn echoes(&self, from: &str, to: IpAddr, words: &str) -> bool {

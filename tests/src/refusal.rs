@@ -8,7 +8,7 @@ pub use crate::traffic::has_arrived;
 use crate::traffic::peek;
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_netns_harness::netns::{self, View};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Lab, Pings, run_in, wait_for};
 use socket2::{Domain, SockRef, Socket, Type};
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ pub fn counted<T>(mut counter: impl FnMut() -> Result<u64>, act: impl FnOnce() -
     let before = counter()?;
     let result = act()?;
     let has_risen = || counter().map(|now| (now > before).then_some(())).transpose();
-    wait_for("a drop to be counted", PATIENCE, has_risen)?.0?;
+    wait_for("a drop to be counted", MAX_WAIT, has_risen)?.0?;
     Ok(result)
 }
 
@@ -86,7 +86,7 @@ impl<'a> Denial<'a> {
     fn wait(&self, sum: u64, mut is_answered: impl FnMut() -> Result<bool>) -> Result<()> {
         let mut is_decided = || anyhow::Ok(is_answered()? || self.count()? >= sum);
         let decided = || is_decided().map(|is_decided| is_decided.then_some(())).transpose();
-        wait_for("a drop to be counted", PATIENCE, decided).with_context(|| self.to_string())?.0
+        wait_for("a drop to be counted", MAX_WAIT, decided).with_context(|| self.to_string())?.0
     }
 
     /// Starts a connection, and waits until it is answered or a drop is counted.
@@ -207,7 +207,7 @@ impl Attempt {
 
 /// Waits for a datagram equal to `marker`, and returns those that arrived before it. Sets the socket's read timeout.
 pub fn received_before(socket: &UdpSocket, marker: &[u8]) -> Result<Vec<Vec<u8>>> {
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(MAX_WAIT))?;
     let (mut buffer, mut earlier) = (vec![0; 65536], Vec::new());
     loop {
         let length = socket.recv(&mut buffer).context("waiting for the marker")?;

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::wait_for;
 use overlay_tests::refusal::Denial;
 use overlay_tests::{
@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 static LAB: SharedLab<Foreign> = SharedLab::new();
-const LIMIT: Duration = PATIENCE;
+const LIMIT: Duration = MAX_WAIT;
 const SCAPY: &str = include_str!("bit_exact.py");
 const PORT: u16 = 7400;
 const PYTHON: &str = "/usr/bin/python3";

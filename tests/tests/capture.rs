@@ -5,7 +5,7 @@
 use overlay_control::Client;
 use overlay_control::api::{CaptureRequest, Request, Response};
 use overlay_netns_harness::load::{self, Amount, Content, Server};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{HostSpec, netns, wait_for};
 use overlay_tests::refusal::Denial;
 use overlay_tests::{Overlay, SharedLab, can_use};
@@ -48,7 +48,7 @@ impl Running {
         let mut command = overlay.lab.command(host, &argv).unwrap();
         let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         // The head is written once the daemon has begun.
-        wait_for("the capture begins", PATIENCE, || std::fs::metadata(&file).ok().filter(|file| file.len() > 0))
+        wait_for("the capture begins", MAX_WAIT, || std::fs::metadata(&file).ok().filter(|file| file.len() > 0))
             .unwrap();
         Running { child, file }
     }
@@ -153,7 +153,7 @@ fn super_packets_are_cut_to_the_length_asked_for_and_keep_theirs() {
     netns::within(from.view.namespace(), || netns::sysctl("net/ipv4/tcp_min_tso_segs", "8")).unwrap();
     let capture = Running::start(&overlay, "h1", directory.path(), &["--snaplen", "100", "-c", "40", "tcp/7820"]);
     netns::within(from.view.namespace(), || {
-        load::transmit(load::connect(server.address(), PATIENCE)?, Amount::Bytes(20_000_000), Content::Verified)
+        load::transmit(load::connect(server.address(), MAX_WAIT)?, Amount::Bytes(20_000_000), Content::Verified)
     })
     .unwrap();
     let file = capture.end();
@@ -211,9 +211,9 @@ fn captures_are_few_and_a_wrong_filter_is_refused_with_its_place() {
         })
     };
     // The daemon may not have noticed yet that the captures of other tests are gone.
-    let running: Vec<Client> = (0..4).map(|_| wait_for("room", PATIENCE, || begin().ok()).unwrap().0).collect();
+    let running: Vec<Client> = (0..4).map(|_| wait_for("room", MAX_WAIT, || begin().ok()).unwrap().0).collect();
     assert_eq!(begin().unwrap_err().to_api().code.as_str(), "BUSY");
     drop(running);
     // The daemon notices that they are gone.
-    wait_for("there is room again", PATIENCE, || begin().ok().map(drop)).unwrap();
+    wait_for("there is room again", MAX_WAIT, || begin().ok().map(drop)).unwrap();
 }

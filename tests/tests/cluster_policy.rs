@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_netns_harness::load::{self, Amount, Content, Server};
-use overlay_netns_harness::timing::{self, PATIENCE};
+use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{Binaries, netns, wait_for};
 use overlay_tests::refusal::{Denial, POLICY_DROPS};
 use overlay_tests::{
@@ -74,15 +74,15 @@ fn state_of(status: &Value, host: &str) -> String {
 }
 
 /// What happens to a connection from a container to a server on a port of an address in another namespace.
-fn connect(lab: &Certified, from: &str, to: &str, port: u16, patience: Duration) -> Result<(), String> {
+fn connect(lab: &Certified, from: &str, to: &str, port: u16, timeout: Duration) -> Result<(), String> {
     let to = lab.lab.container(to).unwrap();
-    connect_to(lab, from, to.view.namespace(), SocketAddr::new(to.v4.into(), port), patience)
+    connect_to(lab, from, to.view.namespace(), SocketAddr::new(to.v4.into(), port), timeout)
 }
 
 /// As [`connect`], to the overlay address of a host.
-fn connect_host(lab: &Certified, from: &str, host: &str, port: u16, patience: Duration) -> Result<(), String> {
+fn connect_host(lab: &Certified, from: &str, host: &str, port: u16, timeout: Duration) -> Result<(), String> {
     let namespace = lab.lab.host(host).unwrap().view().namespace();
-    connect_to(lab, from, namespace, SocketAddr::new(overlay_address(lab, host), port), patience)
+    connect_to(lab, from, namespace, SocketAddr::new(overlay_address(lab, host), port), timeout)
 }
 
 fn overlay_address(lab: &Certified, host: &str) -> IpAddr {
@@ -100,18 +100,18 @@ fn check_closed(lab: &Certified, from: &str, to: &str, port: u16) -> anyhow::Res
     Denial::new(&lab.lab, &hosts, POLICY_DROPS).of_access(lab.lab.view(from)?.namespace(), server.address())
 }
 
-fn connect_to(lab: &Certified, from: &str, namespace: &str, to: SocketAddr, patience: Duration) -> Result<(), String> {
+fn connect_to(lab: &Certified, from: &str, namespace: &str, to: SocketAddr, timeout: Duration) -> Result<(), String> {
     let server = Server::start(namespace, to).unwrap();
     let from = lab.lab.container(from).unwrap();
     let result = netns::within(from.view.namespace(), || {
-        let stream = load::connect(server.address(), patience)?;
+        let stream = load::connect(server.address(), timeout)?;
         load::transmit(stream, Amount::Bytes(1000), Content::Verified)
     });
     result.map(drop).map_err(|error| format!("{error:#}"))
 }
 
 fn wait_open(lab: &Certified, from: &str, to: &str, port: u16) {
-    wait_for(&format!("{from} to reach {to}"), PATIENCE, || connect(lab, from, to, port, MOMENT).ok()).unwrap();
+    wait_for(&format!("{from} to reach {to}"), MAX_WAIT, || connect(lab, from, to, port, MOMENT).ok()).unwrap();
 }
 
 /// A figure of a host's page of metrics.
@@ -119,7 +119,7 @@ fn figure(lab: &Certified, host: &str, name: &str) -> f64 {
     let namespace = lab.lab.host(host).unwrap().view().namespace().to_owned();
     let page = netns::within(&namespace, || {
         let mut stream = TcpStream::connect("127.0.0.1:9821")?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(MAX_WAIT))?;
         stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1:9821\r\nConnection: close\r\n\r\n")?;
         let mut page = String::new();
         stream.read_to_string(&mut page)?;
@@ -139,8 +139,8 @@ fn applied_policy_reaches_all_in_time_and_cuts_and_opens() {
     let to = lab.lab.container("h3c1").unwrap();
     let echo = Echo::start(to.view.namespace(), SocketAddr::new(to.v4.into(), 7100)).unwrap();
     let from = lab.lab.container("h2c1").unwrap();
-    let mut talk = Conversation::open(from.view.namespace(), echo.address(), PATIENCE).unwrap();
-    talk.exchange(PATIENCE).unwrap();
+    let mut talk = Conversation::open(from.view.namespace(), echo.address(), MAX_WAIT).unwrap();
+    talk.exchange(MAX_WAIT).unwrap();
 
     let rules = "reject tcp/7100 from any to any name old\nallow tcp/7102 from any to any\ndefault members\n";
     let start = Instant::now();
@@ -159,14 +159,14 @@ fn applied_policy_reaches_all_in_time_and_cuts_and_opens() {
     let denial = Denial::new(&lab.lab, &["h2", "h3"], &["policy_revoked", "policy_reject"]);
     denial.of_exchange(&mut talk).expect("a live flow that is forbidden goes on");
     drop((talk, echo));
-    assert!(connect(&lab, "h2c1", "h3c1", 7100, PATIENCE).unwrap_err().contains("refused"));
-    assert_eq!(connect(&lab, "h2c1", "h3c1", 7101, PATIENCE), Ok(()), "the control: other ports are open");
+    assert!(connect(&lab, "h2c1", "h3c1", 7100, MAX_WAIT).unwrap_err().contains("refused"));
+    assert_eq!(connect(&lab, "h2c1", "h3c1", 7101, MAX_WAIT), Ok(()), "the control: other ports are open");
     assert_eq!(
-        connect_host(&lab, "h3c1", "h3", 7102, PATIENCE),
+        connect_host(&lab, "h3c1", "h3", 7102, MAX_WAIT),
         Ok(()),
         "the kernel's rules between host and container"
     );
-    assert_eq!(connect_host(&lab, "h2c1", "h3", 7102, PATIENCE), Ok(()), "the same port over the overlay");
+    assert_eq!(connect_host(&lab, "h2c1", "h3", 7102, MAX_WAIT), Ok(()), "the same port over the overlay");
     check_closed(&lab, "h3c1", "h3", 7103).expect("the control: other ports of the host are closed");
 
     // What the host's own configuration says does not count now; it is kept, and said.
@@ -174,7 +174,7 @@ fn applied_policy_reaches_all_in_time_and_cuts_and_opens() {
     std::fs::write(own, "deny any from any to any\n").unwrap();
     let told = lab.lab.ctl_ok("h3", &["policy", "apply", "/run/overlay/own", "--local"]).unwrap();
     assert!(told.contains("not in force"), "{told}");
-    assert_eq!(connect(&lab, "h2c1", "h3c1", 7101, PATIENCE), Ok(()));
+    assert_eq!(connect(&lab, "h2c1", "h3c1", 7101, MAX_WAIT), Ok(()));
     let diff = lab.lab.ctl_ok("h3", &["policy", "diff"]).unwrap();
     assert!(diff.contains("- reject tcp/7100") && diff.contains("+ deny any from any to any"), "{diff}");
     lab.lab.ctl_ok("h3", &["policy", "apply", "--local", "--reset"]).unwrap();
@@ -188,7 +188,7 @@ fn applied_policy_reaches_all_in_time_and_cuts_and_opens() {
     wait_in_force(&lab, &ALL, revision);
     eprintln!("{} bytes of rules were everywhere after {:?}", many.len(), start.elapsed());
     check_closed(&lab, "h2c1", "h3c1", 20_559).unwrap();
-    assert_eq!(connect(&lab, "h2c1", "h3c1", 7100, PATIENCE), Ok(()), "what it does not name is open again");
+    assert_eq!(connect(&lab, "h2c1", "h3c1", 7100, MAX_WAIT), Ok(()), "what it does not name is open again");
     let (code, text) = {
         let output = apply(&lab, "h1", &many.repeat(20), &[]);
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
@@ -226,9 +226,9 @@ fn unconfirmed_policy_goes_back_by_itself_without_its_writer() {
     eprintln!("all went back after {took:?}");
     assert!(took >= Duration::from_secs(15), "{took:?}");
     check_closed(&lab, "h2c1", "h3c1", 7200).unwrap();
-    assert_eq!(connect(&lab, "h2c1", "h3c1", 7201, PATIENCE), Ok(()));
+    assert_eq!(connect(&lab, "h2c1", "h3c1", 7201, MAX_WAIT), Ok(()));
     let told = || Some(status(&lab, "h2")).filter(|now| state_of(now, "h3") == "went_back");
-    let (now, _) = wait_for("h2 to hear that h3 went back", PATIENCE, told).unwrap();
+    let (now, _) = wait_for("h2 to hear that h3 went back", MAX_WAIT, told).unwrap();
     assert_eq!(now["stage"], "lapsed", "{now}");
 
     // The writer comes back too late, goes back as well, and may not confirm any more.
@@ -237,7 +237,7 @@ fn unconfirmed_policy_goes_back_by_itself_without_its_writer() {
     let (code, text) = lab.refused("h1", &["policy", "confirm"]).unwrap();
     assert!(code == 5 && text.contains("too late"), "{code} {text}");
     let names = |now: &Value| ["h2", "h3"].map(|host| state_of(now, host));
-    wait_for("h1 to hear of all", PATIENCE, || {
+    wait_for("h1 to hear of all", MAX_WAIT, || {
         (names(&status(&lab, "h1")) == ["went_back", "went_back"]).then_some(())
     })
     .unwrap();
@@ -254,13 +254,13 @@ fn unconfirmed_policy_goes_back_by_itself_without_its_writer() {
     assert!(is_published(&confirmed), "{confirmed:?}");
     wait_in_force(&lab, &ALL, 4);
     let is_over = || (all_on_trial.elapsed() > Duration::from_secs(13)).then_some(());
-    wait_for("the time of the trial", PATIENCE, is_over).unwrap();
+    wait_for("the time of the trial", MAX_WAIT, is_over).unwrap();
     for host in ALL {
         let now = status(&lab, host);
         assert_eq!((&now["stage"], &now["in_force"]), (&"settled".into(), &4.into()), "{now}");
     }
     check_closed(&lab, "h2c1", "h3c1", 7202).unwrap();
-    assert_eq!(connect(&lab, "h2c1", "h3c1", 7200, PATIENCE), Ok(()), "the control");
+    assert_eq!(connect(&lab, "h2c1", "h3c1", 7200, MAX_WAIT), Ok(()), "the control");
     let (code, text) = lab.refused("h1", &["policy", "confirm"]).unwrap();
     assert!(code == 5 && text.contains("nothing waits"), "{code} {text}");
 }
@@ -274,10 +274,10 @@ fn rollback_and_restart_keep_what_was_in_force() {
     applied(&lab, "h1", "allow tcp/7303 from any to any\n", &[]);
     wait_in_force(&lab, &ALL, 2);
     check_closed(&lab, "h2c1", "h2", 7302).unwrap();
-    assert_eq!(connect_host(&lab, "h2c1", "h2", 7303, PATIENCE), Ok(()));
+    assert_eq!(connect_host(&lab, "h2c1", "h2", 7303, MAX_WAIT), Ok(()));
     change(&lab, &["rollback", "1"]);
     wait_in_force(&lab, &ALL, 3);
-    assert_eq!(connect_host(&lab, "h2c1", "h2", 7302, PATIENCE), Ok(()));
+    assert_eq!(connect_host(&lab, "h2c1", "h2", 7302, MAX_WAIT), Ok(()));
     check_closed(&lab, "h2c1", "h2", 7303).unwrap();
     let (code, text) = lab.refused("h1", &["policy", "rollback", "99"]).unwrap();
     assert!(code == 4 && text.contains("1, 2, 3"), "{code} {text}");
@@ -288,7 +288,7 @@ fn rollback_and_restart_keep_what_was_in_force() {
     }
     lab.lab.start_daemon("h2").unwrap();
     assert_eq!(in_force(&lab, "h2"), 3);
-    assert_eq!(connect_host(&lab, "h2c1", "h2", 7302, PATIENCE), Ok(()));
+    assert_eq!(connect_host(&lab, "h2c1", "h2", 7302, MAX_WAIT), Ok(()));
     check_closed(&lab, "h2c1", "h2", 7303).unwrap();
     let now = status(&lab, "h2");
     assert_eq!(state_of(&now, "h3"), "unreachable", "{now}");
@@ -296,17 +296,17 @@ fn rollback_and_restart_keep_what_was_in_force() {
 
     // A change while hosts are away reaches them when they are back.
     lab.lab.start_daemon("h1").unwrap();
-    wait_for("h1 to see h2", PATIENCE, || lab.reaches("h1c1", "h2c1").then_some(())).unwrap();
+    wait_for("h1 to see h2", MAX_WAIT, || lab.reaches("h1c1", "h2c1").then_some(())).unwrap();
     assert_eq!(applied(&lab, "h1", "deny tcp/7300 from any to any\n", &[]), 4);
     lab.lab.start_daemon("h3").unwrap();
     wait_in_force(&lab, &ALL, 4);
-    wait_for("h2c1 to reach h3c1", PATIENCE, || lab.reaches("h2c1", "h3c1").then_some(())).unwrap();
+    wait_for("h2c1 to reach h3c1", MAX_WAIT, || lab.reaches("h2c1", "h3c1").then_some(())).unwrap();
     check_closed(&lab, "h2c1", "h3c1", 7300).unwrap();
 
     // Without a policy of the cluster each host's own counts again.
     change(&lab, &["rollback", "0"]);
     wait_in_force(&lab, &ALL, 0);
-    assert_eq!(connect(&lab, "h2c1", "h3c1", 7300, PATIENCE), Ok(()));
+    assert_eq!(connect(&lab, "h2c1", "h3c1", 7300, MAX_WAIT), Ok(()));
     let shown = lab.lab.ctl_ok("h3", &["policy", "show"]).unwrap();
     assert!(shown.contains("(membership"), "{shown}");
 }
@@ -338,7 +338,7 @@ fn member_without_the_right_is_refused_and_forged_records_change_nothing() {
         records.iter().any(|record| (record.key.owner, record.key.kind) == (forger, RecordKind::POLICY))
     };
     for host in ["h1", "h3"] {
-        wait_for(&format!("the forged record on {host}"), PATIENCE, || {
+        wait_for(&format!("the forged record on {host}"), MAX_WAIT, || {
             impostor.turn();
             kept(host).then_some(())
         })
@@ -346,13 +346,13 @@ fn member_without_the_right_is_refused_and_forged_records_change_nothing() {
         assert_eq!(status(&lab, host)["revision"], 1, "{host}");
         assert_eq!(in_force(&lab, host), 1);
     }
-    assert_eq!(connect(&lab, "h1c1", "h3c1", 7400, PATIENCE), Ok(()), "the forged policy decides");
+    assert_eq!(connect(&lab, "h1c1", "h3c1", 7400, MAX_WAIT), Ok(()), "the forged policy decides");
     check_closed(&lab, "h1c1", "h3c1", 7401).unwrap();
     drop(impostor);
     // The control: the same, with a key that has the right.
     lab.lab.kill_daemon("h1").unwrap();
     let mut writer = Impostor::of(&lab.lab, "h1", &policy_pieces(50, &document.emit().unwrap()).unwrap()).unwrap();
-    wait_for("revision 50 on h3", PATIENCE, || {
+    wait_for("revision 50 on h3", MAX_WAIT, || {
         writer.turn();
         (in_force(&lab, "h3") == 50).then_some(())
     })
@@ -376,7 +376,7 @@ fn host_that_cannot_read_a_policy_keeps_the_old_one_and_is_named() {
             let now = status(&lab, host);
             (state_of(&now, other) == "refused" && state_of(&now, host) == "refused").then_some(now)
         };
-        let (now, _) = wait_for(&format!("{host} to name {other}"), PATIENCE, named).unwrap();
+        let (now, _) = wait_for(&format!("{host} to name {other}"), MAX_WAIT, named).unwrap();
         assert_eq!((&now["revision"], &now["in_force"]), (&2.into(), &1.into()), "{now}");
         assert!(now["hosts"].to_string().contains("quarantine"), "the reason is there: {now}");
         assert_eq!(figure(&lab, host, "overlay_policy_changes_total{outcome=\"refused\"}"), 1.0);
@@ -385,12 +385,12 @@ fn host_that_cannot_read_a_policy_keeps_the_old_one_and_is_named() {
         assert!(problems.contains("POLICY_REFUSED") && problems.contains("revision 1 stays"), "{problems}");
     }
     check_closed(&lab, "h2c1", "h3c1", 7501).expect("the old one stays in force");
-    assert_eq!(connect(&lab, "h2c1", "h3c1", 7500, PATIENCE), Ok(()));
+    assert_eq!(connect(&lab, "h2c1", "h3c1", 7500, MAX_WAIT), Ok(()));
     drop(writer);
     // The next one that all can read ends it, from a host that cannot read what is there either.
     lab.lab.start_daemon("h1").unwrap();
-    wait_for("h1 to know of it", PATIENCE, || (status(&lab, "h1")["revision"] == 2).then_some(())).unwrap();
-    wait_for("h1 to reach all", PATIENCE, || {
+    wait_for("h1 to know of it", MAX_WAIT, || (status(&lab, "h1")["revision"] == 2).then_some(())).unwrap();
+    wait_for("h1 to reach all", MAX_WAIT, || {
         let now = status(&lab, "h1");
         (state_of(&now, "h2") == "refused" && state_of(&now, "h3") == "refused").then_some(())
     })
@@ -400,10 +400,10 @@ fn host_that_cannot_read_a_policy_keeps_the_old_one_and_is_named() {
     assert_eq!(applied(&lab, "h1", "deny tcp/7500 from any to any\n", &[]), 3);
     wait_in_force(&lab, &ALL, 3);
     check_closed(&lab, "h2c1", "h3c1", 7500).unwrap();
-    assert_eq!(connect(&lab, "h2c1", "h3c1", 7501, PATIENCE), Ok(()));
+    assert_eq!(connect(&lab, "h2c1", "h3c1", 7501, MAX_WAIT), Ok(()));
     for host in ALL {
         // Each hears from the others that they have it.
-        wait_for(&format!("{host} to have no problem with the policy"), PATIENCE, || {
+        wait_for(&format!("{host} to have no problem with the policy"), MAX_WAIT, || {
             let problems = lab.lab.ctl_ok(host, &["status", "--problems"]).ok()?;
             (!problems.contains("POLICY_")).then_some(())
         })
@@ -415,13 +415,13 @@ fn host_that_cannot_read_a_policy_keeps_the_old_one_and_is_named() {
 fn host_whose_kernel_rules_cannot_be_loaded_is_named_and_takes_them_later() {
     let Some(lab) = cluster("polnft", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
-    wait_for("h1 to see h3", PATIENCE, || {
+    wait_for("h1 to see h3", MAX_WAIT, || {
         lab.peer("h1", "h3").filter(|peer| peer.control == overlay_control::api::ControlState::Up)
     })
     .unwrap();
     applied(&lab, "h1", "allow tcp/7801 from any to any\n", &[]);
     wait_in_force(&lab, &ALL, 1);
-    assert_eq!(connect_host(&lab, "h2c1", "h3", 7801, PATIENCE), Ok(()));
+    assert_eq!(connect_host(&lab, "h2c1", "h3", 7801, MAX_WAIT), Ok(()));
 
     // For the daemon of h3 alone nft is gone, as in the middle of an upgrade of its package.
     let pid = lab.lab.daemon_pid("h3").unwrap().to_string();
@@ -440,7 +440,7 @@ fn host_whose_kernel_rules_cannot_be_loaded_is_named_and_takes_them_later() {
     assert!(["refused", "waiting"].contains(&state_of(&told, "h3").as_str()), "{told}");
     // What takes longer than the command waits is in the status.
     let answered = || Some(status(&lab, "h1")).filter(|now| ALL.iter().all(|host| state_of(now, host) != "waiting"));
-    let (now, _) = wait_for("all hosts to answer", PATIENCE, answered).unwrap();
+    let (now, _) = wait_for("all hosts to answer", MAX_WAIT, answered).unwrap();
     assert_eq!(ALL.map(|host| state_of(&now, host)), ["in_force", "in_force", "refused"], "{now}");
     assert!(now["hosts"].to_string().contains("nft"), "the reason is there: {now}");
     assert_eq!(in_force(&lab, "h3"), 1);
@@ -450,10 +450,10 @@ fn host_whose_kernel_rules_cannot_be_loaded_is_named_and_takes_them_later() {
     assert!(shown.contains("7801") && !shown.contains("7802"), "{shown}");
 
     in_mounts(&["umount", &nft]);
-    wait_for("h3 to try again", PATIENCE * 3, || (in_force(&lab, "h3") == 2).then_some(())).unwrap();
-    assert_eq!(connect_host(&lab, "h2c1", "h3", 7802, PATIENCE), Ok(()));
+    wait_for("h3 to try again", MAX_WAIT * 3, || (in_force(&lab, "h3") == 2).then_some(())).unwrap();
+    assert_eq!(connect_host(&lab, "h2c1", "h3", 7802, MAX_WAIT), Ok(()));
     check_closed(&lab, "h2c1", "h3", 7801).unwrap();
-    wait_for("h1 to hear of it", PATIENCE, || (state_of(&status(&lab, "h1"), "h3") == "in_force").then_some(()))
+    wait_for("h1 to hear of it", MAX_WAIT, || (state_of(&status(&lab, "h1"), "h3") == "in_force").then_some(()))
         .unwrap();
 }
 
@@ -468,7 +468,7 @@ fn policy_outlives_its_author_also_for_hosts_that_join_later() {
     lab.init("h1").unwrap();
     let token = lab.invite("h1", &["--allow-policy"]).unwrap();
     lab.lab.ctl_ok("h2", &["join", &token, "--name", "h2", "--timeout", "20s"]).unwrap();
-    wait_for("h2 to see h1", PATIENCE, || {
+    wait_for("h2 to see h1", MAX_WAIT, || {
         lab.peer("h2", "h1").filter(|peer| peer.control == overlay_control::api::ControlState::Up)
     })
     .unwrap();
@@ -481,7 +481,7 @@ fn policy_outlives_its_author_also_for_hosts_that_join_later() {
     lab.join("h3", "h1").unwrap();
     wait_in_force(&lab, &["h3"], 2);
     lab.lab.add_container("h3", "c1").unwrap();
-    assert_eq!(connect_host(&lab, "h3c1", "h3", 7900, PATIENCE), Ok(()));
+    assert_eq!(connect_host(&lab, "h3c1", "h3", 7900, MAX_WAIT), Ok(()));
     check_closed(&lab, "h3c1", "h3", 7901).expect("the control");
 }
 
@@ -496,12 +496,12 @@ fn two_writers_at_once_end_in_one_policy() {
     let token = lab.invite("h1", &["--allow-policy"]).unwrap();
     lab.lab.ctl_ok("h2", &["join", &token, "--name", "h2", "--timeout", "20s"]).unwrap();
     lab.join("h3", "h1").unwrap();
-    lab.lab.wait_ready(PATIENCE).unwrap();
+    lab.lab.wait_ready(MAX_WAIT).unwrap();
     let is_connected = |host: &str, other: &str| {
         lab.peer(host, other).is_some_and(|peer| peer.control == overlay_control::api::ControlState::Up)
     };
     for (host, other) in [("h1", "h2"), ("h1", "h3"), ("h2", "h3")] {
-        wait_for("all to be connected", PATIENCE, || is_connected(host, other).then_some(())).unwrap();
+        wait_for("all to be connected", MAX_WAIT, || is_connected(host, other).then_some(())).unwrap();
     }
     for round in 0..5 {
         let outcomes = std::thread::scope(|scope| {
@@ -521,7 +521,7 @@ fn two_writers_at_once_end_in_one_policy() {
             let same = (now["revision"].clone(), now["hash"].clone(), now["author"].clone());
             (now["in_force"] == now["revision"]).then_some(same)
         };
-        wait_for("one policy on all hosts", PATIENCE, || {
+        wait_for("one policy on all hosts", MAX_WAIT, || {
             let all = ALL.map(text);
             (all[0].is_some() && all.iter().all(|one| *one == all[0])).then_some(())
         })

@@ -4,7 +4,7 @@
 
 use overlay_control::api::{ControlState, DataState, Health};
 use overlay_netns_harness::load::{self, Amount, Content, Server};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, Family, HostSpec, Pings, ping, wait_for};
 use overlay_tests::refusal::Denial;
 use overlay_tests::{Capture, Overlay, can_make_namespaces, lab_name};
@@ -43,7 +43,7 @@ fn everything_passes(overlay: &Overlay, encapsulation: &str) {
     }
     for (host, other) in [("h1", "h2"), ("h2", "h1")] {
         let encrypted = encapsulation == "wireguard";
-        let (status, _) = wait_for("a status that says so", PATIENCE, || {
+        let (status, _) = wait_for("a status that says so", MAX_WAIT, || {
             let status = overlay.status(host).ok()?;
             let peer = &status.peers[0];
             let shown = if encrypted {
@@ -120,7 +120,7 @@ fn change_to_a_plain_encapsulation_while_packets_flow_loses_none() {
             overlay.lab.ctl_ok(host, &["peer", "set", other, &setting]).unwrap();
         }
         let shown = |host: &str| overlay.status(host).unwrap().peers[0].encapsulation.to_string();
-        wait_for("both ends to change", PATIENCE, || {
+        wait_for("both ends to change", MAX_WAIT, || {
             ["h1", "h2"].iter().all(|host| shown(host) == encapsulation).then_some(())
         })
         .unwrap();
@@ -160,12 +160,12 @@ fn plain_packets_are_not_sent_to_one_that_has_not_heard_of_them() {
     let deaf = Denial::in_kernel(overlay.lab.host("h1").unwrap().view(), "inet deaf", &["drop"]);
     deaf.wait_for_count(1).expect("nothing was kept from h1");
     nft(&["delete", "table", "inet", "deaf"]);
-    wait_for("both ends to change", PATIENCE, || {
+    wait_for("both ends to change", MAX_WAIT, || {
         let shown = |host: &str| overlay.status(host).unwrap().peers[0].encapsulation.to_string();
         ["h1", "h2"].iter().all(|host| shown(host) == "gre").then_some(())
     })
     .unwrap();
     // Without gossip for so long the two may have gone over to IPv6, and plain packets pass once both know that.
     let passes = || ping(from, "-c 20 -i 0.01 -W 2", &to).ok()?.is_lossless().then_some(());
-    wait_for("plain packets to pass", PATIENCE, passes).unwrap();
+    wait_for("plain packets to pass", MAX_WAIT, passes).unwrap();
 }

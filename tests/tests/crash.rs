@@ -4,7 +4,7 @@
 
 use overlay_control::api::{Flow, FlowSelector, Request, Response};
 use overlay_netns_harness::netns::View;
-use overlay_netns_harness::timing::{PATIENCE, within};
+use overlay_netns_harness::timing::{MAX_WAIT, within};
 use overlay_netns_harness::{Binaries, HostSpec, WaitError, ping, run_in, wait_for};
 use overlay_tests::refusal::{Answer, Attempt};
 use overlay_tests::{
@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-const LIMIT: Duration = PATIENCE;
+const LIMIT: Duration = MAX_WAIT;
 /// Traffic is back within this time after a kill.
 const BACK: Duration = Duration::from_secs(2);
 /// How often flows are saved: `EVERY` in `daemon/src/storage/flows/saver.rs`.

@@ -3,12 +3,12 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_control::api::{DoctorMode, Finding, FindingStatus, Request, Response};
-use overlay_netns_harness::timing::{PATIENCE, late, within};
+use overlay_netns_harness::timing::{MAX_WAIT, late, within};
 use overlay_netns_harness::{Binaries, HostSpec, Lab, nft, wait_for};
 use overlay_tests::{Overlay, can_make_namespaces, can_use, lab_name};
 use std::time::{Duration, Instant};
 
-const LIMIT: Duration = PATIENCE;
+const LIMIT: Duration = MAX_WAIT;
 /// What `doctor --peer` promises to stay within, and the commands it runs on the host itself.
 const PROMISED: Duration = Duration::from_secs(20);
 

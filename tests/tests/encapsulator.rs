@@ -5,14 +5,14 @@
 
 use overlay_control::api::DataState;
 use overlay_netns_harness::load::{self, Amount, Content, Server};
-use overlay_netns_harness::timing::{PATIENCE, late};
+use overlay_netns_harness::timing::{MAX_WAIT, late};
 use overlay_netns_harness::{Cluster, HostSpec, wait_for};
 use overlay_tests::{Overlay, can_make_namespaces, lab_name};
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
 use std::time::Duration;
 
-const LIMIT: Duration = PATIENCE;
+const LIMIT: Duration = MAX_WAIT;
 /// Enough for a stream to reach its largest super-packets, in bytes.
 const STREAM: u64 = 16 << 20;
 /// Enough to tell where packets leave, and that they leave one by one.

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_control::api::{ControlState, DataState, FindingStatus};
-use overlay_netns_harness::timing::{PATIENCE, late, within};
+use overlay_netns_harness::timing::{MAX_WAIT, late, within};
 use overlay_netns_harness::{Binaries, HostSpec, Nat, ip, nft, wait_for};
 use overlay_tests::silence::misses;
 use overlay_tests::{Overlay, can_make_namespaces, lab_name};
@@ -15,7 +15,7 @@ const PORT: u16 = 51821;
 /// The longest pause between two probes of a preferred address. It is `RETURN_PAUSE` in the routing crate.
 const RETURN_PAUSE: Duration = Duration::from_secs(60);
 /// How long a return to the preferred address may take. One probe may be lost.
-const RETURNED: Duration = RETURN_PAUSE.saturating_mul(2).saturating_add(PATIENCE);
+const RETURNED: Duration = RETURN_PAUSE.saturating_mul(2).saturating_add(MAX_WAIT);
 /// How soon another address carries the packets.
 const FAILOVER: Duration = Duration::from_secs(10);
 
@@ -51,7 +51,7 @@ fn reaches(overlay: &Overlay, from: &str, to: &str) -> bool {
 }
 
 fn wait_reaches(overlay: &Overlay, from: &str, to: &str) -> Duration {
-    wait_for(&format!("{from} to reach {to}"), PATIENCE, || reaches(overlay, from, to).then_some(())).unwrap().1
+    wait_for(&format!("{from} to reach {to}"), MAX_WAIT, || reaches(overlay, from, to).then_some(())).unwrap().1
 }
 
 /// Drops IPv4 in the switch until it is taken back.
@@ -86,7 +86,7 @@ fn falls_over(overlay: &Overlay, encapsulation: Encapsulation) {
     });
     let all = overlay.peer("h1", "h2").unwrap().endpoints;
     assert!(all.contains(&format!("{}:{PORT}", h2.underlay_v4())), "{all:?}");
-    wait_for("the second address to be known", PATIENCE, || {
+    wait_for("the second address to be known", MAX_WAIT, || {
         let all = overlay.peer("h1", "h2").ok()?.endpoints;
         all.contains(&format!("[{}]:{PORT}", h2.underlay_v6())).then_some(())
     })
@@ -102,7 +102,7 @@ fn falls_over(overlay: &Overlay, encapsulation: Encapsulation) {
     let took = wait_reaches(overlay, "h1c1", "h2c1");
     within(&format!("{encapsulation}: the change to the other family"), FAILOVER, took);
     wait_reaches(overlay, "h2c1", "h1c1");
-    wait_for("the second address in use", PATIENCE, || uses(&v6)).unwrap();
+    wait_for("the second address in use", MAX_WAIT, || uses(&v6)).unwrap();
     let peer = overlay.peer("h2", "h1").unwrap();
     assert!(peer.endpoint.unwrap().contains(&h1.underlay_v6().to_string()));
     drop(cut);
@@ -142,14 +142,14 @@ fn gre_that_is_dropped_in_one_family_takes_the_other() {
         uses("h1", "h2", h2.underlay_v4().into()).and(uses("h2", "h1", h1.underlay_v4().into()))
     })
     .unwrap();
-    wait_for("the second address to be known", PATIENCE, || {
+    wait_for("the second address to be known", MAX_WAIT, || {
         let known = |at: &str, of: &str| overlay.peer(at, of).is_ok_and(|peer| peer.endpoints.len() >= 2);
         (known("h1", "h2") && known("h2", "h1")).then_some(())
     })
     .unwrap();
     let _cut = Ipv4Cut::make(&overlay, "ip protocol gre");
     expect_cut(&overlay);
-    wait_for("GRE over IPv6", PATIENCE, || {
+    wait_for("GRE over IPv6", MAX_WAIT, || {
         uses("h1", "h2", h2.underlay_v6().into()).and(uses("h2", "h1", h1.underlay_v6().into()))
     })
     .unwrap();
@@ -173,7 +173,7 @@ fn gre_leaves_from_the_address_at_which_members_reach_the_host() {
     ] {
         ip(&line).unwrap();
     }
-    wait_for("h2 to know the second address", PATIENCE, || {
+    wait_for("h2 to know the second address", MAX_WAIT, || {
         overlay.peer("h2", "h1").ok()?.endpoints.contains(&format!("{second}:{PORT}")).then_some(())
     })
     .unwrap();
@@ -183,7 +183,7 @@ fn gre_leaves_from_the_address_at_which_members_reach_the_host() {
         let peer = overlay.peer(at, of).ok()?;
         (peer.endpoint == Some(to) && peer.encapsulation == Encapsulation::Gre).then_some(())
     };
-    wait_for("GRE with the second address", PATIENCE, || {
+    wait_for("GRE with the second address", MAX_WAIT, || {
         uses("h2", "h1", second.to_owned()).and(uses("h1", "h2", h2.underlay_v4().to_string()))
     })
     .unwrap();
@@ -213,7 +213,7 @@ fn second_uplink_of_the_same_family_takes_over() {
     ] {
         ip(&line).unwrap();
     }
-    wait_for("h1 to know the second uplink", PATIENCE, || {
+    wait_for("h1 to know the second uplink", MAX_WAIT, || {
         overlay.peer("h1", "h2").ok()?.endpoints.contains(&format!("{second}:{PORT}")).then_some(())
     })
     .unwrap();
@@ -224,7 +224,7 @@ fn second_uplink_of_the_same_family_takes_over() {
     within("the change to the second uplink", FAILOVER, took);
     wait_reaches(&overlay, "h2c1", "h1c1");
     let v4 = |ip: &str| Some(format!("{ip}:{PORT}"));
-    wait_for("the second uplink in use", PATIENCE, || (endpoint(&overlay, "h1", "h2") == v4(second)).then_some(()))
+    wait_for("the second uplink in use", MAX_WAIT, || (endpoint(&overlay, "h1", "h2") == v4(second)).then_some(()))
         .unwrap();
     overlay.lab.heal("h2").unwrap();
     wait_reaches(&overlay, "h2c1", "h1c1");
@@ -255,14 +255,14 @@ fn host_that_changes_its_address_is_followed_and_sessions_go_on() {
     let mut is_in_time = true;
     for at in ["h2", "h3"] {
         let wanted = format!("{new}:{PORT}");
-        let (_, took) = wait_for(&format!("{at} to follow h1"), PATIENCE, || {
+        let (_, took) = wait_for(&format!("{at} to follow h1"), MAX_WAIT, || {
             (endpoint(&overlay, at, "h1").as_deref() == Some(wanted.as_str())).then_some(())
         })
         .unwrap();
         is_in_time &= within(&format!("{at} following h1"), Duration::from_secs(5), took);
         wait_reaches(&overlay, &format!("{at}c1"), "h1c1");
         // What is published follows too.
-        wait_for(&format!("{at} to know the new address"), PATIENCE, || {
+        wait_for(&format!("{at} to know the new address"), MAX_WAIT, || {
             let published = overlay.peer(at, "h1").ok()?.endpoints;
             published.contains(&wanted).then_some(())
         })
@@ -279,7 +279,7 @@ fn host_that_changes_its_address_is_followed_and_sessions_go_on() {
         }
         // A probe that was on its way to the old address makes it suspect for a moment.
         let is_up = || (overlay.peer(at, "h1").unwrap().control == ControlState::Up).then_some(());
-        wait_for(&format!("{at} to have h1 up"), PATIENCE, is_up).unwrap();
+        wait_for(&format!("{at} to have h1 up"), MAX_WAIT, is_up).unwrap();
     }
 }
 
@@ -296,7 +296,7 @@ fn host_behind_a_nat_publishes_where_members_see_it() {
     let host = overlay.lab.host("h1").unwrap();
     let (inside, outside) = (host.inside_v4().unwrap(), host.underlay_v4());
     for at in ["h2", "h3"] {
-        wait_for(&format!("{at} to know both addresses of h1"), PATIENCE, || {
+        wait_for(&format!("{at} to know both addresses of h1"), MAX_WAIT, || {
             let all = overlay.peer(at, "h1").ok()?.endpoints;
             let known = |ip: std::net::Ipv4Addr| all.contains(&format!("{ip}:{PORT}"));
             (known(inside) && known(outside)).then_some(())
@@ -306,7 +306,7 @@ fn host_behind_a_nat_publishes_where_members_see_it() {
         wait_reaches(&overlay, &format!("{at}c1"), "h1c1");
         wait_reaches(&overlay, "h1c1", &format!("{at}c1"));
     }
-    wait_for("no problem with h2", PATIENCE, || overlay.peer("h1", "h2").ok()?.problems.is_empty().then_some(()))
+    wait_for("no problem with h2", MAX_WAIT, || overlay.peer("h1", "h2").ok()?.problems.is_empty().then_some(()))
         .unwrap();
 }
 
@@ -320,7 +320,7 @@ fn two_nats_that_keep_ports_are_passed() {
     wait_reaches(&overlay, "h2c1", "h1c1");
     assert_eq!(endpoint(&overlay, "h1", "h2"), Some(format!("{h2}:{PORT}")));
     assert_eq!(endpoint(&overlay, "h2", "h1"), Some(format!("{h1}:{PORT}")));
-    wait_for("no problem with h2", PATIENCE, || {
+    wait_for("no problem with h2", MAX_WAIT, || {
         let peer = overlay.peer("h1", "h2").ok()?;
         (peer.problems.is_empty() && peer.data == DataState::Up).then_some(())
     })
@@ -334,7 +334,7 @@ fn hosts_behind_two_symmetric_nats_are_named_with_the_reason() {
     let _logs = overlay.lab.logs_on_failure();
     let why = "both ends behind NAT, no direct path";
     for (at, of) in [("h1", "h2"), ("h2", "h1")] {
-        wait_for(&format!("{at} to say why it does not reach {of}"), PATIENCE, || {
+        wait_for(&format!("{at} to say why it does not reach {of}"), MAX_WAIT, || {
             let problems = overlay.peer(at, of).ok()?.problems;
             problems.iter().any(|problem| problem.code == "NO_DIRECT_PATH" && problem.why == why).then_some(())
         })
@@ -347,7 +347,7 @@ fn hosts_behind_two_symmetric_nats_are_named_with_the_reason() {
         wait_reaches(&overlay, &format!("{at}c1"), "h3c1");
         wait_reaches(&overlay, "h3c1", &format!("{at}c1"));
         for (one, other) in [(at, "h3"), ("h3", at)] {
-            wait_for(&format!("{one} to have no problem with {other}"), PATIENCE, || {
+            wait_for(&format!("{one} to have no problem with {other}"), MAX_WAIT, || {
                 overlay.peer(one, other).ok()?.problems.is_empty().then_some(())
             })
             .unwrap();

@@ -4,7 +4,7 @@
 
 use overlay_control::api::{ControlState, DataState, PeerStatus, Request, Response};
 use overlay_netns_harness::netns::{self, View};
-use overlay_netns_harness::timing::{PATIENCE, late};
+use overlay_netns_harness::timing::{MAX_WAIT, late};
 use overlay_netns_harness::{HostSpec, ip, nft, wait_for};
 use overlay_tests::{Overlay, SharedLab};
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use std::sync::MutexGuard;
 use std::time::Duration;
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-const LIMIT: Duration = PATIENCE;
+const LIMIT: Duration = MAX_WAIT;
 
 /// Three hosts; everyone may announce subnets of the pool and of 192.168.0.0/16.
 fn overlay() -> Option<MutexGuard<'static, Overlay>> {

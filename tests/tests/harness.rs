@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_netns_harness::load::{self, Amount, Content, Server};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::wire::WireSpec;
 use overlay_netns_harness::{Binaries, Cluster, HostSpec, Impairment, Lab, Topology, clean, netns, ping, wait_for};
 use overlay_tests::{Capture, Certified, SharedLab, can_make_namespaces, hold_much, lab_name, udp_socket};
@@ -71,7 +71,7 @@ fn carried(from: &UdpSocket, to: &UdpSocket, count: usize) -> usize {
     for _ in 0..count {
         from.send_to(b"data", address).unwrap();
     }
-    wait_for("the marker", PATIENCE, || {
+    wait_for("the marker", MAX_WAIT, || {
         from.send_to(b"", address).unwrap();
         while to.recv(&mut [0; 8]).ok()? > 0 {
             arrived += 1;
@@ -162,7 +162,7 @@ fn corrupting_and_delaying_wire_is_seen() {
     let lab = Lab::create(&lab_name("wire"), Topology::Routed, &hosts, Binaries::for_tests().unwrap()).unwrap();
     let view = lab.host("h1").unwrap().view();
     // Address resolution crosses the same wire and may need more than one try.
-    wait_for("a first answer", PATIENCE, || {
+    wait_for("a first answer", MAX_WAIT, || {
         ping(view, "-c 1 -W 0.5", "192.0.2.2").ok().filter(|report| report.is_lossless())
     })
     .unwrap();
@@ -206,7 +206,7 @@ fn lab_of_a_killed_process_is_cleaned_up() {
     std::mem::forget(lab);
     clean::lab(&name).unwrap();
     assert!(netns::list(&format!("ovl-{name}-")).is_empty());
-    let (status, _) = wait_for("the sleeper to be gone", PATIENCE, || sleeper.try_wait().unwrap()).unwrap();
+    let (status, _) = wait_for("the sleeper to be gone", MAX_WAIT, || sleeper.try_wait().unwrap()).unwrap();
     assert!(!status.success());
 }
 
@@ -235,7 +235,7 @@ fn lab_with_error(name: &str, binaries: Binaries) -> anyhow::Result<Lab> {
     std::fs::remove_file(&file)?;
     lab.ctl_ok("h1", &["key", "generate", "--out", "/var/lib/overlay/identity.key"])?;
     lab.start_daemon("h1")?;
-    wait_for("the error", PATIENCE, || lab.log("h1").ok().filter(|log| log.contains("IDENTITY")))?;
+    wait_for("the error", MAX_WAIT, || lab.log("h1").ok().filter(|log| log.contains("IDENTITY")))?;
     lab.kill_daemon("h1")?;
     std::fs::write(file, identity)?;
     lab.start_daemon("h1")?;

@@ -4,7 +4,7 @@
 
 use overlay_control::api::{PolicyTest, Request, Response, TestVerdict, Verdict};
 use overlay_netns_harness::netns::View;
-use overlay_netns_harness::timing::{self, PATIENCE};
+use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{HostSpec, ping, run_in, wait_for};
 use overlay_tests::refusal::{Answer, Attempt, Denial, Fate};
 use overlay_tests::{Conversation, Echo, Overlay, SharedLab, udp_socket};
@@ -86,7 +86,7 @@ fn refusals(overlay: &Overlay) -> Denial<'_> {
 fn connect(from: End<'_>, to: End<'_>, port: u16) -> Fate {
     let echo = Echo::start(to.view.namespace(), SocketAddr::new(to.address, port)).unwrap();
     let attempt = Attempt::start(from.view.namespace(), Some(from.address), echo.address()).unwrap();
-    match wait_for(&format!("an answer from {to:?} to {from:?}"), PATIENCE, || attempt.answer().unwrap()).unwrap().0 {
+    match wait_for(&format!("an answer from {to:?} to {from:?}"), MAX_WAIT, || attempt.answer().unwrap()).unwrap().0 {
         Answer::Open => Fate::Open,
         Answer::Failed(io::ErrorKind::ConnectionRefused) => Fate::Refused,
         Answer::Failed(kind) => panic!("{from:?} to {to:?}: {kind}"),
@@ -106,7 +106,7 @@ fn pings(from: End<'_>, to: End<'_>) -> bool {
 
 /// A datagram from one socket to the other, or why it did not come.
 fn datagram(from: &UdpSocket, to: &UdpSocket) -> io::Result<SocketAddr> {
-    to.set_read_timeout(Some(PATIENCE))?;
+    to.set_read_timeout(Some(MAX_WAIT))?;
     from.send_to(b"datagram", to.local_addr()?)?;
     let mut buffer = [0; 64];
     to.recv_from(&mut buffer).map(|(_, sender)| sender)
@@ -204,10 +204,10 @@ fn changed_policy_cuts_live_connections_both_ways_and_leaves_others_alone() {
             for cut in ["deny tcp/7141 from any to any", "reject any from any to any"] {
                 apply(&overlay, "members", &rules(&[open]));
                 let echo = Echo::start(to.view.namespace(), SocketAddr::new(to.address, 7141)).unwrap();
-                let mut kept = Conversation::open(from.view.namespace(), echo.address(), PATIENCE).unwrap();
-                kept.exchange(PATIENCE).unwrap();
+                let mut kept = Conversation::open(from.view.namespace(), echo.address(), MAX_WAIT).unwrap();
+                kept.exchange(MAX_WAIT).unwrap();
                 apply(&overlay, "members", &rules(&["reject tcp/7142 from any to any", open]));
-                kept.exchange(PATIENCE).expect("a change that does not concern the flow leaves it alone");
+                kept.exchange(MAX_WAIT).expect("a change that does not concern the flow leaves it alone");
                 apply(&overlay, "members", &rules(&[cut]));
                 refusals(&overlay)
                     .of_exchange(&mut kept)
@@ -331,7 +331,7 @@ fn rules_of_the_file_hold_after_a_reload_and_come_back_when_flushed() {
     let view = overlay.lab.host("h1").unwrap().view().clone();
     run_in(&view, &["nft", "flush", "table", "inet", "overlay-host"]).unwrap();
     let are_back = || listed(&overlay).contains("comment \"rule 1\"").then_some(());
-    let ((), took) = wait_for("the rules to be back", PATIENCE, are_back).unwrap();
+    let ((), took) = wait_for("the rules to be back", MAX_WAIT, are_back).unwrap();
     // Sooner than the daemon's periodic check would bring them back.
     timing::within("restoring the rules", Duration::from_secs(10), took);
     assert_eq!(open(&overlay), Fate::Open);
@@ -348,13 +348,13 @@ fn rules_and_connections_outlive_a_kill() {
     apply(&overlay, "members", &rules(&["allow tcp/7181 from any to any"]));
     let [[container, host], ..] = pairs(&overlay);
     let echo = Echo::start(host.view.namespace(), SocketAddr::new(host.address, 7181)).unwrap();
-    let mut kept = Conversation::open(container.view.namespace(), echo.address(), PATIENCE).unwrap();
-    kept.exchange(PATIENCE).unwrap();
+    let mut kept = Conversation::open(container.view.namespace(), echo.address(), MAX_WAIT).unwrap();
+    kept.exchange(MAX_WAIT).unwrap();
     overlay.lab.kill_daemon("h1").unwrap();
-    kept.exchange(PATIENCE).expect("the kernel applies the rules without the daemon");
+    kept.exchange(MAX_WAIT).expect("the kernel applies the rules without the daemon");
     assert_eq!(connect(container, host, 7182), Fate::Refused, "closed without the daemon");
     overlay.lab.start_daemon("h1").unwrap();
-    kept.exchange(PATIENCE).expect("the connection outlives the restart");
+    kept.exchange(MAX_WAIT).expect("the connection outlives the restart");
     assert_eq!(connect(container, host, 7182), Fate::Refused);
     reset(&overlay);
     refusals(&overlay).of_exchange(&mut kept).expect("the new daemon has the rules in hand");
@@ -380,7 +380,7 @@ fn ten_thousand_rules_load_and_the_last_decides() {
         let listing = listed(&overlay);
         (counted_in(&listing, 10_000) > 0 && counted_in(&listing, 9_999) > 0).then_some(())
     };
-    wait_for("the last two rules to count", PATIENCE, are_counted).unwrap();
+    wait_for("the last two rules to count", MAX_WAIT, are_counted).unwrap();
     assert_eq!(denied.answer().unwrap(), None);
     reset(&overlay);
 }

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{HostSpec, wait_for};
 use overlay_tests::refusal::{Denial, has_arrived, received_before};
 use overlay_tests::{Overlay, SharedLab, ipv4, raw_sender, udp, udp_socket};
@@ -57,7 +57,7 @@ fn peer_cannot_use_a_source_of_another_owner() {
     let (h2, h3) = (overlay.lab.host("h2").unwrap(), overlay.lab.host("h3").unwrap());
     let to = overlay.container("h2c1");
     // The hosts are ready as soon as packets pass over WireGuard; this is about IPIP.
-    wait_for("h2 to take packets of h3 in clear", PATIENCE, || {
+    wait_for("h2 to take packets of h3 in clear", MAX_WAIT, || {
         (overlay.peer("h2", "h3").ok()?.encapsulation.to_string() == "ipip").then_some(())
     })
     .unwrap();
@@ -95,7 +95,7 @@ fn second_daemon_is_refused_with_its_exit_code_and_the_first_goes_on() {
     overlay.cluster.identity(0).write(&host.path("/run/other/identity.key")).unwrap();
     for (what, config) in [("everything", &same), ("the TUN", &apart), ("the port", &other_tun)] {
         let mut child = overlay.lab.spawn_other_daemon("h1", config).unwrap();
-        let ended = wait_for("the second daemon to end", PATIENCE, || child.try_wait().unwrap());
+        let ended = wait_for("the second daemon to end", MAX_WAIT, || child.try_wait().unwrap());
         let _ = child.kill();
         let _ = child.wait();
         let (status, _) = ended.unwrap();
@@ -110,7 +110,7 @@ fn broken_configuration_ends_the_start_before_anything_changes() {
     let host = overlay.lab.host("h1").unwrap();
     let config = overlay.cluster.text(&overlay.lab, host).replace("listen_port", "lissen_port");
     let mut child = overlay.lab.spawn_other_daemon("h1", &config).unwrap();
-    let ended = wait_for("the daemon to end", PATIENCE, || child.try_wait().unwrap());
+    let ended = wait_for("the daemon to end", MAX_WAIT, || child.try_wait().unwrap());
     let _ = child.kill();
     assert_eq!(ended.unwrap().0.code(), Some(2));
     let log = overlay.lab.log("h1").unwrap();

@@ -6,7 +6,7 @@
 use overlay_control::api::{EndpointInfo, PolicyTest, Request, Response, Verdict};
 use overlay_dataplane::pending;
 use overlay_netns_harness::netns::View;
-use overlay_netns_harness::timing::{self, PATIENCE};
+use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{Binaries, Container, HostSpec, Lab, netns, wait_for};
 use overlay_tests::refusal::{Denial, Fate, has_arrived};
 use overlay_tests::{
@@ -72,9 +72,9 @@ fn listen(view: &View, at: SocketAddr) -> Option<TcpListener> {
 }
 
 /// The answer that a new connection gets in this time; something listens at the other end.
-fn try_connect(from: &View, to: &View, at: SocketAddr, patience: Duration) -> Option<Fate> {
+fn try_connect(from: &View, to: &View, at: SocketAddr, timeout: Duration) -> Option<Fate> {
     let _listener = listen(to, at);
-    match netns::within(from.namespace(), || Ok(TcpStream::connect_timeout(&at, patience))).unwrap() {
+    match netns::within(from.namespace(), || Ok(TcpStream::connect_timeout(&at, timeout))).unwrap() {
         Ok(_) => Some(Fate::Open),
         Err(error) if matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock) => None,
         Err(_) => Some(Fate::Refused),
@@ -83,7 +83,7 @@ fn try_connect(from: &View, to: &View, at: SocketAddr, patience: Duration) -> Op
 
 /// The answer to a new connection that must get one.
 fn connect(from: &View, to: &View, address: IpAddr, port: u16) -> Fate {
-    try_connect(from, to, SocketAddr::new(address, port), PATIENCE).expect("the connection is answered")
+    try_connect(from, to, SocketAddr::new(address, port), MAX_WAIT).expect("the connection is answered")
 }
 
 /// Whether a connection opens within one try.
@@ -107,7 +107,7 @@ fn check_dropped(lab: &Lab, from: &Container, to: &Container) -> anyhow::Result<
 /// Waits until connections are open: what changes here is known to others a moment later.
 fn opens(from: &Container, to: &Container) {
     let open = || (is_open(&from.view, to, to.v4.into()) && is_open(&from.view, to, to.v6.into())).then_some(());
-    wait_for(&format!("{} to reach {}", from.name, to.name), PATIENCE, open).unwrap();
+    wait_for(&format!("{} to reach {}", from.name, to.name), MAX_WAIT, open).unwrap();
 }
 
 fn endpoint(overlay: &Overlay, host: &str, name: &str) -> EndpointInfo {
@@ -163,8 +163,8 @@ fn changed_labels_cut_what_is_open_and_open_what_was_closed() {
     let web = attach(lab, "h1", "cutweb", &["--label", "role=web"]);
     let db = attach(lab, "h2", "cutdb", &["--label", "role=db"]);
     let _echo = Echo::start(db.view.namespace(), (db.v4, PORT).into()).unwrap();
-    let mut talk = Conversation::open(web.view.namespace(), (db.v4, PORT).into(), PATIENCE).unwrap();
-    talk.exchange(PATIENCE).unwrap();
+    let mut talk = Conversation::open(web.view.namespace(), (db.v4, PORT).into(), MAX_WAIT).unwrap();
+    talk.exchange(MAX_WAIT).unwrap();
     lab.ctl_ok("h1", &["endpoint", "label", "cutweb", "role=other", "since=now"]).unwrap();
     Denial::new(lab, HOSTS, &["policy_revoked"]).of_exchange(&mut talk).expect("the labels cut an open connection");
     check_dropped(lab, &web, &db).unwrap();
@@ -200,7 +200,7 @@ fn next(server: &UdpSocket) -> Option<String> {
 /// Waits for a datagram that needs labels at h2. They are waited for only so long, so a busy machine may have it denied.
 fn arrives_with_labels(lab: &Lab, server: &UdpSocket, denied_before: u64) -> Option<String> {
     let decided = || next(server).map(Some).or_else(|| (unknown(lab).count().unwrap() > denied_before).then_some(None));
-    let (arrived, _) = wait_for("the packet to arrive or to be denied", PATIENCE, decided).unwrap();
+    let (arrived, _) = wait_for("the packet to arrive or to be denied", MAX_WAIT, decided).unwrap();
     if arrived.is_none() {
         timing::late(format_args!("labels must arrive within {:?}", pending::WAIT));
     }
@@ -261,7 +261,7 @@ fn packets_wait_for_labels_that_are_late_and_are_denied_when_they_do_not_come() 
     let before = unknown(lab).count().unwrap();
     let known_one_passes = || {
         first_datagram(&early, &db);
-        wait_for("a datagram", PATIENCE, || next(&server)).unwrap().0 == "early"
+        wait_for("a datagram", MAX_WAIT, || next(&server)).unwrap().0 == "early"
     };
 
     // Late: what was sent meanwhile arrives.
@@ -299,7 +299,7 @@ fn packets_wait_for_labels_that_are_late_and_are_denied_when_they_do_not_come() 
         other => panic!("{}", other.name()),
     }
     heal(lab, "h2");
-    wait_for("the newcomer to be let in", PATIENCE, || {
+    wait_for("the newcomer to be let in", MAX_WAIT, || {
         first_datagram(&never, &db);
         (next(&server).as_deref() == Some("never")).then_some(())
     })
@@ -321,7 +321,7 @@ fn restarts_keep_labels_and_addresses_that_move_do_not() {
     lab.start_daemon("h1").unwrap();
     lab.kill_daemon("h2").unwrap();
     lab.start_daemon("h2").unwrap();
-    lab.wait_ready(PATIENCE).unwrap();
+    lab.wait_ready(MAX_WAIT).unwrap();
     opens(&web, &db);
     assert_eq!(endpoint(&overlay, "h2", "staysdb").labels["role"], "db");
     check_dropped(lab, overlay.container("h1c1"), &db).unwrap();
@@ -361,7 +361,7 @@ fn container_and_its_own_host_go_by_the_same_labels() {
     assert_eq!((to_host(&web), from_host(&web)), (Fate::Open, Fate::Open));
     lab.stop_daemon("h1").unwrap();
     lab.start_daemon("h1").unwrap();
-    lab.wait_ready(PATIENCE).unwrap();
+    lab.wait_ready(MAX_WAIT).unwrap();
     assert_eq!((to_host(&web), to_host(plain)), (Fate::Open, Fate::Refused), "from the start on");
     detach(lab, "h1", &["ownweb"]);
     lab.ctl_ok("h1", &["policy", "apply", "--reset", "--local"]).unwrap();
@@ -382,7 +382,7 @@ fn underlay_without_authentication_matches_no_label() {
     let encapsulation = || ["h1", "h2"].map(|host| overlay.peer(host, if host == "h1" { "h2" } else { "h1" }).unwrap());
     let carried =
         |kind: &str| encapsulation().iter().all(|peer| format!("{:?}", peer.encapsulation).to_lowercase() == kind);
-    wait_for("packets to be carried in clear", PATIENCE, || carried("ipip").then_some(())).unwrap();
+    wait_for("packets to be carried in clear", MAX_WAIT, || carried("ipip").then_some(())).unwrap();
     ["h1", "h2"].iter().for_each(|host| apply(lab, host, RULES));
     check_dropped(lab, &web, &db).expect("anybody could have sent it");
     let by_address = format!("allow tcp/5432 from {} to {}\n{RULES}", web.v4, db.v4);
@@ -394,7 +394,7 @@ fn underlay_without_authentication_matches_no_label() {
     for (host, other) in [("h1", "h2"), ("h2", "h1")] {
         lab.ctl_ok(host, &["peer", "set", other, "--encapsulation", "wireguard"]).unwrap();
     }
-    wait_for("packets to be encrypted", PATIENCE, || carried("wireguard").then_some(())).unwrap();
+    wait_for("packets to be encrypted", MAX_WAIT, || carried("wireguard").then_some(())).unwrap();
     opens(&web, &db);
 }
 
@@ -410,7 +410,7 @@ fn forged_identities_are_refused_and_hosts_carry_what_their_certificate_says() {
     certified.join("h2", "h1").unwrap();
     let token = certified.invite("h1", &["--label", "role=web"]).unwrap();
     lab.ctl_ok("h3", &["join", &token, "--name", "h3", "--timeout", "20s"]).unwrap();
-    lab.wait_ready(PATIENCE).unwrap();
+    lab.wait_ready(MAX_WAIT).unwrap();
     let victim = attach(lab, "h1", "victim", &["--label", "role=batch"]);
     let db = attach(lab, "h2", "db", &["--label", "role=db"]);
     std::fs::write(lab.host("h1").unwrap().path("/run/overlay/rules"), RULES).unwrap();
@@ -422,7 +422,7 @@ fn forged_identities_are_refused_and_hosts_carry_what_their_certificate_says() {
     let h3 = lab.host("h3").unwrap();
     let near = attach(lab, "h3", "near", &[]);
     let open = || is_open(h3.view(), &db, db.v4.into()).then_some(());
-    wait_for("the host to be known by its label", PATIENCE, open).unwrap();
+    wait_for("the host to be known by its label", MAX_WAIT, open).unwrap();
     check_dropped_to(lab, &["h3", "h2"], &near.view, &db, db.v4.into()).unwrap();
 
     // Another member says that the victim is a web server.
@@ -434,7 +434,7 @@ fn forged_identities_are_refused_and_hosts_carry_what_their_certificate_says() {
     let forged = forged.into_iter().map(|address: IpAddr| (address, web.clone())).collect();
     impostor.gossip.publish_labels(&forged, Instant::now());
     let refused = |host: &str| lab.log(host).unwrap().contains("labels-refused");
-    wait_for("the lie to be heard and refused", PATIENCE, || {
+    wait_for("the lie to be heard and refused", MAX_WAIT, || {
         impostor.turn();
         (refused("h1") && refused("h2")).then_some(())
     })

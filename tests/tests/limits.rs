@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_control::api::{LimitInfo, LimitRate, LimitRequest, Request, Response};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Container, HostSpec, wait_for};
 use overlay_tests::{Overlay, SharedLab, hold_much, udp_socket};
 use std::net::UdpSocket;
@@ -71,7 +71,7 @@ impl Flow {
 
     /// Sends volleys until the condition holds, given the number that have arrived.
     fn offer_until(&mut self, what: &str, condition: impl Fn(u64) -> bool) {
-        wait_for(what, PATIENCE, || {
+        wait_for(what, MAX_WAIT, || {
             for _ in 0..VOLLEY {
                 // A full queue loses it, like any other on the way.
                 let _ = self.client.send(&[7; PACKET - 28]);
@@ -139,13 +139,13 @@ fn limit_outlives_a_restart_and_goes_with_its_container() {
     assert_eq!(before.iter().map(|limit| limit.kind.as_str()).collect::<Vec<_>>(), ["prefix", "container"]);
     overlay.lab.kill_daemon("h2").unwrap();
     overlay.lab.start_daemon("h2").unwrap();
-    overlay.lab.wait_ready(PATIENCE).unwrap();
+    overlay.lab.wait_ready(MAX_WAIT).unwrap();
     assert_eq!(list(&overlay, "h2"), before, "a kill takes no limit away");
     overlay.ask("h2", Request::EndpointRemove { name: extra.to_owned() }).unwrap();
     let left = list(&overlay, "h2");
     assert_eq!(left.iter().map(|limit| limit.selector.as_str()).collect::<Vec<_>>(), ["10.42.9.0/24"]);
     remove(&overlay, "h2", "10.42.9.0/24");
-    wait_for("the way is whole again", PATIENCE, || {
+    wait_for("the way is whole again", MAX_WAIT, || {
         overlay.reaches("h1c1", overlay.container("h2c1").v4.into()).then_some(())
     })
     .unwrap();

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
-use overlay_netns_harness::timing::{PATIENCE, within};
+use overlay_netns_harness::timing::{MAX_WAIT, within};
 use overlay_netns_harness::{Binaries, wait_for};
 use overlay_tests::{Certified, can_make_namespaces, lab_name};
 use overlay_wire::HostId;
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-const LIMIT: Duration = PATIENCE;
+const LIMIT: Duration = MAX_WAIT;
 
 fn cluster(subject: &str, hosts: usize) -> Option<Certified> {
     if !can_make_namespaces(subject) {

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_netns_harness::load::{self, Amount, Content, Server};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, Container, Family, HostSpec, ping, wait_for};
 use overlay_tests::{Capture, Overlay, can_make_namespaces, lab_name};
 use std::net::{IpAddr, SocketAddr};
@@ -39,7 +39,7 @@ fn matrix(encapsulation: &str, underlay: u32) {
     for _ in 0..2 {
         ping(&from.view, "-c 1 -W 0.5 -s 1392 -M do", &to.v4.to_string()).unwrap();
     }
-    wait_for(&format!("h1 to know the inner MTU {inner}"), PATIENCE, || {
+    wait_for(&format!("h1 to know the inner MTU {inner}"), MAX_WAIT, || {
         let known = overlay.peer("h1", "h2").ok()?.mtu?;
         (u32::from(known).min(1420) == inner).then_some(())
     })
@@ -51,7 +51,7 @@ fn matrix(encapsulation: &str, underlay: u32) {
     let report = ping(&from.view, "-c 100 -i 0.005 -W 30 -s 1472 -M dont", &to.v4.to_string()).unwrap();
     assert_eq!((report.sent, report.received), (100, 100), "{}", report.text);
     // In IPv6 the sender fragments, once it was told.
-    wait_for("both ends of the IPv6 path to be told", PATIENCE, || {
+    wait_for("both ends of the IPv6 path to be told", MAX_WAIT, || {
         ping(&from.view, "-c 1 -W 0.5 -s 1452 -M dont", &to.v6.to_string()).ok().filter(|report| report.is_lossless())
     })
     .unwrap();
@@ -160,7 +160,7 @@ fn small(encapsulation: &str, underlay: u32, family: Family) {
     for ((from, to), (host, peer)) in
         [(0, 1), (1, 0)].map(|(a, b)| ((containers[a], containers[b]), (hosts[a], hosts[b])))
     {
-        wait_for(&format!("{} to carry packets as configured", host.name()), PATIENCE, || {
+        wait_for(&format!("{} to carry packets as configured", host.name()), MAX_WAIT, || {
             let known = overlay.peer(host.name(), peer.name()).ok()?;
             (known.encapsulation.to_string() == encapsulation && known.mtu.map(u32::from) == Some(inner)).then_some(())
         })

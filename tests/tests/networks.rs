@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_netns_harness::netns::View;
-use overlay_netns_harness::timing::{self, PATIENCE};
+use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{Binaries, Container, HostSpec, Lab, ip, netns, ping, wait_for};
 use overlay_tests::refusal::{Denial, POLICY_DROPS};
 use overlay_tests::{Certified, Overlay, SharedLab, can_make_namespaces, is_published, lab_name};
@@ -33,14 +33,14 @@ fn refused(lab: &Lab, host: &str, words: &[&str]) -> (i32, String) {
     (code, String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-fn answers(from: &Container, to: IpAddr, patience: Duration) -> bool {
-    let options = format!("-c 1 -W {}", patience.as_secs());
+fn answers(from: &Container, to: IpAddr, timeout: Duration) -> bool {
+    let options = format!("-c 1 -W {}", timeout.as_secs());
     ping(&from.view, &options, &to.to_string()).is_ok_and(|report| report.is_lossless())
 }
 
 /// Whether the first ping is answered.
 fn reaches_ip(from: &Container, to: IpAddr) -> bool {
-    answers(from, to, PATIENCE)
+    answers(from, to, MAX_WAIT)
 }
 
 /// Over IPv4 and IPv6.
@@ -50,7 +50,7 @@ fn reaches(from: &Container, to: &Container) -> bool {
 
 fn wait_reaches_ip(from: &Container, to: IpAddr) {
     let answered = || answers(from, to, Duration::from_secs(2)).then_some(());
-    wait_for(&format!("{} to reach {to}", from.name), PATIENCE, answered).unwrap();
+    wait_for(&format!("{} to reach {to}", from.name), MAX_WAIT, answered).unwrap();
 }
 
 fn wait_reaches(from: &Container, to: &Container) {
@@ -72,7 +72,7 @@ fn wait_for_block(lab: &Lab, host: &str, network: &str, owner: &str) {
         let mut hosts = shown["hosts"].as_array().unwrap().iter();
         hosts.any(|host| host["host"] == owner && !host["blocks"].as_array().unwrap().is_empty())
     };
-    wait_for(&format!("{host} to know {owner}'s block"), PATIENCE, || show(lab, host, network).filter(has_block))
+    wait_for(&format!("{host} to know {owner}'s block"), MAX_WAIT, || show(lab, host, network).filter(has_block))
         .unwrap();
 }
 
@@ -81,7 +81,7 @@ fn show(lab: &Lab, host: &str, network: &str) -> Option<Value> {
 }
 
 fn knows(lab: &Lab, host: &str, network: &str) -> Value {
-    wait_for(&format!("{host} to know {network}"), PATIENCE, || show(lab, host, network)).unwrap().0
+    wait_for(&format!("{host} to know {network}"), MAX_WAIT, || show(lab, host, network)).unwrap().0
 }
 
 #[test]
@@ -150,11 +150,11 @@ fn networks_are_one_by_name_and_apart_from_each_other() {
     assert!(code == 5 && said.contains("h2"), "{code} {said}");
     lab.ctl_ok("h2", &["endpoint", "rm", "h2web"]).unwrap();
     lab.ctl_ok("h2", &["network", "rm", "web"]).unwrap();
-    wait_for("the network to end", PATIENCE, || show(lab, "h1", "web").is_none().then_some(())).unwrap();
+    wait_for("the network to end", MAX_WAIT, || show(lab, "h1", "web").is_none().then_some(())).unwrap();
     // A restart forgets nothing.
     lab.stop_daemon("h1").unwrap();
     lab.start_daemon("h1").unwrap();
-    lab.wait_ready(PATIENCE).unwrap();
+    lab.wait_ready(MAX_WAIT).unwrap();
     assert_eq!(knows(lab, "h1", "db")["endpoints"][0], "h1db");
     assert_apart(lab, HOSTS, &h1c1, &h1db);
     wait_reaches(&h1c1, &h2c1);
@@ -239,7 +239,7 @@ fn hosts_that_disagree_are_listed_and_all_follow_the_stricter() {
     lab.heal("h2").unwrap();
     for host in ["h1", "h2"] {
         let both = || show(lab, host, "split").filter(|shown| shown["hosts"].as_array().unwrap().len() == 2);
-        let (shown, _) = wait_for(&format!("{host} to hear of both"), PATIENCE, both).unwrap();
+        let (shown, _) = wait_for(&format!("{host} to hear of both"), MAX_WAIT, both).unwrap();
         assert_eq!(shown["internal"], true, "{shown}");
         let wants: Vec<&str> =
             shown["hosts"].as_array().unwrap().iter().filter_map(|host| host["wants"].as_str()).collect();
@@ -255,7 +255,7 @@ fn hosts_that_disagree_are_listed_and_all_follow_the_stricter() {
     assert!(code == 5 && said.contains("h1 wants it routed"), "{code} {said}");
     lab.ctl_ok("h1", &["network", "rm", "split"]).unwrap();
     lab.ctl_ok("h2", &["network", "rm", "split"]).unwrap();
-    wait_for("the network to end", PATIENCE, || show(lab, "h1", "split").is_none().then_some(())).unwrap();
+    wait_for("the network to end", MAX_WAIT, || show(lab, "h1", "split").is_none().then_some(())).unwrap();
 }
 
 /// What a command prints in a host's or container's namespace.
@@ -335,11 +335,11 @@ fn bridge_joins_neighbours_unfiltered_and_binds_them_all_the_same() {
             let report = ping(&one.view, &format!("-c 1 -W 1 -I {spoofed}"), &to.to_string());
             report.is_ok_and(|report| report.is_lossless()).then_some(())
         };
-        wait_for(&format!("{spoofed} to be answered without the table"), PATIENCE, answered).unwrap();
+        wait_for(&format!("{spoofed} to be answered without the table"), MAX_WAIT, answered).unwrap();
         within(&one.view, &format!("ip address del {spoofed} dev eth0"));
     }
     lab.start_daemon("h1").unwrap();
-    lab.wait_ready(PATIENCE).unwrap();
+    lab.wait_ready(MAX_WAIT).unwrap();
     wait_reaches(&one, &two);
     wait_reaches(&far, &one);
     assert!(within(&h1, "nft list tables").contains("table bridge overlay"));

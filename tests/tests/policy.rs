@@ -4,7 +4,7 @@
 
 use overlay_control::api::{PolicyTest, Request, Response, Verdict};
 use overlay_netns_harness::load::{self, Amount, Content, Server};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{HostSpec, netns, wait_for};
 use overlay_tests::refusal::{Attempt, Denial, POLICY_DROPS};
 use overlay_tests::{Conversation, Echo, Overlay, SharedLab};
@@ -42,7 +42,7 @@ fn connect(overlay: &Overlay, address: IpAddr, port: u16) -> Result<(), String> 
     let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
     let server = Server::start(to.view.namespace(), SocketAddr::new(address, port)).unwrap();
     let result = netns::within(from.view.namespace(), || {
-        let stream = load::connect(server.address(), PATIENCE)?;
+        let stream = load::connect(server.address(), MAX_WAIT)?;
         load::transmit(stream, Amount::Bytes(1000), Content::Verified)
     });
     result.map(drop).map_err(|error| format!("{error:#}"))
@@ -121,10 +121,10 @@ fn revoked_permission_cuts_a_live_connection() {
     let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
     for address in addresses(&overlay) {
         let echo = Echo::start(to.view.namespace(), SocketAddr::new(address, 7007)).unwrap();
-        let mut kept = Conversation::open(from.view.namespace(), echo.address(), PATIENCE).unwrap();
-        kept.exchange(PATIENCE).unwrap();
+        let mut kept = Conversation::open(from.view.namespace(), echo.address(), MAX_WAIT).unwrap();
+        kept.exchange(MAX_WAIT).unwrap();
         apply(&overlay, "members", &["reject tcp/7008 from any to any"]);
-        kept.exchange(PATIENCE).expect("a change that does not concern the flow leaves it alone");
+        kept.exchange(MAX_WAIT).expect("a change that does not concern the flow leaves it alone");
         apply(&overlay, "members", &["reject tcp/7007 from any to any"]);
         let denial = Denial::new(&overlay.lab, HOSTS, &["policy_revoked", "policy_reject"]);
         denial.of_exchange(&mut kept).unwrap_or_else(|error| panic!("over {address}: {error:#}"));
@@ -170,7 +170,7 @@ fn changed_file_is_applied_by_reload_and_a_broken_one_is_not() {
     for host in ["h1", "h2"] {
         overlay.ask(host, Request::ConfigReload).unwrap();
     }
-    wait_for("the rule of the file", PATIENCE, || is_rejected(&overlay, address, 7012).then_some(())).unwrap();
+    wait_for("the rule of the file", MAX_WAIT, || is_rejected(&overlay, address, 7012).then_some(())).unwrap();
     overlay.cluster.rules = vec!["reject tcp/ from nowhere".to_owned()];
     write(&overlay);
     assert!(overlay.ask("h2", Request::ConfigReload).is_err());
@@ -180,7 +180,7 @@ fn changed_file_is_applied_by_reload_and_a_broken_one_is_not() {
     for host in ["h1", "h2"] {
         overlay.ask(host, Request::ConfigReload).unwrap();
     }
-    wait_for("the rule to be gone", PATIENCE, || connect(&overlay, address, 7012).ok()).unwrap();
+    wait_for("the rule to be gone", MAX_WAIT, || connect(&overlay, address, 7012).ok()).unwrap();
 }
 
 #[test]

@@ -4,7 +4,7 @@
 
 use overlay_control::api::{EndpointInfo, NatRequest, PublishedPort, Request, Response};
 use overlay_netns_harness::netns::View;
-use overlay_netns_harness::timing::{self, PATIENCE};
+use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{Container, HostSpec, Lab, ip, load, netns, run_in, wait_for};
 use overlay_tests::refusal::{Denial, POLICY_DROPS, has_arrived, received_before};
 use overlay_tests::{Capture, Conversation, Echo, Overlay, SharedLab, udp_socket};
@@ -78,8 +78,8 @@ impl Drop for Teller {
 
 /// The address that a server saw when it was asked over TCP.
 fn ask_tcp(from: &View, to: SocketAddr) -> Option<IpAddr> {
-    let mut stream = netns::within(from.namespace(), || load::connect(to, PATIENCE)).ok()?;
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    let mut stream = netns::within(from.namespace(), || load::connect(to, MAX_WAIT)).ok()?;
+    stream.set_read_timeout(Some(MAX_WAIT)).unwrap();
     let mut text = String::new();
     stream.read_to_string(&mut text).ok()?;
     text.parse().ok()
@@ -90,7 +90,7 @@ fn ask_udp(from: &View, to: SocketAddr) -> Option<IpAddr> {
     let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = udp_socket(from.namespace(), any.parse().unwrap()).unwrap();
     socket.connect(to).unwrap();
-    let ended = Instant::now() + PATIENCE;
+    let ended = Instant::now() + MAX_WAIT;
     while Instant::now() < ended {
         // A datagram may be lost while the way is being opened.
         socket.set_read_timeout(Some(MOMENT)).unwrap();
@@ -295,10 +295,10 @@ fn port_opens_to_the_outside_under_any_default_and_a_rule_closes_it() {
     // A flow lives as long as the port that opened it.
     let echo = Echo::start(container.view.namespace(), SocketAddr::new(container.v4.into(), 82)).unwrap();
     ctl(&overlay, "h1", &format!("nat publish 7212 {}", echo.address()));
-    let mut kept = Conversation::open(outside.namespace(), SocketAddr::new(card, 7212), PATIENCE).unwrap();
-    kept.exchange(PATIENCE).unwrap();
+    let mut kept = Conversation::open(outside.namespace(), SocketAddr::new(card, 7212), MAX_WAIT).unwrap();
+    kept.exchange(MAX_WAIT).unwrap();
     ctl(&overlay, "h1", "nat unpublish 7211");
-    kept.exchange(PATIENCE).expect("another port does not concern it");
+    kept.exchange(MAX_WAIT).expect("another port does not concern it");
     ctl(&overlay, "h1", "nat unpublish 7212");
     Denial::new(&overlay.lab, &["h1"], POLICY_DROPS).of_exchange(&mut kept).expect("the connection ends with its port");
 }
@@ -386,7 +386,7 @@ fn port_on_the_loopback_address_is_open_to_the_host_alone() {
     }
     let socket = udp_socket(host.view().namespace(), "127.0.0.1:0".parse().unwrap()).unwrap();
     socket.send_to(b"from the host", at("127.0.0.1")).unwrap();
-    server.set_read_timeout(Some(PATIENCE)).unwrap();
+    server.set_read_timeout(Some(MAX_WAIT)).unwrap();
     assert!(server.recv_from(&mut [0; 64]).is_ok(), "the host itself");
 }
 
@@ -409,7 +409,7 @@ fn flushed_table_is_back_within_a_second() {
         // The figure is a second; a look at most a second after the one before, and a busy machine.
         run_in(view, &words).unwrap();
         let ((), took) =
-            wait_for("the table to be back", PATIENCE, || listed().contains(&target).then_some(())).unwrap();
+            wait_for("the table to be back", MAX_WAIT, || listed().contains(&target).then_some(())).unwrap();
         timing::within(&format!("the table after {command:?}"), Duration::from_secs(3), took);
     }
 }
@@ -431,13 +431,13 @@ fn port_ends_with_its_container_and_outlives_the_daemon() {
         way(&overlay.lab, "h1").unwrap();
         assert!(listed().contains(&here), "the table stays");
         overlay.lab.start_daemon("h1").unwrap();
-        overlay.lab.wait_ready(PATIENCE).unwrap();
+        overlay.lab.wait_ready(MAX_WAIT).unwrap();
         assert_eq!(ports(&overlay, "h1"), before);
     }
     assert!(listed().contains(&here) && listed().contains(&there));
     netns::remove(container.view.namespace()).unwrap();
     let has_ended = || (ports(&overlay, "h1").len() == 1).then_some(());
-    let ((), took) = wait_for("the port of the container to end", PATIENCE, has_ended).unwrap();
+    let ((), took) = wait_for("the port of the container to end", MAX_WAIT, has_ended).unwrap();
     // Sooner than the daemon's periodic check would end it.
     timing::within("ending the port", Duration::from_secs(10), took);
     assert!(!listed().contains(&here) && listed().contains(&there));

@@ -5,11 +5,11 @@
 use std::time::Duration;
 
 use overlay_netns_harness::machine::Machine;
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, wait_for};
 use overlay_tests::{can_make_namespaces, lab_name};
 
-const LIMIT: Duration = PATIENCE.saturating_mul(4);
+const LIMIT: Duration = MAX_WAIT.saturating_mul(4);
 const PROJECTS: usize = 12;
 
 /// Builds the image `box`, which serves its host name at port 80, and writes a compose file for it.

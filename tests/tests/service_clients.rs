@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use anyhow::Result;
-use overlay_netns_harness::timing::{self, PATIENCE};
+use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{HostSpec, load, netns, wait_for, wait_slowly};
 use overlay_tests::services::{Named, address, ask, register};
 use overlay_tests::{Overlay, SharedLab, can_use};
@@ -108,7 +108,7 @@ fn haproxy_follows_the_instances_by_srv_records() {
     };
     let comes_to = |names: &[&str]| {
         let expected: BTreeSet<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        wait_slowly(&format!("{names:?} to answer through HAProxy"), PATIENCE, || {
+        wait_slowly(&format!("{names:?} to answer through HAProxy"), MAX_WAIT, || {
             answers().is_some_and(|answers| answers == expected).then_some(())
         })
         .unwrap_or_else(|error| panic!("{error:#}\n{}", proxy.log()));
@@ -142,8 +142,8 @@ http { access_log off; client_body_temp_path DIR/body; proxy_temp_path DIR/proxy
 /// The body of the page at an address, as a program in a namespace gets it.
 fn page(namespace: &str, to: SocketAddr) -> Result<String> {
     netns::within(namespace, || {
-        let mut stream = load::connect(to, PATIENCE)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        let mut stream = load::connect(to, MAX_WAIT)?;
+        stream.set_read_timeout(Some(MAX_WAIT))?;
         write!(stream, "GET / HTTP/1.0\r\nHost: page\r\n\r\n")?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
@@ -179,7 +179,7 @@ fn nginx_passes_on_to_nginx_by_the_name_of_a_service() {
         let began = Instant::now();
         page(namespace, FRONT).ok().map(|page| (page, began))
     };
-    let ((first, began), _) = wait_for("the proxy to answer", PATIENCE, timed).unwrap();
+    let ((first, began), _) = wait_for("the proxy to answer", MAX_WAIT, timed).unwrap();
     let second = page(namespace, FRONT).unwrap();
     // A SYN that is repeated after a second may go to the other instance.
     if first == second && began.elapsed() >= Duration::from_secs(1) {

@@ -4,7 +4,7 @@
 
 use overlay_netns_harness::load::{self, Amount, Content};
 use overlay_netns_harness::netns::View;
-use overlay_netns_harness::timing::{self, PATIENCE};
+use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{Binaries, HostSpec, netns, run_in, wait_for};
 use overlay_tests::refusal::{Attempt, Denial, Fate, POLICY_DROPS};
 use overlay_tests::services::{FRONT, Named, PORT, address, ask, register, service, usable};
@@ -27,7 +27,7 @@ fn overlay() -> Option<MutexGuard<'static, Overlay>> {
 
 /// The addresses of a service, once a host has heard of it with so many instances: IPv4 first.
 fn vips(overlay: &Overlay, host: &str, name: &str, healthy: usize) -> [IpAddr; 2] {
-    let (vips, _) = wait_for(&format!("{name} on {host}"), PATIENCE, || {
+    let (vips, _) = wait_for(&format!("{name} on {host}"), MAX_WAIT, || {
         let service = service(&overlay.lab, host, name).ok()?;
         let all: Vec<IpAddr> = service["vips"].as_array()?.iter().filter_map(|ip| ip.as_str()?.parse().ok()).collect();
         (usable(&service) == healthy).then_some(())?;
@@ -38,7 +38,7 @@ fn vips(overlay: &Overlay, host: &str, name: &str, healthy: usize) -> [IpAddr; 2
     let view = overlay.lab.host(host).unwrap().view();
     for vip in vips {
         let route = || run_in(view, &["ip", "route", "get", &vip.to_string()]).ok();
-        wait_for(&format!("a route to {vip}"), PATIENCE, || route().filter(|route| route.contains("dev overlay0")))
+        wait_for(&format!("a route to {vip}"), MAX_WAIT, || route().filter(|route| route.contains("dev overlay0")))
             .unwrap();
     }
     vips
@@ -46,7 +46,7 @@ fn vips(overlay: &Overlay, host: &str, name: &str, healthy: usize) -> [IpAddr; 2
 
 /// Talks until the connection is ended, and returns how long that took. Silence does not count as an end.
 fn talk_until_reset(talk: &mut Conversation) -> Duration {
-    let (error, took) = wait_for("the reset", PATIENCE, || talk.exchange(PATIENCE).err()).unwrap();
+    let (error, took) = wait_for("the reset", MAX_WAIT, || talk.exchange(MAX_WAIT).err()).unwrap();
     let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
     assert!(matches!(kind, Some(ErrorKind::ConnectionReset | ErrorKind::BrokenPipe)), "{error:#}");
     took
@@ -81,7 +81,7 @@ fn address_is_reached_in_both_families_from_neighbours_hosts_and_the_instance_it
     // The control: another port of the same address is closed, and says so.
     let [v4, _] = vips(&overlay, "h2", "near", 2);
     let client = overlay.container("h2c1").view.namespace();
-    let tried = netns::within(client, || Ok(load::connect(SocketAddr::new(v4, 81), PATIENCE))).unwrap();
+    let tried = netns::within(client, || Ok(load::connect(SocketAddr::new(v4, 81), MAX_WAIT))).unwrap();
     let error = tried.unwrap_err();
     let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
     assert_eq!(kind, Some(ErrorKind::ConnectionRefused), "{error:#}");
@@ -115,7 +115,7 @@ fn path_to_a_service_is_told_through_to_the_instance() {
     assert!(code == 21 && steps.len() == 1 && steps[0].1.contains("tcp/80 of told"), "{code} {steps:?}");
     assert_eq!(trace("told", &["-p", "icmp"]).0, 0);
     overlay.lab.ctl_ok("h2", &["instance", "drain", "told"]).unwrap();
-    wait_for("the end of new connections", PATIENCE, || (trace("told", &["--dport", "80"]).0 == 21).then_some(()))
+    wait_for("the end of new connections", MAX_WAIT, || (trace("told", &["--dport", "80"]).0 == 21).then_some(()))
         .unwrap();
     overlay.lab.ctl_ok("h2", &["instance", "rm", "told"]).unwrap();
 }
@@ -136,8 +136,8 @@ fn datagrams_and_large_streams_pass_whole() {
 
     let far = udp_socket(there.view.namespace(), SocketAddr::new(there.v4.into(), 9101)).unwrap();
     let near = udp_socket(client.view.namespace(), SocketAddr::new(client.v4.into(), 0)).unwrap();
-    far.set_read_timeout(Some(PATIENCE)).unwrap();
-    near.set_read_timeout(Some(PATIENCE)).unwrap();
+    far.set_read_timeout(Some(MAX_WAIT)).unwrap();
+    near.set_read_timeout(Some(MAX_WAIT)).unwrap();
     // The larger ones travel in fragments.
     for size in [1, 1200, 4000] {
         let words = vec![size as u8; size];
@@ -161,12 +161,12 @@ fn connection_to_an_instance_that_is_taken_away_is_reset_at_once() {
     add(&overlay, "h2", &["brief", &there.v4.to_string()]);
     let [vip, _] = vips(&overlay, "h1", "brief", 1);
     let to = SocketAddr::new(vip, 80);
-    let mut talk = Conversation::open(client.view.namespace(), to, PATIENCE).unwrap();
-    talk.exchange(PATIENCE).unwrap();
+    let mut talk = Conversation::open(client.view.namespace(), to, MAX_WAIT).unwrap();
+    talk.exchange(MAX_WAIT).unwrap();
     // Draining lets it go on for its time, and takes nothing new.
     let began = Instant::now();
     overlay.lab.ctl_ok("h2", &["instance", "drain", "brief"]).unwrap();
-    let exchanged = talk.exchange(PATIENCE);
+    let exchanged = talk.exchange(MAX_WAIT);
     if timing::within("an exchange during the drain", Duration::from_secs(5), began.elapsed()) {
         exchanged.unwrap();
         timing::within("the end of the drain", Duration::from_secs(10), talk_until_reset(&mut talk));
@@ -176,8 +176,8 @@ fn connection_to_an_instance_that_is_taken_away_is_reset_at_once() {
     denial.of_access(client.view.namespace(), to).expect("a service without instances takes no connections");
     overlay.lab.ctl_ok("h2", &["instance", "drain", "brief", "--undo"]).unwrap();
     vips(&overlay, "h1", "brief", 1);
-    let mut talk = Conversation::open(client.view.namespace(), to, PATIENCE).unwrap();
-    talk.exchange(PATIENCE).unwrap();
+    let mut talk = Conversation::open(client.view.namespace(), to, MAX_WAIT).unwrap();
+    talk.exchange(MAX_WAIT).unwrap();
     overlay.lab.ctl_ok("h2", &["instance", "rm", "brief"]).unwrap();
     timing::within("the reset", Duration::from_secs(2), talk_until_reset(&mut talk));
     drop(echo);
@@ -191,7 +191,7 @@ fn two_words_about_one_service_have_one_winner_and_the_loser_is_named() {
     vips(&overlay, "h2", "torn", 0);
     overlay.lab.ctl_ok("h2", &["service", "add", "torn", "-p", "81"]).unwrap();
     for host in ["h1", "h2"] {
-        wait_for("the newer word to count", PATIENCE, || {
+        wait_for("the newer word to count", MAX_WAIT, || {
             let service = service(&overlay.lab, host, "torn").ok()?;
             let by = service["defined_by"]["host"].as_str()?.to_owned();
             (service["ports"][0]["port"] == 81 && by == "h2" && service["conflicts"][0]["host"] == "h1").then_some(())
@@ -200,7 +200,7 @@ fn two_words_about_one_service_have_one_winner_and_the_loser_is_named() {
         assert!(overlay.lab.ctl_ok(host, &["service", "conflicts"]).unwrap().contains("torn"));
     }
     overlay.lab.ctl_ok("h1", &["service", "rm", "torn"]).unwrap();
-    wait_for("it to be gone everywhere", PATIENCE, || {
+    wait_for("it to be gone everywhere", MAX_WAIT, || {
         let gone = |host| !overlay.lab.ctl_ok(host, &["service", "list"]).unwrap().contains("torn");
         (gone("h1") && gone("h2")).then_some(())
     })
@@ -229,7 +229,7 @@ fn connection_waits_while_the_host_of_the_only_instance_restarts() {
     vips(&overlay, "h1", "lone", 1);
     if timing::within("the restart", RESTART_TIME, stopped.elapsed()) {
         let outcome = || client.take_error().unwrap().map(Err).or_else(|| client.peer_addr().ok().map(Ok));
-        wait_for("the connection", PATIENCE, outcome).unwrap().0.unwrap();
+        wait_for("the connection", MAX_WAIT, outcome).unwrap().0.unwrap();
     }
 }
 
@@ -242,10 +242,10 @@ fn ninth_port_of_a_service_without_a_definition_is_reported_until_it_is_gone() {
     for (port, id) in (9001..).zip(&ids) {
         add(&overlay, "h1", &["spread", &format!("{}:{port}", overlay.container("h1c1").v4), "--id", id]);
     }
-    wait_for("the report", PATIENCE, || is_reported()?.then_some(())).unwrap();
+    wait_for("the report", MAX_WAIT, || is_reported()?.then_some(())).unwrap();
     let remove = |id: &String| drop(overlay.lab.ctl_ok("h1", &["instance", "rm", id]).unwrap());
     remove(&ids[0]);
-    wait_for("the report to end", PATIENCE, || (!is_reported()?).then_some(())).unwrap();
+    wait_for("the report to end", MAX_WAIT, || (!is_reported()?).then_some(())).unwrap();
     ids[1..].iter().for_each(remove);
 }
 
@@ -282,13 +282,13 @@ fn connections_and_registrations_outlive_a_killed_daemon() {
     register(&overlay.lab, "h2", there).unwrap();
     let to = address(&overlay.lab, "h1", "web", 1).unwrap();
     vips(&overlay, "h1", "web", 1);
-    let mut talk = Conversation::open(client.view.namespace(), to, PATIENCE).unwrap();
-    talk.exchange(PATIENCE).unwrap();
+    let mut talk = Conversation::open(client.view.namespace(), to, MAX_WAIT).unwrap();
+    talk.exchange(MAX_WAIT).unwrap();
     for host in ["h1", "h2"] {
         // It is on disk within seconds.
         let file = overlay.lab.host("h1").unwrap().path("/var/lib/overlay/service-flows.json");
         let port = to.to_string();
-        wait_for("the connection to be kept", PATIENCE, || {
+        wait_for("the connection to be kept", MAX_WAIT, || {
             std::fs::read_to_string(&file).is_ok_and(|text| text.contains(&port)).then_some(())
         })
         .unwrap();
@@ -296,9 +296,9 @@ fn connections_and_registrations_outlive_a_killed_daemon() {
         let began = Instant::now();
         overlay.lab.spawn_daemon(host).unwrap();
         // Timed by fresh packets: the kernel repeats those of a connection at growing intervals.
-        wait_for("packets to pass", PATIENCE, || overlay.reaches("h1c1", there.v4.into()).then_some(())).unwrap();
+        wait_for("packets to pass", MAX_WAIT, || overlay.reaches("h1c1", there.v4.into()).then_some(())).unwrap();
         timing::within(&format!("packets after a kill of {host}"), Duration::from_secs(3), began.elapsed());
-        talk.exchange(PATIENCE).expect("the connection goes on");
+        talk.exchange(MAX_WAIT).expect("the connection goes on");
         let again = address(&overlay.lab, "h1", "web", 1).unwrap();
         assert_eq!(again, to, "{host}: the address moved");
     }
@@ -328,20 +328,20 @@ fn rule_about_a_service_lets_its_clients_in_and_nobody_else() {
         let start = || Attempt::start(overlay.container(from).view.namespace(), None, to);
         Denial::new(&overlay.lab, &["h1", "h2"], POLICY_DROPS).fate(start).unwrap()
     };
-    wait_for("the rule to hold", PATIENCE, || (fate("h1c1", to) == Fate::Open).then_some(())).unwrap();
+    wait_for("the rule to hold", MAX_WAIT, || (fate("h1c1", to) == Fate::Open).then_some(())).unwrap();
     assert_ne!(fate("h1c2", to), Fate::Open, "another client gets through");
     // The neighbour of the instance is no instance.
     assert_ne!(fate("h1c1", SocketAddr::new(overlay.container("h2c2").v4.into(), PORT)), Fate::Open);
     // The policy has no rule for the host's own checks.
     register(&overlay.lab, "h2", overlay.container("h2c2")).unwrap();
     let denied = || overlay.status("h2").unwrap().problems.into_iter().find(|it| it.code == "CHECK_DENIED");
-    let (problem, _) = wait_for("the denied check to be reported", PATIENCE, denied).unwrap();
+    let (problem, _) = wait_for("the denied check to be reported", MAX_WAIT, denied).unwrap();
     assert!(problem.next.contains("`allow tcp/8080 from 10.42.2.1 to service:web`"), "{problem:?}");
     overlay.lab.ctl_ok("h2", &["instance", "rm", "h2c2"]).unwrap();
-    wait_for("the report to end", PATIENCE, || denied().is_none().then_some(())).unwrap();
+    wait_for("the report to end", MAX_WAIT, || denied().is_none().then_some(())).unwrap();
     // It moves with the service.
     overlay.lab.ctl_ok("h2", &["instance", "rm", "web"]).unwrap();
-    wait_for("the rule to hold no longer", PATIENCE, || {
+    wait_for("the rule to hold no longer", MAX_WAIT, || {
         (fate("h1c1", SocketAddr::new(there.v4.into(), PORT)) != Fate::Open).then_some(())
     })
     .unwrap();

@@ -5,7 +5,7 @@
 
 use overlay_control::Code;
 use overlay_control::api::ControlState;
-use overlay_netns_harness::timing::{PATIENCE, late};
+use overlay_netns_harness::timing::{MAX_WAIT, late};
 use overlay_netns_harness::{CONFIG_PATH, HostSpec, SOCKET_PATH, netns, wait_for};
 use overlay_tests::{Overlay, SharedLab, Snapshot, can_use};
 use std::io::{Read as _, Write as _};
@@ -15,7 +15,7 @@ use std::sync::MutexGuard;
 use std::time::Duration;
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-const LIMIT: Duration = PATIENCE;
+const LIMIT: Duration = MAX_WAIT;
 
 fn overlay() -> Option<MutexGuard<'static, Overlay>> {
     LAB.lease(

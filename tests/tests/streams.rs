@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_netns_harness::load::{self, Server};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, HostSpec, netns, run_in};
 use overlay_tests::{Overlay, can_use, lab_name};
 use std::io::{Read as _, Write as _};
@@ -17,9 +17,9 @@ const REASONS: [&str; 5] = ["tcp_window", "tcp_state", "tcp_reset", "tcp_no_flow
 
 /// Sends one stream in many small writes, without Nagle's delay, and waits for the confirmation of every byte.
 fn stream(namespace: &str, to: SocketAddr, seed: usize) {
-    let mut stream = netns::within(namespace, || load::connect(to, PATIENCE)).unwrap();
+    let mut stream = netns::within(namespace, || load::connect(to, MAX_WAIT)).unwrap();
     stream.set_nodelay(true).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(MAX_WAIT)).unwrap();
     // Not to be compared with a pattern.
     stream.write_all(&[0]).unwrap();
     let mut sent = 0;

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_control::api::{Request, Response, Trace, TraceOutcome, TraceRequest};
-use overlay_netns_harness::timing::{self, PATIENCE};
+use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{HostSpec, wait_for};
 use overlay_tests::refusal::{Denial, received_before};
 use overlay_tests::{Overlay, SharedLab, services, udp_socket};
@@ -58,7 +58,7 @@ fn in_time<T>(mut trace: impl FnMut() -> T) -> T {
         let traced = trace();
         timing::within("a trace", FAR_HALF_WITHIN, began.elapsed()).then_some(traced)
     };
-    wait_for("a trace that is answered in time", PATIENCE, once).unwrap().0
+    wait_for("a trace that is answered in time", MAX_WAIT, once).unwrap().0
 }
 
 /// Host and name of each step.
@@ -101,7 +101,7 @@ fn assert_shown_live(overlay: &Overlay, words: &[&str], is_shown: impl Fn(&str) 
         }
         is_shown(&text).then_some(())
     };
-    wait_for("a live trace with packets both ways", PATIENCE, shown).unwrap();
+    wait_for("a live trace with packets both ways", MAX_WAIT, shown).unwrap();
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn live_trace_towards_a_service_shows_the_packets_to_its_instance() {
     let service = services::address(&overlay.lab, "h1", "web", 1).unwrap();
     // The route to the first service comes a moment after its address.
     let answer = || services::ask(client.view.namespace(), service, 1).ok().filter(|met| met.errors.is_empty());
-    wait_for("an answer of the service", PATIENCE, answer).unwrap();
+    wait_for("an answer of the service", MAX_WAIT, answer).unwrap();
     let asking = services::Crowd::start(client.view.namespace(), service, 1, 10);
     let from = client.v4.to_string();
     assert_shown_live(&overlay, &[&from, "web", "--dport", "80"], |text| {
@@ -218,7 +218,7 @@ fn host_that_does_not_answer_is_named_and_the_own_half_still_told() {
     let _logs = overlay.lab.logs_on_failure();
     let (from, to) = (overlay.container("h1c1").v4, overlay.container("h2c1").v4.to_string());
     overlay.lab.cut("h2").unwrap();
-    wait_for("the far half is known to be out of reach", PATIENCE, || {
+    wait_for("the far half is known to be out of reach", MAX_WAIT, || {
         let cut = trace(&overlay, "h1", udp(from.into(), &to, 7720, 0));
         if cut.outcome == TraceOutcome::Pass {
             // Before this host knows that the way is down, it asks in vain and says so.
@@ -231,7 +231,7 @@ fn host_that_does_not_answer_is_named_and_the_own_half_still_told() {
     })
     .unwrap();
     overlay.lab.heal("h2").unwrap();
-    wait_for("both halves are told again", PATIENCE, || {
+    wait_for("both halves are told again", MAX_WAIT, || {
         let whole = trace(&overlay, "h1", udp(from.into(), &to, 7720, 0));
         (whole.outcome == TraceOutcome::Pass && whole.missing.is_none()).then_some(())
     })

@@ -2,14 +2,14 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, HostSpec, wait_for};
 use overlay_tests::{Overlay, can_use, lab_name};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-const LIMIT: Duration = PATIENCE;
+const LIMIT: Duration = MAX_WAIT;
 const KEY_FILE: &str = "/var/lib/overlay/wireguard.key";
 /// A public key of nobody: `wg genkey | wg pubkey`.
 const FOREIGN: &str = "Gq5MSkCplFGGp0mpgIWYWRVXvpQGjxnvhmkuA7OMRXo=";

@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_control::api::{Request, Response};
-use overlay_netns_harness::timing::{PATIENCE, late};
+use overlay_netns_harness::timing::{MAX_WAIT, late};
 use overlay_netns_harness::{Binaries, HostSpec, ip, netns, ping, wait_for};
 use overlay_tests::{Overlay, can_make_namespaces, lab_name, udp_socket};
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use std::net::UdpSocket;
 use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
-const LIMIT: Duration = PATIENCE;
+const LIMIT: Duration = MAX_WAIT;
 const WORKERS: usize = 3;
 /// Turns on a processor that packets alone explain: a thread without any wakes once a second.
 const BUSY: u64 = 200;

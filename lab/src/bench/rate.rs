@@ -278,7 +278,7 @@ fn ask(socket: &UdpSocket, time: Duration) -> Vec<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use overlay_netns_harness::timing::{PATIENCE, late};
+    use overlay_netns_harness::timing::{MAX_WAIT, late};
 
     const TIME: Duration = Duration::from_millis(400);
 
@@ -311,12 +311,12 @@ mod tests {
             pair.near.send(&mark.to_be_bytes()).expect("room");
         }
         // The warm-up is over, and the offer outlasts the test.
-        let time = 2 * PATIENCE;
+        let time = 2 * MAX_WAIT;
         let start = Instant::now().checked_sub(time.mul_f64(WARM_UP)).expect("an earlier instant");
         pair.far.set_read_timeout(Some(IDLE_TIMEOUT)).expect("a socket");
         let arrived = count(&pair.far, &Offer { rate: 0.0, mark: 2, start, time }, &AtomicBool::new(true));
         assert_eq!(arrived.expect("a count"), 2 * BATCH as u64);
-        pair.near.set_read_timeout(Some(PATIENCE)).expect("a socket");
+        pair.near.set_read_timeout(Some(MAX_WAIT)).expect("a socket");
         assert!(pair.near.recv(&mut [0; PAYLOAD]).is_ok());
     }
 

@@ -6,7 +6,7 @@
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::engine::{EngineHost, end};
 use overlay_netns_harness::packages::exists;
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Lab, wait_for};
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -16,7 +16,7 @@ use std::process::Child;
 /// The length to which an engine's error is cut, so that it fits one line.
 const REASON_COLUMNS: usize = 76;
 /// The directories with programs and their libraries.
-const PLACES: [&str; 5] = ["bin", "sbin", "lib", "lib64", "usr"];
+const SYSTEM_DIRECTORIES: [&str; 5] = ["bin", "sbin", "lib", "lib64", "usr"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -89,7 +89,7 @@ fn by_name(lab: &Lab, [one, two]: &[Engine; 2]) -> Result<String> {
     one.run(&["-d", "--name", "web"], "sleep 600").with_context(|| format!("starting a container with {program}"))?;
     let ping = format!("ping -c 3 -i 0.2 -w 5 {name}");
     let mut last = String::new();
-    wait_for("the name to come to the other host", PATIENCE, || {
+    wait_for("the name to come to the other host", MAX_WAIT, || {
         two.run(&["--rm"], &ping).map_err(|error| last = format!("{error:#}")).ok()
     })
     .with_context(|| format!("{last}\n{}{}", one.host.log("dockerd"), two.host.log("dockerd")))?;
@@ -134,14 +134,14 @@ impl Engine {
         self.running.push(self.host.spawn("plugin", &[&plugin])?);
         self.running.push(self.host.spawn("dockerd", &words)?);
         let answers = || self.host.run(&["docker", "version"]).ok();
-        wait_for("dockerd to answer", PATIENCE, answers).with_context(|| self.host.log("dockerd")).map(drop)
+        wait_for("dockerd to answer", MAX_WAIT, answers).with_context(|| self.host.log("dockerd")).map(drop)
     }
 
     /// An image of symbolic links, and the directories that must be mounted in a container for them to resolve.
     fn import(&mut self) -> Result<()> {
         let tree = self.host.directory().join("image");
         fs::create_dir_all(&tree)?;
-        for place in PLACES {
+        for place in SYSTEM_DIRECTORIES {
             let path = Path::new("/").join(place);
             match fs::read_link(&path) {
                 Ok(target) => symlink(target, tree.join(place))?,
@@ -238,7 +238,7 @@ mod tests {
         let lab = Lab::create(&name, Topology::Routed, &HostSpec::numbered(2), Binaries::for_tests()?)?;
         Cluster::new(2, "wireguard").write(&lab)?;
         lab.start_daemons()?;
-        lab.wait_ready(PATIENCE)?;
+        lab.wait_ready(MAX_WAIT)?;
         // podman prefers crun, which many machines lack.
         let with_runc = Engine::start(&lab, "h1", Kind::Podman)?;
         with_runc.run_in("none", &["--rm", "--runtime", "runc"], "true")?;

@@ -35,9 +35,9 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     // These times are all processor time, so they say something only about optimised programs.
     Ok(vec![
         Figure::new("endpoints left after every DEL", left, "endpoints", Bound::AtMost(0.0)),
-        Figure::new(format!("{count} times ADD, median"), percentile(&mut single, 0.5), "ms", Bound::Told),
+        Figure::new(format!("{count} times ADD, median"), percentile(&mut single, 0.5), "ms", Bound::None),
         Figure::rate("ADD, 99th percentile", percentile(&mut single, 0.99), "ms", Bound::AtMost(100.0)),
-        Figure::new("ADD, ten at once, median", percentile(&mut parallel, 0.5), "ms", Bound::Told),
+        Figure::new("ADD, ten at once, median", percentile(&mut parallel, 0.5), "ms", Bound::None),
         Figure::rate("ADD, ten at once, slowest", slowest, "ms", Bound::AtMost(500.0)),
     ])
 }

@@ -48,7 +48,7 @@ fn speed(overlay: &Overlay, server: SocketAddr, time: Duration) -> Result<Vec<Fi
     let what = format!("at {} a second: {}", PACE, calm.total);
     figures.extend([
         Figure::new(format!("{what} questions without an answer"), calm.lost(), "lost", Bound::AtMost(0.0)),
-        Figure::new(format!("{what} answers, median"), calm.percentile_ms(0.5), "ms", Bound::Told),
+        Figure::new(format!("{what} answers, median"), calm.percentile_ms(0.5), "ms", Bound::None),
         Figure::rate(format!("{what} answers, 99th percentile"), calm.percentile_ms(0.99), "ms", Bound::AtMost(1.0)),
     ]);
     Ok(figures)
@@ -100,7 +100,7 @@ fn capacity(overlay: &Overlay, server: SocketAddr, time: Duration) -> Result<Vec
     let rate = answered as f64 / began.elapsed().as_secs_f64();
     let per_second = answered as f64 / (thread.used()? - used).as_secs_f64();
     Ok(vec![
-        Figure::new("answers in a second, the server pinned to one processor", rate, "", Bound::Told),
+        Figure::new("answers in a second, the server pinned to one processor", rate, "", Bound::None),
         Figure::rate(
             "answers in a second of the server's processor time",
             per_second,
@@ -267,7 +267,7 @@ fn flood(overlay: &Overlay, server: SocketAddr, run: &Run) -> Result<Vec<Figure>
     ensure!(overlay.lab.daemon_pid("h1")? == pid && overlay.status("h1").is_ok(), "the daemon ended");
     let share = 100.0 * asked.times.len() as f64 / asked.total as f64;
     Ok(vec![
-        Figure::new("garbage sent", rate, "datagrams a second", Bound::Told),
+        Figure::new("garbage sent", rate, "datagrams a second", Bound::None),
         Figure::beside_flood("answered meanwhile of 1,000 questions a second", share, Bound::AtLeast(99.0)),
         Figure::time("their 99th percentile", asked.percentile_ms(0.99), "ms", Bound::AtMost(100.0)),
         Figure::new("memory grown by garbage", grown, "KiB", Bound::AtMost(GROWTH_KIB)),

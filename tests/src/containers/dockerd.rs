@@ -45,8 +45,8 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     engine.run("network rm front")?;
     let what = "dockerd with a container in a network of ours starts, slowest of";
     Ok(vec![
-        Figure::new(format!("{what} {rounds}: daemon running"), slowest[0], "s", Bound::Told),
-        Figure::new(format!("{what} {rounds}: daemon hung"), slowest[1], "s", Bound::Told),
+        Figure::new(format!("{what} {rounds}: daemon running"), slowest[0], "s", Bound::None),
+        Figure::new(format!("{what} {rounds}: daemon hung"), slowest[1], "s", Bound::None),
         Figure::time(format!("{what} {rounds}: daemon stopped"), slowest[2], "s", Bound::AtMost(5.0)),
     ])
 }

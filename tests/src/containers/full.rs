@@ -30,7 +30,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     // The kernel holds only rules that can concern the host, and changing those takes another run of `nft`.
     let kinds: [(&str, Destination, Bound); 2] = [
         ("rules between containers", |n| format!("role=r{}", n / 7 % ROLES), Bound::AtMost(1.5)),
-        ("rules to any", |_| "any".to_owned(), Bound::Told),
+        ("rules to any", |_| "any".to_owned(), Bound::None),
     ];
     let mut figures = Vec::new();
     for (kind, to, bound) in kinds {
@@ -41,8 +41,8 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         }
         let [few, many] = costs.map(|mut costs| middle_mean(&mut costs));
         figures.extend([
-            Figure::new(format!("{kind}: beside 10 containers and one rule"), few, "ms", Bound::Told),
-            Figure::new(format!("{kind}: beside {containers} containers and {rules} rules"), many, "ms", Bound::Told),
+            Figure::new(format!("{kind}: beside 10 containers and one rule"), few, "ms", Bound::None),
+            Figure::new(format!("{kind}: beside {containers} containers and {rules} rules"), many, "ms", Bound::None),
             Figure::rate(format!("{kind}: full host to almost empty one"), many / few, "times", bound),
         ]);
     }

@@ -33,7 +33,7 @@ struct Kind {
 }
 
 /// The container that forges packets, and its link to the first host.
-struct Place<'a> {
+struct Forger<'a> {
     overlay: &'a Overlay,
     from: &'a Container,
     /// Hardware addresses: the container's, and the host's end of its link.
@@ -44,17 +44,17 @@ struct Place<'a> {
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let overlay = pair("forge", run, &[2, 1], Topology::Routed)?;
     let from = overlay.container("h1c1");
-    let place = Place { overlay: &overlay, from, inside: hardware(&from.view, "eth0")?, outside: gateway(from)? };
+    let forger = Forger { overlay: &overlay, from, inside: hardware(&from.view, "eth0")?, outside: gateway(from)? };
     let count = run.count(100_000, 1000);
     let wire = Wire::open(from.view.namespace(), "eth0")?;
     let mut figures = Vec::new();
-    for kind in place.kinds()? {
-        figures.extend(place.measure(&wire, &kind, count).with_context(|| kind.name.to_owned())?);
+    for kind in forger.kinds()? {
+        figures.extend(forger.measure(&wire, &kind, count).with_context(|| kind.name.to_owned())?);
     }
     Ok(figures)
 }
 
-impl Place<'_> {
+impl Forger<'_> {
     fn kinds(&self) -> Result<Vec<Kind>> {
         let (near, far) = (self.overlay.container("h1c2"), self.overlay.container("h2c1"));
         let [h1, h2] = ["h1", "h2"].map(|name| self.overlay.lab.host(name));

@@ -21,7 +21,7 @@ const PODS: usize = 8;
 /// Calls at once, at most.
 const CALLS: u32 = 4;
 /// How long a detached container may stay visible.
-const SETTLED: Duration = Duration::from_secs(5);
+const CLEANUP_LIMIT: Duration = Duration::from_secs(5);
 /// The latest instant of a kill during the daemon's start.
 const EARLY: Duration = Duration::from_millis(120);
 /// Rounds from one look at the kernel to the next.
@@ -71,9 +71,9 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     }
     scene.finish(&before)?;
     let tally = scene.tally;
-    if tally.slowest_cleanup > SETTLED.as_secs_f64() {
+    if tally.slowest_cleanup > CLEANUP_LIMIT.as_secs_f64() {
         run.late(format!(
-            "something that was gone was seen for {:.1} s, longer than {SETTLED:?}",
+            "something that was gone was seen for {:.1} s, longer than {CLEANUP_LIMIT:?}",
             tally.slowest_cleanup
         ))?;
     }
@@ -82,8 +82,8 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         list.iter().for_each(|one| eprintln!("{kind}: {one}"));
     }
     Ok(vec![
-        Figure::new(format!("{what}: of the plugin"), tally.of_plugin as f64, "kills", Bound::Told),
-        Figure::new(format!("{what}: of the daemon"), tally.of_daemon as f64, "kills", Bound::Told),
+        Figure::new(format!("{what}: of the plugin"), tally.of_plugin as f64, "kills", Bound::None),
+        Figure::new(format!("{what}: of the daemon"), tally.of_daemon as f64, "kills", Bound::None),
         Figure::new(
             "links, addresses, leases, ports, rules left behind",
             tally.leaks.len() as f64,
@@ -97,7 +97,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
             "times",
             Bound::AtMost(0.0),
         ),
-        Figure::new("slowest return to exactly what is attached", tally.slowest_cleanup, "s", Bound::Told),
+        Figure::new("slowest return to exactly what is attached", tally.slowest_cleanup, "s", Bound::None),
     ])
 }
 

@@ -50,8 +50,8 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
 fn spans(rate: u64, percent: u64) -> Spans {
     let seconds = if rate <= SLOW { 10.0 } else { 3.0 };
     let measure = Duration::from_secs_f64((seconds * percent as f64 / 100.0).max(0.3));
-    let settle = Duration::from_millis(if rate <= SLOW { 3000 } else { 1000 });
-    Spans { settle, measure }
+    let warm_up = Duration::from_millis(if rate <= SLOW { 3000 } else { 1000 });
+    Spans { warm_up, measure }
 }
 
 fn measure(from: &Container, to: &Container, rate: f64, protocol: &str, spans: Spans) -> Result<f64> {

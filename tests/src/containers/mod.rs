@@ -19,7 +19,7 @@ mod slow;
 mod stream;
 
 use anyhow::Result;
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Cluster, HostSpec, Lab, Topology};
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ pub const ROWS: &[Row] = &[
 ];
 
 /// The timeout for steps that are not measured.
-const LIMIT: Duration = PATIENCE;
+const LIMIT: Duration = MAX_WAIT;
 
 /// Two hosts with containers, on one cable.
 fn pair(subject: &str, run: &Run, containers: &[usize; 2], topology: Topology) -> Result<Overlay> {

@@ -62,9 +62,9 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let [near, bridge, far] = rates.each_mut().map(|rates| percentile(rates, 0.5));
     Ok(vec![
         refused,
-        Figure::new("one host, routed, filter on, median", near, "Mbit/s", Bound::Told),
-        Figure::new("one host, bridge, median", bridge, "Mbit/s", Bound::Told),
-        Figure::new("two hosts, WireGuard, median", far, "Mbit/s", Bound::Told),
+        Figure::new("one host, routed, filter on, median", near, "Mbit/s", Bound::None),
+        Figure::new("one host, bridge, median", bridge, "Mbit/s", Bound::None),
+        Figure::new("two hosts, WireGuard, median", far, "Mbit/s", Bound::None),
         Figure::rate("routed / WireGuard, median of rounds", ratio, "times", Bound::AtLeast(MIN_RATIO)),
     ])
 }

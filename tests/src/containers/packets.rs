@@ -19,7 +19,7 @@ const RATES: [u64; 2] = [1_000_000, 10_000_000];
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let overlay = pair("packets", run, &[1, 1], Topology::Routed)?;
     let (one, other) = (overlay.container("h1c1"), overlay.container("h2c1"));
-    let spans = |seconds| Spans { settle: Duration::from_secs(2), measure: Duration::from_secs(seconds) };
+    let spans = |seconds| Spans { warm_up: Duration::from_secs(2), measure: Duration::from_secs(seconds) };
     let mut figures = Vec::new();
     for rate in RATES {
         let got =

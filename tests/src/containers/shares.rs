@@ -36,7 +36,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     }
     let honest = (overlay.container("h1c1"), overlay.container("h2c1"));
     let loud = (overlay.container("h1c2"), overlay.container("h2c2"));
-    let spans = Spans { settle: Duration::from_millis(500), measure: Duration::from_secs(run.count(5, 1)) };
+    let spans = Spans { warm_up: Duration::from_millis(500), measure: Duration::from_secs(run.count(5, 1)) };
     let flood = || {
         pin(0, PROCESSORS[0].1)?;
         stream::udp(loud.0, loud.1, FLOOD, spans)
@@ -74,12 +74,12 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         return Ok(vec![lost]);
     }
     Ok(vec![
-        Figure::new("a stream alone, median", percentile(&mut alone, 0.5), "Mbit/s", Bound::Told),
-        Figure::new("beside the flood of another container", percentile(&mut beside, 0.5), "Mbit/s", Bound::Told),
+        Figure::new("a stream alone, median", percentile(&mut alone, 0.5), "Mbit/s", Bound::None),
+        Figure::new("beside the flood of another container", percentile(&mut beside, 0.5), "Mbit/s", Bound::None),
         Figure::rate("its part of what both get", percentile(&mut shares, 0.5), "times", Bound::AtLeast(SHARE)),
         lost,
-        Figure::new("their answers, median", percentile(&mut times, 0.5), "ms", Bound::Told),
-        Figure::new("their answers, 99th percentile", percentile(&mut times, 0.99), "ms", Bound::Told),
+        Figure::new("their answers, median", percentile(&mut times, 0.5), "ms", Bound::None),
+        Figure::new("their answers, 99th percentile", percentile(&mut times, 0.99), "ms", Bound::None),
     ])
 }
 

@@ -21,7 +21,7 @@ const TICK: Duration = Duration::from_micros(500);
 /// The lengths of the warm-up and of the measurement.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Spans {
-    pub(super) settle: Duration,
+    pub(super) warm_up: Duration,
     pub(super) measure: Duration,
 }
 
@@ -81,7 +81,7 @@ fn reset(stream: &std::net::TcpStream) -> std::io::Result<()> {
 
 /// Counts per second, after the warm-up.
 fn measure(count: &AtomicU64, spans: Spans) -> f64 {
-    rest(spans.settle);
+    rest(spans.warm_up);
     let (began, before) = (Instant::now(), count.load(Ordering::Relaxed));
     rest(spans.measure);
     (count.load(Ordering::Relaxed) - before) as f64 / began.elapsed().as_secs_f64()

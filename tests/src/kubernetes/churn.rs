@@ -14,7 +14,7 @@ use crate::{Snapshot, lab_name};
 /// How many pods exist at a time.
 const BATCH: u64 = 20;
 /// How long the kubelet may take to remove the last sandboxes.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let cluster = site::install(&lab_name("kchurn"), Spec { nodes: 2, ..THREE_NODES }, run.binaries.clone())?;
@@ -55,14 +55,14 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let leftovers = || Ok::<_, anyhow::Error>([before.0.difference(&kernel()?), before.1.difference(&daemon()?)]);
     let is_clean = || leftovers().ok().filter(|left| left.iter().all(String::is_empty));
     // If something stays, the figures say what.
-    let _ = wait_slowly("the last sandboxes to go", SETTLE_TIMEOUT, is_clean);
+    let _ = wait_slowly("the last sandboxes to go", CLEANUP_TIMEOUT, is_clean);
     let [in_kernel, in_daemon] =
         leftovers()?.map(|left| left.lines().inspect(|line| eprintln!("{line}")).count() as f64);
     let names_left = names()?.zip(before.2).map_or(f64::NAN, |(now, before)| now - before);
     let is_consistent = lab.ctl("n2", &["ipam", "check"])?.status.success();
     Ok(vec![
-        Figure::new("pods started and ended", count as f64, "pods", Bound::Told),
-        Figure::new("their rate", rate, "per second", Bound::Told),
+        Figure::new("pods started and ended", count as f64, "pods", Bound::None),
+        Figure::new("their rate", rate, "per second", Bound::None),
         Figure::new(
             "pods that did not reach another node at their first try",
             failed as f64,

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_netns_harness::netns;
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use std::cell::Cell;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
@@ -14,7 +14,7 @@ use crate::refusal::has_arrived;
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
 thread_local! {
-    static TIMEOUT: Cell<Duration> = const { Cell::new(PATIENCE) };
+    static TIMEOUT: Cell<Duration> = const { Cell::new(MAX_WAIT) };
 }
 
 /// The default timeout of this thread's clients.

@@ -72,7 +72,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let mut all = figures("move", &traffic.requests);
     all.extend(figures("DNS", &traffic.queries).into_iter().take(2));
     all.push(Figure::new("left of flannel", left.len() as f64, "things", Bound::AtMost(0.0)));
-    all.push(Figure::new("four moves, one way back and the removal", took.as_secs_f64(), "s", Bound::Told));
+    all.push(Figure::new("four moves, one way back and the removal", took.as_secs_f64(), "s", Bound::None));
     Ok(all)
 }
 

@@ -34,7 +34,7 @@ pub(super) fn install(run: &Run) -> Result<Vec<Figure>> {
     let reached = start.elapsed();
     cluster.wait_ready()?;
     Ok(vec![
-        Figure::new("until all three nodes are Ready", ready.as_secs_f64(), "s", Bound::Told),
+        Figure::new("until all three nodes are Ready", ready.as_secs_f64(), "s", Bound::None),
         Figure::new(
             "until a pod also reaches a Service on another node",
             reached.as_secs_f64(),
@@ -66,8 +66,8 @@ pub(super) fn memory(run: &Run) -> Result<Vec<Figure>> {
         }
     }
     Ok(vec![
-        Figure::new("overlayd, resident", largest[0], "MiB", Bound::Told),
-        Figure::new("overlay-kubernetes, resident", largest[1], "MiB", Bound::Told),
+        Figure::new("overlayd, resident", largest[0], "MiB", Bound::None),
+        Figure::new("overlay-kubernetes, resident", largest[1], "MiB", Bound::None),
         Figure::new("both, on the node that needs most", largest[0] + largest[1], "MiB", Bound::AtMost(50.0)),
     ])
 }

@@ -29,7 +29,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     for part in parts {
         part(&cluster).with_context(|| cluster.describe())?;
     }
-    Ok(vec![Figure::new("parts of the guide that work as written", parts.len() as f64, "parts", Bound::Told)])
+    Ok(vec![Figure::new("parts of the guide that work as written", parts.len() as f64, "parts", Bound::None)])
 }
 
 /// A lab has neither systemd nor the images of the control plane, so kubeadm only says what it would do.

@@ -37,7 +37,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         wait_healthy(&cluster)
     })?;
     let mut all = figures("meanwhile", &outcome);
-    all.push(Figure::new("until every node shows that it hangs", noticed.as_secs_f64(), "s", Bound::Told));
+    all.push(Figure::new("until every node shows that it hangs", noticed.as_secs_f64(), "s", Bound::None));
     all.push(Figure::new(
         "from its return until a new Service works",
         recovered.as_secs_f64(),

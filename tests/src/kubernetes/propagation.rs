@@ -52,8 +52,8 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     for (what, mut times) in [("a single change", after_quiet), ("a change right after another", in_a_row)] {
         let [ours, theirs] = times.each_mut().map(|times| percentile(times, 0.5));
         figures.extend([
-            Figure::new(format!("{what}: overlayd, median"), ours, "ms", Bound::Told),
-            Figure::new(format!("{what}: kube-proxy, median"), theirs, "ms", Bound::Told),
+            Figure::new(format!("{what}: overlayd, median"), ours, "ms", Bound::None),
+            Figure::new(format!("{what}: kube-proxy, median"), theirs, "ms", Bound::None),
             Figure::new(format!("{what}: overlayd / kube-proxy"), ours / theirs, "times", Bound::AtMost(0.5)),
         ]);
     }

@@ -79,6 +79,6 @@ pub(super) fn figures(what: &str, outcome: &Outcome) -> Vec<Figure> {
     vec![
         Figure::new(format!("{what}: answered"), outcome.answered as f64, "requests", Bound::AtLeast(100.0)),
         Figure::new(format!("{what}: failed"), outcome.failures.len() as f64, "requests", Bound::AtMost(0.0)),
-        Figure::new(format!("{what}: slowest request"), outcome.slowest.as_secs_f64() * 1e3, "ms", Bound::Told),
+        Figure::new(format!("{what}: slowest request"), outcome.slowest.as_secs_f64() * 1e3, "ms", Bound::None),
     ]
 }

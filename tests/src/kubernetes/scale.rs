@@ -78,16 +78,16 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let after_restart = bench.our_memory()?;
 
     let mut figures = vec![
-        Figure::new("Services", count.into(), "", Bound::Told),
-        Figure::new("endpoints", (count * ENDPOINTS).into(), "", Bound::Told),
+        Figure::new("Services", count.into(), "", Bound::None),
+        Figure::new("endpoints", (count * ENDPOINTS).into(), "", Bound::None),
     ];
     for (what, ours, theirs, unit) in [
         ("from start to all in force", our_start, their_start, "s"),
         ("one change in force on every node, median", our_change, their_change, "ms"),
     ] {
         figures.extend([
-            Figure::new(format!("{what}: overlayd"), ours, unit, Bound::Told),
-            Figure::new(format!("{what}: kube-proxy"), theirs, unit, Bound::Told),
+            Figure::new(format!("{what}: overlayd"), ours, unit, Bound::None),
+            Figure::new(format!("{what}: kube-proxy"), theirs, unit, Bound::None),
             Figure::new(format!("{what}: overlayd / kube-proxy"), ours / theirs, "times", Bound::AtMost(0.5)),
         ]);
     }
@@ -103,7 +103,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         "peak memory of kube-proxy, without nft and the kernel",
         their_memory,
         "MiB",
-        Bound::Told,
+        Bound::None,
     ));
     Ok(figures)
 }

@@ -44,15 +44,15 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let mut ratios: Vec<f64> = rates[1].iter().zip(&rates[0]).map(|(service, direct)| service / direct).collect();
     let mut longer: Vec<f64> = connects[1].iter().zip(&connects[0]).map(|(service, direct)| service - direct).collect();
     let figures = vec![
-        Figure::new("from a pod on another node, median", percentile(&mut rates[0], 0.5), "Mbit/s", Bound::Told),
-        Figure::new("through the ClusterIP, median", percentile(&mut rates[1], 0.5), "Mbit/s", Bound::Told),
+        Figure::new("from a pod on another node, median", percentile(&mut rates[0], 0.5), "Mbit/s", Bound::None),
+        Figure::new("through the ClusterIP, median", percentile(&mut rates[1], 0.5), "Mbit/s", Bound::None),
         Figure::new(
             "ClusterIP / direct, median of rounds",
             percentile(&mut ratios, 0.5),
             "times",
             Bound::AtLeast(0.95),
         ),
-        Figure::new("connect to the pod, median", percentile(&mut connects[0], 0.5), "us", Bound::Told),
+        Figure::new("connect to the pod, median", percentile(&mut connects[0], 0.5), "us", Bound::None),
         Figure::new(
             "connect through the ClusterIP: longer by",
             percentile(&mut longer, 0.5),

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use blake2::digest::Mac as _;
 use blake2::{Blake2s256, Blake2sMac, Digest as _, digest::consts::U16};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{netns, ping, wait_for};
 use overlay_wire::gossip::{HostBody, RecordKind};
 use rand_chacha::ChaCha20Rng;
@@ -24,7 +24,7 @@ const RATE: u64 = 20_000;
 const SOURCES: u32 = 4096;
 /// Datagrams of the flow per second, and their bytes.
 const FLOW: (u64, usize) = (2000, 1000);
-const LIMIT: Duration = PATIENCE;
+const LIMIT: Duration = MAX_WAIT;
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let joiners = run.count(10, 1) as usize;

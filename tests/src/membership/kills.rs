@@ -84,9 +84,9 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         run.late(format!("only {changes} changes were confirmed between {rounds} kills"))?;
     }
     Ok(vec![
-        Figure::new(format!("{what}: confirmed changes"), changes as f64, "changes", Bound::Told),
+        Figure::new(format!("{what}: confirmed changes"), changes as f64, "changes", Bound::None),
         Figure::new(format!("{what}: confirmed and lost"), lost as f64, "changes", Bound::AtMost(0.0)),
-        Figure::new(format!("{what}: median until packets pass"), times[times.len() / 2], "s", Bound::Told),
+        Figure::new(format!("{what}: median until packets pass"), times[times.len() / 2], "s", Bound::None),
         Figure::time(format!("{what}: packets pass after, 99th percentile"), p99, "s", Bound::AtMost(1.0)),
     ])
 }

@@ -1,7 +1,7 @@
 //! A wire that hands over the packets of a tunnel out of order, and each of them a second time.
 
 use anyhow::{Result, anyhow, bail, ensure};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::wire::WireSpec;
 use overlay_netns_harness::{HostSpec, netns, run_in, wait_for};
 use std::net::{SocketAddr, UdpSocket};
@@ -20,7 +20,7 @@ const BLOCK: usize = 990;
 /// Sent per second, and under way at most.
 const RATE: u64 = 10_000;
 const UNDER_WAY: u64 = 4000;
-const LIMIT: Duration = PATIENCE;
+const LIMIT: Duration = MAX_WAIT;
 
 #[derive(Default)]
 struct Arrived {

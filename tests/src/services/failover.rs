@@ -61,7 +61,7 @@ pub(super) fn killed(run: &Run) -> Result<Vec<Figure>> {
     Ok(vec![
         errors(&format!("{count} connects while an instance is killed"), &met),
         Figure::time("critical on every host after", critical, "s", Bound::AtMost(3.0)),
-        Figure::new("slowest connect", met.slowest(), "ms", Bound::Told),
+        Figure::new("slowest connect", met.slowest(), "ms", Bound::None),
     ])
 }
 
@@ -103,7 +103,7 @@ pub(super) fn silent(run: &Run) -> Result<Vec<Figure>> {
     }
     Ok(vec![
         Figure::time("instance cut off: slowest connect", slowest / 1e3, "s", Bound::AtMost(1.3)),
-        Figure::new("connects that were slow, most of one round", slow as f64, "", Bound::Told),
+        Figure::new("connects that were slow, most of one round", slow as f64, "", Bound::None),
         Figure::time("critical on every host after", critical, "s", Bound::AtMost(3.0)),
     ])
 }

@@ -214,9 +214,9 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     }
     let resident = resident_kib(pid).context("the daemon is gone")?;
     Ok(vec![
-        Figure::new(format!("{total} instances of {hosts} hosts known to the daemon after"), loaded, "s", Bound::Told),
+        Figure::new(format!("{total} instances of {hosts} hosts known to the daemon after"), loaded, "s", Bound::None),
         Figure::time("a change known to it, 99th percentile", percentile(&mut changes, 0.99), "s", Bound::AtMost(5.0)),
         Figure::new("its memory", resident as f64 / 1024.0, "MiB", Bound::AtMost(150.0)),
-        Figure::new("before them", before as f64 / 1024.0, "MiB", Bound::Told),
+        Figure::new("before them", before as f64 / 1024.0, "MiB", Bound::None),
     ])
 }

@@ -50,7 +50,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
             format!("{count} instances known on all {hosts} hosts, median"),
             percentile(&mut known, 0.5),
             "s",
-            Bound::Told,
+            Bound::None,
         ),
         Figure::time("the same, slowest", percentile(&mut known, 1.0), "s", Bound::AtMost(1.0)),
         Figure::time("forgotten on all hosts, slowest", percentile(&mut forgotten, 1.0), "s", Bound::AtMost(1.0)),

@@ -1,7 +1,7 @@
 //! Servers that say their name, and clients that ask for it.
 
 use anyhow::{Context as _, Result};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Container, Lab, load, netns, wait_for};
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -17,7 +17,7 @@ pub const PORT: u16 = 8080;
 /// The port of the service.
 pub const FRONT: u16 = 80;
 /// The timeout for steps that are not measured.
-pub(super) const LIMIT: Duration = PATIENCE;
+pub(super) const LIMIT: Duration = MAX_WAIT;
 /// How long a client waits for a connection, and then for its answer.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 

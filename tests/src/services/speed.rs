@@ -59,15 +59,15 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let (direct, longer) = (percentile(&mut connects[0], 0.5), percentile(&mut longer, 0.5));
     let [direct_rate, rate] = rates.each_mut().map(|rates| percentile(rates, 0.5));
     Ok(vec![
-        Figure::new("to the instance, median", direct_rate, "Mbit/s", Bound::Told),
-        Figure::new("by the service's address, median", rate, "Mbit/s", Bound::Told),
+        Figure::new("to the instance, median", direct_rate, "Mbit/s", Bound::None),
+        Figure::new("by the service's address, median", rate, "Mbit/s", Bound::None),
         Figure::rate(
             "service / instance, median of rounds",
             percentile(&mut ratios, 0.5),
             "times",
             Bound::AtLeast(0.95),
         ),
-        Figure::new("connect to the instance, median", direct, "us", Bound::Told),
+        Figure::new("connect to the instance, median", direct, "us", Bound::None),
         Figure::rate("connect by the service's address: longer by", longer, "us", Bound::AtMost(20.0)),
     ])
 }

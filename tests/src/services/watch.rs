@@ -46,7 +46,7 @@ fn arrived(stream: &mut TcpStream) -> Result<Option<Answer>> {
 }
 
 /// Milliseconds from a change until a watcher hears of it.
-fn told(lab: &Lab, round: usize) -> Result<f64> {
+fn notification_ms(lab: &Lab, round: usize) -> Result<f64> {
     let index = index(lab, "seen")?;
     let mut stream = connect_many(lab, "h1", 1)?.remove(0);
     stream.set_read_timeout(Some(LIMIT))?;
@@ -70,7 +70,8 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     for name in ["seen", "other"] {
         put(lab, "/v1/agent/service/register", &format!(r#"{{"Name":"{name}","Port":80}}"#))?;
     }
-    let mut times = (0..run.count(500, 40) as usize).map(|round| told(lab, round)).collect::<Result<Vec<_>>>()?;
+    let mut times =
+        (0..run.count(500, 40) as usize).map(|round| notification_ms(lab, round)).collect::<Result<Vec<_>>>()?;
 
     let pid = lab.daemon_pid("h1")?;
     let memory = || resident_kib(pid).ok_or_else(|| anyhow::anyhow!("the daemon is gone"));
@@ -110,11 +111,11 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
             format!("{} changes: told after, median", times.len()),
             percentile(&mut times, 0.5),
             "ms",
-            Bound::Told,
+            Bound::None,
         ),
         Figure::time("told after, 99th percentile", percentile(&mut times, 0.99), "ms", Bound::AtMost(100.0)),
         Figure::new(format!("{WATCHERS} who wait: memory"), grown as f64 / 1024.0, "MiB", Bound::AtMost(64.0)),
-        Figure::new("half of them told of one change, the last after", last.as_secs_f64() * 1e3, "ms", Bound::Told),
+        Figure::new("half of them told of one change, the last after", last.as_secs_f64() * 1e3, "ms", Bound::None),
         Figure::new("told of a change that does not concern them", woken.into(), "", Bound::AtMost(0.0)),
     ])
 }

@@ -8,7 +8,7 @@ mod grants;
 mod restored;
 
 use overlay_control::api::DataState;
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, run_in, wait_for};
 use overlay_tests::{Certified, can_make_namespaces, can_use, lab_name};
 use std::collections::BTreeSet;
@@ -16,7 +16,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::time::Duration;
 
-const LIMIT: Duration = PATIENCE;
+const LIMIT: Duration = MAX_WAIT;
 const PASSPHRASE: &str = "/run/overlay/passphrase";
 const BACKUP: &str = "/run/overlay/backup";
 

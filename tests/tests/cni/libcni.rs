@@ -1,6 +1,6 @@
 //! The list that `overlayctl plugin cni install` writes, as today's libcni reads it: by its own `cnitool`.
 
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::tools::cnitool;
 use overlay_netns_harness::{ping, run};
 use overlay_tests::can_have;
@@ -33,7 +33,7 @@ fn libcni_asks_for_status_and_collects_no_container_of_another_engine() {
     overlay.lab.kill_daemon("h1").unwrap();
     let status = call("status");
     overlay.lab.start_daemon("h1").unwrap();
-    overlay.lab.wait_ready(PATIENCE).unwrap();
+    overlay.lab.wait_ready(MAX_WAIT).unwrap();
     assert!(format!("{:#}", status.unwrap_err()).contains("cannot reach the daemon"));
     assert_eq!(added["cniVersion"], "1.1.0");
 }

@@ -14,7 +14,7 @@ mod several;
 use anyhow::Context as _;
 use engine::{Cni, Reply};
 use overlay_control::api::{EndpointInfo, NatRequest, Request, Response};
-use overlay_netns_harness::timing::{PATIENCE, within};
+use overlay_netns_harness::timing::{MAX_WAIT, within};
 use overlay_netns_harness::{HostSpec, ip, netns, ping, run_in, wait_for};
 use overlay_tests::can_have;
 use overlay_tests::silence::misses;
@@ -24,7 +24,7 @@ use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-const LIMIT: Duration = PATIENCE;
+const LIMIT: Duration = MAX_WAIT;
 
 fn overlay() -> Option<MutexGuard<'static, Overlay>> {
     LAB.lease(

@@ -12,7 +12,7 @@ mod systemd;
 
 use overlay_control::api::Problem;
 use overlay_netns_harness::netns::View;
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, Cluster, HostSpec, ping, run_in, wait_for};
 use overlay_tests::refusal::has_arrived;
 use overlay_tests::silence;
@@ -23,7 +23,7 @@ use std::time::Duration;
 
 /// How often the daemon checks the host without being told of a change: `FULL_CHECK` in the plumbing crate.
 const FULL_CHECK: Duration = Duration::from_secs(30);
-const LIMIT: Duration = FULL_CHECK.saturating_add(PATIENCE);
+const LIMIT: Duration = FULL_CHECK.saturating_add(MAX_WAIT);
 /// The addresses of the machine that [`plug`] makes.
 const MACHINE: [&str; 2] = ["192.168.7.9", "fd07::9"];
 

@@ -1,7 +1,7 @@
 //! A real containerd on a lab host, with the network that `overlayctl plugin cni install` wrote.
 
 use overlay_netns_harness::engine::{self, EngineHost};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Lab, wait_for};
 use std::fs;
 use std::path::Path;
@@ -14,7 +14,7 @@ use crate::cri::{self, Fields, Message};
 pub(crate) const SOCKET: &str = "/run/containerd/containerd.sock";
 /// The image of all containers, also of the first one of a pod.
 pub(crate) const IMAGE: &str = "localhost/box:1";
-const LIMIT: Duration = PATIENCE.saturating_mul(2);
+const LIMIT: Duration = MAX_WAIT.saturating_mul(2);
 
 /// Plugins where Debian has them; nothing that needs more rights than the machine may have.
 const CONFIG: &str = r#"

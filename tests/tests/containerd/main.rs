@@ -8,7 +8,7 @@ mod engine;
 use cri::{Message, pod};
 use engine::{Containerd, IMAGE};
 use overlay_control::api::{EndpointInfo, NatRequest, PublishedPort, Request, Response};
-use overlay_netns_harness::timing::{PATIENCE, within};
+use overlay_netns_harness::timing::{MAX_WAIT, within};
 use overlay_netns_harness::{HostSpec, run_in, wait_for};
 use overlay_tests::page::Page;
 use overlay_tests::{Overlay, SharedLab, can_use};
@@ -17,7 +17,7 @@ use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-const LIMIT: Duration = PATIENCE;
+const LIMIT: Duration = MAX_WAIT;
 /// The shipped unit's two capabilities and no way to more.
 const CONFINED: [&str; 3] = ["setpriv", "--bounding-set=-all,+net_admin,+net_raw", "--no-new-privs"];
 /// What `crictl runp` reads.

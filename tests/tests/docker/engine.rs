@@ -1,7 +1,7 @@
 //! A real dockerd on a lab host, and the plugin beside it.
 
 use overlay_netns_harness::engine::{self, EngineHost};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Lab, wait_for};
 use overlay_tests::silence::misses;
 use std::io::{Read as _, Write as _};
@@ -11,7 +11,7 @@ use std::process::{Child, Command, Output};
 use std::time::{Duration, Instant};
 
 /// How long dockerd and the plugin may take to answer.
-const LIMIT: Duration = PATIENCE.saturating_mul(2);
+const LIMIT: Duration = MAX_WAIT.saturating_mul(2);
 /// Options that make the driver.
 pub(crate) const DRIVER: &str = "-d overlayd --ipam-driver overlayd";
 /// What puts a Docker network into the network `default` of the cluster, where the lab's own containers are.
@@ -174,7 +174,7 @@ impl<'a> Docker<'a> {
             let sockets = std::fs::read_to_string(format!("{process}/net/{file}")).unwrap_or_default();
             sockets.lines().any(|socket| socket.contains(&port) && socket.contains(":0000 0A "))
         };
-        wait_for("the server to listen", PATIENCE, || (listens("tcp6") || listens("tcp")).then_some(())).unwrap();
+        wait_for("the server to listen", MAX_WAIT, || (listens("tcp6") || listens("tcp")).then_some(())).unwrap();
     }
 
     /// The directory in `/proc` of a container's first process.
@@ -185,7 +185,7 @@ impl<'a> Docker<'a> {
 
     /// Whether one of two echo requests from inside a container is answered.
     pub(crate) fn pings(&self, container: &str, to: &str) -> bool {
-        let script = format!("ping -c 1 -W 1 {to} || ping -c 1 -W {} {to}", PATIENCE.as_secs());
+        let script = format!("ping -c 1 -W 1 {to} || ping -c 1 -W {} {to}", MAX_WAIT.as_secs());
         self.command(&["docker", "exec", container, "sh", "-c", &script]).output().unwrap().status.success()
     }
 
@@ -246,7 +246,7 @@ pub(crate) fn call(socket: &Path, path: &str, body: &str) -> (u16, serde_json::V
 /// Sends bytes to the plugin and reads until it closes.
 pub(crate) fn exchange(socket: &Path, parts: &[&[u8]]) -> Vec<u8> {
     let mut stream = UnixStream::connect(socket).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(MAX_WAIT)).unwrap();
     for part in parts {
         // A plugin that has refused already does not read on.
         if stream.write_all(part).is_err() {

@@ -58,7 +58,7 @@ fn engine_and_plugin_killed_and_restarted_keep_containers_and_forget_none() {
 }
 
 #[test]
-fn daemon_down_or_hung_is_an_error_in_time_and_its_return_settles_everything() {
+fn daemon_down_or_hung_is_an_error_in_time_and_its_return_repairs_everything() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
     let mut docker = Docker::started(&overlay.lab, "h2");

@@ -25,8 +25,8 @@ fn apply(overlay: &Overlay, rules: &[&str]) {
 }
 
 /// What a new container gets whose first act is to ask, with so many seconds for the answer.
-fn first_act(docker: &Docker<'_>, extra: &str, image: &str, address: &str, patience: u32) -> String {
-    let script = format!("{ASK} {patience} {address} {DB_PORT}");
+fn first_act(docker: &Docker<'_>, extra: &str, image: &str, address: &str, timeout: u32) -> String {
+    let script = format!("{ASK} {timeout} {address} {DB_PORT}");
     let words: Vec<&str> = ["docker", "run", "--rm", "--network", "front"]
         .into_iter()
         .chain(extra.split_whitespace())

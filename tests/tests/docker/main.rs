@@ -20,7 +20,7 @@ mod transcripts;
 
 use engine::{DEFAULT, DRIVER, Docker};
 use overlay_control::api::{AddressBook, EndpointInfo, NetworkInfo, NetworkRequest, Request, Response};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Container, HostSpec, packages, run_in, wait_for};
 use overlay_tests::silence::misses;
 use overlay_tests::{Overlay, SharedLab, can_have};
@@ -28,13 +28,13 @@ use std::sync::MutexGuard;
 use std::time::Duration;
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-pub(crate) const LIMIT: Duration = PATIENCE;
+pub(crate) const LIMIT: Duration = MAX_WAIT;
 /// How often the plugin compares itself with the daemon and dockerd: `FULL_COMPARISON_TICKS` in its reconciler.
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(30);
 /// A comparison spares anything younger than this: `GRACE_PERIOD_S` in the same place.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// How long a leftover of a lost call may last. One comparison may be skipped because a release is pending.
-const COMPARED: Duration = GRACE_PERIOD.saturating_add(COMPARISON_INTERVAL.saturating_mul(2)).saturating_add(PATIENCE);
+const COMPARED: Duration = GRACE_PERIOD.saturating_add(COMPARISON_INTERVAL.saturating_mul(2)).saturating_add(MAX_WAIT);
 
 /// Two hosts with daemons, and Docker installed.
 pub(crate) fn overlay() -> Option<MutexGuard<'static, Overlay>> {

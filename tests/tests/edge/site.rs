@@ -2,7 +2,7 @@
 
 use overlay_control::api::{EdgeAddress, EdgePart, Problem};
 use overlay_netns_harness::netns::View;
-use overlay_netns_harness::timing::{PATIENCE, late};
+use overlay_netns_harness::timing::{MAX_WAIT, late};
 use overlay_netns_harness::{Binaries, Container, HostSpec, Lab, netns, wait_for};
 use overlay_tests::{Lan, Overlay, can_make_namespaces, lab_name};
 use socket2::SockRef;
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use crate::stalls::Stalls;
 
 pub(crate) const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
-pub(crate) const LIMIT: Duration = PATIENCE;
+pub(crate) const LIMIT: Duration = MAX_WAIT;
 /// How long a command waits for the election of a new address: `ELECTION` in `daemon/src/requests/edge.rs`.
 const ELECTION: Duration = Duration::from_secs(4);
 /// The number of the machine outside.

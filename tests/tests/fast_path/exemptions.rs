@@ -23,7 +23,7 @@ fn limit_on_a_container_or_a_peer_holds_for_a_flow_that_was_in_the_kernel() {
         BOTH.iter().for_each(|host| site.drain(host));
         let carried = site.carried(host) - before;
         site.ctl(host, &format!("limit rm {selector}"));
-        site.settle();
+        site.flush();
         let arrived = std::iter::from_fn(|| receive(&pair.server, MOMENT)).count() as u64;
         // The burst passes, and behind it one super-packet that the receiving daemon has joined.
         assert!(carried == 0 && arrived < SENT, "{selector}: {arrived} arrived, {carried} by the kernel");

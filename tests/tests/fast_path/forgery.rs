@@ -40,7 +40,7 @@ fn assert_neighbour_is_refused(site: &Site, pair: &Pair, neighbour: &Container) 
     (0..COUNT).for_each(|_| assert_eq!(socket.send_to(b"forged", target).unwrap(), 6));
     pair.client.send(b"honest").unwrap();
     assert_eq!(receive(&pair.server, LIMIT).unwrap(), b"honest", "{pair}");
-    site.settle();
+    site.flush();
     assert_eq!(receive(&pair.server, MOMENT), None, "{pair}");
 }
 
@@ -182,7 +182,7 @@ fn checksum_that_a_container_has_written_over_its_port_opens_no_other_port() {
     let tap = Tap::start(to.view.namespace(), "eth0", b"forged");
     (0..COUNT).for_each(|_| send_unfinished(from, &forged, 2));
     pair.exchange();
-    site.settle();
+    site.flush();
     assert_eq!(receive(&pair.server, MOMENT), None);
     let port = |frame: &Vec<u8>| u16::from_be_bytes([frame[ETHERNET + 22], frame[ETHERNET + 23]]);
     assert_eq!(tap.finish().iter().map(port).collect::<Vec<_>>(), [0u16; 0], "ports at which forged packets arrived");

@@ -85,13 +85,13 @@ fn filter_of_somebody_else_in_front_has_the_first_word() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
     let pair = site.carried_pair(Protocol::Udp);
-    for (result, patience, arrives) in [(DROP, MOMENT, false), (PASS, LIMIT, true)] {
+    for (result, timeout, arrives) in [(DROP, MOMENT, false), (PASS, LIMIT, true)] {
         let _filter = site.for_now("h2", &foreign_filter(result), "tc filter del dev eth0 ingress priority 10");
         site.await_kernel(BOTH, &pair);
         let before = site.carried("h2");
         pair.client.send(&[7; 1200]).unwrap();
-        site.settle();
-        assert_eq!(receive(&pair.server, patience).is_some(), arrives, "result {result}");
+        site.flush();
+        assert_eq!(receive(&pair.server, timeout).is_some(), arrives, "result {result}");
         assert_eq!(site.carried("h2"), before, "result {result}");
     }
 }

@@ -20,14 +20,14 @@ mod tcp;
 mod unusual;
 mod withdrawal;
 
-use overlay_netns_harness::timing::{PATIENCE, late};
+use overlay_netns_harness::timing::{MAX_WAIT, late};
 use std::fmt::Display;
 use std::time::Duration;
 
 /// For what must happen.
-const LIMIT: Duration = PATIENCE;
+const LIMIT: Duration = MAX_WAIT;
 /// For what must not arrive. The kernel delivers a packet while it is being sent. A daemon may hold it for longer, so this wait
-/// follows [`site::Site::settle`] wherever a daemon runs.
+/// follows [`site::Site::flush`] wherever a daemon runs.
 const MOMENT: Duration = Duration::from_millis(150);
 /// How long the kernel may carry flows without the daemon: `VALID_FOR` in `forwarder/src/fast_path/table.rs`.
 const GRACE: Duration = Duration::from_secs(10);

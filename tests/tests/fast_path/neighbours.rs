@@ -85,7 +85,7 @@ fn what_xdp_and_tcx_drop_stays_dropped_and_the_rest_is_carried() {
         site.await_kernel(BOTH, &datagrams);
         site.await_kernel(BOTH, &stream);
         datagrams.client.send(&[7; 1200]).unwrap();
-        site.settle();
+        site.flush();
         assert_eq!(receive(&datagrams.server, MOMENT), None, "{hook:?}");
         detach(&link);
         datagrams.client.send(&[7; 1200]).unwrap();

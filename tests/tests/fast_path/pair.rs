@@ -86,13 +86,13 @@ impl Pair {
     }
 
     /// Whether a new message of the client reaches the server in this time.
-    pub(crate) fn forth(&self, patience: Duration) -> bool {
-        self.say(&self.client).is_some_and(|message| hears(&self.server, message, patience))
+    pub(crate) fn forth(&self, timeout: Duration) -> bool {
+        self.say(&self.client).is_some_and(|message| hears(&self.server, message, timeout))
     }
 
     /// Whether a new message of the server reaches the client in this time.
-    pub(crate) fn back(&self, patience: Duration) -> bool {
-        self.say(&self.server).is_some_and(|message| hears(&self.client, message, patience))
+    pub(crate) fn back(&self, timeout: Duration) -> bool {
+        self.say(&self.server).is_some_and(|message| hears(&self.client, message, timeout))
     }
 
     /// One message each way, which must arrive.
@@ -135,11 +135,11 @@ impl std::fmt::Display for Pair {
     }
 }
 
-/// Sends one message each way on all these flows at once, and checks that none has arrived after `settle`.
-pub(crate) fn assert_all_cut(pairs: &[&Pair], why: &str, settle: impl FnOnce()) {
+/// Sends one message each way on all these flows at once, and checks that none has arrived after `flush`.
+pub(crate) fn assert_all_cut(pairs: &[&Pair], why: &str, flush: impl FnOnce()) {
     let said: Vec<_> = pairs.iter().map(|pair| [pair.say(&pair.client), pair.say(&pair.server)]).collect();
     let deadline = Instant::now() + MOMENT;
-    settle();
+    flush();
     for (pair, messages) in pairs.iter().zip(said) {
         for ((who, to), message) in [("server", &pair.server), ("client", &pair.client)].into_iter().zip(messages) {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -149,15 +149,15 @@ pub(crate) fn assert_all_cut(pairs: &[&Pair], why: &str, settle: impl FnOnce()) 
 }
 
 /// The next datagram, if one arrives in this time.
-pub(crate) fn receive(socket: &Socket, patience: Duration) -> Option<Vec<u8>> {
+pub(crate) fn receive(socket: &Socket, timeout: Duration) -> Option<Vec<u8>> {
     let mut buffer = vec![0; 16 << 10];
-    let length = read(socket, &mut buffer, Instant::now() + patience)?;
+    let length = read(socket, &mut buffer, Instant::now() + timeout)?;
     Some(buffer[..length].to_vec())
 }
 
 /// Whether this message arrives. Earlier ones are skipped.
-pub(crate) fn hears(socket: &Socket, message: [u8; MESSAGE], patience: Duration) -> bool {
-    let (deadline, mut buffer) = (Instant::now() + patience, [0; MESSAGE]);
+pub(crate) fn hears(socket: &Socket, message: [u8; MESSAGE], timeout: Duration) -> bool {
+    let (deadline, mut buffer) = (Instant::now() + timeout, [0; MESSAGE]);
     while read(socket, &mut buffer, deadline).is_some() {
         if buffer == message {
             return true;

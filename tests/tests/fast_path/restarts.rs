@@ -66,7 +66,7 @@ fn restart_with_a_stricter_policy_ends_the_flows_of_the_last_run() {
     site.configure("h1", |text| text.replace("rules = []", &rules));
     [&across, &local].iter().for_each(|pair| pair.exchange());
     start(&site, &[]);
-    assert_all_cut(&[&across, &local], "although the new file forbids it", || site.settle());
+    assert_all_cut(&[&across, &local], "although the new file forbids it", || site.flush());
     site.await_kernel(BOTH, &kept);
 }
 
@@ -84,7 +84,7 @@ fn policy_that_changes_right_after_a_restart_ends_the_flows_of_the_last_run() {
     assert_all_cut(&[&pair], "although the new policy forbids it", || {
         // Later, the programs of the last run would be gone anyway.
         within("from the start to the packets", OVERLAP, started.elapsed());
-        site.settle();
+        site.flush();
     });
 }
 

@@ -69,7 +69,7 @@ fn flows_to_a_service_run_in_the_kernel_and_end_with_their_instance() {
                 service.await_instances(usize::from(id == 4));
             }
             // Without a translation the backend's datagrams come from its own address, which the client does not listen to.
-            assert_all_cut(&ended, "although the instance is gone", || site.settle());
+            assert_all_cut(&ended, "although the instance is gone", || site.flush());
         }
     }
 }

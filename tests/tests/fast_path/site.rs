@@ -289,7 +289,7 @@ impl Site {
 
     /// Waits until everything that the containers of `h1` and `h2` have sent has arrived or was dropped. The marker is an echo, which
     /// always takes the way through both daemons.
-    pub(crate) fn settle(&self) {
+    pub(crate) fn flush(&self) {
         BOTH.iter().for_each(|host| self.drain(host));
         let far = self.container("h2c1").v4.into();
         wait_for("the marker", LIMIT, || self.reaches("h1c1", far).then_some(())).unwrap();

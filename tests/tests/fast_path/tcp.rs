@@ -115,7 +115,7 @@ fn segment_outside_the_windows_is_dropped_on_either_host() {
             inside.await_frames(1);
         }
         site.await_kernel(BOTH, &pair);
-        site.settle();
+        site.flush();
         assert_eq!(tap.finish().len(), 0, "segments outside the windows arrived: {pair}");
     }
 }

@@ -35,7 +35,7 @@ fn send_marked(site: &Site, pair: &Pair) -> Seen {
     }
     pair.exchange();
     // The kernel overtakes the packets that it leaves to the daemon.
-    site.settle();
+    site.flush();
     let length = datagram(pair, b"marked").len();
     // The sender numbers its IPv4 packets, and the kernel may leave the UDP checksum to a network card.
     let comparable = |bytes: &[u8]| {

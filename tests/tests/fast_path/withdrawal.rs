@@ -24,7 +24,7 @@ fn changed_policy_ends_the_flows_that_it_forbids_and_no_others() {
     for (host, to) in [("h1", "h2c1"), ("h2", "h2c1"), ("h1", "h1c2")] {
         let pairs = KINDS.map(|(protocol, family)| site.carried_between("h1c1", to, protocol, family));
         site.apply(host, &pairs.each_ref().map(|pair| pair.rule("deny")));
-        assert_all_cut(&pairs.each_ref(), &format!("although {host} forbids it"), || site.settle());
+        assert_all_cut(&pairs.each_ref(), &format!("although {host} forbids it"), || site.flush());
         site.await_kernel(BOTH, &kept);
         site.apply(host, &[]);
     }
@@ -69,7 +69,7 @@ fn changed_policy_ends_hundreds_of_flows_at_once_and_the_others_return() {
             client.send_to(b"late", target).unwrap();
             server.send_to(b"late", client.local_addr().unwrap()).unwrap();
         }
-        site.settle();
+        site.flush();
         assert_eq!(receive(&Socket::from(server), MOMENT), None, "{host} lets a question pass");
         for client in &clients {
             client.set_nonblocking(true).unwrap();
@@ -96,7 +96,7 @@ fn killed_flow_leaves_the_kernel_at_once() {
         let (killed, kept) = (site.carried_pair(Protocol::Udp), site.carried_pair(Protocol::Udp));
         kill(host, &killed);
         let answer = killed.say(&killed.server).unwrap();
-        site.settle();
+        site.flush();
         assert!(!hears(&killed.client, answer, MOMENT), "an answer passes {host} without a flow");
         kept.exchange();
         assert!(site.is_in_kernel(host, &kept));

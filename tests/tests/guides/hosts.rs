@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// How long a command is repeated until it does what the page says. A reader takes seconds between two commands, and gossip and health
 /// checks need that time.
-const SETTLE: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How many seconds one run of a command may take.
 const TIMEOUT_S: &str = "120";
 
@@ -84,7 +84,7 @@ impl Hosts {
 
     /// Does one step, and fails unless it ends as the page says.
     pub(crate) fn take(&mut self, step: &Step) -> Result<()> {
-        self.take_within(step, SETTLE)
+        self.take_within(step, STEP_TIMEOUT)
     }
 
     pub(crate) fn take_within(&mut self, step: &Step, limit: Duration) -> Result<()> {

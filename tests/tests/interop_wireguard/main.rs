@@ -10,7 +10,7 @@ mod rekey;
 mod rekey_kernel;
 mod saved;
 
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{run_in, wait_for};
 use overlay_tests::{Foreign, Program, SharedLab};
 use std::sync::MutexGuard;
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 static LAB: SharedLab<Foreign> = SharedLab::new();
 /// How long a condition may take. A lost initiation is repeated after five seconds.
-const LIMIT: Duration = PATIENCE;
+const LIMIT: Duration = MAX_WAIT;
 /// Of `wg set`: where the device finds `h1`.
 const OUR_ENDPOINT: &str = "endpoint 192.0.2.1:51821";
 /// Of the configuration: where `h1` finds the device.

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::kubernetes::{API_HOST, OUTSIDE_HOST, Pod};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_tests::figures::Figure;
 use overlay_tests::kubernetes::checks::{self, ensure_passed};
 use overlay_tests::kubernetes::client::Connection;
@@ -123,7 +123,7 @@ fn restart_of_overlayd_opens_nothing_and_keeps_allowed_connections() {
         let own_node = from_one(&node, POD_PORT);
         let closed =
             [scene.to_one(second), scene.to_service(third), from_one(&first.addresses, POD_PORT), own_node].concat();
-        let check = |open: &[Way], closed: &[Way]| ensure_none(&servers.differences(&probes(open, closed), PATIENCE)?);
+        let check = |open: &[Way], closed: &[Way]| ensure_none(&servers.differences(&probes(open, closed), MAX_WAIT)?);
         check(&closed, &[]).context("without a policy")?;
         label(shared, &path(first), json!("client"))?;
         let mut policy = admit(&[role("client")]);

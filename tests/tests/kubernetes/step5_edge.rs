@@ -1,7 +1,7 @@
 //! Addresses of load balancers and egress addresses, on an Ethernet segment that the nodes get for each test.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use overlay_netns_harness::timing::{PATIENCE, within};
+use overlay_netns_harness::timing::{MAX_WAIT, within};
 use overlay_netns_harness::{netns, workspace};
 use overlay_tests::kubernetes::checks::{is_on, sees};
 use overlay_tests::kubernetes::client::{Connection, ask, ask_udp_here, ensure_answers};
@@ -113,7 +113,7 @@ fn wait_announced(shared: &Fixture, segment: &Segment, address: IpAddr, standbys
 }
 
 /// Waits until two addresses are on different nodes, so that neither is about to move. Returns the node of the first.
-fn wait_settled(shared: &Fixture, segment: &Segment, pair: [IpAddr; 2], standbys: usize) -> Result<String> {
+fn wait_spread(shared: &Fixture, segment: &Segment, pair: [IpAddr; 2], standbys: usize) -> Result<String> {
     eventually("the addresses to be spread", || {
         let [first, second] = pair.map(|address| wait_announced(shared, segment, address, standbys));
         let first = first?;
@@ -257,7 +257,7 @@ impl Fault {
 /// Asks an address again and again until the answer has come through another node than the one with these masks.
 fn wait_for_takeover(segment: &Segment, address: IpAddr, former: &[IpAddr], start: Instant) -> Result<Duration> {
     netns::within(segment.client(), || {
-        while start.elapsed() < PATIENCE {
+        while start.elapsed() < MAX_WAIT {
             // Once the limit is missed, a slow answer is worth more than an exact time.
             let timeout = Duration::from_millis(if start.elapsed() < TAKEOVER { 100 } else { 1000 });
             match ask_udp_here((address, SERVICE_PORT).into(), timeout) {
@@ -274,7 +274,7 @@ fn ensure_no_rival(shared: &Fixture, segment: &Segment, address: IpAddr, node: &
     let (start, mut back_since, mut rivals_since) = (Instant::now(), None, None);
     let mut overlap = Duration::ZERO;
     while rivals_since.is_some() || back_since.is_none_or(|since: Instant| since.elapsed() < OVERLAP * 2) {
-        ensure!(start.elapsed() < PATIENCE * 6, "{node} has not come back, or has stayed a rival");
+        ensure!(start.elapsed() < MAX_WAIT * 6, "{node} has not come back, or has stayed a rival");
         let (asked, answerers) = (Instant::now(), segment.answerers(address)?);
         rivals_since = (answerers.len() > 1).then(|| rivals_since.unwrap_or_else(Instant::now));
         overlap = overlap.max(rivals_since.map_or(Duration::ZERO, |since| asked.saturating_duration_since(since)));
@@ -295,7 +295,7 @@ fn node_that_fails_is_replaced_within_three_seconds_and_comes_back_as_no_rival()
             let address = assigned[family];
             // A stall can move the address, so each attempt looks for its node again.
             let (node, former) = eventually("an answer through the announcer", || {
-                let node = wait_settled(shared, segment, [address, assigned[1 - family]], 2)?;
+                let node = wait_spread(shared, segment, [address, assigned[1 - family]], 2)?;
                 let server = pods.iter().find(|pod| pod.node != node).context("one node")?;
                 set_endpoints(&shared.cluster.api(), "steady", &[(server, Condition::Ready)])?;
                 let former = masks(shared, &node)?;
@@ -400,10 +400,10 @@ fn example_of_an_egress_address_holds_from_the_first_packet_and_through_a_gatewa
         const GREETING_PORT: u16 = 7070;
         let (api, server, fixed) = (shared.cluster.api(), segment.addresses_of(CLIENT)?, addresses(50));
         shared.cluster.apply(&example("egress.yaml")?.replace("worker-", "n"))?;
-        let gateway = wait_settled(shared, segment, fixed, 1)?;
+        let gateway = wait_spread(shared, segment, fixed, 1)?;
         let greetings =
             netns::within(segment.client(), || Ok(UdpSocket::bind((Ipv6Addr::UNSPECIFIED, GREETING_PORT))?))?;
-        greetings.set_read_timeout(Some(PATIENCE * 6))?;
+        greetings.set_read_timeout(Some(MAX_WAIT * 6))?;
         let mut billing = pod("billing", "n3");
         let [v4, v6] = server.map(|address| SocketAddr::new(address, GREETING_PORT).to_string());
         billing["spec"]["containers"][0]["command"] = json!(["who", POD_PORT.to_string(), v4, v6]);
@@ -422,7 +422,7 @@ fn example_of_an_egress_address_holds_from_the_first_packet_and_through_a_gatewa
             let trace = shared.overlayctl("n3", &format!("trace {} {} --json", billing.addresses[0], server[0]))?;
             ensure!(trace.contains("\"egress\""), "{trace}");
 
-            let open = || Connection::open_here((server[0], POD_PORT).into(), PATIENCE * 2);
+            let open = || Connection::open_here((server[0], POD_PORT).into(), MAX_WAIT * 2);
             let mut connection = netns::within(&billing.network, open)?;
             connection.ask()?;
             Fault::CutOff.during((shared, segment), &gateway, |start| {

@@ -6,7 +6,7 @@ mod restarts;
 
 use overlay_control::api::{DnsRequest, DnsStatus, Request, Response};
 use overlay_netns_harness::netns::View;
-use overlay_netns_harness::timing::{self, PATIENCE};
+use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{HostSpec, Lab, ip, netns, packages, run_in, wait_for};
 use overlay_tests::refusal::{Denial, POLICY_DROPS, has_arrived};
 use overlay_tests::{Capture, Overlay, SharedLab, hold_much, udp_socket};
@@ -22,7 +22,7 @@ static LAB: SharedLab<Overlay> = SharedLab::new();
 /// How long the daemon waits for one server of the outside before it reports a failure: its `EACH`.
 const UPSTREAM_WITHIN: Duration = Duration::from_millis(1200);
 /// How long a daemon that has started holds back denials at least, unless it has heard from all: its `SETTLES_AFTER`.
-const SETTLES_AFTER: Duration = Duration::from_secs(5);
+const DENIAL_DELAY: Duration = Duration::from_secs(5);
 /// The response code for a failure (RFC 1035).
 const SERVFAIL: u8 = 2;
 
@@ -73,7 +73,7 @@ fn forwarded(view: &View, words: &str) -> Vec<String> {
         }
         Some(answers).filter(|answers| !answers.is_empty())
     };
-    wait_for(&format!("an answer to {words}"), PATIENCE, answered).unwrap().0
+    wait_for(&format!("an answer to {words}"), MAX_WAIT, answered).unwrap().0
 }
 
 fn status(overlay: &Overlay, host: &str) -> DnsStatus {
@@ -110,13 +110,13 @@ fn hosts_and_containers_are_found_from_every_host_by_both_families_and_protocols
     name(&overlay, "h1", "h1c1", &["web"]);
     let (one, two) = (overlay.container("h1c1"), overlay.container("h2c1"));
     let h1 = overlay.lab.host("h1").unwrap();
-    wait_for("the names of h2 to come to h1", PATIENCE, || {
+    wait_for("the names of h2 to come to h1", MAX_WAIT, || {
         let at = format!("@{}", h1.overlay_v4());
         (short(&one.view, &format!("{at} shop.ctr.overlay.internal")) == [two.v4.to_string()]).then_some(())
     })
     .unwrap();
     for (host, container) in [("h1", "h1c2"), ("h2", "h2c2")] {
-        wait_for("the names of h1 to come to h2", PATIENCE, || {
+        wait_for("the names of h1 to come to h2", MAX_WAIT, || {
             let at = format!("@{}", overlay.lab.host(host).unwrap().overlay_v4());
             let found = short(&overlay.container(container).view, &format!("{at} web.ctr.overlay.internal"));
             (found.len() == 2).then_some(())
@@ -140,7 +140,7 @@ fn hosts_and_containers_are_found_from_every_host_by_both_families_and_protocols
     }
     // Names end with the names' record: taken back, they are gone on the other host too.
     name(&overlay, "h2", "h2c1", &[]);
-    wait_for("the names to be gone", PATIENCE, || {
+    wait_for("the names to be gone", MAX_WAIT, || {
         let at = format!("@{}", h1.overlay_v4());
         short(&one.view, &format!("{at} shop.ctr.overlay.internal")).is_empty().then_some(())
     })
@@ -182,7 +182,7 @@ fn codes_flags_and_sections_are_those_of_the_standards() {
     assert!(answer.contains("status: NOERROR"), "{answer}");
     // Several queries on one connection, and an end after a length of nothing.
     let mut stream = netns::within(view.namespace(), || Ok(TcpStream::connect(server)?)).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(MAX_WAIT)).unwrap();
     let query =
         b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x05codes\x03ctr\x07overlay\x08internal\x00\x00\x01\x00\x01";
     let framed = [&(query.len() as u16).to_be_bytes()[..], query].concat();
@@ -211,7 +211,7 @@ fn names_are_answered_to_the_own_host_and_its_containers_alone() {
     };
     let asks = |view: &View| ask(view).is_ok_and(|socket| socket.recv(&mut [0; 512]).is_ok());
     // A client asks again, too.
-    let is_answered = |view: &View| wait_for("an answer", PATIENCE, || asks(view).then_some(())).is_ok();
+    let is_answered = |view: &View| wait_for("an answer", MAX_WAIT, || asks(view).then_some(())).is_ok();
     assert!(is_answered(&overlay.container("h1c1").view) && is_answered(host.view()));
     for view in [&overlay.container("h2c1").view, overlay.lab.host("h2").unwrap().view()] {
         let socket = Denial::new(&overlay.lab, &["h1", "h2"], POLICY_DROPS).of(|| Ok(ask(view)?)).unwrap();
@@ -313,7 +313,7 @@ fn other_names_are_passed_on_and_names_of_ours_never_are() {
     // One client cannot have more passed on than its share; our own names are answered meanwhile.
     let socket = udp_socket(view.namespace(), "0.0.0.0:0".parse().unwrap()).unwrap();
     let server = SocketAddr::new(overlay.lab.host("h1").unwrap().overlay_v4().into(), 53);
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(MAX_WAIT)).unwrap();
     hold_much(&socket).unwrap();
     let began = Instant::now();
     for number in 0..5000u16 {
@@ -323,7 +323,7 @@ fn other_names_are_passed_on_and_names_of_ours_never_are() {
     }
     assert!(dig(view, &format!("{at} h1.node.overlay.internal")).contains("NOERROR"));
     let took = began.elapsed();
-    wait_for("the flood to be held", PATIENCE, || (status(&overlay, "h1").refused > 100).then_some(())).unwrap();
+    wait_for("the flood to be held", MAX_WAIT, || (status(&overlay, "h1").refused > 100).then_some(())).unwrap();
     // Every question that the daemon has taken gets a reply.
     let taken = |status: &DnsStatus| status.forwarded + status.refused;
     let (mut codes, mut replies, mut reply) = (BTreeSet::new(), 0, [0; 512]);
@@ -356,7 +356,7 @@ fn container_that_looks_up_hundreds_of_names_at_once_is_answered() {
     let _outside = Outside::start(&overlay.lab.switch());
     let server = SocketAddr::new(overlay.lab.host("h1").unwrap().overlay_v4().into(), 53);
     let socket = udp_socket(overlay.container("h1c2").view.namespace(), "0.0.0.0:0".parse().unwrap()).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(MAX_WAIT)).unwrap();
     hold_much(&socket).unwrap();
     let began = Instant::now();
     for number in 0..COUNT {
@@ -485,7 +485,7 @@ fn of_one_question_one_is_under_way_and_who_cannot_spell_it_forges_nothing() {
         for container in ["h1c1", "h1c2"] {
             let socket =
                 udp_socket(overlay.container(container).view.namespace(), "0.0.0.0:0".parse().unwrap()).unwrap();
-            socket.set_read_timeout(Some(PATIENCE)).unwrap();
+            socket.set_read_timeout(Some(MAX_WAIT)).unwrap();
             for number in 0..10u8 {
                 let mut name = *b"\x15the-one-and-only-name\x07example";
                 name[usize::from(number) / 2 + 1] ^= b' ' * u8::from(name[usize::from(number) / 2 + 1] != b'-');
@@ -497,7 +497,7 @@ fn of_one_question_one_is_under_way_and_who_cannot_spell_it_forges_nothing() {
             }
         }
         let are_taken = || (status(&overlay, "h1").forwarded >= before + asked.len() as u64).then_some(());
-        wait_for("the daemon to have all questions", PATIENCE, are_taken).unwrap();
+        wait_for("the daemon to have all questions", MAX_WAIT, are_taken).unwrap();
         all_asked.store(true, Ordering::Relaxed);
         let (mut answers, mut has_failed) = (Vec::new(), false);
         let mut buffer = [0; 512];
@@ -576,7 +576,7 @@ fn containers_of_one_name_are_found_by_those_in_their_own_network() {
         all.sort();
         all
     };
-    wait_for("h2 to know both", PATIENCE, || {
+    wait_for("h2 to know both", MAX_WAIT, || {
         let host = overlay.lab.host("h2").unwrap().view();
         (short(host, &format!("{} db.ctr.overlay.internal", at("h2"))) == all).then_some(())
     })
@@ -648,15 +648,15 @@ fn names_outlive_the_daemon_and_end_with_the_container() {
         run_in(view, &all).unwrap_or_default().trim() == container.v4.to_string()
     };
     let there = overlay.container("h2c1").view.clone();
-    wait_for("the name on h2", PATIENCE, || finds("h2", &there).then_some(())).unwrap();
+    wait_for("the name on h2", MAX_WAIT, || finds("h2", &there).then_some(())).unwrap();
     overlay.lab.kill_daemon("h1").unwrap();
     overlay.lab.start_daemon("h1").unwrap();
-    overlay.lab.wait_ready(PATIENCE).unwrap();
-    wait_for("the name on h1 again", PATIENCE, || finds("h1", &container.view).then_some(())).unwrap();
-    wait_for("the name on h2 again", PATIENCE, || finds("h2", &there).then_some(())).unwrap();
+    overlay.lab.wait_ready(MAX_WAIT).unwrap();
+    wait_for("the name on h1 again", MAX_WAIT, || finds("h1", &container.view).then_some(())).unwrap();
+    wait_for("the name on h2 again", MAX_WAIT, || finds("h2", &there).then_some(())).unwrap();
     netns::remove(container.view.namespace()).unwrap();
     let has_ended = || short(&there, &format!("{} kept.ctr.overlay.internal", at("h2"))).is_empty().then_some(());
-    let ((), took) = wait_for("the name to end", PATIENCE, has_ended).unwrap();
+    let ((), took) = wait_for("the name to end", MAX_WAIT, has_ended).unwrap();
     // Sooner than the daemon's periodic check would end it.
     timing::within("ending the name", Duration::from_secs(10), took);
 }
@@ -674,18 +674,18 @@ fn daemon_that_starts_anew_denies_no_name_of_another_host() {
         text.contains("status: ").then_some(text)
     };
     let known = "steady.ctr.overlay.internal";
-    wait_for("the name on h1", PATIENCE, || ask("+notcp", known)?.contains(&there).then_some(())).unwrap();
+    wait_for("the name on h1", MAX_WAIT, || ask("+notcp", known)?.contains(&there).then_some(())).unwrap();
     for (way, protocol) in [Lab::kill_daemon, Lab::stop_daemon].into_iter().zip(["+notcp", "+tcp"]) {
         way(&overlay.lab, "h1").unwrap();
         let began = Instant::now();
         overlay.lab.start_daemon("h1").unwrap();
-        let (first, _) = wait_for("the first answer", PATIENCE, || ask(protocol, known)).unwrap();
-        assert!(first.contains(&there) || !timing::within("hearing of h2", SETTLES_AFTER, began.elapsed()), "{first}");
+        let (first, _) = wait_for("the first answer", MAX_WAIT, || ask(protocol, known)).unwrap();
+        assert!(first.contains(&there) || !timing::within("hearing of h2", DENIAL_DELAY, began.elapsed()), "{first}");
         // Who asks for a name that nobody has hears so in the end.
         let denied = ask(protocol, "none.ctr.overlay.internal").unwrap();
         assert!(denied.contains("status: NXDOMAIN"), "{denied}");
     }
-    overlay.lab.wait_ready(PATIENCE).unwrap();
+    overlay.lab.wait_ready(MAX_WAIT).unwrap();
 }
 
 #[test]
@@ -710,7 +710,7 @@ fn questions_without_pause_are_all_answered() {
     let _logs = overlay.lab.logs_on_failure();
     let view = &overlay.container("h1c1").view;
     let socket = udp_socket(view.namespace(), "0.0.0.0:0".parse().unwrap()).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(MAX_WAIT)).unwrap();
     socket.connect(SocketAddr::new(overlay.lab.host("h1").unwrap().overlay_v4().into(), 53)).unwrap();
     let query = |id: usize| {
         let id = (id as u16).to_be_bytes();

@@ -33,14 +33,14 @@ fn client_that_keeps_its_port_is_answered_after_a_restart() {
                 client.send(&question).ok()?;
                 std::iter::from_fn(|| client.recv(&mut answer).ok().map(|_| answer[1])).find(|got| *got == id)
             };
-            wait_for(&format!("an answer to {client:?}"), PATIENCE, is_answered).unwrap();
+            wait_for(&format!("an answer to {client:?}"), MAX_WAIT, is_answered).unwrap();
         }
     };
     expect_answers(1);
     lab.stop_daemon("h1").unwrap();
     lab.start_daemon("h1").unwrap();
     expect_answers(2);
-    lab.wait_ready(PATIENCE).unwrap();
+    lab.wait_ready(MAX_WAIT).unwrap();
 }
 
 #[test]
@@ -50,14 +50,14 @@ fn containers_of_a_restarting_host_keep_their_names_on_other_hosts() {
     name(&overlay, "h2", "h2c2", &["lasting"]);
     let words = format!("@{} lasting.ctr.overlay.internal", lab.host("h1").unwrap().overlay_v4());
     let is_found = || short(&overlay.container("h1c1").view, &words) == [overlay.container("h2c2").v4.to_string()];
-    wait_for("the name to come to h1", PATIENCE, || is_found().then_some(())).unwrap();
+    wait_for("the name to come to h1", MAX_WAIT, || is_found().then_some(())).unwrap();
     let stopped = Instant::now();
     lab.stop_daemon("h2").unwrap();
     let is_down = || (overlay.peer("h1", "h2").ok()?.control == ControlState::Down).then_some(());
-    wait_for("h1 to hear of the stop", PATIENCE, is_down).unwrap();
+    wait_for("h1 to hear of the stop", MAX_WAIT, is_down).unwrap();
     let (was_found, took) = ((0..3).all(|_| is_found()), stopped.elapsed());
     lab.start_daemon("h2").unwrap();
-    lab.wait_ready(PATIENCE).unwrap();
+    lab.wait_ready(MAX_WAIT).unwrap();
     assert!(was_found || !timing::within("asking after the stop", RESTART_TIME, took));
 }
 
@@ -76,12 +76,12 @@ fn queries_wait_while_the_daemon_starts_and_are_not_refused() {
     };
     let outcome = std::thread::scope(|scope| {
         let asking = scope.spawn(|| {
-            let end = Instant::now() + PATIENCE;
+            let end = Instant::now() + MAX_WAIT;
             std::iter::repeat_with(ask).find(|got| *got != Err(ErrorKind::WouldBlock) || Instant::now() > end)
         });
         lab.start_daemon("h1").unwrap();
         asking.join().unwrap()
     });
-    lab.wait_ready(PATIENCE).unwrap();
+    lab.wait_ready(MAX_WAIT).unwrap();
     assert!(matches!(outcome, Some(Ok(_))), "{outcome:?}");
 }

@@ -9,7 +9,7 @@ mod runs;
 
 use overlay_control::api::Problem;
 use overlay_netns_harness::load::{self, Amount, Content, Server};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, run, wait_for};
 use overlay_tests::{Capture, Overlay, can_use, hold_much, lab_name, udp_socket};
 use std::net::{IpAddr, SocketAddr};
@@ -19,7 +19,7 @@ use std::time::Duration;
 /// How often a path is checked: `CHECK_EVERY` in `daemon/src/director/path_probes.rs`.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// A change that falls into a check is found by the next one.
-const LIMIT: Duration = CHECK_EVERY.saturating_mul(2).saturating_add(PATIENCE);
+const LIMIT: Duration = CHECK_EVERY.saturating_mul(2).saturating_add(MAX_WAIT);
 /// A frame longer than this is several packets in one.
 const FRAME: usize = 1514;
 
@@ -80,12 +80,12 @@ fn stream(from: &Container, to: &Container) {
 }
 
 /// Sends bursts of datagrams of these sizes over both IP versions; whether each arrived in this time, whole and by itself.
-fn datagrams_arrive(from: &Container, to: &Container, bursts: &[&[usize]], patience: Duration) -> bool {
+fn datagrams_arrive(from: &Container, to: &Container, bursts: &[&[usize]], timeout: Duration) -> bool {
     addresses(from).into_iter().zip(addresses(to)).all(|(source, target)| {
         let sender = udp_socket(from.view.namespace(), SocketAddr::new(source, 0)).unwrap();
         let receiver = udp_socket(to.view.namespace(), SocketAddr::new(target, 0)).unwrap();
         hold_much(&receiver).unwrap();
-        receiver.set_read_timeout(Some(patience)).unwrap();
+        receiver.set_read_timeout(Some(timeout)).unwrap();
         sender.connect(receiver.local_addr().unwrap()).unwrap();
         bursts.iter().all(|sizes| {
             // All alike in their bytes, so that nothing but the kernel's word tells where one ends.

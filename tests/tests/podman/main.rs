@@ -11,14 +11,14 @@ mod ports;
 mod units;
 
 use overlay_netns_harness::machine::Machine;
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, wait_for};
 use overlay_tests::refusal::{POLICY_DROPS, counted};
 use overlay_tests::{can_make_namespaces, lab_name};
 use serde_json::Value;
 use std::time::Duration;
 
-const LIMIT: Duration = PATIENCE.saturating_mul(2);
+const LIMIT: Duration = MAX_WAIT.saturating_mul(2);
 
 /// Makes the image `box`. It serves a page with the container's host name and the client's address at port 80, and `fetch` gets one.
 /// Its second argument says after how many seconds it gives up, for a try that is repeated or must fail.

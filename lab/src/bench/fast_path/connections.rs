@@ -24,7 +24,7 @@ const THREADS: usize = 16;
 /// Bytes of a question, and of its answer.
 const MESSAGE: usize = 64;
 /// How long a connection may stall before it fails the row. It allows for two lost SYNs.
-const PATIENCE: Duration = Duration::from_secs(5);
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Questions on a lasting connection: several times what a flow needs to be handed to the kernel.
 const LASTING_QUESTIONS: usize = 50;
 
@@ -65,12 +65,12 @@ pub(super) fn lasting(rig: &Rig) -> Result<[TcpStream; 2]> {
 pub(super) fn connected(rig: &Rig) -> Result<[TcpStream; 2]> {
     let listener = listen(rig)?;
     let address = listener.local_addr()?;
-    let client = netns::within(rig.near().0, || load::connect(address, PATIENCE))?;
-    SockRef::from(&listener).set_read_timeout(Some(PATIENCE))?;
+    let client = netns::within(rig.near().0, || load::connect(address, STALL_TIMEOUT))?;
+    SockRef::from(&listener).set_read_timeout(Some(STALL_TIMEOUT))?;
     let ends = [client, listener.accept()?.0];
     for end in &ends {
-        end.set_read_timeout(Some(PATIENCE))?;
-        end.set_write_timeout(Some(PATIENCE))?;
+        end.set_read_timeout(Some(STALL_TIMEOUT))?;
+        end.set_write_timeout(Some(STALL_TIMEOUT))?;
     }
     Ok(ends)
 }
@@ -125,8 +125,8 @@ impl Schedule {
 }
 
 fn ask(address: SocketAddr, questions: u8) -> Result<()> {
-    let mut stream = TcpStream::connect_timeout(&address, PATIENCE).context("connecting")?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    let mut stream = TcpStream::connect_timeout(&address, STALL_TIMEOUT).context("connecting")?;
+    stream.set_read_timeout(Some(STALL_TIMEOUT))?;
     for left in (0..questions).rev() {
         let mut message = [left; MESSAGE];
         stream.write_all(&message)?;
@@ -145,7 +145,7 @@ fn serve(listener: &TcpListener) {
 }
 
 fn answer(mut stream: TcpStream) -> io::Result<()> {
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(STALL_TIMEOUT))?;
     let mut message = [1; MESSAGE];
     while message[0] > 0 {
         stream.read_exact(&mut message)?;

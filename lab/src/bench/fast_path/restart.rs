@@ -24,7 +24,7 @@ const COUNTED: Duration = Duration::from_secs(1);
 /// How long the daemon stays dead.
 const DEAD: Duration = Duration::from_secs(3);
 /// How long after its start the stream must be back in the kernel. The programs of the last run stay for two of these seconds.
-const SETTLING: Duration = Duration::from_secs(4);
+const RECOVERY_TIME: Duration = Duration::from_secs(4);
 /// Shorter pauses are not kept.
 const NOTED: Duration = Duration::from_millis(1);
 /// Bytes of a write and of a read.
@@ -94,7 +94,7 @@ fn kill_and_start(rig: &Rig, host: &str) -> Result<Course> {
     rig.lab.kill_daemon(host)?;
     sleep(DEAD.saturating_sub(killed_at.elapsed()));
     rig.lab.start_daemon(host).context("starting it again")?;
-    sleep(SETTLING);
+    sleep(RECOVERY_TIME);
     Ok(Course { killed_at, before, after: counted()? })
 }
 

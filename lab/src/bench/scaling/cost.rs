@@ -46,7 +46,7 @@ pub(super) fn per_packet(before: CpuTime, after: CpuTime, packets: u64) -> CpuTi
 
 #[cfg(test)]
 mod tests {
-    use overlay_netns_harness::timing::PATIENCE;
+    use overlay_netns_harness::timing::MAX_WAIT;
     use overlay_netns_harness::wait_for;
 
     use super::*;
@@ -57,7 +57,7 @@ mod tests {
         let mut busy = std::process::Command::new("sh").args(["-c", "while :; do :; done"]).spawn().expect("a shell");
         let used = || CpuTime::of(busy.id().cast_signed()).expect("its threads");
         let before = used();
-        let grown = wait_for("its processor time to grow", PATIENCE, || (used().all > before.all).then_some(()));
+        let grown = wait_for("its processor time to grow", MAX_WAIT, || (used().all > before.all).then_some(()));
         busy.kill().expect("our own child");
         busy.wait().expect("its end");
         grown.unwrap();

@@ -75,7 +75,7 @@ fn measure(dimension: Dimension, sizes: &[u32], turns: u32, binaries: &Binaries)
         println!("{size} {name}: ready after {:.1} s", site.turns.ready_after_s);
         sites.push(site);
     }
-    settle(&sites)?;
+    wait_until_idle(&sites)?;
     sites.iter_mut().try_for_each(|site| site.traffic.open())?;
     for turn in 0..turns {
         // Smallest, largest, then those between; the next time backwards.
@@ -98,7 +98,7 @@ fn measure(dimension: Dimension, sizes: &[u32], turns: u32, binaries: &Binaries)
 }
 
 /// Waits until all daemons have finished applying their configuration.
-fn settle(sites: &[Site]) -> Result<()> {
+fn wait_until_idle(sites: &[Site]) -> Result<()> {
     let cpu_time = || -> Result<f64> { sites.iter().map(|site| Ok(site.cpu_time()?.all)).sum() };
     let (share, time) = IDLE;
     let (mut since, mut before) = (Instant::now(), cpu_time()?);

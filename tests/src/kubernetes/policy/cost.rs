@@ -45,8 +45,8 @@ pub(in crate::kubernetes) fn run(run: &Run) -> Result<Vec<Figure>> {
         let mut ratios: Vec<f64> = values[1].iter().zip(&values[0]).map(|(many, few)| many / few).collect();
         let [few, many] = values.each_mut().map(|values| percentile(values, 0.5));
         figures.extend([
-            Figure::new(format!("{what}, 10 policies"), few, "us", Bound::Told),
-            Figure::new(format!("{what}, {count} policies"), many, "us", Bound::Told),
+            Figure::new(format!("{what}, 10 policies"), few, "us", Bound::None),
+            Figure::new(format!("{what}, {count} policies"), many, "us", Bound::None),
             Figure::new(format!("{what}, {count} / 10"), percentile(&mut ratios, 0.5), "times", Bound::AtMost(1.3)),
         ]);
     }
@@ -123,7 +123,7 @@ impl Contender {
 
     fn delay_and_memory(mut self, count: u64) -> Result<Vec<Figure>> {
         self.cluster.check_logs();
-        let told = |what: &str, value, unit| Figure::new(format!("{count} policies: {what}"), value, unit, Bound::Told);
+        let told = |what: &str, value, unit| Figure::new(format!("{count} policies: {what}"), value, unit, Bound::None);
         let [daemon, agent] = &self.programs[1];
         Ok(vec![
             told("until both nodes enforce a change, median", percentile(&mut self.delays, 0.5), "ms"),

@@ -37,15 +37,15 @@ pub(in crate::kubernetes) fn run(run: &Run) -> Result<Vec<Figure>> {
     }
     cluster.check_logs();
     Ok(vec![
-        Figure::new("writes", times.len() as f64, "writes", Bound::Told),
+        Figure::new("writes", times.len() as f64, "writes", Bound::None),
         Figure::new(
             "until the last of three nodes enforces one, median",
             percentile(&mut times, 0.5),
             "ms",
-            Bound::Told,
+            Bound::None,
         ),
         Figure::new("the same, p99", percentile(&mut times, 0.99), "ms", Bound::AtMost(500.0)),
-        Figure::new("the same, at most", percentile(&mut times, 1.0), "ms", Bound::Told),
+        Figure::new("the same, at most", percentile(&mut times, 1.0), "ms", Bound::None),
     ])
 }
 

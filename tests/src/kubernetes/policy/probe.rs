@@ -55,10 +55,10 @@ pub fn wait_for_policies(cluster: &Kubernetes, open: &[Way], closed: &[Way]) -> 
 
 /// Waits until, in one attempt, all these probes end as they must.
 pub fn wait_for_probes(cluster: &Kubernetes, probes: &[Probe]) -> Result<()> {
-    let mut patience = GRACE * 2;
+    let mut timeout = GRACE * 2;
     eventually("the policies to be in force", || {
-        let differences = describe(probes, Servers::default().fates(probes, patience, || catch_up(cluster.lab()))?);
-        patience = LONGEST_ATTEMPT.min(patience * 5 / 4);
+        let differences = describe(probes, Servers::default().fates(probes, timeout, || catch_up(cluster.lab()))?);
+        timeout = LONGEST_ATTEMPT.min(timeout * 5 / 4);
         ensure!(differences.is_empty(), "{}", differences.join("\n"));
         Ok(())
     })
@@ -95,15 +95,15 @@ impl Servers {
         })
     }
 
-    /// Tries each probe once, and describes those that do not end as they must. `patience` is for those that must pass, and their
+    /// Tries each probe once, and describes those that do not end as they must. `timeout` is for those that must pass, and their
     /// arrival shows that the others have had their chance.
-    pub fn differences(&self, probes: &[Probe], patience: Duration) -> Result<Vec<String>> {
-        Ok(describe(probes, self.fates(probes, patience, || Ok(()))?))
+    pub fn differences(&self, probes: &[Probe], timeout: Duration) -> Result<Vec<String>> {
+        Ok(describe(probes, self.fates(probes, timeout, || Ok(()))?))
     }
 
     /// Repeats probes that must pass until each has passed once.
     pub(super) fn wait_until_passed(&self, mut probes: Vec<Probe>, limit: Duration) -> Result<()> {
-        let (start, mut patience) = (Instant::now(), Duration::from_millis(30));
+        let (start, mut timeout) = (Instant::now(), Duration::from_millis(30));
         while let Some(probe) = probes.first() {
             ensure!(
                 start.elapsed() < limit,
@@ -112,9 +112,9 @@ impl Servers {
                 probe.protocol,
                 probe.way
             );
-            let mut fates = self.fates(&probes, patience, || Ok(()))?.into_iter().map(|(fate, _)| fate);
+            let mut fates = self.fates(&probes, timeout, || Ok(()))?.into_iter().map(|(fate, _)| fate);
             probes.retain(|probe| fates.next() != Some(probe.expected()));
-            patience = LONGEST_ATTEMPT.min(patience * 5 / 4);
+            timeout = LONGEST_ATTEMPT.min(timeout * 5 / 4);
         }
         Ok(())
     }
@@ -123,8 +123,8 @@ impl Servers {
     fn fates(
         &self,
         probes: &[Probe],
-        patience: Duration,
-        settle: impl FnOnce() -> Result<()>,
+        timeout: Duration,
+        drain: impl FnOnce() -> Result<()>,
     ) -> Result<Vec<(Fate, u16)>> {
         allow_many_sockets();
         let (mut attempts, mut arrived) = (Vec::new(), HashSet::new());
@@ -144,13 +144,13 @@ impl Servers {
                 burst.iter().map(Attempt::start).collect::<Result<Vec<_>>>()
             })?);
             if attempts.len() - waited_for >= BURST {
-                serve_until(Instant::now() + patience / 10, &mut attempts[waited_for..], is_through);
+                serve_until(Instant::now() + timeout / 10, &mut attempts[waited_for..], is_through);
                 waited_for = attempts.len();
             }
         }
-        serve_until(Instant::now() + patience, &mut attempts, is_through);
+        serve_until(Instant::now() + timeout, &mut attempts, is_through);
         if probes.iter().any(|probe| !probe.passes) {
-            settle()?;
+            drain()?;
             std::thread::sleep(GRACE);
         }
         serve_until(Instant::now(), &mut attempts, is_through);

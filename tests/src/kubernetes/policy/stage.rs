@@ -10,7 +10,7 @@
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::kubernetes::{API_HOST, Api, Kubernetes, Pod};
 use overlay_netns_harness::netns;
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use serde_json::{Value, json};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -49,8 +49,8 @@ pub(in crate::kubernetes) fn run(run: &Run) -> Result<Vec<Figure>> {
     cluster.check_logs();
     let share = |count: usize| 100.0 * count as f64 / (all.allowed + all.denied) as f64;
     Ok(vec![
-        Figure::new("random clusters", rounds as f64, "clusters", Bound::Told),
-        Figure::new("connections tried", (all.allowed + all.denied) as f64, "connections", Bound::Told),
+        Figure::new("random clusters", rounds as f64, "clusters", Bound::None),
+        Figure::new("connections tried", (all.allowed + all.denied) as f64, "connections", Bound::None),
         Figure::new("allowed by the model", share(all.allowed), "%", Bound::AtLeast(10.0)),
         Figure::new("denied by the model", share(all.denied), "%", Bound::AtLeast(10.0)),
         Figure::new("differences", all.differences.len() as f64, "connections", Bound::AtMost(0.0)),
@@ -153,7 +153,7 @@ impl Stage {
 
         objects.policies.clone_from(&self.policies);
         let probes = self.probes(&Model::new(&objects)?);
-        let differences = self.servers.differences(&probes, PATIENCE)?;
+        let differences = self.servers.differences(&probes, MAX_WAIT)?;
         let mut differences: Vec<_> = differences.iter().map(|it| format!("round {}: {it}", self.round)).collect();
         if let Some(first) = differences.first_mut() {
             let labelled = objects.namespaces.iter().chain(&objects.nodes).chain(&objects.pods);
@@ -233,7 +233,7 @@ impl Stage {
         [of_cluster, of_namespace].iter().try_for_each(|marker| store::create(&self.api, marker))?;
         let (servers, probes) = self.marker_probes(false)?;
         eventually("the ports of the markers to be closed", || {
-            let differences = servers.differences(&probes, PATIENCE)?;
+            let differences = servers.differences(&probes, MAX_WAIT)?;
             ensure!(differences.is_empty(), "{}", differences.join("\n"));
             Ok(())
         })

@@ -9,7 +9,7 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_control::api::{AddressState, IpamRequest, IpamResponse, Request, Response};
 use overlay_netns_harness::kubernetes::{API_HOST, Kubernetes, Pod};
-use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::wait_slowly;
 use overlay_wire::Prefix;
 use serde_json::{Value, json};
@@ -127,7 +127,7 @@ impl<'a> Starts<'a> {
             pods
         })?;
         // If something stays unheard, the counts say so.
-        let _ = wait_slowly("the allowed datagrams", PATIENCE, || {
+        let _ = wait_slowly("the allowed datagrams", MAX_WAIT, || {
             self.listen();
             let is_heard = |pod: &Pod, port| self.places(&pod.name, port).count() == TARGETS;
             let is_done = |pod: &Pod| is_heard(pod, ALLOWED) && (!is_control(&pod.name) || is_heard(pod, FORBIDDEN));
@@ -159,7 +159,7 @@ impl<'a> Starts<'a> {
                 "pods that lost their very first allowed packet",
                 counts.first_lost as f64,
                 "pods",
-                Bound::Told,
+                Bound::None,
             ),
         ]
     }

@@ -165,7 +165,7 @@ fn print_failures(outcomes: &[Outcome]) {
 }
 
 fn left_out(count: usize) -> Figure {
-    Figure::new("specs left out", count as f64, "specs", Bound::Told)
+    Figure::new("specs left out", count as f64, "specs", Bound::None)
 }
 
 fn figures(what: &str, outcomes: &[&Outcome]) -> [Figure; 2] {
