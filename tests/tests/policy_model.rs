@@ -91,7 +91,7 @@ fn compare(generator: &Generator, objects: &Objects, given: &Objects, mix: &mut 
             let mut verdicts = None;
             for node in involved {
                 let verdicts = verdicts.get_or_insert_with(|| model.judge(src, dst, &traffic));
-                node.check((src, dst), &traffic, verdicts, mix)?;
+                node.check(src, dst, &traffic, verdicts, mix)?;
             }
         }
     }
@@ -138,7 +138,8 @@ impl Enforcer {
 
     fn check(
         &self,
-        (src, dst): (IpAddr, IpAddr),
+        src: IpAddr,
+        dst: IpAddr,
         traffic: &[Traffic],
         verdicts: &[[Verdict; 2]],
         mix: &mut Mix,

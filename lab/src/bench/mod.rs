@@ -30,6 +30,7 @@ use crate::{packages, record, signals};
 use absent::Absent;
 use contenders::{Contender, Rig};
 use report::Report;
+use turns::Schedule;
 use underlay::Underlay;
 
 pub(crate) use fast_path::gaps as fast_path_gaps;
@@ -109,7 +110,12 @@ pub(crate) fn run_bench(options: &Options) -> Result<ExitCode> {
     let mut measured = Vec::new();
     for underlay in kinds.iter().copied() {
         println!("over {}", underlay.description());
-        measured.extend(turns::measure(&mut rigs, underlay, (rounds, options.seconds), &mut absent));
+        measured.extend(turns::measure(
+            &mut rigs,
+            underlay,
+            Schedule { rounds, seconds: options.seconds },
+            &mut absent,
+        ));
     }
     let ours = rigs.iter().find(|rig| rig.contender == Contender::Ours("wireguard"));
     let (mut by_hosts, mut idle) = (None, None);
@@ -118,7 +124,8 @@ pub(crate) fn run_bench(options: &Options) -> Result<ExitCode> {
         by_hosts = absent.note(rig.contender, "hosts", stream::containers_by_hosts(rig, options.seconds));
         idle = absent.note(rig.contender, "idle", idle::measure(rig, seconds));
     }
-    let report = Report::new(Machine::here(), (rounds, options.seconds), measured, absent, by_hosts, idle);
+    let report =
+        Report::new(Machine::here(), Schedule { rounds, seconds: options.seconds }, measured, absent, by_hosts, idle);
     println!("\n{report}");
     if let Some(path) = &options.json {
         record::write(path, &report)?;

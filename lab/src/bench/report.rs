@@ -8,6 +8,7 @@ use super::idle::Idle;
 use super::measured::{HOSTS, Measured};
 use super::placement::{PLACEMENT, Placement};
 use super::stream::{Load, Pairs};
+use super::turns::Schedule;
 use super::underlay::Underlay;
 use crate::machine::Machine;
 use crate::table::Table;
@@ -56,8 +57,8 @@ impl Figure {
 pub(super) struct Report {
     pub(super) machine: Machine,
     load_generator: Placement,
-    rounds: u32,
-    seconds: u32,
+    #[serde(flatten)]
+    schedule: Schedule,
     pub(super) measured: Vec<Measured>,
     absent: Absent,
     /// Over our WireGuard and a veth as it is, in turns of their own.
@@ -78,7 +79,7 @@ pub(super) enum Target {
 impl Report {
     pub(super) fn new(
         machine: Machine,
-        (rounds, seconds): (u32, u32),
+        schedule: Schedule,
         measured: Vec<Measured>,
         absent: Absent,
         containers_by_hosts: Option<Pairs>,
@@ -100,17 +101,7 @@ impl Report {
                 figure("start to first packet, seconds", idle.start_to_first_packet_s, Target::AtMost(1.5)),
             ]);
         }
-        Self {
-            machine,
-            load_generator: PLACEMENT,
-            rounds,
-            seconds,
-            measured,
-            absent,
-            containers_by_hosts,
-            idle,
-            figures,
-        }
+        Self { machine, load_generator: PLACEMENT, schedule, measured, absent, containers_by_hosts, idle, figures }
     }
 
     /// Whether every target is met and nothing required is missing.
@@ -287,7 +278,14 @@ mod tests {
             }
         }
         let idle = Idle { percent_of_one_core: 0.1, resident_mib: 20.0, start_to_first_packet_s: 0.1 };
-        let report = Report::new(Machine::here(), (1, 1), all, Absent::default(), Some(Pairs::default()), Some(idle));
+        let report = Report::new(
+            Machine::here(),
+            Schedule { rounds: 1, seconds: 1 },
+            all,
+            Absent::default(),
+            Some(Pairs::default()),
+            Some(idle),
+        );
         let found = |what: &str| report.figures.iter().find(|figure| figure.what == what);
         let held = |what: &str| found(what).and_then(|figure| figure.held);
         for figure in FIGURES {

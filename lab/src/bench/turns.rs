@@ -3,6 +3,7 @@
 //! Contenders are measured right after each other, while the machine is equally fast. One that fails is dropped, and the others go on.
 
 use anyhow::{Context as _, Result};
+use serde::Serialize;
 use std::time::Duration;
 
 use super::absent::Absent;
@@ -14,6 +15,13 @@ use super::{idle, rate, stream};
 
 /// Turns in which each contender is asked for answers, and in which its rate of small datagrams is looked for.
 const SMALL_TURNS: u32 = 3;
+
+/// The number of rounds, and the length of each stream.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(super) struct Schedule {
+    pub(super) rounds: u32,
+    pub(super) seconds: u32,
+}
 
 /// One contender over one underlay.
 struct Run<'a> {
@@ -59,9 +67,10 @@ impl<'a> Run<'a> {
 pub(super) fn measure(
     rigs: &mut Vec<Rig>,
     underlay: Underlay,
-    (rounds, seconds): (u32, u32),
+    schedule: Schedule,
     absent: &mut Absent,
 ) -> Vec<Measured> {
+    let Schedule { rounds, seconds } = schedule;
     let of_it = rigs.iter().filter(|rig| underlay.is_for(rig.contender));
     let mut runs: Vec<Run<'_>> = of_it.map(|rig| Run::new(rig, underlay)).collect();
     for run in &mut runs {

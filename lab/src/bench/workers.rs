@@ -70,7 +70,8 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
     signals::clean_on_interrupt();
     println!("building overlayd and overlayctl (release)");
     let binaries = Binaries::build(Profile::Release)?;
-    let mut sites = CASES.map(|case| Site::build(case, &binaries)).into_iter().collect::<Result<Vec<_>>>()?;
+    let mut sites =
+        CASES.map(|(workers, peers)| Site::build(workers, peers, &binaries)).into_iter().collect::<Result<Vec<_>>>()?;
     let turns = if options.quick { 1 } else { options.rounds * 2 };
     for turn in 1..=turns {
         for site in &mut sites {
@@ -95,7 +96,7 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
 }
 
 impl Site {
-    fn build((workers, peers): (u32, usize), binaries: &Binaries) -> Result<Site> {
+    fn build(workers: u32, peers: usize, binaries: &Binaries) -> Result<Site> {
         let name = format!("w{}{workers}{peers}", std::process::id());
         let lab = Lab::create(&name, Topology::Routed, &HostSpec::numbered(peers + 1), binaries.clone())?;
         let mut cluster = Cluster::new(peers + 1, "wireguard");

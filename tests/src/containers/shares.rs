@@ -62,7 +62,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
             }
             anyhow::Ok(())
         });
-        let times = ask(honest, questions);
+        let times = ask(honest.0, honest.1, questions);
         over.store(true, Ordering::Relaxed);
         flood.join().map_err(|_| anyhow!("the flood panicked"))??;
         times
@@ -84,7 +84,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
 }
 
 /// Asks at an even rate, one datagram each time; milliseconds to each answer.
-fn ask((from, to): (&Container, &Container), questions: usize) -> Result<Vec<f64>> {
+fn ask(from: &Container, to: &Container, questions: usize) -> Result<Vec<f64>> {
     let server = udp_socket(to.view.namespace(), (to.v4, 0).into())?;
     let client = udp_socket(from.view.namespace(), (from.v4, 0).into())?;
     client.connect(server.local_addr()?)?;

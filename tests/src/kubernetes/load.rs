@@ -87,7 +87,7 @@ pub fn under_load_of(ways: &[Way], kinds: &[Connections], work: impl FnOnce() ->
         for (way, connections) in ways.iter().flat_map(|way| kinds.iter().map(move |kind| (way, *kind))) {
             let (is_over, outcome) = (&is_over, &outcome);
             let ask = move || {
-                keep_asking(way, (connections, pause), is_over, outcome);
+                keep_asking(way, connections, pause, is_over, outcome);
                 Ok(())
             };
             threads.push(scope.spawn(move || netns::within(&way.network, ask)));
@@ -102,12 +102,7 @@ pub fn under_load_of(ways: &[Way], kinds: &[Connections], work: impl FnOnce() ->
     Ok(outcome.into_inner().unwrap_or_else(PoisonError::into_inner))
 }
 
-fn keep_asking(
-    way: &Way,
-    (connections, pause): (Connections, Duration),
-    is_over: &AtomicBool,
-    outcome: &Mutex<Outcome>,
-) {
+fn keep_asking(way: &Way, connections: Connections, pause: Duration, is_over: &AtomicBool, outcome: &Mutex<Outcome>) {
     let (mut kept, began) = (None, Instant::now());
     while !is_over.load(Ordering::Relaxed) {
         let start = Instant::now();

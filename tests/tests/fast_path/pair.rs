@@ -65,8 +65,8 @@ impl Pair {
         target: SocketAddr,
     ) -> Pair {
         let (client, server) = match protocol {
-            Protocol::Tcp => connect_tcp(from, server, target),
-            Protocol::Udp => connect_udp(from, server, target),
+            Protocol::Tcp => connect_tcp(from, server.0, server.1, target),
+            Protocol::Udp => connect_udp(from, server.0, server.1, target),
         };
         let ends = [&client, &server].map(|socket| socket.local_addr().unwrap().as_socket().unwrap());
         Pair { protocol, client, server, ends, said: AtomicU64::new(0) }
@@ -180,7 +180,7 @@ fn read(mut socket: &Socket, buffer: &mut [u8], deadline: Instant) -> Option<usi
     }
 }
 
-fn connect_tcp(from: &Container, (namespace, listening): (&str, SocketAddr), target: SocketAddr) -> (Socket, Socket) {
+fn connect_tcp(from: &Container, namespace: &str, listening: SocketAddr, target: SocketAddr) -> (Socket, Socket) {
     let listener = netns::within(namespace, || load::listen(listening)).unwrap();
     let (client, _) = wait_for(&format!("a connection to {target}"), LIMIT, || {
         netns::within(from.view.namespace(), || load::connect(target, LIMIT)).ok()
@@ -196,7 +196,7 @@ fn connect_tcp(from: &Container, (namespace, listening): (&str, SocketAddr), tar
     (client, server)
 }
 
-fn connect_udp(from: &Container, (namespace, listening): (&str, SocketAddr), target: SocketAddr) -> (Socket, Socket) {
+fn connect_udp(from: &Container, namespace: &str, listening: SocketAddr, target: SocketAddr) -> (Socket, Socket) {
     let own = address(from, if target.is_ipv4() { Family::V4 } else { Family::V6 });
     let client = udp_socket(from.view.namespace(), SocketAddr::new(own, fresh_port())).unwrap();
     let server = udp_socket(namespace, listening).unwrap();

@@ -231,7 +231,8 @@ impl Fault {
     /// Runs `meanwhile` while the node has the fault. It gets the instant at which that began.
     fn during<T>(
         self,
-        (shared, segment): (&Fixture, &Segment),
+        shared: &Fixture,
+        segment: &Segment,
         node: &str,
         meanwhile: impl FnOnce(Instant) -> Result<T>,
     ) -> Result<T> {
@@ -304,7 +305,7 @@ fn node_that_fails_is_replaced_within_three_seconds_and_comes_back_as_no_rival()
                 Ok((node, former))
             })?;
             let takeover = |start| wait_for_takeover(segment, address, &former, start);
-            let time = fault.during((shared, segment), &node, takeover)?;
+            let time = fault.during(shared, segment, &node, takeover)?;
             println!("{node} {fault:?}: {address} answers again after {time:.2?}");
             ensure_no_rival(shared, segment, address, &node).map(|()| time)
         };
@@ -425,7 +426,7 @@ fn example_of_an_egress_address_holds_from_the_first_packet_and_through_a_gatewa
             let open = || Connection::open_here((server[0], POD_PORT).into(), MAX_WAIT * 2);
             let mut connection = netns::within(&billing.network, open)?;
             connection.ask()?;
-            Fault::CutOff.during((shared, segment), &gateway, |start| {
+            Fault::CutOff.during(shared, segment, &gateway, |start| {
                 let answer = connection.ask().context("the connection did not survive")?;
                 println!("{gateway} CutOff: the connection goes on after {:.2?}", start.elapsed());
                 ensure!(answer.client == fixed[0], "{answer:?}");
