@@ -12,7 +12,7 @@ use std::os::unix::net::UnixStream;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use super::programs;
+use super::programs::{self, both};
 use super::underlay::Underlay;
 use crate::packages::Need;
 
@@ -71,6 +71,11 @@ impl Contender {
     /// Whether its programs carry a stream themselves. Over GRE and IPIP our daemon hands it to the kernel.
     pub(crate) fn is_in_user_space(self) -> bool {
         self == Contender::Ours("wireguard") || self.is_peer()
+    }
+
+    pub(super) fn is_measured_over(self, underlay: Underlay) -> bool {
+        use Contender::{Boringtun, Nebula, Ours, Veth, WireguardGo};
+        underlay.is_full() || matches!(self, Ours("wireguard") | Boringtun | WireguardGo | Nebula | Veth)
     }
 
     /// Its program and the Debian package that has it, if it comes from Debian.
@@ -213,12 +218,6 @@ fn start(lab: &Lab, cluster: &Cluster, far_host: &str) -> Result<(Container, Con
 
 fn plain(lab: &Lab, mtu: u32) -> Result<(Container, Container)> {
     Ok((lab.add_plain_container("h1", "c", mtu)?, lab.add_plain_container("h2", "c", mtu)?))
-}
-
-/// Each host with the other one.
-pub(super) fn both(lab: &Lab) -> [(&Host, &Host); 2] {
-    let hosts = lab.hosts();
-    [(&hosts[0], &hosts[1]), (&hosts[1], &hosts[0])]
 }
 
 /// Starts a WireGuard program on both hosts and configures it through its socket.

@@ -14,6 +14,7 @@ mod programs;
 mod rate;
 mod report;
 mod scaling;
+mod spread;
 mod stream;
 mod turns;
 mod underlay;
@@ -34,9 +35,9 @@ use turns::Schedule;
 use underlay::Underlay;
 
 pub(crate) use fast_path::gaps as fast_path_gaps;
-pub(crate) use measured::median;
 pub(crate) use report::FIGURES;
 pub(crate) use scaling::gaps as scaling_gaps;
+pub(crate) use spread::median;
 pub(crate) use workers::gaps as workers_gaps;
 
 #[derive(Debug, Args)]

@@ -7,10 +7,14 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::contenders::both;
-
 /// How long a program may take until its interface is there.
 const LIMIT: Duration = Duration::from_secs(10);
+
+/// Each host with the other one.
+pub(super) fn both(lab: &Lab) -> [(&Host, &Host); 2] {
+    let hosts = lab.hosts();
+    [(&hosts[0], &hosts[1]), (&hosts[1], &hosts[0])]
+}
 
 /// The address of a host inside another program's network.
 fn inside(host: &Host) -> String {

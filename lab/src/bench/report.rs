@@ -267,7 +267,7 @@ mod tests {
     fn every_figure_is_there_after_a_full_run_and_only_what_is_reached_holds() {
         let mut all = Vec::new();
         for underlay in Underlay::ALL {
-            for contender in Contender::ALL.into_iter().filter(|contender| underlay.is_for(*contender)) {
+            for contender in Contender::ALL.into_iter().filter(|contender| contender.is_measured_over(underlay)) {
                 let (rate, us) = match contender {
                     Contender::Ours("wireguard") => (1000.0, 10.0),
                     Contender::Veth => (9000.0, 9.0),

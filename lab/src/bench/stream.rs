@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use super::contenders::Rig;
 use super::idle::{cpu_seconds, machine_cpu_seconds};
-use super::measured::Spread;
 use super::placement::{FAR, NEAR};
+use super::spread::Spread;
 use super::underlay::Underlay;
 
 /// The port that iperf3 uses by default.

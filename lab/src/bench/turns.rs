@@ -71,7 +71,7 @@ pub(super) fn measure(
     absent: &mut Absent,
 ) -> Vec<Measured> {
     let Schedule { rounds, seconds } = schedule;
-    let of_it = rigs.iter().filter(|rig| underlay.is_for(rig.contender));
+    let of_it = rigs.iter().filter(|rig| rig.contender.is_measured_over(underlay));
     let mut runs: Vec<Run<'_>> = of_it.map(|rig| Run::new(rig, underlay)).collect();
     for run in &mut runs {
         run.measure_next(absent, |rig, _| {

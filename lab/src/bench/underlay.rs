@@ -2,8 +2,6 @@
 
 use serde::Serialize;
 
-use super::contenders::Contender;
-
 /// The offloads of the link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -50,10 +48,5 @@ impl Underlay {
     /// Whether more than streams is measured over it.
     pub(super) fn is_full(self) -> bool {
         self != Underlay::NoOffloads
-    }
-
-    pub(super) fn is_for(self, contender: Contender) -> bool {
-        use Contender::{Boringtun, Nebula, Ours, Veth, WireguardGo};
-        self.is_full() || matches!(contender, Ours("wireguard") | Boringtun | WireguardGo | Nebula | Veth)
     }
 }

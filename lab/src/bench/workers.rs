@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::Options;
 use super::contenders::NO_FAST_PATH;
 use super::idle::cpu_seconds;
-use super::measured::median;
+use super::spread::median;
 use super::stream::{Ends, Load};
 use crate::machine::Machine;
 use crate::table::Table;

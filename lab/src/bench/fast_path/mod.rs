@@ -21,8 +21,8 @@ use crate::{packages, record, signals};
 use report::{Form, Outcome, Report};
 use rows::Bench;
 
+pub(super) use report::Row;
 pub(crate) use report::gaps;
-pub(super) use rows::Row;
 
 pub(super) fn run(options: &Options) -> Result<ExitCode> {
     packages::ensure(packages::BENCH)?;

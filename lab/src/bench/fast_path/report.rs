@@ -1,21 +1,50 @@
 //! The result of `--fast-path`, and the check that its record is complete.
 
 use anyhow::Result;
-use clap::ValueEnum as _;
+use clap::ValueEnum;
 use serde::Serialize;
 use std::fmt;
 use std::time::Duration;
 
 use super::carried::Carried;
-use super::rows::Row;
-use crate::bench::measured::Spread;
 use crate::bench::placement::{PLACEMENT, Placement};
 use crate::bench::report::{Figure, Target, figure};
+use crate::bench::spread::Spread;
 use crate::machine::Machine;
 use crate::table::Table;
 
 /// The least part of a load that the kernel must have carried. The first and last packets of a flow go through the daemon.
 const MIN_SHARE: f64 = 0.9;
+
+/// One row of the result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(in crate::bench) enum Row {
+    /// One stream over IPIP and GRE against the kernel's VXLAN.
+    Stream,
+    /// Four streams, against the same.
+    FourStreams,
+    /// The time of an answer while nothing else runs, against the same.
+    Answer,
+    /// The rate of small datagrams, against the same.
+    Datagrams,
+    /// One stream between two containers of one host, with and without the fast path.
+    OneHost,
+    /// One stream through the address of a service against a direct one.
+    Service,
+    /// 10,000 short connections a second, with and without the fast path.
+    Connections,
+    /// One stream over WireGuard against wireguard-go.
+    Wireguard,
+    /// The longest pause of a stream while a daemon is killed and started again.
+    Restart,
+}
+
+impl Row {
+    /// Its name on the command line and in the record.
+    pub(super) fn name(self) -> String {
+        self.to_possible_value().expect("no row is hidden").get_name().to_owned()
+    }
+}
 
 /// How much a run measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]

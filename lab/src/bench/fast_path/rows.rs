@@ -3,7 +3,6 @@
 //! The numbers of turns keep the full form below seven minutes on two cores.
 
 use anyhow::{Context as _, Result, ensure};
-use clap::ValueEnum;
 use overlay_netns_harness::{Binaries, Cluster, wait_for};
 use std::cell::Cell;
 use std::net::Ipv4Addr;
@@ -11,14 +10,14 @@ use std::time::Duration;
 
 use super::carried::{self, Carried};
 use super::connections::{self, Reached};
-use super::report::{Form, Line};
+use super::report::{Form, Line, Row};
 use super::restart;
 use super::sides::{Quantity, Side, take_turns};
 use crate::bench::contenders::{Contender, NO_FAST_PATH, Rig};
-use crate::bench::measured::median;
 use crate::bench::rate;
 use crate::bench::report::Target::{self, AtLeast, AtMost, Free};
 use crate::bench::report::WIREGUARD_GO_LEAD;
+use crate::bench::spread::median;
 use crate::bench::stream::{Ends, IPERF_PORT, Load};
 
 /// Seconds of a stream that count, after one that does not.
@@ -27,36 +26,6 @@ const SECONDS: u32 = 1;
 const ASKING: Duration = Duration::from_millis(300);
 /// Room for the short connections: one source may hold an eighth of the table, and a closed connection stays in it for 10 s.
 const LIMITS: &str = "[limits]\nconntrack_entries = 1048576\n";
-
-/// One row of the result.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(in crate::bench) enum Row {
-    /// One stream over IPIP and GRE against the kernel's VXLAN.
-    Stream,
-    /// Four streams, against the same.
-    FourStreams,
-    /// The time of an answer while nothing else runs, against the same.
-    Answer,
-    /// The rate of small datagrams, against the same.
-    Datagrams,
-    /// One stream between two containers of one host, with and without the fast path.
-    OneHost,
-    /// One stream through the address of a service against a direct one.
-    Service,
-    /// 10,000 short connections a second, with and without the fast path.
-    Connections,
-    /// One stream over WireGuard against wireguard-go.
-    Wireguard,
-    /// The longest pause of a stream while a daemon is killed and started again.
-    Restart,
-}
-
-impl Row {
-    /// Its name on the command line and in the record.
-    pub(super) fn name(self) -> String {
-        self.to_possible_value().expect("no row is hidden").get_name().to_owned()
-    }
-}
 
 /// Sets rows up and measures them.
 pub(super) struct Bench {

@@ -6,7 +6,7 @@ use std::fmt;
 use super::dimension::Dimension;
 use super::stages::{self, Stage};
 use super::traffic::RATE;
-use crate::bench::measured::median;
+use crate::bench::spread::median;
 use crate::machine::Machine;
 use crate::table::Table;
 
