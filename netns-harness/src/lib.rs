@@ -17,6 +17,7 @@ mod daemon;
 mod debian;
 pub mod engine;
 mod errors;
+pub mod figure;
 mod http;
 pub mod image;
 mod impair;
