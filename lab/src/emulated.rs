@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_netns_harness::figure::Figure;
 use overlay_netns_harness::platform::Architecture;
 use serde_json::Value;
 
-use crate::measurement::{Measurement, measured};
+use crate::measurement::measured;
 use crate::packages;
 use crate::suite::result_line;
 
@@ -44,7 +45,7 @@ const NETLINK: &str = "passes on only some netlink messages";
 const OPTION: &str = "lacks a socket option that they need";
 
 /// Runs the tests of all crates, or of one.
-pub(crate) fn run(only: Option<&str>) -> Result<Vec<Measurement>> {
+pub(crate) fn run(only: Option<&str>) -> Result<Vec<Figure>> {
     ensure!(only.is_none_or(|only| CRATES.contains(&only)), "there is no such row; the rows are {}", CRATES.join(", "));
     packages::provide_for(ARCHITECTURE)?;
     let programs = build()?;

@@ -1,43 +1,58 @@
-//! One measured value of a soak, or the reason why it failed.
+//! Taking and printing the figures of a soak, and their layout in its result file.
 
 use anyhow::Result;
-use serde::Serialize;
-
-/// One line of a result.
-#[derive(Debug, Serialize)]
-pub(crate) struct Measurement {
-    what: String,
-    pub(crate) value: f64,
-    unit: String,
-    pub(crate) error: Option<String>,
-}
-
-impl Measurement {
-    /// A value that may not exceed its limit.
-    pub(crate) fn limited(what: String, value: f64, unit: String, limit: Option<f64>) -> Self {
-        let error = limit.filter(|limit| value > *limit).map(|limit| format!("at most {limit} {unit}"));
-        Self { what, value, unit, error }
-    }
-
-    /// A measurement that did not come to its end.
-    pub(crate) fn failed(what: String, error: String) -> Self {
-        Self { what, value: 0.0, unit: String::new(), error: Some(error) }
-    }
-
-    pub(crate) fn print(&self) {
-        match &self.error {
-            Some(error) => println!("{}: {:.2} {} FAILED: {error}", self.what, self.value, self.unit),
-            None => println!("{}: {:.2} {}", self.what, self.value, self.unit),
-        }
-    }
-}
+use overlay_netns_harness::figure::{Bound, Figure};
+use serde::{Serialize, Serializer};
 
 /// Takes a measurement and prints it.
-pub(crate) fn measured(what: String, unit: &'static str, work: impl FnOnce() -> Result<f64>) -> Measurement {
-    let result = work();
-    let error = result.as_ref().err().map(|error| format!("{error:#}"));
-    let value = result.unwrap_or(0.0);
-    let measurement = Measurement { what, value, unit: unit.to_owned(), error };
-    measurement.print();
-    measurement
+pub(crate) fn measured(what: String, unit: &str, work: impl FnOnce() -> Result<f64>) -> Figure {
+    let figure = match work() {
+        Ok(value) => Figure::new(what, value, unit, Bound::None),
+        Err(error) => Figure::failed(what, unit, &error),
+    };
+    print(&figure);
+    figure
+}
+
+pub(crate) fn print(figure: &Figure) {
+    let failure = failure(figure).map(|error| format!(" FAILED: {error}")).unwrap_or_default();
+    println!("{}: {:.2} {}{failure}", figure.what, figure.value, figure.unit);
+}
+
+/// Writes the `measurements` of a result file.
+pub(crate) fn serialize<S: Serializer>(figures: &[Figure], serializer: S) -> Result<S::Ok, S::Error> {
+    #[derive(Serialize)]
+    struct Entry<'a> {
+        what: &'a str,
+        value: f64,
+        unit: &'a str,
+        error: Option<String>,
+    }
+    let entries =
+        figures.iter().map(|it| Entry { what: &it.what, value: it.value, unit: &it.unit, error: failure(it) });
+    serializer.collect_seq(entries)
+}
+
+/// A figure's error, or the bound that it missed.
+fn failure(figure: &Figure) -> Option<String> {
+    let missed = figure.bound.text().filter(|_| !figure.holds());
+    figure.error.clone().or(missed.map(|bound| format!("{bound} {}", figure.unit)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missed_bound_and_failed_measurement_are_errors_on_record() {
+        for (figure, error) in [
+            (Figure::new("a", 2.0, "s", Bound::AtMost(2.0)), None),
+            (Figure::new("a", 3.0, "s", Bound::AtMost(2.0)), Some("at most 2 s")),
+            (Figure::failed("a", "s", &anyhow::anyhow!("broken")), Some("broken")),
+        ] {
+            assert_eq!(figure.holds(), error.is_none());
+            let expected = serde_json::json!([{ "what": "a", "value": figure.value, "unit": "s", "error": error }]);
+            assert_eq!(serialize(&[figure], serde_json::value::Serializer).unwrap(), expected);
+        }
+    }
 }

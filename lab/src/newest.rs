@@ -3,15 +3,16 @@
 //! That suite changes from day to day, so its verdict can change without any change here. The test suite uses a stable release.
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_netns_harness::figure::Figure;
 use overlay_netns_harness::newest::{SUITE_VARIABLE, directory};
 use std::process::Command;
 
-use crate::measurement::{Measurement, measured};
+use crate::measurement::measured;
 
 const SUITE: &str = "testing";
 
 /// Fetches today's programs, runs the tests, and returns how many passed.
-pub(crate) fn run() -> Result<Measurement> {
+pub(crate) fn run() -> Result<Figure> {
     let directory = directory(SUITE)?;
     if directory.exists() {
         std::fs::remove_dir_all(&directory).with_context(|| format!("removing {}", directory.display()))?;

@@ -4,6 +4,7 @@
 //! is read. Both halves of a round thus have the same daemons, flows and path.
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_netns_harness::figure::Figure;
 use overlay_netns_harness::load::{self, Amount, Content, Server};
 use overlay_netns_harness::{Cluster, Container, HostSpec, Lab, Topology, netns, wait_for};
 use std::net::{SocketAddr, UdpSocket};
@@ -11,7 +12,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::measurement::{Measurement, measured};
+use crate::measurement::measured;
 
 /// Flows in the tables of both hosts while it is measured.
 const FLOWS: u16 = 60_000;
@@ -93,7 +94,7 @@ impl Rig {
 }
 
 /// Measures in rounds; the last line is the median of their ratios.
-pub(crate) fn run(binaries: &overlay_netns_harness::Binaries, size: u64) -> Result<Vec<Measurement>> {
+pub(crate) fn run(binaries: &overlay_netns_harness::Binaries, size: u64) -> Result<Vec<Figure>> {
     let lab = Lab::create(
         &format!("soak{}", std::process::id()),
         Topology::Routed,

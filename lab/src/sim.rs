@@ -4,13 +4,14 @@
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use overlay_netns_harness::figure::{Bound, Figure};
 use overlay_netns_harness::{Binaries, Profile};
 use serde::Deserialize;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use crate::measurement::Measurement;
+use crate::measurement;
 
 #[derive(Debug, Args)]
 #[command(disable_help_flag = true)]
@@ -164,19 +165,19 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
 }
 
 /// Runs the cases of one part at a percentage of their full size, and prints the figures.
-pub(crate) fn full(part: &Part, seed: u64, size_percent: u64) -> Result<Vec<Measurement>> {
+pub(crate) fn full(part: &Part, seed: u64, size_percent: u64) -> Result<Vec<Figure>> {
     let program = build()?;
     let directory = tempfile::tempdir()?;
     let mut all = Vec::new();
     for case in part.cases {
         let before = all.len();
         measure(case, seed, size_percent, &program, &directory.path().join("outcome.json"), &mut all);
-        all[before..].iter().for_each(Measurement::print);
+        all[before..].iter().for_each(measurement::print);
     }
     Ok(all)
 }
 
-fn measure(case: &Case, seed: u64, percent: u64, program: &Path, file: &Path, all: &mut Vec<Measurement>) {
+fn measure(case: &Case, seed: u64, percent: u64, program: &Path, file: &Path, all: &mut Vec<Figure>) {
     let title = case.title();
     let mut command = Command::new(program);
     command.args(["--scenario", case.scenario, "--nodes", &case.nodes.to_string()]);
@@ -196,20 +197,17 @@ fn measure(case: &Case, seed: u64, percent: u64, program: &Path, file: &Path, al
             },
         );
     match result {
-        Err(error) => all.push(Measurement::failed(title, format!("{error:#}"))),
+        Err(error) => all.push(Figure::failed(title, "", &error)),
         Ok(SimResult { outcome, cost }) => {
-            all.extend(
-                outcome
-                    .rows
-                    .into_iter()
-                    .map(|row| Measurement::limited(format!("{title}: {}", row.what), row.value, row.unit, row.limit)),
-            );
-            let hours = format!("{title}: simulated");
-            all.push(Measurement::limited(hours, outcome.host_hours, "host-hours".to_owned(), None));
-            all.push(Measurement::limited(format!("{title}: processor"), cost.cpu_seconds, "s".to_owned(), None));
-            let memory = format!("{title}: peak memory per host");
-            let limit = Some(cost.limit_mib_per_host);
-            all.push(Measurement::limited(memory, cost.peak_mib_per_host, "MiB".to_owned(), limit));
+            let mut add = |what: &str, value, unit: &str, bound| {
+                all.push(Figure::new(format!("{title}: {what}"), value, unit, bound))
+            };
+            for row in outcome.rows {
+                add(&row.what, row.value, &row.unit, row.limit.map_or(Bound::None, Bound::AtMost));
+            }
+            add("simulated", outcome.host_hours, "host-hours", Bound::None);
+            add("processor", cost.cpu_seconds, "s", Bound::None);
+            add("peak memory per host", cost.peak_mib_per_host, "MiB", Bound::AtMost(cost.limit_mib_per_host));
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, bail, ensure};
 use clap::{Args, ValueEnum};
+use overlay_netns_harness::figure::Figure;
 use overlay_netns_harness::load::{self, Amount, Content, Server};
 use overlay_netns_harness::wire::WireSpec;
 use overlay_netns_harness::{
@@ -14,7 +15,7 @@ use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
 use crate::machine::Machine;
-use crate::measurement::{Measurement, measured};
+use crate::measurement::measured;
 use crate::{dist, emulated, newest, packages, rows, saving, signals, sim, upgrade};
 
 const ENCAPSULATIONS: [&str; 3] = ["wireguard", "gre", "ipip"];
@@ -100,7 +101,8 @@ struct Report {
     machine: Machine,
     seed: u64,
     size_percent: u64,
-    measurements: Vec<Measurement>,
+    #[serde(serialize_with = "crate::measurement::serialize")]
+    measurements: Vec<Figure>,
     held: bool,
 }
 
@@ -155,7 +157,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     };
     let is_part = options.row.is_some() && matches!(options.name, Name::Packages | Name::Arm64);
     let held = if is_part {
-        measurements.iter().all(|measurement| measurement.error.is_none())
+        measurements.iter().all(Figure::holds)
     } else {
         record(&name, &options.json.clone().unwrap_or_else(|| result_path(&name)), options, measurements)?
     };
@@ -167,8 +169,8 @@ fn result_path(name: &str) -> PathBuf {
 }
 
 /// Writes a result, and returns whether everything held.
-fn record(name: &str, path: &Path, options: &Options, measurements: Vec<Measurement>) -> Result<bool> {
-    let held = measurements.iter().all(|measurement| measurement.error.is_none());
+fn record(name: &str, path: &Path, options: &Options, measurements: Vec<Figure>) -> Result<bool> {
+    let held = measurements.iter().all(Figure::holds);
     let (machine, seed, size_percent) = (Machine::here(), options.seed, options.size);
     let report = Report { name: name.to_owned(), machine, seed, size_percent, measurements, held };
     crate::record::write(path, &report)?;
@@ -209,7 +211,7 @@ fn cluster(binaries: &Binaries, encapsulation: &str, hosts: &[HostSpec]) -> Resu
     Ok((lab, containers.0, containers.1))
 }
 
-fn mtu(binaries: &Binaries, options: &Options) -> Result<Vec<Measurement>> {
+fn mtu(binaries: &Binaries, options: &Options) -> Result<Vec<Figure>> {
     let bytes = (1 << 30) * options.size / 100;
     let mut all = Vec::new();
     for encapsulation in ENCAPSULATIONS {
@@ -240,7 +242,7 @@ fn mtu(binaries: &Binaries, options: &Options) -> Result<Vec<Measurement>> {
     Ok(all)
 }
 
-fn restart(binaries: &Binaries, options: &Options) -> Result<Vec<Measurement>> {
+fn restart(binaries: &Binaries, options: &Options) -> Result<Vec<Figure>> {
     let mut all = Vec::new();
     for encapsulation in ENCAPSULATIONS {
         let (lab, from, to) = cluster(binaries, encapsulation, &HostSpec::numbered(2))?;
@@ -263,7 +265,7 @@ fn restart(binaries: &Binaries, options: &Options) -> Result<Vec<Measurement>> {
     Ok(all)
 }
 
-fn faults(binaries: &Binaries, options: &Options) -> Result<Vec<Measurement>> {
+fn faults(binaries: &Binaries, options: &Options) -> Result<Vec<Figure>> {
     let bytes = (64 << 20) * options.size / 100;
     let mut all = Vec::new();
     let wires = [

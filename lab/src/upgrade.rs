@@ -8,13 +8,14 @@ mod plain;
 mod recorded;
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_netns_harness::figure::Figure;
 use overlay_netns_harness::{Binaries, HostSpec, Lab, Profile, Topology, older, ping, wait_for};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::measurement::{Measurement, measured};
+use crate::measurement::measured;
 
 const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 /// In this order: first a plain member, then the issuer.
@@ -61,7 +62,7 @@ pub(crate) fn record(from: &str, directory: &Path) -> Result<()> {
 }
 
 /// Upgrades a cluster host by host.
-pub(crate) fn run(from: &str) -> Result<Vec<Measurement>> {
+pub(crate) fn run(from: &str) -> Result<Vec<Figure>> {
     let old = older::build(from)?;
     let new = Binaries::build(Profile::Dev)?;
     let mut all = Vec::new();

@@ -27,6 +27,17 @@ pub enum Bound {
     None,
 }
 
+impl Bound {
+    /// The limit in words, such as `at most 2`.
+    pub fn text(self) -> Option<String> {
+        match self {
+            Bound::AtMost(most) => Some(format!("at most {most}")),
+            Bound::AtLeast(least) => Some(format!("at least {least}")),
+            Bound::None => None,
+        }
+    }
+}
+
 /// A measured value and its limit.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Figure {
@@ -35,22 +46,30 @@ pub struct Figure {
     /// The measured value.
     pub value: f64,
     /// The value's unit.
-    pub unit: &'static str,
+    pub unit: String,
     /// The value's limit.
     pub bound: Bound,
     /// How the suite judges it.
     #[serde(skip)]
     pub kind: Kind,
+    /// The reason why it could not be measured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
 }
 
 impl Figure {
     /// A figure of behaviour, or one that is only reported.
-    pub fn new(what: impl Into<String>, value: f64, unit: &'static str, bound: Bound) -> Figure {
-        Figure { what: what.into(), value, unit, bound, kind: Kind::Behaviour }
+    pub fn new(what: impl Into<String>, value: f64, unit: &str, bound: Bound) -> Figure {
+        Figure { what: what.into(), value, unit: unit.to_owned(), bound, kind: Kind::Behaviour, error: None }
+    }
+
+    /// A figure that could not be measured.
+    pub fn failed(what: impl Into<String>, unit: &str, error: &anyhow::Error) -> Figure {
+        Figure { error: Some(format!("{error:#}")), ..Figure::new(what, 0.0, unit, Bound::None) }
     }
 
     /// A time and its limit.
-    pub fn time(what: impl Into<String>, value: f64, unit: &'static str, bound: Bound) -> Figure {
+    pub fn time(what: impl Into<String>, value: f64, unit: &str, bound: Bound) -> Figure {
         Figure { kind: Kind::Time, ..Figure::new(what, value, unit, bound) }
     }
 
@@ -60,27 +79,31 @@ impl Figure {
     }
 
     /// A rate or a ratio, and its bound.
-    pub fn rate(what: impl Into<String>, value: f64, unit: &'static str, bound: Bound) -> Figure {
+    pub fn rate(what: impl Into<String>, value: f64, unit: &str, bound: Bound) -> Figure {
         Figure { kind: Kind::Rate, ..Figure::new(what, value, unit, bound) }
     }
 
     /// Whether the value was measured and meets its bound.
     pub fn holds(&self) -> bool {
         match self.bound {
+            _ if self.error.is_some() => false,
             Bound::AtMost(most) => self.value <= most,
             Bound::AtLeast(least) => self.value >= least,
             Bound::None => true,
         }
+    }
+
+    /// Whether it holds, or `None` for a value that is only reported.
+    pub fn verdict(&self) -> Option<bool> {
+        (self.bound != Bound::None || self.error.is_some()).then(|| self.holds())
     }
 }
 
 impl std::fmt::Display for Figure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}: {:.3} {}", self.what, self.value, self.unit)?;
-        match self.bound {
-            Bound::AtMost(most) => write!(f, " (at most {most})")?,
-            Bound::AtLeast(least) => write!(f, " (at least {least})")?,
-            Bound::None => {}
+        if let Some(bound) = self.bound.text() {
+            write!(f, " ({bound})")?;
         }
         f.write_str(if self.holds() { "" } else { " DOES NOT HOLD" })
     }

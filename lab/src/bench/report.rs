@@ -1,6 +1,7 @@
 //! Compares the measurements with their targets.
 
-use serde::Serialize;
+use overlay_netns_harness::figure::{Bound, Figure};
+use serde::{Serialize, Serializer};
 use std::fmt;
 
 use super::absent::Absent;
@@ -36,23 +37,6 @@ pub(crate) const FIGURES: &[&str] = &[
 /// How many times as fast as wireguard-go one stream over our WireGuard must be.
 pub(super) const WIREGUARD_GO_LEAD: f64 = 2.0;
 
-/// A figure, compared with its target if it has one.
-#[derive(Debug, Serialize)]
-pub(super) struct Figure {
-    pub(super) what: String,
-    pub(super) value: f64,
-    target: Option<String>,
-    pub(super) held: Option<bool>,
-}
-
-impl Figure {
-    /// Its name, value, target and result, for a table.
-    pub(super) fn cells(&self) -> [String; 4] {
-        let result = self.held.map_or("", |held| if held { "held" } else { "MISSED" });
-        [self.what.clone(), format!("{:.2}", self.value), self.target.clone().unwrap_or_default(), result.to_owned()]
-    }
-}
-
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     pub(super) machine: Machine,
@@ -64,16 +48,8 @@ pub(super) struct Report {
     /// Over our WireGuard and a veth as it is, in turns of their own.
     containers_by_hosts: Option<Pairs>,
     idle: Option<Idle>,
+    #[serde(serialize_with = "serialize_figures")]
     figures: Vec<Figure>,
-}
-
-/// What a ratio must be.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Target {
-    AtLeast(f64),
-    AtMost(f64),
-    /// Nothing is promised.
-    Free,
 }
 
 impl Report {
@@ -92,13 +68,13 @@ impl Report {
             figures.extend(field.figures(underlay).into_iter().map(named));
         }
         if let Some(pairs) = &containers_by_hosts {
-            figures.push(figure("containers / hosts, 1 stream", pairs.ratio(), Target::AtLeast(0.9)));
+            figures.push(figure("containers / hosts, 1 stream", pairs.ratio(), Bound::AtLeast(0.9)));
         }
         if let Some(idle) = &idle {
             figures.extend([
-                figure("idle, percent of one core", idle.percent_of_one_core, Target::AtMost(0.5)),
-                figure("idle, resident MiB", idle.resident_mib, Target::AtMost(32.0)),
-                figure("start to first packet, seconds", idle.start_to_first_packet_s, Target::AtMost(1.5)),
+                figure("idle, percent of one core", idle.percent_of_one_core, Bound::AtMost(0.5)),
+                figure("idle, resident MiB", idle.resident_mib, Bound::AtMost(32.0)),
+                figure("start to first packet, seconds", idle.start_to_first_packet_s, Bound::AtMost(1.5)),
             ]);
         }
         Self { machine, load_generator: PLACEMENT, schedule, measured, absent, containers_by_hosts, idle, figures }
@@ -106,17 +82,35 @@ impl Report {
 
     /// Whether every target is met and nothing required is missing.
     pub(super) fn holds(&self) -> bool {
-        self.absent.is_allowed() && self.figures.iter().all(|figure| figure.held != Some(false))
+        self.absent.is_allowed() && self.figures.iter().all(Figure::holds)
     }
 }
 
-pub(super) fn figure(what: &str, value: f64, target: Target) -> Figure {
-    let (held, target) = match target {
-        Target::AtLeast(least) => (Some(value >= least), Some(format!("at least {least}"))),
-        Target::AtMost(most) => (Some(value <= most), Some(format!("at most {most}"))),
-        Target::Free => (None, None),
-    };
-    Figure { what: what.to_owned(), value, target, held }
+/// A figure of a benchmark. Its unit is part of its name.
+pub(super) fn figure(what: &str, value: f64, target: Bound) -> Figure {
+    Figure::rate(what, value, "", target)
+}
+
+/// A figure's name, value, target and result, for a table.
+pub(super) fn cells(figure: &Figure) -> [String; 4] {
+    let result = figure.verdict().map_or("", |held| if held { "held" } else { "MISSED" });
+    [figure.what.clone(), format!("{:.2}", figure.value), figure.bound.text().unwrap_or_default(), result.to_owned()]
+}
+
+/// A figure in the layout of the benchmarks' result files.
+pub(super) fn entry(figure: &Figure) -> impl Serialize {
+    #[derive(Serialize)]
+    struct Entry<'a> {
+        what: &'a str,
+        value: f64,
+        target: Option<String>,
+        held: Option<bool>,
+    }
+    Entry { what: &figure.what, value: figure.value, target: figure.bound.text(), held: figure.verdict() }
+}
+
+fn serialize_figures<S: Serializer>(figures: &[Figure], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(figures.iter().map(entry))
 }
 
 /// All contenders over one underlay. A missing measurement is NaN, and so is any ratio with it.
@@ -140,7 +134,7 @@ impl Field<'_> {
 
     /// Ours against the others, as far as they were measured.
     fn figures(&self, underlay: Underlay) -> Vec<Figure> {
-        use Target::{AtLeast, AtMost, Free};
+        use Bound::{AtLeast, AtMost};
         let one = |it: &Measured| it.rate(Load::One);
         let datagrams = |it: &Measured| it.packets_per_s.median();
         let idle = |it: &Measured| it.idle_us.p50.median();
@@ -149,17 +143,17 @@ impl Field<'_> {
         let [ours, back, four, four_back] = Load::ALL.map(|load| self.of("wireguard", |it| it.rate(load)));
         let machine_cost = |it: &Measured| it.machine_cpu_s_per_gb.median();
         // The current wireguard-go uses segmentation offloads too. A lead is promised only over the veth as it is.
-        let lead = if underlay == Underlay::Offloads { AtLeast(WIREGUARD_GO_LEAD) } else { Free };
+        let lead = if underlay == Underlay::Offloads { AtLeast(WIREGUARD_GO_LEAD) } else { Bound::None };
         let mut found = vec![
             figure("wireguard / boringtun-cli, 1 stream", self.against("boringtun-cli", one), AtLeast(5.0)),
             figure("wireguard / wireguard-go, 1 stream", self.against("wireguard-go", one), lead),
             figure("wireguard / nebula, 1 stream", self.against("nebula", one), AtLeast(3.0)),
             figure("wireguard, 4 streams / 1", four / ours, AtLeast(1.0)),
-            figure("wireguard, 4 back / 1 back", four_back / back, Free),
+            figure("wireguard, 4 back / 1 back", four_back / back, Bound::None),
             figure("ipip / wireguard, 1 stream", self.of("ipip", one) / ours, AtLeast(1.0)),
             figure("gre / wireguard, 1 stream", self.of("gre", one) / ours, AtLeast(1.0)),
             figure("wireguard / best peer, small datagrams", self.against_best(f64::max, datagrams), AtLeast(1.5)),
-            figure("wireguard / plain veth, small datagrams", self.against("plain veth", datagrams), Free),
+            figure("wireguard / plain veth, small datagrams", self.against("plain veth", datagrams), Bound::None),
             figure("wireguard / plain veth, latency idle", self.against("plain veth", idle), AtMost(1.5)),
             figure("wireguard / best peer, latency idle", self.against_best(f64::min, idle), AtMost(1.0)),
             figure("wireguard / best peer, latency under load (p99)", self.against_best(f64::min, loaded), AtMost(1.0)),
@@ -177,16 +171,16 @@ impl Field<'_> {
         for load in Load::ALL {
             let (name, rate) = (load.name(), |it: &Measured| it.rate(load));
             found.extend([
-                figure(&format!("wireguard / best peer, {name}"), self.against_best(f64::max, rate), Free),
-                figure(&format!("wireguard / plain veth, {name}"), self.against("plain veth", rate), Free),
+                figure(&format!("wireguard / best peer, {name}"), self.against_best(f64::max, rate), Bound::None),
+                figure(&format!("wireguard / plain veth, {name}"), self.against("plain veth", rate), Bound::None),
             ]);
         }
         // The targets for these are those of `--fast-path`, which compares neighbouring turns.
         for kind in ["ipip", "gre"] {
             let [rate, cost] = [one, machine_cost].map(|value| self.of(kind, value) / self.of("kernel vxlan", value));
             found.extend([
-                figure(&format!("{kind} / kernel vxlan, 1 stream"), rate, Free),
-                figure(&format!("{kind} / kernel vxlan, machine's processor time per GB"), cost, Free),
+                figure(&format!("{kind} / kernel vxlan, 1 stream"), rate, Bound::None),
+                figure(&format!("{kind} / kernel vxlan, machine's processor time per GB"), cost, Bound::None),
             ]);
         }
         found.retain(|figure| !figure.value.is_nan());
@@ -236,7 +230,7 @@ impl fmt::Display for Report {
         }
         let mut table = Table::new(&["figure", "value", "target", "result"]);
         for figure in &self.figures {
-            table.row(figure.cells());
+            table.row(cells(figure));
         }
         write!(f, "{table}{}", self.absent)?;
         let Machine { processor, processors, kernel, commit, .. } = &self.machine;
@@ -287,11 +281,14 @@ mod tests {
             Some(idle),
         );
         let found = |what: &str| report.figures.iter().find(|figure| figure.what == what);
-        let held = |what: &str| found(what).and_then(|figure| figure.held);
+        let held = |what: &str| found(what).and_then(Figure::verdict);
         for figure in FIGURES {
             assert!(held(figure).is_some(), "{figure}");
         }
-        assert_eq!(found("wireguard / best peer, 4 back").map(|figure| (figure.value, figure.held)), Some((4.0, None)));
+        assert_eq!(
+            found("wireguard / best peer, 4 back").map(|figure| (figure.value, figure.verdict())),
+            Some((4.0, None))
+        );
         assert_eq!(held("wireguard / boringtun-cli, 1 stream"), Some(false));
         assert_eq!(held("wireguard / nebula, 1 stream (no segmentation offloads)"), Some(true));
         assert_eq!(held("wireguard / nebula, 1 stream (no segmentation offloads, no GRO)"), Some(true));

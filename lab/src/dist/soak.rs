@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_netns_harness::figure::Figure;
 use overlay_netns_harness::platform::Architecture;
 use overlay_netns_harness::{Binaries, HostSpec, Lab, Profile, Topology, packages, workspace};
 
@@ -13,7 +14,7 @@ use super::files::output;
 use super::machine::{boot, boot_hosts};
 use super::stage::PROGRAMS;
 use super::{Format, build};
-use crate::measurement::{Measurement, measured};
+use crate::measurement::measured;
 
 /// A probe and what it needs.
 struct Row {
@@ -72,7 +73,7 @@ const ROWS: [Row; 5] = [
 ];
 
 /// Runs all rows, or one.
-pub(crate) fn run(only: Option<&str>) -> Result<Vec<Measurement>> {
+pub(crate) fn run(only: Option<&str>) -> Result<Vec<Figure>> {
     let rows: Vec<&Row> = ROWS.iter().filter(|row| only.is_none_or(|only| only == row.name)).collect();
     ensure!(!rows.is_empty(), "there is no such row; the rows are {}", ROWS.map(|row| row.name).join(", "));
     let binaries = Architecture::OWN.build_static(Profile::Dev, &PROGRAMS)?;

@@ -2,13 +2,14 @@
 
 use anyhow::Result;
 use clap::ValueEnum;
-use serde::Serialize;
+use overlay_netns_harness::figure::{Bound, Figure};
+use serde::{Serialize, Serializer};
 use std::fmt;
 use std::time::Duration;
 
 use super::carried::Carried;
 use crate::bench::placement::{PLACEMENT, Placement};
-use crate::bench::report::{Figure, Target, figure};
+use crate::bench::report::{cells, entry, figure};
 use crate::bench::spread::Spread;
 use crate::machine::Machine;
 use crate::table::Table;
@@ -58,10 +59,14 @@ pub(super) enum Form {
 /// One figure of a row.
 #[derive(Debug, Serialize)]
 pub(super) struct Line {
-    #[serde(flatten)]
+    #[serde(flatten, serialize_with = "serialize_figure")]
     figure: Figure,
     #[serde(flatten)]
     terms: Option<Terms>,
+}
+
+fn serialize_figure<S: Serializer>(figure: &Figure, serializer: S) -> Result<S::Ok, S::Error> {
+    entry(figure).serialize(serializer)
 }
 
 /// The measurements behind a ratio.
@@ -75,12 +80,12 @@ struct Terms {
 }
 
 impl Line {
-    pub(super) fn new(what: &str, value: f64, target: Target) -> Self {
+    pub(super) fn new(what: &str, value: f64, target: Bound) -> Self {
         Self { figure: figure(what, value, target), terms: None }
     }
 
     /// The median ratio of neighbouring turns. A turn in which the other side reached nothing says nothing, and is left out.
-    pub(super) fn ratio(what: &str, values: &[Vec<f64>; 2], unit: &'static str, target: Target) -> Self {
+    pub(super) fn ratio(what: &str, values: &[Vec<f64>; 2], unit: &'static str, target: Bound) -> Self {
         let pairs = values[0].iter().zip(&values[1]).filter(|(_, other)| **other > 0.0);
         let turns = pairs.clone().count();
         let ratios: Spread = pairs.map(|(one, other)| one / other).collect();
@@ -91,11 +96,11 @@ impl Line {
 
     /// The part of a load that the kernel carried.
     pub(super) fn share(load: &str, carried: &Carried) -> Self {
-        Self::new(&format!("{load}: share in the kernel"), carried.share(), Target::AtLeast(MIN_SHARE))
+        Self::new(&format!("{load}: share in the kernel"), carried.share(), Bound::AtLeast(MIN_SHARE))
     }
 
     fn cells(&self) -> [String; 6] {
-        let [what, value, target, result] = self.figure.cells();
+        let [what, value, target, result] = cells(&self.figure);
         let [ratios, medians] = self.terms.as_ref().map_or_else(Default::default, |terms| {
             let (one, other) = (terms.numerator.median(), terms.denominator.median());
             [terms.ratios.cell(1.0, 2), format!("{one:.0} / {other:.0} {}", terms.unit)]
@@ -121,7 +126,7 @@ impl Outcome {
     }
 
     fn holds(&self) -> bool {
-        self.error.is_none() && self.figures.iter().all(|line| line.figure.held != Some(false))
+        self.error.is_none() && self.figures.iter().all(|line| line.figure.holds())
     }
 }
 
@@ -176,7 +181,7 @@ mod tests {
     use super::*;
 
     fn ratio(one: &[f64], other: &[f64]) -> Line {
-        Line::ratio("a / b", &[one.to_vec(), other.to_vec()], "Mbit/s", Target::AtLeast(0.95))
+        Line::ratio("a / b", &[one.to_vec(), other.to_vec()], "Mbit/s", Bound::AtLeast(0.95))
     }
 
     /// A record in which every row misses its target, except that `failed` was not measured.
@@ -196,7 +201,7 @@ mod tests {
 
     #[test]
     fn other_side_that_reached_nothing_is_no_success() {
-        assert_eq!(ratio(&[5.0], &[0.0]).figure.held, Some(false));
+        assert_eq!(ratio(&[5.0], &[0.0]).figure.verdict(), Some(false));
         assert_eq!(ratio(&[5.0, 1.0], &[0.0, 2.0]).figure.value, 0.5);
     }
 
@@ -204,6 +209,8 @@ mod tests {
     fn missed_row_is_on_record_but_a_failed_or_quick_one_is_not() {
         let missed = record(Form::Full, None);
         assert_eq!(missed["held"], false);
+        let line = &missed["rows"][0]["figures"][0];
+        assert!(line["what"] == "a / b" && line["target"] == "at least 0.95" && line["held"] == false, "{line}");
         assert!(gaps(&missed).is_empty());
         assert_eq!(gaps(&record(Form::Full, Some(Row::OneHost))), ["one-host"]);
         assert_eq!(gaps(&record(Form::Quick, None)).len(), Row::value_variants().len());

@@ -4,6 +4,7 @@
 //! longest pause before the kill is reported beside it.
 
 use anyhow::{Context as _, Result, anyhow};
+use overlay_netns_harness::figure::Bound;
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -15,7 +16,6 @@ use super::connections::connected;
 use super::report::Line;
 use crate::bench::contenders::Rig;
 use crate::bench::placement::{FAR, NEAR, pin};
-use crate::bench::report::Target;
 
 /// The longest pause allowed.
 const MAX_PAUSE: Duration = Duration::from_millis(50);
@@ -73,8 +73,8 @@ pub(super) fn measure(rig: &Rig, host: &str, case: &str) -> Result<Vec<Line>> {
         print_logs(rig)?;
     }
     Ok(vec![
-        Line::new(&format!("{case}: longest pause, ms"), longest_ms(&after), Target::AtMost(millis(MAX_PAUSE))),
-        Line::new(&format!("{case}: the same before the kill"), longest_ms(&before), Target::Free),
+        Line::new(&format!("{case}: longest pause, ms"), longest_ms(&after), Bound::AtMost(millis(MAX_PAUSE))),
+        Line::new(&format!("{case}: the same before the kill"), longest_ms(&before), Bound::None),
         Line::share(&format!("{case}, before"), &course.before),
         Line::share(&format!("{case}, after"), &course.after),
     ])

@@ -3,6 +3,7 @@
 //! The numbers of turns keep the full form below seven minutes on two cores.
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_netns_harness::figure::Bound::{self, AtLeast, AtMost};
 use overlay_netns_harness::{Binaries, Cluster, wait_for};
 use std::cell::Cell;
 use std::net::Ipv4Addr;
@@ -15,7 +16,6 @@ use super::restart;
 use super::sides::{Quantity, Side, take_turns};
 use crate::bench::contenders::{Contender, NO_FAST_PATH, Rig};
 use crate::bench::rate;
-use crate::bench::report::Target::{self, AtLeast, AtMost, Free};
 use crate::bench::report::WIREGUARD_GO_LEAD;
 use crate::bench::spread::median;
 use crate::bench::stream::{Ends, IPERF_PORT, Load};
@@ -91,7 +91,7 @@ impl Bench {
         self.compare_streams(sides, 6, AtLeast(WIREGUARD_GO_LEAD))
     }
 
-    fn compare_streams(&self, mut sides: [Side<'_, f64>; 2], turns: u32, target: Target) -> Result<Vec<Line>> {
+    fn compare_streams(&self, mut sides: [Side<'_, f64>; 2], turns: u32, target: Bound) -> Result<Vec<Line>> {
         take_turns(&mut sides, self.turns(turns))?;
         let quantity = throughput(Load::One, target);
         let mut lines = vec![sides[0].against(&sides[1], &quantity)];
@@ -119,7 +119,7 @@ impl Bench {
         // kernel just before it ends, which is the worst case.
         for (questions, turns, names, targets) in [
             (1, 8, ["short connections", "their processor time"], [AtLeast(0.95), AtMost(1.05)]),
-            (10, 4, ["connections of 10 questions", "processor time of those"], [Free, Free]),
+            (10, 4, ["connections of 10 questions", "processor time of those"], [Bound::None, Bound::None]),
         ] {
             let mut sides = [
                 Side::new("fast path", &fast, move |rig| in_use(rig, questions)),
@@ -198,11 +198,11 @@ fn cluster(encapsulation: &str) -> Cluster {
 }
 
 /// The quantity of a turn that gives only one.
-fn single(name: &'static str, unit: &'static str, target: Target) -> Quantity<f64> {
+fn single(name: &'static str, unit: &'static str, target: Bound) -> Quantity<f64> {
     Quantity { name, unit, value: |value| *value, target }
 }
 
-fn throughput(load: Load, target: Target) -> Quantity<f64> {
+fn throughput(load: Load, target: Bound) -> Quantity<f64> {
     single(load.name(), "Mbit/s", target)
 }
 

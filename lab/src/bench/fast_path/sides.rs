@@ -1,11 +1,11 @@
 //! Measures the sides of a comparison in turns, and compares each turn with its neighbour.
 
 use anyhow::{Context as _, Result};
+use overlay_netns_harness::figure::Bound;
 
 use super::carried::Carried;
 use super::report::Line;
 use crate::bench::contenders::Rig;
-use crate::bench::report::Target;
 
 /// One turn's measurement of a rig.
 type Work<'a, T> = Box<dyn Fn(&Rig) -> Result<T> + 'a>;
@@ -60,7 +60,7 @@ pub(super) struct Quantity<T> {
     pub(super) unit: &'static str,
     pub(super) value: fn(&T) -> f64,
     /// The bound on the ratio.
-    pub(super) target: Target,
+    pub(super) target: Bound,
 }
 
 /// Gives each side its turns. Every other turn runs backwards, so that no side is always the first.
