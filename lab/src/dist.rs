@@ -21,12 +21,13 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 use clap::{Args, ValueEnum};
-use overlay_netns_harness::platform::Architecture;
 use overlay_netns_harness::{Binaries, Profile, target_directory};
+use overlay_packaging::platform::Architecture;
 
 use self::files::output;
 use self::stage::{PROGRAMS, Stage};
 use crate::packages;
+use crate::static_build::build_static;
 
 /// A kind of package.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -69,7 +70,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     provide_tools(&options.format)?;
     let profile = if options.dev { Profile::Dev } else { Profile::Release };
     let binaries = if is_static {
-        options.arch.build_static(profile, &PROGRAMS)?
+        build_static(options.arch, profile, &PROGRAMS)?
     } else {
         Binaries::build_only(profile, &PROGRAMS)?
     };

@@ -8,11 +8,12 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::figure::Figure;
-use overlay_netns_harness::platform::Architecture;
+use overlay_packaging::platform::Architecture;
 use serde_json::Value;
 
 use crate::measurement::measured;
 use crate::packages;
+use crate::static_build::static_cargo;
 use crate::suite::result_line;
 
 const ARCHITECTURE: Architecture = Architecture::Aarch64;
@@ -72,7 +73,7 @@ pub(crate) fn run(only: Option<&str>) -> Result<Vec<Figure>> {
 
 /// Builds the test programs, and returns each with the directory of its crate.
 fn build() -> Result<Vec<(PathBuf, PathBuf)>> {
-    let mut command = ARCHITECTURE.static_cargo("test")?;
+    let mut command = static_cargo(ARCHITECTURE, "test")?;
     command.args(["--no-run", "--lib", "--bins", "--message-format=json-render-diagnostics"]);
     command.args(CRATES.map(|name| format!("--package=overlay-{name}")));
     let output = command.stdin(Stdio::null()).stderr(Stdio::inherit()).output().context("cargo did not start")?;

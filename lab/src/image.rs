@@ -5,11 +5,12 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use overlay_netns_harness::image::{OVERLAYD_IMAGE, build_programs, foreign_image, overlayd_image, program_names};
-use overlay_netns_harness::platform::Architecture;
 use overlay_netns_harness::{Profile, target_directory, workspace};
+use overlay_packaging::image::{OVERLAYD_IMAGE, build_programs, foreign_image, overlayd_image, program_names};
+use overlay_packaging::platform::Architecture;
 
 use crate::packages::{self, Need};
+use crate::static_build::build_static;
 
 /// The sources of the image's files, and the tools that make it.
 const NEEDS: &[Need] =
@@ -43,7 +44,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let suffix = if options.arch.is_foreign() { format!("-{}", options.arch.name()) } else { String::new() };
     let (archive, manifest) = (out.join(format!("overlayd-image{suffix}.tar")), out.join("overlayd.yaml"));
     if options.arch.is_foreign() {
-        foreign_image(&options.arch.build_static(profile, &program_names())?, options.arch, &options.name, &archive)?;
+        foreign_image(&build_static(options.arch, profile, &program_names())?, options.arch, &options.name, &archive)?;
     } else {
         overlayd_image(&build_programs(profile)?, &options.name, &archive)?;
     }

@@ -2,9 +2,9 @@
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand, ValueEnum};
-use overlay_netns_harness::image::build_programs;
 use overlay_netns_harness::kubernetes::{API_HOST, Families, KubeProxy, Kubernetes, NAMESPACE, OUTSIDE_HOST, Spec};
 use overlay_netns_harness::{Binaries, Profile};
+use overlay_packaging::image::build_programs;
 use std::process::{Command, ExitCode};
 use std::time::Instant;
 

@@ -20,6 +20,7 @@ mod signals;
 mod sim;
 mod soak;
 mod stages;
+mod static_build;
 mod suite;
 mod table;
 mod upgrade;

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail};
 use overlay_netns_harness::packages::{exists, install, installed};
-use overlay_netns_harness::platform::Architecture;
+use overlay_packaging::platform::Architecture;
 
 /// A program and the package that has it. A package is named twice where it has no program, or others have the same one.
 pub(crate) type Need = (&'static str, &'static str);

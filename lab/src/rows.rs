@@ -4,7 +4,8 @@
 //! The scenarios are in the crate `overlay-tests`, which this crate must not depend on: cargo builds and runs them.
 
 use anyhow::{Context as _, Result, bail};
-use overlay_netns_harness::{Binaries, Profile, image, workspace};
+use overlay_netns_harness::{Binaries, Profile, workspace};
+use overlay_packaging::image;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};

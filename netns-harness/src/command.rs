@@ -1,11 +1,12 @@
 //! Running the system's tools inside a network namespace.
 
 use anyhow::{Context as _, Result};
+use overlay_packaging::process::feed;
+pub use overlay_packaging::process::run;
 use std::process::Command;
 
+pub use crate::netns::ip;
 use crate::netns::{self, View};
-use crate::process::feed;
-pub use crate::process::{ip, run};
 
 /// Runs a program inside a namespace to its end and returns what it printed.
 pub fn run_in(view: &View, argv: &[&str]) -> Result<String> {

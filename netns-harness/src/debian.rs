@@ -1,12 +1,11 @@
 //! Installing Debian packages for their programs alone: no service of theirs is started, now or at the next boot.
 
 use anyhow::{Context as _, Result};
+use overlay_packaging::process::{exists, run};
 use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::process::Command;
-
-use crate::process::{exists, run};
 
 /// The script that maintainer scripts consult before they start a service.
 const POLICY: &str = "/usr/sbin/policy-rc.d";

@@ -1,13 +1,13 @@
 //! A lab: hosts, their underlay and their containers, made together and removed together.
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use overlay_packaging::binaries::Binaries;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Output, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::binaries::Binaries;
 use crate::errors::{self, ErrorWatch};
 use crate::journal::{self, ProcessId};
 use crate::nat::{self, Nat};

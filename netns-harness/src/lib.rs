@@ -8,7 +8,6 @@
 //! An ERROR line in the log of a daemon fails the test, unless the test names it with [`Lab::expect_error`]. So does a problem
 //! or fallback that a host has at the end, unless the test names it with [`Lab::expect_problems`].
 
-mod binaries;
 mod cgroup;
 pub mod clean;
 mod cluster;
@@ -19,7 +18,6 @@ pub mod engine;
 mod errors;
 pub mod figure;
 mod http;
-pub mod image;
 mod impair;
 mod journal;
 pub mod kubernetes;
@@ -34,9 +32,7 @@ pub mod older;
 pub mod packages;
 mod ping;
 mod plain;
-pub mod platform;
 mod problems;
-mod process;
 pub mod qemu;
 mod spec;
 mod state;
@@ -48,7 +44,6 @@ mod wait;
 pub mod way_in;
 pub mod wire;
 
-pub use binaries::{Binaries, Profile, cargo, target_directory, workspace};
 pub use cluster::{Cluster, Family, Identity};
 pub use command::{ip, ip_batch, nft, run, run_in};
 pub use daemon::{CONFIG_PATH, SOCKET_PATH};
@@ -56,6 +51,7 @@ pub use errors::only_print_logged_errors;
 pub use http::http_get;
 pub use lab::{Container, Host, Lab, LogsOnFailure};
 pub use nat::Nat;
+pub use overlay_packaging::binaries::{Binaries, Profile, cargo, target_directory, workspace};
 pub use ping::{PingReport, Pings, ping};
 pub use spec::{HostSpec, Impairment, Topology};
 pub use switches::with_switches;

@@ -6,13 +6,13 @@
 
 use anyhow::{Context as _, Result, bail};
 use overlay_control::api::Problem;
+use overlay_packaging::binaries::{target_directory, workspace};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::binaries::{target_directory, workspace};
 use crate::command::{run, run_in};
 use crate::errors::ErrorWatch;
 use crate::lab::{Lab, tail};

@@ -1,6 +1,7 @@
 //! Network namespaces: made and removed by name, entered by a child process or by a thread.
 
 use anyhow::{Context as _, Result, bail};
+use overlay_packaging::process::run;
 use std::ffi::{CStr, CString};
 use std::fs::File;
 use std::io;
@@ -9,8 +10,6 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-
-use crate::process::ip;
 
 const NAMED: &str = "/run/netns";
 
@@ -44,6 +43,11 @@ impl View {
     pub fn namespace(&self) -> &str {
         &self.namespace
     }
+}
+
+/// Runs `ip` with the words of one line.
+pub fn ip(line: &str) -> Result<String> {
+    run(Command::new("ip").args(line.split_whitespace()))
 }
 
 /// Makes a named namespace with its loopback up and address detection off, so that addresses work at once.

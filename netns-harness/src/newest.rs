@@ -4,12 +4,12 @@
 //! tree as its root, in the namespaces of a host, with the host's own `/run`, an `/etc` and a `/dev` of its own, and `/sys` read-only.
 
 use anyhow::{Context as _, Result};
+use overlay_packaging::binaries::target_directory;
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use crate::binaries::target_directory;
 use crate::command::{run, run_in};
 use crate::lab::Host;
 use crate::netns::{self, View};

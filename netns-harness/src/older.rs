@@ -1,13 +1,12 @@
 //! The programs of an older release or commit, built beside this source tree and kept in the build directory.
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_packaging::binaries::{Binaries, cargo, target_directory, workspace};
+use overlay_packaging::image::program_names;
+use overlay_packaging::process::run;
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
-
-use crate::binaries::{Binaries, cargo, target_directory, workspace};
-use crate::image::PROGRAMS;
-use crate::process::run;
 
 /// The commit of each release. Every `revision` below is one of these numbers, or anything that Git knows.
 const RELEASES: [(&str, &str); 2] = [("0.1.0", "772f268d"), ("0.2.0", "3690faeb")];
@@ -22,7 +21,7 @@ pub fn build_image_programs(revision: &str) -> Result<Binaries> {
     if let Some(directory) = std::env::var_os("OVERLAY_OLDER_BIN_DIR") {
         return Ok(Binaries::at(directory.into()));
     }
-    let programs = PROGRAMS.iter().flat_map(|(program, _)| ["--bin", program]);
+    let programs = program_names().into_iter().flat_map(|program| ["--bin", program]);
     build_targets(revision, &programs.chain(["--workspace"]).collect::<Vec<_>>(), "overlay-kubernetes")
 }
 

@@ -1,15 +1,15 @@
 //! Debian packages and other programs the tests run against, installed where they are missing.
 
 use anyhow::{Context as _, Result, bail};
+use overlay_packaging::binaries::target_directory;
+pub use overlay_packaging::process::exists;
+use overlay_packaging::process::run;
 use std::fs::File;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::binaries::target_directory;
 use crate::debian::{NoServiceStarts, disable_services};
-pub use crate::process::exists;
-use crate::process::run;
 
 /// Whether dpkg says that a package is installed.
 pub fn installed(package: &str) -> bool {
@@ -208,7 +208,7 @@ pub(crate) fn conda_program(name: &str, version: &str) -> Result<PathBuf> {
 }
 
 /// Installs packages of one version from conda-forge together, once, and returns their prefix. It is named after the first.
-pub(crate) fn conda_packages(names: &[&str], version: &str) -> Result<PathBuf> {
+pub fn conda_packages(names: &[&str], version: &str) -> Result<PathBuf> {
     let name = names.first().context("no package is named")?;
     let tools = std::path::absolute(target_directory()?)?.join("tools");
     let (root, cache) = (tools.join(format!("{name}-{version}")), tools.join("conda-cache"));

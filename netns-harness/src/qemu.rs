@@ -4,6 +4,7 @@
 //! and `ping`) is made once from Debian packages and kept under `target/qemu`.
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use overlay_packaging::binaries::target_directory;
 use std::collections::BTreeSet;
 use std::fs;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -13,7 +14,6 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-use crate::binaries::target_directory;
 use crate::command::{ip_batch, run};
 use crate::lab::Lab;
 use crate::{netns, packages};

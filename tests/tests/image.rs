@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_netns_harness::engine::{self, EngineHost};
-use overlay_netns_harness::image::{OVERLAYD_IMAGE, build_programs, overlayd_image};
 use overlay_netns_harness::{HostSpec, Lab, Profile, Topology, wait_for};
+use overlay_packaging::image::{OVERLAYD_IMAGE, build_programs, overlayd_image};
 use overlay_tests::{SharedLab, can_use};
 use std::time::Duration;
 

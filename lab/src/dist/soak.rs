@@ -7,14 +7,15 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::figure::Figure;
-use overlay_netns_harness::platform::Architecture;
 use overlay_netns_harness::{Binaries, HostSpec, Lab, Profile, Topology, packages, workspace};
+use overlay_packaging::platform::Architecture;
 
 use super::files::output;
 use super::machine::{boot, boot_hosts};
 use super::stage::PROGRAMS;
 use super::{Format, build};
 use crate::measurement::measured;
+use crate::static_build::build_static;
 
 /// A probe and what it needs.
 struct Row {
@@ -76,7 +77,7 @@ const ROWS: [Row; 5] = [
 pub(crate) fn run(only: Option<&str>) -> Result<Vec<Figure>> {
     let rows: Vec<&Row> = ROWS.iter().filter(|row| only.is_none_or(|only| only == row.name)).collect();
     ensure!(!rows.is_empty(), "there is no such row; the rows are {}", ROWS.map(|row| row.name).join(", "));
-    let binaries = Architecture::OWN.build_static(Profile::Dev, &PROGRAMS)?;
+    let binaries = build_static(Architecture::OWN, Profile::Dev, &PROGRAMS)?;
     let out = tempfile::tempdir()?;
     let built = build(&binaries, Profile::Dev, Architecture::OWN, &[Format::Tar, Format::Rpm], out.path())?;
     let measure = |row: &Row| {

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_netns_harness::image::licences_of_crates;
-use overlay_netns_harness::platform::{Architecture, needed_libraries};
 use overlay_netns_harness::{Binaries, workspace};
+use overlay_packaging::image::licences_of_crates;
+use overlay_packaging::platform::{Architecture, needed_libraries};
 
 use super::files::{copy, find, make_directory, output, write};
 

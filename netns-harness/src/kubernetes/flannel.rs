@@ -4,6 +4,9 @@
 //! `bridge`; a script does that here.
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_packaging::binaries::target_directory;
+use overlay_packaging::image::write_archive;
+use overlay_packaging::process::run;
 use serde_json::{Value, json};
 use std::fs;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -14,10 +17,7 @@ use super::Kubernetes;
 use super::images::LabImages;
 use super::programs::REFERENCE_PLUGINS;
 use super::spec::{Families, POD_RANGES};
-use crate::binaries::target_directory;
-use crate::image::write_archive;
 use crate::packages::{go, lock_tool};
-use crate::process::run;
 
 const MODULE: &str = "github.com/flannel-io/flannel@v0.27.4";
 /// The image that stands for both of flannel's.

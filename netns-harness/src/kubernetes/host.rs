@@ -5,6 +5,7 @@
 //! The namespaces are found again through files, so that a cluster can outlive the process that made it.
 
 use anyhow::{Context as _, Result, bail};
+use overlay_packaging::process::run;
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -14,7 +15,6 @@ use std::time::Duration;
 use crate::cgroup::{self, Group};
 use crate::journal::{self, ProcessId};
 use crate::lab::{Lab, tail};
-use crate::process::run;
 use crate::state::PREFIX;
 use crate::{netns, wait_for};
 

@@ -1,16 +1,16 @@
 //! The images that a lab has in place of a registry: pause, test tools and CoreDNS. They are made once, in the build directory.
 
 use anyhow::{Context as _, Result};
+use overlay_packaging::binaries::{target_directory, workspace};
+use overlay_packaging::image::write_archive;
+use overlay_packaging::process::run;
 use std::fs;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::programs::COREDNS;
-use crate::binaries::{target_directory, workspace};
-use crate::image::write_archive;
 use crate::packages::{conda_program, lock_tool};
-use crate::process::run;
 
 /// The image with busybox, curl and the server `who`. It is named like busybox's own, so that examples which use that run in a
 /// lab unchanged.

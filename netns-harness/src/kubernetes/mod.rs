@@ -15,6 +15,9 @@ mod programs;
 mod spec;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use overlay_packaging::binaries::{Binaries, workspace};
+use overlay_packaging::image::{OVERLAYD_IMAGE, overlayd_image};
+use overlay_packaging::process::feed;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::fs;
@@ -24,11 +27,8 @@ use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::binaries::{Binaries, workspace};
 use crate::command::ip_batch;
-use crate::image::{OVERLAYD_IMAGE, overlayd_image};
 use crate::lab::Lab;
-use crate::process::feed;
 use crate::spec::{HostSpec, Topology};
 use crate::state::PREFIX;
 use crate::wait::wait_slowly;

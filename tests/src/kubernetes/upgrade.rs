@@ -4,9 +4,9 @@
 //! programs of both commits, which takes a quarter of an hour.
 
 use anyhow::{Result, ensure};
-use overlay_netns_harness::image::OVERLAYD_IMAGE;
 use overlay_netns_harness::kubernetes::{Kubernetes, NAMESPACE, OUTSIDE_HOST};
 use overlay_netns_harness::older;
+use overlay_packaging::image::OVERLAYD_IMAGE;
 use std::time::{Duration, Instant};
 
 use super::fixture::{Fixture, wait_for_ways, ways};

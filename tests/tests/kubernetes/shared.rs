@@ -2,8 +2,8 @@
 
 use anyhow::{Context as _, Error, Result, ensure};
 use overlay_netns_harness::Profile;
-use overlay_netns_harness::image::build_programs;
 use overlay_netns_harness::kubernetes::{self, Kubernetes, is_ready};
+use overlay_packaging::image::build_programs;
 use overlay_tests::kubernetes::fixture::{Fixture, wait_for_ways};
 use overlay_tests::kubernetes::guide::{KUBERNETES, block};
 use overlay_tests::kubernetes::site::THREE_NODES;

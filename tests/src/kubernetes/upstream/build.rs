@@ -3,10 +3,10 @@
 //! The first build takes several minutes. The tests only wait for a cluster, so they are compiled without optimisation.
 
 use anyhow::{Context as _, Result};
-use overlay_netns_harness::image::write_archive_with_entrypoint;
 use overlay_netns_harness::kubernetes::Kubernetes;
 use overlay_netns_harness::packages::{go, install, installed, lock_tool};
 use overlay_netns_harness::{run, target_directory, workspace};
+use overlay_packaging::image::write_archive_with_entrypoint;
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::path::{Path, PathBuf};

@@ -11,11 +11,6 @@ pub fn run(command: &mut Command) -> Result<String> {
     printed(command, output)
 }
 
-/// Runs `ip` with the words of one line.
-pub fn ip(line: &str) -> Result<String> {
-    run(Command::new("ip").args(line.split_whitespace()))
-}
-
 /// Whether a program is on the search path, including the administrator's directories.
 pub fn exists(program: &str) -> bool {
     let path = std::env::var("PATH").unwrap_or_default();
@@ -23,7 +18,7 @@ pub fn exists(program: &str) -> bool {
 }
 
 /// Runs a command to its end with this text as its input, and returns what it printed.
-pub(crate) fn feed(command: &mut Command, input: &str) -> Result<String> {
+pub fn feed(command: &mut Command, input: &str) -> Result<String> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().with_context(|| not_started(command))?;
     if let Some(mut stdin) = child.stdin.take() {

@@ -31,7 +31,7 @@ const CRATES: [&str; 4] = ["overlay-daemon", "overlay-cli", "overlay-kubernetes"
 /// The time of every file, and of the image itself.
 const CREATED: &str = "2024-01-01T00:00:00Z";
 /// Our programs: the name that cargo builds, and the name in the image.
-pub(crate) const PROGRAMS: [(&str, &str); 4] = [
+const PROGRAMS: [(&str, &str); 4] = [
     ("overlayd", "overlayd"),
     ("overlayctl", "overlayctl"),
     ("overlay-kubernetes", "overlay-kubernetes"),

@@ -51,7 +51,7 @@ impl Binaries {
     ///
     /// The whole workspace is selected, so every build gives the dependencies the same features and reuses what another has
     /// compiled. Cargo still compiles only what the named programs need.
-    pub(crate) fn compile(mut build: Command, profile: Profile, programs: &[&str], target: &Path) -> Result<Binaries> {
+    pub fn compile(mut build: Command, profile: Profile, programs: &[&str], target: &Path) -> Result<Binaries> {
         build.arg("--workspace").args(programs.iter().flat_map(|program| ["--bin", program]));
         build.args((profile == Profile::Release).then_some("--release"));
         let status = build.stdin(Stdio::null()).stdout(Stdio::null()).status().context("cargo could not be started")?;
@@ -95,7 +95,7 @@ pub fn cargo() -> Command {
 
 /// The root of the source tree.
 pub fn workspace() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the harness lies in a directory of the workspace")
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate lies in a directory of the workspace")
 }
 
 /// The build directory, taken from where this program runs.

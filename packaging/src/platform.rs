@@ -1,18 +1,13 @@
 //! The machines that programs are built for, and the tools that build and run programs of another architecture.
 
 use std::ffi::OsStr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::str::FromStr;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail};
 
-use crate::binaries::{Binaries, Profile, cargo, target_directory};
-use crate::packages;
 use crate::process::run;
-
-/// The release of conda-forge's Rust that builds for another architecture where the machine's own cannot.
-const RUST: &str = "1.94.0";
 
 /// A kind of processor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,44 +70,6 @@ impl Architecture {
         }
         let compiler = format!("gcc-{}-linux-gnu", self.name().replace('_', "-"));
         vec![compiler, format!("libc6-dev-{}-cross", self.debian_name()), "qemu-user".to_owned()]
-    }
-
-    /// Cargo, set to run `verb` for static programs of this architecture, in a build directory of their own.
-    ///
-    /// # Errors
-    /// When no compiler for the architecture can be had.
-    pub fn static_cargo(self, verb: &str) -> Result<Command> {
-        let mut command = cargo();
-        command.args([verb, "--target", &self.target(), "--target-dir"]).arg(self.build_directory()?);
-        command.env("CARGO_ENCODED_RUSTFLAGS", "-Ctarget-feature=+crt-static");
-        command.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
-        if self.is_foreign() {
-            let target = self.target().replace('-', "_").to_uppercase();
-            command.env(format!("CARGO_TARGET_{target}_LINKER"), self.tool("gcc"));
-            let libraries = run(Command::new("rustc").args(["--print", "target-libdir", "--target", &self.target()]))?;
-            if !Path::new(libraries.trim()).is_dir() {
-                let next = || format!("no Rust for {0} was found; `rustup target add {0}` installs it", self.target());
-                let library = format!("rust-std-{}", self.target());
-                let prefix = packages::conda_packages(&["rust", &library], RUST).with_context(next)?;
-                command.env("RUSTC", prefix.join("bin/rustc"));
-            }
-        }
-        Ok(command)
-    }
-
-    /// Builds static programs. `OVERLAY_BIN_DIR` names ready ones instead.
-    ///
-    /// # Errors
-    /// When they do not compile.
-    pub fn build_static(self, profile: Profile, programs: &[&str]) -> Result<Binaries> {
-        if let Some(directory) = std::env::var_os("OVERLAY_BIN_DIR") {
-            return Ok(Binaries::at(directory.into()));
-        }
-        Binaries::compile(self.static_cargo("build")?, profile, programs, &self.build_directory()?.join(self.target()))
-    }
-
-    fn build_directory(self) -> Result<PathBuf> {
-        Ok(std::path::absolute(target_directory()?)?.join(self.name()))
     }
 }
 

@@ -1,0 +1,49 @@
+//! Static builds, for this machine or for another architecture.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result};
+use overlay_netns_harness::{Binaries, Profile, cargo, packages, run, target_directory};
+use overlay_packaging::platform::Architecture;
+
+/// The release of conda-forge's Rust that builds for another architecture where the machine's own cannot.
+const RUST: &str = "1.94.0";
+
+/// Cargo, set to run `verb` for static programs of an architecture, in a build directory of their own.
+///
+/// # Errors
+/// When no compiler for the architecture can be had.
+pub(crate) fn static_cargo(arch: Architecture, verb: &str) -> Result<Command> {
+    let mut command = cargo();
+    command.args([verb, "--target", &arch.target(), "--target-dir"]).arg(build_directory(arch)?);
+    command.env("CARGO_ENCODED_RUSTFLAGS", "-Ctarget-feature=+crt-static");
+    command.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
+    if arch.is_foreign() {
+        let target = arch.target().replace('-', "_").to_uppercase();
+        command.env(format!("CARGO_TARGET_{target}_LINKER"), arch.tool("gcc"));
+        let libraries = run(Command::new("rustc").args(["--print", "target-libdir", "--target", &arch.target()]))?;
+        if !Path::new(libraries.trim()).is_dir() {
+            let next = || format!("no Rust for {0} was found; `rustup target add {0}` installs it", arch.target());
+            let library = format!("rust-std-{}", arch.target());
+            let prefix = packages::conda_packages(&["rust", &library], RUST).with_context(next)?;
+            command.env("RUSTC", prefix.join("bin/rustc"));
+        }
+    }
+    Ok(command)
+}
+
+/// Builds static programs. `OVERLAY_BIN_DIR` names ready ones instead.
+///
+/// # Errors
+/// When they do not compile.
+pub(crate) fn build_static(arch: Architecture, profile: Profile, programs: &[&str]) -> Result<Binaries> {
+    if let Some(directory) = std::env::var_os("OVERLAY_BIN_DIR") {
+        return Ok(Binaries::at(directory.into()));
+    }
+    Binaries::compile(static_cargo(arch, "build")?, profile, programs, &build_directory(arch)?.join(arch.target()))
+}
+
+fn build_directory(arch: Architecture) -> Result<PathBuf> {
+    Ok(std::path::absolute(target_directory()?)?.join(arch.name()))
+}
