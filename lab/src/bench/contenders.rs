@@ -2,9 +2,7 @@
 
 use anyhow::{Context as _, Result, bail};
 use ed25519_dalek::SigningKey;
-use overlay_netns_harness::{
-    Binaries, Cluster, Container, Host, HostSpec, Lab, Topology, ip, packages, ping, wait_for,
-};
+use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, Lab, Topology, ip, packages, ping, wait_for};
 use rand_core::OsRng;
 use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
