@@ -1,4 +1,4 @@
-//! What the host should look like: pure functions from configuration and leases to rules, routes and addresses.
+//! The desired state of the host: pure functions from configuration and leases to rules, routes and addresses.
 //!
 //! The order of the rules is the design: packets from the TUN and from the host itself first look for a local container
 //! (table L); packets a container sent go into the TUN whatever their destination (table E); everything but our own
@@ -35,9 +35,9 @@ impl Family {
 /// A value in some bits of a packet's mark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Mark {
-    /// What the bits are.
+    /// The value of the masked bits.
     pub value: u32,
-    /// Which bits are looked at.
+    /// The bits that are compared.
     pub mask: u32,
 }
 
@@ -70,7 +70,7 @@ impl Mark {
     }
 }
 
-/// What a rule looks at.
+/// The packets that a rule matches.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Selector {
     /// Packets that arrived on an interface (`lo`: made on this host).
@@ -88,7 +88,7 @@ pub struct RuleSpec {
     pub family: Family,
     /// Its priority.
     pub priority: u32,
-    /// Which packets.
+    /// The packets that it matches.
     pub selector: Selector,
     /// The table looked up.
     pub table: u32,
@@ -99,13 +99,13 @@ pub struct RuleSpec {
 pub enum Target {
     /// Out of an interface.
     Interface(u32),
-    /// Nowhere: the sender is told.
+    /// Nowhere: the sender gets an error.
     Unreachable,
     /// Not by this table: the next rule decides.
     Elsewhere,
 }
 
-/// What decides that two routes are the same entry of a table.
+/// The identity of a route: routes with equal keys replace each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteKey {
     /// The table.
@@ -188,7 +188,7 @@ pub fn routes(
     for own in &config.own_prefixes {
         put(config.tables.local, *own, Target::Unreachable, None);
     }
-    // They stand for clients of a service on the host itself: its answers to them go back the way that the questions came.
+    // These addresses stand for clients of a service on the host itself, whose replies must return the way the requests came.
     for address in service_addresses(config) {
         let source = source_for(config, Family::of(address));
         put(config.tables.local, Prefix::host(address), Target::Interface(interface), source);
@@ -233,7 +233,7 @@ pub fn exclude_host_networks(
     }
 }
 
-/// What table O leads into the overlay: the pool, own prefixes, learned prefixes and ranges of virtual addresses.
+/// The prefixes that table O routes into the overlay: the pool, own and learned prefixes, and ranges of virtual addresses.
 #[must_use]
 pub fn overlay_destinations(config: &PlumbingConfig, learned: &LearnedRoutes) -> BTreeSet<Prefix> {
     let fixed: BTreeSet<Prefix> = config.pool.iter().chain(&config.own_prefixes).copied().collect();

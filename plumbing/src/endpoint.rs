@@ -1,4 +1,4 @@
-//! Container endpoints: what is prepared for a container and what the caller does inside the container.
+//! The names, gateways and request checks of container endpoints.
 //!
 //! The daemon makes the veth pair and everything on the host side; the caller, who may enter the container, moves the
 //! other end in and configures it as the lease says. Over IPv4 the host answers ARP for its own address on every

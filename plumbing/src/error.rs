@@ -1,4 +1,4 @@
-//! What can go wrong while plumbing, and how it is told to a person.
+//! Plumbing errors, with their consequences and next steps.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -34,20 +34,20 @@ pub enum PlumbingError {
     /// `nft` refused a script.
     #[error("nft refused to {what}: {stderr}")]
     Nft {
-        /// What was tried.
+        /// The operation.
         what: &'static str,
-        /// What `nft` printed.
+        /// The error output of `nft`.
         stderr: String,
     },
     /// `nft` died.
     #[error("nft died of signal {signal} when it was to {what}")]
     NftCrashed {
-        /// What was tried.
+        /// The operation.
         what: &'static str,
         /// The signal's number.
         signal: i32,
     },
-    /// The host's side of a new interface is not as it must be.
+    /// The host end of a new interface is not ready.
     #[error("the new interface could not be bound to its endpoint: {}", .0.what)]
     NotBound(Problem),
     /// Links are not set up, because nothing would bind and filter their containers.
@@ -68,7 +68,7 @@ pub enum PlumbingError {
     StateFormat {
         /// The file.
         path: PathBuf,
-        /// What was found.
+        /// The fault in it.
         why: String,
     },
     /// Every address of a network in a prefix is in use or cooling down.
@@ -78,20 +78,20 @@ pub enum PlumbingError {
         network: String,
         /// The prefix.
         prefix: Prefix,
-        /// What its addresses are held by.
+        /// Its taken addresses, counted by reason.
         counts: Counts,
         /// Why it cannot get more.
         shortage: Shortage,
     },
-    /// No own prefix lies in what a network is confined to.
+    /// No own prefix lies in the network's pool.
     #[error("network {network} is confined to {}, and no prefix of this host lies there", list(pool))]
     OutsidePool {
         /// The network.
         network: String,
-        /// What it is confined to.
+        /// The network's pool.
         pool: Vec<Prefix>,
     },
-    /// Nobody knows the network.
+    /// The network does not exist.
     #[error("there is no network {0}")]
     NetworkUnknown(String),
     /// The network is in use.
@@ -113,7 +113,7 @@ pub enum PlumbingError {
     AddressElsewhere {
         /// The address asked for.
         address: IpAddr,
-        /// Whose it is, where that is known.
+        /// Its owner, if known.
         owner: Option<String>,
     },
     /// Nothing holds the address.
@@ -150,7 +150,7 @@ pub enum PlumbingError {
     BadName {
         /// The name.
         name: String,
-        /// What is wrong with it.
+        /// The reason.
         why: &'static str,
     },
     /// A name that the DNS cannot answer for.
@@ -158,20 +158,20 @@ pub enum PlumbingError {
     BadDnsName {
         /// The name.
         name: String,
-        /// What is wrong with it.
+        /// The reason.
         why: &'static str,
     },
-    /// A port cannot be published because somebody has it.
+    /// A port cannot be published because it is in use.
     #[error("port {port}/{protocol} is in use: {by}")]
     PortHeld {
         /// The port.
         port: u16,
         /// Its protocol.
         protocol: PortProtocol,
-        /// Who has it.
+        /// Its current user.
         by: String,
     },
-    /// A port cannot lead there.
+    /// The target of a port is not acceptable.
     #[error("a port cannot lead to {target}: {why}")]
     PortTarget {
         /// The target asked for.
@@ -187,10 +187,10 @@ pub enum PlumbingError {
         /// Why not.
         why: &'static str,
     },
-    /// As many ports are published as can be.
+    /// The limit on published ports is reached.
     #[error("no port is left: this host publishes at most {0}")]
     TooManyPorts(usize),
-    /// A request that takes ports back names none.
+    /// A request to unpublish ports selects none.
     #[error("the request names no port and no owner")]
     NoSelector,
     /// The plumbing thread has ended.
@@ -199,17 +199,15 @@ pub enum PlumbingError {
 }
 
 impl PlumbingError {
-    /// Wraps a kernel answer.
     pub(crate) fn netlink(what: impl Into<String>) -> impl FnOnce(rtnetlink::Error) -> Self {
         move |source| Self::Netlink { what: what.into(), source: Box::new(source) }
     }
 
-    /// Wraps a file error.
     pub(crate) fn file(what: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::File { what, path: path.into(), source }
     }
 
-    /// What follows from it.
+    /// The cause or consequence, for the user.
     #[must_use]
     pub fn why(&self) -> &'static str {
         match self {
@@ -238,7 +236,7 @@ impl PlumbingError {
         }
     }
 
-    /// What a person can do about it.
+    /// The next step for the user.
     #[must_use]
     pub fn next(&self) -> String {
         match self {
@@ -349,7 +347,6 @@ impl From<&PlumbingError> for Problem {
     }
 }
 
-/// Builds a standing problem.
 pub(crate) fn problem(code: &str, what: impl Into<String>, why: impl Into<String>, next: impl Into<String>) -> Problem {
     Problem { code: code.to_owned(), what: what.into(), why: why.into(), next: next.into() }
 }

@@ -1,4 +1,4 @@
-//! Other people's firewalls: read, and named with the exact command where they drop the overlay's packets. Nothing is changed from here.
+//! Reads other firewalls, and gives the command that opens one if it drops the overlay's packets. Nothing is changed from here.
 //!
 //! This file gets their rules as text; the modules below judge that text.
 
@@ -22,16 +22,13 @@ pub const COMMENT: &str = "overlayd";
 /// The code of problems in which a firewall drops one kind of the overlay's packets.
 const FIREWALL: &str = "FIREWALL";
 
-/// Which firewall keeps a chain.
+/// The firewall that owns a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Manager {
     /// Docker, with its chain `DOCKER-USER`.
     Docker,
-    /// ufw.
     Ufw,
-    /// firewalld.
     Firewalld,
-    /// Someone unknown.
     Other,
 }
 

@@ -1,4 +1,4 @@
-//! What a Kubernetes node needs while its cluster moves over from flannel.
+//! Rules for a Kubernetes node whose cluster is migrating from flannel.
 //!
 //! flanneld keeps running on a node that has moved, and its routes in the main table still lead to the nodes that have not. Packets
 //! between our pods and theirs cross the TUN like all others, and then flannel's link with their addresses unchanged.

@@ -16,7 +16,7 @@ use crate::{PlumbingConfig, PlumbingError};
 /// The code of the problems.
 pub const RULE_CONFLICT: &str = "RULE_CONFLICT";
 
-/// What a rule asks of a packet.
+/// The match conditions of a rule.
 #[derive(Debug, Default)]
 struct Conditions {
     priority: u32,

@@ -18,11 +18,11 @@ use crate::{PlumbingError, flannel};
 struct HostNetwork {
     interface: String,
     network: Prefix,
-    /// Whether its addresses are neighbours, or the host's own: then nothing may be cut out of it.
+    /// Whether the addresses are on-link or the host's own. No range may then be cut out of it.
     is_whole: bool,
 }
 
-/// All of them, but for those of the overlay.
+/// The host's networks, except those of the overlay.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostNetworks {
     networks: Vec<HostNetwork>,
@@ -84,12 +84,12 @@ impl HostNetworks {
         own.map(|one| (one.network, one.interface.as_str()))
     }
 
-    /// What a range overlaps, as in `10.0.1.5 on eth0`; `None`: nothing. A route that leads to more than the range takes no harm.
+    /// Describes the networks that a range overlaps, as in `10.0.1.5 on eth0`. A route that is wider than the range does not count.
     pub fn overlap(&self, range: &Prefix) -> Option<String> {
         let is_hit = |one: &&HostNetwork| range.covers(&one.network) || one.is_whole && one.network.covers(range);
         let mut found: BTreeMap<&str, &HostNetwork> = BTreeMap::new();
         for one in self.networks.iter().filter(is_hit) {
-            // Addresses come first, and say enough.
+            // Addresses come first, and one entry per interface is enough.
             found.entry(&one.interface).or_insert(one);
         }
         let described = found.values().map(ToString::to_string);

@@ -1,5 +1,4 @@
-//! The host's interfaces as others need to know them: which tunnels of the kernel would decapsulate beside us, and which
-//! hardware this is.
+//! The host's interfaces: their hardware addresses, and the kernel tunnels that would decapsulate our packets.
 
 use rtnetlink::packet_route::link::InfoKind;
 

@@ -1,5 +1,4 @@
-//! Container addresses out of the own prefixes: which address an endpoint of a network gets, and which block of the own
-//! prefixes a network gets when it needs one.
+//! Allocates addresses to endpoints, and blocks to networks, from the host's own prefixes.
 //!
 //! Pure: leases, blocks and reservations are the arguments. A network other than the default one has blocks, carved from
 //! the upper end of a prefix; what is in no block is the default network's, from the lower end. A released address is not
@@ -23,16 +22,16 @@ pub use crate::holder::{Counts, Holder, Shortage};
 /// Addresses at the start of every prefix that containers never get: network, host, service, spare.
 pub const RESERVED: u128 = 4;
 
-/// Everything an answer follows from.
+/// The inputs of an allocation.
 #[derive(Debug, Clone, Default)]
 pub struct Space {
     /// The host's own prefixes.
     pub own: Vec<Prefix>,
-    /// Who has which address.
+    /// The holder of each taken address.
     pub taken: BTreeMap<IpAddr, Holder>,
     /// The blocks of every network.
     pub blocks: Vec<(String, Prefix)>,
-    /// Taken addresses that do not stand in the way of a block around them: their holder is who wants the block.
+    /// Taken addresses that do not prevent a new block around them, such as the requester's own.
     pub aside: BTreeSet<IpAddr>,
     /// Networks whose blocks are never cut smaller.
     pub uncut: BTreeSet<String>,
@@ -50,7 +49,7 @@ pub enum Supply {
     Pieces,
 }
 
-/// What is given.
+/// The result of an allocation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Grant {
     /// The addresses, at most one of each family.
@@ -77,9 +76,9 @@ impl Grant {
 }
 
 impl Space {
-    /// Gives what `find` finds. Where a prefix is used up, it looks once more as if blocks in which nobody has an address were
-    /// nobody's, but for those of networks in `keep`; and then as if the addresses furthest into their cooldown were free.
-    /// If both fail, it tries them again with [`Supply::Pieces`], which leaves the blocks of `keep` whole too.
+    /// Allocates with `find`. If a prefix is exhausted, it retries with empty blocks freed, except those of networks in
+    /// `keep`, and then with the oldest cooldowns ended. If both fail, it repeats them with [`Supply::Pieces`], which
+    /// also leaves the blocks of `keep` whole.
     ///
     /// # Errors
     /// Those of `find`.
@@ -202,7 +201,7 @@ impl Space {
         Ok(grant)
     }
 
-    /// Checks addresses that a caller asks for; a network without the block they lie in gets it, where it is free.
+    /// Checks requested addresses. If the block around one is free, the network gets it.
     ///
     /// # Errors
     /// When one is outside the own prefixes, reserved, taken or another network's, or two are of one family.
@@ -257,7 +256,7 @@ impl Space {
         found.ok_or_else(|| self.exhausted(DEFAULT_NETWORK, *within))
     }
 
-    /// The lowest free address of a network that lies in `within`; where its blocks have none there, a block more is cut.
+    /// The lowest free address of a network in `within`. If its blocks have none there, it gets another block.
     ///
     /// # Errors
     /// When `within` is not of this host, or every address of it is taken or another network's.
@@ -291,7 +290,7 @@ impl Space {
         block.map_or(DEFAULT_NETWORK, |(network, _)| network)
     }
 
-    /// How full each own prefix and each block is; of a prefix without its blocks.
+    /// The usage of each block, and of each own prefix without its blocks.
     #[must_use]
     pub fn usage(&self) -> Vec<IpamUsage> {
         let mut usage = Vec::new();
@@ -299,7 +298,7 @@ impl Space {
             let inside: Vec<&(String, Prefix)> = self.blocks.iter().filter(|(_, block)| own.covers(block)).collect();
             let in_blocks = inside.iter().fold(0u128, |sum, (_, block)| sum.saturating_add(size(block)));
             let set_aside = RESERVED + u128::from(own.is_ipv4());
-            // The last address is for nobody, whoever has the block around it.
+            // The last address is never allocated, whichever block contains it.
             let last = broadcast(own).filter(|last| inside.iter().any(|(_, block)| block.contains(*last)));
             let set_aside_here = set_aside - u128::from(last.is_some());
             usage.push(self.usage_of(DEFAULT_NETWORK, *own, size(own).saturating_sub(in_blocks), set_aside_here));
@@ -351,7 +350,7 @@ impl Space {
         })
     }
 
-    /// Whether nothing of a block is used: no other block, no reserved place, no address with a holder.
+    /// Whether a block is unused: it overlaps no other block, and has no reserved or taken address.
     fn is_free(&self, prefix: &Prefix, block: &Prefix) -> bool {
         !self.blocks.iter().any(|(_, other)| other.overlaps(block))
             && !(0..RESERVED).any(|index| prefix.nth(index).is_some_and(|address| block.contains(address)))
@@ -378,7 +377,7 @@ impl Space {
         loop {
             let address = prefix.nth(index)?;
             if let Some(hole) = holes.iter().find(|hole| hole.contains(address)) {
-                // On behind it at once: a block of IPv6 is too large to walk.
+                // Skip the whole block, because an IPv6 block is too large to walk.
                 index = (index | hole_mask(hole)).checked_add(1)?;
                 continue;
             }
@@ -424,12 +423,11 @@ fn bits(prefix: &Prefix) -> u8 {
     if prefix.is_ipv4() { 32 } else { 128 }
 }
 
-/// How many addresses a prefix has.
 fn size(prefix: &Prefix) -> u128 {
     1u128.checked_shl(u32::from(bits(prefix) - prefix.len())).unwrap_or(u128::MAX)
 }
 
-/// The bits of an index that count inside a prefix.
+/// The host bits of a prefix.
 fn hole_mask(hole: &Prefix) -> u128 {
     u128::MAX.checked_shr(128 - u32::from(bits(hole) - hole.len())).unwrap_or(0)
 }

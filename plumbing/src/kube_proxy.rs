@@ -50,7 +50,7 @@ pub fn rules() -> io::Result<Option<KubeProxyMode>> {
 /// As [`rules`] for the old iptables. The kernel hands out such a table only whole, so this is to be called seldom.
 #[must_use]
 pub fn legacy_rules() -> Option<KubeProxyMode> {
-    // Asking for a table that is absent would make it.
+    // Listing an absent table would create it.
     let has_nat = |family: &&str| {
         let names = std::fs::read_to_string(format!("/proc/thread-self/net/{family}_tables_names"));
         names.is_ok_and(|names| names.lines().any(|name| name == NAT))

@@ -1,8 +1,8 @@
-//! The journal of container endpoints: one fsynced file per lease, replaced by atomic rename.
+//! The leases of container endpoints: one fsynced file each, replaced by atomic rename.
 //!
-//! A lease is `prepared` before anything is created and `committed` once the container side is done. After any crash the
-//! journal therefore names everything that may exist. A removed lease stays as `cooling` until its addresses may be used
-//! again, in a file of its own: the name may be attached anew meanwhile.
+//! A lease is `prepared` before anything is created, and `committed` once the container side is done. After a crash,
+//! the leases therefore name everything that may exist. A removed lease stays as `cooling` until its addresses may be
+//! reused. It gets a separate file, because the name may be attached again meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -32,11 +32,11 @@ pub const COOLDOWN: Duration = Duration::from_secs(60);
 /// How long a caller may take between `prepare` and `commit`.
 pub const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How far a lease has come.
+/// The stage in a lease's life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LeaseState {
-    /// Journalled; the veth may or may not exist.
+    /// Saved; the veth may or may not exist.
     Prepared,
     /// The container uses it.
     Committed,
@@ -61,7 +61,7 @@ pub struct Lease {
     pub host_ifname: String,
     /// The container end, before it is moved and renamed.
     pub peer_ifname: String,
-    /// Who asked for it.
+    /// The plugin or other caller that requested it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// The container's addresses, at most one per family.
@@ -89,21 +89,21 @@ pub struct Lease {
     /// The bridge its host end is a port of, in a network of that mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bridge: Option<String>,
-    /// What the container reaches on the link without the gateway: its bridge's neighbours.
+    /// The prefixes that the container reaches on its bridge, without the gateway.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub on_link: Vec<Prefix>,
     /// MTU of both ends, in bytes.
     pub mtu: u32,
-    /// How far it has come.
+    /// Its stage.
     pub state: LeaseState,
-    /// Boot of the host it was made in.
+    /// The boot of the host during which it was made.
     pub boot_id: String,
     /// When the state last changed, seconds since 1970.
     pub changed_unix: u64,
 }
 
 impl Lease {
-    /// What the caller needs to configure the container. `listen_port` is the daemon's UDP port.
+    /// The settings with which the caller configures the container. `listen_port` is the daemon's UDP port.
     #[must_use]
     pub fn to_api(&self, listen_port: u16) -> EndpointLease {
         EndpointLease {
@@ -122,7 +122,7 @@ impl Lease {
         }
     }
 
-    /// What `endpoint list` shows, without the names, which are kept apart from the lease.
+    /// The row of `endpoint list`, without the names, which are stored separately.
     #[must_use]
     pub fn to_info(&self) -> EndpointInfo {
         let state = match self.state {
@@ -253,7 +253,7 @@ pub struct LeaseStore {
 }
 
 impl LeaseStore {
-    /// Reads the journal; half-written files of a crash are removed.
+    /// Loads the leases, and removes half-written files left by a crash.
     ///
     /// # Errors
     /// When the directory cannot be made or read, or a file is damaged or of a newer release.
@@ -530,7 +530,7 @@ mod tests {
         assert!(journal.may_reuse(address, "a", ours));
         assert!(journal.may_reuse(address, "b", ours), "a container that was made anew");
         assert!(!journal.may_reuse(address, "a", others) && !journal.may_reuse(address, "a", None));
-        // People go by the names of their endpoints.
+        // An endpoint without an owner is recognised by its name.
         journal.save(Lease { owner: None, state: LeaseState::Cooling, ..live }).unwrap();
         assert!(journal.may_reuse(address, "a", None));
         assert!(!journal.may_reuse(address, "b", None) && !journal.may_reuse(address, "a", ours));

@@ -16,7 +16,6 @@ use serde::{Deserialize, Serialize};
 use crate::PlumbingError;
 use crate::lease::write_durably;
 
-/// Version of the file.
 const VERSION: u32 = 1;
 
 /// The most addresses that can be reserved.
@@ -31,7 +30,7 @@ struct Content {
     reserved: BTreeSet<IpAddr>,
 }
 
-/// The file and what it holds.
+/// The networks, blocks and reservations, as saved.
 #[derive(Debug)]
 pub struct Ledger {
     path: PathBuf,
@@ -39,7 +38,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Reads the file; one that is not there is empty.
+    /// Loads the ledger. A missing file counts as empty.
     ///
     /// # Errors
     /// When it cannot be read, is damaged or of a newer release.
@@ -66,7 +65,7 @@ impl Ledger {
         self.content.networks.clone()
     }
 
-    /// One of them.
+    /// The network with this name.
     #[must_use]
     pub fn network(&self, name: &str) -> Option<&NetworkEntry> {
         self.content.networks.get(name)
@@ -238,7 +237,7 @@ mod tests {
         let mut ledger = Ledger::open(dir.path()).unwrap();
         ledger.join("web", NetworkOptions::default()).unwrap();
         ledger.replace_blocks(&[], &[of_web("10.42.1.224/27"), of_web("10.42.9.0/27")]).unwrap();
-        // Root writes everywhere, but to no directory.
+        // Not even root can write a file over a directory.
         fs::create_dir(dir.path().join("networks.tmp")).unwrap();
         assert!(ledger.drop_foreign_blocks(&["10.42.1.0/24".parse().unwrap()]));
         fs::remove_dir(dir.path().join("networks.tmp")).unwrap();

@@ -85,7 +85,7 @@ pub enum Masquerade {
     Off,
 }
 
-/// What the plumbing needs to know; fixed for the life of the daemon.
+/// The plumbing's settings, fixed for the life of the daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlumbingConfig {
     /// The TUN device, made by the device module before the first reconcile.
@@ -128,7 +128,7 @@ pub struct PlumbingConfig {
     pub state_dir: PathBuf,
 }
 
-/// What changes while the daemon runs.
+/// The routing inputs that change while the daemon runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LearnedRoutes {
     /// Prefixes owned by other members or foreign peers.
@@ -137,15 +137,15 @@ pub struct LearnedRoutes {
     pub underlay: Vec<IpAddr>,
     /// Prefixes behind this host that it announces to the others; never routed into the overlay here.
     pub announced: Vec<Prefix>,
-    /// The networks of the cluster, as all hosts together say.
+    /// The networks that the cluster has agreed on.
     pub networks: BTreeMap<String, NetworkOptions>,
-    /// Where virtual addresses lie, while there are any.
+    /// The ranges of virtual addresses, while there are any.
     pub virtuals: Vec<Prefix>,
     /// The ranges among them that this host translates for other hosts too, as a gateway of a Kubernetes cluster.
     pub translated: Vec<Prefix>,
-    /// What edge addresses need; `None` if the cluster has none.
+    /// The rules for edge addresses; `None` if the cluster has none.
     pub edge: Option<Arc<tables::edge::EdgeRules>>,
-    /// The ways from outside into services; `None` on a host that is not a node and has no public addresses.
+    /// The external ports of services; `None` on a host that is not a node and has no public addresses.
     pub external_ports: Option<Arc<tables::external_ports::ExternalPorts>>,
     /// While a Kubernetes cluster moves over from flannel, the parts of the pool that are still flannel's.
     pub unmoved: Option<Vec<Prefix>>,

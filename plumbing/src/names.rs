@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use crate::PlumbingError;
 use crate::lease::write_durably;
 
-/// Version of the file.
 const VERSION: u32 = 1;
 
 /// The most names of one endpoint.
@@ -50,7 +49,7 @@ impl GivenNames {
         self.names.get(&lease).map_or(&[], Vec::as_slice)
     }
 
-    /// Sets the names of a lease, durably; whether that changes anything.
+    /// Sets and saves the names of a lease. Returns whether they changed.
     ///
     /// # Errors
     /// When a name is no label, there are too many, or the file cannot be written; then nothing has changed.

@@ -57,7 +57,7 @@ pub(crate) struct Link {
 pub(crate) struct KernelAddress {
     pub(crate) link: u32,
     pub(crate) ip: IpAddr,
-    /// Neither on its way in or out, nor one of those of IPv6 that change every day.
+    /// Whether it is stable: not tentative, deprecated or a temporary IPv6 address.
     pub(crate) is_lasting: bool,
 }
 
@@ -125,7 +125,7 @@ impl Kernel {
         Ok(links_of(&listed.map_err(PlumbingError::netlink("list interfaces"))?))
     }
 
-    /// Adds to a list those of the expected links that exist and are not in it.
+    /// Adds the expected links that exist but are missing from a listing.
     pub(crate) async fn complete(
         &self,
         mut links: Vec<Link>,
@@ -218,8 +218,8 @@ impl Kernel {
         self.handle.link().change(message).execute().await.map_err(PlumbingError::netlink(what))
     }
 
-    /// Its hardware address is given: else it would be that of one of its ports, change as they come and go, and containers would
-    /// send to the one of before until they ask again.
+    /// The hardware address is fixed. Otherwise it would change as ports come and go, and containers would send to the
+    /// old one until their neighbour entries expire.
     pub(crate) async fn add_bridge(&self, name: &str, mtu: u32, group: u32) -> Result<(), PlumbingError> {
         let mut message = LinkMessage::default();
         message.header.flags = LinkFlags::Up;
@@ -263,8 +263,8 @@ impl Kernel {
         }
     }
 
-    /// The interfaces to which a route leads through a gateway, in the tables that rules name, without those of rules of the
-    /// protocol `ours`: these may have a hundred thousand routes.
+    /// The interfaces that have a route through a gateway, in any table that a rule names. Rules of the protocol `ours`
+    /// are skipped, because their tables may have a hundred thousand routes.
     pub(crate) async fn gateway_links(&self, ours: u8) -> Result<BTreeSet<u32>, PlumbingError> {
         let mut links = BTreeSet::new();
         for family in Family::ALL {
@@ -289,7 +289,7 @@ impl Kernel {
         Ok(links)
     }
 
-    /// The networks to which the host's own routes lead: those of the main table, and of tables that a rule has asked for every
+    /// The destinations of the host's own routes: in the main table, and in tables that a rule selects for every
     /// packet, as other VPNs do. Rules of the protocol `ours` do not count.
     pub(crate) async fn reached(&self, ours: Option<u8>) -> Result<Vec<Reached>, PlumbingError> {
         let mut all = Vec::new();
@@ -441,7 +441,7 @@ fn set_table(message: &mut RouteMessage, table: u32) {
     }
 }
 
-/// A hardware address that is locally administered and not a group's (IEEE 802).
+/// A locally administered unicast hardware address (IEEE 802).
 fn random_address() -> LinkAttribute {
     let mut bytes = vec![0; 6];
     OsRng.fill_bytes(&mut bytes);
@@ -561,7 +561,7 @@ fn reached(route: &KernelRoute) -> Vec<Reached> {
     links.into_iter().map(|(link, gateway)| Reached { link, network, gateway, is_neighbourhood }).collect()
 }
 
-/// Whether a rule has its table asked for every packet, but for those with a certain mark: that is how a VPN leaves out its own.
+/// Whether a rule matches every packet. It may exempt one mark, as a VPN does for its own packets.
 fn is_for_all(rule: &RuleMessage) -> bool {
     use RuleAttribute as A;
     let is_inverted = rule.header.flags.contains(RuleFlags::Invert);
@@ -601,7 +601,7 @@ fn parse_rule(family: Family, message: RuleMessage) -> KernelRule {
     KernelRule { spec, table, protocol, message }
 }
 
-/// The routes of a family and table. A kernel without IPv6 answers a question about its routes with all it has.
+/// The routes of a family and table. A kernel without IPv6 answers an IPv6 dump with the routes of all families.
 fn routes_of(messages: Vec<RouteMessage>, family: Family, table: u32) -> Vec<KernelRoute> {
     let is_asked = |one: &KernelRoute| one.key.table == table && Family::of(one.key.destination.addr()) == family;
     messages.into_iter().filter_map(parse_route).filter(is_asked).collect()

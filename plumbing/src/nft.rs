@@ -19,12 +19,12 @@ use crate::desired::Attachment;
 use crate::netfilter::{ACK, REQUEST, ask, connect, find, message};
 use crate::nft::script::Script;
 
-/// What arrived from a container of another engine on this host, as from those on Docker's own networks.
+/// Matches packets from another engine's containers on this host, such as those on Docker's own networks.
 pub(super) const FROM_OTHERS: &str = "meta iifkind @heard iifname != @unheard";
 
-/// What goes to such a container.
+/// Matches packets to such a container.
 pub(super) const TO_OTHERS: &str = "meta oifkind @heard oifname != @unheard";
-/// Where the programs of firewalls are, whatever the environment says.
+/// The search path for firewall programs, regardless of the environment.
 const PATH: &str = "/usr/sbin:/sbin:/usr/bin:/bin";
 
 /// `NFT_MSG_GETGEN` of the subsystem nftables (10), and `NFTA_GEN_ID` (`linux/netfilter/nf_tables.h`).
@@ -99,18 +99,18 @@ pub(super) fn bindings(attachments: &[Attachment], wanted: impl Fn(&IpAddr) -> b
 /// Tables that are installed together and compared together.
 #[derive(Debug)]
 pub struct Installation {
-    /// What they are for, in words.
+    /// Their purpose, for messages.
     pub what: &'static str,
     /// Family and name of each.
     pub tables: Vec<(&'static str, String)>,
     installed: Option<Installed>,
     /// Whether chains and sets may be changed one by one, and not only elements.
     changes_parts: bool,
-    /// Whether the latest script could not be put in force: then the one before still is.
+    /// Whether the latest script failed, which leaves the previous one in force.
     is_outdated: bool,
 }
 
-/// What was last put in force.
+/// The script that was applied last.
 #[derive(Debug)]
 struct Installed {
     script: Script,
@@ -122,14 +122,14 @@ struct Installed {
     is_patched: bool,
 }
 
-/// What a script and the listing of its tables have in common, however rules are written: chains, and comments of rules.
+/// Counts chains and rule comments. A script and its listing agree in these, however `nft` rewrites the rules.
 fn marks(text: &str) -> (usize, usize) {
     let chains = text.lines().filter(|line| line.trim_start().starts_with("chain ")).count();
     (chains, text.matches(" comment \"").count())
 }
 
 impl Installation {
-    /// Nothing is installed yet, as far as is known.
+    /// Starts with the tables assumed absent.
     #[must_use]
     pub fn new(what: &'static str, tables: Vec<(&'static str, String)>) -> Self {
         Self { what, tables, installed: None, changes_parts: false, is_outdated: false }
@@ -147,7 +147,7 @@ impl Installation {
         self.installed.is_some()
     }
 
-    /// Whether what was asked for last is in force, as far as is known.
+    /// Whether the latest script is in force, as far as is known.
     #[must_use]
     pub fn is_up_to_date(&self) -> bool {
         self.is_installed() && !self.is_outdated
@@ -207,7 +207,7 @@ impl Installation {
         Ok(unchanged.map(|installed| installed.generation = now).is_some())
     }
 
-    /// Puts only the difference to another script in force, where the tables are taken to be as installed; whether that was possible.
+    /// Applies only the difference to a new script, if the tables are assumed unchanged. Returns whether that was possible.
     fn patch(&self, script: &Script, verification: Verification) -> Result<bool, PlumbingError> {
         let before = self.installed.as_ref().filter(|_| verification == Verification::Skip);
         let difference = if self.changes_parts { parts::difference } else { elements::difference };
@@ -215,7 +215,7 @@ impl Installation {
         let Some(changes) = excerpts.and_then(|[old, new]| difference(&old, &new)) else {
             return Ok(false);
         };
-        // Refused where somebody changed the tables: then they are replaced.
+        // This fails if another program changed the tables, which are then replaced.
         Ok(run(&["-f", "-"], &changes)?.status.success())
     }
 
@@ -241,7 +241,7 @@ impl Installation {
         outcome
     }
 
-    /// The tables as the kernel has them, without counters and what packets put into sets; `None` where one is missing.
+    /// Lists the kernel's tables, without counters and dynamic set elements; `None` if one is missing.
     ///
     /// # Errors
     /// When `nft` cannot be run.
@@ -304,7 +304,7 @@ fn without_dynamic_elements(listing: &str) -> String {
     text
 }
 
-/// Whether the kernel is asked for tables that are known to have been installed.
+/// Whether installed tables are compared with the kernel's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verification {
     /// They are assumed to be unchanged.
@@ -320,12 +320,12 @@ fn refused(what: &'static str, output: &Output) -> PlumbingError {
     PlumbingError::Nft { what, stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned() }
 }
 
-/// The latest processes of `nft` that were started here, each by its number.
+/// The process ids of our latest `nft` children.
 static OWN: Mutex<VecDeque<u32>> = Mutex::new(VecDeque::new());
-/// How many of them are remembered: the kernel tells of their changes within moments.
+/// A few are enough, because the kernel reports their changes at once.
 const OWN_REMEMBERED: usize = 64;
 
-/// Whether the process of this number is one of ours. The kernel tells it with every change, as the port of the socket.
+/// Whether a process id is that of an `nft` of ours. Each notification carries it as the netlink port.
 pub(super) fn is_own(process: u32) -> bool {
     OWN.lock().contains(&process)
 }
@@ -339,7 +339,7 @@ pub(super) fn run(arguments: &[&str], input: &str) -> Result<Output, PlumbingErr
         .spawn()
         .map_err(PlumbingError::NftMissing)?;
     {
-        // Before it has its input, so before it can change anything.
+        // Record the child before it gets its input and can change anything.
         let mut own = OWN.lock();
         own.push_back(child.id());
         while own.len() > OWN_REMEMBERED {

@@ -12,9 +12,9 @@ use overlay_dataplane::policy::gates::TRANSLATOR_PORTS;
 /// Lines for the guard.
 #[derive(Debug, Default)]
 pub(super) struct GuardRules {
-    /// For the chain `raw`, before it drops what comes from outside for overlay addresses.
+    /// For the chain `raw`, before it drops outside packets for overlay addresses.
     pub(super) raw: Vec<String>,
-    /// For the chain `forward`, before it drops what goes around the filter.
+    /// For the chain `forward`, before it drops packets that bypass the filter.
     pub(super) forward: Vec<String>,
     /// Whole chains.
     pub(super) chains: Vec<String>,

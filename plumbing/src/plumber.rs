@@ -185,7 +185,7 @@ impl Plumber {
         outcome.problems.extend(self.foreign_bridges.problem());
         self.external.set_outward(self.foreign_bridges.dns_blocked());
         self.edge.set_links(&links);
-        // Links that the listing lacked stand at its end.
+        // Links that the listing lacked were appended to it.
         let unchecked = if looks { &links[..] } else { &links[listed_count..] };
         let unchecked: BTreeSet<&str> = unchecked.iter().map(|link| link.name.as_str()).collect();
         self.settings.reconcile_ipv6(self.endpoints.journal(), &unchecked, &mut outcome);
@@ -313,7 +313,7 @@ impl Plumber {
             || self.edge.needs_listing()
     }
 
-    /// Before when [`Self::do_idle_work`] should not be called.
+    /// The earliest time for [`Self::do_idle_work`].
     #[must_use]
     pub fn idle_work_not_before(&self) -> Option<std::time::Instant> {
         self.shortcut.kept_until()
@@ -384,7 +384,7 @@ impl Plumber {
         }
     }
 
-    /// Sets what the overlay reaches. It takes effect with the next reconcile.
+    /// Sets the learned routes. They take effect with the next reconcile.
     pub fn set_routes(&mut self, learned: LearnedRoutes) {
         self.addresses.set_cluster_networks(learned.networks.clone());
         self.external.set(learned.external_ports.as_ref());
@@ -487,7 +487,7 @@ impl Plumber {
                 Ok(Leased::New(lease)) => match self.links.ensure_ready(&lease, &self.guards, &outcome).await {
                     Ok(()) => Ok(lease),
                     Err(error) => {
-                        // The caller gets the original error. A failed clean-up is retried from the journal.
+                        // The caller gets the original error. A failed clean-up is retried from the saved lease.
                         let _ = self.endpoints.undo_prepared(&lease).await;
                         (self.seen, is_undone) = (None, true);
                         Err(error)
@@ -505,7 +505,7 @@ impl Plumber {
             return Ok(Leased::Existing(lease));
         }
         let placement = self.addresses.place(request, &mut self.endpoints, &self.settings)?;
-        // Only a look at the host makes a bridge, or notices that a veth of the same name was replaced.
+        // Only a reconcile that lists links creates a bridge, or notices that a veth of the same name was replaced.
         let (name, _) = endpoint::interface_names(&self.config.interface, &request.name);
         self.seen.take_if(|seen| placement.bridge.is_some() || seen.links.iter().any(|link| link.name == name));
         self.endpoints.create(request, placement).await.map(Leased::New)
@@ -736,7 +736,7 @@ impl Plumber {
         self.publisher.ports().cloned().collect()
     }
 
-    /// Returns what the packet path needs to know about published ports.
+    /// Returns the packet path's view of the published ports.
     #[must_use]
     pub fn openings(&self) -> Published {
         self.publisher.openings()

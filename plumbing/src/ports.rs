@@ -1,7 +1,7 @@
-//! Published ports: which ports of this host lead to which container, kept on disk, and the checks before one is added.
+//! The saved list of published ports, and the checks before one is added.
 //!
-//! One file in the state directory holds all of them, replaced by atomic rename. A port that leads to a container of this
-//! host carries the number of its lease and ends with it; one that leads elsewhere stays until it is taken back.
+//! One file in the state directory holds all of them, replaced by atomic rename. A port that leads to a container of
+//! this host carries the number of its lease and ends with it; one that leads elsewhere stays until it is unpublished.
 
 pub mod listeners;
 pub mod own;
@@ -25,19 +25,18 @@ use crate::desired::{Attachment, service_addresses};
 use crate::lease::write_durably;
 use crate::{PlumbingConfig, PlumbingError};
 
-/// Version of the file.
 const VERSION: u32 = 1;
 
-/// Ports published at once: each is a rule that every new connection to this host may walk past.
+/// The most published ports. Each is a rule that every new connection to this host may have to pass.
 pub const MAX_PORTS: usize = 4096;
 
-/// Where a free port is looked for when the caller names none: the kernel's own range for such.
+/// The range searched when the caller names no port: the kernel's default ephemeral range.
 const FREE: std::ops::RangeInclusive<u16> = 32_768..=60_999;
 
 /// A published port with the lease it ends with.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Publication {
-    /// What is shown.
+    /// The port as the API shows it.
     #[serde(flatten)]
     pub port: PublishedPort,
     /// The lease of the container it leads to.
@@ -80,7 +79,7 @@ impl Ports {
         self.ports.iter()
     }
 
-    /// The port that is the same in everything a caller asks for, if there is one.
+    /// The published port that equals a request, if any.
     #[must_use]
     pub fn same(&self, request: &PublishRequest, host_ip: Option<IpAddr>) -> Option<&PublishedPort> {
         let is_same = |port: &&PublishedPort| {
@@ -93,7 +92,7 @@ impl Ports {
         self.ports.iter().map(|one| &one.port).find(is_same)
     }
 
-    /// The published port that stands in the way of another one.
+    /// The published port that conflicts with a new one.
     #[must_use]
     pub fn holder(
         &self,
@@ -112,7 +111,7 @@ impl Ports {
         self.ports.iter().map(|one| &one.port).find(overlaps)
     }
 
-    /// A port of the usual range that nobody holds; the search begins at a place that differs from target to target.
+    /// A free ephemeral port. The start of the search depends on the target.
     ///
     /// # Errors
     /// When none is free.
@@ -146,14 +145,14 @@ impl Ports {
         Ok(())
     }
 
-    /// Takes ports out of this list, not out of the file; whether there were any.
+    /// Removes ports from this list without saving it. Returns whether there were any.
     pub fn withdraw(&mut self, is_meant: impl Fn(&PublishedPort) -> bool) -> bool {
         let before = self.ports.len();
         self.ports.retain(|one| !is_meant(&one.port));
         self.ports.len() < before
     }
 
-    /// Takes over the ports of another list, durably.
+    /// Replaces the ports with those of another list, and saves them.
     ///
     /// # Errors
     /// When the file cannot be written; then nothing has changed.
@@ -161,7 +160,7 @@ impl Ports {
         self.replace(other.ports)
     }
 
-    /// Removes the ports that a selector means, durably; which they were.
+    /// Removes the ports that a selector matches, and saves the rest. Returns the removed ones.
     ///
     /// # Errors
     /// When the file cannot be written; then nothing has changed.
@@ -169,7 +168,7 @@ impl Ports {
         self.retain(|one| !selector.matches(&one.port))
     }
 
-    /// Keeps the ports for which `wanted` is true, durably; which others there were.
+    /// Keeps and saves the ports for which `wanted` is true. Returns the others.
     ///
     /// # Errors
     /// When the file cannot be written; then nothing has changed.
@@ -189,13 +188,13 @@ impl Ports {
         Ok(())
     }
 
-    /// What the packet path must know.
+    /// The packet path's view of the published ports.
     #[must_use]
     pub fn openings(&self, config: &PlumbingConfig) -> Published {
         published(self.ports.iter().map(|one| &one.port), config)
     }
 
-    /// The interfaces that must take answers to packets from the host's loopback addresses.
+    /// The interfaces that must accept replies to the host's loopback addresses.
     #[must_use]
     pub fn loopback_interfaces(&self, config: &PlumbingConfig, attachments: &[Attachment]) -> Vec<String> {
         let reached = self
@@ -224,7 +223,6 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Vec<Publication>, PlumbingError> {
     Ok(file.ports)
 }
 
-/// What the packet path must know of published ports.
 fn published<'a>(ports: impl Iterator<Item = &'a PublishedPort>, config: &PlumbingConfig) -> Published {
     let (mut targets, mut host): (Vec<(Opening, bool)>, Vec<Opening>) = (Vec::new(), Vec::new());
     for port in ports {

@@ -16,7 +16,6 @@ use crate::PlumbingError;
 use crate::ipam::Holder;
 use crate::lease::{COOLDOWN, unix, write_durably};
 
-/// Version of the files.
 const VERSION: u32 = 1;
 
 /// Whether an address is in use.

@@ -1,4 +1,4 @@
-//! The containers that there are on this host, for those who speak for them: names and services.
+//! This host's containers, as DNS and services see them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 /// One endpoint of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resident {
-    /// The number of its lease: a name that is attached anew has another.
+    /// The number of its lease, which changes when the name is attached again.
     pub lease: u64,
     /// Its addresses.
     pub addresses: Vec<IpAddr>,
@@ -27,7 +27,7 @@ impl Resident {
     }
 }
 
-/// All of them, by the endpoint's name.
+/// The endpoints by name.
 pub type Residents = Arc<BTreeMap<String, Resident>>;
 
 /// The addresses of each container that has several links.

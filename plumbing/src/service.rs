@@ -1,4 +1,4 @@
-//! The thread that keeps the host plumbed: it takes commands, listens to the kernel and looks again every 30 s.
+//! The plumbing thread. It runs commands, follows the kernel's notifications, and reconciles everything every 30 s.
 //!
 //! It is one thread with its own single-threaded runtime, because `nft` runs as a child and must never hold up gossip or
 //! the control socket. Notifications are gathered for a moment and reconciles are at least a second apart, so that a
@@ -27,7 +27,7 @@ use crate::tables::edge::EdgeRules;
 use crate::watch::{self, Change};
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors};
 
-/// How often everything is checked without a cause.
+/// The interval of the periodic full reconcile.
 const FULL_CHECK: Duration = Duration::from_secs(30);
 
 /// How long notifications are gathered before a reconcile.
@@ -42,11 +42,11 @@ const FOREIGN_GAP: Duration = Duration::from_secs(3);
 /// Commands that may wait for the thread.
 const QUEUE: usize = 64;
 
-/// So long after somebody asked for something the tables that were installed are listed: it takes as long as to install them, and
-/// who attaches a container asks several times.
+/// Idle time before new tables are read back. Listing takes as long as installing, and attaching a container takes
+/// several requests.
 const QUIET: Duration = Duration::from_millis(200);
 
-/// Endpoints that are made together at most.
+/// The most endpoints prepared in one batch.
 const MAX_TOGETHER: usize = 16;
 
 type Reply<T> = oneshot::Sender<T>;
@@ -56,7 +56,7 @@ type Job = Box<dyn for<'a> FnOnce(&'a mut Plumber, &'a Outputs) -> Pin<Box<dyn F
 
 enum Command {
     Apply(Desired),
-    /// Apart from other jobs, because those that wait are made together.
+    /// Separate from other jobs, so that queued requests can be batched.
     Prepare(EndpointRequest, Reply<Result<Lease, PlumbingError>>),
     Run(Job),
     /// A job that changes nothing, and so does not put idle work off.
@@ -64,21 +64,21 @@ enum Command {
     Stop(Reply<Result<(), TeardownErrors>>),
 }
 
-/// What the daemon wants of the host beside its endpoints.
+/// The desired state of the host, apart from its endpoints.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Desired {
-    /// What the overlay reaches.
+    /// The overlay's destinations.
     pub routes: LearnedRoutes,
     /// The policy between containers and this host.
     pub host_policy: Arc<HostPolicy>,
 }
 
-/// The ways between containers and the outside of this host, as the packet path must know them.
+/// The packet path's view of this host's links with the outside.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Openings {
-    /// The ways in: published ports.
+    /// The published ports.
     pub published: Published,
-    /// The ways out that no peer may take over: the host's own networks.
+    /// The host's own networks, which no peer may take over.
     pub protected: ProtectedNetworks,
     /// The host's addresses outside the overlay.
     pub addresses: Vec<std::net::IpAddr>,
@@ -100,7 +100,7 @@ pub struct PlumbingHandle {
     own_networks: OwnNetworks,
 }
 
-/// What the thread publishes to those who hold a handle.
+/// The state that the thread publishes to its handles.
 struct Outputs {
     problems: Arc<Mutex<Vec<Problem>>>,
     openings: watched::Sender<Openings>,
@@ -119,7 +119,7 @@ struct Outputs {
 /// and the host; the TUN device must exist.
 ///
 /// # Errors
-/// When netlink, the journal or the recorded settings cannot be opened.
+/// When netlink, the leases or the saved settings cannot be opened.
 pub async fn start(
     config: PlumbingConfig,
     policy: HostPolicy,
@@ -174,8 +174,8 @@ pub async fn start(
 }
 
 impl PlumbingHandle {
-    /// Hands over what is wanted, without waiting; false when the thread has ended or is behind. The kernel follows shortly, and
-    /// before any later call is answered.
+    /// Queues the desired state; false if the thread has ended or its queue is full. It is applied before any later
+    /// call is answered.
     #[must_use]
     pub fn try_apply(&self, desired: Desired) -> bool {
         self.commands.try_send(Command::Apply(desired)).is_ok()
@@ -194,7 +194,7 @@ impl PlumbingHandle {
                 Box::pin(async move {
                     let outcome = work(plumber).await;
                     outputs.publish(plumber);
-                    // A caller that stopped waiting is no error here: the work is done and journalled.
+                    // A caller that stopped waiting is no error here: the work is done and saved.
                     drop(reply.send(outcome));
                 })
             }))
@@ -247,13 +247,13 @@ impl PlumbingHandle {
         self.send(|reply| Command::Prepare(request, reply)).await?
     }
 
-    /// What the packet path must know of published ports and the host's own networks; told anew when it changes.
+    /// Watches the published ports and the host's own networks.
     #[must_use]
     pub fn openings(&self) -> watched::Receiver<Openings> {
         self.openings.clone()
     }
 
-    /// The rules for edge addresses that the kernel has; told anew when they change.
+    /// Watches the rules for edge addresses that the kernel has.
     #[must_use]
     pub fn edge_rules(&self) -> watched::Receiver<Arc<EdgeRules>> {
         self.edge_rules.clone()
@@ -265,25 +265,25 @@ impl PlumbingHandle {
         self.firewall.clone()
     }
 
-    /// The names of this host's containers; told anew when they change.
+    /// Watches the names of this host's containers.
     #[must_use]
     pub fn names(&self) -> watched::Receiver<ContainerNames> {
         self.names.clone()
     }
 
-    /// The addresses of containers that an engine wants without a way to the outside.
+    /// The addresses of containers that their engine confines to the overlay.
     #[must_use]
     pub fn internal_addresses(&self) -> watched::Ref<'_, BTreeSet<IpAddr>> {
         self.internal_addresses.borrow()
     }
 
-    /// The labels of this host's containers; told anew when they change.
+    /// Watches the labels of this host's containers.
     #[must_use]
     pub fn labels(&self) -> watched::Receiver<Arc<OwnLabels>> {
         self.labels.clone()
     }
 
-    /// The containers that there are; told anew when one comes, goes or is named.
+    /// Watches this host's containers as they come, go or are renamed.
     #[must_use]
     pub fn residents(&self) -> watched::Receiver<Residents> {
         self.residents.clone()
@@ -344,13 +344,13 @@ async fn serve(
     full.set_missed_tick_behavior(MissedTickBehavior::Delay);
     full.reset();
     let mut last = Instant::now();
-    // When somebody asked for something last.
+    // The time of the last request.
     let mut asked = last;
     let mut pending: Option<(Instant, Scope)> = None;
-    // So long after a reconcile the next one is due while links wait for their tables: `nft` may fail just at the start. It doubles
-    // until the full check is sooner.
+    // The retry delay while links wait for their tables, since `nft` may fail only at the start. It doubles until the
+    // full check comes first.
     let mut retry_after = MIN_GAP;
-    // When to see whether changed rules of another firewall have ended a problem.
+    // The time to check whether another firewall's new rules have ended a problem.
     let mut recheck: Option<Instant> = None;
     loop {
         let due = pending.map_or_else(|| Instant::now() + FULL_CHECK, |(at, _)| at);
@@ -367,7 +367,7 @@ async fn serve(
                     return;
                 }
                 Some(Command::Prepare(request, reply)) => {
-                    // Those that wait meanwhile are made together: most of the time goes to the tables, which hold all of them.
+                    // Queued requests are batched, because most of the time goes to the tables that they share.
                     let mut waiting = vec![(request, reply)];
                     let mut next = None;
                     while waiting.len() < MAX_TOGETHER {
@@ -442,7 +442,7 @@ fn do_idle_work(plumber: &mut Plumber, firewall: &mut watched::Receiver<()>, out
     send_if_changed(&outputs.shortcut, plumber.shortcut_fallback());
 }
 
-/// Makes endpoints ready, and tells each caller.
+/// Prepares a batch of endpoints, and answers each caller.
 async fn prepare(
     plumber: &mut Plumber,
     waiting: Vec<(EndpointRequest, Reply<Result<Lease, PlumbingError>>)>,
@@ -476,7 +476,7 @@ async fn reconcile(plumber: &mut Plumber, scope: Scope, outputs: &Outputs) -> Re
 async fn handle(plumber: &mut Plumber, command: Command, applied: &mut Option<Desired>, outputs: &Outputs) {
     match command {
         Command::Apply(desired) => {
-            // Only what changed is set: new routes must not take back a policy that is being tried meanwhile.
+            // Set only the parts that changed, so that new routes do not undo a policy on trial.
             let has_new_routes = applied.as_ref().is_none_or(|applied| applied.routes != desired.routes);
             if has_new_routes {
                 plumber.set_routes(desired.routes.clone());

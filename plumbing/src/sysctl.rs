@@ -17,7 +17,6 @@ use crate::error::problem;
 use crate::lease::write_durably;
 use crate::{PlumbingConfig, PlumbingError};
 
-/// The version of the file of old values.
 const VERSION: u32 = 1;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -98,7 +97,7 @@ impl Sysctl {
             wanted.push(("net/ipv4/ip_forward".into(), "1"));
         }
         if uses(config, Family::V6) && self.root.join("net/ipv6").exists() {
-            // Forwarding turns a 1 into "ignore": hosts that live from router advertisements would lose their route.
+            // With forwarding on, `accept_ra=1` means "ignore", and a host that relies on router advertisements would lose its route.
             if self.get("net/ipv6/conf/all/forwarding").as_deref() == Some("0") {
                 wanted.extend(self.advertised_interfaces(config).into_iter().map(|key| (key, "2")));
             }
@@ -153,7 +152,7 @@ impl Sysctl {
         let old = fs::read_to_string(&path).map_err(PlumbingError::file("read", &path))?.trim().to_owned();
         if !self.undo.old.contains_key(key) {
             self.undo.old.insert(key.to_owned(), old.clone());
-            // Packets do not wait for a full disk. `leave` puts the old value back all the same.
+            // A full disk must not stop traffic. `leave` still restores the old value.
             if let Err(error) = self.save() {
                 tracing::warn!(cause = %error, "the old value of {} is not on disk", dotted(key));
             }
@@ -166,7 +165,7 @@ impl Sysctl {
         Ok(old)
     }
 
-    /// Puts every changed setting back, newest kind first, and forgets them; returns what failed.
+    /// Restores every changed setting and forgets the old values. Returns the failures.
     pub fn restore(&mut self) -> Vec<PlumbingError> {
         let mut errors = Vec::new();
         let old = std::mem::take(&mut self.undo.old);
@@ -270,7 +269,7 @@ mod tests {
     fn full_disk_keeps_forwarding_from_nothing() {
         let root = tree(&[("net/ipv4/ip_forward", "0")]);
         let state = tempfile::tempdir().unwrap();
-        // Root writes everywhere, but to no directory.
+        // Not even root can write a file over a directory.
         fs::create_dir(state.path().join("sysctl-undo.tmp")).unwrap();
         let mut sysctl = Sysctl::under(root.path(), state.path()).unwrap();
         assert_eq!(sysctl.ensure(&config(state.path())).1, []);

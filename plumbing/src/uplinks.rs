@@ -23,7 +23,7 @@ use crate::netlink::{Kernel, KernelAddress, Link};
 use crate::watch::{NewLinks, Watching, concerns_uplinks, follow_kernel};
 use crate::{PlumbingConfig, PlumbingError};
 
-/// What must not be taken for an address of the underlay.
+/// The overlay's own links, routes and prefixes, which are never part of the underlay.
 #[derive(Debug, Clone)]
 pub struct Ours {
     /// The TUN device.
@@ -51,8 +51,8 @@ impl Uplinks {
         Ok(Self { kernel: Kernel::open()? })
     }
 
-    /// The addresses that count, those in `sources` included, IPv4 first. `sources` are the addresses that the kernel uses
-    /// towards members, or used; `trusted` is the trusted underlay.
+    /// The qualifying addresses, including `sources`, IPv4 first. `sources` are the addresses that the kernel uses or
+    /// used towards members; `trusted` is the trusted underlay.
     ///
     /// # Errors
     /// When the kernel cannot be asked.
@@ -68,7 +68,7 @@ impl Uplinks {
         Ok(counting(&links, &addresses, &gateways, sources, trusted, ours))
     }
 
-    /// The networks in which these addresses of this host have their neighbours.
+    /// The on-link networks of these addresses of this host.
     ///
     /// # Errors
     /// When the kernel cannot be asked.
@@ -79,7 +79,7 @@ impl Uplinks {
     }
 }
 
-/// Tells `changed` whenever links, addresses or routes of the host change; must run inside a tokio runtime.
+/// Notifies `changed` whenever links, addresses or routes of the host change; must run inside a tokio runtime.
 ///
 /// # Errors
 /// When netlink cannot be opened.
@@ -134,8 +134,7 @@ fn counting(
         .collect()
 }
 
-/// The bridges by which others than containers of this host may come: those with a port that is no container's cable, and those by
-/// which a default route leaves.
+/// Bridges that can carry outside traffic: those with a default route, or with a port that is not a container's link.
 pub(super) fn outward_bridges(links: &[Link], default: &BTreeSet<u32>) -> BTreeSet<u32> {
     let leads_out = |bridge: u32| {
         let mut ports = links.iter().filter(|port| port.controller == Some(bridge));

@@ -1,4 +1,4 @@
-//! Kernel notifications that say when to look again: links, addresses, our tables, our nft tables.
+//! Kernel notifications that trigger a reconcile: about links, addresses, our routing tables and our nft tables.
 //!
 //! A notification only says that something may have changed; the reconcile that follows reads the state afresh, so a lost
 //! or overrun notification costs time and never correctness.
@@ -34,7 +34,7 @@ const RULE_CHANGES: [u16; 2] = [(10 << 8) | 6, (10 << 8) | 8];
 /// Length of the netlink header and of the nfgenmsg behind it, in bytes.
 const HEADERS: usize = 16 + 4;
 
-/// What may have changed.
+/// The subject of a notification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
     /// Links, addresses, rules or routes.
@@ -92,13 +92,11 @@ fn watch_routing(config: &PlumbingConfig, changes: mpsc::Sender<Change>) -> io::
 
 /// Whether more messages are wanted.
 pub(super) enum Watching {
-    /// They are.
     Goes,
-    /// Nobody listens any more.
     Ends,
 }
 
-/// Tells every message of the kernel to these groups, and `None` when some were lost; must run inside a tokio runtime.
+/// Passes on every notification of these groups, and `None` when some were lost; must run inside a tokio runtime.
 pub(super) fn follow_kernel(
     groups: &[MulticastGroup],
     mut notify: impl FnMut(Option<&RouteNetlinkMessage>) -> Watching + Send + 'static,
@@ -126,12 +124,12 @@ fn concerns(message: &RouteNetlinkMessage, tables: Tables) -> bool {
     let ours = |table: u32| [tables.local, tables.overlay, tables.egress].contains(&table);
     match message {
         RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route) => ours(route_table(route)),
-        // A rule of anybody may come before ours.
+        // Any other program's rule may come before ours.
         _ => true,
     }
 }
 
-/// Whether a change may be one of the underlay: everything but what we do ourselves to our tables.
+/// Whether a change may affect the underlay, as all do except those to our own tables.
 pub(super) fn concerns_uplinks(message: &RouteNetlinkMessage, tables: Tables) -> bool {
     match message {
         RouteNetlinkMessage::NewRoute(_) | RouteNetlinkMessage::DelRoute(_) => !concerns(message, tables),
@@ -178,7 +176,7 @@ fn watch_nft(
                     return;
                 }
             };
-            // The channel may be full of changes to routing, after which nobody looks at nft.
+            // Wait for room: the channel may be full of routing changes, which cause no check of nft.
             if changes.send(change).await.is_err() {
                 return;
             }
@@ -187,19 +185,18 @@ fn watch_nft(
     Ok(())
 }
 
-/// Whether a datagram of nf_tables messages names a table in a change that is not our own. In messages about tables, chains,
-/// rules, sets and elements attribute 1 is the table's name; the header has the port of who made the change, which is the
-/// number of its process.
+/// Whether a datagram reports another program's change to a table. Attribute 1 is the table's name in messages about
+/// tables, chains, rules, sets and elements.
 fn mentions_table(bytes: &[u8], table: &str) -> bool {
     of_others(bytes).any(|(_, attributes)| first_attribute(attributes) == Some(table.as_bytes()))
 }
 
-/// Whether a datagram tells of a new chain or policy of anybody else, which may stand in the overlay's way.
+/// Whether a datagram reports another program's new chain or policy, which may block the overlay.
 fn adds_chain(bytes: &[u8]) -> bool {
     of_others(bytes).any(|(kind, _)| kind == NEW_CHAIN)
 }
 
-/// Whether a datagram tells of a rule that somebody else added or deleted.
+/// Whether a datagram reports a rule that another program added or deleted.
 fn changes_rules(bytes: &[u8]) -> bool {
     of_others(bytes).any(|(kind, _)| RULE_CHANGES.contains(&kind))
 }

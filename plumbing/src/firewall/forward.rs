@@ -1,4 +1,4 @@
-//! Other people's forward chains that drop what they do not know, and the commands that make room for the overlay in them.
+//! Other firewalls' forward chains that drop by default, and the commands that open them for the overlay.
 
 use overlay_control::api::Problem;
 use overlay_formats::ruleset::{Destination, Link, Packet, Table, Tracking};
@@ -8,20 +8,20 @@ use super::{COMMENT, FIREWALL, Foreign, Manager, chains_at, problem};
 /// Stands for the link of any container.
 pub(super) const CONTAINER: Link<'static> = Link::Named("ov0000000000");
 
-/// What a person runs so that firewalld lets packets pass whose destination another program has translated.
+/// The command that makes firewalld accept packets whose destination another program has translated.
 pub(super) const ALLOW_TRANSLATED: &str =
     "sed -i 's/^StrictForwardPorts=.*/StrictForwardPorts=no/' /etc/firewalld/firewalld.conf && firewall-cmd --reload";
 
 /// How a chain is made to accept some packets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Remedy {
-    /// Commands, each with the one that takes it back. Those are run from the last to the first.
+    /// Commands, each with its undo command. Undo commands run in reverse order.
     Commands(Vec<(String, String)>),
     /// Accept rules at the head of a chain of `nft`.
     Rules {
         /// Family, table and chain.
         place: String,
-        /// What each rule matches.
+        /// The match of each rule.
         matches: Vec<String>,
     },
 }
@@ -45,7 +45,7 @@ impl Remedy {
 pub struct Obstacle {
     /// The chain, in words.
     pub chain: String,
-    /// What opens it.
+    /// The change that opens it.
     pub remedy: Remedy,
 }
 
@@ -69,7 +69,7 @@ pub fn must_see(tables: &[Table<'_>], ours: &str, tun: &str) -> bool {
     dropping(tables, ours).any(|found| !is_open(&found, tun) || !has_rules_for(found.table, tun, admits))
 }
 
-/// Whether a chain has made room for the TUN. How much an `accept` rule admits is the administrator's decision.
+/// Whether a chain is open for the TUN. How much an `accept` rule admits is the administrator's decision.
 fn is_open(found: &Foreign<'_>, tun: &str) -> bool {
     let ways = [(CONTAINER, Link::Named(tun)), (Link::Named(tun), CONTAINER)];
     let passes = |(input, output)| !drops(found, input, output, Tracking::Untracked);
@@ -78,7 +78,7 @@ fn is_open(found: &Foreign<'_>, tun: &str) -> bool {
             && ways.into_iter().all(passes)
 }
 
-/// The problems that those chains make.
+/// Reports the [`obstacles`] as problems.
 #[must_use]
 pub fn problems(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Problem> {
     let to_problem = |Obstacle { chain, remedy }| {
@@ -96,7 +96,7 @@ pub fn problems(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Problem> {
     obstacles(tables, ours, tun).into_iter().map(to_problem).collect()
 }
 
-/// Finds the chains that drop what neighbours on a bridge send each other. They see it only where `br_netfilter` shows it to them.
+/// Finds the chains that drop traffic between neighbours on a bridge. They see it only with `br_netfilter`.
 pub fn bridge_problems<'a>(tables: &'a [Table<'a>], ours: &'a str, bridge: &'a str) -> impl Iterator<Item = Problem> {
     let link = Link::Named(bridge);
     dropping(tables, ours).filter(move |found| drops(found, link, link, Tracking::Untracked)).map(move |found| {
@@ -109,7 +109,7 @@ pub fn bridge_problems<'a>(tables: &'a [Table<'a>], ours: &'a str, bridge: &'a s
     })
 }
 
-/// Says so if firewalld rejects packets to published ports, whatever its zones allow.
+/// Reports a problem if firewalld rejects packets to published ports, whatever its zones allow.
 #[must_use]
 pub fn port_problem(tables: &[Table<'_>], ours: &str, tun: &str) -> Option<Problem> {
     let rejects = |found: &Foreign<'_>| drops(found, Link::Other, Link::Named(tun), Tracking::Translated);
@@ -148,7 +148,7 @@ fn has_rules_for(table: &Table<'_>, tun: &str, is_verdict: impl Fn(&str) -> bool
     })
 }
 
-/// What admits the packets of an interface. Each way names where packets come in, where they go out, or both.
+/// The remedy that admits the packets of an interface. Each of `ways` names an input interface, an output interface, or both.
 fn remedy(found: &Foreign<'_>, interface: &str, ways: &[(Option<&str>, Option<&str>)]) -> Remedy {
     let matches = |[from, to]: [&'static str; 2]| {
         ways.iter().map(move |(input, output)| {
@@ -174,8 +174,8 @@ fn remedy(found: &Foreign<'_>, interface: &str, ways: &[(Option<&str>, Option<&s
     }
 }
 
-/// A zone that lets the packets of an interface pass, and a policy for what others send into that zone. firewalld refuses to make
-/// either a second time, so what its table shows already is left out.
+/// Commands for a zone that admits the packets of an interface, and a policy for traffic into that zone. firewalld
+/// refuses to create either twice, so those that exist are left out.
 fn firewalld(table: &Table<'_>, interface: &str) -> Vec<(String, String)> {
     let permanent = |words: String| format!("firewall-cmd --permanent {words}");
     let pair = |apply, undo| (permanent(apply), permanent(undo));

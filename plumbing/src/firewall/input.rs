@@ -1,4 +1,4 @@
-//! Other people's input chains that drop by default and have no rule for the underlay's UDP port, or for the servers that containers ask.
+//! Other firewalls' input chains that drop by default and have no rule for the underlay's UDP port or the daemon's servers.
 //!
 //! Such a chain usually admits answers, which it recognises only if the kernel tracks our datagrams. A rule that admits a whole
 //! interface or network is not counted for the UDP port, so that finding is a problem only while a peer does not answer.
@@ -37,7 +37,7 @@ pub fn port_problems(tables: &[Table<'_>], ours: &str, port: u16) -> Vec<Problem
     all
 }
 
-/// Finds the chains that drop all that containers ask a server of this daemon. They see the port it listens on, not port 53.
+/// Finds the chains that drop containers' queries to a server of this daemon. They see the port it listens on, not port 53.
 pub fn server_problems<'a>(
     tables: &'a [Table<'a>],
     ours: &'a str,

@@ -1,4 +1,4 @@
-//! The bridges of Docker's internal networks, told by the rules that keep their containers in.
+//! The bridges of Docker's internal networks, recognised by the rules that confine their containers.
 
 use std::collections::BTreeSet;
 
@@ -34,7 +34,7 @@ fn shut_in(listing: &str) -> BTreeSet<String> {
                     _ => break,
                 };
             }
-            // There each bridge has a chain of its own for what it sends.
+            // With nftables, each bridge has its own chain for outgoing packets.
             let from = from.or(not_to.filter(|_| table.name == DOCKER_TABLE));
             if only_drops(rule) && (leaves_subnet || from == not_to) {
                 found.extend(from.map(str::to_owned));

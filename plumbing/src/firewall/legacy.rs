@@ -1,6 +1,6 @@
-//! The filter tables of the old iptables (`iptables-legacy`), which `nft` does not list, rewritten in the words of `nft`.
+//! The filter tables of `iptables-legacy`, which `nft` does not list, translated to the syntax of `nft`.
 //!
-//! Only what the other modules ask about is rewritten. Any other condition becomes a word that nobody understands.
+//! Only the conditions that the other modules check are translated. Any other becomes an unknown word.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -42,7 +42,7 @@ fn seems_used(family: &str) -> bool {
     Path::new(LOCK).exists() && (is_loaded(family) || is_built_in())
 }
 
-/// Lists the tables. Asking for one that is absent would make it, so those are not asked for.
+/// Lists the tables that exist. Listing an absent one would create it.
 pub(super) fn listing() -> String {
     let listed = |family: &str| {
         // Unlike `iptables -S` it needs no lock file, which the confined daemon could not open.
@@ -57,7 +57,7 @@ pub(super) fn listing() -> String {
 fn rewrite(family: &str, saved: &str) -> String {
     let mut chains: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for line in saved.lines() {
-        // Comments and prefixes for the log stand in quotes where they have spaces.
+        // Comments and log prefixes are quoted if they contain spaces.
         let parts = line.split('"').enumerate();
         let words = parts.flat_map(|(at, part)| if at % 2 == 0 { part } else { "text" }.split_whitespace());
         match &words.collect::<Vec<_>>()[..] {

@@ -14,7 +14,7 @@ const FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"];
 /// The targets that want that service when it is enabled.
 const TARGETS: [&str; 2] = ["sysinit", "multi-user"];
 
-/// What the kernel does with a `netdev` chain on a device that does not exist.
+/// The kernel's handling of a `netdev` chain on a device that does not exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AbsentDevices {
     /// It waits for the device, as Linux 6.18 does and 6.1 does not.

@@ -1,7 +1,7 @@
-//! Other people's rules that check the source of a packet against the routes (a strict reverse path filter).
+//! Other firewalls' strict reverse path filters, which check a packet's source against the routes.
 //!
-//! What a container sends to a neighbour or to the outside comes back out of the TUN, while the route to its source leads to the
-//! container's link. Such a rule drops it. The daemon's own tables have checked that source already.
+//! A container's packet for a neighbour or the outside comes back out of the TUN, while the route to its source leads
+//! to the container's link. Such a rule drops it. The daemon's own tables have checked that source already.
 
 use overlay_control::api::Problem;
 use overlay_formats::ruleset::{Chain, Table};

@@ -1,4 +1,4 @@
-//! Which address and which block are given: cases, and properties over long series of requests.
+//! Examples of allocation, and its properties over long series of requests.
 
 use std::collections::BTreeSet;
 
@@ -132,7 +132,7 @@ fn blocks_that_stand_empty_come_back_where_a_prefix_is_used_up() {
     let nobody = BTreeSet::new();
     assert!(matches!(space.allocate("db", &[]), Err(PlumbingError::PrefixExhausted { .. })));
     let got = space.give(&nobody, |space| space.allocate("db", &[])).unwrap();
-    // The uppermost in which nobody is; the other one, and all of IPv6, stay as they are.
+    // The uppermost empty block is freed. The other one, and all of IPv6, stay as they are.
     assert_eq!((&got.carved[0], &got.freed), (&prefixes(&["10.42.1.10/31"])[0], &prefixes(&["10.42.1.10/31"])));
     assert_eq!(got.carved[1], "fd42:0:0:0:fffe::/80".parse().unwrap());
     let got = space.give(&nobody, |space| space.allocate(DEFAULT_NETWORK, &[])).unwrap();
@@ -153,7 +153,7 @@ fn address_that_rests_longest_is_given_where_nothing_else_is_left() {
     space.taken.insert("fd42:0:0:1::4".parse().unwrap(), Holder::Cooling("short".into(), 0));
     let nobody = BTreeSet::new();
     let give = |space: &Space| space.give(&nobody, |space| space.allocate(DEFAULT_NETWORK, &[]));
-    // The other family has room, and lets its addresses rest.
+    // The other family has room, so its cooldowns continue.
     assert_eq!(give(&space).unwrap().addresses, addresses(&["10.42.1.9", "fd42:0:0:1::5"]));
     let within = space.give(&nobody, |space| space.allocate_within(&"10.42.1.12/30".parse().unwrap()));
     assert_eq!(within.unwrap().addresses, addresses(&["10.42.1.12"]));
@@ -210,7 +210,6 @@ fn usage_adds_up_to_the_prefix() {
     assert_eq!(row(2), ("db", 0, 0, 32));
 }
 
-/// What a series of requests may contain.
 #[derive(Debug, Clone)]
 enum Step {
     Allocate(usize),

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
     use crate::error::errno;
 
-    /// So many links and the closing message; the message at `flagged` says that the list has changed.
+    /// A dump of `links` links and the closing message. The message at `flagged` marks it as interrupted.
     fn answer(links: usize, flagged: Option<usize>, code: i32) -> Vec<Message> {
         let mut done = DoneMessage::default();
         done.code = code;

@@ -1,7 +1,7 @@
 //! The difference between two scripts where only elements of sets differ.
 //!
-//! A container that comes or goes changes a few elements. To put those in force takes the kernel a fraction of the time that
-//! it takes to replace whole tables, for which it waits until no packet is under way in the old ones.
+//! A container that comes or goes changes a few elements. Applying those is much faster than replacing whole tables,
+//! for which the kernel waits until no packet uses the old ones.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -28,7 +28,7 @@ pub(crate) fn difference(old: &str, new: &str) -> Option<String> {
     }
 }
 
-/// Writes how the set of one line becomes that of another; `None` where more than elements differ, or the set has flags.
+/// Writes the commands that turn one set into another; `None` if more than elements differ, or the set has flags.
 pub(crate) fn change_set(text: &mut String, table: &str, before: &str, after: &str) -> Option<()> {
     let (had, wanted) = (Set::parse(before)?, Set::parse(after)?);
     if (had.name, had.kind) != (wanted.name, wanted.kind) || had.kind.contains("flags") {
@@ -59,7 +59,7 @@ fn exclusive<'a>(one: &[&'a str], other: &[&'a str]) -> [Vec<&'a str>; 2] {
 /// A set or a map as the scripts write it, in one line.
 struct Set<'a> {
     name: &'a str,
-    /// What stands before the elements.
+    /// The declaration before the elements.
     kind: &'a str,
     elements: Vec<&'a str>,
 }

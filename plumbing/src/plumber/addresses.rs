@@ -53,7 +53,6 @@ impl Addresses {
         })
     }
 
-    /// Returns the addresses that plugins have reserved.
     pub(super) fn plugin_reservations(&self) -> &PluginReservations {
         &self.plugin_reservations
     }
@@ -63,7 +62,6 @@ impl Addresses {
         self.ledger.reserved()
     }
 
-    /// Sets the networks that the cluster has agreed on.
     pub(super) fn set_cluster_networks(&mut self, networks: BTreeMap<String, NetworkOptions>) {
         self.cluster_networks = networks;
     }

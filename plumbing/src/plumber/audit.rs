@@ -10,9 +10,7 @@ use crate::netlink::Link;
 /// How a disagreement is repaired.
 #[derive(Debug)]
 pub(super) enum Repair {
-    /// Detach the endpoint.
     Detach(Box<Lease>),
-    /// Remove the link.
     RemoveLink(String),
     /// A person has to decide.
     Manual,

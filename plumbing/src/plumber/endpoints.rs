@@ -1,6 +1,6 @@
 //! The endpoints of this host: their leases, labels and names, and the making and removal of their veths.
 //!
-//! A lease is saved before its veth is made and ends only after the veth is gone, so the journal names everything that may exist.
+//! A lease is saved before its veth is made and ends only after the veth is gone, so the leases name everything that may exist.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +28,6 @@ use crate::{PlumbingConfig, PlumbingError, endpoint};
 /// The minimum MTU of IPv6, in bytes.
 const MIN_MTU: u32 = 1280;
 
-/// The endpoints of this host.
 #[derive(Debug)]
 pub(super) struct Endpoints {
     config: Arc<PlumbingConfig>,
@@ -44,7 +43,7 @@ pub(super) struct Placement {
     pub(super) addresses: Vec<IpAddr>,
     /// Its bridge, in a network of that mode.
     pub(super) bridge: Option<String>,
-    /// What it reaches on that bridge without the gateway.
+    /// The prefixes that it reaches on that bridge without the gateway.
     pub(super) on_link: Vec<Prefix>,
 }
 
@@ -60,7 +59,6 @@ impl Endpoints {
         })
     }
 
-    /// Gives read access to the leases.
     pub(super) fn journal(&self) -> &LeaseStore {
         &self.journal
     }

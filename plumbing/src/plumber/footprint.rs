@@ -18,12 +18,11 @@ use crate::sysctl::Sysctl;
 use crate::tables::{external_ports, host_policy, shortcut};
 use crate::{PlumbingConfig, PlumbingError, TeardownErrors, nft, ports};
 
-/// Version of the file.
 const VERSION: u32 = 1;
 /// The most footprints that are saved; the oldest go first.
 const MAX_FOOTPRINTS: usize = 16;
 
-/// What identifies the plumbing of one configuration.
+/// The names and numbers that identify the plumbing of one configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Footprint {
     interface: String,

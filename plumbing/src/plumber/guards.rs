@@ -31,7 +31,7 @@ pub(super) struct Guards {
     names_host_addresses: bool,
 }
 
-/// What the script of the guard depends on, besides the configuration.
+/// The inputs of the guard's script, besides the configuration.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct GuardInputs<'a> {
     pub(super) learned: &'a LearnedRoutes,
@@ -147,7 +147,6 @@ impl Guards {
         }
     }
 
-    /// Installs the guard.
     pub(super) fn reconcile_guard(&mut self, scope: Scope, inputs: GuardInputs<'_>, outcome: &mut Reconciled) {
         let config = PlumbingConfig { underlay_tracking: inputs.tracking, ..PlumbingConfig::clone(&self.config) };
         let (learned, virtuals, blocked) =

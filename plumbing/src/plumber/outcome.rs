@@ -1,4 +1,4 @@
-//! How much a reconcile covers, and what comes out of it.
+//! The scope and the outcome of a reconcile.
 
 use overlay_control::api::Problem;
 
@@ -29,9 +29,9 @@ impl Scope {
 /// The outcome of a reconcile.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reconciled {
-    /// What was changed, one short phrase each.
+    /// The changes, one short phrase each.
     pub changes: Vec<String>,
-    /// What could not be repaired.
+    /// The faults that could not be repaired.
     pub problems: Vec<Problem>,
     /// Whether a step has failed.
     pub(super) has_failed: bool,

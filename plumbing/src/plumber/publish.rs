@@ -40,7 +40,7 @@ pub(super) struct Publisher {
     are_servers_unguarded: bool,
 }
 
-/// What a port may lead to: local containers, and whatever the overlay reaches.
+/// The possible targets of a port: local containers, and the overlay's destinations.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Targets<'a> {
     pub(super) journal: &'a LeaseStore,
@@ -77,7 +77,6 @@ impl Publisher {
         })
     }
 
-    /// Returns the daemon's own servers.
     pub(super) fn servers(&self) -> &[OwnServer] {
         &self.own_servers
     }
@@ -87,8 +86,8 @@ impl Publisher {
         (self.own_servers, self.knows_servers) = (servers, true);
     }
 
-    /// Makes the kernel forget flows that it leads to the ports of an earlier run. A client that keeps its source port and goes on
-    /// asking would never reach the new ones.
+    /// Deletes tracked flows that lead to the server ports of an earlier run. Otherwise a client that keeps querying
+    /// from one source port would never reach the new ones.
     pub(super) fn forget_earlier_servers(&self) {
         let servers = &self.own_servers;
         let is_stale = |flow: &Flow| {
@@ -102,12 +101,11 @@ impl Publisher {
         }
     }
 
-    /// Lists every published port.
     pub(super) fn ports(&self) -> impl Iterator<Item = &PublishedPort> {
         self.ports.iter().map(|one| &one.port)
     }
 
-    /// Returns what the packet path needs to know about published ports.
+    /// Returns the packet path's view of the published ports.
     pub(super) fn openings(&self) -> Published {
         self.ports.openings(&self.config)
     }

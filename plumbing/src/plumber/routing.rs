@@ -33,7 +33,7 @@ const ROUTES_AT_ONCE: usize = 64;
 pub(super) struct Routing {
     config: Arc<PlumbingConfig>,
     kernel: Kernel,
-    /// What the overlay reaches, without the ranges of virtual addresses that overlap a network of the host.
+    /// The overlay's destinations, without the ranges of virtual addresses that overlap a network of the host.
     learned: LearnedRoutes,
     /// All ranges of virtual addresses.
     virtuals: Vec<Prefix>,
@@ -56,7 +56,6 @@ impl Routing {
         }
     }
 
-    /// Returns what is routed into the overlay.
     pub(super) fn learned(&self) -> &LearnedRoutes {
         &self.learned
     }
@@ -95,7 +94,6 @@ impl Routing {
         }
     }
 
-    /// Sets what the overlay reaches.
     pub(super) fn set(&mut self, learned: LearnedRoutes) {
         self.virtuals.clone_from(&learned.virtuals);
         let before = std::mem::replace(&mut self.learned, learned);

@@ -31,7 +31,6 @@ impl Settings {
         Ok(Self { sysctl: Sysctl::open(&config.state_dir)?, without_ipv6: BTreeSet::new(), config })
     }
 
-    /// Gives read access to the settings.
     pub(super) fn sysctl(&self) -> &Sysctl {
         &self.sysctl
     }

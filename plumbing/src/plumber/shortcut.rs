@@ -54,7 +54,7 @@ pub(super) struct Shortcut {
     may_exist: bool,
     /// Whether a table that is found belongs to the last run of this boot, and stays until it is replaced.
     is_adopted: bool,
-    /// Until when such a table is left as it is, and the containers' links that it was found with.
+    /// The deadline for keeping such a table, and the containers' links when it was found.
     kept: Option<(Instant, Option<Vec<Attachment>>)>,
     wanted: Option<Script>,
     wanted_targets: Targets,
@@ -135,7 +135,7 @@ impl Shortcut {
         self.kept = Some((Instant::now() + KEPT_FOR, None));
     }
 
-    /// Before when [`Self::apply`] should not be called.
+    /// The earliest time for [`Self::apply`].
     pub(super) fn kept_until(&self) -> Option<Instant> {
         self.kept.as_ref().filter(|_| self.wanted.is_some()).map(|(until, _)| *until)
     }

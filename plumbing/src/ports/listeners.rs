@@ -1,6 +1,6 @@
-//! Who listens on a port of this host, as `/proc/net` tells it.
+//! The listening sockets of this host, read from `/proc/net`.
 //!
-//! An unspecified IPv6 address is taken to listen on IPv4 too: `/proc` does not tell the sockets that do not.
+//! A socket on the unspecified IPv6 address is assumed to listen on IPv4 too, because `/proc` does not show `IPV6_V6ONLY`.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -8,24 +8,24 @@ use std::path::Path;
 
 use overlay_control::api::PortProtocol;
 
-/// Processes looked through in search of a socket's owner.
+/// The most processes searched for a socket's owner.
 const MAX_PROCESSES: usize = 65_536;
 
 /// State of a listening TCP socket, and of a UDP socket without a peer (include/net/tcp_states.h).
 const LISTENS: u8 = 10;
 const UNCONNECTED: u8 = 7;
 
-/// A socket that takes packets for a port.
+/// A listening socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listener {
     address: IpAddr,
     port: u16,
     uid: u32,
-    /// What tells it from every other socket.
+    /// The inode, which identifies the socket.
     pub inode: u64,
 }
 
-/// Every socket of the network namespace of this thread that takes packets of a protocol.
+/// The listening sockets of a protocol in this thread's network namespace.
 #[must_use]
 pub fn listeners(protocol: PortProtocol) -> Vec<Listener> {
     let (files, state) = match protocol {
@@ -65,7 +65,7 @@ fn covers(address: IpAddr, ipv4: bool) -> bool {
 }
 
 impl Listener {
-    /// Who it is, as far as this process may see.
+    /// Describes the socket's owner, as far as this process may see it.
     #[must_use]
     pub fn describe(&self) -> String {
         match owner(Path::new("/proc"), self.inode) {
@@ -75,7 +75,7 @@ impl Listener {
     }
 }
 
-/// One line of `/proc/net/tcp` and its kin.
+/// Parses one line of `/proc/net/tcp` or a similar file.
 fn parse(line: &str, wanted: u8) -> Option<Listener> {
     let mut fields = line.split_ascii_whitespace().skip(1);
     let (address, port) = fields.next()?.split_once(':')?;
@@ -116,7 +116,7 @@ fn owner(proc: &Path, inode: u64) -> Option<(u32, String)> {
         let mut open = fs::read_dir(proc.join(pid.to_string()).join("fd")).ok()?.flatten();
         open.find(|fd| fs::read_link(fd.path()).is_ok_and(|link| link.as_os_str() == wanted.as_str()))?;
         let name = fs::read_to_string(proc.join(pid.to_string()).join("comm")).unwrap_or_default();
-        // A process may name itself as it likes, with line ends too.
+        // A process name may contain anything, even line breaks.
         Some((pid, name.trim().replace(char::is_control, "?")))
     })
 }

@@ -1,9 +1,8 @@
-//! Packets that are led to this host's own servers reach sockets of the daemon alone.
+//! Ensures that packets redirected to the daemon's servers reach only its own sockets.
 //!
-//! The tables that lead there outlive the daemon, its sockets do not, and any local user may listen at a high port that became free.
-//! So the daemon's sockets have an option that the kernel gives only to programs with `CAP_NET_ADMIN` or `CAP_NET_RAW`
-//! (`IP_TRANSPARENT`, ip(7)), and packets for a socket without it are dropped. While no daemon runs questions wait, as for a server
-//! that is slow, and are not refused.
+//! The redirecting tables outlive the daemon, and any local user could then listen on its ports. So the daemon's
+//! sockets have an option that needs `CAP_NET_ADMIN` or `CAP_NET_RAW` (`IP_TRANSPARENT`, ip(7)), and packets for other
+//! sockets are dropped. While no daemon runs, clients see a slow server and not a refusal.
 
 use std::io;
 use std::net::IpAddr;

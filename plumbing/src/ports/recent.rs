@@ -1,8 +1,8 @@
 //! Ports that ended with a link a moment ago, with the container they led to.
 //!
-//! podman opens a socket on each port of a running container to keep others away. When it makes the container's link anew
-//! (`podman network reload`, or a change of network), that socket must not count as a program that the port would be taken from.
-//! Any socket that was opened after the port ended does count.
+//! podman opens a socket on each port of a running container to keep others away. When it recreates the container's
+//! link (`podman network reload`, or a change of network), that socket must not count as a program that the port would
+//! be taken from. Any socket that was opened after the port ended does count.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
-//! The nft table `inet NAME-nat`: what translates packets to published ports, as text.
+//! The nft table `inet NAME-nat`, as text. It translates packets for published ports.
 //!
-//! A packet to an address of this host gets the target's address, and its source where the answer would otherwise not come
-//! back this way:
+//! A packet to an address of this host gets the target's address. Its source changes too if the reply would otherwise
+//! take another path:
 //!
 //! | from | to a container of this host | to another host |
 //! | --- | --- | --- |
@@ -10,9 +10,8 @@
 //! | another host, by this host's overlay address | the host's overlay address | not carried on |
 //! | this host | kept, or the host's overlay address instead of 127.0.0.0/8 | the host's overlay address |
 //!
-//! So packets of containers cross the TUN and the filter as all others do, and the answer to each packet comes back to
-//! where the kernel knows its connection. The chains stand before those of others, and a source that is kept is kept
-//! against later chains too.
+//! So containers' packets cross the TUN and the filter like all others, and each reply returns to the kernel that
+//! tracks its connection. The chains run before those of other programs, which cannot change a kept source either.
 //!
 //! A Service's external address may have the same port as a published one. Its flows must not get these sources, which have the
 //! rights of the host, so only flows to a published target do.
@@ -34,7 +33,7 @@ pub fn table(config: &PlumbingConfig) -> String {
     format!("{}-nat", config.nft_table)
 }
 
-/// The port at which containers ask this host for names, and for services by HTTP.
+/// The well-known ports of this host's DNS server and HTTP service API.
 pub const NAMES_PORT: u16 = 53;
 /// See [`NAMES_PORT`].
 pub const SERVICES_PORT: u16 = 8500;
@@ -45,7 +44,7 @@ const COMMENT_MAX: usize = 128;
 /// A server of this daemon at an overlay address of this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OwnServer {
-    /// The port of that address which leads there.
+    /// The port that clients use, which is redirected to `address`.
     pub asked: u16,
     /// Its protocol.
     pub protocol: PortProtocol,
@@ -106,8 +105,8 @@ fn target_sets<'a>(text: &mut String, ports: impl Iterator<Item = &'a PublishedP
     }
 }
 
-/// Interfaces that take answers for 127.0.0.0/8 must take nothing else for it. Before tracking an answer still has the
-/// address it was sent to.
+/// Interfaces with `route_localnet` must accept only replies for 127.0.0.0/8. Before conntrack, a reply still has its
+/// untranslated address.
 fn loopback_guard(text: &mut String, config: &PlumbingConfig) {
     let (tun, group) = (&config.interface, config.group);
     for content in [
@@ -121,7 +120,7 @@ fn loopback_guard(text: &mut String, config: &PlumbingConfig) {
     }
 }
 
-/// Questions to this host's overlay addresses.
+/// Redirects queries for this host's overlay addresses to the daemon's servers.
 fn own_servers(text: &mut String, servers: &[OwnServer]) {
     line(text, 1, format_args!("chain servers {{"));
     for OwnServer { asked, protocol, address } in servers {
@@ -143,14 +142,14 @@ fn translations<'a>(text: &mut String, config: &PlumbingConfig, ports: impl Iter
             None if port.target.is_ipv4() => "meta nfproto ipv4".to_owned(),
             None => "ip6 daddr != ::1".to_owned(),
         };
-        // Whoever leaves the overlay by a port is the host to the filter, which would let it pass.
+        // A packet that leaves the overlay through a port looks like the host's to the filter, which would let it pass.
         let from = match (is_inside(port.target.ip()), port.target.is_ipv4()) {
             (true, _) => "",
             (false, true) => "ip saddr != @closed4 ",
             (false, false) => "ip6 saddr != @closed6 ",
         };
         let (protocol, number, target) = (port.protocol, port.host_port, target(port.target));
-        // The owner's characters are those of names.
+        // An owner has only characters that are safe in a comment.
         let owner = port.owner.get(..COMMENT_MAX).unwrap_or(&port.owner);
         line(
             text,
@@ -184,7 +183,7 @@ fn sources(text: &mut String, config: &PlumbingConfig) {
             let to = format!("{family} daddr {{ {own} }} meta l4proto {{ 6, 17, 132 }}");
             // The ports below are the translator's.
             let service = format!("{}-{}", SocketAddr::new(service, TRANSLATOR_PORTS.end), u16::MAX);
-            // Docker 28 drops what comes for its containers by any interface but their bridge.
+            // Docker 28 drops packets for its containers from any interface but their bridge.
             for from in [&format!("iifgroup {group}"), FROM_OTHERS] {
                 line(text, 2, format_args!("{from} oifname \"{tun}\" {to} snat {family} to {service}"));
             }
@@ -198,7 +197,7 @@ fn sources(text: &mut String, config: &PlumbingConfig) {
 
 fn entrances(text: &mut String, config: &PlumbingConfig) {
     let mut contents = Vec::new();
-    // Packets from elsewhere for a loopback address are none; before a translation the kernel has not seen that yet.
+    // Outside packets for a loopback address are invalid, but the kernel checks that only after translation.
     let guard = ["  ip daddr 127.0.0.0/8 return", "  ip6 daddr ::1 return"];
     let asks = format!("iifgroup {} ", config.group);
     for (hook, priority, asks, guard) in

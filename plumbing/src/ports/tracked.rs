@@ -1,7 +1,7 @@
-//! What the kernel's connection tracking remembers of a port, forgotten: a translation is decided once for a flow, and a
-//! client that goes on sending would reach what was published before.
+//! Lists and deletes the kernel's conntrack entries. A flow is translated once, so a client that keeps sending would
+//! otherwise stay with a port's old target.
 //!
-//! Spoken over ctnetlink (`linux/netfilter/nfnetlink_conntrack.h`): a dump, and a deletion for each entry that is meant.
+//! The protocol is ctnetlink (`linux/netfilter/nfnetlink_conntrack.h`): one dump, then a deletion for each matching entry.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -28,7 +28,7 @@ const SOURCE_PORT: u16 = 2;
 /// This attribute holds others.
 const NESTED: u16 = 0x8000;
 
-/// Makes the kernel forget the flows of a family and protocol that are meant; how many there were.
+/// Deletes the matching flows of a family and protocol. Returns their number.
 ///
 /// # Errors
 /// When the kernel cannot be asked, or refuses.
@@ -71,20 +71,19 @@ fn family(ipv4: bool) -> u8 {
 /// One tracked flow.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Flow {
-    /// Who sent its first packet.
+    /// The original source.
     pub from: IpAddr,
-    /// Whom the answers are addressed to: differs from `from` where the source was translated.
+    /// The destination of replies. It differs from `from` after SNAT.
     pub seen_as: IpAddr,
-    /// Where its first packet was sent to.
+    /// The original destination.
     pub to: SocketAddr,
-    /// Who answers: differs from `to` where the destination was translated.
+    /// The source of replies. It differs from `to` after DNAT.
     pub answers: SocketAddr,
     protocol: u8,
     /// The attributes by which the entry is deleted.
     key: Vec<u8>,
 }
 
-/// One of the two ends of a tuple.
 #[derive(Debug, Clone, Copy)]
 enum End {
     Source = 0,

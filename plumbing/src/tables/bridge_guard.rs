@@ -1,8 +1,8 @@
-//! The nft table `bridge NAME`: what containers on a bridge are bound to.
+//! The nft table `bridge NAME`, which binds containers on a bridge to their addresses.
 //!
-//! Neighbours on a bridge reach each other without passing any other table of ours, and unfiltered; that is what the mode
-//! is for. Nobody there may speak for another all the same: packets, ARP and neighbour advertisements are taken from each
-//! port for its container's addresses only, and nobody but the host is a router.
+//! Neighbours on a bridge reach each other unfiltered, which is the purpose of the mode. They still must not spoof each
+//! other: a port accepts packets, ARP and neighbour advertisements only for its container's addresses, and only the
+//! host may be a router.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -46,7 +46,7 @@ pub fn script(config: &PlumbingConfig, attachments: &[Attachment]) -> String {
         "  ether type ip6 iifname . ip6 saddr @bound6 accept".to_owned(),
         "  counter drop comment \"not bound to this port\"".to_owned(),
         "}".to_owned(),
-        // The target stands behind eight bytes of the message.
+        // The target address is at byte 8 of the message.
         "chain advert {".to_owned(),
         "  @th,64,128 0xfe800000000000000000000000000001 counter drop comment \"the gateway's address\"".to_owned(),
         "  @th,64,10 0x3fa accept".to_owned(),

@@ -27,7 +27,7 @@ pub struct Translation {
     pub sources: BTreeSet<IpAddr>,
 }
 
-/// What the kernel has to know about edge addresses.
+/// The inputs of the table for edge addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EdgeRules {
     /// The addresses that this host may announce.
@@ -36,9 +36,9 @@ pub struct EdgeRules {
     pub elsewhere: BTreeSet<IpAddr>,
     /// How often another host turned out to have announced an address beside this one.
     pub rivals: BTreeMap<IpAddr, u32>,
-    /// The first one that fits a packet counts.
+    /// The translations; the first match applies.
     pub translations: Vec<Translation>,
-    /// The destinations for which none counts.
+    /// The destinations that are exempt from all translations.
     pub direct: Vec<Prefix>,
 }
 

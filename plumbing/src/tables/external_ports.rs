@@ -28,7 +28,7 @@ use crate::nft::{FROM_OTHERS, dns_bridge_sets, line, list_of, prefix_set};
 /// The bit by which kube-proxy marks the packets that it is going to masquerade.
 const KUBE_PROXY_MARK: u32 = 0x4000;
 
-/// Where clients outside the cluster connect to.
+/// An address or port to which clients outside the cluster connect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Entrance {
     /// A port at the node's addresses of a family.
@@ -37,7 +37,7 @@ pub enum Entrance {
     Address(SocketAddr),
 }
 
-/// Where an entrance leads.
+/// The target of an entrance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Destination {
     /// A ClusterIP, or a program on this node.
@@ -46,7 +46,7 @@ pub struct Destination {
     pub sources: Option<Vec<Prefix>>,
 }
 
-/// The ways from outside into services.
+/// The entrances of services, for clients outside the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExternalPorts {
     /// Whether this host is not a Kubernetes node, and so has no pods with `hostNetwork`.
@@ -60,7 +60,7 @@ pub struct ExternalPorts {
 }
 
 impl ExternalPorts {
-    /// Where a packet to this address is led. `host_addresses` are those of this node.
+    /// The target of a packet for this address. `host_addresses` are those of this node.
     #[must_use]
     pub fn target(&self, protocol: ServiceProtocol, to: SocketAddr, host_addresses: &[IpAddr]) -> Option<SocketAddr> {
         let is_node = host_addresses.contains(&to.ip()) && self.node_port_ranges.iter().any(|it| it.contains(to.ip()));
@@ -103,7 +103,7 @@ pub fn script(config: &PlumbingConfig, ports: &ExternalPorts, outward: &BTreeSet
     text
 }
 
-/// What `nft` calls a family and the type of its addresses, and the suffix of our sets for it.
+/// The `nft` names of a family and its address type, and the suffix of our sets for it.
 fn words(family: Family) -> (&'static str, &'static str, u8) {
     match family {
         Family::V4 => ("ip", "ipv4_addr", 4),
@@ -214,7 +214,7 @@ fn sources(config: &PlumbingConfig, ports: &ExternalPorts) -> Vec<String> {
             format!("{translated} oifname \"{tun}\" iifgroup != {group} iifname != \"{tun}\" {ip} saddr != @pool{n}");
         let keep = format!("snat {ip} to {ip} saddr");
         lines.extend([
-            // Docker 28 drops what comes for its containers by any interface but their bridge.
+            // Docker 28 drops packets for its containers from any interface but their bridge.
             format!("  {outside} {FROM_OTHERS} snat {ip} to {gateway} fully-random"),
             format!("  {outside} {ip} daddr @cluster_ips{n} {keep}"),
             format!("  {outside} {ip} daddr @own{n} meta mark & 0x{KUBE_PROXY_MARK:x} == 0 {keep}"),
@@ -251,7 +251,7 @@ mod tests {
         all.iter().map(|it| it.parse().unwrap()).collect()
     }
 
-    /// So many NodePorts from 30000 on, and a load balancer's address of each family.
+    /// `node_ports` NodePorts from 30000 on, and a load balancer's address of each family.
     fn ports(node_ports: u16) -> ExternalPorts {
         let open = |address| Destination { address: at(address), sources: None };
         let node_port =

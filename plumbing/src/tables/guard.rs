@@ -90,8 +90,8 @@ fn foreign_dns_queries(config: &PlumbingConfig) -> Vec<String> {
     config.host_addresses.iter().map(question).collect()
 }
 
-/// Keeps containers of internal networks inside the overlay. Services have their addresses also in ranges that yield to a network of
-/// the host; what the host itself has there is outside.
+/// Confines containers of internal networks to the overlay. In ranges that yield to a network of the host, services
+/// count as inside and the host's own addresses as outside.
 fn internal_only(yielded: &[Prefix]) -> Vec<String> {
     let drop = "counter drop comment \"outside of an internal network\"";
     let mut rules = Vec::new();
@@ -133,7 +133,7 @@ fn raw_chains(
         format!("  iifname {{ \"{tun}\", \"lo\" }} accept"),
         "  ip saddr @behind4 ip daddr @overlay4 fib saddr . iif oif != 0 accept".to_owned(),
         "  ip6 saddr @behind6 ip6 daddr @overlay6 fib saddr . iif oif != 0 accept".to_owned(),
-        // Rules of this host, and whoever counts by source, would take them for a container's.
+        // The host's rules, and anything else that trusts sources, would mistake them for a container's.
         "  ip saddr @own4 counter drop comment \"own address from outside\"".to_owned(),
         "  ip6 saddr @own6 counter drop comment \"own address from outside\"".to_owned(),
     ];
@@ -201,7 +201,7 @@ fn forward_chain(text: &mut String, config: &PlumbingConfig, attachments: &[Atta
     line(text, 1, format_args!("chain forward {{"));
     line(text, 2, format_args!("type filter hook forward priority filter; policy accept;"));
     for bridge in bridges {
-        // Neighbours on it, where the kernel shows bridged packets to this table (br_netfilter).
+        // Traffic between neighbours on the bridge, which this table sees with br_netfilter.
         line(text, 2, format_args!("iifname \"{bridge}\" oifname \"{bridge}\" accept"));
     }
     for content in exceptions {

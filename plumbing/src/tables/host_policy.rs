@@ -1,13 +1,13 @@
 //! The nft table `inet NAME-host`: the policy between this host and its own containers, as text.
 //!
-//! Every packet of a flow asks the rules, in both directions: the rules look at the flow's tuple in the kernel's connection
-//! tracking (`ct original`, `ct reply`), not at the packet, so one list serves both and a changed list holds for the next
-//! packet of every live flow. No line lets an established flow pass unasked. The reply tuple's source is the destination
-//! after a translation, which is what the filter's rules speak of.
+//! Every packet of a flow is checked, in both directions. The rules match the flow's conntrack tuples (`ct original`,
+//! `ct reply`) and not the packet, so one list serves both directions and a change applies to the next packet of every
+//! live flow. Established flows get no exemption. The reply tuple's source is the translated destination, to which the
+//! policy refers.
 //!
-//! A walk over many rules is slow, so flows that were allowed are remembered for a while in sets of this table, by all that
-//! a rule can look at and by who opened them. Their names follow from the rules, so the transaction that changes the
-//! rules replaces them with empty ones.
+//! Walking many rules is slow, so allowed flows are cached in sets, keyed by their initiator and every field that a
+//! rule can match. The sets' names derive from the rules, so the transaction that changes the rules replaces them with
+//! empty ones.
 //!
 //! One more container should change little of a long policy. So rules stand in short chains, by their numbers, and a set is
 //! named after the first rule that uses it.
@@ -30,15 +30,15 @@ use crate::nft::line;
 use crate::ports::table::{NAMES_PORT, SERVICES_PORT};
 use crate::{PlumbingConfig, other_bridges};
 
-/// Flows of one family and way that are remembered as allowed; about 100 bytes each. Others walk the rules.
+/// Allowed flows cached per family and direction, at about 100 bytes each. Others walk the rules.
 const REMEMBERED: u32 = 16_384;
-/// How long a flow is remembered before the rules are asked again.
+/// The lifetime of a cached flow.
 const REMEMBERED_FOR: &str = "30s";
 
 /// How many rules of the policy share a chain.
 const RULES_PER_CHAIN: u32 = 16;
 
-/// Lines of the kernel's log that one rule may write: per second, and at once.
+/// The rate and burst at which one rule may write to the kernel's log.
 const LOG_RATE: &str = "limit rate 10/second burst 20 packets";
 
 /// ICMP messages that report an error, by family. The kernel finds the flow they are about.
@@ -54,14 +54,14 @@ const NEVER: [(&str, &str); 2] = [
     ("ip6", "{ ::/80, 100::/64, fd00:ec2::254, fe80::-ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff }"),
 ];
 
-/// The tuple and field in which the kernel keeps who opened a flow.
+/// The address that opened a flow.
 const SOURCE: (&str, &str) = ("original", "saddr");
 /// The destination that a flow's first packet had.
 const ASKED_FOR: Destination = Destination { address: ("original", "daddr"), port: "ct original proto-dst" };
 /// Its destination after a translation.
 const DELIVERED_TO: Destination = Destination { address: ("reply", "saddr"), port: "ct reply proto-src" };
 
-/// Where the kernel keeps a destination of a flow.
+/// The conntrack fields with a destination of a flow.
 #[derive(Debug, Clone, Copy)]
 struct Destination {
     address: (&'static str, &'static str),
@@ -92,10 +92,10 @@ pub fn script(config: &PlumbingConfig, policy: &HostPolicy) -> String {
     line(&mut text, 0, format_args!("table inet {name} {{"));
     text.push_str(&sets.text);
     line(&mut text, 1, format_args!("{}", asked_ports()));
-    // A chain is there before one that leads to it.
+    // A chain must be defined before any that jumps to it.
     refusal(&mut text);
     let mut stamp = DefaultHasher::new();
-    // Flows that pass the gates for ways into a pod are not remembered.
+    // Flows that pass a pod's ingress gates are not cached.
     let deciding = sets.text.lines().chain(chains.lines()).filter(|line| !line.starts_with("  map from_"));
     deciding.for_each(|line| line.hash(&mut stamp));
     for way in HostWay::ALL {
@@ -151,7 +151,7 @@ fn asked_ports() -> String {
     format!("set asked {{ type inet_service; elements = {{ {NAMES_PORT}, {SERVICES_PORT} }} }}")
 }
 
-/// Questions of containers about names and services, led to the servers on this host, and their answers.
+/// Rules for containers' queries to this host's DNS and service API, and for the replies.
 fn questions(config: &PlumbingConfig, verdict: &str) -> Vec<String> {
     let question = |own: &IpAddr| {
         let (family, own) = (if own.is_ipv4() { "ip" } else { "ip6" }, *own);
@@ -165,7 +165,7 @@ fn questions(config: &PlumbingConfig, verdict: &str) -> Vec<String> {
     config.host_addresses.iter().flat_map(question).collect()
 }
 
-/// The chains at the hooks. Where a packet's flow began decides which rules are asked.
+/// The base chains. The side that opened a flow decides which rules apply.
 fn entrances(text: &mut String, config: &PlumbingConfig, question_verdict: &str) {
     let neighbours = "  icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
     let ways = [
@@ -181,7 +181,7 @@ fn entrances(text: &mut String, config: &PlumbingConfig, question_verdict: &str)
     };
     let mut contents = vec!["chain from_container {".to_owned(), neighbours.to_owned()];
     contents.extend(ERRORS.iter().map(|errors| format!("  ct state related {errors} accept")));
-    // To a published port; where this host opened it, it was not seen on its way out.
+    // A flow to a published port. If this host opened it, it was not checked on its way out.
     contents.push("  ct status & dnat == dnat ct direction reply accept".to_owned());
     contents.extend(questions(config, question_verdict));
     contents.extend(ways.clone());
@@ -202,10 +202,10 @@ fn entrances(text: &mut String, config: &PlumbingConfig, question_verdict: &str)
     lines(text, &contents);
 }
 
-/// The sets that remember allowed flows of one way, the chain that looks into them and the one that adds to them.
+/// The cache of allowed flows for one direction: its sets, the chain that looks flows up, and the one that adds them.
 ///
-/// Ports lie at the same place in TCP and UDP; other protocols are not remembered. The headers hold the addresses that the
-/// rules speak of at both hooks: translations of a destination are behind, those of a source ahead.
+/// Only TCP and UDP are cached; their ports have the same offset. At both hooks the headers hold the addresses to which
+/// the rules refer, because DNAT is done and SNAT is still to come.
 fn memory(text: &mut String, way: HostWay, stamp: u64) {
     let chain = chain_of(way);
     let (mut known, mut allowed) = (Vec::new(), Vec::new());
@@ -232,12 +232,12 @@ fn memory(text: &mut String, way: HostWay, stamp: u64) {
     contents.extend(["}".to_owned(), format!("chain allow_{chain} {{")]);
     contents.push("  meta l4proto != { 6, 17 } accept".to_owned());
     contents.extend(allowed);
-    // Also where a set is full.
+    // Accept even if the set is full.
     contents.extend(["  accept".to_owned(), "}".to_owned()]);
     lines(text, &contents);
 }
 
-/// The rules for flows of one way, and what happens where none matches.
+/// The rules and the default verdict for flows of one direction.
 fn policy_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy, way: HostWay) {
     let chain = chain_of(way);
     let rules = policy.rules(way);
@@ -260,7 +260,7 @@ fn policy_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy, way: Ho
         let comment = "comment \"default\"";
         line(text, 2, format_args!("meta nfproto {family} meta l4proto {number} counter {verdict} {comment}"));
     }
-    // Other protocols are all alike to the default; TCP stands for them.
+    // The default treats all other protocols alike, so TCP stands for them.
     let verdict = verdict(policy.default_action(way, 6), chain);
     line(text, 2, format_args!("counter {verdict} comment \"default\""));
     line(text, 1, format_args!("}}"));
@@ -331,8 +331,8 @@ fn verdict(action: Action, chain: &str) -> String {
     }
 }
 
-/// One rule: a line for each family it matches, or one for both, each after a line that logs if the rule asks for it. What
-/// most rules differ in comes first.
+/// One rule: a line for each family it matches, or one for both, each after a line that logs if the rule asks for it.
+/// The most selective match comes first.
 fn rule_lines(text: &mut String, sets: &mut Sets, rule: &HostRule, (verdict, destination): (&str, Destination)) {
     let number = rule.number + 1;
     sets.rule = number;
@@ -341,7 +341,7 @@ fn rule_lines(text: &mut String, sets: &mut Sets, rule: &HostRule, (verdict, des
         Some(name) => format!("rule {number} {name}"),
         None => format!("rule {number}"),
     };
-    // An allowed flow is worth one line, a refused packet each.
+    // Log an allowed flow once, and every refused packet.
     let once = if rule.action == Action::Allow { "ct state new " } else { "" };
     let kind = match (rule.options.log, rule.options.audit) {
         (_, true) => Some("audit "),
@@ -358,7 +358,7 @@ fn rule_lines(text: &mut String, sets: &mut Sets, rule: &HostRule, (verdict, des
     }
 }
 
-/// What a rule asks of protocol and ports; ends with a space unless empty.
+/// The match for a rule's protocol and ports; ends with a space unless empty.
 fn traffic(sets: &mut Sets, rule: &HostRule, Destination { port, .. }: Destination) -> String {
     let Protocol::Number(number) = rule.protocol else { return String::new() };
     match rule.ports.as_slice() {
@@ -368,7 +368,7 @@ fn traffic(sets: &mut Sets, rule: &HostRule, Destination { port, .. }: Destinati
     }
 }
 
-/// What a rule asks of the two addresses, once per family unless it asks nothing; each ends with a space unless empty.
+/// The matches for a rule's two addresses, one per family unless any address matches; each ends with a space unless empty.
 fn ends(sets: &mut Sets, rule: &HostRule, destination: Destination) -> Vec<String> {
     if rule.from == Addresses::Any && rule.to == Addresses::Any {
         return vec![String::new()];
@@ -390,7 +390,7 @@ fn address_match(sets: &mut Sets, addresses: &Addresses, (tuple, field): (&str, 
     let family = if ipv4 { "ip" } else { "ip6" };
     match of_family.as_slice() {
         [] => String::new(),
-        // nft makes no comparison of a prefix of length 0, so the family has to be asked for itself.
+        // nft emits no comparison for a prefix of length 0, so the family needs its own match.
         [all] if all.len() == 0 => format!("meta nfproto {} ", if ipv4 { "ipv4" } else { "ipv6" }),
         [one] => format!("ct {tuple} {family} {field} {one} "),
         list => format!("ct {tuple} {family} {field} @{} ", sets.prefixes(list, ipv4, field)),

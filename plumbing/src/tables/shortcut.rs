@@ -19,14 +19,14 @@ use crate::desired::Attachment;
 use crate::nft::{bindings, line, list_of, prefix_set};
 use crate::{LearnedRoutes, PlumbingConfig};
 
-/// What is the same in both directions and families: no options or extension headers, no fragments, and hops left.
+/// The match for plain packets, in both directions: no options, extension headers or fragments, and hops left.
 const PLAIN: [(&str, &str); 2] = [
     ("ip", "ip hdrlength 5 ip frag-off & 0x3fff == 0 ip ttl > 1"),
     // The next header is what a packet without extension headers carries.
     ("ip6", "ip6 hoplimit > 1"),
 ];
 
-/// What the script needs to know of the host.
+/// The facts about the host that the script needs.
 #[derive(Debug)]
 pub struct Host {
     /// Its own addresses.
@@ -43,7 +43,7 @@ pub fn table(config: &PlumbingConfig) -> String {
     format!("{}-shortcut", config.nft_table)
 }
 
-/// The words for the device with this index. A hash modulo 1 is 0, and `nft` lists its offset as a number.
+/// An expression for the device with this index. A hash modulo 1 is 0, and `nft` lists its offset as a number.
 fn device(index: u32) -> String {
     format!("device jhash meta length mod 1 seed 0x0 offset {index}")
 }
@@ -62,7 +62,7 @@ pub fn script(config: &PlumbingConfig, learned: &LearnedRoutes, attachments: &[A
     line(&mut text, 0, format_args!("table netdev {name} {{"));
     let overlay = || config.pool.iter().chain(&config.own_prefixes).chain(&learned.virtuals);
     prefix_set(&mut text, "overlay", overlay().copied());
-    // Others are no destinations here, and some of them change often.
+    // Addresses outside the overlay never match here, and some of them change often.
     let here: Vec<&IpAddr> = here.iter().filter(|ip| overlay().any(|prefix| prefix.contains(**ip))).collect();
     let families = [("4", "ip", "ipv4_addr", true), ("6", "ip6", "ipv6_addr", false)];
     for (suffix, family, kind, v4) in families {
@@ -84,10 +84,10 @@ pub fn script(config: &PlumbingConfig, learned: &LearnedRoutes, attachments: &[A
     };
     let lines = [
         "chain from_containers {".to_owned(),
-        // Where somebody listens on a bridge, it also shows what neighbours send each other.
+        // A promiscuous bridge also passes up the traffic between neighbours.
         "  meta pkttype != host accept".to_owned(),
-        // No frame with a VLAN tag: the TUN would write the tag over the packet's source address. The kernel's own word for the
-        // protocol, `meta protocol`, is that behind the tag.
+        // Exclude frames with a VLAN tag, which the TUN would write over the packet's source address. `meta protocol`
+        // would not do, because it looks behind the tag.
         format!(
             "  ether type ip {plain4} ip protocol {{ 1, 6, 17 }} {} iifname . ip saddr @bound4 fwd ip to 0.0.0.0 {into_tun}",
             known("4", "ip")
@@ -104,8 +104,8 @@ pub fn script(config: &PlumbingConfig, learned: &LearnedRoutes, attachments: &[A
     for (index, link) in links {
         link_chains(&mut text, index, link);
     }
-    // What is too long for a link is answered by the stack. TCP that is longer than any packet on the overlay was joined from segments,
-    // and those are as long as the container itself asked for.
+    // The stack answers packets that are too long for a link. TCP that exceeds the overlay's MTU was joined from
+    // segments, whose size the container itself asked for.
     let [payload, longest] = [mtu, config.mtu].map(|mtu| mtu.saturating_sub(40));
     let lines = [
         "chain to_containers {".to_owned(),

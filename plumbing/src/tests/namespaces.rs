@@ -80,7 +80,7 @@ fn difference(new: &str, old: &str) -> Vec<String> {
     [only("+", new, old), only("-", old, new)].concat()
 }
 
-/// What the daemon does with packets between local parties: it writes back what it reads, until the test process ends.
+/// A stand-in for the daemon between local parties: it writes back each packet that it reads, until the test process ends.
 pub(super) struct Bounce(Arc<AtomicU32>);
 
 impl Bounce {
@@ -442,7 +442,7 @@ fn containers_packets_skip_the_stack_where_they_need_nothing_of_it() {
         let addresses = plumber.remove("two").await.unwrap().addresses;
         attach_as(&mut plumber, &two, &EndpointRequest { addresses, ..request("two") }).await;
         assert_eq!(outcome(""), (true, 0, 2));
-        // What the stack has to answer or to put together, and what it has to drop.
+        // Packets that the stack has to answer, reassemble or drop.
         let (_, seen, _, said) = ping("-t 1");
         assert!(seen == 1 && said.contains("Time to live exceeded"), "{said}");
         assert!(outcome("-s 3000").0);
@@ -452,7 +452,7 @@ fn containers_packets_skip_the_stack_where_they_need_nothing_of_it() {
         one.sh("ip neigh replace 10.42.1.1 lladdr 02:00:00:00:00:99 dev eth0");
         assert_eq!(outcome("-W 1"), (false, 0, 0));
         one.sh("ip neigh del 10.42.1.1 dev eth0");
-        // Somebody's firewall is asked about everything, and at once.
+        // Another firewall sees all packets as soon as it appears.
         sh("nft 'add table inet wall; add chain inet wall f { type filter hook forward priority 0; policy drop; }'");
         assert_eq!(plumber.reconcile(Scope::Everything).await.problems.len(), 1);
         assert!(!outcome("-W 1").0);
@@ -531,7 +531,7 @@ fn overlay_address_from_the_nic_is_dropped_unless_an_announced_network_sent_it()
         assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
         assert!(outside.succeeds("ping -c 1 -W 30 192.0.2.1"));
         assert!(!outside.succeeds("ping -c 1 -W 1 10.42.1.1"));
-        // Nor does anything pass from there that says it is a container's.
+        // Outside packets with a container's source are dropped too.
         outside.sh("ip addr add 10.42.1.77/32 dev lo");
         assert!(!outside.succeeds("ping -c 1 -W 1 -I 10.42.1.77 192.0.2.1"));
         outside.sh("ip addr del 10.42.1.77/32 dev lo");

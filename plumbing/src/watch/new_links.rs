@@ -1,5 +1,5 @@
-//! Recognises the notifications that making a container's link causes. They call for no look at the host, which costs in proportion
-//! to all its links.
+//! Recognises the notifications caused by creating a container's link. They need no reconcile, whose cost grows with
+//! the host's links.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,12 @@ use rtnetlink::packet_route::route::RouteAttribute;
 use crate::endpoint::is_peer_name;
 use crate::netlink::{Link, parse_link};
 
-/// Follows the host ends of veths from their making for as long as they stay as they were made.
+/// Tracks the host ends of new veths for as long as they stay unchanged.
 #[derive(Debug)]
 pub(crate) struct NewLinks {
     /// The interface group of our links.
     group: u32,
-    /// By index, as last told.
+    /// The last reported state, by index.
     links: BTreeMap<u32, Link>,
 }
 
@@ -24,7 +24,7 @@ impl NewLinks {
         Self { group, links: BTreeMap::new() }
     }
 
-    /// Says whether a message tells only of the making of a container's link. `None` stands for lost messages.
+    /// Says whether a message reports only the creation of a container's link. `None` stands for lost messages.
     pub(crate) fn explain(&mut self, message: Option<&RouteNetlinkMessage>) -> bool {
         match message {
             Some(RouteNetlinkMessage::NewLink(message)) => self.explain_link(message),

@@ -18,16 +18,14 @@ use crate::PlumbingConfig;
 use crate::desired::service_addresses;
 use crate::nft::list_of;
 
-/// What `nft` calls each family and the type of its addresses, and the suffix of our maps for it.
+/// The `nft` names of each family and its address type, and the suffix of our maps for it.
 const FAMILIES: [(bool, &str, &str, u8); 2] = [(true, "ip", "ipv4_addr", 4), (false, "ip6", "ipv6_addr", 6)];
 const TRANSLATED: &str = "ct status & dnat == dnat";
 
-/// Where the parts of a flow are found on one crossing.
+/// The conntrack fields that describe a flow on one crossing.
 struct Layout {
     name: &'static str,
-    /// The tuple and field with the pod's address.
     pod: (&'static str, &'static str),
-    /// The same for the other end.
     other: (&'static str, &'static str),
     destination: Destination,
     /// The hand-written rules that stand before the gate.
@@ -158,7 +156,7 @@ fn translated_chains(sets: &mut Sets, policy: &HostPolicy, crossing: Crossing) -
     contents
 }
 
-/// The two gates have a hook each, so that an exemption from one is none from the other.
+/// Each gate has its own hook, so that an exemption from one does not skip the other.
 fn hooks(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<String> {
     let (tun, group) = (&config.interface, config.group);
     let mut contents = Vec::new();

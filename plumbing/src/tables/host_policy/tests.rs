@@ -1,4 +1,4 @@
-//! The text against the compiled policy: an interpreter of the few statements used reads what nft is given.
+//! Compares the script with the compiled policy, using an interpreter for the few nft statements in it.
 
 mod gates;
 
@@ -30,7 +30,7 @@ fn hosts(name: &str) -> Option<Vec<Prefix>> {
     Some(list.iter().map(|text| text.parse().unwrap()).collect())
 }
 
-/// Containers whose labels are still to be told.
+/// Containers whose labels are pending.
 const AWAITED: [&str; 2] = ["10.42.1.6", "fd42:0:0:1::6"];
 
 /// The same, with labels of two containers and of the host.
@@ -63,7 +63,7 @@ fn script_of(set: &PolicySet) -> String {
     script(&config, &HostPolicy::new(set, &known(), &config.own_prefixes))
 }
 
-/// What conntrack and the headers say of one packet.
+/// The conntrack state and headers of one packet.
 #[derive(Clone, Copy, Debug)]
 struct Packet {
     hook: &'static str,
@@ -89,7 +89,7 @@ impl Packet {
         }
     }
 
-    /// What a packet's headers give for fields joined by dots; nothing for addresses of the other family.
+    /// The packet's values for fields joined by dots; `None` for addresses of the other family.
     fn key(&self, fields: &str) -> Option<String> {
         let (src, dst) = self.ends();
         let (from, to) = (self.flow.src_port, self.flow.dst_port);
@@ -113,7 +113,6 @@ impl Packet {
     }
 }
 
-/// How a packet fares.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fate {
     Accept,
@@ -126,7 +125,7 @@ enum Fate {
 struct Ruleset {
     chains: HashMap<String, Vec<String>>,
     sets: HashMap<String, Vec<String>>,
-    /// What packets put into dynamic sets, by the set's name.
+    /// The elements of dynamic sets, by the set's name.
     memory: RefCell<HashMap<String, HashSet<String>>>,
     /// Whether a packet has passed the chain that logs for network policies on audit.
     audited: Cell<bool>,
@@ -156,7 +155,7 @@ impl Ruleset {
         found
     }
 
-    /// What happens to a packet, and the comment of the line that decides. The hooks' chains accept in the end.
+    /// The verdict on a packet, and the comment of the deciding line. Base chains accept by default.
     fn judge(&self, packet: &Packet) -> (Fate, String) {
         self.chain(packet.hook, packet).unwrap_or_else(|| (Fate::Accept, String::new()))
     }
@@ -184,7 +183,7 @@ impl Ruleset {
                 Some(("accept", _)) => return Some((Fate::Accept, comment)),
                 Some(("drop", _)) => return Some((Fate::Drop, comment)),
                 Some(("goto", "refuse")) => return Some((Fate::Refuse, comment)),
-                // The end of a chain one went to is the end of the chain one came from.
+                // A `goto` does not return to the calling chain.
                 Some(("goto", target)) if target.starts_with("allow_") => {
                     assert_eq!(self.chain(target, packet), Some((Fate::Accept, String::new())));
                     return Some((Fate::Accept, comment));
@@ -335,8 +334,8 @@ fn in_range(value: &str, port: u16) -> bool {
     (first.parse().unwrap()..=last.parse().unwrap()).contains(&port)
 }
 
-/// Every packet of a flow must fare as the compiled policy says of the flow, and by the same rule unless it is of a flow
-/// that is known to be allowed. Where labels are awaited, only whether it passes is the same.
+/// Every packet must get the compiled policy's verdict on its flow, and from the same rule unless the flow is cached.
+/// While labels are pending, only passing or not must agree.
 fn check(set: &PolicySet, ruleset: &Ruleset, compiled: &CompiledPolicy, flow: Tuple, way: HostWay) {
     let (from, to) = match way {
         HostWay::ToHost => (End::Member, End::Host),
