@@ -17,25 +17,25 @@ use overlay_wire::packet::Headers;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Captures at a time, without the packets that are kept.
+/// The most concurrent captures, not counting the history.
 pub const MAX_CAPTURES: usize = 4;
-/// Memory of one ring, in bytes of packets and what is known of them.
+/// Memory of one ring, for packets and their metadata.
 const RING_BYTES: usize = 16 << 20;
-/// What a packet costs besides its bytes.
+/// Memory per packet besides its bytes.
 const OVERHEAD: usize = size_of::<Packet>() + 16;
 /// Bytes kept of each packet for `--back`.
 const HISTORY_SNAPLEN: usize = 256;
 
-/// One packet with what was decided about it.
+/// A captured packet with its verdict.
 #[derive(Debug, Clone)]
 pub struct Packet {
-    /// When.
+    /// The time of capture.
     pub at: SystemTime,
     /// Where it came from.
     pub origin: Origin,
-    /// What became of it.
+    /// Its verdict.
     pub verdict: Verdict,
-    /// What the packet path found out.
+    /// The details of the decision.
     pub notes: Notes,
     /// The revision of the tables it was decided with.
     pub revision: u64,
@@ -47,12 +47,12 @@ pub struct Packet {
     pub bytes: Box<[u8]>,
 }
 
-/// What the worker hands over.
+/// A packet as a worker passes it to the captures.
 #[derive(Debug, Clone, Copy)]
 pub struct Observation<'a> {
     /// Where the packet came from.
     pub origin: Origin,
-    /// What was decided.
+    /// The verdict.
     pub verdict: Verdict,
     /// How it was decided.
     pub notes: &'a Notes,
@@ -67,7 +67,7 @@ pub struct Observation<'a> {
 /// Which packets go into a ring.
 #[derive(Debug, Clone, Default)]
 pub struct Choice {
-    /// What their headers must match.
+    /// The filter on their headers.
     pub filter: Filter,
     /// Only those from or to this peer.
     pub peer: Option<PeerIndex>,
@@ -102,7 +102,7 @@ pub fn peer_of(origin: Origin, notes: &Notes) -> Option<PeerIndex> {
     }
 }
 
-/// What happens to a packet that finds the ring full.
+/// The overflow policy of a ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WhenFull {
     /// It is lost and counted.
@@ -118,7 +118,7 @@ struct Ring {
     lost: u64,
 }
 
-/// One ring and what goes into it.
+/// One ring and its selection of packets.
 #[derive(Debug)]
 pub struct Tap {
     choice: Choice,

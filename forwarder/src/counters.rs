@@ -1,4 +1,4 @@
-//! What the packet path dropped outside the packet filter, one counter per reason.
+//! Counters of drops outside the packet filter, one per reason.
 //!
 //! To add a reason, add a row to the table below and regenerate `docs/reference/drop-reasons.md` with
 //! `UPDATE_GOLDEN=1 cargo test -p overlay-forwarder --lib counters`.

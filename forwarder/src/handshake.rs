@@ -50,7 +50,7 @@ impl HandshakeThread {
         }
     }
 
-    /// Runs until it is told to end.
+    /// Runs until it is stopped.
     pub fn run(mut self) {
         let mut next_tick = Instant::now() + TICK;
         loop {
@@ -106,7 +106,7 @@ impl HandshakeThread {
             return;
         };
         let outcome = tunnel.handle_handshake(&datagram.bytes, now, &mut out);
-        // Who began a handshake is followed with the first data packet.
+        // An initiator's address is learned only from its first data packet.
         if outcome.is_answer {
             Peer::learn_path(&mut state, datagram.from, datagram.local);
         } else if !outcome.authenticated && datagram.bytes.first() != Some(&3) {
@@ -122,7 +122,7 @@ impl HandshakeThread {
         }
     }
 
-    /// Drops what waited too long for a session.
+    /// Drops packets that waited too long for a session.
     fn drop_aged(&self, state: &mut PeerState, now: Instant) {
         let dropped = state.drop_aged(now);
         if dropped > 0 {
@@ -130,7 +130,6 @@ impl HandshakeThread {
         }
     }
 
-    /// Sends what waited for the session.
     fn send_pending(&mut self, path: &PathPeer, inner_mtu: usize, state: &mut PeerState, now: Instant) {
         let Some(destination) = state.path else { return };
         self.drop_aged(state, now);
@@ -221,7 +220,7 @@ fn flush(batch: &mut SendBatch, sockets: &[Option<Arc<OwnedFd>>; 2]) {
         if let Some(fd) = &sockets[usize::from(v6)] {
             batch.flush(fd.as_raw_fd());
         }
-        // What a full socket did not take is a handshake message or a pending packet: both are repeated or given up.
+        // A full socket leaves only handshake messages and pending packets, which are repeated or given up.
         batch.clear();
     }
 }

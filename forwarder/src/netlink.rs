@@ -119,7 +119,7 @@ pub fn has_ipsec_policies() -> bool {
     }
 }
 
-/// What the kernel says of one TCP socket.
+/// The kernel's description of one TCP socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TcpSocket {
     /// Its state, as `/proc/net/tcp` numbers them.
@@ -146,7 +146,7 @@ fn tcp_question(local: std::net::SocketAddr, remote: std::net::SocketAddr, cooki
     question.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     question.extend(NLM_F_REQUEST.to_ne_bytes());
     question.extend([0; 8]);
-    // Family, protocol, no more than the usual, padding; sockets in any state.
+    // Family, protocol, no extensions, padding; sockets in any state.
     question.extend([family as u8, libc::IPPROTO_TCP as u8, 0, 0]);
     question.extend(u32::MAX.to_ne_bytes());
     question.extend(local.port().to_be_bytes());

@@ -1,4 +1,4 @@
-//! The way from the workers to the fast path's thread.
+//! The queue from the workers to the fast path's thread.
 
 use std::time::Duration;
 

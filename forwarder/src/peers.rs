@@ -1,6 +1,6 @@
 //! The peers of this host: for each its tunnel, its path over the underlay, and its counters.
 //!
-//! A peer's place ([`PeerIndex`]) lives as long as the daemon runs; its tunnel is replaced when the peer shows a new
+//! A peer's index ([`PeerIndex`]) lives as long as the daemon runs; its tunnel is replaced when the peer shows a new
 //! WireGuard key.
 
 use std::collections::VecDeque;
@@ -24,7 +24,7 @@ const PENDING_PACKETS: usize = 128;
 /// handshake queue.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
-/// Who a peer is.
+/// The kind and identity of a peer.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum PeerKind {
     /// A member of the cluster.
@@ -36,7 +36,7 @@ pub enum PeerKind {
 }
 
 impl PeerKind {
-    /// Who a `[[peer]]` entry is.
+    /// The identity of a `[[peer]]` entry.
     #[must_use]
     pub fn foreign(kind: &ForeignKind) -> Self {
         match kind {
@@ -61,11 +61,11 @@ struct Pending {
     bytes: Vec<u8>,
 }
 
-/// There is no preshared key where one is asked for.
+/// The configured preshared key cannot be read.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Unread;
 
-/// What a tunnel is built from besides the peer's key; a change builds it anew.
+/// A tunnel's settings besides the peer's key. A change rebuilds the tunnel.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct TunnelSettings {
     /// The preshared key.
@@ -82,7 +82,7 @@ impl std::fmt::Debug for TunnelSettings {
     }
 }
 
-/// What changes with packets, under the peer's lock.
+/// The state that packets change, under the peer's lock.
 #[derive(Debug, Default)]
 pub struct PeerState {
     /// The WireGuard tunnel, once the peer's key is known.
@@ -91,7 +91,7 @@ pub struct PeerState {
     pub public_key: Option<PublicKeyBytes>,
     /// Another peer's key that this peer claimed to have, as last reported.
     pub refused_key: Option<PublicKeyBytes>,
-    /// What else it was built from.
+    /// The tunnel's other settings.
     pub settings: TunnelSettings,
     /// The file that the preshared key of the settings was read from.
     preshared_file: Option<PathBuf>,
@@ -103,7 +103,7 @@ pub struct PeerState {
     pub order: Order,
     /// Next sequence number of a GRE peer that has them.
     pub gre_sequence: u32,
-    /// What sequence numbers were received from such a peer.
+    /// The sequence numbers received from such a peer.
     pub gre_received: ReceiveSequence,
     pending: VecDeque<Pending>,
     asked_at: Option<Instant>,
@@ -201,13 +201,13 @@ pub struct PeerCounters {
 }
 
 impl PeerCounters {
-    /// Adds to what was sent.
+    /// Counts sent packets.
     pub fn sent(&self, packets: u64, bytes: u64) {
         self.tx_packets.fetch_add(packets, Ordering::Relaxed);
         self.tx_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Adds to what was received.
+    /// Counts received packets.
     pub fn received(&self, packets: u64, bytes: u64, at_ms: u64) {
         self.rx_packets.fetch_add(packets, Ordering::Relaxed);
         self.rx_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -218,19 +218,19 @@ impl PeerCounters {
 /// One peer.
 #[derive(Debug)]
 pub struct Peer {
-    /// Its place in every snapshot.
+    /// Its index in every snapshot.
     pub index: PeerIndex,
-    /// Who it is.
+    /// Its kind and identity.
     pub kind: PeerKind,
     /// Its name in output.
     pub name: String,
     /// The upper 24 bits of every receiver index we hand to it.
     pub receiver: u32,
-    /// What changes with packets.
+    /// The state that packets change.
     pub state: Mutex<PeerState>,
-    /// What was counted.
+    /// Its traffic counters.
     pub counters: PeerCounters,
-    /// What data-path probes found.
+    /// The results of data-path probes.
     pub probes: Mutex<crate::probe::ProbeState>,
 }
 

@@ -24,7 +24,7 @@ struct Sent {
     answered: bool,
 }
 
-/// What the probes of one peer found.
+/// The probe results of one peer.
 #[derive(Debug, Default)]
 pub struct ProbeState {
     sent: [Option<Sent>; WINDOW],
@@ -119,7 +119,7 @@ impl ProbeState {
 /// An echo that took longer than this, and than four round trips, is taken for lost.
 const LATE: Duration = Duration::from_millis(300);
 
-/// Payload of the echoes that are sent on their own account, in bytes.
+/// Payload of the periodic echoes, in bytes.
 pub const PAYLOAD: usize = 24;
 
 /// Builds an echo request with `payload` bytes behind its header; `None` when the families differ.
@@ -141,7 +141,7 @@ pub fn echo_request(from: IpAddr, to: IpAddr, id: u16, sequence: u16, payload: u
     Some(out)
 }
 
-/// Builds the probe at a place of its round, counted from 1: an echo request with zeros behind its end.
+/// Builds the probe at a position in its round, counted from 1: an echo request padded with zeros.
 ///
 /// Each request of a round is 16 bytes longer than the one before, which is WireGuard's step. So the member cannot send two answers
 /// in one run, and a fault on its side is not taken for one on ours.

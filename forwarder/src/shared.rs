@@ -1,5 +1,5 @@
-//! What workers and the control side share, and the messages between them. Every queue is bounded; what does not fit is
-//! dropped and counted.
+//! The state and messages shared by workers and the control side. Every queue is bounded; overflow is dropped and
+//! counted.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::snapshot::Snapshot;
 /// A datagram handed from a worker to the control side.
 #[derive(Debug)]
 pub struct Datagram {
-    /// Who sent it.
+    /// The sender.
     pub from: SocketAddr,
     /// Our address it came to.
     pub local: Option<IpAddr>,
@@ -28,7 +28,7 @@ pub struct Datagram {
     pub bytes: Box<[u8]>,
 }
 
-/// What a worker asks of the handshake thread.
+/// A request to the handshake thread.
 #[derive(Debug)]
 pub enum HandshakeMessage {
     /// A WireGuard message of kind 1 to 3.
@@ -39,7 +39,7 @@ pub enum HandshakeMessage {
     Stop,
 }
 
-/// What a worker tells the supervisor.
+/// A worker's notification to the supervisor.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WorkerEvent {
     /// The TUN device vanished.
@@ -58,7 +58,7 @@ pub enum WorkerEvent {
     FlowsBegan(Vec<(IpAddr, PeerIndex)>),
 }
 
-/// What a worker did since its start.
+/// A worker's counters since its start.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WorkerReport {
     /// Decisions.
@@ -67,7 +67,7 @@ pub struct WorkerReport {
     pub turns: TurnCounters,
 }
 
-/// How a worker's loop turned; counted by the worker alone, once per turn.
+/// Counters of a worker's loop, which only that worker updates, once per turn.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TurnCounters {
     /// Turns.
@@ -81,7 +81,7 @@ pub struct TurnCounters {
 }
 
 impl WorkerReport {
-    /// Adds what another worker did.
+    /// Adds another worker's counters.
     pub fn merge(&mut self, other: &Self) {
         self.engine.merge(&other.engine);
         let (own, theirs) = (&mut self.turns, &other.turns);
@@ -109,7 +109,7 @@ impl LockWaits {
     }
 }
 
-/// What the control side asks of a worker.
+/// A command from the control side to a worker.
 #[derive(Debug)]
 pub enum WorkerCommand {
     /// Treat this packet as if read from the TUN.
@@ -120,7 +120,7 @@ pub enum WorkerCommand {
     Probe(PeerIndex, Vec<Vec<Vec<u8>>>),
     /// The tables changed: decide the pending packets again.
     TablesChanged,
-    /// What it did so far.
+    /// Report the counters.
     Counters(tokio::sync::oneshot::Sender<WorkerReport>),
     /// End the worker; remove the device's persistence when asked to.
     Stop {
@@ -132,9 +132,9 @@ pub enum WorkerCommand {
 /// Shared by all threads.
 #[derive(Debug)]
 pub struct Shared {
-    /// What packets are decided with.
+    /// The current routes, peers and policy.
     pub snapshot: ArcSwap<Snapshot>,
-    /// Virtual addresses and what is behind them.
+    /// Virtual addresses and their backends.
     pub services: ArcSwap<ServiceTable>,
     /// Flows through virtual addresses.
     pub translator: Translator,
@@ -142,7 +142,7 @@ pub struct Shared {
     pub learned: Arc<LearnedTable>,
     /// Drops outside the filter.
     pub counters: PathCounters,
-    /// What the kernel gets wrong with joined packets.
+    /// The kernel's faults with joined packets.
     pub offload_faults: OffloadFaults,
     /// The daemon's start, the zero of millisecond stamps.
     pub start: Instant,
@@ -152,7 +152,7 @@ pub struct Shared {
     pub probe_id: u16,
     /// One bit for each worker that has packets waiting for labels.
     pub waits_for_labels: AtomicU32,
-    /// What several workers cost each other.
+    /// Lock contention between workers.
     pub lock_waits: LockWaits,
     /// The new flows of a Kubernetes node.
     pub sightings: crate::sightings::SightingQueue,

@@ -1,4 +1,4 @@
-//! The way of sightings from the workers to the daemon's history. It bypasses the director, whose queue they would crowd.
+//! The queue of sightings from the workers to the daemon's history. It bypasses the director, whose queue they would crowd.
 
 use overlay_dataplane::policy::SightingBatch;
 use parking_lot::Mutex;

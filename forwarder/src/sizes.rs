@@ -1,4 +1,4 @@
-//! How large packets may be: what each encapsulation adds, the MTU of the TUN, the inner MTU of each peer.
+//! Packet sizes: the overhead of each encapsulation, the MTU of the TUN, and the inner MTU of each peer.
 
 use std::net::IpAddr;
 
@@ -7,7 +7,7 @@ use overlay_wire::{Encapsulation, Mtu, Prefix};
 use crate::snapshot::GreOptions;
 use crate::wireguard::DATA_OVERHEAD;
 
-/// What the largest encapsulation adds (WireGuard over IPv6): 40 + 8 + 32 bytes.
+/// The largest overhead (WireGuard over IPv6): 40 + 8 + 32 bytes.
 const LARGEST_OVERHEAD: u16 = 80;
 /// WireGuard pads to a multiple of this (WireGuard paper, section 5.4.6).
 pub const PADDING: usize = 16;

@@ -1,4 +1,4 @@
-//! What a worker decides a batch with: immutable, built by the control side, swapped whole, loaded once per batch.
+//! The immutable tables that workers read. The control side swaps them whole, and a worker loads them once per batch.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use overlay_wire::{Encapsulation, PeerIndex};
 use crate::peers::Peer;
 use crate::underlay::Destination;
 
-/// How GRE packets to and from a peer look.
+/// The GRE header options of a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct GreOptions {
     /// The key that is sent and expected.
@@ -50,11 +50,11 @@ pub struct PathPeer {
     pub takes_unfinished_udp: bool,
     /// Whether both ends may want a plain encapsulation and have not agreed on one yet, as after the member's restart.
     pub awaits_plain: bool,
-    /// How GRE looks.
+    /// Its GRE header options.
     pub gre: GreOptions,
     /// How WireGuard datagrams leave.
     pub sending: Sending,
-    /// What probes are to test; `None` for a foreign peer, and while there is no route.
+    /// The path to probe; `None` for a foreign peer, and while there is no route.
     pub probed: Option<ProbedPath>,
 }
 
@@ -90,14 +90,14 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// The peer at a place.
+    /// The peer with this index.
     #[inline]
     #[must_use]
     pub fn peer(&self, index: PeerIndex) -> Option<&PathPeer> {
         self.peers.get(index.0 as usize)
     }
 
-    /// The peer that has this name now: one may have been given another, and hosts that were replaced left theirs behind.
+    /// The peer that has this name now. Peers can be renamed, and replaced hosts leave their names behind.
     #[must_use]
     pub fn named(&self, name: &str) -> Option<PeerIndex> {
         let mut there = self.peers.iter().rev().filter(|path| self.by_receiver.contains_key(&path.peer.receiver));

@@ -11,7 +11,7 @@ use rtnetlink::packet_route::tc::{
 
 use crate::netlink;
 
-/// All protocols, as a classifier is told (`ETH_P_ALL`).
+/// `ETH_P_ALL`.
 const ALL_PROTOCOLS: u16 = 3;
 const QUEUE: &str = "clsact";
 /// The length of `struct tcmsg`, and the attributes `TCA_KIND`, `TCA_OPTIONS` and `TCA_BPF_NAME`.
@@ -27,7 +27,7 @@ pub(crate) enum Hook {
     Exit,
 }
 
-/// The place of one filter.
+/// The attachment point of one filter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Filter {
     pub(crate) device: u32,

@@ -1,6 +1,6 @@
 //! The WireGuard protocol engine: the only file that names `boringtun`, fenced in where the library trusts its caller.
 //!
-//! What this wrapper adds to `noise::Tunn`:
+//! This wrapper adds the following to `noise::Tunn`:
 //! - output room is checked before each call (the library panics on short output);
 //! - counters at or above the protocol's limit are refused before decryption, and sending stops long before it;
 //! - a session is looked for, and its age checked, before sealing (the library would queue without an age limit);
@@ -122,7 +122,7 @@ pub enum OpenError {
     OutputTooShort,
 }
 
-/// What a datagram held.
+/// The result of opening a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Opened {
     /// Bytes of the inner packet; zero for a keepalive.
@@ -131,7 +131,7 @@ pub struct Opened {
     pub newest: bool,
 }
 
-/// What handling a handshake message led to.
+/// The result of handling a handshake message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HandshakeOutcome {
     /// Bytes of an answer in the output buffer.
@@ -177,7 +177,7 @@ impl Tunnel {
         assert!(index < 1 << 24, "a receiver index has 24 bits");
         let (keys, peer) = (keys.clone(), PublicKey::from(*peer));
         let build = move || {
-            // Ours in front limits; the one inside must never.
+            // `Front` limits the rate, so the library's limiter must never trigger.
             let unlimited = Arc::new(RateLimiter::new(&keys.public, u64::MAX));
             Tunn::new(keys.secret.clone(), peer, preshared, keepalive, index, Some(unlimited))
         };
@@ -281,7 +281,7 @@ impl Tunnel {
         Ok(Opened { len, newest })
     }
 
-    /// Writes a handshake initiation into `out` unless one is under way; its length.
+    /// Writes a handshake initiation into `out` unless one is under way. Returns its length.
     pub fn initiate(&mut self, now: Instant, out: &mut [u8; HANDSHAKE_MAX]) -> Option<usize> {
         if self.initiation.is_some() {
             return None;

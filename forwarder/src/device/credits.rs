@@ -13,7 +13,7 @@ use crate::ebpf::code::{Code, Condition, Helper, Operation, Register, Width};
 use crate::ebpf::{self, Kind, Numbers};
 use Register::{R0, R1, R2, R6, R7, R10};
 
-/// What sources may put into the device, by the number that `overlay_dataplane::QueueKey` gives them.
+/// The bytes that each source may write to the device, by its number in `overlay_dataplane::QueueKey`.
 #[derive(Debug)]
 pub struct Credits {
     /// Zero is no limit; else one more than the bytes that are left.
@@ -42,7 +42,7 @@ impl Credits {
         self.left.get(source.into()).store(bytes + 1, Ordering::Relaxed);
     }
 
-    /// What is left of a grant; `None` without one.
+    /// The remaining credit; `None` without a limit.
     #[must_use]
     pub fn left(&self, source: u8) -> Option<u32> {
         self.left.get(source.into()).load(Ordering::Relaxed).checked_sub(1)

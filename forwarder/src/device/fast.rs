@@ -35,7 +35,7 @@ pub(super) struct OpenError {
 }
 
 impl OpenError {
-    /// Whether the kernel refused only what the plain device does without.
+    /// Whether the kernel refused only a feature that the plain device does not need.
     pub(super) fn wants_plain(&self) -> bool {
         matches!(self.step, "offload" | "header size")
             || (self.step == "attach" && self.source.raw_os_error() == Some(libc::EINVAL))
@@ -115,7 +115,7 @@ pub(super) fn set_persistent(fd: &OwnedFd, persistent: bool) -> io::Result<()> {
     ioctl(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETPERSIST, libc::c_ulong::from(persistent)) })
 }
 
-/// Has a program decide what enters the device, for all its queues; none lets everything in.
+/// Sets or removes the program that filters packets entering the device, for all its queues.
 pub(super) fn set_filter(fd: &OwnedFd, program: Option<BorrowedFd<'_>>) -> io::Result<()> {
     let program: libc::c_int = program.map_or(-1, |program| program.as_raw_fd());
     // SAFETY: TUNSETFILTEREBPF reads one int.

@@ -65,7 +65,7 @@ impl OffloadFaults {
         Self { tunnels_lose_joined_udp: loses, ..Self::default() }
     }
 
-    /// What may be written joined right now, to a device that offers `offered`.
+    /// The kinds of packet that may be written joined right now, out of those `offered`.
     #[inline]
     #[must_use]
     pub fn allow(&self, offered: Joining, now_ms: impl FnOnce() -> u64) -> Joining {

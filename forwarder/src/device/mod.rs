@@ -18,7 +18,7 @@ use overlay_wire::Mtu;
 use overlay_wire::offload::VnetHeader;
 use overlay_wire::offload::coalesce::Joining;
 
-/// The place of a TUN queue, and so of its worker, among the daemon's queues.
+/// The index of a TUN queue and its worker.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct QueueIndex(pub u16);
 
@@ -31,7 +31,7 @@ pub struct DeviceConfig {
     pub offload: bool,
     /// Interface MTU.
     pub mtu: Mtu,
-    /// How much each source may put into it, where the kernel can tell.
+    /// The limits per source, if the kernel supports them.
     pub credits: Option<Arc<Credits>>,
 }
 
@@ -56,7 +56,7 @@ pub enum DeviceError {
     /// The name is empty, too long or holds odd characters.
     #[error("`{name}` is not an interface name")]
     Name {
-        /// What was given.
+        /// The invalid name.
         name: String,
     },
     /// Any other failure.
@@ -71,7 +71,7 @@ pub enum DeviceError {
     },
 }
 
-/// What super-packets a queue takes and gives.
+/// The kinds of super-packet that a queue supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Offload {
     /// None: plain packets, no virtio-net header.
@@ -130,13 +130,13 @@ impl Queue {
         Ok((plain::open(&config.name)?, Offload::None))
     }
 
-    /// The queue's place.
+    /// The queue's index.
     #[must_use]
     pub fn index(&self) -> QueueIndex {
         self.index
     }
 
-    /// What super-packets the queue takes and gives.
+    /// The kinds of super-packet that the queue supports.
     #[must_use]
     pub fn offload(&self) -> Offload {
         self.offload
@@ -158,7 +158,7 @@ impl Queue {
         self.fd.as_raw_fd()
     }
 
-    /// Reads one packet or super-packet and its device header into the front of `buffer`; the packet's length.
+    /// Reads one packet or super-packet and its device header into the front of `buffer`. Returns the packet's length.
     ///
     /// # Errors
     /// `WouldBlock` when none waits; EBADFD when the device vanished.
@@ -187,7 +187,7 @@ pub fn vanished(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EBADFD | libc::EBADF | libc::ENODEV))
 }
 
-/// Whether there is an interface of this name, as an earlier run leaves its own.
+/// Whether an interface of this name exists, such as one left by an earlier run.
 #[must_use]
 pub fn exists(name: &str) -> bool {
     fast::exists(name)

@@ -62,7 +62,7 @@ pub(crate) enum Helper {
     RedirectToNeighbour = 152,
 }
 
-/// A place to jump to, forwards.
+/// The target of a forward jump.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Label(usize);
 

@@ -15,7 +15,7 @@ const BPF_MAP_TYPE_ARRAY: u32 = 2;
 const BPF_F_NO_PREALLOC: u32 = 1;
 const BPF_F_MMAPABLE: u32 = 1 << 10;
 const BPF_NOEXIST: u64 = 1;
-/// Numbers of a [`Numbers`].
+/// The length of a [`Numbers`].
 const NUMBERS: u32 = 1024;
 
 /// `struct { … } BPF_MAP_CREATE` of `union bpf_attr`.
@@ -44,7 +44,7 @@ struct Element {
 /// # Safety
 /// It consists of atomic integers only, and the size of each part is a multiple of eight bytes, as that of an array's entry is.
 pub(crate) unsafe trait Atomics: Sync {
-    /// As how many entries of equal size the programs see one value.
+    /// The number of equal array entries that one value spans.
     const PARTS: u32 = 1;
 }
 
@@ -69,7 +69,7 @@ unsafe impl<T: Atomics> Send for SharedArray<T> {}
 unsafe impl<T: Atomics> Sync for SharedArray<T> {}
 
 impl<T: Atomics> SharedArray<T> {
-    /// Makes an array of so many entries.
+    /// Makes an array of `len` entries.
     ///
     /// # Errors
     /// When the kernel has no such maps (before Linux 5.5) or does not permit them.
@@ -95,7 +95,6 @@ impl<T: Atomics> SharedArray<T> {
         }
     }
 
-    /// All entries.
     #[inline]
     pub(crate) fn entries(&self) -> &[T] {
         // SAFETY: the mapping begins at a page, has this length and lives as long as `self`; any bits are valid atomics.
@@ -129,10 +128,8 @@ impl Numbers {
         SharedArray::new(NUMBERS).map(Self)
     }
 
-    /// One of them.
-    ///
     /// # Panics
-    /// When there are not so many.
+    /// When `at` is out of range.
     pub(crate) fn get(&self, at: usize) -> &AtomicU32 {
         &self.0.entries()[at][0]
     }
@@ -149,7 +146,7 @@ impl AsFd for Numbers {
 pub(crate) struct HashTable<const KEY: usize, const VALUE: usize>(OwnedFd);
 
 impl<const KEY: usize, const VALUE: usize> HashTable<KEY, VALUE> {
-    /// Makes a table for so many entries at most.
+    /// Makes an empty table.
     ///
     /// # Errors
     /// When the kernel does not permit it.

@@ -20,7 +20,7 @@ const BPF_PROG_LOAD: libc::c_int = 5;
 pub(crate) enum Kind {
     /// To a socket or a TUN queue; the result is how many bytes are kept.
     SocketFilter = 1,
-    /// To what leaves or enters a device (tc-bpf(8)); the result says what becomes of the packet.
+    /// To a device's ingress or egress (tc-bpf(8)); the result is the verdict.
     Classifier = 3,
 }
 

@@ -20,7 +20,7 @@ struct TestRun {
     duration: u32,
 }
 
-/// What a program that filters says to an IP packet.
+/// The result of a filter program for an IP packet.
 pub(crate) fn run(program: &OwnedFd, packet: &[u8]) -> u32 {
     // The kernel wants a link header, and takes it off again for filters of sockets.
     let kind: [u8; 2] = if packet[0] >> 4 == 6 { [0x86, 0xdd] } else { [0x08, 0x00] };

@@ -25,7 +25,7 @@ const PRIORITY: u16 = 65_000;
 pub(super) struct Hooks {
     programs: Arc<Programs>,
     interface: String,
-    /// What became of the TUN's filter at the last attempt.
+    /// The result of the last attempt to attach the TUN's filter.
     tun: Result<(), String>,
     /// The same for each underlay device.
     devices: BTreeMap<u32, Result<(), String>>,
@@ -45,7 +45,7 @@ impl Hooks {
         link_named(&self.interface).is_ok_and(|tun| self.has_name(self.filter(tun.index, Hook::Exit)))
     }
 
-    /// Puts our programs in the places of the last run's. The queues stay, because making one anew interrupts its device.
+    /// Replaces the last run's programs with ours. The queues stay, because recreating one interrupts its device.
     pub(super) fn replace_predecessor(&self) -> io::Result<()> {
         let found = find(|tun| tun == self.interface)?;
         let outcomes: Vec<io::Result<()>> = found.into_iter().map(|filter| self.attach(filter)).collect();
@@ -132,7 +132,7 @@ pub fn remove_programs(interface: Option<&str>) -> io::Result<bool> {
     Ok(!found.is_empty())
 }
 
-/// The filters of the fast path whose TUN has a name that is chosen.
+/// The fast path's filters whose TUN matches `is_chosen`.
 fn find(is_chosen: impl Fn(&str) -> bool) -> io::Result<Vec<Filter>> {
     let is_wanted = |name: &str| {
         let tun = name.strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix(':')?.rsplit_once(':'));

@@ -1,8 +1,8 @@
 //! The fast path: the kernel carries the packets of flows that the daemon has allowed.
 //!
-//! A worker offers a flow once it is established. The thread `offload` gives it a slot and two entries in the programs' table, and
-//! reviews it four times a second. Whoever changes what flows are decided by calls [`FastPath::revise`] before it answers anybody.
-//! `docs/adr/0022-allowed-flows-run-in-the-kernel.md` gives the reasons.
+//! A worker offers a flow once it is established. The thread `offload` gives it a slot and two entries in the programs'
+//! table, and reviews it four times a second. Code that changes the inputs of verdicts calls [`FastPath::revise`]
+//! before it replies. `docs/adr/0022-allowed-flows-run-in-the-kernel.md` gives the reasons.
 
 mod hooks;
 #[rustfmt::skip]
@@ -57,14 +57,14 @@ pub struct Device {
     pub mark: u32,
 }
 
-/// What the fast path does at one moment.
+/// The fast path's current state and counters.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Figures {
     /// Flows in the kernel.
     pub flows: u64,
     /// Flows in the kernel at most.
     pub limit: u64,
-    /// What the kernel has carried since the start.
+    /// The traffic that the kernel has carried since the start.
     pub counters: Counters,
     /// Why the kernel carries nothing.
     pub failure: Option<String>,

@@ -23,7 +23,7 @@ const IS_DESCRIPTOR: u64 = 1 << 12;
 const EXCHANGE: u64 = 0xf1_0000_21c3;
 const STORE: u64 = 0x2163;
 
-/// What holds for all flows: `struct settings` in `program.c`.
+/// The settings for all flows: `struct settings` in `program.c`.
 #[derive(Debug)]
 #[repr(C)]
 pub(super) struct Settings {
@@ -64,7 +64,7 @@ pub struct Programs {
 }
 
 impl Programs {
-    /// Loads the programs, with room for so many flows.
+    /// Loads the programs, with room for `capacity` flows.
     ///
     /// # Errors
     /// When the kernel lacks something that they need (before Linux 5.10), or does not permit them.

@@ -1,6 +1,6 @@
 //! The flows that are in the kernel: takes new ones in, and reviews each against the tables in force.
 //!
-//! A review decides anew whether the kernel may carry a flow, with the functions that workers use. Only a review starts a slot.
+//! A review decides again whether the kernel may carry a flow, with the functions that workers use. Only a review starts a slot.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -51,9 +51,9 @@ struct Carried {
     awaited_at: Option<Instant>,
     /// The peer's underlay address in its ways.
     remote: Option<IpAddr>,
-    /// What the programs' table holds for each direction.
+    /// The entry in the programs' table for each direction.
     ways: [Option<Way>; 2],
-    /// What has been added to the daemon's counters.
+    /// The traffic already added to the daemon's counters.
     counted: [Traffic; 2],
     silence: Silence,
     /// When it was stopped, and when it may be offered again.
@@ -79,7 +79,7 @@ fn peer_of(origins: FlowOrigins, snapshot: &Snapshot) -> Option<&PathPeer> {
     origins.into_iter().find_map(|origin| if let Origin::Peer(peer) = origin { snapshot.peer(peer) } else { None })
 }
 
-/// What a review goes by. The generation is read first, so that a change after that makes the review's result invalid.
+/// The inputs of a review. The generation is read first, so that a later change invalidates the result.
 struct Basis {
     generation: u32,
     firewall_changed_ms: u64,
@@ -101,7 +101,7 @@ pub(super) struct Table {
     /// Slots that were used before; those from `unused` on never were.
     free: Vec<u32>,
     unused: u32,
-    /// What the kernel has carried.
+    /// The traffic that the kernel has carried.
     pub(super) counters: Counters,
     /// The generation at the last review of all flows.
     reviewed: u32,

@@ -1,4 +1,4 @@
-//! What the programs are told about one direction of a flow. The layouts are `struct key` and `struct way` in `program.c`.
+//! The programs' table entry for one direction of a flow. The layouts are `struct key` and `struct way` in `program.c`.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -132,7 +132,7 @@ impl<'a> ControlWriter<'a> {
     }
 }
 
-/// What the control messages of a received message said.
+/// The parsed control messages of a received message.
 #[derive(Clone, Copy, Default)]
 pub(super) struct ReceivedControl {
     pub segment: Option<u16>,

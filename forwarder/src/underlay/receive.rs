@@ -17,7 +17,7 @@ pub struct Received<'a> {
     pub bytes: &'a [u8],
     /// Bytes per datagram; the length of all when there is one.
     pub segment: usize,
-    /// Who sent it.
+    /// The sender.
     pub from: SocketAddr,
     /// Our address it was sent to.
     pub local: Option<IpAddr>,
@@ -148,7 +148,7 @@ impl ReceiveBatch {
 }
 
 impl ReceiveBatch {
-    /// Nothing waits for a second: the clock was set meanwhile.
+    /// A wait of over a second means that the clock was set meanwhile.
     fn waited(&self, arrived: Duration) -> Duration {
         self.received.checked_sub(arrived).filter(|waited| *waited < Duration::from_secs(1)).unwrap_or_default()
     }

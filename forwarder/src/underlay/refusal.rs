@@ -1,5 +1,4 @@
-//! Whether a host says that nobody listens on a UDP port: the port unreachable message of ICMP, as a connected socket
-//! hears it.
+//! Detects a closed UDP port by the ICMP "port unreachable" that a connected socket receives.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -1,4 +1,4 @@
-//! What the kernel's routes say of an underlay address: the source it would use and the MTU on the way.
+//! Route lookups for underlay addresses: source address, interface and MTU.
 
 #![allow(unsafe_code)]
 

@@ -46,13 +46,13 @@ pub fn open(family: Family, protocol: RawProtocol, mark: u32) -> io::Result<Owne
     let program = ebpf::load(Kind::SocketFilter, "overlay_joined", &program(family, protocol))?;
     let socket = open_raw(family, protocol, mark).map_err(io::Error::other)?;
     attach_filter(&socket, program.as_fd())?;
-    // What came before the filter is no note.
+    // Discard packets that arrived before the filter was attached.
     let mut batch = ReceiveBatch::new(KEPT, 1);
     (0..KEPT).find(|_| batch.receive(socket.as_raw_fd()).is_err());
     Ok(socket)
 }
 
-/// What the kernel said about one joined packet.
+/// The kernel's note about one joined packet.
 #[derive(Debug)]
 struct Note {
     arrived: Duration,

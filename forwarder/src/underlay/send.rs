@@ -1,8 +1,8 @@
 //! Sending many datagrams with one system call (`sendmmsg`), runs of equal size joined by `UDP_SEGMENT`.
 //!
-//! Sockets rest with DF on. For datagrams that may be fragmented it is taken off around their own call, in their place in
-//! the order; whoever sends none of them pays nothing. A second socket for them would have to share the port and would
-//! receive part of its datagrams.
+//! Sockets normally have DF set. It is cleared only around the call for datagrams that may be fragmented, which keeps
+//! their order and costs other traffic nothing. A second socket would have to share the port, and would receive some of
+//! its datagrams.
 
 #![allow(unsafe_code)]
 
@@ -19,13 +19,13 @@ use super::socket::set_outer_fragments;
 const MAX_SEGMENTS: usize = 64;
 /// Most bytes in one run: the largest UDP payload over IPv4.
 const MAX_RUN_BYTES: usize = 65_507;
-/// Destinations that get single datagrams before all do.
+/// The most destinations without segmentation, before it is switched off for all.
 const MAX_SINGLES: usize = 16;
 /// When runs are tried again after one was refused: routes and devices change.
 const SINGLES_FOR: Duration = Duration::from_secs(300);
 /// Messages handed over with one call.
 const MESSAGES: usize = 64;
-/// How often a datagram is tried again whose socket another thread has set back to DF meanwhile.
+/// Retries of a datagram after another thread has set DF on its socket again.
 const SET_BACK: u32 = 3;
 
 /// Whether a datagram may be fragmented on its way.
@@ -48,7 +48,7 @@ pub struct Destination {
     pub tos: u8,
 }
 
-/// What became of a flush.
+/// The result of a flush.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Flushed {
     /// Datagrams the kernel refused for good.
@@ -120,13 +120,13 @@ impl SendBatch {
         self.runs.is_empty()
     }
 
-    /// Whether what waits goes over IPv6; `None` when nothing waits.
+    /// Whether the queued datagrams are IPv6; `None` if there are none.
     #[must_use]
     pub fn family(&self) -> Option<bool> {
         self.runs.first().map(|run| run.destination.to.is_ipv6())
     }
 
-    /// Forgets what waits.
+    /// Discards the queued datagrams.
     pub fn clear(&mut self) {
         self.runs.clear();
         self.used = 0;
@@ -269,8 +269,8 @@ impl SendBatch {
     /// Changes the run so that it may pass after all; false when there is nothing left to try.
     fn recover(&mut self, at: usize, error: &io::Error, flushed: &mut Flushed) -> bool {
         let run = self.runs[at];
-        // Kernels before 2025 give this answer also where the datagrams of a run are larger than the device's MTU. To one that goes
-        // alone they say what it is.
+        // Kernels before 2025 also return this when a run's datagrams exceed the device's MTU. A single datagram gets
+        // the real error.
         if run.count > 1 && !run.is_rest && error.raw_os_error() == Some(libc::EINVAL) {
             let (start, len) = (run.start + run.segment, run.len - run.segment);
             self.runs[at] = Run { len: run.segment, count: 1, ..run };
@@ -318,7 +318,7 @@ impl SendBatch {
         false
     }
 
-    /// Points the headers to the runs from `from` on, as far as the socket is to be set alike for them; how many.
+    /// Points the headers to the runs from `from` on that need the same socket settings. Returns their number.
     fn fill(&mut self, from: usize) -> usize {
         let most = (self.runs.len() - from).min(MESSAGES);
         let fragments = self.runs[from].fragments;

@@ -10,9 +10,9 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::send::OuterFragments;
 
-/// Room for what leaves, in bytes, and four times as much for what arrives; the kernel doubles both. A TCP stream fills whatever
-/// there is, and everybody waits behind it: with 8 MiB a packet beside one took 5 ms, with 1 MiB 2.6 ms, for a tenth of the
-/// stream's rate.
+/// The size of the send buffer. The receive buffer is four times as large, and the kernel doubles both. A TCP stream
+/// fills any buffer and delays other packets: by 5 ms with 8 MiB, and by 2.6 ms with 1 MiB, which costs a tenth of its
+/// rate.
 const BUFFER_BYTES: usize = 1 << 20;
 /// `IP_PMTUDISC_PROBE`: set DF, ignore the kernel's own path MTU (ip(7)); the daemon keeps one per peer.
 const PMTUDISC_PROBE: libc::c_int = 3;
@@ -71,7 +71,7 @@ pub enum SocketError {
     /// Any other failure.
     #[error("cannot {step}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation.
         step: &'static str,
         /// The kernel's answer.
         source: io::Error,

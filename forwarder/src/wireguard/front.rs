@@ -1,5 +1,5 @@
-//! What a handshake message passes before any Diffie-Hellman: form, first MAC, and under load cookie and limit per source
-//! (WireGuard paper, section 5.3).
+//! The checks on a handshake message before any Diffie-Hellman: format, first MAC, and under load a cookie and a limit
+//! per source (WireGuard paper, section 5.3).
 //!
 //! Nothing is charged to a source until a cookie has proved it. Otherwise anyone who forges a member's address could
 //! use up its budget and block its handshakes. Until then a message costs one BLAKE2s of at most 148 bytes, under a
@@ -23,7 +23,7 @@ const SOURCES: usize = 4096;
 /// Handshake messages per second from all sources together before cookies are asked for.
 const COOKIE_ABOVE: u64 = 200;
 
-/// What to do with a handshake message.
+/// The verdict on a handshake message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
     /// An initiation from the holder of this key.
@@ -108,7 +108,7 @@ impl Front {
     pub(super) fn take_token(&mut self, source: IpAddr, now: Instant) -> bool {
         match source {
             IpAddr::V4(v4) => self.take(u128::from(u32::from(v4)), PER_SOURCE, now),
-            // The subnet's number has the bits of a host's address that no host has: multicast.
+            // A subnet's key is a multicast address, so it cannot collide with a host's.
             IpAddr::V6(v6) => {
                 let (host, subnet) = (u128::from(v6), u128::from(v6) >> 64 | 0xff << 120);
                 self.take(host, PER_SOURCE, now) && self.take(subnet, PER_SUBNET, now)

@@ -24,7 +24,7 @@ struct Flushes {
     changed: Condvar,
 }
 
-/// One worker's side: it tells the others about its flushes.
+/// A worker's flush count, which it publishes to the others.
 #[derive(Debug, Default)]
 pub struct Sender {
     flushes: Arc<Flushes>,
@@ -51,7 +51,7 @@ impl Sender {
 pub struct Batch {
     flushes: Arc<Flushes>,
     number: u64,
-    /// The place of its first datagram among all for this peer; `None` once nobody has to wait for it.
+    /// The position of its first datagram among all for this peer; `None` once nobody has to wait for it.
     first: Option<u64>,
 }
 
@@ -68,7 +68,7 @@ impl Batch {
     }
 }
 
-/// What a worker has to do before it seals more.
+/// The step that a worker must take before it seals more.
 #[derive(Debug)]
 pub enum Hindrance {
     /// Flush its own batch.
@@ -77,7 +77,7 @@ pub enum Hindrance {
     Other(Batch),
 }
 
-/// One peer's side, under its lock: one entry for each worker that has sent to it.
+/// Each worker's send position for one peer, under the peer's lock.
 #[derive(Debug, Default)]
 pub struct Order {
     sealed: u64,
@@ -85,10 +85,10 @@ pub struct Order {
 }
 
 impl Order {
-    /// Reserves the next `count` places for a worker's batch.
+    /// Reserves the next `count` positions for a worker's batch.
     ///
     /// # Errors
-    /// With what has to be sent first; nothing is reserved then.
+    /// When a batch has to be sent first; nothing is reserved then.
     #[inline]
     pub fn reserve(&mut self, sender: &mut Sender, count: u64) -> Result<(), Hindrance> {
         // A super-packet of tiny segments can fill the window alone. It counts as shorter, or it might never get its turn.

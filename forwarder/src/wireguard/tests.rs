@@ -285,7 +285,7 @@ fn replayed_initiation_tells_no_path() {
     let len = first.reply.expect("a response");
     assert!(pair.a.handle_handshake(&answer[..len], now, &mut out).is_answer);
     assert_eq!(pair.b.handle_handshake(&initiation, now, &mut out), HandshakeOutcome::default(), "refused as it is");
-    // The tunnel that is built anew has forgotten it.
+    // The rebuilt tunnel has forgotten it.
     pair.b.built_at.0 -= Duration::from_secs(3600);
     pair.b.tick(now + REJECT_AFTER_TIME, &mut out);
     let again = pair.b.handle_handshake(&initiation, now, &mut out);

@@ -46,10 +46,9 @@ pub(super) struct Attempt {
     is_refused: bool,
 }
 
-/// What is due for an [`Attempt`].
+/// The next step of an [`Attempt`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Due {
-    /// Nothing yet.
     Nothing,
     /// An early repeat.
     Repeat,

@@ -35,7 +35,6 @@ const REGRANT_BELOW_BYTES: u64 = 1 << 19;
 /// A source that loses nothing, or does not use what it was granted, is free again after this long.
 const CALM: Duration = Duration::from_millis(200);
 
-/// A packet in the backlog.
 #[derive(Debug)]
 struct QueuedPacket {
     place: QueueKey,
@@ -136,7 +135,7 @@ fn count_of(len: usize, vnet: &VnetHeader) -> u64 {
     len.div_ceil(size.max(1)) as u64
 }
 
-/// What a packet counts for in the shares, in bytes. A super-packet of too many segments is dropped whole, which costs little.
+/// A packet's weight in the fair queue, in bytes. A super-packet of too many segments is dropped whole, which costs little.
 fn weight(len: usize, vnet: &VnetHeader) -> usize {
     if vnet.gso == GsoKind::None {
         return len;

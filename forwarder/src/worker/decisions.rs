@@ -8,7 +8,6 @@ use overlay_dataplane::RuleEvent;
 /// The least time between two reports.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// The reports of one worker.
 #[derive(Debug, Default)]
 pub(super) struct Decisions {
     /// Set after a report: when the next one may be sent.

@@ -75,7 +75,7 @@ enum Carrier {
     Raw(Joined),
 }
 
-/// What the kernel said about a packet of a raw socket.
+/// The kernel's report on whether it joined a raw socket's packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Joined {
     /// It was joined from segments with this many bytes of payload.
@@ -88,7 +88,7 @@ enum Joined {
     Unknown,
 }
 
-/// What a raw socket receives.
+/// The kind of packet that a raw socket receives.
 #[derive(Clone, Copy, Debug)]
 struct RawKind {
     family: Family,

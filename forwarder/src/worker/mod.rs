@@ -105,7 +105,7 @@ pub struct ReceiveSockets {
     pub raw: Vec<RawSocket>,
 }
 
-/// Everything a worker is made of.
+/// The state of one packet thread.
 pub struct Worker {
     /// Its index among the workers. The first worker does the jobs that are needed only once.
     index: QueueIndex,
@@ -124,7 +124,7 @@ pub struct Worker {
     buffers: Buffers,
     read_buffer: Box<[u8]>,
     fragment_buffer: Box<[u8]>,
-    /// What may be written to the device joined, in this turn.
+    /// The kinds of packet that may be written to the device joined, in this turn.
     joining: Joining,
     /// A super-packet that is being cut for the device, and one of its segments.
     gathered: Vec<u8>,
@@ -154,7 +154,7 @@ pub struct Worker {
     connects: Vec<Box<[u8]>>,
 }
 
-/// What [`Worker::new`] needs.
+/// The arguments of [`Worker::new`].
 #[derive(Debug)]
 pub struct WorkerParts {
     /// The device, to open it again when it vanishes.
@@ -221,7 +221,7 @@ impl Worker {
         })
     }
 
-    /// Runs until told to stop.
+    /// Runs until it is stopped.
     pub fn run(mut self) {
         let mut busy = 0u32;
         loop {

@@ -16,7 +16,7 @@ use crate::device;
 use crate::shared::WorkerEvent;
 use crate::snapshot::Snapshot;
 
-/// What one read of the device gave.
+/// The result of one read from the device.
 pub(super) enum Read {
     /// A packet or super-packet, and its length.
     Packet(VnetHeader, usize),

@@ -1,4 +1,4 @@
-//! What a worker does in one turn.
+//! The turns of a worker's loop.
 
 use overlay_dataplane::service::SavedFlow;
 use overlay_wire::packet::protocol;

@@ -15,7 +15,7 @@ use super::packet::{Segmentation, SuperPacket};
 use super::turn::Turn;
 use crate::snapshot::Snapshot;
 
-/// What the checksum field holds in a packet with this device header.
+/// The meaning of the checksum field under this device header.
 fn sums(vnet: &VnetHeader) -> Sums {
     if vnet.gso == GsoKind::None { Sums::Complete } else { Sums::Pseudo }
 }

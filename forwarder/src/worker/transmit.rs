@@ -29,7 +29,7 @@ const SCRATCH: usize = 65_535 + 16;
 /// Most bytes of headers in front of a plain packet: IPv6, and GRE with a key.
 const MAX_IN_FRONT: usize = 40 + 8;
 
-/// What is to be sent: one packet, or the segments of a super-packet.
+/// One packet to send, or the segments of a super-packet.
 #[derive(Clone, Copy, Debug)]
 pub enum Outgoing<'a> {
     /// One inner packet.
@@ -60,8 +60,8 @@ impl Outgoing<'_> {
         }
     }
 
-    /// Whether it may be fragmented outside: what the engine lets through beyond the peer's inner MTU, which is IPv6 up to
-    /// its minimum.
+    /// Whether the outer packet may be fragmented. Beyond the peer's inner MTU, the engine passes only IPv6 up to its
+    /// minimum MTU.
     #[inline]
     fn fragments(&self, inner_mtu: usize) -> OuterFragments {
         if self.longest() <= inner_mtu {
@@ -83,15 +83,15 @@ impl Outgoing<'_> {
     }
 }
 
-/// Whether a packet larger than its peer's inner MTU may be fragmented outside: IPv6 up to 1,280 bytes, which every link
-/// must carry (RFC 8200, section 5). Everything else can be told "too big".
+/// Whether a packet larger than its peer's inner MTU may be fragmented outside: IPv6 up to 1,280 bytes, which every
+/// link must carry (RFC 8200, section 5). Everything else can be answered with "too big".
 #[cold]
 pub(crate) fn needs_fragments(first: Option<u8>, len: usize) -> OuterFragments {
     let ipv6 = first.is_some_and(|byte| byte >> 4 == 6);
     if ipv6 && len <= usize::from(Mtu::IPV6_MIN.get()) { OuterFragments::Allowed } else { OuterFragments::Never }
 }
 
-/// One socket and what waits for it.
+/// A socket and its send batch.
 struct Outlet {
     fd: Arc<OwnedFd>,
     batch: SendBatch,
@@ -120,7 +120,7 @@ pub struct SendSockets {
     pub udp6: Option<Arc<OwnedFd>>,
     /// Raw sockets: over IPv4, then over IPv6, in the order of [`RawProtocol::ALL`].
     pub raw: [[Option<Arc<OwnedFd>>; 3]; 2],
-    /// Takes what the raw sockets would take, and super-packets whole, where the kernel has all it needs.
+    /// Replaces the raw sockets and takes super-packets whole, if the kernel supports it.
     pub encapsulator: Option<Arc<Encapsulator>>,
 }
 
@@ -348,8 +348,8 @@ impl Transmitter {
         (packets, bytes)
     }
 
-    /// Gives packets to the kernel with their outer header, and TCP super-packets whole: a datagram's length would be lost on the
-    /// other side if the whole came there.
+    /// Passes packets to the kernel with their outer header. Only TCP super-packets go whole, because the receiver
+    /// could not recover the boundaries of UDP datagrams.
     fn encapsulate(
         &mut self,
         interface: u32,
@@ -398,7 +398,7 @@ impl Transmitter {
         (packets, bytes)
     }
 
-    /// Hands everything to the kernel; whether any socket is full.
+    /// Flushes all batches. Returns whether any socket is full.
     pub(super) fn flush(&mut self) -> bool {
         let mut blocked = false;
         let raw = self.raw.iter_mut().flatten();

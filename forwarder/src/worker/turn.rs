@@ -1,4 +1,4 @@
-//! What the packets of one batch share: the snapshot, the time, and the lock of the peer that was used last.
+//! The context of one batch: the snapshot, the time, and the lock of the peer that was used last.
 
 use std::time::Instant;
 

@@ -11,12 +11,12 @@ use super::inbound::Ready;
 const MAX_OUTPUTS: usize = 9;
 /// Descriptors watched at most: the wake-up, the device, UDP and raw sockets.
 const MAX_EVENTS: usize = 10;
-/// What the events name.
+/// The tokens of epoll events.
 const WAKE: u64 = 0;
 const DEVICE: u64 = 1;
 const FIRST_SOCKET: u64 = 2;
 
-/// What was ready at the end of a sleep.
+/// The descriptors that were ready at the end of a sleep.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Woken {
     /// A command waits.
@@ -36,7 +36,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Watches the wake-up descriptor and the receiving sockets, which are named by their place in `sockets`.
+    /// Watches the wake-up descriptor and the receiving sockets, which are identified by their index in `sockets`.
     ///
     /// # Errors
     /// When no descriptor is left.

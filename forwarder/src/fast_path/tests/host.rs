@@ -63,7 +63,7 @@ pub(super) fn tunnel(peer: u8) -> (IpAddr, IpAddr, Encapsulation, Option<u32>) {
     (at(1), at(peer + 10), kind, (peer % 3 == 2).then_some(0x1234_5678))
 }
 
-/// What leaves a host for one packet: for containers, and on the underlay. Super-packets are cut, and checksums finished.
+/// A host's output for one packet: for containers, and on the underlay. Super-packets are cut, and checksums finished.
 pub(super) type Output = (Vec<Vec<u8>>, Vec<Vec<u8>>);
 
 pub(super) struct Host {

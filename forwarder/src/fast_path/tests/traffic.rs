@@ -48,7 +48,6 @@ pub(super) enum Arrival {
     Underlay(bool, Vec<u8>),
 }
 
-/// What sort of conversation it is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Kind {
     /// Where the server is.
@@ -201,7 +200,7 @@ fn unfinish(packet: &mut [u8], headers: &Headers, gso_size: Option<u16>) -> Vnet
     VnetHeader { needs_checksum: true, gso, header_len, gso_size, csum_start, csum_offset }
 }
 
-/// What a peer puts in front of a packet.
+/// The outer headers that a peer adds.
 fn outer_headers(peer: u8, is_ipv4: bool, len: usize, tos: u8) -> Vec<u8> {
     let (dst, src, kind, key) = tunnel(peer);
     let inside = if is_ipv4 { ETHERTYPE_IPV4 } else { ETHERTYPE_IPV6 };

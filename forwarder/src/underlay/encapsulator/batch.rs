@@ -56,7 +56,7 @@ impl EncapsulatorBatch {
         self.frames.is_empty()
     }
 
-    /// Whether somebody took the device down or away: nothing passes any more.
+    /// Whether the device is down or removed, so that nothing passes.
     #[must_use]
     pub fn is_gone(&self) -> bool {
         self.is_gone

@@ -6,8 +6,8 @@
 //! the egress of a dedicated device. Packets are written to the device with a packet socket (packet(7),
 //! `PACKET_VNET_HDR`) and leave by the interface that their frame names. The device disappears when the daemon exits.
 //!
-//! What goes this way does not pass the host's own packet filter for output, nor its connection tracking, from which the daemon
-//! takes its packets anyway.
+//! These packets skip the host's output filter and its connection tracking, from which the daemon exempts its packets
+//! anyway.
 
 mod batch;
 mod program;

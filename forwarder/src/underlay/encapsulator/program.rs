@@ -30,7 +30,7 @@ const ENCAP_L3_IPV4: i32 = 1 << 1;
 const ENCAP_L3_IPV6: i32 = 1 << 2;
 const ENCAP_L4_GRE: i32 = 1 << 3;
 
-/// The outer headers there are.
+/// A kind of outer header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Shape {
     pub(super) is_ipv6: bool,

@@ -1,4 +1,4 @@
-//! What becomes of packets from peers before they are decided.
+//! The handling of packets from peers before their verdict.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,4 @@
-//! What packets leave, and how. Their device headers may be a container's work (packet(7), `PACKET_VNET_HDR`).
+//! The handling of outbound packets. Their device headers may be a container's work (packet(7), `PACKET_VNET_HDR`).
 
 use std::io::IoSlice;
 
@@ -32,7 +32,7 @@ fn segment(len: usize) -> Vec<u8> {
     packet
 }
 
-/// What leaves for the other host, where only port 53 is open, or why nothing does.
+/// The packet that leaves for the other host, where only port 53 is open, or the drop reason.
 fn sent(mut packet: Vec<u8>, vnet: VnetHeader) -> Result<Vec<u8>, &'static str> {
     let now = Instant::now();
     let peer = PathPeer::of(Peer::new(PeerIndex(0), PeerKind::ForeignWireguard([1; 32]), "h2".to_owned(), 1));

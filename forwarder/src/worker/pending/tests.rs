@@ -1,4 +1,4 @@
-//! What becomes of packets to services that the filter makes wait or denies.
+//! Packets to services that the filter queues or denies.
 
 use etherparse::PacketBuilder;
 use overlay_dataplane::FlowSelector;
@@ -70,12 +70,12 @@ fn connect_that_waits_here_in_vain_is_no_failure_of_the_instance() {
         worker.inject(&unknown, &mut connect(), now);
         worker.retry_pending(&unknown, now);
         assert!(!worker.pending.is_empty());
-        // Its address is forgotten only then, and the next connect waits anew.
+        // Its address is forgotten only then, and the next connect waits again.
         worker.retry_pending(&unknown, now + WAIT + DENIED);
         assert!(worker.pending.is_empty());
     }
     assert_eq!(failures(&worker), 0);
-    // What was sent and is not answered is one.
+    // A connect that was sent and gets no answer does count as a failure.
     for seconds in [30, 33] {
         let now = start + Duration::from_secs(seconds);
         worker.inject(&snapshot(2, "default open"), &mut connect(), now);
