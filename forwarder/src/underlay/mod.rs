@@ -15,5 +15,5 @@ pub mod socket;
 pub use encapsulator::{Encapsulator, EncapsulatorBatch};
 pub use receive::{ReceiveBatch, Received};
 pub use segment_sizes::SegmentSizes;
-pub use send::{Destination, Flushed, OuterFragments, SendBatch};
-pub use socket::{Family, Port, RawProtocol, SocketError, open_raw, open_udp};
+pub use send::{Destination, Flushed, SendBatch};
+pub use socket::{Family, OuterFragments, Port, RawProtocol, SocketError, open_raw, open_udp};

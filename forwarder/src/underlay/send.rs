@@ -13,7 +13,7 @@ use std::os::fd::RawFd;
 use std::time::{Duration, Instant};
 
 use super::address::{CONTROL_LEN, Control, ControlWriter, write_address};
-use super::socket::set_outer_fragments;
+use super::socket::{OuterFragments, set_outer_fragments};
 
 /// Most datagrams in one run (`UDP_MAX_SEGMENTS` of the oldest kernels with `UDP_SEGMENT`).
 const MAX_SEGMENTS: usize = 64;
@@ -27,15 +27,6 @@ const SINGLES_FOR: Duration = Duration::from_secs(300);
 const MESSAGES: usize = 64;
 /// Retries of a datagram after another thread has set DF on its socket again.
 const SET_BACK: u32 = 3;
-
-/// Whether a datagram may be fragmented on its way.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum OuterFragments {
-    /// It goes whole (DF) or not at all.
-    Never,
-    /// This host or a router on the way may fragment it.
-    Allowed,
-}
 
 /// Where a datagram goes and from which of our addresses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

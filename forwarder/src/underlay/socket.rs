@@ -8,8 +8,6 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::send::OuterFragments;
-
 /// The size of the send buffer. The receive buffer is four times as large, and the kernel doubles both. A TCP stream
 /// fills any buffer and delays other packets: by 5 ms with 8 MiB, and by 2.6 ms with 1 MiB, which costs a tenth of its
 /// rate.
@@ -20,6 +18,15 @@ const PMTUDISC_PROBE: libc::c_int = 3;
 const PMTUDISC_DONT: libc::c_int = 0;
 /// Outer time to live.
 const TTL: libc::c_int = 64;
+
+/// Whether a datagram may be fragmented on its way.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OuterFragments {
+    /// It goes whole (DF) or not at all.
+    Never,
+    /// This host or a router on the way may fragment it.
+    Allowed,
+}
 
 /// IP version of the underlay.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
