@@ -91,12 +91,12 @@ fn receive(socket: &Socket) -> io::Result<Vec<u8>> {
 /// program.
 static WITHOUT_IPSEC: Mutex<Option<Instant>> = Mutex::new(None);
 /// How long that answer is cached.
-const BELIEVED: Duration = Duration::from_secs(10);
+const CACHED_FOR: Duration = Duration::from_secs(10);
 
 /// Whether this host encrypts some of what it sends with IPsec. Also true when the kernel does not say.
 #[must_use]
 pub fn has_ipsec_policies() -> bool {
-    if WITHOUT_IPSEC.lock().is_some_and(|said| said.elapsed() < BELIEVED) {
+    if WITHOUT_IPSEC.lock().is_some_and(|said| said.elapsed() < CACHED_FOR) {
         return false;
     }
     const LENGTH: u32 = 16 + 4;

@@ -361,8 +361,8 @@ impl Tunnel {
         }
         let owes_keepalive = self.unanswered.tick(now);
         if let Some(attempt) = self.initiation {
-            let is_settled = self.has_session() && self.last_handshake.is_some_and(|at| at >= attempt.at);
-            match if is_settled { Due::End } else { attempt.due(self.pace, now) } {
+            let is_answered = self.has_session() && self.last_handshake.is_some_and(|at| at >= attempt.at);
+            match if is_answered { Due::End } else { attempt.due(self.pace, now) } {
                 Due::Nothing => {}
                 Due::Repeat => {
                     let len = self.format_initiation(out);

@@ -64,7 +64,7 @@ impl Foreign<'_> {
     }
 
     /// Family, table and chain, as `nft` takes them.
-    fn place(&self) -> String {
+    fn chain_path(&self) -> String {
         format!("{} {} {}", self.table.family, self.table.name, self.name)
     }
 }
@@ -119,7 +119,7 @@ pub fn suspects(chains: &str, ours: &str, hooks: &[&str]) -> Result<String, Plum
     for table in &tables {
         for found in hooks.iter().flat_map(|hook| chains_at(hook, std::slice::from_ref(table), ours)) {
             let rules =
-                if found.chain.policy_drops { String::new() } else { listed(format!("chain {}", found.place()))? };
+                if found.chain.policy_drops { String::new() } else { listed(format!("chain {}", found.chain_path()))? };
             if found.chain.policy_drops || ruleset::tables(&rules).iter().flat_map(|t| t.chains.values()).any(may_drop)
             {
                 text += &listed(format!("table {} {}", table.family, table.name))?;

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use overlay_wire::Prefix;
 
-use crate::netlink::{Kernel, KernelAddress, Link, Reached};
+use crate::netlink::{Kernel, KernelAddress, Link, RoutedNetwork};
 use crate::{PlumbingError, flannel};
 
 /// A network, or one address, of the host.
@@ -46,14 +46,14 @@ impl HostNetworks {
         Ok(Self::of(&links, &kernel.all_addresses().await?, &kernel.reached(ours).await?))
     }
 
-    fn of(links: &[Link], addresses: &[KernelAddress], reached: &[Reached]) -> Self {
+    fn of(links: &[Link], addresses: &[KernelAddress], reached: &[RoutedNetwork]) -> Self {
         let of_link = |link: &Link| {
             let (index, interface) = (link.index, link.name.clone());
             let own = addresses.iter().filter(move |address| address.link == index);
             let own = own.map(|address| (Prefix::host(address.ip), true));
             let others = reached.iter().filter(move |reached| reached.link == index);
             let gateways: BTreeSet<IpAddr> = others.clone().filter_map(|reached| reached.gateway).collect();
-            own.chain(others.map(|reached| (reached.network, reached.is_neighbourhood)))
+            own.chain(others.map(|reached| (reached.network, reached.is_on_link)))
                 .chain(gateways.into_iter().map(|gateway| (Prefix::host(gateway), true)))
                 .map(move |(network, is_whole)| HostNetwork { interface: interface.clone(), network, is_whole })
         };
@@ -131,7 +131,7 @@ mod tests {
     }
 
     fn address(link: u32, ip: &str) -> KernelAddress {
-        KernelAddress { link, ip: ip.parse().expect("an address"), is_lasting: true }
+        KernelAddress { link, ip: ip.parse().expect("an address"), is_stable: true }
     }
 
     #[test]
@@ -153,12 +153,8 @@ mod tests {
             address(3, "192.168.9.2"),
             address(4, "172.16.0.1"),
         ];
-        let reached = |link, network, is_neighbourhood| Reached {
-            link,
-            network: prefix(network),
-            gateway: None,
-            is_neighbourhood,
-        };
+        let reached =
+            |link, network, is_on_link| RoutedNetwork { link, network: prefix(network), gateway: None, is_on_link };
         let reached = [
             reached(2, "0.0.0.0/0", false),
             reached(2, "10.0.0.0/15", true),

@@ -260,8 +260,8 @@ impl LeaseStore {
     pub fn open(state_dir: &Path) -> Result<Self, PlumbingError> {
         let directory = state_dir.join("leases");
         fs::create_dir_all(&directory).map_err(PlumbingError::file("create", &directory))?;
-        let mut journal = Self { directory, live: BTreeMap::new(), cooling: BTreeMap::new(), labels: OnceLock::new() };
-        let directory = &journal.directory;
+        let mut store = Self { directory, live: BTreeMap::new(), cooling: BTreeMap::new(), labels: OnceLock::new() };
+        let directory = &store.directory;
         let entries = fs::read_dir(directory).map_err(PlumbingError::file("list", directory))?;
         for entry in entries {
             let path = entry.map_err(PlumbingError::file("list", directory))?.path();
@@ -269,9 +269,9 @@ impl LeaseStore {
                 Some("json") => {
                     let lease = read_lease(&path)?;
                     if lease.state == LeaseState::Cooling {
-                        journal.cooling.insert(lease.id, lease);
+                        store.cooling.insert(lease.id, lease);
                     } else {
-                        journal.live.insert(lease.name.clone(), lease);
+                        store.live.insert(lease.name.clone(), lease);
                     }
                 }
                 // It does no harm if it cannot be removed, as on a read-only disk.
@@ -280,19 +280,19 @@ impl LeaseStore {
             }
         }
         // A crash while a lease ends can leave both of its files. The cooling one was written later, so it counts.
-        let ended: Vec<String> = journal
+        let ended: Vec<String> = store
             .live
             .values()
-            .filter(|lease| journal.cooling.get(&lease.id).is_some_and(|ended| ended.name == lease.name))
+            .filter(|lease| store.cooling.get(&lease.id).is_some_and(|ended| ended.name == lease.name))
             .map(|lease| lease.name.clone())
             .collect();
         for name in ended {
-            if let Some(lease) = journal.live.remove(&name) {
+            if let Some(lease) = store.live.remove(&name) {
                 // If this fails, the next start tries again.
-                let _ = journal.delete(&journal.path(&lease));
+                let _ = store.delete(&store.path(&lease));
             }
         }
-        Ok(journal)
+        Ok(store)
     }
 
     /// Every lease, in order of their names, then cooling ones.
@@ -473,14 +473,14 @@ mod tests {
     }
 
     #[test]
-    fn reopened_journal_holds_what_was_put() {
+    fn reopened_store_holds_what_was_put() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = LeaseStore::open(dir.path()).unwrap();
-        journal.save(lease("a", LeaseState::Prepared)).unwrap();
-        journal.save(lease("a", LeaseState::Committed)).unwrap();
-        journal.save(Lease { id: 2, ..lease("b", LeaseState::Cooling) }).unwrap();
+        let mut store = LeaseStore::open(dir.path()).unwrap();
+        store.save(lease("a", LeaseState::Prepared)).unwrap();
+        store.save(lease("a", LeaseState::Committed)).unwrap();
+        store.save(Lease { id: 2, ..lease("b", LeaseState::Cooling) }).unwrap();
         let again = LeaseStore::open(dir.path()).unwrap();
-        assert_eq!(again.iter().cloned().collect::<Vec<_>>(), journal.iter().cloned().collect::<Vec<_>>());
+        assert_eq!(again.iter().cloned().collect::<Vec<_>>(), store.iter().cloned().collect::<Vec<_>>());
         assert!(again.live("a").is_some());
         assert!(again.live("b").is_none());
     }
@@ -488,29 +488,29 @@ mod tests {
     #[test]
     fn labels_that_are_awaited_are_not_the_same_as_none() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = LeaseStore::open(dir.path()).unwrap();
+        let mut store = LeaseStore::open(dir.path()).unwrap();
         let address: IpAddr = "10.42.1.4".parse().unwrap();
-        journal.save(Lease { labels_awaited: true, ..lease("a", LeaseState::Committed) }).unwrap();
+        store.save(Lease { labels_awaited: true, ..lease("a", LeaseState::Committed) }).unwrap();
         let labels = LeaseStore::open(dir.path()).unwrap().labels();
         assert!(labels.known.is_empty() && labels.awaited.contains(&address));
-        journal.save(lease("a", LeaseState::Committed)).unwrap();
-        let labels = journal.labels();
+        store.save(lease("a", LeaseState::Committed)).unwrap();
+        let labels = store.labels();
         assert!(labels.known[&address].is_empty() && labels.awaited.is_empty());
     }
 
     #[test]
-    fn name_attached_anew_leaves_the_old_addresses_cooling() {
+    fn name_attached_again_leaves_the_old_addresses_cooling() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = LeaseStore::open(dir.path()).unwrap();
+        let mut store = LeaseStore::open(dir.path()).unwrap();
         let first = lease("a", LeaseState::Committed);
-        journal.save(first.clone()).unwrap();
-        journal.save(Lease { state: LeaseState::Cooling, ..first.clone() }).unwrap();
-        assert!(journal.live("a").is_none());
+        store.save(first.clone()).unwrap();
+        store.save(Lease { state: LeaseState::Cooling, ..first.clone() }).unwrap();
+        assert!(store.live("a").is_none());
         let second = Lease { id: 2, addresses: vec!["10.42.1.5".parse().unwrap()], ..first };
-        journal.save(second.clone()).unwrap();
-        for journal in [&journal, &LeaseStore::open(dir.path()).unwrap()] {
-            assert_eq!(journal.live("a"), Some(&second));
-            let taken = journal.taken(UNIX_EPOCH + Duration::from_secs(1010));
+        store.save(second.clone()).unwrap();
+        for store in [&store, &LeaseStore::open(dir.path()).unwrap()] {
+            assert_eq!(store.live("a"), Some(&second));
+            let taken = store.taken(UNIX_EPOCH + Duration::from_secs(1010));
             assert_eq!(taken[&"10.42.1.4".parse().unwrap()], Holder::Cooling("a".into(), 50));
             assert_eq!(taken[&"10.42.1.5".parse().unwrap()], Holder::Endpoint("a".into()));
         }
@@ -519,30 +519,30 @@ mod tests {
     #[test]
     fn cooling_address_returns_to_whoever_had_it_alone() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = LeaseStore::open(dir.path()).unwrap();
+        let mut store = LeaseStore::open(dir.path()).unwrap();
         let address: IpAddr = "10.42.1.4".parse().unwrap();
         let (ours, others) = (Some("cni/overlay"), Some("cni/other"));
         let live = Lease { owner: ours.map(str::to_owned), ..lease("a", LeaseState::Committed) };
-        assert!(!journal.may_reuse(address, "a", ours), "nobody had it");
-        journal.save(live.clone()).unwrap();
-        assert!(!journal.may_reuse(address, "a", ours), "it is in use");
-        journal.save(Lease { state: LeaseState::Cooling, ..live.clone() }).unwrap();
-        assert!(journal.may_reuse(address, "a", ours));
-        assert!(journal.may_reuse(address, "b", ours), "a container that was made anew");
-        assert!(!journal.may_reuse(address, "a", others) && !journal.may_reuse(address, "a", None));
+        assert!(!store.may_reuse(address, "a", ours), "nobody had it");
+        store.save(live.clone()).unwrap();
+        assert!(!store.may_reuse(address, "a", ours), "it is in use");
+        store.save(Lease { state: LeaseState::Cooling, ..live.clone() }).unwrap();
+        assert!(store.may_reuse(address, "a", ours));
+        assert!(store.may_reuse(address, "b", ours), "a container that was recreated");
+        assert!(!store.may_reuse(address, "a", others) && !store.may_reuse(address, "a", None));
         // An endpoint without an owner is recognised by its name.
-        journal.save(Lease { owner: None, state: LeaseState::Cooling, ..live }).unwrap();
-        assert!(journal.may_reuse(address, "a", None));
-        assert!(!journal.may_reuse(address, "b", None) && !journal.may_reuse(address, "a", ours));
+        store.save(Lease { owner: None, state: LeaseState::Cooling, ..live }).unwrap();
+        assert!(store.may_reuse(address, "a", None));
+        assert!(!store.may_reuse(address, "b", None) && !store.may_reuse(address, "a", ours));
     }
 
     #[test]
     fn crash_in_the_middle_of_an_end_is_an_end() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = LeaseStore::open(dir.path()).unwrap();
+        let mut store = LeaseStore::open(dir.path()).unwrap();
         let live = lease("a", LeaseState::Committed);
-        journal.save(Lease { state: LeaseState::Cooling, ..live.clone() }).unwrap();
-        journal.save(live).unwrap();
+        store.save(Lease { state: LeaseState::Cooling, ..live.clone() }).unwrap();
+        store.save(live).unwrap();
         let again = LeaseStore::open(dir.path()).unwrap();
         assert!(again.live("a").is_none());
         assert_eq!(again.iter().count(), 1);
@@ -552,8 +552,8 @@ mod tests {
     #[test]
     fn crash_while_writing_keeps_the_old_lease() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = LeaseStore::open(dir.path()).unwrap();
-        journal.save(lease("a", LeaseState::Committed)).unwrap();
+        let mut store = LeaseStore::open(dir.path()).unwrap();
+        store.save(lease("a", LeaseState::Committed)).unwrap();
         let torn = dir.path().join("leases/ova.tmp");
         fs::write(&torn, b"{\"version\":").unwrap();
         let again = LeaseStore::open(dir.path()).unwrap();
@@ -564,10 +564,10 @@ mod tests {
     #[test]
     fn damaged_and_newer_files_are_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = LeaseStore::open(dir.path()).unwrap();
+        let mut store = LeaseStore::open(dir.path()).unwrap();
         let mut newer = lease("a", LeaseState::Committed);
         newer.version = VERSION + 1;
-        journal.save(newer).unwrap();
+        store.save(newer).unwrap();
         assert!(matches!(LeaseStore::open(dir.path()), Err(PlumbingError::StateFormat { .. })));
         fs::write(dir.path().join("leases/ova.json"), b"{}").unwrap();
         assert!(matches!(LeaseStore::open(dir.path()), Err(PlumbingError::StateFormat { .. })));
@@ -576,14 +576,14 @@ mod tests {
     #[test]
     fn cooldown_that_starts_in_the_future_starts_now() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = LeaseStore::open(dir.path()).unwrap();
-        journal.save(lease("a", LeaseState::Cooling)).unwrap();
+        let mut store = LeaseStore::open(dir.path()).unwrap();
+        store.save(lease("a", LeaseState::Cooling)).unwrap();
         let now = UNIX_EPOCH + Duration::from_secs(500);
-        journal.clamp_timestamps(now).unwrap();
-        for journal in [&journal, &LeaseStore::open(dir.path()).unwrap()] {
-            assert!(journal.iter().all(|lease| !lease.older_than(COOLDOWN, now)));
-            assert!(journal.iter().all(|lease| lease.older_than(COOLDOWN, now + COOLDOWN)));
-            assert_eq!(journal.iter().count(), 1);
+        store.clamp_timestamps(now).unwrap();
+        for store in [&store, &LeaseStore::open(dir.path()).unwrap()] {
+            assert!(store.iter().all(|lease| !lease.older_than(COOLDOWN, now)));
+            assert!(store.iter().all(|lease| lease.older_than(COOLDOWN, now + COOLDOWN)));
+            assert_eq!(store.iter().count(), 1);
         }
     }
 

@@ -58,18 +58,18 @@ pub(crate) struct KernelAddress {
     pub(crate) link: u32,
     pub(crate) ip: IpAddr,
     /// Whether it is stable: not tentative, deprecated or a temporary IPv6 address.
-    pub(crate) is_lasting: bool,
+    pub(crate) is_stable: bool,
 }
 
 /// A network to which the host's own routes lead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Reached {
+pub(crate) struct RoutedNetwork {
     pub(crate) link: u32,
     pub(crate) network: Prefix,
     /// The next hop. It need not lie in any network of the host (`onlink`).
     pub(crate) gateway: Option<IpAddr>,
     /// Whether the kernel made the route for an address of the interface.
-    pub(crate) is_neighbourhood: bool,
+    pub(crate) is_on_link: bool,
 }
 
 /// A rule in the kernel, with the message that deletes it.
@@ -291,7 +291,7 @@ impl Kernel {
 
     /// The destinations of the host's own routes: in the main table, and in tables that a rule selects for every
     /// packet, as other VPNs do. Rules of the protocol `ours` do not count.
-    pub(crate) async fn reached(&self, ours: Option<u8>) -> Result<Vec<Reached>, PlumbingError> {
+    pub(crate) async fn reached(&self, ours: Option<u8>) -> Result<Vec<RoutedNetwork>, PlumbingError> {
         let mut all = Vec::new();
         for family in Family::ALL {
             let rules = self.rules(family).await?;
@@ -513,7 +513,7 @@ fn parse_address(message: &AddressMessage) -> Option<KernelAddress> {
         // In IPv6 this bit means temporary (linux/if_addr.h).
         passing |= AddressFlags::Secondary;
     }
-    Some(KernelAddress { link: message.header.index, ip, is_lasting: !flags.intersects(passing) })
+    Some(KernelAddress { link: message.header.index, ip, is_stable: !flags.intersects(passing) })
 }
 
 /// The interfaces that a route leads to through gateways.
@@ -536,7 +536,7 @@ fn gateways(route: &RouteMessage) -> Vec<u32> {
 }
 
 /// The networks that a route leads to, once for each of its interfaces.
-fn reached(route: &KernelRoute) -> Vec<Reached> {
+fn reached(route: &KernelRoute) -> Vec<RoutedNetwork> {
     let header = &route.message.header;
     if header.kind != RouteType::Unicast {
         return Vec::new();
@@ -557,8 +557,8 @@ fn reached(route: &KernelRoute) -> Vec<Reached> {
             _ => {}
         }
     }
-    let (network, is_neighbourhood) = (route.key.destination, header.protocol == RouteProtocol::Kernel);
-    links.into_iter().map(|(link, gateway)| Reached { link, network, gateway, is_neighbourhood }).collect()
+    let (network, is_on_link) = (route.key.destination, header.protocol == RouteProtocol::Kernel);
+    links.into_iter().map(|(link, gateway)| RoutedNetwork { link, network, gateway, is_on_link }).collect()
 }
 
 /// Whether a rule matches every packet. It may exempt one mark, as a VPN does for its own packets.

@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn crash_of_nft_is_told_with_its_signal_and_known_cause() {
+    fn crash_of_nft_is_reported_with_its_signal_and_known_cause() {
         let status = std::process::ExitStatus::from_raw(libc::SIGSEGV);
         let error = refused("install the overlay tables", &Output { status, stdout: Vec::new(), stderr: Vec::new() });
         let problem = overlay_control::api::Problem::from(&error);

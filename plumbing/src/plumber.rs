@@ -164,7 +164,7 @@ impl Plumber {
         let (is_full, looks) = (scope == Scope::Everything, scope != Scope::Changes);
         let listed_count = listed.as_ref().map_or(0, Vec::len);
         self.footprints.register(&self.config);
-        let mut links = match self.links.complete(listed, self.endpoints.journal()).await {
+        let mut links = match self.links.complete(listed, self.endpoints.leases()).await {
             Ok(links) => links,
             Err(error) => {
                 outcome.report(&error);
@@ -174,7 +174,7 @@ impl Plumber {
         self.addresses.expire(&mut outcome);
         if looks {
             self.endpoints.expire(&links, self.addresses.plugin_reservations(), &mut outcome).await;
-            links = self.links.reconcile_bridges(links, self.endpoints.journal(), &mut outcome).await;
+            links = self.links.reconcile_bridges(links, self.endpoints.leases(), &mut outcome).await;
         }
 
         let has_host_networks = is_full || self.needs_host_networks();
@@ -188,7 +188,7 @@ impl Plumber {
         // Links that the listing lacked were appended to it.
         let unchecked = if looks { &links[..] } else { &links[listed_count..] };
         let unchecked: BTreeSet<&str> = unchecked.iter().map(|link| link.name.as_str()).collect();
-        self.settings.reconcile_ipv6(self.endpoints.journal(), &unchecked, &mut outcome);
+        self.settings.reconcile_ipv6(self.endpoints.leases(), &unchecked, &mut outcome);
         let attachments = self.endpoints.attachments(&links, &self.settings);
         if is_full {
             self.full_scope_problems = self.firewalls.scan(&mut self.shortcut);
@@ -207,7 +207,7 @@ impl Plumber {
         }
 
         outcome.problems.extend(self.full_scope_problems.iter().cloned());
-        let in_use = InUse::of(self.endpoints.journal(), &self.publisher, self.settings.sysctl());
+        let in_use = InUse::of(self.endpoints.leases(), &self.publisher, self.settings.sysctl());
         outcome.problems.extend(self.firewalls.problems(in_use));
         if looks {
             let conflicts = foreign_rules::find(&self.kernel, &self.config).await;
@@ -226,7 +226,7 @@ impl Plumber {
         self.guards.reconcile_host_policy(scope, outcome);
         self.endpoints.prune_names(outcome);
         let restrictions = self.restrictions();
-        self.publisher.reconcile(scope, self.endpoints.journal(), &restrictions, outcome);
+        self.publisher.reconcile(scope, self.endpoints.leases(), &restrictions, outcome);
         // Before the guard, whose masquerading would give chosen containers the host's address.
         self.edge.reconcile(scope, outcome);
         let inputs = GuardInputs {
@@ -242,7 +242,7 @@ impl Plumber {
 
     /// Sets up the `unchecked` veths.
     async fn reconcile_veths(&mut self, links: &[Link], unchecked: &BTreeSet<&str>, outcome: &mut Reconciled) {
-        let leases = self.endpoints.journal().all_live().filter(|lease| unchecked.contains(lease.host_ifname.as_str()));
+        let leases = self.endpoints.leases().all_live().filter(|lease| unchecked.contains(lease.host_ifname.as_str()));
         let veths: Vec<_> = leases.map(|lease| Veth::of(lease, &self.settings, &self.guards)).collect();
         self.links.reconcile_veths(&veths, links, &self.settings, outcome).await;
     }
@@ -255,7 +255,7 @@ impl Plumber {
         attachments: &Arc<[Attachment]>,
         outcome: &mut Reconciled,
     ) {
-        let journal = self.endpoints.journal();
+        let leases = self.endpoints.leases();
         self.publisher.reconcile_loopback(links, attachments, self.settings.sysctl(), outcome).await;
         let tun = links.iter().find(|link| link.name == self.config.interface);
         match tun {
@@ -272,7 +272,7 @@ impl Plumber {
             self.routing.reconcile_rules(outcome).await;
         }
         let script =
-            self.shortcut.script(scope, self.routing.learned(), attachments, journal, tun.map(|tun| tun.index)).await;
+            self.shortcut.script(scope, self.routing.learned(), attachments, leases, tun.map(|tun| tun.index)).await;
         self.shortcut.note_devices(attachments, tun.map(|tun| tun.index));
         self.shortcut.set(script.inspect_err(|error| outcome.report(error)).unwrap_or(None), scope);
         if self.shortcut.may_misroute() {
@@ -357,7 +357,7 @@ impl Plumber {
     /// All steps that failed.
     pub async fn remove_all(&mut self) -> Result<(), TeardownErrors> {
         self.footprints.register(&self.config);
-        let leased = self.endpoints.journal().iter().map(|lease| lease.host_ifname.clone()).collect();
+        let leased = self.endpoints.leases().iter().map(|lease| lease.host_ifname.clone()).collect();
         let mut errors = self.footprints.remove_all(&self.kernel, &leased).await;
         errors.extend(self.settings.restore());
         if errors.is_empty() { Ok(()) } else { Err(TeardownErrors(errors)) }
@@ -535,7 +535,7 @@ impl Plumber {
     /// When it is unknown or cannot be removed.
     pub async fn remove(&mut self, name: &str) -> Result<Lease, PlumbingError> {
         let unknown = || PlumbingError::EndpointUnknown(name.to_owned());
-        let lease = self.endpoints.journal().live(name).cloned().ok_or_else(unknown)?;
+        let lease = self.endpoints.leases().live(name).cloned().ok_or_else(unknown)?;
         self.endpoints.end(&lease, self.addresses.plugin_reservations()).await?;
         self.reconcile(Scope::Routing).await;
         Ok(lease)
@@ -544,7 +544,7 @@ impl Plumber {
     /// Lists every endpoint, prepared or committed.
     #[must_use]
     pub fn endpoints(&self) -> Vec<Lease> {
-        self.endpoints.journal().all_live().cloned().collect()
+        self.endpoints.leases().all_live().cloned().collect()
     }
 
     /// Describes every endpoint for names and services.
@@ -569,7 +569,7 @@ impl Plumber {
     /// Returns the labels of this host's containers.
     #[must_use]
     pub fn labels(&self) -> Arc<OwnLabels> {
-        self.endpoints.journal().labels()
+        self.endpoints.leases().labels()
     }
 
     /// Changes and saves the labels of an endpoint. Returns whether anything changed.
@@ -616,7 +616,7 @@ impl Plumber {
     /// # Errors
     /// When endpoints on this host use it, or the change cannot be saved.
     pub fn leave_network(&mut self, name: &str) -> Result<bool, PlumbingError> {
-        self.addresses.leave_network(name, self.endpoints.journal())
+        self.addresses.leave_network(name, self.endpoints.leases())
     }
 
     /// Reserves an address for a plugin that has no endpoint yet.
@@ -640,7 +640,7 @@ impl Plumber {
     /// # Errors
     /// When the address is not this host's or is taken, or the change cannot be saved.
     pub fn reserve(&mut self, address: IpAddr) -> Result<bool, PlumbingError> {
-        self.addresses.reserve(address, self.endpoints.journal())
+        self.addresses.reserve(address, self.endpoints.leases())
     }
 
     /// Releases an address that is cooling down or was reserved by hand. Returns why it was taken.
@@ -660,13 +660,13 @@ impl Plumber {
     /// Returns how full each prefix and block is.
     #[must_use]
     pub fn usage(&self) -> Vec<IpamUsage> {
-        self.addresses.usage(self.endpoints.journal())
+        self.addresses.usage(self.endpoints.leases())
     }
 
     /// Lists every address that is not free.
     #[must_use]
     pub fn addresses(&self) -> Vec<IpamAddress> {
-        self.addresses.list(self.endpoints.journal())
+        self.addresses.list(self.endpoints.leases())
     }
 
     /// Compares leases with links and with each other. With `fix`, it also repairs what it finds.
@@ -677,7 +677,7 @@ impl Plumber {
         let links = self.kernel.links().await?;
         let mut findings = Vec::new();
         for (what, repair) in
-            audit::disagreements(&self.config, self.endpoints.journal(), self.addresses.reserved(), &links)
+            audit::disagreements(&self.config, self.endpoints.leases(), self.addresses.reserved(), &links)
         {
             let outcome = match repair {
                 _ if !fix => None,
@@ -709,7 +709,7 @@ impl Plumber {
         beside: &[u64],
     ) -> Result<Vec<(PublishedPort, bool)>, PlumbingError> {
         let restrictions = self.restrictions();
-        let targets = Targets { journal: self.endpoints.journal(), learned: self.routing.learned() };
+        let targets = Targets { leases: self.endpoints.leases(), learned: self.routing.learned() };
         let ports = self.publisher.publish(requests, beside, targets, &restrictions).await?;
         if ports.iter().any(|(_, is_new)| *is_new) {
             self.reconcile(Scope::Changes).await;

@@ -146,9 +146,9 @@ impl Ports {
     }
 
     /// Removes ports from this list without saving it. Returns whether there were any.
-    pub fn withdraw(&mut self, is_meant: impl Fn(&PublishedPort) -> bool) -> bool {
+    pub fn withdraw(&mut self, is_selected: impl Fn(&PublishedPort) -> bool) -> bool {
         let before = self.ports.len();
-        self.ports.retain(|one| !is_meant(&one.port));
+        self.ports.retain(|one| !is_selected(&one.port));
         self.ports.len() < before
     }
 

@@ -44,10 +44,10 @@ const QUEUE: usize = 64;
 
 /// Idle time before new tables are read back. Listing takes as long as installing, and attaching a container takes
 /// several requests.
-const QUIET: Duration = Duration::from_millis(200);
+const IDLE_DELAY: Duration = Duration::from_millis(200);
 
 /// The most endpoints prepared in one batch.
-const MAX_TOGETHER: usize = 16;
+const MAX_BATCH: usize = 16;
 
 type Reply<T> = oneshot::Sender<T>;
 
@@ -354,7 +354,7 @@ async fn serve(
     let mut recheck: Option<Instant> = None;
     loop {
         let due = pending.map_or_else(|| Instant::now() + FULL_CHECK, |(at, _)| at);
-        let quiet = plumber.idle_work_not_before().map_or(asked + QUIET, |at| (asked + QUIET).max(at.into()));
+        let quiet = plumber.idle_work_not_before().map_or(asked + IDLE_DELAY, |at| (asked + IDLE_DELAY).max(at.into()));
         tokio::select! {
             command = inbox.recv() => {
                 if !matches!(command, Some(Command::Read(_))) {
@@ -370,7 +370,7 @@ async fn serve(
                     // Queued requests are batched, because most of the time goes to the tables that they share.
                     let mut waiting = vec![(request, reply)];
                     let mut next = None;
-                    while waiting.len() < MAX_TOGETHER {
+                    while waiting.len() < MAX_BATCH {
                         match inbox.try_recv() {
                             Ok(Command::Prepare(request, reply)) => waiting.push((request, reply)),
                             Ok(other) => {

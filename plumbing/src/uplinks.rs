@@ -74,7 +74,7 @@ impl Uplinks {
     /// When the kernel cannot be asked.
     pub async fn networks(&self, own: &BTreeSet<IpAddr>, ours: &Ours) -> Result<Vec<Prefix>, PlumbingError> {
         let reached = self.kernel.reached(Some(ours.route_protocol)).await?.into_iter();
-        let networks = reached.filter(|it| it.is_neighbourhood).map(|it| it.network);
+        let networks = reached.filter(|it| it.is_on_link).map(|it| it.network);
         Ok(networks.filter(|network| own.iter().any(|address| network.contains(*address))).collect())
     }
 }
@@ -96,7 +96,7 @@ pub fn watch(config: &PlumbingConfig, changed: Arc<Notify>) -> Result<(), Plumbi
         if !new_links.explain(message) && message.is_none_or(|message| concerns_uplinks(message, tables)) {
             changed.notify_one();
         }
-        Watching::Goes
+        Watching::Continue
     };
     follow_kernel(&groups, notify).map_err(PlumbingError::NetlinkSocket)
 }
@@ -128,7 +128,7 @@ fn counting(
     let is_ours = |ip: IpAddr| ours.prefixes.iter().any(|prefix| prefix.contains(ip));
     addresses
         .iter()
-        .filter(|address| uplinks.contains(&address.link) && address.is_lasting && !is_ours(address.ip))
+        .filter(|address| uplinks.contains(&address.link) && address.is_stable && !is_ours(address.ip))
         .map(|address| address.ip)
         .filter(|ip| is_reachable_from_elsewhere(*ip))
         .collect()
@@ -167,7 +167,7 @@ mod tests {
     }
 
     fn address(link: u32, ip: &str) -> KernelAddress {
-        KernelAddress { link, ip: ip.parse().expect("an address"), is_lasting: true }
+        KernelAddress { link, ip: ip.parse().expect("an address"), is_stable: true }
     }
 
     fn found(links: &[Link], addresses: &[KernelAddress], gateways: &[u32], sources: &[&str]) -> Vec<String> {
@@ -257,7 +257,7 @@ mod tests {
     fn passing_addresses_and_links_that_are_down_do_not_count() {
         let mut down = link(3, "eth1", None);
         down.up = false;
-        let passing = KernelAddress { is_lasting: false, ..address(2, "2001:db8::77") };
+        let passing = KernelAddress { is_stable: false, ..address(2, "2001:db8::77") };
         let addresses = [address(2, "2001:db8::1"), passing, address(3, "192.0.2.1")];
         assert_eq!(found(&[link(2, "eth0", None), down], &addresses, &[], &[]), ["2001:db8::1"]);
     }

@@ -79,21 +79,21 @@ fn watch_routing(config: &PlumbingConfig, changes: mpsc::Sender<Change>) -> io::
     ];
     follow_kernel(&groups, move |message| {
         if new_links.explain(message) {
-            return Watching::Goes;
+            return Watching::Continue;
         }
         let is_ours = message.is_none_or(|message| concerns(message, tables));
         let change = if is_ours { Change::Routing } else { Change::HostRoutes };
         // A routing daemon must not fill the channel with changes that may be ignored.
         let relevant = is_ours || changes.capacity() == changes.max_capacity();
         let is_over = relevant && changes.try_send(change).is_err() && changes.is_closed();
-        if is_over { Watching::Ends } else { Watching::Goes }
+        if is_over { Watching::Stop } else { Watching::Continue }
     })
 }
 
 /// Whether more messages are wanted.
 pub(super) enum Watching {
-    Goes,
-    Ends,
+    Continue,
+    Stop,
 }
 
 /// Passes on every notification of these groups, and `None` when some were lost; must run inside a tokio runtime.
@@ -110,9 +110,9 @@ pub(super) fn follow_kernel(
             let next = match &message.payload {
                 NetlinkPayload::InnerMessage(inner) => notify(Some(inner)),
                 NetlinkPayload::Overrun(_) => notify(None),
-                _ => Watching::Goes,
+                _ => Watching::Continue,
             };
-            if matches!(next, Watching::Ends) {
+            if matches!(next, Watching::Stop) {
                 return;
             }
         }

@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn device_left_with_another_number_of_queues_is_made_anew() {
+    fn device_left_with_another_number_of_queues_is_recreated() {
         if own_uid() != 0 {
             assert!(std::env::var_os("CI").is_none(), "this test needs root");
             return eprintln!("SKIPPED: this test needs root");

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// How long one direction may send while the other stays silent.
-const PATIENCE: Duration = Duration::from_secs(2);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// When each direction of a flow has last moved.
 #[derive(Clone, Copy, Debug)]
@@ -25,7 +25,7 @@ impl Silence {
         self.packets = packets;
         let mut is_unanswered = false;
         for side in 0..2 {
-            let has_paused = now.saturating_duration_since(self.moved_at[side]) >= PATIENCE;
+            let has_paused = now.saturating_duration_since(self.moved_at[side]) >= ANSWER_TIMEOUT;
             let since = &mut self.unanswered_since[side];
             if moved[1 - side] || has_paused {
                 *since = None;
@@ -33,7 +33,7 @@ impl Silence {
             if moved[side] {
                 self.moved_at[side] = now;
                 if !moved[1 - side] {
-                    is_unanswered |= now.saturating_duration_since(*since.get_or_insert(now)) >= PATIENCE;
+                    is_unanswered |= now.saturating_duration_since(*since.get_or_insert(now)) >= ANSWER_TIMEOUT;
                 }
             }
         }

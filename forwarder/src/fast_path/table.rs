@@ -28,7 +28,7 @@ const IDLE_FOR: Duration = Duration::from_secs(20);
 /// How long a flow that got no answers stays with the daemon.
 const SUSPECTED_FOR: Duration = Duration::from_secs(60);
 /// A member that has restarted may try several of its addresses within this time.
-const SETTLING: Duration = Duration::from_millis(500);
+const ROAMING_WINDOW: Duration = Duration::from_millis(500);
 /// A stopped slot is kept this long, because a program may still be at work on it.
 const COOLDOWN: Duration = Duration::from_millis(100);
 /// A packet that a worker takes this many milliseconds after a change of the firewall has arrived after it.
@@ -69,8 +69,8 @@ impl Carried {
             self.awaited_at = Some(now);
         }
         let is_elsewhere = path.plain.is_some_and(|plain| Some(plain.to.ip()) != self.remote);
-        let is_settling = is_elsewhere && self.awaited_at.is_some_and(|at| now < at + SETTLING);
-        (path.awaits_plain || is_settling) && now < self.confirmed_at + VALID_FOR
+        let is_roaming = is_elsewhere && self.awaited_at.is_some_and(|at| now < at + ROAMING_WINDOW);
+        (path.awaits_plain || is_roaming) && now < self.confirmed_at + VALID_FOR
     }
 }
 

@@ -70,7 +70,7 @@ impl Batch {
 
 /// The step that a worker must take before it seals more.
 #[derive(Debug)]
-pub enum Hindrance {
+pub enum FlushFirst {
     /// Flush its own batch.
     Own,
     /// Flush its own batch, wait for this one, and then call [`Order::forget`].
@@ -90,7 +90,7 @@ impl Order {
     /// # Errors
     /// When a batch has to be sent first; nothing is reserved then.
     #[inline]
-    pub fn reserve(&mut self, sender: &mut Sender, count: u64) -> Result<(), Hindrance> {
+    pub fn reserve(&mut self, sender: &mut Sender, count: u64) -> Result<(), FlushFirst> {
         // A super-packet of tiny segments can fill the window alone. It counts as shorter, or it might never get its turn.
         let end = self.sealed + count.min(FLUSH_BEHIND);
         let mut own = None;
@@ -99,7 +99,7 @@ impl Order {
                 own = Some(batch);
             } else if batch.first.is_some_and(|first| end - first > MAX_AHEAD) {
                 if *batch.flushes.count.lock() == batch.number {
-                    return Err(Hindrance::Other(batch.clone()));
+                    return Err(FlushFirst::Other(batch.clone()));
                 }
                 batch.first = None;
             }
@@ -107,7 +107,7 @@ impl Order {
         match own {
             Some(Batch { number, first: Some(first), .. }) if *number == sender.batch => {
                 if end - *first > FLUSH_BEHIND {
-                    return Err(Hindrance::Own);
+                    return Err(FlushFirst::Own);
                 }
             }
             Some(batch) => (batch.number, batch.first) = (sender.batch, Some(self.sealed)),
@@ -137,7 +137,7 @@ mod tests {
     /// Sends single datagrams until another worker is in the way, 5,000 at most; how many, and the batch in the way.
     fn run(order: &mut Order, sender: &mut Sender) -> (u64, Option<Batch>) {
         for sent in 0..5000 {
-            if let Err(Hindrance::Other(batch)) = order.reserve(sender, 1) {
+            if let Err(FlushFirst::Other(batch)) = order.reserve(sender, 1) {
                 return (sent, Some(batch));
             }
             sender.handle_flush();
@@ -170,7 +170,7 @@ mod tests {
     fn long_batch_is_flushed_early_and_a_run_of_any_length_gets_its_turn() {
         let (mut order, mut sender) = (Order::default(), Sender::default());
         order.reserve(&mut sender, FLUSH_BEHIND).expect("an empty batch");
-        assert!(matches!(order.reserve(&mut sender, 1), Err(Hindrance::Own)));
+        assert!(matches!(order.reserve(&mut sender, 1), Err(FlushFirst::Own)));
         sender.handle_flush();
         order.reserve(&mut Sender::default(), 1).expect("another worker");
         order.reserve(&mut sender, 2 * MAX_AHEAD).expect("an empty batch");

@@ -257,7 +257,7 @@ fn session_with_a_peer_that_was_long_awaited_is_new() {
 }
 
 #[test]
-fn clock_put_forward_dates_handshakes_anew_and_leaves_sessions() {
+fn clock_put_forward_redates_handshakes_and_leaves_sessions() {
     let mut pair = pair();
     let (now, mut out) = (Instant::now(), [0; HANDSHAKE_MAX]);
     pair.a.initiate(now, &mut out).expect("an initiation");

@@ -37,7 +37,7 @@ const CALM: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
 struct QueuedPacket {
-    place: QueueKey,
+    key: QueueKey,
     packet: PooledPacket,
     vnet: VnetHeader,
 }
@@ -76,10 +76,10 @@ impl Backlog {
 
     fn push(&mut self, buffers: &mut Buffers, read: &mut Box<[u8]>, len: usize, vnet: VnetHeader) {
         // A packet that cannot be parsed is dropped when its turn comes, and counted there.
-        let place = Headers::parse(&read[..len]).map_or_else(|_| QueueKey::default(), |headers| QueueKey::of(&headers));
+        let key = Headers::parse(&read[..len]).map_or_else(|_| QueueKey::default(), |headers| QueueKey::of(&headers));
         let packet = buffers.take_from(read, len);
         self.used += packet.room();
-        self.queue.push(place, weight(len, &vnet), QueuedPacket { place, packet, vnet });
+        self.queue.push(key, weight(len, &vnet), QueuedPacket { key, packet, vnet });
     }
 
     fn pop(&mut self) -> Option<QueuedPacket> {
@@ -92,11 +92,11 @@ impl Backlog {
     fn make_room(&mut self, buffers: &mut Buffers, now: Instant) -> u64 {
         let mut dropped = 0;
         while self.used > MAX_BYTES
-            && let Some(QueuedPacket { place, packet, vnet }) = self.queue.drop_longest()
+            && let Some(QueuedPacket { key, packet, vnet }) = self.queue.drop_longest()
         {
             self.used -= packet.room();
             dropped += count_of(packet.bytes().len(), &vnet);
-            let source = place.source();
+            let source = key.source();
             let at = self.heavy_sources.iter().position(|heavy| heavy.source == source).unwrap_or_else(|| {
                 self.heavy_sources.push(HeavySource { source, lost: 0, at: now });
                 self.heavy_sources.len() - 1

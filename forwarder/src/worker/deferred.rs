@@ -215,8 +215,8 @@ fn current_index(snapshot: &Snapshot, peer: &Arc<Peer>, index: PeerIndex) -> Opt
     if snapshot.peer(index).is_some_and(is_same) {
         return Some(index);
     }
-    let place = snapshot.peers.iter().position(is_same)?;
-    Some(PeerIndex(place as _))
+    let position = snapshot.peers.iter().position(is_same)?;
+    Some(PeerIndex(position as _))
 }
 
 #[cfg(test)]

@@ -421,8 +421,8 @@ impl Worker {
             self.inbound.udp_batch = batch;
         }
         for i in 0..self.inbound.raw.len() {
-            let place = self.inbound.udp.len() + i;
-            if !self.inbound.ready.has(place) {
+            let socket_index = self.inbound.udp.len() + i;
+            if !self.inbound.ready.has(socket_index) {
                 continue;
             }
             let (raw, _) = &self.inbound.raw[i];
@@ -446,7 +446,7 @@ impl Worker {
                 total += count;
             }
             if is_empty {
-                self.inbound.ready.clear(place);
+                self.inbound.ready.clear(socket_index);
             }
             self.inbound.raw_batch = batch;
         }
@@ -481,12 +481,12 @@ impl Worker {
     /// Whether to drop a packet because the worker is overloaded and its source has used up its share. TCP is exempt: its senders
     /// get congestion signals and slow down.
     fn exceeds_share(&mut self, headers: &Headers, now: Instant) -> bool {
-        let place = QueueKey::of(headers);
+        let key = QueueKey::of(headers);
         let Inbound { shares, is_overloaded, .. } = &mut self.inbound;
-        if *is_overloaded && headers.tcp().is_none() && shares.is_used_up(place, now) {
+        if *is_overloaded && headers.tcp().is_none() && shares.is_used_up(key, now) {
             return true;
         }
-        shares.pass(place, usize::from(headers.total_len), now);
+        shares.pass(key, usize::from(headers.total_len), now);
         false
     }
 

@@ -76,10 +76,10 @@ const PENDING_SLEEP: Duration = Duration::from_millis(100);
 /// Longest sleep while containers are throttled: their packets may go to another worker, and they still need new credit.
 const THROTTLED_SLEEP: Duration = Duration::from_millis(10);
 /// How often connections through virtual addresses are checked when the services have not changed; some end by a timeout.
-const SETTLE_EVERY: Duration = Duration::from_secs(1);
+const ORPHAN_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// After a check, changed services wait this many times as long as it took. A large cluster changes them all the time, and each
 /// check is a pass over all connections.
-const SETTLE_PAUSE_FACTOR: u32 = 9;
+const ORPHAN_CHECK_PAUSE_FACTOR: u32 = 9;
 /// How often a lost device is tried again.
 const REOPEN_EVERY: Duration = Duration::from_millis(100);
 
@@ -144,12 +144,12 @@ pub struct Worker {
     /// The services as they were when this turn began.
     services: Arc<ServiceTable>,
     /// The shard of the translator to check next, while a check is under way.
-    settling: Option<usize>,
+    orphan_check_shard: Option<usize>,
     /// When the last check began.
-    settled_at: Instant,
+    orphans_checked_at: Instant,
     /// Whether the services have changed since then, and the earliest time at which that starts the next check.
-    is_unsettled: bool,
-    may_settle_at: Instant,
+    services_changed: bool,
+    next_orphan_check: Instant,
     /// SYNs that an instance refused, to be sent to another one, and first fragments that the translator has released.
     connects: Vec<Box<[u8]>>,
 }
@@ -213,10 +213,10 @@ impl Worker {
             pending: PendingQueue::default(),
             pending_revision: 0,
             services: Arc::default(),
-            settling: None,
-            settled_at: now,
-            is_unsettled: false,
-            may_settle_at: now,
+            orphan_check_shard: None,
+            orphans_checked_at: now,
+            services_changed: false,
+            next_orphan_check: now,
             connects: Vec::new(),
         })
     }
@@ -230,7 +230,7 @@ impl Worker {
             // The first turn after a sleep reads only the ready descriptors. If it drained them, another turn would
             // find nothing.
             let is_done = work == 0 || busy == 0 && self.has_read_everything(now);
-            if is_done && self.settling.is_none() && self.backlog.is_empty() || self.blocked {
+            if is_done && self.orphan_check_shard.is_none() && self.backlog.is_empty() || self.blocked {
                 self.turns.sleeps += 1;
                 self.sleep(now);
                 busy = 0;
@@ -268,8 +268,8 @@ impl Worker {
         if !self.connects.is_empty() {
             self.retry_connects(&snapshot, now);
         }
-        if let Some(part) = self.settling {
-            self.settle_services(&snapshot, part, now);
+        if let Some(part) = self.orphan_check_shard {
+            self.end_orphaned_flows(&snapshot, part, now);
         }
         self.report_introductions();
         self.turns.turns += 1;
@@ -311,8 +311,8 @@ impl Worker {
         let longest = match (&self.queue, self.pending.is_empty()) {
             (None, _) => REOPEN_EVERY,
             (Some(_), false) => PENDING_SLEEP,
-            (Some(_), true) if self.backlog.has_heavy_sources() || self.is_unsettled => THROTTLED_SLEEP,
-            (Some(_), true) if self.is_first() && !self.shared.translator.is_empty() => SETTLE_EVERY,
+            (Some(_), true) if self.backlog.has_heavy_sources() || self.services_changed => THROTTLED_SLEEP,
+            (Some(_), true) if self.is_first() && !self.shared.translator.is_empty() => ORPHAN_CHECK_EVERY,
             (Some(_), true) => SLEEP,
         };
         let longest = self.decisions.timeout(now).map_or(longest, |timeout| timeout.min(longest));

@@ -14,13 +14,13 @@ fn turns(handle: &WorkerHandle) -> u64 {
 }
 
 #[test]
-fn snapshot_is_given_back_before_a_sleep() {
+fn snapshot_is_released_before_a_sleep() {
     let (worker, device, handle) = worker(Instant::now());
     let shared = worker.shared.clone();
     let thread = std::thread::spawn(move || worker.run());
     turns(&handle);
     // The machine may stand still once, and not each time.
-    let is_given_back = (0..5).any(|_| {
+    let is_released = (0..5).any(|_| {
         device.send(&datagram(7)).expect("room");
         assert_eq!(written(&device), 7);
         // The worker is in the one turn that this takes, or asleep after it, and nothing wakes it.
@@ -33,7 +33,7 @@ fn snapshot_is_given_back_before_a_sleep() {
         shared.snapshot.store(Arc::clone(&before));
         Instant::now() < until
     });
-    assert!(is_given_back, "it is held in the sleep");
+    assert!(is_released, "it is held in the sleep");
     assert!(handle.send(WorkerCommand::Stop { remove_device: false }));
     thread.join().expect("a worker that ends");
 }

@@ -26,27 +26,28 @@ impl Worker {
         let latest = self.shared.services.load();
         if !std::sync::Arc::ptr_eq(&latest, &self.services) {
             self.services = std::sync::Arc::clone(&latest);
-            self.is_unsettled = self.is_first();
+            self.services_changed = self.is_first();
         }
-        let is_due = self.is_unsettled && now >= self.may_settle_at
-            || now.saturating_duration_since(self.settled_at) >= super::SETTLE_EVERY;
-        if self.is_first() && self.settling.is_none() && is_due {
-            self.is_unsettled = false;
-            self.settling = Some(0).filter(|_| !self.shared.translator.is_empty());
-            self.settled_at = now;
+        let is_due = self.services_changed && now >= self.next_orphan_check
+            || now.saturating_duration_since(self.orphans_checked_at) >= super::ORPHAN_CHECK_EVERY;
+        if self.is_first() && self.orphan_check_shard.is_none() && is_due {
+            self.services_changed = false;
+            self.orphan_check_shard = Some(0).filter(|_| !self.shared.translator.is_empty());
+            self.orphans_checked_at = now;
         }
     }
 
     /// Ends connections that lost their instance, in one part of the table.
     #[cold]
-    pub(super) fn settle_services(&mut self, snapshot: &Snapshot, part: usize, now: Instant) {
+    pub(super) fn end_orphaned_flows(&mut self, snapshot: &Snapshot, part: usize, now: Instant) {
         let shared = self.shared.clone();
         let Some(endings) = shared.translator.end_orphaned_flows(&self.services, part, now) else {
-            self.settling = None;
-            self.may_settle_at = now + now.saturating_duration_since(self.settled_at) * super::SETTLE_PAUSE_FACTOR;
+            self.orphan_check_shard = None;
+            self.next_orphan_check =
+                now + now.saturating_duration_since(self.orphans_checked_at) * super::ORPHAN_CHECK_PAUSE_FACTOR;
             return;
         };
-        self.settling = Some(part + 1);
+        self.orphan_check_shard = Some(part + 1);
         for mut ending in endings {
             self.write_device(&VnetHeader::default(), &[IoSlice::new(&ending.to_client)]);
             self.inject(snapshot, &mut ending.to_backend, now);

@@ -17,7 +17,7 @@ use crate::shared::{HandshakeMessage, SharedRef, WorkerEvent};
 use crate::sizes::PADDING;
 use crate::snapshot::{Sending, Snapshot};
 use crate::underlay::{Destination, Encapsulator, EncapsulatorBatch, Flushed, OuterFragments, RawProtocol, SendBatch};
-use crate::wireguard::order::{Hindrance, Sender};
+use crate::wireguard::order::{FlushFirst, Sender};
 use crate::wireguard::{DATA_OVERHEAD, HANDSHAKE_MAX};
 
 /// Bytes of datagrams gathered before a flush: sixteen super-packets with their overhead.
@@ -207,8 +207,8 @@ impl Transmitter {
         inner_mtu: usize,
         now: Instant,
     ) -> (u64, u64) {
-        while let Err(hindrance) = locked.state.order.reserve(&mut self.sender, outgoing.count() as u64) {
-            self.wait_for_older(locked, &hindrance);
+        while let Err(flush_first) = locked.state.order.reserve(&mut self.sender, outgoing.count() as u64) {
+            self.wait_for_older(locked, &flush_first);
         }
         let Some(path) = locked.state.path.filter(|_| locked.usable) else {
             self.wait_for_session(locked, outgoing, now);
@@ -253,14 +253,14 @@ impl Transmitter {
 
     /// Lets datagrams with older counters leave first. The peer's lock is released meanwhile.
     #[cold]
-    fn wait_for_older(&mut self, locked: &mut LockedPeer<'_>, hindrance: &Hindrance) {
+    fn wait_for_older(&mut self, locked: &mut LockedPeer<'_>, flush_first: &FlushFirst) {
         MutexGuard::unlocked(&mut locked.state, || {
             self.flush();
-            if let Hindrance::Other(batch) = hindrance {
+            if let FlushFirst::Other(batch) = flush_first {
                 self.shared.lock_waits.count(|| batch.wait());
             }
         });
-        if let Hindrance::Other(batch) = hindrance {
+        if let FlushFirst::Other(batch) = flush_first {
             locked.state.order.forget(batch);
         }
         locked.usable = locked.state.tunnel.as_ref().is_some_and(|tunnel| tunnel.has_session());

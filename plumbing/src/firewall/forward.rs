@@ -165,7 +165,9 @@ fn remedy(found: &Foreign<'_>, interface: &str, ways: &[(Option<&str>, Option<&s
     match found.manager() {
         Manager::Docker => iptables("DOCKER-USER"),
         Manager::Other if found.is_legacy() => iptables(found.name),
-        Manager::Other => Remedy::Rules { place: found.place(), matches: matches(["iifname", "oifname"]).collect() },
+        Manager::Other => {
+            Remedy::Rules { place: found.chain_path(), matches: matches(["iifname", "oifname"]).collect() }
+        }
         Manager::Ufw => {
             let pair = |on| (format!("ufw route allow {on}"), format!("ufw route delete allow {on}"));
             Remedy::Commands(matches(["in on", "out on"]).map(pair).collect())

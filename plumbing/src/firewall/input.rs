@@ -84,7 +84,7 @@ fn firewall(found: &Foreign<'_>) -> String {
 fn insert(found: &Foreign<'_>, iptables: &str, nft: &str) -> String {
     match (found.table.family, found.name) {
         ("ip" | "ip6", "INPUT") => format!("{} -I INPUT {iptables} -j ACCEPT", found.iptables()),
-        _ => format!("nft insert rule {} {nft} accept comment {COMMENT}", found.place()),
+        _ => format!("nft insert rule {} {nft} accept comment {COMMENT}", found.chain_path()),
     }
 }
 

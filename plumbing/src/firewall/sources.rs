@@ -35,7 +35,7 @@ pub fn problems(tables: &[Table<'_>], ours: &str, tun: &str, carries: impl Fn(bo
             format!("its strict reverse path filter does not expect their addresses on {tun}"),
             match found.manager() {
                 Manager::Firewalld => LOOSEN_FIREWALLD.to_owned(),
-                _ => format!("nft insert rule {} iifname {tun} accept comment {COMMENT}", found.place()),
+                _ => format!("nft insert rule {} iifname {tun} accept comment {COMMENT}", found.chain_path()),
             },
         ));
     }

@@ -79,8 +79,8 @@ impl Addresses {
     }
 
     /// Leaves a network that no endpoint uses. Returns whether this host was in it.
-    pub(super) fn leave_network(&mut self, name: &str, journal: &LeaseStore) -> Result<bool, PlumbingError> {
-        let users = journal.all_live().filter(|lease| lease.network_name() == name);
+    pub(super) fn leave_network(&mut self, name: &str, leases: &LeaseStore) -> Result<bool, PlumbingError> {
+        let users = leases.all_live().filter(|lease| lease.network_name() == name);
         let endpoints: Vec<String> = users.map(|lease| lease.name.clone()).collect();
         if !endpoints.is_empty() {
             return Err(PlumbingError::NetworkUsed { name: name.to_owned(), endpoints });
@@ -100,7 +100,7 @@ impl Addresses {
         let network = request.network.as_deref().unwrap_or(DEFAULT_NETWORK);
         let options = self.network_options(network)?;
         self.check_gateways(request)?;
-        let mut space = self.space_for(request, endpoints.journal());
+        let mut space = self.space_for(request, endpoints.leases());
         let mut grant = space.claim(network, &options.pool, &request.addresses)?;
         if request.addresses.is_empty() || request.every_family {
             if !settings.gives_ipv6() && space.own.iter().any(Prefix::is_ipv4) {
@@ -129,7 +129,7 @@ impl Addresses {
         endpoints: &mut Endpoints,
     ) -> Result<HeldAddress, PlumbingError> {
         endpoint::check_owner(&wanted.owner)?;
-        let mut space = self.space(endpoints.journal());
+        let mut space = self.space(endpoints.leases());
         if let Some(address) = wanted.address {
             if !wanted.within.contains(address) {
                 let why = format!("it is outside the range {}", wanted.within);
@@ -155,8 +155,8 @@ impl Addresses {
     }
 
     /// Reserves an address by hand. Returns whether that is new.
-    pub(super) fn reserve(&mut self, address: IpAddr, journal: &LeaseStore) -> Result<bool, PlumbingError> {
-        let space = self.space(journal);
+    pub(super) fn reserve(&mut self, address: IpAddr, leases: &LeaseStore) -> Result<bool, PlumbingError> {
+        let space = self.space(leases);
         match space.taken.get(&address) {
             Some(Holder::Reserved) => return Ok(false),
             Some(holder) => return Err(PlumbingError::AddressRefused { address, why: holder.to_string() }),
@@ -170,7 +170,7 @@ impl Addresses {
     /// Releases an address that is cooling down or was reserved by hand. Returns why it was taken.
     pub(super) fn release(&mut self, address: IpAddr, endpoints: &mut Endpoints) -> Result<Holder, PlumbingError> {
         let holder =
-            self.space(endpoints.journal()).taken.remove(&address).ok_or(PlumbingError::AddressFree(address))?;
+            self.space(endpoints.leases()).taken.remove(&address).ok_or(PlumbingError::AddressFree(address))?;
         match &holder {
             Holder::Endpoint(name) => {
                 let why = format!("endpoint {name} has it, and gives it back with `overlayctl endpoint rm {name}`");
@@ -209,15 +209,15 @@ impl Addresses {
     }
 
     /// Returns how full each prefix and block is.
-    pub(super) fn usage(&self, journal: &LeaseStore) -> Vec<IpamUsage> {
-        self.space(journal).usage()
+    pub(super) fn usage(&self, leases: &LeaseStore) -> Vec<IpamUsage> {
+        self.space(leases).usage()
     }
 
     /// Lists every address that is not free.
-    pub(super) fn list(&self, journal: &LeaseStore) -> Vec<IpamAddress> {
-        let space = self.space(journal);
+    pub(super) fn list(&self, leases: &LeaseStore) -> Vec<IpamAddress> {
+        let space = self.space(leases);
         let mut owners: BTreeMap<IpAddr, Option<String>> = BTreeMap::new();
-        for lease in journal.all_live() {
+        for lease in leases.all_live() {
             owners.extend(lease.addresses.iter().map(|address| (*address, lease.owner.clone())));
         }
         let shown = space.taken.iter().map(|(address, holder)| {
@@ -328,10 +328,10 @@ impl Addresses {
     }
 
     /// Collects everything that allocation depends on.
-    fn space(&self, journal: &LeaseStore) -> Space {
+    fn space(&self, leases: &LeaseStore) -> Space {
         let now = SystemTime::now();
         let reserved = self.ledger.reserved().iter().map(|address| (*address, Holder::Reserved));
-        let taken = taken(journal.taken(now).into_iter().chain(reserved).chain(self.plugin_reservations.taken(now)));
+        let taken = taken(leases.taken(now).into_iter().chain(reserved).chain(self.plugin_reservations.taken(now)));
         Space {
             own: self.config.own_prefixes.clone(),
             taken,
@@ -356,13 +356,13 @@ impl Addresses {
 
     /// Like [`Self::space`], but a requested address counts as free if the caller reserved it and no endpoint uses it, or if the
     /// caller had it last.
-    fn space_for(&self, request: &EndpointRequest, journal: &LeaseStore) -> Space {
-        let mut space = self.space(journal);
+    fn space_for(&self, request: &EndpointRequest, leases: &LeaseStore) -> Space {
+        let mut space = self.space(leases);
         let owner = request.owner.as_deref();
         for address in &request.addresses {
-            let is_unused = || !journal.all_live().any(|lease| lease.addresses.contains(address));
+            let is_unused = || !leases.all_live().any(|lease| lease.addresses.contains(address));
             if (self.plugin_reservations.is_reserved_by(*address, owner) && is_unused())
-                || journal.may_reuse(*address, &request.name, owner)
+                || leases.may_reuse(*address, &request.name, owner)
             {
                 space.taken.remove(address);
             }

@@ -19,7 +19,7 @@ pub(super) enum Repair {
 /// Describes each disagreement, together with its repair.
 pub(super) fn disagreements(
     config: &PlumbingConfig,
-    journal: &LeaseStore,
+    leases: &LeaseStore,
     reserved: &BTreeSet<IpAddr>,
     links: &[Link],
 ) -> Vec<(String, Repair)> {
@@ -27,9 +27,9 @@ pub(super) fn disagreements(
     let mut found = Vec::new();
     let mut holders: BTreeMap<IpAddr, &Lease> = BTreeMap::new();
     // If two leases have the same address, the older one keeps it.
-    let mut leases: Vec<&Lease> = journal.all_live().collect();
-    leases.sort_by_key(|lease| lease.id);
-    for lease in leases {
+    let mut by_age: Vec<&Lease> = leases.all_live().collect();
+    by_age.sort_by_key(|lease| lease.id);
+    for lease in by_age {
         let twice = lease.addresses.iter().find_map(|address| Some((address, holders.get(address)?)));
         if let Some((address, older)) = twice {
             let what = format!("endpoints {} and {} both have {address}", older.name, lease.name);
@@ -48,7 +48,7 @@ pub(super) fn disagreements(
         }
     }
     for link in links.iter().filter(|link| link.group == config.group && is_endpoint_name(&link.name)) {
-        if !journal.all_live().any(|lease| lease.host_ifname == link.name) {
+        if !leases.all_live().any(|lease| lease.host_ifname == link.name) {
             let what = format!("link {} belongs to no endpoint", link.name);
             found.push((what, Repair::RemoveLink(link.name.clone())));
         }

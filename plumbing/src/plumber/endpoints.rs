@@ -32,7 +32,7 @@ const MIN_MTU: u32 = 1280;
 pub(super) struct Endpoints {
     config: Arc<PlumbingConfig>,
     kernel: Kernel,
-    journal: LeaseStore,
+    leases: LeaseStore,
     names: GivenNames,
     boot_id: String,
 }
@@ -52,20 +52,20 @@ impl Endpoints {
     pub(super) fn open(config: Arc<PlumbingConfig>, kernel: Kernel) -> Result<Self, PlumbingError> {
         Ok(Self {
             names: GivenNames::open(&config.state_dir)?,
-            journal: LeaseStore::open(&config.state_dir)?,
+            leases: LeaseStore::open(&config.state_dir)?,
             boot_id: std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned(),
             config,
             kernel,
         })
     }
 
-    pub(super) fn journal(&self) -> &LeaseStore {
-        &self.journal
+    pub(super) fn leases(&self) -> &LeaseStore {
+        &self.leases
     }
 
     /// Returns the prepared lease that a repeated request refers to, with its labels updated; `None` if the name is free.
     pub(super) fn resume(&mut self, request: &EndpointRequest) -> Result<Option<Lease>, PlumbingError> {
-        let Some(known) = self.journal.live(&request.name) else { return Ok(None) };
+        let Some(known) = self.leases.live(&request.name) else { return Ok(None) };
         let is_same = known.interface == request.interface
             && known.netns == request.netns
             && known.network_name() == request.network.as_deref().unwrap_or(DEFAULT_NETWORK);
@@ -79,7 +79,7 @@ impl Endpoints {
             ..known.clone()
         };
         if *known != lease {
-            self.journal.save(lease.clone())?;
+            self.leases.save(lease.clone())?;
         }
         Ok(Some(lease))
     }
@@ -100,7 +100,7 @@ impl Endpoints {
         let (host_ifname, peer_ifname) = endpoint::interface_names(&self.config.interface, &request.name);
         let lease = Lease {
             version: VERSION,
-            id: self.journal.next_id(SystemTime::now()),
+            id: self.leases.next_id(SystemTime::now()),
             name: request.name.clone(),
             interface: request.interface.clone(),
             netns: request.netns.clone(),
@@ -122,7 +122,7 @@ impl Endpoints {
             boot_id: self.boot_id.clone(),
             changed_unix: unix(SystemTime::now()),
         };
-        self.journal.save(lease.clone())?;
+        self.leases.save(lease.clone())?;
         if let Err(error) = self.make_veth(&lease).await {
             let _ = self.undo_prepared(&lease).await;
             return Err(error);
@@ -134,7 +134,7 @@ impl Endpoints {
     pub(super) fn commit(&mut self, id: u64) -> Result<Lease, PlumbingError> {
         let lease = self.by_id(id)?;
         let lease = Lease { state: LeaseState::Committed, changed_unix: unix(SystemTime::now()), ..lease };
-        self.journal.save(lease.clone())?;
+        self.leases.save(lease.clone())?;
         Ok(lease)
     }
 
@@ -150,7 +150,7 @@ impl Endpoints {
     /// Removes a veth and its lease. The addresses were never used, so they get no cooldown.
     pub(super) async fn undo_prepared(&mut self, lease: &Lease) -> Result<(), PlumbingError> {
         self.kernel.delete_link(&lease.host_ifname).await?;
-        self.journal.remove(lease)
+        self.leases.remove(lease)
     }
 
     /// Removes a veth and starts the cooldown of its addresses.
@@ -162,10 +162,10 @@ impl Endpoints {
         self.kernel.delete_link(&lease.host_ifname).await?;
         // The cooldown of a plugin's addresses starts when the plugin releases them.
         if lease.addresses.iter().all(|address| plugin_reservations.contains(*address)) {
-            return self.journal.remove(lease);
+            return self.leases.remove(lease);
         }
         let ended = Lease { state: LeaseState::Cooling, changed_unix: unix(SystemTime::now()), ..lease.clone() };
-        self.journal.save(ended)
+        self.leases.save(ended)
     }
 
     /// Ends leases whose veth is gone or whose caller never came back, and removes those whose cooldown is over.
@@ -176,19 +176,19 @@ impl Endpoints {
         outcome: &mut Reconciled,
     ) {
         let now = SystemTime::now();
-        if let Err(error) = self.journal.clamp_timestamps(now) {
+        if let Err(error) = self.leases.clamp_timestamps(now) {
             outcome.report(&error);
         }
-        let leases: Vec<Lease> = self.journal.iter().cloned().collect();
+        let leases: Vec<Lease> = self.leases.iter().cloned().collect();
         for lease in leases {
             let exists = links.iter().any(|link| link.name == lease.host_ifname);
             let over = match lease.state {
                 LeaseState::Cooling if lease.older_than(COOLDOWN, now) => {
-                    outcome.note(self.journal.remove(&lease), || format!("freed the addresses of {}", lease.name));
+                    outcome.note(self.leases.remove(&lease), || format!("freed the addresses of {}", lease.name));
                     continue;
                 }
                 // If the name was attached again, the link belongs to the new lease.
-                LeaseState::Cooling => exists && self.journal.live(&lease.name).is_none(),
+                LeaseState::Cooling => exists && self.leases.live(&lease.name).is_none(),
                 LeaseState::Committed => !exists,
                 LeaseState::Prepared => !exists || lease.older_than(PREPARE_TIMEOUT, now),
             };
@@ -203,13 +203,13 @@ impl Endpoints {
     pub(super) fn end_cooldown(&mut self, addresses: &[IpAddr]) -> Result<(), PlumbingError> {
         let is_one = |address: &IpAddr| addresses.contains(address);
         let is_cooling = |lease: &&Lease| lease.state == LeaseState::Cooling && lease.addresses.iter().any(is_one);
-        let leases: Vec<Lease> = self.journal.iter().filter(is_cooling).cloned().collect();
+        let leases: Vec<Lease> = self.leases.iter().filter(is_cooling).cloned().collect();
         for lease in leases {
             let rest: Vec<IpAddr> = lease.addresses.iter().copied().filter(|address| !is_one(address)).collect();
             if rest.is_empty() {
-                self.journal.remove(&lease)?;
+                self.leases.remove(&lease)?;
             } else {
-                self.journal.save(Lease { addresses: rest, ..lease })?;
+                self.leases.save(Lease { addresses: rest, ..lease })?;
             }
         }
         Ok(())
@@ -218,7 +218,7 @@ impl Endpoints {
     /// Changes and saves the labels of an endpoint. Returns whether anything changed.
     pub(super) fn change_labels(&mut self, change: &LabelChange) -> Result<bool, PlumbingError> {
         let unknown = || PlumbingError::EndpointUnknown(change.endpoint.clone());
-        let lease = self.journal.live(&change.endpoint).ok_or_else(unknown)?;
+        let lease = self.leases.live(&change.endpoint).ok_or_else(unknown)?;
         let mut labels = lease.labels.clone();
         labels.retain(|key, _| !change.remove.contains(key));
         labels.extend(change.set.clone());
@@ -227,20 +227,20 @@ impl Endpoints {
             return Ok(false);
         }
         let lease = Lease { labels, labels_awaited: false, ..lease.clone() };
-        self.journal.save(lease)?;
+        self.leases.save(lease)?;
         Ok(true)
     }
 
     /// Sets and saves the names of an endpoint. Returns whether anything changed.
     pub(super) fn set_names(&mut self, endpoint: &str, names: &[String]) -> Result<bool, PlumbingError> {
         let unknown = || PlumbingError::EndpointUnknown(endpoint.to_owned());
-        let lease = self.journal.live(endpoint).ok_or_else(unknown)?.id;
+        let lease = self.leases.live(endpoint).ok_or_else(unknown)?.id;
         self.names.set(lease, names)
     }
 
     /// Removes the names of endpoints that have ended.
     pub(super) fn prune_names(&mut self, outcome: &mut Reconciled) {
-        let live: BTreeSet<u64> = self.journal.all_live().map(|lease| lease.id).collect();
+        let live: BTreeSet<u64> = self.leases.all_live().map(|lease| lease.id).collect();
         if let Err(error) = self.names.retain(|lease| live.contains(&lease)) {
             outcome.report(&error);
         }
@@ -249,7 +249,7 @@ impl Endpoints {
     /// Updates the names of this host's containers, each with its working addresses. Returns whether they have changed.
     pub(super) fn update_names(&self, names: &mut ContainerNames, settings: &Settings) -> bool {
         let mut pairs: Vec<(Cow<'_, str>, IpAddr)> = Vec::new();
-        for lease in self.journal.all_live().filter(|lease| lease.state == LeaseState::Committed) {
+        for lease in self.leases.all_live().filter(|lease| lease.state == LeaseState::Committed) {
             for name in self.names.of(lease.id).iter().map(Cow::from).chain(own_name(lease)) {
                 pairs.extend(settings.working_addresses(lease).map(|address| (name.clone(), address)));
             }
@@ -275,14 +275,14 @@ impl Endpoints {
             netns: lease.netns.clone(),
             names: std::iter::once(&lease.name).chain(self.names.of(lease.id)).cloned().collect(),
         };
-        let wanted = self.journal.all_live().map(|lease| (lease.name.as_str(), lease));
+        let wanted = self.leases.all_live().map(|lease| (lease.name.as_str(), lease));
         let changes = MapChanges::find(residents, wanted, describes);
         changes.map(|changes| changes.apply(Arc::make_mut(residents), resident)).is_some()
     }
 
     /// Returns the addresses of containers that their engine confines to the overlay.
     pub(super) fn internal_addresses(&self) -> BTreeSet<IpAddr> {
-        self.journal
+        self.leases
             .all_live()
             .filter(|lease| lease.internal)
             .flat_map(|lease| lease.addresses.iter().copied())
@@ -292,7 +292,7 @@ impl Endpoints {
     /// Describes every endpoint as routes and nft tables need it.
     pub(super) fn attachments(&self, links: &[Link], settings: &Settings) -> Arc<[Attachment]> {
         let indices: BTreeMap<&str, u32> = links.iter().map(|link| (link.name.as_str(), link.index)).collect();
-        let by_namespace = shared_namespaces(self.journal.all_live().map(|lease| (lease.netns.as_str(), lease)));
+        let by_namespace = shared_namespaces(self.leases.all_live().map(|lease| (lease.netns.as_str(), lease)));
         // A container with several links may answer on any of them, whichever one the packet arrived on.
         let siblings = |lease: &Lease| -> Vec<IpAddr> {
             let same = by_namespace.get(lease.netns.as_str()).into_iter().flatten();
@@ -306,11 +306,11 @@ impl Endpoints {
             siblings: siblings(lease),
             internal: lease.internal,
         };
-        self.journal.all_live().map(attachment).collect()
+        self.leases.all_live().map(attachment).collect()
     }
 
     fn by_id(&self, id: u64) -> Result<Lease, PlumbingError> {
-        self.journal.all_live().find(|lease| lease.id == id).cloned().ok_or(PlumbingError::LeaseUnknown(id))
+        self.leases.all_live().find(|lease| lease.id == id).cloned().ok_or(PlumbingError::LeaseUnknown(id))
     }
 
     async fn make_veth(&self, lease: &Lease) -> Result<(), PlumbingError> {

@@ -39,13 +39,13 @@ pub(super) struct InUse {
 }
 
 impl InUse {
-    pub(super) fn of(journal: &LeaseStore, publisher: &Publisher, sysctl: &Sysctl) -> Self {
+    pub(super) fn of(leases: &LeaseStore, publisher: &Publisher, sysctl: &Sysctl) -> Self {
         let is_on = |name: &&str| sysctl.get(&format!("net/bridge/bridge-nf-call-{name}")).as_deref() == Some("1");
-        let mut bridges: BTreeSet<String> = journal.all_live().filter_map(|lease| lease.bridge.clone()).collect();
+        let mut bridges: BTreeSet<String> = leases.all_live().filter_map(|lease| lease.bridge.clone()).collect();
         bridges.retain(|_| ["iptables", "ip6tables"].iter().any(is_on));
         let names = publisher.servers().iter().filter(|server| server.protocol == PortProtocol::Udp);
         Self {
-            has_containers: journal.all_live().next().is_some(),
+            has_containers: leases.all_live().next().is_some(),
             has_ports: publisher.ports().next().is_some(),
             servers: names.map(|server| server.address).collect(),
             bridges,

@@ -61,9 +61,9 @@ impl Links {
     pub(super) async fn complete(
         &self,
         listed: Result<Vec<Link>, PlumbingError>,
-        journal: &LeaseStore,
+        leases: &LeaseStore,
     ) -> Result<Vec<Link>, PlumbingError> {
-        let leased = journal.all_live().flat_map(|lease| lease.bridge.iter().chain([&lease.host_ifname]));
+        let leased = leases.all_live().flat_map(|lease| lease.bridge.iter().chain([&lease.host_ifname]));
         self.kernel.complete(listed?, leased.chain([&self.config.interface]).map(String::as_str).collect()).await
     }
 
@@ -71,10 +71,10 @@ impl Links {
     pub(super) async fn reconcile_bridges(
         &self,
         links: Vec<Link>,
-        journal: &LeaseStore,
+        leases: &LeaseStore,
         outcome: &mut Reconciled,
     ) -> Vec<Link> {
-        let wanted: BTreeSet<&String> = journal.all_live().filter_map(|lease| lease.bridge.as_ref()).collect();
+        let wanted: BTreeSet<&String> = leases.all_live().filter_map(|lease| lease.bridge.as_ref()).collect();
         let present = |name: &str| links.iter().find(|link| link.name == name);
         let mut changed = false;
         for link in links.iter().filter(|link| self.is_our_bridge(link) && !wanted.contains(&link.name)) {
@@ -98,7 +98,7 @@ impl Links {
         if !changed {
             return links;
         }
-        match self.complete(self.kernel.links().await, journal).await {
+        match self.complete(self.kernel.links().await, leases).await {
             Ok(links) => links,
             Err(error) => {
                 outcome.report(&error);

@@ -43,7 +43,7 @@ pub(super) struct Publisher {
 /// The possible targets of a port: local containers, and the overlay's destinations.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Targets<'a> {
-    pub(super) journal: &'a LeaseStore,
+    pub(super) leases: &'a LeaseStore,
     pub(super) learned: &'a LearnedRoutes,
 }
 
@@ -178,17 +178,17 @@ impl Publisher {
     pub(super) fn reconcile(
         &mut self,
         scope: Scope,
-        journal: &LeaseStore,
+        leases: &LeaseStore,
         restrictions: &Restrictions,
         outcome: &mut Reconciled,
     ) {
-        let live: BTreeSet<u64> = journal.all_live().map(|lease| lease.id).collect();
+        let live: BTreeSet<u64> = leases.all_live().map(|lease| lease.id).collect();
         let gone = self.ports.retain(|one| one.lease.is_none_or(|lease| live.contains(&lease)));
         let gone = gone.unwrap_or_else(|error| {
             outcome.report(&error);
             Vec::new()
         });
-        self.note_ended(&gone, journal);
+        self.note_ended(&gone, leases);
         outcome.changes.extend(gone.iter().map(|port| format!("ended the published port {port}")));
         let result = self.install(scope.verification(), restrictions);
         outcome.note_if_changed(result, || format!("installed published ports in {}", table::table(&self.config)));
@@ -254,7 +254,7 @@ impl Publisher {
                 && (port.target.is_ipv4(), port.target.port()) == (ipv4, request.target.port())
                 && [&port.owner, &request.owner].iter().all(|owner| asks_with_each_link(owner))
         };
-        let namespace_of = |endpoint: Option<&str>| Some(targets.journal.live(endpoint?)?.netns.as_str());
+        let namespace_of = |endpoint: Option<&str>| Some(targets.leases.live(endpoint?)?.netns.as_str());
         let moves = namespace_of(endpoint.as_deref()).is_some_and(|netns| {
             all.withdraw(|port| is_this(port) && namespace_of(port.endpoint.as_deref()) == Some(netns))
         });
@@ -262,7 +262,7 @@ impl Publisher {
             return Err(in_use(format!("{} publishes {holder}", holder.owner)));
         }
         // podman with CNI opens a socket on each port once it is published, to keep others away.
-        let container = endpoint.as_deref().and_then(|name| container_of(targets.journal.live(name)?));
+        let container = endpoint.as_deref().and_then(|name| container_of(targets.leases.live(name)?));
         let is_excused = |socket: &Listener| {
             let mut had = self.ports.recent.at(Instant::now()).filter(|ended| is_this(&ended.port));
             had.any(|ended| Some(&ended.container) == container.as_ref() && ended.sockets.contains(socket))
@@ -287,7 +287,7 @@ impl Publisher {
     fn target(&self, request: &PublishRequest, targets: Targets<'_>) -> Result<Option<(String, u64)>, PlumbingError> {
         let ip = request.target.ip();
         let refuse = |why| PlumbingError::PortTarget { target: request.target, why };
-        if let Some(lease) = targets.journal.all_live().find(|lease| lease.addresses.contains(&ip)) {
+        if let Some(lease) = targets.leases.all_live().find(|lease| lease.addresses.contains(&ip)) {
             return Ok(Some((lease.name.clone(), lease.id)));
         }
         if self.config.own_prefixes.iter().any(|prefix| prefix.contains(ip)) {
@@ -320,10 +320,10 @@ impl Publisher {
     }
 
     /// Notes the ports of CNI engines that ended with their link, and which sockets listen on them right now.
-    fn note_ended(&mut self, gone: &[PublishedPort], journal: &LeaseStore) {
+    fn note_ended(&mut self, gone: &[PublishedPort], leases: &LeaseStore) {
         let mut listening = BTreeMap::new();
         for port in gone.iter().filter(|port| port.owner.starts_with(CNI_OWNER)) {
-            let its = journal.iter().filter(|lease| port.endpoint.as_ref() == Some(&lease.name));
+            let its = leases.iter().filter(|lease| port.endpoint.as_ref() == Some(&lease.name));
             let lease = its.filter(|lease| lease.state == LeaseState::Cooling).max_by_key(|lease| lease.id);
             let Some(container) = lease.and_then(container_of) else { continue };
             let all = listening.entry(port.protocol).or_insert_with(|| listeners(port.protocol));
@@ -350,7 +350,7 @@ fn forget_translated(ports: &[PublishedPort]) {
 
 /// Makes the kernel forget flows to ports, with one request per family and protocol. If that fails, the flows time out
 /// by themselves.
-fn forget_flows<'a>(all: impl Iterator<Item = &'a PublishedPort>, is_meant: impl Fn(&PublishedPort, &Flow) -> bool) {
+fn forget_flows<'a>(all: impl Iterator<Item = &'a PublishedPort>, is_selected: impl Fn(&PublishedPort, &Flow) -> bool) {
     let mut kinds: BTreeMap<(bool, PortProtocol), BTreeMap<u16, Vec<&PublishedPort>>> = BTreeMap::new();
     for port in all {
         let numbers = kinds.entry((port.target.is_ipv4(), port.protocol)).or_default();
@@ -359,7 +359,7 @@ fn forget_flows<'a>(all: impl Iterator<Item = &'a PublishedPort>, is_meant: impl
     for ((ipv4, protocol), numbers) in kinds {
         let is_one = |flow: &Flow| {
             let ports = numbers.get(&flow.to.port());
-            ports.is_some_and(|ports| ports.iter().any(|port| is_meant(port, flow)))
+            ports.is_some_and(|ports| ports.iter().any(|port| is_selected(port, flow)))
         };
         match forget(ipv4, protocol, is_one) {
             Ok(0) => {}

@@ -46,18 +46,13 @@ impl Settings {
     }
 
     /// Switches IPv6 on where our interfaces need it, and notes where that fails. It looks at the `unchecked` ones and at earlier failures.
-    pub(super) fn reconcile_ipv6(
-        &mut self,
-        journal: &LeaseStore,
-        unchecked: &BTreeSet<&str>,
-        outcome: &mut Reconciled,
-    ) {
+    pub(super) fn reconcile_ipv6(&mut self, leases: &LeaseStore, unchecked: &BTreeSet<&str>, outcome: &mut Reconciled) {
         if !desired::uses(&self.config, Family::V6) {
             return;
         }
         let failed = std::mem::take(&mut self.without_ipv6);
-        let leases = journal.all_live().filter(|lease| lease.addresses.iter().any(IpAddr::is_ipv6));
-        let interfaces = leases.map(Lease::interface_on_host).chain([self.config.interface.as_str()]);
+        let with_ipv6 = leases.all_live().filter(|lease| lease.addresses.iter().any(IpAddr::is_ipv6));
+        let interfaces = with_ipv6.map(Lease::interface_on_host).chain([self.config.interface.as_str()]);
         let interfaces = interfaces.filter(|interface| failed.contains(*interface) || unchecked.contains(interface));
         for interface in interfaces.filter(|interface| self.sysctl.is_ipv6_off(interface)) {
             if self.sysctl.switch_ipv6_on(interface).is_ok() {

@@ -170,16 +170,16 @@ impl Shortcut {
         scope: Scope,
         learned: &LearnedRoutes,
         attachments: &Arc<[Attachment]>,
-        journal: &LeaseStore,
+        leases: &LeaseStore,
         tun: Option<u32>,
     ) -> Result<Option<Script>, PlumbingError> {
         let Some(tun_index) = tun.filter(|_| self.config.shortcut) else { return Ok(None) };
         if scope != Scope::Changes {
             self.addresses = self.kernel.all_addresses().await?.iter().map(|address| address.ip).collect();
         }
-        let gateways = journal.all_live().flat_map(|lease| &lease.link_gateways);
+        let gateways = leases.all_live().flat_map(|lease| &lease.link_gateways);
         let addresses = self.addresses.iter().chain(gateways).copied().collect();
-        let mtu = journal.all_live().map(|lease| lease.mtu).min().unwrap_or(self.config.mtu);
+        let mtu = leases.all_live().map(|lease| lease.mtu).min().unwrap_or(self.config.mtu);
         let (config, learned) = (Arc::clone(&self.config), learned.clone());
         let host = shortcut::Host { addresses, mtu, tun_index };
         let script = Script::per_link(attachments, move |links| shortcut::script(&config, &learned, links, &host));

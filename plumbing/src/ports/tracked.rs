@@ -32,27 +32,27 @@ const NESTED: u16 = 0x8000;
 ///
 /// # Errors
 /// When the kernel cannot be asked, or refuses.
-pub fn forget(ipv4: bool, protocol: PortProtocol, is_meant: impl Fn(&Flow) -> bool) -> io::Result<usize> {
-    forget_of_any_protocol(ipv4, |flow| flow.protocol == protocol.number() && is_meant(flow))
+pub fn forget(ipv4: bool, protocol: PortProtocol, is_selected: impl Fn(&Flow) -> bool) -> io::Result<usize> {
+    forget_of_any_protocol(ipv4, |flow| flow.protocol == protocol.number() && is_selected(flow))
 }
 
 /// The same for all protocols.
-pub(crate) fn forget_of_any_protocol(ipv4: bool, is_meant: impl Fn(&Flow) -> bool) -> io::Result<usize> {
-    let mut meant = Vec::new();
+pub(crate) fn forget_of_any_protocol(ipv4: bool, is_selected: impl Fn(&Flow) -> bool) -> io::Result<usize> {
+    let mut keys = Vec::new();
     visit_flows(ipv4, |flow| {
-        if is_meant(&flow) {
-            meant.push(flow.key);
+        if is_selected(&flow) {
+            keys.push(flow.key);
         }
     })?;
     let (socket, family) = (connect()?, family(ipv4));
-    for key in &meant {
+    for key in &keys {
         match ask(&socket, &message(DELETE, REQUEST | ACK, family, key), |_| {}) {
             // It has ended by itself.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
             outcome => outcome?,
         }
     }
-    Ok(meant.len())
+    Ok(keys.len())
 }
 
 /// Calls `visit` for each flow of a family. Protocols without ports have port 0.

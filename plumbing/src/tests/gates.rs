@@ -130,11 +130,11 @@ impl<'a> Flow<'a> {
     /// Whether a datagram arrives at the server, and whether one of the server arrives at the client.
     fn passes(&mut self) -> [bool; 2] {
         let _ = self.client.send(b"?");
-        Bounce::settle();
+        Bounce::wait_until_idle();
         let seen = self.server.recv_from(&mut [0; 8]).ok().map(|(_, from)| from);
         self.seen = seen.or(self.seen);
         let is_sent = self.seen.is_some_and(|seen| self.server.send_to(b"!", seen).is_ok());
-        Bounce::settle();
+        Bounce::wait_until_idle();
         [seen.is_some(), is_sent && self.client.recv(&mut [0; 8]).is_ok()]
     }
 }

@@ -107,7 +107,7 @@ impl Bounce {
 
     /// Waits until everything in the TUN is written back, if this test has a `Bounce`. The kernel carries a packet within the call
     /// that sends it, and the thread sleeps only on an empty queue. So whatever has not arrived after this was dropped.
-    pub(super) fn settle() {
+    pub(super) fn wait_until_idle() {
         let Some(status) = BOUNCER.with(|bouncer| bouncer.get().cloned()) else { return };
         while std::fs::read_to_string(&status).is_ok_and(|text| !text.contains("State:\tS")) {
             std::thread::sleep(Duration::from_millis(1));
@@ -116,7 +116,7 @@ impl Bounce {
 
     /// How many packets crossed the TUN.
     fn count(&self) -> u32 {
-        Self::settle();
+        Self::wait_until_idle();
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -740,7 +740,7 @@ fn missing_tun_is_a_problem_that_ends_when_it_is_back() {
 }
 
 #[test]
-fn network_of_the_host_in_a_range_is_told_and_virtual_addresses_give_way_to_it() {
+fn network_of_the_host_in_a_range_is_reported_and_virtual_addresses_give_way_to_it() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config).unwrap();
         let virtuals = vec!["10.96.0.0/16".parse().unwrap()];

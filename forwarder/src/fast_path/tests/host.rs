@@ -148,7 +148,7 @@ impl Host {
     /// A container sends a packet.
     pub(super) fn send(&mut self, vnet: &VnetHeader, packet: &[u8], now: Instant) -> Output {
         self.write(vnet, packet);
-        self.settle(now)
+        self.collect_output(now)
     }
 
     /// The same, but the worker does not run.
@@ -166,10 +166,10 @@ impl Host {
     /// The same for what follows the two addresses of a frame.
     pub(super) fn receive_frame(&mut self, rest: &[u8], now: Instant) -> Output {
         let _ = self.underlay.write(&[&OWN_MAC[..], &[2, 0, 0, 0, 0, 2], rest].concat());
-        self.settle(now)
+        self.collect_output(now)
     }
 
-    fn settle(&mut self, now: Instant) -> Output {
+    fn collect_output(&mut self, now: Instant) -> Output {
         self.worker.drain(now);
         if let Some(fast_path) = &self.fast_path {
             let mut offers = Vec::new();
