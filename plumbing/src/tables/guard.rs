@@ -39,7 +39,7 @@ pub fn script(
     let yielded: Vec<Prefix> = virtuals.iter().filter(|range| !learned.virtuals.contains(range)).copied().collect();
     let flannel = GuardRules::new(learned.unmoved.as_deref().unwrap_or_default());
     let bridges = other_bridges::GuardRules::new(config);
-    raw_chains(&mut text, config, &yielded, (&flannel, &bridges.raw));
+    raw_chains(&mut text, config, &yielded, &flannel, &bridges.raw);
     let exceptions = [returning(config, &learned.translated), flannel.forward, bridges.forward].concat();
     forward_chain(&mut text, config, attachments, &exceptions);
     bridges.chains.iter().for_each(|content| line(&mut text, 1, format_args!("{content}")));
@@ -110,7 +110,8 @@ fn raw_chains(
     text: &mut String,
     config: &PlumbingConfig,
     yielded: &[Prefix],
-    (flannel, replies): (&GuardRules, &[String]),
+    flannel: &GuardRules,
+    replies: &[String],
 ) {
     let (tun, group, port) = (&config.interface, config.group, config.listen_port);
     let mut first = vec![

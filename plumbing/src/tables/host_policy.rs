@@ -55,16 +55,25 @@ const NEVER: [(&str, &str); 2] = [
 ];
 
 /// The address that opened a flow.
-const SOURCE: (&str, &str) = ("original", "saddr");
+const SOURCE: CtAddress = CtAddress { tuple: "original", field: "saddr" };
 /// The destination that a flow's first packet had.
-const ASKED_FOR: Destination = Destination { address: ("original", "daddr"), port: "ct original proto-dst" };
+const ASKED_FOR: Destination =
+    Destination { address: CtAddress { tuple: "original", field: "daddr" }, port: "ct original proto-dst" };
 /// Its destination after a translation.
-const DELIVERED_TO: Destination = Destination { address: ("reply", "saddr"), port: "ct reply proto-src" };
+const DELIVERED_TO: Destination =
+    Destination { address: CtAddress { tuple: "reply", field: "saddr" }, port: "ct reply proto-src" };
+
+/// An address in a conntrack entry, as `nft` names it.
+#[derive(Debug, Clone, Copy)]
+struct CtAddress {
+    tuple: &'static str,
+    field: &'static str,
+}
 
 /// The conntrack fields with a destination of a flow.
 #[derive(Debug, Clone, Copy)]
 struct Destination {
-    address: (&'static str, &'static str),
+    address: CtAddress,
     port: &'static str,
 }
 
@@ -244,7 +253,7 @@ fn policy_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy, way: Ho
     let (written, openings) = rules.split_at(policy.written_rules(way).len().min(rules.len()));
     let written: Vec<&HostRule> = written.iter().collect();
     let first = rule_chains(text, chain, &written, |text, rule| {
-        rule_lines(text, sets, rule, (&verdict(rule.action, chain), DELIVERED_TO));
+        rule_lines(text, sets, rule, &verdict(rule.action, chain), DELIVERED_TO);
     });
     line(text, 1, format_args!("chain {chain} {{"));
     line(text, 2, format_args!("meta l4proto {{ 6, 17 }} jump known_{chain}"));
@@ -253,7 +262,7 @@ fn policy_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy, way: Ho
         lines(text, &gates::lookups(policy, Crossing::ToNode));
     }
     for rule in openings {
-        rule_lines(text, sets, rule, (&verdict(rule.action, chain), DELIVERED_TO));
+        rule_lines(text, sets, rule, &verdict(rule.action, chain), DELIVERED_TO);
     }
     for (family, number) in [("ipv4", 1), ("ipv6", 58)] {
         let verdict = verdict(policy.default_action(way, number), chain);
@@ -302,7 +311,7 @@ fn bridge_chains(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, po
     };
     let rules: Vec<&HostRule> = policy.written_rules(HostWay::ToHost).iter().filter(names_host).collect();
     let first = rule_chains(text, "container_to_bridge", &rules, |text, rule| {
-        rule_lines(text, sets, rule, (&verdict(rule.action), ASKED_FOR));
+        rule_lines(text, sets, rule, &verdict(rule.action), ASKED_FOR);
     });
     line(text, 1, format_args!("chain container_to_bridge {{"));
     lines(text, &ERRORS.map(|errors| format!("  ct state related {errors} accept")));
@@ -333,7 +342,7 @@ fn verdict(action: Action, chain: &str) -> String {
 
 /// One rule: a line for each family it matches, or one for both, each after a line that logs if the rule asks for it.
 /// The most selective match comes first.
-fn rule_lines(text: &mut String, sets: &mut Sets, rule: &HostRule, (verdict, destination): (&str, Destination)) {
+fn rule_lines(text: &mut String, sets: &mut Sets, rule: &HostRule, verdict: &str, destination: Destination) {
     let number = rule.number + 1;
     sets.rule = number;
     let traffic = traffic(sets, rule, destination);
@@ -384,7 +393,7 @@ fn ends(sets: &mut Sets, rule: &HostRule, destination: Destination) -> Vec<Strin
     found
 }
 
-fn address_match(sets: &mut Sets, addresses: &Addresses, (tuple, field): (&str, &str), ipv4: bool) -> String {
+fn address_match(sets: &mut Sets, addresses: &Addresses, CtAddress { tuple, field }: CtAddress, ipv4: bool) -> String {
     let Addresses::Prefixes(prefixes) = addresses else { return String::new() };
     let of_family: Vec<Prefix> = prefixes.iter().copied().filter(|prefix| prefix.is_ipv4() == ipv4).collect();
     let family = if ipv4 { "ip" } else { "ip6" };

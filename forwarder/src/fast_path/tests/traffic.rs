@@ -98,7 +98,7 @@ impl Conversation {
             None => self.next[side] = seq.wrapping_add(len as u32 + u32::from(number < 2)),
             Some(_) => {}
         }
-        let mut packet = self.build(side, (flags, seq, ack), len, dice);
+        let mut packet = self.build(side, flags, seq, ack, len, dice);
         let mut headers = Headers::parse(&packet).expect("a packet");
         ecn::set_tos(&mut packet, &mut headers, dice.below(256) as u8);
         let mut vnet = VnetHeader::default();
@@ -141,17 +141,17 @@ impl Conversation {
 
     /// A bare acknowledgement from the client, with any sequence number.
     pub(super) fn acknowledgement(&self, seq: u32, dice: &mut Dice) -> Vec<u8> {
-        self.build(0, (TcpFlags::ACK, seq, self.next[1]), 0, dice)
+        self.build(0, TcpFlags::ACK, seq, self.next[1], 0, dice)
     }
 
     /// A packet of the client with so much payload, whose checksum is left to the device. A long one is a super-packet.
     pub(super) fn unfinished(&self, len: usize, dice: &mut Dice) -> (VnetHeader, Vec<u8>) {
-        let mut packet = self.build(0, (TcpFlags::ACK, self.next[0], self.next[1]), len, dice);
+        let mut packet = self.build(0, TcpFlags::ACK, self.next[0], self.next[1], len, dice);
         let headers = Headers::parse(&packet).expect("a packet");
         (unfinish(&mut packet, &headers, (len > 1200).then_some(1000)), packet)
     }
 
-    fn build(&self, side: usize, (flags, seq, ack): (u8, u32, u32), len: usize, dice: &mut Dice) -> Vec<u8> {
+    fn build(&self, side: usize, flags: u8, seq: u32, ack: u32, len: usize, dice: &mut Dice) -> Vec<u8> {
         let Kind { place, is_ipv4, is_tcp, is_by_vip } = self.kind;
         let client = SocketAddr::new(container(PEERS, 5, is_ipv4), self.port);
         let server = SocketAddr::new(container(place, 9, is_ipv4), SERVER_PORT);

@@ -12,7 +12,8 @@ use overlay_wire::kubernetes::policy::PolicyProtocol;
 use overlay_wire::policy::Action;
 
 use super::{
-    ASKED_FOR, DELIVERED_TO, Destination, ERRORS, LOG_RATE, SOURCE, Sets, address_match, ends, lines, traffic,
+    ASKED_FOR, CtAddress, DELIVERED_TO, Destination, ERRORS, LOG_RATE, SOURCE, Sets, address_match, ends, lines,
+    traffic,
 };
 use crate::PlumbingConfig;
 use crate::desired::service_addresses;
@@ -25,8 +26,8 @@ const TRANSLATED: &str = "ct status & dnat == dnat";
 /// The conntrack fields that describe a flow on one crossing.
 struct Layout {
     name: &'static str,
-    pod: (&'static str, &'static str),
-    other: (&'static str, &'static str),
+    pod: CtAddress,
+    other: CtAddress,
     destination: Destination,
     /// The hand-written rules that stand before the gate.
     way: HostWay,
@@ -57,7 +58,7 @@ impl Layout {
 
 /// The lines that send a flow through the gate of its pod; none if no pod has one.
 pub(super) fn lookups(policy: &HostPolicy, crossing: Crossing) -> Vec<String> {
-    let Layout { name, pod: (tuple, field), .. } = Layout::of(crossing);
+    let Layout { name, pod: CtAddress { tuple, field }, .. } = Layout::of(crossing);
     let lookup = |(_, ip, _, n)| format!("  ct {tuple} {ip} {field} vmap @{name}{n}");
     if policy.groups(crossing).is_empty() { Vec::new() } else { FAMILIES.map(lookup).to_vec() }
 }
@@ -112,10 +113,10 @@ fn permit_lines(sets: &mut Sets, layout: &Layout, Permit { traffic, others }: &P
 }
 
 /// A match for each family that has any of the addresses; each ends with a space.
-fn matches(sets: &mut Sets, addresses: &[IpAddr], place: (&str, &str)) -> Vec<String> {
+fn matches(sets: &mut Sets, addresses: &[IpAddr], end: CtAddress) -> Vec<String> {
     let addresses = Addresses::Prefixes(addresses.iter().copied().map(Prefix::host).collect());
     let families = [true, false].into_iter().filter(|ipv4| addresses.has_family(*ipv4));
-    families.map(|ipv4| address_match(sets, &addresses, place, ipv4)).collect()
+    families.map(|ipv4| address_match(sets, &addresses, end, ipv4)).collect()
 }
 
 fn maps(crossing: Crossing, groups: &[PodGroup]) -> [String; 2] {
