@@ -6,20 +6,15 @@ use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use overlay_netlink::{Client, Message, Request, number};
 use parking_lot::Mutex;
-use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkMessage, NetlinkPayload,
-};
+use rtnetlink::packet_core::{Emitable as _, NetlinkDeserializable as _, NetlinkHeader};
 use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::sys::protocols::{NETLINK_ROUTE, NETLINK_SOCK_DIAG, NETLINK_XFRM};
-use rtnetlink::sys::{Socket, SocketAddr};
 
-/// Room for one answer, in bytes.
-const ANSWER: usize = 32 << 10;
-/// The request for the number of IPsec policies, and the offset of the output count in the reply: after the header,
+/// The request for the number of IPsec policies, and the offset of the output count in the reply's body: after
 /// four bytes of flags, an attribute header and the input count (`linux/xfrm.h`).
 const XFRM_MSG_GETSPDINFO: u16 = 0x25;
-const OUTPUT_POLICIES: usize = 16 + 4 + 4 + 4;
+const OUTPUT_POLICIES: usize = 4 + 4 + 4;
 /// The type of a socket request and of its reply (`linux/sock_diag.h`).
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 
@@ -28,13 +23,11 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// # Errors
 /// When the kernel refuses, or is not understood.
 pub fn ask(question: RouteNetlinkMessage, flags: u16) -> io::Result<Option<RouteNetlinkMessage>> {
-    let answer = exchange(NETLINK_ROUTE, &emit(question, NLM_F_ACK | flags))?;
-    let unclear = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-    match NetlinkMessage::<RouteNetlinkMessage>::deserialize(&answer).map_err(unclear)?.payload {
-        NetlinkPayload::InnerMessage(answer) => Ok(Some(answer)),
-        NetlinkPayload::Error(error) if error.code.is_some() => Err(error.to_io()),
-        _ => Ok(None),
-    }
+    let Some(answer) = exchange(&question, flags.into())?.into_iter().next() else { return Ok(None) };
+    let mut header = NetlinkHeader::default();
+    header.message_type = answer.kind;
+    let parsed = RouteNetlinkMessage::deserialize(&header, &answer.body);
+    parsed.map(Some).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 /// Asks for a list. Returns each of its messages without the netlink header.
@@ -42,49 +35,13 @@ pub fn ask(question: RouteNetlinkMessage, flags: u16) -> io::Result<Option<Route
 /// # Errors
 /// When the kernel refuses, or is not understood.
 pub(crate) fn dump(question: RouteNetlinkMessage) -> io::Result<Vec<Vec<u8>>> {
-    const HEADER: usize = 16;
-    let socket = send(NETLINK_ROUTE, &emit(question, NLM_F_DUMP))?;
-    let mut messages = Vec::new();
-    loop {
-        let answer = receive(&socket)?;
-        let mut rest = answer.as_slice();
-        while let Some([a, b, c, d, e, f]) = rest.first_chunk().copied() {
-            let len = u32::from_ne_bytes([a, b, c, d]) as usize;
-            let body = rest.get(HEADER..len).ok_or(io::ErrorKind::InvalidData)?;
-            if matches!(u16::from_ne_bytes([e, f]), NLMSG_DONE | NLMSG_ERROR) {
-                let code = body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
-                return if code < 0 { Err(io::Error::from_raw_os_error(-code)) } else { Ok(messages) };
-            }
-            messages.push(body.to_vec());
-            rest = rest.get(len.next_multiple_of(4)..).unwrap_or_default();
-        }
-    }
+    Ok(exchange(&question, libc::NLM_F_DUMP)?.into_iter().map(|message| message.body).collect())
 }
 
-fn emit(question: RouteNetlinkMessage, flags: u16) -> Vec<u8> {
-    let mut message = NetlinkMessage::from(question);
-    message.header.flags = NLM_F_REQUEST | flags;
-    message.finalize();
-    let mut bytes = vec![0; message.buffer_len()];
-    message.serialize(&mut bytes);
-    bytes
-}
-
-fn exchange(protocol: isize, question: &[u8]) -> io::Result<Vec<u8>> {
-    receive(&send(protocol, question)?)
-}
-
-fn send(protocol: isize, question: &[u8]) -> io::Result<Socket> {
-    let socket = Socket::new(protocol)?;
-    socket.connect(&SocketAddr::new(0, 0))?;
-    socket.send(question, 0)?;
-    Ok(socket)
-}
-
-fn receive(socket: &Socket) -> io::Result<Vec<u8>> {
-    let mut answer = Vec::with_capacity(ANSWER);
-    socket.recv(&mut answer, 0)?;
-    Ok(answer)
+fn exchange(question: &RouteNetlinkMessage, flags: i32) -> io::Result<Vec<Message<Vec<u8>>>> {
+    let mut body = vec![0; question.buffer_len()];
+    question.emit(&mut body);
+    Client::open(libc::NETLINK_ROUTE)?.ask(&Request::new(question.message_type(), flags, &body))
 }
 
 /// When the kernel last reported that it has no IPsec. Each request makes it look for the module, which starts a
@@ -99,18 +56,12 @@ pub fn has_ipsec_policies() -> bool {
     if WITHOUT_IPSEC.lock().is_some_and(|said| said.elapsed() < CACHED_FOR) {
         return false;
     }
-    const LENGTH: u32 = 16 + 4;
-    let mut question = Vec::with_capacity(LENGTH as usize);
-    question.extend(LENGTH.to_ne_bytes());
-    question.extend(XFRM_MSG_GETSPDINFO.to_ne_bytes());
-    question.extend(NLM_F_REQUEST.to_ne_bytes());
-    // Sequence, sender and flags.
-    question.extend([0; 12]);
-    match exchange(NETLINK_XFRM, &question) {
-        Ok(answer) => {
-            let count = answer.get(OUTPUT_POLICIES..).and_then(|rest| rest.first_chunk::<4>());
-            count.is_none_or(|count| u32::from_ne_bytes(*count) > 0)
-        }
+    match Client::open(libc::NETLINK_XFRM) {
+        Ok(client) => match client.ask(&Request::new(XFRM_MSG_GETSPDINFO, 0, &[0; 4])) {
+            Ok(reply) => reply.first().and_then(|answer| number(answer.body.get(OUTPUT_POLICIES..)?)) != Some(0),
+            // A process without CAP_NET_ADMIN cannot bypass IPsec either.
+            Err(error) => error.raw_os_error() != Some(libc::EPERM),
+        },
         Err(error) if error.raw_os_error() == Some(libc::EPROTONOSUPPORT) => {
             *WITHOUT_IPSEC.lock() = Some(Instant::now());
             false
@@ -133,21 +84,16 @@ pub struct TcpSocket {
 /// Looks up one TCP socket of this network namespace by its two ends (sock_diag(7)), without scanning all sockets. If
 /// there is none, it finds a socket that listens at `local`. With a `cookie`, only that exact socket matches.
 pub fn tcp_socket(local: std::net::SocketAddr, remote: std::net::SocketAddr, cookie: Option<u64>) -> Option<TcpSocket> {
-    let answer = exchange(NETLINK_SOCK_DIAG, &tcp_question(local, remote, cookie)).ok()?;
-    read_tcp(&answer)
+    let request = Request::new(SOCK_DIAG_BY_FAMILY, 0, &tcp_question(local, remote, cookie));
+    let answer = Client::open(libc::NETLINK_SOCK_DIAG).ok()?.ask(&request).ok()?.pop()?;
+    read_tcp(answer.kind, &answer.body)
 }
 
-/// `struct inet_diag_req_v2` behind its header (`linux/inet_diag.h`).
+/// `struct inet_diag_req_v2` (`linux/inet_diag.h`).
 fn tcp_question(local: std::net::SocketAddr, remote: std::net::SocketAddr, cookie: Option<u64>) -> Vec<u8> {
-    const LENGTH: u32 = 16 + 8 + 48;
     let family = if local.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-    let mut question = Vec::with_capacity(LENGTH as usize);
-    question.extend(LENGTH.to_ne_bytes());
-    question.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-    question.extend(NLM_F_REQUEST.to_ne_bytes());
-    question.extend([0; 8]);
     // Family, protocol, no extensions, padding; sockets in any state.
-    question.extend([family as u8, libc::IPPROTO_TCP as u8, 0, 0]);
+    let mut question = vec![family as u8, libc::IPPROTO_TCP as u8, 0, 0];
     question.extend(u32::MAX.to_ne_bytes());
     question.extend(local.port().to_be_bytes());
     question.extend(remote.port().to_be_bytes());
@@ -168,12 +114,10 @@ fn tcp_question(local: std::net::SocketAddr, remote: std::net::SocketAddr, cooki
     question
 }
 
-/// Reads `struct inet_diag_msg`; an error is a message of another type.
-fn read_tcp(answer: &[u8]) -> Option<TcpSocket> {
-    let kind = answer.get(4..)?.first_chunk::<2>()?;
-    let word = |at: usize| Some(u32::from_ne_bytes(*answer.get(at..)?.first_chunk::<4>()?));
-    (u16::from_ne_bytes(*kind) == SOCK_DIAG_BY_FAMILY).then_some(())?;
-    Some(TcpSocket { state: *answer.get(17)?, user: word(80)?, inode: word(84)? })
+/// Reads `struct inet_diag_msg`.
+fn read_tcp(kind: u16, body: &[u8]) -> Option<TcpSocket> {
+    (kind == SOCK_DIAG_BY_FAMILY).then_some(())?;
+    Some(TcpSocket { state: *body.get(1)?, user: number(body.get(64..)?)?, inode: number(body.get(68..)?)? })
 }
 
 #[cfg(test)]
@@ -202,11 +146,9 @@ mod tests {
 
     #[test]
     fn cut_answers_and_errors_are_no_sockets() {
-        let mut answer = vec![0; 88];
-        answer[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-        assert!(read_tcp(&answer).is_some(), "the control");
-        assert!((0..88).all(|length| read_tcp(&answer[..length]).is_none()));
-        answer[4..6].copy_from_slice(&2u16.to_ne_bytes());
-        assert_eq!(read_tcp(&answer), None);
+        let body = [0; 72];
+        assert!(read_tcp(SOCK_DIAG_BY_FAMILY, &body).is_some(), "the control");
+        assert!((0..72).all(|length| read_tcp(SOCK_DIAG_BY_FAMILY, &body[..length]).is_none()));
+        assert_eq!(read_tcp(2, &body), None);
     }
 }

@@ -3,6 +3,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
+use overlay_netlink::{attribute, number};
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::tc::{
@@ -132,22 +133,9 @@ fn at_hook(device: u32, hook: Hook) -> TcMessage {
 // Answers are read by hand: the library refuses a whole message for one attribute of somebody else's filter that it does not know.
 
 fn word(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
-}
-
-fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-    loop {
-        let [a, b, c, d] = *attributes.first_chunk()?;
-        let len = usize::from(u16::from_ne_bytes([a, b]));
-        let value = attributes.get(4..len)?;
-        if u16::from_ne_bytes([c, d]) & 0x3fff == wanted {
-            return Some(value);
-        }
-        attributes = attributes.get(len.next_multiple_of(4)..)?;
-    }
+    number(bytes.get(at..)?)
 }
 
 fn text(attributes: &[u8], wanted: u16) -> Option<String> {
-    let value = attribute(attributes, wanted)?;
-    Some(String::from_utf8_lossy(value.split(|byte| *byte == 0).next()?).into_owned())
+    attribute(attributes, wanted).map(overlay_netlink::text)
 }

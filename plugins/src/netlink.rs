@@ -4,18 +4,15 @@
 //! the kernel answers each at once. The few messages are written here, which keeps the plugin small and quick to start.
 
 mod change;
-mod message;
 
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 
-use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_ROUTE;
+use overlay_netlink::{Client, Request, attribute, number, text};
 use overlay_wire::Prefix;
 
 pub(crate) use change::{Change, DEFAULT_METRIC, MAIN_TABLE, Route, everything};
-use message::{Attributes, Reply, Request, family, ip_address, number, text};
 
 /// The lengths of `ifinfomsg`, `ifaddrmsg` and `rtmsg`. A rule's header has the shape of a route's.
 const LINK_HEADER: usize = 16;
@@ -28,8 +25,6 @@ const FRA_TABLE: u16 = 15;
 const FR_ACT_TO_TBL: u8 = 1;
 /// A route's flag that declares its gateway a neighbour, from `linux/rtnetlink.h`.
 const RTNH_F_ONLINK: u32 = 4;
-/// How often a listing is begun again when its subject changes meanwhile.
-const LISTING_ATTEMPTS: usize = 8;
 
 /// A network interface.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -54,21 +49,18 @@ pub(crate) struct Address {
 
 /// A connection to the kernel. It stays in the namespace of the thread that opened it.
 #[derive(Debug)]
-pub(crate) struct Kernel(Socket);
+pub(crate) struct Kernel(Client);
 
 impl Kernel {
     pub(crate) fn open() -> io::Result<Self> {
-        let socket = Socket::new(NETLINK_ROUTE)?;
-        // Without this, errors only lack the kernel's explanation.
-        let _ = socket.set_ext_ack(true);
-        Ok(Self(socket))
+        Ok(Self(Client::open(libc::NETLINK_ROUTE)?.with_explanations()))
     }
 
     /// The link with this name, if there is one.
     pub(crate) fn link(&self, name: &str) -> io::Result<Option<Link>> {
         let request = Request::new(libc::RTM_GETLINK, 0, &[0; LINK_HEADER]).text(libc::IFLA_IFNAME, name);
-        match self.ask(&request) {
-            Ok(reply) => Ok(reply.messages.first().and_then(|body| parse_link(body))),
+        match self.0.ask(&request) {
+            Ok(reply) => Ok(reply.first().and_then(|message| parse_link(&message.body))),
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
             Err(error) => Err(error),
         }
@@ -92,12 +84,12 @@ impl Kernel {
     /// Moves a link into another namespace, where it gets a new name.
     pub(crate) fn move_link(&self, name: &str, namespace: BorrowedFd<'_>, new_name: &str) -> io::Result<()> {
         let request = self.link_request(name, 0)?.put(libc::IFLA_NET_NS_FD, &namespace.as_raw_fd().to_ne_bytes());
-        self.ask(&request.text(libc::IFLA_IFNAME, new_name)).map(drop)
+        self.0.ask(&request.text(libc::IFLA_IFNAME, new_name)).map(drop)
     }
 
     /// Removes a link. A missing one is fine.
     pub(crate) fn remove_link(&self, name: &str) -> io::Result<()> {
-        match self.ask(&Request::new(libc::RTM_DELLINK, 0, &[0; LINK_HEADER]).text(libc::IFLA_IFNAME, name)) {
+        match self.0.ask(&Request::new(libc::RTM_DELLINK, 0, &[0; LINK_HEADER]).text(libc::IFLA_IFNAME, name)) {
             Err(error) if error.raw_os_error() != Some(libc::ENODEV) => Err(error),
             _ => Ok(()),
         }
@@ -111,7 +103,8 @@ impl Kernel {
                 self.link_request(link, 0)?.put(libc::IFLA_ADDRESS, &octets.map_err(io::Error::other)?)
             }
             Change::SetUp { link, mtu } => {
-                self.link_request(link, libc::IFF_UP.cast_unsigned())?.number_if(libc::IFLA_MTU, *mtu)
+                let request = self.link_request(link, libc::IFF_UP.cast_unsigned())?;
+                mtu.iter().fold(request, |request, mtu| request.number(libc::IFLA_MTU, *mtu))
             }
             Change::ReplaceAddress { link, address } => {
                 let flags = if address.is_ipv6() { libc::IFA_F_NODAD as u8 } else { 0 };
@@ -141,11 +134,11 @@ impl Kernel {
                 header[0] = family(*family_of);
                 let request = Request::new(libc::RTM_DELRULE, 0, &header).number(FRA_TABLE, *table);
                 // Each request removes one. It fails when none is left, or when the kernel has no rules of that family.
-                while self.ask(&request).is_ok() {}
+                while self.0.ask(&request).is_ok() {}
                 return Ok(());
             }
         };
-        self.ask(&request).map(drop)
+        self.0.ask(&request).map(drop)
     }
 
     fn index(&self, name: &str) -> io::Result<u32> {
@@ -167,27 +160,17 @@ impl Kernel {
     /// Lists all objects of a kind. If they never hold still, the last listing is returned, which may miss some.
     fn list(&self, kind: u16, header_length: usize) -> io::Result<Vec<Vec<u8>>> {
         let request = Request::new(kind, libc::NLM_F_DUMP, &vec![0; header_length]);
-        let mut reply = self.ask(&request)?;
-        for _ in 1..LISTING_ATTEMPTS {
-            if reply.is_interrupted {
-                reply = self.ask(&request)?;
-            }
-        }
-        Ok(reply.messages)
+        Ok(self.0.ask(&request)?.into_iter().map(|message| message.body).collect())
     }
+}
 
-    fn ask(&self, request: &Request) -> io::Result<Reply> {
-        self.0.send(&request.emit(), 0)?;
-        let mut reply = Reply::default();
-        while !reply.is_complete {
-            match self.0.recv_from_full() {
-                Ok((datagram, _)) => reply.handle_datagram(&datagram)?,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(reply)
-    }
+fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
+    <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+}
+
+/// The kernel's number for the family of an address.
+fn family(address: IpAddr) -> u8 {
+    (if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 }) as u8
 }
 
 /// An `rtmsg`. The table is given as an attribute.
@@ -196,46 +179,45 @@ fn route_header(to: Prefix, [protocol, scope, kind]: [u8; 3], flags: u32) -> Vec
 }
 
 fn parse_link(body: &[u8]) -> Option<Link> {
-    let attributes = Attributes(body.get(LINK_HEADER..)?);
-    let octets = attributes.get(libc::IFLA_ADDRESS).unwrap_or_default();
+    let attributes = body.get(LINK_HEADER..)?;
+    let octets = attribute(attributes, libc::IFLA_ADDRESS).unwrap_or_default();
     Some(Link {
         index: number(body.get(4..)?)?,
-        name: text(attributes.get(libc::IFLA_IFNAME)?),
+        name: text(attribute(attributes, libc::IFLA_IFNAME)?),
         mac: octets.iter().map(|octet| format!("{octet:02x}")).collect::<Vec<_>>().join(":"),
-        mtu: attributes.get(libc::IFLA_MTU).and_then(number).unwrap_or_default(),
-        alias: attributes.get(libc::IFLA_IFALIAS).map(text).unwrap_or_default(),
-        group: attributes.get(libc::IFLA_GROUP).and_then(number).unwrap_or_default(),
+        mtu: attribute(attributes, libc::IFLA_MTU).and_then(number).unwrap_or_default(),
+        alias: attribute(attributes, libc::IFLA_IFALIAS).map(text).unwrap_or_default(),
+        group: attribute(attributes, libc::IFLA_GROUP).and_then(number).unwrap_or_default(),
         is_up: number(body.get(8..)?)? & libc::IFF_UP.cast_unsigned() != 0,
     })
 }
 
 fn parse_address(body: &[u8]) -> Option<Address> {
-    let attributes = Attributes(body.get(ADDRESS_HEADER..)?);
+    let attributes = body.get(ADDRESS_HEADER..)?;
     // Where there are both, the second is the other end of a point-to-point link.
-    let local = attributes.get(libc::IFA_LOCAL).or_else(|| attributes.get(libc::IFA_ADDRESS))?;
+    let local = attribute(attributes, libc::IFA_LOCAL).or_else(|| attribute(attributes, libc::IFA_ADDRESS))?;
     Some(Address { link_index: number(body.get(4..)?)?, local: ip_address(local)?, length: *body.get(1)? })
 }
 
 fn parse_route(body: &[u8], links: &[Link]) -> Option<Route> {
     let (header, attributes) = body.split_first_chunk::<ROUTE_HEADER>()?;
-    let attributes = Attributes(attributes);
     let any = [true, false].map(everything).into_iter().find(|any| family(any.addr()) == header[0])?;
-    let destination = attributes.get(libc::RTA_DST).and_then(ip_address).unwrap_or(any.addr());
+    let destination = attribute(attributes, libc::RTA_DST).and_then(ip_address).unwrap_or(any.addr());
     // The kernel also lists what it has learned about single destinations, such as their MTU.
     if number(&header[8..])? & libc::RTM_F_CLONED != 0 {
         return None;
     }
-    let index = attributes.get(libc::RTA_OIF).and_then(number);
+    let index = attribute(attributes, libc::RTA_OIF).and_then(number);
     Some(Route {
         to: Prefix::truncating(destination, header[1]).ok()?,
-        gateway: attributes.get(libc::RTA_GATEWAY).and_then(ip_address),
+        gateway: attribute(attributes, libc::RTA_GATEWAY).and_then(ip_address),
         interface: links
             .iter()
             .find(|link| Some(link.index) == index)
             .map(|link| link.name.clone())
             .unwrap_or_default(),
-        metric: attributes.get(libc::RTA_PRIORITY).and_then(number).unwrap_or_default(),
-        table: attributes.get(libc::RTA_TABLE).and_then(number).unwrap_or(header[4].into()),
+        metric: attribute(attributes, libc::RTA_PRIORITY).and_then(number).unwrap_or_default(),
+        table: attribute(attributes, libc::RTA_TABLE).and_then(number).unwrap_or(header[4].into()),
     })
 }
 

@@ -8,7 +8,7 @@ use std::process::Stdio;
 
 use overlay_control::api::KubeProxyMode;
 
-use crate::netfilter::{ACK, REQUEST, ask, connect, message, put};
+use crate::netfilter::{connect, request};
 use crate::nft;
 
 /// `NFT_MSG_GETCHAIN` of the subsystem nftables (10).
@@ -30,15 +30,12 @@ const SIGNS: [(KubeProxyMode, &str, &str); 3] = [
 /// # Errors
 /// When the kernel cannot be asked, or refuses.
 pub fn rules() -> io::Result<Option<KubeProxyMode>> {
-    let socket = connect()?;
+    let client = connect()?;
     for (mode, table, chain) in SIGNS {
-        let mut names = Vec::new();
-        put(&mut names, CHAIN_TABLE, format!("{table}\0").as_bytes());
-        put(&mut names, CHAIN_NAME, format!("{chain}\0").as_bytes());
         for family in [libc::NFPROTO_IPV4, libc::NFPROTO_IPV6] {
-            let request = message(GET_CHAIN, REQUEST | ACK, family as u8, &names);
-            match ask(&socket, &request, |_| {}) {
-                Ok(()) => return Ok(Some(mode)),
+            let request = request(GET_CHAIN, 0, family as u8, &[]).text(CHAIN_TABLE, table).text(CHAIN_NAME, chain);
+            match client.ask(&request) {
+                Ok(_) => return Ok(Some(mode)),
                 Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
                 Err(error) => return Err(error),
             }

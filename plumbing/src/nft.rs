@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use crate::PlumbingError;
 use crate::desired::Attachment;
-use crate::netfilter::{ACK, REQUEST, ask, connect, find, message};
+use crate::netfilter::{attributes, connect, request};
 use crate::nft::script::Script;
 
 /// Matches packets from another engine's containers on this host, such as those on Docker's own networks.
@@ -44,11 +44,8 @@ pub(super) fn command(program: &str) -> Command {
 
 /// The kernel's count of changes to the rules of this network namespace. Packets do not change it.
 fn generation() -> Option<u32> {
-    let request = message(GET_GENERATION, REQUEST | ACK, 0, &[]);
-    let mut id = None;
-    ask(&connect().ok()?, &request, |answer| id = find(answer, GENERATION_ID).and_then(<[u8]>::first_chunk).copied())
-        .ok()?;
-    id.map(u32::from_be_bytes)
+    let answer = connect().ok()?.ask(&request(GET_GENERATION, 0, 0, &[])).ok()?.pop()?;
+    overlay_netlink::attribute(attributes(&answer.body), GENERATION_ID)?.first_chunk().copied().map(u32::from_be_bytes)
 }
 
 pub(super) fn line(text: &mut String, depth: usize, content: std::fmt::Arguments<'_>) {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::StreamExt;
+use overlay_netlink::{attribute, messages, text};
 use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::NetlinkPayload;
 use rtnetlink::packet_route::RouteNetlinkMessage;
@@ -20,7 +21,7 @@ use tokio::sync::{mpsc, watch};
 
 pub(crate) use self::new_links::NewLinks;
 use crate::tables::{edge, external_ports, host_policy};
-use crate::{PlumbingConfig, PlumbingError, Tables, nft, ports};
+use crate::{PlumbingConfig, PlumbingError, Tables, netfilter, nft, ports};
 
 /// Multicast group of nf_tables changes (`NFNLGRP_NFTABLES`).
 const NFNLGRP_NFTABLES: u32 = 7;
@@ -30,9 +31,6 @@ const NEW_CHAIN: u16 = (10 << 8) | 3;
 
 /// The messages about a rule that was added or deleted: `NFT_MSG_NEWRULE`, `NFT_MSG_DELRULE`.
 const RULE_CHANGES: [u16; 2] = [(10 << 8) | 6, (10 << 8) | 8];
-
-/// Length of the netlink header and of the nfgenmsg behind it, in bytes.
-const HEADERS: usize = 16 + 4;
 
 /// The subject of a notification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -188,7 +186,7 @@ fn watch_nft(
 /// Whether a datagram reports another program's change to a table. Attribute 1 is the table's name in messages about
 /// tables, chains, rules, sets and elements.
 fn mentions_table(bytes: &[u8], table: &str) -> bool {
-    of_others(bytes).any(|(_, attributes)| first_attribute(attributes) == Some(table.as_bytes()))
+    of_others(bytes).any(|(_, attributes)| attribute(attributes, 1).is_some_and(|name| text(name) == table))
 }
 
 /// Whether a datagram reports another program's new chain or policy, which may block the overlay.
@@ -202,29 +200,9 @@ fn changes_rules(bytes: &[u8]) -> bool {
 }
 
 /// The type and the attributes of each message in a datagram that is not about a change of our own.
-fn of_others(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    let messages = std::iter::from_fn(move || {
-        let length = u32::from_ne_bytes(*bytes.first_chunk()?) as usize;
-        let message = bytes.get(..length)?;
-        let kind = u16::from_ne_bytes(*message.get(4..)?.first_chunk()?);
-        let maker = u32::from_ne_bytes(*message.get(12..)?.first_chunk()?);
-        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some((maker, kind, message.get(HEADERS..).unwrap_or_default()))
-    });
-    messages.filter(|(maker, ..)| !nft::is_own(*maker)).map(|(_, kind, attributes)| (kind, attributes))
-}
-
-fn first_attribute(mut attributes: &[u8]) -> Option<&[u8]> {
-    while let Some(header) = attributes.get(..4) {
-        let length = usize::from(u16::from_ne_bytes([header[0], header[1]]));
-        let kind = u16::from_ne_bytes([header[2], header[3]]) & 0x3fff;
-        let value = attributes.get(4..length)?;
-        if kind == 1 {
-            return Some(value.strip_suffix(&[0]).unwrap_or(value));
-        }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
-    }
-    None
+fn of_others(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    let foreign = messages(bytes).flatten().filter(|message| !nft::is_own(message.port));
+    foreign.map(|message| (message.kind, netfilter::attributes(message.body)))
 }
 
 #[cfg(test)]
@@ -232,16 +210,7 @@ mod tests {
     use super::*;
 
     fn message(table: &str) -> Vec<u8> {
-        let mut attribute = Vec::new();
-        attribute.extend(((4 + table.len() + 1) as u16).to_ne_bytes());
-        attribute.extend(1u16.to_ne_bytes());
-        attribute.extend(table.as_bytes());
-        attribute.push(0);
-        attribute.resize(attribute.len().next_multiple_of(4), 0);
-        let mut bytes = ((HEADERS + attribute.len()) as u32).to_ne_bytes().to_vec();
-        bytes.resize(HEADERS, 0);
-        bytes.extend(attribute);
-        bytes
+        netfilter::request(0, 0, 0, &[]).text(1, table).emit()
     }
 
     #[test]

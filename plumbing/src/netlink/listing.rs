@@ -1,17 +1,14 @@
-//! Dumps a whole list from the kernel, and detects when it changed during the dump (netlink(7), `NLM_F_DUMP_INTR`).
-//!
-//! A long list takes several reads. If an entry is removed between two of them, older kernels skip another entry that
-//! still exists.
+//! Queries and dumps over the asynchronous connection, whose messages `rtnetlink` has already parsed.
 
 use futures_util::{Stream, StreamExt as _};
+use overlay_netlink::Dump;
 use rtnetlink::packet_core::{
     ErrorMessage, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::{Error, Handle};
 
-/// How often a list is asked for while it keeps changing. The last answer is then taken as it is: the notification of the change
-/// leads to another look.
+/// After this many interrupted dumps the last one counts. The notification of the change causes another reconcile.
 const ATTEMPTS: usize = 4;
 
 type Message = NetlinkMessage<RouteNetlinkMessage>;
@@ -43,25 +40,25 @@ fn send(
 async fn until_whole<S: Stream<Item = Message> + Unpin>(
     mut ask: impl FnMut() -> Result<S, Error>,
 ) -> Result<Vec<RouteNetlinkMessage>, Error> {
-    for _ in 1..ATTEMPTS {
+    let mut dump = Dump { attempts: ATTEMPTS };
+    loop {
         let answer = read(ask()?).await?;
-        if !answer.was_interrupted {
+        if !dump.should_repeat(answer.flags) {
             return Ok(answer.entries);
         }
     }
-    Ok(read(ask()?).await?.entries)
 }
 
 #[derive(Default)]
 struct Answer {
     entries: Vec<RouteNetlinkMessage>,
-    was_interrupted: bool,
+    flags: u16,
 }
 
 async fn read(mut messages: impl Stream<Item = Message> + Unpin) -> Result<Answer, Error> {
     let mut answer = Answer::default();
     while let Some(message) = messages.next().await {
-        answer.was_interrupted |= message.header.flags & NLM_F_DUMP_INTR != 0;
+        answer.flags |= message.header.flags;
         match message.payload {
             NetlinkPayload::InnerMessage(entry) => answer.entries.push(entry),
             NetlinkPayload::Error(error) => return Err(Error::NetlinkError(error)),
@@ -71,7 +68,7 @@ async fn read(mut messages: impl Stream<Item = Message> + Unpin) -> Result<Answe
                 error.code = std::num::NonZeroI32::new(done.code);
                 return Err(Error::NetlinkError(error));
             }
-            NetlinkPayload::Overrun(_) => answer.was_interrupted = true,
+            NetlinkPayload::Overrun(_) => answer.flags |= NLM_F_DUMP_INTR,
             _ => {}
         }
     }

@@ -7,8 +7,9 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use overlay_control::api::PortProtocol;
+use overlay_netlink::{attribute, put};
 
-use crate::netfilter::{ACK, DUMP, REQUEST, ask, connect, find, message, put};
+use crate::netfilter::{attributes, connect, request};
 
 /// Message types of the subsystem conntrack (1): get and delete.
 const GET: u16 = 1 << 8 | 1;
@@ -44,9 +45,9 @@ pub(crate) fn forget_of_any_protocol(ipv4: bool, is_selected: impl Fn(&Flow) -> 
             keys.push(flow.key);
         }
     })?;
-    let (socket, family) = (connect()?, family(ipv4));
+    let (client, family) = (connect()?, family(ipv4));
     for key in &keys {
-        match ask(&socket, &message(DELETE, REQUEST | ACK, family, key), |_| {}) {
+        match client.ask(&request(DELETE, 0, family, key)).map(drop) {
             // It has ended by itself.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
             outcome => outcome?,
@@ -60,8 +61,9 @@ pub(crate) fn forget_of_any_protocol(ipv4: bool, is_selected: impl Fn(&Flow) -> 
 /// # Errors
 /// When the kernel cannot be asked, or refuses.
 pub fn visit_flows(ipv4: bool, mut visit: impl FnMut(Flow)) -> io::Result<()> {
-    let request = message(GET, REQUEST | DUMP, family(ipv4), &[]);
-    ask(&connect()?, &request, |entry| Flow::parse(entry).into_iter().for_each(&mut visit))
+    let request = request(GET, libc::NLM_F_DUMP, family(ipv4), &[]);
+    connect()?.visit(&request, &mut |entry| Flow::parse(attributes(entry.body)).into_iter().for_each(&mut visit))?;
+    Ok(())
 }
 
 fn family(ipv4: bool) -> u8 {
@@ -91,23 +93,24 @@ enum End {
 }
 
 fn end(tuple: &[u8], end: End) -> Option<SocketAddr> {
-    let (ip, protocol) = (find(tuple, TUPLE_IP)?, find(tuple, TUPLE_PROTOCOL)?);
+    let (ip, protocol) = (attribute(tuple, TUPLE_IP)?, attribute(tuple, TUPLE_PROTOCOL)?);
     let end = end as u16;
-    let ip = match (find(ip, IP_V4_SOURCE + end), find(ip, IP_V6_SOURCE + end)) {
+    let ip = match (attribute(ip, IP_V4_SOURCE + end), attribute(ip, IP_V6_SOURCE + end)) {
         (Some(v4), _) => IpAddr::V4(Ipv4Addr::from(<[u8; 4]>::try_from(v4).ok()?)),
         (None, Some(v6)) => IpAddr::V6(Ipv6Addr::from(<[u8; 16]>::try_from(v6).ok()?)),
         (None, None) => return None,
     };
-    let port = find(protocol, SOURCE_PORT + end).and_then(<[u8]>::first_chunk).map_or(0, |it| u16::from_be_bytes(*it));
+    let port =
+        attribute(protocol, SOURCE_PORT + end).and_then(<[u8]>::first_chunk).map_or(0, |it| u16::from_be_bytes(*it));
     Some(SocketAddr::new(ip, port))
 }
 
 impl Flow {
     fn parse(entry: &[u8]) -> Option<Self> {
-        let (tuple, reply) = (find(entry, TUPLE_ORIGINAL)?, find(entry, TUPLE_REPLY)?);
+        let (tuple, reply) = (attribute(entry, TUPLE_ORIGINAL)?, attribute(entry, TUPLE_REPLY)?);
         let mut key = Vec::new();
         put(&mut key, TUPLE_ORIGINAL | NESTED, tuple);
-        if let Some(zone) = find(entry, ZONE) {
+        if let Some(zone) = attribute(entry, ZONE) {
             put(&mut key, ZONE, zone);
         }
         Some(Self {
@@ -115,7 +118,7 @@ impl Flow {
             seen_as: end(reply, End::Destination)?.ip(),
             to: end(tuple, End::Destination)?,
             answers: end(reply, End::Source)?,
-            protocol: *find(find(tuple, TUPLE_PROTOCOL)?, PROTOCOL_NUMBER)?.first()?,
+            protocol: *attribute(attribute(tuple, TUPLE_PROTOCOL)?, PROTOCOL_NUMBER)?.first()?,
             key,
         })
     }
@@ -155,8 +158,8 @@ mod tests {
             let flow = Flow::parse(&whole).unwrap();
             assert_eq!((flow.protocol, flow.to), (17, "192.0.2.1:8080".parse().unwrap()));
             assert_eq!(flow.answers, "10.42.1.4:80".parse().unwrap());
-            assert_eq!(find(&flow.key, ZONE).is_some(), zone);
-            assert_eq!(find(&flow.key, TUPLE_ORIGINAL), find(&whole, TUPLE_ORIGINAL));
+            assert_eq!(attribute(&flow.key, ZONE).is_some(), zone);
+            assert_eq!(attribute(&flow.key, TUPLE_ORIGINAL), attribute(&whole, TUPLE_ORIGINAL));
         }
     }
 

@@ -1,0 +1,191 @@
+//! Sends one request at a time, reads its reply to the end, and repeats interrupted dumps.
+
+use std::io;
+
+use netlink_sys::{Socket, SocketAddr};
+
+use crate::message::{Message, Request, attribute, messages, number, text};
+
+/// The kernel fills the datagrams of a dump up to this size, if the reader offers the room.
+const DATAGRAM_BYTES: usize = 32 << 10;
+/// The attribute of an error that explains it in words.
+const NLMSGERR_ATTR_MSG: u16 = 1;
+const DUMP_ATTEMPTS: usize = 8;
+
+/// A blocking connection to the kernel. It stays in the network namespace of the thread that opened it.
+#[derive(Debug)]
+pub struct Client(Socket);
+
+impl Client {
+    /// Connects with a protocol such as `NETLINK_ROUTE`.
+    ///
+    /// # Errors
+    /// When the kernel lacks the protocol, or refuses.
+    pub fn open(protocol: i32) -> io::Result<Self> {
+        let socket = Socket::new(protocol as isize)?;
+        socket.connect(&SocketAddr::new(0, 0))?;
+        Ok(Self(socket))
+    }
+
+    /// Adds the kernel's explanation to errors, where it has one. Such errors have no `raw_os_error`.
+    #[must_use]
+    pub fn with_explanations(self) -> Self {
+        let _ = self.0.set_ext_ack(true);
+        self
+    }
+
+    /// Returns the messages of the reply. If a dump is interrupted eight times, the last one counts and may lack entries.
+    ///
+    /// # Errors
+    /// When the kernel refuses the request, or its reply is cut off.
+    pub fn ask(&self, request: &Request) -> io::Result<Vec<Message<Vec<u8>>>> {
+        collect(|each| self.visit(request, each))
+    }
+
+    /// Passes on each message as it arrives, for dumps too large to keep. It never repeats the request, and returns the
+    /// union of the reply's flags.
+    ///
+    /// # Errors
+    /// As [`Self::ask`].
+    pub fn visit(&self, request: &Request, each: Visitor<'_>) -> io::Result<u16> {
+        self.0.send(&request.emit(), 0)?;
+        read_reply(|| self.receive(), each)
+    }
+
+    fn receive(&self) -> io::Result<Vec<u8>> {
+        let length = self.0.recv(&mut Vec::new(), libc::MSG_PEEK | libc::MSG_TRUNC)?;
+        let mut datagram = Vec::with_capacity(length.max(DATAGRAM_BYTES));
+        self.0.recv(&mut datagram, 0)?;
+        Ok(datagram)
+    }
+}
+
+/// The retry budget of one dump. If a list changes between two reads, the kernel may skip entries that still exist, and
+/// sets `NLM_F_DUMP_INTR`.
+#[derive(Debug)]
+pub struct Dump {
+    /// The attempts left, including the current one.
+    pub attempts: usize,
+}
+
+impl Dump {
+    /// Ends an attempt. `flags` is the union over all its messages, including the closing one.
+    pub fn should_repeat(&mut self, flags: u16) -> bool {
+        self.attempts = self.attempts.saturating_sub(1);
+        self.attempts > 0 && i32::from(flags) & libc::NLM_F_DUMP_INTR != 0
+    }
+}
+
+type Visitor<'a> = &'a mut dyn FnMut(Message<&[u8]>);
+
+fn collect(mut attempt: impl FnMut(Visitor<'_>) -> io::Result<u16>) -> io::Result<Vec<Message<Vec<u8>>>> {
+    let mut dump = Dump { attempts: DUMP_ATTEMPTS };
+    loop {
+        let mut all = Vec::new();
+        let flags = attempt(&mut |Message { kind, flags, port, body }| {
+            all.push(Message { kind, flags, port, body: body.to_vec() });
+        })?;
+        if !dump.should_repeat(flags) {
+            return Ok(all);
+        }
+    }
+}
+
+fn read_reply(mut receive: impl FnMut() -> io::Result<Vec<u8>>, each: Visitor<'_>) -> io::Result<u16> {
+    let mut flags = 0;
+    loop {
+        let datagram = match receive() {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            received => received?,
+        };
+        for message in messages(&datagram) {
+            let message = message?;
+            flags |= message.flags;
+            if matches!(message.kind.into(), libc::NLMSG_ERROR | libc::NLMSG_DONE) {
+                let code = number(message.body).unwrap_or_default().cast_signed();
+                return if code < 0 { Err(refusal(code.saturating_neg(), message.body)) } else { Ok(flags) };
+            }
+            each(message);
+        }
+    }
+}
+
+/// The error in an `nlmsgerr`, which holds its number, the refused request, and perhaps an explanation. "No such device"
+/// needs none, and keeps its number for callers that expect it.
+fn refusal(code: i32, body: &[u8]) -> io::Error {
+    let error = io::Error::from_raw_os_error(code);
+    let request_length = body.get(4..).and_then(number).unwrap_or_default() as usize;
+    let attributes = body.get(4 + request_length.next_multiple_of(4)..).unwrap_or_default();
+    match attribute(attributes, NLMSGERR_ATTR_MSG).filter(|_| code != libc::ENODEV) {
+        Some(explanation) => io::Error::new(error.kind(), format!("{}: {error}", text(explanation))),
+        None => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use libc::NLM_F_DUMP_INTR as INTERRUPTED;
+
+    use super::*;
+
+    fn entry(id: u8, flags: i32) -> Vec<u8> {
+        Request::new(libc::RTM_NEWLINK, flags, &[id; 4]).emit()
+    }
+
+    fn done(code: i32, flags: i32) -> Vec<u8> {
+        Request::new(libc::NLMSG_DONE as u16, flags, &code.to_ne_bytes()).emit()
+    }
+
+    /// The ids of the entries that a caller gets from these datagrams, all of which must be read.
+    fn ask(datagrams: impl IntoIterator<Item = Vec<u8>>) -> io::Result<Vec<u8>> {
+        let mut datagrams = datagrams.into_iter();
+        let reply = collect(|each| read_reply(|| Ok(datagrams.next().unwrap()), each));
+        assert_eq!(datagrams.next(), None);
+        Ok(reply?.iter().map(|message| message.body[0]).collect())
+    }
+
+    #[test]
+    fn dump_interrupted_at_an_entry_or_at_its_end_is_repeated() {
+        let whole = [[entry(2, 0), entry(3, 0)].concat(), done(0, 0)];
+        assert_eq!(ask(whole.clone()).unwrap(), [2, 3]);
+        for first in [[entry(1, INTERRUPTED), done(0, 0)], [entry(1, 0), done(0, INTERRUPTED)]] {
+            assert_eq!(ask([first, whole.clone()].concat()).unwrap(), [2, 3]);
+        }
+    }
+
+    #[test]
+    fn dump_that_is_always_interrupted_ends_with_the_last_attempt() {
+        assert_eq!(ask((1..=8).flat_map(|id| [entry(id, 0), done(0, INTERRUPTED)])).unwrap(), [8]);
+    }
+
+    #[test]
+    fn dump_that_fails_half_way_is_an_error_and_not_repeated() {
+        let error = ask([entry(1, INTERRUPTED), done(-libc::EMSGSIZE, 0)]).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::EMSGSIZE));
+    }
+
+    #[test]
+    fn dumps_queries_and_refusals_on_one_socket_get_their_own_replies() {
+        let client = Client::open(libc::NETLINK_ROUTE).unwrap();
+        let ask = |flags, index| {
+            client.ask(&Request::new(libc::RTM_GETLINK, flags, &[0, index, 0, 0].map(i32::to_ne_bytes).concat()))
+        };
+        assert!(!ask(libc::NLM_F_DUMP, 0).unwrap().is_empty());
+        assert_eq!(ask(0, 1).unwrap().len(), 1);
+        assert_eq!(ask(0, i32::MAX).unwrap_err().raw_os_error(), Some(libc::ENODEV));
+    }
+
+    #[test]
+    fn refusal_has_the_kernels_explanation_and_a_short_message_is_an_error() {
+        let refused = Request::new(24, 0, &[0; 12]).emit();
+        let start = [&(-libc::EEXIST).to_ne_bytes()[..], &refused].concat();
+        let bytes = Request::new(libc::NLMSG_ERROR as u16, 0, &start).text(NLMSGERR_ATTR_MSG, "Name is taken").emit();
+        let error = ask([bytes.clone()]).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
+        assert!(error.to_string().starts_with("Name is taken: "), "{error}");
+        for length in 1..bytes.len() {
+            let error = ask([bytes[..length].to_vec()]).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+        }
+    }
+}

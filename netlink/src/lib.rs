@@ -1,0 +1,9 @@
+//! Netlink framing and a blocking client (netlink(7)). Callers parse the bodies of messages themselves.
+
+#![forbid(unsafe_code)]
+
+mod client;
+mod message;
+
+pub use client::{Client, Dump};
+pub use message::{Message, Request, attribute, messages, number, put, text};
