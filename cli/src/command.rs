@@ -39,7 +39,7 @@ use overlay_control::codes::{Code, exit};
 use crate::args::{Args, Command};
 use crate::output::{Failure, Outcome, Output, unexpected};
 
-/// What a command runs with, including a connection to the daemon that is opened on first use.
+/// A command's environment, including a connection to the daemon that is opened on first use.
 pub(crate) struct Context<'a> {
     socket: std::path::PathBuf,
     client: Option<Client>,

@@ -1,4 +1,4 @@
-//! What commands print: text for people, JSON for programs, and how they fail.
+//! Command output: text for people, JSON for programs, and failures.
 
 use std::io::{self, BufWriter, Stdout, Write};
 

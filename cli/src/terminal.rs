@@ -1,4 +1,4 @@
-//! What text looks like on a terminal: colour and line breaks. Pipes and files get neither.
+//! Terminal formatting: colour and line breaks. Pipes and files get neither.
 
 use std::io::{self, IsTerminal as _};
 
@@ -17,7 +17,7 @@ pub(crate) enum Style {
     Bad,
 }
 
-/// What standard output can show.
+/// The capabilities of standard output.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Terminal {
     has_colour: bool,

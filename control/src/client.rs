@@ -14,7 +14,7 @@ use crate::frame::{
     self, FrameError, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame, RequestFrame,
 };
 
-/// How long a call may take unless told otherwise: the daemon's own deadline is 5 s.
+/// The default timeout of a call; the daemon's own deadline is 5 s.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a call failed.
@@ -25,7 +25,7 @@ pub enum ControlError {
     NotRunning {
         /// The socket.
         path: PathBuf,
-        /// What the system said.
+        /// The system's error.
         error: io::Error,
     },
     /// The socket may not be opened.
@@ -46,7 +46,7 @@ pub enum ControlError {
     /// The request is larger than the daemon accepts.
     #[error("the request is too large")]
     TooLarge(usize),
-    /// What came is not a frame of this protocol.
+    /// The answer is not a frame of this protocol.
     #[error("unreadable answer: {0}")]
     Frame(FrameError),
     /// The daemon closed the connection.
@@ -234,7 +234,7 @@ impl Client {
                 error => Err(error),
             };
         }
-        // A frame that has begun is read whole: what is left of it would be taken for the next one.
+        // A frame that has begun is read whole: its remainder would be mistaken for the next one.
         self.set_timeout(self.timeout)?;
         self.receive_after(&first).map(Some)
     }

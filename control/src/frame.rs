@@ -24,7 +24,7 @@ pub const HEADER_BYTES: usize = 4;
 pub struct RequestFrame {
     /// The sender's [`PROTOCOL_VERSION`].
     pub version: u32,
-    /// What is asked.
+    /// The request.
     pub request: Request,
 }
 

@@ -1,4 +1,4 @@
-//! What a node and the issuer share: the ConfigMap by which the node finds the issuer, and what they say to each other.
+//! The protocol between a node and the issuer: the ConfigMap by which the node finds the issuer, and their messages.
 
 pub(crate) mod node;
 pub(crate) mod tls;
@@ -25,7 +25,7 @@ pub(crate) const CONFIG_MAP: &str = "overlay-issuer";
 /// How long overlayd may take. It gives up on a request about membership after 25 s.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a node asks the issuer.
+/// A node's request to the issuer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Question {
     /// The projected token of its pod. Nothing else says which node it is.
@@ -34,11 +34,11 @@ pub(crate) struct Question {
     pub(crate) host: Option<HostId>,
 }
 
-/// What the issuer answers.
+/// The issuer's answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Answer {
-    /// The node is to join with this token, and first to give up any membership it has.
+    /// The node must give up any membership it has, and join with this token.
     Invitation {
         /// The token.
         token: SecretText,
@@ -51,7 +51,7 @@ pub(crate) enum Answer {
     Refused(ApiError),
 }
 
-/// What the issuer publishes in its ConfigMap.
+/// The content of the issuer's ConfigMap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Published {
     /// Where it listens.
@@ -80,7 +80,7 @@ impl Published {
         })
     }
 
-    /// The ConfigMap's data. What is not known yet is left out.
+    /// The ConfigMap's data. Unknown values are left out.
     pub(crate) fn emit(&self) -> BTreeMap<String, String> {
         let entries = [
             ("address", self.address.to_string()),

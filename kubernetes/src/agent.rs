@@ -1,5 +1,5 @@
 //! `overlay-kubernetes agent`: joins the node, supplies its overlayd with the cluster's Services and network policies, answers the
-//! health checks of load balancers, and says what is wrong.
+//! health checks of load balancers, and reports problems.
 //!
 //! Once it has started it never gives up. While the API server or overlayd is away, it reports that and keeps trying.
 

@@ -18,7 +18,7 @@ use crate::settings::{self, Settings};
 
 /// Where the init container leaves the URL that the kubelet uses.
 pub(crate) const SERVER_FILE: &str = "/run/overlay-api/server";
-/// After how many seconds the server is to end a watch. A quiet watch thus shows that the server is still there.
+/// The server-side timeout of a watch, in seconds. It lets a quiet watch show that the server is still there.
 pub(crate) const WATCH_S: u32 = 45;
 /// How long the server may be silent. It is longer than a watch, and shorter than the 5 s more after which kube's watcher
 /// would reconnect without telling us.

@@ -70,7 +70,7 @@ pub(crate) fn pools_in_force<'a>(pools: impl Iterator<Item = (&'a str, &'a Pool)
 pub(crate) struct EgressRule {
     /// When it was created, in a form that sorts by time.
     pub(crate) created: String,
-    /// What overlayd is told.
+    /// The entry that is sent to overlayd.
     pub(crate) entry: PodEgress,
 }
 

@@ -38,7 +38,7 @@ const GRACE: Duration = Duration::from_secs(15);
 const CHECK_EVERY: Duration = Duration::from_secs(3);
 /// How many steps lending may take before it starts again with the Secret.
 const LENDING_STEPS: usize = 50;
-/// How many other nodes the daemon is told about.
+/// The number of other nodes passed to the daemon as seeds.
 const SEEDS: usize = 64;
 
 /// Runs the issuer until the program is stopped.

@@ -24,7 +24,7 @@ use crate::settings::Settings;
 
 /// The pod's projected token for the issuer.
 const TOKEN_FILE: &str = "/var/run/secrets/overlay/token";
-/// What becomes of running pods when the node's subnets change.
+/// The warning about running pods when the node's subnets change.
 const PODS_CUT_OFF: &str = "The node has other podCIDRs than before. Pods that still have an old address have lost their \
                             network; delete them";
 /// How often the membership is looked at while it is in order.
@@ -40,7 +40,7 @@ const OUT_OF_TOUCH: (Duration, Duration) = (Duration::from_secs(5), Duration::fr
 /// How long the daemon may take to reach standby.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What the API server last said.
+/// The latest state from the API server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Seen {
     issuer: Option<Published>,

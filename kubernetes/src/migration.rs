@@ -47,7 +47,7 @@ pub(crate) async fn follow(
     std::future::pending().await
 }
 
-/// Which network a node's pods are on.
+/// The network that a node's pods are on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Side {
     /// With its podCIDRs.

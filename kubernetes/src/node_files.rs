@@ -28,9 +28,9 @@ pub(crate) const NETWORK_LIST: &str = "10-overlay.conflist";
 const LOOPBACK: &str = "loopback";
 /// The directory with the kubelet's kubeconfig.
 const KUBELET_DIR: &str = "/etc/kubernetes";
-/// What to say about a file that `overlayctl plugin cni install` made.
+/// The message for a file that `overlayctl plugin cni install` made.
 const NATIVE: &str = "belongs to an overlayd installed on the machine itself, and is left alone";
-/// What to do about such a file.
+/// The advice for such a file.
 const UNINSTALL: &str =
     "a node runs only one overlayd, so run `overlayctl plugin cni remove` there and stop the other one";
 

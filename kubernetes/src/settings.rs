@@ -10,7 +10,7 @@ use overlay_wire::Prefix;
 
 /// The namespace of the manifest.
 const NAMESPACE: &str = "overlay-system";
-/// The DNS domain that Kubernetes uses unless it is told otherwise.
+/// The default DNS domain of Kubernetes.
 const CLUSTER_DOMAIN: &str = "cluster.local";
 
 /// The checked settings.
@@ -26,9 +26,9 @@ pub(crate) struct Settings {
     pub(crate) namespace: String,
     /// `OVERLAY_API_SERVER`: the API server's URL.
     pub(crate) api_server: Option<String>,
-    /// `OVERLAY_POD_RANGES`: the ranges that podCIDRs come from; empty if they are to be found out.
+    /// `OVERLAY_POD_RANGES`: the ranges that podCIDRs come from; empty to discover them.
     pub(crate) pod_ranges: Vec<Prefix>,
-    /// `OVERLAY_SERVICE_RANGES`: the ranges that ClusterIPs come from; empty if they are to be found out.
+    /// `OVERLAY_SERVICE_RANGES`: the ranges that ClusterIPs come from; empty to discover them.
     pub(crate) service_ranges: Vec<Prefix>,
     /// `OVERLAY_NODE_PORT_RANGES`: NodePorts are served at the node's addresses in these ranges; empty for those of its Node.
     pub(crate) node_port_ranges: Vec<Prefix>,

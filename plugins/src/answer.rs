@@ -3,7 +3,7 @@
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-/// What goes to standard output, and whether the call failed.
+/// The text for standard output, and whether the call failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
     /// JSON, or nothing where the engine wants nothing.

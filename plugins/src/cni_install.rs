@@ -35,7 +35,7 @@ pub fn bin_dirs(containerd: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// What to install.
+/// The settings of an installation.
 #[derive(Debug, Clone)]
 pub struct CniInstall {
     /// The program to link to.

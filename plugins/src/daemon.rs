@@ -73,12 +73,12 @@ impl Daemon {
         }
     }
 
-    /// Has `status` show a report.
+    /// Sends a report for `status` to show.
     pub(crate) fn report(&mut self, report: EngineReport) -> Result<(), ControlError> {
         self.offer(Request::Engine(report))
     }
 
-    /// Has `status` show what was left out of a container, if anything was.
+    /// Reports the omitted parts of a container's configuration, if there are any.
     pub(crate) fn omit(&mut self, endpoint: &str, omission: Omission, reasons: &[String]) -> Result<(), ControlError> {
         if reasons.is_empty() {
             return Ok(());
@@ -86,7 +86,7 @@ impl Daemon {
         self.report(EngineReport::Omitted { endpoint: endpoint.to_owned(), omission, why: reasons.join("; ") })
     }
 
-    /// Says why a container is not fit for new connections, or that it is.
+    /// Reports why a container is not fit for new connections, or that it is.
     pub(crate) fn set_fitness(&mut self, endpoint: &str, fault: Option<&str>) -> Result<(), ControlError> {
         let (endpoint, fault) = (endpoint.to_owned(), fault.map(str::to_owned));
         self.offer(Request::Service(ServiceRequest::EndpointFitness { endpoint, fault }))

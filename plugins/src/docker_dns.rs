@@ -56,7 +56,7 @@ impl Names {
 struct Backup {
     /// The original content; absent if the file did not exist.
     before: Option<String>,
-    /// What was put in.
+    /// The added settings.
     put: Map<String, Value>,
     /// Whether the directory was not there either.
     #[serde(default)]
@@ -283,7 +283,7 @@ mod tests {
         write(&plan, old);
         plan.install(&names("10.42.1.1")).unwrap();
         assert_eq!((&now(&plan)["mtu"], &now(&plan)["dns"]), (&json!(1400), &json!(["10.42.1.1"])));
-        // Another address of the host, as after joining anew.
+        // Another address of the host, as after joining again.
         plan.install(&names("10.42.9.1")).unwrap();
         assert_eq!(now(&plan)["dns"], json!(["10.42.9.1"]));
         plan.remove().unwrap();
@@ -316,7 +316,7 @@ mod tests {
         plan.install(&names("10.42.1.1")).unwrap();
         assert_eq!(modes(), [0o600, 0o600]);
         assert!(plan.file.is_symlink() && now(&plan)["dns"] == json!(["10.42.1.1"]));
-        // What an earlier release left open is closed.
+        // Loose permissions from an earlier release are tightened.
         fs::set_permissions(plan.backup(), fs::Permissions::from_mode(0o644)).unwrap();
         plan.install(&names("10.42.1.1")).unwrap();
         assert_eq!(modes(), [0o600, 0o600]);

@@ -16,7 +16,7 @@ pub const SERVICE_UNIT: &str = "overlay-docker.service";
 /// The directories that may contain units.
 const UNIT_DIRS: [&str; 3] = ["/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
 
-/// What to switch on or off.
+/// The settings of an installation.
 #[derive(Debug, Clone)]
 pub struct DockerInstall {
     /// The installed program.

@@ -15,7 +15,7 @@ use overlay_wire::Prefix;
 
 /// The kernel's default range of ephemeral ports.
 const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
-/// Where Docker puts its first networks unless told otherwise.
+/// The default ranges of Docker's first networks.
 const DOCKER_POOLS: [&str; 2] = ["172.16.0.0/12", "fd00::/8"];
 /// The prefixes of the names of Docker's bridges.
 const DOCKER_BRIDGES: [&str; 2] = ["docker", "br-"];
@@ -30,7 +30,7 @@ struct DnsQuery {
     clients: Vec<Prefix>,
 }
 
-/// Whose queries a chain drops.
+/// The clients whose queries a chain drops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Closed {
     /// A rule may let some in.
@@ -184,7 +184,7 @@ mod tests {
             ("ip daddr 10.42.1.1 counter accept", None),
             ("ip daddr { 10.42.0.0/16, 10.43.0.1 } accept", None),
             ("meta l4proto { tcp, udp } th dport 1024-65535 accept comment \"no drop\"", None),
-            // What the rules see is not port 53.
+            // The rules see another port than 53.
             ("udp dport 53 counter accept", Some(Closed::ToAll)),
             ("udp dport 41233 counter accept", Some(Closed::ToSome)),
             ("udp dport { 67, 1024-65535} counter accept", None),

@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use overlay_control::api::{EndpointInfo, NetworkInfo};
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
-/// What the rule knows about a link.
+/// The properties by which links are ranked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LinkRank {
     /// The priority that the user gave it; 0 unless the engine has such a setting.

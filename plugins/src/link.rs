@@ -43,7 +43,7 @@ pub(crate) struct Wanted {
     pub(crate) names: Vec<String>,
     /// The reasons why some of its labels are not in the request.
     pub(crate) labels_left_out: Vec<String>,
-    /// What the container may send, and what may be sent to it.
+    /// The container's limits on sending and receiving.
     pub(crate) limits: Option<(LimitRate, LimitRate)>,
 }
 

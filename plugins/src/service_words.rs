@@ -20,7 +20,7 @@ const MAX_SERVICES: usize = 16;
 const INTERVAL: Span = Span::from_secs(2);
 const TIMEOUT: Span = Span::from_secs(1);
 
-/// What a container asks for.
+/// The services that a container declares.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DeclaredServices {
     /// Its instances.

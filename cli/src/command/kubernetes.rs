@@ -84,7 +84,7 @@ fn policy_lines(status: &NetworkPolicyStatus) -> Vec<(&'static str, String)> {
     lines
 }
 
-/// Who handles which traffic for Services, in one line.
+/// The handler of each kind of Service traffic, in one line.
 pub(super) fn traffic_summary(traffic: &ServiceTraffic) -> String {
     let (pods, others) = (handler(traffic.pods, traffic), handler(traffic.outside, traffic));
     if pods == others {

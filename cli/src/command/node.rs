@@ -12,7 +12,7 @@ use crate::output::{Failure, Outcome, unexpected};
 use crate::table::Table;
 use crate::units;
 
-/// What is known of this host and of other members alike.
+/// The facts that are known both of this host and of other members.
 #[derive(Debug, Serialize)]
 struct Member {
     name: String,

@@ -27,7 +27,6 @@ pub(crate) enum Check {
     Off,
 }
 
-/// What is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum View {
     Full,

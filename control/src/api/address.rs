@@ -9,10 +9,10 @@ use std::net::IpAddr;
 use overlay_wire::Prefix;
 use serde::{Deserialize, Serialize};
 
-/// What is to be held.
+/// A request to hold an address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressHold {
-    /// For whom, as `docker/POOL`. Endpoints whose owner begins with the same word may use it.
+    /// The owner, as `docker/POOL`. Endpoints whose owner begins with the same word may use it.
     pub owner: String,
     /// Where to take it from: a prefix of this host or a part of one.
     pub within: Prefix,
@@ -23,7 +23,7 @@ pub struct AddressHold {
     /// blocks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// What blocks that the network gets for it are confined to, on top of the network's own pool.
+    /// The range that the network's new blocks must lie in, in addition to the network's own pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub part: Option<Prefix>,
 }
@@ -33,7 +33,7 @@ pub struct AddressHold {
 pub struct HeldAddress {
     /// The address.
     pub address: IpAddr,
-    /// For whom.
+    /// The owner.
     pub owner: String,
     /// For how long, in seconds.
     pub age_s: u64,

@@ -8,7 +8,7 @@ use super::network::KubernetesNames;
 /// The longest part of a packet that is captured, in bytes.
 pub const MAX_SNAPLEN: u32 = 65_535;
 
-/// Which verdicts are wanted.
+/// The verdicts to capture.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CaptureVerdict {
@@ -18,7 +18,7 @@ pub enum CaptureVerdict {
     Deny,
 }
 
-/// Which packets are captured.
+/// The packets to capture.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaptureRequest {
     /// The expression, as `tcp/443 and host 10.42.1.5`; empty: every packet.
@@ -44,11 +44,11 @@ pub struct CapturedPacket {
     pub outbound: bool,
     /// Its whole length in bytes.
     pub length: u32,
-    /// What became of it, as `forwarded to h2` or `dropped: policy_deny`.
+    /// The verdict, as `forwarded to h2` or `dropped: policy_deny`.
     pub verdict: String,
     /// Why it was dropped, as in counters; absent: it passed.
     pub dropped: Option<String>,
-    /// What the filter said to its flow.
+    /// The filter's decision about its flow.
     pub rule: Option<String>,
     /// The peer it came from or goes to.
     pub peer: Option<String>,

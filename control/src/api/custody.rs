@@ -23,7 +23,7 @@ pub struct NodeFacts {
     pub subnets: Vec<Prefix>,
 }
 
-/// What the issuer's pod lends to the daemon of its node.
+/// The state that the issuer's pod lends to the daemon of its node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lending {
     /// Chosen at random for each loan.
@@ -47,7 +47,7 @@ pub struct Contact {
     pub endpoints: Vec<SocketAddr>,
 }
 
-/// What `overlay-kubernetes` asks about membership.
+/// Membership requests from `overlay-kubernetes`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CustodyRequest {
@@ -63,7 +63,7 @@ pub enum CustodyRequest {
         /// The issuer's state, in base64.
         state: SecretText,
     },
-    /// Lends the state. Answer: `Lent`; or `Save` or `Pending`, after which it is to be sent again.
+    /// Lends the state. Answer: `Lent`; or `Save` or `Pending`, after which it must be sent again.
     Lend(Box<Lending>),
     /// Keeps the loan alive and waits a moment for a change. Answer: `Save` or `Pending`.
     Poll {
@@ -99,7 +99,7 @@ pub enum CustodyRequest {
     },
     /// This host's membership. Answer: `Standing`.
     Standing {
-        /// The host that is said to be the issuer.
+        /// The host that the caller believes to be the issuer.
         issuer: Option<HostId>,
     },
     /// Joins as a node. A revoked identity is discarded, so that the next attempt has a new one. Answer: `Done`.
@@ -109,7 +109,7 @@ pub enum CustodyRequest {
     },
     /// Gives up a node's membership in order to join again. Answer: `Done`.
     Leave {
-        /// The host id that is to leave. If this host has another one by now, nothing happens.
+        /// The host id that should leave. If this host has another one by now, nothing happens.
         host: HostId,
         /// The subnets of the next membership. If they are the present ones, pods keep their links and addresses.
         subnets: Vec<Prefix>,
@@ -123,13 +123,13 @@ pub enum CustodyRequest {
 pub struct LedgerNode {
     /// Its host id.
     pub host: HostId,
-    /// What its certificate says.
+    /// The node as its certificate describes it.
     pub node: NodeFacts,
     /// Whether it is a gateway.
     pub is_gateway: bool,
 }
 
-/// What the issuer knows of the cluster.
+/// The issuer's record of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
     /// The issuer's host id.
@@ -140,7 +140,7 @@ pub struct Ledger {
     pub nodes: Vec<LedgerNode>,
 }
 
-/// What a host is a member of.
+/// A host's membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeStanding {
@@ -157,7 +157,7 @@ pub enum NodeStanding {
 pub struct NodeMembership {
     /// Its host id.
     pub host: HostId,
-    /// What its certificate says.
+    /// The node as its certificate describes it.
     pub node: NodeFacts,
     /// The ids of the authorities that it trusts.
     pub authorities: Vec<String>,
@@ -179,7 +179,7 @@ pub enum CustodyResponse {
     Pending,
     /// A state to write to the Secret.
     Save {
-        /// What the next poll confirms it with.
+        /// The number that the next poll confirms.
         number: u64,
         /// The state, in base64.
         state: SecretText,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::request_table::requests;
 
 requests! {
-    /// What can be asked about names.
+    /// Requests about names.
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum DnsRequest {
@@ -35,16 +35,16 @@ pub struct DnsStatus {
     pub cluster_domain: Option<String>,
     /// Where containers and this host ask it, at port 53.
     pub servers: Vec<IpAddr>,
-    /// Who is asked about all other names.
+    /// The upstream servers for all other names.
     pub forward: Vec<IpAddr>,
     /// Names of hosts known here.
     pub hosts: u64,
     /// Names of containers known here.
     pub containers: u64,
-    /// Queries answered from what is known here, since the start.
+    /// Queries answered locally, since the start.
     pub answered: u64,
     /// Queries passed on, since the start.
     pub forwarded: u64,
-    /// Queries refused for their number, their sender or because too many were under way, since the start.
+    /// Queries refused since the start, because of their rate, their sender, or too many concurrent queries.
     pub refused: u64,
 }

@@ -23,7 +23,7 @@ requests! {
         } => changes: true,
         /// Removes a definition. Answer: `Done`.
         Remove {
-            /// Which kind.
+            /// The kind of definition.
             purpose: Purpose,
             /// The name of the service or of the rule.
             name: String,
@@ -66,7 +66,7 @@ impl EdgePart {
 pub struct EdgeAddress {
     /// The address.
     pub address: IpAddr,
-    /// What it is for.
+    /// Its purpose.
     pub purpose: Purpose,
     /// The service or the rule that has it.
     pub name: String,

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub const CNI_OWNER: &str = "cni/";
 /// How the owners begin that are networks of podman's netavark.
 pub const PODMAN_OWNER: &str = "podman/";
-/// The longest that a Kubernetes node waits for the labels of a pod that is to be attached.
+/// The longest that a Kubernetes node waits for the labels of a pod before attaching it.
 pub const MAX_POD_WAIT: Duration = Duration::from_secs(10);
 
 /// The alias of the host's end of an endpoint's link: by it the link is known as ours without asking the daemon.
@@ -32,7 +32,7 @@ pub fn cni_container<'a>(endpoint: &'a str, interface: &str) -> Option<&'a str> 
     rest.strip_suffix(interface)?.strip_suffix('-')
 }
 
-/// What is to be attached.
+/// A request to attach a container.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct EndpointRequest {
     /// The endpoint's name, unique on the host.
@@ -46,20 +46,20 @@ pub struct EndpointRequest {
     /// Whether the daemon also chooses an address of a family that `addresses` leaves out.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub every_family: bool,
-    /// Who asked, as `cni/NETWORK`: by this a plugin finds its own endpoints again.
+    /// The owner, as `cni/NETWORK`. A plugin finds its own endpoints by it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
-    /// What an engine decides that gives each of its networks a gateway of its own.
+    /// The settings of an engine that gives each of its networks its own gateway.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<EngineNetwork>,
-    /// The network it is to be in; absent: the network `default`.
+    /// The network to join; absent: the network `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
     /// Its labels, which rules of the policy may name.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
-    /// Whether these are not all, and the rest follows by [`LabelChange`]: until then they are unknown to everybody, which is
-    /// not the same as none.
+    /// Whether more labels follow in a [`LabelChange`]. Until then the labels count as unknown, which differs from having
+    /// none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub labels_awaited: bool,
     /// The UID of its Kubernetes pod.
@@ -76,10 +76,10 @@ pub struct EndpointRequest {
 pub struct LabelChange {
     /// The endpoint.
     pub endpoint: String,
-    /// Labels it is to have, whatever value it had for their keys.
+    /// Labels to set or overwrite.
     #[serde(default)]
     pub set: Labels,
-    /// Keys it is to have no more.
+    /// Keys to remove.
     #[serde(default)]
     pub remove: Vec<String>,
 }
@@ -98,7 +98,7 @@ pub struct EngineNetwork {
     pub internal: bool,
 }
 
-/// What the caller has to configure in the namespace.
+/// The settings that the caller must apply in the namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointLease {
     /// Names the lease in commit and abort.
@@ -118,7 +118,7 @@ pub struct EndpointLease {
     /// The network it is in; absent: the network `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// What is reached on the link without the gateway: neighbours on the same bridge.
+    /// Prefixes reached on the link without the gateway: neighbours on the same bridge.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub on_link: Vec<Prefix>,
     /// The MTU of the interface, in bytes.
@@ -135,7 +135,7 @@ pub struct EndpointLease {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EndpointState {
-    /// The host side stands, the caller has not committed.
+    /// The host side exists, but the caller has not committed.
     Prepared,
     /// Attached.
     Attached,
@@ -158,7 +158,7 @@ pub struct EndpointInfo {
     pub interface: String,
     /// The namespace as the caller named it.
     pub netns: String,
-    /// Who asked for it, as given then.
+    /// The owner given in the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// The network it is in; absent: the network `default`.

@@ -1,4 +1,4 @@
-//! What the plugins report about containers that did not get what they asked for.
+//! The plugins' reports about containers that did not get what they asked for.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,24 +6,24 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EngineReport {
-    /// Something of a container was left out. The report ends with the endpoint.
+    /// Part of a container's configuration was left out. The report ends with the endpoint.
     Omitted {
         /// The endpoint's name.
         endpoint: String,
-        /// What was left out.
+        /// The omitted part.
         omission: Omission,
-        /// Which ones, and why.
+        /// The omitted items and the reasons.
         why: String,
     },
     /// The containers that Docker should keep running and could not start. The list replaces the earlier one.
     Stopped(Vec<StoppedContainer>),
 }
 
-/// What a plugin can leave out of a container.
+/// The parts of a container's configuration that a plugin can omit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Omission {
-    /// All its labels, because they cannot be told from its image's.
+    /// All its labels, because they cannot be distinguished from its image's.
     UnknownLabels,
     /// Labels that do not fit, or that contradict each other.
     Labels,

@@ -11,11 +11,11 @@ use crate::codes::{Code, exit};
 pub struct ApiError {
     /// The code, one of [`Code`]; a newer daemon may send one that is not known here.
     pub code: String,
-    /// What happened.
+    /// A summary of the failure.
     pub what: String,
     /// The cause.
     pub why: String,
-    /// What to do.
+    /// The next step.
     pub next: String,
 }
 
@@ -46,16 +46,16 @@ impl fmt::Display for ApiError {
 
 impl std::error::Error for ApiError {}
 
-/// Something that is not as it should be, shown by `status` until it is.
+/// A fault that `status` shows for as long as it lasts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Problem {
     /// A short upper-case word that names the kind of problem.
     pub code: String,
-    /// What is wrong.
+    /// A summary of the fault.
     pub what: String,
     /// The cause.
     pub why: String,
-    /// What to do.
+    /// The next step.
     pub next: String,
 }
 

@@ -16,7 +16,7 @@ use super::trial::TrialRequest;
 use crate::time::Timestamp;
 
 requests! {
-    /// What can be asked about Kubernetes.
+    /// Requests about Kubernetes.
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum KubernetesRequest {
@@ -24,7 +24,7 @@ requests! {
         Piece {
             /// Its place in the sequence.
             position: Position,
-            /// What it adds.
+            /// The entries that it adds.
             changes: TableChanges,
             /// Whether it completes the tables.
             is_last: bool,
@@ -33,13 +33,13 @@ requests! {
         Difference {
             /// Its place in the sequence.
             position: Position,
-            /// What has changed.
+            /// The changed entries.
             changes: TableChanges,
         } => changes: true,
         /// Replaces the problems that `status` shows for the sender. It is sent every few seconds, also when there are none,
         /// and the daemon reports a sender that has been silent for 30 seconds. Answer: `Kubernetes`.
         Report {
-            /// What is wrong now.
+            /// The current problems.
             problems: Vec<Problem>,
             /// The mode of the kube-proxy that runs on this node, if one does.
             #[serde(default)]
@@ -70,7 +70,7 @@ pub struct KubernetesStatus {
     /// The ranges that pods and other containers get their addresses from.
     #[serde(default)]
     pub pool: Vec<Prefix>,
-    /// Who handles which traffic for Services; absent on a host that is not a node.
+    /// The handler of each kind of traffic for Services; absent on a host that is not a node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_traffic: Option<ServiceTraffic>,
     /// The network policies; absent on a host that is not a node.
@@ -97,14 +97,14 @@ pub struct NetworkPolicyStatus {
     pub remote_pods: u64,
 }
 
-/// Who handles which traffic for Services on a node.
+/// The handler of each kind of traffic for Services on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceTraffic {
-    /// What pods send to ClusterIPs.
+    /// Traffic from pods to ClusterIPs.
     pub pods: Handler,
-    /// What the node itself and its hostNetwork pods send.
+    /// Traffic from the node itself and its hostNetwork pods.
     pub node: Handler,
-    /// What arrives for NodePorts, `externalIPs` and load balancer addresses.
+    /// Traffic that arrives for NodePorts, `externalIPs` and load balancer addresses.
     pub outside: Handler,
     /// The health checks of load balancers.
     pub health_checks: Handler,
@@ -122,7 +122,7 @@ pub enum Handler {
     KubeProxy,
 }
 
-/// What there is of kube-proxy on a node.
+/// The state of kube-proxy on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KubeProxy {
     /// Its mode.

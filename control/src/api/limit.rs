@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::request_table::requests;
 
-/// What one direction is limited to.
+/// The limit of one direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LimitRate {
@@ -21,7 +21,7 @@ pub struct LimitRate {
 }
 
 requests! {
-    /// What can be asked about limits.
+    /// Requests about limits.
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum LimitRequest {
@@ -29,9 +29,9 @@ requests! {
         Set {
             /// A container of this host, an address or prefix, or `peer:NAME`.
             selector: String,
-            /// What it may send; absent: as before.
+            /// The limit on sending; absent: as before.
             from: Option<LimitRate>,
-            /// What may be sent to it; absent: as before.
+            /// The limit on receiving; absent: as before.
             to: Option<LimitRate>,
         } => changes: true,
         /// Every limit. Answer: `Limits`.
@@ -47,15 +47,15 @@ requests! {
 /// A limit in force.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LimitInfo {
-    /// What is limited, as it was set.
+    /// The selector, as it was set.
     pub selector: String,
     /// `container`, `prefix` or `peer`.
     pub kind: String,
     /// The addresses, where there are any.
     pub prefixes: Vec<Prefix>,
-    /// What it may send.
+    /// The limit on sending.
     pub from: LimitRate,
-    /// What may be sent to it.
+    /// The limit on receiving.
     pub to: LimitRate,
     /// Packets dropped that it sent.
     pub dropped_from: u64,

@@ -40,7 +40,7 @@ impl fmt::Debug for SecretText {
     }
 }
 
-/// What a new cluster is like.
+/// The settings of a new cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitRequest {
     /// The cluster's name.
@@ -51,16 +51,16 @@ pub struct InitRequest {
     pub pool: Vec<Prefix>,
     /// Underlay prefixes inside which unencrypted encapsulations are acceptable, for this host.
     pub trusted_underlay: Vec<Prefix>,
-    /// What hosts ask for where nothing else is said.
+    /// The default encapsulation.
     pub encapsulation: Encapsulation,
-    /// What happens to packets that no rule matches.
+    /// The verdict for packets that no rule matches.
     pub policy: DefaultPolicy,
     /// Whether a pool that overlaps a network of this host is taken; otherwise it is refused.
     #[serde(default)]
     pub force: bool,
 }
 
-/// What an invitation allows.
+/// The terms of an invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InviteRequest {
     /// How many hosts it admits.
@@ -78,7 +78,7 @@ pub struct InviteRequest {
 }
 
 requests! {
-    /// What can be asked about membership.
+    /// Requests about membership.
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum MembershipRequest {
@@ -138,16 +138,16 @@ requests! {
             /// The member's name or host id.
             member: String,
         } => changes: true,
-        /// The authority's key and half of what this issuer has left to give, encrypted. Answer: `Export`.
+        /// The authority's key and half of this issuer's free subnets, encrypted. Answer: `Export`.
         CaExport {
-            /// What it is encrypted with.
+            /// The passphrase to encrypt it with.
             passphrase: SecretText,
         } => changes: true,
         /// Makes this member an issuer. Answer: `Done`.
         CaImport {
-            /// What `CaExport` gave, in base64.
+            /// The result of `CaExport`, in base64.
             export: SecretText,
-            /// What it was encrypted with.
+            /// The passphrase that it was encrypted with.
             passphrase: SecretText,
         } => changes: true,
         /// Replaces the authority's key, with the old one still trusted; or retires the old one. Answer: `Done`.
@@ -158,7 +158,7 @@ requests! {
             #[serde(default)]
             force: bool,
         } => changes: true,
-        /// Something about the membership of a Kubernetes cluster. Answer: `Custody`.
+        /// A request about the membership of a Kubernetes cluster. Answer: `Custody`.
         Custody(request: CustodyRequest) => changes: true,
     }
 }
@@ -171,7 +171,7 @@ impl MembershipRequest {
     }
 }
 
-/// What this host is now.
+/// This host's new membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
     /// The cluster's name.
@@ -191,7 +191,7 @@ pub struct Joined {
 /// A token as it was made; the text is shown once and stored nowhere.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
-    /// What `join` takes.
+    /// The token for `join`.
     pub token: SecretText,
     /// The id that `token list` shows.
     pub id: String,
@@ -199,7 +199,7 @@ pub struct Invitation {
     pub expires: Timestamp,
     /// How many hosts it admits.
     pub uses: u32,
-    /// What is worth knowing about it.
+    /// Notes for the user.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
@@ -234,7 +234,7 @@ pub struct CertificateInfo {
     pub identity: PublicKey,
     /// The certificate's number, as ISSUER-COUNTER.
     pub serial: String,
-    /// What the member may announce.
+    /// The member's grants.
     pub grants: Vec<String>,
     /// Labels.
     pub labels: BTreeMap<String, String>,
@@ -281,7 +281,7 @@ impl CertificateInfo {
 /// The authority's key as it is given away.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Export {
-    /// The key and a part of what the issuer had left of the pool, encrypted, in base64.
+    /// The key and a part of the issuer's free subnets, encrypted, in base64.
     pub file: SecretText,
     /// How many hosts this issuer can still admit.
     pub room: u64,
@@ -301,7 +301,7 @@ pub enum MembershipResponse {
     Certificates(Vec<CertificateInfo>),
     /// The authority's key.
     Export(Export),
-    /// Something about the membership of a Kubernetes cluster.
+    /// An answer about the membership of a Kubernetes cluster.
     Custody(CustodyResponse),
 }
 

@@ -58,10 +58,10 @@ impl FromStr for PortProtocol {
     }
 }
 
-/// A port of the host that is to lead to a target.
+/// A request to forward a port of the host to a target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishRequest {
-    /// Who asks, as `docker/ENDPOINT`, `cni/NETWORK` or `cli`: by this it is found again.
+    /// The owner, as `docker/ENDPOINT`, `cni/NETWORK` or `cli`. A selector can find the port by it.
     pub owner: String,
     /// The host's address; absent or unspecified: every one of the target's family.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -77,7 +77,7 @@ pub struct PublishRequest {
 /// A published port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishedPort {
-    /// Who asked for it.
+    /// The owner given in the request.
     pub owner: String,
     /// The host's address; absent: every one of the target's family.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -101,10 +101,10 @@ impl fmt::Display for PublishedPort {
     }
 }
 
-/// Which published ports are meant; every field given must match, and one is needed.
+/// A selection of published ports; every field given must match, and one is needed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortSelector {
-    /// Who asked for them.
+    /// The owner given in the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// The host's address they are published on; the unspecified address means those of every address.
@@ -119,7 +119,7 @@ pub struct PortSelector {
 }
 
 impl PortSelector {
-    /// Whether it names nothing at all.
+    /// Whether no field is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -141,7 +141,7 @@ impl PortSelector {
 }
 
 requests! {
-    /// What can be asked about published ports.
+    /// Requests about published ports.
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum NatRequest {

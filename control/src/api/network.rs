@@ -13,7 +13,7 @@ use crate::time::Timestamp;
 pub struct RouteEntry {
     /// The prefix.
     pub prefix: Prefix,
-    /// Who owns it: a peer's name, or this host's.
+    /// The owner: a peer's name, or this host's.
     pub owner: String,
     /// `local`, `member` or `foreign`.
     pub kind: String,
@@ -30,7 +30,7 @@ pub struct RouteEntry {
 pub struct Refusal {
     /// The prefix claimed.
     pub prefix: Prefix,
-    /// Who claims it.
+    /// The claimant.
     pub owner: String,
     /// Why it does not count.
     pub why: String,
@@ -41,7 +41,7 @@ pub struct Refusal {
 /// Everything known about one prefix or address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteWhy {
-    /// What was asked, as a prefix.
+    /// The query, as a prefix.
     pub query: Prefix,
     /// Claims that count, the deciding one first.
     pub candidates: Vec<RouteEntry>,
@@ -49,7 +49,7 @@ pub struct RouteWhy {
     pub refused: Vec<Refusal>,
 }
 
-/// Who does not accept an announcement.
+/// A host that refuses an announcement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusedBy {
     /// The member.
@@ -113,7 +113,7 @@ pub struct PolicyTest {
     pub source_port: Option<u16>,
 }
 
-/// What the policy does with a packet.
+/// The policy's decision about a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
@@ -121,7 +121,7 @@ pub enum Verdict {
     Allow,
     /// Dropped silently.
     Deny,
-    /// Dropped and the sender told.
+    /// Dropped, with an error to the sender.
     Reject,
 }
 
@@ -137,17 +137,17 @@ pub struct RuleMatch {
 /// The outcome of a policy test.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TestVerdict {
-    /// What would happen.
+    /// The verdict that the packet would get.
     pub verdict: Verdict,
     /// The rule that decided; absent: the default did.
     pub rule: Option<RuleMatch>,
     /// Why, in one sentence.
     pub reason: String,
-    /// Who owns the source, where known.
+    /// The owner of the source, where known.
     pub from_owner: Option<String>,
-    /// Who owns the destination, where known.
+    /// The owner of the destination, where known.
     pub to_owner: Option<String>,
-    /// What was looked at, in order.
+    /// The steps of the decision, in order.
     pub steps: Vec<String>,
 }
 
@@ -156,9 +156,9 @@ pub struct TestVerdict {
 pub struct Flow {
     /// `tcp`, `udp`, `sctp`, `icmp`, `icmpv6` or a number.
     pub protocol: String,
-    /// Who began it, with the port where there is one.
+    /// The initiator, with the port where there is one.
     pub source: String,
-    /// Whom it was begun with, with the port where there is one.
+    /// The responder, with the port where there is one.
     pub destination: String,
     /// The state, as in `established`.
     pub state: String,
@@ -185,7 +185,7 @@ pub struct Flow {
     pub containers: super::ContainerEnds,
 }
 
-/// What Kubernetes calls the ends of a flow or a packet. Each name is `NAMESPACE/NAME`, and is absent where there is none.
+/// The Kubernetes names of the ends of a flow or a packet. Each name is `NAMESPACE/NAME`, and is absent where there is none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KubernetesNames {
     /// The pod that has the source address.
@@ -199,7 +199,7 @@ pub struct KubernetesNames {
     pub service: Option<String>,
 }
 
-/// Which flows are meant; every field given must match.
+/// A selection of flows; every field given must match.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FlowSelector {
     /// Source prefix.
@@ -240,7 +240,7 @@ pub struct PingProgress {
     pub done: bool,
 }
 
-/// What `doctor` is to do.
+/// The mode of `doctor`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DoctorMode {
@@ -275,7 +275,7 @@ pub struct Finding {
     pub check: String,
     /// Its outcome.
     pub status: FindingStatus,
-    /// What was seen, and what follows from it.
+    /// The observation and its consequences.
     pub why: String,
     /// The exact command that puts it right.
     pub fix: Option<String>,
@@ -289,7 +289,7 @@ pub struct Finding {
 pub enum Severity {
     /// A change of state.
     Info,
-    /// Something is not as it should be.
+    /// Something is wrong.
     Warn,
     /// Someone must act.
     Error,
@@ -302,10 +302,10 @@ pub struct Event {
     pub time: Timestamp,
     /// How much it matters.
     pub severity: Severity,
-    /// What kind, as in `peer-up`.
+    /// The kind, as in `peer-up`.
     pub kind: String,
-    /// What it is about: a peer, prefix or endpoint.
+    /// The subject: a peer, prefix or endpoint.
     pub subject: Option<String>,
-    /// What happened and why.
+    /// The change and its cause.
     pub cause: String,
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::request_table::requests;
 
 requests! {
-    /// What can be asked about networks.
+    /// Requests about networks.
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum NetworkRequest {
@@ -30,7 +30,7 @@ requests! {
     }
 }
 
-/// A network to be made. What is left out is taken from the network where it exists already.
+/// A network to create. If it exists already, omitted settings are taken from it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NetworkCreate {
     /// Its name.
@@ -55,7 +55,7 @@ pub struct NetworkInfo {
     pub mode: NetworkMode,
     /// Whether there is no way to the outside.
     pub internal: bool,
-    /// What its blocks are confined to; empty: nothing.
+    /// The ranges that its blocks must lie in; empty: no restriction.
     pub pool: Vec<Prefix>,
     /// Whether this host takes part.
     pub here: bool,
@@ -63,7 +63,7 @@ pub struct NetworkInfo {
     pub hosts: Vec<NetworkHost>,
     /// Its endpoints on this host.
     pub endpoints: Vec<String>,
-    /// What is worth knowing: hosts that disagree, missing filters.
+    /// Notes for the user: hosts that disagree, missing filters.
     pub notes: Vec<String>,
 }
 
@@ -74,12 +74,12 @@ pub struct NetworkHost {
     pub host: String,
     /// Its blocks there.
     pub blocks: Vec<Prefix>,
-    /// What this host wants the network to be.
+    /// The options that this host wants for the network.
     pub wants: String,
 }
 
 requests! {
-    /// What can be asked about this host's addresses.
+    /// Requests about this host's addresses.
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum IpamRequest {
@@ -92,7 +92,7 @@ requests! {
             /// Whether to repair what is found.
             fix: bool,
         } => changes: *fix,
-        /// Frees an address that rests or is reserved. Answer: `Done`.
+        /// Frees an address that is in cooldown or reserved. Answer: `Done`.
         Release {
             /// The address.
             address: IpAddr,
@@ -113,7 +113,7 @@ pub enum IpamResponse {
     Usage(Vec<IpamUsage>),
     /// Every address that is held.
     Addresses(Vec<IpamAddress>),
-    /// What is not as it should be.
+    /// The inconsistencies found.
     Findings(Vec<IpamFinding>),
 }
 
@@ -126,7 +126,7 @@ pub struct IpamUsage {
     pub prefix: Prefix,
     /// Addresses that endpoints have.
     pub used: u64,
-    /// Addresses that rest after use.
+    /// Addresses in cooldown.
     pub resting: u64,
     /// Addresses reserved by hand.
     pub reserved: u64,
@@ -140,7 +140,7 @@ pub struct IpamUsage {
 pub enum AddressState {
     /// An endpoint has it.
     Used,
-    /// It rests after use.
+    /// In cooldown after use.
     Resting,
     /// It is reserved by hand.
     Reserved,
@@ -158,10 +158,10 @@ pub struct IpamAddress {
     /// The endpoint that has or had it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
-    /// Who asked for the endpoint.
+    /// The endpoint's owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
-    /// For how many more seconds it rests.
+    /// The remaining cooldown, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seconds: Option<u64>,
 }
@@ -169,7 +169,7 @@ pub struct IpamAddress {
 /// One thing that `ipam check` found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpamFinding {
-    /// What is wrong.
+    /// A summary of the fault.
     pub what: String,
     /// Whether it was put right.
     pub fixed: bool,

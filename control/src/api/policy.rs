@@ -7,7 +7,7 @@ use super::request_table::requests;
 use crate::time::Timestamp;
 
 requests! {
-    /// What can be asked about the policy of the whole cluster.
+    /// Requests about the policy of the whole cluster.
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum PolicyRequest {
@@ -18,11 +18,11 @@ requests! {
             /// Go back after so many seconds unless confirmed; absent: for good.
             confirm_s: Option<u32>,
         } => changes: true,
-        /// Keeps what is on trial. Answer: `PolicyWritten`.
+        /// Keeps the revision that is on trial. Answer: `PolicyWritten`.
         Confirm => changes: true,
         /// Puts an earlier revision in force again. Answer: `PolicyWritten`.
         Rollback {
-            /// Which; 0: no policy of the cluster, each host's own counts.
+            /// The revision; 0: no cluster policy, so each host's own applies.
             revision: u64,
             /// Go back after so many seconds unless confirmed; absent: for good.
             confirm_s: Option<u32>,
@@ -34,7 +34,7 @@ requests! {
     }
 }
 
-/// Where a revision stands.
+/// The stage of a revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PolicyStage {
@@ -48,17 +48,17 @@ pub enum PolicyStage {
     Lapsed,
 }
 
-/// What a host made of the newest revision.
+/// A host's result for the newest revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PolicyHostState {
     /// It is in force there.
     InForce,
-    /// It went back there, since nobody confirmed it.
+    /// It rolled the revision back, because no confirmation came.
     WentBack,
     /// It could not be put in force there; the one before is.
     Refused,
-    /// It has not said anything about this revision yet.
+    /// It has not reported on this revision yet.
     Waiting,
     /// It does not answer; it takes the revision when it is back.
     Unreachable,
@@ -83,13 +83,13 @@ impl PolicyHostState {
 pub struct PolicyHost {
     /// Its name.
     pub name: String,
-    /// What it made of the newest revision.
+    /// Its result for the newest revision.
     pub state: PolicyHostState,
     /// The newest revision it spoke of.
     pub revision: Option<u64>,
     /// Why it refused.
     pub why: Option<String>,
-    /// How long ago it said so first, in seconds.
+    /// How long ago it first reported this, in seconds.
     pub age_s: Option<u64>,
 }
 
@@ -98,7 +98,7 @@ pub struct PolicyHost {
 pub struct PolicyRevision {
     /// The revision.
     pub revision: u64,
-    /// Who published it.
+    /// The publisher.
     pub author: String,
     /// How it came to be.
     pub made: String,
@@ -115,11 +115,11 @@ pub struct ClusterPolicyStatus {
     pub revision: u64,
     /// The hash that tells two of one revision apart; empty where there is none.
     pub hash: String,
-    /// Who published it.
+    /// The publisher.
     pub author: Option<String>,
     /// How it came to be; absent where this host cannot read it.
     pub made: Option<String>,
-    /// Where it stands.
+    /// Its stage.
     pub stage: PolicyStage,
     /// On trial: the seconds left here.
     pub left_s: Option<u64>,
@@ -129,11 +129,11 @@ pub struct ClusterPolicyStatus {
     pub in_force: u64,
     /// Every host, this one first.
     pub hosts: Vec<PolicyHost>,
-    /// What can be gone back to, newest first.
+    /// The revisions available for a rollback, newest first.
     pub history: Vec<PolicyRevision>,
 }
 
-/// What was published.
+/// A published revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyWritten {
     /// Its revision.
@@ -151,6 +151,6 @@ pub struct PolicyTexts {
     pub revision: u64,
     /// Its rules as they were written; absent: no policy of the cluster, or one that this host cannot read.
     pub cluster: Option<String>,
-    /// What this host's configuration says, in force or not.
+    /// The policy in this host's configuration, in force or not.
     pub local: PolicySet,
 }

@@ -1,4 +1,4 @@
-//! What can be asked, and the answers.
+//! The table of requests and their answers.
 
 use std::net::IpAddr;
 
@@ -42,14 +42,14 @@ pub enum EncapsulationSetting {
 /// A configuration text sent by a caller that read the file itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigText {
-    /// What problems call it.
+    /// Its name in error messages.
     pub name: String,
     /// The text.
     pub text: String,
 }
 
 requests! {
-    /// What can be asked.
+    /// A request to the daemon.
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum Request {
@@ -79,7 +79,7 @@ requests! {
             /// The encapsulation.
             encapsulation: EncapsulationSetting,
         } => changes: true,
-        /// Says where a member is reached, kept in the CLI layer. Answer: `Done`.
+        /// Sets a member's endpoint, kept in the CLI layer. Answer: `Done`.
         PeerEndpoint {
             /// The member's name.
             name: String,
@@ -103,7 +103,7 @@ requests! {
             /// The prefix.
             prefix: Prefix,
         } => changes: true,
-        /// Who claims a prefix and which claim counts. Answer: `RouteWhy`.
+        /// The claims on a prefix, and the best path. Answer: `RouteWhy`.
         RouteWhy {
             /// The prefix; a single address as /32 or /128.
             prefix: Prefix,
@@ -130,14 +130,14 @@ requests! {
         Limit(request: LimitRequest) => changes: request.is_change(),
         /// Tracked flows. Answer: `Flows`.
         FlowList {
-            /// Which.
+            /// The selection.
             selector: FlowSelector,
             /// At most this many.
             limit: u32,
         } => changes: false,
         /// Cuts flows. Answer: `Killed`.
         FlowKill {
-            /// Which.
+            /// The selection.
             selector: FlowSelector,
         } => changes: true,
         /// Begins to attach a container. Answer: `Lease`.
@@ -167,7 +167,7 @@ requests! {
         AddressHold(request: AddressHold) => changes: true,
         /// Releases a held address; one that is not held is fine. Answer: `Done`.
         AddressRelease {
-            /// For whom it was held.
+            /// The owner that it was held for.
             owner: String,
             /// The address.
             address: IpAddr,
@@ -195,7 +195,7 @@ requests! {
         } => changes: false,
         /// Every value in force with its origin. Answer: `Settings`.
         ConfigShow => changes: false,
-        /// What a reload would change. Answer: `Changes`.
+        /// The changes that a reload would make. Answer: `Changes`.
         ConfigDiff => changes: false,
         /// Reads the file again and applies it whole or not at all. Answer: `Changes`.
         ConfigReload => changes: true,
@@ -212,12 +212,12 @@ requests! {
         } => changes: false,
         /// How far a ping is. Answer: `Ping`.
         PingPoll {
-            /// Which.
+            /// The selection.
             id: u64,
         } => changes: false,
         /// Whether the host is ready. Answer: `Ready`.
         WaitReady => changes: false,
-        /// Looks for what is wrong around the daemon. Answer: `Findings`.
+        /// Checks the daemon's environment for faults. Answer: `Findings`.
         Doctor {
             /// Check, fix or undo.
             mode: DoctorMode,
@@ -232,7 +232,7 @@ requests! {
         EventsFollow => changes: false,
         /// The newest events since the daemon started, oldest first. Answer: `Events`.
         EventList => changes: false,
-        /// What runs. Answer: `Version`.
+        /// The daemon's version. Answer: `Version`.
         Version => changes: false,
     }
 }
@@ -245,7 +245,7 @@ pub enum Response {
     Done {
         /// Whether anything changed.
         changed: bool,
-        /// What changed, one sentence each; also notes worth showing.
+        /// The changes, one sentence each; also notes worth showing.
         notes: Vec<String>,
     },
     /// Everything about the host.
@@ -288,7 +288,7 @@ pub enum Response {
         /// How many.
         count: u64,
     },
-    /// What to configure in the namespace.
+    /// The settings that the caller must apply in the namespace.
     Lease(EndpointLease),
     /// Containers.
     Endpoints(Vec<EndpointInfo>),
@@ -306,7 +306,7 @@ pub enum Response {
     Edge(EdgeReport),
     /// The Kubernetes tables in force.
     Kubernetes(KubernetesStatus),
-    /// What changed policies would do to the flows of this node.
+    /// The effect of changed policies on the flows of this node.
     PolicyTrial(super::trial::PolicyTrial),
     /// Networks.
     Networks(Vec<NetworkInfo>),
@@ -327,7 +327,7 @@ pub enum Response {
     Ready {
         /// Ready or not.
         ready: bool,
-        /// What is still missing.
+        /// The conditions that are not met yet.
         missing: Vec<String>,
     },
     /// What `doctor` found.
@@ -340,7 +340,7 @@ pub enum Response {
     Event(Event),
     /// Past events.
     Events(Vec<Event>),
-    /// What runs.
+    /// The daemon's version.
     Version(VersionInfo),
 }
 

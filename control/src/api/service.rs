@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::request_table::requests;
 
 requests! {
-    /// What can be asked about services.
+    /// Requests about services.
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum ServiceRequest {
@@ -19,28 +19,28 @@ requests! {
             /// Its name.
             name: String,
         } => changes: false,
-        /// Says what a service is, for the whole cluster. Answer: `Done`.
+        /// Defines a service for the whole cluster. Answer: `Done`.
         Define {
             /// Its name.
             name: String,
-            /// What it is.
+            /// Its definition.
             definition: Box<Definition>,
         } => changes: true,
-        /// Says that a service is no more; its instances stay registered. Answer: `Done`.
+        /// Removes a service's definition; its instances stay registered. Answer: `Done`.
         Remove {
             /// Its name.
             name: String,
         } => changes: true,
         /// Registers an instance on this host, or replaces it whole. Answer: `Done`.
         Register(request: Box<Registration>) => changes: true,
-        /// Says which instances run in a container. Answer: `Done`, with a note for each that was refused.
+        /// Registers the instances that run in a container. Answer: `Done`, with a note for each that was refused.
         Attach(request: Box<EndpointServices>) => changes: true,
         /// Lets the instances in a container finish what they have. Answer: `Done`.
         DrainEndpoint {
             /// The endpoint's name.
             endpoint: String,
         } => changes: true,
-        /// Says whether the engine holds a container fit for new connections. Answer: `Done`.
+        /// Reports whether the engine considers a container fit for new connections. Answer: `Done`.
         EndpointFitness {
             /// The endpoint's name.
             endpoint: String,
@@ -63,7 +63,7 @@ requests! {
         Drain {
             /// Its id.
             id: String,
-            /// Whether it is to finish.
+            /// Whether to drain it.
             draining: bool,
         } => changes: true,
         /// Puts an instance, or this host, in maintenance, or back. Answer: `Done`.
@@ -75,7 +75,7 @@ requests! {
         } => changes: true,
         /// The checks of this host. Answer: `Checks`.
         Checks => changes: false,
-        /// Tells how it is to a check with a TTL. Answer: `Done`.
+        /// Reports the result of a TTL check. Answer: `Done`.
         TellCheck {
             /// Its id.
             id: String,
@@ -84,7 +84,7 @@ requests! {
             /// Anything for people.
             note: String,
         } => changes: true,
-        /// Which instance a client would get, and why. Answer: `Choice`.
+        /// The instance that a client would get, and why. Answer: `Choice`.
         Explain {
             /// The service.
             name: String,
@@ -94,7 +94,7 @@ requests! {
     }
 }
 
-/// Which engine speaks for a container.
+/// The engine that runs a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EngineKind {
@@ -110,17 +110,17 @@ pub enum EngineKind {
 pub struct EndpointServices {
     /// The endpoint's name.
     pub endpoint: String,
-    /// Who says so.
+    /// The reporting engine.
     pub engine: EngineKind,
     /// All of them.
     #[serde(default)]
     pub instances: Vec<Registration>,
-    /// What was asked for and cannot be, for people: an event each.
+    /// Messages about declarations that were refused. Each becomes an event.
     #[serde(default)]
     pub refused: Vec<String>,
 }
 
-/// Who said what a service is.
+/// The author of a service's definition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SaidBy {
     /// The host.
@@ -134,7 +134,7 @@ pub struct SaidBy {
 pub struct InstanceInfo {
     /// Its host.
     pub host: String,
-    /// What the host says of it.
+    /// The instance as its host announces it.
     #[serde(flatten)]
     pub instance: Instance,
     /// Whether its host answers.
@@ -159,9 +159,9 @@ pub struct ServiceInfo {
     pub public: Option<overlay_wire::edge::Public>,
     /// Its ports.
     pub ports: Vec<ServicePort>,
-    /// What it is.
+    /// Its definition.
     pub definition: Definition,
-    /// Who said so; absent: nobody, it has instances only.
+    /// The definition's author; absent if the service has only instances.
     pub defined_by: Option<SaidBy>,
     /// Others who say something else, which does not count.
     pub conflicts: Vec<SaidBy>,
@@ -192,9 +192,9 @@ pub struct CheckInfo {
     pub service: String,
     /// How it is.
     pub health: Health,
-    /// What it said last.
+    /// Its latest output.
     pub output: String,
-    /// What it does.
+    /// Its definition.
     pub spec: CheckSpec,
 }
 
@@ -207,18 +207,18 @@ pub struct Candidate {
     pub address: SocketAddr,
     /// Its share of new connections, in thousandths.
     pub share: u32,
-    /// Why it gets none, or what else is to be said.
+    /// Why it gets none, or another remark.
     pub note: String,
 }
 
-/// Which instance a client would get.
+/// The instance that a client would get.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Choice {
     /// The service's address and port.
     pub vip: SocketAddr,
     /// How it is chosen.
     pub algorithm: String,
-    /// The one that the client's next connection gets, where that can be told before.
+    /// The one that the client's next connection gets, where that can be predicted.
     pub chosen: Option<String>,
     /// All of them.
     pub candidates: Vec<Candidate>,

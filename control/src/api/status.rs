@@ -16,7 +16,7 @@ use crate::time::Timestamp;
 pub enum Health {
     /// All is as it should be.
     Healthy,
-    /// Something is not as it should be; packets flow.
+    /// Something is wrong; packets flow.
     Degraded,
     /// Packets do not flow.
     Unhealthy,
@@ -51,7 +51,7 @@ pub enum DataState {
     Idle,
 }
 
-/// What kind of peer it is.
+/// The kind of a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PeerKind {
@@ -113,7 +113,7 @@ pub struct PeerStatus {
     /// The abbreviated commit that a member was built from, where it says so.
     #[serde(default)]
     pub commit: Option<String>,
-    /// What is wrong with this peer.
+    /// Problems with this peer.
     pub problems: Vec<Problem>,
 }
 
@@ -179,7 +179,7 @@ pub struct FastPathStatus {
     pub packets: u64,
 }
 
-/// What runs.
+/// The daemon's version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionInfo {
     /// The release.
@@ -200,7 +200,7 @@ pub struct VersionInfo {
 pub struct Status {
     /// How well the host does.
     pub health: Health,
-    /// Whether start-up is complete: device, sockets and plumbing stand, every member was tried.
+    /// Whether start-up is complete: device, sockets and plumbing exist, and every member was tried.
     pub ready: bool,
     /// The daemon.
     pub daemon: VersionInfo,
@@ -215,12 +215,12 @@ pub struct Status {
     pub fast_path: Option<FastPathStatus>,
     /// Packets dropped since the start, by reason.
     pub drops: BTreeMap<String, u64>,
-    /// What is wrong with this host.
+    /// Problems with this host.
     pub problems: Vec<Problem>,
     /// Faults of the kernel, a network card or a path that the daemon works around. Packets flow, so they leave the health as it is.
     #[serde(default)]
     pub fallbacks: Vec<Problem>,
-    /// Who handles which traffic for the Services of Kubernetes; absent on a host that is not a node.
+    /// The handler of each kind of traffic for the Services of Kubernetes; absent on a host that is not a node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_traffic: Option<super::ServiceTraffic>,
     /// The public addresses and egress addresses of the cluster.

@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use super::network::KubernetesNames;
 
-/// Which packet.
+/// The packet to trace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TraceRequest {
-    /// Who sends it: an address, a container of this host, a host, or a pod or Service as `NAMESPACE/NAME`.
+    /// The source: an address, a container of this host, a host, or a pod or Service as `NAMESPACE/NAME`.
     pub from: String,
-    /// Who gets it.
+    /// The destination.
     pub to: String,
     /// The protocol number; absent: an echo request of the addresses' family.
     pub protocol: Option<u8>,
@@ -52,13 +52,13 @@ pub enum TraceOutcome {
 pub struct TraceStep {
     /// The host that decides.
     pub host: String,
-    /// What is decided.
+    /// The step's name.
     pub step: String,
     /// How it ends.
     pub outcome: TraceOutcome,
-    /// What was found.
+    /// The step's result.
     pub text: String,
-    /// What would permit it, where it refuses.
+    /// The change that would permit the packet, if this step refuses it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub permit: Option<String>,
 }

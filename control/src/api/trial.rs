@@ -13,35 +13,35 @@ use crate::time::Timestamp;
 pub struct TrialRequest {
     /// Each replaces the policy with its key, and `None` removes it. They count as enforced even if they are on audit.
     pub policies: BTreeMap<String, Option<Policy>>,
-    /// The nodes that they select. A daemon that knows the nodes already goes by its own table.
+    /// The nodes that they select. A daemon that knows the nodes already uses its own table.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub nodes: BTreeMap<String, SelectableNode>,
 }
 
-/// What a change would do to the flows of one node.
+/// The effect of a change on the flows of one node.
 ///
 /// The numbers are connections. One between two nodes counts only on its source's node, so the numbers of all nodes can be added.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyTrial {
-    /// Since when the node has been watching. The history is in memory, so a restart of overlayd empties it.
+    /// The start of the node's history. The history is in memory, so a restart of overlayd empties it.
     pub watching_since: Timestamp,
     /// How far back the history reaches; an hour at most.
     pub watched_seconds: u64,
     /// The flows that are affected. A flow between two nodes is in the answers of both.
     pub flows: Vec<TriedFlow>,
-    /// Those whose outcome stays.
+    /// Flows whose outcome stays.
     pub unchanged: u64,
-    /// Those that the overlay's own rules decide, whatever the policies say.
+    /// Flows that the overlay's own rules decide, whatever the policies say.
     pub decided_by_rules: u64,
-    /// Those that cannot be judged, because the pod at the other end never became known.
+    /// Flows that cannot be judged, because the pod at the other end never became known.
     pub unknown_pods: u64,
-    /// Those that the history had no room for, whichever node their source is on.
+    /// Flows that the history had no room for, whichever node their source is on.
     pub not_remembered: u64,
-    /// Those that are affected but did not fit into `flows`, whichever node their source is on.
+    /// Flows that are affected but did not fit into `flows`, whichever node their source is on.
     pub not_listed: u64,
 }
 
-/// What a change does to a flow.
+/// The effect of a change on a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TrialEffect {
@@ -54,7 +54,7 @@ pub enum TrialEffect {
 /// Connections between two workloads that a change affects alike.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TriedFlow {
-    /// What happens to them.
+    /// The effect on them.
     pub effect: TrialEffect,
     /// `NAMESPACE/POD`, a pattern such as `shop/web-*` for the pods of a controller, or an address.
     pub from: String,

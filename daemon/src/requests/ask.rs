@@ -58,7 +58,6 @@ const CLOCKS: usize = 16;
 const PATHS: usize = 16;
 const PATHS_LIMIT: Duration = Duration::from_secs(8);
 
-/// What asking a peer gave.
 pub(super) struct Answers {
     pub asked: PeerFindings,
     /// How far its clock is ahead, in seconds.
@@ -76,19 +75,12 @@ struct Target {
 /// Asks members and measures the paths to them.
 #[derive(Debug)]
 pub(crate) struct Prober {
-    /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// This host.
     pub(super) host_facts: Arc<HostFacts>,
-    /// The packet path.
     pub(super) packet_path: Arc<PacketPath>,
-    /// The peers.
     pub(super) peer_table: Arc<PeerTable>,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
-    /// Says how peers are.
     pub(super) peer_report: Arc<PeerReport>,
 }
 
@@ -141,7 +133,7 @@ impl Prober {
         Answers { asked, clock: clock.map(seconds) }
     }
 
-    /// Asks reachable members for their clocks; name and seconds ahead of those that told.
+    /// Asks reachable members for their clocks. Returns the name of each that answered, and how many seconds it is ahead.
     pub(super) async fn ask_clocks(&self) -> Vec<(String, i64)> {
         let view = self.gossip_view.view.load_full();
         let reachable = view.members.iter().filter(|member| member.state.is_reachable()).take(CLOCKS);
@@ -319,7 +311,7 @@ impl Prober {
             refused = tried.into_iter().find(|size| *size > largest).unwrap_or(refused);
             sizes.largest = sizes.largest.max(largest);
         }
-        // Chance may have taken the first echoes of the full size; what is told to users must not hang on that.
+        // The first full-size echoes may have been lost by chance, so try again before reporting it.
         let again = self.largest_of(target, &[advertised], wait).await;
         Some(Sizes { largest: again.unwrap_or(sizes.largest), ..sizes })
     }
@@ -343,7 +335,7 @@ impl Prober {
     }
 }
 
-/// Echoes under way to one target.
+/// Echoes in flight to one target.
 struct Echoes {
     packet_path: Arc<PacketPath>,
     target: Target,

@@ -47,15 +47,10 @@ pub(crate) struct Reading {
 /// Answers requests about captures.
 #[derive(Debug)]
 pub(crate) struct CaptureRequests {
-    /// Looks up containers.
     pub(super) containers: Arc<ContainerLookup>,
-    /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// The packet path.
     pub(super) packet_path: Arc<PacketPath>,
-    /// The host plumbing.
     pub(super) plumbing: PlumbingHandle,
 }
 

@@ -26,21 +26,13 @@ const PLUMBING_WAIT: Duration = Duration::from_secs(3);
 /// Answers requests about the configuration and peers.
 #[derive(Debug)]
 pub(crate) struct ConfigRequests {
-    /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// This host.
     pub(super) host_facts: Arc<HostFacts>,
-    /// The packet path.
     pub(super) packet_path: Arc<PacketPath>,
-    /// The host plumbing.
     pub(super) plumbing: PlumbingHandle,
-    /// The policy of the whole cluster.
     pub(super) policy_state: Arc<ClusterPolicy>,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
-    /// Edits the command line's layer.
     pub(super) layer_editor: Arc<LayerEditor>,
 }
 
@@ -119,7 +111,7 @@ impl ConfigRequests {
                     Some(name) => {
                         let is_member = config.members.iter().any(|member| &member.name == name)
                             || self.gossip_view.view.load().members.iter().any(|member| &member.name == name);
-                        // What was set with a member that is gone can still be taken back.
+                        // The settings of a member that has left can still be removed.
                         if !is_member && (wanted.is_some() || !config.certified.contains_key(name)) {
                             return Err(not_found("member", name, "overlayctl peer list"));
                         }
@@ -194,7 +186,7 @@ impl ConfigRequests {
         Ok(done(changed, notes))
     }
 
-    /// Waits until the kernel has the policy between containers and this host too; what stands in the way, if anything.
+    /// Waits until the kernel has the policy between containers and this host too. Returns the obstacle, if any.
     async fn plumbing_follows(&self) -> Option<String> {
         match tokio::time::timeout(PLUMBING_WAIT, self.plumbing.flush()).await {
             Ok(Ok(())) => {

@@ -53,7 +53,7 @@ fn check_trial(confirm_s: Option<u32>) -> Result<(), ApiError> {
     }
 }
 
-/// What a file without a `default` line changes, where less passed by default before.
+/// The warning for a file without a `default` line, if the previous default was stricter.
 fn widened(before: DefaultPolicy) -> Option<String> {
     let is_wider = before == DefaultPolicy::Deny;
     is_wider.then(|| {
@@ -64,21 +64,13 @@ fn widened(before: DefaultPolicy) -> Option<String> {
 /// Answers requests about the policy of the whole cluster.
 #[derive(Debug)]
 pub(crate) struct ClusterPolicyRequests {
-    /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// This host.
     pub(super) host_facts: Arc<HostFacts>,
-    /// The membership.
     pub(super) member_state: Arc<MembershipState>,
-    /// The peers.
     pub(super) peer_table: Arc<PeerTable>,
-    /// The policy of the whole cluster.
     pub(super) policy_state: Arc<ClusterPolicy>,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
-    /// Answers requests about the policy in force.
     pub(super) policy_requests: Arc<PolicyRequests>,
 }
 
@@ -194,7 +186,7 @@ impl ClusterPolicyRequests {
             let of_newest = said.filter(|(status, _)| (status.revision, status.hash) == (newest.revision, newest.hash));
             let state = match of_newest.map(|(status, _)| status.outcome) {
                 _ if !is_live => PolicyHostState::Unreachable,
-                // Before it is on disk nobody is told that it is done.
+                // Success is not reported until the revision is on disk.
                 _ if host == self.host_facts.id && !is_saved => PolicyHostState::Waiting,
                 Some(PolicyOutcome::Applied) => PolicyHostState::InForce,
                 Some(PolicyOutcome::Lapsed) => PolicyHostState::WentBack,
@@ -212,7 +204,7 @@ impl ClusterPolicyRequests {
         own.chain(members).map(host).collect()
     }
 
-    /// What is wrong with the cluster's policy here, and where this host published it, elsewhere.
+    /// Problems with the cluster's policy on this host, and on the others if this host published it.
     pub(super) fn policy_problems(&self) -> Vec<Problem> {
         let state = self.policy_state.state.load();
         let Some(newest) = state.tracker.newest() else { return Vec::new() };

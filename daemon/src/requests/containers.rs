@@ -17,11 +17,8 @@ use crate::state::settings::Settings;
 /// Looks up containers by name, and their names by address.
 #[derive(Debug)]
 pub(crate) struct ContainerLookup {
-    /// Names.
     pub(super) name_state: Arc<NameState>,
-    /// The host plumbing.
     pub(super) plumbing: PlumbingHandle,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
 }
 

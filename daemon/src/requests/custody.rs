@@ -1,4 +1,4 @@
-//! What `overlay-kubernetes` asks a member about membership.
+//! Membership requests from `overlay-kubernetes`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

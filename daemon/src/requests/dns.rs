@@ -18,15 +18,10 @@ use crate::state::settings::Settings;
 /// Answers requests about names.
 #[derive(Debug)]
 pub(crate) struct DnsRequests {
-    /// This host.
     pub(super) host_facts: Arc<HostFacts>,
-    /// Names.
     pub(super) name_state: Arc<NameState>,
-    /// The host plumbing.
     pub(super) plumbing: PlumbingHandle,
-    /// What is wrong.
     pub(super) problem_board: Arc<ProblemBoard>,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
 }
 
@@ -68,7 +63,7 @@ impl DnsRequests {
     }
 }
 
-/// Names of the outside that nobody can be asked for, for `status`.
+/// The problem that `status` shows when outside names have no upstream server.
 pub(super) fn problem(name_state: &NameState, settings: &Settings) -> Option<Problem> {
     let servers = name_state.upstreams.useless().filter(|_| settings.config.load().dns.enabled)?;
     Some(Problem {

@@ -28,7 +28,7 @@ use crate::state::packet_path::PacketPath;
 use crate::state::peer_table::PeerTable;
 use crate::state::settings::Settings;
 
-/// Problems in `status` that `doctor` has checks of its own for, or that are as somebody wants them.
+/// Problems in `status` that `doctor` has checks of its own for, or that are intended.
 const ASKED_FOR: [&str; 10] = [
     ProblemCode::Alone.name(),
     ProblemCode::BridgeUnfiltered.name(),
@@ -45,23 +45,14 @@ const ASKED_FOR: [&str; 10] = [
 /// Runs `doctor`.
 #[derive(Debug)]
 pub(crate) struct Examiner {
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// This host.
     pub(super) host_facts: Arc<HostFacts>,
-    /// The packet path.
     pub(super) packet_path: Arc<PacketPath>,
-    /// The peers.
     pub(super) peer_table: Arc<PeerTable>,
-    /// What is wrong.
     pub(super) problem_board: Arc<ProblemBoard>,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
-    /// Says how peers are.
     pub(super) peer_report: Arc<PeerReport>,
-    /// Asks members and measures the paths to them.
     pub(super) prober: Arc<Prober>,
-    /// Says how this host is.
     pub(super) status_report: Arc<StatusReport>,
 }
 
@@ -119,7 +110,7 @@ impl Examiner {
         Ok(Response::Findings(findings))
     }
 
-    /// What `status` says of this host beside what `doctor` looks at itself.
+    /// The problems from `status` that `doctor` does not check itself.
     fn known_problems(&self) -> Vec<Finding> {
         let is_news = |problem: &Problem| !ASKED_FOR.contains(&problem.code.as_str());
         let of_peers = self.peer_report.peers().into_iter().flat_map(|peer| peer.problems);
@@ -139,7 +130,7 @@ impl Examiner {
         problems.map(finding).chain(worked_around.into_iter().map(note)).collect()
     }
 
-    /// What the largest encapsulation in use adds to a packet, by the peers whose addresses are known.
+    /// The largest encapsulation overhead among the peers whose addresses are known.
     fn largest_overhead(&self) -> u32 {
         let snapshot = self.packet_path.shared.snapshot.load();
         let added = snapshot.peers.iter().filter_map(|path| {
@@ -172,8 +163,8 @@ impl Examiner {
     }
 }
 
-/// What members' answers say about the ports and protocols between them and us: a gossip probe answered is a UDP datagram
-/// that went there and one that came back, a data-path probe answered the same for the encapsulation in use.
+/// The reachability of a member's ports and protocols. An answered gossip probe shows that UDP passes both ways, and an
+/// answered data-path probe shows the same for the encapsulation in use.
 fn reached(peer: &PeerStatus, port: u16) -> Vec<Reach> {
     let reach = |what: String, arrived| Reach { peer: peer.name.clone(), what, arrived };
     let mut found = Vec::new();

@@ -32,17 +32,11 @@ const UNCHANGED: &str = "nothing was changed";
 pub(crate) struct EdgeRequests {
     /// Held from the check of a definition until it is in force, so that two requests cannot take the same address.
     pub(super) defining: tokio::sync::Mutex<()>,
-    /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// Asks members for their clocks.
     pub(super) prober: Arc<Prober>,
-    /// Services.
     pub(super) service_state: Arc<ServiceState>,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
-    /// Definitions, and where the addresses are.
     pub(super) state: Arc<EdgeState>,
 }
 

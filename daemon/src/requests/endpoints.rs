@@ -41,23 +41,14 @@ pub(super) fn refused(error: &PlumbingError) -> ApiError {
 /// Answers requests about endpoints and their addresses.
 #[derive(Debug)]
 pub(crate) struct EndpointRequests {
-    /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
-    /// Events.
     pub(super) events: EventLog,
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// The host plumbing.
     pub(super) plumbing: PlumbingHandle,
-    /// Services.
     pub(super) service_state: Arc<ServiceState>,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
-    /// Answers requests about networks.
     pub(super) network_requests: Arc<NetworkRequests>,
-    /// Answers requests about limits.
     pub(super) rates: Arc<LimitRequests>,
-    /// Waits until labels are in force.
     pub(super) in_force: Arc<InForce>,
     /// Holds back pods whose labels are not known.
     pub(super) admission: PodAdmission,
@@ -74,7 +65,7 @@ impl EndpointRequests {
         let lease = prepared.map_err(|error| refused(&self.with_owner(error)))?;
         // Before the caller can let the container send anything.
         if let Err(error) = self.ready_for_packets(&lease).await {
-            // What cannot be undone now expires by itself.
+            // If the abort fails, the lease expires by itself.
             let _ = self.plumbing.change(async move |plumber| plumber.abort(lease.id).await).await;
             return Err(error);
         }
@@ -98,7 +89,7 @@ impl EndpointRequests {
         Ok(())
     }
 
-    /// Where a network has a block more than before: nobody is to take its first packets for another network's.
+    /// Announces a network's new block, so that no host attributes its first packets to another network.
     pub(super) async fn announce_blocks(&self, before: &Arc<BTreeMap<String, NetworkEntry>>) -> Result<(), ApiError> {
         if !Arc::ptr_eq(before, &self.plumbing.own_networks()) {
             self.network_requests.announce_networks().await?;
@@ -107,7 +98,7 @@ impl EndpointRequests {
         Ok(())
     }
 
-    /// Says whose an address is that is not this host's, where somebody owns it.
+    /// Adds the owner, if there is one, to an error about an address that is not this host's.
     pub(super) fn with_owner(&self, error: PlumbingError) -> PlumbingError {
         let PlumbingError::AddressElsewhere { address, .. } = error else { return error };
         let best = self.gossip_view.view.load().rib.why_ip(address).best;
@@ -161,7 +152,7 @@ impl EndpointRequests {
         Ok(done(true, vec![format!("the labels of {name} are changed")]))
     }
 
-    /// Publishes the labels of this host's containers and waits until the packet path and the kernel go by them.
+    /// Publishes the labels of this host's containers and waits until the packet path and the kernel enforce them.
     async fn labels_in_force(&self) -> Result<(), ApiError> {
         self.in_force.apply(Change::Labels).await.map(drop)
     }

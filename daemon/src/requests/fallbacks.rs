@@ -75,7 +75,7 @@ pub(super) fn problem(packet_path: &PacketPath) -> Option<Problem> {
     })
 }
 
-/// What `doctor` says about them. A fault that is worked around is nothing bad.
+/// The fallbacks as findings of `doctor`. A fault that is worked around does not count as bad.
 pub(super) fn findings(packet_path: &PacketPath) -> Vec<Finding> {
     let finding = |fallback: Problem| Finding {
         check: if fallback.code == PATH_MTU { "peer-mtu" } else { "offload" }.to_owned(),

@@ -19,13 +19,9 @@ use crate::state::packet_path::PacketPath;
 /// Answers requests about flows.
 #[derive(Debug)]
 pub(crate) struct FlowRequests {
-    /// Looks up containers.
     pub(super) containers: Arc<ContainerLookup>,
-    /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// The packet path.
     pub(super) packet_path: Arc<PacketPath>,
 }
 

@@ -1,4 +1,4 @@
-//! Waits until the packet path and the kernel go by a change of labels or policies.
+//! Waits until the packet path and the kernel enforce a change of labels or policies.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -15,7 +15,7 @@ use crate::state::packet_path::PacketPath;
 /// How often a plumbing that is behind is asked again.
 const PLUMBING_TRIES: u32 = 5;
 
-/// What the kernel has made of the policy between containers and this host.
+/// The kernel's state of the policy between containers and this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kernel {
     Follows,
@@ -26,11 +26,8 @@ pub(super) enum Kernel {
 /// Follows a change from the director to the workers and the kernel.
 #[derive(Debug)]
 pub(super) struct InForce {
-    /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
-    /// The packet path.
     pub(super) packet_path: Arc<PacketPath>,
-    /// The host plumbing.
     pub(super) plumbing: PlumbingHandle,
     /// The number of the policy between containers and this host that is known to be in force.
     pub(super) settled: AtomicU64,
@@ -41,12 +38,13 @@ impl InForce {
     pub(super) async fn apply(&self, change: fn(oneshot::Sender<Option<u64>>) -> Change) -> Result<Kernel, ApiError> {
         for _ in 0..PLUMBING_TRIES {
             let given = self.director.call(change).await?;
-            // The worker may be in a turn that began before: once it answers, the next packet meets what is new.
+            // A worker may still be in a turn that began before the change. Once it answers, the next packet sees the new
+            // tables.
             let _ = self.packet_path.workers.report().await;
             if given.is_some_and(|given| given <= self.settled.load(Relaxed)) {
                 return Ok(Kernel::Follows);
             }
-            // What it was given before this is done when it answers.
+            // The plumbing answers only after it has finished all earlier work.
             if !self.plumbing.read(|plumber| plumber.has_host_policy()).await.map_err(|_| ended("host plumbing"))? {
                 return Ok(Kernel::Refused);
             }

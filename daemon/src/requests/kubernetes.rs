@@ -27,19 +27,13 @@ const MAX_SHOWN: usize = 8;
 /// Answers requests about Kubernetes.
 #[derive(Debug)]
 pub(crate) struct KubernetesRequests {
-    /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// Waits until policies are in force.
     pub(super) in_force: Arc<InForce>,
     /// Keeps the flows that policies are tried on.
     pub(crate) history: HistoryKeeper,
-    /// What is wrong.
     pub(super) problem_board: Arc<ProblemBoard>,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
-    /// The tables.
     pub(super) state: Arc<KubernetesState>,
 }
 

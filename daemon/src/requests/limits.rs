@@ -1,4 +1,4 @@
-//! `overlayctl limit`: what is limited, and to what.
+//! `overlayctl limit`: sets, lists and removes rate limits.
 
 use std::sync::Arc;
 
@@ -23,15 +23,10 @@ const MAX_BURST: u64 = 1 << 32;
 /// Answers requests about limits.
 #[derive(Debug)]
 pub(crate) struct LimitRequests {
-    /// Looks up containers.
     pub(super) containers: Arc<ContainerLookup>,
-    /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
-    /// Limits on rates.
     pub(super) limits: Arc<Limits>,
-    /// The packet path.
     pub(super) packet_path: Arc<PacketPath>,
-    /// The host plumbing.
     pub(super) plumbing: PlumbingHandle,
 }
 

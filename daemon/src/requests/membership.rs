@@ -33,17 +33,11 @@ const POLL: Duration = Duration::from_millis(50);
 /// Answers requests about membership and grants.
 #[derive(Debug)]
 pub(crate) struct MembershipRequests {
-    /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// This host.
     pub(super) host_facts: Arc<HostFacts>,
-    /// The membership.
     pub(super) member_state: Arc<MembershipState>,
-    /// The peers.
     pub(super) peer_table: Arc<PeerTable>,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
 }
 
@@ -238,7 +232,7 @@ impl MembershipRequests {
             .map(|(host, (signed, standing))| {
                 let mut info = certificate_info(host, &signed, standing, now);
                 info.own = host == self.host_facts.id;
-                // What a retired authority signed counts as little.
+                // A certificate from a retired authority counts as revoked.
                 if revoked.contains(&host) || !authorities.contains(&signed.certificate.ca) {
                     info.state = "revoked".to_owned();
                 }

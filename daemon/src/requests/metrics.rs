@@ -42,37 +42,21 @@ const MAX_KUBERNETES_ENDPOINTS: usize = 20;
 /// Makes the page of metrics.
 #[derive(Debug)]
 pub(crate) struct MetricsPage {
-    /// Edge addresses.
     pub(super) edge: Arc<EdgeState>,
-    /// The flows that this node has seen.
     pub(super) flow_history: Arc<FlowHistory>,
-    /// What saving the flow table did.
     pub(super) flow_saves: Arc<SaveFigures>,
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// This host.
     pub(super) host_facts: Arc<HostFacts>,
-    /// What the HTTP server did.
     pub(super) http_figures: Arc<HttpFigures>,
-    /// What is known of Kubernetes.
     pub(super) kubernetes: Arc<KubernetesState>,
-    /// The membership.
     pub(super) member_state: Arc<MembershipState>,
-    /// Names.
     pub(super) name_state: Arc<NameState>,
-    /// The packet path.
     pub(super) packet_path: Arc<PacketPath>,
-    /// The peers.
     pub(super) peer_table: Arc<PeerTable>,
-    /// The host plumbing.
     pub(super) plumbing: PlumbingHandle,
-    /// The policy of the whole cluster.
     pub(super) policy_state: Arc<ClusterPolicy>,
-    /// Services.
     pub(super) service_state: Arc<ServiceState>,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
-    /// Says how this host is.
     pub(super) status_report: Arc<StatusReport>,
 }
 
@@ -210,7 +194,7 @@ impl MetricsPage {
             let buckets = bounds.zip(&counts.connects).map(|(bound, count)| (bound, count.load(Relaxed))).collect();
             let total = counts.connect_us.load(Relaxed) as f64 / 1e6;
             page.histogram(Metric::ServiceConnect, &[service], total, buckets);
-            // The same instances stand behind each port and family.
+            // Every port and family has the same instances.
             let mut picks: BTreeMap<&str, (u64, bool)> = BTreeMap::new();
             for backend in frontends.iter().flat_map(|frontend| frontend.backends()) {
                 let (count, is_ejected) = (backend.state.picked.load(Relaxed), backend.state.is_ejected(now_ms));
@@ -276,7 +260,7 @@ impl MetricsPage {
         }
     }
 
-    /// What members and foreign peers have in common; false when the peer is on its way out.
+    /// Writes the metrics that members and foreign peers share. Returns false if the peer is being removed.
     fn put_peer(
         &self,
         page: &mut Page,

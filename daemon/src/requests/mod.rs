@@ -82,57 +82,31 @@ pub(crate) use {metrics::MetricsPage, services::ServiceRequests, wiring::Parts};
 /// Hands each request to the handler of its area.
 #[derive(Debug)]
 pub(crate) struct Api {
-    /// Events.
     pub(crate) events: EventLog,
-    /// The packet path.
     pub(crate) packet_path: Arc<PacketPath>,
-    /// The configuration.
     pub(crate) settings: Arc<Settings>,
-    /// Answers requests about captures.
     pub(crate) captures: Arc<CaptureRequests>,
-    /// Answers requests about the policy of the whole cluster.
     pub(crate) cluster_requests: Arc<ClusterPolicyRequests>,
-    /// Answers requests about the configuration and peers.
     pub(crate) configuration: Arc<ConfigRequests>,
-    /// Answers requests about edge addresses.
     pub(crate) edge_requests: Arc<EdgeRequests>,
-    /// Answers requests about endpoints and their addresses.
     pub(crate) endpoint_requests: Arc<EndpointRequests>,
-    /// Takes the reports of container engines.
     pub(crate) engine_requests: Arc<EngineRequests>,
-    /// Runs `doctor`.
     pub(crate) examiner: Arc<Examiner>,
-    /// Answers requests about flows.
     pub(crate) flows: Arc<FlowRequests>,
-    /// Answers requests about Kubernetes.
     pub(crate) kubernetes: KubernetesRequests,
-    /// Edits the command line's layer.
     pub(crate) layer_editor: Arc<LayerEditor>,
-    /// Answers requests about membership and grants.
     pub(crate) member_requests: Arc<MembershipRequests>,
-    /// Makes the page of metrics.
     pub(crate) metrics_page: Arc<MetricsPage>,
-    /// Answers requests about names.
     pub(crate) name_requests: Arc<DnsRequests>,
-    /// Answers requests about networks.
     pub(crate) network_requests: Arc<NetworkRequests>,
-    /// Says how peers are.
     pub(crate) peer_report: Arc<PeerReport>,
-    /// Answers requests about pings.
     pub(crate) pings: Arc<PingRequests>,
-    /// Answers requests about the policy in force.
     pub(crate) policy_requests: Arc<PolicyRequests>,
-    /// Answers requests about published ports.
     pub(crate) ports: Arc<PortRequests>,
-    /// Answers requests about limits.
     pub(crate) rates: Arc<LimitRequests>,
-    /// Answers requests about routes.
     pub(crate) route_requests: Arc<RouteRequests>,
-    /// Answers requests about services.
     pub(crate) service_requests: Arc<ServiceRequests>,
-    /// Says how this host is.
     pub(crate) status_report: Arc<StatusReport>,
-    /// Traces packets.
     pub(crate) tracer: Arc<Tracer>,
 }
 

@@ -29,15 +29,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Answers requests about networks.
 #[derive(Debug)]
 pub(crate) struct NetworkRequests {
-    /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
-    /// Events.
     pub(super) events: EventLog,
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// The host plumbing.
     pub(super) plumbing: PlumbingHandle,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
 }
 
@@ -179,7 +174,7 @@ impl NetworkRequests {
         Ok(done(true, notes))
     }
 
-    /// Has the director announce what the plumbing has; in force here when this returns.
+    /// Asks the director to announce the plumbing's networks, and waits until they are in force here.
     pub(super) async fn announce_networks(&self) -> Result<(), ApiError> {
         self.director.call(Change::Networks).await?
     }
@@ -232,7 +227,7 @@ impl NetworkRequests {
     }
 }
 
-/// Networks that hosts disagree about, and names that nobody can be asked for, for `status`.
+/// Networks that hosts disagree about, and a missing upstream DNS server, for `status`.
 pub(super) fn problems(gossip_view: &GossipView, name_state: &NameState, settings: &Settings) -> Vec<Problem> {
     let view = gossip_view.view.load();
     let disputed = view.networks.iter().filter(|(_, network)| network.is_disputed());
@@ -287,7 +282,7 @@ fn notes(network: &Network) -> Vec<String> {
     notes
 }
 
-/// What a network is, in words.
+/// Describes a network's options.
 fn words(options: &NetworkOptions) -> String {
     let mut words = vec![options.mode.name().to_owned()];
     if options.internal {

@@ -8,7 +8,7 @@ use overlay_control::api::Problem;
 use crate::process::errors::{config_error, on_one_line};
 use crate::state::settings::{Settings, load_text};
 
-/// What would keep this host out of the overlay after a restart.
+/// A problem that would keep this host out of the overlay after a restart.
 pub(super) fn problem(settings: &Settings) -> Option<Problem> {
     let path = &settings.path;
     let loaded = match Config::text_or_empty(path) {

@@ -1,4 +1,4 @@
-//! Why a member cannot be reached from here, or none at all, in words for status, `peer show` and `doctor`.
+//! Explains why one member, or every member, is unreachable, for `status`, `peer show` and `doctor`.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 /// Said of two hosts of which each says that it is behind a NAT.
 const BOTH_BEHIND_NAT: &str = "both ends behind NAT, no direct path";
 
-/// Whether a NAT stands in front of this host as its members see it.
+/// Whether this host is behind a NAT, as the other members see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OwnSide {
     /// Members see this host at its own address.
@@ -32,7 +32,7 @@ impl OwnSide {
     }
 }
 
-/// Whether a NAT stands in front of both ends.
+/// Whether both ends are behind a NAT.
 fn is_between_nats(member: &MemberView, own: OwnSide) -> bool {
     let theirs = member.host_record.as_ref().is_some_and(|record| record.features & FEATURE_NAT != 0);
     theirs && own == OwnSide::BehindNat
@@ -104,8 +104,8 @@ pub(super) fn explain(
     NoPath { why, next, cause: Cause::Silence }
 }
 
-/// What is wrong with this host, a member by certificate, where no other one answers. Members are silent to a host that was cut off
-/// while it was away, so it is not told of that.
+/// The problem of a certified member that no other member answers. Members ignore a host that was revoked while it was away, so it
+/// never learns of the revocation.
 pub(super) fn alone(members: &[MemberView], now: Instant) -> Option<Problem> {
     let is_silent = |member: &MemberView| match member.state {
         MemberState::New => now.saturating_duration_since(member.since) > ANSWERS_WITHIN,

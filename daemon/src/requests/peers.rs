@@ -22,18 +22,13 @@ use crate::state::packet_path::PacketPath;
 use crate::state::peer_table::PeerTable;
 use crate::state::settings::Settings;
 
-/// Says how peers are.
+/// Reports the status of peers.
 #[derive(Debug)]
 pub(crate) struct PeerReport {
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// This host.
     pub(super) host_facts: Arc<HostFacts>,
-    /// The packet path.
     pub(super) packet_path: Arc<PacketPath>,
-    /// The peers.
     pub(super) peer_table: Arc<PeerTable>,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
 }
 

@@ -26,15 +26,10 @@ const MIN_INTERVAL: Duration = Duration::from_millis(10);
 /// Answers requests about pings.
 #[derive(Debug)]
 pub(crate) struct PingRequests {
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// This host.
     pub(super) host_facts: Arc<HostFacts>,
-    /// The packet path.
     pub(super) packet_path: Arc<PacketPath>,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
-    /// Says how peers are.
     pub(super) peer_report: Arc<PeerReport>,
 }
 

@@ -34,7 +34,7 @@ pub(super) fn pod_of(labels: &Labels) -> Option<String> {
     Some(format!("{}/{}", labels.get(POD_NAMESPACE_LABEL)?, labels.get(POD_NAME_LABEL)?))
 }
 
-/// What a name stands for.
+/// The object that a name refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Named {
     /// A pod, with its addresses.

@@ -1,4 +1,4 @@
-//! The packet filter: what is in force, what a policy would mean, what decides a packet.
+//! Requests about the packet filter: showing the policy, checking one, and testing a packet.
 
 use std::sync::Arc;
 
@@ -20,17 +20,11 @@ use crate::state::settings::Settings;
 /// Answers requests about the policy in force.
 #[derive(Debug)]
 pub(crate) struct PolicyRequests {
-    /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// The packet path.
     pub(super) packet_path: Arc<PacketPath>,
-    /// The policy of the whole cluster.
     pub(super) policy_state: Arc<ClusterPolicy>,
-    /// Services.
     pub(super) service_state: Arc<ServiceState>,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
 }
 
@@ -62,7 +56,7 @@ impl PolicyRequests {
         done(false, self.policy_warnings(policy))
     }
 
-    /// What in a policy does not do what it seems to.
+    /// Warnings about rules that do not do what they seem to.
     pub(super) fn policy_warnings(&self, policy: &PolicySet) -> Vec<String> {
         let view = self.gossip_view.view.load();
         let config = self.settings.config.load();

@@ -13,11 +13,8 @@ use crate::health::events::EventLog;
 /// Answers requests about published ports.
 #[derive(Debug)]
 pub(crate) struct PortRequests {
-    /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
-    /// Events.
     pub(super) events: EventLog,
-    /// The host plumbing.
     pub(super) plumbing: PlumbingHandle,
 }
 
@@ -66,7 +63,7 @@ impl PortRequests {
         Ok(Response::PublishedPorts(ports.into_iter().map(|(port, _)| port).collect()))
     }
 
-    /// Waits until the packet path knows what the plumbing told.
+    /// Waits until the packet path has the plumbing's published ports.
     async fn in_force(&self) -> Result<(), ApiError> {
         self.director.call(Change::Rebuild).await
     }

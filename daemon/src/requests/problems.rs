@@ -1,4 +1,4 @@
-//! What is wrong with a peer, why, and what to do about it.
+//! The problems of a peer, each with its cause and next step.
 
 use std::net::SocketAddr;
 
@@ -15,22 +15,22 @@ use crate::health::doctor::NoPath;
 use crate::state::host_facts::HostFacts;
 use crate::state::settings::Settings;
 
-/// What this host knows beside gossip.
+/// Local facts that gossip does not supply.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Here<'a> {
     /// This host's endpoints.
     pub addresses: &'a [SocketAddr],
     /// The UDP port.
     pub port: u16,
-    /// The mark of what it sends to others.
+    /// The firewall mark of this host's outer packets.
     pub mark: u32,
-    /// Whether a NAT stands in front.
+    /// Whether this host is behind a NAT.
     pub side: OwnSide,
     /// Whether the member is reached inside this host's `trusted_underlay`.
     pub is_trusted: bool,
 }
 
-/// What is wrong with a member: whether it is heard, answers, and is reached as asked.
+/// The problems of a member: whether it is heard, answers, and is reached as asked.
 pub(super) fn of_member(
     member: &MemberView,
     status: &PeerStatus,
@@ -136,7 +136,7 @@ pub(super) fn of_member(
     problems
 }
 
-/// What is wrong with the sizes of IPv6 packets to a peer whose TUN has the MTU `theirs`, where it tells.
+/// Problems with the size of IPv6 packets to a peer. `theirs` is the MTU of its TUN, if it announces one.
 pub(super) fn of_sizes(
     host_facts: &HostFacts,
     settings: &Settings,

@@ -1,4 +1,4 @@
-//! Routes: what is known, which claim counts and why.
+//! Requests about routes, claims and best paths.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,13 +24,9 @@ const VERDICTS_WITHIN: Duration = Duration::from_secs(3);
 /// Answers requests about routes.
 #[derive(Debug)]
 pub(crate) struct RouteRequests {
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
-    /// Edits the command line's layer.
     pub(super) layer_editor: Arc<LayerEditor>,
-    /// Answers requests about membership and grants.
     pub(super) member_requests: Arc<MembershipRequests>,
 }
 

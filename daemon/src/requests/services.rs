@@ -27,7 +27,7 @@ use crate::requests::edge::EdgeRequests;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
-/// The most instances of one container, and reasons told about one.
+/// The most instances, and the most reported refusals, per container.
 const MAX_ATTACHED: usize = 16;
 /// The most characters of a reason that a caller gives.
 const MAX_REASON: usize = 300;
@@ -51,21 +51,13 @@ impl From<RegistryError> for ApiError {
 /// Answers requests about services.
 #[derive(Debug)]
 pub(crate) struct ServiceRequests {
-    /// Knows public addresses.
     pub(super) edge_requests: Arc<EdgeRequests>,
-    /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
-    /// Events.
     pub(super) events: EventLog,
-    /// The packet path.
     pub(super) packet_path: Arc<PacketPath>,
-    /// The host plumbing.
     pub(super) plumbing: PlumbingHandle,
-    /// Services.
     pub(super) service_state: Arc<ServiceState>,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
-    /// Asks members and measures the paths to them.
     pub(super) prober: Arc<Prober>,
 }
 
@@ -139,7 +131,7 @@ impl ServiceRequests {
         Ok(done(true, Vec::new()))
     }
 
-    /// Changes what is registered on this host. That waits for the disk, and gossip does not wait with it.
+    /// Changes this host's registry. The change waits for the disk, without blocking gossip.
     pub(crate) async fn in_registry<T: Send + 'static>(
         &self,
         change: impl FnOnce(&Registry) -> Result<T, RegistryError> + Send + 'static,
@@ -149,7 +141,7 @@ impl ServiceRequests {
         Ok(changed.map_err(|_| ended("registry of services"))??)
     }
 
-    /// Says what a service is, above every word that is known of it.
+    /// Defines a service, superseding every known definition.
     pub(crate) async fn define(&self, name: &str, mut definition: Option<Definition>) -> Result<(), ApiError> {
         if !self.service_state.may_define.load(Relaxed) {
             return Err(ApiError::new(
@@ -165,7 +157,7 @@ impl ServiceRequests {
         if let Some(definition) = &mut definition {
             let ranges = &self.settings.config.load().services.cidr;
             let is_inside = |ip: &IpAddr| ranges.iter().any(|range| range.contains(*ip));
-            // Who changes something else repeats an address that was asked for when the ranges were others.
+            // A change to another setting repeats the address, which may date from before the ranges changed.
             let is_old = |ip: &IpAddr| known.is_some_and(|known| known.definition.vip.contains(ip));
             definition.vip.retain(|ip| is_inside(ip) || !is_old(ip));
             if let Some(ip) = definition.vip.iter().find(|ip| !is_inside(ip)) {
@@ -195,7 +187,7 @@ impl ServiceRequests {
         self.in_registry(move |registry| registry.define(&name, definition, at_ms)).await
     }
 
-    /// Takes the instances that run in a container. What cannot be is told as an event and hinders neither the others nor
+    /// Registers the instances that run in a container. A refused one becomes an event, and affects neither the others nor
     /// the container.
     async fn attach_services(&self, services: EndpointServices) -> Result<Response, ApiError> {
         let EndpointServices { endpoint, engine, instances, mut refused } = services;
@@ -297,7 +289,7 @@ impl ServiceRequests {
         }
     }
 
-    /// Which instance of a service a client would get.
+    /// The instance of a service that a client would get.
     pub(crate) fn explain(&self, name: &str, client: IpAddr) -> Result<Vec<Choice>, ApiError> {
         let shared = &self.packet_path.shared;
         let watched = self.service_state.catalogue.load();
@@ -327,8 +319,8 @@ impl ServiceRequests {
     }
 }
 
-/// Refuses to say anything new where most of the others' clocks, by how many seconds they are ahead, are too far from this one: the newest
-/// word counts, and one from the future counts later.
+/// Refuses a new definition if most other clocks are too far from this one, because the newest definition wins and one
+/// from the future takes effect late. `ahead` has each host's lead in seconds.
 pub(super) fn check_clocks(ahead: &[(String, i64)]) -> Result<(), ApiError> {
     let is_far = |ahead: i64| ahead.unsigned_abs() * 1000 > u64::from(MAX_SKEW.as_millis());
     let far: Vec<&(String, i64)> = ahead.iter().filter(|(_, ahead)| is_far(*ahead)).collect();

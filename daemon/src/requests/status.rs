@@ -49,45 +49,30 @@ const NO_BACKUP: &str = ProblemCode::NoBackup.name();
 /// The problem of a foreign peer whose preshared key cannot be read.
 pub(super) const PRESHARED_KEY: &str = ProblemCode::PresharedKey.name();
 
-/// Says how this host is.
+/// Reports the status of this host.
 #[derive(Debug)]
 pub(crate) struct StatusReport {
-    /// The reports of container engines.
     pub(super) engines: Arc<super::engines::EngineRequests>,
-    /// Edge addresses.
     pub(super) edge: Arc<EdgeState>,
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// This host.
     pub(super) host_facts: Arc<HostFacts>,
-    /// What is known of Kubernetes.
     pub(super) kubernetes: Arc<KubernetesState>,
-    /// The membership.
     pub(super) member_state: Arc<MembershipState>,
-    /// Names.
     pub(super) name_state: Arc<NameState>,
-    /// The packet path.
     pub(super) packet_path: Arc<PacketPath>,
-    /// The peers.
     pub(super) peer_table: Arc<PeerTable>,
-    /// The host plumbing.
     pub(super) plumbing: PlumbingHandle,
-    /// What is wrong.
     pub(super) problem_board: Arc<ProblemBoard>,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
-    /// Answers requests about the policy of the whole cluster.
     pub(super) cluster_requests: Arc<ClusterPolicyRequests>,
-    /// Answers requests about membership and grants.
     pub(super) member_requests: Arc<MembershipRequests>,
-    /// Says how peers are.
     pub(super) peer_report: Arc<PeerReport>,
     /// Whether start-up was complete once.
     pub(super) was_ready: std::sync::atomic::AtomicBool,
 }
 
 impl StatusReport {
-    /// What the plumbing found. A closed UDP port counts only while a member does not answer.
+    /// The plumbing's problems. A closed UDP port counts only while a member does not answer.
     pub(super) fn plumbing_problems(&self) -> Vec<Problem> {
         let mut problems = self.plumbing.problems();
         if self.gossip_view.view.load().members.iter().all(|member| member.state.is_reachable()) {
@@ -96,7 +81,7 @@ impl StatusReport {
         problems
     }
 
-    /// What is wrong with the membership and its files.
+    /// Problems with the membership and its files.
     pub(super) fn state_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         if self.member_state.issuer.load().as_ref().is_some_and(|issuer| issuer.lacks_backup())
@@ -184,7 +169,7 @@ impl StatusReport {
         Response::Ready { ready: missing.is_empty(), missing }
     }
 
-    /// What start-up still waits for; nothing once it was complete.
+    /// The conditions that start-up still waits for; empty once it has completed.
     pub(super) fn missing(&self) -> Vec<String> {
         let missing = self.missing_now();
         if self.was_ready.load(Relaxed) {
@@ -344,7 +329,7 @@ impl StatusReport {
     }
 }
 
-/// What is wrong with the preshared key of a foreign peer.
+/// The problem with the preshared key of a foreign peer.
 pub(super) fn preshared_problem(peer: &Peer, name: &str) -> Option<Problem> {
     let state = peer.state.lock();
     let why = state.preshared_problem.clone()?;
@@ -358,7 +343,7 @@ pub(super) fn preshared_problem(peer: &Peer, name: &str) -> Option<Problem> {
     })
 }
 
-/// What probes of a member say.
+/// A member's data state, from its probes.
 pub(super) fn data_state(state: probe::DataState) -> DataState {
     match state {
         probe::DataState::Up => DataState::Up,
@@ -367,7 +352,7 @@ pub(super) fn data_state(state: probe::DataState) -> DataState {
     }
 }
 
-/// What the last packet of a foreign peer says.
+/// A foreign peer's data state, from the age of its last packet.
 pub(super) fn foreign_state(packet_path: &PacketPath, peer: &Peer, now: Instant) -> DataState {
     match packet_path.age_of(peer.counters.last_rx_ms.load(Relaxed), now) {
         Some(age) if age < FOREIGN_IDLE => DataState::Up,

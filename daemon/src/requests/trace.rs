@@ -41,7 +41,7 @@ use crate::state::settings::Settings;
 const ANSWER: Duration = Duration::from_millis(700);
 const TRIES: u32 = 3;
 
-/// Which part of a packet's path is judged.
+/// The part of a packet's path to judge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
     /// From this host's TUN on.
@@ -50,7 +50,7 @@ enum Part {
     Destination(PeerIndex),
 }
 
-/// Which end of a packet a word names.
+/// The end of a packet that a word names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
     Source,
@@ -60,29 +60,17 @@ enum End {
 /// Traces packets.
 #[derive(Debug)]
 pub(crate) struct Tracer {
-    /// Looks up containers.
     pub(super) containers: Arc<ContainerLookup>,
-    /// Edge addresses.
     pub(super) edge: Arc<EdgeState>,
-    /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
-    /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// This host.
     pub(super) host_facts: Arc<HostFacts>,
-    /// The tables of Kubernetes.
     pub(super) kubernetes: Arc<KubernetesState>,
-    /// The packet path.
     pub(super) packet_path: Arc<PacketPath>,
-    /// The peers.
     pub(super) peer_table: Arc<PeerTable>,
-    /// The host plumbing.
     pub(super) plumbing: PlumbingHandle,
-    /// The configuration.
     pub(super) settings: Arc<Settings>,
-    /// Says how peers are.
     pub(super) peer_report: Arc<PeerReport>,
-    /// Answers requests about services.
     pub(super) service_requests: Arc<ServiceRequests>,
 }
 
@@ -183,7 +171,7 @@ impl Tracer {
         Ok(addresses)
     }
 
-    /// What a word stands for: an address, an endpoint of this host, a host, a service, or a pod or Service of Kubernetes.
+    /// Resolves a word: an address, an endpoint of this host, a host, a service, or a pod or Service of Kubernetes.
     fn addresses(&self, word: &str, end: End, leases: &[Lease]) -> Result<Option<Vec<IpAddr>>, ApiError> {
         if let Ok(address) = word.parse() {
             return Ok(Some(vec![address]));
@@ -287,7 +275,7 @@ impl Tracer {
         }
     }
 
-    /// Who has an address.
+    /// The owner of an address.
     pub(super) fn owner(&self, address: IpAddr) -> Option<Owner> {
         let claimed = self.gossip_view.view.load().rib.why_ip(address).best.map(|claim| claim.owner);
         claimed.filter(|owner| {
@@ -295,7 +283,7 @@ impl Tracer {
         })
     }
 
-    /// What this host does with a packet.
+    /// This host's part of a packet's path.
     fn part(&self, packet: &gossip::TracedPacket, part: Part, leases: &[Lease]) -> Vec<TraceStep> {
         let snapshot = self.packet_path.shared.snapshot.load();
         let tables = &snapshot.tables;
@@ -346,7 +334,7 @@ impl Tracer {
         path
     }
 
-    /// The claims on the destination, and what is rewritten on the way; the peer it goes to.
+    /// Adds the steps for the claims on the destination and for rewriting. Returns the peer that the packet goes to.
     fn route_steps(
         &self,
         (src, dst): (IpAddr, IpAddr),
@@ -394,7 +382,7 @@ impl Tracer {
         }
     }
 
-    /// What carries it to a peer.
+    /// The step that carries the packet to a peer.
     fn path_step(&self, name: &str, step: &impl Fn(&str, TraceOutcome, String) -> TraceStep) -> TraceStep {
         let Some(peer) = self.peer_report.peers().into_iter().find(|peer| peer.name == name) else {
             return step("encapsulation", TraceOutcome::PathDown, format!("{name} is not known any more"));
@@ -411,7 +399,7 @@ impl Tracer {
         down
     }
 
-    /// Who gets it on this host.
+    /// The step that delivers the packet on this host.
     fn delivery_step(
         &self,
         (src, dst): (IpAddr, IpAddr),
@@ -463,7 +451,7 @@ impl Tracer {
         step(name, TraceOutcome::Pass, "out of the overlay, by the host's routes".to_owned())
     }
 
-    /// What would permit it.
+    /// The change that would permit the packet.
     fn permit(
         &self,
         tables: &Tables,

@@ -27,7 +27,7 @@ pub(super) fn emit(path: &[TraceStep]) -> gossip::TraceAnswer {
     gossip::TraceAnswer { steps }
 }
 
-/// The steps that a host has told.
+/// Parses the steps that another host reported.
 pub(super) fn parse(host: &str, answer: gossip::TraceAnswer) -> Vec<TraceStep> {
     let mut path: Vec<TraceStep> = Vec::new();
     for step in answer.steps.into_iter().map(|step| from_wire(host, step)) {
@@ -71,7 +71,7 @@ fn to_wire(step: &TraceStep, text: &str) -> gossip::TraceStep {
 fn from_wire(host: &str, step: gossip::TraceStep) -> TraceStep {
     let outcome = OUTCOMES.iter().find(|(_, wire)| *wire == step.outcome);
     let outcome = outcome.map_or(TraceOutcome::Dropped, |(own, _)| *own);
-    // What a host sends is short; what would permit it follows from the kind of refusal.
+    // The answer is kept short, so the advice is derived from the kind of refusal.
     let permit = match outcome {
         TraceOutcome::Pass => None,
         _ => Some(format!("on {host}: `overlayctl trace --why-not` there says what would permit it")),

@@ -90,7 +90,7 @@ impl Tracer {
         if let PeerKind::Member(host) = peer.kind { Some(host) } else { None }
     }
 
-    /// What would give a container a gateway.
+    /// Advice for a container that has no egress gateway.
     pub(super) fn gateway_advice(&self, tables: &Tables, (src, dst): (IpAddr, IpAddr)) -> Option<String> {
         let way = tables.egress.way_out(src, dst)?;
         let report = self.edge.report.load();

@@ -1,4 +1,4 @@
-//! What would permit a flow that Kubernetes' network policies stop.
+//! Advice on permitting a flow that Kubernetes' network policies stop.
 //!
 //! Every node has all policies, so it can also advise on a gate of the other node.
 
@@ -20,7 +20,7 @@ const FLEETING_LABELS: [&str; 5] = [
     "batch.kubernetes.io/controller-uid",
 ];
 
-/// Says what would open a gate to a packet; `None` unless a policy closes it, as far as this node knows.
+/// The change that would open a gate to a packet; `None` unless a policy closes it, as far as this node knows.
 pub(super) fn opening(gates: &Gates, gate: Gate, packet: &TracedPacket) -> Option<String> {
     let TracedPacket { src, dst, protocol, src_port, dst_port, .. } = *packet;
     let (own, other) = if gate == Gate::Egress { (src, dst) } else { (dst, src) };
@@ -48,7 +48,7 @@ pub(super) fn opening(gates: &Gates, gate: Gate, packet: &TracedPacket) -> Optio
     })
 }
 
-/// Advises on the last step that another host has told, if one of its gates is what stops the packet.
+/// Advises on the last step that another host has reported, if one of its gates is what stops the packet.
 pub(super) fn advise_on_told(step: &mut TraceStep, gates: &Gates, packet: &TracedPacket) {
     let gate = Gate::ALL.into_iter().find(|gate| step.text.starts_with(&format!("{gate} ")));
     let advice = gate.filter(|_| step.outcome == TraceOutcome::Denied).and_then(|gate| opening(gates, gate, packet));

@@ -53,7 +53,8 @@ impl Tracer {
         self.owner(address) == Some(Owner::Local)
     }
 
-    /// Where a packet to a service's address is led, in words, and as an address if anywhere; `None`: it is to none.
+    /// The target of a packet to a service's address: a description, and an address if it has one. `None` for other
+    /// destinations.
     pub(super) fn lead(&self, packet: &TracedPacket) -> Option<(TraceStep, Option<SocketAddr>)> {
         let table = self.packet_path.shared.services.load();
         let vip = SocketAddr::new(packet.dst, packet.dst_port);
@@ -141,8 +142,8 @@ impl Tracer {
         scene.stand_in(frontend, SocketAddr::new(packet.src, packet.src_port), backend)
     }
 
-    /// The filter of a capture that sees what goes between a client and a service. Packets are seen on their way to an instance, this
-    /// one or another, and under the address that stands for the client where one does; what is refused before, as it came.
+    /// The capture filter for traffic between a client and a service. Packets are captured after translation, with any instance's
+    /// address and the client's SNAT address if it has one. Packets refused earlier are captured untranslated.
     pub(super) fn service_filter(&self, packet: &TracedPacket, backend: SocketAddr) -> Option<String> {
         let shared = &self.packet_path.shared;
         let (services, snapshot) = (shared.services.load(), shared.snapshot.load());
@@ -151,7 +152,7 @@ impl Tracer {
         let client = SocketAddr::new(packet.src, packet.src_port);
         let backends = services.find(vip, packet.protocol)?.backends();
         let servers = [vip, backend].into_iter().chain(backends.iter().map(|other| other.address)).collect();
-        // That address stands for others too, whose packets are none of this flow.
+        // Other clients share that address, and their packets do not belong to this flow.
         let is_hidden = backends.iter().any(|other| scene.hides(packet.protocol, client, other));
         let mask = services.mask(packet.src).filter(|_| is_hidden);
         let clients: Vec<IpAddr> = std::iter::once(packet.src).chain(mask).collect();

@@ -51,43 +51,24 @@ use crate::storage::flows::SaveFigures;
 /// Every part of a running member. Only the code that starts tasks and handlers sees all of them.
 #[derive(Debug)]
 pub(crate) struct Parts {
-    /// The configuration.
     pub(crate) settings: Arc<Settings>,
-    /// This host.
     pub(crate) host_facts: Arc<HostFacts>,
-    /// What gossip last reported.
     pub(crate) gossip_view: Arc<GossipView>,
-    /// The packet path.
     pub(crate) packet_path: Arc<PacketPath>,
-    /// The membership.
     pub(crate) member_state: Arc<MembershipState>,
-    /// The policy of the whole cluster.
     pub(crate) policy_state: Arc<ClusterPolicy>,
-    /// Services.
     pub(crate) service_state: Arc<ServiceState>,
-    /// Names.
     pub(crate) name_state: Arc<NameState>,
-    /// The way to the director.
     pub(crate) director: Arc<DirectorHandle>,
-    /// The peers.
     pub(crate) peer_table: Arc<PeerTable>,
-    /// What is wrong.
     pub(crate) problem_board: Arc<ProblemBoard>,
-    /// The tables of Kubernetes.
     pub(crate) kubernetes: Arc<KubernetesState>,
-    /// The flows that this node has seen.
     pub(crate) flow_history: Arc<FlowHistory>,
-    /// Edge addresses.
     pub(crate) edge: Arc<EdgeState>,
-    /// Limits on rates.
     pub(crate) limits: Arc<Limits>,
-    /// What the HTTP server did.
     pub(crate) http_figures: Arc<HttpFigures>,
-    /// What saving the flow table did.
     pub(crate) flow_saves: Arc<SaveFigures>,
-    /// Events.
     pub(crate) events: EventLog,
-    /// The host plumbing.
     pub(crate) plumbing: PlumbingHandle,
 }
 

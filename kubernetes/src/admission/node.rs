@@ -1,4 +1,4 @@
-//! What membership takes from a Node object.
+//! The fields of a Node object that membership needs.
 
 use std::net::IpAddr;
 
@@ -25,7 +25,7 @@ pub(crate) struct NodeInfo {
     pub(crate) name: String,
     /// When it was created, in Unix seconds.
     pub(crate) created: i64,
-    /// What its certificate is to say.
+    /// The facts for its certificate.
     pub(crate) facts: NodeFacts,
     /// Its addresses, internal ones first.
     pub(crate) addresses: Vec<IpAddr>,

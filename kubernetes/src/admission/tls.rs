@@ -57,7 +57,7 @@ impl Server {
         Ok(Self { acceptor: Arc::new(config).into(), certificate: made.cert.der().to_vec() })
     }
 
-    /// Answers questions for ever. The addresses of Nodes have room that nobody else can fill.
+    /// Answers questions for ever. Some capacity is reserved for the addresses of Nodes.
     pub(crate) async fn serve<F>(
         &self,
         listener: TcpListener,

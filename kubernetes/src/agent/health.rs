@@ -71,7 +71,7 @@ struct Keeper<'a> {
     server: Server,
     failures: BTreeMap<u16, Failure>,
     kube_proxy: Option<KubeProxyMode>,
-    /// Since when the metrics port is taken.
+    /// The time since which the metrics port has been in use.
     started: Option<Instant>,
     /// The Services' ports that were released for kube-proxy, and that it has not opened yet.
     released: BTreeSet<u16>,

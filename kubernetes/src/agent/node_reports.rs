@@ -104,7 +104,7 @@ impl Tracker {
         former.into_values().filter(|tracked| tracked.has_event).map(|tracked| tracked.problem).collect()
     }
 
-    /// The problems that are to have an event.
+    /// The problems that need an event.
     fn lasting(&mut self, now: Instant) -> impl Iterator<Item = &Problem> {
         self.problems.values_mut().filter(move |tracked| now >= tracked.since + GRACE).map(|tracked| {
             tracked.has_event = true;

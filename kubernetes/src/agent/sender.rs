@@ -34,7 +34,7 @@ struct Sender<'a> {
     state: &'a State,
     /// The last message that the daemon accepted; `None` if it needs the whole tables.
     position: Option<Position>,
-    /// What the daemon was last told about problems and kube-proxy, and when.
+    /// The last report to the daemon about problems and kube-proxy, and its time.
     reported: Option<(Vec<Problem>, Option<KubeProxyMode>, Instant)>,
     next_check: Instant,
     /// Before this instant the whole tables are not sent again.

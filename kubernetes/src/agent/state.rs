@@ -1,4 +1,4 @@
-//! What the agent's tasks share.
+//! The state that the agent's tasks share.
 
 use overlay_control::ApiError;
 use overlay_control::api::{KubeProxyMode, KubernetesStatus};
@@ -9,7 +9,7 @@ use crate::policies::PolicyStore;
 use crate::problems::Problems;
 use crate::tables::Store;
 
-/// What overlayd last said about its tables; `None` before it was first asked.
+/// overlayd's last answer about its tables; `None` before it was first asked.
 pub(super) type DaemonAnswer = Option<Result<KubernetesStatus, ApiError>>;
 
 /// The state of the agent. No lock is held across an `await`.

@@ -43,10 +43,10 @@ const PAGE_OBJECTS: u32 = 100;
 /// How many of the Services that wait for an address get an event, the oldest first.
 const MAX_WARNINGS: usize = 100;
 
-/// What is kept of the objects of one kind, by key; `None` until they have been listed.
+/// The reduced objects of one kind, by key; `None` until they have been listed.
 type Listed<T> = Mutex<Option<BTreeMap<String, T>>>;
 
-/// What the watches have shown.
+/// The objects that the watches have delivered.
 #[derive(Default)]
 struct Objects {
     pools: Listed<Pool>,
@@ -121,7 +121,7 @@ impl Objects {
         follow((api, api::watch_config().page_size(PAGE_OBJECTS)), action, &self.problems, handle).await;
     }
 
-    /// What is to be done; `None` until every kind has been listed.
+    /// The next plan; `None` until every kind has been listed.
     fn plan(&self, allocator: &mut Allocator, nodes: &Nodes) -> Option<Plan> {
         let (pools, egress, services) = (self.pools.lock(), self.egress.lock(), self.services.lock());
         let [pools, _] = edge::pools_in_force(pools.as_ref()?.iter().map(|(name, pool)| (name.as_str(), pool)));

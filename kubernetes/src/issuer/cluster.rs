@@ -34,7 +34,7 @@ const ADMISSIONS: usize = 8;
 /// The Nodes by name.
 pub(super) type Nodes = Arc<BTreeMap<String, NodeInfo>>;
 
-/// What the issuer's tasks share.
+/// The state that the issuer's tasks share.
 pub(super) struct Cluster {
     pub(super) settings: Settings,
     pub(super) client: Client,
@@ -45,7 +45,7 @@ pub(super) struct Cluster {
     pub(super) obstacle: Mutex<Option<ApiError>>,
     /// The pod ranges of the state that was lent last.
     pub(super) pod_ranges: Mutex<Vec<Prefix>>,
-    /// A permit for each admission that may be under way.
+    /// A permit for each concurrent admission.
     pub(super) admissions: Semaphore,
     /// Notified when a Node or the ledger has changed.
     pub(super) changed: Notify,

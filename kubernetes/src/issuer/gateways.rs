@@ -21,7 +21,7 @@ pub(super) struct Chooser {
 }
 
 impl Chooser {
-    /// The nodes that are to be gateways. If any Node is labelled, only labelled ones are.
+    /// Chooses the gateways. If any Node is labelled, only labelled ones are.
     pub(super) fn choose(&mut self, members: &[LedgerNode], nodes: &[&NodeInfo], now: Instant) -> Vec<HostId> {
         let is_restricted = nodes.iter().any(|node| node.is_labelled);
         let eligible = nodes.iter().filter(|node| node.is_labelled || !is_restricted);

@@ -24,7 +24,7 @@ const ACCOUNT: &str = "overlayd";
 /// The length of the podCIDRs that Kubernetes assigns by default, for IPv4 and IPv6.
 const USUAL_LENGTH: (u8, u8) = (24, 64);
 
-/// What a token is bound to.
+/// The objects that a token is bound to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Bearer {
     node: String,

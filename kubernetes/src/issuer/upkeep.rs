@@ -26,7 +26,7 @@ const ROUND_GAP: (Duration, Duration) = (Duration::from_millis(200), Duration::f
 /// How often the objects that are not watched are read again.
 const REFRESH_EVERY: Duration = Duration::from_secs(10);
 
-/// What gateways announce.
+/// The Service settings that gateways announce.
 #[derive(Debug, Clone)]
 struct Services {
     /// Oldest first, and without those that overlap the pool, which every node reports.

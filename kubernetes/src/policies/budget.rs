@@ -15,7 +15,7 @@ use crate::tables::limits::{MAX_CLUSTER_ENTRIES, MAX_NAMESPACE_ENTRIES};
 /// The most entries of a pod selector that a closed policy keeps.
 const MAX_KEPT_SELECTOR: usize = 64;
 
-/// What becomes of a policy beyond the budget.
+/// The treatment of a policy beyond the budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Cut {
     /// It isolates its pods and allows nothing.
@@ -26,7 +26,7 @@ enum Cut {
     Omitted,
 }
 
-/// What the namespaces ask for, and which of their policies are cut.
+/// The demand of each namespace, and the policies that are cut.
 #[derive(Debug, Default)]
 pub(super) struct Budget {
     /// The entries of each namespace's policies, as they were written.

@@ -41,7 +41,7 @@ impl EdgeLists {
         self.pools.is_complete && self.egress.is_complete
     }
 
-    /// What the objects come to, if any has changed since the last call.
+    /// The combined edge configuration, if any object has changed since the last call.
     pub(super) fn take(&mut self) -> Option<Edge> {
         let changed = self.pools.take_changed().len() + self.egress.take_changed().len();
         (changed > 0).then(|| self.settle(|_, _, _| {}))

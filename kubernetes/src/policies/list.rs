@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::object::Entry;
 use crate::tables::{Findings, Kind};
 
-/// What a watch has to say.
+/// An update from a watch.
 #[derive(Debug)]
 pub(crate) enum News<T> {
     /// These are all the objects at this `resourceVersion`.
@@ -23,13 +23,13 @@ pub(crate) enum News<T> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Scope {
     All,
-    /// Those in this namespace.
+    /// The objects in this namespace.
     Namespace(String),
     /// The one with this name, of a kind without namespaces.
     Name(String),
 }
 
-/// What a consistent read has shown.
+/// The result of a consistent read.
 #[derive(Debug, Clone)]
 pub(crate) struct Census {
     pub(crate) scope: Scope,

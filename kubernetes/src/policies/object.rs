@@ -27,7 +27,7 @@ pub(crate) struct Object<T> {
     pub(crate) entry: Entry<T>,
 }
 
-/// What is kept of an object.
+/// The stored form of an object.
 #[derive(Debug, Clone)]
 pub(crate) struct Entry<T> {
     pub(super) uid: Option<String>,
@@ -49,9 +49,9 @@ pub(crate) struct OwnPod {
     pub(super) pod: Arc<Pod>,
 }
 
-/// What the tables need of one kind of object.
+/// Reduces one kind of object to the fields that the tables need.
 pub(crate) trait Reduce: Clone + Sized {
-    /// Reduces an object, and adds what is wrong with it to `flaws`. `None` leaves it out.
+    /// Reduces an object, and adds its faults to `flaws`. `None` leaves it out.
     fn reduce(object: &Value, flaws: &mut Vec<Flaw>) -> serde_json::Result<Option<Self>>;
 }
 

@@ -24,12 +24,12 @@ pub(crate) enum Source {
     EgressAddresses,
 }
 
-/// What is known of the cluster's policies.
+/// The cluster's known policies.
 #[derive(Debug, Default)]
 pub(crate) struct PolicyStore {
     namespaces: List<ObjectLabels>,
     network_policies: List<Policy>,
-    /// Which NetworkPolicies are beyond their budget. It is settled once for all changes that are taken together.
+    /// The NetworkPolicies that exceed their budget. It is enforced once for each batch of changes.
     budget: Budget,
     cluster_policies: List<Policy>,
     /// The keys of the policies that select nodes.
@@ -103,7 +103,7 @@ impl PolicyStore {
         self.revision += 1;
     }
 
-    /// What the AddressPools and EgressAddresses come to, if any has changed since the last call.
+    /// The combined AddressPools and EgressAddresses, if any has changed since the last call.
     pub(crate) fn take_edge(&mut self) -> Option<Edge> {
         self.edge.take()
     }
@@ -170,7 +170,7 @@ impl PolicyStore {
         self.take_difference()
     }
 
-    /// What has changed since the tables or a difference were last taken.
+    /// The changes since the tables or a difference were last taken.
     ///
     /// While a new policy waits for the nodes, so does everything else: the next change may remove the policy that it replaces.
     pub(crate) fn take_difference(&mut self) -> Batch {
@@ -201,7 +201,7 @@ impl PolicyStore {
         self.revision
     }
 
-    /// Adds what there is to say about the objects.
+    /// Adds the findings about the objects.
     pub(crate) fn add_findings(&self, findings: &mut Findings) {
         let cluster_policy = ("policy.networking.k8s.io/v1beta1", "ClusterNetworkPolicy");
         self.cluster_policies.add_flaws(findings, cluster_policy);

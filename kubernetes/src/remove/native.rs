@@ -12,7 +12,7 @@ use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::SignedCertificate;
 use serde_json::Value;
 
-/// The length of what comes before the content of a state file. It is the same in every release.
+/// The length of the header of a state file. It is the same in every release.
 const HEAD_BYTES: usize = 54;
 
 /// Says why a state directory is not that of a node's overlayd, which runs as the user `owner`. A missing one is fine.

@@ -1,4 +1,4 @@
-//! Which Service has each NodePort, and each port of an external address.
+//! The Service that has each NodePort, and each port of an external address.
 //!
 //! The API server keeps NodePorts apart, but anybody may write any address into `externalIPs`. Services may share an address
 //! if their ports differ. Of two that want the same, the one that got it from its load balancer keeps it, or else the older.
@@ -35,7 +35,7 @@ impl Entrance {
         service.ports.iter().map(move |port| Self { address: Some(address), ..Self::node_port(port) })
     }
 
-    /// What a Service loses with it. The tables have no way to leave out a single port of an address.
+    /// Describes what a Service loses with it. The tables have no way to leave out a single port of an address.
     pub(super) fn loss(self) -> String {
         self.address.map_or_else(|| self.to_string(), |address| address.to_string())
     }

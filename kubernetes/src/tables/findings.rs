@@ -1,4 +1,4 @@
-//! What there is to say about the cluster's objects: for `status` in a few lines, and for events object by object.
+//! Findings about the cluster's objects: for `status` in a few lines, and for events object by object.
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use overlay_control::ProblemCode;

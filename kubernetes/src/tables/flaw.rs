@@ -1,4 +1,4 @@
-//! What can be wrong with an object, and the words for it.
+//! The possible flaws of an object, and their messages.
 
 use std::net::IpAddr;
 
@@ -55,7 +55,7 @@ pub(crate) enum Flaw {
     TooManyLabels,
     /// It is an AddressPool beyond their limit.
     TooManyPools,
-    /// It is an EgressAddress whose pods are known, but not how they are to leave. Holds the reason.
+    /// It is an EgressAddress whose pods are known, but not how they should leave. Holds the reason.
     NoGateway(String),
     /// It is an EgressAddress that does not fit into a request to overlayd beside the older ones.
     EgressTooLarge,

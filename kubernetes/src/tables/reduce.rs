@@ -33,7 +33,7 @@ pub(crate) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// The label of a Node that names its zone.
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
-/// The label of a Node that is to announce no load balancer's address. Its value does not matter.
+/// The label of a Node that must not announce a load balancer's address. Its value does not matter.
 const EXCLUSION_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// The taint with which the cluster autoscaler announces that it will delete a Node.
 const DELETION_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
@@ -54,7 +54,7 @@ pub(crate) struct Parsed<K> {
     object: Result<K, String>,
 }
 
-/// What is kept of an object.
+/// The stored form of an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Record<T> {
     pub(super) uid: Option<String>,
@@ -112,10 +112,10 @@ pub(crate) struct ReducedNode {
 pub(crate) trait Reduce:
     Resource<DynamicType = ()> + DeserializeOwned + Clone + std::fmt::Debug + Send + 'static
 {
-    /// What the tables need of it.
+    /// The fields that the tables need.
     type Reduced: PartialEq;
 
-    /// Reduces it for the node of this name, and adds what is wrong with it to `flaws`. `None` leaves it out.
+    /// Reduces it for the node of this name, and adds its faults to `flaws`. `None` leaves it out.
     fn reduce(self, node_name: &str, flaws: &mut Vec<Flaw>) -> Option<Self::Reduced>;
 }
 
@@ -126,7 +126,7 @@ impl<K: Reduce> Parsed<K> {
         self.metadata.namespace.as_ref().map_or_else(|| name.to_owned(), |namespace| format!("{namespace}/{name}"))
     }
 
-    /// What is to be kept of it; `None` if it is of no concern to the tables.
+    /// Its stored form; `None` if it is of no concern to the tables.
     pub(crate) fn record(self, node_name: &str) -> Option<Record<K::Reduced>> {
         let created = self.object.as_ref().ok().and_then(|object| object.meta().creation_timestamp.as_ref());
         let created_s = created.map_or(i64::MAX, |time| time.0.as_second());

@@ -65,7 +65,7 @@ impl<T: PartialEq> List<T> {
     }
 }
 
-/// What a Service's `healthCheckNodePort` tells about.
+/// The state that a Service's `healthCheckNodePort` reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct HealthCheck {
     /// The key of the Service.
@@ -74,7 +74,7 @@ pub(crate) struct HealthCheck {
     pub(crate) local_endpoints: usize,
 }
 
-/// What the AddressPools and EgressAddresses come to.
+/// The combined AddressPools and EgressAddresses.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Edge {
     /// The ranges of all pools.
@@ -83,7 +83,7 @@ pub(crate) struct Edge {
     pub(crate) egress: BTreeMap<String, PodEgress>,
 }
 
-/// What is known of the cluster.
+/// The known state of the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Store {
     services: List<ReducedService>,
@@ -215,7 +215,6 @@ impl Store {
         (self.unmoved, self.awaits_unmoved) = (unmoved, false);
     }
 
-    /// Sets what the AddressPools and EgressAddresses come to.
     pub(crate) fn set_edge(&mut self, edge: Edge) {
         self.has_cluster_changed |= edge != self.edge;
         self.edge = edge;
@@ -289,7 +288,7 @@ impl Store {
         })
     }
 
-    /// What has changed since the tables or a difference were last taken; `None` if nothing has.
+    /// The changes since the tables or a difference were last taken; `None` if there are none.
     pub(crate) fn take_difference(&mut self) -> Option<TableChanges> {
         let have_ranges_changed = self.may_ranges_differ && self.refresh_ranges();
         let cluster = (have_ranges_changed || self.has_cluster_changed).then(|| self.cluster());
@@ -308,7 +307,7 @@ impl Store {
         self.has_cluster_changed = false;
     }
 
-    /// Adds what there is to say about the objects.
+    /// Adds the findings about the objects.
     pub(crate) fn add_findings(&self, findings: &mut Findings) {
         for (key, record) in &self.cidrs.records {
             findings.add_flaws(("networking.k8s.io/v1", "ServiceCIDR"), key, record, Vec::new());

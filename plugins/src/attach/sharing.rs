@@ -29,7 +29,7 @@ fn is_link_local(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local())
 }
 
-/// Which default routes from other sources a link leaves room for.
+/// The default routes from other sources that a link leaves room for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum OtherDefaultRoutes {
     /// Only those that already exist.

@@ -54,7 +54,7 @@ pub(super) struct NetworkConfig {
     /// Further overlay settings for all its containers, namely a service.
     #[serde(default)]
     pub(super) overlay: Option<Map<String, Value>>,
-    /// What engines and callers add for one container.
+    /// Arguments that engines and callers add for one container.
     #[serde(default)]
     pub(super) args: Option<Map<String, Value>>,
     /// The containers' overlay network. It does not default to the name of this list.

@@ -34,7 +34,7 @@ pub(super) const NAMESPACE: u32 = 102;
 pub struct CniError {
     /// Code of the specification, or 100 and above for our own.
     pub code: u32,
-    /// What happened.
+    /// A summary of the failure.
     pub message: String,
     /// Why, and what to do next.
     pub details: String,

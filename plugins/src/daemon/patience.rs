@@ -14,7 +14,7 @@ pub(crate) const LONGEST_WAIT: Duration = Duration::from_secs(60);
 /// The interval between looks for a sign of life.
 pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Says whether the caller waits on although the daemon is silent.
+/// Decides whether to keep waiting for a silent daemon.
 pub(crate) type Reprieve = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// The time limits of one piece of work. Clones share the last sign of life, so all its connections count together.

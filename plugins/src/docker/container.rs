@@ -26,7 +26,7 @@ const SHORT_ID: usize = 12;
 pub(super) struct DockerContainer {
     /// Its id.
     pub(super) id: String,
-    /// The labels it was run with; `None` if they cannot be told from its image's.
+    /// The labels it was run with; `None` if they cannot be distinguished from its image's.
     pub(super) labels: Option<BTreeMap<String, String>>,
     /// All its networks, joined yet or not, by the name or id that the user gave, each with its `gw-priority`.
     pub(super) networks: BTreeMap<String, i64>,

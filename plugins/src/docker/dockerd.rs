@@ -52,7 +52,7 @@ pub(super) struct DockerEndpoint {
     pub(super) container: Option<String>,
 }
 
-/// What dockerd reports about a container once it is running.
+/// A running container as dockerd reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Running {
     /// The aliases of one of its endpoints.

@@ -56,9 +56,9 @@ pub struct Driver {
     /// Held while releases from dockerd are passed to the daemon, so that nothing is released twice.
     pub(super) settling: Mutex<()>,
     pub(super) dockerd: Arc<Dockerd>,
-    /// Since when calls of a starting dockerd have waited for a silent daemon.
+    /// The time at which calls of a starting dockerd began to wait for a silent daemon.
     boot_wait_began: Arc<Mutex<Option<Instant>>>,
-    /// The endpoints whose container may have become fit or unfit since the daemon was told.
+    /// The endpoints whose container may have become fit or unfit since the last report to the daemon.
     pub(super) stale_fitness: Mutex<BTreeSet<String>>,
     /// Whether a container may be down because a call was refused.
     pub(super) has_refused: AtomicBool,

@@ -1,5 +1,5 @@
 //! Follows dockerd's events: containers that are created, told to stop, paused or found unhealthy. Everything else follows
-//! from the endpoint, which dockerd creates and removes through the driver. After each gap the state is read anew.
+//! from the endpoint, which dockerd creates and removes through the driver. After each gap the state is read again.
 
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::time::Duration;
@@ -29,7 +29,6 @@ const MAX_EVENT_BYTES: u64 = 1 << 20;
 const EVENTS_PATH: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22create%22%2C%22kill%22%2C\
                            %22pause%22%2C%22unpause%22%2C%22health_status%22%5D%7D";
 
-/// What happened.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Event {
     /// The stream has begun, and earlier events are lost.
@@ -120,7 +119,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Has the name lookups read these containers again, if they have services. They retry until the daemon knows.
+    /// Makes the name lookups read these containers again, if they have services. They retry until the daemon knows.
     fn refresh_fitness(&self, is_meant: impl Fn(&str) -> bool) {
         let state = self.state.lock();
         let serving =

@@ -1,4 +1,4 @@
-//! Remembers the labels of images, so that a container's own labels can be told from them after the image is gone.
+//! Remembers the labels of images, so that a container's own labels can be distinguished from them after the image is gone.
 //!
 //! With the containerd image store, a build drops the image that had the tag, even one that containers use. So an
 //! image is read when a container is created from it, and forgotten when no container has it any more.

@@ -62,7 +62,7 @@ pub(super) struct NetworkRequest {
     pub(super) v6: Vec<PoolData>,
 }
 
-/// What dockerd decided about an interface.
+/// dockerd's settings for an interface.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct InterfaceData {

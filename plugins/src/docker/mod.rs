@@ -92,7 +92,7 @@ fn listener(path: &Path) -> io::Result<UnixListener> {
         _ => {}
     }
     let listener = UnixListener::bind(path)?;
-    // dockerd is root, and nobody else has business here.
+    // Only dockerd, which runs as root, may connect.
     std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
     Ok(listener)
 }

@@ -261,7 +261,7 @@ impl RuleLabels {
         Self { labels, omission: Omission::Labels, reasons }
     }
 
-    /// Has `status` show what is missing.
+    /// Reports the missing labels for `status`.
     pub(super) fn report(&self, daemon: &mut Daemon, id: &str) -> Result<(), ControlError> {
         daemon.omit(&endpoint_name(id), self.omission, &self.reasons)
     }

@@ -27,7 +27,7 @@ use super::store::is_id;
 use crate::container_labels;
 use crate::daemon::Daemon;
 
-/// What the daemon calls the interface until dockerd numbers it.
+/// The daemon's name for the interface until dockerd numbers it.
 const INTERFACE: &str = "eth";
 /// The key that holds the driver's options (`-o`).
 const GENERIC: &str = "com.docker.network.generic";
@@ -276,7 +276,7 @@ impl Driver {
             .and_then(|answer| found.iter().try_for_each(|it| it.report(&mut daemon, &call.endpoint)).map(|()| answer))
             .and_then(|answer| daemon.commit(lease.lease).map(|()| answer));
         let answer = answer.inspect_err(|_| {
-            // What cannot be undone now expires by itself.
+            // If the abort fails, the lease expires by itself.
             let _ = daemon.abort(lease.lease);
         })?;
         if let Some(container) = reported {

@@ -54,7 +54,7 @@ impl Driver {
     }
 }
 
-/// A port of a container that is to be published.
+/// A port of a container to publish.
 #[derive(Debug)]
 struct PortRequest {
     host_ip: Option<IpAddr>,

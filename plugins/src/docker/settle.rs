@@ -139,7 +139,7 @@ impl Driver {
     /// Makes daemon and plugin agree.
     fn compare_with_daemon(&self) -> Result<(), Refusal> {
         if self.state.lock().is_pending() {
-            // Half of what a comparison would find is still in progress.
+            // A comparison now would report work that is still in progress.
             return Ok(());
         }
         let mut daemon = match self.daemon(&Deadline::for_attempt()) {

@@ -75,7 +75,7 @@ pub(super) enum Cluster {
     /// The default network, either by request or because an older release supported no other.
     #[default]
     Default,
-    /// The network with the same name as the Docker network. Drivers are not told that name, so it is looked up later.
+    /// The network with the same name as the Docker network. Drivers do not get that name, so it is looked up later.
     OfItsName,
     /// The named network, which the daemon knows about.
     Named(String),
@@ -100,7 +100,7 @@ pub(super) struct Network {
     /// Whether this host joined the cluster network for this network, and so leaves when it is removed.
     #[serde(default)]
     pub(super) joined: bool,
-    /// Whether dockerd removed it; the daemon has to be told.
+    /// Whether dockerd removed it; the daemon does not know yet.
     #[serde(default)]
     pub(super) deleted: bool,
 }

@@ -59,12 +59,12 @@ impl fmt::Display for Mapping {
     }
 }
 
-/// What the engine asked for with one link.
+/// The ports and services that the engine asked for with one link.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Claims {
     /// The container's namespace.
     pub(crate) netns: String,
-    /// What makes the ids of the container's instances unique on the host.
+    /// The name that makes the ids of the container's instances unique on the host.
     pub(crate) container: String,
     pub(crate) ports: BTreeSet<Mapping>,
     /// The keys and values that declare services.
@@ -146,7 +146,7 @@ impl ClaimFiles {
 #[derive(Debug)]
 pub(crate) struct Claimants(Vec<(EndpointInfo, Claims)>);
 
-/// What one link gets.
+/// One link's share of the claims.
 #[derive(Debug)]
 struct Share<'a> {
     link: &'a EndpointInfo,

@@ -2,14 +2,14 @@
 
 use overlay_control::{ApiError, Code, ControlError};
 
-/// What kind of failure it is; CNI has a code for each.
+/// The kind of failure; CNI has a code for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
     /// It may work later: the daemon is down, busy, or no member yet.
     Temporary,
     /// The daemon refused.
     Refused,
-    /// What the engine or the user asked for is not acceptable.
+    /// The request of the engine or the user is invalid.
     Request,
     /// Reading, writing or starting a program failed.
     Io,
@@ -22,7 +22,6 @@ pub(crate) enum Cause {
 #[error("{what}: {why}")]
 pub(crate) struct LinkError {
     pub(crate) cause: Cause,
-    /// What happened.
     pub(crate) what: String,
     /// Why, and what to do next.
     pub(crate) why: String,

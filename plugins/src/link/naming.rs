@@ -94,7 +94,7 @@ mod tests {
         for other in [("overlay2", "abc", "eth0"), ("overlay", "abcd", "eth0"), ("overlay", "abc", "eth1")] {
             assert_ne!(name, endpoint(other.0, other.1, other.2));
         }
-        // What looks the same when joined is not.
+        // Parts that read the same when joined still give different names.
         assert_ne!(endpoint("a", "b-c", "d"), endpoint("a", "b", "c-d"));
         assert!(endpoint(&"n".repeat(500), &"c".repeat(500), "fifteen-bytes-x").len() <= 128);
     }

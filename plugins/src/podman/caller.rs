@@ -15,7 +15,7 @@ const MAX_ANSWER_BYTES: u64 = 16 << 20;
 const MAX_SOCKETS: usize = 8192;
 /// podman's global options that take no value.
 const SWITCHES: [&str; 8] = ["--debug", "-D", "--noout", "--remote", "-r", "--syslog", "--trace", "--transient-store"];
-/// Those that decide which containers it sees, or that it compares with its database.
+/// The options that decide which containers it sees, or that it compares with its database.
 const STORAGE_OPTIONS: [&str; 15] = [
     "--cgroup-manager",
     "--conmon",

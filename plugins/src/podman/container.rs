@@ -26,7 +26,7 @@ const ID_DIGITS: usize = 64;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a start may take, which includes running a pod's init containers to completion.
 const START_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-/// Has `podman container inspect` print the fields of [`Container`] that labels depend on.
+/// Makes `podman container inspect` print the fields of [`Container`] that labels depend on.
 const INSPECTED: &str = concat!(
     r#"--format={"labels":{{json .Config.Labels}},"image":{{json .Image}},"#,
     r#""containerCreateCommand":{{json .Config.CreateCommand}},"command":{{json .Config.Cmd}}}"#
@@ -58,7 +58,7 @@ pub(super) struct Container {
     command: Vec<String>,
 }
 
-/// What to inspect for labels once the start is over, by its id.
+/// The object to inspect for labels once the start is over, by its id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum LateSource {
     Container(String),

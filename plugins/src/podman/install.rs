@@ -21,7 +21,7 @@ const KINDS: [&str; 4] = ["container", "kube", "network", "pod"];
 const DROP_IN: &str = "# Written by `overlayctl plugin podman install`: at boot, containers wait for the overlay.\n\
                      [Unit]\nAfter=overlayd.service\n";
 
-/// What to install.
+/// The settings of an installation.
 #[derive(Debug, Clone)]
 pub struct PodmanInstall {
     program: PathBuf,

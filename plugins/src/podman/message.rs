@@ -52,7 +52,7 @@ pub(super) struct Call {
     pub(super) link: LinkOptions,
 }
 
-/// What is asked for one container in one network.
+/// The options of one container in one network.
 #[derive(Debug, Deserialize)]
 pub(super) struct LinkOptions {
     pub(super) interface_name: String,

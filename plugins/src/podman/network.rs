@@ -23,7 +23,7 @@ const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The smallest MTU that IPv6 allows, in bytes.
 const MIN_MTU: u16 = 1280;
 
-/// What the options of a network say.
+/// The parsed options of a network.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Options {
     /// The network of the cluster.
@@ -31,7 +31,7 @@ pub(super) struct Options {
     /// The daemon's control socket.
     pub(super) socket: PathBuf,
     pub(super) mtu: Option<u16>,
-    /// What all its containers get.
+    /// The options for all its containers.
     pub(super) words: DeclaredOptions,
 }
 

@@ -16,7 +16,7 @@ use crate::attach::Namespace;
 use crate::link::LinkError;
 use crate::service_words::PREFIX;
 
-/// The interval between looks at the run directory.
+/// The polling interval for the run directory.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 /// How many looks after a change the pod is read a second time. podman makes the directory before it lists the container.
 const SETTLING_LOOKS: u32 = 8;

@@ -38,7 +38,7 @@ const MAX_FILE_BYTES: u64 = 1 << 16;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ResolvConf(PathBuf);
 
-/// What the file must have.
+/// The entries that the file must have.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Wanted {
     /// The first server.
@@ -49,7 +49,7 @@ pub(super) struct Wanted {
     pub(super) links: Vec<String>,
 }
 
-/// What the watcher is told.
+/// The watcher's input.
 #[derive(Debug, Serialize, Deserialize)]
 struct Task {
     file: ResolvConf,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
 
-/// The first place where podman looks for plugins unless it is told otherwise.
+/// The first directory in podman's default plugin path.
 pub(super) const PLUGINS: &str = "/usr/local/libexec/netavark";
 
 /// The first directory in which podman looks for plugins.

@@ -78,8 +78,8 @@ impl Kubectl {
         Err(ApiError::new(code, format!("`kubectl {}` failed", shown.join(" ")), why, next))
     }
 
-    /// Runs a command for at most `limit`, which `--request-timeout` does not ensure for `exec`. Returns what it printed, or all
-    /// that it said if it failed.
+    /// Runs a command for at most `limit`, which `--request-timeout` does not ensure for `exec`. Returns its output, or its
+    /// error output if it failed.
     pub(super) fn attempt(
         &self,
         words: &[&str],

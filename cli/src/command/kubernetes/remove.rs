@@ -36,7 +36,7 @@ const OTHER_OBJECTS: [(&str, &str); 8] = [
 ];
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What became of the nodes.
+/// The outcome of the removal on the nodes.
 #[derive(Debug, Default)]
 struct Nodes {
     cleared: Vec<String>,

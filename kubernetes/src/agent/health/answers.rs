@@ -1,4 +1,4 @@
-//! What health checks are told. Status, headers and fields are those that load balancers know from kube-proxy.
+//! The answers to health checks. Status, headers and fields are those that load balancers know from kube-proxy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,7 +12,6 @@ use crate::tables::HealthCheck;
 /// Tells our answers from kube-proxy's.
 pub(super) const SERVER_HEADER: &str = "Server: overlayd";
 
-/// What the answers are made from.
 #[derive(Debug, Default)]
 pub(super) struct Facts {
     /// Whether overlayd runs and has the tables.
@@ -27,7 +26,7 @@ pub(super) struct Facts {
 #[derive(Debug)]
 pub(super) struct Answer {
     status: &'static str,
-    /// The share of traffic that a load balancer is to give this node.
+    /// The share of traffic that a load balancer should give this node.
     weight: Option<usize>,
     body: Value,
 }

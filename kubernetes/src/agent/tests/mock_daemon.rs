@@ -18,7 +18,6 @@ use tokio::net::{UnixListener, UnixStream};
 
 use crate::tables::tests::apply;
 
-/// What the daemon has.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Contents {
     pub(super) tables: TableChanges,

@@ -30,7 +30,7 @@ pub(super) struct Facts<'a> {
     pub(super) services: &'a BTreeMap<String, Claim>,
 }
 
-/// What is to be written and said.
+/// The statuses to write and the refusals to report.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) changes: Vec<Change>,

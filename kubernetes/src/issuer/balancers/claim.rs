@@ -1,4 +1,4 @@
-//! What a Service asks of the address pools, what its status holds, and how that status is written.
+//! A Service's request to the address pools, and reading and writing its status.
 //!
 //! A condition in the status names the addresses that the issuer assigned. That tells them from another controller's, also after
 //! a restart and once their pool is gone.
@@ -33,7 +33,7 @@ pub(super) struct Claim {
     pub(super) version: String,
     /// When it was created, in a form that sorts by time.
     pub(super) created: String,
-    /// What it asks for; `None` unless it is a load balancer of ours.
+    /// Its request; `None` unless it is a load balancer of ours.
     pub(super) wish: Option<Wish>,
     /// The addresses in its status.
     pub(super) ingress: Vec<IpAddr>,
@@ -45,7 +45,7 @@ pub(super) struct Claim {
     pub(super) external: Vec<IpAddr>,
 }
 
-/// What a load balancer asks for.
+/// A load balancer's request for addresses.
 #[derive(Debug, Clone)]
 pub(super) struct Wish {
     /// Its families, the primary one first.

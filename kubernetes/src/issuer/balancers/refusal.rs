@@ -29,7 +29,7 @@ impl Family {
 /// Why a Service does not get an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Refusal {
-    /// What it asks for is not one address, or one of each family. Holds the text.
+    /// Its request is not one address, or one of each family. Holds the text.
     Malformed(String),
     /// It asks for an address of a family that it does not have.
     OtherFamily(IpAddr),

@@ -10,7 +10,7 @@ fn older(object: Value) -> Value {
     with(object, &["metadata", "creationTimestamp"], json!("2025-01-01T00:00:00Z"))
 }
 
-/// What the tables say about the ways into `shop/web`, and what is reported.
+/// The entrances of `shop/web` in the tables, and the findings.
 fn ways_in(services: &[Value]) -> (Value, Vec<String>) {
     let (tables, reported) = outcome(services, &[]);
     (tables["services"]["shop/web"]["external"].clone(), reported)

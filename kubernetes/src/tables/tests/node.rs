@@ -1,4 +1,4 @@
-//! What the tables take from this node's Node: its addresses, and the zone that hints are compared with.
+//! The fields that the tables take from this node's Node: its addresses, and the zone that hints are compared with.
 
 use super::*;
 

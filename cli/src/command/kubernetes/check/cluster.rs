@@ -38,7 +38,7 @@ pub(super) const TOLERATED: [&str; 7] = [
 ];
 /// The oldest kernel that the overlay is tested on: Debian 12's.
 const TESTED_KERNEL: (u32, u32) = (6, 1);
-/// What WireGuard over IPv6 adds to a packet, in bytes.
+/// The overhead of WireGuard over IPv6, in bytes.
 const OVERHEAD: u32 = 80;
 
 pub(super) fn check(facts: &Facts) -> Vec<Finding> {

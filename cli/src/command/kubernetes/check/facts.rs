@@ -1,4 +1,4 @@
-//! What the checks are given, and what they find.
+//! The inputs and results of the checks.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,6 @@ use crate::command::kubernetes::objects::{is_linux, list, text};
 /// An object or a list, `null` if there is none, or why it could not be read.
 pub(super) type Answer = Result<Value, String>;
 
-/// What is known of a cluster.
 #[derive(Debug, Clone)]
 pub(super) struct Facts {
     pub(super) nodes: Vec<Value>,
@@ -79,13 +78,13 @@ impl Status {
     }
 }
 
-/// What one check found.
+/// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Finding {
     pub(super) check: &'static str,
     pub(super) status: Status,
     pub(super) why: String,
-    /// What to do; absent when all is well.
+    /// The next step; absent when all is well.
     pub(super) next: Option<String>,
 }
 

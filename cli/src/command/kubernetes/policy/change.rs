@@ -30,7 +30,6 @@ const KINDS: [(&str, &str); 2] =
 /// The most lines of kubectl that an error quotes.
 const MAX_QUOTED_LINES: usize = 10;
 
-/// What is tried.
 #[derive(Debug, Default)]
 pub(super) struct Change {
     pub(super) request: TrialRequest,
@@ -139,7 +138,7 @@ fn check_kinds(objects: &[Value], source: &str) -> Result<(), ApiError> {
     ))
 }
 
-/// Explains what kubectl has said about the file.
+/// Explains kubectl's error about the file.
 fn refusal(source: &str, said: &str) -> ApiError {
     let has = |words: &[&str]| words.iter().any(|word| said.contains(word));
     let (code, next) = if has(&["no objects passed"]) {

@@ -17,7 +17,7 @@ const PARALLEL: usize = 16;
 /// How long a node may take.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What each node has answered, or why it has not.
+/// Each node's answer, or the reason why it gave none.
 pub(super) type Answers = BTreeMap<String, Result<PolicyTrial, String>>;
 
 /// Sends a request to all of a list of nodes. It fails if none of them answers.
@@ -57,7 +57,7 @@ fn ask(kubectl: &Kubectl, pod: &str, request: &Arc<[u8]>) -> Result<PolicyTrial,
     serde_json::from_slice(&printed).map_err(|error| format!("its answer cannot be read: {error}"))
 }
 
-/// Finds the error of the node's overlayctl in what kubectl has said, or else kubectl's own.
+/// Finds the error of the node's overlayctl in kubectl's output, or else kubectl's own.
 fn reason(said: &str) -> String {
     match said.lines().find_map(|line| serde_json::from_str::<ApiError>(line).ok()) {
         Some(error) if error.code == Code::Usage.name() => "it runs a release that cannot try policies".to_owned(),

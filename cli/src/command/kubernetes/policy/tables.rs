@@ -86,7 +86,7 @@ fn summary(report: &Report) -> String {
     )
 }
 
-/// What makes the result incomplete.
+/// The reasons why the result is incomplete.
 fn gaps(report: &Report) -> Vec<String> {
     let mut silent: BTreeMap<_, Vec<_>> = BTreeMap::new();
     report.unanswered.iter().for_each(|(node, why)| silent.entry(why).or_default().push(node));

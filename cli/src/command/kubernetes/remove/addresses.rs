@@ -1,4 +1,4 @@
-//! Takes back the addresses that the issuer gave to Services. Those of another controller stay.
+//! Releases the addresses that the issuer gave to Services. Those of another controller stay.
 
 use overlay_control::api::ApiError;
 use serde_json::{Value, json};

@@ -10,7 +10,7 @@ use crate::command::kubernetes::objects::{NAMESPACE, list, name, text};
 /// The name of their account, the start of their own names, and their label `app`.
 pub(super) const NAME: &str = "overlay-remove";
 
-/// What a user may have changed in the DaemonSet that the pods must follow.
+/// The DaemonSet's settings that a user may have changed and that the pods must follow.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Installation {
     pub(super) image: String,
