@@ -18,6 +18,7 @@ mod networks;
 mod policy;
 mod request;
 mod request_table;
+mod secret;
 mod service;
 mod status;
 mod trace;
@@ -43,7 +44,7 @@ pub use kubernetes::{
 pub use limit::{LimitInfo, LimitRate, LimitRequest};
 pub use membership::{
     CertificateInfo, Export, InitRequest, Invitation, InviteRequest, Joined, MembershipRequest, MembershipResponse,
-    SecretText, TokenInfo,
+    TokenInfo,
 };
 pub use nat::{NatRequest, PortProtocol, PortSelector, PublishRequest, PublishedPort, UnknownProtocol};
 pub use network::{
@@ -60,6 +61,7 @@ pub use policy::{
     PolicyWritten,
 };
 pub use request::{ConfigText, EncapsulationSetting, Request, Response};
+pub use secret::SecretText;
 pub use service::{
     Candidate, CheckInfo, Choice, EndpointServices, EngineKind, InstanceInfo, SaidBy, ServiceInfo, ServiceRequest,
     ServiceResponse,

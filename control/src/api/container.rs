@@ -170,6 +170,14 @@ fn address(digits: &str) -> Option<IpAddr> {
     }
 }
 
+impl EndpointInfo {
+    /// Returns the name that an engine has for the container. An endpoint that was attached by hand has none.
+    #[must_use]
+    pub fn container(&self) -> Option<&str> {
+        display_name(&self.names).filter(|_| self.owner.is_some())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,7 +10,7 @@ use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
 use super::error::ApiError;
-use super::membership::SecretText;
+use super::secret::SecretText;
 
 /// A Node object as a certificate describes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -171,11 +171,3 @@ pub struct EndpointInfo {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
 }
-
-impl EndpointInfo {
-    /// Returns the name that an engine has for the container. An endpoint that was attached by hand has none.
-    #[must_use]
-    pub fn container(&self) -> Option<&str> {
-        super::display_name(&self.names).filter(|_| self.owner.is_some())
-    }
-}

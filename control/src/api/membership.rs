@@ -1,44 +1,18 @@
 //! Membership: founding a cluster, inviting, joining, certificates, the authority's key.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use overlay_config::PublicKey;
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, HostId, Prefix};
 use serde::{Deserialize, Serialize};
-use zeroize::Zeroizing;
 
 use super::ApiError;
 use super::custody::{CustodyRequest, CustodyResponse};
 use super::request_table::requests;
+use super::secret::SecretText;
 use crate::codes::Code;
 use crate::time::Timestamp;
-
-/// A text that must not be logged: a token or a passphrase. Wiped when dropped.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct SecretText(Zeroizing<String>);
-
-impl SecretText {
-    /// Takes the text.
-    #[must_use]
-    pub fn new(text: String) -> Self {
-        Self(Zeroizing::new(text))
-    }
-
-    /// The text.
-    #[must_use]
-    pub fn reveal(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Debug for SecretText {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SecretText(..)")
-    }
-}
 
 /// The settings of a new cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -50,8 +50,6 @@ const SMALLEST: u16 = 576;
 /// A member that is not reachable is called every 6 s at the latest: heard within this time means that it still gets
 /// through.
 const HEARD_WITHIN: Duration = Duration::from_secs(7);
-/// Every peer sends an echo of its own each second.
-pub(super) const DATA_HEARD_WITHIN: Duration = Duration::from_secs(3);
 /// Clocks asked for when no peer is named.
 const CLOCKS: usize = 16;
 /// Paths that are measured at once when no peer is named, and how long that may take.

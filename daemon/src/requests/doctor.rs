@@ -14,7 +14,7 @@ use overlay_plumbing::firewall::input::INPUT_DROPPED;
 use overlay_plumbing::foreign_rules::RULE_CONFLICT;
 use overlay_wire::Encapsulation;
 
-use super::status::PRESHARED_KEY;
+use super::peers::PRESHARED_KEY;
 use super::{ask, fallbacks, not_found};
 use crate::director::rebuild::foreign_address;
 use crate::health::doctor::{self, Reach};

@@ -12,7 +12,7 @@ use overlay_wire::edge::{EdgeDefinition, MAX_ADDRESSES, Purpose};
 use overlay_wire::gossip::body::FEATURE_SHARING;
 
 use super::ask::Prober;
-use super::services::check_clocks;
+use super::clock_skew::check_clocks;
 use super::{done, not_found};
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::discovery::services::ServiceState;

@@ -18,8 +18,8 @@ use overlay_plumbing::PlumbingHandle;
 use overlay_wire::edge::Purpose;
 use overlay_wire::policy::PolicySet;
 
+use super::peers::{control_state, data_state, foreign_state};
 use super::pod_names::is_kubernetes;
-use super::status::{control_state, data_state, foreign_state};
 use crate::discovery::names::NameState;
 use crate::discovery::services::ServiceState;
 use crate::edge::EdgeState;

@@ -4,6 +4,7 @@ mod addresses;
 mod ask;
 mod capture;
 mod change;
+mod clock_skew;
 mod cluster_policy;
 mod containers;
 mod custody;
@@ -36,10 +37,6 @@ mod routes;
 mod services;
 mod status;
 mod trace;
-mod trace_answer;
-mod trace_edge;
-mod trace_gates;
-mod trace_service;
 mod trial;
 mod wiring;
 

@@ -2,25 +2,34 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use overlay_config::PublicKey;
-use overlay_control::api::{ControlState, DataState, PeerKind as ShownKind, PeerStatus};
+use overlay_control::ProblemCode;
+use overlay_control::api::{ControlState, DataState, PeerKind as ShownKind, PeerStatus, Problem};
 use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_forwarder::probe;
 use overlay_forwarder::snapshot::PathPeer;
+use overlay_routing::gossip::MemberState;
 use overlay_routing::ownership::Owner;
 use overlay_wire::{HostId, Prefix};
 
 use super::no_path::OwnSide;
 use super::problems;
 use super::problems::Here;
-use super::status::{control_state, data_state, foreign_state, preshared_problem};
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;
 use crate::state::peer_table::PeerTable;
 use crate::state::settings::Settings;
+
+/// The problem of a foreign peer whose preshared key cannot be read.
+pub(super) const PRESHARED_KEY: &str = ProblemCode::PresharedKey.name();
+/// Every peer sends an echo of its own each second.
+const DATA_HEARD_WITHIN: Duration = Duration::from_secs(3);
+/// A foreign peer that sent nothing for this long is no longer known to be up: two keepalives of the longest usual kind
+/// and a rekey.
+const FOREIGN_IDLE: Duration = Duration::from_secs(180);
 
 /// Reports the status of peers.
 #[derive(Debug)]
@@ -37,7 +46,7 @@ impl PeerReport {
     pub(super) fn data_heard(&self, member: Option<HostId>) -> bool {
         let peer = member.and_then(|host| self.peer_table.find_peer(&PeerKind::Member(host)));
         let last = peer.map_or(0, |peer| peer.counters.last_rx_ms.load(std::sync::atomic::Ordering::Relaxed));
-        self.packet_path.age_of(last, Instant::now()).is_some_and(|age| age < super::ask::DATA_HEARD_WITHIN)
+        self.packet_path.age_of(last, Instant::now()).is_some_and(|age| age < DATA_HEARD_WITHIN)
     }
 
     /// Every peer of the configuration, members first, each group by name.
@@ -151,5 +160,45 @@ impl PeerReport {
         if probes.state() != probe::DataState::Unknown {
             status.loss_percent = Some((probes.loss(now) * 1000.0).round() / 10.0);
         }
+    }
+}
+
+/// The problem with the preshared key of a foreign peer.
+fn preshared_problem(peer: &Peer, name: &str) -> Option<Problem> {
+    let state = peer.state.lock();
+    let why = state.preshared_problem.clone()?;
+    let outcome = if state.tunnel.is_some() { "its tunnel ends with the next restart" } else { "it has no tunnel" };
+    Some(Problem {
+        code: PRESHARED_KEY.to_owned(),
+        what: format!("the preshared key of {name} cannot be read, so {outcome}"),
+        why,
+        next: "put the key there, with mode 0600 and owned by the daemon's user, and run `overlayctl config reload`"
+            .to_owned(),
+    })
+}
+
+/// A member's data state, from its probes.
+pub(super) fn data_state(state: probe::DataState) -> DataState {
+    match state {
+        probe::DataState::Up => DataState::Up,
+        probe::DataState::Down => DataState::Down,
+        probe::DataState::Unknown => DataState::Idle,
+    }
+}
+
+/// A foreign peer's data state, from the age of its last packet.
+pub(super) fn foreign_state(packet_path: &PacketPath, peer: &Peer, now: Instant) -> DataState {
+    match packet_path.age_of(peer.counters.last_rx_ms.load(Relaxed), now) {
+        Some(age) if age < FOREIGN_IDLE => DataState::Up,
+        _ => DataState::Idle,
+    }
+}
+
+pub(super) fn control_state(state: MemberState) -> ControlState {
+    match state {
+        MemberState::New => ControlState::Unknown,
+        MemberState::Up => ControlState::Up,
+        MemberState::Suspect | MemberState::Degraded => ControlState::Suspect,
+        MemberState::Down => ControlState::Down,
     }
 }

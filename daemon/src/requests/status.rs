@@ -8,18 +8,15 @@ use std::time::{Duration, Instant};
 
 use overlay_config::{PublicKey, Role};
 use overlay_control::ProblemCode;
-use overlay_control::api::{
-    ControlState, DataState, FlowUse, Health, HostInfo, Problem, Response, Status, VersionInfo,
-};
+use overlay_control::api::{DataState, FlowUse, Health, HostInfo, Problem, Response, Status, VersionInfo};
 use overlay_control::frame::PROTOCOL_VERSION;
 use overlay_control::problem_codes::Scope;
 use overlay_dataplane::Counters;
 use overlay_forwarder::device::Offload;
-use overlay_forwarder::peers::{Peer, PeerKind};
+use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::probe;
 use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::firewall::input::INPUT_DROPPED;
-use overlay_routing::gossip::MemberState;
 use overlay_wire::Mtu;
 
 use super::{fallbacks, networks, no_path};
@@ -38,16 +35,11 @@ use crate::state::packet_path::PacketPath;
 use crate::state::peer_table::PeerTable;
 use crate::state::settings::Settings;
 
-/// A foreign peer that sent nothing for this long is no longer known to be up: two keepalives of the longest usual kind
-/// and a rekey.
-const FOREIGN_IDLE: Duration = Duration::from_secs(180);
 /// How long the daemon waits for members that do not answer before it calls itself ready.
 const READY_WITHOUT_MEMBERS: Duration = Duration::from_secs(3);
 
 /// The problem of a cluster whose authority is on one disk only: worth a word, and packets flow as they should.
 const NO_BACKUP: &str = ProblemCode::NoBackup.name();
-/// The problem of a foreign peer whose preshared key cannot be read.
-pub(super) const PRESHARED_KEY: &str = ProblemCode::PresharedKey.name();
 
 /// Reports the status of this host.
 #[derive(Debug)]
@@ -326,45 +318,5 @@ impl StatusReport {
             });
         }
         problems
-    }
-}
-
-/// The problem with the preshared key of a foreign peer.
-pub(super) fn preshared_problem(peer: &Peer, name: &str) -> Option<Problem> {
-    let state = peer.state.lock();
-    let why = state.preshared_problem.clone()?;
-    let outcome = if state.tunnel.is_some() { "its tunnel ends with the next restart" } else { "it has no tunnel" };
-    Some(Problem {
-        code: PRESHARED_KEY.to_owned(),
-        what: format!("the preshared key of {name} cannot be read, so {outcome}"),
-        why,
-        next: "put the key there, with mode 0600 and owned by the daemon's user, and run `overlayctl config reload`"
-            .to_owned(),
-    })
-}
-
-/// A member's data state, from its probes.
-pub(super) fn data_state(state: probe::DataState) -> DataState {
-    match state {
-        probe::DataState::Up => DataState::Up,
-        probe::DataState::Down => DataState::Down,
-        probe::DataState::Unknown => DataState::Idle,
-    }
-}
-
-/// A foreign peer's data state, from the age of its last packet.
-pub(super) fn foreign_state(packet_path: &PacketPath, peer: &Peer, now: Instant) -> DataState {
-    match packet_path.age_of(peer.counters.last_rx_ms.load(Relaxed), now) {
-        Some(age) if age < FOREIGN_IDLE => DataState::Up,
-        _ => DataState::Idle,
-    }
-}
-
-pub(super) fn control_state(state: MemberState) -> ControlState {
-    match state {
-        MemberState::New => ControlState::Unknown,
-        MemberState::Up => ControlState::Up,
-        MemberState::Suspect | MemberState::Degraded => ControlState::Suspect,
-        MemberState::Down => ControlState::Down,
     }
 }

@@ -1,6 +1,11 @@
 //! `overlayctl trace`: what happens to a packet. The packet path itself answers for this host, and the other host is
 //! asked.
 
+mod answer;
+mod edge;
+mod gates;
+mod service;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,7 +30,7 @@ use overlay_wire::{HostId, PeerIndex, Prefix, gossip};
 
 use super::containers::ContainerLookup;
 use super::pod_names::{Directory, Named, pod_of};
-use super::{label_lookup, not_found, trace_answer, trace_edge, trace_gates};
+use super::{label_lookup, not_found};
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::edge::EdgeState;
 use crate::kubernetes::KubernetesState;
@@ -105,8 +110,8 @@ impl Tracer {
         );
         let filter = backend.and_then(|backend| self.service_filter(&packet, backend));
         let (steps, missing) = match (self.arrival(&packet), lead) {
-            (Some(trace_edge::Arrival { steps, led: None, missing }), _) => (steps, missing),
-            (Some(trace_edge::Arrival { steps, led: Some(led), .. }), _) => {
+            (Some(edge::Arrival { steps, led: None, missing }), _) => (steps, missing),
+            (Some(edge::Arrival { steps, led: Some(led), .. }), _) => {
                 let (rest, missing) = self.both_parts(&led, &leases).await?;
                 ([steps, rest].concat(), missing)
             }
@@ -342,7 +347,7 @@ impl Tracer {
         path: &mut Vec<TraceStep>,
         step: &impl Fn(&str, TraceOutcome, String) -> TraceStep,
     ) -> Option<String> {
-        if let Some((text, peer)) = trace_edge::egress_words(tables, (src, dst)) {
+        if let Some((text, peer)) = edge::egress_words(tables, (src, dst)) {
             path.push(step("egress", TraceOutcome::Pass, text));
             return peer;
         }
@@ -475,10 +480,10 @@ impl Tracer {
                             "the labels of {address}, which its host tells when it is reached; or the rule `{rule}` in front"
                         )
                     }
-                    Some(DecidedBy::Gate(gate)) => trace_gates::opening(tables.policy.gates()?, gate, packet)
+                    Some(DecidedBy::Gate(gate)) => gates::opening(tables.policy.gates()?, gate, packet)
                         .unwrap_or_else(|| "a running pod with that address: `kubectl get pods -A -o wide`".to_owned()),
                     Some(DecidedBy::PodLabels(of)) => {
-                        trace_gates::labels_advice(tables, if of == FlowEnd::Source { src } else { dst })
+                        gates::labels_advice(tables, if of == FlowEnd::Source { src } else { dst })
                     }
                     Some(DecidedBy::Rule(place)) => {
                         format!("the rule `{rule}` in front of rule {} (`overlayctl policy apply FILE`)", place + 1)
@@ -543,10 +548,10 @@ impl Tracer {
                     );
                 }
                 Ok(Ok(Some(answer))) => {
-                    let mut path = trace_answer::parse(&name, answer);
+                    let mut path = answer::parse(&name, answer);
                     let snapshot = self.packet_path.shared.snapshot.load();
                     if let Some((last, gates)) = path.last_mut().zip(snapshot.tables.policy.gates()) {
-                        trace_gates::advise_on_told(last, gates, packet);
+                        gates::advise_on_told(last, gates, packet);
                     }
                     return (path, None);
                 }
@@ -580,7 +585,7 @@ impl Tracer {
         // An answer that says "unknown" is better than none.
         let _ =
             tokio::time::timeout(ANSWER / 2, label_lookup::fetch_pods(&self.director, &self.packet_path, &ends)).await;
-        trace_answer::emit(&self.part(packet, part, &leases))
+        answer::emit(&self.part(packet, part, &leases))
     }
 
     /// Sends an echo request as if its source had; how it is called where its capture shows it.

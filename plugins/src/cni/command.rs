@@ -8,7 +8,7 @@ use overlay_control::ControlError;
 use overlay_control::api::{CNI_OWNER, EndpointInfo, EndpointRequest, EndpointState};
 use serde_json::{Value, json};
 
-use super::config::NetworkConfig;
+use super::config::{NetworkConfig, SUPPORTED};
 use super::environment::Environment;
 use super::error::{self, CniError};
 use super::{labels, names, result, services};
@@ -19,8 +19,6 @@ use crate::link::handover::others;
 use crate::link::inspect::{self, Interface};
 use crate::link::{self, AttachedLink, Control, Wanted, naming};
 
-/// Versions of the specification, oldest first.
-pub const SUPPORTED: &[&str] = &["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 /// How long all calls to the daemon may take for a pod. A kubelet starts dozens of pods at once on a busy node, and after
 /// a failure it makes the whole sandbox again, which adds to the load.
 const POD_BUDGET: Duration = Duration::from_secs(20);

@@ -13,6 +13,8 @@ use super::ports;
 use crate::link::claims::Mapping;
 use crate::link::naming::{check_id, mac};
 
+/// Versions of the specification, oldest first.
+pub const SUPPORTED: &[&str] = &["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 /// Describes the expected bandwidth settings, for error messages.
 const BANDWIDTH: &str = "it holds ingressRate, ingressBurst, egressRate and egressBurst, in bits";
 /// A burst of this size or larger means that none was set.
@@ -85,8 +87,7 @@ fn listed<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<Valid
 pub(super) fn version_of(bytes: &[u8]) -> String {
     let body: Option<Value> = serde_json::from_slice(bytes).ok();
     let version = body.as_ref().and_then(|body| body.get("cniVersion")).and_then(Value::as_str);
-    version
-        .map_or_else(|| super::SUPPORTED[super::SUPPORTED.len() - 1].to_owned(), |text| text.chars().take(32).collect())
+    version.map_or_else(|| SUPPORTED[SUPPORTED.len() - 1].to_owned(), |text| text.chars().take(32).collect())
 }
 
 impl NetworkConfig {
@@ -94,9 +95,9 @@ impl NetworkConfig {
         let config: Self = serde_json::from_slice(bytes).map_err(|error| {
             CniError::new(error::DECODE, "the network configuration cannot be read", error.to_string())
         })?;
-        if !super::SUPPORTED.contains(&config.version.as_str()) {
+        if !SUPPORTED.contains(&config.version.as_str()) {
             let shown: String = config.version.chars().take(32).collect();
-            let why = format!("this plugin knows {}", super::SUPPORTED.join(", "));
+            let why = format!("this plugin knows {}", SUPPORTED.join(", "));
             return Err(CniError::new(error::VERSION, format!("cniVersion {shown:?} is not supported"), why));
         }
         check_id("name", &config.name)?;
@@ -105,7 +106,7 @@ impl NetworkConfig {
 
     /// Whether the version asked for is at least the given one.
     pub(super) fn is_at_least(&self, version: &str) -> bool {
-        let position = |text: &str| super::SUPPORTED.iter().position(|known| *known == text);
+        let position = |text: &str| SUPPORTED.iter().position(|known| *known == text);
         position(&self.version) >= position(version)
     }
 

@@ -18,7 +18,7 @@ mod services;
 use std::io::Read;
 use std::process::ExitCode;
 
-pub use command::SUPPORTED;
+pub use config::SUPPORTED;
 pub use error::CniError;
 
 use crate::Answer;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::gossip::Labels;
 use serde_json::Value;
 
-use super::dockerd::{bad, read};
+use super::dockerd::{DockerContainer, MAX_LABELS_READ, bad, pairs, read};
 use super::driver::Driver;
 use super::images::read_image;
 use super::state::Network;
@@ -16,21 +16,8 @@ use super::store::is_id;
 use crate::container_labels::{counts, for_rules, leave_out_image};
 use crate::service_words;
 
-/// The maximum number of labels read from a container.
-const MAX_LABELS_READ: usize = 1024;
 /// The shortest prefix of a network's id that is accepted in its place.
 const SHORT_ID: usize = 12;
-
-/// A container as dockerd reports it.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct DockerContainer {
-    /// Its id.
-    pub(super) id: String,
-    /// The labels it was run with; `None` if they cannot be distinguished from its image's.
-    pub(super) labels: Option<BTreeMap<String, String>>,
-    /// All its networks, joined yet or not, by the name or id that the user gave, each with its `gw-priority`.
-    pub(super) networks: BTreeMap<String, i64>,
-}
 
 impl Driver {
     /// Looks up a container by name; `None` if dockerd has none. This works even while the container is starting.
@@ -82,11 +69,6 @@ fn read_list(answer: &[u8], name: &str) -> io::Result<Option<(DockerContainer, S
     let networks =
         networks.map(|(key, place)| (key.clone(), place["GwPriority"].as_i64().unwrap_or_default())).collect();
     Ok(Some((DockerContainer { id: id.to_owned(), labels: Some(pairs(&one["Labels"])), networks }, image)))
-}
-
-pub(super) fn pairs(labels: &Value) -> BTreeMap<String, String> {
-    let pair = |(key, value): (&String, &Value)| Some((key.clone(), value.as_str()?.to_owned()));
-    labels.as_object().into_iter().flatten().filter_map(pair).take(MAX_LABELS_READ).collect()
 }
 
 /// Parses an answer both as a container list and as an image, and processes the labels as it would a container's.

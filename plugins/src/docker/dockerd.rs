@@ -12,8 +12,14 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::DOCKER_SOCKET;
-use super::events::number;
 
+/// Signals that images name, with their numbers.
+const SIGNAL_NAMES: [(&str, u8); 8] =
+    [("HUP", 1), ("INT", 2), ("QUIT", 3), ("KILL", 9), ("USR1", 10), ("USR2", 12), ("TERM", 15), ("WINCH", 28)];
+/// The number of `SIGRTMIN` as dockerd counts.
+const FIRST_REALTIME: u8 = 34;
+/// The maximum number of labels read from a container.
+pub(super) const MAX_LABELS_READ: usize = 1024;
 /// The timeout for dockerd when no caller is waiting on the result.
 pub(super) const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a dockerd that has started may take to say so.
@@ -51,6 +57,19 @@ pub(super) struct DockerEndpoint {
     /// The container's id; absent while it is being created.
     pub(super) container: Option<String>,
 }
+
+/// A container as dockerd reports it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct DockerContainer {
+    pub(super) id: String,
+    /// The labels it was run with; `None` if they cannot be distinguished from its image's.
+    pub(super) labels: Option<BTreeMap<String, String>>,
+    /// All its networks, joined yet or not, by the name or id that the user gave, each with its `gw-priority`.
+    pub(super) networks: BTreeMap<String, i64>,
+}
+
+/// The labels of an image.
+pub(super) type ImageLabels = BTreeMap<String, String>;
 
 /// A running container as dockerd reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -196,7 +215,21 @@ pub(super) fn read_running(answer: &[u8], endpoint: &str) -> io::Result<Option<R
         (true, _) => Some("paused"),
         (_, is_unhealthy) => is_unhealthy.then_some("unhealthy"),
     };
-    Ok(Some(Running { aliases, fault, stop_signal: body["Config"]["StopSignal"].as_str().and_then(number) }))
+    Ok(Some(Running { aliases, fault, stop_signal: body["Config"]["StopSignal"].as_str().and_then(signal_number) }))
+}
+
+/// Converts an image's name for a signal (`SIGQUIT`, `quit`, `3`, `SIGRTMIN+3`) to the number used in events.
+pub(super) fn signal_number(signal: &str) -> Option<String> {
+    let name = signal.to_ascii_uppercase();
+    let name = name.strip_prefix("SIG").unwrap_or(&name);
+    let named = || SIGNAL_NAMES.iter().find(|(known, _)| *known == name).map(|(_, number)| *number);
+    let realtime = || name.strip_prefix("RTMIN+")?.parse().ok().and_then(|more| FIRST_REALTIME.checked_add(more));
+    name.parse().ok().or_else(named).or_else(realtime).map(|number: u8| number.to_string())
+}
+
+pub(super) fn pairs(labels: &Value) -> BTreeMap<String, String> {
+    let pair = |(key, value): (&String, &Value)| Some((key.clone(), value.as_str()?.to_owned()));
+    labels.as_object().into_iter().flatten().filter_map(pair).take(MAX_LABELS_READ).collect()
 }
 
 #[cfg(test)]

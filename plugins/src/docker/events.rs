@@ -16,11 +16,6 @@ pub(super) const DEFAULT_STOP_SIGNAL: &str = "15";
 /// uses `SIGWINCH`, nginx `SIGQUIT`), but the same signal makes other programs reload their files or dump their threads
 /// (Java).
 const TERMINATING_SIGNALS: [&str; 2] = ["9", DEFAULT_STOP_SIGNAL];
-/// Signals that images name, with their numbers.
-const SIGNAL_NAMES: [(&str, u8); 8] =
-    [("HUP", 1), ("INT", 2), ("QUIT", 3), ("KILL", 9), ("USR1", 10), ("USR2", 12), ("TERM", 15), ("WINCH", 28)];
-/// The number of `SIGRTMIN` as dockerd counts.
-const FIRST_REALTIME: u8 = 34;
 /// How long to wait before reconnecting to dockerd.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// The longest event read, in bytes.
@@ -76,15 +71,6 @@ pub(super) fn parse(event: &[u8]) -> Option<Event> {
         "pause" | "unpause" | "health_status" => Some(Event::Fitness(container)),
         _ => None,
     }
-}
-
-/// Converts an image's name for a signal (`SIGQUIT`, `quit`, `3`, `SIGRTMIN+3`) to the number used in events.
-pub(super) fn number(signal: &str) -> Option<String> {
-    let name = signal.to_ascii_uppercase();
-    let name = name.strip_prefix("SIG").unwrap_or(&name);
-    let named = || SIGNAL_NAMES.iter().find(|(known, _)| *known == name).map(|(_, number)| *number);
-    let realtime = || name.strip_prefix("RTMIN+")?.parse().ok().and_then(|more| FIRST_REALTIME.checked_add(more));
-    name.parse().ok().or_else(named).or_else(realtime).map(|number: u8| number.to_string())
 }
 
 /// Whether a signal stops a container, given its custom stop signal.
@@ -149,6 +135,7 @@ impl Driver {
 
 #[cfg(test)]
 mod tests {
+    use super::super::dockerd::signal_number;
     use super::*;
 
     #[test]
@@ -168,7 +155,7 @@ mod tests {
     #[test]
     fn only_signals_that_end_a_container_drain_it() {
         let drains = |own: Option<&str>| {
-            let own = own.and_then(number);
+            let own = own.and_then(signal_number);
             ["1", "2", "3", "9", "15", "28", "37"].into_iter().filter(|it| ends(it, own.as_deref())).collect::<Vec<_>>()
         };
         assert_eq!(drains(None), ["9", "15"], "a thread dump of Java ends nothing");

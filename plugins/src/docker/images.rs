@@ -3,19 +3,15 @@
 //! With the containerd image store, a build drops the image that had the tag, even one that containers use. So an
 //! image is read when a container is created from it, and forgotten when no container has it any more.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
 use serde_json::Value;
 
-use super::container::pairs;
-use super::dockerd::{BACKGROUND_TIMEOUT, bad, read};
+use super::dockerd::{BACKGROUND_TIMEOUT, ImageLabels, bad, pairs, read};
 use super::driver::Driver;
 use super::store::is_id;
-
-/// The labels of an image.
-pub(super) type ImageLabels = BTreeMap<String, String>;
 
 impl Driver {
     /// The labels of an image, by its id; `None` if it was gone before the plugin saw it.

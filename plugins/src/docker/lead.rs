@@ -7,7 +7,7 @@
 
 use overlay_wire::Prefix;
 
-use super::container::DockerContainer;
+use super::dockerd::DockerContainer;
 use super::state::{Cluster, Endpoint, Network, State};
 use crate::lead::LinkRank;
 

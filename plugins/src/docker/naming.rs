@@ -11,8 +11,7 @@ use overlay_control::api::{EndpointServices, EngineKind, Omission};
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::names::is_label;
 
-use super::container::DockerContainer;
-use super::dockerd::DockerNetwork;
+use super::dockerd::{DockerContainer, DockerNetwork};
 use super::driver::{Deadline, Driver, endpoint_name};
 use super::events::DEFAULT_STOP_SIGNAL;
 use super::refusal::Refusal;

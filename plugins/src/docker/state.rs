@@ -10,7 +10,7 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
 use serde::{Deserialize, Serialize};
 
-use super::container::DockerContainer;
+use super::dockerd::{DockerContainer, ImageLabels};
 use super::message::PortBinding;
 use super::store::Store;
 use crate::service_words::PREFIX;
@@ -185,7 +185,7 @@ pub(super) struct State {
     pub(super) pools: Store<Pool>,
     pub(super) networks: Store<Network>,
     pub(super) endpoints: Store<Endpoint>,
-    pub(super) images: Store<super::images::ImageLabels>,
+    pub(super) images: Store<ImageLabels>,
 }
 
 impl State {

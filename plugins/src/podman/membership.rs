@@ -15,8 +15,8 @@ use overlay_control::api::{NetworkCreate, NetworkInfo};
 use serde_json::Value;
 
 use super::caller::Caller;
-use super::message::Network;
-use super::{DRIVER, network, settings};
+use super::message::{Network, cluster_name};
+use super::{DRIVER, settings};
 use crate::daemon::Daemon;
 use crate::link::{Cause, LinkError};
 
@@ -88,7 +88,7 @@ impl Memberships {
         let files = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         let mut names: BTreeSet<String> = files.filter_map(|entry| entry.file_name().into_string().ok()).collect();
         for network in self.of_podman() {
-            names.remove(network::cluster_name(&network));
+            names.remove(cluster_name(&network));
         }
         names
     }

@@ -128,6 +128,11 @@ impl Call {
     }
 }
 
+/// The name of the cluster network that a podman network maps to.
+pub(super) fn cluster_name(network: &Network) -> &str {
+    network.options.get("network").unwrap_or(&network.name)
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use serde_json::{Value, json};

@@ -7,6 +7,7 @@
 mod caller;
 mod container;
 mod install;
+mod label_task;
 mod late_labels;
 mod membership;
 mod message;
@@ -68,7 +69,7 @@ fn run(words: &[&str], input: &mut dyn Read) -> Result<String, LinkError> {
             // Nothing can have been set up without root.
             check_root().map_or(Ok(()), |()| setup::teardown(netns, &call)).map(nothing)
         }
-        [late_labels::VERB, task] => late_labels::supply(task, &message::parse(&read(input)?)?).map(nothing),
+        [label_task::VERB, task] => late_labels::supply(task, &message::parse(&read(input)?)?).map(nothing),
         [resolv_conf::VERB, task] => resolv_conf::watch(task).map(nothing),
         _ => {
             let why = "podman calls it with create, setup NETNS, teardown NETNS or info; see `overlayctl plugin podman install`";

@@ -12,7 +12,7 @@ use overlay_wire::gossip::networks::{DEFAULT_NETWORK, is_network_name};
 use serde_json::Value;
 
 use super::membership::Memberships;
-use super::message::{self, Network};
+use super::message::{self, Network, cluster_name};
 use crate::daemon::patience::Patience;
 use crate::daemon::{self, Daemon};
 use crate::link::{Cause, LinkError};
@@ -89,11 +89,6 @@ impl Options {
     pub(super) fn look_up(&self) -> Result<Option<NetworkInfo>, LinkError> {
         Ok(Daemon::connect_with(&self.socket, Patience::new(FIRST_ANSWER_TIMEOUT))?.show_network(&self.cluster)?)
     }
-}
-
-/// The name of the cluster network that a podman network maps to.
-pub(super) fn cluster_name(network: &Network) -> &str {
-    network.options.get("network").unwrap_or(&network.name)
 }
 
 /// The control socket of a network's daemon.

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::caller::Caller;
 use super::container::Container;
-use super::late_labels;
+use super::label_task;
 use super::membership::Memberships;
 use super::message::{self, Call};
 use super::network::{self, DeclaredOptions, Options};
@@ -57,7 +57,7 @@ pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
         link::make(Control { engine_sockets: &sockets(&caller, call), ..Control::at(&options.socket) }, &wanted)?;
     if container.late.is_some() || !container.pod.is_empty() {
         let (source, pod) = (container.late.clone(), container.pod.clone());
-        let task = late_labels::Task { source, pod, netns: netns.to_owned(), caller: caller.clone() };
+        let task = label_task::Task { source, pod, netns: netns.to_owned(), caller: caller.clone() };
         if let Err(error) = task.start(input) {
             teardown(netns, call)?;
             return Err(LinkError::new(Cause::Io, "nobody can wait for the labels", error.to_string()));

@@ -11,8 +11,8 @@ use overlay_routing::ownership::Owner;
 use overlay_wire::gossip::TracedPacket;
 use overlay_wire::kubernetes::TrafficPolicy;
 
+use super::Tracer;
 use crate::requests::pod_names::{is_kubernetes, takes_connections};
-use crate::requests::trace::Tracer;
 
 /// Ends of flows that a filter has room for.
 const MAX_ENDS: usize = 24;

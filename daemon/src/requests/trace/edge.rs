@@ -11,8 +11,8 @@ use overlay_wire::HostId;
 use overlay_wire::edge::Purpose;
 use overlay_wire::gossip::TracedPacket;
 
-use super::pod_names::takes_connections;
-use super::trace::Tracer;
+use super::Tracer;
+use crate::requests::pod_names::takes_connections;
 
 /// How a packet from outside comes in by a public address.
 pub(super) struct Arrival {
