@@ -25,7 +25,7 @@ use overlay_wire::{Encapsulation, Prefix};
 pub(crate) use dns::Dns;
 pub(crate) use edge::{Edge, Egress, EgressWords, PublicWords};
 pub(crate) use nat::{HostPort, Nat, Target};
-pub(crate) use plugin::{Cni, CniPlaces, Docker, DockerParts, Plugin, Podman, PodmanPlaces};
+pub(crate) use plugin::{Cni, CniOptions, Docker, DockerParts, Plugin, Podman, PodmanOptions};
 
 pub(crate) use capture::{Capture, CaptureVerdictWord, Trace};
 pub(crate) use kubernetes::{ClusterAccess, Kubernetes, KubernetesPolicy, PolicyTry, Removal};

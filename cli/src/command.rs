@@ -96,8 +96,8 @@ impl Context<'_> {
         Ok(exit::OK)
     }
 
-    /// Takes back the first change of a command whose second change was refused. Returns the error to report.
-    pub(crate) fn take_back(&mut self, (noun, name): (&str, &str), undo: Vec<Request>, failure: Failure) -> Failure {
+    /// Rolls back the first change of a command whose second change was refused. Returns the error to report.
+    pub(crate) fn roll_back(&mut self, noun: &str, name: &str, undo: Vec<Request>, failure: Failure) -> Failure {
         let Failure::Api(refusal) = &failure else { return failure };
         // The connection itself may have been what failed.
         self.disconnect();

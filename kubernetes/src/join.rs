@@ -62,11 +62,11 @@ pub(crate) async fn run(settings: Settings, client: Client, daemon: Daemon, prob
     let present = || seen.borrow().clone();
     let events = Events::start(client.clone(), "overlayd", &settings.node_name);
     let joiner = Joiner { daemon, events, node_name: settings.node_name.clone(), ask_at: None, setback: None };
-    let config_map = (Api::namespaced(client.clone(), &settings.namespace), CONFIG_MAP);
-    let issuer = follow_one(config_map, "watch the ConfigMap overlay-issuer", &problems, |object| {
+    let config_maps = Api::namespaced(client.clone(), &settings.namespace);
+    let issuer = follow_one(config_maps, CONFIG_MAP, "watch the ConfigMap overlay-issuer", &problems, |object| {
         update(Seen { issuer: object.as_ref().and_then(Published::parse), ..present() });
     });
-    let node = follow_one((Api::all(client), &settings.node_name), "watch Nodes", &problems, |object| {
+    let node = follow_one(Api::all(client), &settings.node_name, "watch Nodes", &problems, |object| {
         let node = object.as_ref().map_or(OwnNode::Deleted, |node| OwnNode::Exists(NodeInfo::of(node).facts));
         update(Seen { node, ..present() });
     });

@@ -42,8 +42,8 @@ pub(crate) async fn follow(
             handle(nodes.unmoved());
         }
     };
-    let watched = (Api::<Node>::all(client.clone()), api::watch_config().labels(LABEL));
-    watch::follow(watched, "watch the Nodes that move from flannel", problems, each).await;
+    let (nodes, config) = (Api::<Node>::all(client.clone()), api::watch_config().labels(LABEL));
+    watch::follow(nodes, config, "watch the Nodes that move from flannel", problems, each).await;
     std::future::pending().await
 }
 

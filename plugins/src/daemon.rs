@@ -1,6 +1,6 @@
 //! The plugins' client for the daemon.
 
-pub(crate) mod patience;
+pub(crate) mod timeouts;
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use overlay_wire::gossip::Labels;
 
 use crate::attach::{Namespace, RouteQuery, Sharing};
 use crate::dns_names;
-use patience::{LOOK_INTERVAL, Patience};
+use timeouts::{POLL_INTERVAL, Timeouts};
 
 /// The control socket unless a network names another.
 pub(crate) const SOCKET: &str = "/run/overlay/overlayd.sock";
@@ -31,21 +31,21 @@ const FEW: usize = 4;
 pub(crate) struct Daemon {
     client: Client,
     socket: PathBuf,
-    patience: Patience,
+    timeouts: Timeouts,
     /// The sockets that the engine has opened on the ports that it asks for.
     engine_sockets: Vec<u64>,
 }
 
 impl Daemon {
     pub(crate) fn connect(socket: &Path) -> Result<Self, ControlError> {
-        Self::connect_with(socket, Patience::new(BUDGET))
+        Self::connect_with(socket, Timeouts::new(BUDGET))
     }
 
     /// Connects. All calls on the connection share the time limits.
-    pub(crate) fn connect_with(socket: &Path, patience: Patience) -> Result<Self, ControlError> {
+    pub(crate) fn connect_with(socket: &Path, timeouts: Timeouts) -> Result<Self, ControlError> {
         let mut client = Client::connect(socket)?;
         client.set_timeout(BUDGET)?;
-        Ok(Self { client, socket: socket.to_owned(), patience, engine_sockets: Vec::new() })
+        Ok(Self { client, socket: socket.to_owned(), timeouts, engine_sockets: Vec::new() })
     }
 
     /// Allows ports to be published even though these sockets, given by inode, are listening on them.
@@ -54,10 +54,10 @@ impl Daemon {
     }
 
     fn call(&mut self, request: Request) -> Result<Response, ControlError> {
-        let interval = self.patience.left().clamp(LOOK_INTERVAL / 5, LOOK_INTERVAL);
-        let answer = self.client.call_while(request, interval, || self.patience.wait_on(&self.socket));
+        let interval = self.timeouts.left().clamp(POLL_INTERVAL / 5, POLL_INTERVAL);
+        let answer = self.client.call_while(request, interval, || self.timeouts.wait_on(&self.socket));
         match &answer {
-            Ok(_) | Err(ControlError::Api(_)) => self.patience.hear(),
+            Ok(_) | Err(ControlError::Api(_)) => self.timeouts.note_alive(),
             // A late answer would be taken for that of the next call.
             Err(ControlError::Timeout(_)) => _ = rustix::net::shutdown(&self.client, rustix::net::Shutdown::Both),
             Err(_) => {}
@@ -67,7 +67,7 @@ impl Daemon {
 
     /// Sends a request that older daemons lack. It gets a connection of its own, because they close that.
     fn offer(&mut self, request: Request) -> Result<(), ControlError> {
-        match Self::connect_with(&self.socket, self.patience.clone())?.call(request) {
+        match Self::connect_with(&self.socket, self.timeouts.clone())?.call(request) {
             Err(ControlError::Api(error)) if error.code.as_str() == Code::BadFrame.name() => Ok(()),
             other => other.map(drop),
         }

@@ -38,14 +38,14 @@ impl LinkRank {
     }
 
     /// Sorts links so that the leading one comes first.
-    pub(crate) fn place(self) -> impl Ord {
+    pub(crate) fn sort_key(self) -> impl Ord {
         (Reverse(self.priority), self.internal, !self.default, Reverse(self.families), self.network)
     }
 }
 
 /// Sorts the links of one container so that the leading one comes first. Links into the same network go by interface name.
 pub(crate) fn sort(links: &mut [EndpointInfo], networks: &[NetworkInfo]) {
-    links.sort_by_cached_key(|link| (LinkRank::of(link, networks).place(), link.interface.clone()));
+    links.sort_by_cached_key(|link| (LinkRank::of(link, networks).sort_key(), link.interface.clone()));
 }
 
 #[cfg(test)]
@@ -72,7 +72,7 @@ mod tests {
         ];
         let mut found = wanted.clone();
         found.reverse();
-        found.sort_by_key(|link| link.clone().place());
+        found.sort_by_key(|link| link.clone().sort_key());
         assert_eq!(found, wanted);
     }
 }

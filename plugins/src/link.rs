@@ -22,7 +22,7 @@ use overlay_control::{Code, ControlError};
 pub(crate) use error::{Cause, LinkError};
 
 use crate::attach::{self, Namespace, NamespaceLock, OtherDefaultRoutes, RouteQuery, Sharing};
-use crate::daemon::patience::Patience;
+use crate::daemon::timeouts::Timeouts;
 use crate::daemon::{BUDGET, Daemon};
 use claims::{ClaimFiles, Claims};
 use handover::ArrivalError;
@@ -77,7 +77,7 @@ impl<'a> Control<'a> {
     }
 
     fn connect(self) -> Result<Daemon, ControlError> {
-        Ok(Daemon::connect_with(self.socket, Patience::new(self.budget))?.beside(self.engine_sockets))
+        Ok(Daemon::connect_with(self.socket, Timeouts::new(self.budget))?.beside(self.engine_sockets))
     }
 }
 

@@ -20,13 +20,13 @@ pub(crate) enum Plugin {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Podman {
     /// Link the plugin where podman looks for it, and have Quadlet's units start after overlayd.
-    Install(PodmanPlaces),
+    Install(PodmanOptions),
     /// Take both back.
-    Remove(PodmanPlaces),
+    Remove(PodmanOptions),
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct PodmanPlaces {
+pub(crate) struct PodmanOptions {
     /// Where podman looks for plugins. By default the first of netavark_plugin_dirs in containers.conf, else
     /// /usr/local/libexec/netavark.
     #[arg(long, value_name = "DIR")]
@@ -58,13 +58,13 @@ pub(crate) struct DockerParts {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Cni {
     /// Link the plugin where engines look for it, and write a network that uses it.
-    Install(CniPlaces),
+    Install(CniOptions),
     /// Remove both again.
-    Remove(CniPlaces),
+    Remove(CniOptions),
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct CniPlaces {
+pub(crate) struct CniOptions {
     /// The network's name.
     #[arg(long, default_value = "overlay")]
     pub(crate) name: String,

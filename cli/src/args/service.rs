@@ -198,7 +198,7 @@ pub(crate) struct InstanceWords {
 
 impl InstanceWords {
     /// Its address and port; port 0 where none is given.
-    pub(crate) fn place(&self) -> Option<(IpAddr, u16)> {
+    pub(crate) fn address_and_port(&self) -> Option<(IpAddr, u16)> {
         let with_port = self.address.parse::<SocketAddr>().map(|it| (it.ip(), it.port()));
         with_port.ok().or_else(|| self.address.parse().ok().map(|ip| (ip, 0)))
     }

@@ -132,8 +132,8 @@ fn write(context: &mut Context<'_>, request: PolicyRequest) -> Outcome {
     let status = loop {
         let status = ask(context)?;
         overtaken(&written, &status)?;
-        let is_settled = status.hosts.iter().all(|host| host.state != PolicyHostState::Waiting);
-        if is_settled || Instant::now() >= until {
+        let all_reported = status.hosts.iter().all(|host| host.state != PolicyHostState::Waiting);
+        if all_reported || Instant::now() >= until {
             break status;
         }
         std::thread::sleep(POLL);

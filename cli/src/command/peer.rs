@@ -88,7 +88,7 @@ fn set_endpoint(
     let Some((second, second_done)) = second else { return context.change(request(endpoint), &done) };
     let undo = vec![request(endpoint_by_hand(context, &name)?)];
     let first = context.call(request(endpoint))?;
-    let second = context.call(second).map_err(|failure| context.take_back(("peer", &name), undo, failure))?;
+    let second = context.call(second).map_err(|failure| context.roll_back("peer", &name, undo, failure))?;
     context.print_change(first, &done)?;
     context.print_change(second, second_done)
 }

@@ -11,7 +11,7 @@ use overlay_plugins::host_firewall;
 use overlay_plugins::podman::{self, PodmanInstall};
 
 use super::Context;
-use crate::args::{Cni, CniPlaces, Docker, DockerParts, Plugin, Podman, PodmanPlaces};
+use crate::args::{Cni, CniOptions, Docker, DockerParts, Plugin, Podman, PodmanOptions};
 use crate::output::{Failure, Outcome};
 
 const RESTART_AFTER_INSTALL: &str =
@@ -25,24 +25,24 @@ pub(super) fn run(context: &mut Context<'_>, verb: Plugin) -> Outcome {
     // These are printed every time, whether or not anything changed.
     let mut remarks = Vec::new();
     let changes = match verb {
-        Plugin::Cni(Cni::Install(places)) => {
-            let plan = plan(context, places)?;
+        Plugin::Cni(Cni::Install(options)) => {
+            let plan = plan(context, options)?;
             let changes = plan.install()?;
             remarks = plan.networks_before();
             changes
         }
-        Plugin::Cni(Cni::Remove(places)) => plan(context, places)?.remove()?,
+        Plugin::Cni(Cni::Remove(options)) => plan(context, options)?.remove()?,
         Plugin::Docker(Docker::Install(parts)) => docker_install(context, parts)?,
         Plugin::Docker(Docker::Remove(parts)) => docker_remove(parts)?,
-        Plugin::Podman(Podman::Install(places)) => {
-            let changes = podman_plan(places)?.install()?;
+        Plugin::Podman(Podman::Install(options)) => {
+            let changes = podman_plan(options)?.install()?;
             if context.socket != Path::new(overlay_config::defaults::SOCKET) {
                 remarks.push(format!("make podman's networks with `--opt socket={}`", context.socket.display()));
             }
             changes
         }
-        Plugin::Podman(Podman::Remove(places)) => {
-            let changes = [podman_plan(places)?.remove()?, podman::leave_unused(&context.socket)].concat();
+        Plugin::Podman(Podman::Remove(options)) => {
+            let changes = [podman_plan(options)?.remove()?, podman::leave_unused(&context.socket)].concat();
             remarks = PodmanInstall::networks_left();
             changes
         }
@@ -68,9 +68,9 @@ fn beside(name: &str, next: String) -> Result<PathBuf, ApiError> {
     Ok(here.with_file_name(name))
 }
 
-fn podman_plan(places: PodmanPlaces) -> Result<PodmanInstall, ApiError> {
+fn podman_plan(options: PodmanOptions) -> Result<PodmanInstall, ApiError> {
     let next = format!("link {} into podman's directory of plugins yourself, as `overlayd`", podman::PROGRAM);
-    Ok(PodmanInstall::new(beside(podman::PROGRAM, next)?, places.plugin_dir))
+    Ok(PodmanInstall::new(beside(podman::PROGRAM, next)?, options.plugin_dir))
 }
 
 fn docker_plan() -> Result<DockerInstall, ApiError> {
@@ -136,17 +136,17 @@ fn names_for_docker(context: &mut Context<'_>) -> Result<(Names, Option<String>)
     Ok((Names::new(status.servers, format!("ctr.{}", status.domain), &resolv_conf), doubt))
 }
 
-fn plan(context: &Context<'_>, places: CniPlaces) -> Result<CniInstall, ApiError> {
+fn plan(context: &Context<'_>, options: CniOptions) -> Result<CniInstall, ApiError> {
     let socket = (context.socket != Path::new(overlay_config::defaults::SOCKET)).then(|| context.socket.clone());
-    let bin_dirs = match places.bin_dir {
+    let bin_dirs = match options.bin_dir {
         Some(directory) => vec![directory],
         None => cni_install::bin_dirs(Path::new(cni_install::CONTAINERD_CONFIG)),
     };
     Ok(CniInstall {
         program: beside(PLUGIN, format!("link {PLUGIN} into {} yourself", bin_dirs[0].display()))?,
-        network: places.name,
+        network: options.name,
         bin_dirs,
-        conf_dir: places.conf_dir,
+        conf_dir: options.conf_dir,
         socket,
     })
 }

@@ -107,7 +107,7 @@ fn define(context: &mut Context<'_>, words: ServiceWords, before: Option<Service
     }
     let undo = requests_to_restore(context, &name)?;
     context.call(define)?;
-    context.change(public, &done).map_err(|failure| context.take_back(("service", &name), undo, failure))
+    context.change(public, &done).map_err(|failure| context.roll_back("service", &name, undo, failure))
 }
 
 /// Returns the requests that bring a service back to its present state after a new definition.
@@ -302,7 +302,7 @@ fn registration(context: &mut Context<'_>, words: &InstanceWords) -> Result<Regi
     let refuse = |why: String, next: &str| {
         Failure::Api(ApiError::new(Code::Usage, "the instance was not registered", why, next))
     };
-    let Some((address, port)) = words.place() else {
+    let Some((address, port)) = words.address_and_port() else {
         let why = format!("`{}` is no address", words.address);
         return Err(refuse(
             why,

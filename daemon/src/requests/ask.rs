@@ -118,7 +118,7 @@ impl Prober {
                 let (own, mark) =
                     (OwnSide::of(self.gossip_view.view.load().is_behind_nat), config.plumbing.mark_socket);
                 let addresses = self.gossip_view.own_endpoints.load();
-                no_path::explain(view, (own, &addresses), config.overlay.listen_port, |all| {
+                no_path::explain(view, own, &addresses, config.overlay.listen_port, |all| {
                     are_private_elsewhere(all, mark)
                 })
             }),

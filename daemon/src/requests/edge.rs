@@ -114,7 +114,7 @@ impl EdgeRequests {
             }
             let mut hosts = definition.hosts().to_vec();
             for other in others.iter().filter(|other| other.address == *address) {
-                let why = match self.why_not_shared((name, definition), other, &hosts) {
+                let why = match self.why_not_shared(name, definition, other, &hosts) {
                     Ok(common) => {
                         hosts = common;
                         continue;
@@ -134,7 +134,8 @@ impl EdgeRequests {
     /// Checks that a definition can share an address with its other user. Returns those of `hosts` that may announce it for both.
     fn why_not_shared(
         &self,
-        (name, definition): (&str, &EdgeDefinition),
+        name: &str,
+        definition: &EdgeDefinition,
         other: &EdgeAddress,
         hosts: &[String],
     ) -> Result<Vec<String>, String> {
@@ -164,12 +165,12 @@ impl EdgeRequests {
             let report = self.state.report.load();
             report.addresses.iter().filter(|it| addresses.contains(&it.address)).cloned().collect::<Vec<_>>()
         };
-        let settled = async {
+        let elected = async {
             while !current().iter().all(|it| it.announcer.is_some() || it.here == EdgePart::Blocked) {
                 tokio::time::sleep(LOOK_EVERY).await;
             }
         };
-        let _ = tokio::time::timeout(ELECTION, settled).await;
+        let _ = tokio::time::timeout(ELECTION, elected).await;
         let note = |EdgeAddress { address, purpose, name, announcer, note, .. }: EdgeAddress| match announcer {
             Some(host) => format!("{host} announces {address}, the {purpose} address of {name}"),
             None => format!("{address} is the {purpose} address of {name}, but no host announces it: {note}"),

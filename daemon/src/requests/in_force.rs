@@ -30,7 +30,7 @@ pub(super) struct InForce {
     pub(super) packet_path: Arc<PacketPath>,
     pub(super) plumbing: PlumbingHandle,
     /// The number of the policy between containers and this host that is known to be in force.
-    pub(super) settled: AtomicU64,
+    pub(super) confirmed: AtomicU64,
 }
 
 impl InForce {
@@ -41,7 +41,7 @@ impl InForce {
             // A worker may still be in a turn that began before the change. Once it answers, the next packet sees the new
             // tables.
             let _ = self.packet_path.workers.report().await;
-            if given.is_some_and(|given| given <= self.settled.load(Relaxed)) {
+            if given.is_some_and(|given| given <= self.confirmed.load(Relaxed)) {
                 return Ok(Kernel::Follows);
             }
             // The plumbing answers only after it has finished all earlier work.
@@ -49,7 +49,7 @@ impl InForce {
                 return Ok(Kernel::Refused);
             }
             if let Some(given) = given {
-                self.settled.fetch_max(given, Relaxed);
+                self.confirmed.fetch_max(given, Relaxed);
                 return Ok(Kernel::Follows);
             }
         }

@@ -42,7 +42,8 @@ fn is_between_nats(member: &MemberView, own: OwnSide) -> bool {
 /// says whether addresses are all private ones of networks that this host is not connected to.
 pub(super) fn explain(
     member: &MemberView,
-    (own, addresses): (OwnSide, &[SocketAddr]),
+    own: OwnSide,
+    addresses: &[SocketAddr],
     port: u16,
     is_elsewhere: impl Fn(&[SocketAddr]) -> bool,
 ) -> NoPath {
@@ -170,9 +171,8 @@ mod tests {
         let address = |text: &str| text.parse::<SocketAddr>().expect("an address");
         let candidates = vec![address("10.0.0.5:51821")];
         let member = MemberView { candidates, ..member(MemberState::Down, Instant::now()) };
-        let explained = |member: &MemberView, is_elsewhere: bool| {
-            explain(member, (OwnSide::BehindNat, &[]), 51821, |_| is_elsewhere)
-        };
+        let explained =
+            |member: &MemberView, is_elsewhere: bool| explain(member, OwnSide::BehindNat, &[], 51821, |_| is_elsewhere);
         let (elsewhere, near) = (explained(&member, true), explained(&member, false));
         assert!(
             elsewhere.cause == Cause::Elsewhere && elsewhere.next.contains("node.endpoints there"),
@@ -190,7 +190,7 @@ mod tests {
         let explained = |state, own: &str| {
             let member =
                 MemberView { candidates: vec![address("[2001:db8::2]:51821")], ..member(state, Instant::now()) };
-            explain(&member, (OwnSide::BehindNat, &[address(own)]), 51821, |_| false)
+            explain(&member, OwnSide::BehindNat, &[address(own)], 51821, |_| false)
         };
         let families = explained(MemberState::Down, "192.0.2.1:51821");
         assert!(families.cause == Cause::Families && families.next.contains("this host an IPv6"), "{families:?}");

@@ -19,12 +19,12 @@ const MAX_WAITING: usize = 40;
 #[derive(Debug)]
 pub(super) struct PodAdmission {
     state: Arc<KubernetesState>,
-    places: Semaphore,
+    permits: Semaphore,
 }
 
 impl PodAdmission {
     pub(super) fn new(state: Arc<KubernetesState>) -> Self {
-        Self { state, places: Semaphore::new(MAX_WAITING) }
+        Self { state, permits: Semaphore::new(MAX_WAITING) }
     }
 
     /// Returns once the endpoint may be attached, which is at once if it is not a pod's.
@@ -36,7 +36,7 @@ impl PodAdmission {
         if policies.borrow().admits(&claim) {
             return Ok(());
         }
-        let Ok(_place) = self.places.try_acquire() else {
+        let Ok(_place) = self.permits.try_acquire() else {
             return Err(refusal(&claim, &format!("{MAX_WAITING} other pods are waiting for theirs already")));
         };
         let wait = request.pod_wait_ms.map_or(DEFAULT_WAIT, Duration::from_millis).min(MAX_POD_WAIT);

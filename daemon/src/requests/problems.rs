@@ -40,7 +40,7 @@ pub(super) fn of_member(
     let mut problems = Vec::new();
     let Here { addresses, port, mark, side, is_trusted } = here;
     let is_known_by_others = member.state == MemberState::New && member.host_record.is_some();
-    let explain = || no_path::explain(member, (side, addresses), port, |all| are_private_elsewhere(all, mark));
+    let explain = || no_path::explain(member, side, addresses, port, |all| are_private_elsewhere(all, mark));
     if is_known_by_others || member.state == MemberState::Degraded {
         let NoPath { why, next, .. } = explain();
         problems.push(Problem {

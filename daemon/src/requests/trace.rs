@@ -327,13 +327,13 @@ impl Tracer {
             let passes = outcome == TraceOutcome::Pass;
             path.push(shown);
             if is_path && passes && part == Part::Source {
-                goes_to = self.route_steps((src, dst), tables, &mut path, &step);
+                goes_to = self.route_steps(src, dst, tables, &mut path, &step);
             }
         }
         if path.last().is_some_and(|step| step.outcome == TraceOutcome::Pass) {
             path.push(match goes_to {
                 Some(peer) => self.path_step(&peer, &step),
-                None => self.delivery_step((tuple.src, dst), tables, leases, &step),
+                None => self.delivery_step(tuple.src, dst, tables, leases, &step),
             });
         }
         path
@@ -342,12 +342,13 @@ impl Tracer {
     /// Adds the steps for the claims on the destination and for rewriting. Returns the peer that the packet goes to.
     fn route_steps(
         &self,
-        (src, dst): (IpAddr, IpAddr),
+        src: IpAddr,
+        dst: IpAddr,
         tables: &Tables,
         path: &mut Vec<TraceStep>,
         step: &impl Fn(&str, TraceOutcome, String) -> TraceStep,
     ) -> Option<String> {
-        if let Some((text, peer)) = edge::egress_words(tables, (src, dst)) {
+        if let Some((text, peer)) = edge::egress_words(tables, src, dst) {
             path.push(step("egress", TraceOutcome::Pass, text));
             return peer;
         }
@@ -407,7 +408,8 @@ impl Tracer {
     /// The step that delivers the packet on this host.
     fn delivery_step(
         &self,
-        (src, dst): (IpAddr, IpAddr),
+        src: IpAddr,
+        dst: IpAddr,
         tables: &Tables,
         leases: &[Lease],
         step: &impl Fn(&str, TraceOutcome, String) -> TraceStep,
@@ -500,7 +502,7 @@ impl Tracer {
             (_, DropReason::NoOwner) => {
                 format!("a container with {dst}, or a host that announces it: `overlayctl route why {dst}`")
             }
-            (_, DropReason::NoGateway) => self.gateway_advice(tables, (src, dst))?,
+            (_, DropReason::NoGateway) => self.gateway_advice(tables, src, dst)?,
             (_, DropReason::IdentityUnknown) => {
                 format!("the labels of {src}, which egress rules need: `overlayctl endpoint list` shows them")
             }
@@ -551,7 +553,7 @@ impl Tracer {
                     let mut path = answer::parse(&name, answer);
                     let snapshot = self.packet_path.shared.snapshot.load();
                     if let Some((last, gates)) = path.last_mut().zip(snapshot.tables.policy.gates()) {
-                        gates::advise_on_told(last, gates, packet);
+                        gates::advise_on_remote(last, gates, packet);
                     }
                     return (path, None);
                 }

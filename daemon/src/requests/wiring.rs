@@ -138,7 +138,7 @@ impl Api {
             director: parts.director.clone(),
             packet_path: parts.packet_path.clone(),
             plumbing: parts.plumbing.clone(),
-            settled: Default::default(),
+            confirmed: Default::default(),
         });
         let engine_requests = Arc::new(super::engines::EngineRequests::open(parts.plumbing.clone(), &parts.settings));
         let endpoint_requests = Arc::new(EndpointRequests {

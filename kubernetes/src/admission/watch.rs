@@ -18,7 +18,8 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_
 ///
 /// `action` completes "cannot …", and is the source of the problem.
 pub(crate) async fn follow<K>(
-    (objects, config): (Api<K>, watcher::Config),
+    objects: Api<K>,
+    config: watcher::Config,
     action: &'static str,
     problems: &Problems,
     mut handle: impl FnMut(Event<K>),
@@ -52,7 +53,8 @@ pub(crate) async fn follow<K>(
 
 /// As [`follow`] for one object. `handle` gets `None` when the API server says that it does not exist.
 pub(crate) async fn follow_one<K>(
-    (objects, name): (Api<K>, &str),
+    objects: Api<K>,
+    name: &str,
     action: &'static str,
     problems: &Problems,
     mut handle: impl FnMut(Option<K>),
@@ -68,5 +70,5 @@ pub(crate) async fn follow_one<K>(
         Event::Apply(object) => handle(Some(object)),
         Event::Delete(_) => handle(None),
     };
-    follow((objects, config), action, problems, each).await;
+    follow(objects, config, action, problems, each).await;
 }

@@ -118,7 +118,7 @@ impl Objects {
                 self.changed.notify_one();
             }
         };
-        follow((api, api::watch_config().page_size(PAGE_OBJECTS)), action, &self.problems, handle).await;
+        follow(api, api::watch_config().page_size(PAGE_OBJECTS), action, &self.problems, handle).await;
     }
 
     /// The next plan; `None` until every kind has been listed.

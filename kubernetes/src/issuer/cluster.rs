@@ -94,7 +94,7 @@ impl Cluster {
                 self.changed.notify_one();
             }
         };
-        follow((Api::all(self.client.clone()), api::watch_config()), "watch Nodes", &self.problems, handle).await;
+        follow(Api::all(self.client.clone()), api::watch_config(), "watch Nodes", &self.problems, handle).await;
     }
 
     /// All Nodes as they were last seen.

@@ -33,9 +33,9 @@ pub(super) struct Budget {
     demands: BTreeMap<String, usize>,
     /// The sum of `demands`.
     total: usize,
-    /// The namespaces whose policies have changed since they were last settled.
-    unsettled: BTreeSet<String>,
-    /// The most entries that a namespace got when they were last settled.
+    /// The namespaces whose policies have changed since they were last checked.
+    stale: BTreeSet<String>,
+    /// The most entries that a namespace got when they were last checked.
     allowance: usize,
     /// By namespace and key.
     cuts: BTreeMap<String, BTreeMap<String, Cut>>,
@@ -50,22 +50,22 @@ impl Budget {
         self.demands.extend((demand > 0).then(|| (namespace.to_owned(), demand)));
         self.total = self.total + added - removed;
         if demand > 0 || self.cuts.contains_key(namespace) {
-            self.unsettled.insert(namespace.to_owned());
+            self.stale.insert(namespace.to_owned());
         } else {
-            self.unsettled.remove(namespace);
+            self.stale.remove(namespace);
         }
     }
 
     /// Decides which policies are cut, and marks those as changed for which that differs. Returns whether there are any.
-    pub(super) fn settle(&mut self, list: &mut List<Policy>) -> bool {
+    pub(super) fn enforce(&mut self, list: &mut List<Policy>) -> bool {
         let allowance = self.fair_allowance();
         let before = std::mem::replace(&mut self.allowance, allowance);
         if before != allowance {
             let affected = self.demands.iter().filter(|(_, demand)| **demand > allowance.min(before));
-            self.unsettled.extend(affected.map(|(namespace, _)| namespace.clone()));
+            self.stale.extend(affected.map(|(namespace, _)| namespace.clone()));
         }
         let mut changed = Vec::new();
-        for namespace in std::mem::take(&mut self.unsettled) {
+        for namespace in std::mem::take(&mut self.stale) {
             let is_over = self.demands.get(&namespace).is_some_and(|demand| *demand > allowance);
             let new = if is_over { choose_cuts(list, &namespace, allowance) } else { BTreeMap::new() };
             let old = self.cuts.remove(&namespace).unwrap_or_default();
@@ -106,7 +106,7 @@ impl Budget {
         for (served, demand) in demands.iter().enumerate() {
             let share = left / (demands.len() - served);
             if *demand > share {
-                // Coarse steps, so that a small change elsewhere seldom makes the large namespaces be settled again.
+                // Coarse steps, so that a small change elsewhere seldom makes the large namespaces be checked again.
                 let step = (share / 32).next_power_of_two();
                 return if share >= MAX_NAMESPACE_ENTRIES { MAX_NAMESPACE_ENTRIES } else { share - share % step };
             }

@@ -44,20 +44,20 @@ impl EdgeLists {
     /// The combined edge configuration, if any object has changed since the last call.
     pub(super) fn take(&mut self) -> Option<Edge> {
         let changed = self.pools.take_changed().len() + self.egress.take_changed().len();
-        (changed > 0).then(|| self.settle(|_, _, _| {}))
+        (changed > 0).then(|| self.combine(|_, _, _| {}))
     }
 
     pub(super) fn add_findings(&self, findings: &mut Findings) {
         self.egress.add_flaws(findings, EGRESS);
         self.pools.add_flaws(findings, POOL);
-        self.settle(|kind, name, flaw| {
+        self.combine(|kind, name, flaw| {
             let uid = if kind == POOL { self.pools.uid(name) } else { self.egress.uid(name) };
             findings.add(kind, name, uid, &flaw);
         });
     }
 
     /// Fills the tables, the oldest object first, and tells `report` about each one that does not fit.
-    fn settle(&self, mut report: impl FnMut(Kind, &str, Flaw)) -> Edge {
+    fn combine(&self, mut report: impl FnMut(Kind, &str, Flaw)) -> Edge {
         let [pools, beyond] = pools_in_force(self.pools.values().map(|(name, pool)| (name.as_str(), &**pool)));
         beyond.iter().for_each(|(name, _)| report(POOL, name, Flaw::TooManyPools));
         let balancer_ranges = pools.iter().flat_map(|(_, pool)| &pool.ranges).copied().collect();

@@ -160,7 +160,7 @@ impl PolicyStore {
 
     /// The whole tables, from which differences then count. The caller has checked [`Self::is_complete`].
     pub(crate) fn take_whole(&mut self) -> Batch {
-        self.settle_budget();
+        self.enforce_budget();
         self.namespaces.mark_all();
         self.nodes.mark_all();
         self.network_policies.mark_all();
@@ -177,7 +177,7 @@ impl PolicyStore {
         if !self.is_complete() {
             return Batch::default();
         }
-        self.settle_budget();
+        self.enforce_budget();
         let mut policies = self.network_policies.take_changed();
         for (key, policy) in &mut policies {
             *policy = policy.take().and_then(|policy| self.budget.limit(key, policy));
@@ -189,7 +189,7 @@ impl PolicyStore {
 
     /// Forgets what has changed. The next thing to take is then the whole tables.
     pub(crate) fn forget_changes(&mut self) {
-        self.settle_budget();
+        self.enforce_budget();
         self.namespaces.changed.clear();
         self.nodes.changed.clear();
         self.network_policies.changed.clear();
@@ -218,8 +218,8 @@ impl PolicyStore {
         self.pods.add_flaws(findings, ("v1", "Pod"));
     }
 
-    fn settle_budget(&mut self) {
-        self.revision += u64::from(self.budget.settle(&mut self.network_policies));
+    fn enforce_budget(&mut self) {
+        self.revision += u64::from(self.budget.enforce(&mut self.network_policies));
     }
 
     fn take_pods(&mut self) -> Vec<(String, Option<Arc<Pod>>)> {

@@ -37,14 +37,14 @@ impl NamespaceLock {
     }
 
     /// Like `take`, with a given timeout.
-    pub(crate) fn take_within(namespace: &Namespace, patience: Duration) -> Result<Self, ApiError> {
-        Self::take_in(Path::new(RUN_DIRECTORY), namespace, patience)
+    pub(crate) fn take_within(namespace: &Namespace, timeout: Duration) -> Result<Self, ApiError> {
+        Self::take_in(Path::new(RUN_DIRECTORY), namespace, timeout)
     }
 
-    fn take_in(directory: &Path, namespace: &Namespace, patience: Duration) -> Result<Self, ApiError> {
+    fn take_in(directory: &Path, namespace: &Namespace, timeout: Duration) -> Result<Self, ApiError> {
         let Ok(inode) = fs::metadata(namespace.path()).map(|file| file.ino()) else { return Ok(Self { lock: None }) };
         let path = directory.join(format!("{inode}.lock"));
-        let end = Instant::now() + patience;
+        let end = Instant::now() + timeout;
         loop {
             let is_made = DirBuilder::new().recursive(true).mode(0o700).create(directory).is_ok();
             match try_lock(&path) {
@@ -58,7 +58,7 @@ impl NamespaceLock {
                 return Err(ApiError::new(
                     Code::Busy,
                     format!("the namespace {} is busy", namespace.path().display()),
-                    format!("another process has kept it locked for {} s", patience.as_secs()),
+                    format!("another process has kept it locked for {} s", timeout.as_secs()),
                     "try again; `lslocks` shows who holds the lock",
                 ));
             }

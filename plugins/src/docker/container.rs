@@ -21,14 +21,14 @@ const SHORT_ID: usize = 12;
 
 impl Driver {
     /// Looks up a container by name; `None` if dockerd has none. This works even while the container is starting.
-    pub(super) fn container(&self, name: &str, patience: Duration) -> io::Result<Option<DockerContainer>> {
-        let end = Instant::now() + patience;
+    pub(super) fn container(&self, name: &str, timeout: Duration) -> io::Result<Option<DockerContainer>> {
+        let end = Instant::now() + timeout;
         if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.')) {
             return Err(bad("a name that no container has"));
         }
         // {"name":["^/NAME$"]}
         let path = format!("/containers/json?all=1&filters=%7B%22name%22%3A%5B%22%5E%2F{name}%24%22%5D%7D");
-        let Some((mut container, image)) = read_list(&self.dockerd.get(&path, patience)?, name)? else {
+        let Some((mut container, image)) = read_list(&self.dockerd.get(&path, timeout)?, name)? else {
             return Ok(None);
         };
         if container.labels.iter().flatten().any(|(key, _)| counts(key)) {

@@ -90,18 +90,18 @@ impl Dockerd {
     }
 
     /// A network; `None` when dockerd has none of that id.
-    pub(super) fn network(&self, network: &str, patience: Duration) -> io::Result<Option<DockerNetwork>> {
+    pub(super) fn network(&self, network: &str, timeout: Duration) -> io::Result<Option<DockerNetwork>> {
         // The network's id passed the allow-list.
-        read_network(&self.get(&format!("/networks/{network}"), patience)?)
+        read_network(&self.get(&format!("/networks/{network}"), timeout)?)
     }
 
     /// A container with its endpoint's aliases; `None` if dockerd has no such container or endpoint. dockerd does not
     /// answer while the container is starting.
-    pub(super) fn running(&self, container: &str, endpoint: &str, patience: Duration) -> io::Result<Option<Running>> {
+    pub(super) fn running(&self, container: &str, endpoint: &str, timeout: Duration) -> io::Result<Option<Running>> {
         if !super::store::is_id(container) {
             return Err(bad("an id that no container has"));
         }
-        read_running(&self.get(&format!("/containers/{container}/json"), patience)?, endpoint)
+        read_running(&self.get(&format!("/containers/{container}/json"), timeout)?, endpoint)
     }
 
     /// Sends a request and returns the stream to read the answer from. Never starts a stopped dockerd.
@@ -141,8 +141,8 @@ impl Dockerd {
         asleep
     }
 
-    pub(super) fn get(&self, path: &str, patience: Duration) -> io::Result<Vec<u8>> {
-        let end = Instant::now() + patience;
+    pub(super) fn get(&self, path: &str, timeout: Duration) -> io::Result<Vec<u8>> {
+        let end = Instant::now() + timeout;
         let mut stream = self.ask(path)?;
         let (mut answer, mut piece) = (Vec::new(), [0; 8192]);
         loop {

@@ -15,7 +15,7 @@ use super::call::Call;
 use super::dockerd::Dockerd;
 use super::refusal::Refusal;
 use super::state::State;
-use crate::daemon::patience::Patience;
+use crate::daemon::timeouts::Timeouts;
 use crate::daemon::{BUDGET, Daemon};
 
 /// The prefix of the owner of everything created for Docker.
@@ -33,18 +33,18 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub(super) struct Deadline {
     startup_end: Instant,
-    patience: Patience,
+    timeouts: Timeouts,
 }
 
 impl Deadline {
     /// A deadline for work that can be done later: half the usual silence, and no waiting for an absent daemon.
     pub(super) fn for_attempt() -> Self {
-        Self { startup_end: Instant::now(), patience: Patience::new(BUDGET / 2) }
+        Self { startup_end: Instant::now(), timeouts: Timeouts::new(BUDGET / 2) }
     }
 
     /// A deadline for the first part of a call, which leaves the same amount of time for the rest.
     pub(super) fn half(&self) -> Self {
-        Self { patience: self.patience.half(), ..*self }
+        Self { timeouts: self.timeouts.half(), ..*self }
     }
 }
 
@@ -54,7 +54,7 @@ pub struct Driver {
     socket: PathBuf,
     pub(super) state: Mutex<State>,
     /// Held while releases from dockerd are passed to the daemon, so that nothing is released twice.
-    pub(super) settling: Mutex<()>,
+    pub(super) flushing: Mutex<()>,
     pub(super) dockerd: Arc<Dockerd>,
     /// The time at which calls of a starting dockerd began to wait for a silent daemon.
     boot_wait_began: Arc<Mutex<Option<Instant>>>,
@@ -78,7 +78,7 @@ impl Driver {
         Ok(Self {
             socket: socket.to_owned(),
             state: Mutex::new(State::open(state_dir)?),
-            settling: Mutex::new(()),
+            flushing: Mutex::new(()),
             dockerd: Arc::new(dockerd),
             boot_wait_began: Arc::default(),
             stale_fitness: Mutex::default(),
@@ -92,7 +92,7 @@ impl Driver {
     /// Connects to the daemon, waiting briefly if it is not running yet or not yet a member.
     pub(super) fn daemon(&self, deadline: &Deadline) -> Result<Daemon, ControlError> {
         loop {
-            match Daemon::connect_with(&self.socket, deadline.patience.clone()) {
+            match Daemon::connect_with(&self.socket, deadline.timeouts.clone()) {
                 Err(ControlError::NotRunning { .. }) if Instant::now() < deadline.startup_end => {
                     std::thread::sleep(RETRY_INTERVAL);
                 }
@@ -101,13 +101,13 @@ impl Driver {
         }
     }
 
-    /// The lock on settling, unless it cannot be had in time.
+    /// The lock for flushing pending releases; `None` if the deadline passes first.
     pub(super) fn lock_pending(&self, deadline: &Deadline) -> Option<MutexGuard<'_, ()>> {
         loop {
-            if let Some(guard) = self.settling.try_lock_for(RETRY_INTERVAL) {
+            if let Some(guard) = self.flushing.try_lock_for(RETRY_INTERVAL) {
                 return Some(guard);
             }
-            deadline.patience.wait_on(&self.socket).ok()?;
+            deadline.timeouts.wait_on(&self.socket).ok()?;
         }
     }
 
@@ -120,8 +120,8 @@ impl Driver {
             began.take_if(|began| !is_starting || began.elapsed() > BOOT_WAIT * 5);
             is_starting && began.get_or_insert_with(Instant::now).elapsed() < BOOT_WAIT
         };
-        let patience = Patience::new(BUDGET).with_reprieve(Arc::new(reprieve));
-        Deadline { startup_end: Instant::now() + STARTUP_TIMEOUT, patience }
+        let timeouts = Timeouts::new(BUDGET).with_reprieve(Arc::new(reprieve));
+        Deadline { startup_end: Instant::now() + STARTUP_TIMEOUT, timeouts }
     }
 
     /// Answers one call.

@@ -15,12 +15,12 @@ use super::store::is_id;
 
 impl Driver {
     /// The labels of an image, by its id; `None` if it was gone before the plugin saw it.
-    pub(super) fn image_labels(&self, image: &str, patience: Duration) -> io::Result<Option<ImageLabels>> {
+    pub(super) fn image_labels(&self, image: &str, timeout: Duration) -> io::Result<Option<ImageLabels>> {
         let Some(key) = key(image) else { return Ok(None) };
         if let Some(known) = self.state.lock().images.get(&key) {
             return Ok(Some(known.clone()));
         }
-        let labels = read_image(&self.dockerd.get(&format!("/images/{image}/json"), patience)?)?;
+        let labels = read_image(&self.dockerd.get(&format!("/images/{image}/json"), timeout)?)?;
         if let Some(labels) = &labels
             && let Err(error) = self.state.lock().images.put(&key, labels.clone())
         {

@@ -30,13 +30,13 @@ impl Network {
     }
 
     /// Its rank in dockerd's choice of gateway, which does not treat the `default` network specially.
-    fn place(&self, priority: i64) -> impl Ord + use<> {
-        LinkRank { default: false, ..self.rank(priority) }.place()
+    fn sort_key(&self, priority: i64) -> impl Ord + use<> {
+        LinkRank { default: false, ..self.rank(priority) }.sort_key()
     }
 
     /// Its rank for the routes to other hosts. Without those routes, a link into `default` could not reach other hosts.
     fn place_for_routes(&self, priority: i64) -> impl Ord + use<> {
-        (self.cluster != Cluster::Default, self.place(priority))
+        (self.cluster != Cluster::Default, self.sort_key(priority))
     }
 }
 
@@ -59,7 +59,8 @@ impl State {
         let Some(own) = self.endpoints.get(id) else { return false };
         let Some(sandbox) = &own.sandbox else { return false };
         let links = || self.siblings(id, sandbox).map(|(id, one)| (id.as_str(), one)).chain([(id, own)]);
-        let placed = links().filter_map(|(id, one)| Some(((self.network(&one.network)?.place(one.priority), id), one)));
+        let placed =
+            links().filter_map(|(id, one)| Some(((self.network(&one.network)?.sort_key(one.priority), id), one)));
         let Some(((_, best), link)) = placed.min_by(|a, b| a.0.cmp(&b.0)) else { return false };
         let chosen = links().find(|(_, one)| !link.ranked && !one.ranked && one.leads);
         chosen.map_or(best, |(id, _)| id) == id

@@ -23,7 +23,7 @@ use tokio::sync::Semaphore;
 use super::driver::{BOOT_WAIT, Driver};
 use super::firewall;
 use super::refusal::Refusal;
-use crate::daemon::patience::LONGEST_WAIT;
+use crate::daemon::timeouts::LONGEST_WAIT;
 
 /// The media type of dockerd's plugin protocol.
 const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::membership::Memberships;
 use super::message::{self, Network, cluster_name};
-use crate::daemon::patience::Patience;
+use crate::daemon::timeouts::Timeouts;
 use crate::daemon::{self, Daemon};
 use crate::link::{Cause, LinkError};
 use crate::{container_labels, service_words};
@@ -87,7 +87,7 @@ impl Options {
     /// Looks up the cluster network at the daemon. Every call starts with this read-only request, because a hung daemon
     /// would apply a change later, when it is no longer wanted.
     pub(super) fn look_up(&self) -> Result<Option<NetworkInfo>, LinkError> {
-        Ok(Daemon::connect_with(&self.socket, Patience::new(FIRST_ANSWER_TIMEOUT))?.show_network(&self.cluster)?)
+        Ok(Daemon::connect_with(&self.socket, Timeouts::new(FIRST_ANSWER_TIMEOUT))?.show_network(&self.cluster)?)
     }
 }
 

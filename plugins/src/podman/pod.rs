@@ -17,7 +17,7 @@ use crate::link::LinkError;
 use crate::service_words::PREFIX;
 
 /// The polling interval for the run directory.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How many looks after a change the pod is read a second time. podman makes the directory before it lists the container.
 const SETTLING_LOOKS: u32 = 8;
 
@@ -54,7 +54,7 @@ pub(super) fn follow(
                 setup::supply_labels(netns, call, &own, caller)?;
             }
         }
-        std::thread::sleep(LOOK_INTERVAL);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }

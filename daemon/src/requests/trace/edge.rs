@@ -91,7 +91,7 @@ impl Tracer {
     }
 
     /// Advice for a container that has no egress gateway.
-    pub(super) fn gateway_advice(&self, tables: &Tables, (src, dst): (IpAddr, IpAddr)) -> Option<String> {
+    pub(super) fn gateway_advice(&self, tables: &Tables, src: IpAddr, dst: IpAddr) -> Option<String> {
         let way = tables.egress.way_out(src, dst)?;
         let report = self.edge.report.load();
         let found = report.addresses.iter().find(|it| it.address == way.address);
@@ -101,7 +101,7 @@ impl Tracer {
 }
 
 /// The words for the egress rule that holds for a packet, and the peer that it goes to.
-pub(super) fn egress_words(tables: &Tables, (src, dst): (IpAddr, IpAddr)) -> Option<(String, Option<String>)> {
+pub(super) fn egress_words(tables: &Tables, src: IpAddr, dst: IpAddr) -> Option<(String, Option<String>)> {
     let way = tables.egress.way_out(src, dst).filter(|_| tables.is_outside(dst))?;
     let peer = if let Gateway::Peer(peer) = way.gateway { Some(tables.peer_name(Route::Peer(peer))) } else { None };
     let through = peer.as_deref().unwrap_or("this host");

@@ -49,7 +49,7 @@ pub(super) fn opening(gates: &Gates, gate: Gate, packet: &TracedPacket) -> Optio
 }
 
 /// Advises on the last step that another host has reported, if one of its gates is what stops the packet.
-pub(super) fn advise_on_told(step: &mut TraceStep, gates: &Gates, packet: &TracedPacket) {
+pub(super) fn advise_on_remote(step: &mut TraceStep, gates: &Gates, packet: &TracedPacket) {
     let gate = Gate::ALL.into_iter().find(|gate| step.text.starts_with(&format!("{gate} ")));
     let advice = gate.filter(|_| step.outcome == TraceOutcome::Denied).and_then(|gate| opening(gates, gate, packet));
     step.permit = advice.or(step.permit.take());
@@ -150,7 +150,7 @@ mod tests {
             let (host, step, text) = ("b".to_owned(), "policy".to_owned(), text.to_owned());
             let mut step = TraceStep { host, step, outcome: TraceOutcome::Denied, text, permit: Some("there".into()) };
             let gates = gates(tier, r#"{"action":"Deny","parties":["anyone"],"ports":["all"]}"#);
-            advise_on_told(&mut step, &gates, &packet(WEB, 6));
+            advise_on_remote(&mut step, &gates, &packet(WEB, 6));
             step.permit.unwrap()
         };
         let admin = advice(r#"{"admin":1}"#, "ingress to bank/db: ...");

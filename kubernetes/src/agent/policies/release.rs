@@ -23,7 +23,7 @@ use crate::{api, edge};
 /// Completes "cannot …", and names the source of the problems.
 const ACTION: &str = "read the policies of a new pod";
 /// How long a watch may lag before it counts as hanging and lists again. A healthy one lags by milliseconds.
-const PATIENCE: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many times a round waits that long before it gives way to a new one.
 const WAITS: usize = 5;
 /// How long one read may take. On a connection that hangs, the client would wait for most of a minute.
@@ -81,7 +81,7 @@ async fn catch_up(state: &State, restarts: &Restarts, censuses: &[(Source, Censu
             .collect()
     };
     for _ in 0..WAITS {
-        if timeout(PATIENCE, state.until_policies(|store| lagging(store).is_empty())).await.is_ok() {
+        if timeout(CATCH_UP_TIMEOUT, state.until_policies(|store| lagging(store).is_empty())).await.is_ok() {
             return true;
         }
         let sources = lagging(&state.policies.borrow());

@@ -99,7 +99,7 @@ impl Allocator {
         let former: BTreeSet<_> = self.former.iter().map(|(address, key)| (key.as_str(), *address)).collect();
         for (key, address) in former {
             if let Some(applicant) = applicants.iter_mut().find(|it| it.key == key) {
-                round.give_back(applicant, address);
+                round.restore(applicant, address);
             }
         }
         for applicant in &mut applicants {
@@ -245,7 +245,7 @@ impl<'a> Round<'a> {
     }
 
     /// Returns an address to the Service that had it, as after a mistake in its pool.
-    fn give_back(&mut self, applicant: &mut Applicant<'a>, address: IpAddr) {
+    fn restore(&mut self, applicant: &mut Applicant<'a>, address: IpAddr) {
         let is_in_use = self.leaving.contains(&address) || self.external.contains_key(&address);
         if !is_in_use && self.objection_to_keeping(applicant, address).is_none() {
             self.grant(applicant, address);

@@ -80,7 +80,7 @@ impl Bed {
     }
 
     /// Writes until nothing is left to do, and returns the refusals.
-    fn settle(&mut self) -> Vec<Refusal> {
+    fn converge(&mut self) -> Vec<Refusal> {
         for _ in 0..4 {
             let plan = self.plan_from(&self.claims());
             if plan.changes.is_empty() {
@@ -101,13 +101,13 @@ fn service_gets_an_address_of_each_of_its_families_that_a_pool_has() {
     let mut bed = Bed::with_pool(&["192.0.2.8/30"]);
     let dual = |policy| json!({"spec": {"ipFamilies": ["IPv6", "IPv4"], "ipFamilyPolicy": policy}});
     bed.put("prefers", dual("PreferDualStack"));
-    assert_eq!((bed.settle(), bed.addresses("prefers")), (vec![], "192.0.2.8".to_owned()));
+    assert_eq!((bed.converge(), bed.addresses("prefers")), (vec![], "192.0.2.8".to_owned()));
     bed.put("requires", dual("RequireDualStack"));
-    assert_eq!(bed.settle(), [Refusal::NoPool(Family::Ipv6, None)]);
+    assert_eq!(bed.converge(), [Refusal::NoPool(Family::Ipv6, None)]);
     bed.pool("six", json!({"addresses": ["2001:db8::/64"]}));
-    assert_eq!((bed.settle(), bed.addresses("prefers")), (vec![], "2001:db8::1, 192.0.2.8".to_owned()));
+    assert_eq!((bed.converge(), bed.addresses("prefers")), (vec![], "2001:db8::1, 192.0.2.8".to_owned()));
     bed.put("prefers", json!({"spec": {"ipFamilies": ["IPv6"]}}));
-    assert_eq!((bed.settle(), bed.addresses("prefers")), (vec![], "2001:db8::1".to_owned()));
+    assert_eq!((bed.converge(), bed.addresses("prefers")), (vec![], "2001:db8::1".to_owned()));
 }
 
 #[test]
@@ -116,9 +116,9 @@ fn cluster_without_pools_gets_no_writes_and_events_only_where_the_overlay_is_ask
     bed.put("web", json!({}));
     bed.put("asks", asking("overlay/pool", "lan"));
     bed.put("cloud", holding("203.0.113.1"));
-    assert_eq!((bed.settle(), bed.version), (vec![Refusal::UnknownPool("lan".to_owned())], 3));
+    assert_eq!((bed.converge(), bed.version), (vec![Refusal::UnknownPool("lan".to_owned())], 3));
     bed.pool("lan", json!({"addresses": ["192.0.2.8"], "autoAssign": false}));
-    assert_eq!((bed.settle(), bed.addresses("web")), (vec![], String::new()));
+    assert_eq!((bed.converge(), bed.addresses("web")), (vec![], String::new()));
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn services_of_other_controllers_are_left_alone_and_keep_their_addresses() {
     bed.put("classed", holding("192.0.2.8"));
     let before = bed.services.clone();
     bed.put("web", json!({"spec": {"loadBalancerClass": "overlay.internal/edge"}}));
-    assert_eq!((bed.settle(), bed.addresses("web")), (vec![], "192.0.2.9".to_owned()));
+    assert_eq!((bed.converge(), bed.addresses("web")), (vec![], "192.0.2.9".to_owned()));
     bed.services.remove("web");
     assert_eq!(bed.services, before);
 }
@@ -143,9 +143,9 @@ fn addresses_that_are_in_use_or_unusable_are_skipped() {
     bed.egress.insert("mail".to_owned(), vec![ip("198.51.101.2")]);
     bed.put("plain", json!({"spec": {"type": "ClusterIP", "externalIPs": ["198.51.101.3"]}}));
     bed.put("web", json!({}));
-    assert_eq!((bed.settle(), bed.addresses("web")), (vec![], "198.51.101.4".to_owned()));
+    assert_eq!((bed.converge(), bed.addresses("web")), (vec![], "198.51.101.4".to_owned()));
     bed.put("plain", json!({"spec": {"externalIPs": ["198.51.101.4"]}}));
-    assert_eq!((bed.settle(), bed.addresses("web")), (vec![], "198.51.101.4".to_owned()));
+    assert_eq!((bed.converge(), bed.addresses("web")), (vec![], "198.51.101.4".to_owned()));
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn request_comes_before_an_older_service_that_takes_any_address() {
     bed.put("field", json!({"spec": {"loadBalancerIP": "192.0.2.8", "externalIPs": ["192.0.2.8"]}}));
     bed.put("pooled", asking("overlay/pool", "spare"));
     bed.put("annotated", asking("overlay/addresses", " 198.51.100.1 "));
-    assert_eq!(bed.settle(), []);
+    assert_eq!(bed.converge(), []);
     let all = ["any", "field", "pooled", "annotated"].map(|name| bed.addresses(name));
     assert_eq!(all, ["192.0.2.9", "192.0.2.8", "198.51.100.2", "198.51.100.1"]);
 }
@@ -174,9 +174,9 @@ fn request_that_cannot_be_met_is_refused_with_its_reason() {
     ] {
         let mut bed = Bed::with_pool(&["192.0.2.0/24"]);
         bed.put("first", json!({}));
-        bed.settle();
+        bed.converge();
         bed.put("second", patch);
-        assert_eq!((bed.settle(), bed.addresses("second")), (vec![refusal], String::new()));
+        assert_eq!((bed.converge(), bed.addresses("second")), (vec![refusal], String::new()));
     }
 }
 
@@ -184,13 +184,13 @@ fn request_that_cannot_be_met_is_refused_with_its_reason() {
 fn freed_address_is_given_out_last() {
     let mut bed = Bed::with_pool(&["192.0.2.1-192.0.2.2"]);
     bed.put("a", json!({}));
-    bed.settle();
+    bed.converge();
     bed.services.remove("a");
     ["b", "c", "d"].into_iter().for_each(|name| bed.put(name, json!({})));
-    assert_eq!(bed.settle(), [Refusal::Exhausted(Family::Ipv4, None)]);
+    assert_eq!(bed.converge(), [Refusal::Exhausted(Family::Ipv4, None)]);
     assert_eq!(["b", "c", "d"].map(|name| bed.addresses(name)), ["192.0.2.2", "192.0.2.1", ""]);
     bed.put("b", json!({"spec": {"type": "NodePort"}}));
-    assert_eq!((bed.settle(), bed.addresses("d")), (vec![], "192.0.2.2".to_owned()));
+    assert_eq!((bed.converge(), bed.addresses("d")), (vec![], "192.0.2.2".to_owned()));
     assert!(Claim::of(&bed.services["b"]).is_none());
 }
 
@@ -198,12 +198,12 @@ fn freed_address_is_given_out_last() {
 fn restarted_issuer_changes_nothing_but_takes_back_what_has_no_pool() {
     let mut bed = Bed::with_pool(&["192.0.2.1-192.0.2.9"]);
     bed.put("web", holding("192.0.2.5"));
-    bed.settle();
+    bed.converge();
     let version = bed.version;
     bed.allocator = Allocator::default();
-    assert_eq!((bed.settle(), bed.version, bed.addresses("web")), (vec![], version, "192.0.2.5".to_owned()));
+    assert_eq!((bed.converge(), bed.version, bed.addresses("web")), (vec![], version, "192.0.2.5".to_owned()));
     (bed.allocator, bed.pools) = Default::default();
-    assert_eq!((bed.settle(), bed.addresses("web")), (vec![], String::new()));
+    assert_eq!((bed.converge(), bed.addresses("web")), (vec![], String::new()));
 }
 
 #[test]
@@ -212,7 +212,7 @@ fn address_of_another_controller_is_left_to_it_if_it_is_shared_or_a_nodes() {
     bed.nodes.insert("n1".to_owned(), vec![ip("192.0.2.1")]);
     ["tcp", "udp"].into_iter().for_each(|name| bed.put(name, holding("192.0.2.5")));
     bed.put("of-node", holding("192.0.2.1"));
-    assert_eq!((bed.settle(), bed.version), (vec![], 3));
+    assert_eq!((bed.converge(), bed.version), (vec![], 3));
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn services_get_their_addresses_back_after_a_mistake_in_their_pool() {
     bed.put("mail", json!({}));
     for (range, addresses) in [("192.0.2.0/28", ["192.0.2.5", "192.0.2.1"]), ("192.0.2.1-9", ["", ""])].repeat(2) {
         bed.pool("lan", json!({"addresses": [range]}));
-        bed.settle();
+        bed.converge();
         assert_eq!(["web", "mail"].map(|name| bed.addresses(name)), addresses);
     }
 }
@@ -232,7 +232,7 @@ fn ten_thousand_services_get_what_egress_addresses_leave_of_the_limit() {
     let mut bed = Bed::with_pool(&["10.0.0.0/8"]);
     bed.egress.insert("mail".to_owned(), vec![ip("192.0.2.9"), ip("2001:db8::9")]);
     (0..10_000).for_each(|number| bed.put(&format!("s{number}"), json!({})));
-    assert_eq!(bed.settle(), vec![Refusal::Limit; 10_000 - (MAX_ADDRESSES - 2)]);
+    assert_eq!(bed.converge(), vec![Refusal::Limit; 10_000 - (MAX_ADDRESSES - 2)]);
     assert!(!bed.addresses("s253").is_empty() && bed.addresses("s254").is_empty());
 }
 
@@ -256,6 +256,6 @@ proptest! {
             let all: Vec<_> = bed.claims().into_values().flat_map(|claim| claim.ingress).collect();
             prop_assert_eq!(all.len(), all.iter().collect::<BTreeSet<_>>().len());
         }
-        bed.settle();
+        bed.converge();
     }
 }

@@ -68,7 +68,7 @@ impl Driver {
 
     /// One attempt at everything pending.
     pub(super) fn try_flush_pending(&self) {
-        if let Err(error) = self.settle(&Deadline::for_attempt()) {
+        if let Err(error) = self.flush_pending(&Deadline::for_attempt()) {
             eprintln!("the daemon is told later: {error}");
         }
     }
@@ -77,12 +77,12 @@ impl Driver {
     /// address and ports.
     pub(super) fn flush_pending_first(&self, deadline: &Deadline) {
         let is_pending = self.state.lock().is_pending();
-        if is_pending && let Err(error) = self.settle(&deadline.half()) {
+        if is_pending && let Err(error) = self.flush_pending(&deadline.half()) {
             eprintln!("the daemon is told later: {error}");
         }
     }
 
-    fn settle(&self, deadline: &Deadline) -> Result<(), Refusal> {
+    fn flush_pending(&self, deadline: &Deadline) -> Result<(), Refusal> {
         let Some(_guard) = self.lock_pending(deadline) else { return Ok(()) };
         let (unpublishing, deleted, pools, networks): (Vec<String>, Vec<String>, Vec<String>, Vec<String>) = {
             let state = self.state.lock();

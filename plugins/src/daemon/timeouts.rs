@@ -12,14 +12,14 @@ use parking_lot::Mutex;
 /// The longest wait for a daemon that works.
 pub(crate) const LONGEST_WAIT: Duration = Duration::from_secs(60);
 /// The interval between looks for a sign of life.
-pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Decides whether to keep waiting for a silent daemon.
 pub(crate) type Reprieve = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// The time limits of one piece of work. Clones share the last sign of life, so all its connections count together.
 #[derive(Clone)]
-pub(crate) struct Patience {
+pub(crate) struct Timeouts {
     /// How long the daemon may give no sign of life.
     silence: Duration,
     heard: Arc<Mutex<Instant>>,
@@ -27,7 +27,7 @@ pub(crate) struct Patience {
     reprieve: Option<Reprieve>,
 }
 
-impl Patience {
+impl Timeouts {
     /// Starts the clock.
     pub(crate) fn new(silence: Duration) -> Self {
         let now = Instant::now();
@@ -45,7 +45,7 @@ impl Patience {
     }
 
     /// Notes a sign of life.
-    pub(super) fn hear(&self) {
+    pub(super) fn note_alive(&self) {
         *self.heard.lock() = Instant::now();
     }
 
@@ -59,8 +59,8 @@ impl Patience {
     /// # Errors
     /// When it is time to give up.
     pub(crate) fn wait_on(&self, socket: &Path) -> Result<(), ControlError> {
-        if is_alive(socket, self.left().clamp(Duration::from_millis(1), LOOK_INTERVAL)) {
-            self.hear();
+        if is_alive(socket, self.left().clamp(Duration::from_millis(1), POLL_INTERVAL)) {
+            self.note_alive();
         }
         let error = match () {
             () if self.left().is_zero() => ControlError::Timeout(self.silence),
@@ -68,7 +68,7 @@ impl Patience {
             () => return Ok(()),
         };
         if self.reprieve.as_ref().is_some_and(|reprieve| reprieve()) {
-            self.hear();
+            self.note_alive();
             return Ok(());
         }
         Err(error)
@@ -126,7 +126,7 @@ mod tests {
                 });
             }
         });
-        Daemon::connect_with(&socket, Patience::new(SILENCE)).unwrap().commit(1).unwrap();
+        Daemon::connect_with(&socket, Timeouts::new(SILENCE)).unwrap().commit(1).unwrap();
     }
 
     #[test]
@@ -136,8 +136,8 @@ mod tests {
         let _listener = UnixListener::bind(&socket).unwrap();
         let asked = Arc::new(AtomicU32::new(0));
         let counted = Arc::clone(&asked);
-        let patience = Patience::new(SILENCE / 10).with_reprieve(Arc::new(move || counted.fetch_add(1, Relaxed) < 2));
-        let error = Daemon::connect_with(&socket, patience).unwrap().commit(1).unwrap_err();
+        let timeouts = Timeouts::new(SILENCE / 10).with_reprieve(Arc::new(move || counted.fetch_add(1, Relaxed) < 2));
+        let error = Daemon::connect_with(&socket, timeouts).unwrap().commit(1).unwrap_err();
         assert!(matches!(error, ControlError::Timeout(_)), "{error}");
         assert_eq!(asked.load(Relaxed), 3);
     }
