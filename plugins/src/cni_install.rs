@@ -5,6 +5,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use overlay_config::durable;
 use overlay_control::{ApiError, Code};
 use serde_json::{Value, json};
 
@@ -216,11 +217,7 @@ pub(crate) fn read_if_there(path: &Path) -> Result<Option<String>, ApiError> {
 /// Replaces a file atomically, so that a reader sees either the old content or the new.
 pub(crate) fn replace(path: &Path, text: &str) -> io::Result<()> {
     // Engines read `.conf`, `.conflist` and `.json` only.
-    let temporary = path.with_extension("new");
-    let mut file = fs::File::create(&temporary)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)
+    durable::replace(path, "new", 0o666, |file| file.write_all(text.as_bytes()))
 }
 
 fn foreign(path: &Path) -> ApiError {

@@ -7,9 +7,10 @@
 use std::fs;
 use std::io::{self, Write as _};
 use std::net::IpAddr;
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
+use overlay_config::durable;
 use overlay_control::{ApiError, Code};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -206,26 +207,15 @@ fn read(path: &Path) -> Result<Option<String>, ApiError> {
 /// less the umask. If the path is a symbolic link, its target is written and the link is kept.
 fn replace(path: &Path, text: &str, mode: u32) -> Result<(), ApiError> {
     let write = || -> io::Result<()> {
-        let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
         let old = fs::metadata(&path).ok();
-        let temporary = path.with_extension("overlayd-new");
-        // An interrupted run may have left this file, possibly with a different mode.
-        let _ = fs::remove_file(&temporary);
-        let first = if old.is_some() { 0o600 } else { mode };
-        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(first).open(&temporary)?;
-        let written = (|| {
+        durable::replace(&path, "overlayd-new", if old.is_some() { 0o600 } else { mode }, |file| {
             if let Some(old) = old {
-                fchown(&file, Some(old.uid()), Some(old.gid()))?;
+                fchown(&*file, Some(old.uid()), Some(old.gid()))?;
                 file.set_permissions(old.permissions())?;
             }
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&temporary, &path)
-        })();
-        if written.is_err() {
-            let _ = fs::remove_file(&temporary);
-        }
-        written
+            file.write_all(text.as_bytes())
+        })
     };
     write().map_err(|error| failed(path, &error))
 }

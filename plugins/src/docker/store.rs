@@ -8,6 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
+use overlay_config::durable;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -65,12 +66,7 @@ impl<T: Serialize + DeserializeOwned + Clone> Store<T> {
             return Err(io::Error::new(ErrorKind::InvalidInput, "the id has characters that no id has"));
         }
         let bytes = serde_json::to_vec_pretty(&object)?;
-        let temporary = self.directory.join(format!("{id}.new"));
-        let mut file = File::create(&temporary)?;
-        file.write_all(&bytes)?;
-        file.sync_all()?;
-        fs::rename(&temporary, self.path(id))?;
-        sync(&self.directory)?;
+        durable::replace(&self.path(id), "new", 0o666, |file| file.write_all(&bytes))?;
         self.objects.insert(id.to_owned(), object);
         Ok(())
     }
