@@ -72,222 +72,97 @@ pub(crate) struct Parts {
     pub(crate) plumbing: PlumbingHandle,
 }
 
+/// Builds a shared handler. Each listed field is a clone of the variable of that name; other fields follow a semicolon.
+macro_rules! handler {
+    ($handler:ident: $($shared:ident),* $(; $($field:ident: $value:expr),*)?) => {
+        Arc::new($handler { $($shared: $shared.clone(),)* $($($field: $value,)*)? })
+    };
+}
+
 impl Api {
     /// Makes the handlers.
     pub(crate) fn new(parts: &Parts) -> Self {
-        let layer_editor = Arc::new(LayerEditor { director: parts.director.clone(), settings: parts.settings.clone() });
-        let peer_report = Arc::new(PeerReport {
-            gossip_view: parts.gossip_view.clone(),
-            host_facts: parts.host_facts.clone(),
-            packet_path: parts.packet_path.clone(),
-            peer_table: parts.peer_table.clone(),
-            settings: parts.settings.clone(),
-        });
-        let prober = Arc::new(Prober {
-            director: parts.director.clone(),
-            gossip_view: parts.gossip_view.clone(),
-            host_facts: parts.host_facts.clone(),
-            packet_path: parts.packet_path.clone(),
-            peer_table: parts.peer_table.clone(),
-            settings: parts.settings.clone(),
-            peer_report: Arc::clone(&peer_report),
-        });
-        let configuration = Arc::new(ConfigRequests {
-            director: parts.director.clone(),
-            gossip_view: parts.gossip_view.clone(),
-            host_facts: parts.host_facts.clone(),
-            packet_path: parts.packet_path.clone(),
-            plumbing: parts.plumbing.clone(),
-            policy_state: parts.policy_state.clone(),
-            settings: parts.settings.clone(),
-            layer_editor: Arc::clone(&layer_editor),
-        });
-        let containers = Arc::new(ContainerLookup {
-            name_state: parts.name_state.clone(),
-            plumbing: parts.plumbing.clone(),
-            settings: parts.settings.clone(),
-        });
-        let captures = Arc::new(CaptureRequests {
-            containers: Arc::clone(&containers),
-            director: parts.director.clone(),
-            gossip_view: parts.gossip_view.clone(),
-            packet_path: parts.packet_path.clone(),
-            plumbing: parts.plumbing.clone(),
-        });
-        let flows = Arc::new(FlowRequests {
-            containers: Arc::clone(&containers),
-            director: parts.director.clone(),
-            gossip_view: parts.gossip_view.clone(),
-            packet_path: parts.packet_path.clone(),
-        });
-        let rates = Arc::new(LimitRequests {
-            containers: Arc::clone(&containers),
-            director: parts.director.clone(),
-            limits: parts.limits.clone(),
-            packet_path: parts.packet_path.clone(),
-            plumbing: parts.plumbing.clone(),
-        });
-        let network_requests = Arc::new(NetworkRequests {
-            director: parts.director.clone(),
-            events: parts.events.clone(),
-            gossip_view: parts.gossip_view.clone(),
-            plumbing: parts.plumbing.clone(),
-            settings: parts.settings.clone(),
-        });
-        let in_force = Arc::new(InForce {
-            director: parts.director.clone(),
-            packet_path: parts.packet_path.clone(),
-            plumbing: parts.plumbing.clone(),
-            confirmed: Default::default(),
-        });
-        let engine_requests = Arc::new(super::engines::EngineRequests::open(parts.plumbing.clone(), &parts.settings));
-        let endpoint_requests = Arc::new(EndpointRequests {
-            director: parts.director.clone(),
-            events: parts.events.clone(),
-            gossip_view: parts.gossip_view.clone(),
-            plumbing: parts.plumbing.clone(),
-            service_state: parts.service_state.clone(),
-            settings: parts.settings.clone(),
-            network_requests: Arc::clone(&network_requests),
-            rates: Arc::clone(&rates),
-            in_force: Arc::clone(&in_force),
-            admission: PodAdmission::new(parts.kubernetes.clone()),
-        });
-        let policy_requests = Arc::new(PolicyRequests {
-            director: parts.director.clone(),
-            gossip_view: parts.gossip_view.clone(),
-            packet_path: parts.packet_path.clone(),
-            policy_state: parts.policy_state.clone(),
-            service_state: parts.service_state.clone(),
-            settings: parts.settings.clone(),
-        });
-        let cluster_requests = Arc::new(ClusterPolicyRequests {
-            director: parts.director.clone(),
-            gossip_view: parts.gossip_view.clone(),
-            host_facts: parts.host_facts.clone(),
-            member_state: parts.member_state.clone(),
-            peer_table: parts.peer_table.clone(),
-            policy_state: parts.policy_state.clone(),
-            settings: parts.settings.clone(),
-            policy_requests: Arc::clone(&policy_requests),
-        });
-        let name_requests = Arc::new(DnsRequests {
-            host_facts: parts.host_facts.clone(),
-            name_state: parts.name_state.clone(),
-            plumbing: parts.plumbing.clone(),
-            problem_board: parts.problem_board.clone(),
-            settings: parts.settings.clone(),
-        });
-        let member_requests = Arc::new(MembershipRequests {
-            director: parts.director.clone(),
-            gossip_view: parts.gossip_view.clone(),
-            host_facts: parts.host_facts.clone(),
-            member_state: parts.member_state.clone(),
-            peer_table: parts.peer_table.clone(),
-            settings: parts.settings.clone(),
-        });
-        let pings = Arc::new(PingRequests {
-            gossip_view: parts.gossip_view.clone(),
-            host_facts: parts.host_facts.clone(),
-            packet_path: parts.packet_path.clone(),
-            settings: parts.settings.clone(),
-            peer_report: Arc::clone(&peer_report),
-        });
-        let ports = Arc::new(PortRequests {
-            director: parts.director.clone(),
-            events: parts.events.clone(),
-            plumbing: parts.plumbing.clone(),
-        });
-        let route_requests = Arc::new(RouteRequests {
-            gossip_view: parts.gossip_view.clone(),
-            settings: parts.settings.clone(),
-            layer_editor: Arc::clone(&layer_editor),
-            member_requests: Arc::clone(&member_requests),
-        });
-        let edge_requests = Arc::new(EdgeRequests {
-            defining: tokio::sync::Mutex::new(()),
-            director: parts.director.clone(),
-            gossip_view: parts.gossip_view.clone(),
-            prober: Arc::clone(&prober),
-            service_state: parts.service_state.clone(),
-            settings: parts.settings.clone(),
-            state: parts.edge.clone(),
-        });
-        let service_requests = Arc::new(ServiceRequests {
-            edge_requests: Arc::clone(&edge_requests),
-            director: parts.director.clone(),
-            events: parts.events.clone(),
-            packet_path: parts.packet_path.clone(),
-            plumbing: parts.plumbing.clone(),
-            service_state: parts.service_state.clone(),
-            settings: parts.settings.clone(),
-            prober: Arc::clone(&prober),
-        });
-        let tracer = Arc::new(Tracer {
-            containers: Arc::clone(&containers),
-            edge: parts.edge.clone(),
-            director: parts.director.clone(),
-            gossip_view: parts.gossip_view.clone(),
-            host_facts: parts.host_facts.clone(),
-            kubernetes: parts.kubernetes.clone(),
-            packet_path: parts.packet_path.clone(),
-            peer_table: parts.peer_table.clone(),
-            plumbing: parts.plumbing.clone(),
-            settings: parts.settings.clone(),
-            peer_report: Arc::clone(&peer_report),
-            service_requests: Arc::clone(&service_requests),
-        });
-        let status_report = Arc::new(StatusReport {
-            engines: Arc::clone(&engine_requests),
-            edge: parts.edge.clone(),
-            gossip_view: parts.gossip_view.clone(),
-            host_facts: parts.host_facts.clone(),
-            kubernetes: parts.kubernetes.clone(),
-            member_state: parts.member_state.clone(),
-            name_state: parts.name_state.clone(),
-            packet_path: parts.packet_path.clone(),
-            peer_table: parts.peer_table.clone(),
-            plumbing: parts.plumbing.clone(),
-            problem_board: parts.problem_board.clone(),
-            settings: parts.settings.clone(),
-            cluster_requests: Arc::clone(&cluster_requests),
-            member_requests: Arc::clone(&member_requests),
-            peer_report: Arc::clone(&peer_report),
-            was_ready: Default::default(),
-        });
-        let examiner = Arc::new(Examiner {
-            problem_board: parts.problem_board.clone(),
-            gossip_view: parts.gossip_view.clone(),
-            host_facts: parts.host_facts.clone(),
-            packet_path: parts.packet_path.clone(),
-            peer_table: parts.peer_table.clone(),
-            settings: parts.settings.clone(),
-            peer_report: Arc::clone(&peer_report),
-            prober: Arc::clone(&prober),
-            status_report: Arc::clone(&status_report),
-        });
-        let metrics_page = Arc::new(MetricsPage {
-            edge: parts.edge.clone(),
-            kubernetes: parts.kubernetes.clone(),
-            flow_history: parts.flow_history.clone(),
-            flow_saves: parts.flow_saves.clone(),
-            gossip_view: parts.gossip_view.clone(),
-            host_facts: parts.host_facts.clone(),
-            http_figures: parts.http_figures.clone(),
-            member_state: parts.member_state.clone(),
-            name_state: parts.name_state.clone(),
-            packet_path: parts.packet_path.clone(),
-            peer_table: parts.peer_table.clone(),
-            plumbing: parts.plumbing.clone(),
-            policy_state: parts.policy_state.clone(),
-            service_state: parts.service_state.clone(),
-            settings: parts.settings.clone(),
-            status_report: Arc::clone(&status_report),
-        });
+        let Parts {
+            director,
+            edge,
+            events,
+            flow_history,
+            flow_saves,
+            gossip_view,
+            host_facts,
+            http_figures,
+            kubernetes,
+            limits,
+            member_state,
+            name_state,
+            packet_path,
+            peer_table,
+            plumbing,
+            policy_state,
+            problem_board,
+            service_state,
+            settings,
+        } = parts;
+        let layer_editor = handler! { LayerEditor: director, settings };
+        let peer_report = handler! { PeerReport: gossip_view, host_facts, packet_path, peer_table, settings };
+        let prober = handler! { Prober:
+            director, gossip_view, host_facts, packet_path, peer_table, settings, peer_report
+        };
+        let configuration = handler! { ConfigRequests:
+            director, gossip_view, host_facts, packet_path, plumbing, policy_state, settings, layer_editor
+        };
+        let containers = handler! { ContainerLookup: name_state, plumbing, settings };
+        let captures = handler! { CaptureRequests: containers, director, gossip_view, packet_path, plumbing };
+        let flows = handler! { FlowRequests: containers, director, gossip_view, packet_path };
+        let rates = handler! { LimitRequests: containers, director, limits, packet_path, plumbing };
+        let network_requests = handler! { NetworkRequests: director, events, gossip_view, plumbing, settings };
+        let in_force = handler! { InForce: director, packet_path, plumbing; confirmed: Default::default() };
+        let engine_requests = Arc::new(super::engines::EngineRequests::open(plumbing.clone(), settings));
+        let endpoint_requests = handler! { EndpointRequests:
+            director, events, gossip_view, plumbing, service_state, settings, network_requests, rates, in_force;
+            admission: PodAdmission::new(kubernetes.clone())
+        };
+        let policy_requests = handler! { PolicyRequests:
+            director, gossip_view, packet_path, policy_state, service_state, settings
+        };
+        let cluster_requests = handler! { ClusterPolicyRequests:
+            director, gossip_view, host_facts, member_state, peer_table, policy_state, settings, policy_requests
+        };
+        let name_requests = handler! { DnsRequests: host_facts, name_state, plumbing, problem_board, settings };
+        let member_requests = handler! { MembershipRequests:
+            director, gossip_view, host_facts, member_state, peer_table, settings
+        };
+        let pings = handler! { PingRequests: gossip_view, host_facts, packet_path, settings, peer_report };
+        let ports = handler! { PortRequests: director, events, plumbing };
+        let route_requests = handler! { RouteRequests: gossip_view, settings, layer_editor, member_requests };
+        let edge_requests = handler! { EdgeRequests:
+            director, gossip_view, prober, service_state, settings; defining: tokio::sync::Mutex::new(()),
+            state: edge.clone()
+        };
+        let service_requests = handler! { ServiceRequests:
+            edge_requests, director, events, packet_path, plumbing, service_state, settings, prober
+        };
+        let tracer = handler! { Tracer:
+            containers, edge, director, gossip_view, host_facts, kubernetes, packet_path, peer_table, plumbing,
+            settings, peer_report, service_requests
+        };
+        let status_report = handler! { StatusReport:
+            edge, gossip_view, host_facts, kubernetes, member_state, name_state, packet_path, peer_table, plumbing,
+            problem_board, settings, cluster_requests, member_requests, peer_report;
+            engines: Arc::clone(&engine_requests), was_ready: Default::default()
+        };
+        let examiner = handler! { Examiner:
+            problem_board, gossip_view, host_facts, packet_path, peer_table, settings, peer_report, prober,
+            status_report
+        };
+        let metrics_page = handler! { MetricsPage:
+            edge, kubernetes, flow_history, flow_saves, gossip_view, host_facts, http_figures, member_state, name_state,
+            packet_path, peer_table, plumbing, policy_state, service_state, settings, status_report
+        };
         Self {
-            events: parts.events.clone(),
-            packet_path: parts.packet_path.clone(),
-            settings: parts.settings.clone(),
+            events: events.clone(),
+            packet_path: packet_path.clone(),
+            settings: settings.clone(),
             captures,
             cluster_requests,
             configuration,
@@ -298,16 +173,16 @@ impl Api {
             flows,
             kubernetes: KubernetesRequests {
                 in_force,
-                director: parts.director.clone(),
-                gossip_view: parts.gossip_view.clone(),
-                problem_board: parts.problem_board.clone(),
-                settings: parts.settings.clone(),
-                state: parts.kubernetes.clone(),
+                director: director.clone(),
+                gossip_view: gossip_view.clone(),
+                problem_board: problem_board.clone(),
+                settings: settings.clone(),
+                state: kubernetes.clone(),
                 history: HistoryKeeper {
-                    director: parts.director.clone(),
-                    events: parts.events.clone(),
-                    history: parts.flow_history.clone(),
-                    packet_path: parts.packet_path.clone(),
+                    director: director.clone(),
+                    events: events.clone(),
+                    history: flow_history.clone(),
+                    packet_path: packet_path.clone(),
                 },
             },
             layer_editor,
