@@ -35,7 +35,6 @@ const CASES: &[(&str, &[&str], i32)] = &[
     ("egress-show", &["egress", "show", "mail"], 0),
     ("limit-list", &["limit", "list"], 0),
     ("flow-list", &["flow", "list", "--port", "443"], 0),
-    ("flow-kill", &["flow", "kill", "--peer", "h2"], 0),
     ("endpoint-list", &["endpoint", "list"], 0),
     ("dns-status", &["dns", "status"], 0),
     ("dns-name", &["dns", "name", "web", "www", "shop"], 0),
@@ -78,6 +77,22 @@ const CASES: &[(&str, &[&str], i32)] = &[
     ("peer-set", &["peer", "set", "h2", "encapsulation=gre"], 0),
 ];
 
+/// Cases that bring the daemon's answer with them: name, arguments, exit code, and the answer's JSON.
+const CASES_WITH_ANSWER: &[(&str, &[&str], i32, &str)] =
+    &[("flow-kill", &["flow", "kill", "--peer", "h2"], 0, r#"{"killed":{"count":3}}"#)];
+
+/// Calls `check` with each case and a daemon that answers it.
+fn for_each_case(check: impl Fn(&Daemon, &str, &[&str], i32)) {
+    let daemon = Daemon::current(answers::answer);
+    for &(name, arguments, exit) in CASES {
+        check(&daemon, name, arguments, exit);
+    }
+    for &(name, arguments, exit, json) in CASES_WITH_ANSWER {
+        let daemon = Daemon::current(move |_| Ok(vec![serde_json::from_str(json).expect("a response")]));
+        check(&daemon, name, arguments, exit);
+    }
+}
+
 fn compare(file: &str, have: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(file);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
@@ -112,22 +127,20 @@ fn without_commit(daemon: &Daemon, text: &str) -> String {
 
 #[test]
 fn tables_are_as_committed() {
-    let daemon = Daemon::current(answers::answer);
-    for (name, arguments, exit) in CASES {
+    for_each_case(|daemon, name, arguments, exit| {
         let output = daemon.ctl(arguments);
-        assert_eq!((code(&output), stderr(&output).as_str()), (*exit, ""), "{name}");
-        compare(&format!("{name}.txt"), &without_own_version(&daemon, &stdout(&output)));
-    }
+        assert_eq!((code(&output), stderr(&output).as_str()), (exit, ""), "{name}");
+        compare(&format!("{name}.txt"), &without_own_version(daemon, &stdout(&output)));
+    });
 }
 
 #[test]
 fn json_is_as_committed_and_names_its_schema() {
-    let daemon = Daemon::current(answers::answer);
-    for (name, arguments, exit) in CASES {
+    for_each_case(|daemon, name, arguments, exit| {
         let mut words = vec!["-j"];
-        words.extend(*arguments);
+        words.extend(arguments);
         let output = daemon.ctl(&words);
-        assert_eq!((code(&output), stderr(&output).as_str()), (*exit, ""), "{name}");
+        assert_eq!((code(&output), stderr(&output).as_str()), (exit, ""), "{name}");
         let text = stdout(&output);
         let mut objects = 0;
         for object in serde_json::Deserializer::from_str(&text).into_iter::<serde_json::Value>() {
@@ -137,8 +150,8 @@ fn json_is_as_committed_and_names_its_schema() {
             objects += 1;
         }
         assert!(objects > 0, "{name} printed nothing");
-        compare(&format!("{name}.json"), &without_own_version(&daemon, &text));
-    }
+        compare(&format!("{name}.json"), &without_own_version(daemon, &text));
+    });
 }
 
 #[test]

@@ -356,7 +356,6 @@ pub(crate) fn answer(request: &Request) -> Answer {
             }],
             more: true,
         },
-        Request::FlowKill { .. } => Response::Killed { count: 3 },
         Request::Trace(request) => Response::Trace(Box::new(trace(request.port == 22))),
         Request::Limit(_) => Response::Limits(vec![LimitInfo {
             selector: "web".into(),
