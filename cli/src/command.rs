@@ -32,12 +32,12 @@ mod trace;
 mod version;
 mod wait;
 
-use overlay_control::Client;
-use overlay_control::api::{ApiError, Request, Response};
+use overlay_control::api::{ApiError, Done, Request};
 use overlay_control::codes::{Code, exit};
+use overlay_control::{Call, Client};
 
 use crate::args::{Args, Command};
-use crate::output::{Failure, Outcome, Output, unexpected};
+use crate::output::{Failure, Outcome, Output};
 
 /// A command's environment, including a connection to the daemon that is opened on first use.
 pub(crate) struct Context<'a> {
@@ -67,22 +67,18 @@ impl Context<'_> {
     }
 
     /// Sends a request to the daemon.
-    pub(crate) fn call(&mut self, request: Request) -> Result<Response, Failure> {
+    pub(crate) fn call<C: Call>(&mut self, request: C) -> Result<C::Answer, Failure> {
         Ok(self.client()?.call(request)?)
     }
 
     /// Requests a change and prints what changed.
-    pub(crate) fn change(&mut self, request: Request, done: &str) -> Outcome {
+    pub(crate) fn change(&mut self, request: impl Call<Answer = Done>, done: &str) -> Outcome {
         let answer = self.call(request)?;
         self.print_change(answer, done)
     }
 
     /// Prints the answer to a change.
-    pub(crate) fn print_change(&mut self, answer: Response, done: &str) -> Outcome {
-        let (changed, notes) = match answer {
-            Response::Done { changed, notes } => (changed, notes),
-            other => return Err(unexpected(&other)),
-        };
+    pub(crate) fn print_change(&mut self, Done { changed, notes }: Done, done: &str) -> Outcome {
         if self.output.json {
             self.output.object("change", &serde_json::json!({ "changed": changed, "notes": notes }))?;
         } else {

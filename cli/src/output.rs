@@ -4,7 +4,7 @@ use std::io::{self, BufWriter, Stdout, Write};
 
 use overlay_config::{Problem, Problems};
 use overlay_control::ControlError;
-use overlay_control::api::{ApiError, Response};
+use overlay_control::api::ApiError;
 use serde::Serialize;
 
 use crate::args::Global;
@@ -48,11 +48,6 @@ impl From<Problems> for Failure {
 
 /// An exit code, or why the command failed.
 pub(crate) type Outcome = Result<u8, Failure>;
-
-/// The failure for an unexpected response from the daemon.
-pub(crate) fn unexpected(response: &Response) -> Failure {
-    ControlError::Unexpected(response.name()).into()
-}
 
 /// Standard output, in the requested format.
 pub(crate) struct Output {

@@ -1,6 +1,8 @@
 //! Requests, responses and events. Fields are only added, never renamed, within one protocol version.
 
 mod address;
+mod answer;
+pub mod call;
 mod capture;
 mod container;
 mod custody;
@@ -25,6 +27,7 @@ mod trace;
 mod trial;
 
 pub use address::{AddressBook, AddressHold, HeldAddress};
+pub use answer::{Done, Flows, Killed, PingStarted, Ready};
 pub use capture::{CaptureRequest, CaptureVerdict, Captured, CapturedPacket, MAX_SNAPLEN};
 pub use container::{ContainerEnds, ContainerMatch, display_name, short_id};
 pub use custody::{
@@ -60,7 +63,8 @@ pub use policy::{
     ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyRequest, PolicyRevision, PolicyStage, PolicyTexts,
     PolicyWritten,
 };
-pub use request::{ConfigText, EncapsulationSetting, Request, Response};
+pub use request::{Answer, ConfigText, EncapsulationSetting, Request, Response};
+pub use request_table::Row;
 pub use secret::SecretText;
 pub use service::{
     Candidate, CheckInfo, Choice, EndpointServices, EngineKind, InstanceInfo, SaidBy, ServiceInfo, ServiceRequest,

@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::api::{ApiError, Captured, Event, Request, Response};
+use crate::api::{Answer, ApiError, Captured, Event, Request, Response, Row};
 use crate::codes::Code;
 use crate::frame::{
     self, FrameError, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame, RequestFrame,
@@ -55,9 +55,9 @@ pub enum ControlError {
     /// The daemon refused.
     #[error("{}", .0.what)]
     Api(ApiError),
-    /// The daemon answered something else than what was asked.
+    /// The daemon sent an answer of the wrong kind.
     #[error("the daemon answered with `{0}`")]
-    Unexpected(&'static str),
+    Unexpected(String),
 }
 
 impl ControlError {
@@ -121,6 +121,32 @@ impl ControlError {
     }
 }
 
+/// A request that names its answer: a type of [`call`](crate::api::call), or a plain [`Request`], which gets a [`Response`].
+pub trait Call {
+    /// The daemon's answer.
+    type Answer: Answer;
+
+    /// Converts it to the request that is sent.
+    fn into_request(self) -> Request;
+}
+
+impl<R: Row<Table: Into<Request>, Answer: Answer>> Call for R {
+    type Answer = <R as Row>::Answer;
+
+    fn into_request(self) -> Request {
+        self.into_variant().into()
+    }
+}
+
+/// Takes the expected answer out of a response.
+///
+/// # Errors
+/// When the response is of another kind.
+pub fn answer<A: Answer>(response: Response) -> Result<A, ControlError> {
+    let name = response.name();
+    A::extract(response).ok_or(ControlError::Unexpected(name))
+}
+
 /// One connection to the daemon.
 #[derive(Debug)]
 pub struct Client {
@@ -163,25 +189,25 @@ impl Client {
     ///
     /// # Errors
     /// When the connection fails, times out, or the daemon refuses.
-    pub fn call(&mut self, request: Request) -> Result<Response, ControlError> {
-        self.send(request)?;
-        self.receive()
+    pub fn call<C: Call>(&mut self, request: C) -> Result<C::Answer, ControlError> {
+        self.send(request.into_request())?;
+        answer(self.receive()?)
     }
 
     /// Asks, and calls `on_silence` each time `interval` passes without the answer.
     ///
     /// # Errors
     /// As for [`Self::call`], and those of `on_silence`.
-    pub fn call_while(
+    pub fn call_while<C: Call>(
         &mut self,
-        request: Request,
+        request: C,
         interval: Duration,
         mut on_silence: impl FnMut() -> Result<(), ControlError>,
-    ) -> Result<Response, ControlError> {
-        self.send(request)?;
+    ) -> Result<C::Answer, ControlError> {
+        self.send(request.into_request())?;
         loop {
             if let Some(response) = self.receive_within(Some(interval))? {
-                return Ok(response);
+                return answer(response);
             }
             on_silence()?;
         }
@@ -206,10 +232,7 @@ impl Client {
     /// When the stream ends or the daemon closes it because events were read too slowly.
     pub fn next_event(&mut self) -> Result<Event, ControlError> {
         self.stream.set_read_timeout(None).map_err(|error| ControlError::Frame(error.into()))?;
-        match self.receive()? {
-            Response::Event(event) => Ok(event),
-            other => Err(ControlError::Unexpected(other.name())),
-        }
+        answer(self.receive()?)
     }
 
     /// Waits for the next packets of a stream begun with [`Request::Capture`]; `None` after `wait` without any.
@@ -217,11 +240,7 @@ impl Client {
     /// # Errors
     /// When the stream ends.
     pub fn next_captured(&mut self, wait: Option<Duration>) -> Result<Option<Captured>, ControlError> {
-        match self.receive_within(wait)? {
-            Some(Response::Captured(captured)) => Ok(Some(*captured)),
-            Some(other) => Err(ControlError::Unexpected(other.name())),
-            None => Ok(None),
-        }
+        self.receive_within(wait)?.map(|response| Ok(*answer::<Box<Captured>>(response)?)).transpose()
     }
 
     /// Receives an answer; `None` if none begins within `wait`.
@@ -274,6 +293,23 @@ mod tests {
     use std::thread;
 
     use super::*;
+
+    #[test]
+    fn typed_call_sends_the_json_of_its_variant_and_takes_only_its_own_answer() {
+        let (ours, mut theirs) = UnixStream::pair().expect("two ends");
+        let mut client = Client { stream: ours, timeout: DEFAULT_TIMEOUT };
+        let mut check = |json: &str| {
+            let reply = Reply::Ok(serde_json::from_str(json).expect("a response"));
+            frame::write(&mut theirs, &ReplyFrame { version: PROTOCOL_VERSION, reply }, MAX_REPLY_BYTES).expect("sent");
+            let outcome = client.call(crate::api::call::ipam::Check { fix: true });
+            let sent = frame::read(&mut theirs, MAX_REQUEST_BYTES).expect("a frame").expect("still open");
+            assert!(String::from_utf8_lossy(&sent).contains(r#""ipam":{"check":{"fix":true}}"#));
+            outcome.map_err(|error| error.to_string())
+        };
+        assert_eq!(check(r#"{"ipam":{"findings":[]}}"#), Ok(Vec::new()));
+        assert!(check(r#"{"ipam":{"usage":[]}}"#).is_err());
+        assert_eq!(check(r#"{"ping_started":{"id":1}}"#), Err("the daemon answered with `ping_started`".to_owned()));
+    }
 
     #[test]
     fn packets_that_arrive_in_pieces_are_read_whole() {

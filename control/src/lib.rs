@@ -16,7 +16,7 @@ pub mod problem_codes;
 pub mod time;
 
 pub use api::{ApiError, Event, Request, Response};
-pub use client::{Client, ControlError};
+pub use client::{Call, Client, ControlError};
 pub use codes::Code;
 pub use problem_codes::ProblemCode;
 pub use time::Timestamp;

@@ -11,14 +11,12 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::ConfigMap;
-use overlay_control::api::{
-    Contact, CustodyRequest, CustodyResponse, MembershipRequest, MembershipResponse, Problem, SecretText,
-};
-use overlay_control::{ApiError, ControlError, ProblemCode, Request, Response};
+use overlay_control::api::{Contact, CustodyRequest, CustodyResponse, Problem, SecretText, call};
+use overlay_control::{ApiError, ControlError, ProblemCode};
 use overlay_wire::HostId;
 use serde::{Deserialize, Serialize};
 
-use crate::daemon::{self, Daemon};
+use crate::daemon::Daemon;
 
 /// The name of the issuer's ConfigMap.
 pub(crate) const CONFIG_MAP: &str = "overlay-issuer";
@@ -97,16 +95,13 @@ impl Published {
 /// # Errors
 /// When the daemon refuses or does not answer.
 pub(crate) async fn ask_daemon(daemon: &Daemon, request: CustodyRequest) -> Result<CustodyResponse, ApiError> {
-    match daemon.call_within(Request::Membership(MembershipRequest::Custody(request)), DAEMON_TIMEOUT).await? {
-        Response::Membership(MembershipResponse::Custody(response)) => Ok(response),
-        other => Err(daemon::unexpected(&other)),
-    }
+    daemon.call_within(call::membership::Custody(request), DAEMON_TIMEOUT).await
 }
 
 /// The error for an answer of the daemon that does not fit the request.
 pub(crate) fn unexpected() -> ApiError {
     let next = "use the same image for all containers of overlayd.yaml".to_owned();
-    ApiError { next, ..ControlError::Unexpected("custody").to_api() }
+    ApiError { next, ..ControlError::Unexpected("custody".to_owned()).to_api() }
 }
 
 /// The problem that an error causes for as long as it lasts.

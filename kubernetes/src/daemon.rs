@@ -4,12 +4,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use overlay_control::client::DEFAULT_TIMEOUT;
+use overlay_control::client::{DEFAULT_TIMEOUT, answer};
 use overlay_control::frame::{
     self, FrameError, HEADER_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame,
     RequestFrame,
 };
-use overlay_control::{ApiError, Code, ControlError, Request, Response};
+use overlay_control::{ApiError, Call, Code, ControlError, Request};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
@@ -41,7 +41,7 @@ impl Daemon {
     ///
     /// # Errors
     /// The daemon's refusal; `NOT_RUNNING` or `TIMEOUT` if it does not answer.
-    pub(crate) async fn call(&self, request: Request) -> Result<Response, ApiError> {
+    pub(crate) async fn call<C: Call>(&self, request: C) -> Result<C::Answer, ApiError> {
         self.call_within(request, DEFAULT_TIMEOUT).await
     }
 
@@ -49,13 +49,13 @@ impl Daemon {
     ///
     /// # Errors
     /// As [`Daemon::call`].
-    pub(crate) async fn call_within(&self, request: Request, timeout: Duration) -> Result<Response, ApiError> {
-        let reply = match tokio::time::timeout(timeout, self.exchange(request)).await {
+    pub(crate) async fn call_within<C: Call>(&self, request: C, timeout: Duration) -> Result<C::Answer, ApiError> {
+        let reply = match tokio::time::timeout(timeout, self.exchange(request.into_request())).await {
             Ok(reply) => reply.map_err(|error| self.explain(error))?,
             Err(_) => return Err(in_a_pod(&ControlError::Timeout(timeout))),
         };
         match reply {
-            Reply::Ok(response) => Ok(*response),
+            Reply::Ok(response) => answer(*response).map_err(|error| in_a_pod(&error)),
             Reply::Error(error) => Err(error),
         }
     }
@@ -100,11 +100,6 @@ impl Daemon {
     }
 }
 
-/// The error for an answer of the wrong kind.
-pub(crate) fn unexpected(response: &Response) -> ApiError {
-    in_a_pod(&ControlError::Unexpected(response.name()))
-}
-
 /// Replaces the advice of an error, which is written for a daemon that systemd runs.
 fn in_a_pod(error: &ControlError) -> ApiError {
     let mut error = error.to_api();
@@ -121,6 +116,8 @@ fn in_a_pod(error: &ControlError) -> ApiError {
 mod tests {
     use std::os::unix::net::UnixListener;
     use std::thread;
+
+    use overlay_control::Response;
 
     use super::*;
 

@@ -7,8 +7,10 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use kube::{Api, Client};
-use overlay_control::api::{CustodyRequest, CustodyResponse, NodeFacts, NodeMembership, NodeStanding, SecretText};
-use overlay_control::{ApiError, Code, Request};
+use overlay_control::api::{
+    CustodyRequest, CustodyResponse, NodeFacts, NodeMembership, NodeStanding, SecretText, call,
+};
+use overlay_control::{ApiError, Code};
 use overlay_wire::{HostId, Prefix};
 use rand_core::{OsRng, RngCore as _};
 use tokio::sync::watch;
@@ -160,7 +162,7 @@ impl Joiner {
         }
         if let Some(failure) = member.failure {
             // A reload makes the daemon try again.
-            let _ = self.daemon.call(Request::ConfigReload).await;
+            let _ = self.daemon.call(call::ConfigReload).await;
             return Err(failure);
         }
         if member.reaches_issuer {

@@ -7,12 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use overlay_control::api::{
-    AddressBook, AddressHold, CheckInfo, DnsRequest, DnsStatus, EndpointInfo, EndpointLease, EndpointRequest,
-    EndpointServices, EngineReport, HeldAddress, LabelChange, LimitRate, LimitRequest, NatRequest, NetworkCreate,
-    NetworkInfo, NetworkRequest, Omission, PortSelector, PublishRequest, PublishedPort, Request, Response, ServiceInfo,
-    ServiceRequest, ServiceResponse,
+    AddressBook, AddressHold, CheckInfo, DnsStatus, Done, EndpointInfo, EndpointLease, EndpointRequest,
+    EndpointServices, EngineReport, HeldAddress, LabelChange, LimitRate, NetworkCreate, NetworkInfo, Omission,
+    PortSelector, PublishRequest, PublishedPort, ServiceInfo, call,
 };
-use overlay_control::{Client, Code, ControlError};
+use overlay_control::{Call, Client, Code, ControlError};
 use overlay_wire::gossip::Labels;
 
 use crate::attach::{Namespace, RouteQuery, Sharing};
@@ -53,7 +52,7 @@ impl Daemon {
         Self { engine_sockets: engine_sockets.to_vec(), ..self }
     }
 
-    fn call(&mut self, request: Request) -> Result<Response, ControlError> {
+    fn call<C: Call>(&mut self, request: C) -> Result<C::Answer, ControlError> {
         let interval = self.timeouts.left().clamp(POLL_INTERVAL / 5, POLL_INTERVAL);
         let answer = self.client.call_while(request, interval, || self.timeouts.wait_on(&self.socket));
         match &answer {
@@ -66,7 +65,7 @@ impl Daemon {
     }
 
     /// Sends a request that older daemons lack. It gets a connection of its own, because they close that.
-    fn offer(&mut self, request: Request) -> Result<(), ControlError> {
+    fn offer(&mut self, request: impl Call<Answer = Done>) -> Result<(), ControlError> {
         match Self::connect_with(&self.socket, self.timeouts.clone())?.call(request) {
             Err(ControlError::Api(error)) if error.code.as_str() == Code::BadFrame.name() => Ok(()),
             other => other.map(drop),
@@ -75,7 +74,7 @@ impl Daemon {
 
     /// Sends a report for `status` to show.
     pub(crate) fn report(&mut self, report: EngineReport) -> Result<(), ControlError> {
-        self.offer(Request::Engine(report))
+        self.offer(call::Engine(report))
     }
 
     /// Reports the omitted parts of a container's configuration, if there are any.
@@ -89,14 +88,11 @@ impl Daemon {
     /// Reports why a container is not fit for new connections, or that it is.
     pub(crate) fn set_fitness(&mut self, endpoint: &str, fault: Option<&str>) -> Result<(), ControlError> {
         let (endpoint, fault) = (endpoint.to_owned(), fault.map(str::to_owned));
-        self.offer(Request::Service(ServiceRequest::EndpointFitness { endpoint, fault }))
+        self.offer(call::service::EndpointFitness { endpoint, fault })
     }
 
     pub(crate) fn prepare(&mut self, request: EndpointRequest) -> Result<EndpointLease, ControlError> {
-        match self.call(Request::EndpointPrepare(request))? {
-            Response::Lease(lease) => Ok(lease),
-            other => Err(ControlError::Unexpected(other.name())),
-        }
+        self.call(call::EndpointPrepare(request))
     }
 
     /// Plans how a new link shares routes with the container's existing links.
@@ -112,52 +108,39 @@ impl Daemon {
     /// Publishes all of the ports or none, and returns them in order. They are removed with the endpoint.
     pub(crate) fn publish(&mut self, requests: Vec<PublishRequest>) -> Result<Vec<PublishedPort>, ControlError> {
         if !requests.is_empty() && !self.engine_sockets.is_empty() {
-            return self.ports(NatRequest::PublishBeside { ports: requests, sockets: self.engine_sockets.clone() });
+            return self.call(call::nat::PublishBeside { ports: requests, sockets: self.engine_sockets.clone() });
         }
         if requests.len() > FEW {
-            return self.ports(NatRequest::PublishAll(requests));
+            return self.call(call::nat::PublishAll(requests));
         }
         let mut ports = Vec::with_capacity(requests.len());
         for request in requests {
-            ports.extend(self.ports(NatRequest::Publish(request))?);
+            ports.extend(self.call(call::nat::Publish(request))?);
         }
         Ok(ports)
-    }
-
-    fn ports(&mut self, request: NatRequest) -> Result<Vec<PublishedPort>, ControlError> {
-        match self.call(Request::Nat(request))? {
-            Response::PublishedPorts(ports) => Ok(ports),
-            other => Err(ControlError::Unexpected(other.name())),
-        }
     }
 
     /// Gives an endpoint those of the names that DNS can carry, and reports the others. They are removed with the endpoint.
     pub(crate) fn name(&mut self, endpoint: &str, wanted: &[String]) -> Result<Vec<String>, ControlError> {
         let (names, left_out) = dns_names::sort_out(wanted.iter().map(String::as_str));
-        self.call(Request::Dns(DnsRequest::SetNames { endpoint: endpoint.to_owned(), names: names.clone() }))?;
+        self.call(call::dns::SetNames { endpoint: endpoint.to_owned(), names: names.clone() })?;
         self.omit(endpoint, Omission::Names, &left_out).map(|()| names)
     }
 
     /// The status of the DNS server.
     pub(crate) fn dns(&mut self) -> Result<DnsStatus, ControlError> {
-        match self.call(Request::Dns(DnsRequest::Status))? {
-            Response::Dns(status) => Ok(status),
-            other => Err(ControlError::Unexpected(other.name())),
-        }
+        self.call(call::dns::Status)
     }
 
     /// Creates or joins a cluster network. Returns whether it is new to this host.
     pub(crate) fn create_network(&mut self, create: NetworkCreate) -> Result<bool, ControlError> {
-        match self.call(Request::Network(NetworkRequest::Create(create)))? {
-            Response::Done { changed, .. } => Ok(changed),
-            other => Err(ControlError::Unexpected(other.name())),
-        }
+        Ok(self.call(call::network::Create(create))?.changed)
     }
 
     /// Takes this host out of a network. Succeeds even if the host is not in it or others on the host still use it.
     pub(crate) fn leave_network(&mut self, name: &str) -> Result<(), ControlError> {
         let fine = [Code::NotFound.name(), Code::Conflict.name()];
-        match self.call(Request::Network(NetworkRequest::Remove { name: name.to_owned() })) {
+        match self.call(call::network::Remove { name: name.to_owned() }) {
             Err(ControlError::Api(error)) if fine.contains(&error.code.as_str()) => Ok(()),
             other => other.map(drop),
         }
@@ -165,17 +148,13 @@ impl Daemon {
 
     /// Every network of the cluster.
     pub(crate) fn networks(&mut self) -> Result<Vec<NetworkInfo>, ControlError> {
-        match self.call(Request::Network(NetworkRequest::List))? {
-            Response::Networks(networks) => Ok(networks),
-            other => Err(ControlError::Unexpected(other.name())),
-        }
+        self.call(call::network::List)
     }
 
     /// Looks up a cluster network; `None` if it is unknown.
     pub(crate) fn show_network(&mut self, name: &str) -> Result<Option<NetworkInfo>, ControlError> {
-        match self.call(Request::Network(NetworkRequest::Show { name: name.to_owned() })) {
-            Ok(Response::Networks(mut networks)) => Ok(networks.pop()),
-            Ok(other) => Err(ControlError::Unexpected(other.name())),
+        match self.call(call::network::Show { name: name.to_owned() }) {
+            Ok(mut networks) => Ok(networks.pop()),
             Err(ControlError::Api(error)) if error.code.as_str() == Code::NotFound.name() => Ok(None),
             Err(error) => Err(error),
         }
@@ -184,77 +163,59 @@ impl Daemon {
     /// Gives an endpoint the labels that it was prepared without.
     pub(crate) fn label(&mut self, endpoint: &str, labels: Labels) -> Result<(), ControlError> {
         let change = LabelChange { endpoint: endpoint.to_owned(), set: labels, remove: Vec::new() };
-        self.call(Request::EndpointLabel(change)).map(drop)
+        self.call(call::EndpointLabel(change)).map(drop)
     }
 
     /// Registers the service instances that run in a container. They are removed with its endpoint. Those that the
     /// daemon rejects are reported.
     pub(crate) fn serve(&mut self, services: EndpointServices) -> Result<(), ControlError> {
         let endpoint = services.endpoint.clone();
-        match self.call(Request::Service(ServiceRequest::Attach(Box::new(services))))? {
-            Response::Done { notes, .. } => self.omit(&endpoint, Omission::Services, &notes),
-            _ => Ok(()),
-        }
+        let notes = self.call(call::service::Attach(Box::new(services)))?.notes;
+        self.omit(&endpoint, Omission::Services, &notes)
     }
 
     /// Every service of the cluster, with its instances.
     pub(crate) fn services(&mut self) -> Result<Vec<ServiceInfo>, ControlError> {
-        match self.ask_services(ServiceRequest::List)? {
-            ServiceResponse::Services(services) => Ok(services),
-            _ => Err(ControlError::Unexpected("service")),
-        }
+        self.call(call::service::List)
     }
 
     /// The checks of this host's instances.
     pub(crate) fn checks(&mut self) -> Result<Vec<CheckInfo>, ControlError> {
-        match self.ask_services(ServiceRequest::Checks)? {
-            ServiceResponse::Checks(checks) => Ok(checks),
-            _ => Err(ControlError::Unexpected("service")),
-        }
-    }
-
-    fn ask_services(&mut self, request: ServiceRequest) -> Result<ServiceResponse, ControlError> {
-        match self.call(Request::Service(request))? {
-            Response::Service(answer) => Ok(*answer),
-            other => Err(ControlError::Unexpected(other.name())),
-        }
+        self.call(call::service::Checks)
     }
 
     /// Lets an endpoint's services finish their existing connections.
     pub(crate) fn drain(&mut self, endpoint: &str) -> Result<(), ControlError> {
         let endpoint = endpoint.to_owned();
-        self.call(Request::Service(ServiceRequest::DrainEndpoint { endpoint })).map(drop)
+        self.call(call::service::DrainEndpoint { endpoint }).map(drop)
     }
 
     /// Unpublishes all of an owner's ports.
     pub(crate) fn unpublish(&mut self, owner: &str) -> Result<(), ControlError> {
         let selector = PortSelector { owner: Some(owner.to_owned()), ..PortSelector::default() };
-        self.call(Request::Nat(NatRequest::Unpublish(selector))).map(drop)
+        self.call(call::nat::Unpublish(selector)).map(drop)
     }
 
     pub(crate) fn published(&mut self) -> Result<Vec<PublishedPort>, ControlError> {
-        match self.call(Request::Nat(NatRequest::List))? {
-            Response::PublishedPorts(ports) => Ok(ports),
-            other => Err(ControlError::Unexpected(other.name())),
-        }
+        self.call(call::nat::List)
     }
 
     pub(crate) fn commit(&mut self, lease: u64) -> Result<(), ControlError> {
-        self.call(Request::EndpointCommit { lease }).map(drop)
+        self.call(call::EndpointCommit { lease }).map(drop)
     }
 
     /// Limits the rates at which an endpoint sends and receives.
     pub(crate) fn limit(&mut self, selector: String, from: LimitRate, to: LimitRate) -> Result<(), ControlError> {
-        self.call(Request::Limit(LimitRequest::Set { selector, from: Some(from), to: Some(to) })).map(drop)
+        self.call(call::limit::Set { selector, from: Some(from), to: Some(to) }).map(drop)
     }
 
     pub(crate) fn abort(&mut self, lease: u64) -> Result<(), ControlError> {
-        self.call(Request::EndpointAbort { lease }).map(drop)
+        self.call(call::EndpointAbort { lease }).map(drop)
     }
 
     /// Removes an endpoint; false when there was none.
     pub(crate) fn remove(&mut self, name: &str) -> Result<bool, ControlError> {
-        match self.call(Request::EndpointRemove { name: name.to_owned() }) {
+        match self.call(call::EndpointRemove { name: name.to_owned() }) {
             Ok(_) => Ok(true),
             Err(ControlError::Api(error)) if error.code.as_str() == Code::NotFound.name() => Ok(false),
             Err(error) => Err(error),
@@ -262,27 +223,18 @@ impl Daemon {
     }
 
     pub(crate) fn endpoints(&mut self) -> Result<Vec<EndpointInfo>, ControlError> {
-        match self.call(Request::EndpointList)? {
-            Response::Endpoints(endpoints) => Ok(endpoints),
-            other => Err(ControlError::Unexpected(other.name())),
-        }
+        self.call(call::EndpointList)
     }
 
     pub(crate) fn hold(&mut self, wanted: AddressHold) -> Result<HeldAddress, ControlError> {
-        match self.call(Request::AddressHold(wanted))? {
-            Response::Held(held) => Ok(held),
-            other => Err(ControlError::Unexpected(other.name())),
-        }
+        self.call(call::AddressHold(wanted))
     }
 
     pub(crate) fn release(&mut self, owner: &str, address: IpAddr) -> Result<(), ControlError> {
-        self.call(Request::AddressRelease { owner: owner.to_owned(), address }).map(drop)
+        self.call(call::AddressRelease { owner: owner.to_owned(), address }).map(drop)
     }
 
     pub(crate) fn addresses(&mut self) -> Result<AddressBook, ControlError> {
-        match self.call(Request::AddressList)? {
-            Response::Addresses(book) => Ok(book),
-            other => Err(ControlError::Unexpected(other.name())),
-        }
+        self.call(call::AddressList)
     }
 }

@@ -6,9 +6,7 @@ use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use overlay_control::api::{
-    ApiError, CertificateInfo, Export, MembershipRequest, MembershipResponse, Response, SecretText,
-};
+use overlay_control::api::{ApiError, CertificateInfo, Export, SecretText, call};
 use overlay_control::codes::{Code, exit};
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
@@ -16,7 +14,7 @@ use rustix::io::Errno;
 use super::Context;
 use super::passphrase::{self, Use};
 use crate::args::{Ca, Cert};
-use crate::output::{Failure, Outcome, Output, unexpected};
+use crate::output::{Failure, Outcome, Output};
 use crate::table::Table;
 use crate::units;
 
@@ -32,7 +30,7 @@ const AUTHORITY_SHOWN: usize = 8;
 pub(super) fn cert(context: &mut Context<'_>, verb: Cert) -> Outcome {
     match verb {
         Cert::List => {
-            let certificates = certificates(context)?;
+            let certificates = context.membership(call::membership::CertList)?;
             if context.output.json {
                 context.output.object("cert-list", &serde_json::json!({ "certificates": certificates }))?;
             } else {
@@ -41,7 +39,7 @@ pub(super) fn cert(context: &mut Context<'_>, verb: Cert) -> Outcome {
             Ok(exit::OK)
         }
         Cert::Show { member } => {
-            let certificates = certificates(context)?;
+            let certificates = context.membership(call::membership::CertList)?;
             let found = match &member {
                 Some(member) => CertificateInfo::find(&certificates, member)?,
                 None => certificates.iter().find(|certificate| certificate.own),
@@ -63,10 +61,10 @@ pub(super) fn cert(context: &mut Context<'_>, verb: Cert) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Cert::Renew => context.change_membership(MembershipRequest::CertRenew, "the certificate is renewed"),
+        Cert::Renew => context.change_membership(call::membership::CertRenew, "the certificate is renewed"),
         Cert::Revoke { member } => {
             let done = format!("{member} is cut off for good");
-            context.change_membership(MembershipRequest::CertRevoke { member }, &done)
+            context.change_membership(call::membership::CertRevoke { member }, &done)
         }
     }
 }
@@ -79,11 +77,9 @@ pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
             let passphrase = passphrase::read(passphrase_file.as_deref(), Use::New)?;
             // Create the file before asking the daemon, because an export takes its half of the pool permanently.
             let mut out = create(&file)?;
-            let Export { file: export, room } = match context.membership(MembershipRequest::CaExport { passphrase }) {
-                Ok(Response::Membership(MembershipResponse::Export(export))) => export,
-                Ok(other) => return Err(undone(&file, unexpected(&other))),
-                Err(failure) => return Err(undone(&file, failure)),
-            };
+            let Export { file: export, room } = context
+                .membership(call::membership::CaExport { passphrase })
+                .map_err(|failure| undone(&file, failure))?;
             let written = out.write_all(export.reveal().as_bytes()).and_then(|()| out.write_all(b"\n"));
             if let Err(error) = written.and_then(|()| out.sync_all()) {
                 // A partial backup would look like a complete one.
@@ -114,19 +110,19 @@ pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
             })?;
             let passphrase = passphrase::read(passphrase_file.as_deref(), Use::Known)?;
             let export = SecretText::new(export.trim().to_owned());
-            let request = MembershipRequest::CaImport { export, passphrase };
+            let request = call::membership::CaImport { export, passphrase };
             context.change_membership(request, "this host is an issuer now")
         }
         Ca::Rotate { finish, force } => {
             let done = if finish { "the old key is retired" } else { "the authority has a new key" };
-            context.change_membership(MembershipRequest::CaRotate { finish, force }, done)
+            context.change_membership(call::membership::CaRotate { finish, force }, done)
         }
     }
 }
 
 /// Shows the authority as the certificates that are not revoked describe it. It has two keys during a rotation.
 fn show_authority(context: &mut Context<'_>) -> Outcome {
-    let mut certificates = certificates(context)?;
+    let mut certificates = context.membership(call::membership::CertList)?;
     certificates.retain(|certificate| certificate.state != "revoked");
     let mut keys: BTreeMap<&str, usize> = BTreeMap::new();
     certificates.iter().for_each(|certificate| *keys.entry(&certificate.ca).or_default() += 1);
@@ -167,13 +163,6 @@ fn undone(path: &Path, failure: Failure) -> Failure {
 fn cannot_write(path: &Path, error: &std::io::Error) -> ApiError {
     let next = "choose a path that does not exist yet, in a directory you may write to, on a disk with room";
     ApiError::new(Code::Io, format!("cannot write {}", path.display()), error.to_string(), next)
-}
-
-fn certificates(context: &mut Context<'_>) -> Result<Vec<CertificateInfo>, Failure> {
-    match context.membership(MembershipRequest::CertList)? {
-        Response::Membership(MembershipResponse::Certificates(certificates)) => Ok(certificates),
-        other => Err(unexpected(&other)),
-    }
 }
 
 fn table(certificates: &[CertificateInfo]) -> Table {

@@ -7,15 +7,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use overlay_control::api::{
-    ApiError, CaptureRequest, CaptureVerdict, CapturedPacket, KubernetesNames, Request, Response,
-};
+use overlay_control::api::{ApiError, CaptureRequest, CaptureVerdict, CapturedPacket, KubernetesNames, call};
 use overlay_control::codes::{Code, exit};
 use overlay_control::{Client, ControlError};
 
 use super::Context;
 use crate::args::{Capture, CaptureVerdictWord};
-use crate::output::{Failure, Outcome, unexpected};
+use crate::output::{Failure, Outcome};
 use crate::pcapng::{Packet, Writer};
 
 /// How often to check whether the time is up.
@@ -93,10 +91,8 @@ pub(super) fn run(context: &mut Context<'_>, words: &Capture) -> Outcome {
 /// Starts a capture on a separate connection.
 pub(super) fn begin(context: &mut Context<'_>, request: CaptureRequest) -> Result<Client, Failure> {
     let mut client = context.another()?;
-    match client.call(Request::Capture(request))? {
-        Response::Done { .. } => Ok(client),
-        other => Err(unexpected(&other)),
-    }
+    client.call(call::Capture(request))?;
+    Ok(client)
 }
 
 fn write(writer: &mut Writer<impl Write>, packet: &CapturedPacket) -> Result<(), Failure> {

@@ -2,16 +2,16 @@
 
 use std::time::{Duration, Instant};
 
+use overlay_control::Call;
 use overlay_control::api::{
-    ApiError, ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyRequest, PolicyStage, PolicyTexts, PolicyWritten,
-    Request, Response,
+    ApiError, ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyStage, PolicyTexts, PolicyWritten, call,
 };
 use overlay_control::codes::{Code, exit};
 use overlay_wire::policy::PolicySet;
 use serde::Serialize;
 
 use super::Context;
-use crate::output::{Failure, Outcome, unexpected};
+use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
 
@@ -29,15 +29,15 @@ struct Change<'a> {
 }
 
 pub(super) fn apply(context: &mut Context<'_>, text: String, confirm: Option<Duration>) -> Outcome {
-    write(context, PolicyRequest::Apply { text, confirm_s: confirm.map(seconds) })
+    write(context, call::cluster_policy::Apply { text, confirm_s: confirm.map(seconds) })
 }
 
 pub(super) fn confirm(context: &mut Context<'_>) -> Outcome {
-    write(context, PolicyRequest::Confirm)
+    write(context, call::cluster_policy::Confirm)
 }
 
 pub(super) fn roll_back(context: &mut Context<'_>, revision: u64, confirm: Option<Duration>) -> Outcome {
-    write(context, PolicyRequest::Rollback { revision, confirm_s: confirm.map(seconds) })
+    write(context, call::cluster_policy::Rollback { revision, confirm_s: confirm.map(seconds) })
 }
 
 pub(super) fn status(context: &mut Context<'_>) -> Outcome {
@@ -73,10 +73,7 @@ pub(super) fn status(context: &mut Context<'_>) -> Outcome {
 
 /// Compares two policies, marking lines only in the first with `-` and lines only in the second with `+`.
 pub(super) fn diff(context: &mut Context<'_>, file: Option<PolicySet>) -> Outcome {
-    let texts = match context.call(Request::ClusterPolicy(PolicyRequest::Texts))? {
-        Response::PolicyTexts(texts) => *texts,
-        other => return Err(unexpected(&other)),
-    };
+    let texts = *context.call(call::cluster_policy::Texts)?;
     let PolicyTexts { revision, cluster, local } = texts;
     let (with, wanted) = match file {
         Some(policy) => ("file", policy),
@@ -116,18 +113,12 @@ fn seconds(span: Duration) -> u32 {
 }
 
 fn ask(context: &mut Context<'_>) -> Result<ClusterPolicyStatus, Failure> {
-    match context.call(Request::ClusterPolicy(PolicyRequest::Status))? {
-        Response::ClusterPolicy(status) => Ok(*status),
-        other => Err(unexpected(&other)),
-    }
+    Ok(*context.call(call::cluster_policy::Status)?)
 }
 
 /// Publishes a policy, then waits until every reachable host has reported its result.
-fn write(context: &mut Context<'_>, request: PolicyRequest) -> Outcome {
-    let written = match context.call(Request::ClusterPolicy(request))? {
-        Response::PolicyWritten(written) => written,
-        other => return Err(unexpected(&other)),
-    };
+fn write(context: &mut Context<'_>, request: impl Call<Answer = PolicyWritten>) -> Outcome {
+    let written = context.call(request)?;
     let until = Instant::now() + WAIT;
     let status = loop {
         let status = ask(context)?;

@@ -4,12 +4,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use overlay_config::{Applies, Change, Config, Setting, defaults};
-use overlay_control::api::{Request, Response};
+use overlay_control::Call;
+use overlay_control::api::call;
 use overlay_control::codes::exit;
 
 use super::Context;
 use crate::args;
-use crate::output::{Failure, Outcome, Output, unexpected};
+use crate::output::{Failure, Outcome, Output};
 use crate::table::Table;
 use crate::units;
 
@@ -34,10 +35,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Config) -> Outcome {
             Ok(exit::OK)
         }
         args::Config::Show { origin } => {
-            let settings = match context.call(Request::ConfigShow)? {
-                Response::Settings(settings) => settings,
-                other => return Err(unexpected(&other)),
-            };
+            let settings = context.call(call::ConfigShow)?;
             if context.output.json {
                 context.output.object("config", &serde_json::json!({ "settings": settings }))?;
             } else {
@@ -45,8 +43,8 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Config) -> Outcome {
             }
             Ok(exit::OK)
         }
-        args::Config::Diff => changes(context, Request::ConfigDiff, "no difference"),
-        args::Config::Reload => changes(context, Request::ConfigReload, "reloaded, nothing changed"),
+        args::Config::Diff => changes(context, call::ConfigDiff, "no difference"),
+        args::Config::Reload => changes(context, call::ConfigReload, "reloaded, nothing changed"),
         args::Config::Example => {
             context.output.text(EXAMPLE)?;
             Ok(exit::OK)
@@ -81,11 +79,8 @@ fn show(output: &mut Output, settings: &[Setting], origin: bool) -> Result<(), F
     output.table(&table, "no settings")
 }
 
-fn changes(context: &mut Context<'_>, request: Request, none: &str) -> Outcome {
-    let changes = match context.call(request)? {
-        Response::Changes(changes) => changes,
-        other => return Err(unexpected(&other)),
-    };
+fn changes(context: &mut Context<'_>, request: impl Call<Answer = Vec<overlay_config::Change>>, none: &str) -> Outcome {
+    let changes = context.call(request)?;
     if context.output.json {
         context.output.object("config-changes", &serde_json::json!({ "changes": changes }))?;
         return Ok(exit::OK);

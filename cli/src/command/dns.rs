@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use overlay_control::api::{ApiError, DnsRequest, DnsStatus, Request, Response};
+use overlay_control::api::{ApiError, call};
 use overlay_control::codes::{Code, exit};
 
 use super::Context;
 use super::endpoint::containers::{Containers, change_links};
 use crate::args::Dns;
-use crate::output::{Failure, Outcome, unexpected};
+use crate::output::Outcome;
 use crate::units;
 
 /// Exists while systemd-resolved is running.
@@ -20,7 +20,7 @@ const INTERFACE_KEY: &str = "overlay.interface";
 pub(super) fn run(context: &mut Context<'_>, verb: Dns) -> Outcome {
     match verb {
         Dns::Status => {
-            let status = status(context)?;
+            let status = context.call(call::dns::Status)?;
             if context.output.json {
                 context.output.object("dns-status", &status)?;
                 return Ok(exit::OK);
@@ -49,26 +49,16 @@ pub(super) fn run(context: &mut Context<'_>, verb: Dns) -> Outcome {
                 format!("{endpoint} is named {}", if names.is_empty() { "-".to_owned() } else { names.join(", ") });
             let links = Containers::known(context).links(context, &endpoint)?;
             change_links(context, links, &done, |context, endpoint| {
-                context.call(Request::Dns(DnsRequest::SetNames { endpoint, names: names.clone() }))
+                context.call(call::dns::SetNames { endpoint, names: names.clone() })
             })
         }
         Dns::Host { undo } => host(context, undo),
     }
 }
 
-pub(super) fn status(context: &mut Context<'_>) -> Result<DnsStatus, Failure> {
-    match context.call(Request::Dns(DnsRequest::Status))? {
-        Response::Dns(status) => Ok(status),
-        other => Err(unexpected(&other)),
-    }
-}
-
 fn host(context: &mut Context<'_>, undo: bool) -> Outcome {
-    let status = status(context)?;
-    let interface = match context.call(Request::ConfigShow)? {
-        Response::Settings(settings) => settings.into_iter().find(|setting| setting.key == INTERFACE_KEY),
-        other => return Err(unexpected(&other)),
-    };
+    let status = context.call(call::dns::Status)?;
+    let interface = context.call(call::ConfigShow)?.into_iter().find(|setting| setting.key == INTERFACE_KEY);
     let interface = interface.map_or_else(|| "overlay0".to_owned(), |setting| setting.value);
     if Path::new(RESOLVED).exists() {
         let servers: Vec<String> = status.servers.iter().map(ToString::to_string).collect();

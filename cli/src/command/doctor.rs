@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use overlay_control::api::{DoctorMode, Finding, FindingStatus, Request, Response};
+use overlay_control::api::{DoctorMode, Finding, FindingStatus, call};
 use overlay_control::codes::exit;
 
 use super::Context;
-use crate::output::{Failure, Outcome, Output, unexpected};
+use crate::output::{Failure, Outcome, Output};
 
 /// Longer than for other requests, because the daemon queries a peer while the command waits.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -22,10 +22,7 @@ pub(super) fn mode(fix: bool, undo: bool) -> DoctorMode {
 
 pub(super) fn run(context: &mut Context<'_>, mode: DoctorMode, peer: Option<String>) -> Outcome {
     context.client()?.set_timeout(TIMEOUT)?;
-    let findings = match context.call(Request::Doctor { mode, peer })? {
-        Response::Findings(findings) => findings,
-        other => return Err(unexpected(&other)),
-    };
+    let findings = context.call(call::Doctor { mode, peer })?;
     if context.output.json {
         context.output.object("doctor", &serde_json::json!({ "findings": findings }))?;
     } else {

@@ -1,17 +1,17 @@
 //! `overlayctl edge` and `egress`, and the public addresses of `service`.
 
-use overlay_control::api::{ApiError, EdgeAddress, EdgePart, EdgeReport, EdgeRequest, EgressInfo, Request, Response};
+use overlay_control::api::{ApiError, EdgeAddress, EdgePart, EdgeReport, EgressInfo, call};
 use overlay_control::codes::{Code, exit};
 use overlay_wire::edge::{self, EdgeDefinition, Exit, Public, Purpose, TrafficPolicy};
 
 use super::{Context, endpoint, not_listed};
 use crate::args::{Edge, Egress, EgressWords, PublicWords};
-use crate::output::{Failure, Outcome, unexpected};
+use crate::output::Outcome;
 use crate::table::Table;
 use crate::units;
 
 pub(super) fn edge(context: &mut Context<'_>, verb: Edge) -> Outcome {
-    let addresses = report(context)?.addresses;
+    let addresses = context.call(call::edge::List)?.addresses;
     let output = &mut *context.output;
     match verb {
         Edge::List if output.json => output.object("edge-list", &serde_json::json!({ "addresses": addresses }))?,
@@ -43,14 +43,14 @@ pub(super) fn egress(context: &mut Context<'_>, verb: Egress) -> Outcome {
             let EgressWords { name, labels, addresses, via, to, except } = *words;
             let exit = Exit { addresses, gateways: via, to, except };
             let definition = Box::new(EdgeDefinition::Egress(edge::Egress { labels: endpoint::labels(labels)?, exit }));
-            return context.change(Request::Edge(EdgeRequest::Define { name, definition }), "the rule is in force");
+            return context.change(call::edge::Define { name, definition }, "the rule is in force");
         }
         Egress::Rm { name } => {
             let done = format!("the egress rule {name} is removed");
-            return context.change(Request::Edge(EdgeRequest::Remove { purpose: Purpose::Egress, name }), &done);
+            return context.change(call::edge::Remove { purpose: Purpose::Egress, name }, &done);
         }
         Egress::List => {
-            let report = report(context)?;
+            let report = context.call(call::edge::List)?;
             if context.output.json {
                 context.output.object("egress-list", &serde_json::json!({ "rules": report.egress }))?;
             } else {
@@ -58,7 +58,7 @@ pub(super) fn egress(context: &mut Context<'_>, verb: Egress) -> Outcome {
             }
         }
         Egress::Show { name } => {
-            let report = report(context)?;
+            let report = context.call(call::edge::List)?;
             let rule = report.egress.iter().find(|rule| rule.name == name);
             let rule = rule.ok_or_else(|| not_listed("egress", &name))?;
             if context.output.json {
@@ -91,11 +91,11 @@ impl PublicWords {
         self.no_public || !self.public.is_empty() || !self.public_hosts.is_empty() || self.public_traffic.is_some()
     }
 
-    /// The request that changes a service's public address from what it was.
-    pub(super) fn request(&self, name: &str, before: Option<Public>) -> Result<Request, ApiError> {
+    /// The request that changes a service's public address from what it was; `None` if the address is to be removed.
+    pub(super) fn request(&self, name: &str, before: Option<Public>) -> Result<Option<call::edge::Define>, ApiError> {
         let name = name.to_owned();
         if self.no_public {
-            return Ok(Request::Edge(EdgeRequest::Remove { purpose: Purpose::Public, name }));
+            return Ok(None);
         }
         let mut public = before.unwrap_or_default();
         if !self.public.is_empty() {
@@ -109,7 +109,7 @@ impl PublicWords {
             let why = format!("{name} has no public address");
             return Err(ApiError::new(Code::Usage, "nothing was changed", why, "give it one with --public ADDRESS"));
         }
-        Ok(Request::Edge(EdgeRequest::Define { name, definition: Box::new(EdgeDefinition::Public(public)) }))
+        Ok(Some(call::edge::Define { name, definition: Box::new(EdgeDefinition::Public(public)) }))
     }
 }
 
@@ -132,13 +132,6 @@ pub(super) fn summary(addresses: &[EdgeAddress]) -> String {
         many => many.to_string(),
     };
     format!("{count}{vacant}; this host announces {here}")
-}
-
-fn report(context: &mut Context<'_>) -> Result<EdgeReport, Failure> {
-    match context.call(Request::Edge(EdgeRequest::List))? {
-        Response::Edge(report) => Ok(report),
-        other => Err(unexpected(&other)),
-    }
 }
 
 fn fields(title: &str, lines: &[(&str, String)]) -> String {

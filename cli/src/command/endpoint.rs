@@ -3,7 +3,7 @@
 pub(super) mod containers;
 
 use overlay_control::api::{
-    ApiError, EndpointInfo, EndpointLease, EndpointRequest, EndpointState, LabelChange, Request, Response,
+    ApiError, Done, EndpointInfo, EndpointLease, EndpointRequest, EndpointState, LabelChange, call,
 };
 use overlay_control::codes::{Code, exit};
 use overlay_plugins::attach::{self as netns_attach, Namespace, NamespaceLock, RouteQuery, Sharing};
@@ -14,7 +14,7 @@ use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use self::containers::{COLUMN, Containers, WithContainer, change_links};
 use super::{Context, not_listed};
 use crate::args::{Endpoint, EndpointAdd};
-use crate::output::{Failure, Outcome, unexpected};
+use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
 
@@ -27,7 +27,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Endpoint) -> Outcome {
             let done = format!("the labels of {} are as asked", change.endpoint);
             let links = Containers::known(context).links(context, &change.endpoint)?;
             change_links(context, links, &done, |context, endpoint| {
-                context.call(Request::EndpointLabel(LabelChange { endpoint, ..change.clone() }))
+                context.call(call::EndpointLabel(LabelChange { endpoint, ..change.clone() }))
             })
         }
         Endpoint::List => {
@@ -58,7 +58,7 @@ fn detach(context: &mut Context<'_>, word: &str) -> Outcome {
     change_links(context, links, &format!("endpoint {word} detached"), |context, name| {
         let link = known.iter().find(|one| one.name == name).cloned();
         let _turn = link.as_ref().map(|link| NamespaceLock::take(&Namespace::named(&link.netns)));
-        let answer = context.call(Request::EndpointRemove { name })?;
+        let answer = context.call(call::EndpointRemove { name })?;
         if let Some(link) = &link {
             netns_attach::clean(link, &known);
             known.retain(|one| one.name != link.name);
@@ -148,23 +148,19 @@ fn attach(context: &mut Context<'_>, add: EndpointAdd) -> Outcome {
     };
     let _turn = NamespaceLock::take(&namespace)?;
     let route_query = RouteQuery::run(&namespace);
-    let lease = match context.call(Request::EndpointPrepare(request))? {
-        Response::Lease(lease) => lease,
-        other => return Err(unexpected(&other)),
-    };
+    let lease = context.call(call::EndpointPrepare(request))?;
     let shared = Sharing::find(route_query, &namespace, &lease, |request| context.call(request));
     let configured =
         shared.and_then(|sharing| netns_attach::configure(&namespace, &lease, None, &sharing).map_err(Into::into));
     if let Err(error) = configured {
         // The daemon removes its end, which removes the other too. If the daemon is gone, we do it.
-        if context.call(Request::EndpointAbort { lease: lease.lease }).is_err() {
+        if context.call(call::EndpointAbort { lease: lease.lease }).is_err() {
             netns_attach::remove_link(&lease);
         }
         return Err(error);
     }
-    match context.call(Request::EndpointCommit { lease: lease.lease }) {
-        Ok(Response::Done { .. }) => report(context, &lease),
-        Ok(other) => Err(unexpected(&other)),
+    match context.call(call::EndpointCommit { lease: lease.lease }) {
+        Ok(Done { .. }) => report(context, &lease),
         Err(failure) => {
             netns_attach::remove_link(&lease);
             Err(failure)

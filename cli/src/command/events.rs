@@ -1,17 +1,14 @@
 //! `overlayctl events`.
 
-use overlay_control::api::{Event, Request, Response, Severity};
+use overlay_control::api::{Event, Severity, call};
 use overlay_control::codes::exit;
 
 use super::Context;
-use crate::output::{Failure, Outcome, Output, unexpected};
+use crate::output::{Failure, Outcome, Output};
 
 /// Prints the events that the daemon has kept, or the newest `count` of them.
 pub(super) fn past(context: &mut Context<'_>, count: Option<u64>) -> Outcome {
-    let events = match context.call(Request::EventList)? {
-        Response::Events(events) => events,
-        other => return Err(unexpected(&other)),
-    };
+    let events = context.call(call::EventList)?;
     if events.is_empty() {
         context.output.note("no events since the daemon started")?;
     }
@@ -22,10 +19,7 @@ pub(super) fn past(context: &mut Context<'_>, count: Option<u64>) -> Outcome {
 
 /// Prints new events as they happen, and ends after `count` of them.
 pub(super) fn follow(context: &mut Context<'_>, count: Option<u64>) -> Outcome {
-    match context.call(Request::EventsFollow)? {
-        Response::Done { .. } => {}
-        other => return Err(unexpected(&other)),
-    }
+    context.call(call::EventsFollow)?;
     for _ in 0..count.unwrap_or(u64::MAX) {
         let event = context.client()?.next_event()?;
         print(context.output, &event)?;

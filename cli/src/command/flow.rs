@@ -1,11 +1,11 @@
 //! `overlayctl flow`.
 
-use overlay_control::api::{ApiError, ContainerEnds, Flow, FlowSelector, KubernetesNames, Request, Response};
+use overlay_control::api::{ApiError, ContainerEnds, Flow, FlowSelector, Flows, KubernetesNames, call};
 use overlay_control::codes::{Code, exit};
 
 use super::Context;
 use crate::args::{self, FlowSelect};
-use crate::output::{Failure, Outcome, unexpected};
+use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
 
@@ -15,10 +15,7 @@ const CONTAINER_COLUMNS: [&str; 2] = ["FROM-CONTAINER", "TO-CONTAINER"];
 pub(super) fn run(context: &mut Context<'_>, verb: args::Flow) -> Outcome {
     match verb {
         args::Flow::List { select, limit } => {
-            let (flows, more) = match context.call(Request::FlowList { selector: selector(select)?, limit })? {
-                Response::Flows { flows, more } => (flows, more),
-                other => return Err(unexpected(&other)),
-            };
+            let Flows { flows, more } = context.call(call::FlowList { selector: selector(select)?, limit })?;
             if context.output.json {
                 context.output.object("flow-list", &serde_json::json!({ "flows": flows, "more": more }))?;
                 return Ok(exit::OK);
@@ -36,10 +33,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Flow) -> Outcome {
                 let next = "add --from, --to, --port or --peer, or --all if that is what you want";
                 return Err(ApiError::new(Code::Usage, "nothing selected", why, next).into());
             }
-            let count = match context.call(Request::FlowKill { selector })? {
-                Response::Killed { count } => count,
-                other => return Err(unexpected(&other)),
-            };
+            let count = context.call(call::FlowKill { selector })?.count;
             if context.output.json {
                 context.output.object("flow-kill", &serde_json::json!({ "count": count }))?;
             } else {

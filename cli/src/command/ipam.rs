@@ -1,37 +1,26 @@
 //! `overlayctl ipam`: the addresses of this host.
 
-use overlay_control::api::{AddressState, IpamAddress, IpamRequest, IpamResponse, IpamUsage, Request, Response};
+use overlay_control::api::{AddressState, IpamAddress, IpamUsage, call};
 use overlay_control::codes::exit;
 
 use super::Context;
 use super::endpoint::containers::{COLUMN, Containers, WithContainer};
 use crate::args::Ipam;
-use crate::output::{Failure, Outcome, unexpected};
+use crate::output::{Failure, Outcome};
 use crate::table::Table;
 
 pub(super) fn run(context: &mut Context<'_>, verb: Ipam) -> Outcome {
-    let request = match verb {
-        Ipam::Show => IpamRequest::Show,
-        Ipam::List => IpamRequest::List,
-        Ipam::Check { fix } => IpamRequest::Check { fix },
-        Ipam::Release { address } => {
-            return context.change(Request::Ipam(IpamRequest::Release { address }), "released");
-        }
-        Ipam::Reserve { address } => {
-            return context.change(Request::Ipam(IpamRequest::Reserve { address }), "reserved");
-        }
-    };
-    let answer = match context.call(Request::Ipam(request))? {
-        Response::Ipam(answer) => answer,
-        other => return Err(unexpected(&other)),
-    };
-    match answer {
-        IpamResponse::Usage(blocks) => {
+    match verb {
+        Ipam::Release { address } => context.change(call::ipam::Release { address }, "released"),
+        Ipam::Reserve { address } => context.change(call::ipam::Reserve { address }, "reserved"),
+        Ipam::Show => {
+            let blocks = context.call(call::ipam::Show)?;
             let object = serde_json::json!({ "blocks": blocks });
             print(context, "ipam-show", &object, &usage(&blocks), "this host has no prefix")?;
             Ok(exit::OK)
         }
-        IpamResponse::Addresses(list) => {
+        Ipam::List => {
+            let list = context.call(call::ipam::List)?;
             let containers = Containers::known(context);
             let named: Vec<_> =
                 list.iter().map(|item| WithContainer { item, container: containers.at(item.address) }).collect();
@@ -45,7 +34,8 @@ pub(super) fn run(context: &mut Context<'_>, verb: Ipam) -> Outcome {
             )?;
             Ok(exit::OK)
         }
-        IpamResponse::Findings(findings) => {
+        Ipam::Check { fix } => {
+            let findings = context.call(call::ipam::Check { fix })?;
             let mut table = Table::new(&["FOUND", "PUT RIGHT"]);
             for finding in &findings {
                 let outcome = match (&finding.why, finding.fixed) {

@@ -6,14 +6,12 @@ mod objects;
 mod policy;
 mod remove;
 
-use overlay_control::api::{
-    Handler, KubeProxy, KubernetesRequest, NetworkPolicyStatus, Request, Response, ServiceTraffic,
-};
+use overlay_control::api::{Handler, KubeProxy, NetworkPolicyStatus, ServiceTraffic, call};
 use overlay_control::codes::exit;
 
 use super::Context;
 use crate::args::{Kubernetes, KubernetesPolicy};
-use crate::output::{Outcome, unexpected};
+use crate::output::Outcome;
 use crate::units;
 use kubectl::Kubectl;
 
@@ -28,10 +26,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Kubernetes) -> Outcome {
 }
 
 fn status(context: &mut Context<'_>) -> Outcome {
-    let status = match context.call(Request::Kubernetes(KubernetesRequest::Status))? {
-        Response::Kubernetes(status) => status,
-        other => return Err(unexpected(&other)),
-    };
+    let status = context.call(call::kubernetes::Status)?;
     let output = &mut *context.output;
     if output.json {
         output.object("kubernetes-status", &status)?;

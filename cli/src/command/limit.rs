@@ -1,12 +1,12 @@
 //! `overlayctl limit`.
 
-use overlay_control::api::{LimitInfo, LimitRate, LimitRequest, Request, Response};
+use overlay_control::api::{LimitInfo, LimitRate, call};
 use overlay_control::codes::exit;
 
 use super::endpoint::containers::{COLUMN, Containers, WithContainer};
 use super::{Context, not_listed};
 use crate::args::{Limit, LimitDirection};
-use crate::output::{Failure, Outcome, unexpected};
+use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
 
@@ -20,14 +20,14 @@ pub(super) fn run(context: &mut Context<'_>, verb: Limit) -> Outcome {
                 LimitDirection::Ingress => (None, Some(rate)),
             };
             let done = format!("{selector} is limited");
-            context.change(Request::Limit(LimitRequest::Set { selector, from, to }), &done)
+            context.change(call::limit::Set { selector, from, to }, &done)
         }
         Limit::Rm { selector } => {
             let done = format!("{selector} is not limited any more");
-            context.change(Request::Limit(LimitRequest::Remove { selector }), &done)
+            context.change(call::limit::Remove { selector }, &done)
         }
         Limit::List => {
-            let limits = limits(context)?;
+            let limits = context.call(call::limit::List)?;
             let containers = Containers::known(context);
             if context.output.json {
                 let limits: Vec<_> = limits.iter().map(|limit| with_container(limit, &containers)).collect();
@@ -41,20 +41,13 @@ pub(super) fn run(context: &mut Context<'_>, verb: Limit) -> Outcome {
     }
 }
 
-fn limits(context: &mut Context<'_>) -> Result<Vec<LimitInfo>, Failure> {
-    match context.call(Request::Limit(LimitRequest::List))? {
-        Response::Limits(limits) => Ok(limits),
-        other => Err(unexpected(&other)),
-    }
-}
-
 fn with_container<'a>(limit: &'a LimitInfo, containers: &Containers) -> WithContainer<'a, LimitInfo> {
     WithContainer { item: limit, container: containers.of(&limit.selector) }
 }
 
 /// Shows the limit with this selector, or else those of the container with this name.
 fn show(context: &mut Context<'_>, selector: &str) -> Outcome {
-    let mut limits = limits(context)?;
+    let mut limits = context.call(call::limit::List)?;
     let containers = Containers::known(context);
     if limits.iter().any(|limit| limit.selector == selector) {
         limits.retain(|limit| limit.selector == selector);

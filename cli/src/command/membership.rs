@@ -7,15 +7,15 @@ use std::io::Read;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use overlay_control::Call;
 use overlay_control::api::{
-    ApiError, DataState, InitRequest, InviteRequest, Joined, MembershipRequest, MembershipResponse, Request, Response,
-    SecretText, Status, TokenInfo,
+    ApiError, DataState, Done, InitRequest, InviteRequest, Joined, SecretText, Status, TokenInfo, call,
 };
 use overlay_control::codes::{Code, exit};
 
 use super::{Context, not_listed};
 use crate::args::{Init, Invite, Join, Token};
-use crate::output::{Failure, Outcome, unexpected};
+use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
 
@@ -30,16 +30,16 @@ const MAX_TOKEN_BYTES: u64 = 4096;
 
 impl Context<'_> {
     /// Sends a membership request.
-    pub(super) fn membership(&mut self, request: MembershipRequest) -> Result<Response, Failure> {
+    pub(super) fn membership<C: Call>(&mut self, request: C) -> Result<C::Answer, Failure> {
         let client = self.client()?;
         client.set_timeout(REMOTE_TIMEOUT)?;
-        Ok(client.call(Request::Membership(request))?)
+        Ok(client.call(request)?)
     }
 
     /// Asks for a change of membership and prints what was done.
-    pub(super) fn change_membership(&mut self, request: MembershipRequest, done: &str) -> Outcome {
+    pub(super) fn change_membership(&mut self, request: impl Call<Answer = Done>, done: &str) -> Outcome {
         self.client()?.set_timeout(REMOTE_TIMEOUT)?;
-        self.change(Request::Membership(request), done)
+        self.change(request, done)
     }
 }
 
@@ -47,7 +47,7 @@ pub(super) fn init(context: &mut Context<'_>, words: Init) -> Outcome {
     let Init { cluster, pool, name, trusted_underlay, encapsulation, policy, force } = words;
     let is_named = name.is_some();
     let request = InitRequest { cluster, name, pool: pool.clone(), trusted_underlay, encapsulation, policy, force };
-    let joined = joined(context, MembershipRequest::Init(request), is_named)?;
+    let joined = joined(context, call::membership::Init(request), is_named)?;
     for own in &joined.prefixes {
         if pool.contains(own) && pool.iter().all(|range| range.is_ipv4() != own.is_ipv4() || range == own) {
             context.output.remark(&format!(
@@ -65,13 +65,13 @@ pub(super) fn join(context: &mut Context<'_>, words: Join) -> Outcome {
     let Join { token, name, trusted_underlay, timeout, force } = words;
     let token = read_token(&token)?;
     let is_named = name.is_some();
-    let joined = joined(context, MembershipRequest::Join { token, name, trusted_underlay, force }, is_named)?;
+    let joined = joined(context, call::membership::Join { token, name, trusted_underlay, force }, is_named)?;
     await_member(context, timeout, Wait::Packets)?;
     report(context, &joined, "`overlayctl endpoint add` attaches a container")
 }
 
 pub(super) fn leave(context: &mut Context<'_>, keep_identity: bool) -> Outcome {
-    context.change_membership(MembershipRequest::Leave { keep_identity }, "this host is a member no more")
+    context.change_membership(call::membership::Leave { keep_identity }, "this host is a member no more")
 }
 
 pub(super) fn invite(context: &mut Context<'_>, words: Invite) -> Outcome {
@@ -84,10 +84,7 @@ pub(super) fn invite(context: &mut Context<'_>, words: Invite) -> Outcome {
         name,
         may_change_policy: allow_policy,
     };
-    let invitation = match context.membership(MembershipRequest::Invite(request))? {
-        Response::Membership(MembershipResponse::Invitation(invitation)) => invitation,
-        other => return Err(unexpected(&other)),
-    };
+    let invitation = context.membership(call::membership::Invite(request))?;
     if context.output.json {
         context.output.object("invitation", &invitation)?;
     } else {
@@ -113,7 +110,7 @@ pub(super) fn invite(context: &mut Context<'_>, words: Invite) -> Outcome {
 pub(super) fn token(context: &mut Context<'_>, verb: Token) -> Outcome {
     match verb {
         Token::List => {
-            let tokens = tokens(context)?;
+            let tokens = context.membership(call::membership::TokenList)?;
             if context.output.json {
                 context.output.object("token-list", &serde_json::json!({ "tokens": tokens }))?;
             } else {
@@ -122,7 +119,7 @@ pub(super) fn token(context: &mut Context<'_>, verb: Token) -> Outcome {
             Ok(exit::OK)
         }
         Token::Show { id } => {
-            let token = tokens(context)?.into_iter().find(|token| token.id == id);
+            let token = context.membership(call::membership::TokenList)?.into_iter().find(|token| token.id == id);
             let token = token.ok_or_else(|| not_listed("token", &id))?;
             if context.output.json {
                 context.output.object("token", &token)?;
@@ -140,15 +137,8 @@ pub(super) fn token(context: &mut Context<'_>, verb: Token) -> Outcome {
         }
         Token::Revoke { id } => {
             let done = format!("token {id} is withdrawn");
-            context.change_membership(MembershipRequest::TokenRevoke { id }, &done)
+            context.change_membership(call::membership::TokenRevoke { id }, &done)
         }
-    }
-}
-
-fn tokens(context: &mut Context<'_>) -> Result<Vec<TokenInfo>, Failure> {
-    match context.membership(MembershipRequest::TokenList)? {
-        Response::Membership(MembershipResponse::Tokens(tokens)) => Ok(tokens),
-        other => Err(unexpected(&other)),
     }
 }
 
@@ -212,11 +202,8 @@ fn tidy(bytes: &[u8]) -> String {
 }
 
 /// Makes this host a member. `is_named` says whether the user chose its name.
-fn joined(context: &mut Context<'_>, request: MembershipRequest, is_named: bool) -> Result<Joined, Failure> {
-    let joined = match context.membership(request)? {
-        Response::Membership(MembershipResponse::Joined(joined)) => joined,
-        other => return Err(unexpected(&other)),
-    };
+fn joined(context: &mut Context<'_>, request: impl Call<Answer = Joined>, is_named: bool) -> Result<Joined, Failure> {
+    let joined = context.membership(request)?;
     if !is_named && joined.name == "localhost" {
         context.output.remark(
             "this host is called localhost in the cluster too; to rename it, leave and repeat the command with --name",
@@ -250,8 +237,8 @@ fn await_member(context: &mut Context<'_>, limit: Duration, wait: Wait) -> Resul
     let end = Instant::now() + limit;
     let mut last: Option<Box<Status>> = None;
     loop {
-        match context.call(Request::Status) {
-            Ok(Response::Status(status)) => {
+        match context.call(call::Status) {
+            Ok(status) => {
                 let done = match wait {
                     Wait::Ready => status.ready,
                     Wait::Packets => status.peers.iter().any(|peer| peer.data == DataState::Up),
@@ -261,7 +248,6 @@ fn await_member(context: &mut Context<'_>, limit: Duration, wait: Wait) -> Resul
                 }
                 last = Some(status);
             }
-            Ok(other) => return Err(unexpected(&other)),
             // During the switch from standby to member, the connection is closed or the request arrives slightly too
             // early.
             Err(Failure::Api(error)) if is_passing(&error) => context.disconnect(),

@@ -2,23 +2,20 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_control::api::{
-    ApiError, EndpointInfo, NatRequest, NetworkRequest, PortProtocol, PortSelector, PublishRequest, PublishedPort,
-    Request, Response,
-};
+use overlay_control::api::{ApiError, EndpointInfo, PortProtocol, PortSelector, PublishRequest, PublishedPort, call};
 use overlay_control::codes::{Code, exit};
 
 use super::Context;
 use super::endpoint::containers::{COLUMN, Containers, WithContainer};
 use crate::args::{HostPort, Nat, Target};
-use crate::output::{Failure, Outcome, unexpected};
+use crate::output::{Failure, Outcome};
 use crate::table::Table;
 
 pub(super) fn run(context: &mut Context<'_>, verb: Nat) -> Outcome {
     match verb {
         Nat::Publish { port, target, owner } => publish(context, port, &target, &owner),
         Nat::List => {
-            let ports = ports(context, NatRequest::List)?;
+            let ports = context.call(call::nat::List)?;
             print(context, "nat-list", &ports, "no published ports")
         }
         Nat::Show { port } => show(context, port),
@@ -29,7 +26,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Nat) -> Outcome {
 /// Shows a port, which has one entry for each family and protocol.
 fn show(context: &mut Context<'_>, port: HostPort) -> Outcome {
     let selector = PortSelector { owner: None, host_ip: port.ip, host_port: Some(port.port), protocol: port.protocol };
-    let mut ports = ports(context, NatRequest::List)?;
+    let mut ports = context.call(call::nat::List)?;
     ports.retain(|one| selector.matches(one));
     if ports.is_empty() {
         let what = format!("port {} is not published", port.port);
@@ -51,22 +48,15 @@ fn print(context: &mut Context<'_>, schema: &str, ports: &[PublishedPort], nothi
     Ok(exit::OK)
 }
 
-fn ports(context: &mut Context<'_>, request: NatRequest) -> Result<Vec<PublishedPort>, Failure> {
-    match context.call(Request::Nat(request))? {
-        Response::PublishedPorts(ports) => Ok(ports),
-        other => Err(unexpected(&other)),
-    }
-}
-
 fn publish(context: &mut Context<'_>, port: HostPort, target: &Target, owner: &str) -> Outcome {
     let targets = targets(context, port.ip, target)?;
     let protocol = port.protocol.unwrap_or(PortProtocol::Tcp);
-    let before = ports(context, NatRequest::List)?;
+    let before = context.call(call::nat::List)?;
     let mut published: Vec<PublishedPort> = Vec::new();
     let mut host_port = port.port;
     for target in targets {
         let request = PublishRequest { owner: owner.to_owned(), host_ip: port.ip, host_port, protocol, target };
-        match ports(context, NatRequest::Publish(request)) {
+        match context.call(call::nat::Publish(request)) {
             Ok(ports) => {
                 published.extend(ports);
                 // The second family gets the port that was found free for the first.
@@ -75,7 +65,7 @@ fn publish(context: &mut Context<'_>, port: HostPort, target: &Target, owner: &s
             Err(failure) => {
                 // Publish in all families or none, but keep the ports that were already there.
                 for port in published.iter().filter(|port| !before.contains(port)) {
-                    let _ = ports(context, NatRequest::Unpublish(exactly(port)));
+                    let _ = context.call(call::nat::Unpublish(exactly(port)));
                 }
                 return Err(failure);
             }
@@ -117,10 +107,7 @@ fn best_link(context: &mut Context<'_>, mut links: Vec<EndpointInfo>) -> Result<
     if links.len() < 2 {
         return Ok(links.pop());
     }
-    let networks = match context.call(Request::Network(NetworkRequest::List))? {
-        Response::Networks(networks) => networks,
-        other => return Err(unexpected(&other)),
-    };
+    let networks = context.call(call::network::List)?;
     let is_internal = |link: &EndpointInfo| {
         networks.iter().any(|network| network.internal && link.network.as_ref() == Some(&network.name))
     };
@@ -148,14 +135,14 @@ fn unpublish(context: &mut Context<'_>, port: Option<HostPort>, owner: Option<St
     if let Some(port) = port {
         let anyone = PortSelector { owner: None, ..selector.clone() };
         let meant: Vec<PublishedPort> =
-            ports(context, NatRequest::List)?.into_iter().filter(|one| anyone.matches(one)).collect();
+            context.call(call::nat::List)?.into_iter().filter(|one| anyone.matches(one)).collect();
         if let Some(other) = meant.iter().find(|_| !meant.iter().any(|one| selector.matches(one))) {
             let what = format!("port {} was not published by {}", port.port, selector.owner.unwrap_or_default());
             let next = format!("stop what asked for it, or add `--owner {}`", other.owner);
             return Err(ApiError::new(Code::Conflict, what, format!("{} publishes {other}", other.owner), next).into());
         }
     }
-    context.change(Request::Nat(NatRequest::Unpublish(selector)), "taken back")
+    context.change(call::nat::Unpublish(selector), "taken back")
 }
 
 fn table(ports: &[PublishedPort], containers: &Containers) -> Table {

@@ -1,23 +1,23 @@
 //! `overlayctl network`: networks of the cluster.
 
-use overlay_control::api::{NetworkCreate, NetworkInfo, NetworkRequest, Request, Response};
+use overlay_control::api::{NetworkCreate, NetworkInfo, call};
 use overlay_control::codes::exit;
 
 use super::Context;
 use super::endpoint::containers::Containers;
 use crate::args::Network;
-use crate::output::{Outcome, unexpected};
+use crate::output::Outcome;
 use crate::table::Table;
 use crate::units;
 
 pub(super) fn run(context: &mut Context<'_>, verb: Network) -> Outcome {
     match verb {
         Network::Create(words) => {
-            let warning = lookalike(&ask(context, NetworkRequest::List)?, &words.name);
+            let warning = lookalike(&context.call(call::network::List)?, &words.name);
             let done = format!("network {} made", words.name);
             let mode = words.mode.map(Into::into);
             let create = NetworkCreate { name: words.name, pool: words.pool, internal: words.internal, mode };
-            let code = context.change(Request::Network(NetworkRequest::Create(create)), &done)?;
+            let code = context.change(call::network::Create(create), &done)?;
             if let Some(text) = warning {
                 context.output.remark(&text);
             }
@@ -25,10 +25,10 @@ pub(super) fn run(context: &mut Context<'_>, verb: Network) -> Outcome {
         }
         Network::Rm { name } => {
             let done = format!("network {name} removed");
-            context.change(Request::Network(NetworkRequest::Remove { name }), &done)
+            context.change(call::network::Remove { name }, &done)
         }
         Network::List => {
-            let networks = ask(context, NetworkRequest::List)?;
+            let networks = context.call(call::network::List)?;
             if context.output.json {
                 context.output.object("network-list", &serde_json::json!({ "networks": networks }))?;
             } else {
@@ -37,7 +37,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Network) -> Outcome {
             Ok(exit::OK)
         }
         Network::Show { name } => {
-            let networks = ask(context, NetworkRequest::Show { name })?;
+            let networks = context.call(call::network::Show { name })?;
             for network in &networks {
                 if context.output.json {
                     context.output.object("network", network)?;
@@ -47,13 +47,6 @@ pub(super) fn run(context: &mut Context<'_>, verb: Network) -> Outcome {
             }
             Ok(exit::OK)
         }
-    }
-}
-
-fn ask(context: &mut Context<'_>, request: NetworkRequest) -> Result<Vec<NetworkInfo>, crate::output::Failure> {
-    match context.call(Request::Network(request))? {
-        Response::Networks(networks) => Ok(networks),
-        other => Err(unexpected(&other)),
     }
 }
 

@@ -1,14 +1,14 @@
 //! `overlayctl node`: the members of the cluster, this host included.
 
 use overlay_config::PublicKey;
-use overlay_control::api::{ControlState, MembershipRequest, PeerKind, Request, Response};
+use overlay_control::api::{ControlState, PeerKind, call};
 use overlay_control::codes::exit;
 use overlay_wire::{HostId, Prefix};
 use serde::Serialize;
 
 use super::{Context, not_listed, status};
 use crate::args::Node;
-use crate::output::{Failure, Outcome, unexpected};
+use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
 
@@ -39,7 +39,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Node) -> Outcome {
         Node::Show { member } => show(context, member.as_deref()),
         Node::Forget { member } => {
             let done = format!("{member} is cut off for good");
-            context.change_membership(MembershipRequest::NodeForget { member }, &done)
+            context.change_membership(call::membership::NodeForget { member }, &done)
         }
     }
 }
@@ -89,10 +89,7 @@ fn show(context: &mut Context<'_>, wanted: Option<&str>) -> Outcome {
 
 /// All members by name.
 fn members(context: &mut Context<'_>) -> Result<Vec<Member>, Failure> {
-    let status = match context.call(Request::Status)? {
-        Response::Status(status) => *status,
-        other => return Err(unexpected(&other)),
-    };
+    let status = *context.call(call::Status)?;
     let host = status.host;
     let mut members = vec![Member {
         name: host.name,

@@ -3,22 +3,20 @@
 use std::net::SocketAddr;
 
 use overlay_config::{Endpoint, ForeignKind, ForeignPeer, OriginLayer};
-use overlay_control::api::{ApiError, EncapsulationSetting, PeerKind, PeerStatus, Request, Response};
+use overlay_control::Call as _;
+use overlay_control::api::{ApiError, EncapsulationSetting, PeerKind, PeerStatus, call};
 use overlay_control::codes::{Code, exit};
 use overlay_wire::Encapsulation;
 
 use super::{Context, status};
 use crate::args::{Peer, PeerAdd};
-use crate::output::{Failure, Outcome, Output, unexpected};
+use crate::output::{Failure, Outcome, Output};
 use crate::units;
 
 pub(super) fn run(context: &mut Context<'_>, verb: Peer) -> Outcome {
     match verb {
         Peer::List => {
-            let peers = match context.call(Request::PeerList)? {
-                Response::Peers(peers) => peers,
-                other => return Err(unexpected(&other)),
-            };
+            let peers = context.call(call::PeerList)?;
             if context.output.json {
                 context.output.object("peer-list", &serde_json::json!({ "peers": peers }))?;
             } else {
@@ -27,10 +25,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Peer) -> Outcome {
             Ok(exit::OK)
         }
         Peer::Show { name } => {
-            let peer = match context.call(Request::PeerShow { name })? {
-                Response::Peer(peer) => *peer,
-                other => return Err(unexpected(&other)),
-            };
+            let peer = *context.call(call::PeerShow { name })?;
             if context.output.json {
                 context.output.object("peer", &peer)?;
             } else {
@@ -41,11 +36,11 @@ pub(super) fn run(context: &mut Context<'_>, verb: Peer) -> Outcome {
         Peer::Add(add) => {
             let peer = foreign(add)?;
             let done = format!("peer {} added", peer.name);
-            context.change(Request::PeerAdd { peer }, &done)
+            context.change(call::PeerAdd { peer }, &done)
         }
         Peer::Rm { name } => {
             let done = format!("peer {name} removed");
-            context.change(Request::PeerRemove { name }, &done)
+            context.change(call::PeerRemove { name }, &done)
         }
         Peer::Set { mut name, default, encapsulation, mut settings } => {
             // In that case the argument in the name's position is a setting.
@@ -62,7 +57,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Peer) -> Outcome {
                 EncapsulationSetting::Config => format!("{whose}: encapsulation as in the configuration file"),
                 EncapsulationSetting::Use(kind) => format!("{whose}: encapsulation {kind}"),
             };
-            let request = Request::PeerSet { name: name.clone(), encapsulation: setting };
+            let request = call::PeerSet { name: name.clone(), encapsulation: setting };
             match endpoint {
                 Some(endpoint) => set_endpoint(context, name, &endpoint, Some((request, &done))),
                 None => context.change(request, &done),
@@ -76,17 +71,17 @@ fn set_endpoint(
     context: &mut Context<'_>,
     name: Option<String>,
     endpoint: &str,
-    second: Option<(Request, &str)>,
+    second: Option<(call::PeerSet, &str)>,
 ) -> Outcome {
     let Some(name) = name else {
         let next = "write `overlayctl peer set NAME endpoint=ADDRESS`";
         return Err(ApiError::new(Code::Usage, "an endpoint for all members", "each has its own", next).into());
     };
     let endpoint = Some(endpoint.to_owned()).filter(|endpoint| endpoint != "config");
-    let request = |endpoint| Request::PeerEndpoint { name: name.clone(), endpoint };
+    let request = |endpoint| call::PeerEndpoint { name: name.clone(), endpoint };
     let done = format!("peer {name}: no endpoint by hand");
     let Some((second, second_done)) = second else { return context.change(request(endpoint), &done) };
-    let undo = vec![request(endpoint_by_hand(context, &name)?)];
+    let undo = vec![request(endpoint_by_hand(context, &name)?).into_request()];
     let first = context.call(request(endpoint))?;
     let second = context.call(second).map_err(|failure| context.roll_back("peer", &name, undo, failure))?;
     context.print_change(first, &done)?;
@@ -95,12 +90,8 @@ fn set_endpoint(
 
 fn endpoint_by_hand(context: &mut Context<'_>, name: &str) -> Result<Option<String>, Failure> {
     let key = format!("member[{name}].endpoint");
-    match context.call(Request::ConfigShow)? {
-        Response::Settings(all) => {
-            Ok(all.into_iter().find(|it| it.key == key && it.origin.layer == OriginLayer::Cli).map(|it| it.value))
-        }
-        other => Err(unexpected(&other)),
-    }
+    let all = context.call(call::ConfigShow)?;
+    Ok(all.into_iter().find(|it| it.key == key && it.origin.layer == OriginLayer::Cli).map(|it| it.value))
 }
 
 /// Takes `endpoint=…` out of the settings.

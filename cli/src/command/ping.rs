@@ -3,11 +3,11 @@
 use std::thread;
 use std::time::Duration;
 
-use overlay_control::api::{PingProgress, PingReply, Request, Response};
+use overlay_control::api::{PingProgress, PingReply, call};
 use overlay_control::codes::exit;
 
 use super::Context;
-use crate::output::{Failure, Outcome, Output, unexpected};
+use crate::output::{Failure, Outcome, Output};
 use crate::units;
 
 /// How often the daemon is asked for new answers.
@@ -15,16 +15,10 @@ const POLL: Duration = Duration::from_millis(50);
 
 pub(super) fn run(context: &mut Context<'_>, target: String, count: u32, size: u16, interval: Duration) -> Outcome {
     let interval_ms = u32::try_from(interval.as_millis()).unwrap_or(u32::MAX);
-    let id = match context.call(Request::PingStart { target, count, size, interval_ms })? {
-        Response::PingStarted { id } => id,
-        other => return Err(unexpected(&other)),
-    };
+    let id = context.call(call::PingStart { target, count, size, interval_ms })?.id;
     let mut shown = 0;
     let progress = loop {
-        let progress = match context.call(Request::PingPoll { id })? {
-            Response::Ping(progress) => progress,
-            other => return Err(unexpected(&other)),
-        };
+        let progress = context.call(call::PingPoll { id })?;
         if !context.output.json {
             for reply in progress.replies.iter().skip(shown) {
                 line(context.output, &progress, *reply, size)?;

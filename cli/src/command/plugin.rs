@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use overlay_control::api::ApiError;
+use overlay_control::api::{ApiError, call};
 use overlay_control::codes::{Code, exit};
 use overlay_plugins::cni_install::{self, CniInstall, PLUGIN};
 use overlay_plugins::docker_dns::{DockerDns, Names};
@@ -124,7 +124,7 @@ fn docker_remove(parts: DockerParts) -> Result<Vec<String>, Failure> {
 /// Returns the settings for the daemon's DNS server, which all of dockerd's containers will use, and a warning if some
 /// may be unable to reach it.
 fn names_for_docker(context: &mut Context<'_>) -> Result<(Names, Option<String>), Failure> {
-    let status = super::dns::status(context)?;
+    let status = context.call(call::dns::Status)?;
     let Some(first) = status.servers.first() else {
         let why = "this host does not answer questions about names";
         let next = "join the overlay first (`overlayctl status`), or leave the names out: --no-dns";

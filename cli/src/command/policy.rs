@@ -5,7 +5,7 @@ use std::io::Read;
 use std::net::IpAddr;
 use std::path::Path;
 
-use overlay_control::api::{ApiError, PolicyTest, PolicyView, Request, Response, TestVerdict, Verdict};
+use overlay_control::api::{ApiError, Done, PolicyTest, PolicyView, TestVerdict, Verdict, call};
 use overlay_control::codes::{Code, exit};
 use overlay_dataplane::{CompiledPolicy, Warning};
 use overlay_wire::membership::MAX_POLICY_BYTES;
@@ -14,15 +14,12 @@ use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet};
 
 use super::{Context, cluster_policy, flow};
 use crate::args::Policy;
-use crate::output::{Failure, Outcome, Output, unexpected};
+use crate::output::{Failure, Outcome, Output};
 
 pub(super) fn run(context: &mut Context<'_>, verb: Policy) -> Outcome {
     match verb {
         Policy::Show => {
-            let policy = match context.call(Request::PolicyShow)? {
-                Response::Policy(policy) => policy,
-                other => return Err(unexpected(&other)),
-            };
+            let policy = context.call(call::PolicyShow)?;
             if context.output.json {
                 context.output.object("policy", &policy)?;
             } else {
@@ -54,9 +51,8 @@ fn check(context: &mut Context<'_>, PolicyFile { policy, text, .. }: &PolicyFile
     let is_absent = |error: &ApiError| {
         matches!(Code::from_name(&error.code), Some(Code::NotRunning | Code::NotMember | Code::Permission))
     };
-    let (mut notes, absence) = match context.call(Request::PolicyCheck { policy: policy.clone() }) {
-        Ok(Response::Done { notes, .. }) => (notes, None),
-        Ok(other) => return Err(unexpected(&other)),
+    let (mut notes, absence) = match context.call(call::PolicyCheck { policy: policy.clone() }) {
+        Ok(Done { notes, .. }) => (notes, None),
         Err(Failure::Api(error)) if is_absent(&error) => (warnings_without_names(policy), Some(error.what)),
         Err(failure) => return Err(failure),
     };
@@ -108,10 +104,7 @@ fn apply_local(context: &mut Context<'_>, file: Option<&Path>) -> Outcome {
         Some(policy) => format!("policy applied, rules: {}", policy.rules.len()),
         None => "policy as in the configuration file".to_owned(),
     };
-    let (changed, mut notes) = match context.call(Request::PolicyApply { policy: policy.clone() })? {
-        Response::Done { changed, notes } => (changed, notes),
-        other => return Err(unexpected(&other)),
-    };
+    let Done { changed, mut notes } = context.call(call::PolicyApply { policy: policy.clone() })?;
     if let Some(policy) = &policy {
         add_doubts(&mut notes, policy);
     }
@@ -207,10 +200,7 @@ fn packet(from: IpAddr, to: IpAddr, text: &str, source_port: u16) -> Result<Poli
 }
 
 fn test(context: &mut Context<'_>, test: PolicyTest) -> Outcome {
-    let verdict = match context.call(Request::PolicyTest(test))? {
-        Response::Verdict(verdict) => verdict,
-        other => return Err(unexpected(&other)),
-    };
+    let verdict = context.call(call::PolicyTest(test))?;
     let code = if verdict.verdict == Verdict::Allow { exit::OK } else { exit::DENIED };
     if context.output.json {
         context.output.object("policy-test", &verdict)?;

@@ -1,21 +1,18 @@
 //! `overlayctl route`.
 
-use overlay_control::api::{ApiError, MembershipRequest, Refusal, Request, Response, RouteAdded, RouteEntry};
+use overlay_control::api::{ApiError, Refusal, RouteAdded, RouteEntry, call};
 use overlay_control::codes::{Code, exit};
 
 use super::Context;
 use crate::args::{Route, prefix_or_address};
-use crate::output::{Failure, Outcome, Output, unexpected};
+use crate::output::{Failure, Outcome, Output};
 use crate::table::Table;
 use crate::units;
 
 pub(super) fn run(context: &mut Context<'_>, verb: Route) -> Outcome {
     match verb {
         Route::List => {
-            let routes = match context.call(Request::RouteList)? {
-                Response::Routes(routes) => routes,
-                other => return Err(unexpected(&other)),
-            };
+            let routes = context.call(call::RouteList)?;
             if context.output.json {
                 context.output.object("route-list", &serde_json::json!({ "routes": routes }))?;
             } else {
@@ -24,10 +21,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Route) -> Outcome {
             Ok(exit::OK)
         }
         Route::Get { address } => {
-            let route = match context.call(Request::RouteGet { address })? {
-                Response::Route(route) => route,
-                other => return Err(unexpected(&other)),
-            };
+            let route = context.call(call::RouteGet { address })?;
             if context.output.json {
                 context.output.object("route", &route)?;
             } else {
@@ -37,10 +31,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Route) -> Outcome {
             Ok(exit::OK)
         }
         Route::Add { prefix } => {
-            let added = match context.call(Request::RouteAdd { prefix })? {
-                Response::RouteAdded(added) => added,
-                other => return Err(unexpected(&other)),
-            };
+            let added = context.call(call::RouteAdd { prefix })?;
             if context.output.json {
                 context.output.object("route-added", &added)?;
             } else if !context.output.quiet {
@@ -48,12 +39,12 @@ pub(super) fn run(context: &mut Context<'_>, verb: Route) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Route::Rm { prefix } => context.change(Request::RouteRemove { prefix }, &format!("{prefix} withdrawn")),
+        Route::Rm { prefix } => context.change(call::RouteRemove { prefix }, &format!("{prefix} withdrawn")),
         Route::Grant { prefix, member } => {
-            context.change_membership(MembershipRequest::RouteGrant { prefix, member }, &format!("{prefix} granted"))
+            context.change_membership(call::membership::RouteGrant { prefix, member }, &format!("{prefix} granted"))
         }
         Route::Revoke { prefix, member } => {
-            context.change_membership(MembershipRequest::RouteRevoke { prefix, member }, &format!("{prefix} revoked"))
+            context.change_membership(call::membership::RouteRevoke { prefix, member }, &format!("{prefix} revoked"))
         }
         Route::Why { target } => why(context, &target),
     }
@@ -86,10 +77,7 @@ fn why(context: &mut Context<'_>, target: &str) -> Outcome {
     let prefix = prefix_or_address(target).map_err(|error| {
         ApiError::new(Code::Usage, error, "expected a prefix or an address", "write 10.42.1.0/24 or 10.42.1.5")
     })?;
-    let why = match context.call(Request::RouteWhy { prefix })? {
-        Response::RouteWhy(why) => why,
-        other => return Err(unexpected(&other)),
-    };
+    let why = context.call(call::RouteWhy { prefix })?;
     let code = if why.candidates.iter().any(|candidate| candidate.best) { exit::OK } else { exit::NO_ROUTE };
     if context.output.json {
         context.output.object("route-why", &why)?;

@@ -1,16 +1,13 @@
 //! `overlayctl service`, `instance`, `check` and `lb`.
 
-use overlay_control::api::{
-    ApiError, CheckInfo, Choice, EdgeRequest, InstanceInfo, Request, Response, ServiceInfo, ServiceRequest,
-    ServiceResponse,
-};
+use overlay_control::api::{ApiError, EdgeRequest, InstanceInfo, Request, ServiceInfo, ServiceRequest, call};
 use overlay_control::codes::{Code, exit};
-use overlay_wire::edge::EdgeDefinition;
+use overlay_wire::edge::{EdgeDefinition, Purpose};
 use overlay_wire::service::{CheckSpec, Probe, Registration, ServiceMode, ServicePort};
 
 use super::{Context, not_listed};
 use crate::args::{Check, Instance, InstanceWords, Lb, Service, ServiceWords};
-use crate::output::{Failure, Outcome, unexpected};
+use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
 
@@ -18,15 +15,15 @@ pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
     match verb {
         Service::Add(words) => define(context, *words, None),
         Service::Set(words) => {
-            let known = services(context, ServiceRequest::Show { name: words.name.clone() })?;
+            let known = context.call(call::service::Show { name: words.name.clone() })?;
             define(context, *words, known.into_iter().next())
         }
         Service::Rm { name } => {
             let done = format!("service {name} is no more");
-            context.change(Request::Service(ServiceRequest::Remove { name }), &done)
+            context.change(call::service::Remove { name }, &done)
         }
         Service::List => {
-            let list = services(context, ServiceRequest::List)?;
+            let list = context.call(call::service::List)?;
             if context.output.json {
                 context.output.object("service-list", &serde_json::json!({ "services": list }))?;
             } else {
@@ -35,7 +32,7 @@ pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
             Ok(exit::OK)
         }
         Service::Show { name } => {
-            for service in services(context, ServiceRequest::Show { name })? {
+            for service in context.call(call::service::Show { name })? {
                 if context.output.json {
                     context.output.object("service", &service)?;
                 } else {
@@ -45,7 +42,7 @@ pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
             Ok(exit::OK)
         }
         Service::Conflicts => {
-            let mut list = services(context, ServiceRequest::List)?;
+            let mut list = context.call(call::service::List)?;
             list.retain(|service| !service.conflicts.is_empty());
             if context.output.json {
                 context.output.object("service-conflicts", &serde_json::json!({ "services": list }))?;
@@ -60,16 +57,6 @@ pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
             context.output.table(&table, "all hosts agree")?;
             Ok(exit::OK)
         }
-    }
-}
-
-fn services(context: &mut Context<'_>, request: ServiceRequest) -> Result<Vec<ServiceInfo>, Failure> {
-    match context.call(Request::Service(request))? {
-        Response::Service(answer) => match *answer {
-            ServiceResponse::Services(services) => Ok(services),
-            other => Err(unexpected(&Response::Service(Box::new(other)))),
-        },
-        other => Err(unexpected(&other)),
     }
 }
 
@@ -98,21 +85,25 @@ fn define(context: &mut Context<'_>, words: ServiceWords, before: Option<Service
     let name = words.name;
     let done = format!("service {name} is defined; `overlayctl service show {name}` shows its address");
     let is_same = before.as_ref() == Some(&definition);
-    let define = Request::Service(ServiceRequest::Define { name: name.clone(), definition: Box::new(definition) });
+    let define = call::service::Define { name: name.clone(), definition: Box::new(definition) };
     let Some(public) = public else { return context.change(define, &done) };
     let done = format!("service {name} has no public address any more");
+    let set_public = |context: &mut Context<'_>| match public {
+        Some(define) => context.change(define, &done),
+        None => context.change(call::edge::Remove { purpose: Purpose::Public, name: name.clone() }, &done),
+    };
     // A service that has only instances stays undefined, so that it keeps following their ports.
     if is_same {
-        return context.change(public, &done);
+        return set_public(context);
     }
     let undo = requests_to_restore(context, &name)?;
     context.call(define)?;
-    context.change(public, &done).map_err(|failure| context.roll_back("service", &name, undo, failure))
+    set_public(context).map_err(|failure| context.roll_back("service", &name, undo, failure))
 }
 
 /// Returns the requests that bring a service back to its present state after a new definition.
 fn requests_to_restore(context: &mut Context<'_>, name: &str) -> Result<Vec<Request>, Failure> {
-    let present = match services(context, ServiceRequest::Show { name: name.to_owned() }) {
+    let present = match context.call(call::service::Show { name: name.to_owned() }) {
         Ok(known) => known.into_iter().next(),
         Err(Failure::Api(error)) if error.code == Code::NotFound.name() => None,
         Err(failure) => return Err(failure),
@@ -232,7 +223,7 @@ fn checks_of(info: &InstanceInfo) -> String {
 }
 
 fn show_instance(context: &mut Context<'_>, id: &str, host: Option<&str>) -> Outcome {
-    let all = services(context, ServiceRequest::List)?.into_iter().flat_map(|service| service.instances);
+    let all = context.call(call::service::List)?.into_iter().flat_map(|service| service.instances);
     let found: Vec<InstanceInfo> =
         all.filter(|info| info.instance.id == id && host.is_none_or(|host| host == info.host)).collect();
     if found.is_empty() {
@@ -258,36 +249,35 @@ fn show_instance(context: &mut Context<'_>, id: &str, host: Option<&str>) -> Out
 }
 
 pub(super) fn instance(context: &mut Context<'_>, verb: Instance) -> Outcome {
-    let request = |request| Request::Service(request);
     match verb {
         Instance::Add(words) => {
             let registration = registration(context, &words)?;
             let done = format!("an instance of {} is registered", words.service);
-            context.change(request(ServiceRequest::Register(Box::new(registration))), &done)
+            context.change(call::service::Register(Box::new(registration)), &done)
         }
         Instance::Rm { id } => {
             let done = format!("instance {id} is gone");
-            context.change(request(ServiceRequest::Deregister { id }), &done)
+            context.change(call::service::Deregister { id }, &done)
         }
         Instance::Weight { id, weight } => {
             let done = format!("instance {id} has weight {weight}");
-            context.change(request(ServiceRequest::Weight { id, weight }), &done)
+            context.change(call::service::Weight { id, weight }, &done)
         }
         Instance::Drain { id, undo } => {
             let done =
                 if undo { format!("instance {id} gets connections again") } else { format!("instance {id} drains") };
-            context.change(request(ServiceRequest::Drain { id, draining: !undo }), &done)
+            context.change(call::service::Drain { id, draining: !undo }, &done)
         }
         Instance::Maint { id, reason, undo } => {
             let what = id.as_ref().map_or("this host".to_owned(), |id| format!("instance {id}"));
             let done = if undo { format!("{what} is back") } else { format!("{what} is in maintenance") };
             let reason = (!undo).then_some(reason);
-            context.change(request(ServiceRequest::Maintenance { id, reason }), &done)
+            context.change(call::service::Maintenance { id, reason }, &done)
         }
         Instance::Show { id, host } => show_instance(context, &id, host.as_deref()),
         Instance::List => {
             let all: Vec<InstanceInfo> =
-                services(context, ServiceRequest::List)?.into_iter().flat_map(|service| service.instances).collect();
+                context.call(call::service::List)?.into_iter().flat_map(|service| service.instances).collect();
             if context.output.json {
                 context.output.object("instance-list", &serde_json::json!({ "instances": all }))?;
             } else {
@@ -313,7 +303,7 @@ fn registration(context: &mut Context<'_>, words: &InstanceWords) -> Result<Regi
         words.check_tcp.as_deref() == Some("-") || words.check_http.as_ref().is_some_and(|url| url.starts_with('/'));
     // An instance without a port of its own listens on the service's port.
     let checked = if port == 0 && is_at_its_own {
-        let known = services(context, ServiceRequest::Show { name: words.service.clone() }).unwrap_or_default();
+        let known = context.call(call::service::Show { name: words.service.clone() }).unwrap_or_default();
         known.iter().flat_map(|service| &service.definition.ports).map(ServicePort::target).next().ok_or_else(|| {
             let why = format!("no port of {} is known on this host, so nothing can be checked", words.service);
             refuse(why, "write the port behind the address, as in 10.42.1.7:8080, or define the service first")
@@ -353,18 +343,12 @@ fn registration(context: &mut Context<'_>, words: &InstanceWords) -> Result<Regi
     })
 }
 
-fn checks(context: &mut Context<'_>) -> Result<Vec<CheckInfo>, Failure> {
-    match context.call(Request::Service(ServiceRequest::Checks))? {
-        Response::Service(answer) => match *answer {
-            ServiceResponse::Checks(checks) => Ok(checks),
-            other => Err(unexpected(&Response::Service(Box::new(other)))),
-        },
-        other => Err(unexpected(&other)),
-    }
-}
-
 fn show_check(context: &mut Context<'_>, id: &str) -> Outcome {
-    let check = checks(context)?.into_iter().find(|check| check.id == id).ok_or_else(|| not_listed("check", id))?;
+    let check = context
+        .call(call::service::Checks)?
+        .into_iter()
+        .find(|check| check.id == id)
+        .ok_or_else(|| not_listed("check", id))?;
     if context.output.json {
         context.output.object("check", &check)?;
         return Ok(exit::OK);
@@ -385,10 +369,10 @@ pub(super) fn check(context: &mut Context<'_>, verb: Check) -> Outcome {
     }
     if let Some((health, report)) = verb.report() {
         let done = format!("check {} is {}", report.id, health.name());
-        let request = ServiceRequest::TellCheck { id: report.id, health, note: report.note };
-        return context.change(Request::Service(request), &done);
+        let request = call::service::TellCheck { id: report.id, health, note: report.note };
+        return context.change(request, &done);
     }
-    let checks = checks(context)?;
+    let checks = context.call(call::service::Checks)?;
     if context.output.json {
         context.output.object("check-list", &serde_json::json!({ "checks": checks }))?;
         return Ok(exit::OK);
@@ -412,13 +396,7 @@ pub(super) fn check(context: &mut Context<'_>, verb: Check) -> Outcome {
 
 pub(super) fn lb(context: &mut Context<'_>, verb: Lb) -> Outcome {
     let Lb::Explain { service: name, client } = verb;
-    let choices: Vec<Choice> = match context.call(Request::Service(ServiceRequest::Explain { name, client }))? {
-        Response::Service(answer) if matches!(*answer, ServiceResponse::Choice(_)) => match *answer {
-            ServiceResponse::Choice(choices) => choices,
-            _ => Vec::new(),
-        },
-        other => return Err(unexpected(&other)),
-    };
+    let choices = context.call(call::service::Explain { name, client })?;
     if context.output.json {
         context.output.object("lb-explain", &serde_json::json!({ "choices": choices }))?;
         return Ok(exit::OK);

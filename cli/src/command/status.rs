@@ -1,12 +1,10 @@
 //! `overlayctl status`.
 
-use overlay_control::api::{
-    ControlState, DataState, FastPathStatus, Health, PeerStatus, Problem, Request, Response, Status,
-};
+use overlay_control::api::{ControlState, DataState, FastPathStatus, Health, PeerStatus, Problem, Status, call};
 use overlay_control::codes::exit;
 
 use super::Context;
-use crate::output::{Failure, Outcome, Output, unexpected};
+use crate::output::{Failure, Outcome, Output};
 use crate::table::Table;
 use crate::terminal::{self, Style};
 use crate::units;
@@ -34,10 +32,7 @@ pub(crate) enum View {
 }
 
 pub(crate) fn run(context: &mut Context<'_>, check: Check, view: View) -> Outcome {
-    let status = match context.call(Request::Status)? {
-        Response::Status(status) => *status,
-        other => return Err(unexpected(&other)),
-    };
+    let status = *context.call(call::Status)?;
     let output = &mut *context.output;
     if output.json {
         output.object("status", &status)?;

@@ -2,13 +2,13 @@
 
 use std::time::Instant;
 
-use overlay_control::api::{ApiError, CaptureRequest, Request, Response, Trace, TraceOutcome, TraceRequest, TraceStep};
+use overlay_control::api::{ApiError, CaptureRequest, Trace, TraceOutcome, TraceRequest, TraceStep, call};
 use overlay_control::codes::{Code, exit};
 use overlay_control::{Client, ControlError};
 
 use super::{Context, capture, flow};
 use crate::args::Trace as Words;
-use crate::output::{Failure, Outcome, Output, unexpected};
+use crate::output::{Failure, Outcome, Output};
 
 pub(super) fn run(context: &mut Context<'_>, words: &Words) -> Outcome {
     let protocol = match words.protocol.as_deref() {
@@ -53,10 +53,7 @@ pub(super) fn run(context: &mut Context<'_>, words: &Words) -> Outcome {
 }
 
 fn ask(context: &mut Context<'_>, request: TraceRequest) -> Result<Trace, Failure> {
-    match context.call(Request::Trace(request))? {
-        Response::Trace(trace) => Ok(*trace),
-        other => Err(unexpected(&other)),
-    }
+    Ok(*context.call(call::Trace(request))?)
 }
 
 fn exit_code(outcome: TraceOutcome) -> u8 {

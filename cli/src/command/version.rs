@@ -1,11 +1,11 @@
 //! `overlayctl version`.
 
-use overlay_control::api::{Request, Response};
+use overlay_control::api::call;
 use overlay_control::codes::exit;
 use overlay_control::frame::PROTOCOL_VERSION;
 
 use super::Context;
-use crate::output::{Failure, Outcome, unexpected};
+use crate::output::{Failure, Outcome};
 
 /// Stands for the commit of a program that does not know it.
 const UNKNOWN: &str = "unknown";
@@ -13,9 +13,8 @@ const UNKNOWN: &str = "unknown";
 pub(super) fn run(context: &mut Context<'_>) -> Outcome {
     let (own, commit) = (env!("CARGO_PKG_VERSION"), overlay_commit::commit!());
     // Print this program's version even when the daemon is not running.
-    let daemon = match context.call(Request::Version) {
-        Ok(Response::Version(version)) => Ok(version),
-        Ok(other) => return Err(unexpected(&other)),
+    let daemon = match context.call(call::Version) {
+        Ok(version) => Ok(version),
         Err(Failure::Api(error)) => Err(error),
         Err(other) => return Err(other),
     };

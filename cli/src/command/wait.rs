@@ -3,12 +3,12 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use overlay_control::api::{ApiError, Request, Response};
+use overlay_control::api::{ApiError, Ready, call};
 use overlay_control::codes::{Code, exit};
 
 use super::Context;
 use crate::args::Wait;
-use crate::output::{Failure, Outcome, unexpected};
+use crate::output::{Failure, Outcome};
 
 /// How often to poll the daemon.
 const POLL: Duration = Duration::from_millis(50);
@@ -18,15 +18,14 @@ pub(super) fn run(context: &mut Context<'_>, verb: Wait) -> Outcome {
     let end = Instant::now() + timeout;
     loop {
         // A daemon that is still starting has no socket yet, which is not a failure until the time is up.
-        let failure = match context.call(Request::WaitReady) {
-            Ok(Response::Ready { ready: true, .. }) => break,
-            Ok(Response::Ready { ready: false, missing }) => Failure::Api(ApiError::new(
+        let failure = match context.call(call::WaitReady) {
+            Ok(Ready { ready: true, .. }) => break,
+            Ok(Ready { ready: false, missing }) => Failure::Api(ApiError::new(
                 Code::NotReady,
                 format!("not ready after {timeout:?}"),
                 if missing.is_empty() { "still starting".to_owned() } else { missing.join("; ") },
                 "`overlayctl status` shows the state of every peer",
             )),
-            Ok(other) => return Err(unexpected(&other)),
             Err(Failure::Api(error))
                 if matches!(Code::from_name(&error.code), Some(Code::NotRunning | Code::Timeout)) =>
             {

@@ -4,22 +4,23 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use super::answer::Done;
 use super::request_table::requests;
 
 requests! {
     /// Requests about names.
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
-    pub enum DnsRequest {
-        /// How the server of this host is. Answer: `Dns`.
-        Status => changes: false,
-        /// Gives an endpoint of this host these names instead of those it had; they end with it. Answer: `Done`.
+    pub enum DnsRequest, mod calls {
+        /// How the server of this host is.
+        Status => changes: false; answer: DnsStatus,
+        /// Gives an endpoint of this host these names instead of those it had; they end with it.
         SetNames {
             /// The endpoint.
             endpoint: String,
             /// Its names: labels, in any case.
             names: Vec<String>,
-        } => changes: true,
+        } => changes: true; answer: Done,
     }
 }
 

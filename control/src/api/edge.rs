@@ -5,29 +5,30 @@ use std::net::IpAddr;
 use overlay_wire::edge::{EdgeDefinition, Exit, Purpose};
 use serde::{Deserialize, Serialize};
 
+use super::answer::Done;
 use super::request_table::requests;
 
 requests! {
     /// Requests about edge addresses.
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
-    pub enum EdgeRequest {
-        /// All addresses and egress rules. Answer: `Edge`.
-        List => changes: false,
-        /// Replaces a definition for the whole cluster. Answer: `Done`, once the addresses are announced or it is clear why not.
+    pub enum EdgeRequest, mod calls {
+        /// All addresses and egress rules.
+        List => changes: false; answer: EdgeReport,
+        /// Replaces a definition for the whole cluster. It is answered once the addresses are announced or it is clear why not.
         Define {
             /// The name of the service or of the rule.
             name: String,
             /// The definition.
             definition: Box<EdgeDefinition>,
-        } => changes: true,
-        /// Removes a definition. Answer: `Done`.
+        } => changes: true; answer: Done,
+        /// Removes a definition.
         Remove {
             /// The kind of definition.
             purpose: Purpose,
             /// The name of the service or of the rule.
             name: String,
-        } => changes: true,
+        } => changes: true; answer: Done,
     }
 }
 

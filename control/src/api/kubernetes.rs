@@ -11,16 +11,17 @@ use overlay_wire::kubernetes::{Position, TableChanges};
 use serde::{Deserialize, Serialize};
 
 use super::Problem;
+use super::answer::Done;
 use super::request_table::requests;
-use super::trial::TrialRequest;
+use super::trial::{PolicyTrial, TrialRequest};
 use crate::time::Timestamp;
 
 requests! {
     /// Requests about Kubernetes.
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
-    pub enum KubernetesRequest {
-        /// A piece of the whole tables. Answer: `Done`; for the last piece, once the tables are in force.
+    pub enum KubernetesRequest, mod calls {
+        /// A piece of the whole tables. The last piece is answered once the tables are in force.
         Piece {
             /// Its place in the sequence.
             position: Position,
@@ -28,27 +29,27 @@ requests! {
             changes: TableChanges,
             /// Whether it completes the tables.
             is_last: bool,
-        } => changes: true,
-        /// A change to the tables in force. Answer: `Done`, once it is in force.
+        } => changes: true; answer: Done,
+        /// A change to the tables in force. It is answered once it is in force.
         Difference {
             /// Its place in the sequence.
             position: Position,
             /// The changed entries.
             changes: TableChanges,
-        } => changes: true,
+        } => changes: true; answer: Done,
         /// Replaces the problems that `status` shows for the sender. It is sent every few seconds, also when there are none,
-        /// and the daemon reports a sender that has been silent for 30 seconds. Answer: `Kubernetes`.
+        /// and the daemon reports a sender that has been silent for 30 seconds.
         Report {
             /// The current problems.
             problems: Vec<Problem>,
             /// The mode of the kube-proxy that runs on this node, if one does.
             #[serde(default)]
             kube_proxy: Option<KubeProxyMode>,
-        } => changes: true,
-        /// The tables in force. Answer: `Kubernetes`.
-        Status => changes: false,
-        /// Judges the flows of the last hour under changed policies. Answer: `PolicyTrial`.
-        Try(request: TrialRequest) => changes: false,
+        } => changes: true; answer: KubernetesStatus,
+        /// The tables in force.
+        Status => changes: false; answer: KubernetesStatus,
+        /// Judges the flows of the last hour under changed policies.
+        Try(request: TrialRequest) => changes: false; answer: PolicyTrial,
     }
 }
 

@@ -3,6 +3,7 @@
 use overlay_wire::Prefix;
 use serde::{Deserialize, Serialize};
 
+use super::answer::Done;
 use super::request_table::requests;
 
 /// The limit of one direction.
@@ -24,8 +25,8 @@ requests! {
     /// Requests about limits.
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
-    pub enum LimitRequest {
-        /// Limits something. Answer: `Done`.
+    pub enum LimitRequest, mod calls {
+        /// Limits something.
         Set {
             /// A container of this host, an address or prefix, or `peer:NAME`.
             selector: String,
@@ -33,14 +34,14 @@ requests! {
             from: Option<LimitRate>,
             /// The limit on receiving; absent: as before.
             to: Option<LimitRate>,
-        } => changes: true,
-        /// Every limit. Answer: `Limits`.
-        List => changes: false,
-        /// Takes a limit away. Answer: `Done`.
+        } => changes: true; answer: Done,
+        /// Every limit.
+        List => changes: false; answer: Vec<LimitInfo>,
+        /// Takes a limit away.
         Remove {
             /// As it was set, or any name of the container.
             selector: String,
-        } => changes: true,
+        } => changes: true; answer: Done,
     }
 }
 

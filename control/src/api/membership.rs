@@ -8,6 +8,7 @@ use overlay_wire::{Encapsulation, HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
 use super::ApiError;
+use super::answer::Done;
 use super::custody::{CustodyRequest, CustodyResponse};
 use super::request_table::requests;
 use super::secret::SecretText;
@@ -55,10 +56,10 @@ requests! {
     /// Requests about membership.
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
-    pub enum MembershipRequest {
-        /// Founds a cluster with this host as its first issuer. Answer: `Joined`.
-        Init(request: InitRequest) => changes: true,
-        /// Becomes a member with a token. Answer: `Joined`.
+    pub enum MembershipRequest, mod calls {
+        /// Founds a cluster with this host as its first issuer.
+        Init(request: InitRequest) => changes: true; answer: Joined,
+        /// Becomes a member with a token.
         Join {
             /// The token.
             token: SecretText,
@@ -69,71 +70,71 @@ requests! {
             /// Whether a pool that overlaps a network of this host is taken; otherwise it is refused.
             #[serde(default)]
             force: bool,
-        } => changes: true,
-        /// Gives the membership up. Answer: `Done`.
+        } => changes: true; answer: Joined,
+        /// Gives the membership up.
         Leave {
             /// Whether the identity stays on disk.
             keep_identity: bool,
-        } => changes: true,
-        /// Makes a token. Answer: `Invitation`.
-        Invite(request: InviteRequest) => changes: true,
-        /// The tokens of this issuer. Answer: `Tokens`.
-        TokenList => changes: true,
-        /// Withdraws a token. Answer: `Done`.
+        } => changes: true; answer: Done,
+        /// Makes a token.
+        Invite(request: InviteRequest) => changes: true; answer: Invitation,
+        /// The tokens of this issuer.
+        TokenList => changes: true; answer: Vec<TokenInfo>,
+        /// Withdraws a token.
         TokenRevoke {
             /// Its id.
             id: String,
-        } => changes: true,
-        /// The certificates known here. Answer: `Certificates`.
-        CertList => changes: false,
-        /// Asks an issuer for a new certificate for this host now. Answer: `Done`.
-        CertRenew => changes: true,
-        /// Cuts a member off for good. Answer: `Done`.
+        } => changes: true; answer: Done,
+        /// The certificates known here.
+        CertList => changes: false; answer: Vec<CertificateInfo>,
+        /// Asks an issuer for a new certificate for this host now.
+        CertRenew => changes: true; answer: Done,
+        /// Cuts a member off for good.
         CertRevoke {
             /// Its name or host id.
             member: String,
-        } => changes: true,
-        /// Cuts a member off for good and gives its subnets back after a while. Answer: `Done`.
+        } => changes: true; answer: Done,
+        /// Cuts a member off for good and gives its subnets back after a while.
         NodeForget {
             /// Its name or host id.
             member: String,
-        } => changes: true,
-        /// Lets a member announce a network behind it. Answer: `Done`.
+        } => changes: true; answer: Done,
+        /// Lets a member announce a network behind it.
         RouteGrant {
             /// The network.
             prefix: Prefix,
             /// The member's name or host id.
             member: String,
-        } => changes: true,
-        /// Ends such a grant. Answer: `Done`.
+        } => changes: true; answer: Done,
+        /// Ends such a grant.
         RouteRevoke {
             /// The network.
             prefix: Prefix,
             /// The member's name or host id.
             member: String,
-        } => changes: true,
-        /// The authority's key and half of this issuer's free subnets, encrypted. Answer: `Export`.
+        } => changes: true; answer: Done,
+        /// The authority's key and half of this issuer's free subnets, encrypted.
         CaExport {
             /// The passphrase to encrypt it with.
             passphrase: SecretText,
-        } => changes: true,
-        /// Makes this member an issuer. Answer: `Done`.
+        } => changes: true; answer: Export,
+        /// Makes this member an issuer.
         CaImport {
             /// The result of `CaExport`, in base64.
             export: SecretText,
             /// The passphrase that it was encrypted with.
             passphrase: SecretText,
-        } => changes: true,
-        /// Replaces the authority's key, with the old one still trusted; or retires the old one. Answer: `Done`.
+        } => changes: true; answer: Done,
+        /// Replaces the authority's key, with the old one still trusted; or retires the old one.
         CaRotate {
             /// Whether the old key is retired now.
             finish: bool,
             /// Whether that cuts off hosts that have no certificate of the new one; otherwise it is refused while there are any.
             #[serde(default)]
             force: bool,
-        } => changes: true,
-        /// A request about the membership of a Kubernetes cluster. Answer: `Custody`.
-        Custody(request: CustodyRequest) => changes: true,
+        } => changes: true; answer: Done,
+        /// A request about the membership of a Kubernetes cluster.
+        Custody(request: CustodyRequest) => changes: true; answer: CustodyResponse,
     }
 }
 
@@ -277,21 +278,6 @@ pub enum MembershipResponse {
     Export(Export),
     /// An answer about the membership of a Kubernetes cluster.
     Custody(CustodyResponse),
-}
-
-impl MembershipResponse {
-    /// The name of the variant.
-    #[must_use]
-    pub fn name(&self) -> &'static str {
-        match self {
-            Self::Joined(_) => "joined",
-            Self::Invitation(_) => "invitation",
-            Self::Tokens(_) => "tokens",
-            Self::Certificates(_) => "certificates",
-            Self::Export(_) => "export",
-            Self::Custody(_) => "custody",
-        }
-    }
 }
 
 #[cfg(test)]

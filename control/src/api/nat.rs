@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::answer::Done;
 use super::request_table::requests;
 
 /// A protocol with ports that can be published.
@@ -144,23 +145,22 @@ requests! {
     /// Requests about published ports.
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
-    pub enum NatRequest {
+    pub enum NatRequest, mod calls {
         /// Publishes a port, kept over restarts until it is taken back or its container goes. The same again is fine.
-        /// Answer: `PublishedPorts` with the one.
-        Publish(request: PublishRequest) => changes: true,
-        /// Publishes several ports together, or none of them. Answer: `PublishedPorts` in the order of these.
-        PublishAll(request: Vec<PublishRequest>) => changes: true,
+        Publish(request: PublishRequest) => changes: true; answer: Vec<PublishedPort>,
+        /// Publishes several ports together, or none of them. The answer keeps their order.
+        PublishAll(request: Vec<PublishRequest>) => changes: true; answer: Vec<PublishedPort>,
         /// The same for an engine that has opened sockets on the ports to keep others away.
         PublishBeside {
             /// The ports.
             ports: Vec<PublishRequest>,
             /// The inodes of the engine's sockets; any other socket on a port is still in the way.
             sockets: Vec<u64>,
-        } => changes: true,
-        /// Takes ports back. Answer: `Done`; unchanged where there is none.
-        Unpublish(request: PortSelector) => changes: true,
-        /// Every published port. Answer: `PublishedPorts`.
-        List => changes: false,
+        } => changes: true; answer: Vec<PublishedPort>,
+        /// Takes ports back. Nothing changes if none matches.
+        Unpublish(request: PortSelector) => changes: true; answer: Done,
+        /// Every published port.
+        List => changes: false; answer: Vec<PublishedPort>,
     }
 }
 

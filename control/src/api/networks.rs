@@ -6,27 +6,28 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::NetworkMode;
 use serde::{Deserialize, Serialize};
 
+use super::answer::Done;
 use super::request_table::requests;
 
 requests! {
     /// Requests about networks.
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
-    pub enum NetworkRequest {
-        /// Makes a network, or takes part in one that others made. Answer: `Done`.
-        Create(request: NetworkCreate) => changes: true,
-        /// Every network of the cluster. Answer: `Networks`.
-        List => changes: false,
-        /// One network. Answer: `Networks` with one.
+    pub enum NetworkRequest, mod calls {
+        /// Makes a network, or takes part in one that others made.
+        Create(request: NetworkCreate) => changes: true; answer: Done,
+        /// Every network of the cluster.
+        List => changes: false; answer: Vec<NetworkInfo>,
+        /// One network.
         Show {
             /// Its name.
             name: String,
-        } => changes: false,
-        /// Takes this host out of a network; the last host ends it. Answer: `Done`.
+        } => changes: false; answer: Vec<NetworkInfo>,
+        /// Takes this host out of a network; the last host ends it.
         Remove {
             /// Its name.
             name: String,
-        } => changes: true,
+        } => changes: true; answer: Done,
     }
 }
 
@@ -82,26 +83,26 @@ requests! {
     /// Requests about this host's addresses.
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
-    pub enum IpamRequest {
-        /// How full each block is. Answer: `Usage`.
-        Show => changes: false,
-        /// Every address that is held. Answer: `Addresses`.
-        List => changes: false,
-        /// Compares leases, links and addresses. Answer: `Findings`.
+    pub enum IpamRequest, mod ipam_calls {
+        /// How full each block is.
+        Show => changes: false; answer: Vec<IpamUsage>,
+        /// Every address that is held.
+        List => changes: false; answer: Vec<IpamAddress>,
+        /// Compares leases, links and addresses.
         Check {
             /// Whether to repair what is found.
             fix: bool,
-        } => changes: *fix,
-        /// Frees an address that is in cooldown or reserved. Answer: `Done`.
+        } => changes: *fix; answer: Vec<IpamFinding>,
+        /// Frees an address that is in cooldown or reserved.
         Release {
             /// The address.
             address: IpAddr,
-        } => changes: true,
-        /// Keeps an address from being given. Answer: `Done`.
+        } => changes: true; answer: Done,
+        /// Keeps an address from being given.
         Reserve {
             /// The address.
             address: IpAddr,
-        } => changes: true,
+        } => changes: true; answer: Done,
     }
 }
 

@@ -10,27 +10,27 @@ requests! {
     /// Requests about the policy of the whole cluster.
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
-    pub enum PolicyRequest {
-        /// Publishes rules for all hosts. Answer: `PolicyWritten`.
+    pub enum PolicyRequest, mod calls {
+        /// Publishes rules for all hosts.
         Apply {
             /// The rules, one per line, as they were written.
             text: String,
             /// Go back after so many seconds unless confirmed; absent: for good.
             confirm_s: Option<u32>,
-        } => changes: true,
-        /// Keeps the revision that is on trial. Answer: `PolicyWritten`.
-        Confirm => changes: true,
-        /// Puts an earlier revision in force again. Answer: `PolicyWritten`.
+        } => changes: true; answer: PolicyWritten,
+        /// Keeps the revision that is on trial.
+        Confirm => changes: true; answer: PolicyWritten,
+        /// Puts an earlier revision in force again.
         Rollback {
             /// The revision; 0: no cluster policy, so each host's own applies.
             revision: u64,
             /// Go back after so many seconds unless confirmed; absent: for good.
             confirm_s: Option<u32>,
-        } => changes: true,
-        /// The newest revision and who has it. Answer: `ClusterPolicy`.
-        Status => changes: false,
-        /// The texts to compare. Answer: `PolicyTexts`.
-        Texts => changes: false,
+        } => changes: true; answer: PolicyWritten,
+        /// The newest revision and who has it.
+        Status => changes: false; answer: Box<ClusterPolicyStatus>,
+        /// The texts to compare.
+        Texts => changes: false; answer: Box<PolicyTexts>,
     }
 }
 

@@ -5,77 +5,78 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_wire::service::{CheckSpec, Definition, Health, Instance, Registration, ServicePort};
 use serde::{Deserialize, Serialize};
 
+use super::answer::Done;
 use super::request_table::requests;
 
 requests! {
     /// Requests about services.
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
-    pub enum ServiceRequest {
-        /// Every service. Answer: `Services`.
-        List => changes: false,
-        /// One service. Answer: `Services`.
+    pub enum ServiceRequest, mod calls {
+        /// Every service.
+        List => changes: false; answer: Vec<ServiceInfo>,
+        /// One service.
         Show {
             /// Its name.
             name: String,
-        } => changes: false,
-        /// Defines a service for the whole cluster. Answer: `Done`.
+        } => changes: false; answer: Vec<ServiceInfo>,
+        /// Defines a service for the whole cluster.
         Define {
             /// Its name.
             name: String,
             /// Its definition.
             definition: Box<Definition>,
-        } => changes: true,
-        /// Removes a service's definition; its instances stay registered. Answer: `Done`.
+        } => changes: true; answer: Done,
+        /// Removes a service's definition; its instances stay registered.
         Remove {
             /// Its name.
             name: String,
-        } => changes: true,
-        /// Registers an instance on this host, or replaces it whole. Answer: `Done`.
-        Register(request: Box<Registration>) => changes: true,
-        /// Registers the instances that run in a container. Answer: `Done`, with a note for each that was refused.
-        Attach(request: Box<EndpointServices>) => changes: true,
-        /// Lets the instances in a container finish what they have. Answer: `Done`.
+        } => changes: true; answer: Done,
+        /// Registers an instance on this host, or replaces it whole.
+        Register(request: Box<Registration>) => changes: true; answer: Done,
+        /// Registers the instances that run in a container. The answer has a note for each that was refused.
+        Attach(request: Box<EndpointServices>) => changes: true; answer: Done,
+        /// Lets the instances in a container finish what they have.
         DrainEndpoint {
             /// The endpoint's name.
             endpoint: String,
-        } => changes: true,
-        /// Reports whether the engine considers a container fit for new connections. Answer: `Done`.
+        } => changes: true; answer: Done,
+        /// Reports whether the engine considers a container fit for new connections.
         EndpointFitness {
             /// The endpoint's name.
             endpoint: String,
             /// Why it is not, such as `unhealthy`; absent: it is fit.
             fault: Option<String>,
-        } => changes: true,
-        /// Takes an instance of this host away. Answer: `Done`.
+        } => changes: true; answer: Done,
+        /// Takes an instance of this host away.
         Deregister {
             /// Its id.
             id: String,
-        } => changes: true,
-        /// Sets the share of new connections of an instance of this host. Answer: `Done`.
+        } => changes: true; answer: Done,
+        /// Sets the share of new connections of an instance of this host.
         Weight {
             /// Its id.
             id: String,
             /// 0 to 256.
             weight: u16,
-        } => changes: true,
-        /// Lets an instance of this host finish what it has, or gives it new connections again. Answer: `Done`.
+        } => changes: true; answer: Done,
+        /// Lets an instance of this host finish what it has, or gives it new connections again.
         Drain {
             /// Its id.
             id: String,
             /// Whether to drain it.
             draining: bool,
-        } => changes: true,
-        /// Puts an instance, or this host, in maintenance, or back. Answer: `Done`.
+        } => changes: true; answer: Done,
+        /// Puts an instance, or this host, in maintenance, or back.
         Maintenance {
             /// The instance's id; absent: the whole host.
             id: Option<String>,
             /// Why; absent: it is back.
             reason: Option<String>,
-        } => changes: true,
-        /// The checks of this host. Answer: `Checks`.
-        Checks => changes: false,
-        /// Reports the result of a TTL check. Answer: `Done`.
+        } => changes: true; answer: Done,
+        /// The checks of this host.
+        Checks => changes: false; answer: Vec<CheckInfo>,
+        /// Reports the result of a TTL check.
         TellCheck {
             /// Its id.
             id: String,
@@ -83,14 +84,14 @@ requests! {
             health: Health,
             /// Anything for people.
             note: String,
-        } => changes: true,
-        /// The instance that a client would get, and why. Answer: `Choice`.
+        } => changes: true; answer: Done,
+        /// The instance that a client would get, and why.
         Explain {
             /// The service.
             name: String,
             /// The client.
             client: IpAddr,
-        } => changes: false,
+        } => changes: false; answer: Vec<Choice>,
     }
 }
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use overlay_control::api::{Problem, Status};
-use overlay_control::{ProblemCode, Request, Response};
+use overlay_control::ProblemCode;
+use overlay_control::api::{Problem, Status, call};
 
 use super::state::State;
 use crate::daemon::Daemon;
@@ -30,7 +30,7 @@ pub(super) async fn run(daemon: Daemon, events: Events, state: &State) -> Infall
     loop {
         tokio::time::sleep(INTERVAL).await;
         // The problems of a daemon that does not answer are not known to have ended.
-        if let Ok(Response::Status(status)) = daemon.call(Request::Status).await {
+        if let Ok(status) = daemon.call(call::Status).await {
             of_daemon = problems_of(*status);
         }
         let speaks_for_cluster = state.speaks_for_cluster();

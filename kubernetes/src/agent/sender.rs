@@ -6,15 +6,15 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use overlay_control::api::{KubeProxyMode, KubernetesRequest, KubernetesStatus, Problem};
-use overlay_control::{ApiError, Code, ProblemCode, Request, Response};
+use overlay_control::api::{KubeProxyMode, KubernetesStatus, Problem, call};
+use overlay_control::{ApiError, Code, ProblemCode};
 use overlay_wire::kubernetes::policy::PolicyChanges;
 use overlay_wire::kubernetes::{Position, TableChanges};
 use rand_core::{OsRng, RngCore as _};
 use tokio::time::{Instant, timeout_at};
 
 use super::state::State;
-use crate::daemon::{self, Daemon};
+use crate::daemon::Daemon;
 use crate::policies::{Batch, PolicyStore};
 use crate::tables::pieces;
 
@@ -95,20 +95,16 @@ impl Sender<'_> {
         let mut problems = self.state.problems.all();
         problems.retain(|problem| problem.what != NO_ANSWER);
         let kube_proxy = *self.state.kube_proxy.lock();
-        let request = match &self.reported {
+        match &self.reported {
             Some((reported, mode, at))
                 if *reported == problems && *mode == kube_proxy && at.elapsed() < REPORT_INTERVAL =>
             {
-                KubernetesRequest::Status
+                self.daemon.call(call::kubernetes::Status).await
             }
             _ => {
                 self.reported = Some((problems.clone(), kube_proxy, Instant::now()));
-                KubernetesRequest::Report { problems, kube_proxy }
+                self.daemon.call(call::kubernetes::Report { problems, kube_proxy }).await
             }
-        };
-        match self.daemon.call(Request::Kubernetes(request)).await? {
-            Response::Kubernetes(status) => Ok(status),
-            other => Err(daemon::unexpected(&other)),
         }
     }
 
@@ -151,7 +147,7 @@ impl Sender<'_> {
         for changes in pieces {
             tracing::debug!(services = changes.services.len(), slices = changes.slices.len(), "sending a difference");
             position.number += 1;
-            self.daemon.call(Request::Kubernetes(KubernetesRequest::Difference { position, changes })).await?;
+            self.daemon.call(call::kubernetes::Difference { position, changes }).await?;
         }
         if self.position.replace(position) != Some(position) {
             self.pause = Duration::ZERO;
@@ -168,7 +164,7 @@ impl Sender<'_> {
         let mut pieces = (0..).zip(pieces).peekable();
         while let Some((number, changes)) = pieces.next() {
             let (position, is_last) = (Position { session, number }, pieces.peek().is_none());
-            self.daemon.call(Request::Kubernetes(KubernetesRequest::Piece { position, changes, is_last })).await?;
+            self.daemon.call(call::kubernetes::Piece { position, changes, is_last }).await?;
             self.position = Some(position);
         }
         tracing::info!(services, slices, "overlayd has the whole tables");

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{Node, Service};
 use kube::Api;
 use kube::api::ListParams;
-use overlay_control::api::{CustodyRequest, CustodyResponse, KubernetesRequest, Ledger, LedgerNode};
-use overlay_control::{ApiError, Code, Request, Response};
+use overlay_control::api::{CustodyRequest, CustodyResponse, Ledger, LedgerNode, call};
+use overlay_control::{ApiError, Code};
 use overlay_wire::membership::certificate::MAX_GRANTS;
 use overlay_wire::{HostId, Prefix};
 use tokio::time::{sleep, timeout};
@@ -18,7 +18,7 @@ use super::cluster::{Cluster, Nodes, request};
 use super::gateways::{Chooser, fitting_ranges};
 use crate::admission::node::label;
 use crate::admission::{self, Published, ask_daemon};
-use crate::daemon::{self, Daemon};
+use crate::daemon::Daemon;
 use crate::{api, events};
 
 /// The shortest and the longest time between two rounds.
@@ -152,10 +152,7 @@ impl Upkeep<'_> {
         }
         let Cluster { client, settings, .. } = self.cluster;
         let mut ranges = request("list ServiceCIDRs", api::service_ranges(client, settings)).await?;
-        let pool = match self.daemon.call(Request::Kubernetes(KubernetesRequest::Status)).await? {
-            Response::Kubernetes(status) => status.pool,
-            other => return Err(daemon::unexpected(&other)),
-        };
+        let pool = self.daemon.call(call::kubernetes::Status).await?.pool;
         ranges.retain(|range| !pool.iter().any(|part| part.overlaps(range)));
         let objects = Api::<Service>::namespaced(client.clone(), "kube-system");
         let dns = request("get the Service kube-dns", objects.get_opt("kube-dns")).await?;

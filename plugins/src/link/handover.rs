@@ -89,9 +89,10 @@ mod tests {
         let asked = double::daemon(&socket, move |request| match request {
             Request::EndpointList => Some(Response::Endpoints(vec![link("stays", &["10.42.1.5"])])),
             Request::Nat(NatRequest::Publish(_)) if !is_free.get() => None,
+            Request::Nat(NatRequest::Publish(_)) => Some(Response::PublishedPorts(Vec::new())),
             other => {
                 is_free.set(is_free.get() || matches!(other, Request::EndpointRemove { .. }));
-                Some(Response::PublishedPorts(Vec::new()))
+                Some(Response::Done { changed: true, notes: Vec::new() })
             }
         });
         for name in ["goes", "stays"] {

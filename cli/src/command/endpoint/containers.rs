@@ -2,12 +2,11 @@
 
 use std::net::IpAddr;
 
-use overlay_control::api::{ContainerMatch, EndpointInfo, Request, Response};
-use overlay_control::codes::exit;
+use overlay_control::api::{ContainerMatch, Done, EndpointInfo, call};
 use serde::Serialize;
 
-use crate::command::{Context, dns};
-use crate::output::{Failure, Outcome, unexpected};
+use crate::command::Context;
+use crate::output::{Failure, Outcome};
 use crate::table::Table;
 
 /// The header of the column with containers' names.
@@ -21,10 +20,7 @@ pub(crate) struct Containers {
 impl Containers {
     /// Asks the daemon.
     pub(crate) fn ask(context: &mut Context<'_>) -> Result<Self, Failure> {
-        match context.call(Request::EndpointList)? {
-            Response::Endpoints(endpoints) => Ok(Self { endpoints }),
-            other => Err(unexpected(&other)),
-        }
+        Ok(Self { endpoints: context.call(call::EndpointList)? })
     }
 
     /// Asks the daemon for a command that also works without names. There are none if it does not answer.
@@ -38,7 +34,7 @@ impl Containers {
     /// Finds the containers that a word names.
     pub(crate) fn find(&self, context: &mut Context<'_>, word: &str) -> ContainerMatch {
         let needs_domain = word.contains('.') && self.endpoints.iter().all(|endpoint| endpoint.name != word);
-        let status = if needs_domain { dns::status(context).ok() } else { None };
+        let status = if needs_domain { context.call(call::dns::Status).ok() } else { None };
         ContainerMatch::find(&self.endpoints, word, &status.map(|status| status.domain).unwrap_or_default())
     }
 
@@ -81,26 +77,13 @@ pub(crate) fn change_links(
     context: &mut Context<'_>,
     links: Vec<String>,
     done: &str,
-    mut change: impl FnMut(&mut Context<'_>, String) -> Result<Response, Failure>,
+    mut change: impl FnMut(&mut Context<'_>, String) -> Result<Done, Failure>,
 ) -> Outcome {
     let (mut any_changed, mut all_notes) = (false, Vec::new());
     for link in links {
-        match change(context, link)? {
-            Response::Done { changed, notes } => {
-                any_changed |= changed;
-                all_notes.extend(notes);
-            }
-            other => return Err(unexpected(&other)),
-        }
+        let Done { changed, notes } = change(context, link)?;
+        any_changed |= changed;
+        all_notes.extend(notes);
     }
-    if context.output.json {
-        context.output.object("change", &serde_json::json!({ "changed": any_changed, "notes": all_notes }))?;
-    } else if !any_changed {
-        context.output.note("unchanged")?;
-    } else if all_notes.is_empty() {
-        context.output.note(done)?;
-    } else {
-        all_notes.iter().try_for_each(|note| context.output.note(note))?;
-    }
-    Ok(exit::OK)
+    context.print_change(Done { changed: any_changed, notes: all_notes }, done)
 }

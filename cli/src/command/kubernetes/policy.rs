@@ -9,14 +9,14 @@ mod tables;
 use std::io::Read as _;
 use std::time::Duration;
 
-use overlay_control::api::{ApiError, KubernetesRequest, Request, Response};
+use overlay_control::api::{ApiError, call};
 use overlay_control::codes::{Code, exit};
 use overlay_control::frame::MAX_REQUEST_BYTES;
 
 use super::kubectl::Kubectl;
 use crate::args::PolicyTry;
 use crate::command::Context;
-use crate::output::{Outcome, Output, unexpected};
+use crate::output::{Outcome, Output};
 use report::Report;
 
 /// How long a daemon may take. It compiles all policies twice, and other trials may be ahead in its queue.
@@ -44,9 +44,7 @@ pub(super) fn run_here(context: &mut Context<'_>) -> Outcome {
         ApiError::new(Code::Invalid, "standard input holds no change of policies", error.to_string(), next)
     })?;
     context.client()?.set_timeout(DAEMON_TIMEOUT)?;
-    match context.call(Request::Kubernetes(KubernetesRequest::Try(request)))? {
-        Response::PolicyTrial(trial) => context.output.stream("kubernetes-policy-trial", &trial)?,
-        other => return Err(unexpected(&other)),
-    }
+    let trial = context.call(call::kubernetes::Try(request))?;
+    context.output.stream("kubernetes-policy-trial", &trial)?;
     Ok(exit::OK)
 }

@@ -3,9 +3,7 @@
 
 use std::time::Duration;
 
-use overlay_control::api::{
-    ApiError, ControlState, DoctorMode, Finding, FindingStatus, Problem, Request, Response, Status,
-};
+use overlay_control::api::{ApiError, ControlState, DoctorMode, Finding, FindingStatus, Problem, Status, call};
 use overlay_control::codes::Code;
 
 use super::{Context, REMOTE_TIMEOUT};
@@ -76,12 +74,9 @@ fn doubled_subnet(status: &Status) -> Option<Cause> {
 fn ask_doctor(context: &mut Context<'_>, peer: &str) -> Vec<Finding> {
     let asked = context.client().and_then(|client| {
         client.set_timeout(REMOTE_TIMEOUT)?;
-        Ok(client.call(Request::Doctor { mode: DoctorMode::Check, peer: Some(peer.to_owned()) })?)
+        Ok(client.call(call::Doctor { mode: DoctorMode::Check, peer: Some(peer.to_owned()) })?)
     });
-    match asked {
-        Ok(Response::Findings(findings)) => findings,
-        _ => Vec::new(),
-    }
+    asked.unwrap_or_default()
 }
 
 /// Picks the likeliest cause. A local fault ranks above the silence that it causes, and a silent port above anything

@@ -1,0 +1,13 @@
+//! One type per request, which determines the type of its answer: `client.call(call::RouteList)` returns the routes.
+
+pub use super::dns::calls as dns;
+pub use super::edge::calls as edge;
+pub use super::kubernetes::calls as kubernetes;
+pub use super::limit::calls as limit;
+pub use super::membership::calls as membership;
+pub use super::nat::calls as nat;
+pub use super::networks::calls as network;
+pub use super::networks::ipam_calls as ipam;
+pub use super::policy::calls as cluster_policy;
+pub use super::request::calls::*;
+pub use super::service::calls as service;
