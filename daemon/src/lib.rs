@@ -4,8 +4,8 @@
 
 pub mod changes;
 mod control_socket;
-mod driver;
 pub mod discovery;
+mod driver;
 mod edge;
 pub mod health;
 pub mod http;

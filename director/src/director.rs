@@ -103,7 +103,8 @@ impl Director {
         let addresses = host_addresses(&config.node.prefixes);
         let facts = Facts { config, addresses, mtu, has_kernel_tunnels, listening_until: at + LISTENING_TIME };
         let gates = learned_names.map(PodGates::new).unwrap_or_default();
-        let parts = Parts { services: Services::new(catalogue), gates, policy: Policy::new(policy), ..Parts::default() };
+        let parts =
+            Parts { services: Services::new(catalogue), gates, policy: Policy::new(policy), ..Parts::default() };
         let mut agenda = Agenda::new(at);
         agenda.mark(&[Step::Labels, Step::Names, Step::Instances, Step::Frontends, Step::Catalogue]);
         agenda.mark(&[Step::Zone, Step::Routes, Step::Policy]);
@@ -166,7 +167,12 @@ impl Director {
     ///
     /// # Errors
     /// When this host lacks the right, or the request does not fit the revisions that there are.
-    pub fn change_policy(&mut self, request: PolicyChange, gossip: &mut Gossip, now: Now) -> Result<Revision, ApiError> {
+    pub fn change_policy(
+        &mut self,
+        request: PolicyChange,
+        gossip: &mut Gossip,
+        now: Now,
+    ) -> Result<Revision, ApiError> {
         self.parts.policy.handle_timeout(&mut self.agenda, &mut self.out, now);
         self.agenda.hurry();
         self.parts.policy.publish(request, gossip, now)

@@ -36,4 +36,3 @@ pub enum Outcome {
 
 /// This host's role for each address.
 pub type Outcomes = BTreeMap<IpAddr, Outcome>;
-

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_config::Config;
-use overlay_dataplane::policy::gates::LearnedNames;
 use overlay_dataplane::RateTable;
+use overlay_dataplane::policy::gates::LearnedNames;
 use overlay_forwarder::peers::{Peer, TunnelSettings, Unread};
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::underlay::Destination;
@@ -161,4 +161,3 @@ pub fn host_addresses(prefixes: &[Prefix]) -> Vec<IpAddr> {
     let first = |ipv4: bool| prefixes.iter().find(|prefix| prefix.is_ipv4() == ipv4).map(Prefix::host_address);
     [first(true), first(false)].into_iter().flatten().collect()
 }
-

@@ -34,7 +34,13 @@ pub(crate) struct Revisions {
 }
 
 impl Installer {
-    pub(crate) fn service_table(&mut self, turn: &mut Turn<'_>, services: &Services, kubernetes: &Kubernetes, edge: &Edge) {
+    pub(crate) fn service_table(
+        &mut self,
+        turn: &mut Turn<'_>,
+        services: &Services,
+        kubernetes: &Kubernetes,
+        edge: &Edge,
+    ) {
         let frontends = &kubernetes.frontends;
         self.revisions.services += 1;
         let further = frontends.all().chain(edge.public.frontends());
@@ -53,7 +59,8 @@ impl Installer {
         // Only a snapshot that is in force already has to be copied.
         let tables = &mut Arc::make_mut(&mut routes.snapshot).tables;
         let has_new_decisions = std::mem::take(&mut gates.has_new_decisions);
-        self.revisions.snapshot += u64::from(is_rebuilt || has_new_decisions || tables.egress.chosen != edge.table.chosen);
+        self.revisions.snapshot +=
+            u64::from(is_rebuilt || has_new_decisions || tables.egress.chosen != edge.table.chosen);
         let policy = std::mem::take(&mut tables.policy);
         let policy = if is_rebuilt { policy.with_exposed(&edge.public.exposed) } else { policy };
         tables.policy = policy.with_gates(gates.current());

@@ -119,4 +119,3 @@ pub struct Census {
     /// The pods whose labels are too large to tell other nodes.
     pub too_large: Vec<String>,
 }
-

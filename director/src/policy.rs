@@ -67,7 +67,9 @@ impl Policy {
                 });
                 turn.out.info("policy-published", None, format!("{by} published revision {}{made}", policy.revision));
             }
-            GossipEvent::RecordChanged { key } if key.kind == RecordKind::POLICY_STATUS => return self.read_statuses(turn),
+            GossipEvent::RecordChanged { key } if key.kind == RecordKind::POLICY_STATUS => {
+                return self.read_statuses(turn);
+            }
             GossipEvent::MemberRevoked { .. } => self.read_statuses(turn),
             GossipEvent::StandingChanged { .. } => {}
             _ => return,
@@ -143,7 +145,13 @@ impl Policy {
         turn.out.trial = Some(PolicyTrial { host_policy: Arc::new(gates.added_to(turn, policy)), rules, parsed });
     }
 
-    pub(crate) fn handle_outcome(&mut self, trial: PolicyTrial, outcome: Result<(), PolicyRefusal>, out: &mut Outputs, now: Instant) {
+    pub(crate) fn handle_outcome(
+        &mut self,
+        trial: PolicyTrial,
+        outcome: Result<(), PolicyRefusal>,
+        out: &mut Outputs,
+        now: Instant,
+    ) {
         self.is_trying = false;
         let revision = trial.rules.revision;
         if let Err(refusal) = &outcome {
@@ -196,10 +204,10 @@ impl Policy {
                 "apply the file again, with a longer time: `overlayctl policy apply FILE --confirm 5m`",
             ));
         }
-Ok(document.rules.clone())
-}
+        Ok(document.rules.clone())
+    }
 
-fn past_rules(&self, revision: u64) -> Result<Option<String>, ApiError> {
+    fn past_rules(&self, revision: u64) -> Result<Option<String>, ApiError> {
         let past = self.tracker.history();
         match past.iter().find(|past| past.revision == revision) {
             Some(past) => Ok(past.rules.clone()),
@@ -208,38 +216,35 @@ fn past_rules(&self, revision: u64) -> Result<Option<String>, ApiError> {
                 let known: Vec<String> = past.iter().map(|past| past.revision.to_string()).collect();
                 let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
                 Err(ApiError::new(
- Code::NotFound,
+                    Code::NotFound,
                     format!("revision {revision} of the policy is not known here"),
                     format!(
                         "a host keeps the last {HISTORY} that it got, and fewer if they are very long; this one has: {known}"
                     ),
                     "roll back to one of these, to 0 for no policy of the cluster, or apply a file",
-))
+                ))
             }
-}
-}
+        }
+    }
 }
 
-    fn no_policy_right(gossip: &Gossip) -> ApiError {
-        let members = gossip.members();
-        let writers: Vec<&str> = members
-            .iter()
-            .filter(|member| gossip.has_policy_right(member.host))
-            .map(|member| &*member.name)
-            .collect();
-        let next = if writers.is_empty() {
-            "invite a host with `overlayctl invite --allow-policy` on an issuer, or import the authority's key here"
-                .to_owned()
-        } else {
-            format!("run it on {}, or invite a host with `overlayctl invite --allow-policy`", writers.join(" or "))
-        };
-        ApiError::new(
-            Code::Permission,
-            "this host may not change the cluster's policy",
-            "its certificate does not have the right `policy`, or is out of its time",
-            next,
-        )
-    }
+fn no_policy_right(gossip: &Gossip) -> ApiError {
+    let members = gossip.members();
+    let writers: Vec<&str> =
+        members.iter().filter(|member| gossip.has_policy_right(member.host)).map(|member| &*member.name).collect();
+    let next = if writers.is_empty() {
+        "invite a host with `overlayctl invite --allow-policy` on an issuer, or import the authority's key here"
+            .to_owned()
+    } else {
+        format!("run it on {}, or invite a host with `overlayctl invite --allow-policy`", writers.join(" or "))
+    };
+    ApiError::new(
+        Code::Permission,
+        "this host may not change the cluster's policy",
+        "its certificate does not have the right `policy`, or is out of its time",
+        next,
+    )
+}
 
 /// How a revision came to be, in words.
 #[must_use]
@@ -251,4 +256,3 @@ pub fn describe_origin(made: PolicyMade) -> String {
         PolicyMade::RolledBack(to) => format!("back to {to}"),
     }
 }
-

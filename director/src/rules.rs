@@ -93,7 +93,12 @@ impl HostResolver for Names<'_> {
 }
 
 /// The kernel's part of a policy.
-pub(crate) fn host_policy(config: &Config, policy: &PolicySet, known: Known<'_>, served: BTreeSet<SocketAddr>) -> HostPolicy {
+pub(crate) fn host_policy(
+    config: &Config,
+    policy: &PolicySet,
+    known: Known<'_>,
+    served: BTreeSet<SocketAddr>,
+) -> HostPolicy {
     let names = Names::new(config, known);
     let served = Served::new(served, policy, &names);
     host_policy_of(config, policy, &names, &served)
@@ -144,14 +149,7 @@ pub fn first_host_policy(config: &Config, policy: &PolicySet, own: Remembered) -
     host_policy(
         config,
         policy,
-        Known {
-            rib: &rib,
-            networks: &networks,
-            identities: &identities,
-            services: &services,
-            kind,
-        },
+        Known { rib: &rib, networks: &networks, identities: &identities, services: &services, kind },
         served,
     )
 }
-

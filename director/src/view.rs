@@ -108,4 +108,3 @@ impl View {
 pub(crate) fn announced_in_use(rib: &Rib) -> Vec<Prefix> {
     rib.best().filter(|claim| claim.source == ClaimSource::OwnAnnouncement).map(|claim| claim.prefix).collect()
 }
-

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
 use overlay_routing::gossip::GossipEvent;
 use overlay_services::Zone;
 use overlay_wire::gossip::RecordKind;
+use serde::{Deserialize, Serialize};
 
 use crate::services::{Services, is_restarting};
 use crate::turn::Turn;
@@ -43,7 +43,7 @@ impl ZoneBuilder {
         let prefixes = config.overlay.pool.iter().chain(&config.node.prefixes).chain(&config.services.cidr);
         let prefixes: Vec<_> = prefixes.copied().collect();
         self.count = self.count.wrapping_add(1);
-let serial = self.count.wrapping_add(1);
+        let serial = self.count.wrapping_add(1);
         let Ok(mut zone) = Zone::new(&config.dns.domain, &prefixes, &turn.facts.addresses, serial) else {
             // The configuration was checked.
             return;
@@ -75,11 +75,7 @@ let serial = self.count.wrapping_add(1);
         }
         own.iter().for_each(|(name, addresses)| zone.add_container(name, addresses));
         let datacenter = config.services.consul_dns.map(|_| config.services.datacenter.clone());
-        zone.set_services(
-            Arc::clone(&services.watched.catalogue),
-            &config.node.name,
-            datacenter,
-        );
+        zone.set_services(Arc::clone(&services.watched.catalogue), &config.node.name, datacenter);
         turn.out.zone = Some(zone);
     }
 }

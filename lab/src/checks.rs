@@ -37,6 +37,22 @@ const PURE: &[(&str, &[&str])] = &[
             "rand_chacha",
         ],
     ),
+    (
+        "director",
+        &[
+            "overlay-wire",
+            "overlay-routing",
+            "overlay-dataplane",
+            "overlay-services",
+            "overlay-config",
+            "overlay-control",
+            "overlay-forwarder",
+            "overlay-plumbing",
+            "dashmap",
+            "parking_lot",
+            "serde",
+        ],
+    ),
     ("formats", &["overlay-wire", "serde", "thiserror"]),
     ("dataplane", &["overlay-wire", "overlay-routing", "domain", "thiserror", "siphasher", "parking_lot"]),
     (

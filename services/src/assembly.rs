@@ -6,15 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use overlay_wire::Prefix;
 use overlay_wire::gossip::services::{HostZone, MAX_SKEW, TimedDefinition, takes_effect_in};
 use overlay_wire::service::Instance;
+use serde::{Deserialize, Serialize};
 
 use crate::catalogue::{Catalogue, Cooldown, HostReport, Presence};
 use crate::copies;
-use crate::guard::Guard;
+use crate::guard::{Guard, SavedGuard};
 
 /// One host's records about services.
 #[derive(Clone, Debug, Default)]
@@ -60,7 +61,7 @@ pub struct Input<'a> {
     /// The catalogue that has been in force until now.
     pub previous: &'a Catalogue,
     /// Whether this host has run long enough to have heard from the others. Until then it does not change its copies.
-    pub is_settled: bool,
+    pub has_heard_members: bool,
     /// The wall clock, in milliseconds since 1970.
     pub unix_ms: u64,
 }
@@ -83,10 +84,33 @@ pub struct Assembler {
     early_deadline: Option<Instant>,
 }
 
+/// The state of an [`Assembler`], with times that count from the moment of saving.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SavedAssembler {
+    guard: SavedGuard,
+    cooldown: Vec<(String, Vec<IpAddr>, Duration)>,
+}
+
 impl Assembler {
+    /// The state for a successor.
+    #[must_use]
+    pub fn save(&self, now: Instant) -> SavedAssembler {
+        SavedAssembler { guard: self.guard.save(now), cooldown: self.cooldown.save(now) }
+    }
+
+    /// Goes on where another has stopped.
+    #[must_use]
+    pub fn load(saved: SavedAssembler, now: Instant) -> Self {
+        Self {
+            guard: Guard::load(saved.guard, now),
+            cooldown: Cooldown::load(saved.cooldown, now),
+            early_deadline: None,
+        }
+    }
+
     /// Builds the catalogue. Call it whenever the input changes, and at [`Self::poll_timeout`].
     pub fn handle_input(&mut self, input: Input<'_>, now: Instant) -> Assembled {
-        let Input { mut own, members, ranges, previous, is_settled, unix_ms } = input;
+        let Input { mut own, members, ranges, previous, has_heard_members, unix_ms } = input;
         if !own.may_define {
             own.definitions.clear();
             own.copies.clear();
@@ -108,7 +132,8 @@ impl Assembler {
             self.remove_early(&mut host.definitions, unix_ms, now);
             reports.push(host.into_report(presence));
         }
-        let copy_changes = if is_settled { copies::changes(&reports, &definers, unix_ms) } else { BTreeMap::new() };
+        let copy_changes =
+            if has_heard_members { copies::changes(&reports, &definers, unix_ms) } else { BTreeMap::new() };
         let catalogue = Catalogue::following(&reports, ranges, previous, &mut self.cooldown, now);
         Assembled { catalogue, copy_changes }
     }
@@ -164,7 +189,7 @@ mod tests {
     }
 
     fn input(own: HostServices, members: Vec<MemberServices>, previous: &Catalogue) -> Input<'_> {
-        Input { own, members, ranges: &[], previous, is_settled: true, unix_ms: NOW_MS }
+        Input { own, members, ranges: &[], previous, has_heard_members: true, unix_ms: NOW_MS }
     }
 
     #[test]
@@ -207,9 +232,9 @@ mod tests {
 
     #[test]
     fn only_a_settled_host_with_the_right_stores_a_copy() {
-        for (is_settled, may_define, count) in [(true, true, 1), (false, true, 0), (true, false, 0)] {
+        for (has_heard_members, may_define, count) in [(true, true, 1), (false, true, 0), (true, false, 0)] {
             let (own, empty) = (HostServices { may_define, ..host("a") }, Catalogue::default());
-            let input = Input { is_settled, ..input(own, vec![up(defining("b", NOW_MS))], &empty) };
+            let input = Input { has_heard_members, ..input(own, vec![up(defining("b", NOW_MS))], &empty) };
             assert_eq!(Assembler::default().handle_input(input, Instant::now()).copy_changes.len(), count);
         }
     }

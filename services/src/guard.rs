@@ -21,7 +21,22 @@ pub(crate) struct Guard {
     doubted: BTreeMap<String, Instant>,
 }
 
+/// The peers that have vanished with the time since, and those in doubt with the time that is left.
+pub(crate) type SavedGuard = [Vec<(String, Duration)>; 2];
+
 impl Guard {
+    pub(crate) fn save(&self, now: Instant) -> SavedGuard {
+        let lost = self.lost.iter().map(|(name, at)| (name.clone(), now.saturating_duration_since(*at)));
+        let doubted = self.doubted.iter().map(|(name, until)| (name.clone(), until.saturating_duration_since(now)));
+        [lost.collect(), doubted.collect()]
+    }
+
+    pub(crate) fn load([lost, doubted]: SavedGuard, now: Instant) -> Self {
+        let lost = lost.into_iter().filter_map(|(name, age)| Some((name, now.checked_sub(age)?))).collect();
+        let doubted = doubted.into_iter().map(|(name, left)| (name, now + left.min(DOUBT_TIMEOUT))).collect();
+        Self { here: BTreeSet::new(), lost, doubted }
+    }
+
     /// Given the peers that answer now, returns those of the rest that are in doubt rather than gone.
     pub(crate) fn handle_present(&mut self, here: BTreeSet<String>, now: Instant) -> BTreeSet<String> {
         self.lost.retain(|(name, at)| !here.contains(name) && now.saturating_duration_since(*at) < WINDOW);

@@ -20,7 +20,7 @@ pub enum Part {
 }
 
 /// A catalogue with the indexes of its parts.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Watched {
     /// The catalogue.
     pub catalogue: Arc<Catalogue>,

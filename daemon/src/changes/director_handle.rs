@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_director::{Input, PolicyChange, Revision};
 use overlay_config::Config;
 use overlay_control::ApiError;
+use overlay_director::{Input, PolicyChange, Revision};
 use overlay_routing::gossip::{Introduction, MemberView};
 use overlay_wire::HostId;
 use overlay_wire::gossip::{Labels, Record, TraceAnswer, TracedPacket};

@@ -45,7 +45,12 @@ impl Driver {
             Change::Networks(done) => {
                 let outcome = self.gossip.publish_networks(&self.parts.plumbing.own_networks(), now).map_err(|error| {
                     let next = "remove networks that are not used: `overlayctl network list`";
-                    ApiError::new(Code::Invalid, "the networks of this host cannot be announced", error.to_string(), next)
+                    ApiError::new(
+                        Code::Invalid,
+                        "the networks of this host cannot be announced",
+                        error.to_string(),
+                        next,
+                    )
                 });
                 self.feed(Input::Host);
                 self.reply_after(&[], done, outcome);
@@ -89,34 +94,34 @@ impl Driver {
     }
 
     fn reload(&mut self) -> Result<Vec<overlay_config::Change>, ApiError> {
-                let (path, layer) = (&self.parts.settings.path, self.parts.settings.layer.as_ref());
-                let text = if layer.is_some() { Config::text_or_empty(path) } else { Config::text(path) };
-                let loaded = text.and_then(|text| Ok((Config::load_text(&text, path, layer)?, text)));
-                let outcome = match loaded {
-                    Ok((config, text)) => self.apply_config(config).inspect(|_| {
-                        *self.parts.settings.file_text.lock() = text;
-                        self.parts.packet_path.offloader.take_over();
-                        self.parts.tell_fast_path_the_rules();
-                    }),
-                    Err(problems) => Err(ApiError::new(
-                        Code::Config,
-                        "the configuration was not reloaded",
-                        problems.to_string(),
-                        "correct the file and reload; the old configuration stays in force",
-                    )),
-                };
-                match &outcome {
-                    Ok(changes) => {
-                        self.parts.settings.reloads.applied.fetch_add(1, Relaxed);
-                        self.parts.events.info("config-reloaded", None, format!("{} values changed", changes.len()));
-                    }
-                    Err(error) => {
-                        self.parts.settings.reloads.refused.fetch_add(1, Relaxed);
-                        self.parts.events.warn("config-refused", None, error.why.clone());
-                    }
-                }
-outcome
-}
+        let (path, layer) = (&self.parts.settings.path, self.parts.settings.layer.as_ref());
+        let text = if layer.is_some() { Config::text_or_empty(path) } else { Config::text(path) };
+        let loaded = text.and_then(|text| Ok((Config::load_text(&text, path, layer)?, text)));
+        let outcome = match loaded {
+            Ok((config, text)) => self.apply_config(config).inspect(|_| {
+                *self.parts.settings.file_text.lock() = text;
+                self.parts.packet_path.offloader.take_over();
+                self.parts.tell_fast_path_the_rules();
+            }),
+            Err(problems) => Err(ApiError::new(
+                Code::Config,
+                "the configuration was not reloaded",
+                problems.to_string(),
+                "correct the file and reload; the old configuration stays in force",
+            )),
+        };
+        match &outcome {
+            Ok(changes) => {
+                self.parts.settings.reloads.applied.fetch_add(1, Relaxed);
+                self.parts.events.info("config-reloaded", None, format!("{} values changed", changes.len()));
+            }
+            Err(error) => {
+                self.parts.settings.reloads.refused.fetch_add(1, Relaxed);
+                self.parts.events.warn("config-refused", None, error.why.clone());
+            }
+        }
+        outcome
+    }
 
     /// Puts a configuration in force whole, or refuses it whole.
     fn apply_config(&mut self, next: Config) -> Result<Vec<overlay_config::Change>, ApiError> {
@@ -168,7 +173,7 @@ outcome
         }
         self.parts.settings.config.store(Arc::new(next));
         self.feed_config();
-self.turn();
+        self.turn();
         Ok(changes)
     }
 
@@ -182,7 +187,8 @@ self.turn();
             },
             WorkerEvent::Loop => {
                 let now = Instant::now();
-                if self.io.loop_reported_at.is_none_or(|at| now.saturating_duration_since(at) > Duration::from_secs(10)) {
+                if self.io.loop_reported_at.is_none_or(|at| now.saturating_duration_since(at) > Duration::from_secs(10))
+                {
                     self.io.loop_reported_at = Some(now);
                     events.warn(
                         "underlay-loop",

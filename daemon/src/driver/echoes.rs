@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use overlay_director::{Director, Input, move_path};
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::probe::{self, DataState};
-use overlay_director::{Director, Input, move_path};
 use overlay_routing::gossip::{DataPath, Gossip};
 use overlay_wire::HostId;
 
@@ -29,7 +29,12 @@ pub(super) fn probe_late(parts: &DriverParts, gossip: &mut Gossip, director: &mu
 }
 
 /// Sends one probe to each wanted member whose address is known.
-pub(super) fn probe(parts: &DriverParts, gossip: &mut Gossip, director: &mut Director, wanted: impl Fn(HostId) -> bool) {
+pub(super) fn probe(
+    parts: &DriverParts,
+    gossip: &mut Gossip,
+    director: &mut Director,
+    wanted: impl Fn(HostId) -> bool,
+) {
     let (now, view) = (Instant::now(), parts.gossip_view.view.load_full());
     for member in view.members.iter().filter(|member| wanted(member.host)) {
         let Some(peer) = parts.peer_table.member(member.host) else { continue };
@@ -52,7 +57,8 @@ pub(super) fn probe(parts: &DriverParts, gossip: &mut Gossip, director: &mut Dir
             director.handle_input(Input::DataPathFound(member.host), now);
             gossip.note_data_path(member.host, DataPath::Works, now);
         }
-        if let Some(packet) = probe::echo_request(from, to, parts.packet_path.shared.probe_id, sequence, probe::PAYLOAD) {
+        if let Some(packet) = probe::echo_request(from, to, parts.packet_path.shared.probe_id, sequence, probe::PAYLOAD)
+        {
             parts.packet_path.workers.inject(packet);
         }
     }

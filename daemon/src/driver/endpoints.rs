@@ -101,8 +101,7 @@ impl Underlay {
         let local = self.found.union(&sources).copied().collect();
         gossip.set_local_addresses(local, reflexive, now);
         let endpoints = endpoints_of(&config, &ways, &self.found);
-        let is_other =
-            |(to, source): (&SocketAddr, &IpAddr)| self.ways.get(to).is_some_and(|before| before != source);
+        let is_other = |(to, source): (&SocketAddr, &IpAddr)| self.ways.get(to).is_some_and(|before| before != source);
         let is_rerouted = ways.iter().any(is_other);
         self.ways = ways;
         let is_moved = endpoints != **parts.gossip_view.own_endpoints.load();
@@ -125,7 +124,7 @@ impl Underlay {
             }
             gossip.probe_now(now);
         }
-}
+    }
 }
 
 /// Publishes what this host says about itself; addresses that were found give way where all do not fit.

@@ -79,35 +79,67 @@ impl DriverParts {
 }
 
 impl Host for DriverParts {
-fn peers(&self) -> &PeerTable { &self.peer_table }
+    fn peers(&self) -> &PeerTable {
+        &self.peer_table
+    }
 
-fn kubernetes(&self) -> &Mutex<Receiver> { &self.kubernetes.receiver }
+    fn kubernetes(&self) -> &Mutex<Receiver> {
+        &self.kubernetes.receiver
+    }
 
-fn edge_book(&self) -> &Mutex<Book> { &self.edge.book }
+    fn edge_book(&self) -> &Mutex<Book> {
+        &self.edge.book
+    }
 
-fn instances(&self) -> BTreeMap<String, Instance> { self.service_state.registry.published() }
+    fn instances(&self) -> BTreeMap<String, Instance> {
+        self.service_state.registry.published()
+    }
 
-fn definitions(&self) -> (BTreeMap<String, TimedDefinition>, BTreeSet<String>) { self.service_state.registry.definitions() }
+    fn definitions(&self) -> (BTreeMap<String, TimedDefinition>, BTreeSet<String>) {
+        self.service_state.registry.definitions()
+    }
 
-fn served(&self, catalogue: &Catalogue) -> BTreeSet<SocketAddr> { self.service_state.registry.served(catalogue, &self.settings.config.load().node.name) }
+    fn served(&self, catalogue: &Catalogue) -> BTreeSet<SocketAddr> {
+        self.service_state.registry.served(catalogue, &self.settings.config.load().node.name)
+    }
 
-fn balancer_ms(&self, now: Instant) -> u64 { self.packet_path.shared.translator.now_ms(now) }
+    fn balancer_ms(&self, now: Instant) -> u64 {
+        self.packet_path.shared.translator.now_ms(now)
+    }
 
-fn has_service_flows(&self) -> bool { !self.packet_path.shared.translator.is_empty() }
+    fn has_service_flows(&self) -> bool {
+        !self.packet_path.shared.translator.is_empty()
+    }
 
-fn rates(&self, snapshot: &Snapshot) -> RateTable { self.limits.table(|name| snapshot.named(name)) }
+    fn rates(&self, snapshot: &Snapshot) -> RateTable {
+        self.limits.table(|name| snapshot.named(name))
+    }
 
-fn route_to(&self, to: SocketAddr) -> Option<UnderlayRoute> { route_to(to, self.settings.config.load().plumbing.mark_socket).ok() }
+    fn route_to(&self, to: SocketAddr) -> Option<UnderlayRoute> {
+        route_to(to, self.settings.config.load().plumbing.mark_socket).ok()
+    }
 
-fn interface_to(&self, to: &Destination) -> Option<u32> { interface_to(to.to.ip(), to.source, self.settings.config.load().plumbing.mark_socket).ok() }
+    fn interface_to(&self, to: &Destination) -> Option<u32> {
+        interface_to(to.to.ip(), to.source, self.settings.config.load().plumbing.mark_socket).ok()
+    }
 
-fn has_ipsec_policies(&self) -> bool { overlay_forwarder::netlink::has_ipsec_policies() }
+    fn has_ipsec_policies(&self) -> bool {
+        overlay_forwarder::netlink::has_ipsec_policies()
+    }
 
-fn drops_forwarded(&self) -> bool { self.plumbing.problems().iter().any(|problem| problem.code == ProblemCode::ForwardDropped.name()) }
+    fn drops_forwarded(&self) -> bool {
+        self.plumbing.problems().iter().any(|problem| problem.code == ProblemCode::ForwardDropped.name())
+    }
 
-fn preshared_key(&self, peer: &Peer, file: Option<&Path>) -> Result<Option<[u8; 32]>, Unread> { peer.state.lock().read_preshared(file) }
+    fn preshared_key(&self, peer: &Peer, file: Option<&Path>) -> Result<Option<[u8; 32]>, Unread> {
+        peer.state.lock().read_preshared(file)
+    }
 
-fn tunnel(&self, peer: &Peer, public_key: &[u8; 32], settings: &TunnelSettings) -> Tunnel { Tunnel::new(&self.host_facts.keys, public_key, settings.preshared, settings.keepalive, peer.receiver) }
+    fn tunnel(&self, peer: &Peer, public_key: &[u8; 32], settings: &TunnelSettings) -> Tunnel {
+        Tunnel::new(&self.host_facts.keys, public_key, settings.preshared, settings.keepalive, peer.receiver)
+    }
 
-fn random(&self) -> u32 { OsRng.next_u32() }
+    fn random(&self) -> u32 {
+        OsRng.next_u32()
+    }
 }

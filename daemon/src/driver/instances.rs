@@ -38,6 +38,10 @@ fn unreachable(id: &str, cause: Unreachable) -> Problem {
             "have the program listen on all addresses (0.0.0.0), or on this host's overlay address".to_owned(),
         ),
     };
-    Problem { code: ProblemCode::InstanceUnreachable.into(), what: format!("the instance {id} gets no connections"), why, next }
+    Problem {
+        code: ProblemCode::InstanceUnreachable.into(),
+        what: format!("the instance {id} gets no connections"),
+        why,
+        next,
+    }
 }
-

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use overlay_control::api::Severity;
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::FlowSelector;
-use tokio::sync::{mpsc, watch};
 use overlay_routing::gossip::{Gossip, GossipEvent, Introduction, Membership};
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::HostId;
 use overlay_wire::gossip::codec::Reader;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::membership::SignedCertificate;
+use tokio::sync::{mpsc, watch};
 
 use super::DriverParts;
 use crate::changes::director_handle::MembershipChange;
@@ -121,7 +121,7 @@ impl MembershipLink {
             MembershipChange::Reissued(certificate) => gossip.publish_reissued(&certificate, now),
             MembershipChange::Hear(answer) => {
                 let _ = answer.send(gossip.heard());
-return false;
+                return false;
             }
             MembershipChange::PublishIssuer(version, body) => {
                 gossip.publish_issuer(version, &body, now);
@@ -133,10 +133,10 @@ return false;
             }
         }
         self.must_save = true;
-true
+        true
     }
 
-pub(super) fn handle_event(&mut self, event: &GossipEvent, parts: &DriverParts, gossip: &Gossip) {
+    pub(super) fn handle_event(&mut self, event: &GossipEvent, parts: &DriverParts, gossip: &Gossip) {
         // `status` learns of it through the save.
         self.must_save |= matches!(event, GossipEvent::ClockSuspected { .. });
         let events = &parts.events;

@@ -173,7 +173,7 @@ impl Driver {
                     self.feed_config();
                 }
                 // The turn that follows finds it due.
-Chore::Save => {}
+                Chore::Save => {}
             }
         }
     }

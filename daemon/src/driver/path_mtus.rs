@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Bound;
 
+use overlay_director::foreign_address;
 use overlay_forwarder::underlay::route::route_to;
 use overlay_routing::gossip::Authority;
 
-use crate::director::DriverParts;
-use crate::director::rebuild::foreign_address;
+use crate::driver::DriverParts;
 
 /// Members asked about at a time, beside new ones. Each question takes a socket; in the largest cluster every member has its
 /// turn within 2 s.

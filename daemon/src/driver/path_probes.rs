@@ -11,7 +11,7 @@ use overlay_forwarder::snapshot::Snapshot;
 use overlay_routing::gossip::MemberView;
 use overlay_wire::Prefix;
 
-use crate::director::DriverParts;
+use crate::driver::DriverParts;
 use crate::health::events::EventLog;
 use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;

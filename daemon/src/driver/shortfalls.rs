@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use overlay_control::{ProblemCode, first_names};
 use overlay_control::api::Problem;
+use overlay_control::{ProblemCode, first_names};
 use overlay_routing::gossip::{Gossip, MissingDocument, Shortfalls};
 use overlay_wire::HostId;
 use overlay_wire::gossip::RecordKind;

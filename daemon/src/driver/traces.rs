@@ -7,8 +7,8 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::{TraceAnswer, TracedPacket};
 use tokio::sync::oneshot;
 
-use crate::net::quota::Quota;
 use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::net::quota::Quota;
 
 /// Concurrent questions from all members, and from one. A member repeats a question that finds no room.
 const AT_ONCE: usize = 8;
@@ -27,10 +27,14 @@ pub(crate) type AnswerTrace =
     Box<dyn Fn(HostId, TracedPacket) -> futures_util::future::BoxFuture<'static, TraceAnswer> + Send + Sync>;
 
 impl Traces {
-pub(crate) fn new(answer: AnswerTrace) -> Self { Self { asked: Vec::new(), quota: Quota::new(AT_ONCE, AT_ONCE_OF_ONE), answer } }
+    pub(crate) fn new(answer: AnswerTrace) -> Self {
+        Self { asked: Vec::new(), quota: Quota::new(AT_ONCE, AT_ONCE_OF_ONE), answer }
+    }
 
     /// Asks a member, and replies when its answer arrives.
-    pub(super) fn ask(&mut self, gossip: &mut Gossip,
+    pub(super) fn ask(
+        &mut self,
+        gossip: &mut Gossip,
         host: HostId,
         packet: TracedPacket,
         answer: oneshot::Sender<Option<TraceAnswer>>,

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use overlay_director::{Census, NodePolicies};
 use overlay_control::ProblemCode;
 use overlay_control::api::{KubeProxyMode, NetworkPolicyStatus, Problem, ServiceTraffic};
+use overlay_director::{Census, NodePolicies};
 use overlay_services::kubernetes::Receiver;
 use overlay_wire::kubernetes::policy::{Policy, Tier};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::kube_proxy::Process;
 use super::Restored;
+use super::kube_proxy::Process;
 
 /// `overlay-kubernetes` reports every few seconds; after this long it counts as gone.
 const SILENT_AFTER: Duration = Duration::from_secs(30);

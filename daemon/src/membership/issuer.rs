@@ -19,6 +19,7 @@ use overlay_control::api::{
     CustodyRequest, Invitation, InviteRequest, MembershipResponse, Response, SecretText, TokenInfo,
 };
 use overlay_control::{ApiError, Code, Timestamp};
+use overlay_director::PeerTable;
 use overlay_routing::gossip::{Authority, Transmit};
 use overlay_routing::identity::{IdentityKey, IdentityPublic};
 use overlay_routing::membership::{
@@ -41,7 +42,6 @@ use crate::net::gossip_sockets::GossipSockets;
 use crate::process::clock::unix_now;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
-use crate::state::peer_table::PeerTable;
 use crate::state::settings::Settings;
 use lent::Custody;
 use refusals::{clock_doubted, followed, left_to, not_issuer, private_only, refused, retired};

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::{PeerKind as ShownKind, PeerStatus, PingProgress};
+use overlay_director::PeerTable;
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::underlay::refusal::is_refused;
 use overlay_forwarder::underlay::route::are_private_elsewhere;
@@ -23,7 +24,6 @@ use crate::requests::peers::PeerReport;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;
-use crate::state::peer_table::PeerTable;
 use crate::state::settings::Settings;
 
 /// How long asking takes at most, whatever the peer does. The waits below add up to a third of it, and a slow round trip may

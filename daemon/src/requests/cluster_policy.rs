@@ -11,23 +11,20 @@ use overlay_control::api::{
     PolicyWritten, Problem, Response,
 };
 use overlay_control::{ApiError, Code};
+use overlay_director::{PeerTable, PolicyChange, describe_origin};
 use overlay_routing::gossip::MemberState;
 use overlay_routing::policy::PastPolicy;
 use overlay_wire::HostId;
 use overlay_wire::membership::PolicyOutcome;
 use overlay_wire::membership::document::MAX_TRIAL_SECS;
 use overlay_wire::policy::{DefaultPolicy, PolicyFile, PolicyFileError, PolicySet};
-use tokio::sync::oneshot;
 
 use crate::changes::director_handle::{Change, DirectorHandle};
-use crate::director::policy_made;
 use crate::membership::MembershipState;
-use crate::process::errors::ended;
 use crate::requests::policy::PolicyRequests;
-use crate::state::cluster_policy::{ClusterPolicy, PolicyChange, Written};
+use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
-use crate::state::peer_table::PeerTable;
 use crate::state::settings::Settings;
 
 /// The shortest trial: a confirmation must have the time to be typed and to arrive.
@@ -98,12 +95,12 @@ impl ClusterPolicyRequests {
                 })?;
                 let mut notes = self.policy_requests.policy_warnings(&policy);
                 notes.extend(widened(self.policy_state.in_force(&self.settings).default).filter(|_| !has_default));
-                self.write_policy(notes, |done| PolicyChange::Apply { text, trial_secs: confirm_s, done }).await
+                self.write_policy(notes, PolicyChange::Apply(text, confirm_s)).await
             }
-            PolicyRequest::Confirm => self.write_policy(Vec::new(), |done| PolicyChange::Confirm { done }).await,
+            PolicyRequest::Confirm => self.write_policy(Vec::new(), PolicyChange::Confirm).await,
             PolicyRequest::Rollback { revision, confirm_s } => {
                 check_trial(confirm_s)?;
-                let change = |done| PolicyChange::Rollback { revision, trial_secs: confirm_s, done };
+                let change = PolicyChange::Rollback(revision, confirm_s);
                 self.write_policy(Vec::new(), change).await
             }
             PolicyRequest::Status => Ok(Response::ClusterPolicy(Box::new(self.policy_status()))),
@@ -118,14 +115,8 @@ impl ClusterPolicyRequests {
         }
     }
 
-    async fn write_policy(
-        &self,
-        notes: Vec<String>,
-        change: impl FnOnce(Written) -> PolicyChange,
-    ) -> Result<Response, ApiError> {
-        let (done, outcome) = oneshot::channel();
-        self.director.changes.send(Change::Policy(change(done))).await.map_err(|_| ended("director"))?;
-        let (revision, hash) = outcome.await.map_err(|_| ended("director"))??;
+    async fn write_policy(&self, notes: Vec<String>, change: PolicyChange) -> Result<Response, ApiError> {
+        let (revision, hash) = self.director.call(|done| Change::Policy(change, done)).await??;
         Ok(Response::PolicyWritten(PolicyWritten { revision, hash: hex(&hash), notes }))
     }
 
@@ -144,7 +135,7 @@ impl ClusterPolicyRequests {
         let past = |past: &PastPolicy| PolicyRevision {
             revision: past.revision,
             author: self.policy_author(past.author),
-            made: policy_made(past.made),
+            made: describe_origin(past.made),
             seen: (UNIX_EPOCH + Duration::from_secs(past.seen)).into(),
             rules: past.rules.as_ref().map(|text| text.parse::<PolicySet>().map_or(0, |policy| policy.rules.len())),
         };
@@ -152,7 +143,7 @@ impl ClusterPolicyRequests {
             revision: newest.map_or(0, |newest| newest.revision),
             hash: newest.map_or_else(String::new, |newest| hex(&newest.hash)),
             author: newest.map(|newest| self.policy_author(newest.author)),
-            made: document.map(|document| policy_made(document.made)),
+            made: document.map(|document| describe_origin(document.made)),
             stage,
             left_s: tracker.deadline().map(|at| at.saturating_duration_since(now).as_secs_f64().ceil() as u64),
             previous: trial.map(|trial| trial.previous.as_ref().map_or(0, |previous| previous.revision)),

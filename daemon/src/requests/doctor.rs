@@ -9,6 +9,7 @@ use overlay_control::api::{
     ControlState, DataState, DoctorMode, Finding, FindingStatus, PeerStatus, Problem, Response,
 };
 use overlay_control::{ApiError, Code};
+use overlay_director::{PeerTable, foreign_address};
 use overlay_forwarder::sizes;
 use overlay_plumbing::firewall::input::INPUT_DROPPED;
 use overlay_plumbing::foreign_rules::RULE_CONFLICT;
@@ -16,7 +17,6 @@ use overlay_wire::Encapsulation;
 
 use super::peers::PRESHARED_KEY;
 use super::{ask, fallbacks, not_found};
-use crate::director::rebuild::foreign_address;
 use crate::health::doctor::{self, Reach};
 use crate::health::problem_board::ProblemBoard;
 use crate::requests::ask::Prober;
@@ -25,7 +25,6 @@ use crate::requests::status::StatusReport;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::{HostFacts, plumbing_config};
 use crate::state::packet_path::PacketPath;
-use crate::state::peer_table::PeerTable;
 use crate::state::settings::Settings;
 
 /// Problems in `status` that `doctor` has checks of its own for, or that are intended.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use overlay_control::api::{EdgeAddress, EdgePart, EdgeReport, EdgeRequest, Response};
 use overlay_control::{ApiError, Code};
+use overlay_director::common_hosts;
 use overlay_wire::edge::{EdgeDefinition, MAX_ADDRESSES, Purpose};
 use overlay_wire::gossip::body::FEATURE_SHARING;
 
@@ -16,7 +17,7 @@ use super::clock_skew::check_clocks;
 use super::{done, not_found};
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::discovery::services::ServiceState;
-use crate::edge::{EdgeState, common_hosts};
+use crate::edge::EdgeState;
 use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
 use crate::state::gossip_view::GossipView;

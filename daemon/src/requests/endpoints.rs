@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use overlay_control::api::{EndpointRequest, LabelChange, Response};
 use overlay_control::{ApiError, Code};
+use overlay_director::HostKind;
 use overlay_plumbing::lease::Lease;
 use overlay_plumbing::{PlumbingError, PlumbingHandle};
 use overlay_wire::gossip::NetworkEntry;
@@ -17,7 +18,7 @@ use crate::requests::in_force::{InForce, Kernel};
 use crate::requests::limits::LimitRequests;
 use crate::requests::networks::NetworkRequests;
 use crate::requests::pod_admission::PodAdmission;
-use crate::state::gossip_view::{GossipView, HostKind};
+use crate::state::gossip_view::GossipView;
 use crate::state::settings::Settings;
 
 pub(super) fn refused(error: &PlumbingError) -> ApiError {

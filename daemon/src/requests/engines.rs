@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use overlay_control::api::{EngineReport, Omission, Problem, Response, StoppedContainer};
-use overlay_control::{ApiError, ProblemCode};
+use overlay_control::{ApiError, ProblemCode, first_names};
 use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::lease::write_durably;
 use parking_lot::Mutex;
 
 use super::{done, not_found};
-use crate::health::problem_board::first_names;
 use crate::state::settings::Settings;
 
 /// The file of omissions. The plugins of podman and CNI exit, so they cannot repeat a report after a restart.

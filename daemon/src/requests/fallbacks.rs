@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use overlay_control::ProblemCode;
 use overlay_control::api::{Finding, FindingStatus, Problem};
+use overlay_control::{ProblemCode, first_names as list};
 use overlay_dataplane::probing::Runs;
 use overlay_forwarder::kernel::Release;
 use overlay_forwarder::snapshot::{PathPeer, Sending, Snapshot};
 use overlay_wire::Encapsulation;
 
-use crate::health::problem_board::first_names as list;
 use crate::state::packet_path::PacketPath;
 
 const PATH_MTU: &str = ProblemCode::PathMtu.name();

@@ -5,6 +5,7 @@ use std::time::{Instant, SystemTime};
 
 use overlay_control::api::{KubernetesRequest, KubernetesStatus, Problem, Response};
 use overlay_control::{ApiError, Code, ProblemCode};
+use overlay_director::HostKind;
 use overlay_services::kubernetes::{ReceiveError, Receiver};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::TableChanges;
@@ -15,7 +16,7 @@ use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::kubernetes::{HistoryKeeper, KubernetesState};
 use crate::process::errors::ended;
-use crate::state::gossip_view::{GossipView, HostKind};
+use crate::state::gossip_view::GossipView;
 use crate::state::settings::Settings;
 
 /// The most Service ranges of a cluster; every packet is compared with each. A cluster that does not publish its ranges has one for each

@@ -35,7 +35,7 @@ pub(super) async fn fetch_pods(director: &DirectorHandle, packet_path: &PacketPa
     let untold = || -> Vec<IpAddr> {
         let snapshot = packet_path.shared.snapshot.load();
         let gates = snapshot.tables.policy.gates().filter(|gates| !gates.policies().is_empty());
-        addresses.iter().copied().filter(|address| gates.is_some_and(|gates| gates.is_untold(*address))).collect()
+        addresses.iter().copied().filter(|address| gates.is_some_and(|gates| gates.awaits_occupant(*address))).collect()
     };
     let missing = untold();
     if !missing.is_empty() && director.changes.send(Change::AskPods(missing)).await.is_ok() {

@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use overlay_config::{PublicKey, Role};
 use overlay_control::api::{CertificateInfo, MembershipRequest, MembershipResponse, Response, SecretText};
 use overlay_control::{ApiError, Code, Timestamp};
+use overlay_director::PeerTable;
 use overlay_routing::gossip::{Authority, Standing};
 use overlay_routing::membership::ca_id;
 use overlay_wire::HostId;
@@ -22,7 +23,6 @@ use crate::process::clock::unix_now;
 use crate::process::errors::ended;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
-use crate::state::peer_table::PeerTable;
 use crate::state::settings::Settings;
 
 /// How long an issuer may take to renew a certificate that was asked for by hand.

@@ -11,6 +11,7 @@ use blake2::{Blake2s256, Digest};
 use overlay_control::api::EdgePart;
 use overlay_control::api::{ControlState, DataState};
 use overlay_dataplane::service::{CONNECT_BOUNDS_US, Frontend, FrontendState, ServiceTable};
+use overlay_director::PeerTable;
 use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_forwarder::shared::WorkerReport;
 use overlay_forwarder::snapshot::Snapshot;
@@ -31,7 +32,6 @@ use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;
-use crate::state::peer_table::PeerTable;
 use crate::state::settings::Settings;
 use crate::storage::flows::SaveFigures;
 
@@ -91,7 +91,7 @@ impl MetricsPage {
         let started = self.host_facts.started.duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64());
         page.put(Metric::DaemonStart, &[], started);
         page.put(Metric::DaemonReady, &[], if self.status_report.missing().is_empty() { 1.0 } else { 0.0 });
-        for (kind, name, ..) in crate::director::shortfalls::SUBJECTS {
+        for (kind, name, ..) in crate::driver::shortfalls::SUBJECTS {
             page.count(Metric::DaemonUnpublished, &[name], self.status_report.problem_board.unpublished(kind) as u64);
         }
         let (problems, fallbacks) = self.status_report.problems_and_fallbacks();

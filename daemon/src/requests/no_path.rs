@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
+use overlay_director::HostKind;
 use overlay_routing::gossip::{DownReason, MemberState, MemberView};
 use overlay_wire::gossip::body::FEATURE_NAT;
 
 use crate::health::doctor::{Cause, NoPath};
-use crate::state::gossip_view::HostKind;
 
 /// Members that are there have answered within this time after a start.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use overlay_config::PublicKey;
 use overlay_control::ProblemCode;
 use overlay_control::api::{ControlState, DataState, PeerKind as ShownKind, PeerStatus, Problem};
+use overlay_director::PeerTable;
 use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_forwarder::probe;
 use overlay_forwarder::snapshot::PathPeer;
@@ -20,7 +21,6 @@ use super::problems::Here;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;
-use crate::state::peer_table::PeerTable;
 use crate::state::settings::Settings;
 
 /// The problem of a foreign peer whose preshared key cannot be read.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::api::{PingProgress, Response};
 use overlay_control::{ApiError, Code};
+use overlay_director::host_addresses;
 use overlay_forwarder::probe;
 use overlay_routing::ownership::Owner;
 use rand_core::RngCore;
@@ -13,7 +14,7 @@ use rand_core::RngCore;
 use super::not_found;
 use crate::requests::peers::PeerReport;
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::{HostFacts, host_addresses};
+use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 

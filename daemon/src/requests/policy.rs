@@ -5,12 +5,12 @@ use std::sync::Arc;
 use overlay_config::OriginLayer;
 use overlay_control::api::{PolicyTest, PolicyView, Response, RuleMatch, TestVerdict, Verdict};
 use overlay_dataplane::{CompiledPolicy, DecidedBy, Outcome, Tuple, explain};
+use overlay_director::rules::{Known, Names};
 use overlay_forwarder::underlay::route::route_to;
 use overlay_wire::policy::PolicySet;
 
 use super::{done, label_lookup};
 use crate::changes::director_handle::DirectorHandle;
-use crate::director::rebuild::{Known, Names};
 use crate::discovery::services::ServiceState;
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
@@ -61,14 +61,8 @@ impl PolicyRequests {
         let view = self.gossip_view.view.load();
         let config = self.settings.config.load();
         let services = &self.service_state.catalogue.load().catalogue;
-        let known = Known {
-            rib: &view.rib,
-            networks: &view.networks,
-            identities: &view.identities,
-            services,
-            kind: view.kind,
-            gateways: &view.gateways,
-        };
+        let known =
+            Known { rib: &view.rib, networks: &view.networks, identities: &view.identities, services, kind: view.kind };
         let names = Names::new(&config, known);
         let compiled = CompiledPolicy::compile(policy, &names);
         let doubts = policy.doubts();

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use overlay_control::api::{Refusal, RefusedBy, Response, RouteAdded, RouteEntry, RouteWhy};
 use overlay_control::{ApiError, Code};
+use overlay_director::View;
 use overlay_routing::gossip::Authority;
 use overlay_routing::ownership::Owner;
 use overlay_routing::rib::Claim;
@@ -15,7 +16,7 @@ use overlay_wire::gossip::RouteVerdict;
 use super::done;
 use crate::changes::layer_editor::LayerEditor;
 use crate::requests::membership::MembershipRequests;
-use crate::state::gossip_view::{GossipView, View};
+use crate::state::gossip_view::GossipView;
 use crate::state::settings::Settings;
 
 /// How long `route add` waits for members to say what they make of the announcement.

@@ -12,6 +12,7 @@ use overlay_control::api::{DataState, FlowUse, Health, HostInfo, Problem, Respon
 use overlay_control::frame::PROTOCOL_VERSION;
 use overlay_control::problem_codes::Scope;
 use overlay_dataplane::Counters;
+use overlay_director::PeerTable;
 use overlay_forwarder::device::Offload;
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::probe;
@@ -32,7 +33,6 @@ use crate::requests::peers::PeerReport;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;
-use crate::state::peer_table::PeerTable;
 use crate::state::settings::Settings;
 
 /// How long the daemon waits for members that do not answer before it calls itself ready.

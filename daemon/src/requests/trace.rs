@@ -19,6 +19,7 @@ use overlay_dataplane::{
     DecidedBy, DropReason, FlowEnd, Grounds, Origin, Outcome, Question, Route, Stage, Tables, Tuple, direct, explain,
     rehearse,
 };
+use overlay_director::PeerTable;
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::underlay::route::route_to;
 use overlay_plumbing::PlumbingHandle;
@@ -39,7 +40,6 @@ use crate::requests::peers::PeerReport;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;
-use crate::state::peer_table::PeerTable;
 use crate::state::settings::Settings;
 
 /// How long the other host's answer is waited for, and how often it is asked: a datagram may be lost.

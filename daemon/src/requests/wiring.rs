@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use overlay_director::PeerTable;
 use overlay_plumbing::PlumbingHandle;
 
 use super::Api;
@@ -44,7 +45,6 @@ use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::limits::Limits;
 use crate::state::packet_path::PacketPath;
-use crate::state::peer_table::PeerTable;
 use crate::state::settings::Settings;
 use crate::storage::flows::SaveFigures;
 

@@ -22,13 +22,20 @@ use crate::health::events::EventLog;
 use crate::kubernetes::KubernetesState;
 use crate::process::errors::plumbing_error;
 
-pub(super) fn remembered_host_policy(process: &Process, config: &Config, policy: &PolicyState, kubernetes: &KubernetesState) -> Result<HostPolicy, ApiError> {
+pub(super) fn remembered_host_policy(
+    process: &Process,
+    config: &Config,
+    policy: &PolicyState,
+    kubernetes: &KubernetesState,
+) -> Result<HostPolicy, ApiError> {
     let ledger = Ledger::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
     let labels = LeaseStore::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?.labels();
     let mut labels = Arc::unwrap_or_clone(labels);
     let own = process.store.saved_membership().and_then(|saved| saved.certificate()).map(|signed| signed.certificate);
     if let Some(own) = &own {
-        labels.known.extend(host_addresses(&config.node.prefixes).into_iter().map(|it| (it, own.labels.clone().into())));
+        labels
+            .known
+            .extend(host_addresses(&config.node.prefixes).into_iter().map(|it| (it, own.labels.clone().into())));
     }
     let ((services, served), kind) = (saved_services(process, config, own.as_ref()), HostKind::of(own.as_ref()));
     let remembered = Remembered { networks: ledger.networks(), labels: labels.clone(), services, served, kind };
@@ -40,11 +47,7 @@ pub(super) fn remembered_host_policy(process: &Process, config: &Config, policy:
 }
 
 /// The instances of the last run, and the ports at which programs of this host serve them: containers may be connected there.
-fn saved_services(
-    process: &Process,
-    config: &Config,
-    own: Option<&Certificate>,
-) -> (Catalogue, BTreeSet<SocketAddr>) {
+fn saved_services(process: &Process, config: &Config, own: Option<&Certificate>) -> (Catalogue, BTreeSet<SocketAddr>) {
     // The registry is opened for good when the time of its checks begins, and an error is reported then.
     let Ok(registry) = Registry::open(process.store.directory(), EventLog::default(), Instant::now()) else {
         return Default::default();

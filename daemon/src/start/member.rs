@@ -12,6 +12,7 @@ use overlay_config::{Config, secret};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::learned::LearnedTable;
 use overlay_dataplane::{Conntrack, HostPolicy};
+use overlay_director::host_addresses;
 use overlay_forwarder::capture::Captures;
 use overlay_forwarder::counters::PathCounters;
 use overlay_forwarder::device::{Credits, DeviceConfig, DeviceError, Offload, OffloadFaults, Queue, QueueIndex};
@@ -36,8 +37,11 @@ use super::tasks::{Starting, Tasks};
 use super::threads::{STOP_WITHIN, ThreadInputs, Threads, WorkerInbox};
 use super::{Next, Process};
 use crate::changes::director_handle::Change;
-use crate::driver::{ANYWHERE, Driver, DriverParts, Links, MembershipLink, Traces, announcements, enter, foreign_prefixes, own_endpoints, own_host, publish, static_members};
 use crate::discovery::services::{Registry, ServiceFlowFile};
+use crate::driver::{
+    ANYWHERE, Driver, DriverParts, Links, MembershipLink, Traces, announcements, enter, foreign_prefixes,
+    own_endpoints, own_host, publish, static_members,
+};
 use crate::edge::EdgeState;
 use crate::health::events::EventLog;
 use crate::kubernetes::{KubernetesState, LearnedFile, Restored, TableFile};
@@ -47,7 +51,7 @@ use crate::process::errors::{device_error, internal, key_remedy, plumbing_error}
 use crate::requests::{Api, Parts};
 use crate::state::cluster_policy::restore_policy;
 use crate::state::fast_path::{self, Offloader};
-use crate::state::host_facts::{host_addresses, plumbing_config};
+use crate::state::host_facts::plumbing_config;
 use crate::state::limits::Limits;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::check_identities;
@@ -303,10 +307,7 @@ fn packet_path(
     let channels =
         (0..workers).map(|_| WorkerHandle::channel().map(|(handle, commands, wake)| (handle, (commands, wake))));
     let (handles, inboxes): (Vec<_>, Vec<_>) = channels.collect::<Result<_, _>>().map_err(no_descriptor)?;
-    Ok((
-        PacketPath { shared, workers: Workers::new(handles), conntrack, offloader },
-        inboxes,
-    ))
+    Ok((PacketPath { shared, workers: Workers::new(handles), conntrack, offloader }, inboxes))
 }
 
 /// Opens the service registry and applies the services of the configuration file.
@@ -385,7 +386,8 @@ fn shared_state(
     config: &Config,
     queue: &Queue,
     service_flows: &ServiceFlowFile,
-    start: Instant, found: Found,
+    start: Instant,
+    found: Found,
 ) -> (Arc<Shared>, Inboxes) {
     let (handshakes, handshake_messages) = crossbeam_channel::bounded::<HandshakeMessage>(HANDSHAKE_QUEUE);
     let (gossip_datagrams, datagrams) = mpsc::channel(GOSSIP_QUEUE);

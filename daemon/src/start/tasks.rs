@@ -10,10 +10,10 @@ use tokio::sync::watch;
 use tokio::task;
 
 use super::Process;
-use crate::director::Driver;
 use crate::discovery::names::{self, InternalClients, NameParts};
 use crate::discovery::services::checks::CheckParts;
 use crate::discovery::services::{self, ServiceFlowFile};
+use crate::driver::Driver;
 use crate::health::metrics;
 use crate::health::problem_board::Reporter;
 use crate::http::HttpParts;

@@ -13,17 +13,17 @@ use crate::state::settings::Settings;
 
 /// Loads the saved policy, so that it is in force before the first packet.
 pub(crate) fn restore_policy(saved: SavedPolicy, now: Instant) -> PolicyState {
-        let tracker = PolicyTracker::restore(saved, unix_now(), now);
-        // Rules that this release cannot read were refused at once when they came, unless a newer release ran here.
-        let in_force = tracker.in_force().and_then(|rules| rules.text.as_deref());
-        let rules = in_force.and_then(|text| match read_rules(text) {
-            Ok(rules) => Some(Arc::new(rules)),
-            Err(error) => {
-                tracing::error!(cause = %error, "the cluster's policy that was in force cannot be read");
-                None
-            }
-        });
-        PolicyState { tracker, rules }
+    let tracker = PolicyTracker::restore(saved, unix_now(), now);
+    // Rules that this release cannot read were refused at once when they came, unless a newer release ran here.
+    let in_force = tracker.in_force().and_then(|rules| rules.text.as_deref());
+    let rules = in_force.and_then(|text| match read_rules(text) {
+        Ok(rules) => Some(Arc::new(rules)),
+        Err(error) => {
+            tracing::error!(cause = %error, "the cluster's policy that was in force cannot be read");
+            None
+        }
+    });
+    PolicyState { tracker, rules }
 }
 
 #[derive(Debug)]

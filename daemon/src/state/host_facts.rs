@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::SystemTime;
 
-use overlay_director::host_addresses;
 use overlay_config::Config;
+use overlay_director::host_addresses;
 use overlay_forwarder::wireguard::Keys;
 use overlay_plumbing::{self, Masquerade, PlumbingConfig, UnderlayTracking};
 use overlay_routing::identity::IdentityPublic;

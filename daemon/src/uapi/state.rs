@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use overlay_config::{Config, ForeignKind, secret};
 use overlay_control::{ApiError, Code};
+use overlay_director::PeerTable;
 use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_routing::ownership::Owner;
 use overlay_wire::Prefix;
@@ -23,7 +24,6 @@ use crate::changes::layer_editor::LayerEditor;
 use crate::health::events::EventLog;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
-use crate::state::peer_table::PeerTable;
 use crate::state::settings::Settings;
 
 /// The subdirectory of the state directory that holds preshared keys.

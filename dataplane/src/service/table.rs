@@ -440,7 +440,7 @@ pub struct ServiceTable {
     /// Changes whenever the services do, so that each flow checks that its backend still exists.
     pub revision: u64,
     /// Whether we have heard from other hosts. Until then, an unknown service may still exist.
-    pub is_settled: bool,
+    pub has_heard_members: bool,
 }
 
 impl ServiceTable {
@@ -450,7 +450,7 @@ impl ServiceTable {
     #[must_use]
     pub fn new(ranges: Vec<Prefix>, masks: Vec<IpAddr>, frontends: Vec<Arc<Frontend>>, revision: u64) -> Self {
         let frontends = frontends.into_iter().map(|frontend| ((frontend.vip, frontend.protocol), frontend)).collect();
-        Self { ranges, masks, frontends, revision, is_settled: true, ..Self::default() }
+        Self { ranges, masks, frontends, revision, has_heard_members: true, ..Self::default() }
     }
 
     /// Whether there are no virtual addresses at all.

@@ -702,7 +702,7 @@ fn flows_are_taken_up_by_a_later_run_before_others_are_heard() {
     later.translator = Translator::new(16_000, host.translator.seed(), later.world.now);
     assert_eq!(later.translator.restore(&saved, later.world.now), 1);
     later.services = ServiceTable::new(vec![prefix("10.96.0.0/16")], Vec::new(), Vec::new(), 1);
-    later.services.is_settled = false;
+    later.services.has_heard_members = false;
     let mut data = segment(CLIENT, 1000, VIP, 80, ACK, 1001, 5001, 10);
     assert_eq!(later.forward(&mut data), Way::Translated);
     assert_eq!(ends(&data).1, first);

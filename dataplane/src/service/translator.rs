@@ -298,7 +298,7 @@ impl Translator {
                 return Err(Way::Refused(if is_tcp { DropReason::TcpNoFlow } else { DropReason::SctpNoFlow }));
             }
         }
-        let is_sure = || scene.services.is_settled || scene.services.has_address(key.dst.ip());
+        let is_sure = || scene.services.has_heard_members || scene.services.has_address(key.dst.ip());
         let refuse = |reason| if is_sure() { Way::Refused(reason) } else { Way::Dropped(reason) };
         let frontend = scene.services.find_for(key.src.ip(), key.dst, key.protocol);
         let frontend = frontend.ok_or_else(|| refuse(DropReason::NoService))?;
@@ -576,7 +576,7 @@ pub(super) fn has_valid_backend(services: &ServiceTable, flow: &Flow, now_ms: u6
         Some(backend) => backend.drained_at == 0 || now_ms < backend.drained_at,
         None if is_connected && frontend.is_some_and(|frontend| frontend.unlisted == Unlisted::Keep) => true,
         // Right after the start we have not heard from the other hosts yet.
-        None => !services.is_settled,
+        None => !services.has_heard_members,
     }
 }
 

@@ -100,12 +100,7 @@ impl Choice {
     }
 
     /// Adds a container of another host, for those of its rules that name this host.
-    pub(crate) fn add_other(
-        &mut self,
-        rules: &[Rule],
-        this_host: &str,
-        container: IpAddr, uses: &BTreeSet<IpAddr>,
-    ) {
+    pub(crate) fn add_other(&mut self, rules: &[Rule], this_host: &str, container: IpAddr, uses: &BTreeSet<IpAddr>) {
         let is_meant = |rule: &Rule| {
             rule.usable.iter().any(|address| uses.contains(address)) && rule.gateways().iter().any(|it| it == this_host)
         };

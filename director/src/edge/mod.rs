@@ -23,10 +23,10 @@ use overlay_wire::gossip::edge::{EdgeDefinitions, EgressSources, Stances, Table 
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
-pub use self::wanted::common_hosts;
 use self::egress::{Choice, Rule, Sources};
 use self::public::PublicPorts;
 use self::report::Reporting;
+pub use self::wanted::common_hosts;
 use self::wanted::{Surroundings, WantedAddresses};
 use crate::elections::{Order, Orders, Outcome, Outcomes};
 use crate::gates::OwnPods;
@@ -100,7 +100,7 @@ pub(crate) struct Edge {
 }
 
 impl Edge {
-pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) {
+    pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) {
         if let GossipEvent::RecordChanged { key } = event
             && [Stances::KIND, EgressSources::KIND, EdgeDefinitions::KIND].contains(&key.kind)
             && key.owner != turn.gossip.host_id()
@@ -113,13 +113,25 @@ pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) 
 
     pub(crate) fn save(&self) -> SavedEdge {
         let owners = self.owners.iter().map(|(address, host)| (*address, host.0)).collect();
-        SavedEdge { stances: self.own.stances.clone(), rivals: self.rivals.clone(), owners, blocked: self.blocked.clone() }
+        SavedEdge {
+            stances: self.own.stances.clone(),
+            rivals: self.rivals.clone(),
+            owners,
+            blocked: self.blocked.clone(),
+        }
     }
 
     pub(crate) fn load(saved: SavedEdge) -> Self {
         let SavedEdge { stances, rivals, owners, blocked } = saved;
         let owners = owners.into_iter().map(|(address, host)| (address, HostId(host))).collect();
-        Self { is_loaded: true, own: Records { stances, ..Records::default() }, rivals, owners, blocked, ..Self::default() }
+        Self {
+            is_loaded: true,
+            own: Records { stances, ..Records::default() },
+            rivals,
+            owners,
+            blocked,
+            ..Self::default()
+        }
     }
 
     /// Reads the members' records that have changed, and forgets those of hosts that are gone.
@@ -163,7 +175,8 @@ pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) 
             let tables = receiver.tables();
             let overlay = [&config.overlay.pool, &config.node.prefixes, &config.services.cidr, tables.service_ranges()];
             let here = Surroundings { name: &config.node.name, overlay: &overlay.concat() };
-            let wanted = WantedAddresses { blocked: self.blocked.clone(), ..WantedAddresses::new(tables, &definitions, here) };
+            let wanted =
+                WantedAddresses { blocked: self.blocked.clone(), ..WantedAddresses::new(tables, &definitions, here) };
             let rules = egress::rules(tables.cluster(), &definitions, &wanted);
             (wanted, rules)
         };
@@ -196,7 +209,8 @@ pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) 
             turn.agenda.mark_at(Step::Edge, turn.now + GATHER);
         }
         let choice = self.choose_containers(turn, &rules, view, pods);
-        let plan = Plan { direct: direct_destinations(turn, &rules, members), wanted, rules, stances, placements, choice };
+        let plan =
+            Plan { direct: direct_destinations(turn, &rules, members), wanted, rules, stances, placements, choice };
 
         let reach = members.iter().filter(|it| it.state.is_reachable() && !services.lost.contains(&it.host)).count();
         turn.out.elections = Some(plan.orders(turn.gossip.host_id(), reach));
@@ -240,7 +254,7 @@ pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) 
             book.own()
         };
         drop(book);
-turn.out.has_new_edge_definitions |= has_changed;
+        turn.out.has_new_edge_definitions |= has_changed;
         if self.is_loaded || published != self.own.definitions {
             turn.gossip.publish_table::<EdgeDefinitions>(&published, &[], turn.now);
             self.own.definitions = published;
@@ -274,7 +288,8 @@ turn.out.has_new_edge_definitions |= has_changed;
             owners.extend(told.chain(proven).map(|address| (address, member.host)));
         }
         owners.retain(|address, host| {
-            turn.inputs.endpoints.iter().all(|own| own.ip() != *address) && members.iter().any(|member| member.host == *host)
+            turn.inputs.endpoints.iter().all(|own| own.ip() != *address)
+                && members.iter().any(|member| member.host == *host)
         });
         // Another announcer would take the address away while its owner's link is down.
         for (_, wanted) in wanted.usable.iter_mut().filter(|(address, _)| owners.contains_key(address)) {
@@ -299,8 +314,7 @@ turn.out.has_new_edge_definitions |= has_changed;
             known.unwrap_or(0).saturating_add(1)
         };
         let rivals = rivals(outcomes);
-        let has_met_rival =
-            |address| rivals.get(&address) > self.rivals.get(&address);
+        let has_met_rival = |address| rivals.get(&address) > self.rivals.get(&address);
         let stance = |(&address, outcome): (&IpAddr, &Outcome)| {
             let hosts = &wanted.usable.get(&address).filter(|wanted| wanted.obstacle.is_none())?.hosts;
             let stance = match outcome {
@@ -321,13 +335,15 @@ turn.out.has_new_edge_definitions |= has_changed;
         outcomes.iter().filter_map(stance).collect()
     }
 
-    fn placements(&self, turn: &Turn<'_>,
+    fn placements(
+        &self,
+        turn: &Turn<'_>,
         wanted: &WantedAddresses,
         stances: &BTreeMap<IpAddr, Stance>,
         members: &[MemberView],
     ) -> BTreeMap<IpAddr, Placement> {
         let (host, name) = (turn.gossip.host_id(), &turn.facts.config.node.name);
-let mut candidates = vec![Candidate { host, name, is_reachable: true, stances }];
+        let mut candidates = vec![Candidate { host, name, is_reachable: true, stances }];
         for member in members {
             let (host, name, is_reachable) = (member.host, member.name.as_str(), member.state.is_reachable());
             let records = self.members.get(&host);
@@ -351,7 +367,7 @@ let mut candidates = vec![Candidate { host, name, is_reachable: true, stances }]
 
     /// After a change of gateway, makes this host's containers show their connections to the new one.
     fn prompt_clients(&mut self, turn: &mut Turn<'_>, plan: &Plan) {
-let (Plan { wanted, placements, .. }, now) = (plan, turn.now);
+        let (Plan { wanted, placements, .. }, now) = (plan, turn.now);
         let Self { gateways, prompts, table, .. } = self;
         gateways.retain(|address, _| placements.contains_key(address));
         for (address, placement) in placements {
@@ -389,11 +405,7 @@ let (Plan { wanted, placements, .. }, now) = (plan, turn.now);
             turn.out.info("address-announced", Some(&address.to_string()), "this host answers for it");
         }
         for address in before.difference(&after) {
-            turn.out.info(
-                "address-released",
-                Some(&address.to_string()),
-                "this host no longer answers for it",
-            );
+            turn.out.info("address-released", Some(&address.to_string()), "this host no longer answers for it");
         }
         let uses =
             |records: &Records| records.sources.values().flatten().any(|it| after.contains(it) && !before.contains(it));
@@ -444,7 +456,8 @@ impl Plan {
             let peer = self.announcer(address).and_then(|host| turn.host.peers().member(host));
             peer.map_or(Gateway::Missing, |peer| Gateway::Peer(peer.index))
         };
-        let mut table = EgressTable { direct: self.direct.clone(), ..egress::table(&self.rules, &self.choice, gateway) };
+        let mut table =
+            EgressTable { direct: self.direct.clone(), ..egress::table(&self.rules, &self.choice, gateway) };
         if let Some(unchosen) = &mut table.unchosen {
             // The addresses that stand for the clients of services.
             unchosen.extend(turn.facts.config.node.prefixes.iter().flat_map(|it| [it.nth(2), it.nth(3)]).flatten());
@@ -453,16 +466,16 @@ impl Plan {
     }
 }
 
-    /// The addresses of the cluster's hosts. Only a gateway's own word counts, or any member could exempt a destination from the rules.
-    fn direct_destinations(turn: &Turn<'_>, rules: &[Rule], members: &[MemberView]) -> BTreeSet<IpAddr> {
-        if rules.is_empty() {
-            return BTreeSet::new();
-        }
-        let gateways = members.iter().filter(|member| is_gateway(rules, member));
-        let told = gateways.flat_map(|member| &member.host_record).flat_map(|record| record.endpoints.iter().copied());
-        let of_members = members.iter().filter_map(|member| member.validated_source).chain(told).map(|at| at.ip());
-        of_members.chain(turn.inputs.openings.addresses.clone()).collect()
+/// The addresses of the cluster's hosts. Only a gateway's own word counts, or any member could exempt a destination from the rules.
+fn direct_destinations(turn: &Turn<'_>, rules: &[Rule], members: &[MemberView]) -> BTreeSet<IpAddr> {
+    if rules.is_empty() {
+        return BTreeSet::new();
     }
+    let gateways = members.iter().filter(|member| is_gateway(rules, member));
+    let told = gateways.flat_map(|member| &member.host_record).flat_map(|record| record.endpoints.iter().copied());
+    let of_members = members.iter().filter_map(|member| member.validated_source).chain(told).map(|at| at.ip());
+    of_members.chain(turn.inputs.openings.addresses.clone()).collect()
+}
 
 /// For each address that this host announces and has met a rival for, how often it has.
 fn rivals(outcomes: &Outcomes) -> BTreeMap<IpAddr, u32> {

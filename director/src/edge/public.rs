@@ -45,7 +45,8 @@ impl PublicPorts {
     /// Blocked addresses get no ports, so that the machines that use them stay within reach.
     pub(crate) fn next(
         &self,
-        definitions: &[(String, EdgeDefinition)], services: &ServiceTable,
+        definitions: &[(String, EdgeDefinition)],
+        services: &ServiceTable,
         wanted: &mut WantedAddresses,
         is_own_container: impl Fn(IpAddr) -> bool,
     ) -> Self {
@@ -64,7 +65,7 @@ impl PublicPorts {
             let serves = |backend: &Backend| !is_local || is_own_container(backend.address.ip());
             for address in addresses {
                 let is_blocked = wanted.blocked.contains(address);
-let is_its = wanted.belongs_to(*address, Purpose::Public, name);
+                let is_its = wanted.belongs_to(*address, Purpose::Public, name);
                 let Some(wanted) = wanted.usable.get_mut(address).filter(|_| is_its) else { continue };
                 let ports = by_service.get(name.as_str()).into_iter().flatten();
                 let ports: Vec<_> = ports.filter(|port| port.vip.is_ipv4() == address.is_ipv4()).collect();
@@ -112,8 +113,10 @@ let is_its = wanted.belongs_to(*address, Purpose::Public, name);
         let key = (to.0, port.protocol, to.1);
         let frontend = match before.frontends.get(&key).filter(|(base, _)| base.service == port.service) {
             Some((base, frontend)) if Arc::ptr_eq(base, port) => Arc::clone(frontend),
-            Some((_, frontend)) => Arc::new(port.variant(to, keeps, Arc::clone(&frontend.state))),
-            None => Arc::new(port.variant(to, keeps, Arc::new(FrontendState::new(Arc::clone(&port.state.counts))))),
+            Some((_, frontend)) => Arc::new(port.variant(to.0, to.1, keeps, Arc::clone(&frontend.state))),
+            None => {
+                Arc::new(port.variant(to.0, to.1, keeps, Arc::new(FrontendState::new(Arc::clone(&port.state.counts)))))
+            }
         };
         self.frontends.insert(key, (Arc::clone(port), frontend));
     }

@@ -12,8 +12,8 @@ use overlay_wire::HostId;
 use overlay_wire::edge::Purpose;
 use overlay_wire::gossip::body::FEATURE_EDGE;
 
-use super::wanted::Wanted;
 use super::Plan;
+use super::wanted::Wanted;
 use crate::elections::{Outcome, Outcomes};
 
 /// How long an address may be without an announcer before that is a problem. An election takes less.
@@ -33,11 +33,12 @@ impl Reporting {
     /// The addresses as this host sees them, and their problems.
     pub(crate) fn report(
         &mut self,
-        plan: &Plan, outcomes: &Outcomes,
+        plan: &Plan,
+        outcomes: &Outcomes,
         name_of: impl Fn(HostId) -> String,
         now: Instant,
     ) -> (Vec<EdgeAddress>, Vec<Problem>) {
-let Plan { wanted, placements, .. } = plan;
+        let Plan { wanted, placements, .. } = plan;
         let (before, mut problems) = (std::mem::take(&mut self.vacant_since), wanted.problems.clone());
         let (doubled, mut addresses) = (std::mem::take(&mut self.doubled_since), Vec::new());
         for (address, wanted) in &wanted.usable {

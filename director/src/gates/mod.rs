@@ -206,13 +206,13 @@ impl PodGates {
             counts = (pod_count(own), pod_count(remote));
             (Arc::new(self.builder.build(&basis.policies, &population)), basis)
         });
-(self.census.own, self.census.remote) = counts;
+        (self.census.own, self.census.remote) = counts;
         difference
     }
 
     /// Lets other nodes ask for this node's pods, and records which pods cannot be served.
     fn publish_pods(&mut self, turn: &mut Turn<'_>, own: &OwnPods) {
- let now = turn.now;
+        let now = turn.now;
         let too_large = turn.gossip.publish_pods(&own.occupants, now);
         let name = |address| match own.occupants.get(address)? {
             Occupant::Pod(pod) => Some(format!("{}/{}", pod.namespace, pod.name)),
@@ -236,7 +236,10 @@ fn pod_count(occupants: &[(IpAddr, Occupant)]) -> usize {
 
 fn ways_in(turn: &Turn<'_>) -> WaysIn {
     let openings = &turn.inputs.openings;
-    WaysIn { addresses: [&openings.addresses[..], &turn.facts.addresses].concat(), published: openings.published.clone() }
+    WaysIn {
+        addresses: [&openings.addresses[..], &turn.facts.addresses].concat(),
+        published: openings.published.clone(),
+    }
 }
 
 /// Adds the gates of a node that has just started to the kernel's first policy.

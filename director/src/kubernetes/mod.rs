@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use overlay_config::Config;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
-use serde::{Deserialize, Serialize};
 use overlay_routing::gossip::{Authority, DownReason, MemberView};
 use overlay_routing::peering::Gateway;
 use overlay_services::Catalogue;
 use overlay_wire::{HostId, Prefix};
+use serde::{Deserialize, Serialize};
 
 use self::external::ThisNode;
 use self::frontends::Frontends;
@@ -105,8 +105,7 @@ impl Kubernetes {
         let current = self.current;
         let stopped = members.iter().find(|it| Some(it.host) == current && it.down_reason == Some(DownReason::Left));
         let awaited = stopped.map(|it| it.since + RESTART_TIMEOUT).filter(|deadline| *deadline > turn.now);
-        self.awaited_until =
-            awaited.or(self.awaited_until).filter(|deadline| *deadline > turn.now);
+        self.awaited_until = awaited.or(self.awaited_until).filter(|deadline| *deadline > turn.now);
         if let Some(deadline) = self.awaited_until {
             turn.agenda.mark_at(Step::Catalogue, deadline);
         }
@@ -124,11 +123,7 @@ impl Kubernetes {
             return;
         }
         if let Some(gateway) = next.chosen.as_ref().filter(|gateway| Some(gateway.host) != current) {
-            turn.out.info(
-                "gateway-chosen",
-                Some(&gateway.name),
-                "it translates the addresses of Kubernetes Services",
-            );
+            turn.out.info("gateway-chosen", Some(&gateway.name), "it translates the addresses of Kubernetes Services");
         }
         turn.out.dns_gateway = Some(next.chosen.as_ref().or(all.first()).cloned());
         self.gateways = next;

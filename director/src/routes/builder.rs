@@ -63,7 +63,9 @@ pub(super) fn build(turn: &mut Turn<'_>, members: &[MemberInput<'_>], kubernetes
     let underlay = Underlay { trusted: &config.overlay.trusted_underlay, has_kernel_tunnels };
     let validated_sources = members.iter().filter_map(|member| member.view.validated_source);
     let mut builder = Builder {
-facts, host, out: turn.out,
+        facts,
+        host,
+        out: turn.out,
         config,
         holders: key_holders(host.peers(), config, members),
         plain_rules: PlainRules::new(underlay, validated_sources.map(|source| source.ip())),
@@ -106,7 +108,9 @@ fn sending_where_untested(peer_table: &PeerTable, members: &[MemberInput<'_>]) -
 }
 
 struct Builder<'a> {
-facts: &'a Facts, host: &'a dyn Host, out: &'a mut Outputs,
+    facts: &'a Facts,
+    host: &'a dyn Host,
+    out: &'a mut Outputs,
     config: &'a Config,
     holders: KeyHolders<'a>,
     plain_rules: PlainRules<'a>,
@@ -207,7 +211,7 @@ impl Builder<'_> {
                 self.out.low_order_keys.push(peer.name.clone());
                 return;
             }
-let tunnel = self.host.tunnel(peer, public_key, &settings);
+            let tunnel = self.host.tunnel(peer, public_key, &settings);
             state.tunnel = Some(tunnel.with_pace(peer.kind.pace()));
             state.public_key = Some(*public_key);
             state.settings = settings;
@@ -262,7 +266,7 @@ let tunnel = self.host.tunnel(peer, public_key, &settings);
         };
         let probed = |from| ProbedPath { from, to, encapsulation, ceiling: ceiling.get(), overhead, has_runs };
         path.probed = route.filter(|_| member).map(|route| probed(route.source));
-path.interface = path.plain.filter(|_| self.may_redirect).and_then(|plain| self.host.interface_to(&plain));
+        path.interface = path.plain.filter(|_| self.may_redirect).and_then(|plain| self.host.interface_to(&plain));
         // A peer that may also send in clear is not authenticated, whatever is sent to it.
         let authenticated = encapsulation.is_encrypted() && path.accepts_plain.is_none_or(Encapsulation::is_encrypted);
         self.infos
@@ -288,7 +292,7 @@ path.interface = path.plain.filter(|_| self.may_redirect).and_then(|plain| self.
     }
 
     fn finish(mut self, rib: &Rib, kubernetes: &Kubernetes, members: &[MemberInput<'_>]) -> Built {
-let gateways = &kubernetes.gateways;
+        let gateways = &kubernetes.gateways;
         let mut routes = Vec::new();
         let mut remote = Vec::new();
         for claim in rib.best() {
@@ -325,7 +329,8 @@ let gateways = &kubernetes.gateways;
         let hosts =
             self.hosts.iter().map(|(address, _)| *address).chain(self.facts.addresses.iter().copied()).collect();
         let learned = LearnedRoutes {
-remote, announced: announced_in_use(rib),
+            remote,
+            announced: announced_in_use(rib),
             underlay: self.claimed_underlay(&owners, members),
             translated: gateways.translated.clone(),
             unmoved: unmoved.clone(),
@@ -454,5 +459,4 @@ mod tests {
         assert!(!peer.probes.lock().is_late(later));
         assert_eq!(peer.state.lock().pop_pending(), None);
     }
-
 }

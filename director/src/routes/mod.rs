@@ -53,9 +53,16 @@ impl Routes {
         }
     }
 
-    pub(crate) fn build(&mut self, turn: &mut Turn<'_>, kubernetes: &Kubernetes, services: &Services, policy: &Arc<PolicySet>) {
+    pub(crate) fn build(
+        &mut self,
+        turn: &mut Turn<'_>,
+        kubernetes: &Kubernetes,
+        services: &Services,
+        policy: &Arc<PolicySet>,
+    ) {
         let (config, members) = (&turn.facts.config, turn.gossip.members());
-        let Built { mut snapshot, plain, learned, hosts } = builder::build(turn, &member_inputs(turn, &members), kubernetes);
+        let Built { mut snapshot, plain, learned, hosts } =
+            builder::build(turn, &member_inputs(turn, &members), kubernetes);
         let gossip = &mut *turn.gossip;
         let (rib, networks, identities) = (gossip.rib(), gossip.networks(), gossip.identities());
         let (kind, catalogue) = (HostKind::in_gossip(gossip), &services.watched.catalogue);
@@ -188,5 +195,4 @@ mod tests {
         assert!(!is_built(RecordKind::IDENTITIES) && !is_built(RecordKind::POLICY_STATUS));
         assert!(matters(&GossipEvent::LabelsChanged));
     }
-
 }

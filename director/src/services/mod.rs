@@ -73,13 +73,13 @@ impl Services {
         let before = replace(&mut self.restarting, restarting().map(|member| member.name.clone()).collect());
         turn.agenda.mark_if(before != self.restarting, Step::Zone);
         kubernetes.follow_gateways(turn, &members, &self.lost);
-        let (ranges, is_settled) = (kubernetes.free_ranges(config), turn.has_heard_members());
+        let (ranges, has_heard_members) = (kubernetes.free_ranges(config), turn.has_heard_members());
         let input = Input {
             own: own_services(turn),
             members: member_services(turn, &members),
             ranges: &ranges,
             previous: &self.watched.catalogue,
-            is_settled,
+            has_heard_members,
             unix_ms: turn.unix_ms,
         };
         let assembled = self.assembler.handle_input(input, now);
@@ -87,7 +87,7 @@ impl Services {
         let catalogue = Arc::new(assembled.catalogue);
         self.balance(turn, &catalogue, &ranges);
         turn.agenda.mark_if(replace(&mut self.served, turn.host.served(&catalogue)) != self.served, Step::Routes);
-        turn.out.service_problems = is_settled.then(|| problems::find(turn, kubernetes, &catalogue));
+        turn.out.service_problems = has_heard_members.then(|| problems::find(turn, kubernetes, &catalogue));
         if let Some(next) = self.watched.next(catalogue) {
             turn.agenda.mark_if(has_moved(policy, &self.watched.catalogue, &next.catalogue), Step::Routes);
             turn.agenda.mark(&[Step::Zone]);
@@ -98,7 +98,7 @@ impl Services {
         // New backends need the routes to their hosts.
         turn.agenda.hurry();
         let deadlines = restarting().map(|member| member.since + RESTART_TIME).chain(self.assembler.poll_timeout());
-        for deadline in deadlines.chain((!is_settled).then_some(turn.facts.listening_until + GATHER)) {
+        for deadline in deadlines.chain((!has_heard_members).then_some(turn.facts.listening_until + GATHER)) {
             turn.agenda.mark_at(Step::Catalogue, deadline);
         }
     }
@@ -118,10 +118,11 @@ impl Services {
             bridged: &bridged,
             now_ms: turn.host.balancer_ms(turn.now),
             restarting: &self.restarting,
-            is_settled: turn.has_heard_members(),
+            has_heard_members: turn.has_heard_members(),
             has_flows: turn.host.has_service_flows(),
         });
-        let [before, after] = [&self.table, &table].map(|table| (table.revision, table.is_settled, table.ranges()));
+        let [before, after] =
+            [&self.table, &table].map(|table| (table.revision, table.has_heard_members, table.ranges()));
         turn.agenda.mark_if(before != after, Step::ServiceTable);
         self.table = table;
     }
@@ -170,27 +171,27 @@ fn own_services(turn: &Turn<'_>) -> HostServices {
 }
 
 fn member_services(turn: &mut Turn<'_>, members: &[MemberView]) -> Vec<MemberServices> {
-        let heard = turn.gossip.services();
-        let one = |member: &MemberView| {
-            let heard = heard.get(&member.host).cloned().unwrap_or_default();
-            let record = member.host_record.as_ref();
-            let host = HostServices {
-                name: member.name.as_str().into(),
-                id: member.host.to_string().into(),
-                addresses: record.map(|record| host_addresses(&record.prefixes)).unwrap_or_default(),
-                place: heard.place.clone(),
-                instances: heard.instances.clone(),
-                definitions: heard.definitions.clone(),
-                copies: heard.copies.clone(),
-                may_define: turn.gossip.may_define_services(member.host),
-            };
-            let peer = turn.host.peers().member(member.host);
-            let is_cut = peer.is_some_and(|peer| peer.probes.lock().state() == DataState::Down);
-            let has_left = member.down_reason == Some(DownReason::Left);
-            MemberServices { host, is_reachable: member.state.is_reachable() && !is_cut, has_left }
+    let heard = turn.gossip.services();
+    let one = |member: &MemberView| {
+        let heard = heard.get(&member.host).cloned().unwrap_or_default();
+        let record = member.host_record.as_ref();
+        let host = HostServices {
+            name: member.name.as_str().into(),
+            id: member.host.to_string().into(),
+            addresses: record.map(|record| host_addresses(&record.prefixes)).unwrap_or_default(),
+            place: heard.place.clone(),
+            instances: heard.instances.clone(),
+            definitions: heard.definitions.clone(),
+            copies: heard.copies.clone(),
+            may_define: turn.gossip.may_define_services(member.host),
         };
-        members.iter().map(one).collect()
-    }
+        let peer = turn.host.peers().member(member.host);
+        let is_cut = peer.is_some_and(|peer| peer.probes.lock().state() == DataState::Down);
+        let has_left = member.down_reason == Some(DownReason::Left);
+        MemberServices { host, is_reachable: member.state.is_reachable() && !is_cut, has_left }
+    };
+    members.iter().map(one).collect()
+}
 
 /// Whether a member has just announced its stop.
 pub(crate) fn is_restarting(member: &MemberView, now: Instant) -> bool {
@@ -234,4 +235,3 @@ fn has_moved(policy: &PolicySet, before: &Catalogue, now: &Catalogue) -> bool {
     };
     named.into_iter().any(|name| addresses(before, name) != addresses(now, name))
 }
-

@@ -39,7 +39,7 @@ pub(crate) struct TableInput<'a> {
     /// The hosts that have just announced their stop, and are expected back.
     pub(crate) restarting: &'a BTreeSet<String>,
     /// Whether other hosts were heard.
-    pub(crate) is_settled: bool,
+    pub(crate) has_heard_members: bool,
     /// Whether there are connections through virtual addresses.
     pub(crate) has_flows: bool,
 }
@@ -126,21 +126,16 @@ impl TableBuilder {
         self.frontends = frontends;
         // Without services nothing is virtual, and packets to such addresses go where they went before. Connections of an earlier run say
         // that there are some.
-        let are_none = self.frontends.is_empty() && (input.is_settled || !input.has_flows);
+        let are_none = self.frontends.is_empty() && (input.has_heard_members || !input.has_flows);
         let ranges = if are_none { Vec::new() } else { input.ranges.to_vec() };
         let all = self.frontends.values().cloned().collect();
         let mut table = ServiceTable::new(ranges, input.masks.to_vec(), all, self.revision);
-        table.is_settled = input.is_settled;
+        table.has_heard_members = input.has_heard_members;
         table
     }
 
     /// Carries over what is known of a service's backends.
-    fn keep(
-        &mut self,
-        service: &Service,
-        now_ms: u64,
-        to: &mut HashMap<BackendKey, Tracked>,
-    ) {
+    fn keep(&mut self, service: &Service, now_ms: u64, to: &mut HashMap<BackendKey, Tracked>) {
         for member in &service.members {
             let key = (Arc::clone(&service.name), Arc::clone(&member.node), member.instance.id.clone());
             let is_draining = member.instance.draining;
@@ -261,7 +256,7 @@ mod tests {
         builder: &mut TableBuilder,
         catalogue: &Catalogue,
         now_ms: u64,
-        (is_settled, has_flows): (bool, bool),
+        (has_heard_members, has_flows): (bool, bool),
     ) -> ServiceTable {
         let ranges = ["10.96.0.0/16".parse().expect("a prefix")];
         let (masks, bridged) = (&[], &[]);
@@ -273,7 +268,7 @@ mod tests {
             masks,
             bridged,
             now_ms,
-            is_settled,
+            has_heard_members,
             has_flows,
         })
     }

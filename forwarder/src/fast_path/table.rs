@@ -261,7 +261,7 @@ impl Table {
         }
         let origins = kernel_may_carry(tables, tuple)?;
         let scene = Scene { tables, services: &basis.services, conntrack: &self.conntrack };
-        let translation = self.shared.translator.hand_over(scene, tuple, (&self.programs.slots, slot), basis.now)?;
+        let translation = self.shared.translator.hand_over(scene, tuple, &self.programs.slots, slot, basis.now)?;
         Some(Allowed { tuple: *tuple, origins, translation, slot })
     }
 

@@ -60,7 +60,7 @@ pub fn consul(bytes: &[u8]) {
             assert!(!spec.id.is_empty() && spec.check().is_ok());
         }
     });
-    let _ = (consul::told(bytes), consul::catalog_end(bytes));
+    let _ = (consul::check_update(bytes), consul::catalog_end(bytes));
     let time = consul::duration(&String::from_utf8_lossy(bytes));
     if let Some(span) = time.and_then(consul::span) {
         assert_eq!(span.to_string().parse(), Ok(span));

@@ -10,7 +10,7 @@ const BASE: &[&str] = &["wire", "routing", "dataplane", "services", "formats", "
 /// The crates that any program may use, and that know no other.
 const STANDALONE: &[&str] = &["resolver", "commit"];
 /// The crates that make up overlayd. Other programs talk to it over the control socket only.
-const OVERLAYD: &[&str] = &["forwarder", "plumbing", "daemon"];
+const OVERLAYD: &[&str] = &["forwarder", "plumbing", "director", "daemon"];
 /// The crates that test the product. They may depend on any other.
 pub(crate) const TESTING: &[&str] = &["netns-harness", "lab", "tests", "fuzz"];
 
@@ -24,11 +24,14 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("config", &[&["wire"]]),
     ("control", &[&["wire", "config"]]),
     ("resolver", &[]),
+    ("netlink", &[]),
     ("commit", &[]),
-    ("forwarder", &[BASE]),
-    ("plumbing", &[BASE]),
-    ("daemon", &[BASE, STANDALONE, &["forwarder", "plumbing"]]),
-    ("plugins", &[BASE]),
+    ("packaging", &[]),
+    ("forwarder", &[BASE, &["netlink"]]),
+    ("plumbing", &[BASE, &["netlink"]]),
+    ("director", &[BASE, &["forwarder", "plumbing"]]),
+    ("daemon", &[BASE, STANDALONE, &["forwarder", "plumbing", "director"]]),
+    ("plugins", &[BASE, &["netlink"]]),
     ("kubernetes", &[BASE, &["plugins"]]),
     ("cli", &[BASE, STANDALONE, &["plugins"]]),
 ];

@@ -31,6 +31,15 @@ const MAX_IN_COOLDOWN: usize = 4096;
 pub(crate) struct Cooldown(BTreeMap<Arc<str>, (Vec<IpAddr>, Instant)>);
 
 impl Cooldown {
+    /// Each service with its addresses and the time that is left.
+    pub(crate) fn save(&self, now: Instant) -> Vec<(String, Vec<IpAddr>, Duration)> {
+        self.0.iter().map(|(name, it)| (name.to_string(), it.0.clone(), it.1.saturating_duration_since(now))).collect()
+    }
+
+    pub(crate) fn load(saved: Vec<(String, Vec<IpAddr>, Duration)>, now: Instant) -> Self {
+        Self(saved.into_iter().map(|(name, vips, left)| (name.into(), (vips, now + left.min(COOLDOWN)))).collect())
+    }
+
     /// Compares the previous services with the current ones, and returns the addresses now in cooldown.
     pub(crate) fn handle_services(
         &mut self,

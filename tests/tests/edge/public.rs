@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crate::site::{Client, HOSTS, LIMIT, OUTSIDE, PORT, Server, Site, number};
 use crate::witness::Witness;
 
-/// The longest wait for a handover: `SETTLE` and `AFTER_NONE_IDLE` in `daemon/src/edge/links.rs`.
+/// The longest wait for a handover: `HANDOVER_DELAY` and `AFTER_NONE_IDLE` in `daemon/src/edge/links.rs`.
 const HANDOVER: Duration = Duration::from_secs(5 + 30);
 
 #[test]

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 static LAB: SharedLab<Overlay> = SharedLab::new();
 /// How long the daemon waits for one server of the outside before it reports a failure: its `EACH`.
 const UPSTREAM_WITHIN: Duration = Duration::from_millis(1200);
-/// How long a daemon that has started holds back denials at least, unless it has heard from all: its `SETTLES_AFTER`.
+/// How long a daemon that has started holds back denials at least, unless it has heard from all: its `LISTENING_TIME`.
 const DENIAL_DELAY: Duration = Duration::from_secs(5);
 /// The response code for a failure (RFC 1035).
 const SERVFAIL: u8 = 2;

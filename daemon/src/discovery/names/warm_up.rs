@@ -17,7 +17,7 @@ const MAX_QUESTIONS: usize = 1000;
 
 /// Whether negative answers are reliable: the service table is complete, or the warm-up has timed out.
 pub(crate) fn is_warmed_up(shared: &Shared) -> bool {
-    shared.services.load().is_settled || shared.start.elapsed() >= WARM_UP_TIMEOUT
+    shared.services.load().has_heard_members || shared.start.elapsed() >= WARM_UP_TIMEOUT
 }
 
 /// The period after a start in which negative answers are delayed.

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
+use overlay_control::{ProblemCode, first_names};
 use overlay_dataplane::{Tables, Tuple, direct};
 use overlay_wire::packet::protocol;
 use overlay_wire::service::{Health, Probe};
@@ -16,7 +16,7 @@ use super::check_queue::CheckQueue;
 use super::flow_file::Saving;
 use super::{ServiceFlowFile, flow_log, probe};
 use crate::discovery::services::ServiceState;
-use crate::health::problem_board::{ProblemBoard, Reporter, first_names};
+use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;

@@ -13,10 +13,7 @@ mod listener;
 mod probe;
 mod registry;
 mod state;
-mod table;
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -28,13 +25,11 @@ pub(crate) use flow_file::ServiceFlowFile;
 pub use registry::{Actor, Registry, RegistryError, UnnamedChecks};
 pub(crate) use registry::{Homeless, Unreachable};
 pub use state::ServiceState;
-pub(crate) use table::{TableBuilder, TableInput};
 
 /// The catalogue as it is now, and a way to wait for the next one.
 #[derive(Debug)]
 pub struct View {
     latest: ArcSwap<Watched>,
-    served: ArcSwap<BTreeSet<SocketAddr>>,
     changed: watch::Sender<u64>,
 }
 
@@ -42,7 +37,7 @@ impl View {
     /// Starts with the catalogue `first`.
     #[must_use]
     pub fn new(first: Watched) -> Self {
-        Self { latest: ArcSwap::from_pointee(first), served: ArcSwap::default(), changed: watch::Sender::new(0) }
+        Self { latest: ArcSwap::from_pointee(first), changed: watch::Sender::new(0) }
     }
 
     /// The current catalogue.
@@ -55,17 +50,6 @@ impl View {
     pub(crate) fn store(&self, next: Watched) {
         self.latest.store(Arc::new(next));
         self.changed.send_modify(|count| *count += 1);
-    }
-
-    /// The ports at which host programs serve instances of the catalogue. The director updates ports and catalogue in one step.
-    pub(crate) fn served(&self) -> BTreeSet<SocketAddr> {
-        BTreeSet::clone(&self.served.load())
-    }
-
-    /// Stores the ports of the newest catalogue, and returns whether they changed.
-    pub(crate) fn store_served(&self, served: BTreeSet<SocketAddr>) -> bool {
-        let served = Arc::new(served);
-        self.served.swap(Arc::clone(&served)) != served
     }
 
     /// Subscribes to changes of the catalogue.

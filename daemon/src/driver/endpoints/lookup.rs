@@ -8,15 +8,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_routing::gossip::Gossip;
 use overlay_config::{Config, EndpointOwner, HostName};
+use overlay_director::PeerTable;
 use overlay_forwarder::peers::PeerKind;
+use overlay_routing::gossip::Gossip;
 use tokio::sync::{Notify, mpsc};
 
-use crate::director::{DriverParts, static_members};
+use crate::driver::{DriverParts, static_members};
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
-use crate::state::peer_table::PeerTable;
 
 /// The most concurrent lookups.
 const AT_ONCE: usize = 8;

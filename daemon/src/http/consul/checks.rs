@@ -66,7 +66,7 @@ pub(super) async fn fail(State(http): State<Arc<HttpState>>, by: By, Path(id): P
 }
 
 pub(super) async fn update(State(http): State<Arc<HttpState>>, by: By, Path(id): Path<String>, body: Bytes) -> Answer {
-    let update = consul::told(&body)?;
+    let update = consul::check_update(&body)?;
     http.report_health(&by, &id, update.health, update.output).await?;
     Ok(StatusCode::OK.into_response())
 }

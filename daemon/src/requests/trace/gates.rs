@@ -27,7 +27,7 @@ pub(super) fn opening(gates: &Gates, gate: Gate, packet: &TracedPacket) -> Optio
     let (pod, policies) = (gates.pod(own)?, gates.policies());
     let counterpart = match gates.class(other) {
         Some(class) => Counterpart::Pod(class),
-        None if gates.is_untold(other) => Counterpart::Unknown,
+        None if gates.awaits_occupant(other) => Counterpart::Unknown,
         None => Counterpart::Address,
     };
     let flow = Flow { tuple: &Tuple { src, dst, protocol, src_port, dst_port }, age: FlowAge::New, names: None };
