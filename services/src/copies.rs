@@ -15,8 +15,9 @@ use crate::catalogue::{HostReport, Presence};
 
 /// How many hosts publish a definition, including its author.
 const HOLDERS: usize = 3;
-/// How long the removal of a service is remembered at least, in milliseconds. A host that is away for longer may bring the service back.
-const ENDED_MS: u64 = 24 * 3600 * 1000;
+/// Removals take room in records, so all but this many of the newest are forgotten after a day.
+const MAX_REMOVALS: usize = 1024;
+const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// The changes to this host's published definitions: by service, the copy that it stores from now on, or `None` for a definition that
 /// it removes. The first report is its own. `definers` are the identities of the hosts that are present and may define services.
@@ -39,10 +40,14 @@ pub(crate) fn changes(
             versions.entry(name).or_default().push((report, said));
         }
     }
+    let is_removed = |versions: &[(_, &TimedDefinition)]| versions.iter().all(|(_, it)| it.definition.is_none());
+    let removals = versions.values().filter(|versions| is_removed(versions));
+    let mut times: Vec<u64> = removals.filter_map(|versions| versions.iter().map(|(_, it)| it.at_ms).max()).collect();
+    times.sort_unstable();
+    let kept_from_ms = times.iter().nth_back(MAX_REMOVALS - 1).map_or(0, |at| now_ms.saturating_sub(DAY_MS).min(*at));
     let changes = versions.into_iter().filter_map(|(name, versions)| {
         let newest = versions.iter().map(|(_, said)| *said).max()?;
-        let is_over =
-            newest.at_ms.saturating_add(ENDED_MS) < now_ms && versions.iter().all(|(_, it)| it.definition.is_none());
+        let is_over = is_removed(&versions) && (newest.is_expired(now_ms) || newest.at_ms < kept_from_ms);
         let own = here.definitions.get(name);
         let is_copy = here.copies.contains(name);
         let change = match own {
@@ -96,6 +101,7 @@ mod tests {
     use super::*;
     use crate::catalogue::Catalogue;
     use crate::catalogue::tests::report;
+    use overlay_wire::gossip::services::REMOVAL_LASTS_MS;
     use overlay_wire::service::Definition;
 
     /// Hosts that hear each other at once.
@@ -227,7 +233,7 @@ mod tests {
         hosts.say(1, 6, None);
         hosts.converge(10);
         assert_eq!(hosts.port(), None);
-        let late = 7 + ENDED_MS;
+        let late = 7 + REMOVAL_LASTS_MS;
         hosts.converge(late);
         assert_eq!(hosts.port(), None, "h0 has not withdrawn its removal");
         hosts.0.remove(1);
@@ -236,6 +242,31 @@ mod tests {
         hosts.0.remove(0);
         hosts.converge(late);
         assert_eq!(hosts.holders(), 0);
+    }
+
+    #[test]
+    fn host_that_was_off_for_a_weekend_does_not_bring_a_removed_service_back() {
+        let mut hosts = Hosts::new(5);
+        hosts.say(0, 5, Some(80));
+        hosts.converge(10);
+        let away = hosts.0.remove(0);
+        hosts.say(0, 20, None);
+        hosts.converge(20);
+        hosts.converge(3 * DAY_MS);
+        hosts.0.push(away);
+        hosts.converge(3 * DAY_MS);
+        assert_eq!(hosts.port(), None);
+    }
+
+    #[test]
+    fn oldest_of_too_many_removals_are_forgotten_after_a_day() {
+        let mut hosts = Hosts::new(1);
+        let removal = |at_ms| (format!("job-{at_ms}"), TimedDefinition { at_ms, definition: None });
+        hosts.0[0].definitions.extend((0..2000).map(removal));
+        hosts.converge(DAY_MS);
+        assert_eq!(hosts.0[0].definitions.len(), 2000);
+        hosts.converge(2 * DAY_MS);
+        assert_eq!(hosts.0[0].definitions, (0..2000).rev().take(MAX_REMOVALS).map(removal).collect());
     }
 
     #[test]

@@ -7,8 +7,6 @@ use overlay_wire::gossip::edge::{EdgeDefinitions, Table as _, TimedEdgeDefinitio
 use overlay_wire::gossip::services::{next_definition_time, takes_effect_in};
 use serde::{Deserialize, Serialize};
 
-/// How long a removal is remembered, in milliseconds. A host that was away for longer may bring the definition back.
-const REMOVAL_LASTS_MS: u64 = 90 * 24 * 3600 * 1000;
 /// The most definitions and removals together.
 const MAX_ENTRIES: usize = 4 * MAX_ADDRESSES;
 
@@ -74,7 +72,7 @@ impl Book {
         for (key, timed) in published {
             let is_newer = match self.0.get(key) {
                 Some(known) => known.timed < *timed,
-                None => !is_forgotten(timed, now_ms),
+                None => !timed.is_expired(now_ms),
             };
             if is_newer && takes_effect_in(timed.at_ms, now_ms).is_zero() {
                 has_changed |= self.insert(SavedDefinition { key: key.clone(), timed: timed.clone(), is_own: false });
@@ -85,7 +83,7 @@ impl Book {
 
     /// Forgets old removals.
     pub fn expire(&mut self, now_ms: u64) {
-        self.0.retain(|_, entry| !is_forgotten(&entry.timed, now_ms));
+        self.0.retain(|_, entry| !entry.timed.is_expired(now_ms));
     }
 
     /// All entries. A few hosts publish these, so that a definition outlives the host where it was written.
@@ -112,13 +110,10 @@ impl Book {
     }
 }
 
-fn is_forgotten(timed: &TimedEdgeDefinition, now_ms: u64) -> bool {
-    timed.definition.is_none() && now_ms.saturating_sub(timed.at_ms) > REMOVAL_LASTS_MS
-}
-
 #[cfg(test)]
 mod tests {
     use overlay_wire::edge::Public;
+    use overlay_wire::gossip::services::REMOVAL_LASTS_MS;
 
     use super::*;
 

@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
 use super::document::Shards;
 use super::pieces::{self, Placed, Room};
@@ -81,14 +81,8 @@ impl Table for EgressSources {
     }
 }
 
-/// A definition with its time. The greatest one is in force, so hosts agree even if two have the same time.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct TimedEdgeDefinition {
-    /// When it was written, Unix time in milliseconds.
-    pub at_ms: u64,
-    /// The definition; `None` if it was removed.
-    pub definition: Option<EdgeDefinition>,
-}
+/// A version of an edge address's definition.
+pub type TimedEdgeDefinition = super::services::Timed<EdgeDefinition>;
 
 /// The definitions that a host has written or keeps, by purpose and name.
 #[derive(Debug)]

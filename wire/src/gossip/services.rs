@@ -32,14 +32,28 @@ const DEFINITION_SHARDS: Shards = Shards::known(RecordKind::DEFINITIONS);
 /// The bytes available for entries, after the version and the count.
 const ENTRY_BYTES: usize = MAX_BODY_BYTES - 3;
 
-/// One host's definition of a service, with its time. The newest one is in force.
+/// How long a removal is remembered. A host that was away for longer may bring the definition back.
+pub const REMOVAL_LASTS_MS: u64 = 90 * 24 * 3600 * 1000;
+
+/// One version of a cluster-wide definition, which outlives its author. The greatest is in force, so hosts agree even on a tie.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub struct TimedDefinition {
+pub struct Timed<T> {
     /// When it was written, Unix time in milliseconds.
     pub at_ms: u64,
-    /// The definition; `None` if the service was removed.
-    pub definition: Option<Definition>,
+    /// The definition; `None` for a removal.
+    pub definition: Option<T>,
 }
+
+impl<T> Timed<T> {
+    /// Whether it is a removal that no host needs to remember any more.
+    #[must_use]
+    pub fn is_expired(&self, now_ms: u64) -> bool {
+        self.definition.is_none() && now_ms.saturating_sub(self.at_ms) > REMOVAL_LASTS_MS
+    }
+}
+
+/// A version of a service's definition.
+pub type TimedDefinition = Timed<Definition>;
 
 impl TimedDefinition {
     /// Whether the service keeps the connections of failed instances, which only format 3 can express.
