@@ -70,7 +70,7 @@ impl Parts {
                 turn.gossip.await_labels(&turn.inputs.labels.awaited);
                 turn.gossip.publish_labels(&turn.inputs.labels.known, turn.now);
             }
-            Step::Names => _ = turn.gossip.publish_names(turn.inputs.names.clone(), turn.now),
+            Step::Names => turn.gossip.publish_names(turn.inputs.names.clone(), turn.now),
             Step::Instances => services::publish(turn),
             Step::Frontends => kubernetes.update_frontends(turn),
             Step::Catalogue => services.assemble(turn, kubernetes, &policy.in_force(turn.facts)),

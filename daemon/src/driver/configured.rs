@@ -16,7 +16,7 @@ use crate::state::host_facts::HostFacts;
 
 /// The members as gossip wants them; an identity that does not parse was refused with the configuration already.
 #[must_use]
-pub fn static_members(config: &Config) -> Vec<StaticMember> {
+pub(crate) fn static_members(config: &Config) -> Vec<StaticMember> {
     config
         .members
         .iter()
@@ -33,7 +33,7 @@ pub fn static_members(config: &Config) -> Vec<StaticMember> {
 
 /// The foreign peers' prefixes, in configuration order.
 #[must_use]
-pub fn foreign_prefixes(config: &Config) -> Vec<ForeignPrefixes> {
+pub(crate) fn foreign_prefixes(config: &Config) -> Vec<ForeignPrefixes> {
     config
         .peers
         .iter()
@@ -43,7 +43,7 @@ pub fn foreign_prefixes(config: &Config) -> Vec<ForeignPrefixes> {
 
 /// The prefixes behind this host.
 #[must_use]
-pub fn announcements(config: &Config) -> Vec<RouteAnnouncement> {
+pub(crate) fn announcements(config: &Config) -> Vec<RouteAnnouncement> {
     let mut prefixes: Vec<Prefix> = config.node.announce.clone();
     prefixes.sort_unstable();
     prefixes.dedup();
@@ -52,7 +52,7 @@ pub fn announcements(config: &Config) -> Vec<RouteAnnouncement> {
 
 /// This host's own record.
 #[must_use]
-pub fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[SocketAddr]) -> OwnHost {
+pub(crate) fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[SocketAddr]) -> OwnHost {
     OwnHost {
         name: config.node.name.clone(),
         endpoints: endpoints.to_vec(),

@@ -33,7 +33,7 @@ pub(crate) const ANYWHERE: [SocketAddr; 2] = [
 
 /// The result of the last scan of this host's underlay.
 #[derive(Debug, Default)]
-pub struct Underlay {
+pub(crate) struct Underlay {
     uplinks: Option<Uplinks>,
     /// Addresses that others may reach.
     found: BTreeSet<IpAddr>,
@@ -167,7 +167,7 @@ fn ways(config: &Config, known: &[MemberView]) -> BTreeMap<SocketAddr, IpAddr> {
 /// members. Members return to the first, and all would move there for good, so where they happen to be reached has no say in
 /// it: it is one of the trusted underlay, where plain packets may go, then one on the usual way, then one of IPv4.
 #[must_use]
-pub fn own_endpoints(config: &Config, known: &[MemberView], found: &BTreeSet<IpAddr>) -> Vec<SocketAddr> {
+pub(crate) fn own_endpoints(config: &Config, known: &[MemberView], found: &BTreeSet<IpAddr>) -> Vec<SocketAddr> {
     endpoints_of(config, &ways(config, known), found)
 }
 

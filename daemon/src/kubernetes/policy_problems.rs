@@ -4,11 +4,10 @@ use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
+use overlay_director::Census;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use overlay_wire::policy::{Action, Protocol, Rule, Selector};
-
-use super::state::Census;
 
 /// How long a pod's labels may be missing before it is a problem. The agent needs a moment after a restart.
 const PATIENCE: Duration = Duration::from_secs(5);

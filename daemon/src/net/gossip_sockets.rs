@@ -4,7 +4,7 @@ use overlay_routing::gossip::Transmit;
 
 /// Sends gossip datagrams.
 #[derive(Debug)]
-pub struct GossipSockets {
+pub(crate) struct GossipSockets {
     pub udp4: Option<std::net::UdpSocket>,
     pub udp6: Option<std::net::UdpSocket>,
 }

@@ -4,7 +4,6 @@ mod external;
 mod frontends;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_config::Config;
