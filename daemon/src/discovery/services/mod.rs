@@ -1,5 +1,4 @@
-//! Services on this host: local registrations with their checks, and turning the catalogue into tables for the packet
-//! path.
+//! Services on this host: local registrations with their checks.
 //!
 //! The [`Registry`] holds this host's entries. The director publishes them, merges them with those of other hosts, and
 //! shares the result through [`View`]. Checks run separately (`checks.rs`).
