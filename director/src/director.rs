@@ -51,6 +51,8 @@ struct Parts {
 }
 
 /// The state that a successor cannot recompute from gossip, the inputs and [`Start`]. Times count from the moment of saving.
+///
+/// It lacks what the packet path writes: tunnels, counters and the ejections of backends. The grace periods of problems begin again.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SavedDirector {
     listening_for: Duration,
@@ -133,10 +135,6 @@ impl Director {
             }
             Input::Labels(labels) => store(&mut inputs.labels, labels, &[Step::Labels, Step::Gates]),
             Input::Names(names) => store(&mut inputs.names, names, &[Step::Names, Step::Zone]),
-            Input::Linked(linked) => store(&mut inputs.linked, linked, &[Step::Zone]),
-            Input::Endpoints(endpoints) => store(&mut inputs.endpoints, endpoints, &[Step::Edge]),
-            Input::EdgeRules(rules) => store(&mut inputs.edge_rules, rules, &[Step::Edge]),
-            Input::Elections(outcomes) => store(&mut inputs.elections, outcomes, &[Step::Edge]),
             Input::PolicyTried(trial, outcome) => {
                 if outcome.is_ok() {
                     // A rebuild during the trial may have given the kernel the old policy again.
@@ -146,6 +144,12 @@ impl Director {
                 parts.policy.handle_outcome(trial, outcome, out, now);
                 &[Step::Policy]
             }
+            // Members or a busy cluster can cause the rest at any rate, so it leaves the budget in force.
+            Input::Linked(linked) => return agenda.mark(store(&mut inputs.linked, linked, &[Step::Zone])),
+            Input::Endpoints(endpoints) => return agenda.mark(store(&mut inputs.endpoints, endpoints, &[Step::Edge])),
+            Input::EdgeRules(rules) => return agenda.mark(store(&mut inputs.edge_rules, rules, &[Step::Edge])),
+            Input::Elections(outcomes) => return agenda.mark(store(&mut inputs.elections, outcomes, &[Step::Edge])),
+            Input::Kubernetes => return agenda.mark(&[Step::Frontends]),
             Input::NodePolicies(policies) => {
                 inputs.policies = policies;
                 return agenda.defer(Step::Gates);

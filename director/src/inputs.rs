@@ -86,6 +86,8 @@ pub enum Input {
     DataPathFound(HostId),
     /// Its instances or service definitions have changed.
     Registry,
+    /// The Kubernetes tables have changed.
+    Kubernetes,
     /// The MTU of a path has changed. Peers can cause that, so the rebuild is subject to the budget.
     Paths,
     /// Its routes, limits, networks or membership have changed.

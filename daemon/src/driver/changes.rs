@@ -32,7 +32,11 @@ impl Driver {
             }
             Change::Services(done) => self.reply_after(&[Step::Instances, Step::Catalogue], done, ()),
             Change::Edge(done) => self.reply_after(&[Step::Edge], done, ()),
-            Change::Kubernetes(done) => self.reply_after(&[Step::Frontends], done, ()),
+            Change::Kubernetes(done) => {
+                self.feed(Input::Kubernetes);
+                self.turn();
+                let _ = done.send(());
+            }
             Change::Gates(done) => self.io.gate_requests.push(done),
             Change::Labels(done) => {
                 self.director.request(&[]);

@@ -192,7 +192,9 @@ impl Edge {
             config.node.prefixes.iter().any(|own| own.contains(address)) && !turn.facts.addresses.contains(&address)
         };
         let public = self.public.next(&definitions, &services.table, &mut wanted, is_own_container);
-        turn.agenda.mark_if(public.exposed != self.public.exposed, Step::Routes);
+        if public.exposed != self.public.exposed {
+            turn.agenda.defer(Step::Routes);
+        }
         turn.agenda.mark_if(!self.public.has_frontends_of(&public), Step::ServiceTable);
         turn.agenda.mark_if(public.entrances != self.public.entrances, Step::Plumbing);
         self.public = public;

@@ -33,6 +33,8 @@ pub(crate) struct SavedGateway {
 pub(crate) struct Kubernetes {
     pub(crate) frontends: Frontends,
     pub(crate) gateways: Gateways,
+    /// Whether the next update follows a predecessor, which has taken the news of changed Services.
+    is_loaded: bool,
     /// The host of the chosen gateway.
     current: Option<HostId>,
     /// Until when the chosen gateway is kept although it has stopped. Gossip has it back before its data path is up again.
@@ -69,7 +71,10 @@ impl Kubernetes {
     /// Builds the frontends of the Services that have changed.
     pub(crate) fn update_frontends(&mut self, turn: &mut Turn<'_>) {
         let (config, mut receiver) = (&turn.facts.config, turn.host.kubernetes().lock());
-        let (changed, ranges) = (receiver.poll_changed(), self.frontends.ranges().to_vec());
+        let (mut changed, ranges) = (receiver.poll_changed(), self.frontends.ranges().to_vec());
+        if std::mem::take(&mut self.is_loaded) {
+            changed.extend(receiver.tables().keys().map(str::to_owned));
+        }
         let (pods, pool) = (&config.node.prefixes, &config.overlay.pool);
         let node = ThisNode { pods, pool, underlay_port: config.overlay.listen_port };
         turn.agenda.mark_if(self.frontends.update(receiver.tables(), changed, node), Step::ServiceTable);
@@ -86,7 +91,7 @@ impl Kubernetes {
     }
 
     pub(crate) fn load(&mut self, saved: SavedGateway, now: Instant) {
-        self.current = saved.host.map(HostId);
+        (self.is_loaded, self.current) = (true, saved.host.map(HostId));
         self.awaited_until = saved.awaited_for.map(|rest| now + rest.min(RESTART_TIMEOUT));
     }
 

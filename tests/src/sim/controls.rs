@@ -329,7 +329,11 @@ fn successor_without_the_saved_state_breaks_s13() {
     (0..5).try_for_each(|host| alone.configure(host, |_| ())).expect("nothing wrong yet");
     alone.apply(Fault::Partition(vec![0, 1, 1, 1, 1])).expect("a fault");
     alone.run_for(Duration::from_secs(40)).expect("it declares them down");
-    for mut world in [deleted, alone] {
+    // A Service of Kubernetes that does not change after the start.
+    let tables = r#"{ "cluster": { "service_ranges": ["10.96.0.0/16"] },
+        "services": { "a/web": { "addresses": ["10.96.0.9"], "ports": [{ "name": "", "protocol": "tcp", "port": 80 }] } } }"#;
+    let serving = deciding(|config| _ = config.services.apply(serde_json::from_str(tables).expect("valid tables")));
+    for mut world in [deleted, alone, serving] {
         world.hand_over(0).expect("the state is saved");
         let forget = |it: &mut Machine, config: &HostConfig, now| it.director = Machine::new(config, now).director;
         assert_eq!(world.replace_director(0, forget).expect_err("the state is lost").invariant, "S13");

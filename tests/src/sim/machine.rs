@@ -21,7 +21,7 @@ use overlay_plumbing::tables::edge::EdgeRules;
 use overlay_routing::gossip::Gossip;
 use overlay_routing::peering::WireguardKey;
 use overlay_services::edge::{Announcer, Book, Candidacy};
-use overlay_services::kubernetes::Receiver;
+use overlay_services::kubernetes::{Receiver, Tables};
 use overlay_services::{Catalogue, Watched};
 use overlay_wire::gossip::body::FEATURE_EDGE;
 use overlay_wire::gossip::services::TimedDefinition;
@@ -54,6 +54,8 @@ pub(crate) struct HostConfig {
     pub(crate) edge_book: Mutex<Book>,
     pub(crate) containers: OwnLabels,
     pub(crate) policies: NodePolicies,
+    /// The Kubernetes Services that it finds at a start.
+    pub(crate) services: Tables,
 }
 
 impl HostConfig {
@@ -78,6 +80,7 @@ impl HostConfig {
             edge_book: Mutex::default(),
             containers: OwnLabels::default(),
             policies: NodePolicies::default(),
+            services: Tables::default(),
         }
     }
 
@@ -112,6 +115,8 @@ pub(crate) struct Machine {
     pub(crate) tunnels: BTreeMap<HostId, WireguardKey>,
     pub(crate) catalogue: Arc<Catalogue>,
     pub(crate) edge: EdgeReport,
+    /// The addresses in the load balancer's table.
+    pub(crate) frontends: BTreeSet<SocketAddr>,
 }
 
 /// The tables that a daemon shares with its director.
@@ -129,7 +134,12 @@ impl Machine {
         Self {
             director: Director::new(config.start(now)),
             announcer: Announcer::new(cast::identity(config.index).host_id(), now),
-            memory: Memory { started: now, peers: PeerTable::default(), kubernetes: Mutex::default(), rng },
+            memory: Memory {
+                started: now,
+                peers: PeerTable::default(),
+                kubernetes: Mutex::new(Receiver::restored(config.services.clone())),
+                rng,
+            },
             outcomes: Outcomes::new(),
             installing: None,
             kernel: Arc::default(),
@@ -137,6 +147,7 @@ impl Machine {
             tunnels: BTreeMap::new(),
             catalogue: Arc::default(),
             edge: EdgeReport::default(),
+            frontends: BTreeSet::new(),
         }
     }
 
@@ -204,6 +215,9 @@ impl Machine {
         }
         if let Some(trial) = out.trial.take() {
             self.director.handle_input(Input::PolicyTried(trial, Ok(())), now);
+        }
+        if let Some(table) = out.services.take() {
+            self.frontends = table.frontends().map(|frontend| frontend.vip).collect();
         }
         if let Some(watched) = out.catalogue.take() {
             self.catalogue = watched.catalogue;

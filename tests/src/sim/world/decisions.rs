@@ -136,7 +136,7 @@ impl World {
             let node = &world.nodes[index];
             Ok(node.engine().zip(node.machine.as_ref()).map(|(gossip, it)| {
                 let (egress, rulings) = (it.snapshot.tables.egress.clone(), world.model.pods.rulings(index, it));
-                (*gossip.digest(), Arc::clone(&it.catalogue), egress, rulings)
+                (*gossip.digest(), Arc::clone(&it.catalogue), it.frontends.clone(), egress, rulings)
             }))
         };
         let (before, clock) = (observe(self)?, self.nodes[index].clock(self.base, self.now));
