@@ -18,8 +18,20 @@ use crate::suite::result_line;
 
 const ARCHITECTURE: Architecture = Architecture::Aarch64;
 /// The crates whose tests run, by their directories.
-const CRATES: [&str; 9] =
-    ["wire", "config", "control", "resolver", "forwarder", "plumbing", "daemon", "plugins", "cli"];
+const CRATES: [&str; 12] = [
+    "wire",
+    "config",
+    "control",
+    "formats",
+    "resolver",
+    "netlink",
+    "forwarder",
+    "plumbing",
+    "director",
+    "daemon",
+    "plugins",
+    "cli",
+];
 /// Tests that qemu-user 7.2 cannot run: the crate, a part of their names, and what the emulator lacks. The same tests fail
 /// when it runs them for x86-64.
 const BEYOND_THE_EMULATOR: &[(&str, &str, &str)] = &[

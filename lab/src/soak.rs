@@ -187,7 +187,8 @@ fn is_current(path: &Path, options: &Options) -> bool {
     };
     let unchanged = Command::new("git")
         .current_dir(workspace())
-        .args(["diff", "--quiet", commit, "--", "wire", "routing", "services", "tests/src/sim", "Cargo.lock"])
+        .args(["diff", "--quiet", commit, "--", "wire", "routing", "dataplane", "services", "director"])
+        .args(["config", "forwarder", "plumbing", "tests/src/sim", "Cargo.lock"])
         .status()
         .is_ok_and(|status| status.success());
     unchanged && report["held"] == true && report["seed"] == options.seed && report["size_percent"] == options.size

@@ -16,7 +16,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
 use std::time::Duration;
 
-/// How often a path is checked: `CHECK_EVERY` in `daemon/src/director/path_probes.rs`.
+/// How often a path is checked: `CHECK_EVERY` in `daemon/src/driver/path_probes.rs`.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// A change that falls into a check is found by the next one.
 const LIMIT: Duration = CHECK_EVERY.saturating_mul(2).saturating_add(MAX_WAIT);
