@@ -156,7 +156,7 @@ struct Checker {
 }
 
 impl Checker {
-    /// Takes a value that may be absent.
+    /// Unwraps an optional value and records its origin.
     fn optional<T>(&mut self, key: &str, value: Option<Located<T>>) -> Option<T> {
         let located = value?;
         self.origins.0.insert(key.to_owned(), (OriginLayer::File, located.place));
@@ -344,7 +344,7 @@ impl Checker {
         }
     }
 
-    /// Whether the file or the command line wrote a value, and not the membership alone.
+    /// Whether a value was set by the file or the command line rather than by the membership.
     fn is_written(&self, key: &str) -> bool {
         self.origins.0.get(key).is_some_and(|(layer, _)| *layer != OriginLayer::Membership)
     }

@@ -19,7 +19,7 @@ pub struct MembershipLayer {
     pub cluster: String,
     /// The cluster's pool.
     pub pool: Vec<Prefix>,
-    /// The encapsulation asked for where a peer names none.
+    /// The default encapsulation for peers that specify none.
     pub encapsulation: Option<Encapsulation>,
     /// Underlay prefixes inside which unencrypted encapsulations are acceptable.
     pub trusted_underlay: Vec<Prefix>,

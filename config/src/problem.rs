@@ -34,7 +34,7 @@ pub struct Problem {
     pub what: String,
     /// A description of valid values.
     pub expected: String,
-    /// Where the file sets what the command line set too, if that is the problem.
+    /// For a conflict with the command line, the place where the file sets the same value.
     pub in_file: Option<Location>,
 }
 

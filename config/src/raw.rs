@@ -40,7 +40,6 @@ pub(crate) struct RawFile {
     pub(crate) services: Services,
 }
 
-/// The CLI layer.
 #[derive(Default)]
 pub(crate) struct RawLayer {
     pub(crate) announce: List<UnicastPrefix>,

@@ -28,7 +28,7 @@ pub(crate) struct Located<T> {
 pub(crate) struct Source<'a> {
     file: Arc<str>,
     text: &'a str,
-    /// Where each line but the last ends, so that the line of a place is found without reading the text again.
+    /// The end offset of each line but the last, to find line numbers without rescanning the text.
     line_ends: Vec<usize>,
     pub(crate) problems: Vec<Problem>,
 }
@@ -271,12 +271,11 @@ impl<'t> Section<'t> {
         }
     }
 
-    /// Reports that a key is missing.
     pub(crate) fn missing(&self, source: &mut Source<'_>, key: &str, expected: &str) {
         source.problems.extend(self.lacks(key, expected));
     }
 
-    /// The problem of a key that was not written. A value that was written and refused has been reported already.
+    /// The problem to report if a key is missing. An invalid value has been reported already.
     pub(crate) fn lacks(&self, key: &str, expected: &str) -> Option<Problem> {
         let (place, key_path) = (self.place.clone(), self.path_of(key));
         let what = "missing".to_owned();
@@ -369,7 +368,6 @@ impl FromStr for UnicastIp {
     }
 }
 
-/// Checks that an address is unicast.
 pub(crate) fn unicast(ip: IpAddr) -> Result<(), String> {
     let broadcast = matches!(ip, IpAddr::V4(v4) if v4.is_broadcast());
     let mapped = matches!(ip, IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some());

@@ -22,7 +22,7 @@ pub use crate::schema::{Dns, Limits, Log, LogLevel, LogLevelError, Metrics, Node
 /// The source of this host's cluster membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Nothing: neither the file nor a membership. Name, prefixes and pool are empty then.
+    /// Neither the file nor a membership makes it a member. Name, prefixes and pool are empty.
     Standby,
     /// The file, which names every member.
     Static,

@@ -1,6 +1,6 @@
-//! Which packets a capture takes: a small expression over addresses, ports and protocols.
+//! Capture filters: small expressions over addresses, ports and protocols.
 //!
-//! `tcp/443 from 10.42.1.5 to any` as rules have it, and the words of tcpdump: `host`, `net`, `port`, `proto`, with
+//! They accept rule syntax (`tcp/443 from 10.42.1.5 to any`) and tcpdump's `host`, `net`, `port`, `proto`, with
 //! `src` or `dst` in front, and `and`, `or`, `not`, parentheses. Adjacent parts are joined by `and`.
 
 use std::fmt;
@@ -37,7 +37,6 @@ pub enum FilterError {
     TooLong,
 }
 
-/// Which end of a packet is meant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Side {
     Source,
@@ -56,7 +55,7 @@ enum Part {
     Any(Vec<Part>),
 }
 
-/// Chooses packets.
+/// A parsed capture filter.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Filter(Part);
 
@@ -67,13 +66,13 @@ impl Default for Filter {
 }
 
 impl Filter {
-    /// Whether it chooses every packet.
+    /// Whether it matches every packet.
     #[must_use]
     pub fn is_everything(&self) -> bool {
         self.0 == Part::Everything
     }
 
-    /// Whether it chooses a packet with these headers.
+    /// Whether it matches a packet with these headers.
     #[must_use]
     pub fn matches(&self, headers: &Headers) -> bool {
         matches(&self.0, (headers.src, headers.dst), headers.ports(), headers.protocol)
@@ -143,7 +142,7 @@ impl<'a> Parser<'a> {
         Ok(word)
     }
 
-    /// The word at hand is wrong.
+    /// An error about the current word.
     fn unexpected(&self, expected: &'static str) -> FilterError {
         let found: String = self.peek().unwrap_or_default().chars().take(64).flat_map(char::escape_debug).collect();
         FilterError::Unexpected { position: self.at + 1, found, expected }

@@ -1,6 +1,6 @@
-//! Which containers leave the cluster through a gateway, and whose gateway this host is.
+//! The egress table: local containers that use a gateway, and containers that use this host as theirs.
 //!
-//! A chosen container never leaves with another address than its egress address. While it has no gateway, and while it is not known
+//! A chosen container leaves only with its egress address. While it has no gateway, and while it is not known
 //! whether a container is chosen, its packets to the outside are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ pub enum Gateway {
     Missing,
 }
 
-/// One way in which a container leaves.
+/// An egress route of one container.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WayOut {
     /// The name of the rule.
@@ -34,7 +34,7 @@ pub struct WayOut {
     pub gateway: Gateway,
 }
 
-/// A rule's address for a container; `None` if it leaves that family alone. An invalid rule holds for both, and has no gateway.
+/// A rule's egress address in a container's family, if any. An invalid rule covers both families and has no gateway.
 #[must_use]
 pub fn address_for(exit: &Exit, container: IpAddr) -> Option<IpAddr> {
     let found = exit.addresses.iter().copied().find(|it| it.is_ipv4() == container.is_ipv4());
@@ -44,7 +44,7 @@ pub fn address_for(exit: &Exit, container: IpAddr) -> Option<IpAddr> {
 /// The egress rules, compiled for the packet path.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EgressTable {
-    /// The chosen containers, each with its ways in the order of the rules. Those of other hosts have only ways through this host.
+    /// The egress routes of each chosen container, in rule order. Remote containers have only those through this host.
     pub chosen: BTreeMap<IpAddr, Vec<WayOut>>,
     /// The addresses of this host that no rule chooses; `None` if there are no rules.
     pub unchosen: Option<BTreeSet<IpAddr>>,
@@ -62,7 +62,7 @@ impl EgressTable {
         self.unchosen.is_none()
     }
 
-    /// How a container leaves for a destination outside the cluster; `None` if no rule says.
+    /// A container's egress route to a destination outside the cluster; `None` if no rule matches.
     #[must_use]
     pub fn way_out(&self, container: IpAddr, destination: IpAddr) -> Option<&WayOut> {
         let ways = self.chosen.get(&container).filter(|_| !self.direct.contains(&destination))?;
@@ -78,7 +78,7 @@ impl EgressTable {
             && self.exits.iter().any(|exit| exit.covers(destination) && address_for(exit, container).is_some())
     }
 
-    /// Whether any of a container's ways goes through this gateway.
+    /// Whether any of a container's egress routes uses this gateway.
     pub(crate) fn leaves_through(&self, container: IpAddr, gateway: Gateway) -> bool {
         self.chosen.get(&container).is_some_and(|ways| ways.iter().any(|way| way.gateway == gateway))
     }

@@ -1,4 +1,4 @@
-//! The kinds of place that an end of a packet can be. Path lookup finds them, and the policy decides by them.
+//! The classes of a packet's source and destination. Path lookup finds them, and the policy decides by them.
 
 /// The kind of one end of a packet, as the default policy distinguishes them.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

@@ -49,7 +49,7 @@ pub struct Engine {
     log: RuleLog,
     fragments: Fragments,
     limiter: ReplyLimiter,
-    /// For refusals of services, which anybody outside can cause. They must not use up the answers about the path MTU.
+    /// A separate limiter for service refusals, which outsiders can trigger. They must not starve path MTU errors.
     refusal_limiter: ReplyLimiter,
     counters: Counters,
     start: Instant,
@@ -57,7 +57,7 @@ pub struct Engine {
     delay: Duration,
 }
 
-/// How the checks end, before the verdict is written.
+/// The result of the checks, before it becomes a verdict.
 enum Outcome {
     Go(Path),
     Pending,
@@ -75,7 +75,7 @@ pub struct Question<'a> {
     pub headers: &'a Headers,
     /// The largest IP packet after segmentation; 0 for a packet from a peer.
     pub segment_len: usize,
-    /// How many packets there will be.
+    /// The number of packets after segmentation.
     pub segments: u32,
 }
 

@@ -16,7 +16,6 @@ use crate::verdict::Origin;
 const MAX_PER_DATAGRAM: usize = 64;
 /// Bytes pending over all datagrams.
 const MAX_PENDING_BYTES: usize = 4 << 20;
-/// Datagrams remembered.
 const MAX_DATAGRAMS: usize = 4096;
 /// Datagrams of one source remembered: an eighth.
 const MAX_PER_SOURCE: u32 = 512;
@@ -63,7 +62,7 @@ pub(crate) struct Freed {
 /// The verdict on a later fragment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Later {
-    /// Its datagram passed; this is its way.
+    /// Its datagram was allowed, and takes this path.
     Pass(Path),
     Pending,
     Drop(DropReason),
@@ -78,7 +77,7 @@ pub(crate) struct Fragments {
     /// When the table was last scanned for room.
     searched_ms: u64,
     freed: Vec<Freed>,
-    /// Pending fragments given up since last asked, by reason.
+    /// Pending fragments that were dropped and not yet reported, by reason.
     lost: Vec<(DropReason, u32)>,
 }
 
@@ -117,7 +116,7 @@ fn key(origin: Origin, headers: &Headers) -> Option<Key> {
 }
 
 impl Datagram {
-    /// Enters a fragment; an error condemns the datagram.
+    /// Records a fragment's range; an error drops the whole datagram.
     fn enter(&mut self, (start, end): (u32, u32), more: bool) -> Result<(), DropReason> {
         let at = self.seen.partition_point(|(_, seen_end)| *seen_end <= start);
         let overlaps = start >= end || self.seen.get(at).is_some_and(|(seen_start, _)| *seen_start < end);
@@ -170,7 +169,7 @@ impl Fragments {
         self.enter(key, range, true, now_ms)
     }
 
-    /// Decides a datagram by its first fragment: pending ones are freed, or given up.
+    /// Applies the first fragment's verdict to its datagram: pending fragments are released or dropped.
     pub(crate) fn decide(&mut self, origin: Origin, headers: &Headers, verdict: Option<Path>) {
         let Some(key) = key(origin, headers) else { return };
         let Some(path) = verdict else {
@@ -279,7 +278,6 @@ impl Fragments {
         }
     }
 
-    /// Gives up datagrams whose time is over.
     pub(crate) fn expire(&mut self, now_ms: u64) {
         let over: Vec<Key> =
             self.datagrams.iter().filter(|(_, d)| d.deadline_ms <= now_ms).map(|(key, _)| *key).collect();

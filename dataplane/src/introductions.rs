@@ -13,7 +13,7 @@ const MAX_FRESH: usize = 32;
 
 type Pair = (IpAddr, PeerIndex);
 
-/// The pairs of container and peer since last asked.
+/// The pairs of container and peer that have not been taken yet.
 #[derive(Debug)]
 pub(crate) struct Introductions {
     known: [Option<(Pair, u64)>; SLOTS],

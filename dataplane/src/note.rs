@@ -26,7 +26,7 @@ pub enum Stage {
     Policy,
     /// Room in the flow table.
     Table,
-    /// The size the peer takes.
+    /// The peer's MTU.
     Size,
     /// Limits on rates.
     Rate,
@@ -52,11 +52,11 @@ impl fmt::Display for Stage {
 pub struct FlowNote {
     /// Its state before the packet.
     pub state: FlowState,
-    /// Whether the packet goes against the direction of the flow's first one.
+    /// Whether the packet is in the reply direction.
     pub is_reply: bool,
 }
 
-/// How a packet compares to the size its peer takes.
+/// A packet's size and its peer's MTU.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SizeNote {
     /// The largest IP packet after segmentation.
@@ -75,15 +75,15 @@ pub struct Notes {
     pub source: Option<Option<Route>>,
     /// The owner of the destination, once looked up.
     pub target: Option<Option<Route>>,
-    /// The kind of place the two ends are, where there is a way.
+    /// The classes of source and destination, if there is a path.
     pub ends: Option<(End, End)>,
     /// The flow it belongs to; `None` for the first packet of a flow.
     pub flow: Option<FlowNote>,
     /// The filter's decision on its flow.
     pub decision: Option<Decision>,
-    /// How its size compares; `None` where nothing is encapsulated.
+    /// The result of the MTU check; `None` if the packet is not encapsulated.
     pub size: Option<SizeNote>,
-    /// The limit that refused it, as [`RateTable`](crate::RateTable) counts them.
+    /// The index in [`RateTable`](crate::RateTable) of the limit that refused it.
     pub limit: Option<u32>,
 }
 

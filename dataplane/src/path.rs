@@ -17,9 +17,7 @@ use crate::verdict::Origin;
 /// Where an accepted packet goes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Exit {
-    /// To a peer.
     Peer(PeerIndex),
-    /// Into the TUN.
     Tun,
 }
 
@@ -72,7 +70,7 @@ pub(crate) fn find(tables: &Tables, origin: Origin, src: IpAddr, dst: IpAddr) ->
     }
 }
 
-/// Whether labels count between these owners: not where a peer is not authenticated.
+/// Whether label rules apply between these owners. They do not for an unauthenticated peer.
 #[inline]
 pub(crate) fn label_use(tables: &Tables, owners: [Option<Route>; 2]) -> LabelUse {
     let is_plain = |owner: Option<Route>| match owner {
@@ -82,7 +80,7 @@ pub(crate) fn label_use(tables: &Tables, owners: [Option<Route>; 2]) -> LabelUse
     if owners.into_iter().any(is_plain) { LabelUse::Ignore } else { LabelUse::Count }
 }
 
-/// The kind of place an address is, by its owner.
+/// Classifies an address by its owner.
 #[inline]
 pub(crate) fn end(tables: &Tables, owner: Option<Route>, address: IpAddr) -> End {
     // All containers are in the pool.

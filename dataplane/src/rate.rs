@@ -44,7 +44,7 @@ const MAX_DEFERRED: (u64, u64) = (4 << 20, 4096);
 pub struct Rate {
     /// Bits of inner IP packets per second.
     pub bits: Option<u64>,
-    /// Bytes that may come at once; `None`: 50 ms' worth, at least 128 KiB.
+    /// The burst in bytes; `None`: 50 ms' worth, at least 128 KiB.
     pub burst: Option<u64>,
     /// Inner packets per second.
     pub packets: Option<u64>,
@@ -57,7 +57,7 @@ impl Rate {
         self.bits.is_some() || self.packets.is_some()
     }
 
-    /// The bytes that may come at once; `None` without a rate in bits.
+    /// The burst in bytes; `None` without a bit rate.
     #[must_use]
     pub fn burst_bytes(&self) -> Option<u64> {
         let bits = self.bits?;
@@ -74,7 +74,7 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// `least` and `most` are the units that may wait.
+    /// `least` and `most` bound the backlog that may be deferred, in tokens.
     fn new(per_second: u64, burst: u64, (least, most): (u64, u64)) -> Self {
         let rate = bucket::Rate { per_second, burst };
         let nanos = |time: Duration| time.as_nanos() as u64;
@@ -104,7 +104,7 @@ impl Buckets {
         let in_bits = |bytes: u64| bytes.saturating_mul(8);
         let waiting = (in_bits(MIN_DEFERRED.0), in_bits(MAX_DEFERRED.0));
         let bits = rate.bits.zip(rate.burst_bytes()).map(|(bits, burst)| Bucket::new(bits, in_bits(burst), waiting));
-        // A tenth of a second at once, or the segments of a super-packet.
+        // The burst is a tenth of a second's worth, or the segments of a super-packet.
         let waiting = (MIN_DEFERRED.1, MAX_DEFERRED.1);
         let packets = rate.packets.map(|packets| Bucket::new(packets, (packets / 10).max(64), waiting));
         Self { rate, bits, packets }
@@ -178,7 +178,7 @@ impl Limit {
         (self.from.rate, self.to.rate)
     }
 
-    /// Packets dropped by it that the limited end sent, and that were sent to it.
+    /// The numbers of dropped packets from and to the limited end.
     #[must_use]
     pub fn dropped(&self) -> (u64, u64) {
         (self.dropped[0].load(Ordering::Relaxed), self.dropped[1].load(Ordering::Relaxed))
@@ -214,7 +214,7 @@ pub struct RateTable {
 }
 
 impl RateTable {
-    /// Puts limits in force: of the addresses in prefixes (the longest one counts) and of peers.
+    /// Builds the table. A limit applies to its prefixes, by longest match, and to its peer.
     #[must_use]
     pub fn build(limits: Vec<(Arc<Limit>, Vec<Prefix>, Option<PeerIndex>)>) -> Self {
         let mut table = Self::default();

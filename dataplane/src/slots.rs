@@ -80,7 +80,7 @@ impl Slot {
     }
 }
 
-/// The slots, as the tables of flows hold them.
+/// The flow tables' shared handle to the slots.
 #[derive(Clone, Debug)]
 pub struct Slots(Arc<dyn SlotMemory>);
 

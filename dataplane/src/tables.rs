@@ -141,7 +141,7 @@ impl Tables {
         self.local.unmoved.iter().any(|prefix| prefix.contains(address))
     }
 
-    /// The host's own address of the family of `like`: the source of what the host itself answers.
+    /// The host's address in the family of `like`, used as the source of its own replies.
     #[must_use]
     pub fn host_address(&self, like: IpAddr) -> Option<IpAddr> {
         self.local.host.iter().copied().find(|address| address.is_ipv4() == like.is_ipv4())

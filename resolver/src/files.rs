@@ -14,7 +14,7 @@ pub(crate) struct Settings {
     pub(crate) servers: Vec<SocketAddr>,
     /// The domains that are appended to a name.
     pub(crate) search: Vec<String>,
-    /// A name with this many dots is first tried as it is.
+    /// The number of dots from which a name is first tried without a search domain.
     pub(crate) ndots: usize,
     /// How long one server may take for one question.
     pub(crate) timeout: Duration,

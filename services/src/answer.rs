@@ -15,7 +15,7 @@ use crate::zone::{Found, Wire, Zone, below};
 
 /// The largest answer over TCP, in bytes.
 pub const MAX_TCP_BYTES: usize = 65_535;
-/// The largest answer over UDP to a client that names no size (RFC 1035), and to any but those of this host.
+/// The largest UDP answer to a client that advertises no size (RFC 1035) or is not on this host.
 const PLAIN_BYTES: u16 = 512;
 /// The message size that we advertise.
 const OUR_BYTES: u16 = 1232;
@@ -27,7 +27,7 @@ const TTL: Ttl = Ttl::from_secs(30);
 const MOVING_TTL: Ttl = Ttl::from_secs(1);
 const NEGATIVE_TTL: Ttl = Ttl::from_secs(1);
 
-/// How a query came.
+/// The transport of a query.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Transport {
     /// In a datagram; the answer has at most this many bytes.
@@ -44,16 +44,16 @@ pub enum Transport {
 pub struct Asker {
     /// The address that the query comes from: names of containers are looked for in its networks first.
     pub address: std::net::IpAddr,
-    /// How it came.
+    /// The query's transport.
     pub transport: Transport,
 }
 
 /// The outcome of a query.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Answered {
-    /// These bytes go back.
+    /// Send these bytes to the client.
     Reply(Vec<u8>),
-    /// Send these bytes once this host has heard from all others, because they deny a name that one of those may have.
+    /// A negative answer. Send it once this host has heard from all others, because one of them may have the name.
     Denial(Vec<u8>),
     /// A valid query for a name that is not ours.
     Elsewhere,
@@ -62,7 +62,7 @@ pub enum Answered {
 }
 
 impl Answered {
-    /// The same, as far as this host knows.
+    /// Marks a reply as a denial that records from other hosts may still overturn.
     fn into_denial(self) -> Self {
         match self {
             Self::Reply(bytes) => Self::Denial(bytes),
@@ -128,7 +128,7 @@ pub fn failure(query: &[u8], rcode: u8) -> Option<Vec<u8>> {
 }
 
 impl Addresses {
-    /// Whether there are some for the type of a question.
+    /// Whether there are addresses of the queried type.
     fn has(&self, kind: Rtype) -> bool {
         match kind {
             Rtype::A => !self.v4.is_empty(),
@@ -250,7 +250,7 @@ impl Draft<'_> {
         };
         match self.write_all(push, |_| true, beside) {
             (whole, true) => whole,
-            // The addresses can be asked for; instances cannot be guessed.
+            // Omit the addresses: a client can query them, but cannot guess missing instances.
             (_, false) => self.write(push, |_| true),
         }
     }
@@ -324,7 +324,7 @@ fn rotated<T: Copy>(list: &[T], turn: usize) -> impl Iterator<Item = T> + '_ {
     list[at..].iter().chain(&list[..at]).copied()
 }
 
-/// The addresses of one family, which the type of the question says.
+/// Appends the addresses of the queried family.
 fn push(answers: &mut Answers, name: &impl ToName, kind: Rtype, ttl: Ttl, addresses: &Addresses, turn: usize) -> bool {
     match kind {
         Rtype::A => rotated(&addresses.v4, turn).all(|ip| answers.push((name, Class::IN, ttl, A::new(ip))).is_ok()),

@@ -71,7 +71,7 @@ pub struct Input<'a> {
 pub struct Assembled {
     /// The new catalogue.
     pub catalogue: Catalogue,
-    /// By service, the copy that this host is to store and publish from now on, or `None` for a definition that it is to remove.
+    /// Changes to the copies that this host stores and publishes, by service; `None` removes a definition.
     pub copy_changes: BTreeMap<String, Option<TimedDefinition>>,
 }
 
@@ -98,7 +98,7 @@ impl Assembler {
         SavedAssembler { guard: self.guard.save(now), cooldown: self.cooldown.save(now) }
     }
 
-    /// Goes on where another has stopped.
+    /// Restores a saved assembler.
     #[must_use]
     pub fn load(saved: SavedAssembler, now: Instant) -> Self {
         Self {
@@ -144,7 +144,7 @@ impl Assembler {
         [self.early_deadline, self.guard.poll_timeout(), self.cooldown.poll_timeout()].into_iter().flatten().min()
     }
 
-    /// Leaves out definitions until their time has come. One from a clock that runs ahead would otherwise overrule all others for long.
+    /// Removes definitions dated in the future. One from a fast clock would otherwise override all others for too long.
     fn remove_early(&mut self, definitions: &mut BTreeMap<String, TimedDefinition>, unix_ms: u64, now: Instant) {
         definitions.retain(|_, said| {
             let wait = takes_effect_in(said.at_ms, unix_ms);

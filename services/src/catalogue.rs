@@ -200,7 +200,7 @@ impl Catalogue {
         let mut services: BTreeMap<Arc<str>, Service> = BTreeMap::new();
         let mut removed = BTreeMap::new();
         for (name, mut versions) in versions {
-            // The newest version counts, and the larger of two with the same time. Its author is the host that has the original.
+            // The newest version wins, and the larger one breaks a tie. Its author is the host that has the original.
             let is_copy = |report: &HostReport| report.copies.contains(name);
             versions.sort_by(|(a, x), (b, y)| {
                 (y.at_ms, &y.definition, is_copy(a), &b.id).cmp(&(x.at_ms, &x.definition, is_copy(b), &a.id))
@@ -241,7 +241,7 @@ impl Catalogue {
         author.map(|author| author.at_ms).or_else(|| self.removed.get(name).copied()).unwrap_or(0)
     }
 
-    /// The instance that listens at an address.
+    /// The instances that listen at an address.
     #[must_use]
     pub fn members_at(&self, address: IpAddr) -> Vec<(&Arc<Service>, &Member)> {
         let all =
@@ -289,7 +289,7 @@ impl Service {
         self.members.iter().flat_map(|member| member.instance.tags.iter().map(String::as_str)).collect()
     }
 
-    /// Whether it defines no ports, and its instances have more than it can take from them.
+    /// Whether it defines no ports, and its instances use more ports than a service may have.
     #[must_use]
     pub fn lacks_ports(&self) -> bool {
         self.definition.ports.is_empty() && instance_ports(&self.members).len() > self.ports.len()

@@ -18,9 +18,9 @@ use crate::registrant::Registrant;
 
 pub use details::secure_port;
 
-/// How long an instance may be silent, by default.
+/// The default time allowed between heartbeats.
 const LEASE: Span = Span::from_secs(90);
-/// How long an instance stays at least once its lease has run out: no check takes one away sooner.
+/// The minimum time between the expiry of an instance's lease and its removal.
 const MIN_DEREGISTER_AFTER: Span = Span::from_secs(60);
 
 /// One instance of one application.
@@ -45,7 +45,7 @@ pub fn heartbeat(id: &str) -> String {
     format!("eureka:{id}")
 }
 
-/// The service that an application is.
+/// The service name for an application.
 #[must_use]
 pub fn service_name(app: &str) -> String {
     app.to_ascii_lowercase()

@@ -121,7 +121,7 @@ pub fn as_asked(answer: &[u8], query: &[u8]) -> Vec<u8> {
             at = label.end;
         }
         copy[HEADER_BYTES..end].copy_from_slice(&query[HEADER_BYTES..end]);
-        // Behind the question, with its type and class.
+        // The records start after the question's type and class.
         if !spellings.is_empty() && answer.get(4..6) == Some(&[0, 1]) {
             let _ = spell_records(&mut copy, end + 4, &spellings);
         }
@@ -132,7 +132,7 @@ pub fn as_asked(answer: &[u8], query: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Spells labels in the names of all records; `None` where the message ends too early.
+/// Restores the client's letter case in the names of all records; `None` if the message is truncated.
 fn spell_records(message: &mut [u8], mut at: usize, spellings: &[(&[u8], &[u8])]) -> Option<()> {
     let count =
         |message: &[u8], at: usize| Some(usize::from(u16::from_be_bytes([*message.get(at)?, *message.get(at + 1)?])));
@@ -160,7 +160,7 @@ fn spell_records(message: &mut [u8], mut at: usize, spellings: &[(&[u8], &[u8])]
     Some(())
 }
 
-/// Spells the labels that are written out here; where the name ends.
+/// Restores the letter case of a name's uncompressed labels, and returns the offset after the name.
 fn spell_name(message: &mut [u8], mut at: usize, spellings: &[(&[u8], &[u8])]) -> Option<usize> {
     loop {
         let length = *message.get(at)?;
@@ -187,7 +187,7 @@ pub fn essence(query: &[u8]) -> Vec<u8> {
     copy
 }
 
-/// The letters of the name that a message asks for; none where it is not spelled out.
+/// The letters of the question's name; none if it is compressed.
 fn letters(message: &mut [u8]) -> impl Iterator<Item = &mut u8> {
     let end = name_end(message).unwrap_or(HEADER_BYTES).min(message.len());
     // A length byte is at most 63, which is no letter.

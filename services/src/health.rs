@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::service::{CheckSpec, Health, Probe};
 
-/// More changes than this within [`FLAP_WINDOW`] and it is held critical.
+/// The most status changes within [`FLAP_WINDOW`] before a check is held critical.
 const MAX_CHANGES: usize = 6;
 /// The time in which changes are counted.
 const FLAP_WINDOW: Duration = Duration::from_secs(60);
-/// How long it is held the first time; each further time twice as long.
+/// The first hold time of a flapping check. It doubles each time.
 const FIRST_DAMPING: Duration = Duration::from_secs(10);
-/// The longest it is held.
+/// The longest hold time.
 const MAX_DAMPING: Duration = Duration::from_secs(120);
 /// The longest output that is kept from a check.
 pub const MAX_OUTPUT_BYTES: usize = 4096;

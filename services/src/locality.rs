@@ -10,7 +10,7 @@ use crate::catalogue::{Catalogue, Member, Service};
 /// The largest share.
 const SCALE: f64 = 4096.0;
 
-/// Instances that may get new connections of a host, each with its share, from 1 on.
+/// The instances eligible for a host's new connections, each with a share of at least 1.
 #[must_use]
 pub fn shares<'a>(service: &'a Service, catalogue: &Catalogue, own: &str) -> Vec<(&'a Member, u16)> {
     // Weights are doubled so that they stay whole numbers when a warning halves them.
@@ -36,7 +36,7 @@ pub fn shares<'a>(service: &'a Service, catalogue: &Catalogue, own: &str) -> Vec
         let near: Vec<&Member> = usable.into_iter().filter(|member| level(member) < furthest).collect();
         return even(&near);
     }
-    // How much each level can take, of all that there is.
+    // The fraction of the total load that each level can take.
     let mut loads = [0.0; 4];
     let mut rest = 1.0;
     for (at, load) in loads.iter_mut().enumerate() {

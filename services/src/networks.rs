@@ -9,7 +9,7 @@ use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
 use crate::addresses::Addresses;
 
-/// Where the containers of networks are.
+/// An index from container addresses to networks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Networks {
     /// The blocks of all networks but the default one, by their first address. Blocks do not overlap.

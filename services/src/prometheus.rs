@@ -14,7 +14,7 @@ pub struct Group {
     labels: BTreeMap<String, String>,
 }
 
-/// Which instances are asked for.
+/// A query's filter on instances.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Wanted {
     /// The services to include; empty means all.

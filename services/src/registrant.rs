@@ -82,7 +82,7 @@ impl Registrant<'_> {
         Ok(SocketAddr::new(address, port))
     }
 
-    /// The URL of an HTTP check, with an address in the place of a host that the checking host would not find.
+    /// The URL of an HTTP check. Its host is replaced by an address if it would not reach the registrant from here.
     pub(crate) fn url(self, written: String, instance: &str) -> String {
         let Some((scheme, host, rest)) = split_url(&written) else { return written };
         match self.stand_in(host, instance) {
@@ -91,7 +91,7 @@ impl Registrant<'_> {
         }
     }
 
-    /// The address to check instead of a host that means the registrant and would lead the checking host elsewhere or nowhere.
+    /// The address to check when `host` refers to the registrant but would not reach it from here.
     fn stand_in(self, host: &str, instance: &str) -> Option<IpAddr> {
         let literal = literal(host).ok()?;
         match self {
@@ -125,7 +125,7 @@ pub fn url_host(address: IpAddr) -> String {
     if address.is_ipv4() { address.to_string() } else { format!("[{address}]") }
 }
 
-/// Whether an address leads to the sender only when the sender itself, or a neighbour on its link, uses it.
+/// Whether an address is meaningful only on the sender or on its link.
 fn is_private_to_sender(address: IpAddr) -> bool {
     let is_of_link = matches!(address, IpAddr::V6(address) if address.is_unicast_link_local());
     address.is_loopback() || address.is_unspecified() || is_of_link
@@ -146,7 +146,7 @@ fn literal(text: &str) -> Result<Option<IpAddr>, String> {
     if is_name { Ok(None) } else { Err(format!("`{}` is neither an IP address nor a host name", shown(text))) }
 }
 
-/// The address of a name, the host's own if it has several; `None`: the name means this host and leads to none of its addresses.
+/// Resolves a name, preferring this host's addresses. `None` if it names this host but resolves to none of them.
 fn look_up(machine: &dyn Machine, name: &str) -> Result<Option<IpAddr>, String> {
     if name.eq_ignore_ascii_case("localhost") {
         return Ok(None);

@@ -28,7 +28,6 @@ pub struct Target {
     pub(crate) weight: u16,
     /// Where it listens.
     pub(crate) port: u16,
-    /// Its address.
     pub(crate) address: IpAddr,
 }
 
@@ -49,12 +48,11 @@ pub(crate) enum Lookup {
     Node(Vec<u8>),
     /// An address, by its digits.
     Address(Vec<u8>),
-    /// There are names below.
+    /// An empty non-terminal: only names below it exist.
     Empty,
     Nothing,
 }
 
-/// Services by name.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServiceNames {
     pub(crate) catalogue: Arc<Catalogue>,
@@ -64,7 +62,7 @@ pub(crate) struct ServiceNames {
     pub(crate) datacenter: Option<String>,
 }
 
-/// Which instances, and which port of theirs.
+/// The instances and the port that a query selects.
 #[derive(Clone, Copy, Default)]
 struct Wanted<'a> {
     tag: Option<&'a str>,
@@ -188,7 +186,7 @@ impl ServiceNames {
         if exists { Lookup::Service(self.record(service, wanted)) } else { Lookup::Nothing }
     }
 
-    /// Instances with the tag that these labels spell. The end of a tag with dots is a name with others below it (RFC 8020).
+    /// The instances with the tag that these labels spell. A suffix of a dotted tag is an empty non-terminal (RFC 8020).
     fn tagged(&self, name: &str, labels: &[&str], wanted: Wanted<'_>) -> Lookup {
         let tag = labels.join(".");
         let found = self.instances(name, &Wanted { tag: Some(&tag), ..wanted });

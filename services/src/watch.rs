@@ -42,7 +42,7 @@ impl Watched {
         Self { catalogue, index, nodes: index, list: index, services: BTreeMap::new(), ended: index }
     }
 
-    /// Takes a newer catalogue; the same `Self` when nothing changed.
+    /// The indexes for a newer catalogue; `None` if nothing changed.
     #[must_use]
     pub fn next(&self, catalogue: Arc<Catalogue>) -> Option<Self> {
         let (before, now) = (&self.catalogue, &catalogue);

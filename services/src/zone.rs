@@ -160,8 +160,8 @@ impl Zone {
         addresses.iter().for_each(|ip| entry.add(*ip));
     }
 
-    /// Takes the services as `own` sees them; `datacenter` is what Consul's clients may call the cluster, and `None` where names
-    /// below `consul` are for others.
+    /// Sets the services as host `own` sees them. `datacenter` is the cluster's name for Consul's clients; with `None`,
+    /// names below `consul` are not answered here.
     pub fn set_services(&mut self, catalogue: Arc<Catalogue>, own: &str, datacenter: Option<String>) {
         for service in catalogue.services.values() {
             self.names.extend(service.vips.iter().map(|vip| (*vip, (service.name.as_bytes().into(), "svc"))));
@@ -178,7 +178,7 @@ impl Zone {
         self.serial
     }
 
-    /// Names of hosts and of containers.
+    /// The numbers of host names and of container names.
     #[must_use]
     pub fn count(&self) -> (usize, usize) {
         (self.hosts.len(), self.containers.len())

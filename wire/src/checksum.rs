@@ -183,7 +183,7 @@ pub fn fill_transport(packet: &mut [u8], headers: &Headers) -> bool {
     write_word(packet, field, value)
 }
 
-/// Where an SCTP packet lies that is not in fragments.
+/// The byte range of an unfragmented SCTP packet.
 #[inline]
 fn whole_sctp(headers: &Headers) -> Option<Range<usize>> {
     (headers.sctp().is_some() && !headers.is_partial()).then(|| headers.l4_offset.into()..headers.total_len.into())

@@ -10,7 +10,7 @@ const ONE: u32 = 1 << 31;
 /// Where the checksum lies in the common header.
 pub(crate) const FIELD: usize = 8;
 
-/// Each byte, moved on by one byte.
+/// The CRC table: the remainder of each byte value, shifted by one byte.
 static BYTES: [u32; 256] = {
     let (mut table, mut byte) = ([0; 256], 0);
     while byte < 256 {
@@ -19,7 +19,7 @@ static BYTES: [u32; 256] = {
     }
     table
 };
-/// The factors that move a remainder on by N bytes, and by 256 N bytes.
+/// The factors that shift a remainder by N bytes, and by 256 N bytes.
 static STEPS: [[u32; 256]; 2] = {
     let short = powers(ONE >> 8);
     [short, powers(multiply(short[255], short[1]))]

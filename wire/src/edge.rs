@@ -44,16 +44,16 @@ pub struct Public {
     pub traffic: TrafficPolicy,
 }
 
-/// How chosen containers leave the cluster.
+/// The addresses, gateways and destinations of an egress rule.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Exit {
     /// The source addresses that they get, at most one of each family.
     pub addresses: Vec<IpAddr>,
     /// The hosts that may be their gateway.
     pub gateways: Vec<String>,
-    /// The destinations that this holds for; all outside the cluster if empty.
+    /// The destinations that it applies to; all outside the cluster if empty.
     pub to: Vec<Prefix>,
-    /// The destinations among them that it does not hold for.
+    /// The destinations that are excluded.
     pub except: Vec<Prefix>,
 }
 
@@ -171,7 +171,7 @@ impl Exit {
         Ok(())
     }
 
-    /// Whether it holds for a destination outside the cluster.
+    /// Whether it applies to a destination outside the cluster.
     #[must_use]
     pub fn covers(&self, destination: IpAddr) -> bool {
         let has = |ranges: &[Prefix]| ranges.iter().any(|range| range.contains(destination));
@@ -210,7 +210,7 @@ pub enum Stance {
     Standby,
     /// It announces the address.
     Announcing {
-        /// Greater than that of every earlier announcer that it knew of.
+        /// The election term, greater than that of every earlier announcer known to the host.
         term: u32,
     },
     /// It has found that a machine outside the cluster uses the address.

@@ -44,13 +44,13 @@ impl fmt::Display for Mac {
 /// A member's role for an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// It checks that another host announces it.
+    /// The member monitors the address's announcer.
     Watching = 1,
-    /// It will announce it unless another host objects.
+    /// The member will announce the address unless another host objects.
     Claiming = 2,
-    /// It announces it.
+    /// The member announces the address.
     Announcing = 3,
-    /// It has just stopped announcing it.
+    /// The member has just stopped announcing the address.
     Releasing = 4,
 }
 
@@ -80,7 +80,7 @@ pub enum Kind {
         /// The source of that request.
         to: Option<IpAddr>,
     },
-    /// Says unasked that the sender has it.
+    /// An unsolicited claim that the sender has the address.
     Announcement,
 }
 
@@ -93,7 +93,7 @@ pub struct Frame {
     pub address: IpAddr,
     /// The sender.
     pub from: Mac,
-    /// The receiver; `None` for everybody who may be concerned.
+    /// The receiver; `None` for broadcast or multicast.
     pub to: Option<Mac>,
     /// Present if a host of a cluster has sent it.
     pub tag: Option<Tag>,
@@ -112,7 +112,7 @@ impl Tag {
     }
 }
 
-/// The multicast group in which an IPv6 address is asked for (RFC 4291, section 2.7.1).
+/// The solicited-node multicast group of an IPv6 address (RFC 4291, section 2.7.1).
 #[must_use]
 pub fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
     (u128::from(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0)) | u128::from(address) & 0xff_ffff).into()
@@ -212,7 +212,7 @@ fn parse_arp(payload: &[u8], to: Option<Mac>) -> Option<Frame> {
     Some(Frame { kind, address, from: Mac(*from), to, tag: Tag::parse(rest) })
 }
 
-/// Validates as RFC 4861, sections 7.1.1 and 7.1.2, asks.
+/// Parses and validates a neighbour discovery packet (RFC 4861, sections 7.1.1 and 7.1.2).
 fn parse_discovery(packet: &[u8], mut from: Mac, to: Option<Mac>) -> Option<Frame> {
     let (&[version, _, _, _, high, low, ICMPV6, 255], rest) = packet.split_first_chunk()? else { return None };
     let (source, rest) = rest.split_first_chunk::<16>()?;

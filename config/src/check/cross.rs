@@ -36,7 +36,7 @@ impl Checker {
         }
     }
 
-    /// Own prefixes lie inside the pool, apart from each other, and have room for containers.
+    /// Checks that the host's prefixes lie inside the pool, do not overlap, and have room for containers.
     fn prefixes(&mut self, parts: &Parts) {
         let is_member = parts.role != Role::Standby;
         if is_member && parts.node.prefixes.is_empty() {
@@ -164,9 +164,9 @@ impl Checker {
         }
     }
 
-    /// Unencrypted encapsulations are used inside a trusted underlay only.
+    /// Checks that plain encapsulations are used only inside a trusted underlay.
     fn plain(&mut self, parts: &Parts) {
-        // Which underlay is trusted may come with the membership.
+        // A later membership may still supply the trusted underlay.
         if parts.role == Role::Standby {
             return;
         }
@@ -264,7 +264,7 @@ impl Checker {
         }
     }
 
-    /// Kernel numbers do not collide with each other or with the kernel's own.
+    /// Checks that our kernel numbers collide neither with each other nor with the kernel's own.
     fn kernel_numbers(&mut self, plumbing: &Plumbing) {
         let tables = [
             ("plumbing.tables.local", plumbing.table_local),

@@ -10,7 +10,7 @@
 //! - `applies`: `Live` if the daemon puts a new value in force at a reload, else `Restart`.
 //! - `manual`: the key's description in `docs/reference/configuration.md`.
 //!
-//! Fields behind `and` are not keys of the section, and start out empty.
+//! Fields after `and` are not keys of the section, and start out empty.
 
 use std::collections::BTreeMap;
 use std::convert::identity;
@@ -510,7 +510,6 @@ section! {
     }
 }
 
-/// The keys of every section above.
 pub(super) fn by_section() -> Vec<Vec<Key>> {
     vec![
         Node::keys(),

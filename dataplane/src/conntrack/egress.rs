@@ -25,7 +25,7 @@ impl Packet<'_> {
 }
 
 impl Conntrack {
-    /// Whether a packet goes back to the one who opened a live flow, and cannot open a flow of its own.
+    /// Whether a packet is in the reply direction of a live flow, and cannot open a flow of its own.
     pub(crate) fn is_reply(&self, headers: &Headers, bytes: &[u8], now: Instant) -> bool {
         let key = |(src_port, dst_port)| FlowKey::new(headers.src, headers.dst, headers.protocol, src_port, dst_port);
         let key = match &headers.transport {

@@ -7,7 +7,7 @@ use super::sctp::{SctpState, SctpTrack};
 use super::tcp::{Direction, TcpState, TcpTrack};
 use crate::reason::{DropReason, Traffic};
 
-/// Tenths of a second since the table was made: what timeouts are counted in.
+/// Tenths of a second since the table was created; the unit of timeouts.
 pub(crate) type Tick = u32;
 pub(crate) const TICKS_PER_SECOND: u32 = 10;
 
@@ -34,7 +34,7 @@ pub(crate) enum Track {
 }
 
 impl Track {
-    /// Whether only a certain packet begins such a flow.
+    /// Whether the protocol opens its flows with a handshake.
     pub(super) fn is_connection(&self) -> bool {
         matches!(self, Self::Tcp(_) | Self::Sctp(_))
     }
@@ -59,14 +59,14 @@ pub(crate) struct Entry {
     pub(crate) traffic: [Traffic; 2],
     /// The revision of the tables when the filter last checked this flow.
     pub(crate) revision: u64,
-    /// Modulo 2^32: a restored flow began before the table's time.
+    /// The creation time, modulo 2^32, because a restored flow is older than the table.
     pub(crate) created: Tick,
     pub(crate) expires: Tick,
     /// The peer at the far end; `u32::MAX` where both ends are local.
     pub(crate) peer: u32,
     /// Its slot in the kernel's fast path, or [`NOWHERE`].
     pub(super) slot: u32,
-    /// It is not offered to the fast path before then.
+    /// The earliest time at which the flow is offered to the fast path.
     pub(super) offer_at: Tick,
     icmp_second: Tick,
     icmp_errors: u8,
@@ -76,9 +76,9 @@ pub(crate) struct Entry {
     pub(crate) assured: bool,
     /// The flow was restored from an earlier run.
     pub(super) restored: bool,
-    /// Its datagrams came over more than a [`MOMENT`].
+    /// Whether its datagrams span more than a [`MOMENT`].
     pub(super) lasts: bool,
-    /// A program here has sent super-packets of datagrams, which the fast path would let single ones overtake.
+    /// Whether a local program has sent UDP super-packets. Single datagrams on the fast path would overtake them.
     pub(super) has_bursts: bool,
     pub(super) live: bool,
     /// Changes when the slot is reused, so that a stale handle finds nothing.

@@ -18,10 +18,10 @@ use crate::slots::{Slot, Slots};
 use crate::tables::{Route, Tables};
 use crate::verdict::Origin;
 
-/// How long after an offer that led to nothing a flow is offered again.
+/// The delay before a flow that the fast path did not take is offered again.
 const OFFER_EVERY: Tick = TICKS_PER_SECOND;
 
-/// How the table works with the fast path.
+/// The flow table's settings for the fast path.
 #[derive(Clone, Debug)]
 pub struct Handover {
     /// The memory that is shared with the programs.
@@ -44,7 +44,7 @@ pub struct Renewal {
     pub generations: [u32; 2],
 }
 
-/// Says where the packets of each direction come from, if the tables allow a flow and nothing has to see its packets one by one.
+/// The origin of each direction, if the tables allow the flow and it needs no per-packet handling.
 #[must_use]
 pub fn kernel_may_carry(tables: &Tables, tuple: &Tuple) -> Option<FlowOrigins> {
     let origin = |address| match tables.owner(address) {
@@ -68,7 +68,7 @@ pub fn kernel_may_carry(tables: &Tables, tuple: &Tuple) -> Option<FlowOrigins> {
 }
 
 impl Entry {
-    /// Whether the programs can follow it.
+    /// Whether the fast path can track the flow.
     fn is_steady(&self) -> bool {
         match &self.track {
             Track::Tcp(track) => track.is_steady(),
@@ -77,7 +77,7 @@ impl Entry {
         }
     }
 
-    /// Takes in what the kernel has seen of the windows.
+    /// Loads the TCP windows from the kernel's slot.
     pub(super) fn load_windows(&mut self, slot: &Slot) {
         if let Track::Tcp(track) = &mut self.track {
             track.load(slot);
@@ -182,7 +182,7 @@ impl Conntrack {
         let (now, hash) = (self.tick(now), key.symmetric_hash(&self.secret));
         let mut shard = self.shards[self.shard_of(hash)].lock();
         let (handle, _) = shard.find(&key, hash)?;
-        // A flow with the same ends that the other side has opened is another flow.
+        // The same tuple opened from the other side is a different flow.
         work(shard.get(handle).filter(|entry| entry.original == key && entry.expires > now)?, now)
     }
 }

@@ -53,7 +53,7 @@ impl FlowKey {
         Self { src: self.dst, dst: self.src, src_port: self.dst_port, dst_port: self.src_port, protocol: self.protocol }
     }
 
-    /// The source, packed; what a share of the table is counted by.
+    /// The packed source address, which keys the per-source quota.
     #[inline]
     pub(crate) fn source(&self) -> [u64; 2] {
         self.src

@@ -58,7 +58,7 @@ use tcp::{TcpState, TcpTrack, TcpVerdict};
 
 /// Flows in a shard, at most; small enough that a lock is held for nanoseconds.
 const SHARD_FLOWS: usize = 4096;
-/// One source holds at most this part of the table.
+/// The divisor of the table's capacity that gives one source's quota.
 const SOURCE_SHARE: usize = 8;
 /// How long after a start without saved flows a mid-stream segment may create a flow.
 const PICKUP_TICKS: Tick = 60 * TICKS_PER_SECOND;
@@ -108,7 +108,7 @@ pub(crate) enum Admission {
     PendingLabels(IpAddr),
 }
 
-/// Where the last flows were found, so that the packets of one flow cost one comparison each.
+/// A cache of recent flow lookups, so that further packets of a flow cost one comparison each.
 #[derive(Clone, Debug)]
 pub(crate) struct FlowCache {
     flows: [Cached; CACHE_SLOTS],
@@ -337,7 +337,7 @@ impl Conntrack {
                 entry.replied |= direction == Direction::Reply;
             }
             (Track::Sctp(track), Message::Sctp(sctp)) => {
-                // An INIT from the far end asks for an association of its own, unless it has crossed ours.
+                // An INIT from the far end opens a new association, unless it collides with ours.
                 let is_rival = track.state == SctpState::Established && direction == Direction::Reply;
                 if sctp.is_init() && (is_rival || track.state == SctpState::Closed) {
                     if is_rival && let Some(refusal) = refuse_rival(recorder, packet, &entry.reply.tuple()) {
@@ -531,7 +531,7 @@ impl Conntrack {
         };
         recorder.note(|notes| notes.flow = Some(flow_note(entry, direction.opposite())));
         if entry.revision != packet.tables.revision {
-            // The error travels against the packet it quotes.
+            // The error travels in the opposite direction to the packet it quotes.
             match recheck(entry, direction.opposite(), recorder, packet, now) {
                 Ok(()) => {}
                 Err(Admission::PendingLabels(_)) => return Admission::Drop(DropReason::IdentityUnknown),

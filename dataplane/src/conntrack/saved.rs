@@ -22,7 +22,7 @@ use crate::reason::Traffic;
 pub const FLOW_BYTES: usize = KEY_BYTES + 2 + 8 + 32 + TCP_BYTES;
 /// Slots scanned under one lock, which takes about ten microseconds.
 const SLOTS: usize = 256;
-/// A revision that no tables have, so that the filter is asked before the flow is used.
+/// A sentinel revision that forces a filter check before the flow is used.
 const NEVER_ASKED: u64 = u64::MAX;
 /// Connections are assumed to be unchanged after a gap of at most this long, because their ends take longer to give up.
 const SHORT_GAP: Duration = Duration::from_secs(5);
@@ -58,11 +58,11 @@ pub struct Cursor {
 /// The outcome of restoring saved flows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Restored {
-    /// In the table again.
+    /// Flows that were restored.
     pub flows: usize,
     /// Expired.
     pub expired: usize,
-    /// No room for them, or not a flow.
+    /// Entries that were invalid or did not fit.
     pub refused: usize,
 }
 
@@ -71,7 +71,7 @@ impl Conntrack {
     /// for microseconds; write `out` away between two calls.
     pub fn save(&self, pass: Pass, cursor: &mut Cursor, now: Instant, out: &mut Vec<u8>) -> bool {
         let now = self.tick(now);
-        // Memory is asked of the system before the lock is taken.
+        // Allocate before taking the lock.
         out.reserve(SLOTS * FLOW_BYTES);
         let Some(shard) = self.shards.get(cursor.shard) else { return false };
         let shard = shard.lock();
@@ -153,7 +153,7 @@ fn emit(entry: &Entry, now: Tick, out: &mut Vec<u8>) {
         out.extend_from_slice(&traffic.bytes.to_be_bytes());
     }
     match &entry.track {
-        // The kernel may carry it on, and the windows will move.
+        // The fast path may keep forwarding the flow, which advances the windows.
         Track::Tcp(track) if entry.slot != NOWHERE => {
             let mut track = *track;
             track.forget_windows();
@@ -165,7 +165,7 @@ fn emit(entry: &Entry, now: Tick, out: &mut Vec<u8>) {
     }
 }
 
-/// Reads one flow; `None` when no packet can have made it.
+/// Parses one flow; `None` if its state is impossible.
 fn parse(bytes: &[u8; FLOW_BYTES], now: Tick, gap: Duration) -> Option<Entry> {
     let mut rest = bytes.as_slice();
     let original = FlowKey::parse(take(&mut rest)?)?;

@@ -7,12 +7,11 @@ use overlay_wire::packet::Sctp;
 
 use super::tcp::{Direction, TCP_BYTES};
 
-/// How far an association has come.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SctpState {
     /// The handshake is in progress.
     Opening = 1,
-    /// Both ends have it.
+    /// The handshake is complete.
     Established = 2,
     /// It was aborted or shut down.
     Closed = 3,
@@ -48,7 +47,6 @@ impl SctpTrack {
         Self { state, tags: [0; 2] }
     }
 
-    /// Follows a packet.
     pub(crate) fn packet(&mut self, sctp: &Sctp, direction: Direction) {
         if ends_association(&mut self.tags, sctp, direction as usize) {
             self.state = SctpState::Closed;

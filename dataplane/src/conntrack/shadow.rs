@@ -12,7 +12,7 @@ use super::shard::Shard;
 use super::{Conntrack, echo_ports, quoted_flow};
 
 impl Conntrack {
-    /// Copies the flow that a packet belongs to, or that it quotes, and the room there is for another.
+    /// Copies the flow that a packet belongs to or quotes, and whether there is room for another.
     pub(crate) fn shadow(&self, headers: &Headers, bytes: &[u8], now: Instant) -> Self {
         let shares = self.shares.shadow();
         let now = self.tick(now);

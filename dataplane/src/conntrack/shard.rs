@@ -36,7 +36,7 @@ pub(crate) struct Shard {
     /// packet.
     restless: Option<([u64; 2], Tick)>,
     capacity: usize,
-    /// Where flows that the kernel carries are stopped when they are removed.
+    /// The fast path's slots, so that removing a flow also stops it in the kernel.
     kernel_slots: Option<Slots>,
 }
 
@@ -245,7 +245,6 @@ impl Shard {
         self.entries.get(first..end).unwrap_or_default()
     }
 
-    /// Every live flow.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &Entry)> {
         (0u32..).zip(&self.entries).filter(|(_, entry)| entry.live)
     }

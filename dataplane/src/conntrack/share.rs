@@ -18,7 +18,7 @@ pub(super) struct Shares {
     rows: Arc<[Box<[AtomicU32]>; 2]>,
     secret: [u8; 16],
     limit: u32,
-    /// In a shadow, which never writes to the cells: the sources of the flows it would have taken out.
+    /// In a shadow, which never writes to the cells, the sources of the flows that it would have evicted.
     shadow: Option<Mutex<Vec<[u64; 2]>>>,
 }
 

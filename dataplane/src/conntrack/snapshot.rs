@@ -39,7 +39,7 @@ pub struct FlowSnapshot {
     pub is_in_kernel: bool,
 }
 
-/// Chooses flows; fields that are `None` match everything.
+/// A filter for flows; fields that are `None` match everything.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct FlowSelector {
     /// Upper-layer protocol.

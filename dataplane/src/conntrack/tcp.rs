@@ -108,7 +108,7 @@ pub(crate) struct TcpTrack {
     liberal: bool,
     /// Both sides sent SYN.
     simultaneous: bool,
-    /// Restored from a file, and no segment has come since that shows it alive.
+    /// Whether the connection was restored and no segment has confirmed it since.
     uncertain: bool,
 }
 
@@ -308,7 +308,7 @@ impl TcpTrack {
                 *self = Self {
                     sides: [opener, Side::open(tcp, segment_end(tcp, payload_len))],
                     state: TcpState::SynReceived,
-                    // How the opener scales its windows was not kept.
+                    // The opener's window scale was not stored.
                     liberal: true,
                     simultaneous: false,
                     uncertain: false,
@@ -358,7 +358,7 @@ impl TcpTrack {
         TcpVerdict::PassUntouched
     }
 
-    /// The four bounds of a genuine segment.
+    /// Whether a segment lies within van Rooij's four bounds.
     #[inline]
     fn in_window(&self, tcp: &Tcp, payload_len: u32, direction: Direction) -> bool {
         let sender = &self.sides[direction as usize];
@@ -428,7 +428,7 @@ impl TcpTrack {
         }
     }
 
-    /// Moves the state by a segment inside the window.
+    /// Advances the state for an in-window segment.
     #[inline]
     fn advance(&mut self, tcp: &Tcp, payload_len: u32, direction: Direction) {
         let (own, other) = (direction as usize, direction.opposite() as usize);

@@ -40,7 +40,7 @@ fn unknown_labels_wait_only_where_they_matter() {
     // No packet waits if the rule and what follows it have the same action.
     world.set_policy("allow tcp/80 from role=db to any\nallow tcp from any to 10.42.1.5\ndefault deny");
     assert_eq!(world.from(H2, &mut syn(stranger, "10.42.1.5", 80)), Verdict::Deliver);
-    // With more rules in doubt than are looked at, it waits.
+    // The packet waits if there are too many possible matches to examine.
     let many: String = (0..100).map(|n| format!("allow tcp/80 from role=r{n} to any\n")).collect();
     world.set_policy(&format!("{many}allow tcp from any to 10.42.1.6\ndefault deny"));
     assert_eq!(world.from(H2, &mut syn(stranger, "10.42.1.6", 80)), Verdict::PendingLabels(ip(stranger)));

@@ -161,7 +161,7 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
             assert_eq!(*world.engine.counters(), counters);
 
             let context = format!("seed {seed}, packet {place}: {origin:?} {headers:?}, {dry_run:?}");
-            // The silent way and the one that tells are the same: take turns.
+            // Deciding with and without notes must agree, so alternate between them.
             let verdict = match (place % 3, origin) {
                 (0, _) => {
                     let (verdict, notes) =

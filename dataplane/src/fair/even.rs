@@ -18,9 +18,9 @@ const GROWTH: u64 = 8;
 #[derive(Debug)]
 pub struct EvenShares {
     ends: Option<Instant>,
-    /// By source; what a packet costs, as in [`FairQueue`](super::FairQueue).
+    /// The cost of each source's packets, counted as in [`FairQueue`](super::FairQueue).
     had: Box<[u64; SOURCES]>,
-    /// The same on average over the last intervals, the latest weighing most: a TCP stream comes in bursts.
+    /// A moving average of `had`, because TCP streams come in bursts.
     usual: Box<[u64; SOURCES]>,
     /// The mean usage per sender in the last interval.
     even: u64,

@@ -25,7 +25,7 @@ const PER_PACKET: u32 = 2048;
 /// No packet.
 const NONE: u32 = u32::MAX;
 
-/// Where a packet waits.
+/// The source queue and flow queue of a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct QueueKey {
     source: u8,
@@ -33,7 +33,7 @@ pub struct QueueKey {
 }
 
 impl QueueKey {
-    /// The place of a packet. All fragments of one have the same.
+    /// The key of a packet. All fragments of a datagram get the same key.
     #[inline]
     #[must_use]
     pub fn of(headers: &Headers) -> Self {
@@ -61,7 +61,7 @@ impl QueueKey {
     }
 }
 
-/// A packet that waits, and the one behind it.
+/// A queued packet, linked to the next one.
 #[derive(Debug)]
 struct Node<P> {
     packet: Option<P>,
@@ -79,7 +79,7 @@ struct Flow {
 
 #[derive(Debug, Default)]
 struct Source {
-    /// Empty before its first packet.
+    /// The flow queues, allocated at the source's first packet.
     flows: Vec<Flow>,
     turns: Turns,
     cost: u64,
@@ -89,7 +89,7 @@ struct Source {
 #[derive(Debug)]
 pub struct FairQueue<P> {
     nodes: Vec<Node<P>>,
-    /// The first node without a packet.
+    /// The head of the free list.
     free: u32,
     sources: Vec<Source>,
     turns: Turns,

@@ -1,4 +1,4 @@
-//! Taking turns at one level: sources, or the flows of a source.
+//! Deficit round robin at one level: sources, or the flows of a source.
 
 use std::collections::VecDeque;
 
@@ -63,7 +63,7 @@ impl Turns {
         }
     }
 
-    /// Takes the cost of what a member sent from its turn.
+    /// Deducts a packet's cost from a member's quantum.
     pub(super) fn charge(&mut self, member: u8, cost: u32) {
         self.members[usize::from(member)].left -= cost as i32;
     }

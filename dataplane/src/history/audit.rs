@@ -1,4 +1,4 @@
-//! Finds the flows that pass only because a policy is on audit, and words them for the log.
+//! Finds the flows that pass only because a policy is on audit, and formats them for the log.
 //!
 //! A flow is logged once a minute. Each source has a share of the lines, and suppressed lines are counted in a line of its own.
 
@@ -18,7 +18,7 @@ use crate::policy::gates::{FlowAge, Gates, Holder, Ruling};
 const LINES: Rate = Rate { per_second: 10, burst: 200 };
 /// The same flow is logged again after this time.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
-/// The lines about one source within that time.
+/// The most lines per source within `REPEAT_AFTER`.
 pub(super) const SOURCE_SHARE: usize = 30;
 /// How long a line waits for the name of another node's pod.
 const NAME_WAIT: Duration = Duration::from_secs(2);
@@ -139,7 +139,7 @@ impl Audit {
         Some(Arc::clone(before))
     }
 
-    /// Logs a live connection for what the gates in force say to it and those before did not.
+    /// Logs the findings about a live connection that are new since the previous gates.
     pub(super) fn handle_live_flow(&mut self, [gates, before]: [&Gates; 2], tuple: &Tuple, now: Instant) {
         if is_undecided(gates, tuple, FlowAge::Established) {
             self.is_review_incomplete = true;
@@ -241,7 +241,7 @@ fn end_words(gates: &Gates, address: IpAddr) -> Option<String> {
     }
 }
 
-/// Whether a gate needs the labels of a pod on another node to say more.
+/// Whether a gate's ruling depends on the unknown labels of a remote pod.
 fn is_undecided(gates: &Gates, tuple: &Tuple, age: FlowAge) -> bool {
     let needs_labels = |(_, ruling)| matches!(ruling, Ruling::AwaitsCounterpart(_) | Ruling::Undecided(_));
     gates.judge(tuple, age).rulings().any(needs_labels)

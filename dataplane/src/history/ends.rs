@@ -12,7 +12,7 @@ use siphasher::sip::SipHasher13;
 
 use crate::policy::gates::{Gates, Holder};
 
-/// About what a label or a port takes in memory besides its text.
+/// The approximate memory overhead of a label or port, without its text.
 const ITEM_BYTES: usize = 64;
 
 /// Pods as they were when a flow was seen.
@@ -20,10 +20,10 @@ const ITEM_BYTES: usize = 64;
 pub struct Profile {
     /// A hash of the rest.
     pub(super) id: u64,
-    /// Their common properties. The name is a pattern such as `web-*` if a controller has made it up.
+    /// Their common properties. A generated name becomes a pattern such as `web-*`.
     pub pod: Pod,
     pub(super) namespace_labels: Arc<ObjectLabels>,
-    /// About how much memory it keeps in use.
+    /// Its approximate size in memory.
     pub(super) bytes: usize,
 }
 
@@ -34,9 +34,9 @@ pub enum Side {
     OwnPod(Arc<Profile>),
     /// Pods of other nodes.
     OtherPod(Arc<Profile>),
-    /// An address for pods whose node has not said who has it.
+    /// A pod address whose occupant has not been reported yet.
     Unknown(IpAddr),
-    /// No pod.
+    /// An address that is not a pod's.
     Address(IpAddr),
 }
 
@@ -94,7 +94,7 @@ impl fmt::Display for Side {
 pub(super) struct Profiles(BTreeMap<u64, Arc<Profile>>);
 
 impl Profiles {
-    /// The end of a flow as the first of these gates knows it that knows a pod there. `None` if its flows are exempt from policies.
+    /// Classifies an address by the first of `gates` that knows its pod. `None` if it is exempt from policies.
     pub(super) fn side(&mut self, gates: [&Gates; 2], address: IpAddr) -> Option<Side> {
         let knowing = gates.into_iter().find(|gates| gates.pod(address).is_some()).unwrap_or(gates[0]);
         match knowing.holder(address) {

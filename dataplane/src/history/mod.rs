@@ -1,4 +1,4 @@
-//! The flows that a Kubernetes node has seen in the last hour, and what policies say to them.
+//! The flows that a Kubernetes node has seen in the last hour, and the policies' verdicts on them.
 //!
 //! The [`Observer`] gets the workers' sightings and looks through the flow table for long connections. It keeps them in a bounded
 //! store, with the pods at both ends as they were, and reports the flows that only pass because a policy is on audit.
@@ -34,9 +34,9 @@ use store::{Count, Store};
 
 /// How often the flow table is searched for long connections, and the store for entries that are too old.
 const SCAN_EVERY: Duration = Duration::from_secs(60);
-/// A connection is long once it has been used for this time. The sighting of a shorter one says all there is to say.
+/// The active time after which a connection counts as long. Shorter ones are covered by their sighting.
 const LONG: Duration = Duration::from_secs(5);
-/// An unknown pod is asked for again after this time.
+/// The interval between requests for an unknown pod.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(10);
 /// The most addresses that are asked for within [`ASK_AGAIN_AFTER`].
 const MAX_ASKED: usize = 1024;
@@ -55,7 +55,7 @@ pub struct Observer {
 /// A copy of what an [`Observer`] remembers.
 #[derive(Debug)]
 pub struct Recollection {
-    /// For how long it has been watching. This may be longer than it remembers.
+    /// The time since observation began, which may exceed the history's window.
     pub watched: Duration,
     /// The flows of the last hour.
     pub flows: Vec<Remembered>,
@@ -70,7 +70,7 @@ impl Observer {
         Self { since: now, store: Store::new(now), audit: Audit::new(now), next_scan: now, asked: BTreeMap::new() }
     }
 
-    /// Takes in what a worker has seen. `gates` are those in force.
+    /// Records a worker's sightings. `gates` are those in force.
     pub fn handle_sightings(&mut self, batch: &SightingBatch, gates: &Gates, now: Instant) {
         self.store.count_missed(batch.missed, now);
         for sighting in &batch.sightings {

@@ -17,15 +17,15 @@ use crate::policy::{Decider, Tuple};
 pub const WINDOW: Duration = Duration::from_secs(3600);
 /// The total weight of all entries. An entry weighs one, and one more for every [`WEIGHT_BYTES`] of labels and names.
 pub(super) const CAPACITY: usize = 16_384;
-/// Ordinary pods stay below it.
+/// Bytes of labels and names per unit of weight. Ordinary pods need less.
 const WEIGHT_BYTES: usize = 4096;
-/// An entry keeps this many pairs of addresses apart, for `ipBlock`. Further pairs take over the oldest one and its count.
+/// Address pairs per entry, kept for `ipBlock`. A further pair replaces the oldest and inherits its count.
 const MAX_PAIRS: usize = 4;
 /// The most domain names of one destination.
 const MAX_NAMES: usize = 16;
-/// For this long after a flow, a pod that becomes known is taken for its end. An address rests for 60 s before it is given out again.
+/// The time in which a newly known pod is still matched to a flow. Addresses have a cooldown of 60 s.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(30);
-/// Connections are counted in this many parts of the window.
+/// The number of counting periods in the window.
 const PERIODS: usize = 12;
 
 /// Connections of the last hour that every policy treats alike.
@@ -154,7 +154,7 @@ impl Store {
         !self.unresolved.is_empty()
     }
 
-    /// The addresses of the pods that recent flows lack. The sources take turns, and an address may be there twice.
+    /// The addresses of unknown pods in recent flows, interleaved by source. There may be duplicates.
     pub(super) fn unknown(&self) -> impl Iterator<Item = IpAddr> {
         take_turns(self.unresolved.iter().collect(), |key| (key.from, 1)).into_iter().filter_map(Key::unknown)
     }

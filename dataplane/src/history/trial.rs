@@ -40,7 +40,7 @@ pub struct Finding {
 /// The numbers are connections. One between two nodes counts only on its source's node, so the numbers of all nodes can be added.
 #[derive(Debug, Default)]
 pub struct Trial {
-    /// The flows that are affected. The namespaces and pods that opened them take turns, so the list can be cut short.
+    /// The affected flows, interleaved by source namespace and pod so that the list can be truncated fairly.
     pub findings: Vec<Finding>,
     /// Flows whose outcome stays.
     pub unchanged: u64,
@@ -146,7 +146,7 @@ fn outcome(flow: &Remembered, passage: &Passage) -> Option<bool> {
     }
 }
 
-/// One set of policies, and what its selectors say about the profiles that it has met.
+/// One set of policies, with its selector results cached by profile.
 struct Judge {
     policies: Policies,
     classes: BTreeMap<u64, PodClass>,

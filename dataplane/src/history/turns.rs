@@ -1,4 +1,4 @@
-//! Orders things so that their owners take turns. Cutting such a list short costs those the most who have the most.
+//! Interleaves items by owner, so that truncating the list takes most from the owners with the most items.
 
 use std::collections::BTreeMap;
 

@@ -13,7 +13,7 @@ use domain::rdata::{A, Aaaa, Cname};
 const MAX_ALIASES: usize = 16;
 /// The most records that are read of one answer.
 pub(super) const MAX_RECORDS: usize = 512;
-/// The longest TTL that is believed, in seconds: a day, as in most resolvers.
+/// The cap on TTLs, in seconds: a day, as in most resolvers.
 const MAX_TTL: u32 = 86_400;
 /// The longest name, in bytes of text without a final dot.
 const MAX_NAME_BYTES: usize = 253;
@@ -29,7 +29,7 @@ pub(super) struct Answer {
 type Name<'a> = ParsedName<&'a [u8]>;
 
 impl Answer {
-    /// Reads a successful response to one question. Of a message that is cut short, it reads the whole records.
+    /// Parses a successful response to one question. A truncated message yields its complete records.
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         let message = Message::from_slice(bytes).ok()?;
         let (header, question) = (message.header(), message.sole_question().ok()?);
@@ -78,7 +78,7 @@ pub(super) fn is_name(text: &str) -> bool {
     text.len() <= MAX_NAME_BYTES && is_lower_case && text.split('.').all(|label| is_label(label.as_bytes()))
 }
 
-/// A dot inside a label would pass for the border between two labels.
+/// Whether a label is acceptable. A dot inside it would be mistaken for a separator.
 fn is_label(label: &[u8]) -> bool {
     !label.is_empty() && label.iter().all(|byte| byte.is_ascii_graphic() && *byte != b'.')
 }

@@ -34,7 +34,6 @@ use reassembly::Reassembly;
 pub const MAX_ENTRIES: usize = 131_072;
 /// The most pairs of one pod. A node with more than 32 pods divides [`MAX_ENTRIES`] evenly.
 pub const MAX_POD_ENTRIES: usize = 4096;
-/// The length of a UDP header, in bytes.
 const UDP_HEADER_BYTES: usize = 8;
 
 /// The cluster's DNS.
@@ -120,7 +119,7 @@ impl LearnedTable {
         }
     }
 
-    /// Says whose answers are believed from now on.
+    /// Sets the DNS servers whose answers are trusted.
     pub fn set_dns(&self, dns: TrustedDns) {
         if self.scope.read().dns != dns {
             let mut scope = self.scope.write();
@@ -129,7 +128,7 @@ impl LearnedTable {
         }
     }
 
-    /// Says which names matter most when room is short.
+    /// Sets the policies whose names are evicted last.
     pub fn set_policies(&self, policies: &Arc<Policies>) {
         if !Arc::ptr_eq(&self.scope.read().policies, policies) {
             // Workers do not wait while the old ones are freed.
@@ -137,7 +136,7 @@ impl LearnedTable {
         }
     }
 
-    /// Says which pods there are, and forgets what all others have learned.
+    /// Sets the local pods, and removes the entries of all others.
     pub fn set_pods(&self, pods: BTreeSet<LocalPod>) {
         let known = self.scope.read();
         if known.pods.keys().eq(&pods) {
@@ -236,7 +235,7 @@ impl LearnedTable {
         copies.filter(|(_, entries)| !entries.is_empty()).collect()
     }
 
-    /// Takes up the pods and entries of an earlier table. Call it before [`Self::set_pods`], which removes the pods that are gone.
+    /// Restores the pods and entries of an earlier table. Call it before [`Self::set_pods`], which removes the pods that are gone.
     pub fn restore(&self, saved: BTreeMap<LocalPod, Vec<LearnedAddress>>) {
         self.set_pods(saved.keys().cloned().collect());
         let scope = self.scope.read();
@@ -254,7 +253,7 @@ impl LearnedTable {
         is_server && conntrack.was_opened_by(headers.protocol, client, server, now)
     }
 
-    /// The shards, for work that is too long to keep the director waiting for the scope, and the workers behind it.
+    /// A copy of the shard list, so that long work does not block the director and the workers on the scope's lock.
     fn shards(&self) -> Vec<(LocalPod, Arc<Mutex<Shard>>)> {
         self.scope.read().pods.iter().map(|(pod, shard)| (pod.clone(), Arc::clone(shard))).collect()
     }

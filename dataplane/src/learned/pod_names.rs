@@ -16,9 +16,9 @@ pub const RETENTION: Duration = Duration::from_secs(3600);
 const USED_FOR: Seconds = 60;
 /// The most names of one address. The gate looks at each for every new flow, under a lock of the flow table.
 pub(super) const MAX_NAMES: usize = 128;
-/// The pod is about to connect to the addresses of this many of its latest answers.
+/// The number of latest answers whose addresses the pod is assumed to be about to use.
 const LATEST_ANSWERS: u64 = 8;
-/// An eviction frees one part in this many, so that its cost is spread over many answers.
+/// The divisor for the share that one eviction frees. Batching spreads the cost over many answers.
 const EVICTED_PART: usize = 8;
 
 /// A reading of the table's clock.
@@ -56,11 +56,11 @@ struct Entry {
     name: Arc<str>,
     expires: Seconds,
     used_until: Seconds,
-    /// The number of the answer that brought it last.
+    /// The number of the latest answer that contained it.
     answer: u64,
 }
 
-/// Of two entries, the one with the lower worth is evicted first.
+/// An entry's eviction rank; the lowest goes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Worth {
     need: Need,
@@ -155,7 +155,7 @@ impl PodNames {
         entries.map(|(address, it)| LearnedAddress { address, name: it.name.clone(), expires_s: it.expires }).collect()
     }
 
-    /// Takes up saved entries, as far as they are valid and fit.
+    /// Restores the saved entries that are valid and fit.
     pub(super) fn restore(&mut self, saved: Vec<LearnedAddress>, most: usize) {
         let valid = saved.into_iter().filter(|entry| is_name(&entry.name));
         for LearnedAddress { address, name, expires_s } in valid.take(most.saturating_sub(self.len)) {

@@ -47,7 +47,7 @@ struct Stream {
     /// The same for the end of the stream, once it is known.
     end: Option<u32>,
     buffer: Vec<u8>,
-    /// The parts of the buffer that have come, in order and not touching.
+    /// The received ranges of the buffer, sorted and not adjacent.
     filled: Vec<Range<usize>>,
     expires: Seconds,
     /// The number of its latest packet.

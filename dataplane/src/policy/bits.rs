@@ -70,7 +70,6 @@ impl RuleBits {
         self.words.get((summary.first + below) as usize).copied().unwrap_or(0)
     }
 
-    /// Whether a rule is in the set.
     pub(super) fn contains(&self, rule: u32) -> bool {
         self.word((rule / 4096) as usize, (rule / 64) % 64) & 1 << (rule % 64) != 0
     }

@@ -12,13 +12,13 @@ use super::matcher::{AddressIndex, Matcher, PortIndex, TrafficIndex};
 use super::selector::{Addresses, resolve};
 use super::{HostResolver, Warning};
 
-/// Rules compared with each other in search of shadowed ones; beyond this the search is left out.
+/// The most rules that are checked for shadowing; a longer list skips the check.
 const SHADOW_SEARCH_RULES: usize = 512;
 
 struct Resolved<'a> {
     number: u32,
     rule: &'a Rule,
-    /// `None`: what it stands for follows from labels.
+    /// The source addresses; `None` for a label selector.
     from: Option<Addresses>,
     to: Option<Addresses>,
 }
@@ -43,7 +43,7 @@ impl Resolved<'_> {
     }
 }
 
-/// Whether every address that a later selector stands for is among those of an earlier one.
+/// Whether an earlier selector matches every address that a later one does.
 fn covers(earlier: (&Option<Addresses>, &Selector), later: (&Option<Addresses>, &Selector)) -> bool {
     match (earlier.0, later.0) {
         (Some(Addresses::Any), _) => true,

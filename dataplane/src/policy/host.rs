@@ -31,7 +31,7 @@ impl HostWay {
     pub const ALL: [Self; 2] = [Self::ToHost, Self::ToContainer];
 }
 
-/// A rule with its selectors resolved, without what cannot match a container of this host.
+/// A rule with its selectors resolved and narrowed to this host's containers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HostRule {
     /// The rule's place in the policy, counted from 0.
@@ -40,7 +40,7 @@ pub struct HostRule {
     pub action: Action,
     /// The protocol that matches.
     pub protocol: Protocol,
-    /// Destination ports that match, ascending and apart from each other; empty matches every port.
+    /// Matching destination ports, sorted and disjoint; empty matches every port.
     pub ports: Vec<PortRange>,
     /// The sources; no prefix lies inside another.
     pub from: Addresses,
@@ -56,7 +56,7 @@ pub struct HostPolicy {
     to_host: Vec<HostRule>,
     to_container: Vec<HostRule>,
     default: DefaultPolicy,
-    /// The number behind that of the policy's last rule.
+    /// The number after that of the policy's last rule.
     next_number: u32,
     /// Whether the host is a Kubernetes node.
     is_node: bool,
@@ -65,7 +65,7 @@ pub struct HostPolicy {
 }
 
 impl HostPolicy {
-    /// Takes from a policy what can decide about this host and containers with addresses in `containers`; `hosts` resolves
+    /// Extracts the rules that can apply between this host and the addresses in `containers`; `hosts` resolves
     /// `host:NAME`. Any address may be the host's own, except one that a rule names by a container's label.
     #[must_use]
     pub fn new(set: &PolicySet, hosts: &impl HostResolver, containers: &[Prefix]) -> Self {
@@ -159,7 +159,7 @@ impl HostPolicy {
         policy
     }
 
-    /// The policy with the ports of this host that registrations have opened, as rules behind all others. They stay closed to
+    /// Appends rules for the ports of this host that registrations have opened. The ports stay closed to
     /// internal networks.
     #[must_use]
     pub fn with_served(mut self, served: &Served, networks: &Networks) -> Self {
@@ -209,7 +209,7 @@ impl HostPolicy {
         self
     }
 
-    /// The pods whose gate the kernel holds on one way. Other pods are not restricted there.
+    /// The pods whose gate the kernel enforces on one crossing. Other pods are not restricted there.
     #[must_use]
     pub fn groups(&self, crossing: Crossing) -> &[PodGroup] {
         &self.groups[crossing as usize]
@@ -252,14 +252,14 @@ impl HostPolicy {
     }
 }
 
-/// Where this host's containers of internal networks are.
+/// This host's blocks of internal networks.
 fn own_internal_blocks(networks: &Networks) -> Addresses {
     let internal = networks.iter().filter(|(_, network)| network.options.internal);
     let own = internal.flat_map(|(_, network)| &network.said).filter(|said| said.host.is_none());
     Addresses::Prefixes(own.flat_map(|said| said.blocks.iter().copied()).collect()).minimal()
 }
 
-/// The containers of this host that carry each label of the rules. Both ends of a flow are here, so others' labels say nothing.
+/// The local containers that carry each label in the rules. Both ends are local, so remote labels do not matter.
 fn carriers<'a>(
     set: &'a PolicySet,
     hosts: &'a impl HostResolver,

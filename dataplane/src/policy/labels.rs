@@ -15,7 +15,7 @@ use overlay_wire::policy::{Rule, Selector};
 
 use super::bits::RuleBits;
 
-/// Whether labels say anything about a packet.
+/// Whether label rules apply to a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum LabelUse {
     /// The sender was authenticated, or is on this host.
@@ -24,7 +24,7 @@ pub enum LabelUse {
     Ignore,
 }
 
-/// Which labels addresses carry, in the terms of one policy.
+/// An index from addresses to the label rules that they match.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LabelIndex {
     /// `None` if no rule uses labels.

@@ -9,7 +9,6 @@ use super::bits::{RuleBits, Union, lowest_common};
 use super::labels::{LabelClass, LabelIndex, LabelUse, WITHOUT};
 use super::{FlowEnd, Tuple};
 
-/// The indexes of a compiled filter.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Matcher {
     pub(super) sources: Arc<AddressIndex>,
@@ -25,7 +24,7 @@ pub(super) struct Matches<'a> {
     destination: &'a LabelClass,
 }
 
-/// Which rules match an address.
+/// An index from addresses to matching rules.
 #[derive(Clone, Debug, Default)]
 pub(super) struct AddressIndex {
     /// Rules that match every address.
@@ -36,7 +35,7 @@ pub(super) struct AddressIndex {
     pub(super) classes: Vec<RuleBits>,
 }
 
-/// Which rules match a protocol and port.
+/// An index from protocols and ports to matching rules.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TrafficIndex {
     /// Rules that match every protocol.
@@ -47,7 +46,7 @@ pub(super) struct TrafficIndex {
     pub(super) ports: Vec<(u8, PortIndex)>,
 }
 
-/// Which rules match a destination port of one protocol.
+/// An index from one protocol's destination ports to matching rules.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PortIndex {
     /// The first port of each interval, ascending, beginning with 0.

@@ -214,19 +214,19 @@ pub trait HostResolver {
     /// The prefixes of the member named `name`; `None` when there is no such member.
     fn prefixes(&self, name: &str) -> Option<Vec<Prefix>>;
 
-    /// Where the containers of the network named `name` are; `None` when there is no such network.
+    /// The prefixes of the network `name`; `None` when there is no such network.
     fn network(&self, name: &str) -> Option<Vec<Prefix>> {
         let _ = name;
         None
     }
 
-    /// Where the instances of the service named `name` are; `None` when there is no such service.
+    /// The instance addresses of the service `name`; `None` when there is no such service.
     fn service(&self, name: &str) -> Option<Vec<Prefix>> {
         let _ = name;
         None
     }
 
-    /// Which labels addresses carry, where that is known.
+    /// The labels by address, if they are known.
     fn identities(&self) -> Option<&Identities> {
         None
     }
@@ -291,13 +291,13 @@ impl CompiledPolicy {
         Arc::ptr_eq(&self.set, &other.set)
     }
 
-    /// Keeps these networks apart.
+    /// Isolates these networks from each other.
     #[must_use]
     pub fn with_networks(self, networks: &Networks) -> Self {
         Self { networks: NetworkIndex::new(networks), ..self }
     }
 
-    /// Whether labels can decide about any packet.
+    /// Whether any rule uses labels.
     #[inline]
     #[must_use]
     pub fn speaks_of_labels(&self) -> bool {
@@ -328,7 +328,7 @@ impl CompiledPolicy {
         self.hits.read()
     }
 
-    /// Which list of rules this is. It stays when the same rules are recompiled.
+    /// The id of the rule list. Recompiling the same rules keeps it.
     #[must_use]
     pub fn list(&self) -> u64 {
         self.hits.list
@@ -354,7 +354,7 @@ impl CompiledPolicy {
         Self { served, ..self }
     }
 
-    /// The policy with what Kubernetes promises on a node, if this host is one.
+    /// Adds Kubernetes' connectivity guarantees, if this host is a node.
     #[must_use]
     pub fn with_node(self, node: Option<Node>) -> Self {
         Self { node, ..self }
@@ -402,7 +402,7 @@ impl CompiledPolicy {
     pub(crate) fn leans_on_others(&self, tuple: &Tuple, refusal: Decision) -> bool {
         let decides = match refusal.by {
             DecidedBy::Default(Grounds::Apart) => return true,
-            // Nothing may pass there, not for a moment.
+            // An internal network must stay isolated, even while records are missing.
             DecidedBy::Default(Grounds::Internal) => return false,
             DecidedBy::Default(_) | DecidedBy::Gate(_) | DecidedBy::PodLabels(_) => None,
             DecidedBy::Rule(rule) | DecidedBy::Labels { rule, .. } => Some(rule),
@@ -425,13 +425,13 @@ impl CompiledPolicy {
         }
     }
 
-    /// Decides a flow by its tuple and the kind of place its two ends are. Labels count.
+    /// Decides a flow by its tuple and the classes of its ends. Label rules apply.
     #[must_use]
     pub fn decide(&self, tuple: &Tuple, from: End, to: End) -> Decision {
         self.decide_with(tuple, from, to, LabelUse::Count)
     }
 
-    /// Decides a flow by its tuple, the kind of place its two ends are, and labels where they count.
+    /// Decides a flow by its tuple and the classes of its ends. `labels` says whether label rules apply.
     #[must_use]
     pub fn decide_with(&self, tuple: &Tuple, from: End, to: End, labels: LabelUse) -> Decision {
         self.decide_aged(tuple, (from, to), labels, FlowAge::New)
@@ -532,7 +532,7 @@ fn has_name(rule: &Rule) -> bool {
     is_name(&rule.from) || is_name(&rule.to)
 }
 
-/// Whether a rule matches a flow where its names and labels do.
+/// Whether a rule matches a flow, assuming that its names and labels match.
 fn may_match(rule: &Rule, tuple: &Tuple) -> bool {
     let may_be = |end: &Selector, ip: IpAddr| match end {
         Selector::Prefix(prefix) => prefix.contains(ip),

@@ -21,7 +21,7 @@ pub(super) struct NetworkIndex {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Realm {
-    /// A host itself: in no network, so apart from none.
+    /// A host, which belongs to no network and is isolated from none.
     Host,
     /// The default network.
     Default,
@@ -65,7 +65,7 @@ impl NetworkIndex {
         self.is_internal(self.realm(tuple.src, from))
     }
 
-    /// Why no rule can let a flow pass, where that is so.
+    /// The grounds for a denial that no rule can override, if any.
     pub(super) fn forbids(&self, tuple: &Tuple, from: End, to: End) -> Option<Grounds> {
         if self.internal.is_empty() {
             return None;

@@ -55,14 +55,14 @@ impl Published {
         self.stand_ins.contains(&address)
     }
 
-    /// Whether a flow goes to a published port in a way that publishing opens.
+    /// Whether a published port admits the flow.
     #[inline]
     pub(super) fn opens(&self, tuple: &Tuple, from: End, to: End) -> bool {
         let opening = (tuple.protocol, tuple.dst, tuple.dst_port);
         let is_inside = matches!(from, End::Member | End::Foreign) && !self.stands_in(tuple.src);
         match to {
             End::Host => self.host.binary_search(&opening).is_ok(),
-            // The host itself reaches its containers past this filter, and the kernel's has no opening at their own addresses.
+            // Traffic from the host to its containers bypasses this filter, and the kernel's does not open their own addresses.
             End::Member if from == End::Host => false,
             End::Member if from == End::Behind => self.behind.binary_search(&opening).is_ok(),
             End::Member if !is_inside => self.targets.binary_search(&opening).is_ok(),

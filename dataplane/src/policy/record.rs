@@ -14,13 +14,13 @@ const MAX_EVENTS: usize = 64;
 /// Flows offered to the fast path until they are taken: more than one turn of a worker usually finds.
 const MAX_OFFERS: usize = 256;
 
-/// How many lists of rules were counted so far.
+/// The counter that gives each rule list its id.
 static LISTS: AtomicU64 = AtomicU64::new(0);
 
-/// How often each rule of a list decided, shared by all policies compiled of it one after the other.
+/// Hit counts per rule, shared by all policies compiled from the same list.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Hits {
-    /// Which list it is.
+    /// The id of the rule list.
     pub(super) list: u64,
     counts: Arc<[AtomicU64]>,
 }
@@ -42,12 +42,12 @@ impl Hits {
     }
 }
 
-/// A rule with `log` or `audit` decided.
+/// A decision by a rule with `log` or `audit`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RuleEvent {
     /// The rule's place, counted from 0, in its list.
     pub rule: u32,
-    /// Which list that is: [`CompiledPolicy::list`](super::CompiledPolicy::list).
+    /// The id of that list: [`CompiledPolicy::list`](super::CompiledPolicy::list).
     pub list: u64,
     /// The flow that was decided.
     pub tuple: Tuple,

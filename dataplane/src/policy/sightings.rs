@@ -47,7 +47,7 @@ pub struct Sighting {
 /// The flows that one worker saw within [`SIGHTING_DELAY`].
 #[derive(Debug)]
 pub struct SightingBatch {
-    /// The gates at the first sighting. They know the pods that have ended since.
+    /// The gates at the first sighting, which still include pods that have since ended.
     pub gates: Arc<Gates>,
     /// The flows.
     pub sightings: Vec<Sighting>,

@@ -122,7 +122,7 @@ pub struct PathProber {
     rounds: u8,
     next_sequence: u16,
     due: Option<Instant>,
-    /// Checks that still leave runs out.
+    /// The number of checks left before runs are probed again.
     skip_runs: u8,
     backoff: u8,
 }
@@ -176,7 +176,7 @@ impl PathProber {
         Some(self.number(planned))
     }
 
-    /// The largest inner packet by the last check, where the path is narrow.
+    /// The largest inner packet that the last check found, if the path MTU is reduced.
     fn known_size(&self, path: &ProbedPath) -> Option<u16> {
         self.findings.path_mtu.map(|mtu| size::bounded(mtu.saturating_sub(path.overhead), path.ceiling))
     }

@@ -9,7 +9,7 @@ const PARTS: u32 = 7;
 /// Rounds in which larger packets must pass before a narrow path counts as wider. One alone may have been fragmented, because
 /// workers share a socket and take DF off it now and then.
 const WIDENINGS: usize = 3;
-/// Answers to the control that confirm what the last check found.
+/// The number of control answers needed to confirm the last check's result.
 const CONFIRMATIONS: usize = 2;
 
 /// A size within the bounds of a search.
@@ -24,7 +24,7 @@ fn largest_answered(sent: &[Sent], ceiling: u16, known: Option<u16>) -> u16 {
     bounded(answered.filter(|size| *size <= limit).max().unwrap_or(0), ceiling)
 }
 
-/// In how many rounds something larger than `size` was answered.
+/// The number of rounds in which a probe larger than `size` was answered.
 fn rounds_above(sent: &[Sent], size: u16) -> usize {
     let has_larger = |round: &&[Sent]| round.iter().any(|sent| sent.is_answered && sent.probe.size > size);
     sent.chunk_by(|a, b| a.round == b.round).filter(has_larger).count()

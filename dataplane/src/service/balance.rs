@@ -1,4 +1,4 @@
-//! Which backend a new flow gets.
+//! Backend selection for new flows.
 
 use std::sync::atomic::Ordering;
 
@@ -13,7 +13,7 @@ const SLOWER_ONE_IN: u64 = 50;
 /// The inputs to the choice of a backend.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Draw {
-    /// A hash of the flow, or of the client alone where it keeps its backend; the same on every host.
+    /// A hash of the flow, or of the client alone under session affinity; the same on every host.
     pub(crate) flow_hash: u64,
     /// A hash of the client's address.
     pub(crate) client_hash: u64,
@@ -87,13 +87,13 @@ impl Frontend {
         (0..count).map(|step| &self.backends()[(start + step) % count]).find(|backend| fits(backend))
     }
 
-    /// The next one that fits.
+    /// The next eligible backend.
     fn after(&self, backend: &Backend, fits: &dyn Fn(&Backend) -> bool) -> Option<&Backend> {
         let at = self.backends().iter().position(|other| std::ptr::eq(other, backend))?;
         self.backends()[at + 1..].iter().chain(&self.backends()[..at]).find(|other| fits(other))
     }
 
-    /// A backend by its weight.
+    /// Picks a backend at random, by weight.
     fn weighted(&self, random: u64) -> Option<&Backend> {
         let sum = u64::from(*self.cumulative.last().filter(|sum| **sum > 0)?);
         // The upper half times the sum, which is uniform to one part in four billion.

@@ -1,4 +1,4 @@
-//! The flows that go through virtual addresses: who talks to which backend.
+//! The NAT table of flows through virtual addresses.
 //!
 //! A flow has two keys: from the client to the virtual address, and from the backend to the client as the backend sees
 //! it. Both are in the shard that the client's side hashes to.
@@ -21,9 +21,9 @@ use crate::slots::Slots;
 use overlay_wire::packet::protocol;
 
 pub(crate) const SHARDS: usize = 16;
-/// Part of a shard that one client may fill.
+/// The divisor of a shard's capacity that gives one client's quota.
 const SHARE: usize = 8;
-/// Part of a shard that all clients outside the overlay may fill together. Anybody can be one, and the host's own need room.
+/// The same for all outside clients together. Anybody can be one, and local clients need room.
 const OUTSIDE_SHARE: usize = 2;
 /// How long a connection waits for an outside client to complete the handshake, in milliseconds.
 const HANDSHAKE_MS: u64 = 60_000;
@@ -63,7 +63,7 @@ pub(crate) enum Phase {
     /// An answered datagram flow that has been idle for some seconds. It may resume, but does not count against the
     /// backend.
     Resting,
-    /// Both ends are done, or one gave up.
+    /// Both ends have closed, or one has aborted.
     Closing,
 }
 
@@ -112,11 +112,11 @@ pub(crate) struct Flow {
     pub(crate) frontend: Arc<FrontendState>,
     /// When its first packet came.
     pub(crate) opened: Instant,
-    /// Bytes a second that the service may take; 0: no limit.
+    /// The service's rate limit in bytes per second; 0: no limit.
     pub(crate) volume: u64,
     /// Bytes from the client, and to it.
     pub(crate) bytes: [u64; 2],
-    /// The next byte that each end waits for: the client, the backend. For SCTP, the tag that each sends.
+    /// The next sequence numbers that the client and the backend expect. For SCTP, the tag that each sends.
     pub(crate) expects: [u32; 2],
     /// Whether the client is outside the overlay, where addresses can be forged.
     pub(crate) is_outside: bool,
@@ -358,7 +358,7 @@ impl Flow {
         self.is_quiet(now_ms) || self.idle_ms(now_ms) > ABANDONED_MS
     }
 
-    /// Whether its client may not exist.
+    /// Whether the client's address may be spoofed.
     fn is_unconfirmed(&self) -> bool {
         self.is_outside && (self.phase == Phase::Opening || self.unacknowledged.is_some())
     }
@@ -372,7 +372,7 @@ impl Flow {
 /// Why a flow could not be added.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Full {
-    /// The table, or the client's share of it.
+    /// The table is full, or the client has used up its quota.
     Table,
     /// The backend already has a flow with this end.
     Taken,
@@ -404,7 +404,7 @@ pub(crate) struct Shard {
     outside: usize,
     capacity: usize,
     swept: usize,
-    /// Where the search for the port of the next mask begins.
+    /// The start of the next search for a free SNAT port.
     pub(crate) next_port: u16,
     /// Flows in all shards.
     all: Arc<AtomicUsize>,
@@ -626,7 +626,7 @@ impl Flows {
         Self { shards: (0..SHARDS).map(|_| Mutex::new(Shard::new(each, &secret, &all))).collect(), secret, all }
     }
 
-    /// The shard of flows that the near end, a client or its mask, takes part in.
+    /// Locks the shard for a client's address, or for its mask.
     pub(crate) fn shard(&self, near: SocketAddr) -> MutexGuard<'_, Shard> {
         self.shards[self.shard_of(near)].lock()
     }
@@ -636,7 +636,7 @@ impl Flows {
         (self.secret.hash_one(near) >> 32) as usize % SHARDS
     }
 
-    /// The shard that remembers the backends of a client.
+    /// Locks the shard that holds a client's affinities.
     pub(crate) fn memory(&self, client: IpAddr) -> MutexGuard<'_, Shard> {
         self.shards[(self.secret.hash_one(client) >> 32) as usize % SHARDS].lock()
     }
@@ -658,7 +658,6 @@ impl Flows {
         self.shards.iter().for_each(|shard| shard.lock().sweep(now_ms));
     }
 
-    /// The hash key.
     pub(crate) fn seed(&self) -> [u8; 16] {
         self.secret.0
     }

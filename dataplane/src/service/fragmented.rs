@@ -1,8 +1,8 @@
-//! Datagrams in fragments: the first one has ports and is translated by them, the others get the same ends.
+//! Translates fragmented datagrams: the first fragment by its ports, and the others in the same way.
 //!
 //! New ports change SCTP's checksum in a way that depends on the datagram's length, so there the first fragment waits for the last.
 //!
-//! Bounded are the datagrams remembered, those of one source among them, the bytes that wait, and the time for each.
+//! Everything is bounded: datagrams, datagrams per source, pending bytes, and time.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -10,7 +10,6 @@ use std::net::IpAddr;
 use overlay_wire::packet::Headers;
 use overlay_wire::rewrite::Ends;
 
-/// Datagrams remembered.
 const MAX_DATAGRAMS: usize = 4096;
 /// Datagrams of one source remembered: an eighth.
 const MAX_PER_SOURCE: u32 = 512;

@@ -13,7 +13,7 @@ use crate::tables::Route;
 /// The translation of a tracked flow's packets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Translation {
-    /// Nothing.
+    /// The flow is not translated.
     None,
     /// One end is a client of this host, and sees other addresses than the filter does.
     Client {
@@ -96,7 +96,7 @@ impl Translator {
     }
 }
 
-/// The key of a backend's packets if the flow's source is the client, and if its destination is.
+/// The two possible keys of the backend's packets: with the flow's source as client, and with its destination.
 fn answers(tuple: &Tuple) -> [NatKey; 2] {
     let (src, dst) = (SocketAddr::new(tuple.src, tuple.src_port), SocketAddr::new(tuple.dst, tuple.dst_port));
     [NatKey { protocol: tuple.protocol, src: dst, dst: src }, NatKey { protocol: tuple.protocol, src, dst }]

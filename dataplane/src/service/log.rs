@@ -11,9 +11,9 @@ const MAX_FLOWS: usize = 4096;
 /// How a flow ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// Both ends were done, or were silent for long.
+    /// Both ends closed, or the flow timed out.
     Done,
-    /// One end gave up.
+    /// One end aborted.
     Reset,
     /// No instance answered.
     Unanswered,
@@ -40,7 +40,7 @@ pub struct EndedFlow {
     pub client: SocketAddr,
     /// The virtual address.
     pub vip: SocketAddr,
-    /// The instance that had it.
+    /// The instance that served it.
     pub backend: SocketAddr,
     /// Bytes of IP packets from the client, and to it.
     pub bytes: [u64; 2],

@@ -4,12 +4,12 @@
 use siphasher::sip::SipHasher13;
 use std::hash::Hasher as _;
 
-/// Places in a table: a prime well over 100 times the number of backends that are usual.
+/// The table size: a prime well over 100 times the usual number of backends.
 const SIZE: usize = 65_537;
 /// The same on every host: the tables are no secret.
 const SEED: [u8; 16] = *b"overlay maglev 1";
 
-/// The backend of every hash.
+/// A lookup table from hashes to backends.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Maglev(Box<[u16]>);
 
@@ -53,7 +53,7 @@ impl Maglev {
         let mut filled = 0;
         while filled < SIZE {
             for walk in &mut walks {
-                // A turn is worth a weight; a place costs as much as the heaviest has.
+                // Each turn earns the backend's weight; a table entry costs the largest weight.
                 walk.credit += walk.weight;
                 if walk.credit < heaviest {
                     continue;

@@ -1,4 +1,4 @@
-//! How a flow gets its backend, and another one when that does not answer.
+//! Assigns backends to new flows, and retries with another when one does not answer.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
@@ -20,17 +20,17 @@ use crate::tables::Route;
 
 /// How many backends are tried for one flow when the first ones already have a flow from the same client port.
 const MAX_CLASHES: usize = 8;
-/// Ports looked at for the mask of a client.
+/// The most ports tried in one search for an SNAT port.
 const MAX_PORTS: u16 = 2048;
-/// The first port that a mask has.
+/// The lowest SNAT port.
 const FIRST_PORT: u16 = TRANSLATOR_PORTS.start;
-/// How many there are: below those that the kernel gives to connections of its own, which published ports keep.
+/// The number of SNAT ports. They lie below the kernel's ephemeral ports, which published ports keep.
 const PORTS: u16 = TRANSLATOR_PORTS.end - FIRST_PORT;
 
 /// One moment, by both clocks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Now {
-    /// The system's.
+    /// The system's monotonic time.
     pub(super) at: Instant,
     /// Milliseconds since the table was made.
     pub(super) ms: u64,
@@ -58,7 +58,7 @@ pub(super) fn open(
     choose(flows, scene, frontend, key, turn, &[], now)
 }
 
-/// Chooses a backend none of `tried` and makes the flow to it, which is not added yet.
+/// Chooses a backend that is not in `tried`, and builds the flow without inserting it.
 fn choose(
     flows: &Flows,
     scene: Scene<'_>,
@@ -225,7 +225,7 @@ impl Scene<'_> {
     }
 
     /// The gateway address, if the backend sees it instead of the client's. A public address is open to the world, so a container that
-    /// only its network keeps from the backend is treated as a client from outside.
+    /// is barred from the backend only by network isolation is treated as an outside client.
     #[must_use]
     pub fn stand_in(&self, frontend: &Frontend, client: SocketAddr, backend: SocketAddr) -> Option<IpAddr> {
         let (src, dst, protocol) = (client.ip(), backend.ip(), frontend.protocol);

@@ -1,4 +1,4 @@
-//! Leaves out backends whose connects fail.
+//! Outlier detection: ejects backends whose connects fail.
 //!
 //! A rule on the backend's host may refuse one client and admit its neighbours, which looks like a failure from here. So failures
 //! count only for their own client, until several clients fail and the backend has answered one of them before.
@@ -13,7 +13,7 @@ use super::witnesses::Client;
 const MAX_CLIENTS: usize = 256;
 
 impl BackendState {
-    /// Whether new flows leave it out because connects to it failed: those of all clients, or of some while it answers no other.
+    /// Whether the backend is ejected: for all clients, or for some while it answers no other.
     #[must_use]
     pub fn is_ejected(&self, now_ms: u64) -> bool {
         self.is_ejected_for_all(now_ms) || self.witnesses.shown_until.load(Relaxed) > now_ms
@@ -23,7 +23,7 @@ impl BackendState {
         self.ejected_until.load(Relaxed) > now_ms
     }
 
-    /// Whether this client's own failures keep it away.
+    /// Whether the backend is ejected for this client because of the client's own failures.
     pub(super) fn is_avoided_by(&self, client: IpAddr, now_ms: u64) -> bool {
         self.witnesses.has_failed.load(Relaxed)
             && self.witnesses.failed.lock().clients.iter().any(|it| it.address == client && it.until > now_ms)
@@ -54,7 +54,7 @@ impl BackendState {
 pub(super) fn note_failure(frontend: &Frontend, address: SocketAddr, client: IpAddr, now_ms: u64) {
     let Some(backend) = frontend.backend(address) else { return };
     let (state, outlier) = (&backend.state, &frontend.outlier);
-    // Before the lock is taken, because these ask every backend.
+    // Compute these before taking the lock, because they inspect every backend.
     let may_eject_for_all = may_eject(frontend, |it| it.state.is_ejected_for_all(now_ms));
     let may_avoid = may_eject(frontend, |it| it.state.is_ejected_for(client, now_ms));
     let (word, bit) = state.witnesses.bit(client);
@@ -88,7 +88,7 @@ pub(super) fn note_failure(frontend: &Frontend, address: SocketAddr, client: IpA
     failed.clients.push(own);
 }
 
-/// Whether enough backends would remain without one more.
+/// Whether enough backends would remain after another ejection.
 fn may_eject(frontend: &Frontend, is_out: impl Fn(&Backend) -> bool) -> bool {
     let usable = frontend.backends().iter().filter(|backend| backend.share() > 0);
     let (all, out) = usable.fold((0u32, 0u32), |(all, out), backend| (all + 1, out + u32::from(is_out(backend))));

@@ -15,7 +15,7 @@ pub(super) enum Side {
     Backend = 1,
 }
 
-/// Counts a packet's bytes and asks the limit on them.
+/// Counts a packet's bytes and checks them against the rate limit.
 #[inline]
 pub(super) fn passes(flow: &mut Flow, headers: &Headers, from: Side, now_ms: u64) -> bool {
     let bytes = u64::from(headers.total_len);
@@ -37,7 +37,7 @@ pub(super) fn note_client(flow: &mut Flow, headers: &Headers) {
     let Some(tcp) = headers.tcp() else { return };
     if tcp.flags.ack() {
         flow.expects[Side::Client as usize] = tcp.ack;
-        // Only who has got the backend's SYN knows its number. Data may have followed it.
+        // Only a client that received the backend's SYN knows its sequence number. Data may have followed it.
         flow.unacknowledged.take_if(|syn| (1..=u32::from(u16::MAX)).contains(&tcp.ack.wrapping_sub(*syn)));
     }
     if tcp.flags.rst() {

@@ -15,7 +15,7 @@ use overlay_wire::packet::protocol;
 
 use super::saved::SavedFlow;
 
-/// The state, four addresses of two words each, their ports, and the bytes that the ends wait for.
+/// Words per slot: the state, four addresses of two words each, their ports, and the expected sequence numbers.
 const SLOT_WORDS: usize = 11;
 /// The size of the memory: room for 4,096 connections, in 352 KiB.
 pub const RECENT_WORDS: usize = 4096 * SLOT_WORDS;
@@ -26,7 +26,7 @@ const BUSY: u64 = 1;
 /// Set in the number of an SCTP association.
 const SCTP: u64 = 1 << 63;
 
-/// Memory that the next run finds as this one leaves it.
+/// Memory that survives a restart of the daemon.
 pub trait LastingMemory: std::fmt::Debug + Send + Sync {
     /// Its words, which are zero at first.
     fn words(&self) -> &[AtomicU64];
@@ -83,7 +83,7 @@ impl Entry {
     }
 }
 
-/// A flow without a mask has port 0 there.
+/// Encodes a flow for its slot. Port 0 stands for a missing mask.
 fn emit(flow: &SavedFlow) -> [u64; SLOT_WORDS - 1] {
     let mut words = [0; SLOT_WORDS - 1];
     for (index, end) in [flow.client, flow.vip, flow.backend].into_iter().chain(flow.mask).enumerate() {

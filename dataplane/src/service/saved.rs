@@ -11,12 +11,12 @@ pub struct SavedFlow {
     pub client: SocketAddr,
     /// The virtual address.
     pub vip: SocketAddr,
-    /// Where it leads.
+    /// The backend's address and port.
     pub backend: SocketAddr,
     /// The source that the backend sees, if it is not the client's own.
     pub mask: Option<SocketAddr>,
     /// How long it was unused, in milliseconds.
     pub idle_ms: u64,
-    /// The next byte that client and backend wait for.
+    /// The next sequence numbers that the client and the backend expect.
     pub expects: [u32; 2],
 }

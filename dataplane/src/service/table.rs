@@ -18,8 +18,8 @@ use super::witnesses::Witnesses;
 /// The default limit on the backends of one port of a service.
 pub const MAX_BACKENDS: usize = 1024;
 
-/// For each such period since the last answer, in milliseconds, the next answer takes another eighth off a higher
-/// latency. After 10 s a third is left.
+/// The decay period of a backend's latency, in milliseconds. A faster answer takes an eighth off for each period
+/// since the last answer, so a third is left after 10 s.
 const EIGHTH_MS: u64 = 1250;
 
 /// The state of a backend, which survives when tables are replaced.
@@ -29,7 +29,7 @@ pub struct BackendState {
     pub active: AtomicU32,
     /// Flows that were given to it.
     pub picked: AtomicU64,
-    /// Connects that failed one after the other.
+    /// Consecutive failed connects.
     pub failures: AtomicU32,
     /// The end of its ejection, in milliseconds of the flow table's clock; 0: not ejected.
     pub ejected_until: AtomicU64,
@@ -53,7 +53,7 @@ impl BackendState {
     pub(crate) fn note_latency(&self, us: u32, now_ms: u64) {
         let old = self.latency_us.load(Ordering::Relaxed);
         let age_ms = now_ms.saturating_sub(self.latency_at_ms.load(Ordering::Relaxed));
-        // After 100 of them nothing is left to speak of.
+        // After 100 periods the old value is negligible.
         let eighths = 1 + (age_ms / EIGHTH_MS).min(100);
         let excess = (0..eighths).fold(old.saturating_sub(us), |excess, _| excess - excess / 8);
         self.latency_us.store(us + excess, Ordering::Relaxed);
@@ -72,7 +72,7 @@ pub struct Backend {
     pub weight: u16,
     /// Whether it finishes the flows it has and gets no new ones.
     pub draining: bool,
-    /// When its connections end at the latest, in milliseconds of the flow table's clock; 0: they may last.
+    /// The drain deadline, in milliseconds of the flow table's clock; 0: none.
     pub drained_at: u64,
     /// The block of containers that it reaches without the packet path: its neighbours on a bridge of this host.
     pub bridged: Option<Prefix>,
@@ -82,16 +82,16 @@ pub struct Backend {
     pub state: Arc<BackendState>,
 }
 
-/// How many connects may fail before a backend is left out for a while.
+/// The settings of outlier detection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Outlier {
-    /// Failures in a row; 0: never.
+    /// Consecutive failures before ejection; 0: never.
     pub consecutive: u32,
-    /// How long the first time; the n-th time n times as long.
+    /// The length of the first ejection. The nth lasts n times as long.
     pub base: Duration,
-    /// The longest time.
+    /// The maximum length of an ejection.
     pub max: Duration,
-    /// Most backends of a service that may be left out, in percent; one always stays.
+    /// The maximum percentage of ejected backends; one always stays.
     pub max_percent: u32,
 }
 
@@ -136,9 +136,9 @@ pub struct FrontendState {
     pub pending: AtomicU32,
     /// Flows that have ended.
     pub log: FlowLog,
-    /// New connections that may come now.
+    /// The rate limiter for new connections.
     pub(crate) opens: Bucket,
-    /// Bytes that may pass now.
+    /// The rate limiter for bytes.
     pub(crate) volume: Bucket,
 }
 
@@ -187,11 +187,11 @@ pub struct Frontend {
     pub protocol: u8,
     /// How a backend is chosen.
     pub algorithm: Algorithm,
-    /// Whether, and how long, a client keeps its backend.
+    /// The session affinity timeout; `None` without affinity.
     pub affinity: Option<Duration>,
     /// How often a connect that failed is tried at another backend.
     pub retries: u8,
-    /// When a backend is left out.
+    /// The settings of outlier detection.
     pub outlier: Outlier,
     /// Its limits.
     pub limits: ServiceLimits,
@@ -210,7 +210,7 @@ pub struct Frontend {
     by_address: Vec<usize>,
     /// Each backend's turns in order (round robin), as indexes into `backends`.
     pub(crate) round: Vec<u16>,
-    /// Weights added up (random).
+    /// Cumulative weights, for random choice.
     pub(crate) cumulative: Vec<u32>,
     maglev: OnceLock<Option<Maglev>>,
 }
@@ -230,7 +230,7 @@ pub enum Unlisted {
 pub enum Clients {
     /// This host, its containers and the networks behind it.
     Inside,
-    /// The same, at an address outside the ranges whose other ports are not ours.
+    /// The same clients, at an external address where only the service's ports are translated.
     InsideAtExternalAddress,
     /// Clients to which the kernel has given the gateway address. Without such a frontend they are served as inside.
     Gateway,
@@ -262,11 +262,11 @@ pub struct NodeAddresses {
 pub struct FrontendOptions {
     /// How a backend is chosen.
     pub algorithm: Algorithm,
-    /// Whether, and how long, a client keeps its backend.
+    /// The session affinity timeout; `None` without affinity.
     pub affinity: Option<Duration>,
     /// How often a connect that failed is tried at another backend.
     pub retries: u8,
-    /// When a backend is left out.
+    /// The settings of outlier detection.
     pub outlier: Outlier,
     /// Its limits.
     pub limits: ServiceLimits,
@@ -302,7 +302,7 @@ impl Default for FrontendOptions {
 }
 
 impl Frontend {
-    /// Makes one; backends beyond the limit and of the other family are left out.
+    /// Builds a frontend. Backends beyond the limit or of the other family are left out.
     #[must_use]
     pub fn new(
         service: Arc<str>,
@@ -369,7 +369,7 @@ impl Frontend {
         Self::new(Arc::clone(&self.service), vip, self.protocol, &options, backends, state)
     }
 
-    /// Whether another one does the same with the same backends; what they count is not compared.
+    /// Whether both have the same settings and backends. Counters are not compared.
     #[must_use]
     pub fn is_alike(&self, other: &Self) -> bool {
         let rest = |it: &Self| {
@@ -408,7 +408,7 @@ impl Frontend {
         self.by_address.get(first).map(|at| &self.backends[*at]).filter(|backend| backend.address == address)
     }
 
-    /// Built when the first flow asks for it: a host may know thousands of services and use few.
+    /// The Maglev table, built on first use because a host may know thousands of services and use few.
     pub(crate) fn maglev(&self) -> Option<&Maglev> {
         let build = || Maglev::build(self.backends.iter().map(|backend| (&*backend.id, backend.share())));
         self.maglev.get_or_init(build).as_ref()
@@ -512,8 +512,8 @@ impl ServiceTable {
         self.node.gateway.iter().copied().find(|address| address.is_ipv4() == client.is_ipv4())
     }
 
-    /// The frontend that serves a client at an address, port and protocol. One from outside gets that for the inside if it has
-    /// none of its own, so that its connections go on when a port closes.
+    /// The frontend that serves a client at an address, port and protocol. An outside client falls back to the inside
+    /// frontend, so that its connections survive when a port closes.
     #[inline]
     #[must_use]
     pub fn find_for(&self, client: IpAddr, vip: SocketAddr, protocol: u8) -> Option<&Arc<Frontend>> {

@@ -1,4 +1,4 @@
-//! Packets to virtual addresses, and their answers.
+//! Translates packets to virtual addresses, and their replies.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -92,13 +92,13 @@ impl Translator {
         }
     }
 
-    /// Flows now.
+    /// The number of flows.
     #[must_use]
     pub fn len(&self) -> usize {
         self.flows.len()
     }
 
-    /// Whether there is none.
+    /// Whether there are no flows.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -206,7 +206,7 @@ impl Translator {
                     Some(forward_ends(flow))
                 }
                 None if !is_taken => {
-                    // The answers are for this one now, and not for one that is done.
+                    // Replies now belong to this connection, not to the finished flow.
                     shard.forget(&answers);
                     return Way::Direct;
                 }
@@ -235,7 +235,7 @@ impl Translator {
         self.change(headers, packet, &ends, sums, now_ms)
     }
 
-    /// The ends of a packet to a virtual address, of a flow that is there or begins with it.
+    /// The translation for a packet to a virtual address, from its existing flow or a new one.
     fn backend_of(
         &self,
         scene: Scene<'_>,
@@ -351,7 +351,7 @@ impl Translator {
         }
     }
 
-    /// An error that a client sends about what came from a virtual address.
+    /// Translates a client's ICMP error about a packet from a virtual address.
     fn forward_error(&self, headers: &Headers, packet: &mut [u8], now_ms: u64) -> Way {
         let quote = Quote::parse(packet, headers).filter(|quote| quote.src == headers.dst);
         let found = quote.and_then(|quote| {
@@ -586,7 +586,7 @@ fn takes_new(services: &ServiceTable, flow: &Flow) -> bool {
     frontend.and_then(|frontend| frontend.backend(flow.backend)).is_some_and(|backend| !backend.draining)
 }
 
-/// Counts a flow of an earlier run with the others of its backend.
+/// Adds a restored flow to its backend's counters.
 fn adopt(services: &ServiceTable, flow: &mut Flow) {
     let Some(frontend) = services.find_for(flow.client.ip(), flow.vip, flow.protocol) else { return };
     let Some(backend) = frontend.backend(flow.backend) else { return };
@@ -594,8 +594,8 @@ fn adopt(services: &ServiceTable, flow: &mut Flow) {
 }
 
 impl Translator {
-    /// Ends the flows in one part of the table whose backend may not have them any more. Gives packets that tell both ends
-    /// of a connection: each is to be taken as if it had come from the TUN. `None` behind the last part.
+    /// Ends the flows in one shard whose backend is no longer valid. Returns the resets for both ends of each
+    /// connection, or `None` past the last shard.
     ///
     /// The client of an SCTP association gets an ABORT in answer to its next packet.
     pub fn end_orphaned_flows(&self, services: &ServiceTable, part: usize, now: Instant) -> Option<Vec<Ending>> {
@@ -658,7 +658,7 @@ impl Translator {
             if is_added && let Some((_, flow)) = shard.find(&key, now_ms) {
                 self.note_recent(flow, now_ms);
             }
-            // Without a count their packets are not looked for.
+            // Mid-stream packets are checked for detours only while this counter is not zero.
             self.detours.fetch_add(u64::from(is_added && is_detour), Ordering::Relaxed);
             is_added
         };
@@ -672,7 +672,7 @@ impl Translator {
     }
 }
 
-/// The last packets of a connection.
+/// The resets that end a connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Ending {
     /// From the virtual address to the client: for the TUN.

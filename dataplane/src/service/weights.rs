@@ -36,7 +36,6 @@ fn gcd(a: u64, b: u64) -> u64 {
     if b == 0 { a } else { gcd(b, a % b) }
 }
 
-/// Running sums of weights.
 pub(crate) fn cumulative(weights: impl Iterator<Item = u16>) -> Vec<u32> {
     weights
         .scan(0u32, |sum, weight| {

@@ -61,7 +61,7 @@ pub enum Fault {
         /// A description of valid values.
         expected: &'static str,
     },
-    /// It breaks another rule of the API. Holds what it has.
+    /// It breaks another rule of the API. The text describes the offending content.
     #[error("has {0}")]
     Has(&'static str),
 }

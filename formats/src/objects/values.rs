@@ -10,7 +10,7 @@ use super::Fault;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::{LabelSelector, ObjectLabels, Operator, PolicyProtocol, Ports, Requirement};
 
-/// A value that may have another shape than expected, without failing what contains it.
+/// A value that may be malformed without failing the object that contains it.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(untagged)]
 pub(super) enum Lenient<T> {
@@ -54,7 +54,7 @@ impl Selector {
         fault.map_or(Ok(selector), Err)
     }
 
-    /// Leaves out the expressions that are wrong, and so selects at least what was meant. Equal selectors come out equal.
+    /// Drops invalid expressions, so the result selects at least what was meant. Equal selectors give equal results.
     pub(super) fn widen(&self, fault: &mut Option<Fault>) -> LabelSelector {
         let labels = self.match_labels.iter().flatten().map(|(key, value)| Requirement {
             key: key.clone(),

@@ -1,4 +1,4 @@
-//! Answers to Consul's clients: the catalogue in Consul's words.
+//! Answers to Consul's clients: the catalogue in Consul's format.
 //!
 //! Lists are never `null`, and instances have the same order everywhere: by host, then by id. With `near`, the nearest hosts come first.
 
@@ -19,12 +19,12 @@ pub const NODE_MAINTENANCE: &str = "_node_maintenance";
 /// The id prefix of a host-wide check, which is published with each of the host's instances.
 pub const HOST_CHECK: &str = "_node:";
 
-/// Which instances and hosts are asked for.
+/// A query's filter on instances and hosts.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Filter {
-    /// All of these tags, in any case.
+    /// Required tags, compared case-insensitively.
     pub tags: Vec<String>,
-    /// All of these pairs of a host's metadata.
+    /// Required pairs of host metadata.
     pub node_meta: Vec<(String, String)>,
     /// Only those whose every check passes.
     pub passing: bool,
@@ -51,9 +51,9 @@ pub struct Node<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Weights {
-    /// While it passes.
+    /// The weight while the instance is passing.
     pub passing: u16,
-    /// While it warns.
+    /// The weight while it has a warning.
     pub warning: u16,
 }
 
@@ -78,7 +78,6 @@ pub struct Service<'a> {
     modify_index: u64,
 }
 
-/// An address with its port.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Tagged {
@@ -116,7 +115,7 @@ pub struct ServiceEntry<'a> {
     checks: Vec<Check<'a>>,
 }
 
-/// An instance with its host, in one.
+/// An instance and its host as one flat object.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct CatalogService<'a> {
@@ -144,7 +143,7 @@ pub struct CatalogService<'a> {
     modify_index: u64,
 }
 
-/// An instance in Consul's words.
+/// An instance in Consul's format.
 #[must_use]
 pub fn service_of<'a>(instance: &'a Instance, port: u16, datacenter: &'a str, index: u64) -> Service<'a> {
     let tag = if instance.address.is_ipv4() { "lan_ipv4" } else { "lan_ipv6" };
@@ -165,7 +164,7 @@ pub fn service_of<'a>(instance: &'a Instance, port: u16, datacenter: &'a str, in
     }
 }
 
-/// A check of an instance in Consul's words.
+/// An instance's check in Consul's format.
 #[must_use]
 pub fn check_of<'a>(node: &'a str, instance: &'a Instance, check: &'a CheckStatus, index: u64) -> Check<'a> {
     let of_host = check.id.strip_prefix(HOST_CHECK).or((check.id == NODE_MAINTENANCE).then_some(NODE_MAINTENANCE));
@@ -173,7 +172,7 @@ pub fn check_of<'a>(node: &'a str, instance: &'a Instance, check: &'a CheckStatu
     if of_host.is_some() { shown } else { shown.of(instance) }
 }
 
-/// A check that belongs to no instance, in Consul's words.
+/// A host's check in Consul's format.
 #[must_use]
 pub fn host_check<'a>(node: &'a str, id: String, name: &'a str, health: Health, index: u64) -> Check<'a> {
     Check {

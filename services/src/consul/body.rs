@@ -91,7 +91,7 @@ pub fn check_update(bytes: &[u8]) -> Result<CheckUpdate, SpecError> {
     Ok(CheckUpdate { health, output: fields.text("Output")? })
 }
 
-/// Reads an instance; one without an address is at that of its node.
+/// Reads an instance. Its address defaults to that of its node.
 fn read_service(
     mut fields: Fields,
     name_field: &'static str,
@@ -195,7 +195,7 @@ fn refused(field: &'static str, why: impl Into<String>) -> SpecError {
     SpecError { field, why: why.into() }
 }
 
-/// A key as it is compared.
+/// Normalises a key for comparison.
 fn folded(key: &str) -> String {
     key.chars().filter(|c| *c != '_').map(|c| c.to_ascii_lowercase()).collect()
 }

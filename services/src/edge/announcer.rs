@@ -35,11 +35,11 @@ const ANNOUNCE_PAUSES: [Duration; 5] = [
     Duration::from_secs(5),
     Duration::from_secs(60),
 ];
-/// An announcer has no turn, so it sends this bit and its seniority in that field. Release 0.2.0 sends 0 there.
+/// Marks the `turn` field as holding an announcer's seniority. Announcers of release 0.2.0 send 0 there.
 const SENIORITY: u8 = 0x80;
 /// An announcer gives way to a stranger that claims the address twice within this time (RFC 5227, section 2.4).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
-/// How long an announcer that reaches no member keeps an address that a standby with members is watching.
+/// How long an isolated announcer keeps an address while a standby still reaches other members.
 const ALONE_FOR: Duration = Duration::from_secs(3);
 
 /// An address that this host could announce.
@@ -96,7 +96,7 @@ struct Tenure {
     /// How often it has met another member that announced the address, and when last.
     rivals: u32,
     rival_at: Option<Instant>,
-    /// Since when this host has been alone and a standby has not.
+    /// The time since which this host has been isolated while a standby reaches members.
     alone_since: Option<Instant>,
 }
 
@@ -177,14 +177,14 @@ impl Announcer {
     /// Handles a frame that has arrived on a link.
     pub fn handle_frame(&mut self, link: u32, frame: &Frame, now: Instant) {
         self.notice_stall(now);
-        // A machine that asks from an address uses it.
+        // A request's source address is in use by its sender.
         if let Kind::Request { source: Some(address) } = frame.kind {
             self.dispatch(link, &Frame { kind: Kind::Announcement, address, tag: None, ..*frame }, now);
         }
         self.dispatch(link, frame, now);
     }
 
-    /// Does what is due.
+    /// Runs the timers that have expired.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.notice_stall(now);
         let count = self.elections.values().filter(|it| matches!(it.state, State::Announcing(_))).count();
@@ -231,7 +231,7 @@ impl Announcer {
         }
     }
 
-    /// After this host has not run for a while, another may have its addresses. It claims them again before it answers anybody.
+    /// Claims all addresses again after a stall, before answering for them, because another host may have taken over.
     fn notice_stall(&mut self, now: Instant) {
         if now.saturating_duration_since(std::mem::replace(&mut self.voice.now, now)) <= SILENCE {
             return;
@@ -408,7 +408,7 @@ impl Election {
     }
 }
 
-/// The length of a tenure on a scale with three steps to a doubling, and the bit that marks it as such.
+/// Encodes a tenure's length logarithmically, three steps per doubling, with the `SENIORITY` bit set.
 fn seniority(since: Instant, now: Instant) -> u8 {
     let tenths = now.saturating_duration_since(since).as_millis().min(1 << 40) / 100 + 1;
     SENIORITY | tenths.pow(3).ilog2() as u8

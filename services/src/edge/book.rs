@@ -66,7 +66,7 @@ impl Book {
         self.insert(SavedDefinition { key, timed: TimedEdgeDefinition { at_ms, definition }, is_own: true })
     }
 
-    /// Takes in what a member with the right to define has published, and returns whether anything has changed.
+    /// Merges the definitions of an authorised member, and returns whether anything changed.
     pub fn merge(&mut self, published: &BTreeMap<DefinitionKey, TimedEdgeDefinition>, now_ms: u64) -> bool {
         let mut has_changed = false;
         for (key, timed) in published {

@@ -24,7 +24,7 @@ pub struct Candidate<'a> {
     pub stances: &'a BTreeMap<IpAddr, Stance>,
 }
 
-/// Where an address is.
+/// The announcer and standbys of an address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Placement {
     /// The reachable host that has announced it last.

@@ -50,7 +50,7 @@ pub(super) fn vip<'a>(instance: &'a Instance, field: &str) -> &'a str {
     get(&instance.meta, field).unwrap_or(&instance.service)
 }
 
-/// The fields that are texts, by name. Pages of the instance itself are at the address that it has now.
+/// The text fields, by name. URLs of the instance itself use its current address.
 pub(super) fn texts(instance: &Instance) -> impl Iterator<Item = (&'static str, String)> {
     let page = |field: &'static str| {
         let url = get(&instance.meta, field)?;

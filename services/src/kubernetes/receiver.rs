@@ -30,7 +30,7 @@ pub struct Receiver {
 }
 
 impl Receiver {
-    /// Starts with the tables of an earlier run. They take no differences, since they may be behind the sender's.
+    /// Starts with the tables of an earlier run. They may be stale, so differences are refused.
     #[must_use]
     pub fn restored(tables: Tables) -> Self {
         Self { changed: tables.keys().map(str::to_owned).collect(), tables, ..Self::default() }

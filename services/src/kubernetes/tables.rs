@@ -89,7 +89,7 @@ impl Tables {
         self.policy.as_deref()
     }
 
-    /// The same, to keep. Later changes do not show in it.
+    /// A snapshot of the policy tables, unaffected by later changes.
     #[must_use]
     pub fn shared_policy(&self) -> Option<Arc<PolicyTables>> {
         self.policy.clone()

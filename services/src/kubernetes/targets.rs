@@ -10,9 +10,9 @@ use super::tables::Tables;
 /// Which flows an endpoint gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Share {
-    /// New ones too.
+    /// New and existing flows.
     New,
-    /// Only those that it has.
+    /// Existing flows only.
     Existing,
 }
 

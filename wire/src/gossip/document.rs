@@ -19,9 +19,9 @@ pub const MAX_TOP: usize = FAN_OUT - 1;
 /// The number of shards that a host may publish of one kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Shards {
-    /// As records, which every release reads.
+    /// The limit for records, which every release reads.
     pub in_records: usize,
-    /// Together with those in its document.
+    /// The limit for records and document pieces together.
     pub in_all: usize,
 }
 

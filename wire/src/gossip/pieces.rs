@@ -15,7 +15,7 @@ pub struct Room {
     pub pieces: Shards,
 }
 
-/// Entries that were distributed over pieces. Gossip publishes nothing else, so the count of those without room cannot be lost.
+/// Entries distributed over pieces. Gossip publishes only this type, so the overflow count cannot be lost.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use]
 pub struct Placed<P> {

@@ -41,7 +41,7 @@ pub enum PodMessage {
     },
 }
 
-/// Why records are sent, which decides who makes up for their loss.
+/// The reason for sending records, which decides the side that retries after a loss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Occasion {
     /// They were asked for. The receiver asks until it has them, so it does not acknowledge them.

@@ -1,6 +1,6 @@
-//! PODS records: what has one address of a Kubernetes node, as that node says.
+//! PODS records: a Kubernetes node's statement about the occupant of one of its addresses.
 //!
-//! They are never gossiped, and are signed under a domain tag of their own so that nobody can pass one off as a record that is.
+//! They are never gossiped, and are signed under their own domain tag so that they cannot pass for gossip records.
 //! A record is its body followed by the signature. The other signed fields travel beside it or follow from the channel.
 
 use std::net::IpAddr;

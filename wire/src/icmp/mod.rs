@@ -30,7 +30,6 @@ pub const REPLY_TTL: u8 = 64;
 
 /// DSCP CS6 for errors (RFC 1812, section 4.3.2.5: precedence 6).
 const ERROR_TOS: u8 = 0xc0;
-/// Bytes of an ICMP header.
 const ICMP_LEN: usize = 8;
 /// Bytes of a TCP header without options.
 const TCP_LEN: usize = 20;

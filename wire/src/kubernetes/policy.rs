@@ -18,7 +18,7 @@ pub const AUDIT_ANNOTATION: &str = "overlay/audit";
 /// The labels of a Kubernetes object. A value may be empty.
 pub type ObjectLabels = BTreeMap<String, String>;
 
-/// How a [`Requirement`] looks at a label.
+/// The comparison that a [`Requirement`] applies to a label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Operator {
     /// The label has one of the values.
@@ -236,7 +236,7 @@ impl fmt::Display for Gate {
 /// A NetworkPolicy, keyed `NAMESPACE/NAME`, or a ClusterNetworkPolicy, keyed `NAME`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
-    /// When it is asked.
+    /// Its tier, which sets the order of evaluation.
     pub tier: Tier,
     /// The pods that it applies to.
     pub subject: PodSet,

@@ -211,7 +211,7 @@ pub struct Admission {
 pub enum JoinAnswer {
     /// The host is a member.
     Admitted(Box<Admission>),
-    /// It is not.
+    /// The host was refused.
     Refused(JoinRefusal),
 }
 

@@ -85,7 +85,7 @@ impl<'a> Segments<'a> {
         self.count
     }
 
-    /// The super-packet itself, and what the kernel has to know to cut it.
+    /// The unsegmented super-packet, with the header that the kernel needs to segment it.
     #[must_use]
     pub fn whole(&self) -> (&'a [u8], VnetHeader) {
         let (gso, csum_offset) = match (self.headers.transport, self.headers.is_ipv4()) {

@@ -76,7 +76,7 @@ fn in_selector(rule: &Rule, selector: &Selector) -> Option<Kind> {
     {
         return Some(Kind::ReservedLabel(prefix));
     }
-    // The author of a rule with ports knows where they go.
+    // If the rule has ports, its author knows the port syntax.
     if !rule.ports.is_empty() {
         return None;
     }

@@ -20,7 +20,7 @@ pub const UDP_META: (&str, &str) = ("overlay-protocol", "udp");
 pub const MAX_TEXT_BYTES: usize = 8192;
 /// The most tags in a record, and the most bytes of text. Further tags and metadata travel in a document.
 const IN_RECORD: (usize, usize) = (32, 700);
-/// The most bytes of checks where there is more text than a record holds.
+/// The byte limit for checks when an instance's text does not fit a record.
 const MAX_CHECK_BYTES: usize = 640;
 /// The most checks of one instance.
 pub const MAX_CHECKS: usize = 8;

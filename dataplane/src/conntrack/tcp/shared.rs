@@ -15,12 +15,12 @@ impl TcpTrack {
         self.state == TcpState::Established && !self.uncertain && self.sides.iter().all(is_known)
     }
 
-    /// Whether a handshake is in progress, so that the numbers have nothing to do with earlier ones.
+    /// Whether a handshake is in progress, which makes earlier sequence numbers irrelevant.
     pub(crate) fn is_opening(&self) -> bool {
         matches!(self.state, TcpState::SynSent | TcpState::SynReceived)
     }
 
-    /// Whether a segment holds only what its receiver has acknowledged lately.
+    /// Whether a segment holds only recently acknowledged data.
     pub(crate) fn is_acknowledged(&self, tcp: &Tcp, payload_len: u32, direction: Direction) -> bool {
         let acknowledged = self.sides[direction.opposite() as usize].max_ack;
         acknowledged.wrapping_sub(segment_end(tcp, payload_len)) <= LATE_ACK_WINDOW

@@ -33,7 +33,7 @@ pub(super) struct Isolation {
 }
 
 impl PodClass {
-    /// Whether a gate has anything to say about the pod's own flows.
+    /// Whether any policy applies to the pod at this gate.
     #[must_use]
     pub fn is_subject(&self, gate: Gate) -> bool {
         let class = &self.0[gate as usize];

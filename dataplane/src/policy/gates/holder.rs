@@ -12,13 +12,13 @@ use super::{Counterpart, Gates, LearnedNames, Placement};
 pub(crate) enum Holder<'a> {
     /// A pod of this node, with the labels of its namespace.
     OwnPod(&'a Pod, &'a Arc<ObjectLabels>),
-    /// A pod of another node, with the same.
+    /// A pod of another node, with the labels of its namespace.
     OtherPod(&'a Pod, &'a Arc<ObjectLabels>),
     /// Probably a pod, whose labels are not known.
     Unknown,
-    /// No pod.
+    /// An address that is not a pod's.
     Address,
-    /// An address of this node that nothing has, or a masked source. No policy decides about its flows.
+    /// An unused address of this node, or a masked source. No policy applies to its flows.
     Exempt,
 }
 

@@ -55,7 +55,7 @@ pub enum Ruling {
     Audited(Source),
     /// It is dropped.
     Denied(Source),
-    /// It is dropped, because nothing has the address on this node.
+    /// It is dropped, because the address is unused on this node.
     Vacant,
     /// It waits for the labels of the gate's own pod.
     AwaitsSubject,
@@ -145,7 +145,7 @@ impl<'a> Search<'a> {
         Self { policies, gate, list, subject, other, flow, address, protocol, ports }
     }
 
-    /// The first rule that matches whatever labels an unknown pod has.
+    /// The first rule that matches regardless of an unknown pod's labels.
     fn first(&self, within: Range<u32>) -> Option<u32> {
         let other = if let Counterpart::Pod(class) = self.other { Some(&class.0[self.gate as usize]) } else { None };
         let destination = if self.gate == Gate::Egress { other } else { Some(self.subject) };
@@ -165,7 +165,7 @@ impl<'a> Search<'a> {
         self.first_with(&self.list.for_pods, named, within)
     }
 
-    /// The rules that name the flow's port by a name of its destination.
+    /// The rules that match the flow's port through a named port of the destination.
     fn named_by(&self, destination: Option<&'a GateClass>) -> &'a RuleBits {
         let found = destination.zip(self.protocol).and_then(|(class, protocol)| {
             let port = (protocol, self.flow.tuple.dst_port);

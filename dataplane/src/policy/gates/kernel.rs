@@ -1,4 +1,4 @@
-//! The gates as plain lists, for the ways on which the packet path does not see a flow, or does not see its real ends.
+//! The gates as plain lists, for flows that bypass the packet path or whose real ends it cannot see.
 //!
 //! The lists are made by asking [`Policies::judge`], once for each range of ports that the rules treat alike. They are sorted, so the
 //! same policies and pods give equal lists.
@@ -20,12 +20,12 @@ const GATEWAY: u128 = 3;
 /// The first and the last port of a range. Unlike the ranges of hand-written rules, it may hold port 0.
 pub type PortSpan = (u16, u16);
 
-/// A way on which the kernel holds a gate.
+/// A path on which the kernel enforces a gate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Crossing {
-    /// Out of a pod, to an address and port of its node, wherever the kernel then leads the flow.
+    /// From a pod to an address and port of its node, wherever the kernel then forwards the flow.
     ToNode,
-    /// Into a pod, for what came out of the overlay for another destination and was translated by the kernel. The client counts as
+    /// Into a pod, for overlay traffic whose destination the kernel has translated. The client counts as
     /// the gateway address (`.3`), as at a NodePort.
     FromOverlay,
     /// Into a pod, for a container of the same node that calls its hostPort.
@@ -60,13 +60,13 @@ pub struct Permit {
 pub struct Traffic {
     /// `None` stands for all protocols that a policy cannot name.
     pub protocol: Option<PolicyProtocol>,
-    /// The destination ports, ascending and apart from each other.
+    /// The destination port ranges, sorted and disjoint.
     pub ports: Vec<PortSpan>,
     /// Whether it passes only because the policy that denies it is on audit.
     pub is_audited: bool,
 }
 
-/// The addresses of one node, with what has them.
+/// The addresses of one node, with their occupants.
 pub(in crate::policy) struct Residents<'a> {
     gates: &'a Gates,
     entries: BTreeMap<IpAddr, &'a Entry>,
@@ -138,7 +138,7 @@ impl<'a> Residents<'a> {
     }
 }
 
-/// Turns what passes for each address into one permit for each kind of traffic.
+/// Regroups the traffic allowed per address into one permit per kind of traffic.
 fn permits(by_address: impl Iterator<Item = (IpAddr, Vec<Arc<Traffic>>)>) -> Vec<Permit> {
     let mut by_traffic: BTreeMap<Arc<Traffic>, Vec<IpAddr>> = BTreeMap::new();
     for (address, passing) in by_address {
@@ -180,15 +180,15 @@ impl Passing {
     }
 }
 
-/// Finds out what one gate lets pass between pods and addresses that are no pod's.
+/// Computes the traffic that one gate allows between pods and non-pod addresses.
 struct Survey<'a> {
     policies: &'a Policies,
     gate: Gate,
-    /// Pods mostly differ in rules about other pods, which play no part here.
+    /// Cached results. Pods mostly differ in rules about other pods, which do not matter here.
     known: HashMap<Outline, Vec<Arc<Traffic>>>,
 }
 
-/// All that decides between a pod and an address.
+/// The inputs that determine the rulings between a pod and an address.
 #[derive(PartialEq, Eq, Hash)]
 struct Outline {
     address: IpAddr,

@@ -44,11 +44,11 @@ const RESERVED_ADDRESSES: u128 = 4;
 pub enum FlowAge {
     /// It is being opened.
     New,
-    /// It exists, so an answer of DNS that has expired since still counts for it.
+    /// It was allowed before, so expired DNS answers still apply to it.
     Established,
 }
 
-/// Says under which domain names a pod has learned an address.
+/// A lookup of the domain names under which a pod has learned an address.
 pub trait LearnedNames: fmt::Debug + Send + Sync {
     /// Calls `visit` with each name, in lower case and without a final dot. `pod` is any of the pod's addresses.
     fn visit(&self, pod: IpAddr, address: IpAddr, age: FlowAge, visit: &mut dyn FnMut(&str));
@@ -69,7 +69,7 @@ impl Passage {
         Gate::ALL.into_iter().zip([self.egress, self.ingress]).filter_map(|(gate, ruling)| Some((gate, ruling?)))
     }
 
-    /// The ruling that stops the flow. A denial goes before a wait, which could not change the outcome.
+    /// The ruling that stops the flow. A denial takes precedence, because waiting could not change the outcome.
     #[must_use]
     pub fn obstacle(&self) -> Option<(Gate, Ruling)> {
         let denial = self.rulings().find(|(_, ruling)| matches!(ruling, Ruling::Denied(_) | Ruling::Vacant));
@@ -106,7 +106,7 @@ enum Entry {
 enum Placement<'a> {
     Here(&'a PodClass),
     AwaitedHere,
-    /// An address of this node that nothing has.
+    /// An unused address of this node.
     Vacant,
     /// The service address. The translator gives it to the node itself, and to a pod that calls itself or may call its node. The kernel
     /// gives it to a pod that calls a hostPort, and holds both gates for it ([`Crossing`]).
@@ -130,7 +130,7 @@ impl Gates {
         }
     }
 
-    /// Whether an address is another node's, and that node has not said who has it.
+    /// Whether an address belongs to another node that has not reported its occupant.
     #[must_use]
     pub fn awaits_occupant(&self, address: IpAddr) -> bool {
         matches!(self.locate(address), Placement::Elsewhere(Counterpart::Unknown))

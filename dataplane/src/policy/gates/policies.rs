@@ -9,7 +9,7 @@ use overlay_wire::kubernetes::policy::{
 
 use super::rule_list::{RuleList, RuleRef};
 
-/// All policies of a cluster, ready to be asked.
+/// The compiled policies of a cluster.
 #[derive(Debug, Default)]
 pub struct Policies {
     /// In the order of evaluation.
@@ -17,11 +17,11 @@ pub struct Policies {
     lists: [RuleList; 2],
     pub(super) namespaces: BTreeMap<String, Arc<ObjectLabels>>,
     sets: Vec<SetUses>,
-    /// The numbers of the sets, by the namespace and one label that each demands, where it does.
+    /// The numbers of the pod sets, indexed by required namespace and one required label, if any.
     sets_by_demand: HashMap<Option<String>, SetsByLabel>,
 }
 
-/// Where one set of pods is named.
+/// The policies and rules that refer to one set of pods.
 #[derive(Debug)]
 pub(super) struct SetUses {
     set: PodSet,

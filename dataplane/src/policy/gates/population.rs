@@ -23,7 +23,7 @@ pub struct Population {
     pub awaited: Vec<IpAddr>,
 }
 
-/// Builds gates again and again, and evaluates selectors only for pods that it has not seen under the same policies.
+/// A builder of gates that caches each pod's selector results while the policies stay the same.
 #[derive(Debug, Default)]
 pub struct GateBuilder {
     names: Option<Arc<dyn LearnedNames>>,

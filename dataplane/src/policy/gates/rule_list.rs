@@ -32,7 +32,7 @@ pub(super) struct Listed {
     pub(super) is_audited: bool,
     /// Whether it has an `ipBlock` with exceptions. The index of addresses leaves those out.
     pub(super) has_exceptions: bool,
-    /// Its ranges of more than one port, ascending and apart from each other.
+    /// Its ranges of more than one port, sorted and disjoint.
     ranges: Vec<(PolicyProtocol, u16, u16)>,
 }
 

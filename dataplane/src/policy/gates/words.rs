@@ -63,7 +63,7 @@ impl Policies {
 }
 
 impl Gates {
-    /// Describes what this node's gates say to a flow: the one that stops it, or else all. Empty if there is nothing to say.
+    /// Describes the ruling that stops a flow on this node, or else all its rulings. The list may be empty.
     #[must_use]
     pub fn passage_words(&self, tuple: &Tuple, passage: &Passage) -> Vec<String> {
         let describe = |(gate, ruling)| {
