@@ -25,7 +25,6 @@ pub(crate) struct Writer<W> {
     out: W,
 }
 
-/// One packet.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Packet<'a> {
     /// Microseconds since 1970.
@@ -63,7 +62,6 @@ impl<W: Write> Writer<W> {
         Ok(writer)
     }
 
-    /// Writes a packet.
     pub(crate) fn packet(&mut self, packet: &Packet<'_>) -> io::Result<()> {
         let mut body = vec![0; 4];
         body.extend_from_slice(&((packet.at_us >> 32) as u32).to_le_bytes());
@@ -90,7 +88,6 @@ impl<W: Write> Writer<W> {
         self.flush()
     }
 
-    /// Flushes buffered output.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
     }

@@ -133,7 +133,7 @@ pub fn write<T: Serialize>(stream: &mut impl Write, value: &T, most: usize) -> R
     Ok(stream.flush()?)
 }
 
-/// Reads one frame body; `None` when the stream ended in front of it.
+/// Reads one frame body; `None` if the stream ends before the frame starts.
 ///
 /// # Errors
 /// When the frame is too large, the stream fails, or ends inside the frame.

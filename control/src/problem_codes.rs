@@ -5,7 +5,7 @@
 /// Where `status` shows a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// Among those of the host.
+    /// With the host's own problems.
     Host,
     /// With one peer.
     Peer,

@@ -79,7 +79,7 @@ impl FromStr for Timestamp {
         let days = days_before(year, month, day);
         let clock = number(11, 13) * 3_600_000 + number(14, 16) * 60_000 + number(17, 19) * 1000 + number(20, 23);
         let time = Self(days * MS_PER_DAY + clock);
-        // Impossible dates and clock times do not print back.
+        // Invalid dates and times fail the round trip.
         if time.0 <= MAX_MS && time.to_string() == text { Ok(time) } else { Err(TimestampError) }
     }
 }

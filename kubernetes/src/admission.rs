@@ -38,7 +38,6 @@ pub(crate) struct Question {
 pub(crate) enum Answer {
     /// The node must give up any membership it has, and join with this token.
     Invitation {
-        /// The token.
         token: SecretText,
         /// The subnets that it will get.
         subnets: Vec<overlay_wire::Prefix>,

@@ -85,7 +85,7 @@ impl EgressRule {
         let namespaces = namespaces.ok_or_else(|| serde_json::Error::missing_field("namespaceSelector"))?;
         let pods = selector(&spec["podSelector"])?.unwrap_or_default();
         let (to, except) = (ranges(spec, "destinations"), ranges(spec, "except"));
-        // Without a list that cannot be read, the rule holds for more destinations and never for fewer.
+        // Dropping an unreadable list can only widen the rule's destinations, never narrow them.
         let closed =
             Exit { to: to.clone().unwrap_or_default(), except: except.clone().unwrap_or_default(), ..Exit::default() };
         let exit = to.and(except).and_then(|_| open(spec, closed.clone())).unwrap_or_else(|why| {

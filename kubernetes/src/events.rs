@@ -21,11 +21,11 @@ use tokio::sync::mpsc;
 use crate::api;
 use crate::problems::printable;
 
-/// How long an event is not repeated: half of the hour for which the API server keeps it by default.
+/// The deduplication window: half of the hour for which the API server keeps an event by default.
 const REPEAT: Duration = Duration::from_secs(30 * 60);
 /// How many events may wait. More are dropped, and are not remembered as written.
 const QUEUE_EVENTS: usize = 128;
-/// How many recent events are remembered. While that many are, new ones are dropped.
+/// Capacity of the table of recent events. New events are dropped while it is full.
 const REMEMBERED_EVENTS: usize = 1024;
 /// How many events are written without a pause, as in client-go.
 const BURST_EVENTS: u32 = 25;
@@ -145,7 +145,7 @@ fn name(key: Key) -> String {
     format!("overlay.{key:016x}")
 }
 
-/// The same on every node and in every release, which the standard library's hashers are not.
+/// A hash that is stable across nodes and releases, unlike those of the standard library.
 fn key(object: &ObjectReference, words: &[&str]) -> Key {
     let identity =
         [&object.kind, &object.namespace, &object.name, &object.uid].map(|part| part.as_deref().unwrap_or(""));
@@ -163,7 +163,7 @@ fn reason(problem: &Problem) -> String {
 }
 
 fn message(Problem { what, why, next, .. }: &Problem) -> String {
-    // The cause is cut first, since what to do must fit.
+    // The cause is truncated first, so that the next step fits.
     format!("{what}. Why: {}. Next: {next}", printable(why, MESSAGE_BYTES.saturating_sub(what.len() + next.len() + 20)))
 }
 

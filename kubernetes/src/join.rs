@@ -29,7 +29,7 @@ const TOKEN_FILE: &str = "/var/run/secrets/overlay/token";
 /// The warning about running pods when the node's subnets change.
 const PODS_CUT_OFF: &str = "The node has other podCIDRs than before. Pods that still have an old address have lost their \
                             network; delete them";
-/// How often the membership is looked at while it is in order.
+/// The interval between checks of a healthy membership.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// The first and the longest pause after a failure.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
@@ -79,7 +79,7 @@ struct Joiner {
     daemon: Daemon,
     events: Events,
     node_name: String,
-    /// When to ask the issuer, which gossip does not reach.
+    /// The next time to ask the issuer while gossip cannot reach it.
     ask_at: Option<Instant>,
     setback: Option<Setback>,
 }
@@ -87,9 +87,9 @@ struct Joiner {
 /// An invitation that did not make this node a member.
 struct Setback {
     error: ApiError,
-    /// It doubles with each one in a row.
+    /// The backoff, which doubles with each consecutive failure.
     pause: Duration,
-    /// When to ask for the next one.
+    /// The earliest time to request another invitation.
     until: Instant,
 }
 
@@ -110,7 +110,7 @@ impl Joiner {
         loop {
             let seen = changes.borrow_and_update().clone();
             let wait = match self.standing(&seen).await {
-                // A daemon that is away is not a matter of membership.
+                // An unreachable daemon is not a membership problem.
                 Err(_) => PAUSE.0,
                 Ok(standing) => match self.step(standing, &seen).await {
                     Ok(()) => {
@@ -298,7 +298,7 @@ fn deleted() -> ApiError {
     ApiError::new(Code::JoinRefused, "this node is cut off from the overlay", "its Node was deleted", next)
 }
 
-/// Between half of a pause and all of it, so that nodes do not ask in step.
+/// Jitters a pause to between half and all of it, so that nodes do not retry together.
 fn jittered(pause: Duration) -> Duration {
     pause * (500 + OsRng.next_u32() % 500) / 1000
 }

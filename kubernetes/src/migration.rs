@@ -50,7 +50,7 @@ pub(crate) async fn follow(
 /// The network that a node's pods are on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Side {
-    /// With its podCIDRs.
+    /// Still on flannel, with the node's podCIDRs.
     Flannel(Vec<Prefix>),
     Overlay,
 }

@@ -33,7 +33,7 @@ pub(crate) const RUN_DIRECTORY: &str = "/run/overlay-cni";
 /// Where `ip netns` keeps named namespaces.
 const NETNS_DIRECTORY: &str = "/run/netns";
 
-/// The ports that the kernel gives to no socket unless it asks for them, in both families.
+/// The sysctl that excludes ports from ephemeral allocation, in both families.
 const RESERVED_PORTS: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 
 /// A network namespace, identified by its file.

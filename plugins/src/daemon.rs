@@ -20,7 +20,7 @@ use timeouts::{POLL_INTERVAL, Timeouts};
 
 /// The control socket unless a network names another.
 pub(crate) const SOCKET: &str = "/run/overlay/overlayd.sock";
-/// How long the daemon may give no sign of life, so that an engine learns of a hung daemon within 3 s.
+/// The longest silence from the daemon, chosen so that an engine learns of a hang within 3 s.
 pub(crate) const BUDGET: Duration = Duration::from_millis(2500);
 /// Up to this many ports are published one at a time, because a daemon still running from before an upgrade does not
 /// accept lists.
@@ -64,7 +64,7 @@ impl Daemon {
         answer
     }
 
-    /// Sends a request that older daemons lack. It gets a connection of its own, because they close that.
+    /// Sends a request that older daemons lack. It uses a separate connection, because they would close it.
     fn offer(&mut self, request: impl Call<Answer = Done>) -> Result<(), ControlError> {
         match Self::connect_with(&self.socket, self.timeouts.clone())?.call(request) {
             Err(ControlError::Api(error)) if error.code.as_str() == Code::BadFrame.name() => Ok(()),

@@ -59,7 +59,7 @@ struct Backup {
     before: Option<String>,
     /// The added settings.
     put: Map<String, Value>,
-    /// Whether the directory was not there either.
+    /// Whether the directory had to be created.
     #[serde(default)]
     made: bool,
 }

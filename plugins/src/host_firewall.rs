@@ -26,16 +26,16 @@ struct DnsQuery {
     server: IpAddr,
     /// The possible destination ports. The daemon uses a different one after each start.
     ports: RangeInclusive<u16>,
-    /// Where it may come from.
+    /// The possible source prefixes.
     clients: Vec<Prefix>,
 }
 
 /// The clients whose queries a chain drops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Closed {
-    /// A rule may let some in.
+    /// Some clients; a rule may admit others.
     ToSome,
-    /// Everybody's.
+    /// All clients.
     ToAll,
 }
 

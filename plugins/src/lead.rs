@@ -25,7 +25,7 @@ pub(crate) struct LinkRank {
 }
 
 impl LinkRank {
-    /// The standing of an endpoint of the daemon.
+    /// The rank of one of the daemon's endpoints.
     pub(crate) fn of(endpoint: &EndpointInfo, networks: &[NetworkInfo]) -> Self {
         let network = endpoint.network.as_deref().unwrap_or(DEFAULT_NETWORK);
         Self {

@@ -90,7 +90,7 @@ pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<AttachedLink
     let known = daemon.endpoints()?;
     ClaimFiles::default().prune(&known);
     let lease = prepare(&mut daemon, request, &known)?;
-    // Only now, because a leftover link takes its routes with it.
+    // Read the routes only now, because removing a leftover link removes its routes.
     let route_query = RouteQuery::run(&namespace).beside(OtherDefaultRoutes::of(request.owner.as_deref()));
     let link =
         EndpointInfo { netns: request.netns.clone(), owner: request.owner.clone(), ..attach::endpoint_of(&lease) };
@@ -109,7 +109,7 @@ pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<AttachedLink
         Ok(AttachedLink { lease: lease.clone(), host, inside, dns })
     };
     complete().inspect_err(|_| {
-        // The daemon removes its end and with it the other; if it cannot be asked, we do, and it notices.
+        // The daemon removes the veth pair. If it is unreachable, we remove the pair and it notices later.
         handover::leave(&mut daemon, &ClaimFiles::default(), &lease.name, |daemon| {
             if daemon.abort(lease.lease).is_err() {
                 attach::remove_link(&lease);

@@ -157,7 +157,7 @@ impl Kernel {
         Ok(request.number(libc::RTA_OIF, self.index(&route.interface)?).number(libc::RTA_PRIORITY, route.metric))
     }
 
-    /// Lists all objects of a kind. If they never hold still, the last listing is returned, which may miss some.
+    /// Dumps all objects of a kind. If changes interrupt every dump, the last one is returned and may be incomplete.
     fn list(&self, kind: u16, header_length: usize) -> io::Result<Vec<Vec<u8>>> {
         let request = Request::new(kind, libc::NLM_F_DUMP, &vec![0; header_length]);
         Ok(self.0.ask(&request)?.into_iter().map(|message| message.body).collect())
@@ -194,7 +194,7 @@ fn parse_link(body: &[u8]) -> Option<Link> {
 
 fn parse_address(body: &[u8]) -> Option<Address> {
     let attributes = body.get(ADDRESS_HEADER..)?;
-    // Where there are both, the second is the other end of a point-to-point link.
+    // If both are present, `IFA_ADDRESS` is the peer of a point-to-point link.
     let local = attribute(attributes, libc::IFA_LOCAL).or_else(|| attribute(attributes, libc::IFA_ADDRESS))?;
     Some(Address { link_index: number(body.get(4..)?)?, local: ip_address(local)?, length: *body.get(1)? })
 }

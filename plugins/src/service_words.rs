@@ -16,7 +16,7 @@ pub(crate) const PREFIX: &str = "overlay.service.";
 const KNOWN_KEYS: &str = "name, port, tags, weight, check, check.http, check.tcp, check.ttl and check.interval";
 /// The maximum number of services per container. Any beyond that are rejected together.
 const MAX_SERVICES: usize = 16;
-/// How often a container is checked, and how long that may take.
+/// The interval and timeout of a container's checks.
 const INTERVAL: Span = Span::from_secs(2);
 const TIMEOUT: Span = Span::from_secs(1);
 

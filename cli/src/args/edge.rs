@@ -1,4 +1,4 @@
-//! The words of `overlayctl edge` and `egress`, and those of `service` that are about public addresses.
+//! Arguments of `overlayctl edge` and `egress`, and those of `service` that are about public addresses.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! The words of `overlayctl network` and `overlayctl ipam`.
+//! Arguments of `overlayctl network` and `overlayctl ipam`.
 
 use std::net::IpAddr;
 

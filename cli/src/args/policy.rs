@@ -1,4 +1,4 @@
-//! The words of `overlayctl policy`.
+//! Arguments of `overlayctl policy`.
 
 use std::net::IpAddr;
 use std::path::PathBuf;

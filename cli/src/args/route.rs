@@ -1,4 +1,4 @@
-//! The words of `overlayctl route`.
+//! Arguments of `overlayctl route`.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! The words of `overlayctl service`, `instance`, `check` and `lb`.
+//! Arguments of `overlayctl service`, `instance`, `check` and `lb`.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -52,7 +52,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Config) -> Outcome {
     }
 }
 
-/// A warning if the file's mode keeps out the user that the shipped unit runs the daemon as. Root can read it all the same.
+/// A warning if the file is unreadable to the daemon's user in the shipped unit, even though root can read it.
 fn closed_to_daemon(path: &Path, passwd: &str) -> Option<String> {
     let mut ids = passwd.lines().find_map(|line| line.strip_prefix("overlay:"))?.split(':').skip(1);
     let (uid, gid): (u32, u32) = (ids.next()?.parse().ok()?, ids.next()?.parse().ok()?);

@@ -7,7 +7,7 @@ use overlay_control::frame::PROTOCOL_VERSION;
 use super::Context;
 use crate::output::{Failure, Outcome};
 
-/// Stands for the commit of a program that does not know it.
+/// The placeholder for an unknown commit.
 const UNKNOWN: &str = "unknown";
 
 pub(super) fn run(context: &mut Context<'_>) -> Outcome {

@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 pub struct AddressHold {
     /// The owner, as `docker/POOL`. Endpoints whose owner begins with the same word may use it.
     pub owner: String,
-    /// Where to take it from: a prefix of this host or a part of one.
+    /// The range to allocate from: a prefix of this host or a part of one.
     pub within: Prefix,
-    /// This very address; absent: the lowest free one.
+    /// A specific address; absent: the lowest free one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
     /// The network of the container that will have it; absent: it is for the host itself, as gateways are, and outside of all
@@ -35,18 +35,18 @@ pub struct HeldAddress {
     pub address: IpAddr,
     /// The owner.
     pub owner: String,
-    /// For how long, in seconds.
+    /// The age of the hold, in seconds.
     pub age_s: u64,
 }
 
-/// Where addresses come from, and which are held.
+/// The address ranges and the held addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressBook {
     /// Prefixes of this host.
     pub own: Vec<Prefix>,
     /// Prefixes of the overlay as a whole.
     pub pool: Vec<Prefix>,
-    /// Where the addresses of services lie.
+    /// The ranges of service addresses.
     #[serde(default)]
     pub services: Vec<Prefix>,
     /// Addresses held now, without those that cool down.

@@ -20,10 +20,10 @@ pub struct Flows {
     pub more: bool,
 }
 
-/// Flows cut.
+/// The result of killing flows.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Killed {
-    /// How many.
+    /// The number of flows killed.
     pub count: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Captures: which packets, and the packets with what was decided about them.
+//! Capture requests, and captured packets with their verdicts.
 
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +29,7 @@ pub struct CaptureRequest {
     pub container: Option<String>,
     /// Packets with this verdict only.
     pub verdict: Option<CaptureVerdict>,
-    /// Begin with what was kept of the last so many milliseconds.
+    /// Milliseconds of buffered history to begin with.
     pub back_ms: Option<u64>,
     /// Bytes of each packet, at most [`MAX_SNAPLEN`].
     pub snaplen: u32,
@@ -67,6 +67,6 @@ pub struct CapturedPacket {
 pub struct Captured {
     /// The packets, in the order in which they were decided.
     pub packets: Vec<CapturedPacket>,
-    /// Packets that were chosen and had no room, since the capture began.
+    /// Matching packets lost for lack of buffer space since the capture began.
     pub lost: u64,
 }

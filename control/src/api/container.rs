@@ -94,7 +94,7 @@ fn is_hexadecimal(word: &str) -> bool {
     word.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// A word taken apart, in lower case.
+/// A parsed container name, in lower case.
 enum Query {
     Name { label: String, network: Option<String> },
     Address(IpAddr),

@@ -144,11 +144,11 @@ pub struct Ledger {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeStanding {
-    /// Nothing.
+    /// Not a member of any cluster.
     Standby,
-    /// A cluster with this name, but not as a node.
+    /// A member of the named cluster, but not as a node.
     Foreign(String),
-    /// A Kubernetes cluster.
+    /// A node of a Kubernetes cluster.
     Node(Box<NodeMembership>),
 }
 

@@ -1,4 +1,4 @@
-//! Names of containers, and the server that knows them.
+//! Container names and the DNS server.
 
 use std::net::IpAddr;
 
@@ -24,7 +24,7 @@ requests! {
     }
 }
 
-/// The server of names on a host.
+/// The status of a host's DNS server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsStatus {
     /// Whether it answers.
@@ -34,7 +34,7 @@ pub struct DnsStatus {
     /// The domain of the Kubernetes cluster that this host is a member of; its names are passed on to the cluster's DNS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_domain: Option<String>,
-    /// Where containers and this host ask it, at port 53.
+    /// The addresses that containers and this host query, on port 53.
     pub servers: Vec<IpAddr>,
     /// The upstream servers for all other names.
     pub forward: Vec<IpAddr>,

@@ -88,7 +88,7 @@ pub struct EgressInfo {
     pub name: String,
     /// The labels of the containers that it chooses; absent for an EgressAddress of Kubernetes.
     pub labels: Option<std::collections::BTreeMap<String, String>>,
-    /// How they leave.
+    /// The exit that their traffic uses.
     #[serde(flatten)]
     pub exit: Exit,
     /// The addresses of this host's containers that it chooses.
@@ -100,6 +100,6 @@ pub struct EgressInfo {
 pub struct EdgeReport {
     /// The addresses, ascending.
     pub addresses: Vec<EdgeAddress>,
-    /// The egress rules, in the order in which they are asked.
+    /// The egress rules, in evaluation order.
     pub egress: Vec<EgressInfo>,
 }

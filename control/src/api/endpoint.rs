@@ -12,14 +12,14 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
 use serde::{Deserialize, Serialize};
 
-/// How the owners begin that are networks of CNI engines.
+/// The owner prefix of CNI networks.
 pub const CNI_OWNER: &str = "cni/";
-/// How the owners begin that are networks of podman's netavark.
+/// The owner prefix of podman's netavark networks.
 pub const PODMAN_OWNER: &str = "podman/";
 /// The longest that a Kubernetes node waits for the labels of a pod before attaching it.
 pub const MAX_POD_WAIT: Duration = Duration::from_secs(10);
 
-/// The alias of the host's end of an endpoint's link: by it the link is known as ours without asking the daemon.
+/// The alias of the host's end of an endpoint's link. It identifies the link as ours without asking the daemon.
 #[must_use]
 pub fn link_alias(endpoint: &str, interface: &str) -> String {
     format!("{endpoint} {interface}")
@@ -71,7 +71,7 @@ pub struct EndpointRequest {
     pub pod_wait_ms: Option<u64>,
 }
 
-/// Labels to be given to an endpoint, and taken from it. After it they are known, also where it changes none.
+/// Labels to set on and remove from an endpoint. Afterwards its labels count as known, even if none changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LabelChange {
     /// The endpoint.
@@ -131,7 +131,7 @@ pub struct EndpointLease {
     pub expires_ms: u64,
 }
 
-/// How far an endpoint is.
+/// The attachment state of an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EndpointState {
@@ -148,7 +148,7 @@ pub enum EndpointState {
 pub struct EndpointInfo {
     /// The endpoint's name.
     pub name: String,
-    /// How far it is.
+    /// Its attachment state.
     pub state: EndpointState,
     /// Its addresses.
     pub addresses: Vec<IpAddr>,

@@ -1,4 +1,4 @@
-//! Limits on rates.
+//! Rate limits.
 
 use overlay_wire::Prefix;
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ pub struct LimitRate {
     /// Bits of inner packets per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bits: Option<u64>,
-    /// Bytes that may come at once; absent: 50 ms' worth, at least 128 KiB.
+    /// The burst in bytes; absent: 50 ms' worth, at least 128 KiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub burst: Option<u64>,
     /// Inner packets per second.
@@ -58,8 +58,8 @@ pub struct LimitInfo {
     pub from: LimitRate,
     /// The limit on receiving.
     pub to: LimitRate,
-    /// Packets dropped that it sent.
+    /// Dropped packets from the target.
     pub dropped_from: u64,
-    /// Packets dropped that were sent to it.
+    /// Dropped packets to the target.
     pub dropped_to: u64,
 }

@@ -40,7 +40,7 @@ pub struct InitRequest {
 pub struct InviteRequest {
     /// How many hosts it admits.
     pub uses: u32,
-    /// How long it counts, in seconds.
+    /// Its lifetime, in seconds.
     pub ttl_s: u64,
     /// Labels that the hosts get.
     pub labels: BTreeMap<String, String>,
@@ -159,18 +159,18 @@ pub struct Joined {
     pub identity: PublicKey,
     /// Its subnets.
     pub prefixes: Vec<Prefix>,
-    /// When its certificate ends.
+    /// The expiry time of its certificate.
     pub expires: Timestamp,
 }
 
-/// A token as it was made; the text is shown once and stored nowhere.
+/// A new token. Its text is shown once and never stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
     /// The token for `join`.
     pub token: SecretText,
     /// The id that `token list` shows.
     pub id: String,
-    /// When it ends.
+    /// Its expiry time.
     pub expires: Timestamp,
     /// How many hosts it admits.
     pub uses: u32,
@@ -186,7 +186,7 @@ pub struct TokenInfo {
     pub id: String,
     /// How many hosts it still admits.
     pub uses_left: u32,
-    /// When it ends.
+    /// Its expiry time.
     pub expires: Timestamp,
     /// `open`, `used`, `expired` or `revoked`.
     pub state: String,
@@ -217,9 +217,9 @@ pub struct CertificateInfo {
     pub rights: Vec<String>,
     /// The id of the authority that signed it.
     pub ca: String,
-    /// From when it counts.
+    /// The start of its validity.
     pub from: Timestamp,
-    /// When it ends.
+    /// Its expiry time.
     pub expires: Timestamp,
     /// `valid`, `expired`, `early` or `revoked`, the last also where the key that signed it was retired.
     pub state: String,
@@ -228,8 +228,8 @@ pub struct CertificateInfo {
 }
 
 impl CertificateInfo {
-    /// The certificate that a name or host id means; `None` where none does. A name is that of the host that has it now: one that
-    /// was revoked is meant only where no other took its name.
+    /// Finds a certificate by name or host id. A name refers to its current holder, and to a revoked host only if no
+    /// other host has taken it.
     ///
     /// # Errors
     /// When several hosts have the name.
@@ -253,7 +253,7 @@ impl CertificateInfo {
     }
 }
 
-/// The authority's key as it is given away.
+/// The exported key of the authority.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Export {
     /// The key and a part of the issuer's free subnets, encrypted, in base64.

@@ -87,9 +87,9 @@ pub struct PublishedPort {
     pub host_port: u16,
     /// The protocol.
     pub protocol: PortProtocol,
-    /// Where it leads.
+    /// The target address and port.
     pub target: SocketAddr,
-    /// The container of this host that it leads to, and ends with; absent where the target is elsewhere.
+    /// The local target container, whose removal unpublishes the port; absent if the target is elsewhere.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
 }
@@ -126,7 +126,7 @@ impl PortSelector {
         *self == Self::default()
     }
 
-    /// Whether a published port is meant.
+    /// Whether the selector matches a published port.
     #[must_use]
     pub fn matches(&self, port: &PublishedPort) -> bool {
         let address = match self.host_ip {

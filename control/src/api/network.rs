@@ -25,16 +25,16 @@ pub struct RouteEntry {
     pub reason: String,
 }
 
-/// A claim that does not count.
+/// A refused claim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
     /// The prefix claimed.
     pub prefix: Prefix,
     /// The claimant.
     pub owner: String,
-    /// Why it does not count.
+    /// The reason for the refusal.
     pub why: String,
-    /// The configuration line that would make it count, where one would.
+    /// The configuration line that would get it accepted, if any.
     pub missing_line: Option<String>,
 }
 
@@ -43,9 +43,9 @@ pub struct Refusal {
 pub struct RouteWhy {
     /// The query, as a prefix.
     pub query: Prefix,
-    /// Claims that count, the deciding one first.
+    /// Accepted claims, the best path first.
     pub candidates: Vec<RouteEntry>,
-    /// Claims that do not count.
+    /// Refused claims.
     pub refused: Vec<Refusal>,
 }
 
@@ -89,7 +89,7 @@ pub struct PolicyView {
     pub policy: PolicySet,
     /// Counts up with every change.
     pub revision: u64,
-    /// `default`, `membership`, `file`, `cli`, or `cluster`: then the host's own does not count.
+    /// `default`, `membership`, `file`, `cli`, or `cluster`, which overrides the host's own policy.
     pub origin: String,
     /// The revision of the cluster's policy, where that is in force.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -164,13 +164,13 @@ pub struct Flow {
     pub state: String,
     /// The peer it crosses to or from; absent for flows within the host.
     pub peer: Option<String>,
-    /// Packets in the direction of the first.
+    /// Packets in the original direction.
     pub packets: u64,
-    /// Packets in the other direction.
+    /// Packets in the reply direction.
     pub reply_packets: u64,
-    /// Bytes in the direction of the first.
+    /// Bytes in the original direction.
     pub bytes: u64,
-    /// Bytes in the other direction.
+    /// Bytes in the reply direction.
     pub reply_bytes: u64,
     /// The time since the last packet, in milliseconds.
     pub idle_ms: u64,
@@ -214,7 +214,7 @@ pub struct FlowSelector {
     pub peer: Option<String>,
 }
 
-/// One answer, or none.
+/// The outcome of one probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PingReply {
     /// The probe's number, from 1.
@@ -223,7 +223,7 @@ pub struct PingReply {
     pub rtt_us: Option<u64>,
 }
 
-/// How far a ping is.
+/// The progress of a ping.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PingProgress {
     /// The peer that is pinged.
@@ -246,9 +246,9 @@ pub struct PingProgress {
 pub enum DoctorMode {
     /// Look only.
     Check,
-    /// Put right what can be put right.
+    /// Apply the available fixes.
     Fix,
-    /// Take back what was put right before.
+    /// Undo earlier fixes.
     Undo,
 }
 
@@ -256,13 +256,13 @@ pub enum DoctorMode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FindingStatus {
-    /// As it should be.
+    /// The check passed.
     Ok,
-    /// Not as it should be.
+    /// The check failed.
     Bad,
     /// Was bad, is fixed now.
     Fixed,
-    /// Was fixed before, is taken back now.
+    /// An earlier fix was undone.
     Undone,
     /// Could not be checked.
     Skipped,
@@ -277,9 +277,9 @@ pub struct Finding {
     pub status: FindingStatus,
     /// The observation and its consequences.
     pub why: String,
-    /// The exact command that puts it right.
+    /// The exact command that fixes it.
     pub fix: Option<String>,
-    /// The exact command that takes the fix back.
+    /// The exact command that undoes the fix.
     pub undo: Option<String>,
 }
 
@@ -298,7 +298,7 @@ pub enum Severity {
 /// One change of state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// When.
+    /// The time of the change.
     pub time: Timestamp,
     /// How much it matters.
     pub severity: Severity,

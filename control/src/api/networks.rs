@@ -60,7 +60,7 @@ pub struct NetworkInfo {
     pub pool: Vec<Prefix>,
     /// Whether this host takes part.
     pub here: bool,
-    /// The hosts that take part; of the default network none is listed, as all do.
+    /// The participating hosts; empty for the default network, which all hosts are in.
     pub hosts: Vec<NetworkHost>,
     /// Its endpoints on this host.
     pub endpoints: Vec<String>,
@@ -123,7 +123,7 @@ pub enum IpamResponse {
 pub struct IpamUsage {
     /// The network.
     pub network: String,
-    /// The block; of the default network the host's own prefix, without the blocks of others.
+    /// The block. For the default network it is the host's prefix, excluding other networks' blocks.
     pub prefix: Prefix,
     /// Addresses that endpoints have.
     pub used: u64,
@@ -131,7 +131,7 @@ pub struct IpamUsage {
     pub resting: u64,
     /// Addresses reserved by hand.
     pub reserved: u64,
-    /// Addresses that can be given; the greatest number where there are more.
+    /// Free addresses, saturating at `u64::MAX`.
     pub free: u64,
 }
 
@@ -172,9 +172,9 @@ pub struct IpamAddress {
 pub struct IpamFinding {
     /// A summary of the fault.
     pub what: String,
-    /// Whether it was put right.
+    /// Whether it was fixed.
     pub fixed: bool,
-    /// Why it could not be, where that was tried.
+    /// The error, if a fix was tried and failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! The policy of the whole cluster: publishing, confirming, going back, and who has it.
+//! The cluster-wide policy: publishing, confirmation, rollback and status per host.
 
 use overlay_wire::policy::PolicySet;
 use serde::{Deserialize, Serialize};
@@ -40,9 +40,9 @@ requests! {
 pub enum PolicyStage {
     /// There is no policy of the cluster.
     None,
-    /// It is for good.
+    /// It is permanent.
     Settled,
-    /// It goes back by itself unless confirmed.
+    /// It is rolled back unless confirmed.
     OnTrial,
     /// Nobody confirmed it in time.
     Lapsed,
@@ -56,7 +56,7 @@ pub enum PolicyHostState {
     InForce,
     /// It rolled the revision back, because no confirmation came.
     WentBack,
-    /// It could not be put in force there; the one before is.
+    /// The host could not apply it and keeps the previous one.
     Refused,
     /// It has not reported on this revision yet.
     Waiting,
@@ -65,7 +65,7 @@ pub enum PolicyHostState {
 }
 
 impl PolicyHostState {
-    /// The words in tables.
+    /// The name shown in tables.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -85,7 +85,7 @@ pub struct PolicyHost {
     pub name: String,
     /// Its result for the newest revision.
     pub state: PolicyHostState,
-    /// The newest revision it spoke of.
+    /// The newest revision that it reported.
     pub revision: Option<u64>,
     /// Why it refused.
     pub why: Option<String>,
@@ -100,7 +100,7 @@ pub struct PolicyRevision {
     pub revision: u64,
     /// The publisher.
     pub author: String,
-    /// How it came to be.
+    /// The action that created it.
     pub made: String,
     /// When this host got it.
     pub seen: Timestamp,
@@ -113,11 +113,11 @@ pub struct PolicyRevision {
 pub struct ClusterPolicyStatus {
     /// The newest revision; 0: there never was one.
     pub revision: u64,
-    /// The hash that tells two of one revision apart; empty where there is none.
+    /// The hash that distinguishes policies with the same revision number; empty if there is none.
     pub hash: String,
     /// The publisher.
     pub author: Option<String>,
-    /// How it came to be; absent where this host cannot read it.
+    /// The action that created it; absent if this host cannot read it.
     pub made: Option<String>,
     /// Its stage.
     pub stage: PolicyStage,
@@ -138,7 +138,7 @@ pub struct ClusterPolicyStatus {
 pub struct PolicyWritten {
     /// Its revision.
     pub revision: u64,
-    /// The hash that tells two of one revision apart.
+    /// The hash that distinguishes policies with the same revision number.
     pub hash: String,
     /// Rules that do not do what they seem to.
     pub notes: Vec<String>,

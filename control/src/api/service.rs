@@ -101,11 +101,11 @@ requests! {
 pub enum EngineKind {
     /// Docker.
     Docker,
-    /// One that calls a plugin for each link: by CNI, or podman by netavark.
+    /// An engine that calls a plugin for each link: a CNI runtime, or podman with netavark.
     Cni,
 }
 
-/// The instances that run in one container, in place of those that were named before. They end with its endpoint, however
+/// The instances that run in one container, replacing any earlier list. They are removed with its endpoint, however
 /// that ends.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct EndpointServices {
@@ -113,7 +113,7 @@ pub struct EndpointServices {
     pub endpoint: String,
     /// The reporting engine.
     pub engine: EngineKind,
-    /// All of them.
+    /// The complete list of instances.
     #[serde(default)]
     pub instances: Vec<Registration>,
     /// Messages about declarations that were refused. Each becomes an event.
@@ -126,7 +126,7 @@ pub struct EndpointServices {
 pub struct SaidBy {
     /// The host.
     pub host: String,
-    /// When, Unix time in milliseconds.
+    /// The time of the definition, in Unix milliseconds.
     pub at_ms: u64,
 }
 
@@ -164,7 +164,7 @@ pub struct ServiceInfo {
     pub definition: Definition,
     /// The definition's author; absent if the service has only instances.
     pub defined_by: Option<SaidBy>,
-    /// Others who say something else, which does not count.
+    /// The authors of conflicting definitions, which are ignored.
     pub conflicts: Vec<SaidBy>,
     /// Its instances.
     pub instances: Vec<InstanceInfo>,
@@ -185,13 +185,13 @@ pub struct ServiceInfo {
 pub struct CheckInfo {
     /// Its id.
     pub id: String,
-    /// Its name for people.
+    /// Its display name.
     pub name: String,
     /// The instance's id.
     pub instance: String,
     /// The service.
     pub service: String,
-    /// How it is.
+    /// Its health.
     pub health: Health,
     /// Its latest output.
     pub output: String,
@@ -217,11 +217,11 @@ pub struct Candidate {
 pub struct Choice {
     /// The service's address and port.
     pub vip: SocketAddr,
-    /// How it is chosen.
+    /// The balancing algorithm.
     pub algorithm: String,
     /// The one that the client's next connection gets, where that can be predicted.
     pub chosen: Option<String>,
-    /// All of them.
+    /// All candidate instances.
     pub candidates: Vec<Candidate>,
 }
 

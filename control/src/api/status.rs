@@ -1,4 +1,4 @@
-//! The status model: this host, and every peer with control and data apart.
+//! The status model: this host, and each peer with separate control and data states.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 use super::error::Problem;
 use crate::time::Timestamp;
 
-/// How well the host does.
+/// The overall health of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Health {
-    /// All is as it should be.
+    /// There are no problems.
     Healthy,
     /// Something is wrong; packets flow.
     Degraded,
@@ -28,7 +28,7 @@ pub enum Health {
 pub enum ControlState {
     /// It answered the last probes.
     Up,
-    /// It does not answer some probes; not yet given up.
+    /// It has missed probes but is not yet declared down.
     Suspect,
     /// It does not answer.
     Down,
@@ -76,7 +76,7 @@ pub struct PeerStatus {
     pub subnets: Vec<Prefix>,
     /// The encapsulation in use.
     pub encapsulation: Encapsulation,
-    /// Whether what comes from the peer is authenticated.
+    /// Whether traffic from the peer is authenticated.
     pub authenticated: bool,
     /// The underlay address in use: `ADDRESS:PORT`, or an address for a plain peer.
     pub endpoint: Option<String>,
@@ -87,13 +87,13 @@ pub struct PeerStatus {
     pub control: ControlState,
     /// Whether packets reach it and come back.
     pub data: DataState,
-    /// Whether packets arrive from it, which sends some each second: `up` while `data` is `down` means that only the way
-    /// there fails.
+    /// Whether its packets arrive; it sends some every second. `up` while `data` is `down` means that only the outbound
+    /// direction fails.
     #[serde(default)]
     pub arriving: DataState,
     /// The last round trip, in microseconds.
     pub rtt_us: Option<u64>,
-    /// Probes lost of the last ones, in percent.
+    /// The loss rate of recent probes, in percent.
     pub loss_percent: Option<f64>,
     /// The time since the last WireGuard handshake, in milliseconds.
     pub handshake_age_ms: Option<u64>,
@@ -107,7 +107,7 @@ pub struct PeerStatus {
     pub rx_packets: u64,
     /// The largest inner packet, in bytes.
     pub mtu: Option<u16>,
-    /// The release that a member runs, as it says itself: up to 32 printable ASCII characters. None before it was heard of.
+    /// The release that a member reports, in up to 32 printable ASCII characters; absent until it has been heard from.
     #[serde(default)]
     pub version: Option<String>,
     /// The abbreviated commit that a member was built from, where it says so.
@@ -160,20 +160,20 @@ pub struct HostInfo {
 pub struct FlowUse {
     /// Flows tracked.
     pub count: u64,
-    /// Flows tracked at most.
+    /// The capacity of the table.
     pub limit: u64,
 }
 
 /// The fast path: flows that the kernel carries after the daemon has allowed them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FastPathStatus {
-    /// Whether the kernel is given flows.
+    /// Whether flows are offloaded to the kernel.
     pub enabled: bool,
-    /// Why it is not, or why some flows are left out that it would usually get.
+    /// The reason why it is off, or why some usually eligible flows are not offloaded.
     pub reason: Option<String>,
     /// Flows in the kernel now.
     pub flows: u64,
-    /// Flows in the kernel at most.
+    /// The most flows that the kernel can hold.
     pub limit: u64,
     /// Packets that the kernel has carried since the start.
     pub packets: u64,
@@ -198,7 +198,7 @@ pub struct VersionInfo {
 /// Everything `status` shows.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// How well the host does.
+    /// The overall health of the host.
     pub health: Health,
     /// Whether start-up is complete: device, sockets and plumbing exist, and every member was tried.
     pub ready: bool,
@@ -210,7 +210,7 @@ pub struct Status {
     pub peers: Vec<PeerStatus>,
     /// How full the flow table is.
     pub flows: FlowUse,
-    /// The fast path; absent if the daemon is older than it.
+    /// The fast path; absent if the daemon predates it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fast_path: Option<FastPathStatus>,
     /// Packets dropped since the start, by reason.

@@ -19,11 +19,11 @@ pub struct TraceRequest {
     pub source_port: u16,
     /// The destination port of TCP, UDP and SCTP.
     pub port: u16,
-    /// Its length in bytes; 0: as short as can be.
+    /// Its length in bytes; 0: the minimum.
     pub size: u16,
     /// Whether it may be fragmented.
     pub may_fragment: bool,
-    /// Send it, too, where it is an echo request.
+    /// Whether to also send the packet, if it is an echo request.
     pub send: bool,
 }
 
@@ -35,9 +35,9 @@ pub enum TraceOutcome {
     Pass,
     /// The filter forbids it.
     Denied,
-    /// Nobody has the destination.
+    /// No host owns the destination.
     NoRoute,
-    /// The way is down.
+    /// The path is down.
     PathDown,
     /// It is too big.
     TooBig,
@@ -54,7 +54,7 @@ pub struct TraceStep {
     pub host: String,
     /// The step's name.
     pub step: String,
-    /// How it ends.
+    /// The step's outcome.
     pub outcome: TraceOutcome,
     /// The step's result.
     pub text: String,
@@ -66,7 +66,7 @@ pub struct TraceStep {
 /// The path of a packet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trace {
-    /// The packet in words.
+    /// A description of the packet.
     pub packet: String,
     /// Source address.
     pub from: IpAddr,
@@ -80,15 +80,15 @@ pub struct Trace {
     pub port: u16,
     /// Every step that is known, in order; the last one decides.
     pub steps: Vec<TraceStep>,
-    /// How it ends.
+    /// The overall outcome.
     pub outcome: TraceOutcome,
     /// Why a part is missing, where a host could not be asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing: Option<String>,
-    /// How the packet that was sent, too, was decided here.
+    /// A note about the real packet, if one was sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sent: Option<String>,
-    /// The filter of a capture that sees its flow, where the packets of that do not go between these two addresses.
+    /// A capture filter for the flow, if its packets carry other addresses than these two.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub filter: Option<String>,
     /// The pods and the Service at its ends.

@@ -29,7 +29,7 @@ pub struct PolicyTrial {
     pub watched_seconds: u64,
     /// The flows that are affected. A flow between two nodes is in the answers of both.
     pub flows: Vec<TriedFlow>,
-    /// Flows whose outcome stays.
+    /// Flows whose outcome is unchanged.
     pub unchanged: u64,
     /// Flows that the overlay's own rules decide, whatever the policies say.
     pub decided_by_rules: u64,
@@ -62,14 +62,14 @@ pub struct TriedFlow {
     pub to: String,
     /// Protocol and destination port, as in `tcp/80` or `icmp`.
     pub port: String,
-    /// The source and destination of the latest.
+    /// The source and destination of the latest connection.
     pub addresses: (IpAddr, IpAddr),
     /// The domain names under which the source knew the destination.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
-    /// How many were opened by pods of this node. Of a flow that is denied, each attempt counts.
+    /// Connections opened by pods of this node. For a denied flow, each attempt counts.
     pub sent: u64,
-    /// How many were opened to pods of this node.
+    /// Connections opened to pods of this node.
     pub received: u64,
     /// The time since the latest was seen.
     pub idle_seconds: u64,

@@ -1,4 +1,4 @@
-//! The error that the daemon last ended with. It is kept beside the control socket, so that a client that finds nobody there can say why.
+//! The daemon's last fatal error. It is saved beside the control socket, so that a client can say why the daemon is not running.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _, Write as _};
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::api::ApiError;
 
-/// The most that is read, in bytes: thousands of problems fit.
+/// The read limit in bytes, enough for thousands of problems.
 const MAX_BYTES: u64 = 1 << 20;
 
 /// Keeps an error for the daemon's user and group to read.

@@ -17,10 +17,10 @@ pub enum Question {
     Clock,
 }
 
-/// A member's answer.
+/// A member's answer to a question.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberAnswer {
-    /// It answers.
+    /// The member is reachable.
     Reached {
         /// The member.
         host: HostId,
@@ -34,7 +34,7 @@ pub enum MemberAnswer {
         /// How far it is ahead of ours, in milliseconds.
         ahead_ms: i64,
     },
-    /// It cannot be asked for its clock: it is not reachable, or its release does not tell.
+    /// Its clock is unavailable: the member is unreachable, or its release does not report it.
     NoClock {
         /// The member.
         host: HostId,
@@ -46,7 +46,7 @@ pub enum MemberAnswer {
 pub struct Listeners(Vec<mpsc::Sender<MemberAnswer>>);
 
 impl Listeners {
-    /// Adds one; it listens until its receiver is dropped.
+    /// Adds a listener, which stays until its receiver is dropped.
     pub fn add(&mut self, listener: mpsc::Sender<MemberAnswer>) {
         self.0.retain(|listener| !listener.is_closed());
         self.0.push(listener);

@@ -50,11 +50,11 @@ pub enum Change {
     Gates(oneshot::Sender<Option<u64>>),
     /// Ask other nodes which pods have these addresses. The answers show up in the snapshot's gates.
     AskPods(Vec<IpAddr>),
-    /// Publish the labels that the plumbing has now; the number of the policy that follows from them, if the plumbing got it.
+    /// Publish the plumbing's current labels. The reply is the resulting policy's number, if the plumbing got it.
     Labels(oneshot::Sender<Option<u64>>),
-    /// Ask for the labels that these addresses' owners tell only on request; the addresses that were asked for.
+    /// Fetch labels that these addresses' owners send only on request. The reply lists the addresses asked for.
     AskLabels(Vec<IpAddr>, oneshot::Sender<Vec<IpAddr>>),
-    /// Ask such owners for their addresses with these labels; how many owners were asked.
+    /// Ask such owners for their addresses with these labels. The reply is the number of owners asked.
     SearchLabels(Labels, oneshot::Sender<usize>),
 }
 
@@ -67,7 +67,7 @@ pub enum MembershipChange {
     AnswerCertificate {
         /// The member.
         host: HostId,
-        /// From its request.
+        /// The nonce of its request.
         nonce: u64,
         /// The certificate.
         certificate: Box<SignedCertificate>,
@@ -92,14 +92,14 @@ pub enum MembershipChange {
     RequestRegrant {
         /// The change.
         request: Regrant,
-        /// How often it was asked for before.
+        /// The number of earlier attempts.
         attempt: usize,
         /// Receives whether there was an issuer to ask.
         sent: oneshot::Sender<bool>,
     },
 }
 
-/// The way to the director.
+/// A handle for sending requests to the director.
 #[derive(Debug)]
 pub struct DirectorHandle {
     pub(crate) changes: mpsc::Sender<Change>,

@@ -18,7 +18,7 @@ pub(crate) struct LayerEditor {
 }
 
 impl LayerEditor {
-    /// Applies `edit` to the CLI layer; whether anything changed.
+    /// Applies `edit` to the CLI layer, and returns whether anything changed.
     pub(crate) async fn change_layer(
         &self,
         edit: impl FnOnce(&mut Layer, &Config) -> Result<bool, ApiError>,
@@ -32,7 +32,7 @@ impl LayerEditor {
             return Ok(false);
         }
         new.store(&path).map_err(|error| io_error(&error))?;
-        // Over the text in force: edits of the file that nobody reloaded stay out.
+        // Uses the text in force, so that file edits that were never reloaded are not applied.
         let file = self.settings.file_text.lock().clone();
         let (file_name, layer_name) = (self.settings.path.display().to_string(), path.display().to_string());
         let outcome = match Config::parse_all(
@@ -55,7 +55,7 @@ impl LayerEditor {
             old.store(&path).map_err(|error| io_error(&error))?;
             return Err(error);
         }
-        // Endpoints given by hand, and names, are seen to with the next look at the underlay.
+        // The next underlay scan picks up manually set endpoints and host names.
         self.director.underlay_changed.notify_one();
         Ok(true)
     }
@@ -70,7 +70,7 @@ fn io_error(error: &std::io::Error) -> ApiError {
     )
 }
 
-/// Why a change of the command line is not in force.
+/// The error for a refused command-line change.
 fn refused(problems: &Problems) -> ApiError {
     let what = "the change was refused and nothing was changed";
     // There is nothing to drop: the change was never kept.

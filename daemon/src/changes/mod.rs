@@ -1,4 +1,4 @@
-//! The ways by which other tasks ask the director for a change or an answer.
+//! The channels that other tasks use to send changes and queries to the director.
 
 pub mod asking;
 pub mod director_handle;

@@ -19,7 +19,7 @@ use super::DriverParts;
 use crate::state::host_facts::plumbing_config;
 use lookup::Lookups;
 
-/// Addresses of this host that are published at most: room is left for one of each family seen from outside.
+/// The limit on published local addresses. It leaves room for one externally observed address per family.
 const MAX_OWN: usize = MAX_ENDPOINTS - 2;
 /// How long notifications are gathered before a scan, and the shortest pause between two scans.
 const GATHER: Duration = Duration::from_millis(100);
@@ -86,7 +86,7 @@ impl Underlay {
                 Ok(found) => self.found = found,
                 Err(error) => tracing::warn!(cause = %error, "own addresses could not be listed"),
             }
-            // Where the configuration says how hosts meet, nothing is guessed.
+            // Addresses are discovered only if neither endpoints nor a trusted underlay are configured.
             let is_open = config.node.endpoints.is_empty() && config.overlay.trusted_underlay.is_empty();
             let private: BTreeSet<IpAddr> =
                 self.found.iter().copied().filter(|ip| is_open && is_private(*ip)).collect();
@@ -127,7 +127,7 @@ impl Underlay {
     }
 }
 
-/// Publishes what this host says about itself; addresses that were found give way where all do not fit.
+/// Publishes this host's description. Discovered addresses are dropped if it does not fit.
 pub(super) fn set_own(gossip: &mut Gossip, config: &Config, mut own: OwnHost, now: Instant) -> Result<(), GossipError> {
     loop {
         match gossip.set_own_host(own.clone(), now) {
@@ -163,9 +163,9 @@ fn ways(config: &Config, known: &[MemberView]) -> BTreeMap<SocketAddr, IpAddr> {
     towards.into_iter().filter_map(route).filter(|(_, source)| !source.is_loopback()).collect()
 }
 
-/// Where members reach this host: what the file says, else the addresses that were found and those the kernel uses towards the
-/// members. Members return to the first, and all would move there for good, so where they happen to be reached has no say in
-/// it: it is one of the trusted underlay, where plain packets may go, then one on the usual way, then one of IPv4.
+/// This host's endpoints: the configured ones, or else the discovered addresses and the kernel's sources towards members.
+/// Members return to the first one and stay there, so its choice must not depend on where they are currently reached.
+/// The trusted underlay is preferred, since it allows plain packets, then the usual route, then IPv4.
 #[must_use]
 pub(crate) fn own_endpoints(config: &Config, known: &[MemberView], found: &BTreeSet<IpAddr>) -> Vec<SocketAddr> {
     endpoints_of(config, &ways(config, known), found)
@@ -175,7 +175,7 @@ fn endpoints_of(config: &Config, ways: &BTreeMap<SocketAddr, IpAddr>, found: &BT
     if !config.node.endpoints.is_empty() {
         return config.node.endpoints.clone();
     }
-    // The default route; where the file names the members, it also says on which network they are to meet.
+    // The usual route is the default route, or the route to a member if the file lists the members.
     let is_usual = |to: &SocketAddr| config.role != Role::Certified || ANYWHERE.contains(to);
     let usual: BTreeSet<IpAddr> = ways.iter().filter(|(to, _)| is_usual(to)).map(|(_, source)| *source).collect();
     let is_trusted = |ip: &IpAddr| config.overlay.trusted_underlay.iter().any(|prefix| prefix.contains(*ip));
@@ -184,7 +184,7 @@ fn endpoints_of(config: &Config, ways: &BTreeMap<SocketAddr, IpAddr>, found: &BT
     let mut all: Vec<IpAddr> = ranked.into_iter().map(|(_, _, ip)| ip).collect();
     let of_families = [true, false].map(|ipv4| all.iter().copied().find(|ip| ip.is_ipv4() == ipv4));
     let is_full = all.len() > MAX_OWN;
-    // One of each family leads, and where not all fit, those in use stay.
+    // One address per family comes first. Addresses in use are kept if not all fit.
     all.sort_by_key(|ip| {
         let leads = of_families.contains(&Some(*ip));
         (!leads, !leads && is_full && !ways.values().any(|source| source == ip))

@@ -1,4 +1,4 @@
-//! The MTU on the way to each peer, as the kernel knows it: a router may tell it of a smaller one at any time.
+//! The kernel's path MTU for each peer. A router can lower it at any time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -10,8 +10,8 @@ use overlay_routing::gossip::Authority;
 
 use crate::driver::DriverParts;
 
-/// Members asked about at a time, beside new ones. Each question takes a socket; in the largest cluster every member has its
-/// turn within 2 s.
+/// Members queried per round, in addition to new ones. Each query takes a socket; the largest cluster is covered
+/// within 2 s.
 const AT_ONCE: usize = 128;
 
 /// The kernel's last answers; `None` where there was no route.
@@ -22,7 +22,7 @@ pub(super) struct PathMtus {
 }
 
 impl PathMtus {
-    /// Asks the kernel again; whether a way has another MTU than before, or is new.
+    /// Queries the kernel again, and returns whether any path is new or has a different MTU.
     pub(super) fn have_moved(&mut self, parts: &DriverParts) -> bool {
         let (config, view) = (parts.settings.config.load(), parts.gossip_view.view.load());
         let configured = config.members.iter().filter_map(|member| member.endpoint);

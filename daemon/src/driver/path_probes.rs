@@ -20,9 +20,9 @@ use crate::state::packet_path::PacketPath;
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// In a large cluster the pause is this much for each member, so that a host makes at most ten checks a second.
 const PER_MEMBER: Duration = Duration::from_millis(100);
-/// Checks under way at most. In a large cluster with a fault, some paths are then put right soon instead of all of them late.
+/// The most concurrent checks. After a fault in a large cluster, some paths then recover early rather than all late.
 const UNDER_WAY: usize = 32;
-/// Checks begun in one turn at most, which spreads them over time.
+/// The most checks started per turn, which spreads them over time.
 const BEGUN: usize = 8;
 
 /// The next member to begin a check.
@@ -32,7 +32,7 @@ pub(super) struct PathProbes {
 }
 
 impl PathProbes {
-    /// Sends the probes that are due; whether any finding has changed.
+    /// Sends the probes that are due, and returns whether any finding changed.
     pub(super) fn advance(&mut self, parts: &DriverParts, now: Instant) -> bool {
         let (view, snapshot) = (parts.gossip_view.view.load(), parts.packet_path.shared.snapshot.load());
         let every = CHECK_EVERY.max(PER_MEMBER * view.members.len() as u32);

@@ -1,4 +1,4 @@
-//! The questions to the kernel about edge addresses. They have a thread of their own, because they can wait for the kernel's locks
+//! Kernel queries about edge addresses. They run on their own thread, because they can block on kernel locks for
 //! longer than a standby waits for an answer.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ const HANDOVER_DELAY: Duration = Duration::from_secs(5);
 /// The pause after a handover, in which its records spread, and after a search that found only busy addresses.
 const AFTER_HANDOVER: Duration = Duration::from_secs(2);
 const AFTER_NONE_IDLE: Duration = Duration::from_secs(30);
-/// An address that is back within this time was not taken by its standby. Then nothing is handed over for a long while.
+/// An address that returns within this time was not taken by its standby, and handovers then pause for a long while.
 const RETURN_TIME: Duration = Duration::from_secs(15);
 const AFTER_RETURN: Duration = Duration::from_secs(1800);
 
@@ -54,7 +54,7 @@ pub(super) struct Spreader {
 }
 
 impl Spreader {
-    /// The address to hand over now, given those that this host has too many.
+    /// Picks the surplus address to hand over now.
     pub(super) fn choose(&mut self, surplus: &[IpAddr], now: Instant) -> Option<IpAddr> {
         if surplus.is_empty() || self.paused_until.is_some_and(|until| now < until) {
             self.due = None;

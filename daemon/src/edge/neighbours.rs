@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use super::links::{self, Attachment, Spreader};
 
-/// How often routes and interfaces are looked at.
+/// The interval between scans of routes and interfaces.
 const SCAN_EVERY: Duration = Duration::from_secs(1);
 
 /// The state shared by the driver and both threads.
@@ -124,7 +124,7 @@ fn scan(shared: &Shared, mark: u32) {
 
 struct Elections {
     announcer: Announcer,
-    /// By the number of the interface, and whether they are for IPv4.
+    /// Sockets by interface index and whether they are IPv4.
     sockets: BTreeMap<(u32, bool), NeighbourSocket>,
     /// The outcomes, apart from the standings in them.
     fixed: Outcomes,
@@ -191,7 +191,7 @@ impl Elections {
         let now = Instant::now();
         self.announcer.set_candidacies(&candidacies, input.orders.reach, now);
         input.hand_over.into_iter().for_each(|address| self.announcer.release(address, now));
-        // Releases leave by sockets that may be closed next.
+        // Send the release frames now, because their sockets may be closed next.
         self.transmit();
         self.sockets.retain(|key, socket| {
             let Some(addresses) = listening.get(key) else { return false };

@@ -14,14 +14,13 @@ use crate::storage::{Slots, StateDir, StateError};
 const FILE: &str = "edge";
 const VERSION: u16 = 1;
 
-/// The shared state of edge addresses.
 #[derive(Debug)]
 pub(crate) struct EdgeState {
     /// The definitions. Every host saves them, so that egress rules hold from its first packet after a start.
     pub(crate) book: Mutex<Book>,
     /// Whether the book has changed since it was saved.
     pub(crate) is_unsaved: AtomicBool,
-    /// Where the addresses are.
+    /// The director's last report.
     pub(crate) report: ArcSwap<EdgeReport>,
     /// How often this host has begun to announce an address.
     pub(crate) takeovers: AtomicU64,

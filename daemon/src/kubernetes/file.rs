@@ -27,7 +27,7 @@ struct Content<T> {
     version: u32,
     /// Tables belong to one member: which endpoints are local differs from node to node.
     host: HostId,
-    /// Tells tables that had no policies from those of a release that did not know policies.
+    /// Distinguishes tables with policies off from those written by a release without policies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_policy_off: bool,
     tables: T,
@@ -36,11 +36,10 @@ struct Content<T> {
 /// The tables saved by the last run.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Restored {
-    /// Its tables.
     pub(crate) tables: Tables,
     /// Whether the agent had said that this node is not to enforce network policies.
     pub(crate) is_policy_off: bool,
-    /// Whether a file was read that a release without network policies wrote. A lost or damaged file is no such file.
+    /// Whether the file came from a release without network policies. False for a missing or damaged file.
     pub(crate) is_upgrade: bool,
 }
 

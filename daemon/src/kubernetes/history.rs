@@ -19,7 +19,7 @@ use crate::state::packet_path::PacketPath;
 
 /// The longest time between two steps.
 const TICK: Duration = Duration::from_secs(1);
-/// Before the history is read, unknown pods are waited for this many times.
+/// The most waits for unknown pods before the history is read.
 const POD_WAITS: usize = 4;
 const POD_WAIT: Duration = Duration::from_millis(200);
 /// The kind of the events.
@@ -46,11 +46,10 @@ impl FlowHistory {
 /// Keeps the history up to date.
 #[derive(Debug, Clone)]
 pub(crate) struct HistoryKeeper {
-    /// The way to the director, which asks other nodes for their pods.
+    /// The director, which asks other nodes for their pods.
     pub(crate) director: Arc<DirectorHandle>,
-    /// Where audit lines go.
+    /// The log for audit events.
     pub(crate) events: EventLog,
-    /// The history.
     pub(crate) history: Arc<FlowHistory>,
     pub(crate) packet_path: Arc<PacketPath>,
 }

@@ -1,4 +1,4 @@
-//! Says who handles which traffic for Services on a node that has, or had, a kube-proxy.
+//! Determines which program handles each kind of Service traffic on a node that has, or had, a kube-proxy.
 //!
 //! Our chains come after kube-proxy's, so its rules decide for as long as they are in the kernel, whether it runs or not. Pods'
 //! packets are translated before those rules see them.
@@ -9,11 +9,11 @@ use overlay_control::ProblemCode;
 use overlay_control::api::{Handler, KubeProxy, KubeProxyMode, Problem, ServiceTraffic};
 use overlay_plumbing::kube_proxy;
 
-/// How long rules may be without their kube-proxy before that is a problem. It is away for a while in every update.
+/// Grace period for rules whose kube-proxy is gone. Every update stops it for a while.
 const STALE_AFTER: Duration = Duration::from_secs(30);
-/// The shortest pause between two looks at the old iptables.
+/// The shortest pause between two scans of legacy iptables.
 const LEGACY_PAUSE: Duration = Duration::from_secs(3);
-/// A pause is at least this many times as long as the look before it.
+/// The minimum ratio of a pause to the duration of the scan before it.
 const LEGACY_PAUSE_FACTOR: u32 = 100;
 
 /// The state of the process, according to the agent.
@@ -59,10 +59,10 @@ impl RuleFinder {
     }
 }
 
-/// Judges what is seen of kube-proxy over time.
+/// Tracks kube-proxy's state over time.
 #[derive(Debug, Default)]
 pub(super) struct Observer {
-    /// Since when there are rules and no process.
+    /// The time when rules were first seen without a process.
     abandoned_at: Option<Instant>,
 }
 

@@ -1,4 +1,4 @@
-//! The daemon's side of the names that pods learn: whom the table believes, its clock, and `domain-names.json` in the state directory.
+//! Domain names learned from pods' DNS answers: the trusted servers, the table's clock, and `domain-names.json` in the state directory.
 //!
 //! The file is a cache. Without it, a restart would end the connections that a policy allows by a domain name. Its times are those
 //! of the boot's clock, so a file of another boot is not used; the pods of that boot are gone anyway.

@@ -24,7 +24,7 @@ const MAX_PROBLEMS: usize = 64;
 pub(crate) struct KubernetesState {
     /// The tables. Requests change them, and the director puts the changes in force.
     pub(crate) receiver: Mutex<Receiver>,
-    /// Their network policies, compiled. They follow the tables by the time that compiling takes.
+    /// The compiled network policies. They lag the tables by the compile time.
     pub(crate) policies: watch::Sender<NodePolicies>,
     /// Held while `policies` is brought up to date, so that an older state never replaces a newer one.
     compiling: Mutex<()>,
@@ -98,7 +98,7 @@ impl KubernetesState {
             (Report { problems, kube_proxy: kube_proxy.map_or(Process::Absent, Process::Running) }, now);
     }
 
-    /// The last report, unless it is too old to be believed.
+    /// The last report, unless it is stale.
     pub(super) fn reported(&self, now: Instant) -> Option<Report> {
         let report = self.report.lock();
         (now.saturating_duration_since(report.1) < SILENT_AFTER).then(|| report.0.clone())

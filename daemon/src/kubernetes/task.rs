@@ -1,4 +1,4 @@
-//! The task that saves the tables, looks out for kube-proxy, and puts the problems of Kubernetes on the board.
+//! The task that saves the tables, watches for kube-proxy, and reports Kubernetes problems.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,7 +29,6 @@ enum Wake {
     Policies,
 }
 
-/// The task's state.
 pub(crate) struct KubernetesTask {
     /// The tables and the last report.
     pub(crate) state: Arc<KubernetesState>,

@@ -26,16 +26,16 @@ use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
-/// How long asking takes at most, whatever the peer does. The waits below add up to a third of it, and a slow round trip may
-/// add to each round of sizes.
+/// The overall timeout. The waits below add up to a third of it, and a slow round trip may lengthen each round of the
+/// size search.
 pub(super) const LIMIT: Duration = Duration::from_secs(15);
 
-/// How often a question is sent, and how far apart.
+/// The number of attempts per query, and their interval.
 const TRIES: u32 = 3;
 const TRY_EVERY: Duration = Duration::from_millis(400);
-/// How long the answer to the last one is waited for.
+/// The timeout of the last attempt.
 const LAST_ANSWER: Duration = Duration::from_millis(700);
-/// How long a refusal by the peer's host is waited for, from the second try on: longer than the other tries take.
+/// The timeout for a refusal by the peer's host, counted from the second attempt. It outlasts the other attempts.
 const REFUSAL: Duration = Duration::from_millis(1300);
 /// Rounds in which sizes are searched, sizes in one round, echoes of each size, and how long a round may take beyond the
 /// usual round trip.
@@ -45,12 +45,11 @@ const EACH_SIZE: u32 = 2;
 const SIZE_ROUND: Duration = Duration::from_millis(500);
 /// A round trip longer than this is not waited for.
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(500);
-/// The smallest size tried: what every IPv4 host takes (RFC 791).
+/// The smallest size tried, which every IPv4 host accepts (RFC 791).
 const SMALLEST: u16 = 576;
-/// A member that is not reachable is called every 6 s at the latest: heard within this time means that it still gets
-/// through.
+/// Unreachable members are contacted at least every 6 s, so a member heard within this time still gets through.
 const HEARD_WITHIN: Duration = Duration::from_secs(7);
-/// Clocks asked for when no peer is named.
+/// The most clocks queried when no peer is named.
 const CLOCKS: usize = 16;
 /// Paths that are measured at once when no peer is named, and how long that may take.
 const PATHS: usize = 16;
@@ -62,7 +61,7 @@ pub(super) struct Answers {
     pub clock: Option<i64>,
 }
 
-/// Where echoes go and what carries them.
+/// The addresses and carrier protocol of an echo.
 #[derive(Clone, Copy)]
 struct Target {
     from: IpAddr,
@@ -83,7 +82,7 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    /// Asks one peer everything.
+    /// Runs all probes against one peer.
     pub(super) async fn ask_peer(&self, status: &PeerStatus) -> Answers {
         let member = status.id;
         let view = match member {
@@ -106,7 +105,7 @@ impl Prober {
             answered: *answered,
             heard,
         };
-        // A member by certificate has no entry of its own: for it counts what this host asks of all.
+        // A certified member has no entry in the file, so this host's default applies.
         let config = self.settings.config.load();
         let entry = config.members.iter().find(|own| own.name == status.name);
         let asked_of_it = entry.and_then(|own| own.encapsulation).unwrap_or(config.overlay.encapsulation);
@@ -218,7 +217,7 @@ impl Prober {
         Some(Udp::Silent { heard: last.is_some_and(|last| last.elapsed() < HEARD_WITHIN) })
     }
 
-    /// Asks a member to answer, a few times; how long the first answer took.
+    /// Probes a member with retries, and returns the round-trip time of the first answer.
     async fn reach(&self, member: HostId) -> Option<Duration> {
         let begun = Instant::now();
         for left in (0..TRIES).rev() {
@@ -241,7 +240,7 @@ impl Prober {
         None
     }
 
-    /// Asks a member for its clock, a few times; how far it is ahead, in milliseconds.
+    /// Queries a member's clock with retries, and returns its lead in milliseconds.
     async fn ask_clock(&self, member: Option<HostId>) -> Option<i64> {
         let member = member?;
         for left in (0..TRIES).rev() {
@@ -265,7 +264,7 @@ impl Prober {
         None
     }
 
-    /// Sends a few small echoes to each target at once; how many of each came back.
+    /// Sends a few small echoes to all targets at once, and returns the reply count of each.
     async fn echo(&self, targets: &[Target]) -> Vec<u32> {
         let rounds = targets.iter().map(|target| Echoes::begin(&self.packet_path, *target, TRIES));
         let rounds: Vec<Echoes> = rounds.collect();
@@ -281,7 +280,7 @@ impl Prober {
         rounds.into_iter().map(|echoes| echoes.end().len() as u32).collect()
     }
 
-    /// Finds the largest packet that comes back, by echoes of many sizes at once, closer in each round.
+    /// Finds the largest packet that is echoed. Each round tries many sizes at once and narrows the range.
     async fn find_size(&self, member: Option<HostId>, target: Target) -> Option<Sizes> {
         let peer = self.peer_table.find_peer(&PeerKind::Member(member?))?;
         let (advertised, outside, overhead) = advertised_size(&self.packet_path, peer.index)?;

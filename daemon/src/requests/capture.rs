@@ -1,4 +1,4 @@
-//! Captures: which packets, and how each is shown.
+//! Selects packets for a capture and describes each.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -24,14 +24,14 @@ use crate::control_socket::Batches;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
 
-/// Bytes of packets in one batch: with base64 and words around them below the 1 MiB of a frame.
+/// Packet bytes per batch. With base64 and metadata, a batch stays below the 1 MiB frame limit.
 const BATCH_BYTES: usize = 384 << 10;
 /// How long packets are gathered.
 const GATHER: Duration = Duration::from_millis(20);
 /// How many addresses a capture remembers having asked for.
 const MAX_ASKED: usize = 4096;
 
-/// A capture that is read.
+/// A running capture.
 pub(crate) struct Reading {
     director: Arc<DirectorHandle>,
     gossip_view: Arc<GossipView>,
@@ -44,7 +44,6 @@ pub(crate) struct Reading {
     asked: HashSet<IpAddr>,
 }
 
-/// Answers requests about captures.
 #[derive(Debug)]
 pub(crate) struct CaptureRequests {
     pub(super) containers: Arc<ContainerLookup>,
@@ -55,7 +54,7 @@ pub(crate) struct CaptureRequests {
 }
 
 impl CaptureRequests {
-    /// Begins a capture.
+    /// Resolves a request into the selection of packets to capture.
     pub(super) async fn choice_of(&self, request: &CaptureRequest) -> Result<Choice, ApiError> {
         let filter: Filter = request.filter.parse().map_err(|error: overlay_dataplane::capture::FilterError| {
             ApiError::new(
@@ -190,7 +189,7 @@ fn shown(shared: &SharedRef, index: &NameIndex, containers: &ContainerIndex, pac
         Verdict::Drop(reason) => format!("dropped: {reason}"),
         Verdict::DropWithReply(reason) => format!("dropped, and the sender told: {reason}"),
     };
-    // A rule has a number and a text for one revision only.
+    // Rule numbers and texts are valid for one revision only.
     let decision = packet.notes.decision.filter(|_| packet.revision == tables.revision);
     let tuple = packet.headers.as_ref().map(tuple_of);
     let names = tuple.as_ref().map(|tuple| index.names(tuple)).unwrap_or_default();

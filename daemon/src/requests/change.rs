@@ -140,7 +140,7 @@ impl ConfigRequests {
             .change_layer(|layer, config| {
                 let is_member = config.members.iter().any(|member| member.name == name)
                     || self.gossip_view.view.load().members.iter().any(|member| member.name == name);
-                // What was set with a member that is gone can still be taken back.
+                // The settings of a member that has left can still be removed.
                 if !is_member && (wanted.is_some() || !layer.member_endpoint.contains_key(name)) {
                     return Err(not_found("member", name, "overlayctl peer list"));
                 }
@@ -201,7 +201,7 @@ impl ConfigRequests {
         }
     }
 
-    /// The configuration as file, membership and command line make it now.
+    /// Loads the current configuration from the file, the membership and the CLI layer.
     fn load(&self) -> Result<Config, Problems> {
         let (path, layer) = (&self.settings.path, self.settings.layer.as_ref());
         let text = if layer.is_some() { Config::text_or_empty(path) } else { Config::text(path) };

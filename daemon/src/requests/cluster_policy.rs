@@ -27,7 +27,7 @@ use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::settings::Settings;
 
-/// The shortest trial: a confirmation must have the time to be typed and to arrive.
+/// The shortest trial. It leaves time to type and deliver a confirmation.
 const MIN_TRIAL_SECS: u32 = 5;
 
 fn hex(hash: &[u8; 32]) -> String {
@@ -58,7 +58,6 @@ fn widened(before: DefaultPolicy) -> Option<String> {
     })
 }
 
-/// Answers requests about the policy of the whole cluster.
 #[derive(Debug)]
 pub(crate) struct ClusterPolicyRequests {
     pub(super) director: Arc<DirectorHandle>,
@@ -120,7 +119,7 @@ impl ClusterPolicyRequests {
         Ok(Response::PolicyWritten(PolicyWritten { revision, hash: hex(&hash), notes }))
     }
 
-    /// The newest revision, and what every host made of it.
+    /// The newest revision and its state on each host.
     fn policy_status(&self) -> ClusterPolicyStatus {
         let (state, now) = (self.policy_state.state.load(), Instant::now());
         let tracker = &state.tracker;

@@ -1,4 +1,4 @@
-//! Names: what `overlay_control::api::DnsRequest` means.
+//! Handles `overlay_control::api::DnsRequest`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -15,7 +15,6 @@ use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::state::host_facts::HostFacts;
 use crate::state::settings::Settings;
 
-/// Answers requests about names.
 #[derive(Debug)]
 pub(crate) struct DnsRequests {
     pub(super) host_facts: Arc<HostFacts>,
@@ -44,7 +43,7 @@ impl DnsRequests {
         let (config, zone, counters) =
             (self.settings.config.load(), self.name_state.zone.load(), &self.name_state.counters);
         let (hosts, containers) = zone.count();
-        // One of them may not be there, as where IPv6 is off.
+        // An address may be missing, for example if IPv6 is off.
         let is_served =
             |address: &&IpAddr| self.name_state.served_at.get().is_none_or(|served| served.contains(address));
         let enabled = self.problem_board.of(&[Reporter::Names]).is_empty() && config.dns.enabled;

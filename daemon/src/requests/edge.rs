@@ -23,12 +23,11 @@ use crate::process::errors::ended;
 use crate::state::gossip_view::GossipView;
 use crate::state::settings::Settings;
 
-/// How long a command waits for the election of a new address, and how often it looks.
+/// The timeout and poll interval for the election of a new address.
 const ELECTION: Duration = Duration::from_secs(4);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 const UNCHANGED: &str = "nothing was changed";
 
-/// Answers requests about edge addresses.
 #[derive(Debug)]
 pub(crate) struct EdgeRequests {
     /// Held from the check of a definition until it is in force, so that two requests cannot take the same address.

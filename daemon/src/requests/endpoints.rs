@@ -64,7 +64,7 @@ impl EndpointRequests {
         let prepared = self.plumbing.prepare(request).await;
         self.announce_blocks(&before).await?;
         let lease = prepared.map_err(|error| refused(&self.with_owner(error)))?;
-        // Before the caller can let the container send anything.
+        // This must finish before the caller lets the container send.
         if let Err(error) = self.ready_for_packets(&lease).await {
             // If the abort fails, the lease expires by itself.
             let _ = self.plumbing.change(async move |plumber| plumber.abort(lease.id).await).await;

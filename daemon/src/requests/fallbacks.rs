@@ -14,7 +14,7 @@ use crate::state::packet_path::PacketPath;
 
 const PATH_MTU: &str = ProblemCode::PathMtu.name();
 
-/// The fallback of a status that had to do without the workers' counters.
+/// The fallback reported when `status` lacks the workers' counters.
 pub(super) fn workers_late() -> Problem {
     Problem {
         code: ProblemCode::WorkersLate.into(),

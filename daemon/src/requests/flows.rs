@@ -16,7 +16,6 @@ use crate::changes::director_handle::DirectorHandle;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
 
-/// Answers requests about flows.
 #[derive(Debug)]
 pub(crate) struct FlowRequests {
     pub(super) containers: Arc<ContainerLookup>,
@@ -61,7 +60,7 @@ impl FlowRequests {
     }
 }
 
-/// Flows listed at most with one request; an answer stays far below the size of a reply.
+/// The most flows listed per request, which keeps the answer far below the reply size limit.
 const MAX_LISTED: usize = 2000;
 
 fn shown(flow: &FlowSnapshot, peer: Option<String>, index: &NameIndex, containers: &ContainerIndex) -> Flow {

@@ -20,9 +20,9 @@ use crate::membership::IssuerRequest;
 use crate::process::errors::ended;
 use crate::requests::membership::MembershipRequests;
 
-/// How often an issuer is asked, and how long each answer may take.
+/// The number of requests to an issuer, and the timeout of each.
 const ATTEMPTS: (usize, Duration) = (6, Duration::from_secs(2));
-/// How often the member's certificate is looked at meanwhile.
+/// The poll interval for the member's new certificate.
 const POLL: Duration = Duration::from_millis(20);
 
 impl MembershipRequests {
@@ -194,7 +194,7 @@ impl MembershipRequests {
     }
 }
 
-/// The command that would make a refused claim count, where a grant is what it lacks.
+/// The command that grants a refused claim, if it was refused for lack of a grant.
 pub(super) fn grant_for(claim: &Claim) -> Option<String> {
     (claim.is_certified() && claim.refusal == Some(Refusal::OutsideAllow))
         .then(|| grant_command(claim.prefix, &claim.name))

@@ -12,7 +12,7 @@ use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::process::errors::ended;
 use crate::state::packet_path::PacketPath;
 
-/// How often a plumbing that is behind is asked again.
+/// The most attempts while the plumbing lags behind.
 const PLUMBING_TRIES: u32 = 5;
 
 /// The kernel's state of the policy between containers and this host.
@@ -34,7 +34,7 @@ pub(super) struct InForce {
 }
 
 impl InForce {
-    /// Asks the director for a change, and returns once the next packet meets it.
+    /// Asks the director for a change, and returns once it applies to the next packet.
     pub(super) async fn apply(&self, change: fn(oneshot::Sender<Option<u64>>) -> Change) -> Result<Kernel, ApiError> {
         for _ in 0..PLUMBING_TRIES {
             let given = self.director.call(change).await?;

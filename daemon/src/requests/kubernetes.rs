@@ -25,7 +25,6 @@ const MAX_RANGES: usize = 4096;
 /// The most unusable ranges that `status` names.
 const MAX_SHOWN: usize = 8;
 
-/// Answers requests about Kubernetes.
 #[derive(Debug)]
 pub(crate) struct KubernetesRequests {
     pub(super) director: Arc<DirectorHandle>,
@@ -76,7 +75,7 @@ impl KubernetesRequests {
     ) -> Result<Response, ApiError> {
         change(&mut self.state.receiver.lock()).map_err(refused)?;
         self.state.changed.send_replace(Some(SystemTime::now()));
-        // In a task of its own, which goes on if the request times out.
+        // A separate task keeps running if the request times out.
         let policies = self.state.are_policies_behind().then(|| {
             let (state, in_force) = (Arc::clone(&self.state), Arc::clone(&self.in_force));
             tokio::spawn(async move {

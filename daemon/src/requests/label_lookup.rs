@@ -1,6 +1,6 @@
 //! Fetches the labels of pods for `trace`, `policy test`, `capture` and `flow list`.
 //!
-//! The nodes of a large cluster tell labels only on request. Where all labels arrive in records, nothing is asked and nobody waits.
+//! Nodes of a large cluster send labels only on request. If all labels arrive in records, there is no query and no wait.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -12,11 +12,10 @@ use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
 
-/// How long answers are waited for. It allows for one lost datagram and a deferred rebuild.
+/// The timeout for answers. It allows for one lost datagram and a deferred rebuild.
 const TIMEOUT: Duration = Duration::from_millis(800);
-/// How often the labels are looked at meanwhile.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How often a search is sent. Gossip does not repeat it, since most members have nothing to answer.
+/// The number of times a search is sent. Gossip does not retry it, since most members have nothing to answer.
 const SEARCHES: usize = 2;
 
 /// Asks for the labels of these addresses and waits briefly for them. Those of a pod that has ended never come.

@@ -15,12 +15,11 @@ use crate::state::limits::{Limits, MAX_LIMITS, Target};
 use crate::state::packet_path::PacketPath;
 use crate::storage::StateError;
 
-/// The most packets per second that make sense to write.
+/// The highest packet rate accepted, per second.
 const MAX_PACKETS: u64 = 1_000_000_000;
 /// The largest burst, in bytes: far more than any queue on the way.
 const MAX_BURST: u64 = 1 << 32;
 
-/// Answers requests about limits.
 #[derive(Debug)]
 pub(crate) struct LimitRequests {
     pub(super) containers: Arc<ContainerLookup>,
@@ -112,7 +111,7 @@ impl LimitRequests {
         Ok(targets)
     }
 
-    /// Takes away the limits of containers that are gone: their addresses may be given to others.
+    /// Removes the limits of containers that are gone, because their addresses may be reused.
     pub(super) async fn prune_limits(&self) {
         let residents = self.plumbing.residents().borrow().clone();
         match self.limits.prune(|lease| residents.values().any(|resident| resident.lease == lease)) {

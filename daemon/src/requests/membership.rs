@@ -25,9 +25,9 @@ use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::settings::Settings;
 
-/// How long an issuer may take to renew a certificate that was asked for by hand.
+/// The timeout for a manual certificate renewal.
 const RENEW_WITHIN: Duration = Duration::from_secs(10);
-/// How often it is looked at.
+/// The poll interval for the renewed certificate.
 const POLL: Duration = Duration::from_millis(50);
 
 /// Answers requests about membership and grants.
@@ -131,7 +131,7 @@ impl MembershipRequests {
             ));
         }
         let outcome = crate::membership::leave(&self.member_state.store, &config, keep_identity);
-        // Also where only the identity stayed.
+        // Leave once the membership is gone, even if removing the identity failed.
         if self.member_state.store.saved_membership().is_none() {
             self.member_state.leave.send_replace(true);
         }
@@ -206,7 +206,7 @@ impl MembershipRequests {
         self.ask_issuer(IssuerRequest::Import(file, passphrase)).await
     }
 
-    /// Every certificate known here, the own first, then by name.
+    /// All known certificates: this host's first, then by name.
     pub(super) fn certificates(&self) -> Vec<CertificateInfo> {
         let now = unix_now();
         let revoked = self.member_state.revoked.load();

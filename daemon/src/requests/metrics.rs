@@ -39,7 +39,7 @@ use crate::storage::flows::SaveFigures;
 const MAX_KUBERNETES_SERVICES: usize = 250;
 const MAX_KUBERNETES_ENDPOINTS: usize = 20;
 
-/// Makes the page of metrics.
+/// Renders the metrics page.
 #[derive(Debug)]
 pub(crate) struct MetricsPage {
     pub(super) edge: Arc<EdgeState>,
@@ -174,7 +174,7 @@ impl MetricsPage {
         let now = Instant::now();
         let (table, now_ms) = (self.packet_path.shared.services.load(), self.packet_path.shared.translator.now_ms(now));
         for (service, frontends) in measured_services(&table) {
-            // Its ports share what only grows.
+            // All ports of a service share its cumulative counters.
             let Some(counts) = frontends.first().map(|it| &it.state.counts) else { continue };
             for (result, count) in [
                 ("opened", &counts.opened),
@@ -373,7 +373,7 @@ fn put_data(page: &mut Page, name: &str, state: DataState) {
     page.put(Metric::PeerData, &[name], state);
 }
 
-/// A short name for a policy, equal wherever the rules are.
+/// A short hash of a policy. Equal rules have the same hash on every host.
 fn policy_hash(policy: &PolicySet) -> String {
     let mut hash = Blake2s256::new();
     hash.update(policy.default.name());

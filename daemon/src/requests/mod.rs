@@ -203,7 +203,7 @@ impl Backend for Api {
 fn log_change(caller: Caller, request: &Request) {
     let Caller { uid, pid, .. } = caller;
     let is_routine = match request {
-        // `overlay-kubernetes` asks all the time, and nobody did that by hand.
+        // `overlay-kubernetes` sends these constantly, without any user action.
         Request::Kubernetes(_) | Request::Membership(MembershipRequest::Custody(_)) => return,
         // Plugins repeat these for each container.
         Request::EndpointPrepare(endpoint) => endpoint.owner.is_some(),

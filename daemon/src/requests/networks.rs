@@ -21,12 +21,11 @@ use crate::process::clock::unix_now;
 use crate::state::gossip_view::GossipView;
 use crate::state::settings::Settings;
 
-/// How long an endpoint waits until the members that answer know of a new block.
+/// The longest that an endpoint waits for reachable members to learn of a new block.
 const AWARE_WITHIN: Duration = Duration::from_millis(1500);
-/// The pause between two looks whether they do.
+/// The poll interval of that wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Answers requests about networks.
 #[derive(Debug)]
 pub(crate) struct NetworkRequests {
     pub(super) director: Arc<DirectorHandle>,
@@ -105,7 +104,7 @@ impl NetworkRequests {
         Ok(done(changed, notes))
     }
 
-    /// A pool must be what blocks can come from.
+    /// Checks that blocks can be allocated from a pool.
     fn check_pool(&self, pool: &[Prefix]) -> Result<(), ApiError> {
         let invalid = |what: String, why: &str, next: &str| Err(ApiError::new(Code::Invalid, what, why, next));
         if pool.len() > MAX_POOL_PREFIXES {
@@ -179,7 +178,7 @@ impl NetworkRequests {
         self.director.call(Change::Networks).await?
     }
 
-    /// Waits until every member that answers has what this host announced, for a while.
+    /// Waits, up to a timeout, until every reachable member has this host's announcements.
     pub(super) async fn members_aware(&self) {
         wait_until_aware(|| self.gossip_view.view.load().unaware.is_empty()).await;
     }

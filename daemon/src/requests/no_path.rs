@@ -11,10 +11,10 @@ use overlay_wire::gossip::body::FEATURE_NAT;
 
 use crate::health::doctor::{Cause, NoPath};
 
-/// Members that are there have answered within this time after a start.
+/// The time after a start within which live members answer.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 
-/// Said of two hosts of which each says that it is behind a NAT.
+/// The explanation for two hosts that both report being behind a NAT.
 const BOTH_BEHIND_NAT: &str = "both ends behind NAT, no direct path";
 
 /// Whether this host is behind a NAT, as the other members see it.
@@ -38,8 +38,8 @@ fn is_between_nats(member: &MemberView, own: OwnSide) -> bool {
     theirs && own == OwnSide::BehindNat
 }
 
-/// Why nothing comes back from a member that was looked for, and what to do about it. `addresses` are this host's own. `is_elsewhere`
-/// says whether addresses are all private ones of networks that this host is not connected to.
+/// Explains why a member does not answer, and what to do about it. `addresses` are this host's own. `is_elsewhere`
+/// says whether addresses all lie in private networks that this host is not connected to.
 pub(super) fn explain(
     member: &MemberView,
     own: OwnSide,
@@ -78,7 +78,7 @@ pub(super) fn explain(
             format!("no answer on any of {} endpoints: {}", all.len(), shown.join(", "))
         }
     };
-    // One that was heard is reached through a router, as over a VPN, when it answers.
+    // A member that was heard before is reachable through a router, such as a VPN.
     if member.last_heard.is_none() && is_elsewhere(&member.candidates) {
         return NoPath {
             why: format!("{why}; private addresses, of a network that this host is not connected to"),
@@ -112,7 +112,7 @@ pub(super) fn alone(members: &[MemberView], now: Instant) -> Option<Problem> {
         MemberState::New => now.saturating_duration_since(member.since) > ANSWERS_WITHIN,
         state => !state.is_reachable(),
     };
-    // Of those it is known why.
+    // The silence of members that left needs no explanation.
     let has_left = |member: &MemberView| member.down_reason == Some(DownReason::Left);
     let is_alone = members.iter().all(is_silent) && !members.iter().all(has_left);
     is_alone.then(|| Problem {

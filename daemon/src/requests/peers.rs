@@ -27,8 +27,8 @@ use crate::state::settings::Settings;
 pub(super) const PRESHARED_KEY: &str = ProblemCode::PresharedKey.name();
 /// Every peer sends an echo of its own each second.
 const DATA_HEARD_WITHIN: Duration = Duration::from_secs(3);
-/// A foreign peer that sent nothing for this long is no longer known to be up: two keepalives of the longest usual kind
-/// and a rekey.
+/// Idle time after which a foreign peer is no longer known to be up: two of the longest common keepalive intervals
+/// plus a rekey.
 const FOREIGN_IDLE: Duration = Duration::from_secs(180);
 
 /// Reports the status of peers.

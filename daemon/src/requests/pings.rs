@@ -18,13 +18,12 @@ use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
-/// How long the last echo is waited for.
+/// The timeout of the last echo.
 const LAST_ANSWER: Duration = Duration::from_secs(1);
-/// Echoes sent at most, and the shortest time between two.
+/// The most echoes per ping, and their minimum interval.
 const MAX_ECHOES: u32 = 1000;
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Answers requests about pings.
 #[derive(Debug)]
 pub(crate) struct PingRequests {
     pub(super) gossip_view: Arc<GossipView>,
@@ -49,7 +48,7 @@ impl PingRequests {
                 let member = view.members.iter().find(|member| member.name == target);
                 let record = member.and_then(|member| member.host_record.as_ref());
                 let own = record.and_then(|record| host_addresses(&record.prefixes).first().copied());
-                // A foreign peer has no address of its own: the first one behind it.
+                // A foreign peer has no address of its own, so use the first one behind it.
                 let behind = || {
                     let mut others = view.rib.best().filter(|claim| !matches!(claim.owner, Owner::Local));
                     others.find(|claim| claim.name == target).map(|claim| claim.prefix.host_address())

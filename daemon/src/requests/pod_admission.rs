@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 
 use crate::kubernetes::KubernetesState;
 
-/// How long a caller waits that does not say. It is below the time limit of every plugin.
+/// The wait if the caller specifies none. It is below every plugin's timeout.
 const DEFAULT_WAIT: Duration = Duration::from_secs(1);
 /// How many pods wait at a time. Each holds a connection to the control socket, and the agent needs one to send their labels.
 const MAX_WAITING: usize = 40;

@@ -58,7 +58,7 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// As they are now.
+    /// Takes a snapshot of the known pods and Services.
     pub(super) fn current(gossip_view: &GossipView, packet_path: &PacketPath) -> Self {
         Self {
             identities: Arc::clone(&gossip_view.view.load().identities),
@@ -189,7 +189,7 @@ pub(super) struct NameIndex {
     pods: HashMap<IpAddr, Arc<Labels>>,
     /// The ports of Services and of their endpoints, with the protocol.
     ports: HashMap<(SocketAddr, u8), Served>,
-    /// It is not built again before this.
+    /// The earliest time of the next rebuild.
     kept_until: Instant,
 }
 
@@ -214,7 +214,7 @@ impl NameIndex {
     pub(super) fn names(&self, tuple: &Tuple) -> KubernetesNames {
         let served = |address, port| self.ports.get(&(SocketAddr::new(address, port), tuple.protocol));
         let (source, destination) = (served(tuple.src, tuple.src_port), served(tuple.dst, tuple.dst_port));
-        // A hostNetwork pod shares its address with its node, so only its port tells it.
+        // A hostNetwork pod shares its node's address, so only its port identifies it.
         let pod = |address, served: Option<&Served>| {
             let labelled = self.pods.get(&address).and_then(|labels| pod_of(labels));
             labelled.or_else(|| Some(served?.pod.as_deref()?.to_owned()))

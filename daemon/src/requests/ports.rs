@@ -1,4 +1,4 @@
-//! Published ports: what `overlay_control::api::NatRequest` means.
+//! Handles `overlay_control::api::NatRequest`, which manages published ports.
 
 use std::sync::Arc;
 
@@ -10,7 +10,6 @@ use super::done;
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::health::events::EventLog;
 
-/// Answers requests about published ports.
 #[derive(Debug)]
 pub(crate) struct PortRequests {
     pub(super) director: Arc<DirectorHandle>,
@@ -53,11 +52,11 @@ impl PortRequests {
             .change(async move |plumber| plumber.publish(&requests, &beside).await)
             .await
             .map_err(ApiError::from)?;
-        // Also when none is new: a caller that asks again may not have waited for the first answer.
+        // Wait even if no port is new: a caller that retries may not have waited for the first answer.
         self.in_force().await?;
         for (port, _) in ports.iter().filter(|(_, is_new)| *is_new) {
             self.events.info("port-published", Some(&port.owner), port.to_string());
-            // A thousand at once would cut off who follows events.
+            // A burst of a thousand events would disconnect subscribers.
             tokio::task::yield_now().await;
         }
         Ok(Response::PublishedPorts(ports.into_iter().map(|(port, _)| port).collect()))

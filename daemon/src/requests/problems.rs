@@ -55,7 +55,7 @@ pub(super) fn of_member(
         ControlState::Unknown if is_known_by_others => {}
         ControlState::Unknown => {
             let NoPath { why, next, .. } = explain();
-            // Of members by certificate the identity is known.
+            // The identity of a certified member is already known.
             let (or, and) = match member.authority {
                 Authority::Static => (
                     "its address has changed, or one of the two does not list the other's identity",

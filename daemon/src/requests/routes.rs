@@ -19,10 +19,9 @@ use crate::requests::membership::MembershipRequests;
 use crate::state::gossip_view::GossipView;
 use crate::state::settings::Settings;
 
-/// How long `route add` waits for members to say what they make of the announcement.
+/// How long `route add` waits for members to accept or refuse the announcement.
 const VERDICTS_WITHIN: Duration = Duration::from_secs(3);
 
-/// Answers requests about routes.
 #[derive(Debug)]
 pub(crate) struct RouteRequests {
     pub(super) gossip_view: Arc<GossipView>,

@@ -1,4 +1,4 @@
-//! Services: what `overlay_control::api::ServiceRequest` means.
+//! Handles `overlay_control::api::ServiceRequest`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -49,7 +49,6 @@ impl From<RegistryError> for ApiError {
     }
 }
 
-/// Answers requests about services.
 #[derive(Debug)]
 pub(crate) struct ServiceRequests {
     pub(super) edge_requests: Arc<EdgeRequests>,
@@ -179,7 +178,7 @@ impl ServiceRequests {
         if is_same && own.is_none_or(|own| own.definition == definition) {
             return Ok(());
         }
-        // Said again, it is as old as it was: of two that want one address, the older has it.
+        // A repeated definition keeps its timestamp, because the older definition wins an address conflict.
         let at_ms = match known.and_then(|known| known.author.as_ref()) {
             Some(author) if is_same => author.at_ms,
             _ => next_definition_time(watched.catalogue.said_at(name), unix_ms()),
@@ -214,14 +213,14 @@ impl ServiceRequests {
             *why = why.chars().take(MAX_REASON).collect();
             self.events.warn("service-refused", Some(&attachment.endpoint), why.as_str());
         }
-        // It may have ended meanwhile, and nobody would ask again.
+        // The endpoint may have been removed meanwhile, and no later request would clean up.
         let residents = self.plumbing.residents().borrow().clone();
         self.service_state.registry.keep_attached(&residents);
         self.director.call(Change::Services).await?;
         Ok(done(true, refused))
     }
 
-    /// Whether this host may speak for an instance.
+    /// Checks that this host may register an instance.
     pub(crate) fn may_register(&self, registration: &Registration) -> Result<(), ApiError> {
         let refuse =
             |why: String, next: &str| Err(ApiError::new(Code::Invalid, "the instance was not registered", why, next));
@@ -253,7 +252,7 @@ impl ServiceRequests {
         let shared = &self.packet_path.shared;
         let (table, now_ms) = (shared.services.load(), shared.translator.now_ms(std::time::Instant::now()));
         let frontends: Vec<_> = table.all_frontends().filter(|it| it.service == service.name).collect();
-        // Its ports share what only grows.
+        // All ports of a service share its cumulative counters.
         let counts = frontends.first().map(|frontend| Arc::clone(&frontend.state.counts)).unwrap_or_default();
         let instance = |member: &Member| {
             let id = format!("{}/{}", member.node, member.instance.id);

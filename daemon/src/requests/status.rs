@@ -38,7 +38,7 @@ use crate::state::settings::Settings;
 /// How long the daemon waits for members that do not answer before it calls itself ready.
 const READY_WITHOUT_MEMBERS: Duration = Duration::from_secs(3);
 
-/// The problem of a cluster whose authority is on one disk only: worth a word, and packets flow as they should.
+/// The problem of an authority key that exists on one disk only. It is worth reporting but does not affect traffic.
 const NO_BACKUP: &str = ProblemCode::NoBackup.name();
 
 /// Reports the status of this host.
@@ -59,7 +59,7 @@ pub(crate) struct StatusReport {
     pub(super) cluster_requests: Arc<ClusterPolicyRequests>,
     pub(super) member_requests: Arc<MembershipRequests>,
     pub(super) peer_report: Arc<PeerReport>,
-    /// Whether start-up was complete once.
+    /// Whether start-up has ever completed.
     pub(super) was_ready: std::sync::atomic::AtomicBool,
 }
 

@@ -42,7 +42,7 @@ use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
-/// How long the other host's answer is waited for, and how often it is asked: a datagram may be lost.
+/// The timeout and number of attempts for asking the other host, since a datagram may be lost.
 const ANSWER: Duration = Duration::from_millis(700);
 const TRIES: u32 = 3;
 
@@ -62,7 +62,6 @@ enum End {
     Destination,
 }
 
-/// Traces packets.
 #[derive(Debug)]
 pub(crate) struct Tracer {
     pub(super) containers: Arc<ContainerLookup>,
@@ -89,7 +88,7 @@ impl Tracer {
         let (from, to) = self.ends(request, &leases).await?;
         let echo = if from.is_ipv4() { 1 } else { 58 };
         let protocol = match request.protocol {
-            // `icmp` means the one of the family.
+            // `icmp` means ICMP or ICMPv6, depending on the address family.
             None | Some(1 | 58) => echo,
             Some(number) => number,
         };
@@ -117,7 +116,7 @@ impl Tracer {
             }
             (None, None) => self.both_parts(&packet, &leases).await?,
             (None, Some((step, None))) => (vec![step], None),
-            // It comes back to its sender, which the packet path hides from it.
+            // Hairpin: the backend is the sender, and the packet path masks the source.
             (None, Some((step, Some(backend)))) if backend.ip() == from => (vec![step], None),
             (None, Some((step, Some(backend)))) => {
                 let src = self.stand_in(&packet, backend).unwrap_or(from);
@@ -223,7 +222,7 @@ impl Tracer {
         )
     }
 
-    /// Both halves of a path, the source's first; the second why one is missing.
+    /// Returns both halves of a path, the source's first, and the reason if one is missing.
     async fn both_parts(
         &self,
         packet: &gossip::TracedPacket,
@@ -445,7 +444,7 @@ impl Tracer {
             return step(name, TraceOutcome::Pass, "to flannel, which carries it unencrypted".to_owned());
         }
         if tables.local.announced.iter().any(|prefix| prefix.contains(dst)) {
-            // Another host may have asked, and it takes 112 characters.
+            // The text must fit in 112 characters, in case another host asked.
             let plumbing = &self.settings.config.load().plumbing;
             let text = if plumbing.masquerade && (plumbing.masquerade_remote || tables.owner(src) == Some(Route::Local))
             {
@@ -590,7 +589,7 @@ impl Tracer {
         answer::emit(&self.part(packet, part, &leases))
     }
 
-    /// Sends an echo request as if its source had; how it is called where its capture shows it.
+    /// Injects an echo request on behalf of its local source, and returns a note if it was sent.
     fn send_traced(&self, packet: &gossip::TracedPacket) -> Option<String> {
         let gossip::TracedPacket { src, dst, protocol, .. } = *packet;
         let is_echo = matches!(protocol, 1 | 58);

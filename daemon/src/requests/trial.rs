@@ -32,7 +32,7 @@ pub(super) async fn run(
         ));
     };
     let work = move || {
-        // The turn lasts as long as the work, even if the caller hangs up.
+        // The lock is held until the work ends, even if the caller hangs up.
         let _turn = turn;
         Response::PolicyTrial(judge(&tables, request, recollection))
     };

@@ -48,7 +48,7 @@ pub(super) fn remembered_host_policy(
 
 /// The instances of the last run, and the ports at which programs of this host serve them: containers may be connected there.
 fn saved_services(process: &Process, config: &Config, own: Option<&Certificate>) -> (Catalogue, BTreeSet<SocketAddr>) {
-    // The registry is opened for good when the time of its checks begins, and an error is reported then.
+    // The registry is opened again when its checks start, and any error is reported then.
     let Ok(registry) = Registry::open(process.store.directory(), EventLog::default(), Instant::now()) else {
         return Default::default();
     };

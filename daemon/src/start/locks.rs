@@ -12,10 +12,10 @@ use overlay_control::{ApiError, Code};
 #[derive(Debug)]
 pub(super) struct Locks(#[expect(dead_code, reason = "held, never read")] Vec<File>);
 
-/// How long the locks of a daemon that was killed may outlive it. A program that it was about to start, `nft` say, has all of
-/// its descriptors until it runs, which takes a moment on a busy host.
+/// How long a killed daemon's locks may outlive it. A forked child, such as `nft`, holds all its descriptors until
+/// `exec`, which takes a moment on a busy host.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a lock is tried.
+/// The retry interval for a lock.
 const PAUSE: Duration = Duration::from_millis(10);
 
 pub(super) async fn lock(paths: [PathBuf; 2]) -> Result<Locks, ApiError> {
@@ -23,7 +23,7 @@ pub(super) async fn lock(paths: [PathBuf; 2]) -> Result<Locks, ApiError> {
     let mut held = Vec::new();
     for path in paths {
         let opened = File::options().create(true).truncate(false).write(true).open(&path);
-        // A lock needs nothing written: packets are to flow also from a disk that can only be read.
+        // Locking needs no write access, and the daemon must also start on a read-only disk.
         let opened = opened.or_else(|error| match error.kind() {
             ErrorKind::ReadOnlyFilesystem => File::open(&path),
             _ => Err(error),

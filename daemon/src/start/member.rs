@@ -59,15 +59,15 @@ use crate::storage;
 use crate::storage::flows::FlowStore;
 use overlay_wire::HostId;
 
-/// Handshake messages between worker and handshake thread, at most.
+/// Capacity of the queue from the workers to the handshake thread.
 const HANDSHAKE_QUEUE: usize = 512;
-/// Gossip datagrams between worker and director, at most.
+/// Capacity of the gossip queue from the workers to the director.
 const GOSSIP_QUEUE: usize = 2048;
-/// Joiners and callers that wait for the issuer, at most.
+/// Capacity of the issuer's queue of joins and requests.
 const WORK_QUEUE: usize = 256;
-/// How long after a restart an address without an owner is not called unreachable. Members are heard within a second.
+/// Grace period after a restart before an unowned address counts as unreachable. Members are heard within a second.
 const RELEARNS_FOR: Duration = Duration::from_secs(5);
-/// Largest underlay MTU used without being asked to: jumbo frames.
+/// The largest underlay MTU chosen automatically: jumbo frames.
 const MAX_UNDERLAY_MTU: u16 = 9000;
 
 fn identity(config: &Config) -> Result<IdentityKey, ApiError> {
@@ -108,9 +108,9 @@ fn no_descriptor(error: std::io::Error) -> ApiError {
     internal("no descriptor left", error)
 }
 
-/// How many workers carry packets: what the file says, else one for each core, at most four.
+/// The number of workers: as configured, or else one per core, up to four.
 fn worker_count(config: &Config) -> u16 {
-    /// More gain little: a peer's packets all come to one.
+    /// More workers gain little, because one worker handles all of a peer's packets.
     const MAX_DEFAULT_WORKERS: u16 = 4;
     let cores = || std::thread::available_parallelism().map_or(1, usize::from);
     let count = config
@@ -120,8 +120,8 @@ fn worker_count(config: &Config) -> u16 {
     if config.overlay.offload { count } else { 1 }
 }
 
-/// The MTU of the TUN: what the file says, else the smallest underlay MTU on the way to a member, less 80, as far as IPv6
-/// allows. Members by certificate are where they were `seen` last.
+/// The TUN's MTU: as configured, or else the smallest underlay MTU towards a member minus 80, as far as IPv6 allows.
+/// `seen` has the last known addresses of certified members.
 fn tun_mtu(config: &Config, seen: impl Iterator<Item = SocketAddr>) -> Mtu {
     if let Some(mtu) = config.overlay.mtu {
         return mtu;
@@ -138,7 +138,7 @@ fn tun_mtu(config: &Config, seen: impl Iterator<Item = SocketAddr>) -> Mtu {
 /// Runs this host as a member until it is told to stop, leaves, or a part of the daemon ends on its own.
 ///
 /// # Errors
-/// When something that cannot be done without is missing; the host is as it was then.
+/// When an essential resource is missing; the host is as it was then.
 pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next, ApiError> {
     check_identities(&config)?;
     let identity = identity(&config)?;
@@ -164,7 +164,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     let (leave, left) = watch::channel(false);
     let (work, works) = mpsc::channel(WORK_QUEUE);
     let (keeper, membership) = watch::channel(membership);
-    // Time begins here: the plumbing may have taken long, and others could not be heard meanwhile.
+    // Timers start here: the plumbing may have been slow, and no member could be heard meanwhile.
     let start = Instant::now();
     let service_flows =
         ServiceFlowFile::new(process.store.directory(), &config.paths.runtime_dir, &config.overlay.interface);
@@ -343,7 +343,7 @@ fn open_device(
     if overlay_forwarder::device::has_carrier(&device.name) {
         return Err(device_error(DeviceError::Busy { name: device.name }));
     }
-    // Containers may be attached already: what an earlier run left stays whatever becomes of this start.
+    // Containers may be attached already, so an earlier run's plumbing stays even if this start fails.
     let found = if overlay_forwarder::device::exists(&device.name) { Found::Plumbed } else { Found::Bare };
     let mut queues = vec![Queue::open(&device, QueueIndex(0)).map_err(device_error)?];
     let offload = queues[0].offload();
@@ -583,7 +583,7 @@ fn director(
     Ok(Driver::new(parts, gossip, Links { sockets, datagrams, worker_events, changes, membership, traces }))
 }
 
-/// How the time as a member ended.
+/// The reason for no longer running as a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum End {
     /// A signal asked for it.
@@ -645,7 +645,7 @@ async fn supervise(
                 if let Some(cause) = threads.failure() {
                     return End::Failed(cause.to_owned());
                 }
-                // Only a daemon whose every loop turns feeds the watchdog.
+                // The watchdog is fed only while every loop responds.
                 if parts.packet_path.workers.report().await.is_some() {
                     notify(&[sd_notify::NotifyState::Watchdog]);
                 }

@@ -41,7 +41,6 @@ pub(crate) struct Process {
     pub(crate) store: Store,
     /// The control socket.
     pub(crate) server: Arc<Server>,
-    /// Signals from the system.
     pub(crate) signals: Signals,
     /// The events of standby and membership alike.
     pub(crate) events: EventLog,
@@ -54,7 +53,7 @@ impl Process {
         self.store.layer()
     }
 
-    /// The configuration that file, membership and command line make now.
+    /// Builds the current configuration from the file, the membership and the CLI layer.
     pub(crate) fn config(&self) -> Result<Config, ApiError> {
         load_text(&self.text, &self.config_path, self.layer().as_ref())
     }
@@ -63,20 +62,20 @@ impl Process {
 /// The daemon's next state.
 #[derive(Debug)]
 pub(crate) enum Next {
-    /// Gone.
+    /// Exit normally.
     Stop,
-    /// In standby; with the reason where this host is a member and cannot be one now.
+    /// Enter standby, with the error if this host is a member but cannot run as one.
     Standby(Option<ApiError>),
-    /// A member.
+    /// Run as a member.
     Member,
-    /// Gone, because a part ended on its own.
+    /// Exit because a part ended unexpectedly.
     Failed(ApiError),
 }
 
 /// Loads configuration and state, starts everything, and runs until told to stop.
 ///
 /// # Errors
-/// When something that cannot be done without is missing; the error is then left beside the control socket for `overlayctl`.
+/// When an essential resource is missing; the error is then left beside the control socket for `overlayctl`.
 pub fn run(config_path: &Path) -> Result<(), ApiError> {
     load_and_serve(config_path).inspect_err(|error| {
         let socket = Config::socket_of(&Config::text_or_empty(config_path).unwrap_or_default());
@@ -91,7 +90,7 @@ pub fn run(config_path: &Path) -> Result<(), ApiError> {
 fn load_and_serve(config_path: &Path) -> Result<(), ApiError> {
     let text = Config::text_or_empty(config_path).map_err(|problems| config_error(config_path, &problems))?;
     let state_dir = Config::state_dir_of(&text, config_path);
-    // Before anything is made: a broken configuration leaves no directory behind.
+    // Check first, so that a broken configuration leaves no directory behind.
     let layer = if state_dir.exists() { peek_layer(&state_dir)? } else { None };
     let config = load_text(&text, config_path, layer.as_ref())?;
     crate::process::logging::start(config.log.level);
@@ -112,8 +111,8 @@ fn open_store(state_dir: &Path) -> Result<Store, ApiError> {
     Store::open(&Arc::new(directory)).map_err(|error| error.to_api())
 }
 
-/// Whether a start failed on the identity of a host that keeps a membership. Where the two do not fit any more `overlayctl leave`
-/// is the way out, and a daemon must run to do it.
+/// Whether a start failed on the identity of a host with a saved membership. A mismatch between the two is fixed by
+/// `overlayctl leave`, which needs a running daemon.
 fn needs_leave(store: &Store, error: &ApiError) -> bool {
     error.code == Code::Identity.name() && store.saved_membership().is_some()
 }
@@ -130,7 +129,7 @@ async fn serve(config_path: &Path, text: String, config: Config) -> Result<(), A
     let mut process = Process {
         config_path: config_path.to_owned(),
         text,
-        // Again, now that nobody else writes it.
+        // Reopened now that the lock excludes other writers.
         store: open_store(&config.paths.state_dir)?,
         server: Arc::new(server),
         signals: Signals::take()?,
@@ -154,7 +153,7 @@ async fn serve(config_path: &Path, text: String, config: Config) -> Result<(), A
                 };
                 match started {
                     Ok(next) => next,
-                    // Someone waits for it and reads why; without a standby before, the service manager does.
+                    // After standby, a client is waiting to read the error. Otherwise the service manager gets it.
                     Err(error) if was_in_standby || needs_leave(&process.store, &error) => {
                         tracing::error!(code = error.code, why = %error.why, next = %error.next, "{}", error.what);
                         Next::Standby(Some(error))

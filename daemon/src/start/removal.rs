@@ -14,8 +14,8 @@ use crate::process::errors::internal;
 use crate::state::host_facts::plumbing_config;
 use crate::state::settings::load_text;
 
-/// Removes links, routes, rules, tables and the device; whether there was anything. A configuration that cannot be used is in nobody's
-/// way: what is on the host is written down in the state directory.
+/// Removes links, routes, rules, tables and the device, and returns whether there were any. It works with a broken
+/// configuration too, because the state directory records what is on the host.
 ///
 /// # Errors
 /// When a daemon runs, or something cannot be removed.

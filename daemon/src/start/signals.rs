@@ -5,7 +5,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::process::errors::internal;
 
-/// The signals that mean something to the daemon, for its whole life.
+/// The signals that the daemon handles throughout its life.
 pub(crate) struct Signals {
     term: Signal,
     int: Signal,
@@ -14,14 +14,13 @@ pub(crate) struct Signals {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SignalAction {
-    /// Stop.
     Stop,
     /// Read the configuration again.
     Reload,
 }
 
 impl Signals {
-    /// Takes them from the system. Needs a tokio runtime.
+    /// Installs the signal handlers. Needs a tokio runtime.
     ///
     /// # Errors
     /// When the system refuses.
@@ -31,7 +30,7 @@ impl Signals {
         Ok(Self { term, int, hup: take(SignalKind::hangup())? })
     }
 
-    /// The next one.
+    /// Waits for the next signal.
     pub(crate) async fn next(&mut self) -> SignalAction {
         tokio::select! {
             _ = self.term.recv() => SignalAction::Stop,

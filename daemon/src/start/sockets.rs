@@ -16,7 +16,7 @@ use crate::process::errors::{internal, socket_error};
 
 /// The underlay's sockets.
 pub(super) struct Sockets {
-    /// Over IPv4 and over IPv6, a pair for each worker.
+    /// An IPv4 and an IPv6 socket for each worker.
     udp: Vec<[Option<Arc<OwnedFd>>; 2]>,
     raw: Vec<RawSocket>,
     encapsulator: Option<Arc<Encapsulator>>,
@@ -41,7 +41,7 @@ pub(super) fn open_sockets(config: &Config, workers: u16) -> Result<Sockets, Api
     let udp = if workers == 1 {
         vec![alone]
     } else {
-        // It showed that nobody else has the port, which those that share it would not.
+        // The exclusive bind proved that the port is free, which shared binds cannot.
         drop(alone);
         (0..workers).map(|_| open_pair(config, Port::Shared(port))).collect::<Result<_, _>>()?
     };
@@ -69,7 +69,7 @@ pub(super) fn open_sockets(config: &Config, workers: u16) -> Result<Sockets, Api
 }
 
 impl Sockets {
-    /// Closes those of further workers.
+    /// Closes the sockets of all workers but the first.
     pub(super) fn keep_first(&mut self) {
         self.udp.truncate(1);
     }
@@ -79,7 +79,7 @@ impl Sockets {
         !self.raw.is_empty() && self.raw.iter().all(|raw| raw.notes.is_some())
     }
 
-    /// For those who send now and then.
+    /// The first worker's sockets, for occasional senders.
     pub(super) fn first(&self) -> [Option<Arc<OwnedFd>>; 2] {
         self.udp[0].clone()
     }

@@ -41,13 +41,13 @@ struct Standby {
     /// The text of the file in force.
     text: Mutex<String>,
     store: Store,
-    /// Why this host, a member, cannot be one now.
+    /// The error that keeps this member from running.
     failure: parking_lot::Mutex<Option<ApiError>>,
     /// The last report of `overlay-kubernetes`, on a Kubernetes node.
     reported: parking_lot::Mutex<Vec<Problem>>,
     /// Whether that report says that the cluster is moving over from flannel.
     is_beside_flannel: AtomicBool,
-    /// Tells that there is something to become.
+    /// Signals that standby can end.
     ready: mpsc::Sender<()>,
     events: EventLog,
     started: SystemTime,
@@ -60,12 +60,12 @@ enum Overlap {
     Accept,
 }
 
-/// Runs in standby until there is something to become or the daemon is told to stop.
+/// Runs in standby until this host can start as a member or the daemon is told to stop.
 ///
 /// # Errors
 /// None so far: a refusal goes to the client that asked.
 pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> Result<Next, ApiError> {
-    // One that is a member, and only kept from running, is to find everything in place.
+    // A member that merely failed to start keeps its plumbing.
     if failure.is_none() && !process.store.keeps_plumbing() {
         clear_host(process.store.directory().path()).await;
     }
@@ -126,7 +126,7 @@ impl Standby {
         })
     }
 
-    /// The refusal, together with what in the file would stop the next start.
+    /// The refusal, plus any configuration errors that would stop the next start.
     fn diagnosis(&self) -> ApiError {
         let (path, mut refusal) = (&self.config_path, self.refusal());
         let text = Config::text_or_empty(path).map_err(|problems| config_error(path, &problems));
@@ -143,7 +143,7 @@ impl Standby {
         load_text(&self.text.lock().await, &self.config_path, self.store.layer().as_ref())
     }
 
-    /// Puts the file as it is now in the place of `text`; the configurations of before and now.
+    /// Reloads the file into `text`, and returns the old and new configurations.
     fn read_again(&self, text: &mut String) -> Result<(Config, Config), ApiError> {
         let layer = self.store.layer();
         let old = load_text(text, &self.config_path, layer.as_ref())?;
@@ -159,7 +159,7 @@ impl Standby {
             ));
         }
         *text = now;
-        // The log is that of the whole process: who starts as a member sets no level.
+        // The log level is process-wide, and starting as a member does not set it.
         crate::process::logging::set_level(new.log.level);
         Ok((old, new))
     }
@@ -169,18 +169,18 @@ impl Standby {
         let mut text = self.text.lock().await;
         let before = text.clone();
         let (old, new) = self.read_again(&mut text)?;
-        // One with a membership is a member already, and only kept from running.
+        // A host with a saved membership is already a member, which failed to start.
         if new.role == Role::Static {
             let next = "choose another overlay.pool, the same on all hosts, and reload again; or restart overlayd, which takes this \
                         one, where nobody there needs to reach this host; nothing was changed";
             leaves_host_networks(&new, next).await.inspect_err(|_| *text = before)?;
         }
         if new.role != Role::Standby {
-            // One is enough: whoever comes second finds it on its way.
+            // A full channel means that the signal is already pending.
             let _ = self.ready.try_send(());
         }
         let mut changes = overlay_config::diff(&old, &new);
-        // Nothing runs yet that would go on with what was.
+        // Nothing runs with the old values yet, so no change needs a restart.
         changes.iter_mut().for_each(|change| change.applies = Applies::Live);
         Ok(changes)
     }
@@ -254,7 +254,7 @@ impl Standby {
                         reach this host; nothing was changed";
             leaves_host_networks(&config, next).await?;
         }
-        // The issuer first: a membership without its authority would be one that nobody can extend.
+        // Save the issuer first: without its authority, the cluster could not be extended.
         self.on_disk(move |store| store.save_issuer(&issuer.state_bytes())).await?;
         self.become_member(saved, &identity).await
     }
@@ -354,7 +354,7 @@ fn leaves_services(config: &Config, pool: &[Prefix], next: &str) -> Result<(), A
     Ok(())
 }
 
-/// Refuses a pool in which this host has a network of its own: as a member it would be cut off there, and with it perhaps who asks.
+/// Refuses a pool that overlaps one of this host's networks. Joining would cut that network off, and perhaps the caller too.
 async fn leaves_host_networks(config: &Config, next: &str) -> Result<(), ApiError> {
     let networks = HostNetworks::now(&config.overlay.interface, config.plumbing.group).await.map_err(ApiError::from)?;
     refuse_overlap(config, &networks, next)
@@ -426,7 +426,7 @@ impl Backend for Standby {
             }
             Request::Membership(MembershipRequest::Custody(request)) => self.custody(request).await,
             Request::Kubernetes(KubernetesRequest::Report { mut problems, .. }) => {
-                // A move is no reason for being in standby, so it is not shown as one.
+                // A migration is not a reason for standby, so it is not shown as one.
                 let moves = problems.extract_if(.., |problem| problem.code == ProblemCode::KubernetesMigration.name());
                 self.is_beside_flannel.store(moves.count() > 0, Ordering::Relaxed);
                 problems.truncate(MAX_REPORTED);
@@ -447,7 +447,7 @@ impl Backend for Standby {
     }
 }
 
-/// Removes what the time as a member has left on the host.
+/// Removes the plumbing left by an earlier membership.
 async fn clear_host(state_dir: &Path) {
     match Plumber::clear(state_dir, None).await {
         Ok(false) => {}

@@ -134,7 +134,7 @@ impl Tasks {
     }
 }
 
-/// The socket of the wg tools; without it everything else works.
+/// Starts the socket for the `wg` tools. A failure is not fatal.
 fn uapi(parts: &Parts) -> Option<crate::uapi::Server> {
     let path = crate::uapi::socket_path(&parts.settings.config.load().overlay.interface);
     match crate::uapi::Server::bind(&path) {
@@ -146,7 +146,7 @@ fn uapi(parts: &Parts) -> Option<crate::uapi::Server> {
     }
 }
 
-/// The server of names, and where containers are to be led to it; without it everything else works.
+/// Starts the DNS server and adds its redirects to `asked`. A failure is not fatal.
 fn serve_names(parts: &Parts, stop: watch::Receiver<bool>, asked: &mut Vec<OwnServer>) -> Option<JoinHandle<()>> {
     if !parts.settings.config.load().dns.enabled {
         return None;
@@ -181,7 +181,7 @@ fn serve_names(parts: &Parts, stop: watch::Receiver<bool>, asked: &mut Vec<OwnSe
     }
 }
 
-/// Services by HTTP, and where containers are to be led to them; without it everything else works.
+/// Starts the HTTP server for services and records its redirects. A failure is not fatal.
 fn serve_http(
     parts: &Parts,
     backend: &Arc<Api>,
@@ -214,7 +214,7 @@ fn serve_http(
     }
 }
 
-/// The page of figures; without it everything else works.
+/// Starts the metrics server. A failure is not fatal.
 async fn figures(parts: &Parts) -> Option<metrics::Server> {
     let address = parts.settings.config.load().metrics.listen?;
     match metrics::Server::bind(address, metrics::Deadlines::default()).await {

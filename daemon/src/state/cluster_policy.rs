@@ -33,7 +33,7 @@ pub(crate) struct ClusterPolicy {
 }
 
 impl ClusterPolicy {
-    /// The policy in force: the cluster's, where there is one that this host could take, else its own.
+    /// The policy in force: the cluster's if this host accepted one, or else its own.
     #[must_use]
     pub(crate) fn in_force(&self, settings: &Settings) -> Arc<PolicySet> {
         let cluster = self.state.load().rules.clone();

@@ -1,4 +1,4 @@
-//! The daemon's side of the kernel's fast path: starts it where that is possible, and says why not elsewhere.
+//! Starts the kernel's fast path, or reports why it is unavailable.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
@@ -14,7 +14,7 @@ use overlay_forwarder::snapshot::Snapshot;
 use overlay_wire::Mtu;
 use overlay_wire::policy::PolicySet;
 
-/// The kernel holds at most one in this many of the flows that can be tracked.
+/// The ratio of flow table capacity to fast path slots.
 const TRACKED_PER_SLOT: u32 = 16;
 
 /// The fast path, or why this host has none.

@@ -63,7 +63,7 @@ pub struct HostFacts {
     pub(crate) addresses: Vec<IpAddr>,
     /// When the daemon started, by the wall clock.
     pub(crate) started: SystemTime,
-    /// Whether a kernel tunnel stands in the way of plain encapsulations.
+    /// Kernel tunnels that conflict with plain encapsulations.
     pub(crate) kernel_tunnels: BTreeMap<String, String>,
     /// Whether super-packets cross the device.
     pub(crate) offload: overlay_forwarder::device::Offload,

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::storage::{Slots, StateDir, StateError};
 
-/// Limits on one host, at most.
+/// The most limits per host.
 pub(crate) const MAX_LIMITS: usize = 4096;
 const FILE: &str = "limits";
 const VERSION: u16 = 1;
@@ -20,7 +20,7 @@ const VERSION: u16 = 1;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Target {
-    /// A container, by its lease: another of the same name is another one.
+    /// A container, identified by its lease because names can be reused.
     Container {
         /// The lease's number.
         lease: u64,
@@ -33,7 +33,7 @@ pub(crate) enum Target {
     Peer(String),
 }
 
-/// A limit as it is kept.
+/// The stored form of a limit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Saved {
@@ -60,7 +60,7 @@ fn rate(rate: LimitRate) -> Rate {
     Rate { bits: rate.bits, burst: rate.burst, packets: rate.packets }
 }
 
-/// Every limit.
+/// The rate limits of this host.
 #[derive(Debug)]
 pub struct Limits {
     entries: Mutex<Vec<Entry>>,
@@ -68,7 +68,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Takes up what was kept.
+    /// Loads the saved limits.
     ///
     /// # Errors
     /// When the file is newer, damaged beyond repair, foreign or unreadable.
@@ -86,7 +86,7 @@ impl Limits {
         Ok(Self { entries: Mutex::new(entries), file: Mutex::new(file) })
     }
 
-    /// The limits for the packet path; buckets go on as they are. `peer` finds a peer by its name.
+    /// Builds the packet path's table; token buckets keep their state. `peer` finds a peer by name.
     pub(crate) fn table(&self, peer: impl Fn(&str) -> Option<PeerIndex>) -> RateTable {
         let entries = self.entries.lock();
         let limits = entries.iter().map(|entry| {
@@ -100,11 +100,11 @@ impl Limits {
         RateTable::build(limits.collect())
     }
 
-    /// Sets a limit and keeps it; a direction that is `None` stays as it was. Whether anything changed; `None` when there are
-    /// too many.
+    /// Sets and saves a limit; a direction that is `None` is unchanged. Returns whether anything changed, or `None` if
+    /// there are too many limits.
     ///
     /// # Errors
-    /// When it cannot be kept; then it is not in force either.
+    /// When it cannot be saved; then it is not in force either.
     pub(crate) fn set(
         &self,
         selector: &str,
@@ -123,7 +123,7 @@ impl Limits {
         if known.is_none() && entries.len() >= MAX_LIMITS {
             return Ok(None);
         }
-        // One selector is one thing: an older container of the same name is gone.
+        // A selector has one target, so an older container of the same name is gone.
         let others = entries.iter().map(|entry| &entry.saved).filter(|other| other.selector != selector);
         let next: Vec<Saved> = others.cloned().chain([saved.clone()]).collect();
         self.store(&next)?;
@@ -132,18 +132,18 @@ impl Limits {
         Ok(Some(true))
     }
 
-    /// Takes a limit away; whether there was one.
+    /// Removes a limit, and returns whether it existed.
     ///
     /// # Errors
-    /// When that cannot be kept; then it stays.
+    /// When that cannot be saved; then it stays.
     pub(crate) fn remove(&self, selector: &str) -> Result<bool, StateError> {
         self.retain(|saved| saved.selector != selector)
     }
 
-    /// Takes away the limits of containers that are gone; whether there were any.
+    /// Removes the limits of containers that are gone, and returns whether there were any.
     ///
     /// # Errors
-    /// When that cannot be kept; then they stay.
+    /// When that cannot be saved; then they stay.
     pub(crate) fn prune(&self, is_live: impl Fn(u64) -> bool) -> Result<bool, StateError> {
         self.retain(|saved| match saved.target {
             Target::Container { lease, .. } => is_live(lease),
@@ -167,7 +167,7 @@ impl Limits {
         self.file.lock().store(&text)
     }
 
-    /// Every limit, for people.
+    /// Lists the limits for display.
     pub(crate) fn list(&self) -> Vec<LimitInfo> {
         let shown = |entry: &Entry| {
             let Saved { selector, target, from, to } = entry.saved.clone();

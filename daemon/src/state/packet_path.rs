@@ -47,7 +47,7 @@ impl PacketPath {
         self.shared.snapshot.load().tables.revision
     }
 
-    /// How long ago something at `millis` after the start was.
+    /// The age of a timestamp given in milliseconds since the start.
     #[must_use]
     pub(crate) fn age_of(&self, millis: u64, now: Instant) -> Option<Duration> {
         (millis > 0).then(|| Duration::from_millis(self.shared.millis(now).saturating_sub(millis)))

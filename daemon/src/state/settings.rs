@@ -38,12 +38,12 @@ pub fn check_identities(config: &Config) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// How reloads of the configuration ended.
+/// Counts of configuration reloads, by outcome.
 #[derive(Debug, Default)]
 pub struct Reloads {
-    /// Put in force, changes or not.
+    /// Reloads that were applied, with or without changes.
     pub applied: AtomicU64,
-    /// Refused whole.
+    /// Reloads that were refused.
     pub refused: AtomicU64,
 }
 
@@ -58,9 +58,8 @@ pub struct Settings {
     pub(crate) file_text: Mutex<String>,
     /// The layer of the membership, where this host has one.
     pub(crate) layer: Option<MembershipLayer>,
-    /// The CLI layer's file may be written by one change at a time.
+    /// Serialises writes to the CLI layer's file.
     pub(crate) layer_lock: tokio::sync::Mutex<()>,
-    /// Reloads so far.
     pub(crate) reloads: Reloads,
 }
 

@@ -18,7 +18,7 @@ const DIGITS: usize = 16;
 /// How many of a Node's addresses are tried.
 const MAX_ADDRESSES: usize = 4;
 
-/// A Node, without what changes all the time.
+/// A Node without its frequently changing fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NodeInfo {
     /// Its name in Kubernetes.

@@ -32,7 +32,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_CONNECTIONS: (usize, usize) = (128, 4);
 /// The most connections at a time from all other addresses. A node behind a NAT or with several links may have one of those.
 const MAX_STRANGERS: usize = 32;
-/// How long a connection counts at least, which limits the token reviews that one address can cause.
+/// The minimum time that a connection holds its slot, which limits the token reviews that one address can cause.
 const MIN_STAY: Duration = Duration::from_millis(250);
 
 /// The issuer's end.

@@ -28,26 +28,26 @@ use self::server::Server;
 use super::readiness;
 use super::state::State;
 
-/// How often kube-proxy is looked for while a Service's port is held. It needs longer to write its first rules.
+/// The poll interval for kube-proxy while a Service's port is held. kube-proxy takes longer to write its first rules.
 const ALERT_INTERVAL: Duration = Duration::from_millis(25);
-/// How often the answers are brought up to date, and kube-proxy is looked for otherwise.
+/// The interval for refreshing the answers, and the usual poll interval for kube-proxy.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// How often a port that is taken is tried again, and its holder is asked who it is.
+/// The interval for retrying a port that is in use and identifying its holder.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long after its start kube-proxy gets the node's port. Until then a program at the metrics port counts as kube-proxy even
 /// if it does not say so, since it may be too busy.
 const HANDOVER: Duration = Duration::from_secs(4);
 /// How long a port must be taken before that is a problem. A kube-proxy that is ending still has it for a moment.
 const GRACE: Duration = Duration::from_secs(3);
-/// How many ports that are taken `status` shows.
+/// The most port conflicts that `status` shows.
 const SHOWN_PORTS: usize = 5;
 
 /// kube-proxy's own ports.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Ports {
-    /// Where it tells its mode.
+    /// The metrics port, which also reports its mode.
     metrics: u16,
-    /// Where load balancers ask about the node as a whole.
+    /// The port for health checks of the whole node.
     node_health: u16,
 }
 
@@ -117,7 +117,7 @@ impl Keeper<'_> {
         true
     }
 
-    /// Opens the released ports that kube-proxy has tried in vain.
+    /// Reopens the released ports that kube-proxy failed to bind.
     async fn take_back_missed_ports(&mut self) {
         let addresses = self.facts.lock().node_addresses();
         if self.released.is_empty()
@@ -174,7 +174,7 @@ impl Keeper<'_> {
     /// Closes the ports that are no longer wanted, and opens those that are missing and due.
     fn open_ports(&mut self, is_due: impl Fn(Option<&Failure>) -> bool) {
         let facts = self.facts.lock();
-        // Before the first lists it is not known at which addresses to answer.
+        // The addresses to answer at are unknown until the first lists arrive.
         let is_needed =
             |port| self.revision.is_some() && (port == self.ports.node_health || facts.checks.contains_key(&port));
         let is_starting = self.started.is_some_and(|started| started.elapsed() < HANDOVER);

@@ -24,7 +24,7 @@ pub(super) async fn run(state: &State, outcome: &Mutex<Result<(), ApiError>>) ->
     loop {
         // It fails only when the state is gone, and that outlives this task.
         let _ = answers.wait_for(|answer| readiness::has_tables(answer, &[]).is_ok()).await;
-        // Tables from overlayd's disk can be there before the agent has learnt of a move. The agent's own wait for that.
+        // overlayd may load saved tables before the agent knows of a migration. The agent sends its own only once it knows.
         let is_informed = matches!(&*answers.borrow(), Some(Ok(status)) if status.position.is_some());
         // A slow disk must not hold up the tables.
         let progress = if state.store.lock().is_moving() { Move::UnderWay } else { Move::NotSeen };

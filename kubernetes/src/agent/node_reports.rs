@@ -81,7 +81,7 @@ struct Tracker {
 
 #[derive(Debug)]
 struct Tracked {
-    /// As it was when it got its event.
+    /// The problem as its event reported it.
     problem: Problem,
     since: Instant,
     has_event: bool,

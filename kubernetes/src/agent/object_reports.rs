@@ -9,7 +9,7 @@ use super::state::State;
 use crate::events::Events;
 use crate::tables::Findings;
 
-/// How often the objects are looked over if they have changed. It takes a pass over all endpoints.
+/// The interval between scans of changed objects. A scan visits all endpoints.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How often the events of unchanged findings are offered again, for those that have expired or found the queue full.
 const EVENT_INTERVAL: Duration = Duration::from_secs(60);

@@ -26,7 +26,7 @@ const WAIT_INTERVAL: Duration = Duration::from_millis(200);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest pause before tables that were refused are sent again.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
-/// The problem of a daemon that is away. It is over by the time the daemon could hear of it.
+/// The problem of an unreachable daemon. It ends before it could be reported to the daemon.
 const NO_ANSWER: &str = "overlayd does not answer on this node";
 
 struct Sender<'a> {
@@ -37,7 +37,7 @@ struct Sender<'a> {
     /// The last report to the daemon about problems and kube-proxy, and its time.
     reported: Option<(Vec<Problem>, Option<KubeProxyMode>, Instant)>,
     next_check: Instant,
-    /// Before this instant the whole tables are not sent again.
+    /// The earliest time to resend the whole tables.
     next_attempt: Instant,
     /// The pause after the next failure.
     pause: Duration,
@@ -75,7 +75,7 @@ impl Sender<'_> {
                 tracing::info!("overlayd has restarted or lost its tables");
                 (self.position, self.reported) = (None, None);
             }
-            // The position has lasted, so the next failure is a first one again.
+            // The session has been stable, so reset the backoff.
             Ok(_) if self.position.is_some() && self.next_attempt.elapsed() > MAX_PAUSE => self.pause = Duration::ZERO,
             Ok(_) => {}
             Err(_) => self.reported = None,
@@ -83,7 +83,7 @@ impl Sender<'_> {
         if let Ok(status) = &answer {
             self.state.store.lock().set_pool(&status.pool);
         }
-        // Why the node is not a member is for the task that joins it to say.
+        // The join task reports why the node is not a member.
         let failure = answer.as_ref().err().filter(|error| error.code != Code::NotMember.name());
         let problem = failure.map(|error| problem(NO_ANSWER, error));
         self.state.problems.set("daemon", Vec::from_iter(problem));
@@ -124,7 +124,7 @@ impl Sender<'_> {
             let policies = policy_pieces(self.state.take_policies(PolicyStore::take_difference));
             return self.send_difference(position, first.into_iter().chain(policies).chain(services)).await;
         }
-        // They would pile up for as long as the daemon is away, and the whole tables include them.
+        // Changes would pile up while the daemon is down, and the whole tables include them.
         self.state.store.lock().forget_changes();
         self.state.take_policies(PolicyStore::forget_changes);
         if !matches!(*self.state.daemon.borrow(), Some(Ok(_))) || Instant::now() < self.next_attempt {

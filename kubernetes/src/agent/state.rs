@@ -23,7 +23,7 @@ pub(super) struct State {
     pub(super) policies: watch::Sender<PolicyStore>,
     /// Wakes the sender when a store has changed.
     pub(super) changed: Notify,
-    /// The sender writes it.
+    /// overlayd's last answer. The sender writes it.
     pub(super) daemon: watch::Sender<DaemonAnswer>,
     /// The mode of the kube-proxy that runs on this node, if one does. The task of the health checks writes it.
     pub(super) kube_proxy: Mutex<Option<KubeProxyMode>>,

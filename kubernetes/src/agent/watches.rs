@@ -139,7 +139,7 @@ impl<K: Reduce> Watch<K> {
     }
 }
 
-/// Between half of a pause and all of it, so that the nodes do not come back together.
+/// Jitters a pause to between half and all of it, so that the nodes do not retry together.
 pub(super) fn spread(pause: Duration) -> Duration {
     pause.mul_f64(0.5 + f64::from(OsRng.next_u32()) / f64::from(u32::MAX) / 2.0)
 }

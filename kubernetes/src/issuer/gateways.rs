@@ -14,7 +14,7 @@ const MAX_GATEWAYS: usize = 3;
 /// How long a gateway may be NotReady before another node replaces it. Members use the other gateways meanwhile.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Remembers since when gateways are NotReady.
+/// Tracks how long gateways have been NotReady.
 #[derive(Debug, Default)]
 pub(super) struct Chooser {
     not_ready: BTreeMap<HostId, Instant>,

@@ -164,7 +164,7 @@ async fn admit(cluster: &Cluster, bearer: &Bearer, host: Option<HostId>) -> Resu
     }
 }
 
-/// Nobody queues for a turn: at the end of a long queue the Secret would be written for nodes that have given up.
+/// Takes a permit without queueing. A long queue would write the Secret for nodes that have given up.
 fn take_turn<'a>(admissions: &'a Semaphore, node: &str) -> Result<SemaphorePermit<'a>, ApiError> {
     admissions.try_acquire().map_err(|_| {
         let (why, next) = ("the issuer is busy with other nodes", "the node keeps trying");

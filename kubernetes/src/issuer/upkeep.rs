@@ -84,7 +84,7 @@ impl Upkeep<'_> {
         Ok(())
     }
 
-    /// The watch only raises the suspicion, since it may lag. A list that is read after the ledger decides.
+    /// Removes deleted Nodes. The watch may lag, so a list read after the ledger confirms each deletion.
     async fn remove_deleted(&self, ledger: &Ledger, nodes: &Nodes) -> Result<(), ApiError> {
         if deleted(ledger, nodes.values().map(|node| node.facts.label.clone())).is_empty() {
             return Ok(());
@@ -130,8 +130,8 @@ impl Upkeep<'_> {
         ))
     }
 
-    /// Makes these nodes the gateways for as many ranges as their certificates hold, and returns those. That depends on their
-    /// names and subnets, so it is tried out.
+    /// Makes these nodes gateways for as many ranges as fit in their certificates, and returns those ranges. The room
+    /// depends on their names and subnets, so it is found by trial.
     async fn certify(&self, hosts: &[HostId], all: &[Prefix], dns: Option<IpAddr>) -> Result<Vec<Prefix>, ApiError> {
         let mut ranges = fitting_ranges(all, MAX_GRANTS);
         loop {

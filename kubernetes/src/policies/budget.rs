@@ -56,7 +56,7 @@ impl Budget {
         }
     }
 
-    /// Decides which policies are cut, and marks those as changed for which that differs. Returns whether there are any.
+    /// Decides which policies are cut, and marks those whose treatment changed. Returns whether there are any.
     pub(super) fn enforce(&mut self, list: &mut List<Policy>) -> bool {
         let allowance = self.fair_allowance();
         let before = std::mem::replace(&mut self.allowance, allowance);
@@ -116,7 +116,7 @@ impl Budget {
     }
 }
 
-/// Cuts the policies of a namespace that save most, until the rest fits. A closed policy takes entries too.
+/// Cuts a namespace's policies, largest saving first, until the rest fit. A closed policy takes entries too.
 fn choose_cuts(list: &List<Policy>, namespace: &str, allowance: usize) -> BTreeMap<String, Cut> {
     // `0` follows `/` in ASCII.
     let entries = list.entries.range(format!("{namespace}/")..format!("{namespace}0"));
@@ -150,7 +150,7 @@ fn namespace_of(key: &str) -> &str {
     key.split_once('/').map_or(key, |(namespace, _)| namespace)
 }
 
-/// At least what overlayd counts for the policy.
+/// An upper bound on the entries that overlayd counts for the policy.
 pub(super) fn policy_entries(policy: &Policy) -> usize {
     let rules = policy.egress.iter().chain(&policy.ingress).flatten();
     1 + set_entries(&policy.subject) + rules.map(rule_entries).sum::<usize>()

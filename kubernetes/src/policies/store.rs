@@ -47,13 +47,11 @@ pub(crate) struct PolicyStore {
 }
 
 impl PolicyStore {
-    /// Applies news about namespaces.
     pub(crate) fn update_namespaces(&mut self, news: News<ObjectLabels>) {
         self.namespaces.apply(news);
         self.revision += 1;
     }
 
-    /// Applies news about NetworkPolicies.
     pub(crate) fn update_network_policies(&mut self, news: News<Policy>) {
         for (key, before) in self.network_policies.apply(news) {
             self.budget.count(&key, before.as_ref(), self.network_policies.value(&key));
@@ -61,7 +59,6 @@ impl PolicyStore {
         self.revision += 1;
     }
 
-    /// Applies news about ClusterNetworkPolicies.
     pub(crate) fn update_cluster_policies(&mut self, news: News<Policy>) {
         for (key, _) in self.cluster_policies.apply(news) {
             let rules = self.cluster_policies.value(&key).into_iter().flat_map(|policy| policy.egress.iter().flatten());
@@ -91,13 +88,11 @@ impl PolicyStore {
         self.nodes.is_complete = false;
     }
 
-    /// Applies news about AddressPools.
     pub(crate) fn update_pools(&mut self, news: News<Pool>) {
         self.edge.pools.apply(news);
         self.revision += 1;
     }
 
-    /// Applies news about EgressAddresses.
     pub(crate) fn update_egress(&mut self, news: News<EgressRule>) {
         self.edge.egress.apply(news);
         self.revision += 1;
@@ -158,7 +153,7 @@ impl PolicyStore {
         has_policies && has_nodes && self.edge.is_complete() && self.namespaces.is_complete && self.pods.is_complete
     }
 
-    /// The whole tables, from which differences then count. The caller has checked [`Self::is_complete`].
+    /// Takes the whole tables, the baseline for later differences. The caller has checked [`Self::is_complete`].
     pub(crate) fn take_whole(&mut self) -> Batch {
         self.enforce_budget();
         self.namespaces.mark_all();

@@ -45,7 +45,7 @@ impl Object {
 }
 
 impl Findings {
-    /// Adds an object's own flaws, and those that it has only beside other objects.
+    /// Adds an object's own flaws, and its conflicts with other objects.
     pub(super) fn add_flaws<T>(&mut self, kind: Kind, key: &str, record: &Record<T>, others: Vec<Flaw>) {
         record.flaws.iter().chain(&others).for_each(|flaw| self.add(kind, key, record.uid.as_deref(), flaw));
     }

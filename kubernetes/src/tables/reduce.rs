@@ -149,7 +149,7 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for Parsed<K> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut value = Value::deserialize(deserializer)?;
         if let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut) {
-            // They are most of an object, and a whole page of objects is in memory at a time.
+            // These fields make up most of an object, and a whole page of objects is in memory at a time.
             metadata.remove("managedFields");
             if let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) {
                 annotations.retain(|key, _| key == external::SOURCE_RANGES_ANNOTATION);

@@ -97,7 +97,7 @@ pub(crate) struct Store {
     pool: Vec<Prefix>,
     /// During a move from flannel, the podCIDRs of the nodes that have not moved yet.
     unmoved: Option<Vec<Prefix>>,
-    /// Whether the tables wait for that. Without it, they would cut those nodes off.
+    /// Whether the tables wait for `unmoved`. Without it, they would cut those nodes off.
     awaits_unmoved: bool,
     edge: Edge,
     entrances: Entrances,
@@ -116,7 +116,6 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Applies news about Services.
     pub(crate) fn update_services(&mut self, update: Update<ReducedService>) {
         for (key, former) in self.services.apply(update) {
             let (before, after) = (claims_of(former.as_ref()), claims_of(self.services.records.get(&key)));
@@ -143,7 +142,6 @@ impl Store {
         }
     }
 
-    /// Applies news about EndpointSlices.
     pub(crate) fn update_slices(&mut self, update: Update<ReducedSlice>) {
         for (key, _) in self.slices.apply(update) {
             self.changed_slices.insert(key);
@@ -271,7 +269,7 @@ impl Store {
         are_listed && self.node.is_some() && !self.awaits_unmoved
     }
 
-    /// The whole tables, from which differences then count; `None` until all lists are complete.
+    /// Takes the whole tables, the baseline for later differences; `None` until all lists are complete.
     pub(crate) fn take_whole(&mut self) -> Option<TableChanges> {
         if !self.is_complete() {
             return None;

@@ -41,7 +41,7 @@ pub(crate) enum OtherDefaultRoutes {
 }
 
 impl OtherDefaultRoutes {
-    /// For the endpoints of an owner.
+    /// The setting for an owner's endpoints.
     pub(crate) fn of(owner: Option<&str>) -> Self {
         if owner.is_some_and(|owner| owner.starts_with(PODMAN_OWNER)) { Self::Expected } else { Self::AsFound }
     }
@@ -141,7 +141,7 @@ impl Sharing {
         Ok(Self::among(lease, &found))
     }
 
-    /// For the only link of a container.
+    /// The plan for a container's only link.
     #[cfg(test)]
     pub(super) fn alone(lease: &EndpointLease) -> Self {
         Self::among(lease, &ExistingState::default())

@@ -73,7 +73,7 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
         labels,
         labels_awaited: false,
         pod_uid: environment.argument("K8S_POD_UID").filter(|uid| !uid.is_empty()).map(str::to_owned),
-        // The other half is for attaching.
+        // Half of the budget is left for attaching.
         pod_wait_ms: u64::try_from(control.budget.as_millis() / 2).ok(),
     };
     let claims = Claims {

@@ -6,7 +6,7 @@ use crate::link::{LinkError, naming};
 /// The environment of one call.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Environment {
-    /// Checked for its characters when it is not empty.
+    /// The container's id, validated unless it is empty.
     pub(super) container: String,
     /// The path of the namespace; empty if the engine no longer has one.
     pub(super) netns: String,

@@ -15,7 +15,7 @@ pub(super) const IO: u32 = 5;
 pub(super) const DECODE: u32 = 6;
 /// A value of the configuration is not acceptable.
 pub(super) const CONFIG: u32 = 7;
-/// It may work later.
+/// A temporary failure.
 pub(super) const TRY_AGAIN: u32 = 11;
 /// Containers cannot be attached now (STATUS).
 pub(super) const UNAVAILABLE: u32 = 50;
@@ -45,13 +45,13 @@ impl CniError {
         Self { code, message: message.into(), details: details.into() }
     }
 
-    /// From a control error; `down` is the code for a daemon that does not answer.
+    /// Converts a control error; `down` is the code for a daemon that does not answer.
     pub(super) fn from_control(error: ControlError, down: u32) -> Self {
         let error = LinkError::from(error);
         if error.cause == Cause::Temporary { Self { code: down, ..error.into() } } else { error.into() }
     }
 
-    /// From an error of ours, with the given code.
+    /// Converts an `ApiError`, with the given code.
     pub(super) fn from_api(api: &ApiError, code: u32) -> Self {
         Self { code, ..LinkError::from_api(Cause::Refused, api).into() }
     }

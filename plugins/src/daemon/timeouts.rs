@@ -1,4 +1,4 @@
-//! Decides how long a plugin waits for the daemon: long while it works, briefly when it gives no sign of life.
+//! Timeouts for calls to the daemon: long while it is busy, short when it is unresponsive.
 
 use std::fs;
 use std::path::Path;
@@ -9,9 +9,9 @@ use overlay_control::api::Request;
 use overlay_control::{Client, ControlError};
 use parking_lot::Mutex;
 
-/// The longest wait for a daemon that works.
+/// The longest wait for a busy daemon.
 pub(crate) const LONGEST_WAIT: Duration = Duration::from_secs(60);
-/// The interval between looks for a sign of life.
+/// The interval between liveness checks.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Decides whether to keep waiting for a silent daemon.
@@ -49,7 +49,7 @@ impl Timeouts {
         *self.heard.lock() = Instant::now();
     }
 
-    /// The time until the silence is too long.
+    /// The time left until the silence timeout.
     pub(super) fn left(&self) -> Duration {
         self.silence.saturating_sub(self.heard.lock().elapsed())
     }

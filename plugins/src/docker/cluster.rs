@@ -77,7 +77,7 @@ impl Driver {
             Cluster::OfItsName => {}
         }
         let name = checked(&self.docker_name(network)?)?;
-        // Not while the network is removed.
+        // The lock keeps the network from being removed meanwhile.
         let _alone = self.lock_pending(deadline);
         let known = current()?;
         let joined = join(&mut self.daemon(deadline)?, &name, known.internal)?;

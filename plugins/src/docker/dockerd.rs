@@ -22,7 +22,7 @@ const FIRST_REALTIME: u8 = 34;
 pub(super) const MAX_LABELS_READ: usize = 1024;
 /// The timeout for dockerd when no caller is waiting on the result.
 pub(super) const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a dockerd that has started may take to say so.
+/// The timeout for a ping to a running dockerd.
 const PING_TIMEOUT: Duration = Duration::from_millis(300);
 /// The longest answer read, in bytes.
 const MAX_ANSWER_BYTES: u64 = 16 << 20;
@@ -37,7 +37,7 @@ const STATE_CACHE_TTL: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct Dockerd {
     socket: PathBuf,
-    /// Whether asking would start it, and since when that is known.
+    /// Whether a connection would start dockerd, and when that was checked.
     asleep: Mutex<Option<(bool, Instant)>>,
 }
 
@@ -83,7 +83,7 @@ pub(super) struct Running {
 }
 
 impl Dockerd {
-    /// The socket of its API.
+    /// Creates a client for the API at this socket.
     #[must_use]
     pub fn at(socket: &Path) -> Self {
         Self { socket: socket.to_owned(), asleep: Mutex::new(None) }

@@ -22,7 +22,7 @@ use crate::daemon::{BUDGET, Daemon};
 pub(super) const OWNER: &str = "docker/";
 /// The address space of pools that are ours.
 pub(super) const SPACE: &str = "overlayd";
-/// How long after the first silence calls wait for a silent daemon while dockerd is starting.
+/// The longest wait for a silent daemon while dockerd is starting, counted from the first silence.
 pub(super) const BOOT_WAIT: Duration = Duration::from_secs(120);
 /// How long to wait for a daemon that is still starting.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ impl Deadline {
     }
 }
 
-/// The plugin: what it remembers, and where the daemon is.
+/// The plugin's state and its access to the daemon.
 #[derive(Debug)]
 pub struct Driver {
     socket: PathBuf,

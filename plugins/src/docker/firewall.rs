@@ -47,7 +47,7 @@ fn admit() {
         return;
     }
     for program in PROGRAMS {
-        // Without the chain there is no Docker with rules here.
+        // Without the chain, Docker has no rules here.
         if !run(program, &["-S", CHAIN, "1"]) && !run(program, &["-S", CHAIN]) {
             continue;
         }

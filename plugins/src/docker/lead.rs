@@ -66,7 +66,7 @@ impl State {
         chosen.map_or(best, |(id, _)| id) == id
     }
 
-    /// How often the routes to other hosts are halved for an endpoint that joins; `None` where it gets none.
+    /// The number of times a joining endpoint's routes to other hosts are halved; `None` if it gets none.
     pub(super) fn splits_for(&self, id: &str, sandbox: &str, container: Option<&DockerContainer>) -> Option<u8> {
         let network = &self.endpoints.get(id)?.network;
         let place_of = |network: &str| {

@@ -96,7 +96,7 @@ pub(super) struct EndpointCall {
 pub(super) struct PortBinding {
     /// Protocol number: 6, 17 or 132.
     pub(super) proto: u8,
-    /// The port inside.
+    /// The container port.
     pub(super) port: u16,
     /// The host's address; empty: all.
     #[serde(rename = "HostIP", default)]

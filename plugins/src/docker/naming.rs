@@ -188,7 +188,7 @@ impl Driver {
         Ok(self.state.lock().endpoints.change(id, |endpoint| endpoint.serves = true)?)
     }
 
-    /// Reads the containers again whose fitness may have changed. One that fails stays on the list.
+    /// Rereads the containers whose fitness may have changed. One that fails stays on the list.
     fn send_stale_fitness(&self) -> Result<(), Refusal> {
         loop {
             let Some(id) = self.stale_fitness.lock().pop_first() else { return Ok(()) };

@@ -62,7 +62,7 @@ struct PortRequest {
     /// The range of host ports to choose from. Once a port is chosen, it is the only one, for both families.
     first: u16,
     last: u16,
-    /// The port inside.
+    /// The container port.
     port: u16,
 }
 

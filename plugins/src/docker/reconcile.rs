@@ -54,7 +54,7 @@ impl Driver {
                 asked = self.compare_with_dockerd();
             }
             if tick % DOCKERD_QUERY_TICKS == 0 {
-                // dockerd records the error a moment after the refusal, so the look comes one round later.
+                // dockerd records the error just after the refusal, so check one round later.
                 is_due = (is_due && self.report_stopped().unwrap_or(true)) | self.has_refused.swap(false, Relaxed);
             }
             if tick % IMAGE_COMPARISON_TICKS == IMAGE_COMPARISON_TICKS - 1 {

@@ -34,7 +34,7 @@ pub(super) struct Given {
 pub(super) struct Pool {
     /// The prefix dockerd knows.
     pub(super) prefix: Prefix,
-    /// Where addresses that dockerd does not name come from (`--ip-range`).
+    /// The range for automatically allocated addresses (`--ip-range`).
     #[serde(default)]
     pub(super) range: Option<Prefix>,
     /// Whether dockerd named the prefix (`--subnet`): such pools do not overlap.
@@ -115,7 +115,6 @@ impl Network {
 /// An endpoint, as described by `CreateEndpoint` and `Join`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Endpoint {
-    /// Its network.
     pub(super) network: String,
     /// At most one address per family.
     pub(super) addresses: Vec<IpAddr>,

@@ -32,7 +32,7 @@ impl LinkError {
         Self { cause, what: what.into(), why: why.into() }
     }
 
-    /// From an error of ours, with its next step and code.
+    /// Converts an `ApiError`, keeping its next step and code.
     pub(crate) fn from_api(cause: Cause, api: &ApiError) -> Self {
         Self::new(cause, api.what.clone(), format!("{}; {} ({})", api.why, api.next, api.code))
     }

@@ -40,7 +40,7 @@ pub(crate) fn arrive(
         return Ok(());
     }
     let mut links = others(&claims.netns, &name, known);
-    // This is the last chance to learn what a link without a record had: the new one may take it.
+    // Recover unrecorded claims now, before the new link can take them over.
     for other in links.iter().filter(|other| files.read(&other.name).is_empty()) {
         files.write(&other.name, &recover::claims(daemon, other)?)?;
     }

@@ -17,7 +17,6 @@ pub(crate) fn everything(is_ipv4: bool) -> Prefix {
     Prefix::truncating(any, 0).expect("every family has a prefix of length 0")
 }
 
-/// A route.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Route {
     pub(crate) to: Prefix,

@@ -37,7 +37,7 @@ const STORAGE_OPTIONS: [&str; 15] = [
 /// The calling podman.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Caller {
-    /// Absent where another program called, such as buildah.
+    /// Its process id; absent if the caller is another program, such as buildah.
     pub(super) process: Option<u32>,
     /// Its program, unless an upgrade has replaced that.
     program: Option<PathBuf>,
@@ -109,7 +109,7 @@ impl Caller {
     }
 }
 
-/// A file about a process.
+/// The path of a process's file in `/proc`.
 pub(super) fn file(process: u32, name: &str) -> PathBuf {
     format!("/proc/{process}/{name}").into()
 }

@@ -49,7 +49,7 @@ pub(super) struct Container {
     /// The keys to which the containers of its pod give different values.
     #[serde(skip)]
     pub(super) conflicts: Vec<String>,
-    /// Empty where it runs on a directory.
+    /// Its image; empty if it runs from a directory.
     image: String,
     /// The command line that made it, which ends with `command`.
     #[serde(rename = "containerCreateCommand", deserialize_with = "or_default")]
@@ -69,7 +69,7 @@ pub(super) enum LateSource {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct PodMembers {
-    /// The one that holds its namespaces; empty if it has none.
+    /// The infra container, which holds the pod's namespaces; empty if there is none.
     pub(super) infra: String,
     #[serde(deserialize_with = "or_default")]
     containers: Vec<BTreeMap<String, String>>,

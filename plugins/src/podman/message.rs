@@ -76,7 +76,7 @@ struct PortRange {
     container_port: u16,
     #[serde(default)]
     range: u16,
-    /// One, or several with commas.
+    /// One protocol, or a comma-separated list.
     #[serde(default)]
     protocol: String,
 }

@@ -18,7 +18,7 @@ use crate::daemon::{self, Daemon};
 use crate::link::{Cause, LinkError};
 use crate::{container_labels, service_words};
 
-/// How long the daemon may give no sign of life before its first answer, so that podman has reported a hung one within 3 s.
+/// The longest silence before the daemon's first answer, chosen so that podman reports a hang within 3 s.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The smallest MTU that IPv6 allows, in bytes.
 const MIN_MTU: u16 = 1280;

@@ -18,7 +18,7 @@ use crate::service_words::PREFIX;
 
 /// The polling interval for the run directory.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How many looks after a change the pod is read a second time. podman makes the directory before it lists the container.
+/// Polls after a change until the pod is read again. podman creates the directory before it lists the container.
 const SETTLING_LOOKS: u32 = 8;
 
 /// Follows a pod until its namespace ends. `own` is the container that holds the namespace, with the pod's labels.

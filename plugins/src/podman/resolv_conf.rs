@@ -143,7 +143,7 @@ pub(super) fn watch(task: &str) -> Result<(), LinkError> {
     Ok(())
 }
 
-/// Reads bytes as the file.
+/// Parses arbitrary bytes as a `resolv.conf`.
 pub(super) fn check_parsing(bytes: &[u8]) {
     let wanted = Wanted { server: [10, 42, 0, 1].into(), domain: Some("ctr.example".to_owned()), links: Vec::new() };
     let _ = repaired(&String::from_utf8_lossy(bytes), &wanted);

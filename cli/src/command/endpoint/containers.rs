@@ -23,7 +23,7 @@ impl Containers {
         Ok(Self { endpoints: context.call(call::EndpointList)? })
     }
 
-    /// Asks the daemon for a command that also works without names. There are none if it does not answer.
+    /// Asks the daemon, for commands that also work without names. The list is empty if it does not answer.
     pub(crate) fn known(context: &mut Context<'_>) -> Self {
         Self::ask(context).unwrap_or_else(|_| {
             context.disconnect();

@@ -67,7 +67,7 @@ impl Kubectl {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
         let said = String::from_utf8_lossy(&output.stderr);
-        // Lines of its log come before the message.
+        // kubectl prints its log lines before the error message.
         let why = said.lines().rfind(|line| !line.trim().is_empty()).map_or(output.status.to_string(), str::to_owned);
         let (code, next) = if why.contains("Forbidden") || why.contains("Unauthorized") {
             (Code::Permission, "use an administrator's kubeconfig, with --kubeconfig FILE or --context NAME")

@@ -40,7 +40,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 struct Nodes {
     cleared: Vec<String>,
-    /// The others, each with the reason.
+    /// The nodes that were not cleared, each with the reason.
     not_cleared: BTreeMap<String, String>,
 }
 

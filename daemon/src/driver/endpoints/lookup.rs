@@ -20,11 +20,11 @@ use crate::state::packet_path::PacketPath;
 
 /// The most concurrent lookups.
 const AT_ONCE: usize = 8;
-/// The first and the longest pause between two questions about one name.
+/// The initial and maximum delay between lookups of one name.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
-/// Addresses of one name that are tried.
+/// The most addresses tried per name.
 const MAX_ADDRESSES: usize = 8;
-/// A foreign peer from which nothing came for so long may have moved: WireGuard's sessions live for three minutes.
+/// Silence after which a foreign peer may have moved. WireGuard sessions last three minutes.
 const FOREIGN_SILENCE: Duration = Duration::from_secs(180);
 
 /// The result of a lookup.
@@ -35,7 +35,7 @@ type Found = (HostName, Result<Vec<SocketAddr>, String>);
 enum Standing {
     /// They answer: nothing is looked up.
     Answers,
-    /// Nothing was heard for long, and there may have been nothing to say: an address that the name still has is kept.
+    /// They are quiet, perhaps for lack of traffic: the address is kept if the name still resolves to it.
     Idle,
     /// They do not answer: another address that the name has is tried.
     Silent,
@@ -58,7 +58,7 @@ struct Resolution {
 }
 
 impl Lookups {
-    /// The address that stands for a name now.
+    /// The current address of a name.
     fn address(&self, name: &HostName) -> Option<SocketAddr> {
         self.names.get(name)?.address
     }
@@ -70,7 +70,7 @@ impl Lookups {
         lost.filter_map(|(name, known)| Some((name.to_string(), known.problem.clone()?))).collect()
     }
 
-    /// The names to look up now; others than those wanted are forgotten.
+    /// The names to look up now. Names not in `wanted` are forgotten.
     fn due(&mut self, wanted: &BTreeMap<HostName, Standing>, now: Instant) -> Vec<HostName> {
         self.names.retain(|name, known| wanted.contains_key(name) || known.is_asked);
         for (name, standing) in wanted {
@@ -99,7 +99,7 @@ impl Lookups {
         .collect()
     }
 
-    /// Takes an answer; `is_fit` says whether a host may be reached at an address.
+    /// Stores a lookup result. `is_fit` says whether an address is usable as an endpoint.
     fn take(&mut self, found: Found, is_fit: impl Fn(SocketAddr) -> bool, now: Instant) {
         let (name, found) = found;
         let Some(known) = self.names.get_mut(&name) else { return };
@@ -108,7 +108,7 @@ impl Lookups {
         known.pause = (known.pause * 2).min(PAUSE.1);
         let mut addresses = match found {
             Ok(addresses) => addresses,
-            // A resolver that is away takes no address away.
+            // A failed lookup keeps the last address.
             Err(why) => {
                 known.problem = Some(why);
                 return;
@@ -128,7 +128,7 @@ impl Lookups {
         }
     }
 
-    /// Puts in force what was found about names, and asks again about those where nobody answers.
+    /// Applies lookup results, and resolves the names of silent peers again.
     pub(super) fn resolve_names(&mut self, parts: &DriverParts, gossip: &mut Gossip, now: Instant) {
         let config = parts.settings.config.load_full();
         while let Some(found) = self.answers.as_mut().and_then(|(_, answers)| answers.try_recv().ok()) {
@@ -152,7 +152,7 @@ impl Lookups {
         }
     }
 
-    /// Tells gossip where the command line says that members by certificate are reached.
+    /// Passes gossip the endpoints that the command line set for certified members.
     pub(super) fn point_to_members(&self, parts: &DriverParts, gossip: &mut Gossip, now: Instant) {
         let config = parts.settings.config.load();
         let given = |name: &String| match config.given.get(name)? {

@@ -11,7 +11,7 @@ use overlay_wire::gossip::trace::{MAX_STEP_TEXT, MAX_STEPS};
 /// The most steps that the filter's text takes.
 const MAX_PIECES: usize = 5;
 
-/// The answer that tells these steps.
+/// Encodes steps as a gossip answer.
 pub(super) fn emit(path: &[TraceStep]) -> gossip::TraceAnswer {
     let filter = Stage::Policy.to_string();
     let mut steps = Vec::new();
@@ -51,7 +51,7 @@ fn pieces(mut text: &str) -> Vec<&str> {
     pieces
 }
 
-/// Each outcome here and in gossip.
+/// The mapping between API and gossip outcomes.
 const OUTCOMES: [(TraceOutcome, gossip::TraceOutcome); 7] = [
     (TraceOutcome::Pass, gossip::TraceOutcome::Pass),
     (TraceOutcome::Denied, gossip::TraceOutcome::Denied),

@@ -100,7 +100,7 @@ impl Tracer {
     }
 }
 
-/// The words for the egress rule that holds for a packet, and the peer that it goes to.
+/// Describes the egress rule that applies to a packet, and names the peer that it goes to.
 pub(super) fn egress_words(tables: &Tables, src: IpAddr, dst: IpAddr) -> Option<(String, Option<String>)> {
     let way = tables.egress.way_out(src, dst).filter(|_| tables.is_outside(dst))?;
     let peer = if let Gateway::Peer(peer) = way.gateway { Some(tables.peer_name(Route::Peer(peer))) } else { None };

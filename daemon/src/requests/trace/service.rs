@@ -14,7 +14,7 @@ use overlay_wire::kubernetes::TrafficPolicy;
 use super::Tracer;
 use crate::requests::pod_names::{is_kubernetes, takes_connections};
 
-/// Ends of flows that a filter has room for.
+/// The most flow ends that fit in a capture filter.
 const MAX_ENDS: usize = 24;
 
 impl Tracer {
@@ -168,7 +168,7 @@ enum Client {
     Remote,
 }
 
-/// The endpoint of a Kubernetes Service that a trace follows, and the words for that.
+/// The endpoint of a Kubernetes Service that a trace follows, with a description.
 fn endpoint_for(
     frontend: &Frontend,
     source: IpAddr,
@@ -191,7 +191,7 @@ fn endpoint_for(
     if let Some(found) = ready().find(|backend| Some(&*backend.id) == kept.as_deref()) {
         return Some((found.address, format!("{service} keeps this client with {} (session affinity)", named(found))));
     }
-    // The way to another pod says more than the way back to the sender.
+    // A path to another pod is more informative than a hairpin.
     let found = ready().min_by_key(|backend| backend.address.ip() == source)?;
     let text = match ready().count() {
         1 => format!("{service} leads to {}, its only ready endpoint", named(found)),
@@ -213,7 +213,7 @@ fn filter(protocol: u8, clients: &[IpAddr], servers: &BTreeSet<SocketAddr>) -> S
     let ends: Vec<String> = servers.iter().map(|it| format!("host {} and port {}", it.ip(), it.port())).collect();
     let ports: BTreeSet<u16> = servers.iter().map(SocketAddr::port).collect();
     let ports = ports.iter().map(|port| format!("port {port}")).collect();
-    // Without room for all of them, the client's other packets are shown rather than some of these missed.
+    // If they do not all fit, widen the filter: showing extra packets is better than missing some.
     let known = [ends, ports].into_iter().find(|known| known.len() <= MAX_ENDS);
     let known = known.map_or_else(String::new, |known| format!(" and ({})", known.join(" or ")));
     format!("proto {protocol} and ({}){known}", clients.join(" or "))

@@ -86,8 +86,8 @@ impl Server {
     }
 }
 
-/// Binds a port at all addresses of both families, or of IPv4 on a kernel without IPv6. Until the socket listens, it is in
-/// nobody's way.
+/// Binds a port on all addresses of both families, or only IPv4 on a kernel without IPv6. The socket blocks no other
+/// program until it listens.
 pub(super) fn bind(port: u16) -> io::Result<Socket> {
     let (socket, everywhere) = match Socket::new(Domain::IPV6, Type::STREAM, None) {
         Ok(socket) => {

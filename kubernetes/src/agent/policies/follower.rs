@@ -28,7 +28,7 @@ pub(super) struct Follower<'a> {
     state: &'a State,
     /// Completes "cannot …", and names the source of its problems.
     action: &'static str,
-    /// Ends a watch or a pause.
+    /// Interrupts a watch or a pause.
     restart: Option<&'a Notify>,
     /// The pause after the next failure.
     next_pause: Duration,

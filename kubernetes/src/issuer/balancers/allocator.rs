@@ -15,7 +15,7 @@ use crate::edge::Pool;
 
 /// How many freed addresses are remembered.
 const REMEMBERED: usize = 1024;
-/// How many addresses of one range are looked at. A range may have no usable one among billions.
+/// The most addresses searched per range. A range may have no usable one among billions.
 const SEARCHED: usize = 1 << 16;
 
 /// The objects that a plan is made from.
@@ -50,7 +50,7 @@ pub(super) struct Change {
     pub(super) released: Vec<(IpAddr, String)>,
 }
 
-/// Remembers what the objects do not show.
+/// Allocation state that the objects do not record.
 #[derive(Debug, Default)]
 pub(super) struct Allocator {
     /// By Service, a version and the addresses of all changes that were planned for it. Until the watch shows another version, any
@@ -107,7 +107,7 @@ impl Allocator {
         }
         let (mut plan, is_automatic) = (Plan::default(), facts.pools.iter().any(|(_, pool)| pool.is_automatic));
         for Applicant { key, claim, mut granted, released, refusals } in applicants {
-            // Another controller may be yet to answer a Service that does not ask for the overlay.
+            // Another controller may still serve a Service that does not ask for the overlay.
             let is_for_us = is_automatic || claim.wish.as_ref().is_some_and(|wish| wish.is_explicit);
             let is_told =
                 |refusal: &Refusal| is_for_us || !facts.pools.is_empty() && !matches!(refusal, Refusal::NoPool(..));
@@ -157,7 +157,7 @@ struct Round<'a> {
 }
 
 impl<'a> Round<'a> {
-    /// Sets aside what is not ours, and returns the Services that are, the oldest first.
+    /// Excludes addresses that others own, and returns our Services, oldest first.
     fn begin(facts: &'a Facts<'a>) -> (Self, Vec<Applicant<'a>>) {
         let is_pooled = |address: &IpAddr| facts.pools.iter().any(|(_, pool)| pool.contains(*address));
         let (mut owners, mut external) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());

@@ -52,7 +52,7 @@ pub(super) struct Wish {
     pub(super) families: Vec<Family>,
     /// Whether it names the overlay's class or has one of its annotations.
     pub(super) is_explicit: bool,
-    /// Whether it is content with one of two families.
+    /// Whether one of its two families is enough.
     pub(super) is_flexible: bool,
     /// The addresses that it asks for, at most one of each of its families.
     pub(super) addresses: Result<Vec<IpAddr>, Refusal>,

@@ -1,11 +1,10 @@
-//! Why a Service does not get an address or loses one, and the words for it.
+//! The reasons why a Service is denied an address or loses one, and their messages.
 
 use std::fmt;
 use std::net::IpAddr;
 
 use overlay_wire::edge::MAX_ADDRESSES;
 
-/// An address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Family {
     Ipv4,

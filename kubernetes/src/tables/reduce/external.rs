@@ -26,7 +26,7 @@ pub(super) struct Object<'a> {
 }
 
 impl Object<'_> {
-    /// Its ways in, given its usable ClusterIPs and the number of its usable ports; `None` if it has none.
+    /// Its external access, given its usable ClusterIPs and the number of its usable ports; `None` if it has none.
     pub(super) fn external(
         &self,
         cluster_ips: &[IpAddr],

@@ -64,7 +64,7 @@ pub(super) fn read(kubectl: &Kubectl, words: &PolicyTry) -> Result<Change, ApiEr
 }
 
 impl Change {
-    /// Adds those of a list of nodes that a rule selects, with the labels that rules look at.
+    /// Adds the nodes that a rule selects, with only the labels that rules use.
     pub(super) fn add_selected_nodes(&mut self, nodes: &Value) {
         let policies = self.request.policies.values().flatten();
         let rules = policies.flat_map(|policy| policy.egress.iter().chain(&policy.ingress).flatten());
@@ -162,7 +162,7 @@ fn refusal(source: &str, said: &str) -> ApiError {
     } else {
         (Code::Invalid, "correct the file; `kubectl apply` would refuse it too")
     };
-    // Lines of its log begin like `E0131 `.
+    // kubectl's log lines begin like `E0131 `.
     let is_log = |line: &str| line.get(1..5).is_some_and(|date| date.bytes().all(|byte| byte.is_ascii_digit()));
     let lines = said.lines().filter(|line| !is_log(line) && !line.starts_with("Warning:")).take(MAX_QUOTED_LINES);
     let why = lines.map(|line| line.trim().trim_start_matches("* ")).collect::<Vec<_>>().join("; ");

@@ -36,7 +36,7 @@ pub(super) struct Row {
     pub(super) from: String,
     pub(super) to: String,
     pub(super) port: String,
-    /// The source and destination of the latest.
+    /// The source and destination of the latest connection.
     addresses: (IpAddr, IpAddr),
     pub(super) names: BTreeSet<String>,
     pub(super) connections: u64,
@@ -44,7 +44,7 @@ pub(super) struct Row {
     pub(super) why: String,
 }
 
-/// How much one node has seen.
+/// The extent of one node's flow history.
 #[derive(Debug, Serialize)]
 pub(super) struct Watch {
     pub(super) watching_since: Timestamp,
@@ -108,8 +108,8 @@ pub(super) fn total(numbers: impl IntoIterator<Item = u64>) -> u64 {
     numbers.into_iter().fold(0, u64::saturating_add)
 }
 
-/// Joins what several nodes say about one flow. The sources' nodes and the destinations' nodes count the same connections, and the
-/// side that has seen more of them is believed.
+/// Merges several nodes' reports of one flow. Source and destination nodes count the same connections, so the higher
+/// of the two totals is used.
 fn row(flows: &[TriedFlow]) -> Option<Row> {
     let latest = flows.iter().min_by_key(|flow| flow.idle_seconds)?;
     Some(Row {

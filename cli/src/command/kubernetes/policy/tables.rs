@@ -10,11 +10,11 @@ use crate::output::{Failure, Output};
 use crate::table::Table;
 use crate::units;
 
-/// Up to this many rows that are alike stay apart.
+/// The limit on similar rows before they are folded.
 const MAX_ALIKE: usize = 4;
 /// The most rows of one table.
 const MAX_ROWS: usize = 200;
-/// How far back the nodes remember.
+/// The length of the nodes' flow history.
 const HOUR_SECONDS: u64 = 3600;
 
 pub(super) fn print(output: &mut Output, report: &Report) -> Result<(), Failure> {

@@ -9,7 +9,7 @@ use crate::command::kubernetes::objects::{items, list, name, text};
 /// The condition in which the issuer names the addresses that it gave to a Service, separated by commas.
 const CONDITION: &str = "overlay.internal/AddressAssigned";
 
-/// How often one Service is patched at most.
+/// The most patch attempts per Service.
 const ATTEMPTS: u32 = 5;
 
 /// Whether any Service has an address from the issuer.

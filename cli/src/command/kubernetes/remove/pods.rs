@@ -1,4 +1,4 @@
-//! The pods that clear the nodes: what they are, and how far each has come.
+//! The pods that clear the nodes: their manifests and their progress.
 
 use std::time::Duration;
 
@@ -106,7 +106,6 @@ pub(super) fn pod(installation: &Installation, node: &str, wait: Duration) -> Va
     })
 }
 
-/// How far a pod has come.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Progress {
     /// It has not ended, for this reason.
