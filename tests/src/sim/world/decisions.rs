@@ -135,8 +135,13 @@ impl World {
             (0..2).try_for_each(|_| world.configure(index, |_| ()))?;
             let node = &world.nodes[index];
             Ok(node.engine().zip(node.machine.as_ref()).map(|(gossip, it)| {
-                let (egress, rulings) = (it.snapshot.tables.egress.clone(), world.model.pods.rulings(index, it));
-                (*gossip.digest(), Arc::clone(&it.catalogue), it.frontends.clone(), egress, rulings)
+                // Contents count, not versions: a withdrawal from an earlier run may be signed again.
+                let own = gossip.records().filter(|it| it.key.owner == gossip.host_id() && !it.is_withdrawal());
+                let records: Vec<_> = own.map(|it| (it.key, it.body.clone())).collect();
+                // Members' containers are read at a limited rate, so a successor may know newer ones.
+                let mut egress = it.snapshot.tables.egress.clone();
+                egress.chosen.retain(|container, _| cast::subnet(index).contains(*container));
+                (records, Arc::clone(&it.catalogue), it.frontends.clone(), egress, world.model.pods.rulings(index, it))
             }))
         };
         let (before, clock) = (observe(self)?, self.nodes[index].clock(self.base, self.now));
