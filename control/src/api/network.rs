@@ -154,7 +154,7 @@ pub struct TestVerdict {
 /// One tracked flow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flow {
-    /// `tcp`, `udp`, `sctp`, `icmp`, `icmpv6` or a number.
+    /// `tcp`, `udp`, `icmp`, `icmpv6` or a number.
     pub protocol: String,
     /// The initiator, with the port where there is one.
     pub source: String,

@@ -217,7 +217,7 @@ requests! {
         } => changes: false; answer: PingStarted,
         /// How far a ping is.
         PingPoll {
-            /// The selection.
+            /// The number from `PingStarted`.
             id: u64,
         } => changes: false; answer: PingProgress as Ping,
         /// Whether the host is ready.
