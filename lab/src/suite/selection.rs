@@ -209,7 +209,10 @@ mod tests {
     #[test]
     fn change_selects_its_crate_those_above_and_the_closest_system_tests() {
         let affected = |files: &str| affected(&crates().unwrap(), &words(files)).join(" ");
-        assert_eq!(affected("plumbing/src/ports.rs"), "daemon/lib daemon/overlayd plumbing/lib tests/ports");
+        assert_eq!(
+            affected("plumbing/src/ports.rs"),
+            "daemon/lib daemon/overlayd director/lib plumbing/lib tests/ports"
+        );
         assert_eq!(
             affected("tests/tests/docker/chaos.rs tests/tests/policy_model.rs"),
             "tests/docker tests/policy_model"
