@@ -18,7 +18,7 @@ mod usage;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
-use overlay_netns_harness::{clean, target_directory, workspace};
+use overlay_netns_harness::{ProcessorShare, clean, target_directory, workspace};
 use std::collections::VecDeque;
 use std::fs::{File, TryLockError};
 use std::process::ExitCode;
@@ -154,6 +154,12 @@ impl Suite {
             std::fs::remove_dir_all(&logs).with_context(|| format!("removing {}", logs.display()))?;
         }
         std::fs::create_dir_all(&logs).with_context(|| format!("making {}", logs.display()))?;
+        ProcessorShare::remove_abandoned();
+        if packages::is_root()
+            && let Err(error) = ProcessorShare::new(1.0)
+        {
+            println!("note: a busy test can starve the others, because they get no cgroups of their own: {error:#}");
+        }
         Ok(Suite { crowd: Crowd::new(record, processors(), logs), tally: Tally::default(), times: Times::default() })
     }
 

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use crate::wait_for;
 
+pub(crate) mod share;
+
 /// How long the killed processes of a group may take to leave it.
 const EMPTY_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -44,6 +44,7 @@ mod wait;
 pub mod way_in;
 pub mod wire;
 
+pub use cgroup::share::ProcessorShare;
 pub use cluster::{Cluster, Family, Identity};
 pub use command::{ip, ip_batch, nft, run, run_in};
 pub use daemon::{CONFIG_PATH, SOCKET_PATH};

@@ -56,7 +56,8 @@ impl Crowd {
             let jobs: Vec<&Job> = running.iter().map(|one| &one.job).collect();
             if let Some(at) = self.next(&waiting, &jobs).filter(|_| jobs.is_empty() || Instant::now() >= next_start) {
                 self.started += 1;
-                running.push(waiting.remove(at).start(&self.logs, self.started)?);
+                let recorded = self.record.of(&waiting[at].name);
+                running.push(waiting.remove(at).start(&self.logs, self.started, recorded)?);
                 next_start = Instant::now() + START_PAUSE;
             }
             std::thread::sleep(POLL);

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::timing::{CROWD, PHASE, QUIET};
-use overlay_netns_harness::workspace;
+use overlay_netns_harness::{ProcessorShare, workspace};
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -18,6 +18,8 @@ use crate::packages::is_root;
 const HUNG_AFTER: Duration = Duration::from_secs(40 * 60);
 /// The nice value in the quiet phase. It keeps a test ahead of whatever else the machine does.
 const QUIET_NICENESS: &str = "-10";
+/// The processors that a typical cluster test keeps busy.
+const ORDINARY_LOAD: f64 = 0.25;
 
 /// The claim that a job has on the processors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,6 +30,18 @@ pub(super) enum Priority {
     Normal,
     /// It runs in the quiet phase.
     Quiet,
+}
+
+impl Priority {
+    /// The weight of a job that keeps this many processors busy on average. The heaviest jobs are also the longest, so an
+    /// equal share would make the whole run wait for them.
+    fn weight(self, load: f64) -> f64 {
+        match self {
+            Priority::Idle => 0.01,
+            Priority::Normal => (load / ORDINARY_LOAD).clamp(1.0, 3.0),
+            Priority::Quiet => 20.0,
+        }
+    }
 }
 
 /// Some or all tests of one program.
@@ -85,13 +99,16 @@ impl Job {
     }
 
     /// Starts the job with its log in `logs`. The number keeps its log apart from those of other runs of the same program.
-    pub(super) fn start(self, logs: &Path, number: usize) -> Result<Running> {
+    pub(super) fn start(self, logs: &Path, number: usize, recorded: Cost) -> Result<Running> {
+        // `Suite::new` has said why, if there can be none.
+        let share = ProcessorShare::new(self.priority.weight(recorded.load())).ok();
         let wrapper: &[&str] = match self.priority {
             Priority::Idle => &["chrt", "--idle", "0"],
             Priority::Quiet if is_root() => &["nice", "-n", QUIET_NICENESS],
             Priority::Quiet | Priority::Normal => &[],
         };
-        let words: Vec<OsString> = wrapper.iter().map(OsString::from).chain(self.words.iter().cloned()).collect();
+        let wrappers = share.iter().flat_map(ProcessorShare::wrapper).chain(wrapper.iter().map(OsString::from));
+        let words: Vec<OsString> = wrappers.chain(self.words.iter().cloned()).collect();
         // A file, because a process that a broken test leaves behind would keep a pipe open forever.
         let log = logs.join(format!("{}.{number}.log", self.name.replace(['/', ' '], "-")));
         let file = File::create(&log).with_context(|| format!("making {}", log.display()))?;
@@ -100,7 +117,15 @@ impl Job {
         command.current_dir(self.tests.as_ref().map_or(workspace(), |tests| &tests.program.home));
         command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
         let child = command.spawn().with_context(|| format!("{} could not be started", words[0].display()))?;
-        Ok(Running { job: self, child, log, start: Instant::now(), seen: Duration::ZERO, used: Duration::ZERO })
+        Ok(Running {
+            job: self,
+            child,
+            _share: share,
+            log,
+            start: Instant::now(),
+            seen: Duration::ZERO,
+            used: Duration::ZERO,
+        })
     }
 }
 
@@ -108,6 +133,7 @@ impl Job {
 pub(super) struct Running {
     pub(super) job: Job,
     child: Child,
+    _share: Option<ProcessorShare>,
     log: PathBuf,
     start: Instant,
     /// The processor time of its processes at the last sample.
