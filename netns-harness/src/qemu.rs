@@ -27,12 +27,13 @@ const MARK: &str = "@@@ ";
 /// The modules the guest loads, with those they need.
 const MODULES: [&str; 6] = ["virtio_pci", "virtio_net", "ipip", "sit", "ip_gre", "wireguard"];
 /// The modules that overlayd needs. `load_modules daemon` loads them in the guest.
-const DAEMON_MODULES: [&str; 14] = [
+const DAEMON_MODULES: [&str; 15] = [
     "crc32c_generic",
     "tun",
     "sch_ingress",
     "cls_bpf",
     "nf_tables",
+    "nf_conntrack_netlink",
     "nft_ct",
     "nft_chain_nat",
     "nft_nat",

@@ -67,6 +67,9 @@ fn older_kernel_loads_the_programs_and_carries_a_flow() {
     kernel.run(&format!("printf '%s\\n' '{}' > /run/guest.toml", CONFIG.join("' '")));
     kernel.run(START);
     let daemon = Daemon(&kernel);
+    // Emulating overlayctl would take the guest's processor from the daemon while it starts.
+    let is_up = || (kernel.try_run("grep -q 'is up' /run/guest.log").0 == 0).then_some(());
+    wait_slowly("the guest's daemon to start", 2 * LIMIT, is_up).unwrap();
     let (status, _) = wait_slowly("the guest's daemon to answer", LIMIT, || daemon.fast_path()).unwrap();
     assert_eq!(status["enabled"], true, "{status}");
 
