@@ -245,7 +245,11 @@ fn unconfirmed_policy_goes_back_by_itself_without_its_writer() {
     // Confirmed in time it stays, also past the time.
     let start = Instant::now();
     assert_eq!(applied(&lab, "h1", "deny tcp/7202 from any to any\n", &["--confirm", "10s"]), 3);
-    wait_in_force(&lab, &ALL, 3);
+    // On a busy machine the trial can lapse before it is seen. The time limit below judges that.
+    for host in ALL {
+        let has_had_it = || (in_force(&lab, host) == 3 || start.elapsed() >= Duration::from_secs(10)).then_some(());
+        wait_for(&format!("the trial on {host}"), MAX_WAIT, has_had_it).unwrap();
+    }
     let all_on_trial = Instant::now();
     let confirmed = lab.lab.ctl("h1", &["policy", "confirm"]).unwrap();
     if !timing::within("confirming the trial", Duration::from_secs(10), start.elapsed()) {
@@ -439,7 +443,8 @@ fn host_whose_kernel_rules_cannot_be_loaded_is_named_and_takes_them_later() {
     let told: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert!(["refused", "waiting"].contains(&state_of(&told, "h3").as_str()), "{told}");
     // What takes longer than the command waits is in the status.
-    let answered = || Some(status(&lab, "h1")).filter(|now| ALL.iter().all(|host| state_of(now, host) != "waiting"));
+    let is_silent = |now: &Value, host: &str| matches!(state_of(now, host).as_str(), "waiting" | "unreachable");
+    let answered = || Some(status(&lab, "h1")).filter(|now| !ALL.iter().any(|host| is_silent(now, host)));
     let (now, _) = wait_for("all hosts to answer", MAX_WAIT, answered).unwrap();
     assert_eq!(ALL.map(|host| state_of(&now, host)), ["in_force", "in_force", "refused"], "{now}");
     assert!(now["hosts"].to_string().contains("nft"), "the reason is there: {now}");

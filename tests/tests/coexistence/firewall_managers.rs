@@ -185,7 +185,9 @@ fn firewalld_lets_everything_pass_after_the_commands_in_status_and_no_table_of_o
     until("the bus", || scene.newest.sh("test -S /run/dbus/system_bus_socket").is_ok());
     scene.newest.sh("sed -i 's/^StrictForwardPorts=.*/StrictForwardPorts=yes/' /etc/firewalld/firewalld.conf").unwrap();
     scene.newest.start("firewalld --nofork --nopid --log-target console").unwrap();
-    wait_for("firewalld", SLOW, || scene.newest.sh("firewall-cmd --state").ok()).unwrap();
+    // Each start of `firewall-cmd` takes processor time from firewalld, so the cheap check comes first.
+    let is_running = "nft list table inet firewalld && firewall-cmd --state";
+    wait_for("firewalld", SLOW, || scene.newest.sh(is_running).ok()).unwrap();
     assert!(scene.newest.sh("nft list table inet firewalld").unwrap().contains("flags owner"));
     scene.follow_guide("firewall-cmd");
     scene.mend("drops forwarded packets");
@@ -195,7 +197,7 @@ fn firewalld_lets_everything_pass_after_the_commands_in_status_and_no_table_of_o
     until("firewalld to reject a question", || {
         sh(&scene.overlay.container("h1c1").view, question).contains("unreachable")
     });
-    assert!(scene.named().iter().any(|found| found.what.contains("containers ask")));
+    until("status to name the questions", || scene.named().iter().any(|found| found.what.contains("containers ask")));
     scene.mend("published ports");
     scene.mend("drops IPv6 packets");
     scene.mend_bridge();

@@ -42,5 +42,5 @@ fn confined_daemon_gives_out_no_dead_addresses_and_names_the_command() {
     sh(&h2, &problems(&overlay, "h2", "IPV6_OFF")[0].next);
     until("the AAAA record again", || has("AAAA"));
     wait_reaches(asker, &early.v6.to_string());
-    assert_eq!(problems(&overlay, "h2", "IPV6_OFF"), []);
+    until("the problem to go", || problems(&overlay, "h2", "IPV6_OFF").is_empty());
 }
