@@ -196,7 +196,9 @@ fn live_trace_towards_a_service_shows_the_packets_to_its_instance() {
     let (client, instance) = (overlay.container("h1c1"), overlay.container("h2c1"));
     let _server = services::Named::start(instance).unwrap();
     overlay.lab.ctl_ok("h1", &["service", "add", "web", "-p", "80:8080"]).unwrap();
-    services::register(&overlay.lab, "h2", instance).unwrap();
+    // Without a check, because one that times out would have the clients refused.
+    let place = format!("{}:{}", instance.v4, services::PORT);
+    overlay.lab.ctl_ok("h2", &["instance", "add", "web", &place, "--id", "h2c1"]).unwrap();
     let service = services::address(&overlay.lab, "h1", "web", 1).unwrap();
     // The route to the first service comes a moment after its address.
     let answer = || services::ask(client.view.namespace(), service, 1).ok().filter(|met| met.errors.is_empty());
@@ -232,8 +234,12 @@ fn host_that_does_not_answer_is_named_and_the_own_half_still_told() {
     .unwrap();
     overlay.lab.heal("h2").unwrap();
     wait_for("both halves are told again", MAX_WAIT, || {
-        let whole = trace(&overlay, "h1", udp(from.into(), &to, 7720, 0));
-        (whole.outcome == TraceOutcome::Pass && whole.missing.is_none()).then_some(())
+        // The next test may ask either host.
+        let is_whole = |host: &str| {
+            let whole = trace(&overlay, host, udp(from.into(), &to, 7720, 0));
+            whole.outcome == TraceOutcome::Pass && whole.missing.is_none()
+        };
+        (is_whole("h1") && is_whole("h2")).then_some(())
     })
     .unwrap();
 }

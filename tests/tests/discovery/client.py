@@ -52,9 +52,11 @@ meta = {"meta": {"k": "v"}} if "meta" in inspect.signature(agent.service.registe
 
 # One instance with each kind of check.
 url = f"http://{HERE}:{PORT}/"
-assert agent.service.register("shop", "shop-http", port=PORT, tags=["a", "b"],
-                              check=Check.http(url, "1s", timeout="10s", deregister="90m"), **meta)
-assert agent.service.register("shop", "shop-tcp", port=PORT, address=HERE, check=Check.tcp(HERE, PORT, "200ms"))
+# A run times out after its interval, which a busy machine can exceed.
+http = dict(Check.http(url, "1s", timeout="10s", deregister="90m"), FailuresBeforeCritical=100)
+tcp = dict(Check.tcp(HERE, PORT, "200ms"), FailuresBeforeCritical=100)
+assert agent.service.register("shop", "shop-http", port=PORT, tags=["a", "b"], check=http, **meta)
+assert agent.service.register("shop", "shop-tcp", port=PORT, address=HERE, check=tcp)
 assert agent.service.register("shop", "shop-ttl", port=PORT, check=Check.ttl("10m"))
 until("two that run by themselves", lambda: passing("shop") == ["shop-http", "shop-tcp"])
 
@@ -86,7 +88,7 @@ except consul.ACLPermissionDenied as refusal:
 # A check of its own for an instance.
 assert agent.check.register("extra", Check.ttl("10m"), service_id="shop-tcp") and "shop-tcp" not in passing("shop")
 # Registered again, the instance keeps it.
-assert agent.service.register("shop", "shop-tcp", port=PORT, address=HERE, check=Check.tcp(HERE, PORT, "200ms"))
+assert agent.service.register("shop", "shop-tcp", port=PORT, address=HERE, check=tcp)
 assert "extra" in agent.checks() and "shop-tcp" not in passing("shop")
 assert agent.check.deregister("extra") and "shop-tcp" in passing("shop")
 
@@ -97,7 +99,8 @@ watcher = threading.Thread(target=lambda: found.append(consul.Consul().health.se
 watcher.start()
 watcher.join(0.5)
 assert watcher.is_alive(), "it answered without a change"
-Page.code = 500
+# This is a warning, which counts at once.
+Page.code = 429
 watcher.join(60)
 assert found and int(found[0][0]) > int(index), "it did not answer after a change"
 

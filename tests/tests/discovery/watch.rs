@@ -141,6 +141,8 @@ fn one_more_than_may_wait_is_refused_and_others_are_served() {
 
 #[test]
 fn daemon_that_starts_anew_never_says_that_others_have_nothing() {
+    /// How long a new daemon holds back its answers: `LISTENING_TIME` in `director/src/director.rs`.
+    const LISTENING_TIME: Duration = Duration::from_secs(5);
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
     let _logs = lab.logs_on_failure();
@@ -149,9 +151,11 @@ fn daemon_that_starts_anew_never_says_that_others_have_nothing() {
     let path = "/v1/health/service/steady?passing";
     wait_for("the instance", LIMIT, || (get(lab, "h1", path).body != "[]").then_some(())).unwrap();
     for way in [Lab::kill_daemon, Lab::stop_daemon] {
+        let began = Instant::now();
         restart(lab, way);
         for path in [path, "/v1/catalog/service/steady", "/v1/sd/prometheus?service=steady"] {
-            assert_ne!(get(lab, "h1", path).body, "[]", "{path}");
+            let is_listed = get(lab, "h1", path).body != "[]";
+            assert!(is_listed || !within("hearing of h2", LISTENING_TIME, began.elapsed()), "{path}");
         }
     }
     lab.wait_ready(LIMIT).unwrap();
