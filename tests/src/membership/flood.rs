@@ -15,6 +15,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::{Bound, Figure, Run};
+use crate::figures::Late;
 use crate::forge::{ipv4, udp_from};
 use crate::{Certified, hold_much, lab_name, raw_sender, udp_socket};
 
@@ -38,7 +39,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     wait_for("traffic before", LIMIT, || certified.reaches("h2c1", "h1c1").then_some(()))?;
     let seconds = run.count(20, 2);
     let calm = flow(&certified, run.count(20, 1))?;
-    ensure!(calm >= 0.99, "only {calm} of the flow arrives without a flood");
+    ensure!(calm >= 0.99, Late(format!("only {calm} of the flow arrives without a flood")));
     let key = wireguard_key(&certified, "h2", "h1")?;
     let refused = || -> Result<u64> { Ok(certified.status("h1")?.drops.values().sum()) };
     let before = refused()?;

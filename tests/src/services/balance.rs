@@ -12,7 +12,7 @@ use super::{Bound, Figure, Late, Run, address, ask, service, site};
 /// The critical value of chi squared with 3 degrees of freedom at 0.1 percent.
 const CHI_SQUARED: f64 = 16.27;
 /// The kernel repeats an unanswered SYN after this long.
-const SYN_REPEATED_MS: f64 = 1000.0;
+pub(super) const SYN_REPEATED_MS: f64 = 1000.0;
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let site = site("svcbal", run, 2, 2, &["--lb", "rr"])?;
@@ -118,7 +118,12 @@ pub(super) fn maglev(run: &Run) -> Result<Vec<Figure>> {
     for number in 0..clients {
         let client = format!("10.42.{}.{}", number % 200, number / 200 + 10);
         let choice = |host: &str| -> Result<String> {
-            let answer = lab.ctl_json(host, &["lb", "explain", "web", "--client", &client])?;
+            // A host that stalls counts as down for a moment, and the others then choose among fewer instances.
+            let (answer, _) = wait_for(&format!("{host} to choose among all instances"), LIMIT, || {
+                let answer = lab.ctl_json(host, &["lb", "explain", "web", "--client", &client]).ok()?;
+                let open = answer["choices"][0]["candidates"].as_array()?.iter().filter(|it| it["share"] != 0).count();
+                (open == 6).then_some(answer)
+            })?;
             Ok(answer["choices"][0]["chosen"].as_str().unwrap_or_default().to_owned())
         };
         let first = choice("h1")?;

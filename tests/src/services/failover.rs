@@ -1,11 +1,12 @@
 //! The effect on clients when an instance, or a whole host, is gone.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use overlay_netns_harness::{Lab, run_in, wait_for};
 use std::time::{Duration, Instant};
 
+use super::balance::SYN_REPEATED_MS;
 use super::site::LIMIT;
-use super::{Bound, Crowd, Figure, Run, address, ensure_answered, errors, service, site, usable};
+use super::{Bound, Crowd, Figure, Late, Run, address, ensure_answered, errors, service, site, usable};
 
 /// An instance whose connects failed is left out for 10 s the first time, and 10 s longer each time.
 const LEFT_OUT: Duration = Duration::from_secs(60);
@@ -128,7 +129,10 @@ pub(super) fn host(run: &Run) -> Result<Vec<Figure>> {
         lab.heal("h3")?;
         back = back.max(all_see(lab, &["h1", "h2"], 3, since, LIMIT)?);
         let met = super::ask(&client, to, 30)?;
-        anyhow::ensure!(met.answers.contains_key("h3c1"), "the host that is back gets nothing: {met:?}");
+        let is_used = met.answers.contains_key("h3c1");
+        // A client that repeats its SYN is given another instance.
+        ensure!(is_used || met.slowest() < SYN_REPEATED_MS, Late(format!("the host that is back is slow: {met:?}")));
+        ensure!(is_used, "the host that is back gets nothing: {met:?}");
     }
     Ok(vec![
         Figure::time("host gone: no new connection to it after", gone, "s", Bound::AtMost(4.0)),
