@@ -179,10 +179,14 @@ impl Capture {
         Ok(Capture { stop, thread: Some(thread) })
     }
 
-    /// A filter for frames that contain these bytes.
+    /// A filter for frames that contain these bytes. It uses libc, because an unoptimised search falls behind the traffic.
     pub fn containing(bytes: &[u8]) -> impl Fn(&[u8]) -> bool + Send + 'static {
         let bytes = bytes.to_vec();
-        move |frame| frame.windows(bytes.len()).any(|window| window == bytes)
+        move |frame: &[u8]| {
+            // SAFETY: each pointer comes with the length of its slice.
+            let at = unsafe { libc::memmem(frame.as_ptr().cast(), frame.len(), bytes.as_ptr().cast(), bytes.len()) };
+            !at.is_null()
+        }
     }
 
     /// Ends the capture once no frame has arrived for a moment, and returns its counts.

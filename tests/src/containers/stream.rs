@@ -140,7 +140,7 @@ fn send_evenly(client: &UdpSocket, offered: f64, over: &AtomicBool) {
     while !over.load(Ordering::Relaxed) {
         // The number due by now, so that a late wake-up catches up.
         let due = (begun.elapsed().as_secs_f64() * offered / 8.0 / PACKET as f64) as u64;
-        while sent < due {
+        while sent < due && !over.load(Ordering::Relaxed) {
             let count = (due - sent).min(SEGMENTS as u64);
             let _ = client.send(&bytes[..PAYLOAD * count as usize]);
             sent += count;

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use overlay_netns_harness::{HostSpec, Lab, wait_for};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::site::LIMIT;
 use super::{Bound, Figure, Run};
@@ -81,7 +81,9 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     for (number, mut stream) in connect_many(lab, "h1", WATCHERS)?.into_iter().enumerate() {
         let half = number % 2;
         watch(&mut stream, ["seen", "other"][half], known[half])?;
-        stream.set_nonblocking(true)?;
+        // Only the first half is waited for.
+        stream.set_read_timeout(Some(LIMIT))?;
+        stream.set_nonblocking(half == 1)?;
         watchers[half].push(stream);
     }
     wait_for("all to wait", LIMIT, || (waiting(lab, "h1").ok()? == WATCHERS).then_some(()))?;
@@ -89,16 +91,10 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let [concerned, others] = &mut watchers;
     let since = Instant::now();
     weigh(lab, "seen", 6)?;
-    let (mut left, mut last) = (concerned.len(), Duration::ZERO);
-    let mut is_told = vec![false; left];
-    while left > 0 {
-        ensure!(since.elapsed() < LIMIT, "{left} were not told");
-        for (stream, is_told) in concerned.iter_mut().zip(&mut is_told).filter(|(_, is_told)| !**is_told) {
-            if arrived(stream)?.is_some() {
-                (*is_told, left, last) = (true, left - 1, since.elapsed());
-            }
-        }
+    for stream in concerned.iter_mut() {
+        ensure!(arrived(stream)?.is_some(), "a watcher was not told");
     }
+    let last = since.elapsed();
     // The other half sleeps on, whatever happens to the first.
     (0..run.count(500, 50) as usize).try_for_each(|change| weigh(lab, "seen", change + 7))?;
     let mut woken = 0;
