@@ -19,6 +19,15 @@ fn overhead(encapsulation: &str, underlay: Family) -> u32 {
         }
 }
 
+/// Sends 100 echoes, which must all be answered. They go in parts, because the socket of `ping` holds only about 40 long replies, and
+/// a daemon that was held up delivers them all at once.
+fn assert_hundred_echoes(from: &Container, words: &str, to: IpAddr) {
+    for _ in 0..4 {
+        let report = ping(&from.view, &format!("-c 25 -i 0.005 -W 30 {words}"), &to.to_string()).unwrap();
+        assert_eq!((report.sent, report.received), (25, 25), "{}", report.text);
+    }
+}
+
 /// The link of h2 has the given MTU, that of h1 has 1500; both TUNs have 1420, so that the path alone decides.
 fn matrix(encapsulation: &str, underlay: u32) {
     let subject = format!("mtu{encapsulation}{underlay}");
@@ -34,6 +43,9 @@ fn matrix(encapsulation: &str, underlay: u32) {
     let _logs = overlay.lab.logs_on_failure();
     let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
     let inner = (underlay - overhead(encapsulation, Family::V4)).min(1420);
+    // A container would remember the MTU of an earlier encapsulation.
+    let is_used = |at, of| overlay.peer(at, of).is_ok_and(|peer| peer.encapsulation.to_string() == encapsulation);
+    wait_for(encapsulation, MAX_WAIT, || (is_used("h1", "h2") && is_used("h2", "h1")).then_some(())).unwrap();
 
     // The first packet that does not fit teaches the path: a router answers it, and the daemon passes that on.
     for _ in 0..2 {
@@ -48,15 +60,13 @@ fn matrix(encapsulation: &str, underlay: u32) {
     stream(&overlay, from, to, 8 << 20);
 
     // Without DF a packet larger than the path is fragmented and answered every time.
-    let report = ping(&from.view, "-c 100 -i 0.005 -W 30 -s 1472 -M dont", &to.v4.to_string()).unwrap();
-    assert_eq!((report.sent, report.received), (100, 100), "{}", report.text);
+    assert_hundred_echoes(from, "-s 1472 -M dont", to.v4.into());
     // In IPv6 the sender fragments, once it was told.
     wait_for("both ends of the IPv6 path to be told", MAX_WAIT, || {
         ping(&from.view, "-c 1 -W 0.5 -s 1452 -M dont", &to.v6.to_string()).ok().filter(|report| report.is_lossless())
     })
     .unwrap();
-    let report = ping(&from.view, "-c 100 -i 0.005 -W 30 -s 1452 -M dont", &to.v6.to_string()).unwrap();
-    assert_eq!((report.sent, report.received), (100, 100), "{}", report.text);
+    assert_hundred_echoes(from, "-s 1452 -M dont", to.v6.into());
 
     // With DF the sender is told the exact inner MTU, and a packet of exactly that size passes.
     for (address, header) in [(IpAddr::V4(to.v4), 28), (IpAddr::V6(to.v6), 48)] {
@@ -171,9 +181,7 @@ fn small(encapsulation: &str, underlay: u32, family: Family) {
         // The smallest MTU of IPv6, as one packet of the container, and as fragments that it makes itself.
         let watched = fragments();
         for words in ["-s 1232 -M do", "-s 1452 -M dont"] {
-            let words = format!("-c 100 -i 0.005 -W 30 {words}");
-            let report = ping(&from.view, &words, &to.v6.to_string()).unwrap();
-            assert_eq!((report.sent, report.received), (100, 100), "{}", report.text);
+            assert_hundred_echoes(from, words, to.v6.into());
         }
         // Ping sends more echoes than it is asked for. This one follows them, so that the next capture sees none of them.
         assert!(overlay.passes(&from.name, to.v6.into()));
