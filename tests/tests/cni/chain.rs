@@ -147,7 +147,7 @@ fn portmap_firewall_and_tuning_work_behind_ours_and_go_without_a_trace() {
     let policy = json!({ "default": "members", "rules": [format!("allow tcp/80 from any to {v4}")] });
     let apply = |policy: Option<Value>| {
         let policy = policy.map(|policy| serde_json::from_value(policy).unwrap());
-        overlay.ask("h1", overlay_control::api::Request::PolicyApply { policy }).unwrap();
+        overlay.change("h1", &overlay_control::api::Request::PolicyApply { policy }).unwrap();
     };
     apply(Some(policy));
     Conversation::open(outside.namespace(), port, LIMIT).unwrap().exchange(LIMIT).unwrap();

@@ -14,14 +14,14 @@ struct Rules<'a>(&'a Overlay, &'a str);
 impl<'a> Rules<'a> {
     fn apply(overlay: &'a Overlay, host: &'a str, rule: &str) -> Rules<'a> {
         let policy = serde_json::from_value(json!({ "default": "members", "rules": [rule] })).unwrap();
-        overlay.ask(host, Request::PolicyApply { policy: Some(policy) }).unwrap();
+        overlay.change(host, &Request::PolicyApply { policy: Some(policy) }).unwrap();
         Rules(overlay, host)
     }
 }
 
 impl Drop for Rules<'_> {
     fn drop(&mut self) {
-        let _ = self.0.ask(self.1, Request::PolicyApply { policy: None });
+        let _ = self.0.change(self.1, &Request::PolicyApply { policy: None });
     }
 }
 

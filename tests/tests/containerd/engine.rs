@@ -62,8 +62,12 @@ impl Containerd {
     /// Starts containerd and waits until it answers.
     pub(crate) fn start(&mut self) {
         self.containerd = Some(self.host.spawn("containerd", &["containerd"]).unwrap());
-        wait_for("containerd to answer", LIMIT, || self.output("version").status.success().then_some(()))
-            .unwrap_or_else(|error| panic!("{error:#}\n{}", self.host.log("containerd")));
+        // CRI refuses calls until it has recovered its pods, which can be after `ctr` gets answers.
+        let has_cri = || cri::call(&self.host, "Status", &Message::default()).is_ok();
+        wait_for("containerd to answer", LIMIT, || {
+            (self.output("version").status.success() && has_cri()).then_some(())
+        })
+        .unwrap_or_else(|error| panic!("{error:#}\n{}", self.host.log("containerd")));
     }
 
     /// Has containerd show the annotations of pods to the plugin, from the next one on.

@@ -20,7 +20,7 @@ fn apply(overlay: &Overlay, rules: &[&str]) {
     let policy: PolicySet = serde_json::from_value(json!({ "rules": rules })).unwrap();
     let policy = Some(policy).filter(|_| !rules.is_empty());
     for host in ["h1", "h2"] {
-        overlay.ask(host, Request::PolicyApply { policy: policy.clone() }).unwrap();
+        overlay.change(host, &Request::PolicyApply { policy: policy.clone() }).unwrap();
     }
 }
 

@@ -19,7 +19,7 @@ mod today;
 mod transcripts;
 
 use engine::{DEFAULT, DRIVER, Docker};
-use overlay_control::api::{AddressBook, EndpointInfo, NetworkInfo, NetworkRequest, Request, Response};
+use overlay_control::api::{AddressBook, EndpointInfo, NetworkHost, NetworkInfo, NetworkRequest, Request, Response};
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Container, HostSpec, packages, run_in, wait_for};
 use overlay_tests::silence::misses;
@@ -73,6 +73,13 @@ pub(crate) fn networks(overlay: &Overlay, host: &str) -> Vec<NetworkInfo> {
         Response::Networks(networks) => networks.into_iter().filter(|one| one.here && one.name != "default").collect(),
         other => panic!("{}", other.name()),
     }
+}
+
+/// Waits until a host knows the block that another host has in a network.
+pub(crate) fn wait_for_block(overlay: &Overlay, host: &str, network: &str, owner: &str) {
+    let has_block = |one: &NetworkHost| one.host == owner && !one.blocks.is_empty();
+    let is_heard = || networks(overlay, host).iter().any(|it| it.name == network && it.hosts.iter().any(has_block));
+    wait_for(&format!("the block of {owner} in {network}"), LIMIT, || is_heard().then_some(())).unwrap();
 }
 
 /// A container of the lab, which Docker knows nothing of, in a network of the cluster; it ends when it is dropped.
@@ -197,6 +204,9 @@ fn container_in_several_networks_answers_and_asks_in_each_and_an_internal_one_ha
     docker.run(&format!("network create {DRIVER} --ipv6 left"));
     docker.run(&format!("network create {DRIVER} --ipv6 right"));
     docker.run(&format!("network create {DRIVER} --internal inside"));
+    for network in ["left", "right"] {
+        wait_for_block(&overlay, "h1", network, "h2");
+    }
     docker.start("both", "--network left", "sleep 600");
     docker.run("network connect right both");
     docker.start("shut", "--network inside", "sleep 600");
@@ -204,6 +214,7 @@ fn container_in_several_networks_answers_and_asks_in_each_and_an_internal_one_ha
     let pings = |name: &str, to: &str| docker.pings(name, to);
     for (number, network) in ["left", "right"].into_iter().enumerate() {
         let address = docker.address("both", network);
+        wait_for_block(&overlay, "h2", network, "h1");
         assert!(far[number].reaches(&address), "{address} in {network}");
         assert!(far[1 - number].misses(&address), "{address} from another network than {network}");
         // From its address of that network, over that network's link.

@@ -28,7 +28,7 @@ fn host_is_the_host_to_the_overlay_and_container_shares_anothers_address() {
     assert!(page().ends_with("the page"));
     let apply = |host: &str, rule: Option<String>| {
         let policy = rule.map(|rule| serde_json::from_value(json!({ "default": "members", "rules": [rule] })).unwrap());
-        overlay.ask(host, Request::PolicyApply { policy }).unwrap();
+        overlay.change(host, &Request::PolicyApply { policy }).unwrap();
     };
     apply("h1", Some(format!("reject tcp/80 from any to {address}")));
     let refused = page();

@@ -1,10 +1,9 @@
 //! Commands take the name, id or DNS name of a Docker container, and lists show its name.
 
-use overlay_control::api::NetworkHost;
 use overlay_netns_harness::wait_for;
 
 use super::engine::{DRIVER, Docker};
-use super::{LIMIT, endpoints, networks, nothing_left, overlay};
+use super::{LIMIT, endpoints, nothing_left, overlay, wait_for_block};
 
 #[test]
 fn commands_take_a_containers_name_id_and_dns_name_and_lists_show_it() {
@@ -22,9 +21,7 @@ fn commands_take_a_containers_name_id_and_dns_name_and_lists_show_it() {
     }
     // A link that does not lead gets routes only to the blocks that exist by then.
     two.start("shop-db-1", "--network front", "sleep 600");
-    let has_block = |host: &NetworkHost| host.host == "h2" && !host.blocks.is_empty();
-    let is_heard = || networks(&overlay, "h1").iter().flat_map(|it| &it.hosts).any(has_block).then_some(());
-    wait_for("the block of h2", LIMIT, is_heard).unwrap();
+    wait_for_block(&overlay, "h1", "front", "h2");
     one.run(&format!("network create {DRIVER} back"));
     one.start("shop-web-1", "--network back --network-alias web", "sleep 600");
     one.run("network connect front shop-web-1");

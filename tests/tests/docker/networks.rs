@@ -67,11 +67,11 @@ fn docker_network_of_one_name_on_two_hosts_is_one_network_apart_from_others() {
     let policy: PolicySet =
         serde_json::from_value(json!({ "rules": ["allow icmp from net:back to net:front"] })).unwrap();
     for host in ["h1", "h2"] {
-        overlay.ask(host, Request::PolicyApply { policy: Some(policy.clone()) }).unwrap();
+        overlay.change(host, &Request::PolicyApply { policy: Some(policy.clone()) }).unwrap();
     }
     assert!(one.pings("db", &web) && one.pings("db", &client) && one.misses("web", &db));
     for host in ["h1", "h2"] {
-        overlay.ask(host, Request::PolicyApply { policy: None }).unwrap();
+        overlay.change(host, &Request::PolicyApply { policy: None }).unwrap();
     }
 
     // Names: the container's, its alias, the first characters of its id; forwards and backwards, from the other host too.

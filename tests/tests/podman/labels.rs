@@ -20,7 +20,12 @@ fn labels_decide_from_the_first_packet_and_those_of_the_image_do_not_count() {
     let Some(hosts) = start("pmlabel", 2) else { return };
     let [h1, h2] = &hosts.machines[..] else { unreachable!() };
     h1.sh("printf 'default deny\nallow tcp/80 from role=web to role=db\nallow tcp/80 from role=app to role=db\n' >/tmp/policy
-           overlayctl policy apply /tmp/policy");
+           overlayctl policy apply /tmp/policy || [ $? = 10 ]");
+    // The command exits with 10 if a host has not answered in time.
+    for host in [h1, h2] {
+        let revision = || host.json("overlayctl --json policy status")["in_force"].as_u64().filter(|it| *it > 0);
+        wait_for("the policy to be in force", LIMIT, revision).unwrap();
+    }
     h2.run("db", "--network front --label role=db");
     let db = &h2.addresses("db", "front")[0];
     h1.sh("podman network create --driver overlayd --opt network=front --opt overlay.label.role=app apps

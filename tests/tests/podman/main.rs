@@ -49,7 +49,7 @@ fn start(subject: &str, count: usize) -> Option<Hosts> {
     let machines: Vec<Host> = specs.iter().map(|spec| Host(Machine::boot(&lab, &spec.name).unwrap())).collect();
     machines[0].sh("overlayctl init prod --name h1 --pool 10.42.0.0/16,fd42::/48");
     for (host, spec) in machines.iter().zip(&specs).skip(1) {
-        host.sh(&format!("overlayctl join {} --name {}", machines[0].sh("overlayctl invite"), spec.name));
+        host.sh(&format!("overlayctl join {} --name {} --timeout 20s", machines[0].sh("overlayctl invite"), spec.name));
     }
     for host in &machines {
         host.sh(IMAGE);

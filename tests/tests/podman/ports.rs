@@ -33,8 +33,11 @@ fn ports_open_where_they_are_asked_for_in_both_families() {
     // Nobody listens for UDP there, and the container's kernel counts what arrives all the same.
     let unheard = || h1.sh("podman exec web awk '/^Udp: [0-9]/ { print $3 }' /proc/net/snmp");
     assert_eq!(unheard(), "0");
-    h2.sh("timeout 1 busybox nslookup -port=5300 name 192.0.2.1 || true");
-    wait_for("the datagram to be counted", LIMIT, || (unheard() != "0").then_some(())).unwrap();
+    let is_counted = || {
+        h2.sh("timeout 1 busybox nslookup -port=5300 name 192.0.2.1 || true");
+        (unheard() != "0").then_some(())
+    };
+    wait_for("a datagram to be counted", LIMIT, is_counted).unwrap();
 
     // podman holds the port in IPv4 only; a program that has it in IPv6 is in the way, and so is a port published by hand.
     let namespace = hosts.lab.view("h1").unwrap();
