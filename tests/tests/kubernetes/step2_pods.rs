@@ -58,6 +58,11 @@ fn check_default(shared: &Fixture, default: &str) -> Result<()> {
         ensure!(shown.contains(&format!("default {default}")), "{shown}");
         Ok(())
     })?;
+    if default == "deny" {
+        eventually("the policy to drop", || {
+            ensure_unanswered(&shared.cluster, &one.network, &two.addresses, POD_PORT)
+        })?;
+    }
     for (family, address) in shared.underlay("n2")?.into_iter().enumerate() {
         ask(shared.network("n2")?, (two.addresses[family], POD_PORT))?;
         if default != "deny" {
@@ -65,7 +70,6 @@ fn check_default(shared: &Fixture, default: &str) -> Result<()> {
         }
     }
     if default == "deny" {
-        ensure_unanswered(&shared.cluster, &one.network, &two.addresses, POD_PORT)?;
         return ensure_passed(shared, checks::PROBES);
     }
     let service = service_addresses(&shared.cluster, "who")?[0];

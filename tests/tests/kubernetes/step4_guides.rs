@@ -27,8 +27,11 @@ fn example_policy_is_tried_enforced_traced_and_audited() {
         wait_for_tcp(shared, &to_web, &[])?;
 
         let [try_first, apply] = block(POLICY, "overlayctl kubernetes policy try")?;
-        let report = try_first.exiting_with(20).run(cluster)?;
-        ensure!(has_line(&report, &["shop/visitor", "shop/web-*", "tcp/8080", "isolates"]), "{report}");
+        eventually("the trial to name both pods", || {
+            let report = try_first.exiting_with(20).run(cluster)?;
+            ensure!(has_line(&report, &["shop/visitor", "shop/web-*", "tcp/8080", "isolates"]), "{report}");
+            Ok(())
+        })?;
         apply.run(cluster)?;
         wait_for_tcp(shared, &[], &to_web)?;
         let stranger = shared.who_on("n1")?;
@@ -39,8 +42,12 @@ fn example_policy_is_tried_enforced_traced_and_audited() {
         )?;
 
         let [trace] = block(POLICY, "kubectl -n overlay-system exec POD")?;
-        let trace = trace.with("POD", &overlayd_pod(cluster, "n3")?.name).exiting_with(20).run(cluster)?;
-        ensure!(has_line(&trace, &["NetworkPolic", "shop/", "isolate"]), "{trace}");
+        // The probes may all have gone to one pod of `web`, and the trace to the other, whose node lags.
+        eventually("the trace to name the policy", || {
+            let trace = trace.with("POD", &overlayd_pod(cluster, "n3")?.name).exiting_with(20).run(cluster)?;
+            ensure!(has_line(&trace, &["NetworkPolic", "shop/", "isolate"]), "{trace}");
+            Ok(())
+        })?;
 
         let [audit, read_log, enforce] = block(POLICY, "kubectl -n shop annotate")?;
         audit.run(cluster)?;

@@ -58,10 +58,14 @@ fn try_before_applying(shared: &Fixture, server: &Pod) -> Result<()> {
         ensure!(!endpoints.contains(&visitor.addresses[0].to_string()), "{endpoints}");
         Ok(())
     })?;
-    let (code, report) = try_policy(shared, &[])?;
-    let expected = [("default/visitor", 2), ("default/who-*", 2)];
-    ensure!(code == 20 && rows(&report["forbidden"], "tcp/8080") == expected, "{code}: {report:#}");
-    ensure!(report["forbidden"][0]["why"] == ISOLATED && report["allowed"] == json!([]), "{report:#}");
+    // A node waits less than a second for the names of other nodes' pods.
+    eventually("the trial to name both clients", || {
+        let (code, report) = try_policy(shared, &[])?;
+        let expected = [("default/visitor", 2), ("default/who-*", 2)];
+        ensure!(code == 20 && rows(&report["forbidden"], "tcp/8080") == expected, "{code}: {report:#}");
+        ensure!(report["forbidden"][0]["why"] == ISOLATED && report["allowed"] == json!([]), "{report:#}");
+        Ok(())
+    })?;
     ensure!(shared.cluster.api().list(POLICIES)?.iter().all(|it| it["metadata"]["name"] != "tried"), "it was applied");
     ask(&who.network, (server.addresses[0], POD_PORT)).map(drop)
 }

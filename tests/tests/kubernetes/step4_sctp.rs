@@ -18,7 +18,8 @@ const NAME: &str = "signalling";
 const PORTS: [u16; 3] = [9000, 9001, 9002];
 /// The Service's port and its NodePort are this much higher than the server's.
 const TO_SERVICE_PORT: u16 = 1000;
-const TO_NODE_PORT: u16 = 21_200;
+/// Kubernetes draws the random NodePorts of other Services from 30086 upwards, so these stay below.
+const TO_NODE_PORT: u16 = 21_030;
 /// How long a client waits for an answer. A check that fails is repeated.
 const TIMEOUT: Duration = Duration::from_millis(400);
 

@@ -147,10 +147,15 @@ fn example_of_a_load_balancer_is_reached_by_a_client_in_both_families() {
                 let page = eventually(&to, || overlay_netns_harness::http_get(segment.client(), &to, "/"))?;
                 ensure!(page.starts_with("web-"), "{page}");
             }
-            let (client, node) = (segment.addresses_of(CLIENT)?[0], wait_announced(shared, segment, assigned[0], 2)?);
-            let trace =
-                shared.overlayctl(&node, &format!("trace {client} {} -p tcp --dport 80 --json", assigned[0]))?;
-            ensure!(trace.contains("\"edge\""), "{trace}");
+            let client = segment.addresses_of(CLIENT)?[0];
+            // The address may still move, and has no announcer for a moment then.
+            eventually("a trace from the announcer", || {
+                let node = wait_announced(shared, segment, assigned[0], 2)?;
+                let trace =
+                    shared.overlayctl(&node, &format!("trace {client} {} -p tcp --dport 80 --json", assigned[0]))?;
+                ensure!(trace.contains("\"edge\""), "{trace}");
+                Ok(())
+            })?;
             wait_for_event(shared, "web-public", "OverlayAddressAssigned", &assigned[0].to_string())
         };
         let outcome = check();
