@@ -287,6 +287,7 @@ pub(crate) fn clean(options: &CleanOptions) -> Result<()> {
             Err(error) => failures.push(format!("{error:#}")),
         }
     }
+    overlay_netns_harness::ProcessorShare::remove_abandoned();
     if !failures.is_empty() {
         bail!("{}", failures.join("\n"));
     }
