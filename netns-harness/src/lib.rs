@@ -56,4 +56,4 @@ pub use overlay_packaging::binaries::{Binaries, Profile, cargo, target_directory
 pub use ping::{PingReport, Pings, ping};
 pub use spec::{HostSpec, Impairment, Topology};
 pub use switches::with_switches;
-pub use wait::{WaitError, wait_for, wait_slowly};
+pub use wait::{WaitError, wait_at_most, wait_for, wait_slowly};

@@ -49,9 +49,12 @@ pub fn late(miss: impl Display) {
 /// Returns whether the test has the machine to itself. If not, the test returns at once, and the suite runs it in the quiet phase.
 #[must_use]
 pub fn is_quiet(why: &str) -> bool {
-    let is_crowded = std::env::var(PHASE).is_ok_and(|phase| phase == CROWD);
-    if is_crowded {
+    if is_crowded() {
         println!("\n{DEFERRED_MARK}{why}");
     }
-    !is_crowded
+    !is_crowded()
+}
+
+pub(crate) fn is_crowded() -> bool {
+    std::env::var(PHASE).is_ok_and(|phase| phase == CROWD)
 }

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::timing;
+
 /// The shortest pause between two polls.
 const POLL: Duration = Duration::from_millis(15);
 /// The shortest pause for polls that take processor time from the awaited work.
@@ -11,6 +13,8 @@ const SLOW_POLL: Duration = Duration::from_millis(200);
 const BACK_OFF: u32 = 20;
 /// The longest pause between two polls.
 const LONGEST_PAUSE: Duration = Duration::from_millis(300);
+/// In the crowd, a wait goes on for this many times its timeout.
+const CROWD_FACTOR: u32 = 3;
 
 /// The condition did not come true in time.
 #[derive(Debug)]
@@ -28,12 +32,15 @@ impl std::fmt::Display for WaitError {
 impl std::error::Error for WaitError {}
 
 /// Polls until the condition gives a value, and returns how long that took beside the value.
+///
+/// The timeout is a time limit in the sense of [`timing`]. A condition that comes true after it in the crowd sends the test to the
+/// quiet phase. One that never comes true is an error in both phases.
 pub fn wait_for<T>(
     what: &str,
     timeout: Duration,
     condition: impl FnMut() -> Option<T>,
 ) -> Result<(T, Duration), WaitError> {
-    poll(what, timeout, POLL, condition)
+    judge(what, timeout, POLL, condition)
 }
 
 /// Like [`wait_for`] with longer pauses, for a condition that is expensive to check.
@@ -42,7 +49,29 @@ pub fn wait_slowly<T>(
     timeout: Duration,
     condition: impl FnMut() -> Option<T>,
 ) -> Result<(T, Duration), WaitError> {
-    poll(what, timeout, SLOW_POLL, condition)
+    judge(what, timeout, SLOW_POLL, condition)
+}
+
+/// Polls until the condition holds or the time is up, and returns whether it holds. This is for waits that may well run out.
+pub fn wait_at_most(time: Duration, mut condition: impl FnMut() -> bool) -> bool {
+    poll("", time, POLL, || condition().then_some(())).is_ok()
+}
+
+fn judge<T>(
+    what: &str,
+    timeout: Duration,
+    pause: Duration,
+    mut condition: impl FnMut() -> Option<T>,
+) -> Result<(T, Duration), WaitError> {
+    let miss = match poll(what, timeout, pause, &mut condition) {
+        Err(miss) if timing::is_crowded() && !timeout.is_zero() => miss,
+        outcome => return outcome,
+    };
+    let (value, more) = poll(what, timeout * (CROWD_FACTOR - 1), pause, condition)
+        .map_err(|error| WaitError { waited: miss.waited + error.waited, ..error })?;
+    let took = miss.waited + more;
+    timing::late(format_args!("waited {took:.1?} for {what}, which must take less than {timeout:?}"));
+    Ok((value, took))
 }
 
 fn poll<T>(

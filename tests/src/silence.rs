@@ -4,7 +4,7 @@
 //! what it was sent. Where the counter is known, [`crate::refusal`] is the stronger check.
 
 use anyhow::Result;
-use overlay_netns_harness::{Lab, WaitError, netns, wait_for};
+use overlay_netns_harness::{Lab, WaitError, netns, wait_at_most};
 use socket2::{Domain, Protocol, Socket, Type};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -55,7 +55,7 @@ pub fn is_closed(lab: &Lab, network: &str, to: SocketAddr) -> Result<bool> {
 pub(crate) fn wait_out(lab: &Lab, mut is_decided: impl FnMut() -> bool) -> Result<()> {
     if !is_decided() {
         catch_up(lab)?;
-        let _ = wait_for("an answer", SILENCE, || is_decided().then_some(()));
+        wait_at_most(SILENCE, is_decided);
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! The processor time and memory that a program uses, and what one of our daemons uses when idle.
 
 use anyhow::{Context as _, Result};
-use overlay_netns_harness::{ping, wait_for};
+use overlay_netns_harness::{ping, wait_at_most, wait_for};
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
@@ -23,10 +23,10 @@ pub(super) fn measure(rig: &Rig, seconds: u64) -> Result<Idle> {
     }
     rig.lab.wait_ready(Duration::from_secs(20))?;
     // The first seconds are busier than those that follow.
-    let _ = wait_for::<()>("the first seconds to be over", Duration::from_secs(seconds / 2), || None);
+    wait_at_most(Duration::from_secs(seconds / 2), || false);
     let pid = rig.lab.daemon_pid("h1")?;
     let (start, before) = (Instant::now(), cpu_seconds(pid)?);
-    let _ = wait_for::<()>("the end of the idle time", Duration::from_secs(seconds), || None);
+    wait_at_most(Duration::from_secs(seconds), || false);
     let percent_of_one_core = (cpu_seconds(pid)? - before) / start.elapsed().as_secs_f64() * 100.0;
     let resident_mib = memory_mib(pid, "VmRSS:")?;
     for host in ["h1", "h2"] {

@@ -8,8 +8,10 @@ use crate::checks::Target;
 
 /// Tests of every outcome. Each run of a test that depends on its history adds a line to a file of its name.
 const SOURCE: &str = r#"
-#[path = "TIMING"]
+#[path = "HARNESS/timing.rs"]
 mod timing;
+#[path = "HARNESS/wait.rs"]
+mod wait;
 use std::io::Write;
 use std::time::Duration;
 
@@ -20,6 +22,14 @@ fn runs(name: &str) -> usize {
 fn take(seconds: u64) {
     timing::within("the answer", Duration::from_secs(2), Duration::from_secs(seconds));
 }
+/// Each poll outlasts the timeout, so only the crowd allows a third.
+fn need_polls(mut left: u32) {
+    let timeout = Duration::from_millis(500);
+    wait::wait_for("it", timeout, || { std::thread::sleep(timeout); left -= 1; (left == 0).then_some(()) }).unwrap();
+}
+#[test] fn overdue_once() { need_polls(if runs("overdue_once") == 1 { 3 } else { 1 }) }
+#[test] fn overdue_always() { runs("overdue_always"); need_polls(3) }
+#[test] fn overdue_for_good() { runs("overdue_for_good"); need_polls(100) }
 #[test] fn passes() { take(1) }
 #[test] fn fails() { println!("    indented"); assert!(runs("fails") > 1, "only the first time") }
 #[test] fn fails_after_a_miss() { take(3); assert!(runs("fails_after_a_miss") > 1) }
@@ -45,9 +55,9 @@ impl Sample {
         let directory = tempfile::tempdir().unwrap();
         let (home, file) = (directory.path().join("sample"), directory.path().join("program"));
         let src_path = directory.path().join("all.rs");
-        let timing = workspace().join("netns-harness/src/timing.rs");
+        let harness = workspace().join("netns-harness/src");
         std::fs::create_dir(&home).unwrap();
-        std::fs::write(&src_path, SOURCE.replace("TIMING", timing.to_str().unwrap())).unwrap();
+        std::fs::write(&src_path, SOURCE.replace("HARNESS", harness.to_str().unwrap())).unwrap();
         run(Command::new("rustc").args(["--edition=2024", "--test", "-o"]).arg(&file).arg(&src_path)).unwrap();
         let built = Built { files: [(src_path.clone(), file)].into(), directory: None };
         let target = Target { name: "all".to_owned(), kind: vec!["test".to_owned()], test: true, src_path };
@@ -108,4 +118,13 @@ fn failed_assertion_is_never_tried_again_and_a_crash_fails() {
     );
     assert!(sample.run("crashes").summary(Skips::Allowed).contains("failed: sample/all did not run to its end"));
     assert!(sample.run("nothing").is_empty());
+}
+
+#[test]
+fn wait_that_ends_late_in_the_crowd_must_meet_its_timeout_alone() {
+    let sample = Sample::new();
+    let summary = sample.run("overdue").summary(Skips::Allowed);
+    assert_eq!(["overdue_once", "overdue_always", "overdue_for_good"].map(|test| sample.runs(test)), [2, 2, 1]);
+    assert!(summary.contains("measured again: sample/all: overdue_once: waited"), "{summary}");
+    assert!(summary.ends_with("1 passed, 2 failed, 0 skipped\n"), "{summary}");
 }

@@ -3,6 +3,7 @@
 use super::*;
 use overlay_control::api::{EndpointRequest, Request};
 use overlay_netns_harness::newest::Newest;
+use overlay_netns_harness::wait_at_most;
 use overlay_tests::can_have;
 
 const DROP_IN: &str = include_str!("../../../dist/networkd.conf.d/60-overlayd.conf");
@@ -62,7 +63,7 @@ fn udev_leaves_the_hardware_addresses_of_containers_links_alone() {
     // Makes a link as a control; whether udev has changed the address that the kernel chose.
     let changes_others = || {
         sh(&h1, "ip link del other || true; ip link add other type veth peer name end");
-        wait_for("udev", Duration::from_secs(2), || is_handled("other").then_some(())).is_ok()
+        wait_at_most(Duration::from_secs(2), || is_handled("other"))
             && sh(&h1, "cat /sys/class/net/other/addr_assign_type").trim() == "3"
     };
     until("udev to change the address of another link", changes_others);

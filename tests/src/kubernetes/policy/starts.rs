@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use overlay_control::api::{AddressState, IpamRequest, IpamResponse, Request, Response};
 use overlay_netns_harness::kubernetes::{API_HOST, Kubernetes, Pod};
 use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::wait_slowly;
+use overlay_netns_harness::{wait_at_most, wait_slowly};
 use overlay_wire::Prefix;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -202,8 +202,7 @@ impl<'a> Starts<'a> {
         }
         let outcome = self.signal_agents("STOP").and_then(|()| create());
         std::thread::sleep(LAG);
-        let is_asked = || self.who.iter().any(|pod| self.runs_plugin(&pod.node)).then_some(());
-        let _ = wait_slowly("a kubelet to ask for a network", MAX_FURTHER_LAG, is_asked);
+        wait_at_most(MAX_FURTHER_LAG, || self.who.iter().any(|pod| self.runs_plugin(&pod.node)));
         self.signal_agents("CONT").and(outcome)
     }
 
