@@ -58,6 +58,8 @@ pub struct Cluster {
     pub encapsulation: String,
     /// The family the daemons use between each other.
     pub underlay: Family,
+    /// Whether hosts find and publish all their addresses. Members then switch to the other family if one of them stalls.
+    pub finds_addresses: bool,
     /// The prefixes that every member may announce.
     pub allow: Vec<String>,
     /// Grants that replace `allow` for single members, by name.
@@ -79,6 +81,7 @@ impl Cluster {
         Cluster {
             encapsulation: encapsulation.to_owned(),
             underlay: Family::V4,
+            finds_addresses: true,
             allow: vec!["10.42.0.0/16 max 24".to_owned(), "fd42::/48 max 64".to_owned()],
             grants: BTreeMap::new(),
             policy: "members".to_owned(),
@@ -109,13 +112,23 @@ impl Cluster {
         Ok(())
     }
 
+    /// The address at which other hosts reach a host. They cannot initiate contact with one behind a NAT.
+    fn endpoint(&self, host: &Host) -> Option<String> {
+        host.nat().is_none().then(|| match self.underlay {
+            Family::V4 => format!("{}:{PORT}", host.underlay_v4()),
+            Family::V6 => format!("[{}]:{PORT}", host.underlay_v6()),
+        })
+    }
+
     /// The configuration file of one host.
     pub fn text(&self, lab: &Lab, host: &Host) -> String {
         let mut text = String::new();
         let list = |items: &[String]| items.iter().map(|item| format!("{item:?}")).collect::<Vec<_>>().join(", ");
+        let own = self.endpoint(host).filter(|_| !self.finds_addresses);
+        let own = own.map(|at| format!("endpoints = [{at:?}]\n")).unwrap_or_default();
         let _ = write!(
             text,
-            "[node]\nname = \"{}\"\nprefixes = [{}]\n\n[overlay]\ncluster = \"lab\"\n\
+            "[node]\nname = \"{}\"\nprefixes = [{}]\n{own}\n[overlay]\ncluster = \"lab\"\n\
              pool = [\"10.42.0.0/16\", \"fd42::/48\"]\nlisten_port = {PORT}\nencapsulation = \"{}\"\n\
              trusted_underlay = [\"192.0.2.0/24\", \"2001:db8::/64\"]\n{}\n",
             host.name(),
@@ -124,12 +137,7 @@ impl Cluster {
             self.overlay
         );
         for member in lab.hosts() {
-            let endpoint = match (member.nat(), self.underlay) {
-                // Other hosts cannot initiate contact with it.
-                (Some(_), _) => String::new(),
-                (None, Family::V4) => format!("endpoint = \"{}:{PORT}\"\n", member.underlay_v4()),
-                (None, Family::V6) => format!("endpoint = \"[{}]:{PORT}\"\n", member.underlay_v6()),
-            };
+            let endpoint = self.endpoint(member).map(|at| format!("endpoint = {at:?}\n")).unwrap_or_default();
             let _ = write!(
                 text,
                 "[[member]]\nname = \"{}\"\nidentity = \"{}\"\n{endpoint}allow = [{}]\n\n",

@@ -29,6 +29,8 @@ impl Overlay {
     ) -> Result<Overlay> {
         let lab = Lab::create(name, Topology::Routed, hosts, binaries)?;
         let mut cluster = Cluster::new(hosts.len(), encapsulation);
+        // Captures and MTUs depend on the family.
+        cluster.finds_addresses = false;
         edit(&mut cluster);
         cluster.write(&lab)?;
         lab.start_daemons()?;

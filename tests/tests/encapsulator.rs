@@ -81,7 +81,10 @@ fn whole_over_both_families(encapsulation: &str) {
     let binaries = overlay_netns_harness::Binaries::for_tests().unwrap();
     let name = lab_name(&format!("en{encapsulation}"));
     // The fast path would send these streams past the daemon and its device.
-    let by_daemon = |cluster: &mut Cluster| cluster.overlay = "fast_path = false\n".to_owned();
+    let by_daemon = |cluster: &mut Cluster| {
+        cluster.overlay = "fast_path = false\n".to_owned();
+        cluster.finds_addresses = true;
+    };
     let overlay = Overlay::start(&name, binaries, &HostSpec::numbered(2), 1, encapsulation, by_daemon).unwrap();
     let _logs = overlay.lab.logs_on_failure();
     wait_for_plain(&overlay, encapsulation, true);

@@ -22,7 +22,10 @@ const FAILOVER: Duration = Duration::from_secs(10);
 /// Hosts with one container each.
 fn start(subject: &str, hosts: &[HostSpec], encapsulation: &str) -> Option<Overlay> {
     can_make_namespaces(subject).then(|| {
-        Overlay::start(&lab_name(subject), Binaries::for_tests().unwrap(), hosts, 1, encapsulation, |_| {}).unwrap()
+        Overlay::start(&lab_name(subject), Binaries::for_tests().unwrap(), hosts, 1, encapsulation, |it| {
+            it.finds_addresses = true
+        })
+        .unwrap()
     })
 }
 

@@ -80,7 +80,7 @@ fn allowed_ips_of_a_foreign_peer_give_way_too() {
 
 #[test]
 fn gateway_and_peers_stay_reachable_when_the_underlay_is_announced() {
-    let Some(mut overlay) = start("cxunder", |_| {}) else { return };
+    let Some(mut overlay) = start("cxunder", |it| it.finds_addresses = true) else { return };
     // A file may not have an endpoint inside a grant, so h2 learns where h1 is from its calls.
     overlay
         .cluster

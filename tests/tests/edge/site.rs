@@ -34,7 +34,9 @@ impl Site {
     pub(crate) fn start(subject: &str, encapsulation: &str) -> Option<Site> {
         can_make_namespaces(subject).then_some(())?;
         let (name, binaries) = (lab_name(subject), Binaries::for_tests().unwrap());
-        let overlay = Overlay::start(&name, binaries, &HostSpec::numbered(3), 1, encapsulation, |_| {}).unwrap();
+        let overlay =
+            Overlay::start(&name, binaries, &HostSpec::numbered(3), 1, encapsulation, |it| it.finds_addresses = true)
+                .unwrap();
         let lan = Lan::new(&overlay.lab).unwrap();
         let outside = lan.add_machine(&overlay.lab, "outside", OUTSIDE).unwrap();
         let overlay = Arc::new(overlay);
