@@ -52,7 +52,11 @@ impl Overlay {
     /// Asks the daemon of a host.
     pub fn ask(&self, host: &str, request: Request) -> Result<Response> {
         let shown = format!("{request:?}");
-        self.lab.control(host)?.call(request).with_context(|| format!("asking {host} for {shown}"))
+        let mut daemon = self.lab.control(host)?;
+        if request.is_change() {
+            daemon.set_timeout(MAX_WAIT)?;
+        }
+        daemon.call(request).with_context(|| format!("asking {host} for {shown}"))
     }
 
     /// Repeats a request that changes the policy until the kernel has the rules too, and returns the notes of the last answer.

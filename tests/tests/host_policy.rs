@@ -367,16 +367,7 @@ fn ten_thousand_rules_load_and_the_last_decides() {
     let mut many: Vec<String> = (0..9_999).map(|n| format!("deny tcp/{} from any to 10.42.1.1", 10_000 + n)).collect();
     many.push("allow tcp/7191 from any to any".to_owned());
     let policy = serde_json::from_value(serde_json::json!({ "default": "members", "rules": many })).unwrap();
-    let request = Request::PolicyApply { policy: Some(policy) };
-    // Reading so many rules and waiting for the kernel can together outlast the daemon's deadline for a request.
-    let answered = || match overlay.change("h1", &request) {
-        Err(error) if format!("{error:#}").contains("no answer within") => {
-            timing::late(format_args!("applying 10,000 rules: {}", error.root_cause()));
-            None
-        }
-        answer => Some(answer),
-    };
-    wait_for("an answer", MAX_WAIT, answered).unwrap().0.unwrap();
+    overlay.change("h1", &Request::PolicyApply { policy: Some(policy) }).unwrap();
     let [[container, host], ..] = pairs(&overlay);
     for (from, to) in [(container, host), (host, container)] {
         assert_eq!(connect(from, to, 7191), Fate::Open, "{from:?} to {to:?}");

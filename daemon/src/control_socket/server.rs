@@ -6,9 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_control::api::{
-    ApiError, CaptureRequest, Captured, Event, MAX_POD_WAIT, Request, Response, ServiceRequest,
-};
+use overlay_control::api::{ApiError, CaptureRequest, Captured, Event, MAX_POD_WAIT, Request, Response};
 use overlay_control::codes::Code;
 use overlay_control::frame::{
     self, FrameError, HEADER_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame,
@@ -24,11 +22,12 @@ use super::limits::ConnectionLimits;
 use super::socket_file::{self, BindError, SocketFile};
 
 /// Timeout for each step of a request: receiving it, handling it, and sending the response.
-const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
+pub(super) const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 /// Timeout for `doctor`, which queries a peer for up to 10 s and runs system commands.
 const DOCTOR_DEADLINE: Duration = Duration::from_secs(25);
-/// How long the steps of an attachment may take. They queue behind each other when an engine starts all its containers.
-const ATTACH_DEADLINE: Duration = Duration::from_secs(60);
+/// Timeout for changes, which must not be abandoned halfway just because the host is busy, and for the steps of an attachment.
+/// Those queue behind each other when an engine starts all its containers.
+const CHANGE_DEADLINE: Duration = Duration::from_secs(60);
 /// Grace period for running requests when the server stops.
 const DRAIN_DEADLINE: Duration = Duration::from_secs(2);
 const IDLE_DEADLINE: Duration = Duration::from_secs(60);
@@ -186,21 +185,15 @@ async fn serve<B: Backend>(
         let deadline = match &request {
             Request::Doctor { .. } => DOCTOR_DEADLINE,
             Request::Membership(request) if request.is_slow() => DOCTOR_DEADLINE,
-            Request::EndpointPrepare(_) => ATTACH_DEADLINE + MAX_POD_WAIT,
-            Request::EndpointCommit { .. }
-            | Request::EndpointAbort { .. }
-            | Request::EndpointRemove { .. }
-            | Request::EndpointLabel(_)
-            | Request::EndpointList
-            | Request::AddressHold(_)
-            | Request::AddressRelease { .. }
+            Request::EndpointPrepare(_) => CHANGE_DEADLINE + MAX_POD_WAIT,
+            _ if request.is_change() => CHANGE_DEADLINE,
+            Request::EndpointList
             | Request::AddressList
             | Request::Engine(_)
             | Request::Dns(_)
             | Request::Nat(_)
             | Request::Network(_)
-            | Request::Limit(_) => ATTACH_DEADLINE,
-            Request::Service(ServiceRequest::Attach(_)) => ATTACH_DEADLINE,
+            | Request::Limit(_) => CHANGE_DEADLINE,
             _ => REQUEST_DEADLINE,
         };
         let reply = match timeout(deadline, backend.handle(caller, request)).await {

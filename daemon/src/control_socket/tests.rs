@@ -10,6 +10,7 @@ use overlay_control::{Client, Code, ControlError, Timestamp};
 use tokio::sync::{broadcast, watch};
 
 use super::access::Right;
+use super::server::REQUEST_DEADLINE;
 use super::socket_file::BindError;
 use super::{Access, Backend, Caller, NoBatches, Server};
 
@@ -21,6 +22,9 @@ impl Backend for Echo {
     type Batches = NoBatches;
 
     async fn handle(&self, _caller: Caller, request: Request) -> Result<Response, ApiError> {
+        if matches!(&request, Request::PeerRemove { name } if name == "slow") {
+            tokio::time::sleep(REQUEST_DEADLINE.mul_f32(1.1)).await;
+        }
         Ok(Response::Done { changed: request.is_change(), notes: vec![format!("{request:?}")] })
     }
 
@@ -177,4 +181,14 @@ fn rights_follow_user_and_groups() {
     let of_user = [0, 1001, 1002, 1003, 7777].map(|uid| access.right_of_user(uid));
     assert_eq!(of_user, [Right::Change, Right::Change, Right::Read, Right::None, Right::None], "by user alone");
     assert_eq!(access.socket_gid(), Some(800));
+}
+
+#[test]
+fn slow_change_runs_to_its_end() {
+    with_server(own(), |path, _| {
+        let mut client = Client::connect(path).expect("connects");
+        client.set_timeout(10 * REQUEST_DEADLINE).expect("a timeout");
+        let answer = client.call(Request::PeerRemove { name: "slow".into() });
+        assert!(matches!(answer, Ok(Response::Done { changed: true, .. })), "{answer:?}");
+    });
 }
