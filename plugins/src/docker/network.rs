@@ -137,6 +137,7 @@ impl Driver {
             return Err(Refusal::new("overlayd: a network needs addresses; add --ipam-driver overlayd"));
         }
         network.joined = self.join_named(&network, deadline)?;
+        network.created = Some(std::time::Instant::now());
         let mut state = self.state.lock();
         state.networks.put(&request.network, network)?;
         for pool in pools {

@@ -19,7 +19,7 @@ use super::firewall;
 use super::ipam::owner;
 use super::ports;
 use super::refusal::Refusal;
-use super::state::{Given, Pool, now_unix};
+use super::state::{Given, Network, Pool, now_unix};
 use crate::daemon::Daemon;
 
 /// The interval between retries of pending work.
@@ -234,7 +234,16 @@ impl Driver {
     fn compare_with_dockerd(&self) -> bool {
         let networks: Vec<String> = {
             let state = self.state.lock();
-            state.networks.iter().filter(|(_, network)| !network.deleted).map(|(id, _)| id.clone()).collect()
+            // dockerd lists a network only some time after the plugin has created it.
+            let is_new = |network: &Network| {
+                network.name.is_none() && network.created.is_some_and(|at| at.elapsed().as_secs() < GRACE_PERIOD_S)
+            };
+            state
+                .networks
+                .iter()
+                .filter(|(_, network)| !network.deleted && !is_new(network))
+                .map(|(id, _)| id.clone())
+                .collect()
         };
         for network in networks {
             // Read first: an endpoint made after the answer is not in it.
@@ -280,12 +289,35 @@ fn is_old(given: &Given) -> bool {
 mod tests {
     use overlay_control::api::{Request, Response};
     use serde_json::json;
+    use std::io::{BufRead as _, BufReader, Write as _};
+    use std::os::unix::net::UnixListener;
+    use std::time::Instant;
 
     use super::super::dockerd::Dockerd;
     use super::super::message::EndpointCall;
-    use super::super::state::Network;
     use super::*;
     use crate::double;
+
+    #[test]
+    fn network_that_dockerd_does_not_list_is_forgotten_unless_it_is_new() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("docker");
+        let listener = UnixListener::bind(&socket).unwrap();
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+                stream.write_all(b"HTTP/1.0 404 Not Found\r\nContent-Length: 2\r\n\r\n{}").unwrap();
+            }
+        });
+        let driver = Driver::open(directory.path(), &directory.path().join("nobody"), Dockerd::at(&socket)).unwrap();
+        let networks = [("aa", Some(Instant::now())), ("bb", None)];
+        for (id, created) in networks {
+            driver.state.lock().networks.put(id, Network { created, ..Network::default() }).unwrap();
+        }
+        assert!(driver.compare_with_dockerd());
+        let is_kept = |id| driver.state.lock().networks.get(id).is_some_and(|network| !network.deleted);
+        assert!(is_kept("aa") && !is_kept("bb"));
+    }
 
     #[test]
     fn daemon_hears_of_the_former_container_before_the_next_is_joined() {

@@ -103,6 +103,9 @@ pub(super) struct Network {
     /// Whether dockerd removed it; the daemon does not know yet.
     #[serde(default)]
     pub(super) deleted: bool,
+    /// The time of its creation, if this run of the plugin saw that.
+    #[serde(skip)]
+    pub(super) created: Option<std::time::Instant>,
 }
 
 impl Network {
