@@ -12,6 +12,7 @@ use std::mem::MaybeUninit;
 use std::net::IpAddr;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
@@ -119,7 +120,8 @@ impl Task {
 
 /// Runs the watcher. Writes in the file's directory are reported on standard input.
 pub(super) fn watch(task: &str) -> Result<(), LinkError> {
-    let task: Task = message::parse(task.as_bytes())?;
+    let task: Arc<Task> = Arc::new(message::parse(task.as_bytes())?);
+    let followed = Arc::clone(&task);
     let (podman, end) = (task.podman, Instant::now() + WRITE_TIMEOUT);
     let (done, is_done) = std::sync::mpsc::channel();
     let follow = move || {
@@ -127,7 +129,7 @@ pub(super) fn watch(task: &str) -> Result<(), LinkError> {
         let mut changes = inotify::Reader::new(io::stdin(), &mut buffer);
         while let Ok(change) = changes.next() {
             let is_it = change.file_name().is_some_and(|name| name.to_bytes() == NAME.as_bytes());
-            if is_it && task.repair().unwrap_or(true) {
+            if is_it && followed.repair().unwrap_or(true) {
                 break;
             }
         }
@@ -135,10 +137,12 @@ pub(super) fn watch(task: &str) -> Result<(), LinkError> {
     };
     let started = std::thread::Builder::new().spawn(follow);
     started.map_err(|error| LinkError::new(Cause::Io, "no thread could be started", error.to_string()))?;
-    let mut is_awaited = true;
-    // Run one more round after podman exits, to catch a last-moment write.
-    while is_done.recv_timeout(POLL_INTERVAL).is_err() && is_awaited {
-        is_awaited = Instant::now() < end && podman.is_none_or(|process| caller::file(process, "exe").exists());
+    while is_done.recv_timeout(POLL_INTERVAL).is_err() {
+        if Instant::now() >= end || podman.is_some_and(|process| !caller::file(process, "exe").exists()) {
+            // On a busy host, the other thread may not have seen podman's last write yet. Nobody is left to tell of an error.
+            let _ = task.repair();
+            break;
+        }
     }
     Ok(())
 }
