@@ -11,6 +11,7 @@ use overlay_dataplane::FlowSelector;
 use overlay_routing::gossip::{Gossip, GossipEvent, Introduction, Membership};
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::HostId;
+use overlay_wire::bucket::{Rate, TokenBucket};
 use overlay_wire::gossip::codec::Reader;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::membership::SignedCertificate;
@@ -23,6 +24,8 @@ use crate::process::clock::unix_now;
 
 /// The shortest pause between two saves of what gossip has learned.
 const SAVE_EVERY: Duration = Duration::from_secs(2);
+/// Saves for members' addresses that skip that pause. A host that crashes without them has to wait until it is called.
+const ADDRESS_SAVES: Rate = Rate { per_second: 1, burst: 4 };
 /// The kinds of records that an issuer reads.
 const FOR_ISSUERS: [RecordKind; 4] =
     [RecordKind::CERTIFICATE, RecordKind::AUTHORITY, RecordKind::ISSUER, RecordKind::REISSUED];
@@ -94,11 +97,14 @@ pub(crate) struct MembershipLink {
     /// Whether they must be saved in this turn.
     pub(super) must_save: bool,
     next_save: Instant,
+    address_saves: TokenBucket,
 }
 
 impl MembershipLink {
     pub(crate) fn new(work: mpsc::Sender<Work>, keeper: watch::Sender<Option<SavedMembership>>) -> Self {
-        Self { work, keeper, has_unsaved_changes: false, must_save: false, next_save: Instant::now() }
+        let now = Instant::now();
+        let address_saves = TokenBucket::full(ADDRESS_SAVES, now);
+        Self { work, keeper, has_unsaved_changes: false, must_save: false, next_save: now, address_saves }
     }
 
     /// Returns whether the membership has changed.
@@ -188,6 +194,9 @@ impl MembershipLink {
             GossipEvent::ClockSuspected { suspected: false } => events.info("clock", None, "certificates are judged again"),
             GossipEvent::RecordChanged { key } => {
                 self.has_unsaved_changes = true;
+                if key.kind == RecordKind::HOST && key.owner != parts.host_facts.id && !self.must_save {
+                    self.must_save = self.address_saves.take(ADDRESS_SAVES, 1, Instant::now());
+                }
                 if FOR_ISSUERS.contains(&key.kind) {
                     parts.member_state.issuer_news.send_modify(|_| ());
                 }

@@ -75,6 +75,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         }
         lost += missing.len();
     }
+    let first = times[0];
     times.sort_by(f64::total_cmp);
     // The short form has too few rounds for a percentile, and allows one slow round instead.
     let p99 = times[if run.judges_rates() { (times.len() * 99).div_ceil(100) - 1 } else { times.len() - 2 }];
@@ -87,6 +88,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         Figure::new(format!("{what}: confirmed changes"), changes as f64, "changes", Bound::None),
         Figure::new(format!("{what}: confirmed and lost"), lost as f64, "changes", Bound::AtMost(0.0)),
         Figure::new(format!("{what}: median until packets pass"), times[times.len() / 2], "s", Bound::None),
+        Figure::time("killed just after a join: packets pass after", first, "s", Bound::AtMost(1.0)),
         Figure::time(format!("{what}: packets pass after, 99th percentile"), p99, "s", Bound::AtMost(1.0)),
     ])
 }
