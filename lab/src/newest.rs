@@ -2,9 +2,10 @@
 //!
 //! That suite changes from day to day, so its verdict can change without any change here. The test suite uses a stable release.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
+use overlay_netns_harness::cache;
 use overlay_netns_harness::figure::Figure;
-use overlay_netns_harness::newest::{SUITE_VARIABLE, directory};
+use overlay_netns_harness::newest::{SUITE_VARIABLE, entry_name, unpacked_from};
 use std::process::Command;
 
 use crate::measurement::measured;
@@ -13,15 +14,13 @@ const SUITE: &str = "testing";
 
 /// Fetches today's programs, runs the tests, and returns how many passed.
 pub(crate) fn run() -> Result<Figure> {
-    let directory = directory(SUITE)?;
-    if directory.exists() {
-        std::fs::remove_dir_all(&directory).with_context(|| format!("removing {}", directory.display()))?;
-    }
+    cache::forget(&entry_name(SUITE))?;
     let mut tests = Command::new(std::env::current_exe()?);
     // With `CI`, a failed download cannot pass as a skipped test.
     tests.args(["test", "coexistence"]).env(SUITE_VARIABLE, SUITE).env("CI", "true");
     let printed = overlay_netns_harness::run(&mut tests);
-    let nft = overlay_netns_harness::run(Command::new("chroot").arg(directory.join("root")).args(["nft", "--version"]));
+    let nft = unpacked_from(SUITE)
+        .and_then(|root| overlay_netns_harness::run(Command::new("chroot").arg(root).args(["nft", "--version"])));
     let nft = nft.unwrap_or_else(|_| "no nft".to_owned());
     Ok(measured(format!("passed with Debian {SUITE} and {}", nft.trim()), "tests", || {
         let printed = printed?;

@@ -8,6 +8,7 @@
 //! An ERROR line in the log of a daemon fails the test, unless the test names it with [`Lab::expect_error`]. So does a problem
 //! or fallback that a host has at the end, unless the test names it with [`Lab::expect_problems`].
 
+pub mod cache;
 mod cgroup;
 pub mod clean;
 mod cluster;

@@ -1,12 +1,12 @@
 //! A host of a lab that boots Debian 13: its systemd, its podman 5 or the newest Docker, and overlayd as the service that users run.
 //!
-//! debootstrap makes the tree once, below the build directory. Each machine has a writable layer over it that outlives a reboot, and
+//! debootstrap makes the tree once, in the cache. Each machine has a writable layer over it that outlives a reboot, and
 //! namespaces of its own for everything but the network, which is the lab host's. `/sys` and the kernel's settings outside
 //! `net` are read-only, so that booting changes nothing on the real host.
 
 use anyhow::{Context as _, Result, bail};
 use overlay_control::api::Problem;
-use overlay_packaging::binaries::{target_directory, workspace};
+use overlay_packaging::binaries::workspace;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -18,7 +18,7 @@ use crate::errors::ErrorWatch;
 use crate::lab::{Lab, tail};
 use crate::netns::{self, View};
 use crate::state::PREFIX;
-use crate::{packages, wait_for};
+use crate::{cache, packages, wait_for};
 
 const SUITE: &str = "trixie";
 const PACKAGES: &str =
@@ -28,7 +28,6 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Makes the tree. Arguments: SUITE PACKAGES MIRROR.
 const BOOTSTRAP: &str = r#"
-rm -rf root
 unshare --mount debootstrap --variant=minbase --keyring=/usr/share/keyrings/debian-archive-keyring.gpg --include="$2" "$1" root "$3"
 rm -f root/var/cache/apt/archives/*.deb
 "#;
@@ -37,7 +36,6 @@ rm -f root/var/cache/apt/archives/*.deb
 const DOCKER_SUITE: &str = "forky";
 /// Makes a copy of the tree that has Docker with the containerd image store. Arguments: TREE SUITE MIRROR.
 const ADD_DOCKER: &str = r#"
-rm -rf root
 cp -a "$1" root
 printf '#!/bin/sh\nexit 101\n' >root/usr/sbin/policy-rc.d
 chmod +x root/usr/sbin/policy-rc.d
@@ -290,39 +288,25 @@ fn child_of(process: i32) -> Option<i32> {
 
 /// The root of the machines, which is made once.
 pub(crate) fn tree() -> Result<PathBuf> {
-    let directory = target_directory()?.join("tools").join(SUITE);
-    fs::create_dir_all(&directory)?;
-    let turn = File::create(directory.join("turn"))?;
-    turn.lock()?;
-    let (done, recipe) = (directory.join("made"), [PACKAGES, BOOTSTRAP].concat());
-    if fs::read_to_string(&done).ok().as_ref() != Some(&recipe) {
+    let made = cache::once(SUITE, (PACKAGES, BOOTSTRAP), |directory| {
         if !packages::exists("debootstrap") {
             packages::install(&["debootstrap"])?;
         }
         println!("making a tree of Debian {SUITE} with {PACKAGES} (once)");
         let arguments = ["-ec", BOOTSTRAP, "sh", SUITE, PACKAGES, &packages::mirror()?];
-        run(Command::new("sh").args(arguments).current_dir(&directory))?;
-        fs::write(&done, recipe)?;
-    }
-    Ok(directory.join("root"))
+        run(Command::new("sh").args(arguments).current_dir(directory)).map(drop)
+    });
+    Ok(made?.join("root"))
 }
 
 /// The root of the machines with Docker, which is made once.
 pub(crate) fn docker_tree() -> Result<PathBuf> {
-    let (base, directory) = (tree()?, target_directory()?.join("tools").join(format!("{SUITE}-docker")));
-    fs::create_dir_all(&directory)?;
-    let turn = File::create(directory.join("turn"))?;
-    turn.lock()?;
-    let (done, recipe) = (directory.join("made"), [PACKAGES, BOOTSTRAP, DOCKER_SUITE, ADD_DOCKER].concat());
-    if fs::read_to_string(&done).ok().as_ref() != Some(&recipe) {
+    let base = tree()?;
+    let made = cache::once(&format!("{SUITE}-docker"), (&base, DOCKER_SUITE, ADD_DOCKER), |directory| {
         println!("adding Docker of Debian {DOCKER_SUITE} to a tree of Debian {SUITE} (once)");
         let mut command = Command::new("sh");
-        command
-            .args(["-ec", ADD_DOCKER, "sh"])
-            .arg(std::path::absolute(base)?)
-            .args([DOCKER_SUITE, &packages::mirror()?]);
-        run(command.current_dir(&directory))?;
-        fs::write(&done, recipe)?;
-    }
-    Ok(directory.join("root"))
+        command.args(["-ec", ADD_DOCKER, "sh"]).arg(&base).args([DOCKER_SUITE, &packages::mirror()?]);
+        run(command.current_dir(directory)).map(drop)
+    });
+    Ok(made?.join("root"))
 }

@@ -1,11 +1,10 @@
 //! nft, firewalld, ufw, systemd-networkd and udev of a newer Debian, for hosts of a lab.
 //!
-//! The packages are unpacked once below the build directory; none is installed and none of their scripts runs. A program is run with that
+//! The packages are unpacked once, in the cache; none is installed and none of their scripts runs. A program is run with that
 //! tree as its root, in the namespaces of a host, with the host's own `/run`, an `/etc` and a `/dev` of its own, and `/sys` read-only.
 
 use anyhow::{Context as _, Result};
-use overlay_packaging::binaries::target_directory;
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -13,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use crate::command::{run, run_in};
 use crate::lab::Host;
 use crate::netns::{self, View};
-use crate::packages;
+use crate::{cache, packages};
 
 /// Debian 13, which receives only fixes.
 const STABLE: &str = "trixie";
@@ -23,7 +22,6 @@ const PACKAGES: &str = "nftables firewalld ufw iptables dbus-daemon systemd udev
 
 /// Fetches and unpacks them with package lists of its own. Arguments: SUITE PACKAGES MIRROR.
 const UNPACK: &str = r#"
-rm -rf apt root
 mkdir -p apt/lists/partial apt/archives/partial apt/none root/usr root/run root/proc root/sys root/dev root/tmp root/var
 echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $3 $1 main" >apt/sources.list
 : >apt/status
@@ -76,7 +74,7 @@ impl Newest {
 
     /// Gives a host the programs, and fetches them where that has not been done yet.
     pub fn on(host: &Host) -> Result<Newest> {
-        let root = unpacked()?.to_str().context("the build directory has a plain name")?.to_owned();
+        let root = unpacked()?.to_str().context("the cache has a plain name")?.to_owned();
         run_in(host.view(), &["sh", "-ec", "mkdir -p /run/newest /run/dbus; cp -a \"$0/etc\" /run/newest", &root])?;
         // With `exec` the process keeps its id, by which the daemon recognises its own changes.
         let nft = host.path("/run/newest/nft");
@@ -124,25 +122,22 @@ impl Drop for Newest {
     }
 }
 
-/// The directory in which the programs of a suite are kept.
-pub fn directory(suite: &str) -> Result<PathBuf> {
-    Ok(target_directory()?.join("tools").join(format!("host-software-{suite}")))
+/// The name under which the cache has the programs of a suite.
+pub fn entry_name(suite: &str) -> String {
+    format!("host-software-{suite}")
 }
 
 /// The root of the programs, which is made once.
 pub(crate) fn unpacked() -> Result<PathBuf> {
-    let suite = std::env::var(SUITE_VARIABLE).unwrap_or_else(|_| STABLE.to_owned());
-    let directory = directory(&suite)?;
-    fs::create_dir_all(&directory)?;
-    let lock = File::create(directory.join("turn"))?;
-    lock.lock()?;
-    let (done, recipe) = (directory.join("unpacked"), [PACKAGES, UNPACK].concat());
-    if fs::read_to_string(&done).ok().as_ref() != Some(&recipe) {
+    unpacked_from(&std::env::var(SUITE_VARIABLE).unwrap_or_else(|_| STABLE.to_owned()))
+}
+
+/// The root of the programs of a suite. They are fetched unless the cache has them.
+pub fn unpacked_from(suite: &str) -> Result<PathBuf> {
+    let made = cache::once(&entry_name(suite), (PACKAGES, UNPACK), |directory| {
         println!("unpacking {PACKAGES} of Debian {suite} (once)");
-        run(Command::new("sh")
-            .args(["-ec", UNPACK, "sh", &suite, PACKAGES, &packages::mirror()?])
-            .current_dir(&directory))?;
-        fs::write(&done, recipe)?;
-    }
-    Ok(directory.join("root"))
+        let arguments = ["-ec", UNPACK, "sh", suite, PACKAGES, &packages::mirror()?];
+        run(Command::new("sh").args(arguments).current_dir(directory)).map(drop)
+    });
+    Ok(made?.join("root"))
 }

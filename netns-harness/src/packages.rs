@@ -1,7 +1,6 @@
 //! Debian packages and other programs the tests run against, installed where they are missing.
 
 use anyhow::{Context as _, Result, bail};
-use overlay_packaging::binaries::target_directory;
 pub use overlay_packaging::process::exists;
 use overlay_packaging::process::run;
 use std::fs::File;
@@ -9,6 +8,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use crate::cache;
 use crate::debian::{NoServiceStarts, disable_services};
 
 /// Whether dpkg says that a package is installed.
@@ -42,9 +42,9 @@ pub fn fetch(words: &[&str], directory: &Path) -> Result<()> {
 pub fn fetched(words: &[&str]) -> Result<PathBuf> {
     let hash = |text: &[u8]| format!("{:016x}", BuildHasherDefault::<DefaultHasher>::default().hash_one(text));
     let name = format!("debs-{}", hash(words.join(" ").as_bytes()));
-    let directory = std::path::absolute(target_directory()?)?.join("tools").join(&name);
+    let directory = cache::directory()?.join(&name);
     let (done, state) = (directory.with_extension("fetched"), hash(&std::fs::read("/var/lib/dpkg/status")?));
-    let _lock = lock_tool(&name)?;
+    let _lock = cache::lock(&name)?;
     if !std::fs::read_to_string(&done).is_ok_and(|known| known == state) {
         if directory.exists() {
             std::fs::remove_dir_all(&directory).with_context(|| format!("removing {}", directory.display()))?;
@@ -108,19 +108,9 @@ impl InstallLock {
 
 /// The file that is locked while packages are installed.
 fn lock_file() -> Result<(File, PathBuf)> {
-    let path = target_directory()?.join("installing");
+    let path = cache::directory()?.join("installing");
     let file = File::create(&path).with_context(|| format!("making {}", path.display()))?;
     Ok((file, path))
-}
-
-/// Waits until no other thread or process is installing a tool, and keeps them waiting while the file is open.
-pub fn lock_tool(name: &str) -> Result<File> {
-    let tools = target_directory()?.join("tools");
-    std::fs::create_dir_all(&tools).with_context(|| format!("making {}", tools.display()))?;
-    let path = tools.join(format!("{name}.lock"));
-    let file = File::create(&path).with_context(|| format!("making {}", path.display()))?;
-    file.lock().with_context(|| format!("locking {}", path.display()))?;
-    Ok(file)
 }
 
 fn apt(arguments: &[&str]) -> Result<()> {
@@ -129,11 +119,11 @@ fn apt(arguments: &[&str]) -> Result<()> {
     run(command.args(arguments)).map(drop)
 }
 
-/// A program from crates.io at a fixed version, installed into the build directory once.
+/// A program from crates.io at a fixed version, installed into the cache once.
 pub(crate) fn cargo_program(name: &str, version: &str) -> Result<PathBuf> {
-    let root = target_directory()?.join("tools").join(format!("{name}-{version}"));
+    let root = cache::directory()?.join(format!("{name}-{version}"));
     let program = root.join("bin").join(name);
-    let _lock = lock_tool(&format!("{name}-{version}"))?;
+    let _lock = cache::lock(&format!("{name}-{version}"))?;
     if !program.is_file() {
         println!("installing {name} {version} (once)");
         let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
@@ -159,11 +149,11 @@ pub fn go() -> Result<Command> {
     Ok(command)
 }
 
-/// A program built from a Go package at a fixed version, installed into the build directory once.
+/// A program built from a Go package at a fixed version, installed into the cache once.
 pub fn go_program(package: &str, version: &str) -> Result<PathBuf> {
     let name = package.rsplit('/').next().unwrap_or(package);
-    let root = target_directory()?.join("tools").join(format!("{name}-{version}"));
-    let _lock = lock_tool(&format!("{name}-{version}"))?;
+    let root = cache::directory()?.join(format!("{name}-{version}"));
+    let _lock = cache::lock(&format!("{name}-{version}"))?;
     if !root.join(name).is_file() {
         let mut command = go()?;
         println!("building {package} {version} (once)");
@@ -173,11 +163,11 @@ pub fn go_program(package: &str, version: &str) -> Result<PathBuf> {
     Ok(root.join(name))
 }
 
-/// The Python with a package of the Python Package Index, in an environment of its own in the build directory; installed once.
+/// The Python with a package of the Python Package Index, in an environment of its own in the cache; installed once.
 pub(crate) fn python_with(package: &str, version: &str) -> Result<PathBuf> {
-    let root = target_directory()?.join("tools").join(format!("{package}-{version}"));
+    let root = cache::directory()?.join(format!("{package}-{version}"));
     let (python, done) = (root.join("bin/python3"), root.join("installed"));
-    let _lock = lock_tool(&format!("{package}-{version}"))?;
+    let _lock = cache::lock(&format!("{package}-{version}"))?;
     if !done.is_file() {
         if !installed("python3-venv") {
             install(&["python3-venv"])?;
@@ -202,7 +192,7 @@ asyncio.run(main(*sys.argv[1:]))
 os._exit(0)  # Its threads can crash an interpreter that shuts down.
 ";
 
-/// A program from conda-forge, installed into the build directory once: by micromamba where the machine has it, else by py-rattler.
+/// A program from conda-forge, installed into the cache once: by micromamba where the machine has it, else by py-rattler.
 pub(crate) fn conda_program(name: &str, version: &str) -> Result<PathBuf> {
     Ok(conda_packages(&[name], version)?.join("bin").join(name))
 }
@@ -210,11 +200,11 @@ pub(crate) fn conda_program(name: &str, version: &str) -> Result<PathBuf> {
 /// Installs packages of one version from conda-forge together, once, and returns their prefix. It is named after the first.
 pub fn conda_packages(names: &[&str], version: &str) -> Result<PathBuf> {
     let name = names.first().context("no package is named")?;
-    let tools = std::path::absolute(target_directory()?)?.join("tools");
+    let tools = cache::directory()?;
     let (root, cache) = (tools.join(format!("{name}-{version}")), tools.join("conda-cache"));
     let done = root.join("installed");
     // All of conda's programs share one cache.
-    let _lock = lock_tool("conda")?;
+    let _lock = cache::lock("conda")?;
     if !done.is_file() {
         println!("installing {name} {version} (once)");
         if root.exists() {
@@ -242,7 +232,7 @@ pub fn conda_packages(names: &[&str], version: &str) -> Result<PathBuf> {
 /// Options for a Java machine that runs for seconds: it starts with less work.
 pub const SHORT_JAVA: [&str; 2] = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"];
 
-/// The libraries that a `pom.xml` names, with all they need, fetched into the build directory once. Installs Java and Maven where they
+/// The libraries that a `pom.xml` names, with all they need, fetched into the cache once. Installs Java and Maven where they
 /// are missing.
 pub(crate) fn maven_libraries(name: &str, pom: &str) -> Result<Vec<PathBuf>> {
     for (program, package) in [("javac", "default-jdk-headless"), ("mvn", "maven")] {
@@ -250,11 +240,11 @@ pub(crate) fn maven_libraries(name: &str, pom: &str) -> Result<Vec<PathBuf>> {
             install(&[package])?;
         }
     }
-    let tools = target_directory()?.join("tools");
+    let tools = cache::directory()?;
     let root = tools.join(name);
     let (libraries, done) = (root.join("lib"), root.join("installed"));
     // All libraries share one repository.
-    let _lock = lock_tool("maven")?;
+    let _lock = cache::lock("maven")?;
     if !std::fs::read_to_string(&done).is_ok_and(|known| known == pom) {
         println!("fetching the libraries of {name} (once)");
         if root.exists() {
@@ -288,17 +278,5 @@ mod tests {
     fn program_that_is_there_is_found_and_another_is_not() {
         assert!(exists("sh"));
         assert!(!exists("sh-of-nobody"));
-    }
-
-    #[test]
-    fn second_installer_of_a_tool_waits_and_other_tools_do_not() {
-        let first = lock_tool("test-one").expect("a lock");
-        let (sender, receiver) = std::sync::mpsc::channel();
-        let second = std::thread::spawn(move || sender.send(lock_tool("test-one").is_ok()));
-        lock_tool("test-two").expect("a lock of its own");
-        assert!(receiver.recv_timeout(std::time::Duration::from_millis(200)).is_err(), "it did not wait");
-        drop(first);
-        assert_eq!(receiver.recv(), Ok(true));
-        second.join().expect("it ends").expect("it was heard");
     }
 }

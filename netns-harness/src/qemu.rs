@@ -1,13 +1,11 @@
 //! A Debian kernel in a virtual machine on a tap: the kernel's own tunnels as a peer, without modules on this machine.
 //!
 //! Plain emulation boots in a few seconds and is for function only. The image (kernel and initramfs of busybox, `ip`, `wg`
-//! and `ping`) is made once from Debian packages and kept under `target/qemu`.
+//! and `ping`) is made once from Debian packages and kept in the cache.
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use overlay_packaging::binaries::target_directory;
 use std::collections::BTreeSet;
 use std::fs;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -16,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use crate::command::{ip_batch, run};
 use crate::lab::Lab;
-use crate::{netns, packages};
+use crate::{cache, netns, packages};
 
 /// The underlay address of the guest.
 pub const GUEST_V4: &str = "192.0.2.50";
@@ -83,35 +81,25 @@ impl Image {
     /// package file of another one.
     pub fn prepare() -> Result<Image> {
         install_emulator()?;
-        let directory = target_directory()?.join("qemu");
-        fs::create_dir_all(&directory)?;
-        let _lock = packages::lock_tool("qemu")?;
         let given = std::env::var_os("OVERLAY_KERNEL_DEB").map(PathBuf::from);
         let package = match &given {
             Some(deb) => run(Command::new("dpkg-deb").arg("--field").arg(deb).arg("Package"))?.trim().to_owned(),
             None => packages::with_lists(newest_kernel)?,
         };
-        let version = package.trim_start_matches("linux-image-").to_owned();
-        let image = Image {
-            kernel: directory.join(format!("vmlinuz-{version}")),
-            initramfs: directory.join(format!("initramfs-{version}-{:016x}", recipe())),
-        };
-        if image.kernel.exists() && image.initramfs.exists() {
-            return Ok(image);
-        }
-        let work = tempfile::tempdir_in(&directory)?;
-        let deb = given.map_or_else(|| download(&package, work.path()), Ok)?;
-        let unpacked = work.path().join("kernel");
-        run(Command::new("dpkg").arg("-x").arg(&deb).arg(&unpacked))?;
-        run(Command::new("depmod").arg("-b").arg(&unpacked).arg(&version))?;
-        let root = work.path().join("root");
-        fill(&root, &unpacked.join("lib/modules").join(&version))?;
-        let packed = work.path().join("initramfs");
-        let script = format!("find . | busybox cpio -o -H newc 2>/dev/null | gzip -1 > {}", packed.display());
-        run(Command::new("sh").args(["-c", &script]).current_dir(&root))?;
-        fs::copy(unpacked.join(format!("boot/vmlinuz-{version}")), &image.kernel)?;
-        fs::rename(packed, &image.initramfs)?;
-        Ok(image)
+        let version = package.trim_start_matches("linux-image-");
+        let recipe = (version, INIT, MODULES, DAEMON_MODULES, PROGRAMS);
+        let made = cache::once("qemu", recipe, |directory| {
+            let work = tempfile::tempdir_in(directory)?;
+            let deb = given.map_or_else(|| download(&package, work.path()), Ok)?;
+            let (unpacked, root) = (work.path().join("kernel"), work.path().join("root"));
+            run(Command::new("dpkg").arg("-x").arg(&deb).arg(&unpacked))?;
+            run(Command::new("depmod").arg("-b").arg(&unpacked).arg(version))?;
+            fill(&root, &unpacked.join("lib/modules").join(version))?;
+            let script = r#"find . | busybox cpio -o -H newc 2>/dev/null | gzip -1 > "$0""#;
+            run(Command::new("sh").args(["-c", script]).arg(directory.join("initramfs")).current_dir(&root))?;
+            Ok(fs::rename(unpacked.join(format!("boot/vmlinuz-{version}")), directory.join("vmlinuz"))?)
+        })?;
+        Ok(Image { kernel: made.join("vmlinuz"), initramfs: made.join("initramfs") })
     }
 
     /// The same image with more programs in `/usr/bin`, without their debugging symbols. Its files are made in `directory`, and
@@ -136,13 +124,6 @@ fn download(package: &str, directory: &Path) -> Result<PathBuf> {
     let mut fetched = fs::read_dir(directory)?.flatten().map(|entry| entry.path());
     let deb = fetched.find(|path| path.extension().is_some_and(|it| it == "deb"));
     deb.ok_or_else(|| anyhow!("apt-get download fetched no file for {package}"))
-}
-
-/// A hash of the initramfs's inputs.
-fn recipe() -> u64 {
-    let mut hasher = DefaultHasher::new();
-    (INIT, MODULES, DAEMON_MODULES, PROGRAMS).hash(&mut hasher);
-    hasher.finish()
 }
 
 fn install_emulator() -> Result<()> {

@@ -20,7 +20,7 @@ pub struct Download {
     pub name: &'static str,
     /// The test programs that use it.
     pub users: &'static [&'static str],
-    /// Fetches it, unless the build directory has it.
+    /// Fetches it, unless the cache has it.
     pub fetch: fn() -> Result<()>,
 }
 

@@ -4,12 +4,10 @@
 //! `bridge`; a script does that here.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_packaging::binaries::target_directory;
 use overlay_packaging::image::write_archive;
 use overlay_packaging::process::run;
 use serde_json::{Value, json};
 use std::fs;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -17,7 +15,8 @@ use super::Kubernetes;
 use super::images::LabImages;
 use super::programs::REFERENCE_PLUGINS;
 use super::spec::{Families, POD_RANGES};
-use crate::packages::{go, lock_tool};
+use crate::cache;
+use crate::packages::go;
 
 const MODULE: &str = "github.com/flannel-io/flannel@v0.27.4";
 /// The image that stands for both of flannel's.
@@ -96,17 +95,10 @@ fn adapt(manifest: &str, families: Families) -> Result<String> {
 
 /// The directory with the image and the manifest, which is made once.
 fn provide() -> Result<PathBuf> {
-    let mut recipe = DefaultHasher::new();
-    (MODULE, IMAGE, PLUGIN, TREE).hash(&mut recipe);
-    let tools = std::path::absolute(target_directory()?.join("tools"))?;
-    let (directory, _lock) = (tools.join(format!("flannel-{:016x}", recipe.finish())), lock_tool("flannel")?);
-    if !directory.exists() {
+    cache::once("flannel", (MODULE, IMAGE, PLUGIN, TREE), |directory| {
         println!("building {MODULE} (once)");
-        let stage = tempfile::tempdir_in(&tools)?;
-        make(stage.path())?;
-        fs::rename(stage.keep(), &directory)?;
-    }
-    Ok(directory)
+        make(directory)
+    })
 }
 
 fn make(directory: &Path) -> Result<()> {

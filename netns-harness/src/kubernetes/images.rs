@@ -1,16 +1,16 @@
-//! The images that a lab has in place of a registry: pause, test tools and CoreDNS. They are made once, in the build directory.
+//! The images that a lab has in place of a registry: pause, test tools and CoreDNS. They are made once, in the cache.
 
 use anyhow::{Context as _, Result};
-use overlay_packaging::binaries::{target_directory, workspace};
+use overlay_packaging::binaries::workspace;
 use overlay_packaging::image::write_archive;
 use overlay_packaging::process::run;
 use std::fs;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::programs::COREDNS;
-use crate::packages::{conda_program, lock_tool};
+use crate::cache;
+use crate::packages::conda_program;
 
 /// The image with busybox, curl and the server `who`. It is named like busybox's own, so that examples which use that run in a
 /// lab unchanged.
@@ -40,18 +40,13 @@ pub(super) struct LabImages(PathBuf);
 impl LabImages {
     /// Makes the images unless this source has made them before.
     pub(super) fn provide() -> Result<LabImages> {
-        let mut recipe = DefaultHasher::new();
-        (include_str!("../../examples/who.rs"), TREES, COREDNS, TOOLS_IMAGE).hash(&mut recipe);
-        let name = format!("kubernetes-images-{:016x}", recipe.finish());
-        let directory = target_directory()?.join("tools").join(&name);
-        let (coredns, _lock) = (conda_program("coredns", COREDNS)?, lock_tool("kubernetes-images")?);
-        if !directory.exists() {
+        let recipe = (include_str!("../../examples/who.rs"), TREES, COREDNS, TOOLS_IMAGE);
+        let coredns = conda_program("coredns", COREDNS)?;
+        let made = cache::once("kubernetes-images", recipe, |directory| {
             println!("making the images of the Kubernetes lab (once)");
-            let stage = tempfile::tempdir_in(directory.with_file_name(""))?;
-            make(stage.path(), &coredns)?;
-            fs::rename(stage.keep(), &directory)?;
-        }
-        Ok(LabImages(std::path::absolute(directory)?))
+            make(directory, &coredns)
+        });
+        made.map(LabImages)
     }
 
     /// The archives that a node needs. CoreDNS is large and runs on n1 only.

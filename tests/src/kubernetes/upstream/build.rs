@@ -1,14 +1,14 @@
-//! Builds Kubernetes' network tests and their images from the Go modules in `tests/upstream*`, once, into the build directory.
+//! Builds Kubernetes' network tests and their images from the Go modules in `tests/upstream*`, once, into the cache.
 //!
 //! The first build takes several minutes. The tests only wait for a cluster, so they are compiled without optimisation.
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::kubernetes::Kubernetes;
-use overlay_netns_harness::packages::{go, install, installed, lock_tool};
-use overlay_netns_harness::{run, target_directory, workspace};
+use overlay_netns_harness::packages::{go, install, installed};
+use overlay_netns_harness::{cache, run, workspace};
 use overlay_packaging::image::write_archive_with_entrypoint;
 use std::fs;
-use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::hash::Hash;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -103,17 +103,7 @@ impl Built {
     }
 
     fn once(name: &str, recipe: impl Hash, build: impl FnOnce(&Path) -> Result<()>) -> Result<Built> {
-        let mut hasher = DefaultHasher::new();
-        recipe.hash(&mut hasher);
-        let tools = std::path::absolute(target_directory()?)?.join("tools");
-        let directory = tools.join(format!("{name}-{:016x}", hasher.finish()));
-        let _lock = lock_tool(name)?;
-        if !directory.exists() {
-            let stage = tempfile::tempdir_in(&tools)?;
-            build(stage.path())?;
-            fs::rename(stage.keep(), &directory)?;
-        }
-        Ok(Built(directory))
+        cache::once(name, recipe, build).map(Built)
     }
 
     /// The path of one of its files, such as [`SUITE`].
