@@ -1,6 +1,7 @@
 //! Debian packages and other programs the tests run against, installed where they are missing.
 
 use anyhow::{Context as _, Result, bail};
+use overlay_packaging::binaries::target_directory;
 pub use overlay_packaging::process::exists;
 use overlay_packaging::process::run;
 use std::fs::File;
@@ -108,7 +109,7 @@ impl InstallLock {
 
 /// The file that is locked while packages are installed.
 fn lock_file() -> Result<(File, PathBuf)> {
-    let path = cache::directory()?.join("installing");
+    let path = target_directory()?.join("installing");
     let file = File::create(&path).with_context(|| format!("making {}", path.display()))?;
     Ok((file, path))
 }
