@@ -1,5 +1,7 @@
 //! Packages are built from the development binaries, installed into a throw-away tree, and removed again.
 
+use std::sync::{Mutex, PoisonError};
+
 use overlay_netns_harness::workspace;
 
 use super::*;
@@ -10,12 +12,25 @@ fn sh(directory: &Path, command: &str) -> Result<String> {
     Ok(String::from_utf8(output(Command::new("sh").args(["-c", command]).current_dir(directory))?)?)
 }
 
-fn fill(directory: &Path) -> Result<()> {
-    Stage::fill(&Binaries::for_tests()?, Architecture::OWN, directory).map(drop)
+/// Writes the packages whose names have one of these endings. They are built once for all tests, and kept in memory.
+fn pack(endings: &[&str], out: &Path) -> Result<Vec<PathBuf>> {
+    static PACKAGES: Mutex<Vec<(PathBuf, Vec<u8>)>> = Mutex::new(Vec::new());
+    let mut packages = PACKAGES.lock().unwrap_or_else(PoisonError::into_inner);
+    if packages.is_empty() {
+        let work = tempfile::tempdir()?;
+        let formats = [Format::Tar, Format::Deb, Format::Rpm];
+        let built = build(&Binaries::for_tests()?, Profile::Dev, Architecture::OWN, &formats, work.path())?;
+        let load = |path: PathBuf| Ok((path.file_name().context("a name")?.into(), fs::read(&path)?));
+        *packages = built.into_iter().map(load).collect::<Result<_>>()?;
+    }
+    let wanted = packages.iter().filter(|(name, _)| endings.iter().any(|end| name.to_string_lossy().ends_with(end)));
+    wanted.map(|(name, bytes)| files::write(&out.join(name), bytes).map(|()| out.join(name))).collect()
 }
 
-fn pack(formats: &[Format], out: &Path) -> Result<Vec<PathBuf>> {
-    build(&Binaries::for_tests()?, Profile::Dev, Architecture::OWN, formats, out)
+/// Unpacks the tarball.
+fn fill(directory: &Path) -> Result<()> {
+    let out = tempfile::tempdir()?;
+    sh(directory, &format!("tar --strip-components=1 -xf {}", pack(&[".tar.gz"], out.path())?[0].display())).map(drop)
 }
 
 /// Every file and directory below a tree with mode and content sum.
@@ -36,8 +51,8 @@ fn manual_and_examples_name_the_packages_and_image_of_this_release() -> Result<(
 #[test]
 fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
     let out = tempfile::tempdir()?;
-    let packages = pack(&[Format::Tar, Format::Deb], out.path())?;
-    assert_eq!(packages.len(), 3);
+    let packages = pack(&[".tar.gz", ".deb", ".rpm", "SHA256SUMS"], out.path())?;
+    assert_eq!(packages.len(), 4);
     sh(out.path(), "sha256sum --quiet -c SHA256SUMS")?;
     let content = output(Command::new("dpkg-deb").arg("--contents").arg(&packages[1]))?;
     let content = String::from_utf8(content)?;
@@ -58,7 +73,7 @@ fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
     }
     assert!(content.lines().all(|line| line.contains("root/root")), "{content}");
     let unpacked = tempfile::tempdir()?;
-    sh(unpacked.path(), &format!("tar --strip-components=1 -xf {}", packages[0].display()))?;
+    fill(unpacked.path())?;
     let newest = "objdump -T bin/* | grep -o 'GLIBC_[0-9.]*' | sort -V | tail -n 1 | cut -d_ -f2";
     let depends = sh(out.path(), "dpkg-deb --field *.deb Depends")?;
     assert!(depends.contains(&format!("libc6 (>= {})", sh(unpacked.path(), newest)?.trim())), "{depends}");

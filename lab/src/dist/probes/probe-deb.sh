@@ -2,9 +2,9 @@
 # installation over what was kept, and purge. Prints PASSED at the end.
 . /package/parts.sh
 
-# Everything but what dpkg and systemd write for themselves.
+# Everything but what dpkg and systemd write for themselves. Owners are numbers, because find would look up each file's names anew.
 files() {
-    find /etc /usr /var/lib -xdev \( -path /var/lib/dpkg -o -path /var/lib/systemd \) -prune -o -printf '%M %u %g %p\n' |
+    find /etc /usr /var/lib -xdev \( -path /var/lib/dpkg -o -path /var/lib/systemd \) -prune -o -printf '%M %U %G %p\n' |
         grep -v -e ' /etc/[a-z]*-$' -e ' /etc/.pwd.lock$' | sort
     getent passwd
     getent group

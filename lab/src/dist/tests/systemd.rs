@@ -32,7 +32,7 @@ fn debian_package_installs_upgrades_and_purges_without_a_trace() -> Result<()> {
     if !can_boot(&[("/usr/bin/dpkg", "dpkg")])? {
         return Ok(());
     }
-    boot(include_str!("../probes/probe-deb.sh"), |package| pack(&[Format::Deb], package).map(drop))
+    boot(include_str!("../probes/probe-deb.sh"), |package| pack(&[".deb"], package).map(drop))
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn rpm_package_installs_upgrades_and_is_erased() -> Result<()> {
     if !can_boot(&[])? {
         return Ok(());
     }
-    boot(include_str!("../probes/probe-rpm.sh"), |package| pack(&[Format::Rpm], package).map(drop))
+    boot(include_str!("../probes/probe-rpm.sh"), |package| pack(&[".rpm"], package).map(drop))
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn guides_install_upgrade_and_remove_every_package_as_written() -> Result<()> {
         return Ok(());
     }
     boot(include_str!("../probes/probe-guide.sh"), |package| {
-        pack(&[Format::Tar, Format::Deb, Format::Rpm], package)?;
+        pack(&[".tar.gz", ".deb", ".rpm", "SHA256SUMS"], package)?;
         packages::fetch(&guests::DNF, &package.join("debs"))
     })
 }
