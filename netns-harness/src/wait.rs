@@ -11,6 +11,8 @@ const SLOW_POLL: Duration = Duration::from_millis(200);
 /// The pause grows to this fraction of the time waited so far. Most conditions start a program, so a long wait would
 /// otherwise keep a processor busy. A measured time is too long by at most this fraction.
 const BACK_OFF: u32 = 20;
+/// The same in the crowd, where other tests can use the time.
+const CROWD_BACK_OFF: u32 = 5;
 /// The longest pause between two polls.
 const LONGEST_PAUSE: Duration = Duration::from_millis(300);
 /// In the crowd, a wait goes on for this many times its timeout.
@@ -80,7 +82,7 @@ fn poll<T>(
     pause: Duration,
     mut condition: impl FnMut() -> Option<T>,
 ) -> Result<(T, Duration), WaitError> {
-    let start = Instant::now();
+    let (start, back_off) = (Instant::now(), if timing::is_crowded() { CROWD_BACK_OFF } else { BACK_OFF });
     loop {
         // The last poll begins after the deadline, so one slow poll cannot use up the wait.
         let is_last = start.elapsed() >= timeout;
@@ -91,7 +93,7 @@ fn poll<T>(
             return Err(WaitError { what: what.to_owned(), waited: start.elapsed() });
         }
         let waited = start.elapsed();
-        std::thread::sleep((waited / BACK_OFF).clamp(pause, LONGEST_PAUSE).min(timeout.saturating_sub(waited)));
+        std::thread::sleep((waited / back_off).clamp(pause, LONGEST_PAUSE).min(timeout.saturating_sub(waited)));
     }
 }
 
