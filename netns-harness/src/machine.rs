@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::command::{run, run_in};
+use crate::engine::LAZY_GO;
 use crate::errors::ErrorWatch;
 use crate::lab::{Lab, tail};
 use crate::netns::{self, View};
@@ -199,7 +200,7 @@ impl Machine {
         // podman can only move processes that are inside the machine's cgroup.
         let script = format!("echo $$ >/sys/fs/cgroup/init.scope/cgroup.procs; {script}");
         command.args(["sh", "-ec", &script]).env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
-        command.env("HOME", "/root").stdin(Stdio::null());
+        command.env("HOME", "/root").envs([LAZY_GO]).stdin(Stdio::null());
         command
     }
 

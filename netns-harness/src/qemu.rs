@@ -9,6 +9,7 @@ use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
+use std::sync::OnceLock;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
@@ -80,6 +81,15 @@ impl Image {
     /// The newest Debian cloud kernel, fetched and packed where that has not been done yet. `OVERLAY_KERNEL_DEB` names the
     /// package file of another one.
     pub fn prepare() -> Result<Image> {
+        // apt needs seconds to name the newest kernel.
+        static PREPARED: OnceLock<Image> = OnceLock::new();
+        match PREPARED.get() {
+            Some(image) => Ok(image.clone()),
+            None => Image::make().map(|image| PREPARED.get_or_init(|| image).clone()),
+        }
+    }
+
+    fn make() -> Result<Image> {
         install_emulator()?;
         let given = std::env::var_os("OVERLAY_KERNEL_DEB").map(PathBuf::from);
         let package = match &given {

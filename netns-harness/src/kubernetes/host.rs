@@ -13,6 +13,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use crate::cgroup::{self, Group};
+use crate::engine::LAZY_GO;
 use crate::journal::{self, ProcessId};
 use crate::lab::{Lab, tail};
 use crate::state::PREFIX;
@@ -246,9 +247,7 @@ impl<'a> Host<'a> {
         let mut command = Command::new("sh");
         command.args(["-c", JOIN]).arg(self.on_disk("/cgroups")).env_clear();
         command.env("PATH", self.search_path).env("HOME", "/var/lib").env("LANG", "C.UTF-8");
-        // Go programs then collect garbage a quarter as often.
-        command.env("GOGC", "400");
-        command.env("KUBECONFIG", "/etc/kubernetes/admin.conf");
+        command.env("KUBECONFIG", "/etc/kubernetes/admin.conf").envs([LAZY_GO]);
         // SAFETY: the function makes system calls only and allocates nothing.
         unsafe { command.pre_exec(netns::unblock_signals) };
         command
