@@ -9,6 +9,8 @@ import urllib.request
 import py_eureka_client.eureka_client as eureka
 
 HERE = sys.argv[1]
+# Far longer than a stall on a busy machine.
+LEASE_S = 15
 
 
 class Complaints(logging.Handler):
@@ -35,7 +37,7 @@ async def main():
     logging.getLogger().addHandler(Complaints(logging.WARNING))
     client = await eureka.init_async(eureka_server="http://127.0.0.1:8500/eureka", app_name="pets", instance_ip=HERE,
                                      instance_host=HERE, instance_port=8080, renewal_interval_in_secs=1,
-                                     duration_in_secs=5)
+                                     duration_in_secs=LEASE_S)
 
     def known():
         return [one.instanceId for app in client.applications.applications if app.name == "PETS" for one in app.instances]
@@ -49,7 +51,7 @@ async def main():
     urllib.request.urlopen(urllib.request.Request(remove, method="PUT"))
     await until("it loses the other", lambda: len(known()) == 1)
     # Longer than its lease: it lives by its heartbeats.
-    await asyncio.sleep(7)
+    await asyncio.sleep(LEASE_S + 2)
     assert len(ids("pets?passing")) == 1
     await eureka.stop_async()
     assert ids("pets") == []
