@@ -33,7 +33,7 @@ const ALARM_GAP: Duration = Duration::from_secs(60);
 pub(super) struct Contacts {
     local: Arc<LocalHost>,
     /// Counts the INTRODUCEs sent in this run.
-    introduce_counter: u64,
+    pub(super) introduce_counter: u64,
     limiter: ContactLimiter,
     /// Tags of first contacts that await their answer.
     tags: BTreeMap<[u8; 8], HostId>,

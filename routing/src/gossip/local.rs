@@ -2,7 +2,6 @@
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
-use rand_chacha::ChaCha20Rng;
 use x25519_dalek::{PublicKey, StaticSecret};
 
 use crate::identity::IdentityKey;
@@ -17,9 +16,7 @@ pub(super) struct LocalHost {
 }
 
 impl LocalHost {
-    /// Generates the sealing keys for this run.
-    pub(super) fn new(identity: IdentityKey, cluster: [u8; 32], boot_epoch: u64, rng: &mut ChaCha20Rng) -> Self {
-        let box_secret = StaticSecret::random_from_rng(rng);
+    pub(super) fn new(identity: IdentityKey, cluster: [u8; 32], boot_epoch: u64, box_secret: StaticSecret) -> Self {
         let box_public = PublicKey::from(&box_secret);
         Self { host: identity.host_id(), identity, cluster, boot_epoch, box_secret, box_public }
     }

@@ -16,6 +16,7 @@ use overlay_wire::gossip::RecordKind;
 use overlay_wire::gossip::pieces::Placed;
 use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
+use x25519_dalek::StaticSecret;
 
 mod check;
 mod config;
@@ -45,6 +46,7 @@ mod reissued;
 mod remainders;
 mod renewal;
 mod reunion;
+mod saved;
 mod services;
 mod sharing;
 mod sources;
@@ -71,6 +73,7 @@ pub use limiter::Shares;
 pub use membership::{Introduction, Membership};
 pub use paths::DataPath;
 pub use reflexive::{ReflexiveUse, is_private, is_reachable_from_elsewhere};
+pub use saved::{SavedGossip, SentRecords};
 pub use services::{DEFINING_RIGHT, ReceivedServices, SERVICES_LABEL, VIRTUAL_HOST_KEYS, ungranted_name};
 pub use view::{Authority, DownReason, GossipCounters, GossipEvent, MemberState, MemberView, Sharing, Standing};
 
@@ -144,7 +147,19 @@ impl Gossip {
     /// When this host's record does not fit or there are too many members.
     pub fn new(config: GossipConfig, seed: [u8; 32], now: Instant, boot_epoch: u64) -> Result<Self, GossipError> {
         let mut rng = ChaCha20Rng::from_seed(seed);
-        let local = Arc::new(LocalHost::new(config.identity, config.cluster, boot_epoch, &mut rng));
+        let box_secret = StaticSecret::random_from_rng(&mut rng);
+        Self::start(config, (boot_epoch, box_secret), rng, now, |_| {})
+    }
+
+    /// Starts a run with this boot epoch and sealing key. `prepare` acts before the first record is published.
+    fn start(
+        config: GossipConfig,
+        (boot_epoch, box_secret): (u64, StaticSecret),
+        rng: ChaCha20Rng,
+        now: Instant,
+        prepare: impl FnOnce(&mut Self),
+    ) -> Result<Self, GossipError> {
+        let local = Arc::new(LocalHost::new(config.identity, config.cluster, boot_epoch, box_secret));
         let mut gossip = Self {
             transport: Transport::new(Arc::clone(&local), rng),
             store: Store::default(),
@@ -170,6 +185,7 @@ impl Gossip {
             next_tick: now + TICK,
             local,
         };
+        prepare(&mut gossip);
         let body = gossip.host_body(gossip.publisher.own())?;
         gossip.set_members(config.members, now)?;
         gossip.publish(gossip.local.key(RecordKind::HOST), body, now);

@@ -116,6 +116,18 @@ impl Pair {
         self
     }
 
+    /// The member's boot epoch, and the highest sequence number accepted from it.
+    pub(super) fn accepted(&self) -> (u64, u64) {
+        (self.their_epoch, self.window.highest)
+    }
+
+    /// Refuses whatever a predecessor has [accepted](Self::accepted) on this channel.
+    pub(super) fn refuse_up_to(&mut self, (epoch, highest): (u64, u64)) {
+        if epoch == self.their_epoch && highest > self.window.highest {
+            self.window = ReplayWindow::above(highest);
+        }
+    }
+
     pub(super) fn receive_tag(&self) -> [u8; 8] {
         self.receive_tag
     }

@@ -132,6 +132,10 @@ pub(super) struct LabelExchange {
 }
 
 impl LabelExchange {
+    pub(super) fn version(&self) -> u64 {
+        self.version
+    }
+
     /// Notes the version of an update, and returns whether no newer one came before it.
     pub(super) fn advance_to(&mut self, version: u64) -> bool {
         self.version = self.version.max(version);
@@ -400,6 +404,14 @@ impl Verification {
 }
 
 impl Outcomes {
+    pub(super) fn save(self) -> (u64, u32) {
+        (self.lost, self.count)
+    }
+
+    pub(super) fn load((lost, count): (u64, u32)) -> Self {
+        Self { lost, count: count.min(OUTCOMES) }
+    }
+
     pub(super) fn push(&mut self, lost: bool) {
         self.lost = self.lost << 1 | u64::from(lost);
         self.count = (self.count + 1).min(OUTCOMES);

@@ -57,6 +57,21 @@ impl Publisher {
         }
     }
 
+    pub(super) fn next_version(&self) -> u64 {
+        self.next_version
+    }
+
+    /// Gives the next record this version.
+    pub(super) fn continue_from(&mut self, version: u64) {
+        self.next_version = version;
+    }
+
+    /// Stores a record that a predecessor has published in this run, unless a newer one is held.
+    pub(super) fn adopt(&mut self, store: &mut Store, record: Record) {
+        self.published_here.insert(record.key);
+        store.merge(record);
+    }
+
     pub(super) fn own(&self) -> &OwnHost {
         &self.own
     }

@@ -16,6 +16,7 @@ use overlay_wire::HostId;
 
 use super::outbox::Outbox;
 use super::peers::Peers;
+use super::saved::{SavedReflexive, before};
 use super::view::{GossipEvent, MemberState};
 use crate::rib::Rib;
 
@@ -65,6 +66,35 @@ struct Outside {
 }
 
 impl Reflexive {
+    pub(super) fn save(&self, now: Instant) -> SavedReflexive {
+        SavedReflexive {
+            publishes: self.wanted == ReflexiveUse::Publish,
+            local: self.local.clone(),
+            reports: self
+                .reports
+                .iter()
+                .map(|it| (it.host, it.address, now.saturating_duration_since(it.at)))
+                .collect(),
+            endpoints: self.outside.endpoints.clone(),
+            behind_nat: self.outside.behind_nat,
+        }
+    }
+
+    pub(super) fn load(saved: &SavedReflexive, now: Instant) -> Self {
+        let report =
+            |&(host, address, age): &(HostId, SocketAddr, Duration)| Report { host, address, at: before(now, age) };
+        Self {
+            wanted: if saved.publishes { ReflexiveUse::Publish } else { ReflexiveUse::Ignore },
+            local: saved.local.clone(),
+            reports: saved.reports.iter().take(MAX_REPORTS).map(report).collect(),
+            outside: Outside {
+                endpoints: saved.endpoints.iter().take(2).copied().collect(),
+                behind_nat: saved.behind_nat,
+            },
+            next_change: None,
+        }
+    }
+
     /// The addresses to publish in addition to the local ones.
     pub(super) fn endpoints(&self) -> &[SocketAddr] {
         &self.outside.endpoints

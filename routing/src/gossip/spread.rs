@@ -89,6 +89,11 @@ impl Spreader {
         self.next_push = None;
     }
 
+    /// Drops the pushes of other hosts' records.
+    pub(super) fn keep_own(&mut self, own: HostId) {
+        self.pushes.retain(|key, _| key.owner == own);
+    }
+
     #[cfg(test)]
     pub(super) fn pushes(&mut self) -> &mut BTreeMap<RecordKey, u32> {
         &mut self.pushes

@@ -142,6 +142,11 @@ impl Store {
         self.records.range((Bound::Included(key(0)), end)).map(|(_, stored)| &stored.record).chain(document)
     }
 
+    /// The shards of each complete document.
+    pub(super) fn documents(&self) -> impl Iterator<Item = &[Record]> {
+        self.documents.values().map(Vec::as_slice)
+    }
+
     /// Replaces the shards of the document that the stored record `key` names. Returns whether there are or were any.
     pub(super) fn set_document(&mut self, key: RecordKey, first: u16, bodies: Vec<Vec<u8>>) -> bool {
         let kind = RecordKind(key.shard);

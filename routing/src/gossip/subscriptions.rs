@@ -16,6 +16,7 @@ use overlay_wire::gossip::{LabelMessage, Message};
 
 use super::labels::MAX_RECEIVED;
 use super::peer::ANSWER_RATE;
+use super::saved::SavedSubscriptions;
 use super::transport::Transport;
 
 /// The first and the longest pause before a request or an update is repeated.
@@ -68,6 +69,30 @@ impl Subscriptions {
     /// The version that messages about this host's addresses carry now.
     pub(super) fn version(&self) -> u64 {
         self.version
+    }
+
+    pub(super) fn save(&self) -> SavedSubscriptions {
+        let open = |(member, it): (&HostId, &Unanswered)| {
+            (*member, it.requests.iter().copied().collect(), it.updates.keys().copied().collect())
+        };
+        let unanswered = self.unanswered.iter().map(open).collect();
+        SavedSubscriptions { version: self.version, subscribers: self.subscribers.clone(), unanswered }
+    }
+
+    /// Makes messages carry this version, which must be above all of a predecessor's.
+    pub(super) fn continue_from(&mut self, version: u64) {
+        self.version = version;
+    }
+
+    /// Takes over a predecessor's subscribers, and repeats the messages that it had no answer to.
+    pub(super) fn load(&mut self, saved: SavedSubscriptions, now: Instant) {
+        let version = self.version;
+        self.subscribers = saved.subscribers;
+        for (member, requests, updates) in saved.unanswered {
+            let unanswered = self.unanswered_of(member, now);
+            unanswered.requests.extend(requests);
+            unanswered.updates.extend(updates.into_iter().map(|address| (address, version)));
+        }
     }
 
     /// Asks a member about its addresses, except those with an outstanding request.

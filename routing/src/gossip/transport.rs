@@ -68,6 +68,16 @@ impl Transport {
         self.local.host
     }
 
+    /// The highest sequence number that any channel has sent.
+    pub(super) fn highest_sequence(&self) -> u64 {
+        self.peers.values().filter_map(|peer| peer.pair.as_ref()).map(Pair::sequence).fold(self.ended_at, u64::max)
+    }
+
+    /// Makes new channels count from above this sequence number.
+    pub(super) fn continue_from(&mut self, sequence: u64) {
+        self.ended_at = sequence;
+    }
+
     /// Notes the local address at which the current datagram arrived; answers leave from there.
     pub(super) fn begin_datagram(&mut self, local_address: Option<IpAddr>) {
         self.arrived_at = local_address;

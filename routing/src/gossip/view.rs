@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 use overlay_wire::HostId;
 use overlay_wire::gossip::{HostBody, PlainStatus, RecordKey, TraceAnswer, TracedPacket};
 use overlay_wire::membership::{Regrant, Rights, SignedCertificate};
+use serde::{Deserialize, Serialize};
 
 use crate::identity::IdentityPublic;
 use crate::policy::ClusterPolicy;
 use crate::rib::Refused;
 
 /// A member's state, as seen from this host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum MemberState {
     /// Not heard from in this run.
     New,
@@ -47,7 +48,7 @@ impl MemberState {
 }
 
 /// Why a member is down.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DownReason {
     /// All of this host's verification rounds failed, both direct and indirect.
     NoAnswer,

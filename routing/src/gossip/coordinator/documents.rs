@@ -128,7 +128,7 @@ impl Gossip {
     }
 
     /// Reports a document's new content as a change to the records that it continues.
-    fn document_changed(&mut self, key: RecordKey) {
+    pub(super) fn document_changed(&mut self, key: RecordKey) {
         let kind = RecordKind(key.shard);
         self.tables.record_changed(kind);
         self.transport.outbox.emit(GossipEvent::RecordChanged { key: RecordKey { kind, shard: 0, ..key } });

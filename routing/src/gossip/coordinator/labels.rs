@@ -172,7 +172,7 @@ impl Gossip {
         }
     }
 
-    fn receive_labels(&mut self, host: HostId, entries: BTreeMap<IpAddr, Option<Labels>>) {
+    pub(super) fn receive_labels(&mut self, host: HostId, entries: BTreeMap<IpAddr, Option<Labels>>) {
         let rib = Arc::clone(self.tables.rib());
         let (sources, outbox) = sources::split(&mut self.transport, &self.store, &self.publisher, &self.trust);
         if let Some(peer) = sources.peers.get(&host) {

@@ -15,6 +15,7 @@ mod policy;
 mod reachability;
 mod records;
 mod report;
+mod succession;
 mod timers;
 
 pub use documents::Shortfalls;

@@ -8,10 +8,11 @@ use std::net::IpAddr;
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::pod_message::Piece;
-use overlay_wire::gossip::pods::{PodRecordHead, SIGNATURE_BYTES, decode_occupant};
+use overlay_wire::gossip::pods::{PodRecordHead, SIGNATURE_BYTES, decode_occupant, encode_occupant};
 use overlay_wire::kubernetes::policy::Occupant;
 
 use crate::gossip::labels::MAX_RECEIVED;
+use crate::gossip::saved::{Blob, SavedNode};
 use crate::gossip::view::GossipCounters;
 use crate::identity::IdentityPublic;
 
@@ -66,6 +67,31 @@ struct Entry {
 }
 
 impl KnownPods {
+    pub(super) fn save(&self) -> Vec<SavedNode> {
+        let pod =
+            |(address, it): (&IpAddr, &Entry)| Some((*address, it.version, Blob(encode_occupant(&it.occupant).ok()?)));
+        let node = |(host, it): (&HostId, &NodePods)| SavedNode {
+            host: *host,
+            newest: it.newest,
+            pods: it.entries.iter().filter_map(pod).collect(),
+        };
+        self.nodes.iter().map(node).collect()
+    }
+
+    pub(super) fn load(saved: Vec<SavedNode>) -> Self {
+        let mut known = Self::default();
+        for SavedNode { host, newest, pods } in saved {
+            known.advance_to(host, newest);
+            for (address, version, Blob(body)) in pods {
+                // An address that stays unknown is asked for again.
+                let Ok(occupant) = decode_occupant(&body) else { continue };
+                let bytes = memory_of(&occupant, body.len() + SIGNATURE_BYTES);
+                known.insert(host, address, Entry { occupant, version, bytes });
+            }
+        }
+        known
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = (IpAddr, &Occupant)> {
         self.nodes.values().flat_map(|node| &node.entries).map(|(address, entry)| (*address, &entry.occupant))
     }

@@ -17,6 +17,7 @@ use overlay_wire::{HostId, Prefix};
 
 use super::local::LocalHost;
 use super::outbox::Outbox;
+use super::saved::{LEAD, SavedPods};
 use super::sharing::is_node;
 use super::sources::Sources;
 use super::store::Store;
@@ -70,6 +71,23 @@ impl PodExchange {
             nodes: Nodes::default(),
             local,
         }
+    }
+
+    pub(super) fn save(&self) -> SavedPods {
+        SavedPods { version: self.own.version, subscriptions: self.subscriptions.save(), known: self.known.save() }
+    }
+
+    /// Starts the versions above those of a predecessor.
+    pub(super) fn continue_from(&mut self, saved: &SavedPods) {
+        self.own.version = if saved.version == 0 { 0 } else { saved.version.saturating_add(LEAD) };
+        self.subscriptions.continue_from(saved.subscriptions.version.saturating_add(LEAD));
+    }
+
+    /// Takes over the pods that a predecessor knew, and its subscriptions.
+    pub(super) fn load(&mut self, saved: SavedPods, outbox: &mut Outbox, now: Instant) {
+        self.subscriptions.load(saved.subscriptions, now);
+        self.known = KnownPods::load(saved.known);
+        outbox.emit(GossipEvent::PodsChanged);
     }
 
     pub(super) fn known(&self) -> impl Iterator<Item = (IpAddr, &Occupant)> {

@@ -26,7 +26,7 @@ const MAX_LABELS_AND_PORTS: usize = 200;
 pub(super) struct OwnPods {
     local: Arc<LocalHost>,
     /// Counts the publications of this run.
-    version: u64,
+    pub(super) version: u64,
     /// The occupants as the driver supplied them.
     occupants: BTreeMap<IpAddr, Occupant>,
     /// The records of the occupants that fit one.

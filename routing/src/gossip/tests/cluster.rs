@@ -226,6 +226,29 @@ fn restart_of_one_or_both_ends_reconnects() {
 }
 
 #[test]
+fn members_notice_nothing_of_take_overs() {
+    let mut sim = Sim::new(5, 15);
+    sim.run_until(SECOND * 10, |sim| sim.all_up() && sim.converged());
+    sim.run_for(SECOND * 5);
+    sim.nodes.iter_mut().for_each(|node| node.events.clear());
+    for round in 0..20 {
+        sim.take_over(round % 2, (0..5).map(member).collect(), |_, _| {});
+        assert!(sim.all_up(), "round {round}");
+        sim.run_for(Duration::from_millis(130) * round as u32);
+    }
+    sim.run_for(SECOND * 30);
+    let is_about_a_member = |(_, event): &&(Duration, GossipEvent)| {
+        !matches!(event, GossipEvent::RecordChanged { .. } | GossipEvent::RoutesChanged)
+    };
+    let noticed: Vec<_> = sim.nodes[2..].iter().flat_map(|node| &node.events).filter(is_about_a_member).collect();
+    assert!(noticed.is_empty() && sim.all_up() && sim.converged(), "{noticed:?}");
+    // A crash right afterwards is a restart like any other.
+    sim.take_over(0, (0..5).map(member).collect(), |_, _| {});
+    sim.restart(0);
+    sim.run_until(SECOND * 10, |sim| sim.all_up() && sim.converged());
+}
+
+#[test]
 fn plain_status_counts_as_heard_only_when_the_member_knows_it() {
     let mut sim = Sim::new(2, 16);
     sim.loss_percent = 30;

@@ -235,6 +235,22 @@ fn pod_that_replaces_a_lost_withdrawal_is_followed_to_its_end() {
 }
 
 #[test]
+fn subscription_outlasts_a_take_over_of_either_end() {
+    let mut sim = subscribed(5);
+    for (index, name) in [(OWNER, "c"), (ASKER, "d")] {
+        let (before, mut certificate) = (known(&sim, ASKER), said(index));
+        certificate.labels.insert(NODE_LABEL.to_owned(), "n".to_owned());
+        sim.take_over(index, Vec::new(), |gossip, now| {
+            gossip.set_own_host(OwnHost { features: FEATURE_PODS, ..own_host(index) }, now).unwrap();
+            gossip.set_membership(membership(index, certify(&ca(1), certificate), &[0]), now).unwrap();
+        });
+        assert!(sim.all_up() && known(&sim, ASKER) == before);
+        publish(&mut sim, &[(5, pod("a")), (6, pod(name))]);
+        expect(&mut sim, AT_ONCE, &[(5, pod("a")), (6, pod(name))]);
+    }
+}
+
+#[test]
 fn restarted_owner_withdraws_nothing_until_it_publishes() {
     let mut sim = subscribed(5);
     // The versions of the first run get far ahead of those of the second.

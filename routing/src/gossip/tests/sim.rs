@@ -9,7 +9,9 @@ use overlay_wire::{Encapsulation, HostId, Mtu, Prefix};
 use rand_chacha::ChaCha20Rng;
 use rand_core::{RngCore, SeedableRng};
 
-use crate::gossip::{Gossip, GossipConfig, GossipEvent, MemberState, OwnHost, StaticMember, Transmit, cluster_id};
+use crate::gossip::{
+    Gossip, GossipConfig, GossipEvent, MemberState, OwnHost, SentRecords, StaticMember, Transmit, cluster_id,
+};
 use crate::identity::IdentityKey;
 
 pub(crate) struct Node {
@@ -180,6 +182,27 @@ impl Sim {
     pub(crate) fn restart(&mut self, index: usize) {
         let (count, epoch) = (self.nodes.len(), self.nodes[index].epoch + 1);
         self.nodes[index] = self.boot(index, count, epoch);
+    }
+
+    /// Replaces a node by a successor, which prepares for 300 ms meanwhile. `configure` gives it what a start reads from files.
+    pub(crate) fn take_over(
+        &mut self,
+        index: usize,
+        members: Vec<StaticMember>,
+        configure: impl FnOnce(&mut Gossip, Instant),
+    ) {
+        let (identity, own, foreign) = (key(index), own_host(index), Vec::new());
+        let config = GossipConfig { identity, cluster: self.cluster, own, members, foreign };
+        let (mut sent, mut seed) = (SentRecords::default(), [0; 32]);
+        self.rng.fill_bytes(&mut seed);
+        let first = self.nodes[index].gossip.save(&mut sent, self.now);
+        self.nodes[index].epoch = first.first_version().div_ceil(1000);
+        let mut successor = Gossip::succeed(config, seed, self.now, &first).expect("a valid configuration");
+        configure(&mut successor, self.now);
+        successor.load(first, self.now);
+        self.run_for(Duration::from_millis(300));
+        successor.load(self.nodes[index].gossip.save(&mut sent, self.now), self.now);
+        self.nodes[index].gossip = successor;
     }
 
     pub(crate) fn id(&self, index: usize) -> HostId {

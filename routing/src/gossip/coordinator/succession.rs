@@ -1,0 +1,191 @@
+//! Moves a run to another process, so that the members see no restart.
+//!
+//! The predecessor goes on gossiping while its successor prepares, and saves its state several times. The successor loads each, and
+//! sends nothing before the last.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use overlay_wire::gossip::codec::Reader;
+use overlay_wire::gossip::document::Shards;
+use overlay_wire::gossip::pieces::Placed;
+use overlay_wire::gossip::{IdentitiesBody, NamesBody, Record, RecordKind};
+use rand_chacha::ChaCha20Rng;
+use rand_core::SeedableRng as _;
+
+use crate::gossip::Gossip;
+use crate::gossip::config::{GossipConfig, GossipError};
+use crate::gossip::documents::document_key;
+use crate::gossip::peer::{Outcomes, Peer};
+use crate::gossip::reflexive::Reflexive;
+use crate::gossip::saved::{Blob, LEAD, SavedDocument, SavedGossip, SavedMember, SentRecords, before};
+use crate::gossip::view::{MemberState, Sharing, Standing};
+
+impl Gossip {
+    /// Saves this run for a successor. Records and documents that `sent` already has are left out.
+    pub fn save(&self, sent: &mut SentRecords, now: Instant) -> SavedGossip {
+        let mut records = Vec::new();
+        for record in self.store.iter().filter(|it| sent.records.insert(it.key, it.version) != Some(it.version)) {
+            record.encode(&mut records);
+        }
+        let document = |shards: &[Record]| {
+            let Record { key, version, .. } = *shards.first()?;
+            let bodies = || shards.iter().map(|shard| Blob(shard.body.clone())).collect();
+            (sent.documents.insert((key.owner, key.kind), version) != Some(version)).then(|| SavedDocument {
+                owner: key.owner,
+                kind: key.kind.0,
+                first: key.shard,
+                bodies: bodies(),
+            })
+        };
+        SavedGossip {
+            boot_epoch: self.local.boot_epoch,
+            box_secret: self.local.box_secret.to_bytes(),
+            next_version: self.publisher.next_version(),
+            sequence: self.transport.highest_sequence(),
+            introduce_counter: self.contacts.introduce_counter,
+            records: Blob(records),
+            documents: self.store.documents().filter_map(document).collect(),
+            members: self.transport.peers.values().map(|peer| self.save_member(peer, now)).collect(),
+            reflexive: self.reflexive.save(now),
+            shares_on_request: self.sharer.current == Sharing::OnRequest,
+            label_subscriptions: self.subscriptions.save(),
+            pods: self.pods.save(),
+        }
+    }
+
+    /// Like [`Self::new`], with the keys and the boot epoch of a saved run. Set the membership next, and then call [`Self::load`].
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn succeed(
+        config: GossipConfig,
+        seed: [u8; 32],
+        now: Instant,
+        saved: &SavedGossip,
+    ) -> Result<Self, GossipError> {
+        Self::start(config, (saved.boot_epoch, saved.box_secret.into()), ChaCha20Rng::from_seed(seed), now, |gossip| {
+            gossip.publisher.continue_from(saved.first_version());
+            gossip.transport.continue_from(saved.sequence.saturating_add(LEAD));
+            gossip.contacts.introduce_counter = saved.introduce_counter.saturating_add(LEAD);
+            gossip.subscriptions.continue_from(saved.label_subscriptions.version.saturating_add(LEAD));
+            gossip.pods.continue_from(&saved.pods);
+            gossip.reflexive = Reflexive::load(&saved.reflexive, now);
+            if saved.shares_on_request {
+                gossip.sharer.current = Sharing::OnRequest;
+            }
+        })
+    }
+
+    /// Takes in what the predecessor has saved. Changes of members cause no events, so rebuild whatever depends on them.
+    pub fn load(&mut self, saved: SavedGossip, now: Instant) {
+        let mut reader = Reader::new(&saved.records.0);
+        let records = std::iter::from_fn(|| Record::decode(&mut reader).ok());
+        let (own, others): (Vec<_>, Vec<_>) = records.partition(|record| record.key.owner == self.local.host);
+        let hosts: Vec<Record> = others.iter().filter(|record| record.key.kind == RecordKind::HOST).cloned().collect();
+        self.remember(others, now);
+        hosts.into_iter().for_each(|record| self.accept_record(record, now));
+        own.into_iter().for_each(|record| self.publisher.adopt(&mut self.store, record));
+        for SavedDocument { owner, kind, first, bodies } in saved.documents {
+            let (key, bodies): (_, Vec<_>) =
+                (document_key(owner, RecordKind(kind)), bodies.into_iter().map(|body| body.0).collect());
+            // It may be an older version, which stays in force until the newest is complete.
+            self.store.set_document(key, first, bodies.clone());
+            self.documents.handle_record(&mut self.transport, &mut self.store, key, &bodies, now);
+            self.document_changed(key);
+        }
+        self.adopt_shards();
+        // The predecessor has spread the others' records.
+        self.spreader.keep_own(self.local.host);
+
+        saved.members.iter().for_each(|member| self.load_member(member, now));
+        self.refresh_standings(now);
+        self.tables.follow_gateways(&self.transport.peers, now);
+        self.tables.invalidate();
+        self.rebuild_tables();
+        for SavedMember { host, labels, .. } in saved.members {
+            let mut entries: BTreeMap<_, _> =
+                self.tables.labels.received_from(host).map(|(at, _)| (at, None)).collect();
+            entries.extend(labels.into_iter().map(|(address, labels)| (address, Some(labels))));
+            if !entries.is_empty() {
+                self.receive_labels(host, entries);
+            }
+        }
+        self.subscriptions.load(saved.label_subscriptions, now);
+        self.pods.load(saved.pods, &mut self.transport.outbox, now);
+        self.refresh_policy();
+        self.transport.peers.reindex_timers();
+    }
+
+    /// Takes over how this host's entries are spread over shards. Placing them anew would hide some from members for a moment.
+    fn adopt_shards(&mut self) {
+        let own = self.local.host;
+        let kinds: BTreeSet<RecordKind> = self.store.of_owner(own).map(|record| record.key.kind).collect();
+        let is_new = |kind: &RecordKind| Shards::of(*kind).is_some() && !self.shards.contains_key(kind);
+        for kind in kinds.into_iter().filter(is_new).collect::<Vec<_>>() {
+            let mut pieces = Vec::new();
+            for record in self.store.of_kind(own, kind) {
+                pieces.resize(record.key.shard.into(), Vec::new());
+                pieces.push(record.body.clone());
+            }
+            self.shards.insert(kind, Placed { pieces, left_out: 0 });
+            match kind {
+                RecordKind::IDENTITIES => self.sharer.label_pieces = self.own_shards(kind, IdentitiesBody::decode),
+                RecordKind::NAMES => self.sharer.name_pieces = self.own_shards(kind, NamesBody::decode),
+                _ => {}
+            }
+        }
+    }
+
+    fn save_member(&self, peer: &Peer, now: Instant) -> SavedMember {
+        let labels = self.tables.labels.received_from(peer.host);
+        SavedMember {
+            host: peer.host,
+            state: peer.state,
+            in_state_for: now.saturating_duration_since(peer.since),
+            down_reason: peer.down_reason,
+            frozen: peer.frozen.clone(),
+            accepted: peer.pair.as_ref().map(|pair| pair.accepted()),
+            newest_contact: peer.contact.newest_seen,
+            endpoint: peer.endpoint,
+            source: peer.source,
+            validated_source: peer.validated_source,
+            observed: peer.observed,
+            near: peer.paths.near,
+            silent_for: peer.last_heard.map(|at| now.saturating_duration_since(at)),
+            rtt: peer.rtt,
+            rounds: peer.rounds.save(),
+            plain_ours: peer.plain_ours,
+            plain_heard: peer.plain_heard,
+            plain_theirs: peer.plain_theirs,
+            label_version: peer.labels.version(),
+            labels: labels.map(|(address, labels)| (address, (**labels).clone())).collect(),
+        }
+    }
+
+    fn load_member(&mut self, saved: &SavedMember, now: Instant) {
+        let Some(peer) = self.transport.peers.get_mut(&saved.host) else { return };
+        // Its next probe verifies a suspect again.
+        peer.state = if saved.state == MemberState::Suspect { MemberState::Up } else { saved.state };
+        (peer.since, peer.down_reason) = (before(now, saved.in_state_for), saved.down_reason);
+        peer.contact.next = (peer.state != MemberState::Up).then_some(now);
+        peer.contact.newest_seen = peer.contact.newest_seen.max(saved.newest_contact);
+        if let Some((pair, accepted)) = peer.pair.as_mut().zip(saved.accepted) {
+            pair.refuse_up_to(accepted);
+        }
+        if peer.standing != Standing::Full {
+            peer.frozen.clone_from(&saved.frozen);
+        }
+        (peer.endpoint, peer.source, peer.paths.near) = (saved.endpoint, saved.source, saved.near);
+        (peer.validated_source, peer.observed) = (saved.validated_source, saved.observed);
+        (peer.last_heard, peer.rtt) = (saved.silent_for.map(|age| before(now, age)), saved.rtt);
+        (peer.plain_ours, peer.plain_heard, peer.plain_theirs) =
+            (saved.plain_ours, saved.plain_heard, saved.plain_theirs);
+        // The answer to a probe that is under way goes to the predecessor, or has not been asked for yet.
+        (peer.rounds, peer.probe) = (Outcomes::load(saved.rounds), None);
+        peer.labels.advance_to(saved.label_version);
+        if saved.state == MemberState::Suspect || peer.plain_ours != peer.plain_heard {
+            peer.verification.next = Some(now);
+        }
+    }
+}
