@@ -24,6 +24,7 @@ mod flow_state;
 mod fragment;
 pub mod history;
 mod introductions;
+mod journal;
 pub mod learned;
 mod limiter;
 mod note;

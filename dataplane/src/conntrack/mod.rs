@@ -285,6 +285,7 @@ impl Conntrack {
         packet: &Packet<'_>,
         now: Tick,
     ) -> Option<Admission> {
+        shard.journal.note(handle.slot);
         let entry = shard.get(handle)?;
         if entry.expires <= now {
             shard.remove(handle.slot, &self.shares);

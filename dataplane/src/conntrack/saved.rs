@@ -16,6 +16,7 @@ use super::entry::{Entry, MOMENT, NOWHERE, TICKS_PER_SECOND, Tick, Track};
 use super::key::{FlowKey, KEY_BYTES};
 use super::sctp::{SctpState, SctpTrack};
 use super::tcp::{TCP_BYTES, TcpState, TcpTrack};
+use crate::journal::Journal;
 use crate::reason::Traffic;
 
 /// Bytes of one saved flow.
@@ -133,6 +134,56 @@ impl Conntrack {
             self.pickup_until.store(0, Ordering::Relaxed);
         }
         restored
+    }
+
+    /// Begins to copy the table to a successor while packets pass. At first, all flows count as changed.
+    pub fn begin_copy(&self) {
+        self.shards.iter().for_each(|shard| shard.lock().begin_journal());
+    }
+
+    /// Gives the copy up.
+    pub fn end_copy(&self) {
+        for shard in &self.shards {
+            let shard = &mut *shard.lock();
+            (shard.journal, shard.removed) = (Journal::default(), Vec::new());
+        }
+    }
+
+    /// Passes the flows that have changed since the last call to `write`, a few at a time and with no lock held. A flow that was
+    /// removed has no time left.
+    pub fn take_changes(&self, now: Instant, write: &mut dyn FnMut(&[u8])) {
+        let (now, mut out) = (self.tick(now), Vec::with_capacity(64 * FLOW_BYTES));
+        for shard in &self.shards {
+            let (mut word, mut is_done) = (0, false);
+            while !is_done {
+                let mut shard = shard.lock();
+                // Removals come first, because a new flow may have the key of one that is gone.
+                shard.removed.drain(..).for_each(|entry| emit(&entry, now, &mut out));
+                let slots = shard.journal.take(&mut word);
+                is_done = slots.is_none();
+                let changed = slots.into_iter().flatten().flat_map(|slot| shard.slots(slot, 1));
+                changed.filter(|entry| entry.is_live()).for_each(|entry| emit(entry, now, &mut out));
+                drop(shard);
+                write(&out);
+                out.clear();
+            }
+        }
+    }
+
+    /// Puts a predecessor's changes in force, and returns how many flows were invalid or had no room.
+    pub fn apply_changes(&self, flows: &[u8], now: Instant) -> usize {
+        let now = self.tick(now);
+        let (flows, rest) = flows.as_chunks::<FLOW_BYTES>();
+        let insert = |flow| {
+            let entry = parse(flow, now, Duration::ZERO)?;
+            let hash = entry.original.symmetric_hash(&self.secret);
+            let mut shard = self.shards[self.shard_of(hash)].lock();
+            if let Some((handle, _)) = shard.find(&entry.original, hash) {
+                shard.remove(handle.slot, &self.shares);
+            }
+            if entry.expires > now { shard.insert(entry, hash, now, &self.shares).map(drop) } else { Some(()) }
+        };
+        flows.iter().map(insert).filter(Option::is_none).count() + usize::from(!rest.is_empty())
     }
 }
 

@@ -7,6 +7,7 @@ use super::entry::{Entry, NOWHERE, Tick};
 use super::key::FlowKey;
 use super::share::Shares;
 use super::tcp::Direction;
+use crate::journal::Journal;
 use crate::slots::Slots;
 
 /// Names a flow in a shard; finds nothing once the flow is gone.
@@ -38,6 +39,9 @@ pub(crate) struct Shard {
     capacity: usize,
     /// The fast path's slots, so that removing a flow also stops it in the kernel.
     kernel_slots: Option<Slots>,
+    pub(super) journal: Journal,
+    /// The flows that were removed while the journal is kept, as expired ones.
+    pub(super) removed: Vec<Entry>,
 }
 
 impl Shard {
@@ -53,11 +57,17 @@ impl Shard {
             restless: None,
             capacity,
             kernel_slots: None,
+            journal: Journal::default(),
+            removed: Vec::new(),
         }
     }
 
     pub(super) fn share(&mut self, slots: Slots) {
         self.kernel_slots = Some(slots);
+    }
+
+    pub(super) fn begin_journal(&mut self) {
+        self.journal = Journal::begun(self.capacity);
     }
 
     pub(super) fn live(&self) -> usize {
@@ -124,6 +134,7 @@ impl Shard {
             }
         };
         self.live += 1;
+        self.journal.note(slot);
         if !self.entries[slot as usize].assured {
             self.append(slot);
         }
@@ -189,6 +200,11 @@ impl Shard {
     pub(super) fn remove(&mut self, slot: u32, shares: &Shares) {
         let Some(entry) = self.entries.get_mut(slot as usize).filter(|entry| entry.live) else { return };
         entry.live = false;
+        if self.journal.is_kept() && self.removed.len() < self.capacity {
+            let mut gone = entry.clone();
+            gone.expires = 0;
+            self.removed.push(gone);
+        }
         if let Some(carried) = self.kernel_slots.as_ref().and_then(|slots| slots.get(entry.slot)) {
             carried.stop();
         }

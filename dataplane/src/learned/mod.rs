@@ -238,6 +238,11 @@ impl LearnedTable {
     /// Restores the pods and entries of an earlier table. Call it before [`Self::set_pods`], which removes the pods that are gone.
     pub fn restore(&self, saved: BTreeMap<LocalPod, Vec<LearnedAddress>>) {
         self.set_pods(saved.keys().cloned().collect());
+        self.merge(saved);
+    }
+
+    /// Adds the entries of a predecessor's table to the pods that this one has.
+    pub fn merge(&self, saved: BTreeMap<LocalPod, Vec<LearnedAddress>>) {
         let scope = self.scope.read();
         for (pod, entries) in saved {
             if let Some(shard) = scope.pods.get(&pod) {

@@ -160,7 +160,9 @@ impl PodNames {
         let valid = saved.into_iter().filter(|entry| is_name(&entry.name));
         for LearnedAddress { address, name, expires_s } in valid.take(most.saturating_sub(self.len)) {
             let entries = self.by_address.entry(address).or_insert_with(|| Vec::with_capacity(1));
-            if entries.len() < MAX_NAMES {
+            if let Some(known) = entries.iter_mut().find(|entry| entry.name == name) {
+                known.expires = known.expires.max(expires_s);
+            } else if entries.len() < MAX_NAMES {
                 entries.push(Entry { name, expires: expires_s, used_until: 0, answer: 0 });
                 self.len += 1;
             }

@@ -128,6 +128,12 @@ pub struct PathProber {
 }
 
 impl PathProber {
+    /// A prober that starts from a predecessor's findings.
+    #[must_use]
+    pub fn with_findings(findings: Findings) -> Self {
+        Self { findings, ..Self::default() }
+    }
+
     /// The results so far.
     #[must_use]
     pub fn findings(&self) -> Findings {

@@ -3,6 +3,8 @@
 //! A flow has two keys: from the client to the virtual address, and from the backend to the client as the backend sees
 //! it. Both are in the shard that the client's side hashes to.
 
+mod copy;
+
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher};
 use std::net::{IpAddr, SocketAddr};
@@ -13,6 +15,7 @@ use std::time::Instant;
 use parking_lot::{Mutex, MutexGuard};
 use siphasher::sip::SipHasher13;
 
+use self::copy::Changes;
 use super::log::{EndedFlow, Outcome};
 use super::recent::Entry;
 use super::saved::SavedFlow;
@@ -406,6 +409,7 @@ pub(crate) struct Shard {
     swept: usize,
     /// The start of the next search for a free SNAT port.
     pub(crate) next_port: u16,
+    changes: Changes,
     /// Flows in all shards.
     all: Arc<AtomicUsize>,
 }
@@ -424,6 +428,7 @@ impl Shard {
             capacity,
             swept: 0,
             next_port: 0,
+            changes: Changes::default(),
         }
     }
 
@@ -434,6 +439,7 @@ impl Shard {
             self.remove(at);
             return None;
         }
+        self.changes.slots.note(at);
         self.flows.get_mut(at as usize)?.as_mut().map(|flow| (at, flow))
     }
 
@@ -481,6 +487,7 @@ impl Shard {
         });
         self.outside += usize::from(flow.is_outside);
         self.flows[at as usize] = Some(flow);
+        self.changes.slots.note(at);
         self.by_key.insert(forward, at);
         self.by_key.insert(backward, at);
         *self.clients.entry(client).or_default() += 1;
@@ -531,6 +538,7 @@ impl Shard {
         self.all.fetch_sub(1, Ordering::Relaxed);
         self.outside -= usize::from(flow.is_outside);
         self.free.push(at);
+        self.changes.note_removal(&flow, self.capacity);
         self.by_key.remove(&flow.forward());
         self.by_key.remove(&flow.backward());
         if flow.phase.is_active() {
@@ -576,6 +584,7 @@ impl Shard {
             }
         }
         self.affinities.insert((client, vip), (backend, until_ms));
+        self.changes.note_affinity(client, vip);
     }
 
     fn len(&self) -> usize {

@@ -57,6 +57,25 @@ impl RecentFlows {
         (Self { memory, next_number: AtomicU64::new(BUSY + 1) }, left)
     }
 
+    /// Shares the memory with a predecessor that still uses it.
+    #[must_use]
+    pub fn share(memory: Arc<dyn LastingMemory>) -> Self {
+        let numbers = memory.words().iter().step_by(SLOT_WORDS).map(|state| state.load(Ordering::Relaxed) & !SCTP);
+        // The predecessor goes on numbering for a few seconds.
+        let next_number = AtomicU64::new(numbers.max().unwrap_or(0) + (1 << 32));
+        Self { memory, next_number }
+    }
+
+    /// The entry at a [place](Entry::place).
+    pub(crate) fn entry_at(&self, (slot, number): (u32, u64)) -> Option<Entry> {
+        let slot = slot as usize * SLOT_WORDS;
+        (number > BUSY && slot < self.memory.words().len()).then(|| Entry {
+            memory: Arc::clone(&self.memory),
+            slot,
+            number,
+        })
+    }
+
     /// Inserts a connection, unless another worker is writing the slot that it would get.
     pub(crate) fn insert(&self, flow: &SavedFlow) -> Option<Entry> {
         let words = self.memory.words();
@@ -76,6 +95,11 @@ impl RecentFlows {
 }
 
 impl Entry {
+    /// Its slot and its number.
+    pub(crate) fn place(&self) -> (u32, u64) {
+        ((self.slot / SLOT_WORDS) as u32, self.number)
+    }
+
     /// Removes the connection, unless another has taken its slot.
     pub(crate) fn remove(self) {
         let state = &self.memory.words()[self.slot];

@@ -1,5 +1,6 @@
 //! Packets through virtual addresses and the whole packet path.
 
+mod copy;
 mod kubernetes;
 mod limits;
 mod outliers;

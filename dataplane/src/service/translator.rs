@@ -665,6 +665,28 @@ impl Translator {
         saved.iter().filter(fits).filter(|saved| add(saved)).count()
     }
 
+    /// Begins to copy the table to a successor while packets pass. At first, all flows count as changed.
+    pub fn begin_copy(&self) {
+        self.flows.begin_copy();
+    }
+
+    /// Gives the copy up.
+    pub fn end_copy(&self) {
+        self.flows.end_copy();
+    }
+
+    /// Passes the changes since the last call to `write`, a few at a time and with no lock held.
+    pub fn take_changes(&self, now: Instant, write: &mut dyn FnMut(&[u8])) {
+        self.flows.take_changes(self.now_ms(now), write);
+    }
+
+    /// Puts the changes of a predecessor with the same seed in force, and returns how many flows were invalid or had no room.
+    pub fn apply_changes(&self, changes: &[u8], now: Instant) -> usize {
+        let (refused, detours) = self.flows.apply_changes(changes, self.recent.as_ref(), (self.now_ms(now), now));
+        self.detours.fetch_add(detours, Ordering::Relaxed);
+        refused
+    }
+
     /// The key of the table's hashes, to be saved with the flows.
     #[must_use]
     pub fn seed(&self) -> [u8; 16] {

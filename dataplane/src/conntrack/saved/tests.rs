@@ -103,6 +103,27 @@ impl World {
 
 proptest! {
     #[test]
+    fn copied_while_packets_pass_gives_the_same_verdicts(rounds in prop::collection::vec(steps(20), 1..4), later in steps(40)) {
+        let mut world = World::new(ONE_WAY);
+        // A successor's table is as old as its predecessor's.
+        let table = Arc::new(Conntrack::new(1024, [9; 16], world.now - Duration::from_secs(61)));
+        for (round, steps) in rounds.iter().enumerate() {
+            steps.iter().for_each(|step| _ = world.step(step));
+            if round == 0 {
+                world.engine.conntrack().begin_copy();
+            }
+            world.engine.conntrack().take_changes(world.now, &mut |flows| assert_eq!(table.apply_changes(flows, world.now), 0));
+        }
+        world.engine.conntrack().take_changes(world.now, &mut |flows| assert!(flows.is_empty(), "nothing has changed"));
+        let (mut tables, now) = (tables(ONE_WAY), world.now);
+        tables.revision = 1;
+        let mut copy = World { tables, engine: Engine::for_worker(&table, now), now, reply: Reply::new() };
+        for (number, step) in later.iter().enumerate() {
+            prop_assert_eq!(copy.step(step), world.step(step), "step {}: {:?}", number, step);
+        }
+    }
+
+    #[test]
     fn saved_and_loaded_gives_the_same_verdicts(before in steps(40), later in steps(40)) {
         let mut world = World::new(ONE_WAY);
         for step in &before {
