@@ -8,9 +8,29 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, renameat, unlinkat};
 use rustix::io::Errno;
+
+/// Whether another process owns the state files.
+static IS_FORBIDDEN: AtomicBool = AtomicBool::new(false);
+
+/// Makes every replacement in this process fail. During a take-over, only one of the two daemons may write.
+pub fn forbid_writes() {
+    IS_FORBIDDEN.store(true, Ordering::SeqCst);
+}
+
+/// Undoes [`forbid_writes`].
+pub fn allow_writes() {
+    IS_FORBIDDEN.store(false, Ordering::SeqCst);
+}
+
+/// Whether [`forbid_writes`] is in force.
+#[must_use]
+pub fn are_writes_forbidden() -> bool {
+    IS_FORBIDDEN.load(Ordering::SeqCst)
+}
 
 /// A file that is about to be replaced.
 #[derive(Debug, Clone, Copy)]
@@ -32,6 +52,9 @@ impl Replacement<'_> {
     /// When `fill` or the system fails. The old file is still in place then, unless only the last sync failed.
     pub fn write<T>(self, fill: impl FnOnce(&mut File) -> io::Result<T>) -> io::Result<T> {
         let Self { directory, name, temporary, mode } = self;
+        if are_writes_forbidden() {
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, "it is written once the take-over has ended"));
+        }
         let write = || {
             // A file left by a crash could be a link that someone else planted, so never write through it.
             match unlinkat(directory, temporary, AtFlags::empty()) {

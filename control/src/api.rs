@@ -25,6 +25,7 @@ mod service;
 mod status;
 mod trace;
 mod trial;
+mod upgrade;
 
 pub use address::{AddressBook, AddressHold, HeldAddress};
 pub use answer::{Done, Flows, Killed, PingStarted, Ready};
@@ -75,3 +76,4 @@ pub use status::{
 };
 pub use trace::{Trace, TraceOutcome, TraceRequest, TraceStep};
 pub use trial::{PolicyTrial, TrialEffect, TrialRequest, TriedFlow};
+pub use upgrade::{TakeOver, UpgradeStatus};

@@ -97,7 +97,7 @@ codes! {
     Conflict "CONFLICT" CONFLICT "The change conflicts with another setting."
         "Remove one of the two.";
     RestartNeeded "RESTART_NEEDED" CONFLICT "These changes cannot be reloaded."
-        "Restart the daemon, or undo them.";
+        "Run `overlayctl upgrade`, restart the daemon, or undo them.";
     ReadOnly "READ_ONLY" CONFLICT "The configuration file sets this."
         "Edit the file and reload.";
     Permission "PERMISSION" PERMISSION "You may not do this."
@@ -154,6 +154,8 @@ codes! {
         "Stop it, or set `paths.socket`.";
     AlreadyRunning "ALREADY_RUNNING" CONFLICT "Another daemon uses the state or runtime directory."
         "Stop it, or set `[paths]`.";
+    TakeOver "TAKE_OVER" FAILED "A new daemon could not take over, and the old one carries on."
+        "Correct what the message names, and [upgrade](../guide/operations.md#upgrade) again.";
     Identity "IDENTITY" FAILED "The identity key is missing, unreadable or not the configured one."
         "Check its [mode and owner](configuration.md#syntax), or restore it from a backup.";
     StateNewer "STATE_NEWER" FAILED "A newer release wrote this state file."

@@ -321,6 +321,9 @@ problem_codes! {
     ShortcutRefused "SHORTCUT_REFUSED" Fallback
         "Yes, but the daemon carries what containers send, which is slower."
         "See the message from `nft`.";
+    TakeOverFailed "TAKE_OVER_FAILED" Fallback
+        "Yes, with the old release and the old settings."
+        "Correct what the message names, and [upgrade](../guide/operations.md#upgrade) again.";
     UdpJoiningOff "UDP_JOINING_OFF" Fallback
         "Yes, UDP more slowly."
         "Update the kernel.";

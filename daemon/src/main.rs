@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
+use overlay_daemon::start::{Afterwards, Arrival};
 
 /// The overlay network daemon: carries container packets to other hosts.
 #[derive(Debug, Parser)]
@@ -18,6 +19,12 @@ struct Arguments {
     /// Remove what a stopped daemon has left on the host, and exit; `overlayctl plumbing remove` runs this. Prints the outcome as JSON.
     #[arg(long)]
     remove_plumbing: bool,
+    /// Take over from the running daemon without losing a packet. If none runs, start as usual.
+    #[arg(long)]
+    take_over: bool,
+    /// Wait while another daemon has the host, instead of exiting: before the start, and after a successor has taken over. For containers.
+    #[arg(long)]
+    linger: bool,
 }
 
 fn main() -> ExitCode {
@@ -32,7 +39,11 @@ fn main() -> ExitCode {
     }
     let outcome = match arguments.check {
         Some(path) => overlay_daemon::start::load(&path).map(|_| println!("{}: ok", path.display())),
-        None => overlay_daemon::start::run(&arguments.config),
+        None => {
+            let arrival = if arguments.take_over { Arrival::TakeOver } else { Arrival::Alone };
+            let afterwards = if arguments.linger { Afterwards::Linger } else { Afterwards::Exit };
+            overlay_daemon::start::run(&arguments.config, arrival, afterwards)
+        }
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,6 +1,6 @@
 //! Every peer that this run has known, each with its index in the packet path.
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use dashmap::DashMap;
@@ -18,7 +18,8 @@ pub struct PeerTable {
 #[derive(Debug, Default)]
 struct PeerOrder {
     all: Vec<Arc<Peer>>,
-    receivers: HashMap<u32, PeerIndex>,
+    /// The receiver indexes that are taken.
+    receivers: HashSet<u32>,
 }
 
 impl PeerTable {
@@ -31,15 +32,19 @@ impl PeerTable {
         let index = PeerIndex(order.all.len() as u32);
         let receiver = loop {
             let candidate = random() >> 8;
-            if !order.receivers.contains_key(&candidate) {
+            if order.receivers.insert(candidate) {
                 break candidate;
             }
         };
         let peer = Arc::new(Peer::new(index, kind.clone(), name.to_owned(), receiver));
-        order.receivers.insert(receiver, index);
         order.all.push(Arc::clone(&peer));
         self.peers.insert(kind.clone(), Arc::clone(&peer));
         peer
+    }
+
+    /// Keeps new peers from getting a predecessor's receiver indexes, so that each process recognises its own datagrams.
+    pub fn reserve_receivers(&self, taken: impl IntoIterator<Item = u32>) {
+        self.order.lock().receivers.extend(taken);
     }
 
     /// The peer of this kind, if there ever was one.

@@ -11,9 +11,10 @@ use overlay_wire::PeerIndex;
 use crate::counters::PathDrop;
 use crate::peers::{Peer, PeerKind, PeerState};
 use crate::shared::{Datagram, HandshakeMessage, SharedRef};
+use crate::sibling::{Content, Parcel};
 use crate::snapshot::{PathPeer, Snapshot};
 use crate::underlay::{Destination, OuterFragments, SendBatch};
-use crate::wireguard::{Admission, DATA_OVERHEAD, Front, HANDSHAKE_MAX, Keys, PublicKeyBytes};
+use crate::wireguard::{Admission, DATA_OVERHEAD, Front, HANDSHAKE_MAX, Keys, PublicKeyBytes, receiver_index};
 use crate::worker::{inner_mtu, needs_fragments};
 
 /// How often every tunnel's timers run; the engine wants at most 250 ms.
@@ -63,6 +64,11 @@ impl HandshakeThread {
                     match message {
                         HandshakeMessage::Received(datagram) => self.received(&snapshot, &datagram, now),
                         HandshakeMessage::Wanted(index) => self.wanted(&snapshot, index, now),
+                        HandshakeMessage::Renew(index) => {
+                            snapshot.peer(index).into_iter().for_each(|it| self.renew(it, now))
+                        }
+                        HandshakeMessage::RenewAll => snapshot.peers.iter().for_each(|path| self.renew(path, now)),
+                        HandshakeMessage::Confirm => snapshot.peers.iter().for_each(|path| self.confirm(path, now)),
                         HandshakeMessage::Stop => return,
                     }
                 }
@@ -83,6 +89,14 @@ impl HandshakeThread {
     }
 
     fn received(&mut self, snapshot: &Snapshot, datagram: &Datagram, now: Instant) {
+        // The successor checks its responses itself. Here a large cluster's would pass for a flood.
+        if let Some(sibling) = &*self.shared.sibling.load()
+            && let Some(receiver) = receiver_index(&datagram.bytes).map(|index| index >> 8)
+            && !snapshot.by_receiver.contains_key(&receiver)
+        {
+            sibling.send(Parcel { content: Content::Response, tos: 0, receiver, bytes: &datagram.bytes });
+            return;
+        }
         let mut out = [0; HANDSHAKE_MAX];
         let path = match self.front.admit(datagram.from, &datagram.bytes, now, &mut out) {
             Admission::Initiation(public) => by_key(snapshot, &public),
@@ -170,6 +184,31 @@ impl HandshakeThread {
         }
     }
 
+    fn renew(&mut self, path: &PathPeer, now: Instant) {
+        let (state, mut out) = (&mut *path.peer.state.lock(), [0; HANDSHAKE_MAX]);
+        let (Some(tunnel), Some(destination)) = (state.tunnel.as_mut(), state.path) else { return };
+        let is_in_use =
+            tunnel.has_session() || tunnel.last_handshake().is_none() && self.shared.sibling.load().is_some();
+        if let Some(len) = is_in_use.then(|| tunnel.renew(now, &mut out)).flatten() {
+            self.send(destination.to, destination.source, &out[..len]);
+        }
+    }
+
+    fn confirm(&mut self, path: &PathPeer, now: Instant) {
+        let (mut state, mut out) = (path.peer.state.lock(), [0; HANDSHAKE_MAX]);
+        let destination = state.path;
+        let tunnel = state.tunnel.as_mut().filter(|tunnel| tunnel.has_session());
+        let (Some(len), Some(destination)) = (tunnel.and_then(|it| it.seal(&[], &mut out).ok()), destination) else {
+            return;
+        };
+        drop(state);
+        self.send(destination.to, destination.source, &out[..len]);
+        // Other implementations forget an unconfirmed session at the next handshake, which the predecessor may have made meanwhile.
+        if !matches!(path.peer.kind, PeerKind::Member(_)) {
+            self.renew(path, now);
+        }
+    }
+
     fn tick(&mut self, snapshot: &Snapshot, path: &PathPeer, now: Instant) {
         let mut state = path.peer.state.lock();
         let state = &mut *state;
@@ -202,7 +241,7 @@ fn by_key<'s>(snapshot: &'s Snapshot, public: &PublicKeyBytes) -> Option<&'s Pat
     })
 }
 
-fn push(
+pub(crate) fn push(
     batch: &mut SendBatch,
     sockets: &[Option<Arc<OwnedFd>>; 2],
     bytes: &[u8],
@@ -215,7 +254,7 @@ fn push(
     }
 }
 
-fn flush(batch: &mut SendBatch, sockets: &[Option<Arc<OwnedFd>>; 2]) {
+pub(crate) fn flush(batch: &mut SendBatch, sockets: &[Option<Arc<OwnedFd>>; 2]) {
     if let Some(v6) = batch.family() {
         if let Some(fd) = &sockets[usize::from(v6)] {
             batch.flush(fd.as_raw_fd());

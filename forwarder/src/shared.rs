@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use crossbeam_channel::Sender;
 use overlay_dataplane::RuleEvent;
 use overlay_dataplane::learned::LearnedTable;
@@ -15,6 +15,7 @@ use overlay_wire::PeerIndex;
 
 use crate::counters::PathCounters;
 use crate::device::OffloadFaults;
+use crate::sibling::Sibling;
 use crate::snapshot::Snapshot;
 
 /// A datagram handed from a worker to the control side.
@@ -35,6 +36,12 @@ pub enum HandshakeMessage {
     Received(Datagram),
     /// A packet waits for a session with this peer.
     Wanted(PeerIndex),
+    /// Make a new session with this peer, even if it has one.
+    Renew(PeerIndex),
+    /// The same for every peer that has a session.
+    RenewAll,
+    /// Move every peer to the session that was made before a take-over.
+    Confirm,
     /// End the thread.
     Stop,
 }
@@ -122,6 +129,24 @@ pub enum WorkerCommand {
     TablesChanged,
     /// Report the counters.
     Counters(tokio::sync::oneshot::Sender<WorkerReport>),
+    /// Deliver a packet that the predecessor has opened.
+    Opened {
+        /// Its sender.
+        peer: PeerIndex,
+        /// DSCP and ECN of its outer header.
+        tos: u8,
+        /// The inner packet.
+        packet: Vec<u8>,
+    },
+    /// Decide a packet that waited for labels in the predecessor.
+    Pending {
+        /// Its sender; `None` if it came from the TUN.
+        peer: Option<PeerIndex>,
+        /// The packet, and how it is cut.
+        description: Vec<u8>,
+    },
+    /// End the worker for a successor, and report when its last packet is decided.
+    HandOver(Sender<()>),
     /// End the worker; remove the device's persistence when asked to.
     Stop {
         /// Whether the device goes with the daemon.
@@ -162,6 +187,8 @@ pub struct Shared {
     pub pings: crate::ping::Pings,
     /// Captures of packets.
     pub captures: Arc<crate::capture::Captures>,
+    /// The other process of a take-over that is under way.
+    pub sibling: ArcSwapOption<Sibling>,
     /// To the handshake thread.
     pub handshakes: Sender<HandshakeMessage>,
     /// To the gossip task.
@@ -204,6 +231,7 @@ impl Shared {
             offers: Default::default(),
             pings: crate::ping::Pings::default(),
             captures: Arc::new(crate::capture::Captures::new(std::time::Duration::ZERO)),
+            sibling: ArcSwapOption::empty(),
             handshakes,
             gossip,
             events,

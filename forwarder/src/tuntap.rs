@@ -6,10 +6,11 @@
 
 use std::fs::OpenOptions;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 
 const TUNSETIFF: libc::c_ulong = 0x4004_54ca;
+const TUNGETIFF: libc::c_ulong = 0x8004_54d2;
 
 /// Makes an Ethernet device that lasts as long as the descriptor, and has carrier; also returns the number of its interface.
 ///
@@ -19,10 +20,25 @@ pub(crate) fn open_tap(name: &str) -> io::Result<(OwnedFd, u32)> {
     let fd = open_driver()?;
     let mut request = request(name)?;
     attach(&fd, &mut request, libc::IFF_TAP | libc::IFF_NO_PI)?;
+    Ok((fd, index_of(name)?))
+}
+
+/// The number of the interface with this name.
+pub(crate) fn index_of(name: &str) -> io::Result<u32> {
     // SAFETY: the name of an ifreq ends with a zero.
-    match unsafe { libc::if_nametoindex(request.ifr_name.as_ptr()) } {
+    match unsafe { libc::if_nametoindex(request(name)?.ifr_name.as_ptr()) } {
         0 => Err(io::Error::last_os_error()),
-        index => Ok((fd, index)),
+        index => Ok(index),
+    }
+}
+
+/// The flags with which the descriptor was attached; an error if its device is gone.
+pub(crate) fn flags(fd: BorrowedFd<'_>) -> io::Result<libc::c_int> {
+    let mut request = request("any")?;
+    // SAFETY: TUNGETIFF writes one ifreq, which `request` is, and sets its flags.
+    unsafe {
+        ioctl(libc::ioctl(fd.as_raw_fd(), TUNGETIFF, &mut request))?;
+        Ok(libc::c_int::from(request.ifr_ifru.ifru_flags.cast_unsigned()))
     }
 }
 

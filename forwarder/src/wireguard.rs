@@ -69,6 +69,12 @@ impl Keys {
         Self { secret, public }
     }
 
+    /// The secret half, for a successor.
+    #[must_use]
+    pub fn secret(&self) -> [u8; 32] {
+        self.secret.to_bytes()
+    }
+
     /// The public half.
     #[must_use]
     pub fn public(&self) -> PublicKeyBytes {
@@ -289,6 +295,12 @@ impl Tunnel {
         let len = self.format_initiation(out)?;
         self.initiation = Some(Attempt::new(out, 0, now));
         Some(len)
+    }
+
+    /// Writes a handshake initiation into `out`, in place of any that is under way. Returns its length.
+    pub fn renew(&mut self, now: Instant, out: &mut [u8; HANDSHAKE_MAX]) -> Option<usize> {
+        self.initiation = None;
+        self.initiate(now, out)
     }
 
     fn format_initiation(&mut self, out: &mut [u8; HANDSHAKE_MAX]) -> Option<usize> {

@@ -18,6 +18,7 @@ mod publish;
 mod routing;
 mod settings;
 mod shortcut;
+mod succession;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

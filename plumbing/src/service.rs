@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::ControlFlow;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,6 +22,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use crate::lease::{Lease, OwnLabels};
 use crate::plumber::{OwnNetworks, Plumber, Reconciled, Scope};
+use crate::ports::table::OwnServer;
 use crate::protected::ProtectedNetworks;
 use crate::resident::Residents;
 use crate::tables::edge::EdgeRules;
@@ -61,7 +63,20 @@ enum Command {
     Run(Job),
     /// A job that changes nothing, and so does not put idle work off.
     Read(Job),
+    /// Stop changing the host until [`Command::Serve`].
+    Hold(Reply<()>),
+    Serve(Vec<OwnServer>, Reply<()>),
     Stop(Reply<Result<(), TeardownErrors>>),
+}
+
+/// How the thread begins.
+#[derive(Debug, Clone)]
+pub enum Beginning {
+    /// It reconciles once, with this policy between containers and the host.
+    Reconcile(Box<HostPolicy>),
+    /// It only reads the host until [`PlumbingHandle::serve`], because a predecessor keeps that up to date. The kernel has the rules for
+    /// these edge addresses.
+    Held(BTreeSet<IpAddr>),
 }
 
 /// The desired state of the host, apart from its endpoints.
@@ -115,14 +130,13 @@ struct Outputs {
     is_tampered: Arc<AtomicBool>,
 }
 
-/// Starts the plumbing thread in this thread's network namespace and reconciles once, with this policy between containers
-/// and the host; the TUN device must exist.
+/// Starts the plumbing thread in this thread's network namespace; the TUN device must exist.
 ///
 /// # Errors
 /// When netlink, the leases or the saved settings cannot be opened.
 pub async fn start(
     config: PlumbingConfig,
-    policy: HostPolicy,
+    beginning: Beginning,
 ) -> Result<(PlumbingHandle, Reconciled, JoinHandle<()>), PlumbingError> {
     let (commands, inbox) = mpsc::channel(QUEUE);
     let (ready, opened) = oneshot::channel();
@@ -150,7 +164,7 @@ pub async fn start(
     let body = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         match runtime {
-            Ok(runtime) => runtime.block_on(serve(config, &policy, inbox, ready, &outputs)),
+            Ok(runtime) => runtime.block_on(serve(config, beginning, inbox, ready, &outputs)),
             Err(error) => drop(ready.send(Err(PlumbingError::NetlinkSocket(error)))),
         }
     };
@@ -214,6 +228,35 @@ impl PlumbingHandle {
             Command::Read(Box::new(move |plumber, _| Box::pin(async move { drop(reply.send(read(plumber))) })))
         })
         .await
+    }
+
+    /// See [`Plumber::kernel_tunnels`].
+    ///
+    /// # Errors
+    /// As there, or when the thread has ended.
+    pub async fn kernel_tunnels(&self) -> Result<BTreeMap<String, String>, PlumbingError> {
+        self.send(|reply| {
+            Command::Read(Box::new(move |plumber, _| {
+                Box::pin(async move { drop(reply.send(plumber.kernel_tunnels().await)) })
+            }))
+        })
+        .await?
+    }
+
+    /// Finishes everything asked for so far, and then leaves the host alone until [`Self::serve`]. A [`Self::stop`] meanwhile removes nothing.
+    ///
+    /// # Errors
+    /// When the thread has ended.
+    pub async fn hold(&self) -> Result<(), PlumbingError> {
+        self.send(Command::Hold).await
+    }
+
+    /// Leads containers' queries to these servers, and ends a hold.
+    ///
+    /// # Errors
+    /// When the thread has ended.
+    pub async fn serve(&self, servers: Vec<OwnServer>) -> Result<(), PlumbingError> {
+        self.send(|reply| Command::Serve(servers, reply)).await
     }
 
     /// Waits until everything asked for so far is done.
@@ -319,7 +362,7 @@ impl PlumbingHandle {
 
 async fn serve(
     config: PlumbingConfig,
-    policy: &HostPolicy,
+    beginning: Beginning,
     mut inbox: mpsc::Receiver<Command>,
     ready: Reply<Result<(Reconciled, OwnNetworks), PlumbingError>>,
     outputs: &Outputs,
@@ -332,14 +375,28 @@ async fn serve(
         Ok(plumber) => plumber,
         Err(error) => return drop(ready.send(Err(error))),
     };
-    plumber.set_host_policy(policy);
     plumber.adopt_routes().await;
-    let first = reconcile(&mut plumber, Scope::Everything, outputs).await;
-    plumber.cache_table_listings();
+    let first = match &beginning {
+        Beginning::Reconcile(policy) => {
+            plumber.set_host_policy(policy);
+            let first = reconcile(&mut plumber, Scope::Everything, outputs).await;
+            plumber.cache_table_listings();
+            first
+        }
+        Beginning::Held(edge_addresses) => {
+            let first = plumber.survey(edge_addresses.clone()).await;
+            outputs.publish(&plumber);
+            first
+        }
+    };
     if ready.send(Ok((first, plumber.own_networks()))).is_err() {
         return;
     }
     let mut applied = None;
+    if matches!(beginning, Beginning::Held(_)) && hold(&mut plumber, &mut inbox, &mut applied, outputs).await.is_break()
+    {
+        return;
+    }
     let mut full = interval(FULL_CHECK);
     full.set_missed_tick_behavior(MissedTickBehavior::Delay);
     full.reset();
@@ -360,38 +417,23 @@ async fn serve(
                 if !matches!(command, Some(Command::Read(_))) {
                     asked = Instant::now();
                 }
-                match command {
-                None => return,
-                Some(Command::Stop(reply)) => {
-                    drop(reply.send(plumber.remove_all().await));
-                    return;
-                }
-                Some(Command::Prepare(request, reply)) => {
-                    // Queued requests are batched, because most of the time goes to the tables that they share.
-                    let mut waiting = vec![(request, reply)];
-                    let mut next = None;
-                    while waiting.len() < MAX_BATCH {
-                        match inbox.try_recv() {
-                            Ok(Command::Prepare(request, reply)) => waiting.push((request, reply)),
-                            Ok(other) => {
-                                next = Some(other);
-                                break;
-                            }
-                            Err(_) => break,
-                        }
-                    }
-                    prepare(&mut plumber, waiting, outputs).await;
-                    match next {
-                        Some(Command::Stop(reply)) => {
-                            drop(reply.send(plumber.remove_all().await));
+                let Some(command) = command else { return };
+                let next = match command {
+                    Command::Prepare(request, reply) => prepare_batch(&mut plumber, (request, reply), &mut inbox, outputs).await,
+                    other => Some(other),
+                };
+                match next {
+                    Some(Command::Stop(reply)) => return drop(reply.send(plumber.remove_all().await)),
+                    Some(Command::Hold(reply)) => {
+                        let _ = reply.send(());
+                        if hold(&mut plumber, &mut inbox, &mut applied, outputs).await.is_break() {
                             return;
                         }
-                        Some(command) => handle(&mut plumber, command, &mut applied, outputs).await,
-                        None => {}
                     }
+                    Some(command) => handle(&mut plumber, command, &mut applied, outputs).await,
+                    None => {}
                 }
-                Some(command) => handle(&mut plumber, command, &mut applied, outputs).await,
-            }}
+            }
             Some(change) = changed.recv() => {
                 if change == Change::HostRoutes && !plumber.depends_on_host_routes() {
                     continue;
@@ -442,6 +484,73 @@ fn do_idle_work(plumber: &mut Plumber, firewall: &mut watched::Receiver<()>, out
     send_if_changed(&outputs.shortcut, plumber.shortcut_fallback());
 }
 
+/// Changes nothing on the host until it is told to serve, and then catches up. Breaks if the thread is to end instead.
+async fn hold(
+    plumber: &mut Plumber,
+    inbox: &mut mpsc::Receiver<Command>,
+    applied: &mut Option<Desired>,
+    outputs: &Outputs,
+) -> ControlFlow<()> {
+    let mut waiting = Vec::new();
+    let (servers, reply) = loop {
+        match inbox.recv().await {
+            // The host belongs to another daemon, so nothing is removed.
+            None => return ControlFlow::Break(()),
+            Some(Command::Stop(reply)) => {
+                let _ = reply.send(Ok(()));
+                return ControlFlow::Break(());
+            }
+            Some(Command::Serve(servers, reply)) => break (servers, reply),
+            Some(Command::Apply(desired)) => _ = set_desired(plumber, desired, applied),
+            Some(Command::Read(job)) => job(plumber, outputs).await,
+            Some(Command::Hold(reply)) => _ = reply.send(()),
+            // No request is served meanwhile, so only a policy on trial waits here.
+            Some(command @ (Command::Run(_) | Command::Prepare(..))) => waiting.push(command),
+        }
+    };
+    let outcome = plumber.take_host(servers).await;
+    outputs.set_problems(&outcome.problems);
+    outputs.publish(plumber);
+    let _ = reply.send(());
+    for command in waiting {
+        handle(plumber, command, applied, outputs).await;
+    }
+    ControlFlow::Continue(())
+}
+
+/// Prepares an endpoint together with those that are queued behind it, because most of the time goes to the tables that they share.
+/// Returns the command that ended the batch.
+async fn prepare_batch(
+    plumber: &mut Plumber,
+    first: (EndpointRequest, Reply<Result<Lease, PlumbingError>>),
+    inbox: &mut mpsc::Receiver<Command>,
+    outputs: &Outputs,
+) -> Option<Command> {
+    let (mut waiting, mut next) = (vec![first], None);
+    while waiting.len() < MAX_BATCH && next.is_none() {
+        match inbox.try_recv() {
+            Ok(Command::Prepare(request, reply)) => waiting.push((request, reply)),
+            Ok(other) => next = Some(other),
+            Err(_) => break,
+        }
+    }
+    prepare(plumber, waiting, outputs).await;
+    next
+}
+
+/// Sets only the parts that changed, so that new routes do not undo a policy on trial. Returns the scope of the reconcile that is due.
+fn set_desired(plumber: &mut Plumber, desired: Desired, applied: &mut Option<Desired>) -> Scope {
+    let has_new_routes = applied.as_ref().is_none_or(|applied| applied.routes != desired.routes);
+    if has_new_routes {
+        plumber.set_routes(desired.routes.clone());
+    }
+    if applied.as_ref().is_none_or(|applied| !Arc::ptr_eq(&applied.host_policy, &desired.host_policy)) {
+        plumber.set_host_policy(&desired.host_policy);
+    }
+    *applied = Some(desired);
+    if has_new_routes { Scope::Routing } else { Scope::Changes }
+}
+
 /// Prepares a batch of endpoints, and answers each caller.
 async fn prepare(
     plumber: &mut Plumber,
@@ -476,21 +585,18 @@ async fn reconcile(plumber: &mut Plumber, scope: Scope, outputs: &Outputs) -> Re
 async fn handle(plumber: &mut Plumber, command: Command, applied: &mut Option<Desired>, outputs: &Outputs) {
     match command {
         Command::Apply(desired) => {
-            // Set only the parts that changed, so that new routes do not undo a policy on trial.
-            let has_new_routes = applied.as_ref().is_none_or(|applied| applied.routes != desired.routes);
-            if has_new_routes {
-                plumber.set_routes(desired.routes.clone());
-            }
-            if applied.as_ref().is_none_or(|applied| !Arc::ptr_eq(&applied.host_policy, &desired.host_policy)) {
-                plumber.set_host_policy(&desired.host_policy);
-            }
-            *applied = Some(desired);
-            reconcile(plumber, if has_new_routes { Scope::Routing } else { Scope::Changes }, outputs).await;
+            let scope = set_desired(plumber, desired, applied);
+            reconcile(plumber, scope, outputs).await;
+        }
+        Command::Serve(servers, reply) => {
+            plumber.set_servers(servers).await;
+            outputs.publish(plumber);
+            let _ = reply.send(());
         }
         Command::Prepare(request, reply) => prepare(plumber, vec![(request, reply)], outputs).await,
         Command::Run(job) | Command::Read(job) => job(plumber, outputs).await,
-        // The loop ends on it.
-        Command::Stop(_) => {}
+        // The loop handles these.
+        Command::Hold(_) | Command::Stop(_) => {}
     }
 }
 

@@ -533,6 +533,18 @@ pub(crate) fn answer(request: &Request) -> Answer {
                 awaited_pods: 0,
                 remote_pods: 23,
             }),
+            pod: None,
+        }),
+        Request::Upgrade | Request::UpgradeStatus => Response::Upgrade(overlay_control::api::UpgradeStatus {
+            pid: 977,
+            software: "0.4.1+5e4d3c2b1a".into(),
+            took_over: Some(overlay_control::api::TakeOver {
+                from: "0.4.0+1a2b3c4d5e".into(),
+                pause_us: 1_340,
+                flows: 5_120,
+                restarted_because: None,
+            }),
+            ..Default::default()
         }),
         Request::Version => Response::Version(version()),
         Request::PolicyApply { .. } => done(&["2 flows were cut"]),

@@ -77,6 +77,9 @@ pub struct KubernetesStatus {
     /// The network policies; absent on a host that is not a node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policies: Option<NetworkPolicyStatus>,
+    /// The id of the pod that the daemon runs in. During a rollout a node has two, and each agent supplies only its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod: Option<String>,
 }
 
 /// The network policies of a node, and the pods that it knows.

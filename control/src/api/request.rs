@@ -32,6 +32,7 @@ use super::service::{CheckInfo, Choice, ServiceInfo, ServiceRequest, ServiceResp
 use super::status::{PeerStatus, Status, VersionInfo};
 use super::trace::{Trace, TraceRequest};
 use super::trial::PolicyTrial;
+use super::upgrade::UpgradeStatus;
 
 /// An encapsulation, or the one the configuration file asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -237,6 +238,10 @@ requests! {
         EventsFollow => changes: false; answer: Done,
         /// The newest events since the daemon started, oldest first.
         EventList => changes: false; answer: Vec<Event> as Events,
+        /// Starts the installed program as this daemon's successor, and answers at once. Only root and the daemon's user may ask.
+        Upgrade => changes: true; answer: UpgradeStatus,
+        /// How the last take-over went.
+        UpgradeStatus => changes: false; answer: UpgradeStatus as Upgrade,
         /// The daemon's version.
         Version => changes: false; answer: VersionInfo as Version,
     }

@@ -13,6 +13,7 @@ use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::changes::asking::{MemberAnswer, Question};
+use crate::changes::saved_driver::{Occasion, SavedDriver};
 use crate::process::errors::ended;
 
 /// A request to the director.
@@ -56,6 +57,8 @@ pub enum Change {
     AskLabels(Vec<IpAddr>, oneshot::Sender<Vec<IpAddr>>),
     /// Ask such owners for their addresses with these labels. The reply is the number of owners asked.
     SearchLabels(Labels, oneshot::Sender<usize>),
+    /// Save the driver's state for a successor.
+    Save(Occasion, oneshot::Sender<Box<SavedDriver>>),
 }
 
 /// A request about membership, from the issuer or the API.

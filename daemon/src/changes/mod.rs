@@ -3,3 +3,4 @@
 pub mod asking;
 pub mod director_handle;
 pub(crate) mod layer_editor;
+pub mod saved_driver;

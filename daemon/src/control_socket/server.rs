@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use overlay_control::frame::{
     self, FrameError, HEADER_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame,
     RequestFrame,
 };
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{broadcast, watch};
@@ -19,7 +21,9 @@ use tokio::time::timeout;
 
 use super::access::{Access, Caller, Right};
 use super::limits::ConnectionLimits;
-use super::socket_file::{self, BindError, SocketFile};
+use super::socket_file::{self, BindError};
+use crate::process::descriptors::{Descriptors, Lifetime};
+use crate::process::halt::{Halt, halted};
 
 /// Timeout for each step of a request: receiving it, handling it, and sending the response.
 pub(super) const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
@@ -62,12 +66,15 @@ pub(crate) trait Batches: Send {
     fn next(&mut self) -> impl Future<Output = Captured> + Send;
 }
 
-/// The open socket; its file is removed on drop.
+/// The open socket.
 #[derive(Debug)]
 pub(crate) struct Server {
     listener: UnixListener,
-    _file: SocketFile,
     access: Access,
+    /// Connections that were between two requests at a gentle halt. The next backend serves them, in this process or in a successor.
+    pub(crate) idle: Mutex<Vec<OwnedFd>>,
+    /// The number of requests that are being answered.
+    running: watch::Sender<usize>,
 }
 
 impl Server {
@@ -75,26 +82,41 @@ impl Server {
     ///
     /// # Errors
     /// When another daemon answers there or the system refuses.
-    pub(crate) fn bind(path: &Path, access: Access) -> Result<Self, BindError> {
-        let (listener, file) = socket_file::bind(path, &access)?;
+    pub(crate) fn bind(path: &Path, access: Access, descriptors: &Descriptors) -> Result<Self, BindError> {
+        let listener = descriptors.listen_at(path, Lifetime::Daemon, || socket_file::bind(path, &access))?;
         let listener =
             UnixListener::from_std(listener).map_err(|error| BindError::Io { path: path.to_owned(), error })?;
-        Ok(Self { listener, _file: file, access })
+        Ok(Self { listener, access, idle: Mutex::default(), running: watch::Sender::new(0) })
     }
 
-    /// Serves until `stop` turns true or its sender is dropped. Running requests then finish and idle connections close. The socket
-    /// stays open for the next backend.
-    pub(crate) async fn run<B: Backend>(self: Arc<Self>, backend: Arc<B>, mut stop: watch::Receiver<bool>) {
+    /// Waits for a moment without requests. One may depend on another, as a new pod's does on the agent's tables.
+    pub(crate) async fn quiet(&self) {
+        let _ = self.running.subscribe().wait_for(|running| *running == 0).await;
+    }
+
+    async fn accept(&self) -> io::Result<UnixStream> {
+        let idle = self.idle.lock().pop();
+        match idle {
+            Some(fd) => UnixStream::from_std(fd.into()),
+            None => Ok(self.listener.accept().await?.0),
+        }
+    }
+
+    /// Serves until it is halted, and then finishes the running requests. The socket stays open for the next backend.
+    pub(crate) async fn run<B: Backend>(self: Arc<Self>, backend: Arc<B>, halt: watch::Receiver<Halt>) {
+        // Clients are told the process that last called `listen`, and the plugins look whether that is busy. It may be a predecessor.
+        let _ = socket2::SockRef::from(&self.listener).listen(i32::MAX);
         let limits = ConnectionLimits::new();
         let mut connections = tokio::task::JoinSet::new();
-        loop {
+        let how = loop {
             let accepted = tokio::select! {
-                _ = stop.wait_for(|stop| *stop) => break,
+                biased;
+                how = halted(&halt) => break how,
                 Some(_) = connections.join_next() => continue,
-                accepted = self.listener.accept() => accepted,
+                accepted = self.accept() => accepted,
             };
             let stream = match accepted {
-                Ok((stream, _)) => stream,
+                Ok(stream) => stream,
                 Err(error) => {
                     tracing::warn!(%error, "control socket cannot accept");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -120,35 +142,61 @@ impl Server {
                     continue;
                 }
             };
-            let (backend, stop) = (Arc::clone(&backend), stop.clone());
+            let (server, backend, halt) = (Arc::clone(&self), Arc::clone(&backend), halt.clone());
             connections.spawn(async move {
                 let _slot = slot;
-                if let Err(error) = serve(stream, &*backend, caller, right, stop).await {
+                if let Err(error) = serve(&server, stream, &*backend, (caller, right), &halt).await {
                     tracing::debug!(%error, "control connection ended");
                 }
             });
-        }
+        };
         // Dropping the set aborts the connections that are still running.
-        let _ = timeout(DRAIN_DEADLINE, async { while connections.join_next().await.is_some() {} }).await;
+        let deadline = if how == Halt::Gently { CHANGE_DEADLINE } else { DRAIN_DEADLINE };
+        let _ = timeout(deadline, async { while connections.join_next().await.is_some() {} }).await;
+    }
+}
+
+/// Counts a request as running until it is dropped.
+struct Running<'a>(&'a watch::Sender<usize>);
+
+impl<'a> Running<'a> {
+    fn count(running: &'a watch::Sender<usize>) -> Self {
+        running.send_modify(|count| *count += 1);
+        Self(running)
+    }
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        self.0.send_modify(|count| *count -= 1);
     }
 }
 
 /// Serves one connection until it ends.
 async fn serve<B: Backend>(
+    server: &Server,
     mut stream: UnixStream,
     backend: &B,
-    caller: Caller,
-    right: Right,
-    mut stop: watch::Receiver<bool>,
+    (caller, right): (Caller, Right),
+    halt: &watch::Receiver<Halt>,
 ) -> Result<(), FrameError> {
     loop {
-        let received = tokio::select! {
-            _ = stop.wait_for(|stop| *stop) => return Ok(()),
-            received = receive(&mut stream) => received,
+        let mut header = [0; HEADER_BYTES];
+        let have = tokio::select! {
+            biased;
+            how = halted(halt) => {
+                if how == Halt::Gently {
+                    server.idle.lock().push(stream.into_std()?.into());
+                }
+                return Ok(());
+            }
+            read = timeout(IDLE_DEADLINE, stream.read(&mut header)) => match read {
+                Err(_) | Ok(Ok(0)) => return Ok(()),
+                Ok(have) => have?,
+            },
         };
-        let request = match received {
-            Ok(Some(request)) => request,
-            Ok(None) => return Ok(()),
+        let request = match receive(&mut stream, header, have).await {
+            Ok(request) => request,
             Err(error) => {
                 // The stream cannot be trusted to be at a frame boundary any more: say why, then close.
                 if let Some(answer) = explain(&error) {
@@ -165,7 +213,7 @@ async fn serve<B: Backend>(
         if request == Request::EventsFollow {
             let events = backend.events();
             return tokio::select! {
-                _ = stop.wait_for(|stop| *stop) => Ok(()),
+                _ = halted(halt) => Ok(()),
                 followed = follow(&mut stream, events) => followed,
             };
         }
@@ -178,7 +226,7 @@ async fn serve<B: Backend>(
                 }
             };
             return tokio::select! {
-                _ = stop.wait_for(|stop| *stop) => Ok(()),
+                _ = halted(halt) => Ok(()),
                 captured = capture(&mut stream, batches) => captured,
             };
         }
@@ -196,7 +244,10 @@ async fn serve<B: Backend>(
             | Request::Limit(_) => CHANGE_DEADLINE,
             _ => REQUEST_DEADLINE,
         };
-        let reply = match timeout(deadline, backend.handle(caller, request)).await {
+        let running = Running::count(&server.running);
+        let outcome = timeout(deadline, backend.handle(caller, request)).await;
+        drop(running);
+        let reply = match outcome {
             Ok(Ok(response)) => Reply::Ok(Box::new(response)),
             Ok(Err(error)) => Reply::Error(error),
             Err(_) => Reply::Error(ApiError::new(
@@ -251,26 +302,20 @@ async fn capture(stream: &mut UnixStream, mut batches: impl Batches) -> Result<(
     }
 }
 
-/// Receives one request; `None` when the caller closed the connection or was idle for too long.
-async fn receive(stream: &mut UnixStream) -> Result<Option<Request>, FrameError> {
-    let mut header = [0; HEADER_BYTES];
-    match timeout(IDLE_DEADLINE, stream.read(&mut header)).await {
-        Err(_) | Ok(Ok(0)) => Ok(None),
-        Ok(Err(error)) => Err(error.into()),
-        Ok(Ok(have)) => timeout(REQUEST_DEADLINE, async {
-            stream.read_exact(&mut header[have..]).await.map_err(truncated)?;
-            let length = frame::body_len(header, MAX_REQUEST_BYTES)?;
-            // The buffer grows as data arrives, so a header alone cannot force a large allocation.
-            let mut body = Vec::new();
-            (&mut *stream).take(length as u64).read_to_end(&mut body).await?;
-            if body.len() < length {
-                return Err(FrameError::Truncated);
-            }
-            frame::decode::<RequestFrame>(&body).map(|frame| Some(frame.request))
-        })
-        .await
-        .unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into())),
-    }
+/// Receives the rest of a request whose first `have` bytes are in `header`.
+async fn receive(stream: &mut UnixStream, mut header: [u8; HEADER_BYTES], have: usize) -> Result<Request, FrameError> {
+    let rest = async {
+        stream.read_exact(&mut header[have..]).await.map_err(truncated)?;
+        let length = frame::body_len(header, MAX_REQUEST_BYTES)?;
+        // The buffer grows as data arrives, so a header alone cannot force a large allocation.
+        let mut body = Vec::new();
+        (&mut *stream).take(length as u64).read_to_end(&mut body).await?;
+        if body.len() < length {
+            return Err(FrameError::Truncated);
+        }
+        frame::decode::<RequestFrame>(&body).map(|frame| frame.request)
+    };
+    timeout(REQUEST_DEADLINE, rest).await.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
 }
 
 fn truncated(error: io::Error) -> FrameError {

@@ -48,22 +48,23 @@ impl BindError {
     }
 }
 
-/// The file of an open socket; removed on drop.
-#[derive(Debug)]
-pub(crate) struct SocketFile(PathBuf);
-
-impl Drop for SocketFile {
-    fn drop(&mut self) {
-        // The file may be gone already, with the directory.
-        let _ = std::fs::remove_file(&self.0);
-    }
-}
-
 /// Opens a non-blocking socket with mode 0660 and the group `overlay`, if that exists. Replaces a stale socket, but not one that answers.
 ///
 /// # Errors
 /// When another daemon answers there or the system refuses.
-pub(crate) fn bind(path: &Path, access: &Access) -> Result<(UnixListener, SocketFile), BindError> {
+pub(crate) fn bind(path: &Path, access: &Access) -> Result<UnixListener, BindError> {
+    bind_for(path, 0o660, access.socket_gid())
+}
+
+/// Like [`bind`], for a socket that is open only to root and the daemon's user.
+///
+/// # Errors
+/// As there.
+pub(crate) fn bind_private(path: &Path) -> Result<UnixListener, BindError> {
+    bind_for(path, 0o600, None)
+}
+
+fn bind_for(path: &Path, mode: u32, group: Option<u32>) -> Result<UnixListener, BindError> {
     let io_error = |error| BindError::Io { path: path.to_owned(), error };
     match std::fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -79,8 +80,8 @@ pub(crate) fn bind(path: &Path, access: &Access) -> Result<(UnixListener, Socket
     let fresh = path.with_extension(format!("new.{}", std::process::id()));
     let _ = std::fs::remove_file(&fresh);
     let listener = UnixListener::bind(&fresh).map_err(io_error)?;
-    let placed = std::fs::set_permissions(&fresh, std::fs::Permissions::from_mode(0o660)).and_then(|()| {
-        if let Some(gid) = access.socket_gid()
+    let placed = std::fs::set_permissions(&fresh, std::fs::Permissions::from_mode(mode)).and_then(|()| {
+        if let Some(gid) = group
             && let Err(error) = std::os::unix::fs::chown(&fresh, None, Some(gid))
         {
             // Only root may give a file to a group it is not in; members of the group then have no access.
@@ -93,5 +94,5 @@ pub(crate) fn bind(path: &Path, access: &Access) -> Result<(UnixListener, Socket
         let _ = std::fs::remove_file(&fresh);
         return Err(io_error(error));
     }
-    Ok((listener, SocketFile(path.to_owned())))
+    Ok(listener)
 }

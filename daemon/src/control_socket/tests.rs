@@ -13,6 +13,8 @@ use super::access::Right;
 use super::server::REQUEST_DEADLINE;
 use super::socket_file::BindError;
 use super::{Access, Backend, Caller, NoBatches, Server};
+use crate::process::descriptors::Descriptors;
+use crate::process::halt::Halt;
 
 struct Echo {
     events: broadcast::Sender<Event>,
@@ -49,13 +51,14 @@ fn with_server(access: Access, check: impl FnOnce(&std::path::Path, &broadcast::
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
     runtime.block_on(async {
-        let server = Server::bind(&path, access).expect("the socket is free");
-        let (stop, stopped) = watch::channel(false);
+        let descriptors = Descriptors::default();
+        let server = Server::bind(&path, access, &descriptors).expect("the socket is free");
+        let (stop, stopped) = watch::channel(Halt::Not);
         let (events, _) = broadcast::channel(4);
         let running = tokio::spawn(Arc::new(server).run(Arc::new(Echo { events: events.clone() }), stopped));
         let socket = path.clone();
         tokio::task::spawn_blocking(move || check(&socket, &events)).await.expect("the check holds");
-        stop.send(true).expect("the server still runs");
+        stop.send(Halt::AtOnce).expect("the server still runs");
         running.await.expect("the server ends");
     });
     assert!(!path.exists(), "the socket file is removed");
@@ -93,14 +96,14 @@ fn second_daemon_is_refused_and_left_over_socket_replaced() {
     with_server(own(), |path, _| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let _guard = runtime.enter();
-        assert!(matches!(Server::bind(path, own()), Err(BindError::InUse(_))));
+        assert!(matches!(Server::bind(path, own(), &Descriptors::default()), Err(BindError::InUse(_))));
         let left = path.with_file_name("left.sock");
         drop(std::os::unix::net::UnixListener::bind(&left).expect("binds"));
         assert!(left.exists(), "a dropped listener leaves its file");
-        drop(Server::bind(&left, own()).expect("replaced"));
+        drop(Server::bind(&left, own(), &Descriptors::default()).expect("replaced"));
         let file = path.with_file_name("file");
         std::fs::write(&file, "precious").expect("written");
-        assert!(matches!(Server::bind(&file, own()), Err(BindError::NotASocket(_))));
+        assert!(matches!(Server::bind(&file, own(), &Descriptors::default()), Err(BindError::NotASocket(_))));
     });
 }
 

@@ -80,7 +80,10 @@ impl Driver {
         self.links.traces.handle_event(event, &self.parts.director);
         self.io.listeners.notify(event);
         let name = |host| self.gossip.member(host).map_or_else(|| host.to_string(), |member| member.name);
-        self.io.log.record(&self.parts.events, event, name, now);
+        // What a successor learns from its predecessor is no news.
+        if !self.io.succession.is_muted {
+            self.io.log.record(&self.parts.events, event, name, now);
+        }
         self.links.membership.handle_event(event, &self.parts, &self.gossip);
     }
 
@@ -175,7 +178,11 @@ impl Driver {
         }
     }
 
-    fn order_elections(&mut self, orders: Orders) {
+    pub(super) fn order_elections(&mut self, orders: Orders) {
+        if self.io.succession.is_muted {
+            self.io.succession.orders = Some(orders);
+            return;
+        }
         let (neighbours, outcomes) = (&mut self.io.neighbours, &self.feeds.outcomes);
         if neighbours.take_if(|it| orders.addresses.is_empty() || !it.is_running()).is_some() {
             outcomes.send_replace(Outcomes::new());
@@ -183,7 +190,9 @@ impl Driver {
         if neighbours.is_none() && !orders.addresses.is_empty() {
             let mark = self.parts.settings.config.load().plumbing.mark_socket;
             let failed = |error: &_| tracing::warn!(cause = %error, "this host cannot announce edge addresses yet");
-            *neighbours = Neighbours::start(self.gossip.host_id(), mark, outcomes.clone()).inspect_err(failed).ok();
+            let tenures = self.io.succession.take_tenures();
+            *neighbours =
+                Neighbours::start(self.gossip.host_id(), mark, outcomes.clone(), tenures).inspect_err(failed).ok();
         }
         if let Some(neighbours) = neighbours {
             neighbours.order(orders);

@@ -87,6 +87,7 @@ impl Driver {
                 let _ = done.send(missing);
             }
             Change::SearchLabels(labels, done) => _ = done.send(self.gossip.search_labels(&labels)),
+            Change::Save(occasion, done) => _ = done.send(Box::new(self.save(occasion))),
         }
     }
 
@@ -142,7 +143,7 @@ impl Driver {
                 Code::RestartNeeded,
                 "nothing was changed",
                 format!("{} takes effect at a restart only", restart.join(", ")),
-                "restart overlayd, or take these values back and reload",
+                "run `overlayctl upgrade`, or restart overlayd for [paths] and overlay.cluster; or take these values back and reload",
             ));
         }
         let refused = |error: overlay_routing::gossip::GossipError| {

@@ -64,6 +64,11 @@ impl Underlay {
         &self.found
     }
 
+    /// Starts from the addresses that a predecessor has found. Those that members once used stay published only that way.
+    pub(super) fn assume_found(&mut self, found: BTreeSet<IpAddr>) {
+        self.found = found;
+    }
+
     /// The time of the scan after a notification.
     pub(super) fn next_scan(&self, now: Instant) -> Instant {
         self.last_scan.map_or(now + GATHER, |last| (now + GATHER).max(last + MIN_GAP))

@@ -17,11 +17,12 @@ mod path_mtus;
 mod path_probes;
 pub(crate) mod shortfalls;
 mod sources;
+mod succession;
 mod traces;
 
 use std::time::Instant;
 
-use overlay_director::{Chore, Director, Host as _, Input, Now, PolicyState, Start};
+use overlay_director::{Chore, Director, Host as _, Input, Now, PolicyState, SavedDirector, Start};
 use overlay_forwarder::shared::{Datagram, WorkerEvent};
 use overlay_routing::gossip::Gossip;
 use overlay_services::Watched;
@@ -31,6 +32,7 @@ pub(crate) use self::configured::{announcements, foreign_prefixes, own_host, sta
 pub(crate) use self::endpoints::{ANYWHERE, own_endpoints};
 pub(crate) use self::host::DriverParts;
 pub(crate) use self::membership::{MembershipLink, enter, publish};
+pub(crate) use self::succession::tenures;
 pub(crate) use self::traces::Traces;
 use crate::changes::asking::Listeners;
 use crate::changes::director_handle::Change;
@@ -75,6 +77,7 @@ struct IoState {
     /// The requests that wait until the gates are in force.
     gate_requests: Vec<oneshot::Sender<Option<u64>>>,
     loop_reported_at: Option<Instant>,
+    succession: succession::Succession,
 }
 
 fn now() -> Now {
@@ -82,8 +85,9 @@ fn now() -> Now {
 }
 
 impl Driver {
-    pub(crate) fn new(parts: DriverParts, gossip: Gossip, links: Links) -> Self {
-        let director = Director::new(Start {
+    /// `saved` is the director of a predecessor.
+    pub(crate) fn new(parts: DriverParts, gossip: Gossip, links: Links, saved: Option<SavedDirector>) -> Self {
+        let start = Start {
             at: parts.packet_path.shared.start,
             config: parts.settings.config.load_full(),
             mtu: parts.host_facts.mtu,
@@ -91,7 +95,11 @@ impl Driver {
             policy: PolicyState::clone(&parts.policy_state.state.load()),
             catalogue: Watched::clone(&parts.service_state.catalogue.load()),
             learned_names: Some(parts.packet_path.shared.learned.clone()),
-        });
+        };
+        let director = match saved {
+            Some(saved) => Director::load(start, saved, &parts),
+            None => Director::new(start),
+        };
         Self { director, gossip, feeds: feeds::Feeds::new(&parts), parts, links, io: IoState::default() }
     }
 
@@ -102,8 +110,10 @@ impl Driver {
         self.turn();
     }
 
-    /// Runs until `stop` is set. Call [`Self::begin`] first.
-    pub(crate) async fn run(mut self, mut stop: watch::Receiver<bool>) {
+    /// Runs until `stop` is set or a successor has the last state. Call [`Self::begin`] or [`Self::load`] first, and [`Self::leave`] or
+    /// [`Self::step_aside`] afterwards.
+    pub(crate) async fn run(mut self, mut stop: watch::Receiver<bool>) -> Self {
+        self.unmute();
         let underlay_changed = self.io.underlay.open(&self.parts);
         loop {
             let due = self.gossip.poll_timeout().into_iter().chain(self.director.poll_timeout()).min();
@@ -123,8 +133,16 @@ impl Driver {
                 }
                 () = tokio::time::sleep_until(due.expect("chores repeat for ever").into()) => self.handle_timeout().await,
             }
+            if self.io.succession.is_retired {
+                break;
+            }
             self.turn();
         }
+        self
+    }
+
+    /// Tells the members that this host stops, and releases its edge addresses.
+    pub(crate) fn leave(mut self) {
         self.gossip.leave(Instant::now());
         self.transmit();
     }
@@ -139,7 +157,9 @@ impl Driver {
     }
 
     fn transmit(&mut self) {
-        while let Some(transmit) = self.gossip.poll_transmit() {
+        while !self.io.succession.is_muted
+            && let Some(transmit) = self.gossip.poll_transmit()
+        {
             self.io.sources.send(&self.links.sockets, &transmit);
         }
     }

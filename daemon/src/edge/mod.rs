@@ -4,5 +4,5 @@ mod links;
 mod neighbours;
 mod state;
 
-pub(crate) use neighbours::Neighbours;
+pub(crate) use neighbours::{Neighbours, Tenures};
 pub(crate) use state::EdgeState;

@@ -23,12 +23,17 @@ use super::links::{self, Attachment, Spreader};
 /// The interval between scans of routes and interfaces.
 const SCAN_EVERY: Duration = Duration::from_secs(1);
 
+/// The addresses that a host announces: since when, and how many rivals it has met.
+pub(crate) type Tenures = BTreeMap<IpAddr, (Instant, u32)>;
+
 /// The state shared by the driver and both threads.
 #[derive(Debug)]
 struct Shared {
     input: Mutex<Input>,
     /// A datagram on it wakes the thread of the elections.
     wake: UnixDatagram,
+    /// Since when each address is announced.
+    announced: Mutex<BTreeMap<IpAddr, Instant>>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -37,6 +42,8 @@ struct Input {
     attachments: BTreeMap<IpAddr, Attachment>,
     hand_over: Option<IpAddr>,
     is_stopping: bool,
+    /// Whether another daemon on this host goes on announcing the addresses.
+    has_heir: bool,
 }
 
 impl Shared {
@@ -47,7 +54,7 @@ impl Shared {
     }
 }
 
-/// The handle to the threads. Dropping it releases all addresses.
+/// The handle to the threads. Dropping it releases all addresses, unless they are left to an heir.
 #[derive(Debug)]
 pub(crate) struct Neighbours {
     shared: Arc<Shared>,
@@ -56,20 +63,26 @@ pub(crate) struct Neighbours {
 }
 
 impl Neighbours {
-    /// Starts the threads. `mark` is that of the daemon's sockets.
+    /// Starts the threads. `mark` is that of the daemon's sockets, and `inherited` are the addresses that a predecessor announced.
     ///
     /// # Errors
     /// When no descriptor or thread is left.
-    pub(crate) fn start(host: HostId, mark: u32, outcomes: watch::Sender<Outcomes>) -> io::Result<Self> {
+    pub(crate) fn start(
+        host: HostId,
+        mark: u32,
+        outcomes: watch::Sender<Outcomes>,
+        inherited: Tenures,
+    ) -> io::Result<Self> {
         let (wake, woken) = UnixDatagram::pair()?;
         wake.set_nonblocking(true)?;
         woken.set_nonblocking(true)?;
-        let shared = Arc::new(Shared { input: Mutex::default(), wake });
+        let shared = Arc::new(Shared { input: Mutex::default(), wake, announced: Mutex::default() });
         let (first, second) = (Arc::clone(&shared), Arc::clone(&shared));
         let scanner = std::thread::Builder::new().name("edge-links".into()).spawn(move || scan(&first, mark))?;
         let mut neighbours = Self { shared, elections: None, scanner };
         let announcer = Announcer::new(host, Instant::now());
-        let elections = Elections { announcer, sockets: BTreeMap::new(), fixed: BTreeMap::new() };
+        let elections =
+            Elections { announcer, sockets: BTreeMap::new(), fixed: BTreeMap::new(), inherited: Some(inherited) };
         let run = move || elections.run(&second, &woken, &outcomes);
         neighbours.elections = Some(std::thread::Builder::new().name("edge".into()).spawn(run)?);
         Ok(neighbours)
@@ -78,6 +91,16 @@ impl Neighbours {
     /// Whether both threads run.
     pub(crate) fn is_running(&self) -> bool {
         !self.scanner.is_finished() && self.elections.as_ref().is_some_and(|thread| !thread.is_finished())
+    }
+
+    /// Since when this host has announced an address.
+    pub(crate) fn announced_since(&self, address: IpAddr) -> Option<Instant> {
+        self.shared.announced.lock().get(&address).copied()
+    }
+
+    /// Keeps the addresses from being released at the end, because another daemon on this host announces them.
+    pub(crate) fn leave_to_heir(&self) {
+        self.shared.input.lock().has_heir = true;
     }
 
     /// Replaces the orders.
@@ -128,6 +151,8 @@ struct Elections {
     sockets: BTreeMap<(u32, bool), NeighbourSocket>,
     /// The outcomes, apart from the standings in them.
     fixed: Outcomes,
+    /// A predecessor's tenures, until the first scan. Its outcomes stay in force until then.
+    inherited: Option<Tenures>,
 }
 
 impl Elections {
@@ -141,7 +166,9 @@ impl Elections {
                     Input { hand_over: input.hand_over.take(), ..input.clone() }
                 };
                 if input.is_stopping {
-                    self.announcer.set_candidacies(&BTreeMap::new(), 0, Instant::now());
+                    if !input.has_heir {
+                        self.announcer.set_candidacies(&BTreeMap::new(), 0, Instant::now());
+                    }
                     return self.transmit();
                 }
                 self.apply(&input);
@@ -151,7 +178,8 @@ impl Elections {
             }
             self.announcer.handle_timeout(Instant::now());
             self.transmit();
-            if is_woken || !self.announcer.standings().eq(standings.iter().copied()) {
+            if self.inherited.is_none() && (is_woken || !self.announcer.standings().eq(standings.iter().copied())) {
+                *shared.announced.lock() = self.announcer.tenures().collect();
                 standings = self.announcer.standings().collect();
                 let next = self.outcomes();
                 outcomes.send_if_modified(|known| std::mem::replace(known, next) != *known);
@@ -190,6 +218,10 @@ impl Elections {
         }
         let now = Instant::now();
         self.announcer.set_candidacies(&candidacies, input.orders.reach, now);
+        for (address, (since, rivals)) in self.inherited.take_if(|_| !input.attachments.is_empty()).unwrap_or_default()
+        {
+            self.announcer.resume(address, since, rivals, now);
+        }
         input.hand_over.into_iter().for_each(|address| self.announcer.release(address, now));
         // Send the release frames now, because their sockets may be closed next.
         self.transmit();

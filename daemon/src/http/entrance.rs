@@ -10,7 +10,6 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
 use super::caller::{Client, Loopback, Scope, User};
 use crate::control_socket::access::Right;
-use crate::control_socket::socket_file::SocketFile;
 use crate::control_socket::{Access, Caller};
 use crate::http::HttpParts;
 use crate::net::quota::{Exceeded, Quota, Slot};
@@ -19,12 +18,11 @@ use crate::net::quota::{Exceeded, Quota, Slot};
 #[derive(Debug)]
 pub(super) enum Entrance {
     Loopback(TcpListener, Quota<ClientId>, Scope),
-    /// The socket file, which is removed on drop.
+    /// The socket file.
     File {
         listener: UnixListener,
         access: Access,
         users: Quota<ClientId>,
-        _file: SocketFile,
     },
     /// At an address that containers reach.
     Overlay(TcpListener, Arc<HttpParts>, Quota<ClientId>),

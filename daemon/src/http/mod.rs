@@ -45,11 +45,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::changes::director_handle::DirectorHandle;
 use crate::control_socket::Access;
-use crate::control_socket::socket_file::{self, SocketFile};
+use crate::control_socket::socket_file;
 use crate::discovery::consul_agent::leave_to_agent;
 use crate::discovery::names::is_warmed_up;
 use crate::discovery::services::ServiceState;
 use crate::health::metrics::HttpFigures;
+use crate::process::descriptors::{Descriptors, Lifetime};
+use crate::process::halt::{Halt, halted};
 use crate::requests::{Api, MetricsPage, ServiceRequests};
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
@@ -94,6 +96,8 @@ struct HttpState {
     wait_slots: Arc<Semaphore>,
     rendered: Rendered,
     warmed_up: watch::Sender<bool>,
+    /// A halt ends blocking queries and event streams early.
+    halt: watch::Receiver<Halt>,
 }
 
 /// The slot of one blocking query or event stream.
@@ -110,8 +114,9 @@ impl Drop for WaitSlot {
 }
 
 impl HttpState {
-    fn new(parts: Arc<HttpParts>, wait_slots: usize) -> Self {
+    fn new(parts: Arc<HttpParts>, wait_slots: usize, halt: watch::Receiver<Halt>) -> Self {
         Self {
+            halt,
             parts,
             waiters: Waiters::default(),
             wait_slots: Arc::new(Semaphore::new(wait_slots)),
@@ -148,19 +153,28 @@ impl HttpState {
         let now = view.load();
         let Some(known) = known.filter(|known| now.index(part) == *known) else { return Ok(now) };
         let _slot = self.wait_slot()?;
-        self.waiters.wait(view, part, known, wait).await;
+        self.unless_halted(self.waiters.wait(view, part, known, wait)).await;
         Ok(view.load())
+    }
+
+    /// Waits for something, but not beyond a halt.
+    async fn unless_halted<T>(&self, waited: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            outcome = waited => Some(outcome),
+            _ = halted(&self.halt) => None,
+        }
     }
 }
 
-/// Starts the server in this thread's network namespace, to run until `stop` changes. Returns its sockets for containers and its thread.
+/// Starts the server in this thread's network namespace, to run until it is halted. Returns its sockets for containers and its thread.
 ///
 /// # Errors
 /// With the problem to show: the daemon works without it.
 pub(crate) fn start(
     parts: &Arc<HttpParts>,
     address: SocketAddr,
-    stop: watch::Receiver<bool>,
+    descriptors: &Descriptors,
+    halt: watch::Receiver<Halt>,
 ) -> Result<(Vec<OwnServer>, JoinHandle<()>), Problem> {
     let problem = |error: std::io::Error| Problem {
         code: ProblemCode::HttpListen.into(),
@@ -175,12 +189,12 @@ pub(crate) fn start(
         );
         return Err(Problem { next, ..problem(error) });
     }
-    let sockets = Sockets::open(parts, address).map_err(problem)?;
+    let sockets = Sockets::open(parts, address, descriptors).map_err(problem)?;
     let servers = sockets.servers().map_err(problem)?;
     let parts = Arc::clone(parts);
     let body = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let serve = |runtime: tokio::runtime::Runtime| runtime.block_on(serve(sockets, parts, MAX_WAITING, stop));
+        let serve = |runtime: tokio::runtime::Runtime| runtime.block_on(serve(sockets, parts, MAX_WAITING, halt));
         if let Err(error) = runtime.and_then(serve) {
             tracing::error!(cause = %error, "the HTTP server ended; services are not served by it until a restart");
         }
@@ -191,28 +205,27 @@ pub(crate) fn start(
 /// The sockets before the server runs.
 struct Sockets {
     loopback: TcpListener,
-    file: Option<(UnixListener, SocketFile)>,
+    file: Option<UnixListener>,
     overlay: Vec<TcpListener>,
 }
 
 impl Sockets {
-    fn open(parts: &HttpParts, address: SocketAddr) -> std::io::Result<Self> {
-        let bind = |address: SocketAddr| {
-            let listener = TcpListener::bind(address)?;
-            listener.set_nonblocking(true)?;
-            Ok::<_, std::io::Error>(listener)
-        };
+    fn open(parts: &HttpParts, address: SocketAddr, descriptors: &Descriptors) -> std::io::Result<Self> {
+        // First, because the others would stay open although nothing serves them.
+        let loopback = descriptors.listen("http", address)?;
         let config = parts.settings.config.load();
-        let file = config.paths.runtime_dir.join(SOCKET);
-        let file = socket_file::bind(&file, &Access::new(overlay_forwarder::device::own_uid()));
+        let (file, access) = (config.paths.runtime_dir.join(SOCKET), Access::new(overlay_forwarder::device::own_uid()));
+        let file = descriptors.listen_at(&file, Lifetime::Member, || socket_file::bind(&file, &access));
         let is_open = config.services.containers != ContainerAccess::Off;
         // Without an address on the overlay the host itself is still served.
         let refused =
             |error: &std::io::Error| tracing::warn!(cause = %error, "containers cannot ask for services here");
         let overlay = parts.host_facts.addresses.iter().filter(|_| is_open);
-        let overlay = overlay.filter_map(|own| bind(SocketAddr::new(*own, 0)).inspect_err(refused).ok());
+        let overlay = overlay.filter_map(|own| {
+            descriptors.listen(&format!("http-{own}"), SocketAddr::new(*own, 0)).inspect_err(refused).ok()
+        });
         Ok(Self {
-            loopback: bind(address)?,
+            loopback,
             file: file.inspect_err(|error| tracing::warn!(cause = %error, "services cannot be had by this file")).ok(),
             overlay: overlay.collect(),
         })
@@ -232,11 +245,11 @@ impl Sockets {
         let is_open = parts.settings.config.load().services.changes_over_loopback;
         let scope = if is_open { caller::Scope::All } else { caller::Scope::Registration };
         let mut all = vec![Entrance::Loopback(tokio::net::TcpListener::from_std(self.loopback)?, users, scope)];
-        if let Some((listener, file)) = self.file {
+        if let Some(listener) = self.file {
             let listener = tokio::net::UnixListener::from_std(listener)?;
             let (access, users) =
                 (Access::new(overlay_forwarder::device::own_uid()), per_client(Limits::few().of_user()));
-            all.push(Entrance::File { listener, access, users, _file: file });
+            all.push(Entrance::File { listener, access, users });
         }
         for listener in self.overlay {
             let listener = tokio::net::TcpListener::from_std(listener)?;
@@ -250,9 +263,9 @@ async fn serve(
     sockets: Sockets,
     parts: Arc<HttpParts>,
     wait_slots: usize,
-    stop: watch::Receiver<bool>,
+    halt: watch::Receiver<Halt>,
 ) -> std::io::Result<()> {
-    let http = Arc::new(HttpState::new(parts, wait_slots));
+    let http = Arc::new(HttpState::new(parts, wait_slots, halt.clone()));
     let parts = Arc::clone(&http.parts);
     let router = Router::new()
         .merge(consul::routes())
@@ -268,15 +281,14 @@ async fn serve(
         let router = server::guarded(router.clone(), entrance.local()?, memory.clone());
         let limits = if matches!(entrance, Entrance::Loopback(..)) { Limits::default() } else { Limits::few() };
         let server = server::Server { entrance, limits, figures: Arc::clone(&parts.http_figures) };
-        running.spawn(server.run(router, stop.clone()));
+        running.spawn(server.run(router, halt.clone()));
     }
     let notifying = async {
         tokio::join!(http.poll_warm_up(), http.waiters.run(&parts.service_state.catalogue));
         Ok(())
     };
     tokio::select! {
-        // All servers stop together.
-        Some(ended) = running.join_next() => ended.map_err(std::io::Error::other)?,
+        ended = running.join_all() => ended.into_iter().collect(),
         outcome = notifying => outcome,
     }
 }

@@ -236,16 +236,17 @@ struct Stream {
     events: tokio::sync::broadcast::Receiver<Event>,
     ready: VecDeque<Bytes>,
     _slot: WaitSlot,
+    http: Arc<HttpState>,
 }
 
 /// Events as they come (server-sent events), until the client goes.
 async fn events(State(http): State<Arc<HttpState>>) -> Answer {
     let hello = Bytes::from_static(b": events of this host follow\n\n");
-    let stream = Stream { events: http.parts.api.events(), ready: [hello].into(), _slot: http.wait_slot()? };
+    let stream = Stream { events: http.parts.api.events(), ready: [hello].into(), _slot: http.wait_slot()?, http };
     let next = async |mut stream: Stream| {
         let text = match stream.ready.pop_front() {
             Some(text) => text,
-            None => match tokio::time::timeout(SIGN_EVERY, stream.events.recv()).await {
+            None => match stream.http.unless_halted(tokio::time::timeout(SIGN_EVERY, stream.events.recv())).await? {
                 Ok(Ok(event)) => event_bytes(&event),
                 Ok(Err(RecvError::Lagged(count))) => format!("event: lost\ndata: {{\"count\":{count}}}\n\n").into(),
                 Ok(Err(RecvError::Closed)) => return None,

@@ -30,6 +30,7 @@ use super::timely::Timely;
 use super::{MAX_WAITING, guest};
 use crate::health::metrics::HttpFigures;
 use crate::net::host_header::{RequestedHost, requested_host};
+use crate::process::halt::{Halt, halted};
 
 const MAX_BODY_BYTES: usize = 512 * 1024;
 const MAX_HEAD_BYTES: usize = 16 * 1024;
@@ -39,6 +40,9 @@ const MAX_FIELDS: usize = 64;
 const BODY_WITHIN: Duration = Duration::from_secs(10);
 /// Connections allowed in addition to the blocking queries.
 const SPARE: usize = 1024;
+/// At a gentle halt: how long a connection may take to send one more request, and how long the requests under way may take.
+const LAST_REQUEST_WITHIN: Duration = Duration::from_millis(250);
+const FINISHED_WITHIN: Duration = BODY_WITHIN;
 /// How long to wait after a failed accept, so that the loop never spins.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -109,33 +113,44 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Serves until `stop` changes. Connections end with the runtime.
-    pub(super) async fn run(self, router: Router, mut stop: watch::Receiver<bool>) -> std::io::Result<()> {
+    /// Serves until it is halted. Connections that are left then end with the runtime.
+    pub(super) async fn run(self, router: Router, halt: watch::Receiver<Halt>) -> std::io::Result<()> {
         let permits = Arc::new(Semaphore::new(self.limits.connections));
         let figures = Arc::clone(&self.figures);
+        let watched = halt.clone();
         let router = router.layer(middleware::from_fn(move |request, next: Next| {
-            let figures = Arc::clone(&figures);
+            let (figures, halt) = (Arc::clone(&figures), watched.clone());
             async move {
-                let response: Response = next.run(request).await;
+                let mut response: Response = next.run(request).await;
+                if *halt.borrow() != Halt::Not {
+                    response.headers_mut().insert(header::CONNECTION, header::HeaderValue::from_static("close"));
+                }
                 figures.count(response.status());
                 response
             }
         }));
         loop {
             let accepted = tokio::select! {
-                _ = stop.changed() => return Ok(()),
+                biased;
+                how = halted(&halt) => {
+                    if how == Halt::Gently {
+                        let all = permits.acquire_many(self.limits.connections as u32);
+                        let _ = tokio::time::timeout(FINISHED_WITHIN, all).await;
+                    }
+                    return Ok(());
+                }
                 accepted = accept(&self.entrance, &permits) => accepted,
             };
             match accepted {
                 Ok((permit, (stream, client, slot))) => {
-                    let (router, limits) = (router.clone(), self.limits);
+                    let (router, limits, halt) = (router.clone(), self.limits, halt.clone());
                     tokio::spawn(async move {
                         match stream {
                             Stream::Tcp(stream) => {
                                 entrance::limit(&stream, limits.answer);
-                                connection(stream, client, router, limits).await;
+                                connection(stream, client, router, limits, &halt).await;
                             }
-                            Stream::Unix(stream) => connection(stream, client, router, limits).await,
+                            Stream::Unix(stream) => connection(stream, client, router, limits, &halt).await,
                         }
                         drop((permit, slot));
                     });
@@ -157,7 +172,13 @@ async fn accept(
     Ok((permit, entrance.accept().await?))
 }
 
-async fn connection<S: AsyncRead + AsyncWrite + Unpin>(stream: S, client: Client, router: Router, limits: Limits) {
+async fn connection<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: S,
+    client: Client,
+    router: Router,
+    limits: Limits,
+    halt: &watch::Receiver<Halt>,
+) {
     let (client, router) = (Arc::new(client), TowerToHyperService::new(router));
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(Arc::clone(&client));
@@ -169,7 +190,19 @@ async fn connection<S: AsyncRead + AsyncWrite + Unpin>(stream: S, client: Client
         .max_buf_size(MAX_HEAD_BYTES)
         .max_headers(MAX_FIELDS)
         .serve_connection(TokioIo::new(Timely::new(stream, limits.answer)), service);
-    if let Err(error) = served.await {
+    let mut served = std::pin::pin!(served);
+    let is_over = async {
+        halted(halt).await;
+        tokio::time::sleep(LAST_REQUEST_WITHIN).await;
+    };
+    let outcome = tokio::select! {
+        outcome = served.as_mut() => outcome,
+        () = is_over => {
+            served.as_mut().graceful_shutdown();
+            served.await
+        }
+    };
+    if let Err(error) = outcome {
         tracing::trace!(cause = %error, "an HTTP connection ended early");
     }
 }

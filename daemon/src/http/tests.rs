@@ -16,6 +16,7 @@ use super::entrance::{Entrance, per_client};
 use super::memory::Memory;
 use super::server::{Limits, Server, guarded};
 use super::*;
+use crate::process::halt::Halt;
 
 /// Memory for large bodies and answers: two at once are too many.
 const MEMORY: usize = 1024 * 1024;
@@ -46,7 +47,7 @@ fn with_server<T>(limits: Limits, work: impl AsyncFnOnce(SocketAddr, Arc<HttpFig
             .route("/never", get(never));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound");
-        let (stop, stopped) = watch::channel(false);
+        let (stop, stopped) = watch::channel(Halt::Not);
         let server = Server {
             entrance: Entrance::Loopback(listener, per_client(usize::MAX), Scope::Registration),
             limits,
@@ -54,7 +55,7 @@ fn with_server<T>(limits: Limits, work: impl AsyncFnOnce(SocketAddr, Arc<HttpFig
         };
         let running = tokio::spawn(server.run(guarded(router, address.ip(), Memory::new(MEMORY)), stopped));
         let outcome = work(address, figures).await;
-        let _ = stop.send(true);
+        let _ = stop.send(Halt::AtOnce);
         running.await.expect("the server ends when it is told").expect("it served");
         outcome
     })

@@ -144,12 +144,28 @@ struct Content {
     pods: Vec<SavedPod>,
 }
 
-#[derive(Serialize, Deserialize)]
-struct SavedPod {
+/// The names that one pod has learned, in the file and for a successor.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SavedPod {
     id: String,
     addresses: Vec<IpAddr>,
     /// An address, its name, and the second of the boot's clock in which the entry expires.
     entries: Vec<(IpAddr, String, u32)>,
+}
+
+impl SavedPod {
+    pub(crate) fn all_of(table: &LearnedTable) -> Vec<Self> {
+        let pods = table.save().into_iter().map(|(LocalPod { id, addresses }, entries)| {
+            let entries = entries.into_iter().map(|it| (it.address, it.name.to_string(), it.expires_s)).collect();
+            Self { id, addresses, entries }
+        });
+        pods.collect()
+    }
+
+    pub(crate) fn into_entries(self) -> (LocalPod, Vec<LearnedAddress>) {
+        let entry = |(address, name, expires_s)| LearnedAddress { address, name: Arc::from(name), expires_s };
+        (LocalPod { id: self.id, addresses: self.addresses }, self.entries.into_iter().map(entry).collect())
+    }
 }
 
 /// The file of one host.
@@ -198,11 +214,7 @@ impl LearnedFile {
             return Err(FileError::OtherHost(content.host));
         }
         if content.boot == BootTime::now()?.boot {
-            let entry = |(address, name, expires_s)| LearnedAddress { address, name: Arc::from(name), expires_s };
-            let pods = content.pods.into_iter().map(|SavedPod { id, addresses, entries }| {
-                (LocalPod { id, addresses }, entries.into_iter().map(entry).collect())
-            });
-            table.restore(pods.collect());
+            table.restore(content.pods.into_iter().map(SavedPod::into_entries).collect());
         }
         Ok(())
     }
@@ -213,11 +225,8 @@ impl LearnedFile {
     }
 
     fn save(&self, table: &LearnedTable) -> Result<(), FileError> {
-        let pods = table.save().into_iter().map(|(LocalPod { id, addresses }, entries)| {
-            let entries = entries.into_iter().map(|it| (it.address, it.name.to_string(), it.expires_s)).collect();
-            SavedPod { id, addresses, entries }
-        });
-        let content = Content { version: VERSION, host: self.host, boot: BootTime::now()?.boot, pods: pods.collect() };
+        let content =
+            Content { version: VERSION, host: self.host, boot: BootTime::now()?.boot, pods: SavedPod::all_of(table) };
         Ok(self.directory.replace_with(NAME, |file| {
             let mut writer = BufWriter::new(file);
             serde_json::to_writer(&mut writer, &content)?;

@@ -11,7 +11,7 @@ mod task;
 
 pub(crate) use file::{Restored, TableFile};
 pub(crate) use history::{FlowHistory, HistoryKeeper};
-pub(crate) use learned::{LearnedFile, LearnedTask, local_pods, trusted_dns};
+pub(crate) use learned::{LearnedFile, LearnedTask, SavedPod, local_pods, trusted_dns};
 pub(crate) use policy_problems::{blanket_rule, pod_problems};
 pub(crate) use state::KubernetesState;
 pub(crate) use task::KubernetesTask;

@@ -84,7 +84,7 @@ fn done(note: impl Into<String>) -> Response {
 
 impl IssuerTask {
     /// Runs until `stop` changes.
-    pub(crate) async fn run(mut self, mut stop: watch::Receiver<bool>) {
+    pub(crate) async fn run(&mut self, mut stop: watch::Receiver<bool>) {
         self.publish();
         let mut news = self.member_state.issuer_news.subscribe();
         news.mark_changed();

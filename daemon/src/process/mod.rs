@@ -1,6 +1,11 @@
 //! The daemon as a process: its clock, log, release, and the errors that prevent a start.
 
 pub mod clock;
+pub(crate) mod descriptors;
 pub(crate) mod errors;
+pub(crate) mod halt;
 pub(crate) mod logging;
 pub mod release;
+pub(crate) mod signals;
+mod unit;
+pub(crate) mod upgrades;

@@ -105,6 +105,7 @@ impl KubernetesRequests {
             pool: self.settings.config.load().overlay.pool.clone(),
             service_traffic: *self.state.traffic.lock(),
             policies: (view.kind == HostKind::Node).then(|| self.state.policy_status()),
+            pod: crate::process::upgrades::own_pod(),
         })
     }
 }

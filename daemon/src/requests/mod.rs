@@ -50,6 +50,7 @@ use tokio::sync::broadcast;
 use crate::changes::layer_editor::LayerEditor;
 use crate::control_socket::{Backend, Caller};
 use crate::health::events::EventLog;
+use crate::process::upgrades::Upgrades;
 use crate::requests::capture::CaptureRequests;
 use crate::requests::change::ConfigRequests;
 use crate::requests::cluster_policy::ClusterPolicyRequests;
@@ -105,6 +106,7 @@ pub(crate) struct Api {
     pub(crate) service_requests: Arc<ServiceRequests>,
     pub(crate) status_report: Arc<StatusReport>,
     pub(crate) tracer: Arc<Tracer>,
+    pub(crate) upgrades: Arc<Upgrades>,
 }
 
 impl Backend for Api {
@@ -185,6 +187,8 @@ impl Backend for Api {
             // The server follows events and packets itself; this opens the stream.
             Request::EventsFollow | Request::Capture(_) => Ok(Response::Done { changed: false, notes: Vec::new() }),
             Request::EventList => Ok(Response::Events(self.events.history())),
+            Request::Upgrade => self.upgrades.start_successor(caller.uid).map(Response::Upgrade),
+            Request::UpgradeStatus => Ok(Response::Upgrade(self.upgrades.status())),
             Request::Version => Ok(Response::Version(self.status_report.version())),
         }
     }

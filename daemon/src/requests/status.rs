@@ -27,6 +27,7 @@ use crate::health::problem_board::ProblemBoard;
 use crate::kubernetes::{KubernetesState, blanket_rule, pod_problems};
 use crate::membership::MembershipState;
 use crate::process::clock::{EARLIEST_UNIX, unix_ms};
+use crate::process::upgrades::Upgrades;
 use crate::requests::cluster_policy::ClusterPolicyRequests;
 use crate::requests::membership::MembershipRequests;
 use crate::requests::peers::PeerReport;
@@ -55,6 +56,7 @@ pub(crate) struct StatusReport {
     pub(super) peer_table: Arc<PeerTable>,
     pub(super) plumbing: PlumbingHandle,
     pub(super) problem_board: Arc<ProblemBoard>,
+    pub(super) upgrades: Arc<Upgrades>,
     pub(super) settings: Arc<Settings>,
     pub(super) cluster_requests: Arc<ClusterPolicyRequests>,
     pub(super) member_requests: Arc<MembershipRequests>,
@@ -269,6 +271,7 @@ impl StatusReport {
         let config = self.settings.config.load();
         let mut problems = self.problem_board.all();
         problems.extend(crate::uapi::exposure());
+        problems.extend(self.upgrades.problem());
         problems.extend(fallbacks::problem(&self.packet_path));
         problems.extend(super::next_start::problem(&self.settings));
         if config.overlay.offload && self.host_facts.offload == Offload::None {

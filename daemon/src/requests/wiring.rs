@@ -16,6 +16,7 @@ use crate::health::metrics::HttpFigures;
 use crate::health::problem_board::ProblemBoard;
 use crate::kubernetes::{FlowHistory, HistoryKeeper, KubernetesState};
 use crate::membership::MembershipState;
+use crate::process::upgrades::Upgrades;
 use crate::requests::ask::Prober;
 use crate::requests::capture::CaptureRequests;
 use crate::requests::change::ConfigRequests;
@@ -68,6 +69,7 @@ pub(crate) struct Parts {
     pub(crate) limits: Arc<Limits>,
     pub(crate) http_figures: Arc<HttpFigures>,
     pub(crate) flow_saves: Arc<SaveFigures>,
+    pub(crate) upgrades: Arc<Upgrades>,
     pub(crate) events: EventLog,
     pub(crate) plumbing: PlumbingHandle,
 }
@@ -102,6 +104,7 @@ impl Api {
             problem_board,
             service_state,
             settings,
+            upgrades,
         } = parts;
         let layer_editor = handler! { LayerEditor: director, settings };
         let peer_report = handler! { PeerReport: gossip_view, host_facts, packet_path, peer_table, settings };
@@ -148,7 +151,7 @@ impl Api {
         };
         let status_report = handler! { StatusReport:
             edge, gossip_view, host_facts, kubernetes, member_state, name_state, packet_path, peer_table, plumbing,
-            problem_board, settings, cluster_requests, member_requests, peer_report;
+            problem_board, settings, cluster_requests, member_requests, peer_report, upgrades;
             engines: Arc::clone(&engine_requests), was_ready: Default::default()
         };
         let examiner = handler! { Examiner:
@@ -199,6 +202,7 @@ impl Api {
             service_requests,
             status_report,
             tracer,
+            upgrades: upgrades.clone(),
         }
     }
 }

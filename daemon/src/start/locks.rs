@@ -8,9 +8,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::{ApiError, Code};
 
-/// Held for the daemon's life: two daemons never share an interface, a runtime or a state directory.
-#[derive(Debug)]
-pub(super) struct Locks(#[expect(dead_code, reason = "held, never read")] Vec<File>);
+use crate::process::descriptors::{Descriptors, Lifetime};
 
 /// How long a killed daemon's locks may outlive it. A forked child, such as `nft`, holds all its descriptors until
 /// `exec`, which takes a moment on a busy host.
@@ -18,10 +16,16 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The retry interval for a lock.
 const PAUSE: Duration = Duration::from_millis(10);
 
-pub(super) async fn lock(paths: [PathBuf; 2]) -> Result<Locks, ApiError> {
+/// Takes the locks and leaves them in `descriptors`, for this daemon and its successors. So two unrelated daemons never share an interface,
+/// a runtime or a state directory.
+pub(super) async fn lock(paths: [PathBuf; 2], descriptors: &Descriptors) -> Result<(), ApiError> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
     let mut held = Vec::new();
     for path in paths {
+        let name = format!("lock:{}", path.display());
+        if descriptors.get(&name, Lifetime::Daemon).is_some() {
+            continue;
+        }
         let opened = File::options().create(true).truncate(false).write(true).open(&path);
         // Locking needs no write access, and the daemon must also start on a read-only disk.
         let opened = opened.or_else(|error| match error.kind() {
@@ -55,9 +59,10 @@ pub(super) async fn lock(paths: [PathBuf; 2]) -> Result<Locks, ApiError> {
             }
             tokio::time::sleep(PAUSE).await;
         }
-        held.push(file);
+        held.push((name, file));
     }
-    Ok(Locks(held))
+    held.into_iter().for_each(|(name, file)| descriptors.keep(name, Lifetime::Daemon, file.into()));
+    Ok(())
 }
 
 pub(super) fn directory(path: &Path) -> Result<(), ApiError> {
@@ -89,8 +94,9 @@ mod tests {
     async fn lock_that_outlives_its_daemon_for_a_moment_is_waited_for() {
         let directory = tempfile::tempdir().expect("a directory");
         let paths = ["runtime.lock", "state.lock"].map(|name| directory.path().join(name));
-        let former = lock(paths.clone()).await.expect("free");
-        let mut next = std::pin::pin!(lock(paths));
+        let (former, descriptors) = (Descriptors::default(), Descriptors::default());
+        lock(paths.clone(), &former).await.expect("free");
+        let mut next = std::pin::pin!(lock(paths, &descriptors));
         tokio::select! {
             biased;
             _ = &mut next => panic!("it is held"),
@@ -104,9 +110,10 @@ mod tests {
     async fn lock_that_is_held_on_is_refused() {
         let directory = tempfile::tempdir().expect("a directory");
         let paths = ["runtime.lock", "state.lock"].map(|name| directory.path().join(name));
-        let _former = lock(paths.clone()).await.expect("free");
+        let former = Descriptors::default();
+        lock(paths.clone(), &former).await.expect("free");
         let began = Instant::now();
-        let error = lock(paths).await.expect_err("held");
+        let error = lock(paths, &Descriptors::default()).await.expect_err("held");
         assert_eq!(error.code, Code::AlreadyRunning.name());
         assert!(began.elapsed() >= LOCK_TIMEOUT);
     }

@@ -1,13 +1,15 @@
 //! Starts the daemon and switches it between two states. It is in standby until this host joins a cluster, then runs as
-//! a member until the host leaves or the daemon is stopped. The locks, state, control socket and signals last through
-//! both.
+//! a member until the host leaves, a successor takes over or the daemon is stopped. The locks, state, control socket and
+//! signals last through both.
 
+mod assembly;
 mod first_policy;
+mod hand_over;
 mod locks;
 mod member;
 mod parts;
+mod ports;
 mod removal;
-pub(crate) mod signals;
 mod sockets;
 pub(crate) mod standby;
 mod tasks;
@@ -16,22 +18,43 @@ mod threads;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use overlay_config::{Config, MembershipLayer, Role};
+use overlay_config::{Config, MembershipLayer, Role, durable};
 use overlay_control::client::last_failure;
 use overlay_control::{ApiError, Code};
 
 use crate::control_socket::{Access, Server};
 use crate::health::events::EventLog;
 use crate::membership::Store;
+use crate::process::descriptors::Descriptors;
 use crate::process::errors::{config_error, internal};
+use crate::process::signals::{Signals, notify};
+use crate::process::upgrades::Upgrades;
 use crate::state::settings::{check_identities, load_text};
 use crate::storage::StateDir;
-use signals::Signals;
+use crate::take_over::{Aftermath, Caller, Door, Inheritance, Predecessor, Trial, report_failure};
 
+pub use crate::process::upgrades::Afterwards;
 pub use removal::remove_plumbing;
 
-/// The state that lasts as long as the process.
+/// How long a daemon that cannot start waits before it exits. Its unit restarts it after 100 ms, which is meant for crashes.
+const FAILURE_PAUSE: Duration = Duration::from_millis(900);
+
+/// How long a daemon that takes the host back waits for its successor to let go of the port and the device, and how often it tries.
+const TAKEN_BACK_WITHIN: Duration = Duration::from_secs(15);
+const TAKE_BACK_PAUSE: Duration = Duration::from_millis(100);
+
+/// What a daemon does about another one that runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Arrival {
+    /// It fails.
+    Alone,
+    /// It takes over.
+    TakeOver,
+}
+
+/// The state that lasts as long as this daemon has the host.
 pub(crate) struct Process {
     /// The configuration file.
     pub(crate) config_path: PathBuf,
@@ -44,7 +67,18 @@ pub(crate) struct Process {
     pub(crate) signals: Signals,
     /// The events of standby and membership alike.
     pub(crate) events: EventLog,
-    _locks: locks::Locks,
+    pub(crate) upgrades: Arc<Upgrades>,
+    /// The locks, and the sockets that a successor gets.
+    descriptors: Arc<Descriptors>,
+    door: Door,
+    /// The run of a predecessor, until the start as a member takes it.
+    inheritance: Option<Inheritance>,
+    /// `None` for a daemon that never had a predecessor.
+    trial: Option<Arc<Trial>>,
+    /// Whether that trial has begun.
+    is_tried: bool,
+    /// Set when the host has been taken back from a successor.
+    aftermath: Aftermath,
 }
 
 impl Process {
@@ -57,6 +91,30 @@ impl Process {
     pub(crate) fn config(&self) -> Result<Config, ApiError> {
         load_text(&self.text, &self.config_path, self.layer().as_ref())
     }
+
+    /// The trial, while a predecessor can still take the host back.
+    fn on_trial(&self) -> Option<&Arc<Trial>> {
+        self.trial.as_ref().filter(|trial| !trial.is_committed())
+    }
+
+    /// Begins the trial, if there is to be one. Returns it the first time.
+    fn begin_trial(&mut self, took_over: overlay_control::api::TakeOver) -> Result<Option<Arc<Trial>>, ApiError> {
+        let trial = self.trial.clone().filter(|_| !std::mem::replace(&mut self.is_tried, true));
+        trial.map(|trial| trial.begin(took_over, &self.upgrades, &self.descriptors).map(|()| trial)).transpose()
+    }
+
+    /// The state to begin with.
+    fn first_state(&self) -> Result<Next, ApiError> {
+        Ok(if self.config()?.role == Role::Standby { Next::Standby(None) } else { Next::Member })
+    }
+}
+
+/// Waits for a process that wants to take over. None is heard during this daemon's own trial.
+async fn next_caller(door: &Door, trial: Option<&Trial>) -> Caller {
+    if let Some(trial) = trial {
+        trial.committed().await;
+    }
+    door.next().await
 }
 
 /// The daemon's next state.
@@ -70,25 +128,41 @@ pub(crate) enum Next {
     Member,
     /// Exit because a part ended unexpectedly.
     Failed(ApiError),
+    /// A successor has the host for good.
+    HandedOver,
+    /// Start again from the state files, because a successor has failed.
+    TakeBack,
 }
 
 /// Loads configuration and state, starts everything, and runs until told to stop.
 ///
 /// # Errors
 /// When an essential resource is missing; the error is then left beside the control socket for `overlayctl`.
-pub fn run(config_path: &Path) -> Result<(), ApiError> {
-    load_and_serve(config_path).inspect_err(|error| {
-        let socket = Config::socket_of(&Config::text_or_empty(config_path).unwrap_or_default());
-        // The failure of a second daemon says nothing about the one that listens there.
-        if UnixStream::connect(&socket).is_err() {
-            // The journal has the error in any case.
-            let _ = last_failure::store(&socket, &crate::process::errors::on_one_line(error));
+pub fn run(config_path: &Path, arrival: Arrival, afterwards: Afterwards) -> Result<(), ApiError> {
+    let mut predecessor = None;
+    let Err(error) = load_and_serve(config_path, (arrival, afterwards), &mut predecessor) else { return Ok(()) };
+    let socket = Config::socket_of(&Config::text_or_empty(config_path).unwrap_or_default());
+    let unasked = || Predecessor::find(&socket).ok().flatten().filter(|_| arrival == Arrival::TakeOver);
+    if let Some(predecessor) = predecessor.or_else(unasked) {
+        report_failure(&predecessor, &error);
+    }
+    // The failure of a second daemon says nothing about the one that listens there.
+    if UnixStream::connect(&socket).is_err() {
+        // The journal has the error in any case.
+        let _ = last_failure::store(&socket, &crate::process::errors::on_one_line(&error));
+        if std::env::var_os("INVOCATION_ID").and(std::env::var_os("NOTIFY_SOCKET")).is_some() {
+            std::thread::sleep(FAILURE_PAUSE);
         }
-    })
+    }
+    Err(error)
 }
 
-fn load_and_serve(config_path: &Path) -> Result<(), ApiError> {
-    let text = Config::text_or_empty(config_path).map_err(|problems| config_error(config_path, &problems))?;
+fn load_and_serve(
+    config_path: &Path,
+    (mut arrival, afterwards): (Arrival, Afterwards),
+    predecessor: &mut Option<Predecessor>,
+) -> Result<(), ApiError> {
+    let mut text = Config::text_or_empty(config_path).map_err(|problems| config_error(config_path, &problems))?;
     let state_dir = Config::state_dir_of(&text, config_path);
     // Check first, so that a broken configuration leaves no directory behind.
     let layer = if state_dir.exists() { peek_layer(&state_dir)? } else { None };
@@ -98,7 +172,49 @@ fn load_and_serve(config_path: &Path) -> Result<(), ApiError> {
         .enable_all()
         .build()
         .map_err(|error| internal("the task runtime cannot start", error))?;
-    runtime.block_on(serve(config_path, text, config))
+    let upgrades = Arc::new(Upgrades::new(config_path, afterwards));
+    runtime.block_on(async {
+        let (mut signals, events) = (Signals::take()?, EventLog::default());
+        loop {
+            let descriptors = Arc::new(Descriptors::default());
+            let offered = tokio::select! {
+                offered = hand_over::claim(&config, (arrival, afterwards), &descriptors, predecessor) => offered?,
+                () = signals.stop() => return Ok(()),
+            };
+            let server =
+                Server::bind(&config.paths.socket, Access::new(overlay_forwarder::device::own_uid()), &descriptors)
+                    .map_err(|error| error.to_api())?;
+            last_failure::clear(&config.paths.socket);
+            let (inheritance, trial) = offered.map_or((None, None), |mut offered| {
+                server.idle.lock().append(&mut offered.connections);
+                (offered.inheritance.take(), Some(Trial::new(offered)))
+            });
+            let mut process = Process {
+                config_path: config_path.to_owned(),
+                text,
+                // Reopened now that no other daemon writes.
+                store: open_store(&config.paths.state_dir)?,
+                server: Arc::new(server),
+                signals,
+                events: events.clone(),
+                upgrades: Arc::clone(&upgrades),
+                door: Door::open(&config.paths.socket, &descriptors)?,
+                descriptors,
+                inheritance,
+                trial,
+                is_tried: false,
+                aftermath: Aftermath::default(),
+            };
+            let outcome = serve(&mut process).await;
+            predecessor.take_if(|_| process.on_trial().is_none());
+            process.descriptors.close_all();
+            if !matches!(outcome?, Next::HandedOver) || afterwards == Afterwards::Exit {
+                return Ok(());
+            }
+            tracing::info!("this daemon waits to be stopped, and takes the host back if no other is left");
+            (text, signals, arrival) = (process.text, process.signals, Arrival::Alone);
+        }
+    })
 }
 
 fn peek_layer(state_dir: &Path) -> Result<Option<MembershipLayer>, ApiError> {
@@ -117,44 +233,45 @@ fn needs_leave(store: &Store, error: &ApiError) -> bool {
     error.code == Code::Identity.name() && store.saved_membership().is_some()
 }
 
-async fn serve(config_path: &Path, text: String, config: Config) -> Result<(), ApiError> {
-    locks::directory(&config.paths.runtime_dir)?;
-    locks::directory(&config.paths.state_dir)?;
-    let name = format!("{}.lock", config.overlay.interface);
-    let locks =
-        locks::lock([config.paths.runtime_dir.join(name), config.paths.state_dir.join("overlayd.lock")]).await?;
-    let server = Server::bind(&config.paths.socket, Access::new(overlay_forwarder::device::own_uid()))
-        .map_err(|error| error.to_api())?;
-    last_failure::clear(&config.paths.socket);
-    let mut process = Process {
-        config_path: config_path.to_owned(),
-        text,
-        // Reopened now that the lock excludes other writers.
-        store: open_store(&config.paths.state_dir)?,
-        server: Arc::new(server),
-        signals: Signals::take()?,
-        events: EventLog::default(),
-        _locks: locks,
-    };
-    let mut next = if config.role == Role::Standby { Next::Standby(None) } else { Next::Member };
-    let mut was_in_standby = false;
+/// Switches between standby and membership, until the daemon stops or has handed over.
+async fn serve(process: &mut Process) -> Result<Next, ApiError> {
+    let (mut next, mut was_in_standby) = (process.first_state()?, false);
+    let mut taken_back_at: Option<Instant> = None;
     loop {
         next = match next {
-            Next::Stop => return Ok(()),
+            Next::Stop | Next::HandedOver => return Ok(next),
             Next::Failed(error) => return Err(error),
+            Next::TakeBack => {
+                (taken_back_at, was_in_standby) = (Some(Instant::now()), false);
+                durable::allow_writes();
+                process.descriptors.own_files();
+                process.store = open_store(process.store.directory().path())?;
+                process.first_state()?
+            }
             Next::Standby(failure) => {
                 was_in_standby = true;
-                standby::serve(&mut process, failure).await?
+                process.descriptors.close_members();
+                standby::serve(process, failure).await?
             }
             Next::Member => {
                 let started = match process.config() {
-                    Ok(config) => member::serve(&mut process, config).await,
+                    Ok(config) => member::serve(process, config).await,
                     Err(error) => Err(error),
                 };
                 match started {
                     Ok(next) => next,
-                    // After standby, a client is waiting to read the error. Otherwise the service manager gets it.
-                    Err(error) if was_in_standby || needs_leave(&process.store, &error) => {
+                    Err(error)
+                        if taken_back_at.is_some_and(|at| at.elapsed() < TAKEN_BACK_WITHIN) && !was_in_standby =>
+                    {
+                        tracing::debug!(why = %error.why, "{}", error.what);
+                        notify(&[sd_notify::NotifyState::Watchdog]);
+                        tokio::time::sleep(TAKE_BACK_PAUSE).await;
+                        Next::Member
+                    }
+                    // After standby, a client is waiting to read the error. Otherwise the predecessor or the service manager gets it.
+                    Err(error)
+                        if was_in_standby || needs_leave(&process.store, &error) && process.on_trial().is_none() =>
+                    {
                         tracing::error!(code = error.code, why = %error.why, next = %error.next, "{}", error.what);
                         Next::Standby(Some(error))
                     }

@@ -134,6 +134,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
         http_figures: Arc::default(),
         flow_saves: Arc::default(),
         flow_history: Arc::default(),
+        upgrades: Arc::clone(&process.upgrades),
         events,
         plumbing,
     }

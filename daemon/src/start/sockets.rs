@@ -10,8 +10,10 @@ use overlay_forwarder::underlay::{
     Encapsulator, Family, Port, RawProtocol, SocketError, encapsulator, open_raw, open_udp, segment_sizes,
 };
 use overlay_forwarder::worker::{RawSocket, ReceiveSockets, SendSockets};
+use socket2::SockRef;
 
 use crate::net::gossip_sockets::GossipSockets;
+use crate::process::descriptors::{Descriptors, Lifetime};
 use crate::process::errors::{internal, socket_error};
 
 /// The underlay's sockets.
@@ -19,14 +21,21 @@ pub(super) struct Sockets {
     /// An IPv4 and an IPv6 socket for each worker.
     udp: Vec<[Option<Arc<OwnedFd>>; 2]>,
     raw: Vec<RawSocket>,
-    encapsulator: Option<Arc<Encapsulator>>,
+    pub(super) encapsulator: Option<Arc<Encapsulator>>,
 }
 
-fn open_pair(config: &Config, port: Port) -> Result<[Option<Arc<OwnedFd>>; 2], ApiError> {
-    let mark = config.plumbing.mark_socket;
-    let udp4 = open_udp(Family::V4, port, mark).map_err(socket_error)?;
+fn open_pair(config: &Config, worker: usize, descriptors: &Descriptors) -> Result<[Option<Arc<OwnedFd>>; 2], ApiError> {
+    let (number, mark) = (config.overlay.listen_port, config.plumbing.mark_socket);
+    // The first bind is exclusive, which proves that the port is free. Shared binds cannot.
+    let port = if worker == 0 { Port::Alone(number) } else { Port::Shared(number) };
+    let open = |family| {
+        descriptors.open(&format!("udp/{}/{number}/{worker}", version(family)), Lifetime::Member, || {
+            open_udp(family, port, mark)
+        })
+    };
+    let udp4 = open(Family::V4).map_err(socket_error)?;
     // A kernel without IPv6 has no such socket; any other failure is reported.
-    let udp6 = match open_udp(Family::V6, port, mark) {
+    let udp6 = match open(Family::V6) {
         Ok(fd) => Some(Arc::new(fd)),
         Err(SocketError::Io { source, .. }) if source.raw_os_error() == Some(libc::EAFNOSUPPORT) => None,
         Err(error) => return Err(socket_error(error)),
@@ -34,44 +43,59 @@ fn open_pair(config: &Config, port: Port) -> Result<[Option<Arc<OwnedFd>>; 2], A
     Ok([Some(Arc::new(udp4)), udp6])
 }
 
-/// Opens the sockets of all workers. With several, the kernel spreads the peers over them by address and port.
-pub(super) fn open_sockets(config: &Config, workers: u16) -> Result<Sockets, ApiError> {
-    let (port, mark) = (config.overlay.listen_port, config.plumbing.mark_socket);
-    let alone = open_pair(config, Port::Alone(port))?;
-    let udp = if workers == 1 {
-        vec![alone]
-    } else {
-        // The exclusive bind proved that the port is free, which shared binds cannot.
-        drop(alone);
-        (0..workers).map(|_| open_pair(config, Port::Shared(port))).collect::<Result<_, _>>()?
-    };
-    let has_v6 = udp.iter().all(|pair: &[_; 2]| pair[1].is_some());
+fn version(family: Family) -> u8 {
+    if family == Family::V4 { 4 } else { 6 }
+}
+
+/// Opens the sockets of the first worker.
+pub(super) fn open_sockets(config: &Config, descriptors: &Descriptors) -> Result<Sockets, ApiError> {
+    let (first, mark) = (open_pair(config, 0, descriptors)?, config.plumbing.mark_socket);
     let mut raw = Vec::new();
     if config.may_send_plain() {
-        let families = if has_v6 { &[Family::V4, Family::V6][..] } else { &[Family::V4][..] };
-        for family in families {
+        let families = if first[1].is_some() { &[Family::V4, Family::V6][..] } else { &[Family::V4][..] };
+        for &family in families {
             for protocol in RawProtocol::ALL {
-                let fd = open_raw(*family, protocol, mark).map_err(socket_error)?;
-                let notes = segment_sizes::open(*family, protocol, mark).inspect_err(|error| {
+                let name = |kind| format!("{kind}/{}/{}", version(family), protocol.number());
+                let fd = descriptors.open(&name("raw"), Lifetime::Member, || open_raw(family, protocol, mark));
+                let fd = Arc::new(fd.map_err(socket_error)?);
+                let notes =
+                    descriptors.open(&name("notes"), Lifetime::Member, || segment_sizes::open(family, protocol, mark));
+                let notes = notes.inspect_err(|error| {
                     tracing::debug!(cause = %error, "UDP that a network interface joins cannot be separated again");
                 });
-                raw.push(RawSocket { fd: Arc::new(fd), family: *family, protocol, notes: notes.ok().map(Arc::new) });
+                raw.push(RawSocket { fd, family, protocol, notes: notes.ok().map(Arc::new) });
             }
         }
     }
     let encapsulator = (!raw.is_empty() && config.overlay.offload).then(|| {
-        let name = encapsulator::device_name(&config.overlay.interface);
-        Encapsulator::new(&name, mark).inspect_err(|error| {
+        open_encapsulator(config, descriptors).inspect_err(|error| {
             tracing::info!(cause = %error, "what goes to peers without encryption is cut here, which takes longer");
         })
     });
-    Ok(Sockets { udp, raw, encapsulator: encapsulator.and_then(Result::ok).map(Arc::new) })
+    Ok(Sockets { udp: vec![first], raw, encapsulator: encapsulator.and_then(Result::ok).map(Arc::new) })
+}
+
+fn open_encapsulator(config: &Config, descriptors: &Descriptors) -> std::io::Result<Encapsulator> {
+    let (device, mark) = (encapsulator::device_name(&config.overlay.interface), config.plumbing.mark_socket);
+    let name = format!("tap/{device}");
+    match descriptors.get(&name, Lifetime::Member).and_then(|fd| Encapsulator::adopt(fd, &device, mark).ok()) {
+        Some(adopted) => Ok(adopted),
+        None => {
+            Encapsulator::new(&device, mark).inspect(|new| descriptors.insert(&name, Lifetime::Member, new.device()))
+        }
+    }
 }
 
 impl Sockets {
-    /// Closes the sockets of all workers but the first.
-    pub(super) fn keep_first(&mut self) {
-        self.udp.truncate(1);
+    /// Opens the sockets of one more worker. The kernel spreads the peers over all of them by address and port.
+    pub(super) fn add_worker(&mut self, config: &Config, descriptors: &Descriptors) -> Result<(), ApiError> {
+        for first in self.udp[0].iter().flatten() {
+            SockRef::from(first)
+                .set_reuse_port(true)
+                .map_err(|error| internal("the UDP port cannot be shared", error))?;
+        }
+        self.udp.push(open_pair(config, self.udp.len(), descriptors)?);
+        Ok(())
     }
 
     /// Whether the raw sockets tell joined UDP from single datagrams.

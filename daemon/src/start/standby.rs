@@ -26,9 +26,12 @@ use crate::control_socket::{Backend, Caller, NoBatches};
 use crate::health::events::EventLog;
 use crate::membership::{SavedMembership, Store, found, host_name, identity_or_new, join, leave};
 use crate::process::errors::{config_error, on_one_line};
-use crate::start::signals::{SignalAction, notify};
-use crate::start::{Next, Process};
+use crate::process::halt::Halt;
+use crate::process::signals::{SignalAction, notify};
+use crate::process::upgrades::Upgrades;
+use crate::start::{Next, Process, hand_over, next_caller};
 use crate::state::settings::load_text;
+use crate::take_over::Successor;
 
 /// How often the watchdog is fed.
 const WATCHDOG_EVERY: Duration = Duration::from_secs(1);
@@ -50,6 +53,7 @@ struct Standby {
     /// Signals that standby can end.
     ready: mpsc::Sender<()>,
     events: EventLog,
+    upgrades: Arc<Upgrades>,
     started: SystemTime,
 }
 
@@ -63,7 +67,7 @@ enum Overlap {
 /// Runs in standby until this host can start as a member or the daemon is told to stop.
 ///
 /// # Errors
-/// None so far: a refusal goes to the client that asked.
+/// When a trial cannot begin. A refusal goes to the client that asked.
 pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> Result<Next, ApiError> {
     // A member that merely failed to start keeps its plumbing.
     if failure.is_none() && !process.store.keeps_plumbing() {
@@ -79,9 +83,14 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
         is_beside_flannel: AtomicBool::new(false),
         ready,
         events: process.events.clone(),
+        upgrades: Arc::clone(&process.upgrades),
         started: SystemTime::now(),
     });
-    let (stop, stopped) = watch::channel(false);
+    if let Some(trial) = process.begin_trial(Default::default())? {
+        tokio::spawn(async move { trial.prove().await });
+    }
+    let (stop, stopped) = watch::channel(Halt::Not);
+    let mut successor = None;
     let api = tokio::spawn(Arc::clone(&process.server).run(Arc::clone(&standby), stopped));
     standby.events.info("standby", None, "this host is not a member of a cluster");
     notify(&[sd_notify::NotifyState::Ready]);
@@ -97,16 +106,27 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
                 }
             },
             Some(()) = becomes.recv() => break Next::Member,
+            caller = next_caller(&process.door, process.trial.as_deref()) => {
+                successor = Successor::greet(caller, &process.upgrades, &process.events).await;
+                if successor.is_some() {
+                    break Next::HandedOver;
+                }
+            }
             _ = watchdog.tick() => notify(&[sd_notify::NotifyState::Watchdog]),
         }
     };
     if matches!(next, Next::Stop) {
         notify(&[sd_notify::NotifyState::Stopping]);
     }
-    let _ = stop.send(true);
+    stop.send_replace(if successor.is_some() { Halt::Gently } else { Halt::AtOnce });
     let _ = api.await;
     process.text.clone_from(&*standby.text.lock().await);
-    Ok(next)
+    Ok(match successor {
+        Some(successor) => {
+            hand_over::give_stopped(process, successor, "it is not a member".to_owned(), Vec::new()).await
+        }
+        None => next,
+    })
 }
 
 impl Standby {
@@ -392,9 +412,11 @@ fn joined(saved: &SavedMembership, identity: &IdentityKey) -> Result<Joined, Api
 impl Backend for Standby {
     type Batches = NoBatches;
 
-    async fn handle(&self, _caller: Caller, request: Request) -> Result<Response, ApiError> {
+    async fn handle(&self, caller: Caller, request: Request) -> Result<Response, ApiError> {
         match request {
             Request::Version => Ok(Response::Version(self.version())),
+            Request::Upgrade => self.upgrades.start_successor(caller.uid).map(Response::Upgrade),
+            Request::UpgradeStatus => Ok(Response::Upgrade(self.upgrades.status())),
             Request::ConfigShow => Ok(Response::Settings(self.config().await?.settings())),
             Request::ConfigReload => self.reload().await.map(Response::Changes),
             Request::ConfigCheck { text } => {
@@ -431,7 +453,10 @@ impl Backend for Standby {
                 self.is_beside_flannel.store(moves.count() > 0, Ordering::Relaxed);
                 problems.truncate(MAX_REPORTED);
                 *self.reported.lock() = problems;
-                Ok(Response::Kubernetes(KubernetesStatus::default()))
+                Ok(Response::Kubernetes(KubernetesStatus {
+                    pod: crate::process::upgrades::own_pod(),
+                    ..Default::default()
+                }))
             }
             Request::Status | Request::Doctor { .. } => Err(self.diagnosis()),
             _ => Err(self.refusal()),
@@ -488,6 +513,7 @@ mod tests {
             is_beside_flannel: AtomicBool::new(false),
             ready,
             events: EventLog::default(),
+            upgrades: Arc::new(Upgrades::new(Path::new(""), crate::start::Afterwards::Exit)),
             started: SystemTime::now(),
         };
         (standby, paths)

@@ -1,4 +1,7 @@
 //! The tasks and servers of a member: the order in which they start and stop, and the parts that each is given.
+//!
+//! The *writers* are those that change state files or the host, or serve requests that do. Only one daemon runs them at a time, so a
+//! take-over stops them first and starts them last.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -10,134 +13,235 @@ use tokio::sync::watch;
 use tokio::task;
 
 use super::Process;
+use super::threads::{STOP_WITHIN, Threads};
 use crate::discovery::names::{self, InternalClients, NameParts};
 use crate::discovery::services::checks::CheckParts;
 use crate::discovery::services::{self, ServiceFlowFile};
 use crate::driver::Driver;
+use crate::edge::Neighbours;
 use crate::health::metrics;
 use crate::health::problem_board::Reporter;
 use crate::http::HttpParts;
 use crate::kubernetes::{KubernetesTask, LearnedFile, LearnedTask, TableFile};
 use crate::membership::{IssuerTask, SavedMembership, keep, save_epoch};
+use crate::process::descriptors::Descriptors;
+use crate::process::halt::Halt;
 use crate::requests::{Api, Parts};
+use crate::take_over::{Footing, Outcome};
 use crate::uapi::WgDevice;
 use crate::{http, storage};
 
-pub(super) struct Starting {
-    pub(super) director: Driver,
-    pub(super) issuer: IssuerTask,
-    pub(super) boot_epoch: storage::BootEpoch,
+/// The state that the writers use, and keep while they are stopped.
+pub(super) struct WriterInputs {
+    pub(super) backend: Arc<Api>,
+    pub(super) issuer: Option<IssuerTask>,
+    /// Until it is saved for the first time.
+    pub(super) boot_epoch: Option<storage::BootEpoch>,
     pub(super) membership: watch::Receiver<Option<SavedMembership>>,
     pub(super) service_flows: ServiceFlowFile,
 }
 
-/// The running tasks.
-pub(super) struct Tasks {
-    stop: watch::Sender<bool>,
-    director: task::JoinHandle<()>,
-    checks: task::JoinHandle<()>,
-    issuer: task::JoinHandle<()>,
-    keeper: task::JoinHandle<()>,
-    kubernetes: task::JoinHandle<()>,
-    api: task::JoinHandle<()>,
-    names: Option<JoinHandle<()>>,
-    http: Option<JoinHandle<()>>,
-    uapi: Option<task::JoinHandle<()>>,
-    figures: Option<task::JoinHandle<()>>,
+/// The tasks and threads of a member.
+pub(super) struct Running {
+    pub(super) parts: Arc<Parts>,
+    pub(super) footing: Footing,
+    pub(super) threads: Threads,
+    /// Whether a signal to stop came during a hand-over that then failed.
+    pub(super) must_stop: bool,
+    stop_driver: watch::Sender<bool>,
+    driver: task::JoinHandle<Driver>,
+    names: Names,
+    inputs: WriterInputs,
+    writers: Option<Writers>,
 }
 
-impl Tasks {
-    /// Starts them all; a server that cannot start becomes a problem.
-    pub(super) async fn start(process: &Process, parts: &Parts, backend: &Arc<Api>, starting: Starting) -> Self {
-        let Starting { director, issuer, boot_epoch, membership, service_flows } = starting;
-        let (stop, stopped) = watch::channel(false);
-        let director = tokio::spawn(director.run(stopped.clone()));
-        let issuer = tokio::spawn(issuer.run(stopped.clone()));
-        let epoch = save_epoch(
-            parts.events.clone(),
-            parts.problem_board.clone(),
-            parts.settings.clone(),
-            boot_epoch,
-            stopped.clone(),
-        );
-        let keeper =
-            keep(parts.events.clone(), parts.problem_board.clone(), process.store.clone(), membership, stopped.clone());
-        let keeper = tokio::spawn(async move {
-            tokio::join!(keeper, epoch);
+/// The DNS server.
+struct Names {
+    halt: watch::Sender<Halt>,
+    thread: Option<JoinHandle<()>>,
+    servers: Vec<OwnServer>,
+}
+
+struct Writers {
+    stop: watch::Sender<bool>,
+    halt: watch::Sender<Halt>,
+    api: task::JoinHandle<()>,
+    http: Option<JoinHandle<()>>,
+    issuer: task::JoinHandle<Option<IssuerTask>>,
+    others: Vec<task::JoinHandle<()>>,
+}
+
+/// What is left of a member whose successor carries the packets.
+pub(super) struct Remains {
+    parts: Arc<Parts>,
+    threads: Threads,
+    names: Names,
+    neighbours: Option<Neighbours>,
+}
+
+impl Running {
+    /// Starts the driver and the DNS server. A server that cannot start becomes a problem.
+    pub(super) fn start(
+        process: &Process,
+        (parts, footing): (Arc<Parts>, Footing),
+        (driver, threads): (Driver, Threads),
+        inputs: WriterInputs,
+    ) -> Self {
+        let ((stop_driver, stopped), (halt, halted)) = (watch::channel(false), watch::channel(Halt::Not));
+        let driver = tokio::spawn(driver.run(stopped));
+        let mut servers = Vec::new();
+        let names = Names { thread: serve_names(&parts, &process.descriptors, halted, &mut servers), halt, servers };
+        Self { parts, footing, threads, must_stop: false, stop_driver, driver, names, inputs, writers: None }
+    }
+
+    pub(super) fn has_writers(&self) -> bool {
+        self.writers.is_some()
+    }
+
+    /// Starts the writers, and lets the plumbing change the host. A server that cannot start becomes a problem.
+    pub(super) async fn start_writers(&mut self, process: &Process) {
+        let (parts, inputs, descriptors) = (&*self.parts, &mut self.inputs, &*process.descriptors);
+        let ((stop, stopped), (halt, halted)) = (watch::channel(false), watch::channel(Halt::Not));
+        let (backend, directory) = (&inputs.backend, process.store.directory());
+        self.threads.start_saving(parts);
+        let (mut issuer, issuer_stopped) = (inputs.issuer.take(), stopped.clone());
+        let issuer = tokio::spawn(async move {
+            issuer.as_mut()?.run(issuer_stopped).await;
+            issuer
         });
+        let (events, board) = (&parts.events, &parts.problem_board);
+        let keeper =
+            keep(events.clone(), board.clone(), process.store.clone(), inputs.membership.clone(), stopped.clone());
         let kubernetes = KubernetesTask {
             state: parts.kubernetes.clone(),
-            file: TableFile::new(process.store.directory(), parts.host_facts.id),
+            file: TableFile::new(directory, parts.host_facts.id),
             member_state: parts.member_state.clone(),
-            problem_board: parts.problem_board.clone(),
+            problem_board: board.clone(),
         };
         let learned = LearnedTask {
             packet_path: parts.packet_path.clone(),
-            file: LearnedFile::new(process.store.directory(), parts.host_facts.id),
-            events: parts.events.clone(),
+            file: LearnedFile::new(directory, parts.host_facts.id),
+            events: events.clone(),
         };
-        let (kubernetes, learned) = (kubernetes.run(stopped.clone()), learned.run(stopped.clone()));
-        let history = backend.kubernetes.history.clone().run(stopped.clone());
-        let kubernetes = tokio::spawn(async move {
-            tokio::join!(kubernetes, learned, history);
-        });
-        let api = tokio::spawn(Arc::clone(&process.server).run(Arc::clone(backend), stopped.clone()));
+        let mut others = vec![
+            tokio::spawn(keeper),
+            tokio::spawn(kubernetes.run(stopped.clone())),
+            tokio::spawn(learned.run(stopped.clone())),
+            tokio::spawn(backend.kubernetes.history.clone().run(stopped.clone())),
+        ];
+        if let Some(epoch) = inputs.boot_epoch.take() {
+            others.push(tokio::spawn(save_epoch(
+                events.clone(),
+                board.clone(),
+                parts.settings.clone(),
+                epoch,
+                stopped.clone(),
+            )));
+        }
+        let api = tokio::spawn(Arc::clone(&process.server).run(Arc::clone(backend), halted.clone()));
         let wg = Arc::new(WgDevice {
-            events: parts.events.clone(),
+            events: events.clone(),
             gossip_view: parts.gossip_view.clone(),
             host_facts: parts.host_facts.clone(),
             peer_table: parts.peer_table.clone(),
             settings: parts.settings.clone(),
             layer_editor: Arc::clone(&backend.layer_editor),
         });
-        let uapi = uapi(parts).map(|server| tokio::spawn(server.run(wg, stopped.clone())));
+        others.extend(uapi(parts, descriptors).map(|server| tokio::spawn(server.run(wg, stopped.clone()))));
         let mut servers = Vec::new();
-        let http = serve_http(parts, backend, stopped.clone(), &mut servers);
-        let figures = figures(parts)
-            .await
-            .map(|server| tokio::spawn(server.run(Arc::clone(&backend.metrics_page), stopped.clone())));
-        let names = serve_names(parts, stopped.clone(), &mut servers);
-        let led = parts.plumbing.change(async move |plumber| {
-            plumber.set_servers(servers).await;
-            Ok(())
-        });
-        if led.await.is_err() {
+        let http = serve_http(parts, (backend, descriptors), halted, &mut servers);
+        let page = Arc::clone(&backend.metrics_page);
+        others.extend(figures(parts, descriptors).map(|server| tokio::spawn(server.run(page, stopped.clone()))));
+        descriptors.close_unused();
+        servers.extend_from_slice(&self.names.servers);
+        if parts.plumbing.serve(servers).await.is_err() {
             tracing::warn!("questions of containers are not led to this host's servers: the host plumbing has stopped");
         }
         let check_parts = Arc::new(CheckParts {
             gossip_view: parts.gossip_view.clone(),
             packet_path: parts.packet_path.clone(),
-            problem_board: parts.problem_board.clone(),
+            problem_board: board.clone(),
             service_state: parts.service_state.clone(),
             settings: parts.settings.clone(),
         });
-        let checks = tokio::spawn(services::checks::run(check_parts, service_flows, stopped.clone()));
-        Self { stop, director, names, http, checks, issuer, keeper, kubernetes, api, uapi, figures }
+        others.push(tokio::spawn(services::checks::run(check_parts, inputs.service_flows.clone(), stopped)));
+        self.writers = Some(Writers { stop, halt, api, http, issuer, others });
     }
 
-    /// Tells them to stop, and waits for each.
-    pub(super) async fn stop(self) {
-        let Self { stop, director, names, http, checks, issuer, keeper, kubernetes, api, uapi, figures } = self;
-        let _ = stop.send(true);
-        let _ = director.await;
-        for thread in [names, http].into_iter().flatten() {
-            let _ = tokio::task::spawn_blocking(move || thread.join()).await;
+    /// Stops the writers, and waits until they have saved their state. At a gentle halt the requests under way are finished first.
+    pub(super) async fn stop_writers(&mut self, how: Halt) {
+        let Some(Writers { stop, halt, api, http, issuer, others }) = self.writers.take() else { return };
+        halt.send_replace(how);
+        if how == Halt::AtOnce {
+            stop.send_replace(true);
         }
-        let _ = checks.await;
-        let _ = issuer.await;
-        let _ = keeper.await;
-        let _ = kubernetes.await;
         let _ = api.await;
-        for server in [uapi, figures].into_iter().flatten() {
-            let _ = server.await;
+        join(http).await;
+        stop.send_replace(true);
+        self.inputs.issuer = issuer.await.ok().flatten();
+        for task in others {
+            let _ = task.await;
+        }
+    }
+
+    /// Stops the driver.
+    async fn stop_driver(&mut self) -> Option<Driver> {
+        self.stop_driver.send_replace(true);
+        (&mut self.driver).await.ok()
+    }
+
+    /// Stops all tasks, and returns the threads. `farewell` is the driver's last act.
+    pub(super) async fn stop(mut self, how: Halt, farewell: impl FnOnce(Driver)) -> Threads {
+        if how == Halt::Gently {
+            self.stop_writers(how).await;
+        }
+        if let Some(driver) = self.stop_driver().await {
+            farewell(driver);
+        }
+        self.names.halt.send_replace(Halt::AtOnce);
+        self.stop_writers(how).await;
+        join(self.names.thread).await;
+        self.threads
+    }
+
+    /// Stops gossip and the fast path after the switch. DNS queries and ARP requests are still answered.
+    pub(super) async fn retire(mut self) -> Remains {
+        let neighbours = self.stop_driver().await.and_then(Driver::step_aside);
+        self.parts.packet_path.offloader.get().inspect(|fast_path| fast_path.stop());
+        Remains { parts: self.parts, threads: self.threads, names: self.names, neighbours }
+    }
+}
+
+impl Remains {
+    /// Leaves new DNS queries and ARP requests to the successor.
+    pub(super) fn stop_answering(&mut self) {
+        self.names.halt.send_replace(Halt::Gently);
+        self.neighbours = None;
+    }
+
+    /// Ends all threads. After a commit it waits for the DNS queries under way; otherwise those finish beside the next start.
+    pub(super) async fn end(mut self, outcome: Outcome) {
+        self.stop_answering();
+        self.parts.packet_path.workers.stop(false);
+        self.threads.finish(&self.parts.packet_path).await;
+        // The thread is held, so it ends without removing anything.
+        let _ = tokio::time::timeout(STOP_WITHIN, self.parts.plumbing.stop()).await;
+        if outcome == Outcome::Committed {
+            join(self.names.thread).await;
         }
     }
 }
 
+async fn join(thread: Option<JoinHandle<()>>) {
+    if let Some(thread) = thread {
+        let _ = task::spawn_blocking(move || thread.join()).await;
+    }
+}
+
 /// Starts the socket for the `wg` tools. A failure is not fatal.
-fn uapi(parts: &Parts) -> Option<crate::uapi::Server> {
+fn uapi(parts: &Parts, descriptors: &Descriptors) -> Option<crate::uapi::Server> {
     let path = crate::uapi::socket_path(&parts.settings.config.load().overlay.interface);
-    match crate::uapi::Server::bind(&path) {
+    match crate::uapi::Server::bind(&path, descriptors) {
         Ok(server) => Some(server),
         Err(problem) => {
             parts.problem_board.not_started(Reporter::WgTools, problem);
@@ -147,7 +251,12 @@ fn uapi(parts: &Parts) -> Option<crate::uapi::Server> {
 }
 
 /// Starts the DNS server and adds its redirects to `asked`. A failure is not fatal.
-fn serve_names(parts: &Parts, stop: watch::Receiver<bool>, asked: &mut Vec<OwnServer>) -> Option<JoinHandle<()>> {
+fn serve_names(
+    parts: &Parts,
+    descriptors: &Descriptors,
+    halt: watch::Receiver<Halt>,
+    asked: &mut Vec<OwnServer>,
+) -> Option<JoinHandle<()>> {
     if !parts.settings.config.load().dns.enabled {
         return None;
     }
@@ -162,7 +271,7 @@ fn serve_names(parts: &Parts, stop: watch::Receiver<bool>, asked: &mut Vec<OwnSe
             plumbing: parts.plumbing.clone(),
         },
     };
-    match names::start(name_parts, &parts.settings.config.load(), stop) {
+    match names::start(name_parts, &parts.settings.config.load(), descriptors, halt) {
         Ok((servers, thread)) => {
             let _ = parts.name_state.served_at.set(servers.iter().map(|server| server.address.ip()).collect());
             asked.extend(servers);
@@ -184,8 +293,8 @@ fn serve_names(parts: &Parts, stop: watch::Receiver<bool>, asked: &mut Vec<OwnSe
 /// Starts the HTTP server for services and records its redirects. A failure is not fatal.
 fn serve_http(
     parts: &Parts,
-    backend: &Arc<Api>,
-    stop: watch::Receiver<bool>,
+    (backend, descriptors): (&Arc<Api>, &Descriptors),
+    halt: watch::Receiver<Halt>,
     asked: &mut Vec<OwnServer>,
 ) -> Option<JoinHandle<()>> {
     let address = parts.settings.config.load().services.http?;
@@ -202,7 +311,7 @@ fn serve_http(
         service_requests: Arc::clone(&backend.service_requests),
         metrics_page: Arc::clone(&backend.metrics_page),
     });
-    match http::start(&http_parts, address, stop) {
+    match http::start(&http_parts, address, descriptors, halt) {
         Ok((servers, thread)) => {
             asked.extend(servers);
             Some(thread)
@@ -215,9 +324,9 @@ fn serve_http(
 }
 
 /// Starts the metrics server. A failure is not fatal.
-async fn figures(parts: &Parts) -> Option<metrics::Server> {
+fn figures(parts: &Parts, descriptors: &Descriptors) -> Option<metrics::Server> {
     let address = parts.settings.config.load().metrics.listen?;
-    match metrics::Server::bind(address, metrics::Deadlines::default()).await {
+    match metrics::Server::bind(address, metrics::Deadlines::default(), descriptors) {
         Ok(server) => Some(server),
         Err(problem) => {
             parts.problem_board.not_started(Reporter::Metrics, problem);

@@ -5,16 +5,15 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crossbeam_channel::Receiver;
+use crossbeam_channel::{Receiver, Sender};
 use overlay_control::ApiError;
 use overlay_dataplane::{Engine, SavedWhile};
-use overlay_forwarder::device::{DeviceConfig, Queue};
 use overlay_forwarder::handshake::HandshakeThread;
 use overlay_forwarder::shared::{HandshakeMessage, WorkerCommand};
 use overlay_forwarder::wireguard::Keys;
 use overlay_forwarder::worker::{Worker, WorkerParts};
 
-use super::sockets::Sockets;
+use super::ports::Ports;
 use crate::process::errors::internal;
 use crate::requests::Parts;
 use crate::state::packet_path::PacketPath;
@@ -28,13 +27,10 @@ pub(super) type WorkerInbox = (Receiver<WorkerCommand>, OwnedFd);
 
 /// The resources that move into the threads.
 pub(super) struct ThreadInputs {
-    /// One TUN queue per worker.
-    pub(super) queues: Vec<Queue>,
     /// One inbox per worker.
     pub(super) worker_inboxes: Vec<WorkerInbox>,
     pub(super) keys: Keys,
     pub(super) handshake_messages: Receiver<HandshakeMessage>,
-    pub(super) flows: FlowStore,
 }
 
 /// The running threads.
@@ -42,18 +38,26 @@ pub(super) struct Threads {
     workers: Vec<JoinHandle<()>>,
     handshakes: JoinHandle<()>,
     offload: Option<JoinHandle<()>>,
-    saver: FlowSaver,
+    saver: Option<FlowSaver>,
+}
+
+/// Holds the workers and the handshake thread back. They end if it is dropped unopened.
+pub(super) struct Gate(Sender<()>, usize);
+
+impl Gate {
+    pub(super) fn open(self) {
+        // A thread that has ended is reported as such.
+        (0..self.1).for_each(|_| _ = self.0.send(()));
+    }
 }
 
 impl Threads {
-    /// Starts the workers, then the threads for handshakes and the fast path, then the flow saver.
-    pub(super) fn start(
-        parts: &Parts,
-        device: &DeviceConfig,
-        sockets: &Sockets,
-        inputs: ThreadInputs,
-    ) -> Result<Self, ApiError> {
-        let ThreadInputs { queues, worker_inboxes, keys, handshake_messages, flows } = inputs;
+    /// Starts the workers, and the threads for handshakes and the fast path. No packet is read before the gate opens.
+    pub(super) fn start(parts: &Parts, ports: Ports, inputs: ThreadInputs) -> Result<(Self, Gate), ApiError> {
+        let (Ports { device, queues, sockets, .. }, ThreadInputs { worker_inboxes, keys, handshake_messages }) =
+            (ports, inputs);
+        let (open, opened) = crossbeam_channel::unbounded();
+        let gate = Gate(open, queues.len() + 1);
         let PacketPath { shared, conntrack, .. } = &*parts.packet_path;
         let mut workers = Vec::new();
         for (index, (queue, (commands, wake))) in queues.into_iter().zip(worker_inboxes).enumerate() {
@@ -68,28 +72,43 @@ impl Threads {
                 listen_port: parts.settings.config.load().overlay.listen_port,
             };
             let thread = std::thread::Builder::new().name(format!("worker-{index}"));
-            let thread = Worker::new(Arc::clone(shared), worker).and_then(|worker| thread.spawn(move || worker.run()));
+            let (worker, opened) = (Worker::new(Arc::clone(shared), worker), opened.clone());
+            let thread = worker.and_then(|worker| thread.spawn(move || worker.run_after(&opened)));
             workers.push(thread.map_err(|error| internal("a worker thread cannot start", error))?);
         }
 
         let thread = HandshakeThread::new(Arc::clone(shared), keys, handshake_messages, sockets.first());
-        let handshakes = std::thread::Builder::new().name("handshakes".into()).spawn(move || thread.run());
+        let handshakes = std::thread::Builder::new()
+            .name("handshakes".into())
+            .spawn(move || opened.recv().map_or((), |()| thread.run()));
         let handshakes = handshakes.map_err(|error| internal("the handshake thread cannot start", error))?;
 
         let thread = std::thread::Builder::new().name("offload".into());
         let offload = parts.packet_path.offloader.get().cloned().map(|fast_path| thread.spawn(move || fast_path.run()));
         let offload = offload.transpose().map_err(|error| internal("the fast path's thread cannot start", error))?;
+        Ok((Self { workers, handshakes, offload, saver: None }, gate))
+    }
 
+    /// Starts the thread that saves flows.
+    pub(super) fn start_saving(&mut self, parts: &Parts) {
         let saver = FlowSaver::start(SaverParts {
-            store: flows,
+            store: flow_store(parts),
             state_dir: parts.settings.config.load().paths.state_dir.clone(),
-            table: Arc::clone(conntrack),
+            table: Arc::clone(&parts.packet_path.conntrack),
             figures: Arc::clone(&parts.flow_saves),
             events: parts.events.clone(),
             problem_board: Arc::clone(&parts.problem_board),
         });
-        let saver = saver.map_err(|error| internal("the thread that saves flows cannot start", error))?;
-        Ok(Self { workers, handshakes, offload, saver })
+        let failed =
+            |error: &_| parts.events.warn("flows-not-saved", None, format!("their thread cannot start: {error}"));
+        self.saver = saver.inspect_err(failed).ok();
+    }
+
+    /// Saves the flows once more while packets pass, and ends that thread.
+    pub(super) async fn stop_saving(&mut self) {
+        if let Some(saver) = self.saver.take() {
+            let _ = tokio::task::spawn_blocking(move || saver.finish(SavedWhile::Running)).await;
+        }
     }
 
     /// Says which thread has ended on its own, if one that packets depend on has.
@@ -112,7 +131,7 @@ impl Threads {
             let _ = offload.map(JoinHandle::join);
             let ended: Vec<_> = workers.into_iter().map(JoinHandle::join).collect();
             let saved = if ended.iter().all(Result::is_ok) { SavedWhile::Stopped } else { SavedWhile::Running };
-            saver.finish(saved);
+            saver.into_iter().for_each(|saver| saver.finish(saved));
         };
         let _ = tokio::task::spawn_blocking(ending).await;
         // The port must be free for what comes next. The thread drains its queue all the time, so there is room.
@@ -120,4 +139,10 @@ impl Threads {
             let _ = tokio::task::spawn_blocking(move || handshakes.join()).await;
         }
     }
+}
+
+/// The file of this host's flows.
+pub(super) fn flow_store(parts: &Parts) -> FlowStore {
+    let state_dir = &parts.settings.config.load().paths.state_dir;
+    FlowStore::new(state_dir, parts.host_facts.id, overlay_forwarder::device::own_uid())
 }

@@ -1,7 +1,7 @@
 //! The socket and its connections.
 
-use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
@@ -16,27 +16,23 @@ use zeroize::Zeroizing;
 
 use super::WgDevice;
 use super::request::Request;
+use crate::control_socket::socket_file::{BindError, bind_private};
+use crate::process::descriptors::{Descriptors, Lifetime};
 
 /// Connections at a time; more are closed at once.
 const MAX_CONNECTIONS: usize = 16;
 const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// Timeout for each step of a request: receiving it, handling it, and sending the response.
 const DEADLINE: Duration = Duration::from_secs(5);
+/// Grace period for running requests when the server stops.
+const DRAIN_DEADLINE: Duration = Duration::from_secs(1);
 /// How long to wait after a failed accept, so that the loop never spins.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The open socket; its file is removed on drop.
+/// The open socket.
 #[derive(Debug)]
 pub(crate) struct Server {
     listener: UnixListener,
-    path: PathBuf,
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        // The file may be gone already, with the directory.
-        let _ = fs::remove_file(&self.path);
-    }
 }
 
 impl Server {
@@ -44,8 +40,8 @@ impl Server {
     ///
     /// # Errors
     /// With the problem to show: the daemon works without this socket.
-    pub(crate) fn bind(path: &Path) -> Result<Self, Problem> {
-        Self::open(path).map_err(|error| Problem {
+    pub(crate) fn bind(path: &Path, descriptors: &Descriptors) -> Result<Self, Problem> {
+        Self::open(path, descriptors).map_err(|error| Problem {
             code: ProblemCode::UapiSocket.into(),
             what: format!("the socket {} for the wg tools cannot be opened", path.display()),
             why: error.to_string(),
@@ -55,34 +51,20 @@ impl Server {
         })
     }
 
-    fn open(path: &Path) -> io::Result<Self> {
+    fn open(path: &Path, descriptors: &Descriptors) -> io::Result<Self> {
         if let Some(directory) = path.parent() {
             fs::DirBuilder::new().recursive(true).mode(0o755).create(directory)?;
         }
-        match fs::symlink_metadata(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
-            Ok(metadata) if !metadata.file_type().is_socket() => return Err(io::ErrorKind::AlreadyExists.into()),
-            Ok(_) => match std::os::unix::net::UnixStream::connect(path) {
-                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
-                Ok(_) => return Err(io::ErrorKind::AddrInUse.into()),
-                Err(error) => return Err(error),
-            },
-        }
-        // Made under another name and moved, so that nobody connects before the mode is right.
-        let fresh = path.with_extension(format!("new.{}", std::process::id()));
-        let _ = fs::remove_file(&fresh);
-        let listener = UnixListener::bind(&fresh)?;
-        let placed =
-            fs::set_permissions(&fresh, fs::Permissions::from_mode(0o600)).and_then(|()| fs::rename(&fresh, path));
-        if let Err(error) = placed {
-            let _ = fs::remove_file(&fresh);
-            return Err(error);
-        }
-        Ok(Self { listener, path: path.to_owned() })
+        let listener =
+            descriptors.listen_at(path, Lifetime::Member, || bind_private(path)).map_err(|error| match error {
+                BindError::InUse(_) => io::ErrorKind::AddrInUse.into(),
+                BindError::NotASocket(_) => io::ErrorKind::AlreadyExists.into(),
+                BindError::Io { error, .. } => error,
+            })?;
+        Ok(Self { listener: UnixListener::from_std(listener)? })
     }
 
-    /// Serves until `stop` turns true or its sender goes away; open connections are closed then.
+    /// Serves until `stop` turns true or its sender goes away; open connections get a moment to finish.
     pub(crate) async fn run(self, api: Arc<WgDevice>, mut stop: watch::Receiver<bool>) {
         let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         let mut connections = tokio::task::JoinSet::new();
@@ -109,6 +91,7 @@ impl Server {
                 }
             });
         }
+        let _ = timeout(DRAIN_DEADLINE, async { while connections.join_next().await.is_some() {} }).await;
     }
 }
 

@@ -11,7 +11,7 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use overlay_wire::offload::VnetHeader;
 
 use super::{DeviceError, Offload};
-use crate::tuntap::{attach, ioctl, open_driver, request};
+use crate::tuntap::{attach, index_of, ioctl, open_driver, request};
 
 const TUNSETPERSIST: libc::c_ulong = 0x4004_54cb;
 const TUNSETOFFLOAD: libc::c_ulong = 0x4004_54d0;
@@ -76,18 +76,21 @@ pub(super) fn open(name: &str) -> Result<(OwnedFd, Offload), OpenError> {
     let little: libc::c_int = 1;
     // SAFETY: TUNSETVNETLE reads one int.
     ioctl(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETVNETLE, &little) }).map_err(fail("header size"))?;
+    let offload = enable_offloads(&fd).map_err(fail("offload"))?;
+    set_persistent(&fd, true).map_err(fail("persist"))?;
+    Ok((fd, offload))
+}
+
+/// Switches on the offloads that the kernel has.
+pub(super) fn enable_offloads(fd: &OwnedFd) -> io::Result<Offload> {
     let tcp = TUN_F_CSUM | TUN_F_TSO4 | TUN_F_TSO6 | TUN_F_TSO_ECN;
     // SAFETY: TUNSETOFFLOAD takes its flags by value.
     let with_udp = unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETOFFLOAD, tcp | TUN_F_USO4 | TUN_F_USO6) };
-    let offload = if with_udp == 0 {
-        Offload::TcpAndUdp
-    } else {
-        // SAFETY: as above.
-        ioctl(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETOFFLOAD, tcp) }).map_err(fail("offload"))?;
-        Offload::Tcp
-    };
-    set_persistent(&fd, true).map_err(fail("persist"))?;
-    Ok((fd, offload))
+    if with_udp == 0 {
+        return Ok(Offload::TcpAndUdp);
+    }
+    // SAFETY: as above.
+    ioctl(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETOFFLOAD, tcp) }).map(|()| Offload::Tcp)
 }
 
 /// Removes a TUN device that an earlier run left with a different number of queues, which the kernel refuses to open.
@@ -105,8 +108,7 @@ pub(super) fn discard_left(name: &str, many: bool) -> io::Result<bool> {
 
 /// Whether there is an interface of this name.
 pub(super) fn exists(name: &str) -> bool {
-    // SAFETY: the name of an ifreq ends with a zero.
-    request(name).is_ok_and(|request| unsafe { libc::if_nametoindex(request.ifr_name.as_ptr()) } != 0)
+    index_of(name).is_ok()
 }
 
 /// Makes the device outlive its descriptor, or not.

@@ -9,7 +9,7 @@ mod faults;
 mod plain;
 
 use std::io::{self, IoSlice};
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
 pub use credits::Credits;
@@ -100,15 +100,30 @@ impl Queue {
     /// When the driver is missing, permission is missing, or another process holds the device.
     pub fn open(config: &DeviceConfig, index: QueueIndex) -> Result<Self, DeviceError> {
         let (fd, offload) = Self::open_device(config)?;
-        // An earlier daemon may have left its program attached, with sources still limited.
+        let queue = Self { fd, index, offload };
+        queue.set_filter(config);
+        Ok(queue)
+    }
+
+    /// Takes a queue that another process has opened, and may still use.
+    ///
+    /// # Errors
+    /// When its device is gone.
+    pub fn adopt(fd: OwnedFd, index: QueueIndex) -> io::Result<Self> {
+        let has_headers = crate::tuntap::flags(fd.as_fd())? & libc::IFF_VNET_HDR != 0;
+        let offload = if has_headers { fast::enable_offloads(&fd)? } else { Offload::None };
+        Ok(Self { fd, index, offload })
+    }
+
+    /// Replaces the program at the device's entry. An earlier daemon may have left its own, with sources still limited.
+    pub(crate) fn set_filter(&self, config: &DeviceConfig) {
         let filtered = match &config.credits {
-            Some(credits) => credits.attach(&fd),
-            None => fast::set_filter(&fd, None),
+            Some(credits) => credits.attach(&self.fd),
+            None => fast::set_filter(&self.fd, None),
         };
         if let Err(error) = filtered {
             tracing::debug!(device = %config.name, cause = %error, "no program at the entry of the TUN device");
         }
-        Ok(Self { fd, index, offload })
     }
 
     /// A queue without a device: packets are read from a socket and written to it.
@@ -179,6 +194,18 @@ impl Queue {
     pub fn write(&self, parts: &[IoSlice<'_>]) -> io::Result<()> {
         fast::writev(&self.fd, if self.offload == Offload::None { &parts[1..] } else { parts })
     }
+}
+
+impl AsFd for Queue {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+}
+
+/// Whether the descriptor of a queue still has its device.
+#[must_use]
+pub fn is_attached(queue: BorrowedFd<'_>) -> bool {
+    crate::tuntap::flags(queue).is_ok()
 }
 
 /// Whether the error says that the device is gone and must be opened again (EBADFD, or the descriptor's EBADF).

@@ -27,7 +27,7 @@ use crate::shared::SharedRef;
 use hooks::Hooks;
 pub use hooks::remove_programs;
 pub use programs::Programs;
-use table::{Table, VALID_FOR};
+use table::Table;
 
 /// How often flows are reviewed, unless that would take more than a twentieth of a processor.
 const REVIEW_EVERY: Duration = Duration::from_millis(250);
@@ -90,6 +90,8 @@ struct State {
     review_at: Instant,
     /// The earliest time for a review that a new generation asks for.
     rested_at: Instant,
+    /// Whether offers are turned down.
+    is_held: bool,
 }
 
 /// The fast path of one daemon.
@@ -99,6 +101,8 @@ pub struct FastPath {
     shared: SharedRef,
     state: Mutex<State>,
     is_stopped: AtomicBool,
+    /// Whether the programs of the last run may still be attached.
+    may_overlap: AtomicBool,
 }
 
 impl FastPath {
@@ -109,9 +113,14 @@ impl FastPath {
         let programs = Arc::new(programs);
         let hooks = Hooks::new(Arc::clone(&programs), &device.interface);
         let table = Table::new(hooks, shared.clone(), conntrack, device.mtu);
-        let state =
-            Mutex::new(State { table, phase: Phase::Starting, review_at: shared.start, rested_at: shared.start });
-        Self { programs, shared, state, is_stopped: AtomicBool::new(false) }
+        let state = Mutex::new(State {
+            table,
+            phase: Phase::Starting,
+            review_at: shared.start,
+            rested_at: shared.start,
+            is_held: false,
+        });
+        Self { programs, shared, state, is_stopped: AtomicBool::new(false), may_overlap: AtomicBool::new(false) }
     }
 
     /// The body of the thread `offload`. It ends after [`Self::stop`], and the kernel then carries on for 10 s.
@@ -145,7 +154,7 @@ impl FastPath {
             state.rested_at = now + took * REST_FACTOR;
             state.review_at = now + (took * PAUSE_FACTOR).clamp(REVIEW_EVERY, MAX_PAUSE);
         }
-        if !offers.is_empty() {
+        if !offers.is_empty() && !state.is_held {
             state.table.insert(offers, now);
         }
         let due = if state.table.is_outdated() { state.rested_at.min(state.review_at) } else { state.review_at };
@@ -158,16 +167,38 @@ impl FastPath {
         self.shared.offers.wake();
     }
 
-    /// Says which configuration and policy are in force. The first call decides about the programs of the last run: they carry
-    /// their flows for two more seconds if that run had the same fingerprint, and are removed at once otherwise.
+    /// Decides about the programs of the last run. They carry their flows for two more seconds if that run had the same fingerprint,
+    /// and are removed at once otherwise. Nothing is attached before this call.
+    pub fn begin(&self) {
+        let (state, now) = (&mut *self.state.lock(), Instant::now());
+        if state.table.hooks.finds_own_name() {
+            state.phase = Phase::Overlapping(now + OVERLAP);
+            self.may_overlap.store(true, SeqCst);
+        } else {
+            self.attach(state, now);
+        }
+        self.shared.offers.wake();
+    }
+
+    /// Stops giving the kernel new flows. A successor would not learn that their TCP windows move there.
+    pub fn hold(&self) {
+        self.state.lock().is_held = true;
+    }
+
+    /// Undoes [`Self::hold`].
+    pub fn resume(&self) {
+        self.state.lock().is_held = false;
+    }
+
+    /// Says which configuration and policy are in force.
     pub fn set_fingerprint(&self, fingerprint: u64) {
         if self.programs.fingerprint.swap(fingerprint, SeqCst) == fingerprint {
             return;
         }
         let (state, now) = (&mut *self.state.lock(), Instant::now());
         match state.phase {
-            Phase::Starting if state.table.hooks.finds_own_name() => state.phase = Phase::Overlapping(now + OVERLAP),
-            Phase::Starting | Phase::Overlapping(_) => self.attach(state, now),
+            Phase::Starting => {}
+            Phase::Overlapping(_) => self.attach(state, now),
             Phase::Attached(_) => state.table.hooks.repair(),
         }
         self.shared.offers.wake();
@@ -175,7 +206,7 @@ impl FastPath {
 
     /// Removes the programs of the last run, if they are still there. Nothing can stop their flows one by one.
     pub fn take_over(&self) {
-        if self.shared.start.elapsed() < VALID_FOR {
+        if self.may_overlap.swap(false, SeqCst) {
             let state = &mut *self.state.lock();
             if let Phase::Overlapping(_) = state.phase {
                 self.attach(state, Instant::now());

@@ -163,10 +163,13 @@ pub fn pose_as_tunnel(socket: &impl AsRawFd) -> io::Result<()> {
 
 /// Asks for large buffers: past the system limit where CAP_NET_ADMIN allows, else up to it.
 fn grow_buffers(socket: &Socket) {
-    let bytes = BUFFER_BYTES as libc::c_int;
     grow_receive_buffer(socket, 4 * BUFFER_BYTES);
-    if set_int(socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, bytes).is_err() {
-        let _ = socket.set_send_buffer_size(BUFFER_BYTES);
+    grow_send_buffer(socket, BUFFER_BYTES);
+}
+
+pub(crate) fn grow_send_buffer(socket: &Socket, bytes: usize) {
+    if set_int(socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, bytes as libc::c_int).is_err() {
+        let _ = socket.set_send_buffer_size(bytes);
     }
 }
 

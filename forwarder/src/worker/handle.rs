@@ -25,19 +25,32 @@ impl Workers {
         Self(workers.into())
     }
 
+    /// Gives the first worker a command; false when its queue is full or it has ended.
+    pub(crate) fn send_to_first(&self, command: WorkerCommand) -> bool {
+        self.0.first().is_some_and(|worker| worker.send(command))
+    }
+
+    /// Stops all workers for a successor, and waits until they have decided their last packets. Returns whether all did so in time.
+    #[must_use]
+    pub fn hand_over(&self, timeout: Duration) -> bool {
+        let (done, finished) = crossbeam_channel::bounded(self.0.len());
+        let asked = self.0.iter().filter(|worker| worker.send(WorkerCommand::HandOver(done.clone()))).count();
+        asked == self.0.len() && (0..asked).all(|_| finished.recv_timeout(timeout).is_ok())
+    }
+
     /// Has the first worker treat this packet as if read from the device; false when its queue is full or it has ended.
     pub fn inject(&self, packet: Vec<u8>) -> bool {
-        self.0.first().is_some_and(|worker| worker.send(WorkerCommand::Inject(packet)))
+        self.send_to_first(WorkerCommand::Inject(packet))
     }
 
     /// Has the first worker write packets to the device, past the filter; false when its queue is full or it has ended.
     pub fn deliver(&self, packets: Vec<Vec<u8>>) -> bool {
-        self.0.first().is_some_and(|worker| worker.send(WorkerCommand::Deliver(packets)))
+        self.send_to_first(WorkerCommand::Deliver(packets))
     }
 
     /// Has the first worker send padded probes, each inner list as one run; false when its queue is full or it has ended.
     pub fn probe(&self, peer: PeerIndex, runs: Vec<Vec<Vec<u8>>>) -> bool {
-        self.0.first().is_some_and(|worker| worker.send(WorkerCommand::Probe(peer, runs)))
+        self.send_to_first(WorkerCommand::Probe(peer, runs))
     }
 
     /// Wakes all workers after the tables or services changed, so that they decide pending packets again.

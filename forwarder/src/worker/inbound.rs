@@ -21,7 +21,8 @@ use super::{RawSocket, ReceiveSockets, Worker};
 use crate::counters::PathDrop;
 use crate::peers::{Peer, PeerKind};
 use crate::probe;
-use crate::shared::{Datagram, HandshakeMessage, SharedRef};
+use crate::shared::{Datagram, HandshakeMessage, Shared, SharedRef};
+use crate::sibling::{Content, Parcel};
 use crate::snapshot::{GreOptions, Snapshot};
 use crate::underlay::{Family, RawProtocol, ReceiveBatch, Received, SegmentSizes};
 use crate::wireguard::{OpenError, message_kind, receiver_index};
@@ -183,8 +184,7 @@ impl Inbound {
         let (snapshot, now) = (turn.snapshot, turn.now);
         let peer = receiver_index(datagram).and_then(|index| snapshot.by_receiver.get(&(index >> 8)).copied());
         let Some(locked) = peer.and_then(|peer| turn.lock_peer(peer, &self.shared.lock_waits)) else {
-            self.shared.counters.add(PathDrop::UnknownSession, 1);
-            return;
+            return pass_to_predecessor(&self.shared, datagram, message.tos);
         };
         let index = locked.index;
         let Some(tunnel) = locked.state.tunnel.as_mut() else {
@@ -361,6 +361,16 @@ impl Inbound {
     }
 }
 
+/// Passes on a datagram of an unknown session if that is the predecessor's, and drops it otherwise.
+#[cold]
+fn pass_to_predecessor(shared: &Shared, datagram: &[u8], tos: u8) {
+    let (sibling, receiver) = (shared.sibling.load(), receiver_index(datagram).unwrap_or(0) >> 8);
+    let sibling = sibling.as_ref().filter(|sibling| sibling.peer(receiver).is_some());
+    if !sibling.is_some_and(|it| it.send(Parcel { content: Content::Sealed, tos, receiver, bytes: datagram })) {
+        shared.counters.add(PathDrop::UnknownSession, 1);
+    }
+}
+
 /// Copies an unauthenticated datagram for another thread. No handshake or gossip is longer than [`MAX_DATAGRAM_BYTES`], so one more
 /// byte is enough for the reader to refuse it, and a stranger cannot fill the queues with 64 KiB each.
 fn copy(datagram: &[u8], message: &Received<'_>) -> Datagram {
@@ -451,6 +461,21 @@ impl Worker {
             self.inbound.raw_batch = batch;
         }
         total
+    }
+
+    /// Delivers a packet that the predecessor has opened.
+    pub(super) fn receive_opened(&mut self, peer: PeerIndex, tos: u8, packet: &[u8]) {
+        let (snapshot, now) = (self.shared.snapshot.load(), Instant::now());
+        let (Some(path), Some(room)) = (snapshot.peer(peer), self.inbound.arena.get_mut(..packet.len())) else {
+            return;
+        };
+        room.copy_from_slice(packet);
+        path.peer.counters.received(1, packet.len() as u64, self.shared.millis(now));
+        let carrier = if matches!(path.peer.kind, PeerKind::Member(_)) { Carrier::Member } else { Carrier::Foreign };
+        self.refresh_services(now);
+        self.inbound.take_inner(0, packet.len(), peer, tos, Joining::Off, carrier);
+        self.deliver_batch(&snapshot, now);
+        self.blocked = self.transmitter.flush();
     }
 
     /// Decides and writes the packets and super-packets of a batch.

@@ -24,6 +24,7 @@ mod learning;
 mod outbound;
 mod packet;
 mod pending;
+mod succession;
 #[cfg(test)]
 mod testing;
 mod translate;
@@ -353,6 +354,12 @@ impl Worker {
             WorkerCommand::TablesChanged => {}
             WorkerCommand::Counters(answer) => {
                 let _ = answer.send(WorkerReport { engine: self.engine.counters().clone(), turns: self.turns });
+            }
+            WorkerCommand::Opened { peer, tos, packet } => self.receive_opened(peer, tos, &packet),
+            WorkerCommand::Pending { peer, description } => self.take_pending_over(peer, description),
+            WorkerCommand::HandOver(done) => {
+                self.hand_over(&done);
+                return false;
             }
             WorkerCommand::Stop { remove_device } => {
                 if let (true, Some(queue)) = (remove_device, &self.queue)

@@ -5,12 +5,15 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use overlay_dataplane::{DropReason, Origin, Verdict};
+use overlay_wire::PeerIndex;
+use overlay_wire::offload::VnetHeader;
 use overlay_wire::packet::Headers;
 
 use super::Worker;
 use super::packet::{Segmentation, SuperPacket};
 use super::turn::Turn;
 use crate::shared::WorkerEvent;
+use crate::sibling::{Content, FROM_DEVICE, Parcel};
 use crate::snapshot::Snapshot;
 
 /// A copy of a packet or super-packet that waits for labels.
@@ -32,6 +35,21 @@ impl PendingPacket {
 
     fn as_super_packet(&mut self) -> SuperPacket<'_> {
         SuperPacket::contiguous(self.origin, &mut self.bytes, &self.headers, self.segmentation)
+    }
+
+    /// The form for a successor: the device header, the length and the number of segments (2 bytes each), and the packet.
+    fn emit(&self) -> Vec<u8> {
+        let Segmentation { vnet, segment_len, segments } = self.segmentation;
+        [&vnet.emit()[..], &(segment_len as u16).to_be_bytes(), &(segments as u16).to_be_bytes(), &self.bytes].concat()
+    }
+
+    fn parse(origin: Origin, mut description: Vec<u8>) -> Option<Self> {
+        let vnet = VnetHeader::parse(&description).ok()?;
+        let [a, b, c, d] = *description.get(VnetHeader::LEN..)?.first_chunk()?;
+        let (segment_len, segments) = (u16::from_be_bytes([a, b]).into(), u16::from_be_bytes([c, d]).into());
+        let bytes = description.split_off(VnetHeader::LEN + 4);
+        let headers = Headers::parse(&bytes).ok()?;
+        Some(Self { origin, headers, segmentation: Segmentation { vnet, segment_len, segments }, bytes })
     }
 }
 
@@ -62,6 +80,29 @@ impl Worker {
         }
         self.request_labels(now);
         self.publish_pending_flag();
+    }
+
+    /// Leaves the pending packets to the successor.
+    pub(super) fn pass_pending_on(&mut self, snapshot: &Snapshot) {
+        let Some(sibling) = self.shared.sibling.load_full() else { return };
+        for pending in self.pending.take() {
+            let receiver = match pending.origin {
+                Origin::Peer(index) => snapshot.peer(index).map(|path| path.peer.receiver),
+                Origin::Tun => Some(FROM_DEVICE),
+            };
+            if let Some(receiver) = receiver {
+                sibling.send(Parcel { content: Content::Pending, tos: 0, receiver, bytes: &pending.emit() });
+            }
+        }
+    }
+
+    /// Decides a packet that was pending in the predecessor.
+    pub(super) fn take_pending_over(&mut self, peer: Option<PeerIndex>, description: Vec<u8>) {
+        if let Some(pending) = PendingPacket::parse(peer.map_or(Origin::Tun, Origin::Peer), description) {
+            let snapshot = self.shared.snapshot.load();
+            self.decide_again(&mut Turn::new(&snapshot, Instant::now()), pending);
+            self.blocked = self.transmitter.flush();
+        }
     }
 
     /// Reports which containers opened flows to peers. The engine collects them only if the policy uses labels.

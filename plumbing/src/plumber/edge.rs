@@ -1,6 +1,7 @@
 //! Installs the nft table for edge addresses, and makes the kernel forget flows whose source address is no longer right.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_wire::neighbour::Mac;
@@ -25,6 +26,8 @@ pub(super) struct Edge {
     /// The rules that were installed last, and those that can be relied on. After a failure, none can.
     installed: Arc<EdgeRules>,
     in_force: Arc<EdgeRules>,
+    /// Whether the next installation replaces a predecessor's table with the same rules.
+    is_inherited: bool,
 }
 
 impl Edge {
@@ -37,6 +40,7 @@ impl Edge {
             bridges: BTreeSet::new(),
             installed: Arc::default(),
             in_force: Arc::default(),
+            is_inherited: false,
         }
     }
 
@@ -55,6 +59,19 @@ impl Edge {
             self.bridges = bridges;
             let rules = self.wanted.take().map(|(rules, _)| rules);
             self.set(rules.as_ref());
+        }
+    }
+
+    /// Reports the rules for these addresses as in force, because a predecessor has installed them.
+    pub(super) fn assume_in_force(&mut self, addresses: BTreeSet<IpAddr>) {
+        self.in_force = Arc::new(EdgeRules { addresses, ..EdgeRules::default() });
+    }
+
+    /// Takes the wanted rules for those of the predecessor, so that the first reconcile makes the kernel forget no flow.
+    pub(super) fn assume_installed(&mut self) {
+        if let Some((rules, _)) = self.wanted.as_ref().filter(|_| !self.table.is_installed()) {
+            self.installed = Arc::clone(rules);
+            self.is_inherited = true;
         }
     }
 
@@ -95,6 +112,7 @@ impl Edge {
             return;
         };
         // A table that was missing for a while has let flows begin with the host's address.
+        let is_new = !std::mem::take(&mut self.is_inherited) && is_new;
         if is_new || !next.elsewhere.is_subset(&self.installed.elsewhere) || next.rivals != self.installed.rivals {
             self.forget_stale_flows(&next);
         }

@@ -356,7 +356,7 @@ fn every_kind_of_damage_is_repaired_and_foreign_state_is_left_alone() {
 fn flushed_nft_table_is_back_within_seconds() {
     on_host(|config| async move {
         let deadline = Instant::now() + REPAIR;
-        let (handle, first, thread) = start(config, HostPolicy::default()).await.unwrap();
+        let (handle, first, thread) = start(config, crate::Beginning::Reconcile(Box::default())).await.unwrap();
         assert_eq!(first.problems, []);
         sh("nft flush ruleset");
         let damaged = Instant::now();
@@ -663,7 +663,7 @@ fn link_of_a_container_comes_up_soon_after_its_tables_can_be_made() {
             assert!(Instant::now() < deadline, "nobody has the table");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        let (handle, first, thread) = start(config, HostPolicy::default()).await.unwrap();
+        let (handle, first, thread) = start(config, crate::Beginning::Reconcile(Box::default())).await.unwrap();
         assert!(
             first.problems.iter().any(|problem| problem.what.contains("1 container link(s) stay down")),
             "{first:?}"

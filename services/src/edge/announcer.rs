@@ -100,6 +100,21 @@ struct Tenure {
     alone_since: Option<Instant>,
 }
 
+impl Tenure {
+    fn new(now: Instant) -> Self {
+        Self {
+            since: now,
+            announced: 0,
+            announce_at: now,
+            probed_at: now,
+            stranger_at: None,
+            rivals: 0,
+            rival_at: None,
+            alone_since: None,
+        }
+    }
+}
+
 /// One address.
 #[derive(Debug)]
 struct Election {
@@ -165,6 +180,20 @@ impl Announcer {
                 tenure.alone_since.take_if(|_| reach > 0);
             }
         }
+    }
+
+    /// Goes on announcing an address that a predecessor on this host has announced `since` then. Call it after [`Self::set_candidacies`].
+    pub fn resume(&mut self, address: IpAddr, since: Instant, rivals: u32, now: Instant) {
+        if let Some(election) = self.elections.get_mut(&address) {
+            let tenure = Tenure { since, announced: ANNOUNCE_PAUSES.len(), rivals, ..Tenure::new(now) };
+            election.state = State::Announcing(tenure);
+        }
+    }
+
+    /// The addresses that this host announces, each with the time when it began.
+    pub fn tenures(&self) -> impl Iterator<Item = (IpAddr, Instant)> {
+        let since = |state| if let State::Announcing(Tenure { since, .. }) = state { Some(since) } else { None };
+        self.elections.values().filter_map(move |election| Some((election.address, since(election.state)?)))
     }
 
     /// Hands an address over to its first standby.
@@ -286,17 +315,7 @@ impl Election {
                     self.probe(voice, Role::Watching, to, now + pause);
                 }
                 State::Claiming { probes_left: 0 } => {
-                    let tenure = Tenure {
-                        since: now,
-                        announced: 0,
-                        announce_at: now,
-                        probed_at: now,
-                        stranger_at: None,
-                        rivals: 0,
-                        rival_at: None,
-                        alone_since: None,
-                    };
-                    (self.state, self.probe_at) = (State::Announcing(tenure), now + CHECK_EVERY);
+                    (self.state, self.probe_at) = (State::Announcing(Tenure::new(now)), now + CHECK_EVERY);
                 }
                 State::Claiming { probes_left } => {
                     self.state = State::Claiming { probes_left: probes_left - 1 };

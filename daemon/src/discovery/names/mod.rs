@@ -25,6 +25,8 @@ use overlay_services::Zone;
 use tokio::sync::watch;
 
 use crate::discovery::consul_agent::leave_to_agent;
+use crate::process::descriptors::Descriptors;
+use crate::process::halt::Halt;
 use overlay_plumbing::ports::table::OwnServer;
 
 pub(crate) use internal_clients::InternalClients;
@@ -59,20 +61,22 @@ pub(crate) struct NameParts {
     pub(crate) internal_clients: InternalClients,
 }
 
-/// Starts the server in this thread's network namespace, to run until `stop` turns true. Returns its overlay sockets and its thread.
+/// Starts the server in this thread's network namespace, to run until it is halted. Returns its overlay sockets and its thread.
 ///
 /// # Errors
 /// When an address cannot be listened on, or there is no thread left.
 pub(crate) fn start(
     parts: NameParts,
     config: &Config,
-    stop: watch::Receiver<bool>,
+    descriptors: &Descriptors,
+    halt: watch::Receiver<Halt>,
 ) -> std::io::Result<(Vec<OwnServer>, JoinHandle<()>)> {
-    let mut sockets = sockets::Sockets::bind(&parts.addresses)?;
+    let mut sockets = sockets::Sockets::bind(&parts.addresses, descriptors)?;
     // Queries are redirected only to the overlay sockets, so list them before adding Consul's.
     let servers = sockets.own_servers()?;
     if let Some(address) = config.services.consul_dns
-        && let Err(error) = leave_to_agent(config, "services.consul_dns").and_then(|()| sockets.add(address))
+        && let Err(error) =
+            leave_to_agent(config, "services.consul_dns").and_then(|()| sockets.add(address, descriptors))
     {
         tracing::warn!(%address, cause = %error, "clients of Consul get no names here; `services.consul_dns` names another address, or \"off\"");
     }
@@ -80,7 +84,7 @@ pub(crate) fn start(
         let local = tokio::task::LocalSet::new();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let serve =
-            |runtime: tokio::runtime::Runtime| runtime.block_on(local.run_until(server::serve(sockets, parts, stop)));
+            |runtime: tokio::runtime::Runtime| runtime.block_on(local.run_until(server::serve(sockets, parts, halt)));
         if let Err(error) = runtime.and_then(serve) {
             tracing::error!(cause = %error, "the server of names ended; names are not answered until a restart");
         }

@@ -6,7 +6,7 @@ use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use overlay_services::{Answered, Asker, Transport, answer, failure};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -19,6 +19,7 @@ use super::sockets::Sockets;
 use super::warm_up::{WarmUp, is_warmed_up};
 use super::{NameParts, forward};
 use crate::net::quota::Quota;
+use crate::process::halt::{Halt, halted};
 
 /// The largest query taken, in bytes: a name and an OPT record need far less.
 const MAX_QUERY_BYTES: usize = 4096;
@@ -60,8 +61,8 @@ impl Beginnings {
     }
 }
 
-/// Serves until `stop` turns true.
-pub(super) async fn serve(sockets: Sockets, parts: NameParts, mut stop: watch::Receiver<bool>) -> io::Result<()> {
+/// Serves until it is halted.
+pub(super) async fn serve(sockets: Sockets, parts: NameParts, halt: watch::Receiver<Halt>) -> io::Result<()> {
     let state = Rc::new(State {
         forwarding: Forwarding::new(parts.clone()),
         parts,
@@ -70,18 +71,25 @@ pub(super) async fn serve(sockets: Sockets, parts: NameParts, mut stop: watch::R
         warm_up: WarmUp::default(),
     });
     let polled = Rc::clone(&state);
-    tokio::task::spawn_local(async move {
+    let warming = tokio::task::spawn_local(async move {
         let NameParts { zone, internal_clients, .. } = &polled.parts;
         polled.warm_up.run(|| zone.load().serial(), || is_warmed_up(internal_clients.shared())).await;
     });
+    let mut readers = tokio::task::JoinSet::new();
     for listeners in sockets.bound {
         for lane in listeners.lanes {
-            tokio::task::spawn_local(datagrams(Rc::clone(&state), Rc::new(UdpSocket::from_std(lane)?)));
+            readers.spawn_local(datagrams(Rc::clone(&state), Rc::new(UdpSocket::from_std(lane)?)));
         }
-        tokio::task::spawn_local(accept(Rc::clone(&state), TcpListener::from_std(listeners.listener)?));
+        readers.spawn_local(accept(Rc::clone(&state), TcpListener::from_std(listeners.listener)?));
     }
-    // A dropped sender also means stop.
-    let _ = stop.wait_for(|stop| *stop).await;
+    if halted(&halt).await == Halt::Gently {
+        readers.shutdown().await;
+        // Every query and connection that is under way holds the state.
+        let deadline = Instant::now() + PARTIAL;
+        while Rc::strong_count(&state) > 1 + usize::from(!warming.is_finished()) && Instant::now() < deadline {
+            tokio::time::sleep(ERROR_PAUSE).await;
+        }
+    }
     Ok(())
 }
 

@@ -6,6 +6,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
+use std::os::fd::AsFd as _;
 
 use overlay_control::api::PortProtocol;
 use socket2::{Domain, SockRef, Socket, Type};
@@ -13,6 +14,8 @@ use socket2::{Domain, SockRef, Socket, Type};
 use overlay_forwarder::underlay;
 use overlay_plumbing::ports::own;
 use overlay_plumbing::ports::table::{NAMES_PORT, OwnServer};
+
+use crate::process::descriptors::{Descriptors, Lifetime};
 
 /// UDP sockets per address. A host's containers have consecutive addresses, so up to this many never share a socket.
 const LANES: u32 = 16;
@@ -33,11 +36,10 @@ pub(super) struct Sockets {
 
 impl Sockets {
     /// Listens on a free port of each address. Skips addresses that cannot be bound, as when IPv6 is off.
-    pub(super) fn bind(addresses: &[IpAddr]) -> io::Result<Self> {
+    pub(super) fn bind(addresses: &[IpAddr], descriptors: &Descriptors) -> io::Result<Self> {
         let bind = |ip: &IpAddr| {
-            let lanes = lanes(*ip)?;
-            let listener = TcpListener::bind(SocketAddr::new(*ip, 0))?;
-            listener.set_nonblocking(true)?;
+            let lanes = lanes(*ip, descriptors)?;
+            let listener = descriptors.listen(&format!("dns-{ip}"), SocketAddr::new(*ip, 0))?;
             // Marking needs a capability, and packets are redirected only to marked sockets.
             let marked =
                 lanes.iter().try_for_each(|lane| own::mark(lane, *ip)).and_then(|()| own::mark(&listener, *ip));
@@ -63,10 +65,14 @@ impl Sockets {
     }
 
     /// Also listens at a fixed UDP and TCP port, for Consul clients.
-    pub(super) fn add(&mut self, address: SocketAddr) -> io::Result<()> {
-        let (udp, listener) = (UdpSocket::bind(address)?, TcpListener::bind(address)?);
+    pub(super) fn add(&mut self, address: SocketAddr, descriptors: &Descriptors) -> io::Result<()> {
+        let name = format!("consul-dns/{address}");
+        let udp =
+            descriptors.get(&name, Lifetime::Member).map_or_else(|| UdpSocket::bind(address), |fd| Ok(fd.into()))?;
+        let listener = descriptors.listen("consul-dns", address)?;
+        // It is kept only now, or it would hold the port although nothing reads it.
+        descriptors.insert(&name, Lifetime::Member, udp.as_fd());
         udp.set_nonblocking(true)?;
-        listener.set_nonblocking(true)?;
         self.bound.push(Listeners { lanes: vec![udp], listener });
         Ok(())
     }
@@ -85,17 +91,20 @@ impl Sockets {
 }
 
 /// Sockets that share one free port.
-fn lanes(ip: IpAddr) -> io::Result<Vec<UdpSocket>> {
+fn lanes(ip: IpAddr, descriptors: &Descriptors) -> io::Result<Vec<UdpSocket>> {
+    let name = |lane| format!("dns/{ip}/{lane}");
     // Bind the first without `SO_REUSEPORT`, or the kernel could pick a port that is already in use.
-    let first = UdpSocket::bind(SocketAddr::new(ip, 0))?;
+    let first = descriptors.open(&name(0), Lifetime::Member, || UdpSocket::bind(SocketAddr::new(ip, 0)))?;
     let address = first.local_addr()?;
     SockRef::from(&first).set_reuse_port(true)?;
     let mut lanes = vec![first];
-    for _ in 1..LANES {
-        let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
-        socket.set_reuse_port(true)?;
-        socket.bind(&address.into())?;
-        lanes.push(socket.into());
+    for lane in 1..LANES {
+        lanes.push(descriptors.open(&name(lane), Lifetime::Member, || {
+            let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
+            socket.set_reuse_port(true)?;
+            socket.bind(&address.into())?;
+            io::Result::Ok(socket.into())
+        })?);
     }
     for lane in &lanes {
         underlay::socket::grow_receive_buffer(lane, RECEIVE_BUFFER);
@@ -122,7 +131,7 @@ mod tests {
 
     #[test]
     fn client_that_fills_its_queue_takes_no_room_of_another() {
-        let sockets = Sockets::bind(&["127.0.0.1".parse().unwrap()]).unwrap();
+        let sockets = Sockets::bind(&["127.0.0.1".parse().unwrap()], &Descriptors::default()).unwrap();
         let listeners = &sockets.bound[0];
         let server = listeners.lanes[0].local_addr().unwrap();
         let client = |ip: &str| UdpSocket::bind((ip, 0)).unwrap();
@@ -140,7 +149,7 @@ mod tests {
     #[test]
     fn all_sockets_of_an_address_share_a_port() {
         for ip in ["127.0.0.1", "::1"] {
-            let sockets = Sockets::bind(&[ip.parse().unwrap()]).unwrap();
+            let sockets = Sockets::bind(&[ip.parse().unwrap()], &Descriptors::default()).unwrap();
             let listeners = &sockets.bound[0];
             let server = listeners.lanes[0].local_addr().unwrap();
             assert!(listeners.lanes.iter().all(|lane| lane.local_addr().unwrap() == server));

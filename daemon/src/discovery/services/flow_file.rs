@@ -83,7 +83,7 @@ impl ServiceFlowFile {
             tracing::warn!(cause, "connections through virtual addresses begin anew: their file is not used");
             None
         });
-        let (recent, unsaved) = self.take_over_recent();
+        let (recent, unsaved) = self.map_recent().map(|memory| RecentFlows::take_over(memory)).unzip();
         let Some(file) = file.filter(|file| file.version == VERSION && Some(file.boot) == boot) else {
             return Translator::new(capacity, seed, now).with_recent(recent);
         };
@@ -99,23 +99,25 @@ impl ServiceFlowFile {
             expects,
         };
         let flows: Vec<SavedFlow> = file.flows.into_iter().map(flow).collect();
-        let count = translator.restore(&merge(unsaved, flows), now);
+        let count = translator.restore(&merge(unsaved.unwrap_or_default(), flows), now);
         if count > 0 {
             tracing::info!(count, "flows through virtual addresses are taken up again");
         }
         translator
     }
 
-    fn take_over_recent(&self) -> (Option<RecentFlows>, Vec<SavedFlow>) {
+    /// Makes an empty table for the flows of a predecessor that still runs. `seed` and `start` are those of its table.
+    pub(crate) fn succeed(&self, capacity: usize, seed: [u8; 16], start: Instant) -> Translator {
+        Translator::new(capacity, seed, start).with_recent(self.map_recent().map(|memory| RecentFlows::share(memory)))
+    }
+
+    fn map_recent(&self) -> Option<Arc<MappedFile>> {
         match MappedFile::open(&self.recent, RECENT_WORDS) {
-            Ok(memory) => {
-                let (recent, unsaved) = RecentFlows::take_over(Arc::new(memory));
-                (Some(recent), unsaved)
-            }
+            Ok(memory) => Some(Arc::new(memory)),
             Err(error) => {
                 let file = self.recent.display();
                 tracing::warn!(%file, %error, "a restart will reset connections to services that are only seconds old");
-                (None, Vec::new())
+                None
             }
         }
     }

@@ -25,6 +25,7 @@ use tokio::time::timeout;
 
 use super::page::CONTENT_TYPE;
 use crate::net::host_header::{RequestedHost, requested_host};
+use crate::process::descriptors::Descriptors;
 
 const PATH: &str = "/metrics";
 /// Concurrent connections. A few more wait in the kernel's backlog.
@@ -70,7 +71,7 @@ impl Server {
     ///
     /// # Errors
     /// With the problem to show: the daemon works without the page.
-    pub(crate) async fn bind(address: SocketAddr, deadlines: Deadlines) -> Result<Self, Problem> {
+    pub(crate) fn bind(address: SocketAddr, deadlines: Deadlines, descriptors: &Descriptors) -> Result<Self, Problem> {
         let problem = |error: std::io::Error| Problem {
             code: ProblemCode::MetricsListen.into(),
             what: format!("the page of figures cannot be served at {address}"),
@@ -78,7 +79,7 @@ impl Server {
             next: "free the address, or set metrics.listen to another one or to \"off\", and restart overlayd"
                 .to_owned(),
         };
-        let listener = TcpListener::bind(address).await.map_err(problem)?;
+        let listener = descriptors.listen("metrics", address).and_then(TcpListener::from_std).map_err(problem)?;
         let address = listener.local_addr().map_err(problem)?;
         Ok(Self { listener, address, deadlines })
     }

@@ -71,7 +71,8 @@ impl Source for Fixed {
 fn with_server<T>(address: &str, deadlines: Deadlines, work: impl AsyncFnOnce(std::net::SocketAddr) -> T) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
-        let server = Server::bind(address.parse().expect("an address"), deadlines).await.expect("a free port");
+        let server =
+            Server::bind(address.parse().expect("an address"), deadlines, &Default::default()).expect("a free port");
         let address = server.address();
         let (stop, stopped) = watch::channel(false);
         let running = tokio::spawn(server.run(Arc::new(Fixed), stopped));
@@ -195,7 +196,9 @@ fn address_in_use_is_a_problem_and_no_end() {
     let taken = std::net::TcpListener::bind(LOOPBACK).expect("a free port");
     let address = taken.local_addr().expect("bound");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let problem = runtime.block_on(Server::bind(address, Deadlines::default())).expect_err("it is taken");
+    let problem = runtime
+        .block_on(async { Server::bind(address, Deadlines::default(), &Default::default()) })
+        .expect_err("it is taken");
     assert_eq!(problem.code, "METRICS_LISTEN");
     assert!(problem.next.contains("metrics.listen"), "{problem:?}");
 }

@@ -119,7 +119,7 @@ pub(super) async fn peers(State(http): State<Arc<HttpState>>) -> Response {
 pub(super) async fn key(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
     if question.index == Some(KV_INDEX) {
         let _slot = http.wait_slot()?;
-        tokio::time::sleep(question.wait).await;
+        http.unless_halted(tokio::time::sleep(question.wait)).await;
     }
     Ok(with_index(StatusCode::NOT_FOUND.into_response(), KV_INDEX))
 }

@@ -106,6 +106,7 @@ impl Host {
             FastPath::new(programs, device, shared.clone(), conntrack.clone())
         });
         fast_path.iter().for_each(|fast_path| fast_path.set_fingerprint(1));
+        fast_path.iter().for_each(|fast_path| fast_path.begin());
         let mut receive = ReceiveSockets::default();
         let encapsulator = Arc::new(Encapsulator::new("tun0-out", 0).expect("a device"));
         let mut send = SendSockets { encapsulator: Some(encapsulator.clone()), ..SendSockets::default() };

@@ -13,7 +13,7 @@ mod batch;
 mod program;
 
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{AfSpecInet6, AfSpecUnspec, In6AddrGenMode, LinkAttribute, LinkFlags, LinkMessage};
@@ -31,7 +31,8 @@ const MTU: u32 = 65_521;
 #[derive(Debug)]
 pub struct Encapsulator {
     /// It lasts as long as this is open.
-    _device: OwnedFd,
+    device: OwnedFd,
+    program: OwnedFd,
     index: u32,
     mark: u32,
 }
@@ -62,8 +63,32 @@ impl Encapsulator {
         link.header.index = index;
         (link.header.flags, link.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
         netlink::ask(RouteNetlinkMessage::SetLink(link), 0)?;
-        Filter { device: index, hook: Hook::Exit, priority: 1, handle: 1 }.attach(program.as_fd(), program::NAME)?;
-        Ok(Self { _device: tap, index, mark })
+        let encapsulator = Self { device: tap, program, index, mark };
+        encapsulator.attach()?;
+        Ok(encapsulator)
+    }
+
+    /// Takes the device that a predecessor has made. Its program stays until [`Self::attach`].
+    ///
+    /// # Errors
+    /// As [`Self::new`], or when the device is gone.
+    pub fn adopt(device: OwnedFd, name: &str, mark: u32) -> io::Result<Self> {
+        Ok(Self { device, program: program::load()?, index: tuntap::index_of(name)?, mark })
+    }
+
+    /// Puts this release's program at the device's exit.
+    ///
+    /// # Errors
+    /// When the kernel refuses.
+    pub fn attach(&self) -> io::Result<()> {
+        Filter { device: self.index, hook: Hook::Exit, priority: 1, handle: 1 }
+            .attach(self.program.as_fd(), program::NAME)
+    }
+
+    /// The descriptor that keeps the device.
+    #[must_use]
+    pub fn device(&self) -> BorrowedFd<'_> {
+        self.device.as_fd()
     }
 
     /// A batch of its own for each worker.

@@ -1,0 +1,199 @@
+//! The driver's part in a take-over: it saves its state for a successor, or starts from a predecessor's.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_dataplane::probing::{Findings, PathProber, Runs};
+use overlay_director::elections::{Orders, Outcome};
+use overlay_director::{Host as _, Input, Step};
+use overlay_forwarder::peers::{Peer, PeerKind};
+use overlay_forwarder::probe::DataState;
+use overlay_forwarder::shared::Datagram;
+use overlay_routing::gossip::SentRecords;
+use overlay_services::edge::Standing;
+use overlay_wire::neighbour::Mac;
+
+use super::{Driver, DriverParts};
+use crate::changes::saved_driver::{Occasion, SavedDriver, SavedElection, SavedPeer, SavedPeerKind};
+use crate::edge::{Neighbours, Tenures};
+
+/// Elections that begin later than this start afresh, because a standby may have taken over.
+const TENURES_LAST: Duration = Duration::from_secs(5);
+
+/// The driver's state in a take-over.
+#[derive(Debug, Default)]
+pub(super) struct Succession {
+    /// Whether a predecessor still speaks for this host. Nothing is sent until then, and the elections' orders wait.
+    pub(super) is_muted: bool,
+    pub(super) orders: Option<Orders>,
+    /// The addresses that the elections begin with, and when they were last known to be announced.
+    tenures: Option<(Tenures, Instant)>,
+    /// The records that the successor has.
+    sent: SentRecords,
+    /// Whether the successor has the last state.
+    pub(super) is_retired: bool,
+}
+
+impl Succession {
+    pub(super) fn take_tenures(&mut self) -> Tenures {
+        self.tenures
+            .take()
+            .filter(|(_, at)| at.elapsed() < TENURES_LAST)
+            .map(|(tenures, _)| tenures)
+            .unwrap_or_default()
+    }
+}
+
+impl Driver {
+    pub(super) fn save(&mut self, occasion: Occasion) -> SavedDriver {
+        match occasion {
+            Occasion::First => self.io.succession.sent = SentRecords::default(),
+            Occasion::Update => {}
+            Occasion::Last => {
+                while let Ok(Datagram { from, local, bytes }) = self.links.datagrams.try_recv() {
+                    self.gossip.handle_datagram_to(local, from, &bytes, Instant::now());
+                }
+                self.transmit();
+                self.io.succession.is_retired = true;
+            }
+        }
+        let (now, snapshot) = (Instant::now(), self.parts.packet_path.shared.snapshot.load());
+        let present = snapshot.by_receiver.values().filter_map(|index| snapshot.peer(*index));
+        let since = |address| self.io.neighbours.as_ref().and_then(|it| it.announced_since(address)).unwrap_or(now);
+        let election =
+            |(address, outcome): (&IpAddr, &Outcome)| (*address, save_election(outcome.clone(), since(*address), now));
+        SavedDriver {
+            director: (occasion == Occasion::First).then(|| self.director.save(&self.parts, now)),
+            peers: present.map(|path| save_peer(&path.peer)).collect(),
+            endpoints: self.parts.gossip_view.own_endpoints.load().to_vec(),
+            addresses: self.io.underlay.found().clone(),
+            elections: self.feeds.outcomes.borrow().iter().map(election).collect(),
+            gossip: self.gossip.save(&mut self.io.succession.sent, now),
+        }
+    }
+
+    /// Puts a predecessor's state in force for the packet path. Nothing is sent before [`Self::run`].
+    pub(crate) fn load(&mut self, saved: SavedDriver) {
+        let SavedDriver { gossip, director: _, peers, endpoints: _, addresses, elections } = saved;
+        let (now, is_first) = (Instant::now(), !std::mem::replace(&mut self.io.succession.is_muted, true));
+        self.parts.peer_table.reserve_receivers(peers.iter().map(|peer| peer.receiver));
+        peers.iter().filter(|_| is_first).for_each(|peer| load_findings(&self.parts, peer));
+        self.gossip.load(gossip, now);
+        self.io.underlay.assume_found(addresses);
+        self.resume_tenures(tenures(&elections, now));
+        self.feeds
+            .outcomes
+            .send_replace(elections.into_iter().map(|(address, it)| (address, load_election(it))).collect());
+        self.feed_config();
+        self.feed(Input::Host);
+        self.director.request(&[Step::Catalogue]);
+        self.turn();
+        // Building a tunnel has set its path, but the predecessor has learned better from packets.
+        for saved in &peers {
+            if let (Some(peer), Some((to, source))) = (self.parts.peer_table.find_peer(&saved.kind()), saved.path) {
+                let mut state = peer.state.lock();
+                if state.tunnel.as_ref().is_some_and(|tunnel| !tunnel.has_session()) {
+                    Peer::learn_path(&mut state, to, source);
+                }
+            }
+        }
+    }
+
+    /// Has the elections begin with these addresses, which this host has announced until a moment ago.
+    pub(crate) fn resume_tenures(&mut self, tenures: Tenures) {
+        self.io.succession.tenures = Some((tenures, Instant::now()));
+    }
+
+    /// Begins to speak for this host.
+    pub(super) fn unmute(&mut self) {
+        self.io.succession.is_muted = false;
+        if let Some(orders) = self.io.succession.orders.take() {
+            self.order_elections(orders);
+        }
+        self.transmit();
+    }
+
+    /// Ends without telling anybody, because another daemon goes on. Edge addresses are announced until the result is dropped.
+    pub(crate) fn step_aside(mut self) -> Option<Neighbours> {
+        self.io.neighbours.take().inspect(Neighbours::leave_to_heir)
+    }
+}
+
+impl SavedPeer {
+    pub(crate) fn kind(&self) -> PeerKind {
+        match self.kind {
+            SavedPeerKind::Member(host) => PeerKind::Member(host),
+            SavedPeerKind::Wireguard(key) => PeerKind::ForeignWireguard(key),
+            SavedPeerKind::Plain(address, encapsulation) => PeerKind::ForeignPlain(address, encapsulation),
+        }
+    }
+}
+
+/// The addresses that were being announced.
+pub(crate) fn tenures(elections: &BTreeMap<IpAddr, SavedElection>, now: Instant) -> Tenures {
+    let tenure = |(address, election): (&IpAddr, &SavedElection)| match election {
+        SavedElection::Announcing { age, rivals, .. } => {
+            Some((*address, (now.checked_sub(*age).unwrap_or(now), *rivals)))
+        }
+        _ => None,
+    };
+    elections.iter().filter_map(tenure).collect()
+}
+
+fn save_peer(peer: &Arc<Peer>) -> SavedPeer {
+    let (path, has_session) = {
+        let state = peer.state.lock();
+        (state.path.map(|path| (path.to, path.source)), state.tunnel.as_ref().is_some_and(|it| it.has_session()))
+    };
+    let probes = peer.probes.lock();
+    let Findings { path_mtu, runs } = probes.path.findings();
+    SavedPeer {
+        kind: match peer.kind {
+            PeerKind::Member(host) => SavedPeerKind::Member(host),
+            PeerKind::ForeignWireguard(key) => SavedPeerKind::Wireguard(key),
+            PeerKind::ForeignPlain(address, encapsulation) => SavedPeerKind::Plain(address, encapsulation),
+        },
+        name: peer.name.clone(),
+        receiver: peer.receiver,
+        path,
+        has_session,
+        is_reached: probes.state() == DataState::Up,
+        path_mtu,
+        carries_runs: (runs != Runs::Untested).then_some(runs == Runs::Intact),
+    }
+}
+
+fn load_findings(parts: &DriverParts, saved: &SavedPeer) {
+    let runs = saved.carries_runs.map_or(Runs::Untested, |carries| if carries { Runs::Intact } else { Runs::Spoiled });
+    let findings = Findings { path_mtu: saved.path_mtu, runs };
+    if findings != Findings::default() {
+        let peer = parts.peer_table.peer(&saved.kind(), &saved.name, || parts.random());
+        peer.probes.lock().path = PathProber::with_findings(findings);
+    }
+}
+
+fn save_election(outcome: Outcome, since: Instant, now: Instant) -> SavedElection {
+    match outcome {
+        Outcome::OnLink(interface, Standing::Announcing { rivals }) => {
+            SavedElection::Announcing { interface, age: now.saturating_duration_since(since), rivals }
+        }
+        Outcome::OnLink(interface, Standing::Standby) => SavedElection::Standby { interface },
+        Outcome::OnLink(interface, Standing::Blocked(Mac(by))) => SavedElection::Blocked { interface, by },
+        Outcome::Own => SavedElection::Own,
+        Outcome::Unfit(why) => SavedElection::Unfit(why),
+    }
+}
+
+fn load_election(saved: SavedElection) -> Outcome {
+    match saved {
+        SavedElection::Announcing { interface, rivals, .. } => {
+            Outcome::OnLink(interface, Standing::Announcing { rivals })
+        }
+        SavedElection::Standby { interface } => Outcome::OnLink(interface, Standing::Standby),
+        SavedElection::Blocked { interface, by } => Outcome::OnLink(interface, Standing::Blocked(Mac(by))),
+        SavedElection::Own => Outcome::Own,
+        SavedElection::Unfit(why) => Outcome::Unfit(why),
+    }
+}

@@ -1,0 +1,537 @@
+//! Opens what a member needs and builds its parts, in dependency order: from the state files, or from a predecessor.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+use overlay_config::{Config, secret};
+use overlay_control::{ApiError, Code};
+use overlay_dataplane::Conntrack;
+use overlay_dataplane::learned::LearnedTable;
+use overlay_director::SavedDirector;
+use overlay_forwarder::capture::Captures;
+use overlay_forwarder::counters::PathCounters;
+use overlay_forwarder::device::{Offload, OffloadFaults, Queue};
+use overlay_forwarder::shared::{HandshakeMessage, LockWaits, Shared};
+use overlay_forwarder::sizes;
+use overlay_forwarder::snapshot::Snapshot;
+use overlay_forwarder::underlay::route::route_to;
+use overlay_forwarder::wireguard::Keys;
+use overlay_forwarder::worker::{WorkerHandle, Workers};
+use overlay_plumbing::{Beginning, PlumbingHandle};
+use overlay_routing::gossip::{Gossip, GossipConfig, cluster_id};
+use overlay_routing::identity::IdentityKey;
+use overlay_services::Catalogue;
+use overlay_wire::{Encapsulation, HostId, Mtu};
+use rand_core::{OsRng, RngCore};
+use tokio::sync::{mpsc, watch};
+
+use super::Process;
+use super::first_policy::remembered_host_policy;
+use super::parts::{Ingredients, assemble};
+use super::ports::{Found, Ports, remove_device};
+use super::sockets::Sockets;
+use super::tasks::WriterInputs;
+use super::threads::{ThreadInputs, WorkerInbox, flow_store};
+use crate::changes::director_handle::Change;
+use crate::changes::saved_driver::SavedDriver;
+use crate::discovery::services::{Registry, ServiceFlowFile};
+use crate::driver::{
+    ANYWHERE, Driver, DriverParts, Links, MembershipLink, Traces, announcements, enter, foreign_prefixes,
+    own_endpoints, own_host, publish, static_members,
+};
+use crate::edge::EdgeState;
+use crate::health::events::EventLog;
+use crate::kubernetes::{KubernetesState, LearnedFile, Restored, TableFile};
+use crate::membership::{IssuerTask, SavedMembership, Work};
+use crate::process::clock::unix_ms;
+use crate::process::errors::{internal, key_remedy, plumbing_error};
+use crate::requests::{Api, Parts};
+use crate::state::cluster_policy::restore_policy;
+use crate::state::fast_path::Offloader;
+use crate::state::host_facts::plumbing_config;
+use crate::state::limits::Limits;
+use crate::state::packet_path::PacketPath;
+use crate::state::settings::check_identities;
+use crate::storage::{self, BootEpoch};
+use crate::take_over::{Footing, Inheritance, Run};
+
+/// Capacity of the queue from the workers to the handshake thread.
+const HANDSHAKE_QUEUE: usize = 512;
+/// Capacity of the gossip queue from the workers to the director.
+const GOSSIP_QUEUE: usize = 2048;
+/// Capacity of the issuer's queue of joins and requests.
+const WORK_QUEUE: usize = 256;
+/// Grace period after a restart before an unowned address counts as unreachable. Members are heard within a second.
+const RELEARNS_FOR: Duration = Duration::from_secs(5);
+/// The largest underlay MTU chosen automatically: jumbo frames.
+const MAX_UNDERLAY_MTU: u16 = 9000;
+
+fn identity(config: &Config) -> Result<IdentityKey, ApiError> {
+    let path = &config.node.identity_file;
+    secret::read_key(path).map(|key| IdentityKey::from_bytes(&key)).map_err(|error| {
+        ApiError::new(
+            Code::Identity,
+            format!("the identity key {} cannot be used", path.display()),
+            error.to_string(),
+            key_remedy(&error).unwrap_or_else(|| format!(
+                "restore it from a backup, or remove what is left of it and make a new one: `sudo -u overlay overlayctl key generate --out {}`",
+                path.display()
+            )),
+        )
+    })
+}
+
+fn wireguard_keys(config: &Config) -> Result<Keys, ApiError> {
+    if let Some(path) = &config.overlay.private_key_file {
+        return secret::read_key(path).map(|key| Keys::from_secret(*key)).map_err(|error| {
+            ApiError::new(
+                Code::Identity,
+                format!("the WireGuard key {} cannot be used", path.display()),
+                error.to_string(),
+                key_remedy(&error).unwrap_or_else(|| format!(
+                    "make one as the daemon's user: `sudo -u overlay overlayctl key generate --kind wireguard --out {}`",
+                    path.display()
+                )),
+            )
+        });
+    }
+    let mut secret = zeroize::Zeroizing::new([0; 32]);
+    OsRng.fill_bytes(secret.as_mut());
+    Ok(Keys::from_secret(*secret))
+}
+
+fn no_descriptor(error: std::io::Error) -> ApiError {
+    internal("no descriptor left", error)
+}
+
+/// The TUN's MTU: as configured, or else the smallest underlay MTU towards a member minus 80, as far as IPv6 allows.
+/// `seen` has the last known addresses of certified members.
+fn tun_mtu(config: &Config, seen: impl Iterator<Item = SocketAddr>) -> Mtu {
+    if let Some(mtu) = config.overlay.mtu {
+        return mtu;
+    }
+    let mark = config.plumbing.mark_socket;
+    let members: Vec<SocketAddr> = config.members.iter().filter_map(|member| member.endpoint).chain(seen).collect();
+    let mtu = |to: &SocketAddr| route_to(*to, mark).ok().map(|route| route.mtu);
+    // The default route stands in for unknown members. A route to one of this host's own addresses has the loopback's MTU.
+    let by_default = || ANYWHERE.iter().filter_map(mtu).filter(|mtu| *mtu < u16::MAX).min();
+    let smallest = members.iter().filter_map(mtu).min().or_else(by_default).unwrap_or(Mtu::ETHERNET.get());
+    sizes::tun_mtu(smallest.min(MAX_UNDERLAY_MTU), &config.node.prefixes)
+}
+
+/// A member whose threads and tasks have not started.
+pub(super) struct Assembled {
+    pub(super) parts: Arc<Parts>,
+    /// With the number of workers that the device has room for.
+    pub(super) footing: Footing,
+    /// Its first tables are in force.
+    pub(super) driver: Driver,
+    pub(super) ports: Ports,
+    pub(super) threads: ThreadInputs,
+    pub(super) writers: WriterInputs,
+    pub(super) plumbing_thread: JoinHandle<()>,
+    /// Turns true when this host has left its cluster.
+    pub(super) left: watch::Receiver<bool>,
+}
+
+/// Opens the device, the sockets and the state, and builds the first tables. With an inheritance, nothing on the host changes.
+///
+/// # Errors
+/// When an essential resource is missing; the host is as it was then.
+pub(super) async fn assemble_member(
+    process: &mut Process,
+    config: Config,
+    mut inheritance: Option<&mut Inheritance>,
+) -> Result<Assembled, ApiError> {
+    check_identities(&config)?;
+    let mut footing = Footing::of(&config).ok_or_else(|| internal("a member cannot start", "it has no cluster"))?;
+    let (identity, aftermath) = (identity(&config)?, std::mem::take(&mut process.aftermath));
+    let run = inheritance.as_ref().map(|inheritance| &inheritance.run);
+    let keys = run.map_or_else(|| wireguard_keys(&config), |run| Ok(Keys::from_secret(*run.wireguard_secret)))?;
+    let new_epoch = || storage::next_boot_epoch(&config.paths.state_dir, unix_ms().max(aftermath.least_epoch));
+    let boot_epoch = run.is_none().then(new_epoch).transpose()?;
+    let membership = process.store.saved_membership();
+    let seen =
+        membership.iter().flat_map(|membership| &membership.peers).filter_map(|peer| peer.endpoints.first().copied());
+    let mtu = tun_mtu(&config, seen);
+    let mut ports = Ports::open(&config, mtu, &process.descriptors)?;
+    if ports.queues[0].offload() == Offload::None {
+        // The plain device has one queue.
+        footing.workers = 1;
+    }
+    let workers = usize::from(footing.workers);
+    ports.grow(&config, run.map_or(workers, |run| workers.min(run.workers.into())), &process.descriptors)?;
+    let (queue, found) = (&ports.queues[0], ports.found);
+
+    let saved_policy = membership.as_ref().map(|membership| membership.cluster_policy.clone()).unwrap_or_default();
+    let policy = restore_policy(saved_policy, Instant::now());
+    let events = process.events.clone();
+    let kubernetes = restored_kubernetes(process, identity.public().host_id(), &events);
+    let beginning = match run {
+        Some(run) => Beginning::Held(run.edge_addresses.clone()),
+        None => Beginning::Reconcile(Box::new(remembered_host_policy(process, &config, &policy, &kubernetes)?)),
+    };
+    let (plumbing, plumbing_thread) = start_plumbing(&config, mtu, beginning, queue, found).await?;
+    let kernel_tunnels = check_kernel_tunnels(&config, &plumbing, queue, found).await?;
+
+    let (change, changes) = mpsc::channel(64);
+    let (leave, left) = watch::channel(false);
+    let (work, works) = mpsc::channel(WORK_QUEUE);
+    let (keeper, membership) = watch::channel(membership);
+    // Timers start here: the plumbing may have been slow, and no member could be heard meanwhile.
+    let start = Instant::now();
+    let service_flows =
+        ServiceFlowFile::new(process.store.directory(), &config.paths.runtime_dir, &config.overlay.interface);
+    let (shared, Inboxes { handshake_messages, datagrams, worker_events }) =
+        shared_state(&config, &ports, &service_flows, start, run);
+    let (packet_path, worker_inboxes) = packet_path(&config, mtu, shared, workers, tables_start(start, run))?;
+    let limits = Limits::open(process.store.directory()).map_err(|error| error.to_api())?;
+    let ingredients = Ingredients {
+        packet_path,
+        identity: identity.public(),
+        keys: keys.clone(),
+        mtu,
+        kernel_tunnels,
+        offload: queue.offload(),
+        tells_joined_udp: ports.sockets.tells_joined_udp(),
+        work: work.clone(),
+        leave,
+        policy,
+        registry: open_registry(process, &config, &events, start)?,
+        changes: change,
+        limits,
+        edge: EdgeState::open(process.store.directory()).map_err(|error| error.to_api())?,
+        events,
+        plumbing: plumbing.clone(),
+        kubernetes,
+    };
+    let parts = Arc::new(assemble(process, config, ingredients));
+    let backend = Arc::new(Api::new(&parts));
+    let mut saved = match &mut inheritance {
+        Some(inheritance) => Some(inheritance.state().await?),
+        None => None,
+    };
+    let inherited_epoch =
+        || BootEpoch { value: saved.as_ref().map_or(0, |it| it.gossip.first_version()), unsaved: None };
+    let boot_epoch = boot_epoch.unwrap_or_else(inherited_epoch);
+    let inputs = DirectorInputs { boot_epoch: boot_epoch.value, datagrams, worker_events, changes, work, keeper };
+    let started = issuer(&parts, &identity, &ports.sockets, works).and_then(|issuer| {
+        let gossip = gossip(&parts, identity, &inputs, issuer.issuer.is_some(), saved.as_ref())?;
+        let director = saved.as_mut().and_then(|saved| saved.director.take());
+        Ok((driver(&parts, &backend, &ports.sockets, inputs, (gossip, director))?, issuer))
+    });
+    if started.is_err() {
+        undo(queue, &plumbing, found).await;
+    }
+    let (mut driver, issuer) = started?;
+    match saved {
+        Some(saved) => driver.load(saved),
+        None => {
+            // Flows and learned names are restored before the first packet.
+            restore_flows(&parts);
+            learned_file(&parts).restore(&parts.packet_path.shared.learned, &parts.events);
+            driver.resume_tenures(aftermath.tenures);
+            driver.begin();
+        }
+    }
+    let threads = ThreadInputs { worker_inboxes, keys, handshake_messages };
+    let writers =
+        WriterInputs { backend, issuer: Some(issuer), boot_epoch: Some(boot_epoch), membership, service_flows };
+    Ok(Assembled { parts, footing, driver, ports, threads, writers, plumbing_thread, left })
+}
+
+/// The zero of the flow tables' clocks. It stays that of the run, so that flows keep their age.
+fn tables_start(start: Instant, run: Option<&Run>) -> Instant {
+    run.and_then(|run| start.checked_sub(run.age)).unwrap_or(start)
+}
+
+/// Starts the plumbing and logs the problems of its first pass. On failure, a device that this start made is removed.
+async fn start_plumbing(
+    config: &Config,
+    mtu: Mtu,
+    beginning: Beginning,
+    queue: &Queue,
+    found: Found,
+) -> Result<(PlumbingHandle, JoinHandle<()>), ApiError> {
+    let started = overlay_plumbing::start(plumbing_config(config, mtu), beginning).await;
+    let (plumbing, first, thread) = started.map_err(|error| {
+        remove_device(queue, found);
+        plumbing_error(&error)
+    })?;
+    for problem in &first.problems {
+        tracing::warn!(code = problem.code, why = %problem.why, next = %problem.next, "{}", problem.what);
+    }
+    Ok((plumbing, thread))
+}
+
+/// Lists the kernel tunnels that are up. If they conflict with the configuration, the start is undone.
+async fn check_kernel_tunnels(
+    config: &Config,
+    plumbing: &PlumbingHandle,
+    queue: &Queue,
+    found: Found,
+) -> Result<BTreeMap<String, String>, ApiError> {
+    let tunnels = plumbing.kernel_tunnels().await.unwrap_or_default();
+    if !tunnels.is_empty()
+        && let Err(error) = refuse_kernel_tunnels(config, &tunnels)
+    {
+        undo(queue, plumbing, found).await;
+        return Err(error);
+    }
+    Ok(tunnels)
+}
+
+/// Creates the flow table and a command channel for each worker.
+fn packet_path(
+    config: &Config,
+    mtu: Mtu,
+    shared: Arc<Shared>,
+    workers: usize,
+    tables_start: Instant,
+) -> Result<(PacketPath, Vec<WorkerInbox>), ApiError> {
+    let mut seed = [0; 16];
+    OsRng.fill_bytes(&mut seed);
+    let conntrack = Conntrack::new(config.limits.conntrack_entries as usize, seed, tables_start);
+    let (offloader, conntrack) = Offloader::start(config, mtu, &shared, conntrack);
+    let channels =
+        (0..workers).map(|_| WorkerHandle::channel().map(|(handle, commands, wake)| (handle, (commands, wake))));
+    let (handles, inboxes): (Vec<_>, Vec<_>) = channels.collect::<Result<_, _>>().map_err(no_descriptor)?;
+    Ok((PacketPath { shared, workers: Workers::new(handles), conntrack, offloader }, inboxes))
+}
+
+/// Opens the service registry and applies the services of the configuration file.
+fn open_registry(
+    process: &Process,
+    config: &Config,
+    events: &EventLog,
+    start: Instant,
+) -> Result<Arc<Registry>, ApiError> {
+    let registry = Registry::open(process.store.directory(), events.clone(), start).map_err(|error| error.to_api())?;
+    let applied = registry.apply(&config.services, &Catalogue::default(), unix_ms());
+    if let Some(error) = applied.err().filter(|_| !overlay_config::durable::are_writes_forbidden()) {
+        events.warn("services", None, format!("those of the file are not on disk yet: {error}"));
+    }
+    Ok(Arc::new(registry))
+}
+
+/// The tables of Kubernetes that the last run saved, or none.
+fn restored_kubernetes(process: &Process, host: HostId, events: &EventLog) -> KubernetesState {
+    let restored = TableFile::new(process.store.directory(), host).load().unwrap_or_else(|error| {
+        events.warn("kubernetes-not-restored", None, format!("Services and pods wait for the API server: {error}"));
+        Restored::default()
+    });
+    KubernetesState::new(restored, Instant::now())
+}
+
+/// The receiving ends of the workers' channels.
+struct Inboxes {
+    handshake_messages: crossbeam_channel::Receiver<HandshakeMessage>,
+    datagrams: mpsc::Receiver<overlay_forwarder::shared::Datagram>,
+    worker_events: mpsc::Receiver<overlay_forwarder::shared::WorkerEvent>,
+}
+
+/// The shared state of the packet path's threads.
+fn shared_state(
+    config: &Config,
+    ports: &Ports,
+    service_flows: &ServiceFlowFile,
+    start: Instant,
+    run: Option<&Run>,
+) -> (Arc<Shared>, Inboxes) {
+    let (handshakes, handshake_messages) = crossbeam_channel::bounded::<HandshakeMessage>(HANDSHAKE_QUEUE);
+    let (gossip_datagrams, datagrams) = mpsc::channel(GOSSIP_QUEUE);
+    let (worker_event, worker_events) = mpsc::channel(64);
+    let mut translator_seed = [0; 16];
+    OsRng.fill_bytes(&mut translator_seed);
+    let capacity = config.limits.conntrack_entries as usize / 4;
+    let translator = match run {
+        Some(inherited) => service_flows.succeed(capacity, inherited.translator_seed, tables_start(start, run)),
+        None => service_flows.restore(capacity, translator_seed, start),
+    };
+    let shared = Arc::new(Shared {
+        snapshot: ArcSwap::from_pointee(Snapshot::default()),
+        services: ArcSwap::default(),
+        translator,
+        learned: Arc::new(LearnedTable::new(Instant::now(), overlay_forwarder::clock::since_boot())),
+        counters: PathCounters::default(),
+        offload_faults: OffloadFaults::probe(ports.queues[0].joining()),
+        start,
+        relearns_until: if ports.found == Found::Plumbed && run.is_none() { start + RELEARNS_FOR } else { start },
+        probe_id: run.map_or((OsRng.next_u32() >> 16) as u16, |run| run.probe_id),
+        waits_for_labels: AtomicU32::new(0),
+        lock_waits: LockWaits::default(),
+        sightings: Default::default(),
+        offers: Default::default(),
+        pings: overlay_forwarder::ping::Pings::default(),
+        captures: Arc::new(Captures::new(Duration::from_secs(config.limits.capture_back_seconds.into()))),
+        sibling: Default::default(),
+        handshakes,
+        gossip: gossip_datagrams,
+        events: worker_event,
+    });
+    (shared, Inboxes { handshake_messages, datagrams, worker_events })
+}
+
+/// Removes what a failed start has put on the host.
+async fn undo(queue: &Queue, plumbing: &PlumbingHandle, found: Found) {
+    remove_device(queue, found);
+    if found == Found::Bare {
+        stop_plumbing(plumbing).await;
+    }
+}
+
+/// Restores the flows of the last run.
+fn restore_flows(parts: &Parts) {
+    match flow_store(parts).restore(&parts.packet_path.conntrack) {
+        Ok(None) => {}
+        Ok(Some(summary)) => parts.events.info("flows-restored", None, summary),
+        Err(why) => parts.events.warn("flows-not-restored", None, why),
+    }
+}
+
+pub(super) fn learned_file(parts: &Parts) -> LearnedFile {
+    LearnedFile::new(parts.member_state.store.directory(), parts.host_facts.id)
+}
+
+pub(super) async fn stop_plumbing(plumbing: &PlumbingHandle) {
+    if let Err(errors) = plumbing.stop().await {
+        tracing::warn!(cause = %errors, "something is left on the host");
+    }
+}
+
+/// Plain encapsulations are refused while a kernel tunnel would receive their packets beside us.
+fn refuse_kernel_tunnels(config: &Config, tunnels: &BTreeMap<String, String>) -> Result<(), ApiError> {
+    let names: Vec<&str> = tunnels.keys().map(String::as_str).collect();
+    let plain_is_asked = config.overlay.encapsulation != Encapsulation::Wireguard
+        || config.members.iter().any(|member| member.encapsulation.is_some_and(|kind| !kind.is_encrypted()))
+        || config.peers.iter().any(|peer| !peer.kind.encapsulation().is_encrypted());
+    if plain_is_asked {
+        return Err(ApiError::new(
+            Code::KernelTunnel,
+            format!("the kernel tunnel {} is up", names.join(", ")),
+            "it would receive IPIP or GRE packets beside overlayd and let them past the filter",
+            format!("ip link set {} down, or use encapsulation = \"wireguard\"", names.first().unwrap_or(&"tunl0")),
+        ));
+    }
+    Ok(())
+}
+
+/// Creates the issuer's task, even if this host is not an issuer yet.
+fn issuer(
+    parts: &Parts,
+    identity: &IdentityKey,
+    sockets: &Sockets,
+    work: mpsc::Receiver<Work>,
+) -> Result<IssuerTask, ApiError> {
+    Ok(IssuerTask {
+        director: parts.director.clone(),
+        events: parts.events.clone(),
+        gossip_view: parts.gossip_view.clone(),
+        host_facts: parts.host_facts.clone(),
+        member_state: parts.member_state.clone(),
+        peer_table: parts.peer_table.clone(),
+        problem_board: parts.problem_board.clone(),
+        settings: parts.settings.clone(),
+        store: parts.member_state.store.clone(),
+        issuer: parts.member_state.store.issuer().map_err(|error| error.to_api())?,
+        identity: IdentityKey::from_bytes(&identity.to_bytes()),
+        sockets: sockets.gossip()?,
+        work,
+        was_restored: false,
+        lags: false,
+        custody: Default::default(),
+    })
+}
+
+/// The driver's channels, and the number of this start.
+struct DirectorInputs {
+    boot_epoch: u64,
+    datagrams: mpsc::Receiver<overlay_forwarder::shared::Datagram>,
+    worker_events: mpsc::Receiver<overlay_forwarder::shared::WorkerEvent>,
+    changes: mpsc::Receiver<Change>,
+    work: mpsc::Sender<Work>,
+    keeper: watch::Sender<Option<SavedMembership>>,
+}
+
+/// Starts gossip with this host's membership and routes: as a new run, or as the one that a predecessor has saved.
+fn gossip(
+    parts: &Parts,
+    identity: IdentityKey,
+    inputs: &DirectorInputs,
+    is_issuer: bool,
+    saved: Option<&SavedDriver>,
+) -> Result<Gossip, ApiError> {
+    let config = parts.settings.config.load_full();
+    let endpoints = match saved.filter(|_| config.node.endpoints.is_empty()) {
+        Some(saved) => saved.endpoints.clone(),
+        None => own_endpoints(&config, &[], &BTreeSet::new()),
+    };
+    parts.gossip_view.own_endpoints.store(Arc::new(endpoints.clone()));
+    let gossip_config = GossipConfig {
+        identity,
+        cluster: cluster_id(&config.overlay.cluster),
+        own: own_host(&parts.host_facts, &config, &endpoints),
+        members: static_members(&config),
+        foreign: foreign_prefixes(&config),
+    };
+    let mut seed = [0; 32];
+    OsRng.fill_bytes(&mut seed);
+    let refused = |error: overlay_routing::gossip::GossipError| {
+        ApiError::new(Code::Config, "gossip cannot start", error.to_string(), "shorten the list in the configuration")
+    };
+    let now = Instant::now();
+    let gossip = match saved {
+        Some(saved) => Gossip::succeed(gossip_config, seed, now, &saved.gossip),
+        None => Gossip::new(gossip_config, seed, now, inputs.boot_epoch),
+    };
+    let mut gossip = gossip.map_err(refused)?;
+    if let Some(membership) = inputs.keeper.borrow().as_ref() {
+        enter(&mut gossip, membership, is_issuer, now)?;
+        publish(&parts.member_state, &gossip);
+    }
+    gossip.announce(announcements(&config), now).map_err(refused)?;
+    if let Err(error) = gossip.publish_networks(&parts.plumbing.own_networks(), now) {
+        tracing::error!(cause = %error, "the networks of this host cannot be announced");
+    }
+    Ok(gossip)
+}
+
+fn driver(
+    parts: &Parts,
+    api: &Api,
+    sockets: &Sockets,
+    inputs: DirectorInputs,
+    (gossip, director): (Gossip, Option<SavedDirector>),
+) -> Result<Driver, ApiError> {
+    let parts = DriverParts {
+        director: parts.director.clone(),
+        edge: parts.edge.clone(),
+        events: parts.events.clone(),
+        gossip_view: parts.gossip_view.clone(),
+        host_facts: parts.host_facts.clone(),
+        kubernetes: parts.kubernetes.clone(),
+        limits: parts.limits.clone(),
+        member_state: parts.member_state.clone(),
+        name_state: parts.name_state.clone(),
+        packet_path: parts.packet_path.clone(),
+        peer_table: parts.peer_table.clone(),
+        plumbing: parts.plumbing.clone(),
+        policy_state: parts.policy_state.clone(),
+        problem_board: parts.problem_board.clone(),
+        service_state: parts.service_state.clone(),
+        settings: parts.settings.clone(),
+    };
+    let tracer = Arc::clone(&api.tracer);
+    let traces = Traces::new(Box::new(move |host, packet| {
+        let tracer = Arc::clone(&tracer);
+        Box::pin(async move { tracer.answer_trace(host, &packet).await })
+    }));
+    let DirectorInputs { datagrams, worker_events, changes, work, keeper, .. } = inputs;
+    let (sockets, membership) = (sockets.gossip()?, MembershipLink::new(work, keeper));
+    Ok(Driver::new(parts, gossip, Links { sockets, datagrams, worker_events, changes, membership, traces }, director))
+}

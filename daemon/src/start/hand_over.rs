@@ -1,0 +1,188 @@
+//! The start's part in a take-over: getting the host from another daemon, and giving a running member to a successor.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt as _;
+use overlay_config::{Config, durable};
+use overlay_control::api::TakeOver;
+use overlay_control::{ApiError, Code};
+use overlay_forwarder::peers::PeerKind;
+use overlay_forwarder::probe::DataState;
+use overlay_forwarder::shared::HandshakeMessage;
+use overlay_wire::HostId;
+
+use super::ports::Ports;
+use super::tasks::Running;
+use super::threads::{ThreadInputs, Threads};
+use super::{Afterwards, Arrival, Next, Process, locks};
+use crate::driver::Driver;
+use crate::process::descriptors::Descriptors;
+use crate::process::halt::Halt;
+use crate::process::upgrades::failure;
+use crate::requests::Parts;
+use crate::take_over::{Giver, Inheritance, Offered, Outcome, Predecessor, Run, Successor};
+
+/// How long a predecessor waits for a moment without requests. After that, those under way are finished and new ones wait.
+const QUIET_WITHIN: Duration = Duration::from_secs(3);
+
+/// Gets the locks, from a predecessor if there is one. Returns its offer, and leaves a handle to it in `witness`.
+///
+/// # Errors
+/// When another daemon keeps the host.
+pub(super) async fn claim(
+    config: &Config,
+    (arrival, afterwards): (Arrival, Afterwards),
+    descriptors: &Descriptors,
+    witness: &mut Option<Predecessor>,
+) -> Result<Option<Offered>, ApiError> {
+    let (runtime_dir, state_dir) = (&config.paths.runtime_dir, &config.paths.state_dir);
+    locks::directory(runtime_dir)?;
+    locks::directory(state_dir)?;
+    let paths = [runtime_dir.join(format!("{}.lock", config.overlay.interface)), state_dir.join("overlayd.lock")];
+    let find = || if arrival == Arrival::TakeOver { Predecessor::find(&config.paths.socket) } else { Ok(None) };
+    let (mut found, mut has_waited) = (find()?, false);
+    loop {
+        if let Some(predecessor) = found {
+            *witness = Some(predecessor.witness());
+            durable::forbid_writes();
+            let offered = predecessor.ask(config, descriptors).await?;
+            return locks::lock(paths, descriptors).await.map(|()| Some(offered));
+        }
+        let Err(error) = locks::lock(paths.clone(), descriptors).await else {
+            durable::allow_writes();
+            return Ok(None);
+        };
+        // The daemon that holds the locks may have been starting.
+        found = find()?;
+        match (error.code == Code::AlreadyRunning.name(), arrival, afterwards) {
+            (true, ..) if found.is_some() => {}
+            (true, Arrival::TakeOver, Afterwards::Exit) => {
+                let why = "it cannot hand over: its release is 0.2.0 or older, or it has another control socket";
+                return Err(ApiError { why: why.to_owned(), next: "stop it first".to_owned(), ..error });
+            }
+            (true, _, Afterwards::Linger) if !std::mem::replace(&mut has_waited, true) => {
+                tracing::info!("{}; this daemon starts when that has stopped", error.what);
+            }
+            (true, _, Afterwards::Linger) => {}
+            _ => return Err(error),
+        }
+    }
+}
+
+/// Takes the packets over from a predecessor whose first state the driver has. Returns the running threads.
+///
+/// # Errors
+/// When the predecessor fails, a member does not answer, or this daemon is told to stop.
+pub(super) async fn take(
+    process: &mut Process,
+    (parts, driver): (&Parts, &mut Driver),
+    inheritance: &mut Inheritance,
+    (mut ports, inputs): (Ports, ThreadInputs),
+) -> Result<(Threads, TakeOver), ApiError> {
+    let silent = inheritance.make_sessions(&parts.peer_table, ports.sockets.first()).await?;
+    let refused = inheritance.copy_flows(&parts.packet_path).await?;
+    if refused > 0 {
+        let why = format!("{refused} flows have no room in the new tables; raise limits.conntrack_entries");
+        parts.events.warn("flows-not-restored", None, why);
+    }
+    driver.load(inheritance.state().await?);
+    inheritance.excuse(&silent)?;
+    if process.signals.stop().now_or_never().is_some() {
+        return Err(failure("the successor was told to stop", "a signal came before the switch"));
+    }
+    // New queues and sockets get packets at once, so they are opened last.
+    ports.grow(&parts.settings.config.load(), inputs.worker_inboxes.len(), &process.descriptors)?;
+    let encapsulator = ports.sockets.encapsulator.clone();
+    let (threads, gate) = Threads::start(parts, ports, inputs)?;
+    let (took_over, last) = inheritance.switch((&parts.packet_path, &parts.peer_table), move || gate.open()).await?;
+    let _ = parts.packet_path.shared.handshakes.try_send(HandshakeMessage::Confirm);
+    tracing::info!(
+        pause_us = took_over.pause_us,
+        flows = took_over.flows,
+        "this daemon carries the packets from now on"
+    );
+    last.into_iter().for_each(|state| driver.load(state));
+    if let Some(Err(error)) = encapsulator.map(|encapsulator| encapsulator.attach()) {
+        tracing::warn!(cause = %error, "the predecessor's program goes on encapsulating");
+    }
+    Ok((threads, took_over))
+}
+
+/// The members that data probes come back from.
+pub(super) fn reached(parts: &Parts) -> Vec<HostId> {
+    let peers = parts.peer_table.all_peers().into_iter().filter(|peer| peer.probes.lock().state() == DataState::Up);
+    peers.filter_map(|peer| if let PeerKind::Member(host) = peer.kind { Some(host) } else { None }).collect()
+}
+
+/// Gives a running member to a successor. Returns the member if the successor has failed before the switch.
+pub(super) async fn give(
+    process: &mut Process,
+    mut running: Running,
+    (mut successor, version): (Successor, u16),
+) -> Result<Next, Box<Running>> {
+    let _ = tokio::time::timeout(QUIET_WITHIN, process.server.quiet()).await;
+    let (parts, path) = (Arc::clone(&running.parts), Arc::clone(&running.parts.packet_path));
+    running.stop_writers(Halt::Gently).await;
+    running.threads.stop_saving().await;
+    // A plumbing thread that has ended changes nothing either.
+    let _ = parts.plumbing.hold().await;
+    durable::forbid_writes();
+    path.offloader.get().inspect(|fast_path| fast_path.hold());
+    let run = Run {
+        wireguard_secret: parts.host_facts.keys.secret().into(),
+        translator_seed: path.shared.translator.seed(),
+        age: Duration::from_millis(path.shared.translator.now_ms(Instant::now())),
+        probe_id: path.shared.probe_id,
+        workers: running.footing.workers,
+        edge_addresses: parts.plumbing.edge_rules().borrow().addresses.clone(),
+    };
+    let giver = Giver { packet_path: Arc::clone(&path), director: Arc::clone(&parts.director) };
+    let sockets = (&*process.descriptors, &*process.server);
+    let (aftermath, served) =
+        successor.serve((version, run, reached(&parts)), giver, sockets, &mut process.signals).await;
+    let end_sibling = || path.shared.sibling.swap(None).inspect(|sibling| sibling.close());
+    let Some(aftermath) = aftermath else {
+        successor.dismiss(&served.err().unwrap_or_else(|| failure("the hand-over failed", "it ended early"))).await;
+        end_sibling();
+        durable::allow_writes();
+        path.offloader.get().inspect(|fast_path| fast_path.resume());
+        // The successor's handshakes have taken room at the peers, and changed whose turn it is to renew a session.
+        let _ = path.shared.handshakes.try_send(HandshakeMessage::RenewAll);
+        running.must_stop = successor.must_stop;
+        running.start_writers(process).await;
+        return Err(Box::new(running));
+    };
+    process.descriptors.share_files();
+    process.server.idle.lock().clear();
+    let mut remains = running.retire().await;
+    let outcome = match served {
+        Ok(()) => successor.watch(&mut process.signals, || remains.stop_answering()).await,
+        Err(error) => successor.take_back(&error).await,
+    };
+    end_sibling();
+    remains.end(outcome).await;
+    process.aftermath = aftermath;
+    Ok(after(outcome, &successor))
+}
+
+/// Lets a successor replace a daemon that has stopped everything, for this reason.
+pub(super) async fn give_stopped(
+    process: &mut Process,
+    mut successor: Successor,
+    why: String,
+    reached: Vec<HostId>,
+) -> Next {
+    process.events.info("take-over", None, format!("this daemon stops before its successor starts: {why}"));
+    let outcome =
+        successor.replace_stopped(why, reached, (&process.descriptors, &process.server), &mut process.signals).await;
+    after(outcome, &successor)
+}
+
+fn after(outcome: Outcome, successor: &Successor) -> Next {
+    match outcome {
+        _ if successor.must_stop => Next::Stop,
+        Outcome::Committed => Next::HandedOver,
+        Outcome::TakenBack => Next::TakeBack,
+    }
+}

@@ -1,0 +1,99 @@
+//! Copies the flow tables while packets pass: everything first, and then what has changed, until little is left for the switch.
+
+use std::time::Instant;
+
+use overlay_dataplane::learned::LearnedFigures;
+use overlay_forwarder::peers::PeerKind;
+
+use super::link::{Frame, Link, LinkError, STEP_WITHIN, Table};
+use super::message::Message;
+use crate::kubernetes::SavedPod;
+use crate::state::packet_path::PacketPath;
+
+/// The size at which a frame of flows is sent. The successor inserts one while the predecessor gathers the next.
+const FRAME_BYTES: usize = 32 << 10;
+/// The most learned names that are sent while no packet passes. A larger table follows just after the switch.
+pub(super) const FEW_NAMES: usize = 1000;
+
+/// The predecessor's side. Dropping it gives the copy up.
+pub(super) struct Copy<'a> {
+    path: &'a PacketPath,
+    /// The state of the learned names when they were last sent.
+    names: LearnedFigures,
+}
+
+impl<'a> Copy<'a> {
+    pub(super) fn begin(path: &'a PacketPath) -> Self {
+        path.conntrack.begin_copy();
+        path.shared.translator.begin_copy();
+        Self { path, names: LearnedFigures::default() }
+    }
+
+    /// Sends what has changed. Learned names wait for the next call if there are more than `most_names`.
+    pub(super) fn send(&mut self, link: &Link, most_names: usize) -> Result<(), LinkError> {
+        let (shared, now) = (&self.path.shared, Instant::now());
+        send_table(link, Table::Filter, |write| self.path.conntrack.take_changes(now, write))?;
+        send_table(link, Table::Services, |write| shared.translator.take_changes(now, write))?;
+        let names = shared.learned.figures();
+        if names != self.names && names.entries <= most_names {
+            self.names = names;
+            link.send(&Message::Names(SavedPod::all_of(&shared.learned)))?;
+        }
+        let snapshot = shared.snapshot.load();
+        let numbered =
+            snapshot.peers.iter().filter(|it| it.gre.sequence && matches!(it.peer.kind, PeerKind::ForeignPlain(..)));
+        link.send(&Message::FlowsEnd(
+            numbered.map(|it| (it.peer.receiver, it.peer.state.lock().gre_sequence)).collect(),
+        ))
+    }
+}
+
+impl Drop for Copy<'_> {
+    fn drop(&mut self) {
+        self.path.conntrack.end_copy();
+        self.path.shared.translator.end_copy();
+    }
+}
+
+fn send_table(link: &Link, table: Table, take: impl FnOnce(&mut dyn FnMut(&[u8]))) -> Result<(), LinkError> {
+    let (mut frame, mut outcome) = (Vec::with_capacity(2 * FRAME_BYTES), Ok(()));
+    take(&mut |flows| {
+        frame.extend_from_slice(flows);
+        if frame.len() >= FRAME_BYTES {
+            outcome = std::mem::replace(&mut outcome, Ok(())).and_then(|()| link.send_flows(table, &frame));
+            frame.clear();
+        }
+    });
+    outcome.and_then(|()| if frame.is_empty() { Ok(()) } else { link.send_flows(table, &frame) })
+}
+
+/// The outcome of one round at the successor.
+#[derive(Debug, Default)]
+pub(super) struct Round {
+    pub(super) bytes: usize,
+    /// Flows that had no room.
+    pub(super) refused: usize,
+    /// The next GRE sequence numbers, by the predecessor's receiver index.
+    pub(super) sequences: Vec<(u32, u32)>,
+}
+
+/// Puts one round of the predecessor's flows in force.
+pub(super) fn receive(link: &Link, path: &PacketPath) -> Result<Round, LinkError> {
+    let mut round = Round::default();
+    loop {
+        match link.receive(STEP_WITHIN)? {
+            Frame::Flows(table, flows) => {
+                round.bytes += flows.len();
+                round.refused += match table {
+                    Table::Filter => path.conntrack.apply_changes(&flows, Instant::now()),
+                    Table::Services => path.shared.translator.apply_changes(&flows, Instant::now()),
+                };
+            }
+            Frame::Message(Message::Names(pods)) => {
+                path.shared.learned.merge(pods.into_iter().map(SavedPod::into_entries).collect());
+            }
+            Frame::Message(Message::FlowsEnd(sequences)) => return Ok(Round { sequences, ..round }),
+            Frame::Message(_) | Frame::Descriptors(_) => return Err(LinkError::out_of_turn()),
+        }
+    }
+}

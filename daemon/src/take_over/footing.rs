@@ -1,0 +1,74 @@
+//! The settings that two daemons must agree on to carry one host's packets side by side.
+
+use std::collections::BTreeMap;
+
+use overlay_config::{Config, Role, secret};
+use overlay_forwarder::wireguard::Keys;
+use overlay_routing::identity::IdentityKey;
+use serde::{Deserialize, Serialize};
+
+/// Workers at most, unless more are configured. More gain little, because one worker handles all of a peer's packets.
+const MAX_DEFAULT_WORKERS: u16 = 4;
+
+/// A member's identity, its sockets and its marks on the host.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Footing {
+    /// Each setting as text, by its key.
+    settings: BTreeMap<String, String>,
+    /// The number of workers: as configured, or else one for each core.
+    pub(crate) workers: u16,
+}
+
+impl Footing {
+    /// Returns `None` for a host in standby. A key that cannot be read stops the start later.
+    pub(crate) fn of(config: &Config) -> Option<Self> {
+        let (node, overlay, plumbing) = (&config.node, &config.overlay, &config.plumbing);
+        let identity = secret::read_key(&node.identity_file).map(|key| IdentityKey::from_bytes(&key).host_id());
+        let wireguard_key = overlay.private_key_file.as_deref().and_then(|path| secret::read_key(path).ok());
+        let public = wireguard_key.map(|key| overlay_config::PublicKey(Keys::from_secret(*key).public()));
+        let list = |prefixes: &[overlay_wire::Prefix]| prefixes.iter().map(|it| format!("{it} ")).collect::<String>();
+        let settings = [
+            ("node.name", node.name.clone()),
+            ("node.identity_file", identity.map(|id| id.to_string()).unwrap_or_default()),
+            ("node.prefixes", list(&node.prefixes)),
+            ("overlay.cluster", overlay.cluster.clone()),
+            ("overlay.pool", list(&overlay.pool)),
+            ("overlay.interface", overlay.interface.clone()),
+            ("overlay.listen_port", overlay.listen_port.to_string()),
+            ("overlay.offload", overlay.offload.to_string()),
+            ("overlay.private_key_file", public.map(|key| key.to_string()).unwrap_or_default()),
+            ("plumbing.mark_socket", plumbing.mark_socket.to_string()),
+            ("plumbing.mark_container", plumbing.mark_container.to_string()),
+            (
+                "plumbing.tables",
+                format!("{} {} {}", plumbing.table_local, plumbing.table_overlay, plumbing.table_egress),
+            ),
+            ("plumbing.rule_priority", plumbing.rule_priority.to_string()),
+            ("plumbing.route_protocol", plumbing.route_protocol.to_string()),
+            ("plumbing.group", plumbing.group.to_string()),
+            ("plumbing.nft_table", plumbing.nft_table.clone()),
+            // Its old UDP socket may stand in the way of the new one.
+            ("services.consul_dns", config.services.consul_dns.map(|it| it.to_string()).unwrap_or_default()),
+            ("paths.state_dir", config.paths.state_dir.display().to_string()),
+            ("paths.runtime_dir", config.paths.runtime_dir.display().to_string()),
+        ];
+        let cores =
+            || std::thread::available_parallelism().map_or(1, usize::from).min(MAX_DEFAULT_WORKERS.into()) as u16;
+        (config.role != Role::Standby).then(|| Self {
+            settings: settings.into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
+            workers: if overlay.offload { overlay.workers.unwrap_or_else(cores) } else { 1 },
+        })
+    }
+
+    /// Why a successor with this footing cannot run beside a predecessor with `before`. Keys that only one of them knows do not count.
+    pub(super) fn obstacle(&self, before: &Self) -> Option<String> {
+        let differs = |(key, value): &(&String, &String)| before.settings.get(*key).is_some_and(|old| old != *value);
+        let changed: Vec<&str> = self.settings.iter().filter(differs).map(|(key, _)| key.as_str()).collect();
+        match changed[..] {
+            // Closing a queue or a socket drops the packets in it.
+            [] => (self.workers < before.workers).then(|| "there are fewer workers".to_owned()),
+            [key] => Some(format!("{key} has changed")),
+            _ => Some(format!("{} have changed", changed.join(", "))),
+        }
+    }
+}

@@ -1,0 +1,362 @@
+//! The running daemon's side: it hands the host over, watches its successor's trial, and takes the host back if that fails.
+
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_control::{ApiError, Code};
+use overlay_forwarder::shared::HandshakeMessage;
+use overlay_forwarder::sibling::Sibling;
+use overlay_forwarder::succession::open_for_successor;
+use overlay_wire::HostId;
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use sd_notify::NotifyState;
+use tokio::sync::oneshot;
+use tokio::task::{JoinSet, spawn_blocking};
+
+use super::door::Caller;
+use super::flows::{Copy, FEW_NAMES};
+use super::footing::Footing;
+use super::link::{Link, LinkError, STEP_WITHIN};
+use super::message::{Handing, Hello, Message, Offer, Run, common_version};
+use super::successor::{CONNECTION, SIBLING};
+use super::trial::{PROVEN_WITHIN_AFTER_RESTART, TRIAL};
+use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::saved_driver::{Occasion, SavedDriver};
+use crate::control_socket::Server;
+use crate::edge::Tenures;
+use crate::health::events::EventLog;
+use crate::process::descriptors::Descriptors;
+use crate::process::signals::{Signals, notify};
+use crate::process::upgrades::{Upgrades, failure};
+use crate::state::packet_path::PacketPath;
+
+/// How long a process that has connected may take to say who it is.
+const HELLO_WITHIN: Duration = Duration::from_secs(3);
+/// How long a successor may prepare in all.
+const PREPARED_WITHIN: Duration = Duration::from_secs(45);
+/// How long it may take for a whole start, while no daemon carries packets.
+const STARTED_WITHIN: Duration = Duration::from_secs(15);
+/// The longest that a whole take-over lasts, with the requests that are finished first.
+const OVER_WITHIN: Duration = Duration::from_secs(150);
+/// How long a successor on trial may be silent. It reports twice a second.
+const SILENCE: Duration = Duration::from_secs(4);
+/// A predecessor that is told to stop opens its sessions' datagrams at least this long after the switch.
+const DRAIN: Duration = Duration::from_secs(1);
+/// How long a successor that has failed may take to let go of the host.
+const GONE_WITHIN: Duration = Duration::from_secs(1);
+
+/// A daemon that wants to take over.
+#[derive(Debug)]
+pub(crate) struct Successor {
+    link: Arc<Link>,
+    hello: Hello,
+    /// Its process, unless that is in another container.
+    process: Option<OwnedFd>,
+    /// Its process id, if this daemon has started it. The service manager must then learn of it.
+    child: Option<i32>,
+    upgrades: Arc<Upgrades>,
+    events: EventLog,
+    /// When its trial began.
+    running_since: Option<Instant>,
+    is_proven: bool,
+    /// Whether this daemon has been told to stop.
+    pub(crate) must_stop: bool,
+    /// The task that feeds the service manager's watchdog meanwhile.
+    _feeder: JoinSet<()>,
+}
+
+/// How the host can be handed over.
+#[derive(Debug)]
+pub(crate) enum Plan {
+    /// While packets pass, in this version.
+    SideBySide(u16),
+    /// By stopping first, for this reason.
+    StopFirst(String),
+}
+
+/// The end of a successor's trial.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Committed,
+    /// It has failed, and the host is this daemon's again.
+    TakenBack,
+}
+
+/// What a daemon that takes the host back knows of the run that has ended.
+#[derive(Debug, Default)]
+pub(crate) struct Aftermath {
+    /// The next boot epoch must be above the versions of the successor's records.
+    pub(crate) least_epoch: u64,
+    pub(crate) tenures: Tenures,
+}
+
+/// The parts that the predecessor answers from.
+pub(crate) struct Giver {
+    pub(crate) packet_path: Arc<PacketPath>,
+    pub(crate) director: Arc<DirectorHandle>,
+}
+
+impl Successor {
+    /// Hears a caller out. Returns `None` if it is no successor, has failed to start, or cannot replace this daemon.
+    pub(crate) async fn greet(caller: Caller, upgrades: &Arc<Upgrades>, events: &EventLog) -> Option<Self> {
+        let link = Arc::new(Link::new(caller.stream).ok()?);
+        let process = caller.pid.and_then(Pid::from_raw).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+        let reader = Arc::clone(&link);
+        let hello = match spawn_blocking(move || reader.receive_message(HELLO_WITHIN)).await.ok()? {
+            // Another daemon's start only looks whether anybody listens.
+            Err(LinkError::Closed) => return None,
+            Ok(Message::Hello(hello)) => Ok(hello),
+            Ok(_) => Err(LinkError::out_of_turn()),
+            Err(error) => Err(error),
+        };
+        let is_child = upgrades.begin_hand_over(caller.pid);
+        let hello = hello.map_err(|error| error.to_api("a successor's request was refused"));
+        let hello = hello.and_then(|hello| match upgrades.unit_without(&hello.cgroups) {
+            Some(unit) => Err(ApiError::new(
+                Code::TakeOver,
+                "a successor was refused",
+                format!("it is not part of {unit}, which would stop with the running daemon"),
+                "use `overlayctl upgrade`",
+            )),
+            None => Ok(hello),
+        });
+        let hello = hello.and_then(|hello| upgrades.check_pod(hello.pod.as_deref()).map(|()| hello));
+        let hello = hello.inspect_err(|error| report(&link, error, upgrades, events)).ok()?;
+        events.info("take-over", None, format!("overlayd {} asks to take over", hello.software));
+        let (upgrades, events, child) = (Arc::clone(upgrades), events.clone(), caller.pid.filter(|_| is_child));
+        let mut _feeder = JoinSet::new();
+        _feeder.spawn(async {
+            for _ in 0..OVER_WITHIN.as_secs() {
+                notify(&[NotifyState::Watchdog]);
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        });
+        Some(Self {
+            _feeder,
+            link,
+            hello,
+            process,
+            child,
+            upgrades,
+            events,
+            running_since: None,
+            is_proven: false,
+            must_stop: false,
+        })
+    }
+
+    /// Decides how a member with this footing hands over.
+    ///
+    /// # Errors
+    /// When the successor would be no member, and so take the overlay off the host.
+    pub(crate) fn plan(&self, own: &Footing) -> Result<Plan, ApiError> {
+        let Some(footing) = &self.hello.footing else {
+            let why = "its configuration does not make this host a member";
+            let next = "correct the configuration; `overlayctl leave` takes a host out of its cluster";
+            return Err(ApiError::new(Code::TakeOver, "a successor was refused", why, next));
+        };
+        Ok(match (common_version(self.hello.versions), footing.obstacle(own)) {
+            (Some(version), None) => Plan::SideBySide(version),
+            (None, _) => Plan::StopFirst("the two releases have no version of the hand-over in common".to_owned()),
+            (_, Some(obstacle)) => Plan::StopFirst(obstacle),
+        })
+    }
+
+    /// Passes the locks and the control socket on, after everything else has stopped, and watches the trial.
+    pub(crate) async fn replace_stopped(
+        &mut self,
+        why: String,
+        reached: Vec<HostId>,
+        (descriptors, server): (&Descriptors, &Server),
+        signals: &mut Signals,
+    ) -> Outcome {
+        overlay_config::durable::forbid_writes();
+        descriptors.share_files();
+        let offered = self.offer(Handing::Stopped(why), reached, (descriptors, server), None).await;
+        server.idle.lock().clear();
+        match offered {
+            Ok(()) => self.watch(signals, || {}).await,
+            Err(error) => self.take_back(&error).await,
+        }
+    }
+
+    /// Gives the successor all that it asks for, up to the switch. The caller has stopped everything that writes.
+    ///
+    /// Returns what is known of the run if the workers have stopped, and the error if the take-over has failed.
+    pub(crate) async fn serve(
+        &mut self,
+        (version, run, reached): (u16, Run, Vec<HostId>),
+        giver: Giver,
+        sockets: (&Descriptors, &Server),
+        signals: &mut Signals,
+    ) -> (Option<Aftermath>, Result<(), ApiError>) {
+        let offered = async {
+            let (sibling, end) = Sibling::pair().map_err(|error| failure("no hand-over could begin", error))?;
+            let sibling = Arc::new(sibling);
+            giver.packet_path.shared.sibling.store(Some(Arc::clone(&sibling)));
+            self.offer(Handing::Running(version, Box::new(run)), reached, sockets, Some(end)).await.map(|()| sibling)
+        };
+        let sibling = match offered.await {
+            Ok(sibling) => sibling,
+            Err(error) => return (None, Err(error)),
+        };
+        let link = Arc::clone(&self.link);
+        let mut answering = spawn_blocking(move || {
+            let mut aftermath = None;
+            let outcome = giver.answer(&link, sibling, &mut aftermath);
+            (aftermath, outcome.map_err(|error| error.to_api("the successor failed while it prepared")))
+        });
+        loop {
+            tokio::select! {
+                answered = &mut answering => {
+                    return answered.unwrap_or_else(|error| (Some(Aftermath::default()), Err(failure("the hand-over failed", error))));
+                }
+                () = signals.stop() => self.must_stop = true,
+            }
+        }
+    }
+
+    async fn offer(
+        &self,
+        handing: Handing,
+        reached: Vec<HostId>,
+        (descriptors, server): (&Descriptors, &Server),
+        sibling: Option<OwnedFd>,
+    ) -> Result<(), ApiError> {
+        const WHAT: &str = "the successor could not be given the descriptors";
+        let mut all = descriptors.copies().map_err(|error| failure(WHAT, error))?;
+        all.extend(sibling.map(|end| (SIBLING.to_owned(), end)));
+        for connection in server.idle.lock().iter() {
+            all.push((CONNECTION.to_owned(), connection.try_clone().map_err(|error| failure(WHAT, error))?));
+        }
+        let (software, state_formats) = (crate::process::release::software(), crate::storage::STATE_FORMATS);
+        let (link, offer) =
+            (Arc::clone(&self.link), Message::Offer(Offer { software, state_formats, reached, handing }));
+        let sent = spawn_blocking(move || link.send_descriptors(&all).and_then(|()| link.send(&offer))).await;
+        sent.map_err(|error| failure(WHAT, error))?.map_err(|error| error.to_api(WHAT))
+    }
+
+    /// Watches the trial to its end, and calls `on_proof` once the successor serves everything. A signal to stop ends the trial early.
+    pub(crate) async fn watch(&mut self, signals: &mut Signals, on_proof: impl FnOnce()) -> Outcome {
+        let mut on_proof = Some(on_proof);
+        let error = 'trial: loop {
+            let (link, timeout) = (Arc::clone(&self.link), self.running_since.map_or(STARTED_WITHIN, |_| SILENCE));
+            let mut next = spawn_blocking(move || link.receive_message(timeout));
+            let received = loop {
+                tokio::select! {
+                    received = &mut next => break received.unwrap_or(Err(LinkError::Closed)),
+                    () = signals.stop() => self.must_stop = true,
+                }
+            };
+            match received {
+                Ok(Message::Alive) => {}
+                Ok(Message::Proven) => {
+                    self.is_proven = true;
+                    on_proof.take().into_iter().for_each(|call| call());
+                }
+                Ok(_) => break 'trial LinkError::out_of_turn().to_api("the successor failed its trial"),
+                Err(error) => break 'trial error.to_api("the successor failed its trial"),
+            }
+            let lasted = self.running_since.get_or_insert_with(Instant::now).elapsed();
+            if self.is_proven && lasted >= TRIAL || self.must_stop && lasted >= DRAIN {
+                return self.commit();
+            }
+            if lasted > PROVEN_WITHIN_AFTER_RESTART + SILENCE {
+                break failure("the successor failed its trial", "it did not say that it reaches the members");
+            }
+        };
+        self.take_back(&error).await
+    }
+
+    /// Ends a successor that has failed after this daemon's workers had stopped.
+    pub(crate) async fn take_back(&self, error: &ApiError) -> Outcome {
+        self.hello.pod.iter().for_each(|pod| self.upgrades.bar_pod(pod, error));
+        self.dismiss(error).await;
+        Outcome::TakenBack
+    }
+
+    fn commit(&self) -> Outcome {
+        if let Some(pid) = self.child {
+            notify(&[NotifyState::MainPid(pid.cast_unsigned())]);
+        }
+        self.link.send_last(&Message::Commit);
+        self.upgrades.commit();
+        self.events.info("handed-over", None, format!("overlayd {} has taken over", self.hello.software));
+        Outcome::Committed
+    }
+
+    /// Ends a successor that has failed, and records why.
+    pub(crate) async fn dismiss(&self, error: &ApiError) {
+        report(&self.link, error, &self.upgrades, &self.events);
+        // It ends by itself unless it hangs. One in another container cannot be killed, and ends as soon as it wakes.
+        let deadline = Instant::now() + GONE_WITHIN;
+        while !self.link.is_closed() && Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        if let Some(process) = self.process.as_ref().filter(|_| !self.link.is_closed()) {
+            let _ = pidfd_send_signal(process, Signal::KILL);
+        }
+        self.link.close();
+    }
+}
+
+/// Tells the successor, `status` and the log that the take-over is off.
+fn report(link: &Link, error: &ApiError, upgrades: &Upgrades, events: &EventLog) {
+    upgrades.fail(error);
+    link.send_last(&Message::Failed(error.clone()));
+    events.warn("take-over-failed", None, format!("{}: {}", error.what, error.why));
+}
+
+impl Giver {
+    /// Answers the successor up to the switch. Sets `aftermath` as soon as the workers have been told to stop.
+    fn answer(&self, link: &Link, sibling: Arc<Sibling>, aftermath: &mut Option<Aftermath>) -> Result<(), LinkError> {
+        let (path, deadline) = (&*self.packet_path, Instant::now() + PREPARED_WITHIN);
+        let (mut copy, mut occasion, mut least_epoch) = (Copy::begin(path), Occasion::First, 0);
+        // It is started now, because the first datagrams for it come within microseconds of the switch.
+        let shared = Arc::clone(&path.shared);
+        let opener = std::thread::Builder::new().name("take-over".into());
+        opener.spawn(move || open_for_successor(&shared, &sibling)).map_err(LinkError::Io)?;
+        loop {
+            match link.receive_message(STEP_WITHIN)? {
+                _ if Instant::now() > deadline => return Err(LinkError::Silent(PREPARED_WITHIN)),
+                Message::AskState => {
+                    let state = self.save(std::mem::replace(&mut occasion, Occasion::Update))?;
+                    least_epoch = least_epoch_after(&state);
+                    link.send(&Message::State(state))?;
+                }
+                Message::AskFlows => copy.send(link, usize::MAX)?,
+                Message::Switch => break,
+                _ => return Err(LinkError::out_of_turn()),
+            }
+        }
+        let aftermath = aftermath.insert(Aftermath { least_epoch, tenures: Tenures::new() });
+        if !path.workers.hand_over(STEP_WITHIN) {
+            return Err(LinkError::Io(std::io::Error::other("a worker of the running daemon did not stop")));
+        }
+        let sent = copy.send(link, FEW_NAMES);
+        // Another handshake would move its peer back.
+        let _ = path.shared.handshakes.send_timeout(HandshakeMessage::Stop, STEP_WITHIN);
+        let state = self.save(Occasion::Last)?;
+        aftermath.tenures = crate::driver::tenures(&state.elections, Instant::now());
+        sent?;
+        link.send(&Message::State(state))?;
+        copy.send(link, usize::MAX)
+    }
+
+    fn save(&self, occasion: Occasion) -> Result<Box<SavedDriver>, LinkError> {
+        let (done, saved) = oneshot::channel();
+        let saved = self
+            .director
+            .changes
+            .blocking_send(Change::Save(occasion, done))
+            .ok()
+            .and_then(|()| saved.blocking_recv().ok());
+        saved.ok_or_else(|| LinkError::Io(std::io::Error::other("the director of the running daemon has ended")))
+    }
+}
+
+/// A boot epoch above the versions that a successor reaches during its trial.
+fn least_epoch_after(state: &SavedDriver) -> u64 {
+    state.gossip.first_version().saturating_add(TRIAL.as_millis() as u64)
+}

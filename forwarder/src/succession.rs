@@ -1,0 +1,134 @@
+//! Moves the WireGuard sessions of all peers to a successor without losing a packet.
+//!
+//! The successor shakes hands with the same static key while the predecessor still carries packets. It withholds the keepalive that
+//! would confirm each session, so peers go on sending in the old one (WireGuard paper, section 5.1). After the switch its first packet
+//! moves them. Whatever is still under way in an old session is opened by the predecessor.
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_wire::PeerIndex;
+
+use crate::counters::PathDrop;
+use crate::handshake::{flush, push};
+use crate::peers::{Peer, PeerKind};
+use crate::shared::{HandshakeMessage, Shared, WorkerCommand};
+use crate::sibling::{Content, FROM_DEVICE, MAX_PARCEL_BYTES, Parcel, Sibling};
+use crate::underlay::{OuterFragments, SendBatch};
+use crate::wireguard::{HANDSHAKE_MAX, receiver_index};
+use crate::worker::Workers;
+
+/// The waits after each initiation. A member has room for seven sessions beside the one in use, and each initiation may take one.
+const WAITS: [Duration; 4] =
+    [Duration::from_millis(250), Duration::from_millis(500), Duration::from_secs(1), Duration::from_secs(2)];
+/// Foreign peers get only the first waits, because they may have gone to sleep.
+const FOREIGN_ATTEMPTS: usize = 2;
+/// Initiations sent at once, and the pause after them. The responses must fit the predecessor's handshake queue.
+const BURST: usize = 64;
+const PAUSE: Duration = Duration::from_millis(10);
+/// A peer that still uses an old session after this long has made it after the successor's, and gets another handshake.
+const MOVED_WITHIN: Duration = Duration::from_millis(500);
+
+/// A peer without a session.
+struct Awaited {
+    peer: Arc<Peer>,
+    attempts: usize,
+    due: Instant,
+}
+
+/// In the successor: makes an unconfirmed session with each of these peers. Returns those that did not answer.
+///
+/// # Errors
+/// When the predecessor is gone.
+pub fn make_sessions(
+    peers: Vec<Arc<Peer>>,
+    sockets: &[Option<Arc<OwnedFd>>; 2],
+    sibling: &Sibling,
+) -> io::Result<Vec<Arc<Peer>>> {
+    let (mut silent, mut burst_at) = (Vec::new(), Instant::now());
+    let mut awaited: HashMap<u32, Awaited> =
+        peers.into_iter().map(|peer| (peer.receiver, Awaited { peer, attempts: 0, due: burst_at })).collect();
+    let (mut batch, mut buffer) = (SendBatch::new(BURST * HANDSHAKE_MAX, false), vec![0; MAX_PARCEL_BYTES]);
+    let mut out = [0; HANDSHAKE_MAX];
+    while !awaited.is_empty() {
+        let now = Instant::now();
+        if now >= burst_at {
+            let is_over = |it: &Awaited| {
+                let is_member = matches!(it.peer.kind, PeerKind::Member(_));
+                it.due <= now && it.attempts >= if is_member { WAITS.len() } else { FOREIGN_ATTEMPTS }
+            };
+            silent.extend(awaited.extract_if(|_, it| is_over(it)).map(|(_, it)| it.peer));
+            for it in awaited.values_mut().filter(|it| it.due <= now).take(BURST) {
+                (it.due, it.attempts) = (now + WAITS[it.attempts], it.attempts + 1);
+                let state = &mut *it.peer.state.lock();
+                if let (Some(tunnel), Some(path)) = (state.tunnel.as_mut(), state.path)
+                    && let Some(len) = tunnel.renew(now, &mut out)
+                {
+                    push(&mut batch, sockets, &out[..len], &path, OuterFragments::Never);
+                }
+            }
+            flush(&mut batch, sockets);
+            burst_at = Instant::now() + PAUSE;
+        }
+        let Some(Parcel { content: Content::Response, receiver, bytes, .. }) =
+            sibling.receive(&mut buffer, Some(PAUSE))?
+        else {
+            continue;
+        };
+        // The confirming keepalive is left in `out`.
+        let mut is_answered = |it: &Awaited| {
+            let mut state = it.peer.state.lock();
+            state.tunnel.as_mut().is_some_and(|tunnel| tunnel.handle_handshake(bytes, now, &mut out).is_answer)
+        };
+        if awaited.get(&receiver).is_some_and(&mut is_answered) {
+            awaited.remove(&receiver);
+        }
+    }
+    Ok(silent)
+}
+
+/// In the predecessor: opens the datagrams of its sessions for the successor, until the connection ends.
+pub fn open_for_successor(shared: &Shared, sibling: &Sibling) {
+    let (mut buffer, mut packet) = (vec![0; MAX_PARCEL_BYTES], vec![0; MAX_PARCEL_BYTES]);
+    while let Ok(parcel) = sibling.receive(&mut buffer, None) {
+        let Some(parcel) = parcel.filter(|parcel| parcel.content == Content::Sealed) else { continue };
+        let snapshot = shared.snapshot.load();
+        let index = receiver_index(parcel.bytes).and_then(|index| snapshot.by_receiver.get(&(index >> 8)));
+        let Some(path) = index.and_then(|index| snapshot.peer(*index)) else { continue };
+        let opened =
+            path.peer.state.lock().tunnel.as_mut().and_then(|tunnel| tunnel.open(parcel.bytes, &mut packet).ok());
+        if let Some(opened) = opened {
+            let (receiver, bytes) = (path.peer.receiver, &packet[..opened.len]);
+            sibling.send(Parcel { content: Content::Opened, receiver, bytes, ..parcel });
+        }
+    }
+}
+
+/// In the successor: gives the predecessor's packets to the first worker, until the connection ends.
+pub fn receive_from_predecessor(shared: &Shared, sibling: &Sibling, workers: &Workers) {
+    let (mut buffer, switched_at) = (vec![0; MAX_PARCEL_BYTES], Instant::now());
+    let mut renewed_at: HashMap<PeerIndex, Instant> = HashMap::new();
+    while let Ok(parcel) = sibling.receive(&mut buffer, None) {
+        let Some(Parcel { content, tos, receiver, bytes }) = parcel else { continue };
+        let command = match (content, sibling.peer(receiver)) {
+            (Content::Opened, Some(peer)) => {
+                let since = renewed_at.entry(peer).or_insert(switched_at);
+                if since.elapsed() > MOVED_WITHIN && shared.handshakes.try_send(HandshakeMessage::Renew(peer)).is_ok() {
+                    *since = Instant::now();
+                }
+                WorkerCommand::Opened { peer, tos, packet: bytes.to_vec() }
+            }
+            (Content::Pending, peer) if peer.is_some() || receiver == FROM_DEVICE => {
+                WorkerCommand::Pending { peer, description: bytes.to_vec() }
+            }
+            _ => continue,
+        };
+        if !bytes.is_empty() && !workers.send_to_first(command) {
+            shared.counters.add(PathDrop::UnknownSession, 1);
+        }
+    }
+    shared.sibling.store(None);
+}
