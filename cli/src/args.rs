@@ -199,6 +199,11 @@ pub(crate) enum Command {
         #[arg(short, long, value_name = "COUNT")]
         count: Option<u64>,
     },
+    /// Replace the running daemon with the installed one, without losing a packet.
+    ///
+    /// This also applies the settings that need a restart. If the new daemon fails, the running one carries on. If the running one
+    /// cannot hand over, or its unit has changed, the service is restarted.
+    Upgrade,
     /// The release of this program and of the daemon.
     Version,
     /// Keys in files.

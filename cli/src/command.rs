@@ -29,6 +29,7 @@ mod route;
 mod service;
 mod status;
 mod trace;
+mod upgrade;
 mod version;
 mod wait;
 
@@ -154,6 +155,7 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
         Some(Command::Doctor { fix, undo, peer }) => doctor::run(context, doctor::mode(fix, undo), peer),
         Some(Command::Events { follow: true, count }) => events::follow(context, count),
         Some(Command::Events { follow: false, count }) => events::past(context, count),
+        Some(Command::Upgrade) => upgrade::run(context),
         Some(Command::Version) => version::run(context),
         Some(Command::Key(verb)) => key::run(context, verb),
         Some(Command::Completion { shell }) => {

@@ -64,6 +64,7 @@ const CASES: &[(&str, &[&str], i32)] = &[
     ("instance-show", &["instance", "show", "web-1"], 0),
     ("check-show", &["check", "show", "web-1:http"], 0),
     ("version", &["version"], 0),
+    ("upgrade", &["upgrade"], 0),
     ("init", &["init", "prod", "--pool", "10.42.0.0/16,fd42::/48"], 0),
     ("join", &["join", "OVL1-AAAAAAAA-BBBBBBBB"], 0),
     ("invite", &["-q", "invite", "--uses", "3", "--ttl", "1d", "--label", "role=web"], 0),
