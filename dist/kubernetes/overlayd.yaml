@@ -276,9 +276,9 @@ kind: DaemonSet
 metadata: { name: overlayd, namespace: overlay-system, labels: { app: overlayd } }
 spec:
   selector: { matchLabels: { app: overlayd } }
-  # A node runs one overlayd, so the old pod ends before the new one starts.
-  updateStrategy: { type: RollingUpdate, rollingUpdate: { maxUnavailable: 1, maxSurge: 0 } }
-  # Connections that stalled while one node was updated recover before the next one is.
+  # The old pod carries the packets until the new one has taken over. A new pod that does not work stops the rollout.
+  updateStrategy: { type: RollingUpdate, rollingUpdate: { maxUnavailable: 0, maxSurge: 1 } }
+  # Beside an old pod that cannot hand over, the new one is ready at once. It must still run after this time.
   minReadySeconds: 5
   template:
     metadata:
@@ -330,11 +330,13 @@ spec:
         - name: overlayd
           image: localhost/overlayd:0.3.0
           imagePullPolicy: IfNotPresent
-          command: [overlayd]
+          command: [overlayd, --take-over, --linger]
           terminationMessagePolicy: FallbackToLogsOnError
           env:
             # /proc/sys is read-only in a container that is not privileged.
             - { name: OVERLAY_SYSCTL_DIR, value: /host/proc/sys }
+            # By this the agent tells its own overlayd from that of another pod on the node.
+            - { name: OVERLAY_POD, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: metadata.uid } } }
           # No limits: all traffic of the node's pods would wait for a throttled overlayd.
           resources: { requests: { cpu: 100m, memory: 32Mi } }
           securityContext:
@@ -371,6 +373,7 @@ spec:
             - { name: NODE_IP, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: status.hostIP } } }
             - { name: POD_NAME, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: metadata.name } } }
             - { name: POD_NAMESPACE, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: metadata.namespace } } }
+            - { name: OVERLAY_POD, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: metadata.uid } } }
           resources: { requests: { cpu: 20m, memory: 32Mi } }
           securityContext:
             allowPrivilegeEscalation: false

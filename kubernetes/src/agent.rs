@@ -13,6 +13,7 @@ mod sender;
 mod state;
 #[cfg(test)]
 mod tests;
+mod turn;
 mod watches;
 
 use std::convert::Infallible;
@@ -22,6 +23,7 @@ use overlay_control::ApiError;
 use parking_lot::Mutex;
 
 use self::state::State;
+use self::turn::Turn;
 use crate::api;
 use crate::daemon::Daemon;
 use crate::events::Events;
@@ -38,10 +40,14 @@ const COMPONENT: &str = "overlayd";
 /// When it cannot start: there are no credentials, or its socket cannot be opened.
 pub(crate) async fn run(settings: Settings) -> Result<(), ApiError> {
     let client = api::connect(&settings)?;
-    let listener = readiness::listen(&settings.socket)?;
-    let state = State { node_name: settings.node_name.clone(), ..State::default() };
+    let listener = readiness::listen(&crate::settings::agent_socket())?;
+    let state =
+        State { node_name: settings.node_name.clone(), turn: Turn::of(settings.pod_id.clone()), ..State::default() };
     let list = Mutex::new(Err(readiness::not_yet("the network list is not written yet")));
-    let is_ready = || readiness::has_tables(&state.daemon.borrow(), &state.problems.all()).and(list.lock().clone());
+    let is_ready = || {
+        readiness::has_tables(&state.daemon.borrow(), &state.problems.all())?;
+        state.turn.readiness().and(list.lock().clone())
+    };
     let joining = join::run(settings.clone(), client.clone(), Daemon::new(&settings.socket), state.problems.clone());
     state.store.lock().await_unmoved();
     let set_unmoved = |unmoved| state.change(|store| store.set_unmoved(unmoved));

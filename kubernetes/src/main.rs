@@ -98,7 +98,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::FindApiServer => blocking(node_files::find_api_server).await,
         Command::Remove => blocking(remove::run).await,
 
-        Command::Ready => Ok(agent::readiness::ask(&settings::socket()).await?),
+        Command::Ready => Ok(agent::readiness::ask(&settings::agent_socket()).await?),
     }
 }
 

@@ -22,6 +22,8 @@ pub(crate) struct Settings {
     pub(crate) node_ip: Option<IpAddr>,
     /// `POD_NAME`: the name of this pod.
     pub(crate) pod_name: Option<String>,
+    /// `OVERLAY_POD`: the id of this pod, which its overlayd has too.
+    pub(crate) pod_id: Option<String>,
     /// `POD_NAMESPACE`: the namespace of the overlay's own objects.
     pub(crate) namespace: String,
     /// `OVERLAY_API_SERVER`: the API server's URL.
@@ -62,6 +64,7 @@ impl Settings {
             node_name: reader.checked("NODE_NAME", parse_domain).unwrap_or_default(),
             node_ip: reader.checked("NODE_IP", |text| text.parse().map_err(|_| "it is not an address".to_owned())),
             pod_name: reader.text("POD_NAME"),
+            pod_id: reader.text("OVERLAY_POD"),
             namespace: reader.checked("POD_NAMESPACE", parse_domain).unwrap_or_else(|| NAMESPACE.to_owned()),
             api_server: reader.checked("OVERLAY_API_SERVER", parse_server),
             pod_ranges: reader.checked("OVERLAY_POD_RANGES", parse_ranges).unwrap_or_default(),
@@ -102,9 +105,11 @@ impl Settings {
     }
 }
 
-/// overlayd's control socket, for commands that need no other setting.
-pub(crate) fn socket() -> PathBuf {
-    Reader { variable: environment, mistakes: Vec::new() }.socket()
+/// The agent's socket, beside overlayd's. It is named after the pod, because a node has two during a rollout.
+pub(crate) fn agent_socket() -> PathBuf {
+    let reader = Reader { variable: environment, mistakes: Vec::new() };
+    let pod = reader.text("OVERLAY_POD").map(|pod| format!("-{pod}")).unwrap_or_default();
+    reader.socket().with_file_name(format!("agent{pod}.sock"))
 }
 
 fn environment(name: &str) -> Option<String> {

@@ -29,6 +29,9 @@ pub(super) async fn run(daemon: Daemon, events: Events, state: &State) -> Infall
     let mut of_daemon = Vec::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
+        if !state.turn.is_ours() {
+            continue;
+        }
         // The problems of a daemon that does not answer are not known to have ended.
         if let Ok(status) = daemon.call(call::Status).await {
             of_daemon = problems_of(*status);

@@ -5,7 +5,7 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use overlay_control::api::Problem;
@@ -54,18 +54,19 @@ pub(super) fn not_yet(what: &str) -> ApiError {
     )
 }
 
-fn socket_beside(daemon_socket: &Path) -> PathBuf {
-    daemon_socket.with_file_name("agent.sock")
-}
-
-/// Opens the agent's socket, in place of the one that an earlier agent left.
+/// Opens the agent's socket, and removes those that earlier agents have left.
 ///
 /// # Errors
 /// When the directory is missing or read-only.
-pub(super) fn listen(daemon_socket: &Path) -> Result<UnixListener, ApiError> {
-    let path = socket_beside(daemon_socket);
-    let _ = std::fs::remove_file(&path);
-    UnixListener::bind(&path).map_err(|error| {
+pub(super) fn listen(path: &Path) -> Result<UnixListener, ApiError> {
+    let _ = std::fs::remove_file(path);
+    for entry in path.parent().and_then(|directory| directory.read_dir().ok()).into_iter().flatten().flatten() {
+        let is_agents = entry.file_name().to_string_lossy().starts_with("agent");
+        if is_agents && std::os::unix::net::UnixStream::connect(entry.path()).is_err() {
+            let _ = std::fs::remove_file(entry.path());
+        }
+    }
+    UnixListener::bind(path).map_err(|error| {
         let next = "mount the node's /run/overlay into this container, writable, as overlayd.yaml does";
         ApiError::new(Code::Io, format!("cannot listen on {}", path.display()), error.to_string(), next)
     })
@@ -85,15 +86,14 @@ pub(super) async fn serve(listener: UnixListener, readiness: impl Fn() -> Result
     }
 }
 
-/// Asks the agent of this node whether the node is ready for pods.
+/// Asks the agent of this pod whether the node is ready for pods.
 ///
 /// # Errors
 /// With the reason, when it is not or the agent does not answer.
-pub(crate) async fn ask(daemon_socket: &Path) -> Result<(), ApiError> {
-    let path = socket_beside(daemon_socket);
+pub(crate) async fn ask(path: &Path) -> Result<(), ApiError> {
     let read = async {
         let mut line = Vec::new();
-        UnixStream::connect(&path).await?.take(ANSWER_BYTES).read_to_end(&mut line).await?;
+        UnixStream::connect(path).await?.take(ANSWER_BYTES).read_to_end(&mut line).await?;
         io::Result::Ok(serde_json::from_slice::<Option<ApiError>>(&line)?)
     };
     match timeout(ANSWER_TIMEOUT, read).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
@@ -123,9 +123,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn sockets_of_ended_agents_are_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let [ended, other, own] = ["a", "b", "c"].map(|pod| directory.path().join(format!("agent-{pod}.sock")));
+        drop(listen(&ended).unwrap());
+        let _listeners = [listen(&other).unwrap(), listen(&own).unwrap()];
+        assert_eq!([ended, other, own].map(|path| path.exists()), [false, true, true]);
+    }
+
+    #[tokio::test]
     async fn answer_of_the_agent_reaches_the_caller() {
         let directory = tempfile::tempdir().unwrap();
-        let socket = directory.path().join("overlayd.sock");
+        let socket = directory.path().join("agent.sock");
         assert_eq!(ask(&socket).await.unwrap_err().code, "NOT_RUNNING");
         for expected in [Err(not_yet("starting")), Ok(())] {
             let listener = listen(&socket).unwrap();

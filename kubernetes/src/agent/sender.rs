@@ -20,7 +20,7 @@ use crate::tables::pieces;
 
 /// How often the daemon is asked for its position, which is how a restart is noticed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a daemon is asked that is not running, or not a member yet.
+/// How often a daemon is asked that is not running, not a member yet, or another pod's.
 const WAIT_INTERVAL: Duration = Duration::from_millis(200);
 /// How often unchanged problems are reported. The daemon complains after 30 s of silence.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -70,7 +70,16 @@ impl Sender<'_> {
     /// Asks the daemon for its position, and reports the problems with that if they are due.
     async fn check(&mut self) {
         let answer = self.ask().await;
+        let turn = &self.state.turn;
+        turn.note(&answer);
+        if turn.is_on_trial()
+            && answer.is_ok()
+            && self.daemon.call(call::UpgradeStatus).await.is_ok_and(|it| !it.is_under_way)
+        {
+            turn.end_trial();
+        }
         match &answer {
+            _ if !turn.is_ours() => (self.position, self.reported) = (None, None),
             Ok(status) if self.position.is_some() && status.position != self.position => {
                 tracing::info!("overlayd has restarted or lost its tables");
                 (self.position, self.reported) = (None, None);
@@ -87,7 +96,8 @@ impl Sender<'_> {
         let failure = answer.as_ref().err().filter(|error| error.code != Code::NotMember.name());
         let problem = failure.map(|error| problem(NO_ANSWER, error));
         self.state.problems.set("daemon", Vec::from_iter(problem));
-        self.next_check = Instant::now() + if answer.is_ok() { CHECK_INTERVAL } else { WAIT_INTERVAL };
+        self.next_check =
+            Instant::now() + if answer.is_ok() && turn.is_ours() { CHECK_INTERVAL } else { WAIT_INTERVAL };
         self.state.daemon.send_replace(Some(answer));
     }
 
@@ -96,6 +106,7 @@ impl Sender<'_> {
         problems.retain(|problem| problem.what != NO_ANSWER);
         let kube_proxy = *self.state.kube_proxy.lock();
         match &self.reported {
+            _ if !self.state.turn.is_ours() => self.daemon.call(call::kubernetes::Status).await,
             Some((reported, mode, at))
                 if *reported == problems && *mode == kube_proxy && at.elapsed() < REPORT_INTERVAL =>
             {
@@ -127,7 +138,8 @@ impl Sender<'_> {
         // Changes would pile up while the daemon is down, and the whole tables include them.
         self.state.store.lock().forget_changes();
         self.state.take_policies(PolicyStore::forget_changes);
-        if !matches!(*self.state.daemon.borrow(), Some(Ok(_))) || Instant::now() < self.next_attempt {
+        let is_there = matches!(*self.state.daemon.borrow(), Some(Ok(_))) && self.state.turn.is_ours();
+        if !is_there || Instant::now() < self.next_attempt {
             return Ok(());
         }
         // Tables without the policies would end their enforcement, so the daemon had better keep those that it has.

@@ -5,6 +5,7 @@ use overlay_control::api::{KubeProxyMode, KubernetesStatus};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+use super::turn::Turn;
 use crate::policies::PolicyStore;
 use crate::problems::Problems;
 use crate::tables::Store;
@@ -25,6 +26,8 @@ pub(super) struct State {
     pub(super) changed: Notify,
     /// overlayd's last answer. The sender writes it.
     pub(super) daemon: watch::Sender<DaemonAnswer>,
+    /// Whether that overlayd is this pod's. The sender writes it.
+    pub(super) turn: Turn,
     /// The mode of the kube-proxy that runs on this node, if one does. The task of the health checks writes it.
     pub(super) kube_proxy: Mutex<Option<KubeProxyMode>>,
     /// The problems of all tasks.
@@ -64,7 +67,9 @@ impl State {
     /// they are replaced when they fail. Every node does in a cluster without any.
     pub(super) fn speaks_for_cluster(&self) -> bool {
         match &*self.daemon.borrow() {
-            Some(Ok(status)) => status.gateways.is_empty() || status.gateways.contains(&self.node_name),
+            Some(Ok(status)) if self.turn.is_ours() => {
+                status.gateways.is_empty() || status.gateways.contains(&self.node_name)
+            }
             _ => false,
         }
     }

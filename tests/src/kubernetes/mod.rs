@@ -16,7 +16,7 @@ mod other_clusters;
 mod outage;
 pub mod policy;
 mod propagation;
-mod restarts;
+pub mod restarts;
 pub mod rollout;
 mod scale;
 pub mod sctp;

@@ -2,6 +2,8 @@
 
 use anyhow::{Result, ensure};
 use overlay_netns_harness::kubernetes::{Kubernetes, NAMESPACE};
+use overlay_packaging::image::OVERLAYD_IMAGE;
+use serde_json::{Value, json};
 use std::time::Duration;
 
 use super::fixture::{Fixture, ways};
@@ -19,11 +21,14 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let fixture = Fixture::new(site::install(&lab_name("krestart"), THREE_NODES, run.binaries.clone())?)?;
     let cluster = &fixture.cluster;
     let ways = [fixture.working_ways("n1")?, ways_to_all_nodes(&fixture, "n3")?].concat();
+    let mut all = figures("bad rollouts", &under_load_of(&ways, Connections::BOTH, || roll_out_badly(cluster))?);
     let rolled = under_load_of(&ways, Connections::BOTH, || {
         cluster.kubectl(&["-n", NAMESPACE, "rollout", "restart", "daemonset/overlayd", "deployment/overlay-issuer"])?;
         wait_rolled_out(cluster)
     })?;
-    let mut all = figures("DaemonSet rolled out", &rolled);
+    all.extend(figures("DaemonSet rolled out", &rolled));
+    // The clients of a rollout wait one second at most.
+    all.iter_mut().filter(|it| it.what.ends_with("slowest request")).for_each(|it| it.bound = Bound::AtMost(1000.0));
     // Each container is killed once. The kubelet would wait ten seconds before a second restart.
     for container in ["overlayd", "agent"] {
         let kill = || cluster.spec().node_names().iter().try_for_each(|node| kill(cluster, node, container));
@@ -39,11 +44,51 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     Ok(all)
 }
 
+/// Rolls out an image that does not exist, and then a ConfigMap with a mistake. Each must stop at its first node and leave all old
+/// pods running. Both mistakes are then corrected.
+pub fn roll_out_badly(cluster: &Kubernetes) -> Result<()> {
+    let (api, config) = (cluster.api(), format!("/api/v1/namespaces/{NAMESPACE}/configmaps/overlayd"));
+    let pods = || api.list(&format!("/api/v1/namespaces/{NAMESPACE}/pods?labelSelector=app=overlayd"));
+    let ready = || -> Result<Vec<_>> {
+        Ok(cluster.ready_pods(NAMESPACE, "app=overlayd")?.into_iter().map(|it| it.name).collect())
+    };
+    let set_image =
+        |image| cluster.kubectl(&["-n", NAMESPACE, "set", "image", "daemonset/overlayd", &format!("*={image}")]);
+    // A pod that has not yet been ready for `minReadySeconds` would get a new one beside it at once.
+    wait_rolled_out(cluster)?;
+    let (old, good) = (ready()?, api.get(&config)?["data"].take());
+    let stops_with = |reason: &str| {
+        eventually(&format!("one new pod with {reason}"), || {
+            let pods = pods()?;
+            let is_stuck = |pod: &&Value| pod["status"].to_string().contains(reason);
+            ensure!(pods.len() == old.len() + 1 && pods.iter().filter(is_stuck).count() == 1, "{} pods", pods.len());
+            Ok(())
+        })?;
+        ensure!(old.iter().all(|name| ready().is_ok_and(|ready| ready.contains(name))), "an old pod has gone");
+        Ok(())
+    };
+    set_image("localhost/overlayd:missing")?;
+    stops_with("ImagePull")?;
+    api.patch(&config, &json!({ "data": { "overlayd.toml": "puddle = 1" } }))?;
+    set_image(OVERLAYD_IMAGE)?;
+    cluster.kubectl(&["-n", NAMESPACE, "rollout", "restart", "daemonset/overlayd"])?;
+    let outcome = stops_with("puddle").and_then(|()| {
+        let says_why = |node: &String| {
+            site::status(cluster, node).is_ok_and(|it| it.fallbacks.iter().any(|it| it.why.contains("puddle")))
+        };
+        ensure!(cluster.spec().node_names().iter().any(says_why), "no node's status has the cause");
+        Ok(())
+    });
+    api.patch(&config, &json!({ "data": good }))?;
+    outcome
+}
+
 /// Waits until our DaemonSet and the issuer have only new pods, and all is well.
-pub(super) fn wait_rolled_out(cluster: &Kubernetes) -> Result<()> {
+pub fn wait_rolled_out(cluster: &Kubernetes) -> Result<()> {
     for workload in ["daemonset/overlayd", "deployment/overlay-issuer"] {
         cluster.kubectl(&["-n", NAMESPACE, "rollout", "status", workload, "--timeout=300s"])?;
     }
+    cluster.wait_ready()?;
     wait_connected(cluster)?;
     wait_healthy(cluster)
 }

@@ -1,7 +1,6 @@
 //! A cluster is upgraded under load by applying the new manifest, and a machine outside it is upgraded in place.
 //!
-//! The last release had no manifest, so the cluster begins with the first commit that has all of one. The first run builds the
-//! programs of both commits, which takes a quarter of an hour.
+//! The cluster begins with a release that cannot hand over. The first run builds the programs of both older releases, which takes a quarter of an hour.
 
 use anyhow::{Result, ensure};
 use overlay_netns_harness::kubernetes::{Kubernetes, NAMESPACE, OUTSIDE_HOST};
@@ -18,8 +17,8 @@ use super::site::{THREE_NODES, join_outside, status};
 use crate::figures::{Bound, Figure, Run};
 use crate::lab_name;
 
-/// The commit that the cluster begins with. It serves ClusterIPs only.
-const OLDER_CLUSTER: &str = "c55004a";
+/// The release that the cluster begins with.
+const OLDER_CLUSTER: &str = "0.2.0";
 /// The release that the machine outside begins with. It reaches pods only.
 const OLDER_MACHINE: &str = "0.1.0";
 const OLDER_IMAGE: &str = "localhost/overlayd:older";

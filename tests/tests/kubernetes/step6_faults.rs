@@ -6,9 +6,11 @@ use overlay_netns_harness::kubernetes::NAMESPACE;
 use overlay_tests::kubernetes::client::{Connection, ask};
 use overlay_tests::kubernetes::fixture::Fixture;
 use overlay_tests::kubernetes::guide::{TROUBLESHOOTING, block};
+use overlay_tests::kubernetes::load::under_load;
 use overlay_tests::kubernetes::objects::{
     Condition, POD_PORT, SERVICE_PORT, SERVICES, SLICES, create_service, set_endpoints, set_slice,
 };
+use overlay_tests::kubernetes::restarts::{roll_out_badly, wait_rolled_out};
 use overlay_tests::kubernetes::site::{
     eventually, kill_container, overlayd_pod, service_addresses, status, wait_connected, wait_for_problem,
     wait_for_warning, wait_healthy,
@@ -60,6 +62,24 @@ fn permissions_that_are_missing_are_named_and_saved_tables_go_on() {
         api.patch(role, &json!({ "rules": rules }))?;
         outcome?;
         new_service_works(shared, "permitted")
+    });
+}
+
+#[test]
+fn rollout_fails_no_request_and_a_bad_one_stops_at_its_first_node() {
+    in_turn(|shared| {
+        let (cluster, [one, ..]) = (&shared.cluster, shared.who()?);
+        let outcome = under_load(&[&one], &service_addresses(cluster, "who")?[..1], || {
+            roll_out_badly(cluster)?;
+            cluster.kubectl(&["-n", NAMESPACE, "rollout", "restart", "daemonset/overlayd"])?;
+            wait_rolled_out(cluster)
+        })?;
+        ensure!(outcome.failures.is_empty(), "{outcome:#?}");
+        for node in ALL {
+            let took_over = cluster.lab().upgrade_status(node)?.took_over;
+            ensure!(took_over.as_ref().is_some_and(|it| it.restarted_because.is_none()), "on {node}: {took_over:?}");
+        }
+        new_service_works(shared, "rolled")
     });
 }
 

@@ -76,7 +76,7 @@ impl Server {
     }
 
     pub(super) fn open(&mut self, port: u16) -> io::Result<()> {
-        let socket = bind(port)?;
+        let socket = bind(port, Sharing::WithAgents)?;
         socket.listen(BACKLOG)?;
         socket.set_nonblocking(true)?;
         let accepting =
@@ -86,9 +86,17 @@ impl Server {
     }
 }
 
+/// Who else may listen at a port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sharing {
+    WithNobody,
+    /// During a rollout, the agents of both pods answer.
+    WithAgents,
+}
+
 /// Binds a port on all addresses of both families, or only IPv4 on a kernel without IPv6. The socket blocks no other
 /// program until it listens.
-pub(super) fn bind(port: u16) -> io::Result<Socket> {
+pub(super) fn bind(port: u16, sharing: Sharing) -> io::Result<Socket> {
     let (socket, everywhere) = match Socket::new(Domain::IPV6, Type::STREAM, None) {
         Ok(socket) => {
             socket.set_only_v6(false)?;
@@ -97,6 +105,7 @@ pub(super) fn bind(port: u16) -> io::Result<Socket> {
         Err(_) => (Socket::new(Domain::IPV4, Type::STREAM, None)?, Ipv4Addr::UNSPECIFIED.into()),
     };
     socket.set_reuse_address(true)?;
+    socket.set_reuse_port(sharing == Sharing::WithAgents)?;
     socket.bind(&SocketAddr::new(everywhere, port).into())?;
     Ok(socket)
 }

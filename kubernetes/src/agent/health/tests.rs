@@ -25,7 +25,7 @@ struct Bed {
 impl Bed {
     /// A node whose overlayd has the tables, and which serves NodePorts at 127.0.0.1.
     fn new() -> Self {
-        let reserved = [0; 3].map(|any| server::bind(any).unwrap());
+        let reserved = [0; 3].map(|any| server::bind(any, server::Sharing::WithNobody).unwrap());
         let [metrics, node_health, port] =
             reserved.each_ref().map(|it| it.local_addr().unwrap().as_socket().unwrap().port());
         let mut store = store(&[balanced("web", "10.96.0.5", port)], &[]);
@@ -103,6 +103,14 @@ async fn service_is_healthy_while_it_has_an_endpoint_here_and_overlayd_has_the_t
         until("the port's release", async || !kube_proxy::is_taken(bed.port)).await;
     })
     .await;
+}
+
+#[tokio::test]
+async fn agents_of_two_pods_share_a_port_and_keep_it_from_others() {
+    let bed = Bed::new();
+    let mut servers = [(); 2].map(|()| Server::new(Arc::default(), bed.ports.node_health));
+    servers.iter_mut().for_each(|server| server.open(bed.port).unwrap());
+    assert!(kube_proxy::is_taken(bed.port));
 }
 
 #[tokio::test]

@@ -1,0 +1,105 @@
+//! Whose turn it is. During a rollout a node has two pods, and each agent supplies only the overlayd of its own.
+
+use overlay_control::api::KubernetesStatus;
+use overlay_control::{ApiError, Code};
+use parking_lot::Mutex;
+
+/// Where this pod stands.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Stage {
+    /// Another pod's overlayd has the node, or none has answered yet.
+    Waiting,
+    /// The other pod's overlayd cannot hand over, so that pod has to end first.
+    BesideOlder,
+    /// This pod's overlayd has the node, but could still lose it.
+    OnTrial,
+    #[default]
+    InCharge,
+    /// This pod's overlayd has handed over.
+    Over,
+}
+
+/// This pod's part in a rollout. Without an id it is always in charge, as in a manifest that does not surge.
+#[derive(Debug, Default)]
+pub(super) struct Turn {
+    pod: Option<String>,
+    stage: Mutex<Stage>,
+}
+
+impl Turn {
+    pub(super) fn of(pod: Option<String>) -> Self {
+        Self { stage: Mutex::new(if pod.is_some() { Stage::Waiting } else { Stage::InCharge }), pod }
+    }
+
+    /// Takes note of whose overlayd has answered.
+    pub(super) fn note(&self, answer: &Result<KubernetesStatus, ApiError>) {
+        let Some(own) = &self.pod else { return };
+        let mut stage = self.stage.lock();
+        let has_been_in_charge = matches!(*stage, Stage::InCharge | Stage::Over);
+        *stage = match answer.as_ref().map(|status| status.pod.as_ref()) {
+            Ok(Some(pod)) if pod == own && has_been_in_charge => Stage::InCharge,
+            Ok(Some(pod)) if pod == own => Stage::OnTrial,
+            Ok(_) if has_been_in_charge => Stage::Over,
+            Ok(Some(_)) => Stage::Waiting,
+            Ok(None) => Stage::BesideOlder,
+            // A daemon in standby does not say whose it is, and needs the reports that explain why it has not joined.
+            Err(error) if error.code == Code::NotMember.name() && !has_been_in_charge => Stage::OnTrial,
+            Err(_) => *stage,
+        };
+    }
+
+    pub(super) fn is_on_trial(&self) -> bool {
+        *self.stage.lock() == Stage::OnTrial
+    }
+
+    /// Takes note that no other daemon can take the node back.
+    pub(super) fn end_trial(&self) {
+        *self.stage.lock() = Stage::InCharge;
+    }
+
+    /// Whether this agent sends tables, reports and events.
+    pub(super) fn is_ours(&self) -> bool {
+        matches!(*self.stage.lock(), Stage::OnTrial | Stage::InCharge)
+    }
+
+    /// Whether the node's other pod may end, which it does once this one is ready.
+    pub(super) fn readiness(&self) -> Result<(), ApiError> {
+        let why = match *self.stage.lock() {
+            Stage::BesideOlder | Stage::InCharge | Stage::Over => return Ok(()),
+            Stage::Waiting => "that of the node's other pod still carries the packets",
+            Stage::OnTrial => "that of the node's other pod watches it for ten seconds",
+        };
+        let next = "if this lasts, see `kubectl -n overlay-system logs POD`, and `overlayctl status` in the other pod";
+        Err(ApiError::new(Code::NotReady, "this pod's overlayd has not taken over yet", why, next))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether the agent supplies, and whether it is ready, after an answer from the daemon of this pod.
+    fn after(turn: &Turn, pod: Option<&str>) -> (bool, bool) {
+        turn.note(&Ok(KubernetesStatus { pod: pod.map(str::to_owned), ..KubernetesStatus::default() }));
+        (turn.is_ours(), turn.readiness().is_ok())
+    }
+
+    #[test]
+    fn pod_is_ready_only_after_its_trial_and_stays_so_when_it_hands_over() {
+        let turn = Turn::of(Some("b".to_owned()));
+        assert_eq!(after(&turn, Some("a")), (false, false));
+        assert_eq!(after(&turn, Some("b")), (true, false));
+        assert_eq!(after(&turn, Some("a")), (false, false), "the trial has failed");
+        after(&turn, Some("b"));
+        turn.end_trial();
+        assert_eq!(after(&turn, Some("b")), (true, true));
+        assert_eq!(after(&turn, Some("c")), (false, true));
+        assert_eq!(after(&turn, Some("b")), (true, true), "its own successor has failed");
+    }
+
+    #[test]
+    fn pod_beside_a_release_that_cannot_hand_over_is_ready_at_once() {
+        assert_eq!(after(&Turn::of(Some("b".to_owned())), None), (false, true));
+        assert_eq!(after(&Turn::of(None), Some("a")), (true, true));
+    }
+}
