@@ -8,7 +8,7 @@
 - name: Install overlayd
   hosts: overlay
   become: true
-  # One host at a time, because an upgrade restarts the daemon.
+  # One host at a time, so that a release that fails to take over stops the run at the first.
   serial: 1
   vars:
     copied: /var/cache/overlayd.tar.gz

@@ -54,7 +54,16 @@ lives_with_networkd
 
 # The same package once more is an upgrade: the daemon is another, the containers go on.
 first=$(systemctl show --property=MainPID --value overlayd)
-dpkg -i overlayd_*.deb
+# A new daemon that fails leaves the old one running, and the package installed.
+cp /etc/overlay/overlayd.toml /tmp/good.toml
+echo 'puddle = 1' >>/etc/overlay/overlayd.toml
+dpkg -i overlayd_*.deb >/tmp/said 2>&1
+grep -q 'carries on' /tmp/said
+test "$first" = "$(systemctl show --property=MainPID --value overlayd)"
+overlayctl status | grep puddle
+cp /tmp/good.toml /etc/overlay/overlayd.toml
+dpkg -i overlayd_*.deb >/tmp/said
+grep -q 'has taken over' /tmp/said
 wait_active
 test "$first" != "$(systemctl show --property=MainPID --value overlayd)"
 ip netns exec one ping -c 1 -W 2 fd42:0:0:1::5

@@ -32,16 +32,27 @@ ip netns exec one ping -c 1 -W 2 fd42:0:0:1::5
 systemctl restart overlayd
 wait_active
 ip netns exec one ping -c 1 -W 2 10.42.1.5
+test "$(systemctl show --property=RestartUSec --value overlayd)" = 100ms
 kill -9 "$(systemctl show --property=MainPID --value overlayd)"
 sleep 0.2
 wait_active
 ip netns exec one ping -c 1 -W 2 fd42:0:0:1::5
 lives_with_networkd
+# An upgrade is a take-over, and systemd follows it.
 ./install >/tmp/said
 fails grep 'starts after' /tmp/said
-wait_active
+grep -q 'has taken over' /tmp/said
+overlayctl version | grep -q ", process $(systemctl show --property=MainPID --value overlayd), "
+test "$(systemctl show --property=NRestarts --value overlayd)" = 0
+confined
 (overlayctl doctor || true) | grep 'systemd-networkd leaves'
 stop_networkd
+
+# A successor would inherit the old unit's sandbox.
+mkdir /run/systemd/system/overlayd.service.d
+printf '[Service]\nNice=1\n' >/run/systemd/system/overlayd.service.d/nice.conf
+documented operations.md 'sudo overlayctl upgrade' | grep 'because its unit has changed'
+test "$(cut -d' ' -f19 "/proc/$(systemctl show --property=MainPID --value overlayd)/stat")" = 1
 
 # A reload fails on a bad file, and so does a start; status names the line both times.
 cp /etc/overlay/overlayd.toml /tmp/good.toml
