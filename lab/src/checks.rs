@@ -62,7 +62,7 @@ const PURE: &[(&str, &[&str])] = &[
 ];
 
 /// The full forms whose results are on record, one file each.
-const SOAKS: [&str; 4] = ["mtu", "restart", "faults", "saving"];
+const SOAKS: [&str; 3] = ["mtu", "faults", "saving"];
 
 /// The source files under version control or about to be.
 fn tracked(pattern: &str) -> Result<Vec<String>> {
@@ -147,6 +147,7 @@ pub(crate) fn figures_on_record() -> Result<()> {
         }
     }
     for (set, name) in [
+        (&crate::rows::RESTART, "restart"),
         (&crate::rows::MEMBERSHIP, "membership"),
         (&crate::rows::CONTAINERS, "containers"),
         (&crate::rows::SERVICES, "services"),

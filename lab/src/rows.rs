@@ -25,6 +25,13 @@ pub(crate) struct Set {
     program: &'static str,
 }
 
+pub(crate) const RESTART: Set = Set {
+    name: "restart",
+    rows: &["kills", "wireguard", "ipip", "pause", "successor"],
+    open: &[],
+    program: "overlay-restart-soak",
+};
+
 pub(crate) const MEMBERSHIP: Set = Set {
     name: "membership",
     rows: &["revocation", "token", "forged", "spoofed", "garbage", "flood", "replay", "canary", "kills", "restart"],

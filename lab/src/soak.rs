@@ -5,14 +5,12 @@ use clap::{Args, ValueEnum};
 use overlay_netns_harness::figure::Figure;
 use overlay_netns_harness::load::{self, Amount, Content, Server};
 use overlay_netns_harness::wire::WireSpec;
-use overlay_netns_harness::{
-    Binaries, Cluster, Container, HostSpec, Lab, Profile, Topology, ping, wait_for, workspace,
-};
+use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, Lab, Profile, Topology, ping, workspace};
 use serde::Serialize;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::machine::Machine;
 use crate::measurement::measured;
@@ -24,7 +22,7 @@ const ENCAPSULATIONS: [&str; 3] = ["wireguard", "gre", "ipip"];
 enum Name {
     /// 1 GiB over each encapsulation, with underlays of 1500 and 1400 and in both families, every byte compared.
     Mtu,
-    /// A daemon killed again and again: how long until traffic is back.
+    /// Daemons killed and taken over again and again, under load. Each row alone with `--row`.
     Restart,
     /// Verified streams over wires that delay, reorder, corrupt, lose and repeat.
     Faults,
@@ -89,7 +87,7 @@ pub(crate) struct Options {
     /// With `upgrade`: write what the hosts of the older release leave on disk into this new directory, and stop there.
     #[arg(long)]
     record: Option<PathBuf>,
-    /// Only this row of `membership`, `containers`, `services` or `kubernetes`; or of `packages` or `arm64`, which then
+    /// Only this row of `restart`, `membership`, `containers`, `services` or `kubernetes`; or of `packages` or `arm64`, which then
     /// write no result.
     #[arg(long, alias = "only")]
     row: Option<String>,
@@ -108,6 +106,7 @@ struct Report {
 
 pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     let set = match options.name {
+        Name::Restart => Some(&rows::RESTART),
         Name::Membership => Some(&rows::MEMBERSHIP),
         Name::Containers => Some(&rows::CONTAINERS),
         Name::Services => Some(&rows::SERVICES),
@@ -135,7 +134,6 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     let measurements = match (part, options.name) {
         (Some(part), _) => sim::full(part, options.seed, options.size)?,
         (None, Name::Mtu) => mtu(&with_daemons()?, options)?,
-        (None, Name::Restart) => restart(&with_daemons()?, options)?,
         (None, Name::Faults) => faults(&with_daemons()?, options)?,
         (None, Name::Upgrade) => {
             packages::ensure(packages::DEMO)?;
@@ -238,29 +236,6 @@ fn mtu(binaries: &Binaries, options: &Options) -> Result<Vec<Figure>> {
                     Ok(f64::from(report.received))
                 }));
             }
-        }
-    }
-    Ok(all)
-}
-
-fn restart(binaries: &Binaries, options: &Options) -> Result<Vec<Figure>> {
-    let mut all = Vec::new();
-    for encapsulation in ENCAPSULATIONS {
-        let (lab, from, to) = cluster(binaries, encapsulation, &HostSpec::numbered(2))?;
-        for round in 0..options.size {
-            let host = if round % 2 == 0 { "h1" } else { "h2" };
-            all.push(measured(format!("{encapsulation}, kill {} of {host}: traffic after", round + 1), "s", || {
-                lab.kill_daemon(host)?;
-                let start = Instant::now();
-                lab.spawn_daemon(host)?;
-                wait_for("traffic", Duration::from_secs(20), || {
-                    let report = ping(&from.view, "-c 1 -W 0.1", &to.v4.to_string()).ok()?;
-                    report.is_lossless().then_some(())
-                })?;
-                let took = start.elapsed().as_secs_f64();
-                ensure!(took <= 2.0, "traffic was back after {took:.2} s, 2 s is the limit");
-                Ok(took)
-            }));
         }
     }
     Ok(all)

@@ -1,7 +1,7 @@
 //! Starts, stops and queries the daemons of a lab.
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use overlay_control::api::{Request, Response, Status};
+use overlay_control::api::{Request, Response, Status, TakeOver, UpgradeStatus, call};
 use overlay_control::codes::Code;
 use overlay_control::{Client, ControlError, ProblemCode};
 use std::fs;
@@ -38,15 +38,54 @@ impl Lab {
         if !switches.is_empty() && !file.exists() {
             fs::write(file, switches)?;
         }
+        *daemon = Some(self.spawn_overlayd(host, program, &["--config", CONFIG_PATH])?);
+        Ok(())
+    }
+
+    fn spawn_overlayd(&self, host: &Host, wrapper: &[&str], arguments: &[&str]) -> Result<Child> {
         let log = fs::OpenOptions::new().create(true).append(true).open(host.log_path())?;
         let overlayd = self.program(host, "overlayd");
-        let words = [program, &[overlayd.as_str(), "--config", CONFIG_PATH]].concat();
-        let mut command = netns::command(host.view(), &words)?;
+        let mut command = netns::command(host.view(), &[wrapper, &[overlayd.as_str()], arguments].concat())?;
         command.env("RUST_BACKTRACE", "1").stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let child = command.spawn().context("overlayd could not be started")?;
         self.record(&child, &format!("overlayd of {}", host.name()))?;
-        *daemon = Some(child);
-        Ok(())
+        Ok(child)
+    }
+
+    /// Starts `overlayd --take-over` with further arguments beside the daemon of a host, and gives it to the caller.
+    pub fn spawn_successor(&self, host: &str, more: &[&str]) -> Result<Child> {
+        self.spawn_overlayd(self.host(host)?, &[], &[&["--config", CONFIG_PATH, "--take-over"], more].concat())
+    }
+
+    /// What the daemon at a host's control socket says about take-overs.
+    pub fn upgrade_status(&self, host: &str) -> Result<UpgradeStatus> {
+        Ok(self.control(host)?.call(call::UpgradeStatus)?)
+    }
+
+    /// Waits until a successor answers at the control socket of a host.
+    pub fn await_successor(&self, host: &str, successor: &mut Child) -> Result<TakeOver> {
+        let answers = || match successor.try_wait() {
+            Ok(None) => self.upgrade_status(host).ok().filter(|it| it.pid == successor.id())?.took_over.map(Ok),
+            ended => Some(Err(anyhow!("the successor has ended: {ended:?}"))),
+        };
+        let outcome = wait_for(&format!("the successor on {host}"), MAX_WAIT, answers);
+        outcome.map_err(Into::into).and_then(|(it, _)| it).with_context(|| format!("on {host}"))
+    }
+
+    /// Stops the daemon of a host, which ends its successor's trial early, and makes the successor the host's daemon.
+    pub fn adopt_successor(&self, host: &str, successor: Child) -> Result<()> {
+        let status = self.stop_daemon(host);
+        *self.host(host)?.daemon.lock().unwrap_or_else(PoisonError::into_inner) = Some(successor);
+        status.and_then(|status| if status.success() { Ok(()) } else { bail!("the predecessor ended with {status}") })
+    }
+
+    /// Has a new daemon take a host over.
+    pub fn take_over(&self, host: &str) -> Result<TakeOver> {
+        let mut successor = self.spawn_successor(host, &[])?;
+        let took_over = self.await_successor(host, &mut successor);
+        let took_over =
+            took_over.with_context(|| self.host(host).map(|host| self.log_tail(host)).unwrap_or_default())?;
+        self.adopt_successor(host, successor).map(|()| took_over)
     }
 
     /// Starts the daemon of a host and waits until it answers on its control socket.
@@ -196,13 +235,7 @@ impl Lab {
     pub fn spawn_other_daemon(&self, host: &str, config: &str) -> Result<Child> {
         let host = self.host(host)?;
         fs::write(host.path("/run/other.toml"), config)?;
-        let log = fs::OpenOptions::new().create(true).append(true).open(host.log_path())?;
-        let program = self.program(host, "overlayd");
-        let mut command = netns::command(host.view(), &[&program, "--config", "/run/other.toml"])?;
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let child = command.spawn().context("overlayd could not be started")?;
-        self.record(&child, &format!("another overlayd of {}", host.name()))?;
-        Ok(child)
+        self.spawn_overlayd(host, &[], &["--config", "/run/other.toml"])
     }
 
     /// Attaches a namespace to the overlay through the daemon of a host.

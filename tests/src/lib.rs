@@ -17,6 +17,7 @@ mod overlay;
 pub mod page;
 mod processors;
 pub mod refusal;
+pub mod restart;
 pub mod services;
 mod shared;
 pub mod silence;
