@@ -9,7 +9,7 @@ mod recorded;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::figure::Figure;
-use overlay_netns_harness::{Binaries, HostSpec, Lab, Profile, Topology, older, ping, wait_for};
+use overlay_netns_harness::{Binaries, HostSpec, Lab, Pings, Profile, Topology, older, ping, wait_for};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -86,6 +86,7 @@ pub(crate) fn run(from: &str) -> Result<Vec<Figure>> {
             ensure!(took <= BACK, "{took:.1} s, {BACK} s is the limit");
             Ok(took)
         }));
+        all.push(measured(format!("{host} upgraded: pings lost at a take-over"), "", || take_over(&lab, host)));
         all.push(measured(format!("{host} upgraded: fields and entries of JSON that are missing"), "", || {
             let missing = missing(&before[host], &listings(&lab, host)?);
             ensure!(missing.is_empty(), "missing: {}", missing.join(", "));
@@ -105,6 +106,18 @@ pub(crate) fn run(from: &str) -> Result<Vec<Figure>> {
         all.push(measured(what, "s", || grant(&lab, holder)));
     }
     Ok(all)
+}
+
+/// Has a new daemon take an upgraded host over, while the other hosts' containers ping its own.
+fn take_over(lab: &Lab, host: &str) -> Result<f64> {
+    let to = lab.container(&format!("{host}c1"))?.v4.to_string();
+    let start = |other| Pings::start(&lab.view(&format!("{other}c1"))?, "-i 0.002 -W 2", &to);
+    let pings = HOSTS.iter().filter(|other| **other != host).map(start).collect::<Result<Vec<_>>>()?;
+    lab.take_over(host)?;
+    for report in pings.into_iter().map(Pings::stop).collect::<Result<Vec<_>>>()? {
+        ensure!(report.is_lossless(), "{} of {} were lost", report.lost.len(), report.sent);
+    }
+    Ok(0.0)
 }
 
 /// Grants a network to a host and ends the grant; every other host has to follow.

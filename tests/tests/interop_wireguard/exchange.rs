@@ -1,5 +1,6 @@
 //! Handshakes from either side, streams, preshared keys and keepalives.
 
+use overlay_netns_harness::Pings;
 use overlay_netns_harness::load::{self, Amount, Content, Server};
 use overlay_tests::refusal::Denial;
 use overlay_tests::{Capture, FOREIGN_V4, Foreign, Outer, Program, WireguardDevice, wireguard_kind};
@@ -56,6 +57,22 @@ fn peer_is_reached_when_we_start() {
 #[test]
 fn peer_reaches_us_when_it_starts() {
     against_each("they start", |foreign, program| exchange(foreign, program, false));
+}
+
+#[test]
+fn peer_that_roams_loses_nothing_at_a_take_over() {
+    against_each("take-over", |foreign, program| {
+        let device = WireguardDevice::start(&foreign.lab, "h2", program, 0).unwrap();
+        foreign.restart(&device.section("office", "")).unwrap();
+        device.set_peer(&foreign.public_key, OUR_ENDPOINT).unwrap();
+        comes_true("an echo for the other side", || foreign.is_reached(FOREIGN_V4, foreign.container.v4.into()));
+        let mut pings = Pings::start(&foreign.container.view, "-i 0.01", FOREIGN_V4).unwrap();
+        pings.wait_for_more(5).unwrap();
+        assert_eq!(foreign.lab.take_over("h1").unwrap().restarted_because, None);
+        pings.wait_for_more(5).unwrap();
+        let report = pings.stop().unwrap();
+        assert!(report.is_lossless(), "lost: {:?}", report.lost);
+    });
 }
 
 #[test]
