@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use overlay_control::api::{Event, call};
 use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{Lab, wait_for};
+use overlay_netns_harness::{Container, Lab, wait_for};
 use std::time::Duration;
 
 use super::site::Site;
@@ -38,6 +38,8 @@ fn repeat(run: &Run, encapsulation: &str, [host, other]: [&str; 2]) -> Result<Ve
         Ok(())
     };
     let first = site.under_load(interval(run), || {
+        // The flows of the load take memory. This is how long it takes until as many expire as begin.
+        std::thread::sleep(Duration::from_secs(run.count(30, 0)));
         (0..rounds).try_for_each(|_| take_over(host, other).and_then(|()| size(lab, host)).map(|it| sizes.push(it)))
     })?;
     let few = rounds.div_ceil(5);
@@ -46,7 +48,6 @@ fn repeat(run: &Run, encapsulation: &str, [host, other]: [&str; 2]) -> Result<Ve
     let mut all = first.figures(&format!("{rounds} take-overs of {host}"));
     all.extend(second.figures(&format!("{few} take-overs of {other}")));
     all.push(Figure::time("events about a host on the other", noticed.len() as f64, "events", Bound::AtMost(0.0)));
-    // Flows take memory, and those of the load last for minutes. So both sizes are compared without them.
     let (first, last) = (sizes[0], sizes[sizes.len() - 1]);
     let growth = |first: f64, last: f64| (last / first - 1.0) * 100.0;
     all.push(Figure::new("memory after the first", first.0, "KiB", Bound::None));
@@ -73,10 +74,12 @@ pub(super) fn pause(run: &Run) -> Result<Vec<Figure>> {
     let site = Site::start("rpause", run.binaries.clone(), "wireguard")?;
     let (lab, flows) = (site.lab(), run.count(60_000, 3_000));
     let _logs = lab.logs_on_failure();
-    let (from, to) = (site.overlay.container("h1c1"), site.overlay.container("h2c1"));
+    let to = site.overlay.container("h2c1");
     let server = udp_socket(to.view.namespace(), (to.v4, 9).into())?;
-    let sockets: Vec<_> =
-        (0..60).map(|_| udp_socket(from.view.namespace(), (from.v4, 0).into())).collect::<Result<_>>()?;
+    // One container may have only an eighth of the table.
+    let senders = [lab.add_container("h1", "c2")?, lab.add_container("h1", "c3")?, lab.add_container("h1", "c4")?];
+    let open = |from: &Container| udp_socket(from.view.namespace(), (from.v4, 0).into());
+    let sockets: Vec<_> = senders.iter().cycle().take(60).map(open).collect::<Result<_>>()?;
     let (mut longest, mut fewest, mut slowest) = (0, u64::MAX, Duration::ZERO);
     let mut lost = 0;
     for host in ["h1", "h2"].into_iter().cycle().take(run.count(10, 1) as usize) {
