@@ -33,10 +33,16 @@ impl PingReport {
 
     /// Median round trip time in milliseconds, where there was one.
     pub fn median_ms(&self) -> Option<f64> {
+        let times = self.times_ms();
+        times.get(times.len() / 2).copied()
+    }
+
+    /// The round trip times in milliseconds, shortest first.
+    pub fn times_ms(&self) -> Vec<f64> {
         let times = self.text.split("time=").skip(1).filter_map(|rest| rest.split(' ').next()?.parse::<f64>().ok());
         let mut times: Vec<f64> = times.collect();
         times.sort_by(f64::total_cmp);
-        times.get(times.len() / 2).copied()
+        times
     }
 }
 

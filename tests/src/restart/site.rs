@@ -35,6 +35,8 @@ pub struct Losses {
     pub answered: u64,
     /// Echo requests without an answer.
     pub lost_pings: usize,
+    /// The longest round trip of the others, in milliseconds.
+    pub slowest_ping_ms: f64,
     /// Why connections were refused, reset or given up.
     pub broken: Vec<String>,
     /// Why DNS queries and HTTP requests failed.
@@ -146,7 +148,12 @@ impl Site {
             outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })?;
         let (pings, losses) = (pings.stop()?, std::mem::take(&mut *losses.lock()));
-        Ok(Losses { answered: losses.answered + u64::from(pings.received), lost_pings: pings.lost.len(), ..losses })
+        Ok(Losses {
+            answered: losses.answered + u64::from(pings.received),
+            lost_pings: pings.lost.len(),
+            slowest_ping_ms: pings.times_ms().pop().unwrap_or_default(),
+            ..losses
+        })
     }
 }
 

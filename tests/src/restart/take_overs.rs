@@ -81,7 +81,7 @@ pub(super) fn pause(run: &Run) -> Result<Vec<Figure>> {
     let open = |from: &Container| udp_socket(from.view.namespace(), (from.v4, 0).into());
     let sockets: Vec<_> = senders.iter().cycle().take(60).map(open).collect::<Result<_>>()?;
     let (mut longest, mut fewest, mut slowest) = (0, u64::MAX, Duration::ZERO);
-    let mut lost = 0;
+    let (mut lost, mut slowest_ping) = (0, 0.0_f64);
     for host in ["h1", "h2"].into_iter().cycle().take(run.count(10, 1) as usize) {
         for port in 0..flows.div_ceil(60) as u16 {
             sockets.iter().try_for_each(|socket| socket.send_to(b"flow", (to.v4, 10_000 + port)).map(drop))?;
@@ -96,11 +96,12 @@ pub(super) fn pause(run: &Run) -> Result<Vec<Figure>> {
             Ok(())
         })?;
         lost += losses.lost_pings + losses.broken.len() + losses.unanswered.len();
-        slowest = slowest.max(losses.slowest);
+        (slowest, slowest_ping) = (slowest.max(losses.slowest), slowest_ping.max(losses.slowest_ping_ms));
     }
     Ok(vec![
         Figure::new("flows that moved, at least", fewest as f64, "flows", Bound::AtLeast(flows as f64)),
         Figure::rate("longest pause", longest as f64 / 1e3, "ms", Bound::AtMost(10.0)),
+        Figure::new("slowest ping, while the successor starts and copies too", slowest_ping, "ms", Bound::None),
         Figure::new("slowest request, DNS and HTTP included", slowest.as_secs_f64() * 1e3, "ms", Bound::None),
         Figure::new("pings and requests lost", lost as f64, "", Bound::AtMost(0.0)),
     ])
