@@ -746,6 +746,8 @@ impl Plumber {
     /// Redirects containers' queries for this host to the daemon's own servers.
     pub async fn set_servers(&mut self, servers: Vec<OwnServer>) {
         self.publisher.set_servers(servers);
+        // DNS queries are dropped until the new rules are in place. After that, one on an old flow would be refused.
+        self.publisher.forget_earlier_servers();
         self.reconcile(Scope::Routing).await;
         self.publisher.forget_earlier_servers();
     }

@@ -66,13 +66,22 @@ fn queries_wait_while_the_daemon_starts_and_are_not_refused() {
     let Some(overlay) = overlay() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
     let (server, inside) = (lab.host("h1").unwrap().overlay_v4(), overlay.container("h1c1"));
-    lab.stop_daemon("h1").unwrap();
-    let ask = || {
+    let open = || {
         let client = udp_socket(inside.view.namespace(), (inside.v4, 0).into()).unwrap();
         client.connect((server, 53)).unwrap();
-        client.set_read_timeout(Some(Duration::from_millis(10))).unwrap();
-        client.send(&question(1)).unwrap();
-        client.recv(&mut [0; 512]).map_err(|error| error.kind())
+        client
+    };
+    let ask_from = |client: &std::net::UdpSocket, limit| {
+        client.set_read_timeout(Some(limit)).unwrap();
+        client.send(&question(1)).and_then(|_| client.recv(&mut [0; 512])).map_err(|error| error.kind())
+    };
+    // The kernel remembers that this one's queries go to a port of the old daemon.
+    let kept = open();
+    ask_from(&kept, MAX_WAIT).unwrap();
+    lab.stop_daemon("h1").unwrap();
+    let ask = || match ask_from(&open(), Duration::from_millis(2)) {
+        Ok(_) | Err(ErrorKind::WouldBlock) => ask_from(&kept, Duration::from_millis(2)),
+        refused => refused,
     };
     let outcome = std::thread::scope(|scope| {
         let asking = scope.spawn(|| {
