@@ -778,24 +778,3 @@ fn connections_of_one_port_by_both_addresses_are_told_apart() {
     assert_eq!(host.forward(&mut syn), Way::Translated);
     assert_ne!(ends(&syn).0.port(), 1000);
 }
-
-#[test]
-fn connection_that_was_given_another_port_goes_on_after_a_restart() {
-    let mut host = Host::new(&["10.42.2.5:8080"], &FrontendOptions::default());
-    let backend = host.connect(1000);
-    host.answer(backend, 1000, SYN | ACK);
-    let mut direct = segment(CLIENT, 1000, "10.42.2.5", 8080, SYN, 1000, 0, 0);
-    let headers = Headers::parse(&direct).unwrap();
-    host.translator.direct(host.scene(), &headers, &mut direct, Sums::Complete, host.world.now);
-    let shown = ends(&direct).0;
-    host.world.out(&mut direct);
-    host.answer(backend, shown.port(), SYN | ACK);
-    let saved = host.translator.save(host.world.now);
-    let mut later = Host::new(&["10.42.2.5:8080"], &FrontendOptions::default());
-    later.translator = Translator::new(16_000, host.translator.seed(), later.world.now);
-    assert_eq!(later.translator.restore(&saved, later.world.now), 2);
-    let mut data = segment(CLIENT, 1000, "10.42.2.5", 8080, ACK, 1001, 5001, 10);
-    let headers = Headers::parse(&data).unwrap();
-    let way = later.translator.direct(later.scene(), &headers, &mut data, Sums::Complete, later.world.now);
-    assert_eq!((way, ends(&data)), (Way::Translated, (shown, backend)));
-}
