@@ -8,7 +8,9 @@ use overlay_netns_harness::{Binaries, CONFIG_PATH, HostSpec, Lab, nft, wait_for}
 use overlay_tests::restart::{ROWS, Relay, Site};
 use overlay_tests::{Certified, Conversation, Echo, Overlay, can_make_namespaces, http, lab_name};
 use std::fs;
+use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 overlay_tests::figure_tests! {
@@ -277,6 +279,24 @@ fn members_by_certificate_are_taken_over_all_at_once_and_a_lingering_daemon_take
         .unwrap();
     lab.wait_ready(MAX_WAIT).unwrap();
     assert!(cluster.passes("h1c1", "h2c1"));
+}
+
+#[test]
+fn caller_that_waits_while_the_daemon_starts_is_heard() {
+    let Some(overlay) = overlay("tearly") else { return };
+    let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
+    let door = lab.host("h2").unwrap().path("/run/overlay/overlayd.next");
+    for round in 0..6 {
+        lab.kill_daemon("h2").unwrap();
+        lab.spawn_daemon("h2").unwrap();
+        let (mut stream, _) = wait_for("the door", MAX_WAIT, || UnixStream::connect(&door).ok()).unwrap();
+        wait_for("the daemon to answer", MAX_WAIT, || lab.status("h2").ok()).unwrap();
+        stream.set_read_timeout(Some(MAX_WAIT)).unwrap();
+        // A frame with a wrong checksum is answered at once.
+        let answer = stream.write_all(&[0; 14]).and_then(|()| stream.read(&mut [0]));
+        // A busy machine may take longer than the daemon waits for a hello. That is reported too.
+        assert!(answer.is_ok_and(|len| len == 1) || lab.upgrade_status("h2").unwrap().failure.is_some(), "{round}");
+    }
 }
 
 #[test]

@@ -24,7 +24,7 @@ use crate::process::halt::Halt;
 use crate::process::signals::{SignalAction, monotonic, notify};
 use crate::state::fast_path;
 use crate::storage::save_boot_epoch;
-use crate::take_over::{Plan, Successor};
+use crate::take_over::{Caller, Plan, Successor};
 
 /// If the whole service stops during a trial, the predecessor commits within this time. It is then this daemon that says farewell.
 const COMMITTED_WITHIN: Duration = Duration::from_secs(2);
@@ -75,7 +75,9 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
             Some(end) => end,
             None => supervise(process, &running, left.clone()).await,
         };
-        let End::Asked(successor) = next else { break next };
+        let End::Asked(caller) = next else { break next };
+        let Some(successor) = Successor::greet(caller, &process.upgrades, &process.events).await else { continue };
+        let successor = Box::new(successor);
         let has_device = has_queue(&parts.settings.config.load().overlay.interface, &process.descriptors);
         match successor.plan(&running.footing) {
             Err(refusal) => successor.dismiss(&refusal).await,
@@ -165,9 +167,9 @@ enum End {
     Left,
     /// A part of the daemon ended on its own, or the daemon failed its trial.
     Failed(ApiError),
-    /// A successor wants to take over.
-    Asked(Box<Successor>),
-    /// It needs this daemon to stop first, for this reason.
+    /// A process wants to take over.
+    Asked(Caller),
+    /// A successor needs this daemon to stop first, for this reason.
     Replaced(Box<Successor>, String),
 }
 
@@ -200,10 +202,9 @@ async fn supervise(process: &mut Process, running: &Running, mut left: watch::Re
                     notify(&[NotifyState::Ready]);
                 }
             },
+            // The caller is heard elsewhere, because this future may be dropped.
             caller = next_caller(&process.door, process.trial.as_deref()), if running.has_writers() => {
-                if let Some(successor) = Successor::greet(caller, &process.upgrades, &process.events).await {
-                    return End::Asked(Box::new(successor));
-                }
+                return End::Asked(caller);
             }
             // The sender lives in the parts, which outlive this.
             Ok(_) = left.wait_for(|left| *left) => return End::Left,
