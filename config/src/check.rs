@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use overlay_wire::Encapsulation;
 use overlay_wire::policy::PolicySet;
+use overlay_wire::{Encapsulation, Prefix};
 
 use crate::endpoint::{Endpoint, EndpointOwner, HostName};
 use crate::membership::MembershipLayer;
@@ -68,7 +68,7 @@ impl Config {
     /// # Errors
     /// When a file cannot be read, and every problem found in them.
     pub fn load(path: &Path) -> Result<Self, Problems> {
-        Self::load_text(&read_text(path)?, path, None)
+        Self::load_text(&Self::text(path)?, path, None)
     }
 
     /// Checks a configuration text as the file `path` over a membership, with the CLI layer in its state directory, where
@@ -92,7 +92,7 @@ impl Config {
     /// # Errors
     /// When the file cannot be read.
     pub fn text(path: &Path) -> Result<String, Problems> {
-        read_text(path)
+        crate::stack::text_of(path).unwrap_or_else(|| read_text(path))
     }
 
     /// The text of a configuration file; a missing file is an empty one.
@@ -100,10 +100,18 @@ impl Config {
     /// # Errors
     /// When there is a file that cannot be read.
     pub fn text_or_empty(path: &Path) -> Result<String, Problems> {
-        match std::fs::symlink_metadata(path) {
+        crate::stack::text_of(path).unwrap_or_else(|| match std::fs::symlink_metadata(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
             _ => read_text(path),
-        }
+        })
+    }
+
+    /// Splits the pool into the ranges that this host routes as a whole, and those of which it routes only the parts that members own.
+    /// A Kubernetes node has the second kind: most clusters never use their range for outside members, and real machines may be there.
+    #[must_use]
+    pub fn split_pool(&self) -> (Vec<Prefix>, Vec<Prefix>) {
+        let is_own = |range: &&Prefix| self.node.prefixes.iter().any(|own| range.covers(own));
+        self.overlay.pool.iter().partition(|range| !self.node.is_kubernetes_node || is_own(range))
     }
 
     /// The state directory that a configuration text names, even if the text has other errors.
@@ -285,6 +293,7 @@ impl Checker {
 
     /// Fills in the keys that the file leaves unset from the membership, and rejects keys that both set.
     fn merge_membership(&mut self, file: &mut RawFile, membership: &MembershipLayer) {
+        file.node.is_kubernetes_node = membership.is_kubernetes_node;
         let place = Location { file: membership.place.as_str().into(), line: 0 };
         for key in ["node.name", "node.prefixes", "overlay.cluster", "overlay.pool"] {
             if let Some(written) = self.origins.place(key) {

@@ -25,6 +25,7 @@ mod reader;
 pub mod schema;
 pub mod secret;
 mod services;
+mod stack;
 pub mod types;
 
 pub use diff::{Change, diff};

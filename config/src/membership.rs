@@ -15,6 +15,8 @@ pub struct MembershipLayer {
     pub name: String,
     /// The host's own prefixes.
     pub prefixes: Vec<Prefix>,
+    /// Whether its certificate makes the host a node of a Kubernetes cluster.
+    pub is_kubernetes_node: bool,
     /// The cluster's name.
     pub cluster: String,
     /// The cluster's pool.

@@ -415,6 +415,7 @@ fn stored_layer_is_loaded_back_and_merged_by_load() {
 
 fn membership() -> MembershipLayer {
     MembershipLayer {
+        is_kubernetes_node: false,
         place: "/state/membership".into(),
         name: "web1".into(),
         prefixes: vec!["10.42.7.0/24".parse().expect("a prefix")],

@@ -43,7 +43,8 @@ pub use endpoint::{
 pub use engine::{EngineReport, Omission, StoppedContainer};
 pub use error::{ApiError, Problem};
 pub use kubernetes::{
-    Handler, KubeProxy, KubeProxyMode, KubernetesRequest, KubernetesStatus, NetworkPolicyStatus, ServiceTraffic,
+    Handler, IssuerFigures, KubeProxy, KubeProxyMode, KubernetesRequest, KubernetesStatus, NetworkPolicyStatus,
+    ProgramFigures, ServiceTraffic,
 };
 pub use limit::{LimitInfo, LimitRate, LimitRequest};
 pub use membership::{

@@ -173,6 +173,9 @@ problem_codes! {
     KubernetesRule "KUBERNETES_RULE" Host
         "Yes, including some that a network policy forbids."
         "Remove or narrow the named rule.";
+    KubernetesSettings "KUBERNETES_SETTINGS" Host
+        "Yes, with the last settings that worked."
+        "Correct the named setting, and roll out again.";
     KubernetesSilent "KUBERNETES_SILENT" Host
         "Yes, but new pods cannot start."
         "Read the agent's log.";

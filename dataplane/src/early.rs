@@ -13,9 +13,9 @@ const METADATA_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 /// The IPv6 address of a cloud metadata service (`fd00:ec2::254`).
 const METADATA_V6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x0ec2, 0, 0, 0, 0, 0, 0x254);
 
-/// Refuses a packet by its headers alone.
+/// Refuses a packet by its headers alone. The addresses in `allowed` pass although they are link-local.
 #[inline]
-pub(crate) fn check(headers: &Headers) -> Result<(), DropReason> {
+pub(crate) fn check(headers: &Headers, allowed: &[IpAddr]) -> Result<(), DropReason> {
     if headers.has_options || headers.has_source_route {
         if headers.has_source_route {
             return Err(DropReason::SourceRoute);
@@ -24,7 +24,7 @@ pub(crate) fn check(headers: &Headers) -> Result<(), DropReason> {
             return Err(DropReason::IpOptions);
         }
     }
-    addresses(headers.src, headers.dst)?;
+    addresses(headers.src, headers.dst, allowed)?;
     tunnel(headers.protocol)?;
     match headers.transport {
         Transport::Icmp(icmp) => message(headers.is_ipv4(), icmp.kind),
@@ -42,12 +42,13 @@ pub(crate) fn family(ipv4: bool, number: u8) -> Result<(), DropReason> {
 
 /// Refuses addresses that never belong on an overlay.
 #[inline]
-pub(crate) fn addresses(src: IpAddr, dst: IpAddr) -> Result<(), DropReason> {
+pub(crate) fn addresses(src: IpAddr, dst: IpAddr, allowed: &[IpAddr]) -> Result<(), DropReason> {
     if src == dst {
         return Err(DropReason::Land);
     }
-    address(src)?;
-    address(dst)
+    let check = |ip| address(ip).or_else(|reason| if allowed.contains(&ip) { Ok(()) } else { Err(reason) });
+    check(src)?;
+    check(dst)
 }
 
 #[inline]

@@ -238,7 +238,9 @@ impl Engine {
     #[inline]
     fn decide<R: Recorder>(&mut self, recorder: &mut R, input: &Input<'_>, packet: &[u8]) -> Outcome {
         let Input { tables, origin, headers, segments, now, .. } = *input;
-        if let Err(reason) = early::check(headers) {
+        // Each host has a metadata service of its own, so such packets never cross between hosts.
+        let link_local = if origin == Origin::Tun { &tables.link_local[..] } else { &[] };
+        if let Err(reason) = early::check(headers, link_local) {
             return Outcome::Drop(reason);
         }
         recorder.note(|notes| {
@@ -247,7 +249,7 @@ impl Engine {
             notes.target = Some(tables.owner(headers.dst));
         });
         let mut found = self.paths.find(tables, origin, headers.src, headers.dst);
-        if !tables.egress.is_empty() {
+        if !tables.egress.is_empty() && !link_local.contains(&headers.src) && !link_local.contains(&headers.dst) {
             found = egress::path(&self.conntrack, input, packet).unwrap_or(found);
         }
         let path = match found {

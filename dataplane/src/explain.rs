@@ -26,7 +26,11 @@ pub fn explain(tables: &Tables, tuple: &Tuple, is_own: impl Fn(IpAddr) -> bool) 
         steps.push(Step { stage, outcome, detail, decided_by });
         outcome == Outcome::Pass
     };
-    let early = early::addresses(tuple.src, tuple.dst)
+    // A node's own link-local addresses are reached without the packet path.
+    let of_node = [tuple.src, tuple.dst].into_iter().filter(|address| tables.is_node && is_own(*address));
+    let allowed: Vec<IpAddr> =
+        of_node.filter(|it| !it.is_loopback()).chain(tables.link_local.iter().copied()).collect();
+    let early = early::addresses(tuple.src, tuple.dst, &allowed)
         .and_then(|()| early::tunnel(tuple.protocol))
         .and_then(|()| early::family(tuple.src.is_ipv4(), tuple.protocol));
     let (outcome, detail) = match early {

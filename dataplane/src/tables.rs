@@ -68,6 +68,12 @@ pub struct Tables {
     pub rates: RateTable,
     /// Which containers leave through a gateway.
     pub egress: EgressTable,
+    /// The ranges of the pool in which only owned addresses belong to the overlay.
+    pub spare_pool: Vec<Prefix>,
+    /// The link-local addresses that containers may call through this host.
+    pub link_local: Vec<IpAddr>,
+    /// Whether this host is a Kubernetes node.
+    pub is_node: bool,
 }
 
 impl Tables {
@@ -92,9 +98,13 @@ impl Tables {
         !self.in_pool(address) && (is_unclaimed() || self.owner(address).is_none())
     }
 
-    /// Whether an address belongs to the overlay, owned or not.
+    /// Whether an address belongs to the overlay. Outside the spare ranges it need not have an owner.
     pub(crate) fn in_pool(&self, address: IpAddr) -> bool {
+        let is_owned_in = |range: &Prefix| {
+            range.contains(address) && self.owners.lookup_entry(address).is_some_and(|(prefix, _)| range.covers(prefix))
+        };
         self.local.pool.iter().chain(&self.local.prefixes).any(|prefix| prefix.contains(address))
+            || self.spare_pool.iter().any(is_owned_in)
     }
 
     /// Whether an address is the one behind which a Kubernetes node masks outside clients: the third of a prefix in the pool.

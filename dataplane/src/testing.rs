@@ -116,6 +116,9 @@ pub(crate) fn tables(rules: &str) -> Tables {
         member,
     };
     Tables {
+        spare_pool: Vec::new(),
+        link_local: Vec::new(),
+        is_node: false,
         owners: Fib::build(routes.map(|(text, route)| (prefix(text), route)).to_vec()),
         policy: policy(rules),
         revision: 1,

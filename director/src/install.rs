@@ -102,7 +102,7 @@ fn node_addresses(config: &Config) -> NodeAddresses {
     let own = &config.node.prefixes;
     let gateway = |ipv4: bool| own.iter().find(|prefix| prefix.is_ipv4() == ipv4)?.nth(3);
     NodeAddresses {
-        inside: config.overlay.pool.iter().chain(own).chain(&config.node.announce).copied().collect(),
+        inside: config.split_pool().0.iter().chain(own).chain(&config.node.announce).copied().collect(),
         gateway: [true, false].into_iter().filter_map(gateway).collect(),
     }
 }

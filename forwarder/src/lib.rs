@@ -22,6 +22,7 @@ pub mod netlink;
 pub mod offers;
 pub mod peers;
 pub mod ping;
+pub mod pod_drops;
 pub mod probe;
 pub mod shared;
 pub mod sibling;

@@ -181,6 +181,8 @@ pub struct Shared {
     pub lock_waits: LockWaits,
     /// The new flows of a Kubernetes node.
     pub sightings: crate::sightings::SightingQueue,
+    /// The drops of its pods.
+    pub pod_drops: crate::pod_drops::PodDrops,
     /// Flows for the kernel's fast path.
     pub offers: crate::offers::Offers,
     /// Pings under way.
@@ -228,6 +230,7 @@ impl Shared {
             waits_for_labels: AtomicU32::new(0),
             lock_waits: LockWaits::default(),
             sightings: Default::default(),
+            pod_drops: Default::default(),
             offers: Default::default(),
             pings: crate::ping::Pings::default(),
             captures: Arc::new(crate::capture::Captures::new(std::time::Duration::ZERO)),

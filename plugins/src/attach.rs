@@ -161,6 +161,12 @@ pub fn configure(
                 std::fs::write(&file, "0").map_err(|error| failure(&format!("echo 0 >{file}"), error.to_string()))?;
             }
         }
+        // A new namespace inherits this from the host. With 2, an address without a subnet would answer nobody, not even its gateway.
+        for file in ["all", name].map(|link| format!("/proc/sys/net/ipv4/conf/{link}/arp_ignore")) {
+            if std::fs::read_to_string(&file).is_ok_and(|value| value.trim() == "2") {
+                std::fs::write(&file, "1").map_err(|error| failure(&format!("echo 1 >{file}"), error.to_string()))?;
+            }
+        }
         if let Some(port) = lease.reserved_port {
             // The container works without it, except for one UDP socket in about 28,000.
             let _ = reserve_port(Path::new(RESERVED_PORTS), port);

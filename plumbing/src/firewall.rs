@@ -1,4 +1,4 @@
-//! Reads other firewalls, and gives the command that opens one if it drops the overlay's packets. Nothing is changed from here.
+//! Reads other firewalls, and gives the command that opens one if it drops the overlay's packets. Only [`opening`] changes any.
 //!
 //! This file gets their rules as text; the modules below judge that text.
 
@@ -6,6 +6,7 @@ pub mod forward;
 pub mod input;
 pub mod internal;
 pub mod legacy;
+pub mod opening;
 pub mod saved;
 pub mod sources;
 
@@ -135,6 +136,5 @@ fn list(what: &str) -> Result<String, PlumbingError> {
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    Err(PlumbingError::Nft { what: "list the ruleset", stderr })
+    Err(nft::refused("list the ruleset", &output))
 }

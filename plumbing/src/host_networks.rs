@@ -59,7 +59,8 @@ impl HostNetworks {
         };
         let is_on_a_link = |address: &&KernelAddress| links.iter().any(|link| link.index == address.link);
         let own = addresses.iter().filter(is_on_a_link).map(|address| address.ip);
-        let own: BTreeSet<IpAddr> = own.filter(|address| !Prefix::host(*address).is_reserved()).collect();
+        let is_link_local = |address: &IpAddr| matches!(address, IpAddr::V4(v4) if v4.is_link_local());
+        let own: BTreeSet<IpAddr> = own.filter(|it| !Prefix::host(*it).is_reserved() || is_link_local(it)).collect();
         Self {
             networks: links.iter().filter(|link| link.up).flat_map(of_link).collect(),
             addresses: own.into_iter().collect(),
@@ -73,7 +74,13 @@ impl HostNetworks {
         self
     }
 
-    /// The host's addresses, without loopback and link-local ones.
+    /// Leaves out the host's single addresses in these ranges. A DNS cache on a node takes the address of the cluster's DNS Service.
+    pub(super) fn forget_addresses_in(&mut self, ranges: &[Prefix]) {
+        let is_own = |network: &Prefix| network.is_host() && self.addresses.contains(&network.addr());
+        self.networks.retain(|one| !(is_own(&one.network) && ranges.iter().any(|range| range.covers(&one.network))));
+    }
+
+    /// The host's addresses, without loopback ones and IPv6's link-local ones.
     pub(super) fn addresses(&self) -> &[IpAddr] {
         &self.addresses
     }

@@ -85,6 +85,17 @@ pub enum Masquerade {
     Off,
 }
 
+/// The exceptions to the separation of the overlay from the host's other networks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Border {
+    /// Outside sources that may send to the overlay's addresses.
+    pub trusted_sources: Vec<Prefix>,
+    /// Interfaces whose packets may do so. A name may end in `*`.
+    pub trusted_interfaces: Vec<String>,
+    /// Destinations that see the addresses of containers, and may reply to them.
+    pub unmasqueraded: Vec<Prefix>,
+}
+
 /// The plumbing's settings, fixed for the life of the daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlumbingConfig {
@@ -118,6 +129,12 @@ pub struct PlumbingConfig {
     pub nft_table: String,
     /// Masquerade of own prefixes towards the outside.
     pub masquerade: Masquerade,
+    /// The ways between the overlay and the outside that are open.
+    pub border: Border,
+    /// Whether the host is a Kubernetes node.
+    pub is_node: bool,
+    /// Whether iptables' `FORWARD` chain is opened for the overlay if it drops its packets.
+    pub opens_forward_chain: bool,
     /// Whether containers' packets to and from the overlay skip the host's IP stack, see [`tables::shortcut`].
     pub shortcut: bool,
     /// Tracking of our own underlay datagrams while no other firewall needs it.

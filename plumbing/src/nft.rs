@@ -2,6 +2,7 @@
 
 pub(crate) mod elements;
 pub(crate) mod parts;
+mod program;
 pub mod script;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -310,7 +311,7 @@ pub enum Verification {
     Compare,
 }
 
-fn refused(what: &'static str, output: &Output) -> PlumbingError {
+pub(crate) fn refused(what: &'static str, output: &Output) -> PlumbingError {
     if let Some(signal) = output.status.signal() {
         return PlumbingError::NftCrashed { what, signal };
     }
@@ -328,7 +329,13 @@ pub(super) fn is_own(process: u32) -> bool {
 }
 
 pub(super) fn run(arguments: &[&str], input: &str) -> Result<Output, PlumbingError> {
-    let mut child = command("nft")
+    let output = run_once(arguments, input)?;
+    let has_crashed = output.status.signal() == Some(libc::SIGSEGV);
+    if has_crashed && program::switch_to_newer() { run_once(arguments, input) } else { Ok(output) }
+}
+
+fn run_once(arguments: &[&str], input: &str) -> Result<Output, PlumbingError> {
+    let mut child = program::chosen()
         .args(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

@@ -244,7 +244,8 @@ impl Plumber {
     /// Sets up the `unchecked` veths.
     async fn reconcile_veths(&mut self, links: &[Link], unchecked: &BTreeSet<&str>, outcome: &mut Reconciled) {
         let leases = self.endpoints.leases().all_live().filter(|lease| unchecked.contains(lease.host_ifname.as_str()));
-        let veths: Vec<_> = leases.map(|lease| Veth::of(lease, &self.settings, &self.guards)).collect();
+        let arp_ignore = self.settings.sysctl().arp_ignore();
+        let veths: Vec<_> = leases.map(|lease| Veth::of(lease, &self.settings, &self.guards, arp_ignore)).collect();
         self.links.reconcile_veths(&veths, links, &self.settings, outcome).await;
     }
 

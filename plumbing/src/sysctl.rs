@@ -18,6 +18,8 @@ use crate::lease::write_durably;
 use crate::{PlumbingConfig, PlumbingError};
 
 const VERSION: u32 = 1;
+/// The value of `arp_ignore` with which a host answers for no address at all.
+const ARP_NEVER: u8 = 8;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Undo {
@@ -79,12 +81,12 @@ impl Sysctl {
                 Err(_) => problems.push(not_set(&key, value)),
             }
         }
-        if self.get("net/ipv4/conf/all/arp_ignore").is_some_and(|v| v != "0") && uses(config, Family::V4) {
+        if self.arp_ignore() == ARP_NEVER && uses(config, Family::V4) {
             problems.push(problem(
                 "ARP_IGNORE",
-                "net.ipv4.conf.all.arp_ignore is not 0",
-                "the host does not answer containers that ask for their gateway",
-                "sysctl -w net.ipv4.conf.all.arp_ignore=0",
+                "arp_ignore is 8 for new interfaces",
+                "the host answers no ARP request, so containers do not find their gateway",
+                "sysctl -w net.ipv4.conf.all.arp_ignore=2 net.ipv4.conf.default.arp_ignore=2",
             ));
         }
         (changes, problems)
@@ -136,6 +138,13 @@ impl Sysctl {
     /// When the settings are read-only.
     pub fn switch_ipv6_on(&self, interface: &str) -> std::io::Result<()> {
         fs::write(self.root.join(ipv6_switch(interface)), "0")
+    }
+
+    /// The value of `arp_ignore` for the links that the daemon makes: the larger of the global and the default one.
+    #[must_use]
+    pub fn arp_ignore(&self) -> u8 {
+        let value = |name| self.get(&format!("net/ipv4/conf/{name}/arp_ignore")).and_then(|it| it.parse().ok());
+        value("all").max(value("default")).unwrap_or(0)
     }
 
     /// Whether reverse path filtering on the TUN is strict: the larger of the interface's and the global value counts.

@@ -1,5 +1,6 @@
 //! The scripts of our nft tables, one module per table. [`crate::nft`] installs them.
 
+mod border;
 pub mod bridge_guard;
 pub mod edge;
 pub mod external_ports;

@@ -41,6 +41,9 @@ pub struct Cluster {
     /// Whether this node is labelled to announce no load balancer's address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_excluded: bool,
+    /// The addresses of this node that tunnels should use: those of its annotation, or else its InternalIPs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub underlay: Vec<IpAddr>,
     /// The EgressAddresses, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub egress: BTreeMap<String, PodEgress>,

@@ -184,6 +184,38 @@ impl<P: FromStr<Err: Display>, T: Display> Format<Vec<T>> for List<P, T> {
 /// A list of prefixes that can be routed.
 pub(super) const PREFIXES: List<UnicastPrefix, Prefix> = List(expect::PREFIX, |prefix| prefix.0);
 
+/// The name of an interface, or its start and `*`. It has only characters that `nft` takes literally.
+pub(super) struct InterfacePattern(pub(super) String);
+
+impl FromStr for InterfacePattern {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let stem = text.strip_suffix('*').unwrap_or(text);
+        let is_plain = stem.chars().all(|c| c.is_ascii_alphanumeric() || "-_.@".contains(c));
+        let is_valid = is_plain && !stem.is_empty() && text.len() <= 15;
+        is_valid
+            .then(|| Self(text.to_owned()))
+            .ok_or_else(|| "it needs 1 to 15 letters, digits, `-`, `_` or `.`".into())
+    }
+}
+
+/// An address that the filter refuses only because it may be a metadata service.
+pub(super) struct LinkLocal(pub(super) std::net::IpAddr);
+
+impl FromStr for LinkLocal {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let address = text.parse().map_err(|_| "it is not an address")?;
+        let is_valid = match address {
+            std::net::IpAddr::V4(v4) => v4.is_link_local(),
+            std::net::IpAddr::V6(v6) => v6.segments() == [0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254],
+        };
+        is_valid.then_some(Self(address)).ok_or_else(|| "other addresses need no entry, or cannot be routed".into())
+    }
+}
+
 /// One prefix, or a list with at most one of each family. Each has room for addresses.
 pub(super) struct PrefixPerFamily;
 

@@ -24,8 +24,8 @@ use overlay_wire::{Encapsulation, Mtu, Prefix};
 
 use super::choices::{ContainerAccess, LogLevel};
 use super::format::{
-    AbsolutePath, AutoOr, Boolean, EmptyOr, Format, Integer, List, ListenAddress, Mark, Optional, PREFIXES, Parsed,
-    PrefixPerFamily, Text,
+    AbsolutePath, AutoOr, Boolean, EmptyOr, Format, Integer, InterfacePattern, LinkLocal, List, ListenAddress, Mark,
+    Optional, PREFIXES, Parsed, PrefixPerFamily, Text,
 };
 use super::section::{KeyReader, Keys, section};
 use super::{Applies, Key};
@@ -87,6 +87,10 @@ section! {
             manual: "Where other hosts reach this one; at most 8, the preferred one first. Set it behind a port \
                 forwarding. Otherwise the daemon [finds them](#endpoints).",
         }
+    }
+    and {
+        /// Whether the host is a node of a Kubernetes cluster. Only a membership says so.
+        is_kubernetes_node: bool,
     }
 }
 
@@ -292,6 +296,44 @@ section! {
             default: true, // announced networks need no route back
             applies: Restart,
             manual: "Also masquerade other hosts' traffic into networks that this host announces.",
+        }
+        /// Destinations that see the addresses of containers.
+        masquerade_except: Vec<Prefix> {
+            format: PREFIXES,
+            default: Vec::new(), // no outside network is known to have a route back
+            applies: Restart,
+            manual: "Destinations that see a container's own address. They need a route to each host's prefix through \
+                that host, and can only reply.",
+        }
+        /// Outside sources that may send to the overlay's addresses.
+        trusted_sources: Vec<Prefix> {
+            format: PREFIXES,
+            default: Vec::new(), // the overlay is closed to the underlay
+            applies: Restart,
+            manual: "Outside ranges that may [route into the overlay](../guide/kubernetes-add-ons.md#route-into-the-cluster) \
+                through this host. The policy still applies.",
+        }
+        /// Interfaces whose packets may go to the overlay's addresses.
+        trusted_interfaces: Vec<String> {
+            format: List("an interface name, which may end in `*`", |name: InterfacePattern| name.0),
+            default: Vec::new(), // as for the sources
+            applies: Restart,
+            manual: "Likewise for everything that arrives on these interfaces, such as a VPN's. A name may end in `*`.",
+        }
+        /// Link-local addresses beyond this host that its containers may call.
+        link_local: Vec<IpAddr> {
+            format: List("an address in 169.254.0.0/16, or fd00:ec2::254", |address: LinkLocal| address.0),
+            default: Vec::new(), // a metadata service hands out the host's credentials
+            applies: Restart,
+            manual: "Link-local addresses beyond this host that containers may call, such as a cloud's metadata service. \
+                It gives them the host's credentials.",
+        }
+        /// Whether a Kubernetes node opens iptables' forward chain for the overlay.
+        open_forward_chain: bool {
+            format: Boolean,
+            default: true, // Docker leaves that chain closed, and nobody logs in to a node to open it
+            applies: Restart,
+            manual: "On a Kubernetes node, accept the overlay's packets in iptables' `FORWARD` chain if that drops them.",
         }
         /// Whether containers' packets to and from the overlay skip the host's IP stack.
         shortcut: bool {

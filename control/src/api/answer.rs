@@ -12,7 +12,7 @@ pub struct Done {
 }
 
 /// Flows.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct Flows {
     /// The flows, at most as many as asked for.
     pub flows: Vec<Flow>,

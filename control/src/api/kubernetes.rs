@@ -4,6 +4,7 @@
 //! numbering. A message out of sequence is refused with `CONFLICT`, as is any difference after a restart of the daemon. The
 //! sender then begins a new session. Until its last piece arrives, the tables from before stay in force.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use overlay_wire::Prefix;
@@ -46,6 +47,8 @@ requests! {
             #[serde(default)]
             kube_proxy: Option<KubeProxyMode>,
         } => changes: true; answer: KubernetesStatus,
+        /// Replaces the figures of the agent or the issuer on the page of metrics. They stay there for 30 seconds.
+        Figures(figures: ProgramFigures) => changes: true; answer: Done,
         /// The tables in force.
         Status => changes: false; answer: KubernetesStatus,
         /// Judges the flows of the last hour under changed policies.
@@ -80,6 +83,34 @@ pub struct KubernetesStatus {
     /// The id of the pod that the daemon runs in. During a rollout a node has two, and each agent supplies only its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<String>,
+}
+
+/// The figures of the agent or the issuer. Neither has a port of its own, which two pods of one node would contend for.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProgramFigures {
+    /// Its requests to the API server so far, by verb.
+    pub requests: BTreeMap<String, u64>,
+    /// How many requests got no answer, or one that says that the server is failing or overloaded.
+    pub failures: u64,
+    /// How many problems it has.
+    pub problems: u64,
+    /// The issuer's own figures; absent from the agent's.
+    pub issuer: Option<IssuerFigures>,
+}
+
+/// The state of the cluster, as the issuer sees it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct IssuerFigures {
+    /// Whether it can admit nodes.
+    pub is_admitting: bool,
+    /// How many Nodes have the condition `NetworkUnavailable`.
+    pub unavailable_nodes: u64,
+    /// How many Services wait for an address.
+    pub waiting_services: u64,
+    /// The used and the free addresses of each AddressPool.
+    pub pools: BTreeMap<String, (u64, u64)>,
 }
 
 /// The network policies of a node, and the pods that it knows.

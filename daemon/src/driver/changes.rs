@@ -149,7 +149,12 @@ impl Driver {
         let refused = |error: overlay_routing::gossip::GossipError| {
             ApiError::new(Code::Config, "nothing was changed", error.to_string(), "shorten the list and try again")
         };
-        let endpoints = own_endpoints(&next, &self.parts.gossip_view.view.load().members, self.io.underlay.found());
+        let endpoints = own_endpoints(
+            &next,
+            &self.parts.gossip_view.view.load().members,
+            self.io.underlay.found(),
+            &self.parts.kubernetes.underlay(),
+        );
         let old = self.parts.settings.config.load_full();
         // Each step refuses or takes effect; earlier ones are taken back when a later one refuses.
         let steps = self

@@ -105,7 +105,7 @@ impl Underlay {
         let reflexive = if config.node.endpoints.is_empty() { ReflexiveUse::Publish } else { ReflexiveUse::Ignore };
         let local = self.found.union(&sources).copied().collect();
         gossip.set_local_addresses(local, reflexive, now);
-        let endpoints = endpoints_of(&config, &ways, &self.found);
+        let endpoints = endpoints_of(&config, &ways, &self.found, &parts.kubernetes.underlay());
         let is_other = |(to, source): (&SocketAddr, &IpAddr)| self.ways.get(to).is_some_and(|before| before != source);
         let is_rerouted = ways.iter().any(is_other);
         self.ways = ways;
@@ -147,7 +147,8 @@ pub(super) fn set_own(gossip: &mut Gossip, config: &Config, mut own: OwnHost, no
 }
 
 fn ours(config: &Config) -> Ours {
-    let prefixes = config.overlay.pool.iter().chain(&config.node.prefixes).chain(&config.node.announce);
+    let (pool, _) = config.split_pool();
+    let prefixes = pool.iter().chain(&config.node.prefixes).chain(&config.node.announce);
     Ours {
         interface: config.overlay.interface.clone(),
         group: config.plumbing.group,
@@ -170,13 +171,24 @@ fn ways(config: &Config, known: &[MemberView]) -> BTreeMap<SocketAddr, IpAddr> {
 
 /// This host's endpoints: the configured ones, or else the discovered addresses and the kernel's sources towards members.
 /// Members return to the first one and stay there, so its choice must not depend on where they are currently reached.
-/// The trusted underlay is preferred, since it allows plain packets, then the usual route, then IPv4.
+/// The trusted underlay is preferred, since it allows plain packets, then the addresses `of_node` in Kubernetes, then the usual route,
+/// then IPv4.
 #[must_use]
-pub(crate) fn own_endpoints(config: &Config, known: &[MemberView], found: &BTreeSet<IpAddr>) -> Vec<SocketAddr> {
-    endpoints_of(config, &ways(config, known), found)
+pub(crate) fn own_endpoints(
+    config: &Config,
+    known: &[MemberView],
+    found: &BTreeSet<IpAddr>,
+    of_node: &[IpAddr],
+) -> Vec<SocketAddr> {
+    endpoints_of(config, &ways(config, known), found, of_node)
 }
 
-fn endpoints_of(config: &Config, ways: &BTreeMap<SocketAddr, IpAddr>, found: &BTreeSet<IpAddr>) -> Vec<SocketAddr> {
+fn endpoints_of(
+    config: &Config,
+    ways: &BTreeMap<SocketAddr, IpAddr>,
+    found: &BTreeSet<IpAddr>,
+    of_node: &[IpAddr],
+) -> Vec<SocketAddr> {
     if !config.node.endpoints.is_empty() {
         return config.node.endpoints.clone();
     }
@@ -184,9 +196,9 @@ fn endpoints_of(config: &Config, ways: &BTreeMap<SocketAddr, IpAddr>, found: &BT
     let is_usual = |to: &SocketAddr| config.role != Role::Certified || ANYWHERE.contains(to);
     let usual: BTreeSet<IpAddr> = ways.iter().filter(|(to, _)| is_usual(to)).map(|(_, source)| *source).collect();
     let is_trusted = |ip: &IpAddr| config.overlay.trusted_underlay.iter().any(|prefix| prefix.contains(*ip));
-    let ranked: BTreeSet<(bool, bool, IpAddr)> =
-        ways.values().chain(found).map(|ip| (!is_trusted(ip), !usual.contains(ip), *ip)).collect();
-    let mut all: Vec<IpAddr> = ranked.into_iter().map(|(_, _, ip)| ip).collect();
+    let rank = |ip: &IpAddr| (!is_trusted(ip), !of_node.contains(ip), !usual.contains(ip), *ip);
+    let ranked: BTreeSet<_> = ways.values().chain(found).chain(of_node).map(rank).collect();
+    let mut all: Vec<IpAddr> = ranked.into_iter().map(|(.., ip)| ip).collect();
     let of_families = [true, false].map(|ipv4| all.iter().copied().find(|ip| ip.is_ipv4() == ipv4));
     let is_full = all.len() > MAX_OWN;
     // One address per family comes first. Addresses in use are kept if not all fit.
@@ -224,7 +236,7 @@ mod tests {
                 addresses(towards_members).into_iter().enumerate().map(|(at, source)| (member(at), source)).collect();
             ways.extend(addresses(self.default).into_iter().map(|ip| (ANYWHERE[usize::from(ip.is_ipv6())], ip)));
             let found = addresses(self.found).into_iter().collect();
-            endpoints_of(&config, &ways, &found).iter().map(SocketAddr::ip).collect()
+            endpoints_of(&config, &ways, &found, &[]).iter().map(SocketAddr::ip).collect()
         }
 
         /// The first, wherever members are reached.
@@ -254,6 +266,15 @@ mod tests {
                 assert_eq!(host.order(Role::Certified, members), addresses(&wanted), "{default:?} {members:?}");
             }
         }
+    }
+
+    #[test]
+    fn address_of_the_node_leads_the_default_route() {
+        let (config, [public, private, _]) = (Config::parse("", "empty").unwrap(), FOUND.map(|ip| ip.parse().unwrap()));
+        let first = |of_node| {
+            endpoints_of(&config, &[(ANYWHERE[0], public)].into(), &[public, private].into(), of_node)[0].ip()
+        };
+        assert_eq!([first(&[]), first(std::slice::from_ref(&private))], [public, private]);
     }
 
     #[test]

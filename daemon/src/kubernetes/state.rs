@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::Restored;
+use super::figures::NodeFigures;
 use super::kube_proxy::Process;
 
 /// `overlay-kubernetes` reports every few seconds; after this long it counts as gone.
@@ -34,6 +35,7 @@ pub(crate) struct KubernetesState {
     pub(crate) changed: watch::Sender<Option<SystemTime>>,
     /// The handler of each kind of Service traffic, if this host is a node. The task writes it.
     pub(crate) traffic: Mutex<Option<ServiceTraffic>>,
+    pub(crate) figures: Mutex<NodeFigures>,
     /// The last report and its time; until the first one, the time of the start.
     report: Mutex<(Report, Instant)>,
 }
@@ -56,6 +58,7 @@ impl KubernetesState {
             receiver: Mutex::new(Receiver::restored(tables)),
             changed: watch::Sender::new(None),
             traffic: Mutex::new(None),
+            figures: Mutex::default(),
             report: Mutex::new((Report { problems: Vec::new(), kube_proxy: Process::Unknown }, now)),
         }
     }
@@ -72,6 +75,11 @@ impl KubernetesState {
         let sent = self.receiver.lock().tables().shared_policy();
         let known = self.policies.borrow().clone();
         self.policies.send_replace(NodePolicies { is_current: true, ..known.with_tables(sent) });
+    }
+
+    /// The addresses of this node that tunnels should use.
+    pub(crate) fn underlay(&self) -> Vec<std::net::IpAddr> {
+        self.receiver.lock().tables().cluster().underlay.clone()
     }
 
     /// Counts the policies and pods.

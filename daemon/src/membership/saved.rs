@@ -109,6 +109,7 @@ impl SavedMembership {
         Some(MembershipLayer {
             place,
             prefixes: own_prefixes(&certificate.grants, &self.pool),
+            is_kubernetes_node: certificate.labels.contains_key(overlay_wire::kubernetes::NODE_LABEL),
             name: certificate.name,
             cluster: self.cluster.clone(),
             pool: self.pool.clone(),

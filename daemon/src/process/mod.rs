@@ -4,6 +4,7 @@ pub mod clock;
 pub(crate) mod descriptors;
 pub(crate) mod errors;
 pub(crate) mod halt;
+pub(crate) mod last_good;
 pub(crate) mod logging;
 pub mod release;
 pub(crate) mod signals;

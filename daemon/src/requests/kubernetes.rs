@@ -54,6 +54,13 @@ impl KubernetesRequests {
                 self.state.handle_report(problems, kube_proxy, Instant::now());
                 Ok(self.status())
             }
+            KubernetesRequest::Figures(latest) => {
+                let (mut figures, now) = (self.state.figures.lock(), Instant::now());
+                figures.handle_program(latest, now);
+                let (drops, view) = (&self.history.packet_path.shared.pod_drops, self.gossip_view.view.load());
+                figures.collect_drops(drops, &view.identities, now);
+                Ok(done(false, Vec::new()))
+            }
             KubernetesRequest::Status => Ok(self.status()),
             KubernetesRequest::Try(request) => super::trial::run(&self.history, &self.state, request).await,
         }
@@ -73,7 +80,11 @@ impl KubernetesRequests {
         &self,
         change: impl FnOnce(&mut Receiver) -> Result<(), ReceiveError>,
     ) -> Result<Response, ApiError> {
+        let underlay = self.state.underlay();
         change(&mut self.state.receiver.lock()).map_err(refused)?;
+        if underlay != self.state.underlay() {
+            self.director.underlay_changed.notify_one();
+        }
         self.state.changed.send_replace(Some(SystemTime::now()));
         // A separate task keeps running if the request times out.
         let policies = self.state.are_policies_behind().then(|| {

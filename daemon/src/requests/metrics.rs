@@ -73,7 +73,7 @@ impl Source for MetricsPage {
         page.count(Metric::FastPathLimit, &[], fast_path.limit);
         page.count(Metric::FastPathPackets, &[], fast_path.packets);
         self.put_daemon(&mut page);
-        self.put_network_policies(&mut page);
+        self.put_kubernetes(&mut page);
         self.put_peers(&mut page);
         self.put_packets(&mut page, &report);
         self.put_conntrack(&mut page);
@@ -122,7 +122,12 @@ impl MetricsPage {
         page.count(Metric::PolicyWarnings, &[], warnings as u64);
     }
 
-    fn put_network_policies(&self, page: &mut Page) {
+    fn put_kubernetes(&self, page: &mut Page) {
+        {
+            let (mut figures, now) = (self.kubernetes.figures.lock(), Instant::now());
+            figures.collect_drops(&self.packet_path.shared.pod_drops, &self.gossip_view.view.load().identities, now);
+            figures.put(page, now);
+        }
         let status = self.kubernetes.policy_status();
         page.count(Metric::KubernetesPolicies, &["NetworkPolicy"], status.network_policies);
         page.count(Metric::KubernetesPolicies, &["ClusterNetworkPolicy"], status.cluster_network_policies);

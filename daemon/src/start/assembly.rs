@@ -366,6 +366,7 @@ fn shared_state(
         waits_for_labels: AtomicU32::new(0),
         lock_waits: LockWaits::default(),
         sightings: Default::default(),
+        pod_drops: Default::default(),
         offers: Default::default(),
         pings: overlay_forwarder::ping::Pings::default(),
         captures: Arc::new(Captures::new(Duration::from_secs(config.limits.capture_back_seconds.into()))),
@@ -469,7 +470,7 @@ fn gossip(
     let config = parts.settings.config.load_full();
     let endpoints = match saved.filter(|_| config.node.endpoints.is_empty()) {
         Some(saved) => saved.endpoints.clone(),
-        None => own_endpoints(&config, &[], &BTreeSet::new()),
+        None => own_endpoints(&config, &[], &BTreeSet::new(), &parts.kubernetes.underlay()),
     };
     parts.gossip_view.own_endpoints.store(Arc::new(endpoints.clone()));
     let gossip_config = GossipConfig {

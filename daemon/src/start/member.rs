@@ -114,6 +114,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
 
 async fn start_writers(process: &Process, running: &mut Running) {
     running.start_writers(process).await;
+    crate::process::last_good::save(&running.parts.settings.file_text.lock());
     running.parts.events.info("started", None, format!("overlayd {} is up", crate::process::release::software()));
     notify(&[NotifyState::Ready]);
 }

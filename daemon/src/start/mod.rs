@@ -29,6 +29,7 @@ use crate::health::events::EventLog;
 use crate::membership::Store;
 use crate::process::descriptors::Descriptors;
 use crate::process::errors::{config_error, internal};
+use crate::process::last_good;
 use crate::process::signals::{Signals, notify};
 use crate::process::upgrades::Upgrades;
 use crate::state::settings::{check_identities, load_text};
@@ -140,11 +141,17 @@ pub(crate) enum Next {
 /// When an essential resource is missing; the error is then left beside the control socket for `overlayctl`.
 pub fn run(config_path: &Path, arrival: Arrival, afterwards: Afterwards) -> Result<(), ApiError> {
     let mut predecessor = None;
-    let Err(error) = load_and_serve(config_path, (arrival, afterwards), &mut predecessor) else { return Ok(()) };
-    let socket = Config::socket_of(&Config::text_or_empty(config_path).unwrap_or_default());
+    let text = Config::text_or_empty(config_path).map_err(|problems| config_error(config_path, &problems));
+    let socket = Config::socket_of(text.as_deref().unwrap_or_default());
+    let served = text.and_then(|text| load_and_serve((config_path, text), (arrival, afterwards), &mut predecessor));
+    let Err(error) = served else { return Ok(()) };
     let unasked = || Predecessor::find(&socket).ok().flatten().filter(|_| arrival == Arrival::TakeOver);
     if let Some(predecessor) = predecessor.or_else(unasked) {
+        // It carries on, and a rollout stops here.
         report_failure(&predecessor, &error);
+    } else if let Some(text) = last_good::instead_of(config_path, &error) {
+        eprintln!("warning: starting with the last good settings, because of this\n{error}");
+        return load_and_serve((config_path, text), (arrival, afterwards), &mut None);
     }
     // The failure of a second daemon says nothing about the one that listens there.
     if UnixStream::connect(&socket).is_err() {
@@ -158,11 +165,10 @@ pub fn run(config_path: &Path, arrival: Arrival, afterwards: Afterwards) -> Resu
 }
 
 fn load_and_serve(
-    config_path: &Path,
+    (config_path, mut text): (&Path, String),
     (mut arrival, afterwards): (Arrival, Afterwards),
     predecessor: &mut Option<Predecessor>,
 ) -> Result<(), ApiError> {
-    let mut text = Config::text_or_empty(config_path).map_err(|problems| config_error(config_path, &problems))?;
     let state_dir = Config::state_dir_of(&text, config_path);
     // Check first, so that a broken configuration leaves no directory behind.
     let layer = if state_dir.exists() { peek_layer(&state_dir)? } else { None };

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use overlay_config::Config;
 use overlay_director::host_addresses;
 use overlay_forwarder::wireguard::Keys;
-use overlay_plumbing::{self, Masquerade, PlumbingConfig, UnderlayTracking};
+use overlay_plumbing::{self, Border, Masquerade, PlumbingConfig, UnderlayTracking};
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::{HostId, Mtu};
 
@@ -24,7 +24,7 @@ pub(crate) fn plumbing_config(config: &Config, mtu: Mtu) -> PlumbingConfig {
         txqueuelen: TX_QUEUE_LEN,
         host_addresses: host_addresses(&config.node.prefixes),
         own_prefixes: config.node.prefixes.clone(),
-        pool: config.overlay.pool.clone(),
+        pool: config.split_pool().0,
         tables: overlay_plumbing::Tables {
             local: plumbing.table_local,
             overlay: plumbing.table_overlay,
@@ -41,6 +41,13 @@ pub(crate) fn plumbing_config(config: &Config, mtu: Mtu) -> PlumbingConfig {
             (true, false) => Masquerade::OwnOnly,
             (false, _) => Masquerade::Off,
         },
+        border: Border {
+            trusted_sources: plumbing.trusted_sources.clone(),
+            trusted_interfaces: plumbing.trusted_interfaces.clone(),
+            unmasqueraded: plumbing.masquerade_except.clone(),
+        },
+        is_node: config.node.is_kubernetes_node,
+        opens_forward_chain: config.node.is_kubernetes_node && plumbing.open_forward_chain,
         shortcut: plumbing.shortcut,
         underlay_tracking: UnderlayTracking::Skip,
         listen_port: config.overlay.listen_port,

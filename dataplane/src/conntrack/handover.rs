@@ -172,6 +172,12 @@ impl Conntrack {
         });
     }
 
+    /// Whether a packet with this tuple would be the reply of a flow.
+    #[must_use]
+    pub fn awaits_reply(&self, tuple: &Tuple, now: Instant) -> bool {
+        self.with_entry(&tuple.reversed(), now, |_, _| Some(())).is_some()
+    }
+
     fn with_entry<T>(
         &self,
         tuple: &Tuple,

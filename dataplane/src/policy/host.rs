@@ -222,6 +222,12 @@ impl HostPolicy {
         &rules[..rules.partition_point(|rule| rule.number < self.next_number)]
     }
 
+    /// Whether the host is a Kubernetes node.
+    #[must_use]
+    pub fn is_node(&self) -> bool {
+        self.is_node
+    }
+
     /// A policy that lets nothing pass.
     #[must_use]
     pub fn closed() -> Self {

@@ -19,7 +19,7 @@ const NOT_NAMED: &str = "this host is not among those named for it";
 pub(crate) struct Wanted {
     /// The services and the rule that have it, the oldest first.
     pub(crate) users: Vec<(Purpose, String)>,
-    /// Whether further services or a rule may use it. Those of Kubernetes have one user.
+    /// Whether further services or a rule may use it. Those of Kubernetes are shared only among its Services.
     is_shareable: bool,
     /// The hosts that may announce it; all if empty.
     pub(crate) hosts: Vec<String>,
@@ -142,6 +142,13 @@ impl WantedAddresses {
                     lacks_endpoint.then_some("externalTrafficPolicy is Local, and this node has no ready endpoint")
                 };
                 let (users, is_unserved) = (vec![(Purpose::Public, key.to_owned())], is_local.is_none());
+                // The issuer lets Services share an address only if the same nodes can announce it for all of them.
+                if let Some(first) = self.usable.get_mut(address).filter(|first| first.has(Purpose::Public)) {
+                    first.users.extend(users);
+                    (first.obstacle, first.is_unserved) =
+                        (first.obstacle.or(obstacle), first.is_unserved && is_unserved);
+                    continue;
+                }
                 self.insert(
                     *address,
                     Wanted { users, is_shareable: false, hosts: Vec::new(), obstacle, is_unserved },

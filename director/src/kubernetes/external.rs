@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_plumbing::desired::Family;
+use overlay_plumbing::protected::ProtectedNetworks;
 use overlay_plumbing::tables::external_ports::{Destination, Entrance};
 use overlay_services::kubernetes::{Share, Target};
 use overlay_wire::Prefix;
@@ -17,9 +18,15 @@ pub(crate) struct ThisNode<'a> {
     pub(crate) pool: &'a [Prefix],
     /// The UDP port of the daemons.
     pub(crate) underlay_port: u16,
+    /// The prefixes of the members that are down.
+    pub(crate) down: Option<&'a ProtectedNetworks>,
 }
 
 impl ThisNode<'_> {
+    pub(super) fn is_down(&self, address: IpAddr) -> bool {
+        self.down.is_some_and(|down| down.covers(&Prefix::host(address)))
+    }
+
     pub(super) fn is_pod(&self, address: IpAddr) -> bool {
         self.pods.iter().any(|pods| pods.contains(address))
     }

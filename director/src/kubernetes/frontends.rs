@@ -116,7 +116,7 @@ impl Builder<'_> {
     fn add_port(&mut self, vip: SocketAddr, port: &Port) {
         let (tables, node, service, key) = (self.tables, self.node, self.service, Arc::clone(&self.key));
         let targets = |policy| {
-            let mut targets = tables.targets(&key, vip.ip(), port, policy);
+            let mut targets = tables.targets(&key, (vip.ip(), port), policy, |address| node.is_down(address));
             // Containers may not send to that port, and the kernel's rule for it sees a packet only before it is translated.
             targets.retain(|target| !node.is_underlay(port.protocol, target.address.port()));
             targets
@@ -291,7 +291,9 @@ mod tests {
             slices: [("shop/web-a".to_owned(), Some(slice))].into(),
             policy: None,
         });
-        let node = ThisNode { pods: &[prefix("10.42.1.0/24")], pool: &[prefix("10.42.0.0/16")], underlay_port: 51821 };
+        let (pods, pool) = (&[prefix("10.42.1.0/24")], &[prefix("10.42.0.0/16")]);
+        let down = [prefix("10.42.3.0/24")].into_iter().collect();
+        let node = ThisNode { pods, pool, underlay_port: 51821, down: Some(&down) };
         frontends.update(&tables, changed, node);
         frontends
     }
@@ -351,5 +353,12 @@ mod tests {
         let mut node = Node::default();
         node.serve(0..5000);
         assert_eq!(node.backends(protocol::TCP).len(), 5000);
+    }
+
+    #[test]
+    fn endpoints_on_a_member_that_is_down_get_new_flows_only_if_there_are_no_others() {
+        let chosen = |endpoints| exposed(External::default(), endpoints);
+        assert_eq!(serving(&chosen(&["10.42.2.15", "10.42.3.15"]), Clients::Inside).unwrap(), ["10.42.2.15"]);
+        assert_eq!(serving(&chosen(&["10.42.3.15"]), Clients::Inside).unwrap(), ["10.42.3.15"]);
     }
 }

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use overlay_config::Config;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
-use overlay_routing::gossip::{Authority, DownReason, MemberView};
+use overlay_plumbing::protected::ProtectedNetworks;
+use overlay_routing::gossip::{Authority, DownReason, MemberState, MemberView};
+use overlay_routing::ownership::Owner;
 use overlay_routing::peering::Gateway;
 use overlay_services::Catalogue;
 use overlay_wire::{HostId, Prefix};
@@ -41,6 +43,9 @@ pub(crate) struct Kubernetes {
     awaited_until: Option<Instant>,
     /// The podCIDRs that the tables list as still on flannel.
     pub(crate) unmoved: Option<Vec<Prefix>>,
+    /// The prefixes of members that are down or have no data path, and those that the frontends were built with.
+    down: ProtectedNetworks,
+    avoided: ProtectedNetworks,
 }
 
 impl Kubernetes {
@@ -75,8 +80,20 @@ impl Kubernetes {
         if std::mem::take(&mut self.is_loaded) {
             changed.extend(receiver.tables().keys().map(str::to_owned));
         }
+        // A node that has gone back to flannel is no member any more, and its pods still answer.
+        let tables = receiver.tables();
+        let is_on_flannel = |prefix: &&Prefix| tables.unmoved().is_some_and(|unmoved| unmoved.contains(prefix));
+        let avoided: ProtectedNetworks = self.down.all().iter().filter(|it| !is_on_flannel(it)).copied().collect();
+        let before = std::mem::replace(&mut self.avoided, avoided);
+        if before != self.avoided {
+            let has_moved = |host: Prefix| before.covers(&host) != self.avoided.covers(&host);
+            let is_touched = |key: &&str| {
+                tables.slices(key).flat_map(|slice| &slice.endpoints).any(|it| has_moved(Prefix::host(it.address)))
+            };
+            changed.extend(tables.keys().filter(is_touched).map(str::to_owned));
+        }
         let (pods, pool) = (&config.node.prefixes, &config.overlay.pool);
-        let node = ThisNode { pods, pool, underlay_port: config.overlay.listen_port };
+        let node = ThisNode { pods, pool, underlay_port: config.overlay.listen_port, down: Some(&self.avoided) };
         turn.agenda.mark_if(self.frontends.update(receiver.tables(), changed, node), Step::ServiceTable);
         // The overlay's own services may have to make room.
         turn.agenda.mark_if(ranges != self.frontends.ranges(), Step::Catalogue);
@@ -93,6 +110,19 @@ impl Kubernetes {
     pub(crate) fn load(&mut self, saved: SavedGateway, now: Instant) {
         (self.is_loaded, self.current) = (true, saved.host.map(HostId));
         self.awaited_until = saved.awaited_for.map(|rest| now + rest.min(RESTART_TIMEOUT));
+    }
+
+    /// Notes the members whose endpoints a node avoids. The kubelet of such a member may still report them ready.
+    pub(crate) fn follow_members(&mut self, turn: &mut Turn<'_>, members: &[MemberView], lost: &BTreeSet<HostId>) {
+        if !turn.facts.config.node.is_kubernetes_node {
+            return;
+        }
+        let silent = members.iter().filter(|it| it.state == MemberState::Down).map(|it| it.host);
+        let hosts: BTreeSet<HostId> = silent.chain(lost.iter().copied()).collect();
+        let (rib, pool) = (turn.gossip.rib(), &turn.facts.config.overlay.pool);
+        let claims = rib.best().filter(|claim| matches!(claim.owner, Owner::Member(host) if hosts.contains(&host)));
+        let down = claims.map(|claim| claim.prefix).filter(|it| pool.iter().any(|range| range.covers(it))).collect();
+        turn.agenda.mark_if(std::mem::replace(&mut self.down, down) != self.down, Step::Frontends);
     }
 
     /// Follows the certificates and the health of the gateways. `lost` are the members without a data path.

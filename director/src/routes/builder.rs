@@ -336,13 +336,17 @@ impl Builder<'_> {
             unmoved: unmoved.clone(),
             ..LearnedRoutes::default()
         };
+        let (pool, spare_pool) = self.config.split_pool();
         let mut snapshot = Snapshot {
             tables: Tables {
                 owners,
+                spare_pool,
+                link_local: self.config.plumbing.link_local.clone(),
+                is_node: self.config.node.is_kubernetes_node,
                 local: LocalAddresses {
                     host: self.facts.addresses.clone(),
                     prefixes: self.config.node.prefixes.clone(),
-                    pool: self.config.overlay.pool.clone(),
+                    pool,
                     announced: [&learned.announced[..], &gateways.translated].concat(),
                     unmoved: unmoved.unwrap_or_default(),
                 },

@@ -73,6 +73,7 @@ impl Services {
         let before = replace(&mut self.restarting, restarting().map(|member| member.name.clone()).collect());
         turn.agenda.mark_if(before != self.restarting, Step::Zone);
         kubernetes.follow_gateways(turn, &members, &self.lost);
+        kubernetes.follow_members(turn, &members, &self.lost);
         let (ranges, has_heard_members) = (kubernetes.free_ranges(config), turn.has_heard_members());
         let input = Input {
             own: own_services(turn),

@@ -4,7 +4,7 @@ use std::io::IoSlice;
 use std::time::Instant;
 
 use overlay_dataplane::service::{Back, Scene, Way};
-use overlay_dataplane::{DropReason, Origin, Verdict};
+use overlay_dataplane::{DropReason, Origin, Tuple, Verdict};
 use overlay_wire::icmp;
 use overlay_wire::offload::{GsoKind, VnetHeader};
 use overlay_wire::packet::{Headers, Transport};
@@ -74,6 +74,7 @@ impl Worker {
                 return Headers::parse(bytes).ok();
             }
             Way::Pending => return None,
+            Way::Refused(_) | Way::Dropped(_) if self.answers_outside_client(headers, now) => return Some(*headers),
             Way::Dropped(reason) => {
                 self.engine.count_drop(reason, segments);
                 reason
@@ -90,8 +91,17 @@ impl Worker {
                 reason
             }
         };
+        self.shared.pod_drops.count(tables, headers, reason, segments);
         self.capture_drop(turn, packet, reason);
         None
+    }
+
+    /// Whether a packet replies to a real machine whose address lies in the range of the services, but belongs to none of them.
+    #[cold]
+    fn answers_outside_client(&self, headers: &Headers, now: Instant) -> bool {
+        let Some((src_port, dst_port)) = headers.ports() else { return false };
+        let tuple = Tuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port };
+        !self.services.has_address(headers.dst) && self.engine.conntrack().awaits_reply(&tuple, now)
     }
 
     /// Answers a ping to an address that a service has.

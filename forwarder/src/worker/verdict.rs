@@ -64,6 +64,9 @@ impl Worker {
     /// Does everything that a verdict asks for except sending the packet. Returns the next hop if the packet is to be sent.
     #[inline]
     fn resolve(&mut self, turn: &mut Turn<'_>, packet: &mut SuperPacket<'_>, verdict: Verdict) -> Option<NextHop> {
+        if let Verdict::Drop(reason) | Verdict::DropWithReply(reason) = verdict {
+            self.shared.pod_drops.count(&turn.snapshot.tables, packet.headers, reason, packet.segmentation.segments);
+        }
         match verdict {
             // A host never relays between peers. The engine does not ask for it either.
             Verdict::Forward(_) | Verdict::ForwardFragmented(..) if packet.origin != Origin::Tun => None,

@@ -52,13 +52,21 @@ pub struct Obstacle {
 /// Finds the forward chains of others that do not let packets from and to the TUN pass.
 #[must_use]
 pub fn obstacles(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Obstacle> {
-    let closed = dropping(tables, ours).filter(|found| !is_open(found, tun));
+    let closed = closed_chains(tables, ours, tun);
     let ways = [(Some(tun), None), (None, Some(tun))];
     let mut all: Vec<Obstacle> =
         closed.map(|found| Obstacle { chain: found.to_string(), remedy: remedy(&found, tun, &ways) }).collect();
     // ufw has a chain for each family and one command for both.
     all.dedup_by(|one, other| one.remedy == other.remedy);
     all
+}
+
+pub(super) fn closed_chains<'a>(
+    tables: &'a [Table<'a>],
+    ours: &'a str,
+    tun: &'a str,
+) -> impl Iterator<Item = Foreign<'a>> {
+    dropping(tables, ours).filter(move |found| !is_open(found, tun))
 }
 
 /// Whether a chain must see the overlay's packets, so that no shortcut may skip it: it stops them, or hands them to a chain that

@@ -10,6 +10,7 @@ use overlay_formats::ruleset;
 use super::publish::Publisher;
 use super::shortcut::Shortcut;
 use crate::desired::{Family, uses};
+use crate::firewall::opening;
 use crate::lease::LeaseStore;
 use crate::sysctl::Sysctl;
 use crate::{PlumbingConfig, UnderlayTracking, firewall};
@@ -77,8 +78,11 @@ impl Firewalls {
     /// Reads the other firewalls and adapts to them. Returns the problems that remain.
     pub(super) fn scan(&mut self, shortcut: &mut Shortcut) -> Vec<Problem> {
         let (ours, tun) = (&self.config.nft_table, &self.config.interface);
-        let hooks = ["forward", "input", "prerouting"];
-        let found = firewall::chains().and_then(|chains| Ok((firewall::suspects(&chains, ours, &hooks)?, chains)));
+        let read = || {
+            let chains = firewall::chains()?;
+            Ok((firewall::suspects(&chains, ours, &["forward", "input", "prerouting"])?, chains))
+        };
+        let found = read().and_then(|found| if self.adjust_forward_chain(&found.0) { read() } else { Ok(found) });
         let (listing, chains) = match found {
             Ok(found) => found,
             Err(error) => {
@@ -101,6 +105,20 @@ impl Firewalls {
         problems.extend(closed);
         problems.extend(firewall::saved::find_problems(ours));
         problems
+    }
+
+    /// Opens the `FORWARD` chain, or closes it again if the setting has changed. Returns whether it has done either.
+    fn adjust_forward_chain(&self, listing: &str) -> bool {
+        let (ours, tun) = (&self.config.nft_table, &self.config.interface);
+        let outcome = if self.config.opens_forward_chain {
+            opening::open(&ruleset::tables(listing), ours, tun)
+        } else if opening::is_in(listing) {
+            opening::close(tun).map(|()| true)
+        } else {
+            Ok(false)
+        };
+        // A chain that stays closed is reported as a problem.
+        outcome.inspect_err(|error| tracing::warn!(cause = %error, "the FORWARD chain is unchanged")).unwrap_or(false)
     }
 
     /// Reports which of the features in use the firewalls break.

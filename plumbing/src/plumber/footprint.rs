@@ -283,7 +283,8 @@ impl Footprints {
         let mut errors = Vec::new();
         let mut left = Vec::new();
         for footprint in std::mem::take(&mut self.all) {
-            let failed = footprint.remove(kernel, leased).await;
+            let mut failed = footprint.remove(kernel, leased).await;
+            failed.extend(crate::firewall::opening::close(&footprint.interface).err());
             if !failed.is_empty() {
                 left.push(footprint);
             }

@@ -37,9 +37,15 @@ pub(super) struct Veth<'a> {
 }
 
 impl<'a> Veth<'a> {
-    pub(super) fn of(lease: &'a Lease, settings: &Settings, guards: &Guards) -> Self {
+    /// `arp_ignore` is the host's setting. Unless it is 0, the host answers only for addresses of the link itself, and with 2 only to
+    /// senders in their subnet. A length of 0 covers every sender, and makes no route.
+    pub(super) fn of(lease: &'a Lease, settings: &Settings, guards: &Guards, arp_ignore: u8) -> Self {
         let mut gateways: Vec<_> =
             lease.link_gateways.iter().map(|address| (*address, host_length(*address))).collect();
+        if arp_ignore != 0 {
+            let asked_for = lease.link_gateways.iter().chain(settings.host_addresses()).filter(|it| it.is_ipv4());
+            gateways.extend(asked_for.map(|address| (*address, if arp_ignore == 2 { 0 } else { 32 })));
+        }
         if settings.working_addresses(lease).any(|address| address.is_ipv6()) {
             gateways.push((GATEWAY_V6, 64));
         }
@@ -121,6 +127,12 @@ impl Links {
         if settings.sysctl().get(&format!("net/ipv4/conf/{name}/accept_local")).is_some_and(|value| value == "0") {
             outcome.note(self.kernel.accept_local(tun.index).await, || format!("set accept_local of {name} to 1"));
         }
+        // For NodePorts at 127.0.0.1. The daemon passes no packet with a loopback address to the host.
+        let is_closed =
+            || settings.sysctl().get(&format!("net/ipv4/conf/{name}/route_localnet")).is_some_and(|it| it == "0");
+        if self.config.is_node && is_closed() {
+            outcome.note(self.kernel.route_localnet(tun.index).await, || format!("set route_localnet of {name} to 1"));
+        }
         let present = match self.kernel.addresses(tun.index).await {
             Ok(present) => present,
             Err(error) => return outcome.report(&error),
@@ -201,7 +213,7 @@ impl Links {
             Err(error) => return outcome.report(&error),
         };
         for &(address, length) in gateways {
-            if !present.iter().any(|(there, _)| *there == address) {
+            if !present.iter().any(|(there, known)| *there == address && (length > 0 || *known == 0)) {
                 let result = self.kernel.add_address(link.index, address, length).await;
                 outcome.note(result, || format!("added {address} to {}", link.name));
             }

@@ -265,6 +265,9 @@ impl Routing {
 
     /// Leaves out virtual addresses that lie in a network of the host, and notes which networks no peer may take over.
     fn yield_to_host(&mut self) {
+        if self.config.is_node {
+            self.host_networks.forget_addresses_in(&self.virtuals);
+        }
         let is_free = |range: &&Prefix| self.host_networks.overlap(range).is_none();
         self.learned.virtuals = self.virtuals.iter().filter(is_free).copied().collect();
         let own = self.host_networks.own().map(|(network, _)| network);

@@ -35,6 +35,10 @@ impl Settings {
         &self.sysctl
     }
 
+    pub(super) fn host_addresses(&self) -> &[IpAddr] {
+        &self.config.host_addresses
+    }
+
     /// Applies the host-wide settings. Returns the changes and the problems.
     pub(super) fn apply(&mut self) -> (Vec<String>, Vec<Problem>) {
         self.sysctl.ensure(&self.config)

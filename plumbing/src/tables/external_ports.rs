@@ -16,7 +16,7 @@
 //! | anywhere else | the TUN | the gateway address (`.3`) |
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::ServiceProtocol;
@@ -64,7 +64,8 @@ impl ExternalPorts {
     #[must_use]
     pub fn target(&self, protocol: ServiceProtocol, to: SocketAddr, host_addresses: &[IpAddr]) -> Option<SocketAddr> {
         let is_node = host_addresses.contains(&to.ip()) && self.node_port_ranges.iter().any(|it| it.contains(to.ip()));
-        let node_port = is_node.then(|| Entrance::NodePort(Family::of(to.ip()), to.port()));
+        let node_port =
+            (is_node || to.ip() == Ipv4Addr::LOCALHOST).then(|| Entrance::NodePort(Family::of(to.ip()), to.port()));
         let mut entrances = [Some(Entrance::Address(to)), node_port].into_iter().flatten();
         entrances.find_map(|entrance| self.entrances.get(&(protocol, entrance))).map(|it| it.address)
     }
@@ -190,6 +191,9 @@ fn destinations(config: &PlumbingConfig) -> Vec<String> {
         "}".to_owned(),
         "chain output {".to_owned(),
         "  type nat hook output priority -95; policy accept;".to_owned(),
+        // Container engines pull from registries in the cluster this way, because they trust loopback without TLS.
+        "  meta l4proto { 6, 17, 132 } ip daddr 127.0.0.1 dnat ip addr . port to meta l4proto . th dport map @node_ports4"
+            .to_owned(),
         "  jump entrances".to_owned(),
         "}".to_owned(),
     ]);

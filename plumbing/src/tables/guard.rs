@@ -10,6 +10,7 @@ use std::net::IpAddr;
 
 use overlay_wire::Prefix;
 
+use super::border::BorderRules;
 use crate::desired::{Attachment, Family, Mark, gateway_address, service_addresses};
 use crate::flannel::GuardRules;
 use crate::nft::{FROM_OTHERS, bindings, dns_bridge_sets, line, list_of, prefix_set};
@@ -39,12 +40,16 @@ pub fn script(
     let yielded: Vec<Prefix> = virtuals.iter().filter(|range| !learned.virtuals.contains(range)).copied().collect();
     let flannel = GuardRules::new(learned.unmoved.as_deref().unwrap_or_default());
     let bridges = other_bridges::GuardRules::new(config);
-    raw_chains(&mut text, config, &yielded, &flannel, &bridges.raw);
+    let border = BorderRules::new(config, &learned.virtuals);
+    text.push_str(&border.sets);
+    let kept: Vec<String> = flannel.from_container.into_iter().chain(border.from_container).collect();
+    let from_outside = [flannel.raw, bridges.raw, border.raw].concat();
+    raw_chains(&mut text, config, &yielded, &from_outside, &kept);
     let exceptions = [returning(config, &learned.translated), flannel.forward, bridges.forward].concat();
     forward_chain(&mut text, config, attachments, &exceptions);
-    bridges.chains.iter().for_each(|content| line(&mut text, 1, format_args!("{content}")));
+    bridges.chains.iter().chain(&border.chains).for_each(|content| line(&mut text, 1, format_args!("{content}")));
     gateway_chains(&mut text, config, &learned.translated);
-    nat_chain(&mut text, config, &flannel.nat);
+    nat_chain(&mut text, config, &[flannel.nat, border.nat].concat());
     line(&mut text, 0, format_args!("}}"));
     arp_table(&mut text, config, attachments);
     text
@@ -106,13 +111,8 @@ fn internal_only(yielded: &[Prefix]) -> Vec<String> {
     rules
 }
 
-fn raw_chains(
-    text: &mut String,
-    config: &PlumbingConfig,
-    yielded: &[Prefix],
-    flannel: &GuardRules,
-    replies: &[String],
-) {
+/// `admitted` and `kept` are the exceptions for packets from outside and from containers.
+fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix], admitted: &[String], kept: &[String]) {
     let (tun, group, port) = (&config.interface, config.group, config.listen_port);
     let mut first = vec![
         "chain raw {".to_owned(),
@@ -142,12 +142,7 @@ fn raw_chains(
         "  ip daddr @overlay4 counter drop comment \"overlay address from outside\"".to_owned(),
         "  ip6 daddr @overlay6 counter drop comment \"overlay address from outside\"".to_owned(),
     ];
-    for content in lines
-        .into_iter()
-        .chain(flannel.raw.iter().chain(replies).cloned())
-        .chain(foreign_dns_queries(config))
-        .chain(last)
-    {
+    for content in lines.into_iter().chain(admitted.iter().cloned()).chain(foreign_dns_queries(config)).chain(last) {
         line(text, 1, format_args!("{content}"));
     }
     let Mark { value, mask } = Mark::of_containers(config);
@@ -169,7 +164,7 @@ fn raw_chains(
         format!("  meta mark set meta mark & 0x{:x} | 0x{value:x} notrack accept", !mask),
         "}".to_owned(),
     ];
-    for content in first.into_iter().chain(internal_only(yielded)).chain(flannel.from_container.clone()).chain(last) {
+    for content in first.into_iter().chain(internal_only(yielded)).chain(kept.iter().cloned()).chain(last) {
         line(text, 1, format_args!("{content}"));
     }
     line(text, 1, format_args!("chain rawout {{"));
@@ -253,7 +248,7 @@ fn gateway_chains(text: &mut String, config: &PlumbingConfig, translated: &[Pref
     line(text, 1, format_args!("}}"));
 }
 
-fn nat_chain(text: &mut String, config: &PlumbingConfig, of_flannel: &[String]) {
+fn nat_chain(text: &mut String, config: &PlumbingConfig, exceptions: &[String]) {
     let sources = match config.masquerade {
         // Machines in a network that this host announces know no way back to other hosts' containers either.
         Masquerade::On => "overlay",
@@ -273,7 +268,7 @@ fn nat_chain(text: &mut String, config: &PlumbingConfig, of_flannel: &[String]) 
         last.extend([("ip", 4), ("ip6", 6)].map(behind));
     }
     last.push("}".to_owned());
-    for content in lines.iter().chain(of_flannel).chain(&last) {
+    for content in lines.iter().chain(exceptions).chain(&last) {
         line(text, 1, format_args!("{content}"));
     }
 }

@@ -54,25 +54,44 @@ const NEVER: [(&str, &str); 2] = [
     ("ip6", "{ ::/80, 100::/64, fd00:ec2::254, fe80::-ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff }"),
 ];
 
-/// The address that opened a flow.
-const SOURCE: CtAddress = CtAddress { tuple: "original", field: "saddr" };
-/// The destination that a flow's first packet had.
-const ASKED_FOR: Destination =
-    Destination { address: CtAddress { tuple: "original", field: "daddr" }, port: "ct original proto-dst" };
-/// Its destination after a translation.
-const DELIVERED_TO: Destination =
-    Destination { address: CtAddress { tuple: "reply", field: "saddr" }, port: "ct reply proto-src" };
+/// The same on a node, where add-ons listen at link-local addresses. This table sees only the node's own addresses.
+const NEVER_ON_NODE: [(&str, &str); 2] = [
+    ("ip", "{ 0.0.0.0/8, 127.0.0.0/8, 224.0.0.0/3 }"),
+    ("ip6", "{ ::/80, 100::/64, fe80::-ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff }"),
+];
 
-/// An address in a conntrack entry, as `nft` names it.
+/// The address that opened a flow.
+const SOURCE: CtAddress = CtAddress { tuple: "ct original ", field: "saddr" };
+/// A flow with the destination that its first packet had.
+const ASKED_FOR: FlowFields = FlowFields {
+    source: SOURCE,
+    address: CtAddress { tuple: "ct original ", field: "daddr" },
+    port: "ct original proto-dst",
+};
+/// A flow with its destination after a translation.
+const DELIVERED_TO: FlowFields = FlowFields {
+    source: SOURCE,
+    address: CtAddress { tuple: "ct reply ", field: "saddr" },
+    port: "ct reply proto-src",
+};
+/// A packet that another program has exempted from tracking.
+const UNTRACKED: FlowFields = FlowFields {
+    source: CtAddress { tuple: "", field: "saddr" },
+    address: CtAddress { tuple: "", field: "daddr" },
+    port: "th dport",
+};
+
+/// An address in a conntrack entry or in the packet, as `nft` names it. The family goes between the two parts.
 #[derive(Debug, Clone, Copy)]
 struct CtAddress {
     tuple: &'static str,
     field: &'static str,
 }
 
-/// The conntrack fields with a destination of a flow.
+/// The fields with the source of a flow, and with the address and port of its destination.
 #[derive(Debug, Clone, Copy)]
-struct Destination {
+struct FlowFields {
+    source: CtAddress,
     address: CtAddress,
     port: &'static str,
 }
@@ -93,6 +112,9 @@ pub fn script(config: &PlumbingConfig, policy: &HostPolicy) -> String {
     for way in HostWay::ALL {
         policy_chain(&mut chains, &mut sets, policy, way);
     }
+    if policy.is_node() {
+        untracked_chain(&mut chains, &mut sets, policy);
+    }
     bridge_chains(&mut chains, &mut sets, config, policy);
     let mut text = String::with_capacity(4096 + chains.len());
     // Adding first makes the deletion succeed on a host that has no such table.
@@ -102,7 +124,7 @@ pub fn script(config: &PlumbingConfig, policy: &HostPolicy) -> String {
     text.push_str(&sets.text);
     line(&mut text, 1, format_args!("{}", asked_ports()));
     // A chain must be defined before any that jumps to it.
-    refusal(&mut text);
+    refusal(&mut text, if policy.is_node() { NEVER_ON_NODE } else { NEVER });
     let mut stamp = DefaultHasher::new();
     // Flows that pass a pod's ingress gates are not cached.
     let deciding = sets.text.lines().chain(chains.lines()).filter(|line| !line.starts_with("  map from_"));
@@ -111,7 +133,7 @@ pub fn script(config: &PlumbingConfig, policy: &HostPolicy) -> String {
         memory(&mut text, way, stamp.finish());
     }
     text.push_str(&chains);
-    entrances(&mut text, config, gates::question_verdict(policy));
+    entrances(&mut text, config, policy);
     line(&mut text, 0, format_args!("}}"));
     text
 }
@@ -129,8 +151,8 @@ fn lines(text: &mut String, contents: &[String]) {
     }
 }
 
-fn refusal(text: &mut String) {
-    let never = NEVER.iter().flat_map(|(family, addresses)| {
+fn refusal(text: &mut String, never: [(&str, &str); 2]) {
+    let never = never.iter().flat_map(|(family, addresses)| {
         ["saddr", "daddr"]
             .map(|end| format!("  {family} {end} {addresses} counter drop comment \"never on the overlay\""))
     });
@@ -175,7 +197,10 @@ fn questions(config: &PlumbingConfig, verdict: &str) -> Vec<String> {
 }
 
 /// The base chains. The side that opened a flow decides which rules apply.
-fn entrances(text: &mut String, config: &PlumbingConfig, question_verdict: &str) {
+fn entrances(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy) {
+    let question_verdict = gates::question_verdict(policy);
+    // A DNS cache on a node switches tracking off for its own traffic.
+    let untracked = |verdict: &str| policy.is_node().then(|| format!("  ct state untracked {verdict}"));
     let neighbours = "  icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
     let ways = [
         "  ct state { invalid, untracked } counter drop comment \"no connection\"".to_owned(),
@@ -193,14 +218,14 @@ fn entrances(text: &mut String, config: &PlumbingConfig, question_verdict: &str)
     // A flow to a published port. If this host opened it, it was not checked on its way out.
     contents.push("  ct status & dnat == dnat ct direction reply accept".to_owned());
     contents.extend(questions(config, question_verdict));
-    contents.extend(ways.clone());
+    contents.extend(untracked("goto untracked_to_host").into_iter().chain(ways.clone()));
     contents.extend(directions(HostWay::ToHost, HostWay::ToContainer));
     contents.extend(["chain to_container {".to_owned(), neighbours.to_owned()]);
     // Errors are made by this host's kernel, also about packets that are not tracked; so are resets for refused segments.
     contents.extend(ERRORS.iter().map(|errors| format!("  {errors} accept")));
     contents.push("  ct state related tcp flags & rst == rst accept".to_owned());
     contents.extend(questions(config, question_verdict));
-    contents.extend(ways);
+    contents.extend(untracked("accept").into_iter().chain(ways));
     contents.extend(directions(HostWay::ToContainer, HostWay::ToHost));
     for (hook, side, target) in [("input", "iifgroup", "from_container"), ("output", "oifgroup", "to_container")] {
         contents.push(format!("chain {hook} {{"));
@@ -275,6 +300,22 @@ fn policy_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy, way: Ho
     line(text, 1, format_args!("}}"));
 }
 
+/// The rules for a pod's packets to its node that have no flow. Each is judged as if it opened one.
+fn untracked_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy) {
+    let (chain, way) = ("untracked_to_host", HostWay::ToHost);
+    let rules = policy.rules(way);
+    let (written, openings) = rules.split_at(policy.written_rules(way).len().min(rules.len()));
+    let mut write =
+        |text: &mut String, rule: &HostRule| rule_lines(text, sets, rule, &uncached(rule.action), UNTRACKED);
+    let first = rule_chains(text, chain, &written.iter().collect::<Vec<_>>(), &mut write);
+    line(text, 1, format_args!("chain {chain} {{"));
+    text.push_str(&first);
+    lines(text, &gates::untracked_lookups(policy));
+    openings.iter().for_each(|rule| write(text, rule));
+    line(text, 2, format_args!("counter {} comment \"default\"", uncached(policy.default_action(way, 6))));
+    line(text, 1, format_args!("}}"));
+}
+
 /// Writes the chains with the later rules of `chain`. Returns its own lines: the first rules, and the jumps to the others.
 fn rule_chains(
     text: &mut String,
@@ -300,7 +341,6 @@ fn rule_chains(
 /// The rules for ports of this host that lead to another engine's container ([`other_bridges`]). They look at the address and port that
 /// were asked for.
 fn bridge_chains(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, policy: &HostPolicy) {
-    let verdict = |action| if action == Action::Allow { "accept".to_owned() } else { verdict(action, "") };
     let overlay: Vec<Prefix> = config.pool.iter().chain(&config.own_prefixes).copied().collect();
     // A rule about containers alone cannot name an address of this host.
     let names_host = |rule: &&HostRule| match &rule.to {
@@ -311,14 +351,14 @@ fn bridge_chains(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, po
     };
     let rules: Vec<&HostRule> = policy.written_rules(HostWay::ToHost).iter().filter(names_host).collect();
     let first = rule_chains(text, "container_to_bridge", &rules, |text, rule| {
-        rule_lines(text, sets, rule, &verdict(rule.action), ASKED_FOR);
+        rule_lines(text, sets, rule, &uncached(rule.action), ASKED_FOR);
     });
     line(text, 1, format_args!("chain container_to_bridge {{"));
     lines(text, &ERRORS.map(|errors| format!("  ct state related {errors} accept")));
     text.push_str(&first);
     let group = config.group;
     let mut contents = vec![
-        format!("  counter {} comment \"default\"", verdict(policy.default_action(HostWay::ToHost, 6))),
+        format!("  counter {} comment \"default\"", uncached(policy.default_action(HostWay::ToHost, 6))),
         "}".to_owned(),
         "chain other_bridges {".to_owned(),
         "  type filter hook forward priority filter; policy accept;".to_owned(),
@@ -332,6 +372,11 @@ fn bridge_chains(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, po
     lines(text, &contents);
 }
 
+/// The verdict for a packet whose flow is not cached.
+fn uncached(action: Action) -> String {
+    if action == Action::Allow { "accept".to_owned() } else { verdict(action, "") }
+}
+
 fn verdict(action: Action, chain: &str) -> String {
     match action {
         Action::Allow => format!("goto allow_{chain}"),
@@ -342,7 +387,7 @@ fn verdict(action: Action, chain: &str) -> String {
 
 /// One rule: a line for each family it matches, or one for both, each after a line that logs if the rule asks for it.
 /// The most selective match comes first.
-fn rule_lines(text: &mut String, sets: &mut Sets, rule: &HostRule, verdict: &str, destination: Destination) {
+fn rule_lines(text: &mut String, sets: &mut Sets, rule: &HostRule, verdict: &str, destination: FlowFields) {
     let number = rule.number + 1;
     sets.rule = number;
     let traffic = traffic(sets, rule, destination);
@@ -368,7 +413,7 @@ fn rule_lines(text: &mut String, sets: &mut Sets, rule: &HostRule, verdict: &str
 }
 
 /// The match for a rule's protocol and ports; ends with a space unless empty.
-fn traffic(sets: &mut Sets, rule: &HostRule, Destination { port, .. }: Destination) -> String {
+fn traffic(sets: &mut Sets, rule: &HostRule, FlowFields { port, .. }: FlowFields) -> String {
     let Protocol::Number(number) = rule.protocol else { return String::new() };
     match rule.ports.as_slice() {
         [] => format!("meta l4proto {number} "),
@@ -378,14 +423,14 @@ fn traffic(sets: &mut Sets, rule: &HostRule, Destination { port, .. }: Destinati
 }
 
 /// The matches for a rule's two addresses, one per family unless any address matches; each ends with a space unless empty.
-fn ends(sets: &mut Sets, rule: &HostRule, destination: Destination) -> Vec<String> {
+fn ends(sets: &mut Sets, rule: &HostRule, destination: FlowFields) -> Vec<String> {
     if rule.from == Addresses::Any && rule.to == Addresses::Any {
         return vec![String::new()];
     }
     let mut found = Vec::with_capacity(2);
     for ipv4 in [true, false] {
         if rule.from.has_family(ipv4) && rule.to.has_family(ipv4) {
-            let from = address_match(sets, &rule.from, SOURCE, ipv4);
+            let from = address_match(sets, &rule.from, destination.source, ipv4);
             let to = address_match(sets, &rule.to, destination.address, ipv4);
             found.push(format!("{from}{to}"));
         }
@@ -401,8 +446,8 @@ fn address_match(sets: &mut Sets, addresses: &Addresses, CtAddress { tuple, fiel
         [] => String::new(),
         // nft emits no comparison for a prefix of length 0, so the family needs its own match.
         [all] if all.len() == 0 => format!("meta nfproto {} ", if ipv4 { "ipv4" } else { "ipv6" }),
-        [one] => format!("ct {tuple} {family} {field} {one} "),
-        list => format!("ct {tuple} {family} {field} @{} ", sets.prefixes(list, ipv4, field)),
+        [one] => format!("{tuple}{family} {field} {one} "),
+        list => format!("{tuple}{family} {field} @{} ", sets.prefixes(list, ipv4, field)),
     }
 }
 

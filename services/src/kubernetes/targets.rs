@@ -32,9 +32,16 @@ impl Tables {
     ///
     /// Ready endpoints get new flows, and terminating ones only while none is ready. Every endpoint keeps its connections. UDP
     /// has nothing that would end a flow, so an endpoint that no longer serves is left out, and its flows move on.
-    /// Topology hints narrow down who gets new flows, unless the policy is `Local`.
+    /// Topology hints narrow down who gets new flows, unless the policy is `Local`. Endpoints on a host that `is_down` count as not ready,
+    /// unless none would be left.
     #[must_use]
-    pub fn targets(&self, key: &str, address: IpAddr, port: &Port, policy: TrafficPolicy) -> Vec<Target<'_>> {
+    pub fn targets(
+        &self,
+        key: &str,
+        (address, port): (IpAddr, &Port),
+        policy: TrafficPolicy,
+        is_down: impl Fn(IpAddr) -> bool,
+    ) -> Vec<Target<'_>> {
         let mut endpoints: Vec<(SocketAddr, &Endpoint)> = Vec::new();
         for slice in self.slices(key) {
             let is_meant = |it: &&Port| it.name == port.name && it.protocol == port.protocol;
@@ -46,9 +53,12 @@ impl Tables {
         endpoints.sort_by_key(|(address, endpoint)| (*address, endpoint.state));
         endpoints.dedup_by_key(|(address, _)| *address);
         let is_eligible = |it: &Endpoint| policy == TrafficPolicy::Cluster || it.is_local;
-        let serves = |it: &Endpoint| is_eligible(it) && it.state != EndpointState::NotReady;
+        let could_serve = |it: &Endpoint| is_eligible(it) && it.state != EndpointState::NotReady;
+        let has_choice = endpoints.iter().any(|(_, it)| could_serve(it) && !is_down(it.address));
+        let serves = |it: &Endpoint| could_serve(it) && !(has_choice && is_down(it.address));
         let best = endpoints.iter().filter(|(_, it)| serves(it)).map(|(_, it)| it.state).min();
-        let hint = (policy == TrafficPolicy::Cluster).then(|| hint_in_force(&endpoints)).flatten();
+        let ready = endpoints.iter().map(|(_, it)| *it).filter(|it| it.state == EndpointState::Ready && serves(it));
+        let hint = (policy == TrafficPolicy::Cluster).then(|| hint_in_force(ready.map(|it| it.hints))).flatten();
         let is_preferred = |it: &Endpoint| hint.is_none_or(|hint| hint(it.hints) == Some(Hint::Here));
         let listed = endpoints.into_iter().filter(|(_, it)| port.protocol != ServiceProtocol::Udp || serves(it));
         listed
@@ -71,8 +81,8 @@ type HintKind = fn(Hints) -> Option<Hint>;
 
 /// The kind of hint that decides: the one for nodes, or else the one for zones. A kind counts only if every ready endpoint has
 /// it and one is meant for this node, so hints that are half written never leave a client without an endpoint.
-fn hint_in_force(endpoints: &[(SocketAddr, &Endpoint)]) -> Option<HintKind> {
-    let ready = || endpoints.iter().filter(|(_, it)| it.state == EndpointState::Ready).map(|(_, it)| it.hints);
+fn hint_in_force(ready: impl Iterator<Item = Hints> + Clone) -> Option<HintKind> {
+    let ready = || ready.clone();
     let kinds: [HintKind; 2] = [|hints| hints.node, |hints| hints.zone];
     kinds
         .into_iter()

@@ -49,9 +49,9 @@ fn targets(policy: TrafficPolicy, slices: Vec<EndpointSlice>, protocol: ServiceP
     let shown = tables
         .targets(
             WEB,
-            [10, 96, 0, 7].into(),
-            &port(protocol, 80),
+            ([10, 96, 0, 7].into(), &port(protocol, 80)),
             tables.service(WEB).map_or_else(Default::default, |it| it.internal_traffic),
+            |_| false,
         )
         .into_iter()
         .map(|target| {

@@ -130,6 +130,32 @@ metrics! {
         KubernetesPolicies = Gauge "overlay_kubernetes_policies" "" ["kind"]
             "Network policies that this node enforces: `NetworkPolicy` or `ClusterNetworkPolicy`."
             manual: "`NetworkPolicy` or `ClusterNetworkPolicy`.";
+        KubernetesDropped = Counter "overlay_kubernetes_dropped" "packets" ["pod_namespace" "direction" "reason"]
+            "Packets from (`outbound`) or to (`inbound`) this node's pods that the filter has dropped."
+            manual: "Drops by the namespace of the local pod that sent (`outbound`) or was to get (`inbound`) the packet. \
+                Only on a node, and without traffic between a pod and its node.";
+        KubernetesRequests = Counter "overlay_kubernetes_api_requests" "" ["program" "verb"]
+            "Requests of the agent or the issuer to the API server."
+            manual: "Requests of the `agent` or the `issuer`: `list`, `stream` for a list sent as a watch, `watch`, `get` or \
+                `write`. Only on a node.";
+        KubernetesFailures = Counter "overlay_kubernetes_api_failures" "" ["program"]
+            "Requests that the API server did not answer, or answered with 429 or a server error."
+            manual: "Requests without an answer, or with 429 or 5xx. Only on a node.";
+        KubernetesProblems = Gauge "overlay_kubernetes_problems" "" ["program"]
+            "Problems of the agent or the issuer."
+            manual: "Problems of the `agent` or the `issuer`. Absent while it does not run. Only on a node.";
+        KubernetesAdmitting = Gauge "overlay_kubernetes_issuer_admitting" "" []
+            "Whether the issuer can admit nodes."
+            manual: "1 while nodes can join. Only on the issuer's node.";
+        KubernetesUnavailable = Gauge "overlay_kubernetes_unavailable_nodes" "" []
+            "Nodes with the condition NetworkUnavailable."
+            manual: "Nodes with `NetworkUnavailable`. Only on the issuer's node.";
+        KubernetesWaiting = Gauge "overlay_kubernetes_waiting_services" "" []
+            "Services of the type LoadBalancer that wait for an address."
+            manual: "Services that wait for an address. Only on the issuer's node.";
+        KubernetesPoolAddresses = Gauge "overlay_kubernetes_pool_addresses" "" ["pool" "state"]
+            "Addresses of an AddressPool: `used` or `free`."
+            manual: "`used` or `free`, which is counted up to 1,024. Only on the issuer's node.";
         KubernetesAudited = Gauge "overlay_kubernetes_audited_policies" "" []
             "Network policies in audit mode.";
         KubernetesPods = Gauge "overlay_kubernetes_pods" "" ["state"]

@@ -38,6 +38,9 @@ fn filled(flows: u16) -> Arc<Conntrack> {
         member: true,
     };
     let tables = Tables {
+        spare_pool: Vec::new(),
+        link_local: Vec::new(),
+        is_node: false,
         protected: Fib::default(),
         owners: Fib::build(vec![
             (prefix("10.42.1.0/24"), Route::Local),

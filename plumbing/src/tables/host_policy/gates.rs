@@ -12,8 +12,8 @@ use overlay_wire::kubernetes::policy::PolicyProtocol;
 use overlay_wire::policy::Action;
 
 use super::{
-    ASKED_FOR, CtAddress, DELIVERED_TO, Destination, ERRORS, LOG_RATE, SOURCE, Sets, address_match, ends, lines,
-    traffic,
+    ASKED_FOR, CtAddress, DELIVERED_TO, ERRORS, FlowFields, LOG_RATE, SOURCE, Sets, UNTRACKED, address_match, ends,
+    lines, traffic,
 };
 use crate::PlumbingConfig;
 use crate::desired::service_addresses;
@@ -28,12 +28,26 @@ struct Layout {
     name: &'static str,
     pod: CtAddress,
     other: CtAddress,
-    destination: Destination,
+    destination: FlowFields,
     /// The hand-written rules that stand before the gate.
     way: HostWay,
 }
 
 impl Layout {
+    /// The way to the node for packets without a conntrack entry.
+    const UNTRACKED: Self = Self {
+        name: "untracked",
+        pod: UNTRACKED.source,
+        other: UNTRACKED.address,
+        destination: UNTRACKED,
+        way: HostWay::ToHost,
+    };
+
+    fn lookups(&self) -> Vec<String> {
+        let Self { name, pod: CtAddress { tuple, field }, .. } = self;
+        FAMILIES.map(|(_, ip, _, n)| format!("  {tuple}{ip} {field} vmap @{name}{n}")).to_vec()
+    }
+
     fn of(crossing: Crossing) -> Self {
         let inward = |name| Self {
             name,
@@ -58,9 +72,12 @@ impl Layout {
 
 /// The lines that send a flow through the gate of its pod; none if no pod has one.
 pub(super) fn lookups(policy: &HostPolicy, crossing: Crossing) -> Vec<String> {
-    let Layout { name, pod: CtAddress { tuple, field }, .. } = Layout::of(crossing);
-    let lookup = |(_, ip, _, n)| format!("  ct {tuple} {ip} {field} vmap @{name}{n}");
-    if policy.groups(crossing).is_empty() { Vec::new() } else { FAMILIES.map(lookup).to_vec() }
+    if policy.groups(crossing).is_empty() { Vec::new() } else { Layout::of(crossing).lookups() }
+}
+
+/// The same for a pod's untracked packets to its node.
+pub(super) fn untracked_lookups(policy: &HostPolicy) -> Vec<String> {
+    if policy.groups(Crossing::ToNode).is_empty() { Vec::new() } else { Layout::UNTRACKED.lookups() }
 }
 
 /// The verdict for a pod's questions to the daemon's own servers, which no hand-written rule can forbid.
@@ -81,13 +98,16 @@ pub(super) fn write(text: &mut String, sets: &mut Sets, config: &PlumbingConfig,
         "}".to_owned(),
     ];
     for crossing in crossings {
-        let (layout, groups) = (Layout::of(crossing), policy.groups(crossing));
-        for (number, group) in groups.iter().enumerate() {
-            contents.push(format!("chain {}_{number} {{", layout.name));
-            contents.extend(group.permits.iter().flat_map(|permit| permit_lines(sets, &layout, permit)));
-            contents.extend(["  counter drop comment \"network policy\"".to_owned(), "}".to_owned()]);
+        let groups = policy.groups(crossing);
+        for layout in [Layout::of(crossing)].iter().chain((crossing == Crossing::ToNode).then_some(&Layout::UNTRACKED))
+        {
+            for (number, group) in groups.iter().enumerate() {
+                contents.push(format!("chain {}_{number} {{", layout.name));
+                contents.extend(group.permits.iter().flat_map(|permit| permit_lines(sets, layout, permit)));
+                contents.extend(["  counter drop comment \"network policy\"".to_owned(), "}".to_owned()]);
+            }
+            contents.extend(maps(layout.name, crossing, groups));
         }
-        contents.extend(maps(crossing, groups));
         contents.extend(translated_chains(sets, policy, crossing));
     }
     contents.extend(hooks(config, policy));
@@ -119,8 +139,7 @@ fn matches(sets: &mut Sets, addresses: &[IpAddr], end: CtAddress) -> Vec<String>
     families.map(|ipv4| address_match(sets, &addresses, end, ipv4)).collect()
 }
 
-fn maps(crossing: Crossing, groups: &[PodGroup]) -> [String; 2] {
-    let name = Layout::of(crossing).name;
+fn maps(name: &str, crossing: Crossing, groups: &[PodGroup]) -> [String; 2] {
     // A map with flags is never changed element by element. The table is replaced, and forgets the flows that it has allowed.
     let flags = if crossing == Crossing::ToNode { " flags interval;" } else { "" };
     FAMILIES.map(|(ipv4, _, kind, n)| {

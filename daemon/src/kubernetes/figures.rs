@@ -1,0 +1,68 @@
+//! The metrics that only a node has: the figures of its agent and the issuer, and drops by namespace.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use overlay_control::api::ProgramFigures;
+use overlay_forwarder::pod_drops::{PodDrops, PodEnd};
+use overlay_routing::identities::Identities;
+use overlay_wire::kubernetes::POD_NAMESPACE_LABEL;
+
+use crate::health::metrics::{Metric, Page};
+
+/// A program sends its figures every five seconds. After this long it counts as gone.
+const STALE_AFTER: Duration = Duration::from_secs(30);
+/// The most series of drops. The one that has not grown for longest makes room.
+const MAX_DROP_SERIES: usize = 2000;
+
+/// The figures as they were last collected.
+#[derive(Debug, Default)]
+pub(crate) struct NodeFigures {
+    programs: BTreeMap<&'static str, (ProgramFigures, Instant)>,
+    /// The count and the time of the last drop, by namespace, direction and reason.
+    drops: BTreeMap<(String, &'static str, &'static str), (u64, Instant)>,
+}
+
+impl NodeFigures {
+    pub(crate) fn handle_program(&mut self, figures: ProgramFigures, now: Instant) {
+        self.programs.insert(if figures.issuer.is_some() { "issuer" } else { "agent" }, (figures, now));
+    }
+
+    /// Adds the latest drops to their namespaces. It must run often, because addresses pass from pod to pod.
+    pub(crate) fn collect_drops(&mut self, latest: &PodDrops, identities: &Identities, now: Instant) {
+        for ((address, end, reason), packets) in latest.take() {
+            let Some(namespace) = identities.labels(address).and_then(|it| it.get(POD_NAMESPACE_LABEL).cloned()) else {
+                continue;
+            };
+            let direction = if end == PodEnd::Source { "outbound" } else { "inbound" };
+            let series = self.drops.entry((namespace, direction, reason.name())).or_insert((0, now));
+            *series = (series.0 + packets, now);
+        }
+        while self.drops.len() > MAX_DROP_SERIES {
+            let oldest = self.drops.iter().min_by_key(|(_, (_, at))| *at).map(|(key, _)| key.clone());
+            oldest.and_then(|key| self.drops.remove(&key));
+        }
+    }
+
+    pub(crate) fn put(&self, page: &mut Page, now: Instant) {
+        for ((namespace, direction, reason), (packets, _)) in &self.drops {
+            page.count(Metric::KubernetesDropped, &[namespace, direction, reason], *packets);
+        }
+        let fresh = self.programs.iter().filter(|(_, (_, at))| now.saturating_duration_since(*at) < STALE_AFTER);
+        for (program, (figures, _)) in fresh {
+            for (verb, count) in &figures.requests {
+                page.count(Metric::KubernetesRequests, &[program, verb], *count);
+            }
+            page.count(Metric::KubernetesFailures, &[program], figures.failures);
+            page.count(Metric::KubernetesProblems, &[program], figures.problems);
+            let Some(issuer) = &figures.issuer else { continue };
+            page.count(Metric::KubernetesAdmitting, &[], issuer.is_admitting.into());
+            page.count(Metric::KubernetesUnavailable, &[], issuer.unavailable_nodes);
+            page.count(Metric::KubernetesWaiting, &[], issuer.waiting_services);
+            for (pool, (used, free)) in &issuer.pools {
+                page.count(Metric::KubernetesPoolAddresses, &[pool, "used"], *used);
+                page.count(Metric::KubernetesPoolAddresses, &[pool, "free"], *free);
+            }
+        }
+    }
+}
