@@ -2,7 +2,6 @@
 
 pub(crate) mod node;
 pub(crate) mod tls;
-pub(crate) mod watch;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

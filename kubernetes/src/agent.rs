@@ -18,8 +18,8 @@ mod watches;
 
 use std::convert::Infallible;
 
-use kube::Client;
 use overlay_control::ApiError;
+use overlay_control::api::ProgramFigures;
 use parking_lot::Mutex;
 
 use self::state::State;
@@ -30,6 +30,7 @@ use crate::events::Events;
 use crate::join;
 use crate::migration;
 use crate::settings::Settings;
+use crate::watch::Watcher;
 
 /// The origin that the agent's events show.
 const COMPONENT: &str = "overlayd";
@@ -48,27 +49,33 @@ pub(crate) async fn run(settings: Settings) -> Result<(), ApiError> {
         readiness::has_tables(&state.daemon.borrow(), &state.problems.all())?;
         state.turn.readiness().and(list.lock().clone())
     };
-    let joining = join::run(settings.clone(), client.clone(), Daemon::new(&settings.socket), state.problems.clone());
+    let watcher = Watcher::new(client, state.problems.clone());
+    let joining = join::run(settings.clone(), watcher.clone(), Daemon::new(&settings.socket));
+    let figures = || {
+        let problems = state.problems.all().len() as u64;
+        state.turn.is_ours().then(|| ProgramFigures { problems, ..api::figures() })
+    };
     state.store.lock().await_unmoved();
     let set_unmoved = |unmoved| state.change(|store| store.set_unmoved(unmoved));
     tokio::select! {
         never = joining => match never {},
-        never = migration::follow(&client, &state.problems, set_unmoved) => match never {},
+        never = migration::follow(&watcher, set_unmoved) => match never {},
         never = network_list::run(&state, &list) => match never {},
-        never = supply(&settings, &client, &state) => match never {},
+        never = supply(&settings, &watcher, &state) => match never {},
+        never = Daemon::new(&settings.socket).send_figures(figures) => match never {},
         never = health::run(health::Ports::STANDARD, &state) => match never {},
         never = readiness::serve(listener, is_ready) => match never {},
     }
 }
 
 /// Supplies overlayd with tables and problems, and the cluster with events.
-async fn supply(settings: &Settings, client: &Client, state: &State) -> Infallible {
+async fn supply(settings: &Settings, watcher: &Watcher, state: &State) -> Infallible {
     let daemon = Daemon::new(&settings.socket);
     // Each kind of report has its own queue, so that many bad objects cannot hold up the news about this node.
-    let events = || Events::start(client.clone(), COMPONENT, &settings.node_name);
+    let events = || Events::start(watcher.client.clone(), COMPONENT, &settings.node_name);
     tokio::select! {
-        never = watches::run(client, settings, state) => never,
-        never = policies::run(client, state) => never,
+        never = watches::run(watcher, settings, state) => never,
+        never = policies::run(watcher, state) => never,
         never = sender::run(daemon.clone(), state) => never,
         never = object_reports::run(events(), state) => never,
         never = node_reports::run(daemon, events(), state) => never,

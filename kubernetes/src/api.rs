@@ -1,27 +1,31 @@
 //! The connection to the API server, and what its failures mean to an operator.
 //!
-//! The client never retries by itself. It reads the account's token again every minute, so it follows rotation.
+//! The client never retries by itself, but delays the next request as `Retry-After` asks. It reads the account's token again every minute, so it follows rotation.
+
+mod courtesy;
 
 use std::error::Error;
 use std::time::Duration;
 
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::ListParams;
+use kube::client::ClientBuilder;
 use kube::config::Kubeconfig;
-use kube::runtime::watcher;
 use kube::{Api, Client, Config};
 use overlay_control::api::Problem;
 use overlay_control::{ApiError, Code, ProblemCode};
 use overlay_wire::Prefix;
+use rand_core::{OsRng, RngCore as _};
 
+use self::courtesy::Courteous;
+pub(crate) use self::courtesy::figures;
 use crate::settings::{self, Settings};
 
 /// Where the init container leaves the URL that the kubelet uses.
 pub(crate) const SERVER_FILE: &str = "/run/overlay-api/server";
 /// The server-side timeout of a watch, in seconds. It lets a quiet watch show that the server is still there.
 pub(crate) const WATCH_S: u32 = 45;
-/// How long the server may be silent. It is longer than a watch, and shorter than the 5 s more after which kube's watcher
-/// would reconnect without telling us.
+/// How long the server may be silent. It is a little longer than a watch.
 const READ_TIMEOUT: Duration = Duration::from_secs(WATCH_S as u64 + 4);
 /// How long connecting or sending may take.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,7 +60,13 @@ pub(crate) fn client(mut config: Config) -> Result<Client, ApiError> {
     config.reset_reader_on_write = true;
     config.default_retry = false;
     config.proxy_url = None;
-    Client::try_from(config).map_err(|error| no_credentials(&error))
+    let builder = ClientBuilder::try_from(config).map_err(|error| no_credentials(&error))?;
+    Ok(builder.with_layer(&tower::layer::layer_fn(Courteous::new)).build())
+}
+
+/// Jitters a pause to between half and all of it, so that the nodes do not retry together.
+pub(crate) fn spread(pause: Duration) -> Duration {
+    pause.mul_f64(0.5 + f64::from(OsRng.next_u32()) / f64::from(u32::MAX) / 2.0)
 }
 
 fn credentials() -> Result<Config, ApiError> {
@@ -73,11 +83,6 @@ fn no_credentials(error: &dyn Error) -> ApiError {
 
 fn server_of_kubelet() -> Option<String> {
     settings::parse_server(std::fs::read_to_string(SERVER_FILE).ok()?.trim()).ok()
-}
-
-/// The configuration that every watcher must start from. A longer watch would run into the client's read timeout.
-pub(crate) fn watch_config() -> watcher::Config {
-    watcher::Config::default().timeout(WATCH_S).page_size(PAGE_OBJECTS)
 }
 
 /// The HTTP status with which the server refused a request; `None` if it did not answer.
@@ -103,7 +108,7 @@ pub(crate) fn problem(action: &str, error: &kube::Error) -> Problem {
             403 => (
                 format!("no permission to {action}"),
                 status.message.clone(),
-                "apply overlayd.yaml again, which restores the roles and their bindings",
+                "run `helm upgrade` or apply overlayd.yaml again, which restores the roles and their bindings",
             ),
             429 | 500.. => (
                 "the API server is failing or overloaded".to_owned(),
@@ -127,18 +132,6 @@ pub(crate) fn problem(action: &str, error: &kube::Error) -> Problem {
         ),
     };
     Problem { code: ProblemCode::KubernetesApi.into(), what, why, next: next.to_owned() }
-}
-
-/// Explains a failure of a watcher, as [`problem`] does.
-pub(crate) fn watch_problem(action: &str, error: watcher::Error) -> Problem {
-    let error = match error {
-        watcher::Error::InitialListFailed(error)
-        | watcher::Error::WatchStartFailed(error)
-        | watcher::Error::WatchFailed(error) => error,
-        watcher::Error::WatchError(status) => kube::Error::Api(status),
-        other @ watcher::Error::NoResourceVersion => kube::Error::SerdeError(serde::de::Error::custom(other)),
-    };
-    problem(action, &error)
 }
 
 /// The innermost cause, such as "Connection refused". The layers around it only name libraries.

@@ -1,6 +1,7 @@
 //! `overlay-kubernetes issuer`: keeps the issuer's state in a Secret, lends it to the overlayd of its node, admits nodes,
-//! removes the deleted ones, chooses the gateways and gives load balancers their addresses.
+//! removes the deleted ones, chooses the gateways, gives load balancers their addresses, and marks Nodes whose network is down.
 
+mod availability;
 mod balancers;
 mod clock;
 mod cluster;
@@ -55,7 +56,14 @@ pub(crate) async fn run(settings: Settings) -> anyhow::Result<()> {
         move |question| review::answer(Arc::clone(&cluster), question)
     };
     let serving = server.serve(listener, |address| cluster.is_node_address(address), answer);
-    tokio::join!(cluster.watch_nodes(), serving, keep_lending(&cluster, &published));
+    let figures = cluster.daemon.clone().send_figures(|| Some(cluster.figures()));
+    tokio::join!(
+        cluster.watch_nodes(),
+        serving,
+        keep_lending(&cluster, &published),
+        availability::run(&cluster),
+        figures
+    );
     Ok(())
 }
 

@@ -6,7 +6,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use kube::{Api, Client};
+use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use overlay_control::api::{
     CustodyRequest, CustodyResponse, NodeFacts, NodeMembership, NodeStanding, SecretText, call,
 };
@@ -17,12 +17,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::admission::node::NodeInfo;
-use crate::admission::watch::follow_one;
 use crate::admission::{self, Answer, CONFIG_MAP, Published, Question, ask_daemon, tls};
 use crate::daemon::Daemon;
 use crate::events::{self, Events};
 use crate::problems::Problems;
 use crate::settings::Settings;
+use crate::watch::{Collection, Watcher};
 
 /// The pod's projected token for the issuer.
 const TOKEN_FILE: &str = "/var/run/secrets/overlay/token";
@@ -58,21 +58,21 @@ enum OwnNode {
 }
 
 /// Keeps this node a member, for ever.
-pub(crate) async fn run(settings: Settings, client: Client, daemon: Daemon, problems: Problems) -> Infallible {
+pub(crate) async fn run(settings: Settings, watcher: Watcher, daemon: Daemon) -> Infallible {
     let (seen, changes) = watch::channel(Seen::default());
     let update = |next: Seen| seen.send_if_modified(|seen| std::mem::replace(seen, next.clone()) != next);
     let present = || seen.borrow().clone();
-    let events = Events::start(client.clone(), "overlayd", &settings.node_name);
+    let events = Events::start(watcher.client.clone(), "overlayd", &settings.node_name);
     let joiner = Joiner { daemon, events, node_name: settings.node_name.clone(), ask_at: None, setback: None };
-    let config_maps = Api::namespaced(client.clone(), &settings.namespace);
-    let issuer = follow_one(config_maps, CONFIG_MAP, "watch the ConfigMap overlay-issuer", &problems, |object| {
+    let config_map = Collection::of::<ConfigMap>().in_namespace(&settings.namespace).named(CONFIG_MAP);
+    let issuer = watcher.follow_one(config_map, "watch the ConfigMap overlay-issuer", |object| {
         update(Seen { issuer: object.as_ref().and_then(Published::parse), ..present() });
     });
-    let node = follow_one(Api::all(client), &settings.node_name, "watch Nodes", &problems, |object| {
+    let node = watcher.follow_one(Collection::of::<Node>().named(&settings.node_name), "watch Nodes", |object| {
         let node = object.as_ref().map_or(OwnNode::Deleted, |node| OwnNode::Exists(NodeInfo::of(node).facts));
         update(Seen { node, ..present() });
     });
-    tokio::join!(issuer, node, joiner.run(changes, &problems)).2
+    tokio::join!(issuer, node, joiner.run(changes, &watcher.problems)).2
 }
 
 struct Joiner {

@@ -21,6 +21,7 @@ mod problems;
 mod remove;
 mod settings;
 mod tables;
+mod watch;
 
 use std::process::ExitCode;
 

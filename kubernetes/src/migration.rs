@@ -9,42 +9,29 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 
 use k8s_openapi::api::core::v1::Node;
-use kube::runtime::watcher::Event;
-use kube::{Api, Client, ResourceExt as _};
+use kube::ResourceExt as _;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_wire::Prefix;
 
-use crate::admission::node::NodeInfo;
-use crate::admission::watch;
-use crate::api;
-use crate::problems::Problems;
+use crate::admission::node::{FLANNEL_LABEL as LABEL, NodeInfo, ON_FLANNEL as PENDING};
+use crate::watch::{Collection, Event, Watcher};
 
-/// The label of every Node during a move.
-/// A kubelet may not set labels with this prefix, so no node can start a move by itself.
-const LABEL: &str = "node-restriction.kubernetes.io/overlay-flannel";
-/// Its value while a node's pods are flannel's. As in the manifest, any other value means that the node has moved.
-const PENDING: &str = "pending";
 /// How many of the remaining nodes the problem names.
 const MAX_NAMED: usize = 10;
 
 /// Reports the move as a problem, and passes the podCIDRs that are still on flannel to `handle`, or `None` if no move is under way.
 /// `handle` is first called when the Nodes have been listed.
-pub(crate) async fn follow(
-    client: &Client,
-    problems: &Problems,
-    mut handle: impl FnMut(Option<Vec<Prefix>>),
-) -> Infallible {
+pub(crate) async fn follow(watcher: &Watcher, mut handle: impl FnMut(Option<Vec<Prefix>>)) -> Infallible {
     let mut nodes = Nodes::default();
     let each = |event| {
         if nodes.handle_event(event) {
-            problems.set("flannel", Vec::from_iter(nodes.problem()));
+            watcher.problems.set("flannel", Vec::from_iter(nodes.problem()));
             handle(nodes.unmoved());
         }
     };
-    let (nodes, config) = (Api::<Node>::all(client.clone()), api::watch_config().labels(LABEL));
-    watch::follow(nodes, config, "watch the Nodes that move from flannel", problems, each).await;
-    std::future::pending().await
+    let labelled = Collection::of::<Node>().with_labels(LABEL);
+    watcher.follower("watch the Nodes that move from flannel").run(labelled, each).await
 }
 
 /// The network that a node's pods are on.
@@ -78,7 +65,8 @@ impl Nodes {
         match event {
             Event::Init => self.listed.clear(),
             Event::InitApply(node) => drop(self.listed.insert(node.name_any(), Side::of(&node))),
-            Event::InitDone => {
+            Event::Bookmark(_) | Event::Lost => {}
+            Event::InitDone(_) => {
                 self.sides = std::mem::take(&mut self.listed);
                 return true;
             }
@@ -145,7 +133,7 @@ mod tests {
     #[test]
     fn move_lasts_from_the_first_label_until_the_last_is_gone() {
         let mut nodes = Nodes::default();
-        assert!(nodes.handle_event(Event::InitDone));
+        assert!(nodes.handle_event(Event::InitDone(String::new())));
         assert_eq!((unmoved(&nodes), nodes.problem()), (None, None));
         assert!(nodes.handle_event(Event::Apply(node(1, PENDING))));
         assert!(!nodes.handle_event(Event::Apply(node(1, PENDING))), "a heartbeat is no news");
@@ -165,7 +153,7 @@ mod tests {
         assert!(!nodes.handle_event(Event::Init));
         assert!((1..=12).all(|number| !nodes.handle_event(Event::InitApply(node(number, PENDING)))));
         assert_eq!(unmoved(&nodes).unwrap(), ["10.244.99.0/24"]);
-        assert!(nodes.handle_event(Event::InitDone));
+        assert!(nodes.handle_event(Event::InitDone(String::new())));
         assert!(nodes.problem().unwrap().why.ends_with("n09, n10 and 2 more"));
     }
 }

@@ -6,6 +6,7 @@
 //! `overlayctl plugin cni install` uses the same names on a machine with its own overlayd. Its files are never changed.
 
 mod kubeconfig;
+pub(crate) mod network_list;
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -14,7 +15,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use overlay_config::durable;
 use overlay_plugins::cni_install::{self, BIN_DIR, CONF_DIR, CONTAINERD_CONFIG, PLUGIN};
-use serde_json::{Value, json};
 
 use crate::api::SERVER_FILE;
 
@@ -51,15 +51,15 @@ pub(crate) fn install() -> Result<()> {
         ensure!(!has_native_plugin(&directory), "the link {DEBIAN_BIN_DIR}/{PLUGIN} {NATIVE}; {UNINSTALL}");
         fs::create_dir_all(&directory).and_then(|()| install_plugins(&directory, &program)).with_context(|| {
             format!(
-                "cannot copy the CNI plugin to {DEBIAN_BIN_DIR}, which the node's {CONTAINERD_CONFIG} names; on the node, run \
-                 `sed -i 's|{DEBIAN_BIN_DIR}|{BIN_DIR}|' {CONTAINERD_CONFIG}` and restart containerd"
+                "cannot copy the CNI plugin to {DEBIAN_BIN_DIR}, which the node's {CONTAINERD_CONFIG} names; set the \
+                 chart's value preset to debian, or name {BIN_DIR} in that file and restart containerd"
             )
         })?;
     }
     for other in others.iter().map(|other| other.display()) {
         tracing::warn!(
-            "containerd looks for plugins in {other}; unless the volume `cni-plugins` names that directory already, apply the \
-             manifest through `sed 's|path: {BIN_DIR}|path: {other}|'`"
+            "containerd looks for plugins in {other}; unless the volume `cni-plugins` names that directory already, set the \
+             chart's value cni.binDir to it"
         );
     }
     find_api_server()
@@ -86,8 +86,8 @@ pub(crate) fn find_api_server() -> Result<()> {
         }
         None => {
             tracing::warn!(
-                "the volume `kubelet-config` has no kubeconfig that names the API server; without kube-proxy, correct the \
-                 volume's path or set OVERLAY_API_SERVER in the ConfigMap overlay-settings"
+                "no mounted kubeconfig names the API server; without kube-proxy, set the chart's \
+                 value kubelet.kubeconfig, or OVERLAY_API_SERVER in the ConfigMap overlay-settings"
             );
             remove_if_there(Path::new(SERVER_FILE))
         }
@@ -104,8 +104,8 @@ pub(crate) fn write_network_list() -> Result<bool> {
 }
 
 fn write_list(path: &Path) -> Result<bool> {
-    ensure!(!is_native_list(path), "{CONF_DIR}/{NETWORK_LIST} {NATIVE}; {UNINSTALL}");
-    put(path, network_list().as_bytes(), 0o644).with_context(|| {
+    ensure!(!network_list::is_native(path), "{CONF_DIR}/{NETWORK_LIST} {NATIVE}; {UNINSTALL}");
+    network_list::update(path).with_context(|| {
         format!("cannot write {CONF_DIR}/{NETWORK_LIST} on the node; the directory must be writable and belong to root")
     })
 }
@@ -134,21 +134,6 @@ pub(crate) fn on_node(path: &str) -> PathBuf {
     format!("{HOST}{path}").into()
 }
 
-fn network_list() -> String {
-    let list = json!({
-        // containerd 1.6 reads nothing newer. With 1.1.0 newer engines would ask for STATUS, and every restart of overlayd
-        // would make the node NotReady and take its pods out of their Services.
-        "cniVersion": "1.0.0",
-        "name": "overlay",
-        "plugins": [{
-            "type": PLUGIN,
-            "kubernetes": true,
-            "capabilities": { "portMappings": true, "bandwidth": true, "io.kubernetes.cri.pod-annotations": true },
-        }],
-    });
-    format!("{list:#}\n")
-}
-
 /// Installs the plugin, and a second copy as `loopback` unless the node has its own. That is not a link, because whoever
 /// later copied the real one over it would overwrite our plugin.
 fn install_plugins(directory: &Path, program: &[u8]) -> io::Result<()> {
@@ -168,18 +153,12 @@ fn has_native_plugin(directory: &Path) -> bool {
     directory.join(PLUGIN).is_symlink()
 }
 
-/// Whether a list runs our plugin, but not for Kubernetes.
-fn is_native_list(path: &Path) -> bool {
-    let list: Value = serde_json::from_slice(&fs::read(path).unwrap_or_default()).unwrap_or_default();
-    list["plugins"][0]["type"] == PLUGIN && list["plugins"][0]["kubernetes"] != true
-}
-
 fn remove_list(path: &Path) -> io::Result<()> {
-    if is_native_list(path) {
+    if network_list::is_native(path) {
         tracing::warn!("{NETWORK_LIST} {NATIVE}");
         return Ok(());
     }
-    remove_if_there(path)
+    remove_if_there(&path.with_extension("damaged")).and(remove_if_there(path))
 }
 
 fn remove_plugins(directory: &Path) -> io::Result<()> {
@@ -202,7 +181,8 @@ fn first_before_ours(directory: &Path) -> Option<String> {
     let files = fs::read_dir(directory).ok()?.flatten().filter(|entry| !entry.path().is_dir());
     let names = files.map(|entry| entry.file_name().to_string_lossy().into_owned());
     let is_network = |name: &String| [".conf", ".conflist", ".json"].iter().any(|ending| name.ends_with(ending));
-    names.filter(is_network).min().filter(|name| name.as_str() < NETWORK_LIST)
+    let first = names.filter(is_network).min().filter(|name| name.as_str() < NETWORK_LIST)?;
+    (!network_list::delegates_to_ours(&directory.join(&first))).then_some(first)
 }
 
 /// Gives a file this content, and returns whether that changed it.
@@ -230,6 +210,8 @@ pub(crate) fn remove_if_there(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::{MetadataExt as _, symlink};
+
+    use serde_json::json;
 
     use super::*;
 
@@ -264,17 +246,6 @@ mod tests {
         assert_eq!(contents(bin), ["loopback=its", "overlay-cni=new"]);
         remove_plugins(bin).unwrap();
         assert_eq!(contents(bin), ["loopback=its"]);
-    }
-
-    #[test]
-    fn list_is_written_once_and_again_when_somebody_changed_it() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join(NETWORK_LIST);
-        let write = || write_list(&path).unwrap();
-        assert_eq!([write(), write()], [true, false]);
-        fs::write(&path, network_list().replace("1.0.0", "0.4.0")).unwrap();
-        assert!(write());
-        assert_eq!(contents(directory.path()), [format!("{NETWORK_LIST}={}", network_list())]);
     }
 
     #[test]

@@ -80,8 +80,8 @@ impl Settings {
             return Ok(settings);
         }
         let next = format!(
-            "correct them with `kubectl -n {0} edit configmap overlay-settings`, then run `kubectl -n {0} rollout restart \
-             daemonset/overlayd deployment/overlay-issuer`",
+            "correct the chart's values and run `helm upgrade`; or use `kubectl -n {0} edit configmap overlay-settings`, then \
+             `kubectl -n {0} rollout restart daemonset/overlayd deployment/overlay-issuer`",
             settings.namespace
         );
         Err(ApiError::new(Code::Config, "the settings cannot be used", mistakes.join("; "), next))
@@ -155,8 +155,9 @@ pub(crate) fn parse_ranges(text: &str) -> Result<Vec<Prefix>, String> {
 /// As [`parse_ranges`], but `0.0.0.0/0` and `::/0` are allowed: they stand for all addresses of the node.
 fn parse_node_port_ranges(text: &str) -> Result<Vec<Prefix>, String> {
     let parse = |word: &str| match word.parse::<Prefix>() {
-        Ok(range) if range.is_reserved() => {
-            Err(format!("NodePorts are never served at loopback or link-local addresses such as {range}"))
+        // The node itself always reaches them at 127.0.0.1.
+        Ok(range) if range.is_reserved() && !(range.is_ipv4() && range.addr().is_loopback()) => {
+            Err(format!("NodePorts are never served at addresses such as {range}"))
         }
         Ok(range) => Ok(range),
         Err(error) => Err(format!("{word} is not a range like 192.0.2.0/24 ({error})")),
@@ -230,11 +231,12 @@ mod tests {
     }
 
     #[test]
-    fn node_ports_may_be_served_everywhere_but_not_on_loopback() {
+    fn node_ports_may_be_served_everywhere_but_not_at_link_local_addresses() {
         let ranges =
             |text| parse(&[("NODE_NAME", "n1"), ("OVERLAY_NODE_PORT_RANGES", text)]).map(|it| it.node_port_ranges);
         assert_eq!(ranges("0.0.0.0/0, ::/0").unwrap().len(), 2);
-        assert!(ranges("192.0.2.0/24,127.0.0.0/8").unwrap_err().why.contains("loopback"));
+        assert!(ranges("192.0.2.0/24,127.0.0.0/8").is_ok());
+        assert!(ranges("192.0.2.0/24,169.254.0.0/16").unwrap_err().why.contains("never served"));
     }
 
     #[test]

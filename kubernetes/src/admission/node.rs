@@ -11,6 +11,10 @@ use crate::api::parse_cidr;
 
 /// The label with which an operator chooses the gateways. A kubelet cannot set labels with this prefix on its own Node.
 const GATEWAY_CHOICE: &str = "node-restriction.kubernetes.io/overlay-gateway";
+/// The label of every Node during a move from flannel. For the same reason, no node can start a move by itself.
+pub(crate) const FLANNEL_LABEL: &str = "node-restriction.kubernetes.io/overlay-flannel";
+/// Its value while a node's pods are flannel's. As in the manifest, any other value means that the node has moved.
+pub(crate) const ON_FLANNEL: &str = "pending";
 /// The longest name of a host.
 const MAX_NAME: usize = 63;
 /// How many hexadecimal digits of a digest stand for a Node's name or UID.
@@ -33,6 +37,10 @@ pub(crate) struct NodeInfo {
     pub(crate) is_ready: bool,
     /// Whether it is labelled as a gateway.
     pub(crate) is_labelled: bool,
+    /// Whether its condition `NetworkUnavailable` is true.
+    pub(crate) is_unavailable: bool,
+    /// Whether its pods are still flannel's.
+    pub(crate) is_on_flannel: bool,
 }
 
 impl NodeInfo {
@@ -47,7 +55,12 @@ impl NodeInfo {
         let listed = || status.into_iter().flat_map(|status| status.addresses.iter().flatten());
         let addresses =
             ["InternalIP", "ExternalIP"].into_iter().flat_map(|kind| listed().filter(move |one| one.type_ == kind));
-        let mut conditions = status.into_iter().flat_map(|status| status.conditions.iter().flatten());
+        let holds = |kind: &str| {
+            let mut conditions = status.into_iter().flat_map(|status| status.conditions.iter().flatten());
+            conditions.any(|condition| condition.type_ == kind && condition.status == "True")
+        };
+        let has_label =
+            |key: &str, value: &str| metadata.labels.as_ref().and_then(|it| it.get(key)).is_some_and(|it| it == value);
         Self {
             created: metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
             facts: NodeFacts {
@@ -56,8 +69,10 @@ impl NodeInfo {
                 subnets,
             },
             addresses: addresses.filter_map(|one| one.address.parse().ok()).take(MAX_ADDRESSES).collect(),
-            is_ready: conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True"),
-            is_labelled: metadata.labels.iter().flatten().any(|(key, value)| key == GATEWAY_CHOICE && value == "true"),
+            is_ready: holds("Ready"),
+            is_labelled: has_label(GATEWAY_CHOICE, "true"),
+            is_unavailable: holds("NetworkUnavailable"),
+            is_on_flannel: has_label(FLANNEL_LABEL, ON_FLANNEL),
             name,
         }
     }
@@ -89,7 +104,16 @@ impl NodeInfo {
     pub(crate) fn example(name: &str, created: i64, subnets: &[&str]) -> Self {
         let subnets = subnets.iter().map(|text| text.parse().unwrap()).collect();
         let facts = NodeFacts { name: host_name(name), label: label(name), subnets };
-        Self { name: name.to_owned(), created, facts, addresses: Vec::new(), is_ready: true, is_labelled: false }
+        Self {
+            name: name.to_owned(),
+            created,
+            facts,
+            addresses: Vec::new(),
+            is_ready: true,
+            is_labelled: false,
+            is_unavailable: false,
+            is_on_flannel: false,
+        }
     }
 }
 

@@ -50,8 +50,8 @@ fn write(progress: Move) -> anyhow::Result<Option<String>> {
     if node_files::write_network_list()? {
         tracing::info!("wrote the network list; the node is ready for pods");
     }
-    let is_ahead = beside_flannel::reconcile(progress)?;
-    Ok(node_files::other_network_list().filter(|path| !(is_ahead && path.ends_with(beside_flannel::COPY))))
+    beside_flannel::reconcile(progress)?;
+    Ok(node_files::other_network_list())
 }
 
 fn not_written(error: &anyhow::Error) -> Problem {

@@ -32,6 +32,8 @@ pub(super) async fn run(daemon: Daemon, events: Events, state: &State) -> Infall
         if !state.turn.is_ours() {
             continue;
         }
+        let mistake = state.store.lock().bad_underlay().map(bad_underlay);
+        state.problems.set("annotation", Vec::from_iter(mistake));
         // The problems of a daemon that does not answer are not known to have ended.
         if let Ok(status) = daemon.call(call::Status).await {
             of_daemon = problems_of(*status);
@@ -58,6 +60,23 @@ pub(super) async fn run(daemon: Daemon, events: Events, state: &State) -> Infall
     }
 }
 
+fn bad_underlay(text: &str) -> Problem {
+    Problem {
+        code: ProblemCode::KubernetesSettings.into(),
+        what: "the annotation overlay/underlay-address of this Node is ignored".to_owned(),
+        why: format!("{text:?} is not an address that other nodes can send to, or a list of them"),
+        next: "correct it; until then tunnels use the InternalIP".to_owned(),
+    }
+}
+
+/// Replaces the advice for a member that does not answer, which assumes a shell on a host with systemd.
+fn for_pods(problem: Problem) -> Problem {
+    let next = "see its pod with `kubectl -n overlay-system get pods -o wide`, and let UDP port 51821 through between the \
+                nodes; delete the Node if it is gone for good";
+    let is_meant = [ProblemCode::MemberDown, ProblemCode::MemberUnheard].iter().any(|it| it.name() == problem.code);
+    if is_meant { Problem { next: next.to_owned(), ..problem } } else { problem }
+}
+
 /// Whether a problem is about an edge address. Every node has those, and their texts may differ only in the address.
 fn is_about_an_address(problem: &Problem) -> bool {
     use ProblemCode::{AddressInUse, AddressInvalid, AddressSplit, AddressUnannounced};
@@ -71,7 +90,7 @@ fn problems_of(status: Status) -> Vec<Found> {
     let of_peers = status
         .peers
         .into_iter()
-        .flat_map(|peer| peer.problems.into_iter().map(move |problem| (Some(peer.name.clone()), problem)));
+        .flat_map(|peer| peer.problems.into_iter().map(move |problem| (Some(peer.name.clone()), for_pods(problem))));
     status.problems.into_iter().map(|problem| (None, problem)).chain(of_peers.take(MAX_PEER_PROBLEMS)).collect()
 }
 

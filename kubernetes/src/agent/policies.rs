@@ -1,25 +1,22 @@
 //! Follows network policies, what they select, AddressPools and EgressAddresses into the policy store, and releases new pods.
 
-mod collection;
-mod follower;
 mod release;
+mod sources;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use kube::Client;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_wire::kubernetes::policy::ObjectLabels;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
-use self::collection::{CLUSTER_POLICY_VERSIONS, Collection};
-use self::follower::Follower;
+use self::sources::{CLUSTER_POLICY_VERSIONS, as_news};
 use super::state::State;
-use super::watches::ABSENT_PAUSE;
-use crate::policies::{News, PolicyStore, Reduce, Source};
+use crate::policies::{News, Object, PolicyStore, Reduce, Source};
+use crate::watch::{ABSENT_PAUSE, Event, Follower, Watcher};
 use crate::{api, edge};
 
 /// How long a new CRD may take to be served. With several API servers, Kubernetes waits 5 s before it establishes one.
@@ -42,9 +39,9 @@ impl Restarts {
 }
 
 /// Keeps the policy store up to date.
-pub(super) async fn run(client: &Client, state: &State) -> Infallible {
+pub(super) async fn run(watcher: &Watcher, state: &State) -> Infallible {
     let restarts = Restarts::default();
-    let follower = |action, source| Follower::new(client, state, action).restarted_by(restarts.of(source));
+    let follower = |action, source| watcher.follower(action).restarted_by(restarts.of(source));
     let others = async {
         // Lists that begin after this one show every policy that is older than a pod in it.
         state.until_policies(PolicyStore::has_pods).await;
@@ -52,24 +49,28 @@ pub(super) async fn run(client: &Client, state: &State) -> Infallible {
         let policies = follower("watch NetworkPolicies", Source::NetworkPolicies);
         let cluster_policies = follower("watch ClusterNetworkPolicies", Source::ClusterPolicies);
         let egress = follower("watch EgressAddresses", Source::EgressAddresses);
-        let pools = Follower::new(client, state, "watch AddressPools");
+        let pools = watcher.follower("watch AddressPools");
         let (definition, is_defined) = watch::channel(false);
         tokio::select! {
-            never = namespaces.run(Collection::namespaces(), PolicyStore::update_namespaces) => never,
-            never = policies.run(Collection::network_policies(), PolicyStore::update_network_policies) => never,
-            never = follow_definition(client, state, &definition) => never,
+            never = namespaces.run(sources::namespaces(), into_store(state, PolicyStore::update_namespaces)) => never,
+            never = policies.run(sources::network_policies(), into_store(state, PolicyStore::update_network_policies)) => never,
+            never = follow_definition(watcher, &definition) => never,
             never = follow_cluster_policies(cluster_policies, state, is_defined) => never,
             never = follow_ours(egress, state, edge::EGRESS_ADDRESSES, PolicyStore::update_egress) => never,
             never = follow_ours(pools, state, edge::POOLS, PolicyStore::update_pools) => never,
-            never = follow_nodes(client, state) => never,
-            never = release::run(client, state, &restarts) => never,
+            never = follow_nodes(watcher, state) => never,
+            never = release::run(&watcher.client, state, &restarts) => never,
         }
     };
-    let pods = Follower::new(client, state, "watch this node's Pods");
+    let pods = watcher.follower("watch this node's Pods");
     tokio::select! {
-        never = pods.run(Collection::pods_of(&state.node_name), PolicyStore::update_pods) => never,
+        never = pods.run(sources::pods_of(&state.node_name), into_store(state, PolicyStore::update_pods)) => never,
         never = others => never,
     }
+}
+
+fn into_store<T: 'static>(state: &State, update: fn(&mut PolicyStore, News<T>)) -> impl FnMut(Event<Object<T>>) {
+    as_news(move |news| state.change_policies(|store| update(store, news)))
 }
 
 /// Follows one of the overlay's own kinds. Without its CRD there are no such objects.
@@ -79,13 +80,13 @@ async fn follow_ours<T: Reduce + 'static>(
     plural: &'static str,
     update: fn(&mut PolicyStore, News<T>),
 ) -> Infallible {
-    let tell = |news| state.change_policies(|store| update(store, news));
-    let collection = Collection::ours(plural);
+    let mut tell = into_store(state, update);
+    let collection = sources::ours(plural);
     loop {
-        let failure = match follower.list(&collection, &tell).await {
-            Ok(version) => follower.watch(&collection, version, &tell).await,
+        let failure = match follower.list(&collection, &mut tell).await {
+            Ok(version) => follower.watch(&collection, version, &mut tell).await,
             Err(error) if api::status_code(&error) == Some(404) => {
-                tell(News::All(BTreeMap::new(), String::new()));
+                state.change_policies(|store| update(store, News::All(BTreeMap::new(), String::new())));
                 follower.report(None);
                 follower.pause(MISSING_PAUSE).await;
                 None
@@ -97,12 +98,12 @@ async fn follow_ours<T: Reduce + 'static>(
 }
 
 /// Follows all nodes for as long as a rule selects any.
-async fn follow_nodes(client: &Client, state: &State) -> Infallible {
+async fn follow_nodes(watcher: &Watcher, state: &State) -> Infallible {
     const ACTION: &str = "watch all Nodes";
     loop {
         state.until_policies(PolicyStore::selects_nodes).await;
         tokio::select! {
-            never = Follower::new(client, state, ACTION).run(Collection::nodes(), PolicyStore::update_nodes) => match never {},
+            never = watcher.follower(ACTION).run(sources::nodes(), into_store(state, PolicyStore::update_nodes)) => match never {},
             () = state.until_policies(|store| !store.selects_nodes()) => {}
         }
         state.change_policies(PolicyStore::forget_nodes);
@@ -111,19 +112,17 @@ async fn follow_nodes(client: &Client, state: &State) -> Infallible {
 }
 
 /// Says whether the CRD of ClusterNetworkPolicy exists, whenever it changes. This spares the server a poll from every node.
-async fn follow_definition(client: &Client, state: &State, is_defined: &watch::Sender<bool>) -> Infallible {
-    let mut follower = Follower::new(client, state, "watch the CRD of ClusterNetworkPolicy");
+async fn follow_definition(watcher: &Watcher, is_defined: &watch::Sender<bool>) -> Infallible {
     let tell = |news: News<ObjectLabels>| {
-        is_defined.send_replace(match news {
+        let exists = match news {
             News::All(entries, _) => !entries.is_empty(),
             News::One(_, entry, _) => entry.is_some(),
             News::Bookmark(_) | News::Lost => return,
-        });
+        };
+        // One that is there may have gained a version.
+        is_defined.send_if_modified(|known| std::mem::replace(known, exists) || exists);
     };
-    loop {
-        let failure = follower.follow(&Collection::definition(), &tell).await;
-        follower.recover(failure).await;
-    }
+    watcher.follower("watch the CRD of ClusterNetworkPolicy").run(sources::definition(), as_news(tell)).await
 }
 
 /// Follows ClusterNetworkPolicies in the newest version that the server has. If it has none, there are no policies.
@@ -132,18 +131,18 @@ async fn follow_cluster_policies(
     state: &State,
     mut is_defined: watch::Receiver<bool>,
 ) -> Infallible {
-    let tell = |news| state.change_policies(|store| store.update_cluster_policies(news));
+    let mut tell = into_store(state, PolicyStore::update_cluster_policies);
     let is_unknown = |error: &kube::Error| api::status_code(error) == Some(404);
     let mut changed_at = Instant::now();
     'again: loop {
         // The first version is tried twice, since the CRD may be upgraded between two requests.
         for version in CLUSTER_POLICY_VERSIONS.iter().chain(CLUSTER_POLICY_VERSIONS.first()) {
-            let collection = Collection::cluster_policies(version);
-            let failure = match follower.list(&collection, &tell).await {
+            let collection = sources::cluster_policies(version);
+            let failure = match follower.list(&collection, &mut tell).await {
                 Err(error) if is_unknown(&error) => continue,
                 Err(error) => Some(error),
                 // A version that ends is no failure. The next pass shows whether another has taken its place.
-                Ok(listed) => match follower.watch(&collection, listed, &tell).await {
+                Ok(listed) => match follower.watch(&collection, listed, &mut tell).await {
                     Some(error) if is_unknown(&error) => {
                         sleep(ESTABLISHING_PAUSE).await;
                         None
@@ -155,7 +154,7 @@ async fn follow_cluster_policies(
             changed_at = Instant::now();
             continue 'again;
         }
-        tell(News::All(BTreeMap::new(), String::new()));
+        state.change_policies(|store| store.update_cluster_policies(News::All(BTreeMap::new(), String::new())));
         let (pause, problem) = match (*is_defined.borrow(), changed_at.elapsed() < ESTABLISHING) {
             (false, _) => (ABSENT_PAUSE, None),
             (true, true) => (ESTABLISHING_PAUSE, None),

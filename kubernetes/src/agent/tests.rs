@@ -33,9 +33,9 @@ impl Bed {
     /// Runs the agent for as long as the test takes.
     async fn run(&self, test: impl Future<Output = ()>) {
         let settings = Settings { socket: self.daemon.socket(), ..Settings::of_node("n1") };
-        let client = self.api.client();
+        let watcher = Watcher::new(self.api.client(), self.state.problems.clone());
         tokio::select! {
-            never = supply(&settings, &client, &self.state) => match never {},
+            never = supply(&settings, &watcher, &self.state) => match never {},
             () = test => {}
         }
     }
@@ -164,6 +164,59 @@ async fn list_after_gone_counts_only_once_its_last_page_has_arrived() {
         assert_eq!(bed.daemon.get().position.unwrap().number, before.unwrap().number + 1);
     })
     .await;
+}
+
+impl Bed {
+    /// Lets the API server go away and come back, with something done to it meanwhile. Returns how many lists that has caused.
+    async fn lists_after_outage(&self, meanwhile: impl FnOnce(), endpoint: &str) -> usize {
+        self.until_endpoint("10.42.0.5").await;
+        self.until("all watches", || self.api.watches() >= 10).await;
+        let before = self.api.all_lists();
+        self.api.fail("", Some(Fault::Hangup));
+        self.until_problem("unreachable").await;
+        meanwhile();
+        self.api.fail("", None);
+        self.until_endpoint(endpoint).await;
+        self.until_no_problem().await;
+        self.api.all_lists() - before
+    }
+}
+
+#[tokio::test]
+async fn watches_resume_after_an_outage_with_one_small_list_for_all() {
+    let bed = Bed::new().await;
+    let change = || bed.api.put("endpointslices", slice("web", &["10.42.0.6"]));
+    bed.run(async { assert_eq!(bed.lists_after_outage(change, "10.42.0.6").await, 1) }).await;
+}
+
+#[tokio::test]
+async fn server_that_has_restarted_streams_its_objects_instead_of_listing_them() {
+    let bed = Bed::new().await;
+    bed.api.offer_streams();
+    let change = || {
+        bed.api.put("endpointslices", slice("web", &["10.42.0.6"]));
+        bed.api.compact_all();
+    };
+    bed.run(async { assert!(bed.lists_after_outage(change, "10.42.0.6").await <= 1) }).await;
+}
+
+#[tokio::test]
+async fn server_that_was_restored_from_a_backup_is_listed_again() {
+    let bed = Bed::new().await;
+    let restore = || {
+        bed.api.erase();
+        bed.api.put("endpointslices", slice("web", &["10.42.0.4"]));
+    };
+    bed.run(async { assert!(bed.lists_after_outage(restore, "10.42.0.4").await > 2) }).await;
+}
+
+#[tokio::test]
+async fn request_is_not_repeated_before_retry_after() {
+    let bed = Bed::new().await;
+    bed.api.fail("services", Some(Fault::Status(429)));
+    let start = Instant::now();
+    bed.run(bed.until("the second request", || bed.api.requests("services") > 1)).await;
+    assert!(start.elapsed() >= Duration::from_secs(mock_api::RETRY_AFTER_S));
 }
 
 #[tokio::test]

@@ -17,7 +17,6 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
-use kube::runtime::watcher::Event;
 use kube::{Api, Client};
 use overlay_control::api::Problem;
 use overlay_control::{ApiError, Code, ProblemCode};
@@ -29,12 +28,11 @@ use tokio::time::{sleep, timeout};
 use self::allocator::{Allocator, Change, Facts, Plan};
 use self::claim::{Claim, list};
 use super::cluster::{Cluster, Nodes, request};
-use crate::admission::watch::follow;
 use crate::api;
 use crate::edge::{self, Pool};
 use crate::events::{self, Events};
 use crate::policies::key_of;
-use crate::problems::Problems;
+use crate::watch::{Collection, Event, Follower};
 
 /// The shortest and the longest time between two rounds. A round notices changed Nodes and repeats failed writes.
 const ROUND_GAP: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
@@ -53,25 +51,19 @@ struct Objects {
     egress: Listed<Vec<IpAddr>>,
     services: Listed<Claim>,
     changed: Notify,
-    problems: Problems,
 }
 
 /// Runs a round after every change, for ever.
 pub(super) async fn run(cluster: &Cluster) {
-    let (objects, client) = (Objects::default(), &cluster.client);
-    let ours = |plural: &str| {
-        let (group, version) = edge::API_VERSION.split_once('/').unwrap_or_default();
-        let [group, version, api_version, plural] = [group, version, edge::API_VERSION, plural].map(str::to_owned);
-        Api::all_with(client.clone(), &ApiResource { group, version, api_version, kind: String::new(), plural })
-    };
+    let (objects, watcher) = (Objects::default(), &cluster.watcher);
+    let ours = |plural| Collection::new(edge::API_VERSION, plural);
     // The agents report the flaws of these objects.
     let pool = |object: &Value| Some(Pool::of(object, &mut Vec::new()));
     let egress = |object: &Value| Some(edge::egress_addresses(object));
-    let services = Api::all_with(client.clone(), &ApiResource::erase::<Service>(&()));
     tokio::join!(
-        objects.watch(ours(edge::POOLS), "watch AddressPools", &objects.pools, pool),
-        objects.watch(ours(edge::EGRESS_ADDRESSES), "watch EgressAddresses", &objects.egress, egress),
-        objects.watch(services, "watch Services", &objects.services, Claim::of),
+        objects.watch(watcher.follower("watch AddressPools"), ours(edge::POOLS), &objects.pools, pool),
+        objects.watch(watcher.follower("watch EgressAddresses"), ours(edge::EGRESS_ADDRESSES), &objects.egress, egress),
+        objects.watch(watcher.follower("watch Services"), Collection::of::<Service>(), &objects.services, Claim::of),
         keep_assigning(cluster, &objects),
     );
 }
@@ -80,8 +72,8 @@ impl Objects {
     /// Follows one kind.
     async fn watch<T>(
         &self,
-        api: Api<DynamicObject>,
-        action: &'static str,
+        follower: Follower<'_>,
+        collection: Collection,
         kept: &Listed<T>,
         reduce: impl Fn(&Value) -> Option<T>,
     ) {
@@ -100,7 +92,8 @@ impl Objects {
                     let (key, value) = read(object);
                     return listed.extend(value.map(|value| (key, value)));
                 }
-                Event::InitDone => {
+                Event::Bookmark(_) | Event::Lost => return,
+                Event::InitDone(_) => {
                     *kept.lock() = Some(std::mem::take(&mut listed));
                     return self.changed.notify_one();
                 }
@@ -118,7 +111,7 @@ impl Objects {
                 self.changed.notify_one();
             }
         };
-        follow(api, api::watch_config().page_size(PAGE_OBJECTS), action, &self.problems, handle).await;
+        follower.run(collection.in_pages_of(PAGE_OBJECTS), handle).await;
     }
 
     /// The next plan; `None` until every kind has been listed.
@@ -151,9 +144,14 @@ async fn keep_assigning(cluster: &Cluster, objects: &Objects) {
         sleep(ROUND_GAP.0).await;
         let Ok(nodes) = cluster.nodes().await else { continue };
         let Some(plan) = objects.plan(&mut allocator, &nodes) else {
-            objects.problems.all().iter().for_each(|problem| warnings.problem(&own_node, problem));
+            cluster.problems.all().iter().for_each(|problem| warnings.problem(&own_node, problem));
             continue;
         };
+        {
+            let figures = &mut *cluster.figures.lock();
+            let waiting = plan.refusals.chunk_by(|(one, _), (other, _)| one == other).count() as u64;
+            (figures.waiting_services, figures.pools) = (waiting, plan.pools);
+        }
         let mut problems = Vec::new();
         for change in plan.changes {
             match write(&cluster.client, &change).await {
@@ -170,7 +168,7 @@ async fn keep_assigning(cluster: &Cluster, objects: &Objects) {
                 }
             }
         }
-        objects.problems.set("write", problems);
+        cluster.problems.set("write", problems);
         for (service, refusal) in plan.refusals.iter().take(MAX_WARNINGS) {
             warnings.warning(service, "OverlayAddressNotAssigned", &refusal.to_string());
         }

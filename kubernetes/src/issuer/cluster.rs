@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use kube::api::{Patch, PatchParams};
-use kube::runtime::watcher::Event;
 use kube::{Api, Client};
-use overlay_control::api::Problem;
+use overlay_control::api::{IssuerFigures, Problem, ProgramFigures};
 use overlay_control::{ApiError, Code};
 use overlay_wire::Prefix;
 use parking_lot::Mutex;
@@ -18,13 +17,13 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::timeout;
 
 use crate::admission::node::NodeInfo;
-use crate::admission::watch::follow;
 use crate::admission::{CONFIG_MAP, Published};
 use crate::api;
 use crate::daemon::Daemon;
 use crate::events::{self, Events};
 use crate::problems::Problems;
 use crate::settings::Settings;
+use crate::watch::{Collection, Event, Watcher};
 
 /// How long a request to the API server may take. overlayd waits 8 s for a write to the Secret.
 const API_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,6 +40,9 @@ pub(super) struct Cluster {
     pub(super) daemon: Daemon,
     pub(super) events: Events,
     pub(super) problems: Problems,
+    pub(super) watcher: Watcher,
+    /// The figures that the tasks keep for the page of metrics.
+    pub(super) figures: Mutex<IssuerFigures>,
     /// Why no node can be admitted at present.
     pub(super) obstacle: Mutex<Option<ApiError>>,
     /// The pod ranges of the state that was lent last.
@@ -55,11 +57,13 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn new(settings: Settings) -> Result<Self, ApiError> {
-        let client = api::connect(&settings)?;
+        let (client, problems) = (api::connect(&settings)?, Problems::default());
         Ok(Self {
             daemon: Daemon::new(&settings.socket),
             events: Events::start(client.clone(), "overlay-issuer", &settings.node_name),
-            problems: Problems::default(),
+            watcher: Watcher::new(client.clone(), problems.clone()),
+            problems,
+            figures: Mutex::default(),
             obstacle: Mutex::new(Some(starting())),
             pod_ranges: Mutex::default(),
             admissions: Semaphore::new(ADMISSIONS),
@@ -80,7 +84,8 @@ impl Cluster {
                     let node = NodeInfo::of(&node);
                     return drop(listed.insert(node.name.clone(), node));
                 }
-                Event::InitDone => {
+                Event::Bookmark(_) | Event::Lost => false,
+                Event::InitDone(_) => {
                     self.nodes.send_replace(Some(Arc::new(std::mem::take(&mut listed))));
                     true
                 }
@@ -94,7 +99,12 @@ impl Cluster {
                 self.changed.notify_one();
             }
         };
-        follow(Api::all(self.client.clone()), api::watch_config(), "watch Nodes", &self.problems, handle).await;
+        self.watcher.follower("watch Nodes").run(Collection::of::<Node>(), handle).await;
+    }
+
+    pub(super) fn figures(&self) -> ProgramFigures {
+        let issuer = IssuerFigures { is_admitting: self.obstacle.lock().is_none(), ..self.figures.lock().clone() };
+        ProgramFigures { problems: self.problems.all().len() as u64, issuer: Some(issuer), ..api::figures() }
     }
 
     /// All Nodes as they were last seen.
@@ -165,7 +175,7 @@ pub(super) fn missing(kind: &str, name: &str) -> ApiError {
         Code::NotFound,
         "the issuer cannot start",
         why,
-        "restore it from a backup, or apply overlayd.yaml again",
+        "restore it from a backup, or run `helm upgrade` or apply overlayd.yaml again",
     )
 }
 

@@ -9,10 +9,10 @@ use std::{fs, io};
 use anyhow::{Context as _, Result};
 use overlay_plugins::cni_install::CONF_DIR;
 
-use crate::node_files::{NETWORK_LIST, on_node, put, remove_if_there};
+use crate::node_files::{NETWORK_LIST, network_list, on_node, put, remove_if_there};
 
 /// The name of the copy.
-pub(crate) const COPY: &str = "00-overlay.conflist";
+const COPY: &str = "00-overlay.conflist";
 
 /// Whether the cluster is moving over from flannel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,7 +46,11 @@ fn reconcile_in(directory: &Path, state: Move) -> io::Result<bool> {
     let copy = directory.join(COPY);
     // A node does not fall back to flannel because the labels were removed too early.
     if has_flannel && (state == Move::UnderWay || copy.exists()) {
-        put(&copy, &fs::read(directory.join(NETWORK_LIST))?, 0o644).map(|_| true)
+        // A mesh adds its plugin to the first list, which is this one.
+        if !copy.exists() {
+            put(&copy, &fs::read(directory.join(NETWORK_LIST))?, 0o644)?;
+        }
+        network_list::update(&copy).map(|_| true)
     } else {
         remove_if_there(&copy).map(|()| false)
     }
@@ -66,12 +70,13 @@ mod tests {
             assert_eq!(is_there, copy.is_some());
             copy
         };
-        fs::write(path.join(NETWORK_LIST), "ours").unwrap();
+        network_list::update(&path.join(NETWORK_LIST)).unwrap();
+        let ours = fs::read_to_string(path.join(NETWORK_LIST)).unwrap();
         fs::write(&flannel, "theirs").unwrap();
         assert_eq!(copy_after(Move::NotSeen), None);
-        assert_eq!(copy_after(Move::UnderWay).as_deref(), Some("ours"));
-        fs::write(path.join(NETWORK_LIST), "newer").unwrap();
-        assert_eq!(copy_after(Move::NotSeen).as_deref(), Some("newer"));
+        assert_eq!(copy_after(Move::UnderWay).as_deref(), Some(&*ours));
+        fs::write(path.join(COPY), ours.replace("1.0.0", "0.4.0")).unwrap();
+        assert_eq!(copy_after(Move::NotSeen).as_deref(), Some(&*ours));
         fs::remove_file(flannel).unwrap();
         assert_eq!(copy_after(Move::UnderWay), None);
     }

@@ -35,6 +35,8 @@ const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// The label of a Node that must not announce a load balancer's address. Its value does not matter.
 const EXCLUSION_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// The annotation of a Node that names its addresses for tunnels, separated by commas.
+const UNDERLAY_ANNOTATION: &str = "overlay/underlay-address";
 /// The taint with which the cluster autoscaler announces that it will delete a Node.
 const DELETION_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 /// The most addresses of a Node at which NodePorts are served.
@@ -101,6 +103,10 @@ impl ReducedSlice {
 pub(crate) struct ReducedNode {
     /// Its InternalIPs and ExternalIPs, sorted.
     pub(super) addresses: Vec<Prefix>,
+    /// The addresses that tunnels should use, at most one of each family.
+    pub(super) underlay: Vec<IpAddr>,
+    /// The text of its annotation for them, if that cannot be used.
+    pub(super) bad_underlay: Option<String>,
     pub(super) zone: Option<String>,
     /// Whether it is being deleted, or is about to be.
     pub(super) is_leaving: bool,
@@ -152,7 +158,7 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for Parsed<K> {
             // These fields make up most of an object, and a whole page of objects is in memory at a time.
             metadata.remove("managedFields");
             if let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) {
-                annotations.retain(|key, _| key == external::SOURCE_RANGES_ANNOTATION);
+                annotations.retain(|key, _| key == external::SOURCE_RANGES_ANNOTATION || key == UNDERLAY_ANNOTATION);
             }
         }
         // The API server accepts a condition without a time, which the client library refuses. The tables use no conditions.
@@ -296,18 +302,32 @@ impl Reduce for core_v1::Node {
     type Reduced = ReducedNode;
 
     fn reduce(self, _: &str, _: &mut Vec<Flaw>) -> Option<ReducedNode> {
-        let listed = self.status.into_iter().filter_map(|status| status.addresses).flatten();
-        let listed = listed.filter(|entry| matches!(entry.type_.as_str(), "InternalIP" | "ExternalIP"));
+        let listed = self.status.and_then(|status| status.addresses).unwrap_or_default();
+        let internal = listed.iter().filter(|entry| entry.type_ == "InternalIP").map(|entry| entry.address.as_str());
+        let named = self.metadata.annotations.as_ref().and_then(|all| all.get(UNDERLAY_ANNOTATION));
+        let chosen = named.and_then(|text| underlay(text.split(',')));
+        let mistake = named.filter(|_| chosen.is_none()).map(|text| printable(text, QUOTED_BYTES));
+        let underlay = chosen.or_else(|| underlay(internal)).unwrap_or_default();
+        let listed = listed.iter().filter(|entry| matches!(entry.type_.as_str(), "InternalIP" | "ExternalIP"));
         let parsed = listed.filter_map(|entry| entry.address.parse::<IpAddr>().ok());
         let usable = parsed.map(|address| Prefix::host(address.to_canonical())).filter(|host| !host.is_reserved());
         let mut taints = self.spec.into_iter().filter_map(|spec| spec.taints).flatten();
         Some(ReducedNode {
             addresses: outermost(usable.take(MAX_NODE_ADDRESSES)),
+            underlay,
+            bad_underlay: mistake,
             zone: label(&self.metadata, ZONE_LABEL).cloned(),
             is_leaving: self.metadata.deletion_timestamp.is_some() || taints.any(|taint| taint.key == DELETION_TAINT),
             is_excluded: label(&self.metadata, EXCLUSION_LABEL).is_some(),
         })
     }
+}
+
+/// The first address of each family; `None` if any text is no address that other hosts could send to.
+fn underlay<'a>(texts: impl Iterator<Item = &'a str>) -> Option<Vec<IpAddr>> {
+    let parse = |text: &str| text.trim().parse().ok().filter(|address| !Prefix::host(*address).is_reserved());
+    let all: Vec<IpAddr> = texts.map(parse).collect::<Option<_>>()?;
+    Some([true, false].into_iter().filter_map(|ipv4| all.iter().copied().find(|it| it.is_ipv4() == ipv4)).collect())
 }
 
 impl Reduce for ServiceCIDR {

@@ -181,9 +181,14 @@ impl Store {
             self.changed_slices.extend(hinted.map(|(key, _)| key.clone()));
         }
         self.has_cluster_changed |= self.node_port_setting.is_empty() && node.addresses != before.addresses;
-        self.has_cluster_changed |= node.is_excluded != before.is_excluded;
+        self.has_cluster_changed |= node.is_excluded != before.is_excluded || node.underlay != before.underlay;
         self.revision += u64::from(node != before);
         self.node = Some(node);
+    }
+
+    /// The text of this Node's annotation for its underlay addresses, if that cannot be used.
+    pub(crate) fn bad_underlay(&self) -> Option<&str> {
+        self.node.as_ref()?.bad_underlay.as_deref()
     }
 
     /// Sets the ranges in which NodePorts are served. Without any, they are served at the Node's addresses.
@@ -408,6 +413,7 @@ impl Store {
             unmoved: self.unmoved.clone(),
             balancer_ranges: self.edge.balancer_ranges.clone(),
             is_excluded: self.node.as_ref().is_some_and(|node| node.is_excluded),
+            underlay: self.node.as_ref().map(|node| node.underlay.clone()).unwrap_or_default(),
             egress: self.edge.egress.clone(),
         }
     }

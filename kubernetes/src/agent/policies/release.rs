@@ -14,10 +14,11 @@ use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 
 use super::Restarts;
-use super::collection::{CLUSTER_POLICY_VERSIONS, Collection};
+use super::sources::{self, CLUSTER_POLICY_VERSIONS};
 use crate::agent::state::State;
-use crate::agent::watches::{FIRST_PAUSE, spread};
+use crate::api::spread;
 use crate::policies::{Census, PolicyStore, Scope, Source, key_of};
+use crate::watch::{Collection, FIRST_PAUSE};
 use crate::{api, edge};
 
 /// Completes "cannot …", and names the source of the problems.
@@ -84,9 +85,9 @@ async fn catch_up(state: &State, restarts: &Restarts, censuses: &[(Source, Censu
         if timeout(CATCH_UP_TIMEOUT, state.until_policies(|store| lagging(store).is_empty())).await.is_ok() {
             return true;
         }
-        let sources = lagging(&state.policies.borrow());
-        tracing::warn!(?sources, "new pods wait for a watch that lags; listing again");
-        sources.into_iter().for_each(|source| restarts.of(source).notify_waiters());
+        let late = lagging(&state.policies.borrow());
+        tracing::warn!(sources = ?late, "new pods wait for a watch that lags; listing again");
+        late.into_iter().for_each(|source| restarts.of(source).notify_waiters());
     }
     false
 }
@@ -101,10 +102,10 @@ async fn read(client: &Client, namespaces: &BTreeSet<&String>) -> kube::Result<V
         kube::Result::<_>::Ok(censuses)
     };
     let (mut all, policies, cluster_policies, egress) = try_join4(
-        read_each(Source::Namespaces, Collection::namespaces(), Scope::Name),
-        read_each(Source::NetworkPolicies, Collection::network_policies(), Scope::Namespace),
-        read_first_served(client, CLUSTER_POLICY_VERSIONS.map(Collection::cluster_policies)),
-        read_first_served(client, [Collection::ours(edge::EGRESS_ADDRESSES)]),
+        read_each(Source::Namespaces, sources::namespaces(), Scope::Name),
+        read_each(Source::NetworkPolicies, sources::network_policies(), Scope::Namespace),
+        read_first_served(client, CLUSTER_POLICY_VERSIONS.map(sources::cluster_policies)),
+        read_first_served(client, [sources::ours(edge::EGRESS_ADDRESSES)]),
     )
     .await?;
     all.extend(policies);
@@ -128,7 +129,7 @@ async fn census(client: &Client, collection: Collection, scope: Scope) -> kube::
     let note = |Stamped { metadata: Stamp { name, namespace, resource_version } }| {
         versions.insert(key_of(namespace.as_deref(), &name), resource_version);
     };
-    let listed = timeout(READ_TIMEOUT, collection.metadata_in(&scope).list(client, note)).await;
+    let listed = timeout(READ_TIMEOUT, sources::metadata_in(collection, &scope).list(client, note)).await;
     let version = listed.map_err(|elapsed| kube::Error::Service(Box::new(io::Error::from(elapsed))))??;
     Ok(Census { scope, versions, version })
 }

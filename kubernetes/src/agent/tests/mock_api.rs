@@ -10,6 +10,9 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
+/// The wait that an answer with status 429 asks for.
+pub(super) const RETRY_AFTER_S: u64 = 2;
+
 /// How requests fail. Setting one also ends the watches under way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
@@ -37,6 +40,9 @@ struct Contents {
     faults: BTreeMap<String, Fault>,
     /// The resource whose watches stay open and say nothing.
     frozen: Option<String>,
+    /// Whether a list can be asked for as a watch.
+    has_streams: bool,
+    watches: usize,
     lists: BTreeMap<String, usize>,
     requests: BTreeMap<String, usize>,
     events: Vec<Value>,
@@ -111,6 +117,31 @@ impl MockApi {
         });
     }
 
+    pub(super) fn offer_streams(&self) {
+        self.contents.send_modify(|contents| contents.has_streams = true);
+    }
+
+    /// Forgets all changes so far, as a restart does.
+    pub(super) fn compact_all(&self) {
+        self.contents.send_modify(|contents| {
+            contents.compacted = contents.requests.keys().map(|it| (it.clone(), contents.history.len())).collect();
+        });
+    }
+
+    /// Goes back to the first version.
+    pub(super) fn erase(&self) {
+        self.contents.send_modify(|contents| contents.history.clear());
+    }
+
+    /// How many watches were accepted.
+    pub(super) fn watches(&self) -> usize {
+        self.contents.borrow().watches
+    }
+
+    pub(super) fn all_lists(&self) -> usize {
+        self.contents.borrow().lists.values().sum()
+    }
+
     pub(super) fn fail(&self, resource: &str, fault: Option<Fault>) {
         self.contents.send_modify(|contents| {
             contents.faults.remove(resource);
@@ -155,7 +186,13 @@ async fn serve(mut stream: Stream, contents: Shared) -> io::Result<()> {
         contents.send_modify(|contents| contents.events.push(event.clone()));
         return respond(&mut stream, 201, &event).await;
     }
+    if query.contains("sendInitialEvents=true") {
+        let lines = streamed(&contents.borrow(), resource);
+        let Some(lines) = lines else { return respond(&mut stream, 422, &status(422)).await };
+        return stream.write_all(format!("{}{lines}", head(200)).as_bytes()).await;
+    }
     if is_watch {
+        contents.send_modify(|contents| contents.watches += 1);
         return follow(&mut stream, &contents, path, number("resourceVersion=").unwrap()).await;
     }
     contents.send_modify(|contents| *contents.lists.entry(resource.to_owned()).or_default() += usize::from(page == 0));
@@ -183,6 +220,15 @@ fn list_page(contents: &Contents, resource: &str, page: usize) -> Value {
     json!({"metadata": {"resourceVersion": contents.history.len().to_string(), "continue": next}, "items": items})
 }
 
+fn streamed(contents: &Contents, resource: &str) -> Option<String> {
+    let objects = contents.objects.iter().filter(|((kind, _), _)| kind == resource);
+    let annotations = json!({"k8s.io/initial-events-end": "true"});
+    let metadata = json!({"resourceVersion": contents.history.len().to_string(), "annotations": annotations});
+    let end = json!({"type": "BOOKMARK", "object": {"kind": "Any", "apiVersion": "v1", "metadata": metadata}});
+    let events = objects.map(|(_, object)| json!({"type": "ADDED", "object": object})).chain([end]);
+    contents.has_streams.then(|| events.map(|event| format!("{event}\n")).collect())
+}
+
 async fn follow(stream: &mut Stream, contents: &Shared, path: &str, mut version: usize) -> io::Result<()> {
     let resource = path.rsplit('/').next().unwrap();
     stream.write_all(head(200).as_bytes()).await?;
@@ -199,10 +245,10 @@ async fn follow(stream: &mut Stream, contents: &Shared, path: &str, mut version:
                 lines += &format!("{}\n", json!({"type": "ERROR", "object": status(410)}));
             }
             if contents.frozen.as_deref() != Some(resource) {
-                for (_, event) in contents.history[version..].iter().filter(|(kind, _)| kind == resource) {
+                for (_, event) in contents.history.iter().skip(version).filter(|(kind, _)| kind == resource) {
                     lines += &format!("{event}\n");
                 }
-                version = contents.history.len();
+                version = version.max(contents.history.len());
             }
         }
         stream.write_all(lines.as_bytes()).await?;
@@ -215,7 +261,8 @@ fn status(code: u16) -> Value {
 }
 
 fn head(code: u16) -> String {
-    format!("HTTP/1.1 {code} Mock\r\ncontent-type: application/json\r\nconnection: close\r\n\r\n")
+    let wait = if code == 429 { format!("retry-after: {RETRY_AFTER_S}\r\n") } else { String::new() };
+    format!("HTTP/1.1 {code} Mock\r\n{wait}content-type: application/json\r\nconnection: close\r\n\r\n")
 }
 
 async fn respond(stream: &mut Stream, code: u16, body: &Value) -> io::Result<()> {

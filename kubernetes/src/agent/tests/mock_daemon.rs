@@ -89,6 +89,7 @@ impl Contents {
     fn answer(&mut self, request: Request) -> Result<Response, Code> {
         let Request::Kubernetes(request) = request else { return Err(Code::Unsupported) };
         match request {
+            KubernetesRequest::Figures(_) => return Err(Code::Unsupported),
             KubernetesRequest::Piece { position, changes, is_last } => {
                 if position.number == 0 {
                     (self.pending, self.pending_policies) = Default::default();

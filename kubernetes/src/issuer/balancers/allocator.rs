@@ -1,7 +1,7 @@
 //! Decides which Service has which address. Nothing here does input or output, or reads a clock.
 //!
 //! Services first keep what they have, then get what they ask for, then what they had before, and then any address;
-//! the older Service always comes first. An address is given out only while no status shows it and no write that may still succeed has it.
+//! the older Service always comes first. A Service shares an address only if it asks for it. An address is given out only while no status shows it and no write that may still succeed has it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -15,6 +15,8 @@ use crate::edge::Pool;
 
 /// How many freed addresses are remembered.
 const REMEMBERED: usize = 1024;
+/// The most free addresses of a pool that are counted.
+const COUNTED: usize = 1024;
 /// The most addresses searched per range. A range may have no usable one among billions.
 const SEARCHED: usize = 1 << 16;
 
@@ -36,6 +38,8 @@ pub(super) struct Plan {
     pub(super) changes: Vec<Change>,
     /// The Services that lack an address, the oldest first.
     pub(super) refusals: Vec<(ObjectReference, Refusal)>,
+    /// The used and the free addresses of each pool.
+    pub(super) pools: BTreeMap<String, (u64, u64)>,
 }
 
 /// A new status for one version of a Service.
@@ -106,6 +110,7 @@ impl Allocator {
             round.grant_any(applicant, &self.freed);
         }
         let (mut plan, is_automatic) = (Plan::default(), facts.pools.iter().any(|(_, pool)| pool.is_automatic));
+        plan.pools = facts.pools.iter().map(|(name, pool)| ((*name).to_owned(), round.usage(pool))).collect();
         for Applicant { key, claim, mut granted, released, refusals } in applicants {
             // Another controller may still serve a Service that does not ask for the overlay.
             let is_for_us = is_automatic || claim.wish.as_ref().is_some_and(|wish| wish.is_explicit);
@@ -146,6 +151,8 @@ struct Round<'a> {
     facts: &'a Facts<'a>,
     /// The Service that has each address for good: one that is not ours, or one that was granted it.
     owners: BTreeMap<IpAddr, &'a str>,
+    /// All Services that were granted each address.
+    holders: BTreeMap<IpAddr, Vec<(&'a str, &'a Claim)>>,
     /// The addresses that a Service is giving up. They are free once its status shows that.
     leaving: BTreeSet<IpAddr>,
     /// The Services that have each address in `externalIPs`.
@@ -184,7 +191,18 @@ impl<'a> Round<'a> {
         applicants.sort_by_key(|applicant| &applicant.claim.created);
         // The nodes announce every address in the pools, whoever has assigned it.
         let room = MAX_ADDRESSES.saturating_sub(facts.egress.len() + owners.len());
-        (Self { facts, owners, leaving: BTreeSet::new(), external, room, free: BTreeMap::new() }, applicants)
+        (
+            Self {
+                facts,
+                owners,
+                holders: BTreeMap::new(),
+                leaving: BTreeSet::new(),
+                external,
+                room,
+                free: BTreeMap::new(),
+            },
+            applicants,
+        )
     }
 
     /// Lets a Service keep those of these addresses that it may still have.
@@ -221,7 +239,7 @@ impl<'a> Round<'a> {
         if applicant.has(family) || requested.iter().any(|other| Family::of(*other) == family && *other != address) {
             return Some("the Service asks for another address".to_owned());
         }
-        self.check(wish, address).err().map(|refusal| refusal.why())
+        self.check(applicant.claim, wish, address).err().map(|refusal| refusal.why())
     }
 
     fn grant_requested(&mut self, applicant: &mut Applicant<'a>) {
@@ -235,7 +253,7 @@ impl<'a> Round<'a> {
                 continue;
             }
             let rival = self.external.get(&address).into_iter().flatten().find(|key| **key != applicant.key);
-            match (self.check(wish, address), rival) {
+            match (self.check(applicant.claim, wish, address), rival) {
                 (Err(refusal), _) => applicant.refusals.push(refusal),
                 (Ok(()), Some(key)) => applicant.refusals.push(Refusal::Taken(address, "Service", (*key).to_owned())),
                 (Ok(()), None) if self.leaving.contains(&address) => {}
@@ -246,8 +264,7 @@ impl<'a> Round<'a> {
 
     /// Returns an address to the Service that had it, as after a mistake in its pool.
     fn restore(&mut self, applicant: &mut Applicant<'a>, address: IpAddr) {
-        let is_in_use = self.leaving.contains(&address) || self.external.contains_key(&address);
-        if !is_in_use && self.objection_to_keeping(applicant, address).is_none() {
+        if self.is_free(address) && self.objection_to_keeping(applicant, address).is_none() {
             self.grant(applicant, address);
         }
     }
@@ -285,13 +302,16 @@ impl<'a> Round<'a> {
 
     /// Whether a Service may have an address. `externalIPs` do not count here: anybody may write them, and they must not take a
     /// load balancer's address away.
-    fn check(&self, wish: &Wish, address: IpAddr) -> Result<(), Refusal> {
+    fn check(&self, claim: &Claim, wish: &Wish, address: IpAddr) -> Result<(), Refusal> {
         let mut pools = self.facts.pools.iter().filter(|(name, _)| wish.pool.as_ref().is_none_or(|it| it == name));
         if !pools.any(|(_, pool)| pool.contains(address)) {
             return Err(Refusal::Outside(address, wish.pool.clone()));
         }
         if !is_usable(address) {
             return Err(Refusal::Unusable(address));
+        }
+        if let Some(holders) = self.holders.get(&address) {
+            return holders.iter().try_for_each(|holder| claim.may_share(address, *holder));
         }
         if let Some((kind, name)) = self.owner(address) {
             return Err(Refusal::Taken(address, kind, name.to_owned()));
@@ -333,23 +353,33 @@ impl<'a> Round<'a> {
 
     /// As many free addresses of a pool as one plan can use.
     fn list_free(&self, pool: &Pool, family: Family, freed: &VecDeque<IpAddr>) -> VecDeque<(Option<usize>, IpAddr)> {
-        let is_free = |address: &IpAddr| {
-            let is_in_use = self.leaving.contains(address) || self.external.contains_key(address);
-            is_usable(*address) && !is_in_use && self.owner(*address).is_none()
-        };
         let places: BTreeMap<_, _> = freed.iter().enumerate().map(|(place, address)| (*address, place)).collect();
         let (mut free, mut seen) = (Vec::new(), BTreeSet::new());
         let all = ranges(pool, family).flat_map(|range| range.iter().take(SEARCHED));
-        for address in all.filter(is_free).filter(|address| seen.insert(*address)).take(self.room + places.len()) {
+        for address in
+            all.filter(|address| self.is_free(*address) && seen.insert(*address)).take(self.room + places.len())
+        {
             free.push((places.get(&address).copied(), address));
         }
         free.sort_by_key(|(place, _)| *place);
         free.into()
     }
 
+    fn is_free(&self, address: IpAddr) -> bool {
+        let is_in_use = self.leaving.contains(&address) || self.external.contains_key(&address);
+        is_usable(address) && !is_in_use && self.owner(address).is_none()
+    }
+
+    /// How many addresses of a pool Services have, and how many are free.
+    fn usage(&self, pool: &Pool) -> (u64, u64) {
+        let all = pool.ranges.iter().flat_map(|range| range.iter().take(2 * COUNTED));
+        let free: BTreeSet<IpAddr> = all.filter(|address| self.is_free(*address)).take(COUNTED).collect();
+        (self.owners.keys().filter(|address| pool.contains(**address)).count() as u64, free.len() as u64)
+    }
+
     fn grant(&mut self, applicant: &mut Applicant<'a>, address: IpAddr) {
-        self.owners.insert(address, applicant.key);
-        self.room -= 1;
+        self.room -= usize::from(self.owners.insert(address, applicant.key).is_none());
+        self.holders.entry(address).or_default().push((applicant.key, applicant.claim));
         applicant.granted.push(address);
     }
 }

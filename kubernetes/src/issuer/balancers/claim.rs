@@ -20,6 +20,8 @@ const CLASS: &str = "overlay.internal/edge";
 const ADDRESSES_ANNOTATION: &str = "overlay/addresses";
 /// The annotation that asks for a certain pool.
 const POOL_ANNOTATION: &str = "overlay/pool";
+/// The annotation by which Services of different namespaces agree to share an address.
+const SHARE_ANNOTATION: &str = "overlay/share";
 /// The type of the condition. Its message is the addresses, separated by commas. `overlayctl kubernetes remove` reads it too.
 const CONDITION: &str = "overlay.internal/AddressAssigned";
 
@@ -58,6 +60,11 @@ pub(super) struct Wish {
     pub(super) addresses: Result<Vec<IpAddr>, Refusal>,
     /// The pool that it asks for.
     pub(super) pool: Option<String>,
+    /// The protocol and number of each of its ports.
+    ports: Vec<(String, u64)>,
+    share_key: Option<String>,
+    /// With `externalTrafficPolicy: Local`, its selector, which decides the nodes that can announce its address.
+    local_selector: Option<String>,
 }
 
 impl Claim {
@@ -88,6 +95,28 @@ impl Claim {
         (is_ours || [&claim.ingress, &claim.assigned, &claim.external].iter().any(|it| !it.is_empty())).then_some(claim)
     }
 
+    /// Checks that it can have an address together with the Service `key`. The answer is the same the other way round.
+    pub(super) fn may_share(&self, address: IpAddr, (key, other): (&str, &Self)) -> Result<(), Refusal> {
+        let wishes = self.wish.as_ref().zip(other.wish.as_ref());
+        let Some((own, theirs)) = wishes.filter(|(own, theirs)| !own.ports.is_empty() && !theirs.ports.is_empty())
+        else {
+            return Err(Refusal::Taken(address, "Service", key.to_owned()));
+        };
+        let is_neighbour = self.namespace == other.namespace;
+        let has_same_pods =
+            own.local_selector.is_none() || is_neighbour && own.local_selector.as_deref() != Some("null");
+        let why = if let Some((protocol, port)) = own.ports.iter().find(|port| theirs.ports.contains(port)) {
+            format!("both use {protocol} port {port}")
+        } else if !is_neighbour && (own.share_key.is_none() || own.share_key != theirs.share_key) {
+            format!("they are in different namespaces and lack a common value of the annotation {SHARE_ANNOTATION}")
+        } else if own.local_selector != theirs.local_selector || !has_same_pods {
+            "externalTrafficPolicy Local must be set on both, with the same pods".to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(Refusal::Unshared(address, key.to_owned(), why))
+    }
+
     /// A reference to this version of the Service.
     pub(super) fn reference(&self) -> ObjectReference {
         ObjectReference {
@@ -107,6 +136,7 @@ impl Wish {
         let given = |value: &Value| value.as_str().map(str::trim).filter(|text| !text.is_empty()).map(str::to_owned);
         let family = |name| [Family::Ipv4, Family::Ipv6].into_iter().find(|family| family.name() == name);
         let families: Vec<_> = texts(&spec["ipFamilies"]).filter_map(family).collect();
+        let port = |port: &Value| Some((port["protocol"].as_str().unwrap_or("TCP").to_owned(), port["port"].as_u64()?));
         let requested = given(&annotations[ADDRESSES_ANNOTATION]).or_else(|| given(&spec["loadBalancerIP"]));
         Self {
             is_explicit: spec["loadBalancerClass"] == CLASS
@@ -114,6 +144,9 @@ impl Wish {
             is_flexible: spec["ipFamilyPolicy"] == "PreferDualStack",
             addresses: requested.map_or(Ok(Vec::new()), |text| parse_request(&text, &families)),
             pool: given(&annotations[POOL_ANNOTATION]).map(|name| printable(&name, QUOTED_BYTES)),
+            ports: spec["ports"].as_array().into_iter().flatten().filter_map(port).collect(),
+            share_key: given(&annotations[SHARE_ANNOTATION]),
+            local_selector: (spec["externalTrafficPolicy"] == "Local").then(|| spec["selector"].to_string()),
             families,
         }
     }

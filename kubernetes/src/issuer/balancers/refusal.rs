@@ -40,6 +40,8 @@ pub(super) enum Refusal {
     Unusable(IpAddr),
     /// Another object has the address. Holds its kind and its name.
     Taken(IpAddr, &'static str, String),
+    /// Another load balancer has the address, and the two cannot share it. Holds its name and the reason.
+    Unshared(IpAddr, String, String),
     /// None of the pools that it may use has the family. Holds the pool that it asks for.
     NoPool(Family, Option<String>),
     /// The pools that it may use have no free address of the family. Holds the pool that it asks for.
@@ -63,6 +65,7 @@ impl Refusal {
             Self::Outside(address, Some(name)) => format!("{address} is not in the AddressPool {name}"),
             Self::Unusable(address) => format!("{address} is reserved, or may stand for a whole subnet"),
             Self::Taken(address, kind, name) => format!("the {kind} {name} has {address}"),
+            Self::Unshared(address, name, why) => format!("the Service {name} has {address}, and {why}"),
             Self::NoPool(family, pool) => format!("there is no {} range in {}", family.name(), pools(pool)),
             Self::Exhausted(family, pool) => format!("no {} address is free in {}", family.name(), pools(pool)),
             Self::Limit => format!("the cluster has reached its limit of {MAX_ADDRESSES} public and egress addresses"),
@@ -77,6 +80,7 @@ impl Refusal {
             Self::Outside(..) => "add it to the pool, or ask for another address; see `kubectl get addresspools`",
             Self::Unusable(_) => "ask for another address",
             Self::Taken(..) => "ask for another address, or free this one; the Service then gets it",
+            Self::Unshared(..) => "change that to share the address, or ask for another one",
             Self::NoPool(..) => "add such a range, or name a pool that has one in the annotation overlay/pool",
             Self::Exhausted(..) => "add a range to the pool, or delete a Service that has one of its addresses",
             Self::Limit => "delete a Service of the type LoadBalancer, or put several behind one ingress controller",

@@ -228,6 +228,30 @@ fn services_get_their_addresses_back_after_a_mistake_in_their_pool() {
 }
 
 #[test]
+fn services_that_ask_for_one_address_share_it_unless_they_would_clash() {
+    let second_gets_it = |first: Value, second: Value| {
+        let mut bed = Bed::with_pool(&["192.0.2.1-192.0.2.9"]);
+        for (name, protocol, more) in [("tcp", "TCP", first), ("udp", "UDP", second)] {
+            let ports = json!([{"protocol": protocol, "port": 53}]);
+            bed.put(name, json!({"spec": {"loadBalancerIP": "192.0.2.5", "ports": ports, "selector": {"app": "dns"}}}));
+            bed.put(name, more);
+        }
+        let refusals = bed.converge();
+        assert_eq!(bed.addresses("tcp"), "192.0.2.5");
+        assert_eq!(refusals.is_empty(), bed.addresses("udp") == "192.0.2.5", "{refusals:?}");
+        refusals.is_empty()
+    };
+    let place = |namespace, key| json!({"metadata": {"namespace": namespace, "annotations": {"overlay/share": key}}});
+    let local = |app| json!({"spec": {"externalTrafficPolicy": "Local", "selector": {"app": app}}});
+    assert!(second_gets_it(json!({}), json!({})));
+    assert!(!second_gets_it(json!({}), json!({"spec": {"ports": [{"port": 53}]}})));
+    assert!(second_gets_it(place("a", "dns"), place("b", "dns")));
+    assert!(!second_gets_it(place("a", ""), place("b", "")) && !second_gets_it(place("a", ""), place("b", "dns")));
+    assert!(second_gets_it(local("dns"), local("dns")));
+    assert!(!second_gets_it(local("dns"), local("web")) && !second_gets_it(json!({}), local("dns")));
+}
+
+#[test]
 fn ten_thousand_services_get_what_egress_addresses_leave_of_the_limit() {
     let mut bed = Bed::with_pool(&["10.0.0.0/8"]);
     bed.egress.insert("mail".to_owned(), vec![ip("192.0.2.9"), ip("2001:db8::9")]);

@@ -28,7 +28,8 @@ fn setting_replaces_the_addresses_of_the_node() {
     store.declare_node_port_ranges(&["198.51.100.0/24".parse().unwrap()]);
     assert_eq!(node_port_ranges(store.take_whole()), json!(["198.51.100.0/24"]));
     store.update_node(one::<Node>(&node("192.0.2.2")));
-    assert_eq!(store.take_difference(), None);
+    let cluster = store.take_difference().unwrap().cluster.unwrap();
+    assert_eq!(json!([cluster.node_port_ranges, cluster.underlay]), json!([["198.51.100.0/24"], ["192.0.2.2"]]));
 }
 
 #[test]

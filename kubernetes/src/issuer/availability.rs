@@ -1,0 +1,157 @@
+//! Keeps the condition `NetworkUnavailable` of each Node true to what the overlay sees.
+//!
+//! A kubelet does not notice that its node's overlayd is down. Kubernetes turns the condition into a taint, so no new pod is sent there.
+//! Nothing is written to a Node that works and never had the condition.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use kube::Api;
+use kube::api::{Patch, PatchParams};
+use overlay_control::Code;
+use overlay_control::api::{ControlState, DataState, call};
+use serde_json::json;
+
+use super::cluster::{Cluster, request};
+use crate::admission::{self, node::NodeInfo};
+use crate::events;
+
+/// How often overlayd is asked about the members.
+const INTERVAL: Duration = Duration::from_secs(3);
+/// How long a member may be down. A restart of its container takes a few seconds.
+const GRACE: Duration = Duration::from_secs(30);
+
+/// The state of a node's network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Network {
+    Works,
+    Down,
+}
+
+/// Sets and clears the condition, for ever.
+pub(super) async fn run(cluster: &Cluster) {
+    let (daemon, mut tracker) = (cluster.daemon.clone(), Tracker::default());
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let Ok(nodes) = cluster.nodes().await else { continue };
+        let own = admission::node::host_name(&cluster.settings.node_name);
+        let seen = match daemon.call(call::Status).await {
+            Ok(status) if status.host.name == own => {
+                let network = |control, data| match (control, data) {
+                    (ControlState::Up, DataState::Up) => Some(Network::Works),
+                    (ControlState::Down | ControlState::Unknown, _) => Some(Network::Down),
+                    // Others reach it, so the fault may be on the way from here.
+                    _ => None,
+                };
+                let peers = status.peers.into_iter().filter_map(|it| Some((it.name, network(it.control, it.data)?)));
+                peers.chain([(own.clone(), Network::Works)]).collect()
+            }
+            Err(error) if error.code == Code::NotRunning.name() => [(own.clone(), Network::Down)].into(),
+            Ok(_) | Err(_) => BTreeMap::new(),
+        };
+        cluster.figures.lock().unavailable_nodes = nodes.values().filter(|node| node.is_unavailable).count() as u64;
+        let mut problems = Vec::new();
+        for (node, network) in tracker.changes(nodes.values(), seen, &own, Instant::now()) {
+            if let Err(error) = write(cluster, node, network).await {
+                problems.push(admission::problem(error));
+                break;
+            }
+        }
+        problems.iter().for_each(|problem| cluster.events.problem(&events::node(&cluster.settings.node_name), problem));
+        cluster.problems.set("conditions", problems);
+    }
+}
+
+/// Since when each Ready node has been down, by its name.
+#[derive(Debug, Default)]
+struct Tracker(BTreeMap<String, Instant>);
+
+impl Tracker {
+    /// The Nodes whose condition is wrong, each with its true state. `seen` is by the names of members, and `own` is this one.
+    fn changes<'a>(
+        &mut self,
+        nodes: impl Iterator<Item = &'a NodeInfo>,
+        mut seen: BTreeMap<String, Network>,
+        own: &str,
+        now: Instant,
+    ) -> Vec<(&'a NodeInfo, Network)> {
+        let nodes: Vec<&NodeInfo> = nodes.filter(|node| !node.is_on_flannel).collect();
+        let others = nodes.iter().filter(|node| node.is_ready && node.facts.name != own);
+        let others: Vec<Network> = others.filter_map(|node| seen.get(&node.facts.name).copied()).collect();
+        // A node that reaches none of several others is cut off itself. Marking those would leave the cluster without any.
+        if others.len() > 1 && !others.contains(&Network::Works) {
+            seen = [(own.to_owned(), Network::Down)].into();
+        }
+        let (before, mut changes) = (std::mem::take(&mut self.0), Vec::new());
+        for node in nodes {
+            match seen.get(&node.facts.name) {
+                Some(Network::Works) if node.is_unavailable => changes.push((node, Network::Works)),
+                // Kubernetes keeps pods off a node that is not Ready.
+                Some(Network::Down) if node.is_ready => {
+                    let since = before.get(&node.name).copied().unwrap_or(now);
+                    self.0.insert(node.name.clone(), since);
+                    changes.extend((now >= since + GRACE && !node.is_unavailable).then_some((node, Network::Down)));
+                }
+                _ => {}
+            }
+        }
+        changes
+    }
+}
+
+async fn write(cluster: &Cluster, node: &NodeInfo, network: Network) -> Result<(), overlay_control::ApiError> {
+    let (status, reason, message) = match network {
+        Network::Works => ("False", "OverlayIsUp", "The overlay carries this node's traffic"),
+        Network::Down => (
+            "True",
+            "OverlayIsDown",
+            "The node's overlayd does not answer, so its pods are cut off. See `kubectl -n overlay-system get pods -o wide`",
+        ),
+    };
+    let now = Time(Timestamp::now());
+    let condition = json!({
+        "type": "NetworkUnavailable", "status": status, "reason": reason, "message": message,
+        "lastTransitionTime": now, "lastHeartbeatTime": now,
+    });
+    let (nodes, patch) = (Api::<Node>::all(cluster.client.clone()), json!({ "status": { "conditions": [condition] } }));
+    let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
+    request("write the status of Nodes", nodes.patch_status(&node.name, &params, &patch)).await?;
+    cluster.note(&node.name, reason, message);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The changes after the grace period. Each word is a node: up or down, and with `!` if it has the condition. The first is the own.
+    fn changes(words: &str) -> Vec<String> {
+        let (mut nodes, mut seen) = (Vec::new(), BTreeMap::new());
+        for (number, word) in words.split(' ').enumerate() {
+            let node = NodeInfo::example(&format!("n{number}"), 0, &[]);
+            let (is_ready, is_on_flannel) = (!word.contains("off"), word.contains("flannel"));
+            seen.insert(node.name.clone(), if word.starts_with("up") { Network::Works } else { Network::Down });
+            nodes.push(NodeInfo { is_unavailable: word.ends_with('!'), is_ready, is_on_flannel, ..node });
+        }
+        let (mut tracker, start) = (Tracker::default(), Instant::now());
+        let early = tracker.changes(nodes.iter(), seen.clone(), "n0", start);
+        assert!(early.iter().all(|(_, network)| *network == Network::Works), "{early:?}");
+        let changes = tracker.changes(nodes.iter(), seen, "n0", start + GRACE);
+        changes.into_iter().map(|(node, network)| format!("{} {network:?}", node.name)).collect()
+    }
+
+    #[test]
+    fn condition_is_set_after_the_grace_period_and_cleared_at_once() {
+        assert_eq!(changes("up! up down down! up!"), ["n0 Works", "n2 Down", "n4 Works"]);
+        assert_eq!(changes("up up off flannel"), [""; 0]);
+        assert_eq!(changes("up down"), ["n1 Down"]);
+    }
+
+    #[test]
+    fn issuer_that_is_cut_off_marks_only_its_own_node() {
+        assert_eq!(changes("up down down down"), ["n0 Down"]);
+    }
+}
