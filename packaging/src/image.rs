@@ -3,8 +3,8 @@
 //! An image is written in the format of `docker save`, which `ctr`, `podman` and `docker` all load under the name inside it.
 //! The same files give the same bytes: names are sorted, and owners, modes and times are fixed.
 
-mod foreign;
 mod licences;
+mod second_nft;
 mod system;
 
 use std::fmt::Write as _;
@@ -42,8 +42,12 @@ const STATIC_PLUGIN: &str = "overlay-cni-static";
 /// Where the image has its licence texts.
 const DOCUMENTS: &str = "usr/share/doc";
 /// The code that decides what is in the image. A change to it makes earlier archives stale.
-const RECIPE: [&str; 3] =
-    [include_str!("image.rs"), include_str!("image/system.rs"), include_str!("image/licences.rs")];
+const RECIPE: [&str; 4] = [
+    include_str!("image.rs"),
+    include_str!("image/second_nft.rs"),
+    include_str!("image/system.rs"),
+    include_str!("image/licences.rs"),
+];
 
 /// The names under which cargo builds the programs of overlayd's image.
 pub fn program_names() -> [&'static str; 4] {
@@ -184,6 +188,7 @@ fn fill(tree: &Path, programs: &[PathBuf], system: &system::Files, architecture:
         fs::set_permissions(&target, fs::Permissions::from_mode(0o755))?;
     }
     system.copy_to(tree)?;
+    second_nft::add(tree, system, architecture)?;
     symlink("../run", tree.join("var/run"))?;
     fs::write(tree.join("etc/passwd"), "root:x:0:0:root:/:/usr/sbin/nologin\n")?;
     fs::write(tree.join("etc/group"), "root:x:0:\n")?;

@@ -3,6 +3,7 @@
 //! `cargo lab image` and the tests' Kubernetes clusters both get the image from here.
 
 pub mod binaries;
+pub mod debian;
 pub mod image;
 pub mod platform;
 pub mod process;

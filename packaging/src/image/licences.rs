@@ -43,6 +43,11 @@ pub(super) fn copy_of_packages(files: &Files, documents: &Path, common: &Path) -
     Ok(fs::write(documents.join("PACKAGES"), format!("{heading}{versions}"))?)
 }
 
+/// The version of a package in the system that the files are from.
+pub(super) fn version_of(files: &Files, package: &str) -> Result<String> {
+    run(dpkg_query(files).args(["--show", "--showformat", "${Version}", package]))
+}
+
 fn dpkg_query(files: &Files) -> Command {
     let mut command = Command::new("dpkg-query");
     command.arg("--admindir").arg(files.root.join("var/lib/dpkg"));

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::foreign;
+use crate::debian::{self, Origin};
 use crate::platform::Architecture;
 
 /// Files and the Debian packages that have them.
@@ -50,23 +50,42 @@ impl Files {
 
     /// Fetches the files for another architecture into an empty directory, with the libraries that they need.
     pub(super) fn fetch(architecture: Architecture, directory: &Path) -> Result<Self> {
-        let root = foreign::unpack(architecture, &FILES.map(|(_, package)| package), directory)?;
+        let root = debian::unpack(Origin { architecture, suite: None }, &Self::packages(), directory)?;
         let mut files = Self::without_libraries(architecture, root.canonicalize()?)?;
-        let needed = foreign::libraries(architecture, &files.root, &files.paths)?;
+        let needed = debian::libraries(architecture, &files.root, &files.paths)?;
         files.paths.extend(needed);
         Ok(files)
+    }
+
+    /// Only `nft` and what it loads, from a root with packages of another suite.
+    pub(super) fn of_nft(architecture: Architecture, root: PathBuf) -> Result<Self> {
+        let mut files = Self::without_libraries(architecture, root)?;
+        files.paths.retain(|path| FILES[1..].iter().all(|(other, _)| path != Path::new(other)));
+        let needed = debian::libraries(architecture, &files.root, &files.paths)?;
+        files.paths.extend(needed);
+        Ok(files)
+    }
+
+    /// The packages that have the files.
+    pub(super) fn packages() -> [&'static str; FILES.len()] {
+        FILES.map(|(_, package)| package)
+    }
+
+    /// The paths of the files in their system.
+    pub(super) fn paths(&self) -> impl Iterator<Item = &PathBuf> {
+        self.paths.iter()
     }
 
     fn without_libraries(architecture: Architecture, root: PathBuf) -> Result<Self> {
         let mut paths = BTreeSet::new();
         for (path, package) in FILES {
-            let is_there = foreign::real_path(&root, Path::new(path)).is_ok();
+            let is_there = debian::real_path(&root, Path::new(path)).is_ok();
             ensure!(is_there, "the image needs {path}; `apt-get install {package}` provides it");
             paths.insert(PathBuf::from(path));
         }
         // nft and iptables load these to print rules that iptables has made.
         let extensions = PathBuf::from(format!("/usr/lib/{}-linux-gnu/xtables", architecture.name()));
-        for entry in fs::read_dir(foreign::real_path(&root, &extensions)?)? {
+        for entry in fs::read_dir(debian::real_path(&root, &extensions)?)? {
             let name = entry?.file_name();
             if ["libxt_", "libipt_", "libip6t_"].iter().any(|start| name.to_string_lossy().starts_with(start)) {
                 paths.insert(extensions.join(name));
@@ -77,7 +96,7 @@ impl Files {
 
     /// Where the files really are on this machine.
     pub(super) fn sources(&self) -> Result<Vec<PathBuf>> {
-        self.paths.iter().map(|path| foreign::real_path(&self.root, path)).collect()
+        self.paths.iter().map(|path| debian::real_path(&self.root, path)).collect()
     }
 
     /// Copies the files into a tree. A link among them becomes the file that it leads to.
