@@ -1,6 +1,7 @@
 //! The command line as `clap` parses it.
 
 mod capture;
+mod cluster_access;
 mod dns;
 mod edge;
 mod kubernetes;
@@ -28,7 +29,8 @@ pub(crate) use nat::{HostPort, Nat, Target};
 pub(crate) use plugin::{Cni, CniOptions, Docker, DockerParts, Plugin, Podman, PodmanOptions};
 
 pub(crate) use capture::{Capture, CaptureVerdictWord, Trace};
-pub(crate) use kubernetes::{ClusterAccess, Kubernetes, KubernetesPolicy, PolicyTry, Removal};
+pub(crate) use cluster_access::{ClusterAccess, NodeChoice};
+pub(crate) use kubernetes::{Kubernetes, KubernetesPolicy, PolicyTry, Removal};
 pub(crate) use limit::{Limit, LimitDirection};
 pub(crate) use membership::{Ca, Cert, Init, Invite, Join, Node, Token};
 pub(crate) use network::{Ipam, Network};
@@ -318,6 +320,8 @@ pub(crate) enum Flow {
         /// At most this many.
         #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=4000))]
         limit: u32,
+        #[command(flatten)]
+        choice: NodeChoice,
     },
     /// Cut flows.
     Kill {

@@ -114,6 +114,9 @@ impl Context<'_> {
 pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
     let mut context = Context { socket: args.global.socket, client: None, output };
     let context = &mut context;
+    if let Some(code) = kubernetes::run_on_nodes(context, args.command.as_ref())? {
+        return Ok(code);
+    }
     match args.command {
         None => status::run(context, status::Check::Off, status::View::Full),
         Some(Command::Status { check, problems }) => {

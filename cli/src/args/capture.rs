@@ -37,6 +37,8 @@ pub(crate) struct Trace {
     /// Show only what refuses the packet, and what would permit it.
     #[arg(long)]
     pub(crate) why_not: bool,
+    #[command(flatten)]
+    pub(crate) choice: super::NodeChoice,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -5,13 +5,17 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
+use super::{ClusterAccess, NodeChoice};
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Kubernetes {
     /// Look at a cluster before installing the overlay; changes nothing. Runs `kubectl`.
     Check(ClusterAccess),
-    /// The Services and network policies that this node's daemon has in force.
+    /// On a node, the Services and network policies in force. Elsewhere, the health of all nodes; runs `kubectl`.
     #[command(visible_alias = "show")]
-    Status,
+    Status(NodeChoice),
+    /// The same as `overlayctl trace`.
+    Trace(super::Trace),
     /// Take the overlay off every node and out of the cluster. Runs `kubectl`.
     Remove(Removal),
     /// NetworkPolicies and ClusterNetworkPolicies.
@@ -42,17 +46,6 @@ pub(crate) struct PolicyTry {
     pub(crate) delete: bool,
     #[command(flatten)]
     pub(crate) access: ClusterAccess,
-}
-
-/// Which cluster `kubectl` talks to.
-#[derive(Debug, Args)]
-pub(crate) struct ClusterAccess {
-    /// The kubeconfig file, if not the one that `kubectl` finds by itself.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) kubeconfig: Option<PathBuf>,
-    /// The context of the kubeconfig, if not the current one.
-    #[arg(long, value_name = "NAME")]
-    pub(crate) context: Option<String>,
 }
 
 #[derive(Debug, Args)]

@@ -5,7 +5,7 @@ use overlay_control::codes::{Code, exit};
 
 use super::Context;
 use crate::args::{self, FlowSelect};
-use crate::output::{Failure, Outcome};
+use crate::output::{Failure, Outcome, Output};
 use crate::table::Table;
 use crate::units;
 
@@ -14,15 +14,14 @@ const CONTAINER_COLUMNS: [&str; 2] = ["FROM-CONTAINER", "TO-CONTAINER"];
 
 pub(super) fn run(context: &mut Context<'_>, verb: args::Flow) -> Outcome {
     match verb {
-        args::Flow::List { select, limit } => {
-            let Flows { flows, more } = context.call(call::FlowList { selector: selector(select)?, limit })?;
+        args::Flow::List { select, limit, .. } => {
+            let listed = context.call(call::FlowList { selector: selector(select)?, limit })?;
             if context.output.json {
-                context.output.object("flow-list", &serde_json::json!({ "flows": flows, "more": more }))?;
-                return Ok(exit::OK);
-            }
-            context.output.table(&table(&flows), "no flows")?;
-            if more {
-                context.output.note("there are more; narrow it down with --from, --to, --port or --peer")?;
+                context
+                    .output
+                    .object("flow-list", &serde_json::json!({ "flows": listed.flows, "more": listed.more }))?;
+            } else {
+                print(context.output, &listed)?;
             }
             Ok(exit::OK)
         }
@@ -42,6 +41,14 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Flow) -> Outcome {
             Ok(exit::OK)
         }
     }
+}
+
+pub(super) fn print(output: &mut Output, listed: &Flows) -> Result<(), Failure> {
+    output.table(&table(&listed.flows), "no flows")?;
+    if listed.more {
+        output.note("there are more; narrow it down with --from, --to, --port or --peer")?;
+    }
+    Ok(())
 }
 
 fn table(flows: &[Flow]) -> Table {

@@ -2,23 +2,45 @@
 
 mod check;
 mod kubectl;
+mod nodes;
 mod objects;
 mod policy;
 mod remove;
+mod workstation;
 
-use overlay_control::api::{Handler, KubeProxy, NetworkPolicyStatus, ServiceTraffic, call};
+use overlay_control::api::{NetworkPolicyStatus, call};
 use overlay_control::codes::exit;
 
-use super::Context;
-use crate::args::{Kubernetes, KubernetesPolicy};
-use crate::output::Outcome;
+use super::status::handler;
+use super::{Context, trace};
+use crate::args::{Command, Flow, Kubernetes, KubernetesPolicy};
+use crate::output::{Failure, Outcome};
 use crate::units;
 use kubectl::Kubectl;
+use workstation::Cluster;
+
+/// Runs a command on a cluster's nodes if it is meant for them, and returns its exit code.
+pub(super) fn run_on_nodes(context: &mut Context<'_>, command: Option<&Command>) -> Result<Option<u8>, Failure> {
+    match command {
+        Some(Command::Kubernetes(Kubernetes::Status(choice))) => {
+            Cluster::meant_by(context, choice)?.map(|cluster| cluster.status(context.output))
+        }
+        Some(Command::Trace(words) | Command::Kubernetes(Kubernetes::Trace(words))) => {
+            Cluster::meant_by(context, &words.choice)?.map(|cluster| cluster.trace(context.output, words))
+        }
+        Some(Command::Flow(Flow::List { choice, .. })) => {
+            Cluster::meant_by(context, choice)?.map(|cluster| cluster.flows(context.output))
+        }
+        _ => None,
+    }
+    .transpose()
+}
 
 pub(super) fn run(context: &mut Context<'_>, verb: Kubernetes) -> Outcome {
     match verb {
         Kubernetes::Check(access) => check::run(context.output, &Kubectl::new(&access)),
-        Kubernetes::Status => status(context),
+        Kubernetes::Status(_) => status(context),
+        Kubernetes::Trace(words) => trace::run(context, &words),
         Kubernetes::Remove(removal) => remove::run(context.output, &removal),
         Kubernetes::Policy(KubernetesPolicy::Try(words)) => policy::run(context.output, &words),
         Kubernetes::Policy(KubernetesPolicy::TryHere) => policy::run_here(context),
@@ -77,22 +99,4 @@ fn policy_lines(status: &NetworkPolicyStatus) -> Vec<(&'static str, String)> {
         lines.push(("pods cut off", format!("{}, until the agent sends their labels", status.awaited_pods)));
     }
     lines
-}
-
-/// The handler of each kind of Service traffic, in one line.
-pub(super) fn traffic_summary(traffic: &ServiceTraffic) -> String {
-    let (pods, others) = (handler(traffic.pods, traffic), handler(traffic.outside, traffic));
-    if pods == others {
-        return format!("{pods} for pods, the node and the outside");
-    }
-    format!("{pods} for pods; {others} for the node and the outside")
-}
-
-fn handler(handler: Handler, traffic: &ServiceTraffic) -> String {
-    match (handler, traffic.kube_proxy) {
-        (Handler::Overlayd, _) => "overlayd".to_owned(),
-        (Handler::KubeProxy, Some(KubeProxy { mode, running: true, .. })) => format!("kube-proxy ({mode})"),
-        (Handler::KubeProxy, Some(KubeProxy { mode, .. })) => format!("kube-proxy ({mode}, not running)"),
-        (Handler::KubeProxy, None) => "kube-proxy".to_owned(),
-    }
 }

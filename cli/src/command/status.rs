@@ -1,6 +1,9 @@
 //! `overlayctl status`.
 
-use overlay_control::api::{ControlState, DataState, FastPathStatus, Health, PeerStatus, Problem, Status, call};
+use overlay_control::api::{
+    ControlState, DataState, FastPathStatus, Handler, Health, KubeProxy, PeerStatus, Problem, ServiceTraffic, Status,
+    call,
+};
 use overlay_control::codes::exit;
 
 use super::Context;
@@ -80,7 +83,7 @@ fn overview(output: &mut Output, status: &Status) -> Result<(), Failure> {
         fast_path_lines(fast_path, output.width()).iter().try_for_each(|line| output.line(line))?;
     }
     if let Some(traffic) = &status.service_traffic {
-        field(output, "services", &super::kubernetes::traffic_summary(traffic))?;
+        field(output, "services", &traffic_summary(traffic))?;
     }
     if !status.edge.is_empty() {
         field(output, "edge", &super::edge::summary(&status.edge))?;
@@ -236,6 +239,24 @@ fn explain(output: &mut Output, label: (Style, &str), problem: &Problem) -> Resu
     output.paragraph((Style::Heading, "  why: "), &problem.why, CONTINUED_AT)?;
     // This line is often a command to copy, so it is never broken.
     output.styled(&[(Style::Heading, "  next: "), (Style::Plain, &problem.next)])
+}
+
+/// The handler of each kind of Service traffic, in one line.
+fn traffic_summary(traffic: &ServiceTraffic) -> String {
+    let (pods, others) = (handler(traffic.pods, traffic), handler(traffic.outside, traffic));
+    if pods == others {
+        return format!("{pods} for pods, the node and the outside");
+    }
+    format!("{pods} for pods; {others} for the node and the outside")
+}
+
+pub(super) fn handler(handler: Handler, traffic: &ServiceTraffic) -> String {
+    match (handler, traffic.kube_proxy) {
+        (Handler::Overlayd, _) => "overlayd".to_owned(),
+        (Handler::KubeProxy, Some(KubeProxy { mode, running: true, .. })) => format!("kube-proxy ({mode})"),
+        (Handler::KubeProxy, Some(KubeProxy { mode, .. })) => format!("kube-proxy ({mode}, not running)"),
+        (Handler::KubeProxy, None) => "kube-proxy".to_owned(),
+    }
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod facts;
+mod neighbours;
 mod ranges;
 #[cfg(test)]
 mod tests;
@@ -47,7 +48,10 @@ fn gather(kubectl: &Kubectl) -> Result<Facts, ApiError> {
         network_policies: get(&["networkpolicies.networking.k8s.io", "--all-namespaces"]),
         service_cidrs: get(&["servicecidrs"]),
         kubeadm: get(&["configmap", "kubeadm-config", "--namespace", "kube-system"]),
-        settings: get(&["configmap", "overlay-settings", "--namespace", NAMESPACE]),
+        namespace: get(&["namespace", NAMESPACE]),
+        config_maps: get(&["configmaps", "--namespace", NAMESPACE]),
+        webhooks: get(&["validatingwebhookconfigurations,mutatingwebhookconfigurations"]),
+        api_servers: get(&["endpointslice", "kubernetes", "--namespace", "default"]),
         local_mtus: overlay_plugins::host_links::address_mtus().unwrap_or_default(),
     })
 }
@@ -55,5 +59,6 @@ fn gather(kubectl: &Kubectl) -> Result<Facts, ApiError> {
 fn judge(facts: &Facts) -> Vec<Finding> {
     let mut findings = ranges::check(facts);
     findings.extend(cluster::check(facts));
+    findings.extend(neighbours::check(facts));
     findings
 }

@@ -7,10 +7,11 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use overlay_control::api::ApiError;
-use overlay_control::codes::Code;
+use overlay_control::codes::{Code, exit};
 use serde_json::Value;
 
 use crate::args::ClusterAccess;
+use crate::output::printable_lines;
 
 /// The most that [`Kubectl::attempt`] reads from one stream.
 const MAX_PRINTED_BYTES: u64 = 64 << 20;
@@ -103,6 +104,19 @@ impl Kubectl {
             (false, true) => Err(format!("kubectl ended with {status}")),
             (false, false) => Err(said),
         })
+    }
+
+    /// Runs `kubectl exec` with this program's standard output, and returns the exit code of the command.
+    pub(super) fn pass_through(&self, words: &[&str]) -> Result<u8, ApiError> {
+        let mut command = Command::new("kubectl");
+        command.args(&self.0).args(words).stdin(Stdio::null()).stdout(Stdio::inherit());
+        let output = command.stderr(Stdio::piped()).output().map_err(not_run)?;
+        let said = String::from_utf8_lossy(&output.stderr);
+        for line in said.lines().filter(|line| !line.starts_with("command terminated with exit code")) {
+            // If standard error is closed, there is nowhere left to report to.
+            let _ = writeln!(std::io::stderr(), "{}", printable_lines(line));
+        }
+        Ok(output.status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(exit::FAILED))
     }
 
     fn spawn(&self, words: &[&str]) -> Result<Child, ApiError> {

@@ -1,5 +1,8 @@
 //! Reads Kubernetes objects as `kubectl` prints them. A field that is missing or of another type reads as empty.
 
+use std::net::IpAddr;
+
+use overlay_wire::Prefix;
 use serde_json::Value;
 
 /// The namespace of `dist/kubernetes/overlayd.yaml`.
@@ -35,6 +38,21 @@ pub(super) fn full_name(object: &Value) -> String {
 pub(super) fn readiness(node: &Value) -> &str {
     let ready = list(&node["status"]["conditions"]).iter().find(|condition| condition["type"] == "Ready");
     ready.map_or("Unknown", |condition| text(&condition["status"]))
+}
+
+/// A node's condition NetworkUnavailable, if it is true.
+pub(super) fn network_unavailable(node: &Value) -> Option<&Value> {
+    list(&node["status"]["conditions"]).iter().find(|it| it["type"] == "NetworkUnavailable" && it["status"] == "True")
+}
+
+/// A node's podCIDRs.
+pub(super) fn pod_cidrs(node: &Value) -> Vec<Prefix> {
+    list(&node["spec"]["podCIDRs"]).iter().filter_map(|cidr| text(cidr).parse().ok()).collect()
+}
+
+/// A node's own addresses.
+pub(super) fn addresses(node: &Value) -> impl Iterator<Item = IpAddr> {
+    list(&node["status"]["addresses"]).iter().filter_map(|entry| text(&entry["address"]).parse().ok())
 }
 
 /// Whether the DaemonSet can run on a node.

@@ -2,7 +2,6 @@
 //! hour, and merges the answers. It changes nothing.
 
 mod change;
-mod nodes;
 mod report;
 mod tables;
 
@@ -14,6 +13,7 @@ use overlay_control::codes::{Code, exit};
 use overlay_control::frame::MAX_REQUEST_BYTES;
 
 use super::kubectl::Kubectl;
+use super::nodes::{self, Pods};
 use crate::args::PolicyTry;
 use crate::command::Context;
 use crate::output::{Outcome, Output};
@@ -27,7 +27,8 @@ pub(super) fn run(output: &mut Output, words: &PolicyTry) -> Outcome {
     let mut change = change::read(&kubectl, words)?;
     let nodes = kubectl.get(&["nodes"])?;
     change.add_selected_nodes(&nodes);
-    let answers = nodes::ask_all(&kubectl, &nodes, &change.encode()?)?;
+    let (request, words) = (change.encode()?, ["--json", "kubernetes", "policy", "try-here"]);
+    let answers = nodes::ask_all(&kubectl, &nodes, &Pods::find(&kubectl)?, &words, &request)?;
     let report = Report::merge(change, answers);
     if output.json {
         output.object("kubernetes-policy-try", &report)?;

@@ -16,7 +16,7 @@ use overlay_control::codes::{Code, exit};
 use serde_json::{Value, json};
 
 use super::kubectl::Kubectl;
-use super::objects::{DAEMON_SET, NAMESPACE, is_linux, items, name, readiness, text};
+use super::objects::{DAEMON_SET, NAMESPACE, is_linux, items, name, network_unavailable, readiness, text};
 use crate::args::{ClusterAccess, Removal};
 use crate::output::{Failure, Outcome, Output};
 use pods::{Installation, Progress};
@@ -82,6 +82,7 @@ pub(super) fn run(output: &mut Output, removal: &Removal) -> Outcome {
     // Without its role, even an issuer on a silent node cannot assign them again.
     if changed {
         addresses::release(kubectl)?;
+        clear_conditions(kubectl)?;
     }
     if !outcome.not_cleared.is_empty() {
         // The next attempt needs the namespace's annotation and pull secrets.
@@ -92,6 +93,11 @@ pub(super) fn run(output: &mut Output, removal: &Removal) -> Outcome {
         delete(kubectl, &["secret/overlay-authority", "configmap/overlay-issuer"])?;
         delete(kubectl, &["pods", "--all", "--force", "--grace-period=0"])?;
     } else if has_namespace {
+        if let Some([namespace, release]) = installation.as_ref().and_then(|it| it.helm_release.as_ref()) {
+            // Helm's record, which would make the next `helm install` fail.
+            let selector = format!("--selector=owner=helm,name={release}");
+            kubectl.run(&["delete", "secrets", &format!("--namespace={namespace}"), &selector, "--wait=false"])?;
+        }
         step(output, &format!("deleting the namespace {NAMESPACE}"))?;
         delete_namespace(kubectl, removal.timeout)?;
     }
@@ -118,6 +124,15 @@ fn has_other_objects(kubectl: &Kubectl) -> Result<bool, ApiError> {
         }
     }
     Ok(false)
+}
+
+/// Takes back the issuer's `NetworkUnavailable`, which the next plugin might never clear.
+fn clear_conditions(kubectl: &Kubectl) -> Result<(), ApiError> {
+    let patch = json!({ "status": { "conditions": [{ "type": "NetworkUnavailable", "$patch": "delete" }] } });
+    let is_marked = |node: &&Value| network_unavailable(node).is_some_and(|it| it["reason"] == "OverlayIsDown");
+    items(&kubectl.get(&["nodes"])?).iter().filter(is_marked).try_for_each(|node| {
+        kubectl.run(&["patch", "node", name(node), "--subresource=status", &format!("--patch={patch}")]).map(drop)
+    })
 }
 
 fn confirm(kubectl: &Kubectl, effect: &str) -> Result<(), ApiError> {
@@ -268,7 +283,7 @@ mod tests {
     fn every_object_of_the_manifest_outside_its_namespace_is_deleted() {
         let manifest = include_str!("../../../../dist/kubernetes/overlayd.yaml");
         let mut outside = Vec::new();
-        for object in manifest.split("\n---\n").skip(1) {
+        for object in manifest.split("\n---\n").skip(2) {
             let field = |key: &str| object.lines().find_map(|line| line.strip_prefix(key)).unwrap();
             let (kind, metadata) = (field("kind: ").to_lowercase(), field("metadata: { name: "));
             if !metadata.contains(NAMESPACE) {

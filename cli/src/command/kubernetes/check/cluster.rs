@@ -3,9 +3,9 @@
 use overlay_wire::Prefix;
 use serde_json::Value;
 
-use super::facts::{Facts, Finding, Status, addresses, pod_cidrs};
+use super::facts::{Facts, Finding, Status, how_to_set};
 use crate::command::kubernetes::objects::{
-    DAEMON_SET, NAMESPACE, full_name, is_linux, items, list, name, readiness, some_of, text,
+    addresses, full_name, is_linux, items, list, name, pod_cidrs, readiness, some_of, text,
 };
 
 /// The names of other network plugins' DaemonSets. Distributions add endings, such as `-ds-amd64`.
@@ -27,11 +27,12 @@ const OTHER_PLUGINS: [&str; 12] = [
 const FLANNEL_LABEL: &str = "node-restriction.kubernetes.io/overlay-flannel";
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 /// The taints that the issuer's Deployment tolerates.
-pub(super) const TOLERATED: [&str; 7] = [
+pub(super) const TOLERATED: [&str; 8] = [
     CONTROL_PLANE,
     "node-role.kubernetes.io/master",
     "node-role.kubernetes.io/etcd",
     "CriticalAddonsOnly",
+    "node.kubernetes.io/unschedulable",
     "node.kubernetes.io/not-ready",
     "node.kubernetes.io/network-unavailable",
     "node.cloudprovider.kubernetes.io/uninitialized",
@@ -45,16 +46,12 @@ pub(super) fn check(facts: &Facts) -> Vec<Finding> {
     let mut findings =
         vec![other_plugin(facts), kube_proxy(facts), node_ports(facts), mtu(facts), kernels(facts), issuer_node(facts)];
     findings.push(network_policies(facts));
-    findings.extend(k3s(facts));
+    findings.extend(preset(facts));
     findings
 }
 
 fn is_k3s(facts: &Facts) -> bool {
     facts.nodes.iter().any(|node| text(&node["status"]["nodeInfo"]["kubeletVersion"]).contains("+k3s"))
-}
-
-fn own_daemon_set(facts: &Facts) -> Option<&Value> {
-    facts.daemon_sets.iter().flat_map(items).find(|set| full_name(set) == format!("{NAMESPACE}/{DAEMON_SET}"))
 }
 
 fn other_plugin(facts: &Facts) -> Finding {
@@ -82,7 +79,7 @@ fn other_plugin(facts: &Facts) -> Finding {
         let next = "uninstall it, delete its file in /etc/cni/net.d on every node, and reboot the nodes";
         return Status::Bad.because(check, format!("another network plugin is installed: {}", some_of(&others)), next);
     }
-    if own_daemon_set(facts).is_some() {
+    if facts.own_pod().is_some() {
         return Finding::ok(check, "the overlay is installed, and no other known network plugin");
     }
     let ready: Vec<&str> = facts.linux_nodes().filter(|node| readiness(node) == "True").map(name).collect();
@@ -140,11 +137,15 @@ fn kube_proxy_mode<'a>(set: &'a Value, facts: &'a Facts) -> Option<&'a str> {
 fn node_ports(facts: &Facts) -> Finding {
     let (check, key) = ("node-ports", "OVERLAY_NODE_PORT_RANGES");
     let Some(setting) = facts.setting(key) else {
-        return Finding::ok(check, format!("served at each node's InternalIP and ExternalIP; {key} chooses others"));
+        return Finding::ok(
+            check,
+            format!("served at 127.0.0.1, the InternalIP and the ExternalIP; {key} chooses others"),
+        );
     };
     let words = || setting.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty());
-    let parse = |word: &str| word.parse::<Prefix>().ok().filter(|range| !range.is_reserved());
-    let next = format!("correct {key} with `kubectl -n {NAMESPACE} edit configmap overlay-settings`");
+    let can_serve = |range: &Prefix| !range.is_reserved() || range.is_ipv4() && range.addr().is_loopback();
+    let parse = |word: &str| word.parse().ok().filter(can_serve);
+    let next = how_to_set(key, "RANGE");
     if let Some(word) = words().find(|word| parse(word).is_none()) {
         return Status::Bad.because(check, format!("{word:?} is not a range in which NodePorts can be served"), next);
     }
@@ -225,7 +226,7 @@ fn issuer_node(facts: &Facts) -> Finding {
         return Status::Bad.because(check, "the issuer runs on a control plane node, and there is none", next);
     }
     let obstacles: Vec<String> = labelled.iter().filter_map(|node| obstacle(node)).collect();
-    let next = "bring the node back or uncordon it, or add a toleration to the Deployment overlay-issuer";
+    let next = "bring the node back, or add a toleration to the chart's value issuer.tolerations";
     Status::Bad.because(check, format!("no control plane node takes the issuer: {}", some_of(&obstacles)), next)
 }
 
@@ -238,7 +239,7 @@ fn network_policies(facts: &Facts) -> Finding {
     if names.is_empty() {
         return Finding::ok(check, "there are no NetworkPolicy objects");
     }
-    if own_daemon_set(facts).is_some() {
+    if facts.own_pod().is_some() {
         return Finding::ok(check, format!("the overlay enforces the NetworkPolicy objects: {}", some_of(&names)));
     }
     let why = format!("the overlay will enforce these, even if nothing does today: {}", some_of(&names));
@@ -247,14 +248,22 @@ fn network_policies(facts: &Facts) -> Finding {
     Status::Warning.because(check, why, next)
 }
 
-/// k3s keeps the kubelet's kubeconfig elsewhere than the manifest expects.
-fn k3s(facts: &Facts) -> Option<Finding> {
-    const DIRECTORY: &str = "/var/lib/rancher/k3s/agent";
-    let volumes = own_daemon_set(facts).map(|set| list(&set["spec"]["template"]["spec"]["volumes"]));
-    let is_adapted = volumes.unwrap_or_default().iter().any(|volume| volume["hostPath"]["path"] == DIRECTORY);
-    (is_k3s(facts) && !is_adapted && facts.setting("OVERLAY_API_SERVER").is_none()).then(|| {
-        let why = "with `--disable-kube-proxy`, the manifest as it is does not find the API server on k3s";
-        let next = format!("sed 's|path: /etc/kubernetes|path: {DIRECTORY}|' overlayd.yaml | kubectl apply -f -");
-        Status::Warning.because("k3s", why, next)
-    })
+/// Nodes that differ from kubeadm's usual ones need a preset of the chart.
+fn preset(facts: &Facts) -> Option<Finding> {
+    let has = |field, word| facts.nodes.iter().any(|node| text(&node["status"]["nodeInfo"][field]).contains(word));
+    let installed = facts.own_pod().map(Value::to_string).unwrap_or_default();
+    let finds_server = facts.setting("OVERLAY_API_SERVER").is_some() || installed.contains("/var/lib/rancher/");
+    let elsewhere = "the kubelet's kubeconfig, which names the API server, is not where kubeadm has it";
+    let (check, why) = if is_k3s(facts) && !finds_server {
+        ("k3s", elsewhere)
+    } else if has("kubeletVersion", "+rke2") && !finds_server {
+        ("rke2", elsewhere)
+    } else if has("containerRuntimeVersion", "cri-o://") && !installed.contains("\"privileged\":true") {
+        ("crio", "CRI-O usually runs crun, which denies /dev/net/tun to a container that is not privileged")
+    } else if has("containerRuntimeVersion", "~ds") && installed.is_empty() {
+        ("debian", "Debian's own containerd looks for plugins in /usr/lib/cni")
+    } else {
+        return None;
+    };
+    Some(Status::Warning.because(check, why, format!("add `--set preset={check}` to `helm install`")))
 }

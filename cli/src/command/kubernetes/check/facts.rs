@@ -2,11 +2,10 @@
 
 use std::net::IpAddr;
 
-use overlay_wire::Prefix;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::command::kubernetes::objects::{is_linux, list, text};
+use crate::command::kubernetes::objects::{DAEMON_SET, NAMESPACE, full_name, is_linux, items, list, name, text};
 
 /// An object or a list, `null` if there is none, or why it could not be read.
 pub(super) type Answer = Result<Value, String>;
@@ -21,8 +20,13 @@ pub(super) struct Facts {
     pub(super) service_cidrs: Answer,
     /// The ConfigMap `kubeadm-config`.
     pub(super) kubeadm: Answer,
-    /// The ConfigMap `overlay-settings`.
-    pub(super) settings: Answer,
+    /// Our namespace, and its ConfigMaps.
+    pub(super) namespace: Answer,
+    pub(super) config_maps: Answer,
+    /// The configurations of validating and mutating webhooks.
+    pub(super) webhooks: Answer,
+    /// The EndpointSlice `kubernetes`.
+    pub(super) api_servers: Answer,
     /// The addresses of the machine that runs the command, each with the MTU of its interface.
     pub(super) local_mtus: Vec<(IpAddr, u32)>,
 }
@@ -33,20 +37,43 @@ impl Facts {
         self.nodes.iter().filter(|node| is_linux(node))
     }
 
-    /// A key of `overlay-settings` that is not empty.
+    /// The pod of our DaemonSet, if that is installed.
+    pub(super) fn own_pod(&self) -> Option<&Value> {
+        let set =
+            self.daemon_sets.iter().flat_map(items).find(|set| full_name(set) == format!("{NAMESPACE}/{DAEMON_SET}"));
+        set.map(|set| &set["spec"]["template"]["spec"])
+    }
+
+    /// A variable of the agent that is not empty: from the chart's values, or else from `overlay-settings`.
     pub(super) fn setting(&self, key: &str) -> Option<&str> {
-        Some(text(&self.settings.as_ref().ok()?["data"][key]).trim()).filter(|value| !value.is_empty())
+        let variables =
+            self.own_pod().into_iter().flat_map(|pod| list(&pod["containers"])).flat_map(|it| list(&it["env"]));
+        let of_chart = variables.filter(|variable| variable["name"] == key).map(|variable| &variable["value"]);
+        let maps = self.config_maps.iter().flat_map(items).filter(|map| name(map) == "overlay-settings");
+        of_chart
+            .chain(maps.map(|map| &map["data"][key]))
+            .map(|value| text(value).trim())
+            .find(|value| !value.is_empty())
+    }
+
+    /// Whether one of overlayd's configuration files mentions a key.
+    pub(super) fn configures(&self, key: &str) -> bool {
+        let maps = self.config_maps.iter().flat_map(items).filter_map(|map| map["data"].as_object());
+        maps.flat_map(|data| data.values()).any(|file| text(file).contains(key))
     }
 }
 
-/// A node's podCIDRs.
-pub(super) fn pod_cidrs(node: &Value) -> Vec<Prefix> {
-    list(&node["spec"]["podCIDRs"]).iter().filter_map(|cidr| text(cidr).parse().ok()).collect()
-}
-
-/// A node's own addresses.
-pub(super) fn addresses(node: &Value) -> impl Iterator<Item = IpAddr> {
-    list(&node["status"]["addresses"]).iter().filter_map(|entry| text(&entry["address"]).parse().ok())
+/// The advice for a variable that holds ranges.
+pub(super) fn how_to_set(key: &str, example: &str) -> String {
+    let value = match key {
+        "OVERLAY_POD_RANGES" => "pods",
+        "OVERLAY_SERVICE_RANGES" => "services",
+        "OVERLAY_NODE_PORT_RANGES" => "nodePorts",
+        _ => "outsidePool",
+    };
+    format!(
+        "add `--set 'ranges.{value}={{{example}}}'` to `helm install`, or set {key} in the ConfigMap overlay-settings"
+    )
 }
 
 /// The outcome of a check.

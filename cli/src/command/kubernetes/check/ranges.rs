@@ -2,8 +2,8 @@
 
 use overlay_wire::Prefix;
 
-use super::facts::{Facts, Finding, Status, addresses, pod_cidrs};
-use crate::command::kubernetes::objects::{items, list, name, some_of, text};
+use super::facts::{Facts, Finding, Status, how_to_set};
+use crate::command::kubernetes::objects::{addresses, items, list, name, pod_cidrs, some_of, text};
 use crate::units;
 
 /// The pod range of k3s, which is assumed if nothing names another.
@@ -45,13 +45,6 @@ fn named(what: &str, found: &Found) -> Vec<(String, Prefix)> {
     found.iter().flat_map(|ranges| &ranges.prefixes).map(|prefix| (what.to_owned(), *prefix)).collect()
 }
 
-fn how_to_set(key: &str, example: &str) -> String {
-    format!(
-        "set {key} in the ConfigMap overlay-settings: `kubectl create namespace overlay-system; kubectl -n overlay-system \
-         create configmap overlay-settings --from-literal {key}={example}`"
-    )
-}
-
 fn parse(text: &str) -> Option<Vec<Prefix>> {
     let words = text.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty());
     let usable = |prefix: &Prefix| !prefix.is_reserved() && !prefix.is_default_route();
@@ -63,7 +56,7 @@ fn configured(facts: &Facts, check: &'static str, key: &'static str) -> Option<F
     let value = facts.setting(key)?;
     Some(parse(value).map(|prefixes| Ranges { prefixes, source: key }).ok_or_else(|| {
         let why = format!("{key} is {value:?}, which is not a list of usable ranges such as 10.244.0.0/16");
-        Status::Bad.because(check, why, "kubectl -n overlay-system edit configmap overlay-settings")
+        Status::Bad.because(check, why, how_to_set(key, "RANGE"))
     }))
 }
 

@@ -20,8 +20,12 @@ fn one(namespace: &str, name: &str, spec: Value) -> facts::Answer {
     Ok(json!({ "items": [{ "metadata": { "namespace": namespace, "name": name }, "spec": spec }] }))
 }
 
-fn setting(key: &str, value: &str) -> facts::Answer {
+fn config_map(key: &str, value: &str) -> facts::Answer {
     Ok(json!({ "data": { key: value } }))
+}
+
+fn setting(key: &str, value: &str) -> facts::Answer {
+    Ok(json!({ "items": [{ "metadata": { "name": "overlay-settings" }, "data": { key: value } }] }))
 }
 
 /// The findings that are not fine, each as `CHECK STATUS: WHY`.
@@ -32,8 +36,11 @@ fn after(change: impl FnOnce(&mut Facts)) -> Vec<String> {
         kube_proxy: Ok(Value::Null),
         network_policies: Ok(Value::Null),
         service_cidrs: one("", "kubernetes", json!({ "cidrs": ["10.96.0.0/12"] })),
-        kubeadm: setting("ClusterConfiguration", "networking:\n  podSubnet: 10.244.0.0/16,fd00:10::/56\n"),
-        settings: Ok(Value::Null),
+        kubeadm: config_map("ClusterConfiguration", "networking:\n  podSubnet: 10.244.0.0/16,fd00:10::/56\n"),
+        namespace: Ok(Value::Null),
+        config_maps: Ok(Value::Null),
+        webhooks: Ok(Value::Null),
+        api_servers: Ok(json!({ "endpoints": [{ "addresses": ["192.0.2.1"] }] })),
         local_mtus: vec![("192.0.2.1".parse().unwrap(), 1300)],
     };
     facts.nodes[0]["metadata"]["labels"]["node-role.kubernetes.io/control-plane"] = json!("");
@@ -69,19 +76,19 @@ fn missing_shared_or_stray_pod_cidrs_are_bad() {
 #[test]
 fn unknown_or_malformed_ranges_are_bad_until_a_setting_names_them() {
     finds("pod-range bad", "nothing names", |facts| facts.kubeadm = Ok(Value::Null));
-    finds("pod-range bad", "\"10.244/16\"", |facts| facts.settings = setting("OVERLAY_POD_RANGES", "10.244/16"));
+    finds("pod-range bad", "\"10.244/16\"", |facts| facts.config_maps = setting("OVERLAY_POD_RANGES", "10.244/16"));
     let too_old = || Err("the server doesn't have a resource type \"servicecidrs\"".to_owned());
     finds("service-ranges bad", "no ServiceCIDR", |facts| facts.service_cidrs = too_old());
     let named = |facts: &mut Facts| {
         facts.service_cidrs = too_old();
-        facts.settings = setting("OVERLAY_SERVICE_RANGES", "10.96.0.0/12");
+        facts.config_maps = setting("OVERLAY_SERVICE_RANGES", "10.96.0.0/12");
     };
     assert_eq!(after(named), [""; 0]);
 }
 
 #[test]
 fn overlapping_ranges_are_bad_and_the_default_pool_avoids_them() {
-    let set = |key, value| move |facts: &mut Facts| facts.settings = setting(key, value);
+    let set = |key, value| move |facts: &mut Facts| facts.config_maps = setting(key, value);
     finds("overlaps bad", "the outside pool 10.244.128.0/17", set("OVERLAY_OUTSIDE_POOL", "10.244.128.0/17"));
     finds("overlaps bad", "overlaps node n2 at 192.0.2.2", set("OVERLAY_SERVICE_RANGES", "192.0.2.0/24"));
     finds("overlaps bad", "overlaps the Service range 10.96.0.0/12", set("OVERLAY_POD_RANGES", "10.0.0.0/8"));
@@ -122,7 +129,7 @@ fn kube_proxy_may_stay_unless_it_uses_ipvs() {
         move |facts: &mut Facts| {
             let spec = json!({ "template": { "spec": { "containers": [{ "command": ["kube-proxy", argument] }] } } });
             facts.daemon_sets = one("kube-system", "kube-proxy", spec);
-            facts.kube_proxy = setting("config.conf", file);
+            facts.kube_proxy = config_map("config.conf", file);
         }
     };
     assert_eq!(after(runs("ipvs:\n  scheduler: rr\nmode: \"\"\n", "--v=2")), [""; 0]);
@@ -133,14 +140,15 @@ fn kube_proxy_may_stay_unless_it_uses_ipvs() {
 
 #[test]
 fn node_port_ranges_must_be_usable_and_should_cover_every_node() {
-    let set = |value| move |facts: &mut Facts| facts.settings = setting("OVERLAY_NODE_PORT_RANGES", value);
+    let set = |value| move |facts: &mut Facts| facts.config_maps = setting("OVERLAY_NODE_PORT_RANGES", value);
     assert_eq!(after(set("0.0.0.0/0, ::/0")), [""; 0]);
-    finds("node-ports bad", "127.0.0.0/8", set("192.0.2.0/24,127.0.0.0/8"));
+    assert_eq!(after(set("192.0.2.0/24,127.0.0.0/8")), [""; 0]);
+    finds("node-ports bad", "169.254.0.0/16", set("192.0.2.0/24,169.254.0.0/16"));
     finds("node-ports warning", ": n2", set("192.0.2.0/31"));
 }
 
 #[test]
-fn k3s_has_its_default_range_and_is_told_the_edit() {
+fn k3s_has_its_default_range_and_is_told_its_preset() {
     finds("k3s warning", "API server", |facts| {
         facts.kubeadm = Ok(Value::Null);
         facts.nodes.truncate(1);
@@ -175,4 +183,76 @@ fn issuer_needs_a_control_plane_node_that_takes_it() {
 fn network_policies_are_warned_of_and_a_refusal_skips_the_check() {
     finds("network-policies warning", "shop/db", |facts| facts.network_policies = one("shop", "db", Value::Null));
     finds("network-policies skipped", "Forbidden", |facts| facts.network_policies = Err("Forbidden".into()));
+}
+
+#[test]
+fn other_kinds_of_nodes_are_told_their_presets() {
+    for (start, field, value) in [
+        ("rke2 warning", "kubeletVersion", "v1.34.1+rke2r1"),
+        ("crio warning", "containerRuntimeVersion", "cri-o://1.34.0"),
+        ("debian warning", "containerRuntimeVersion", "containerd://1.7.24~ds1"),
+    ] {
+        finds(start, "", |facts| facts.nodes[1]["status"]["nodeInfo"][field] = json!(value));
+    }
+}
+
+#[test]
+fn values_of_the_chart_override_the_settings() {
+    finds("overlaps bad", "10.244.128.0/17", |facts| {
+        let containers = json!([{ "env": [{ "name": "OVERLAY_OUTSIDE_POOL", "value": "10.244.128.0/17" }] }]);
+        facts.daemon_sets =
+            one("overlay-system", "overlayd", json!({ "template": { "spec": { "containers": containers } } }));
+        facts.config_maps = setting("OVERLAY_OUTSIDE_POOL", "10.9.0.0/16");
+    });
+}
+
+#[test]
+fn webhook_is_named_only_if_it_can_refuse_our_pods() {
+    let with = |field: &'static str, value: Value| {
+        move |facts: &mut Facts| {
+            let rules = json!([{ "apiGroups": ["*"], "resources": ["pods"], "operations": ["CREATE"] }]);
+            let mut hook = json!({ "clientConfig": { "service": {} }, "rules": rules });
+            hook[field] = value;
+            facts.webhooks = Ok(json!({ "items": [{ "metadata": { "name": "engine" }, "webhooks": [hook] }] }));
+        }
+    };
+    let except = |name| json!({ "matchExpressions": [{ "key": "kubernetes.io/metadata.name", "operator": "NotIn", "values": [name] }] });
+    finds("webhooks warning", "engine", with("namespaceSelector", except("kube-system")));
+    for (field, value) in [
+        ("namespaceSelector", except("overlay-system")),
+        ("objectSelector", json!({ "matchLabels": { "inject": "yes" } })),
+        ("failurePolicy", json!("Ignore")),
+        ("clientConfig", json!({ "url": "https://example.com" })),
+        ("rules", json!([{ "apiGroups": [""], "resources": ["pods/exec"], "operations": ["*"] }])),
+    ] {
+        assert_eq!(after(with(field, value)), [""; 0], "{field}");
+    }
+}
+
+#[test]
+fn what_needs_a_setting_is_named_until_it_has_one() {
+    type Change = fn(&mut Facts);
+    let cases: [(&str, &str, Change); 3] = [
+        ("routing", "trusted_sources", |it| {
+            it.api_servers = Ok(json!({ "endpoints": [{ "addresses": ["198.51.100.7"] }] }))
+        }),
+        ("link-local", "link_local", |it| it.nodes[1]["spec"]["providerID"] = json!("aws:///zone/i-1")),
+        ("masquerading", "masquerade_except", |it| it.daemon_sets = one("kube-system", "ip-masq-agent", Value::Null)),
+    ];
+    for (check, key, change) in cases {
+        finds(&format!("{check} warning"), "", change);
+        let configured = |facts: &mut Facts| {
+            change(facts);
+            facts.config_maps = setting("overlayd.toml", &format!("plumbing.{key} = []"));
+        };
+        assert_eq!(after(configured), [""; 0]);
+    }
+}
+
+#[test]
+fn condition_that_another_plugin_left_is_named() {
+    finds("conditions warning", "n2 (CalicoIsDown)", |facts| {
+        facts.nodes[1]["status"]["conditions"][0] =
+            json!({ "type": "NetworkUnavailable", "status": "True", "reason": "CalicoIsDown" });
+    });
 }

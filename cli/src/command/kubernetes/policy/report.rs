@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay_control::Timestamp;
-use overlay_control::api::{TrialEffect, TriedFlow};
+use overlay_control::api::{PolicyTrial, TrialEffect, TriedFlow};
 use overlay_control::codes::exit;
 use serde::Serialize;
 
 use super::change::Change;
-use super::nodes::Answers;
+use crate::command::kubernetes::nodes::Answers;
 
 /// The result for the whole cluster, as `--json` prints it. The numbers are connections.
 #[derive(Debug, Default, Serialize)]
@@ -54,7 +54,7 @@ pub(super) struct Watch {
 }
 
 impl Report {
-    pub(super) fn merge(change: Change, answers: Answers) -> Self {
+    pub(super) fn merge(change: Change, answers: Answers<PolicyTrial>) -> Self {
         let mut policies = change.request.policies.values();
         let concerns_egress = policies.any(|policy| policy.as_ref().is_none_or(|policy| policy.egress.is_some()));
         let mut report = Self { warnings: change.warnings, concerns_egress, ..Self::default() };

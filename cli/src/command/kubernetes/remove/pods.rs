@@ -19,6 +19,9 @@ pub(super) struct Installation {
     plugins: Option<String>,
     /// The node's directory of networks, where it is known.
     networks: Option<String>,
+    /// The namespace and the name of the release, if Helm has installed it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) helm_release: Option<[String; 2]>,
 }
 
 impl Installation {
@@ -30,7 +33,11 @@ impl Installation {
             let volume = list(&pod["volumes"]).iter().find(|volume| volume["name"] == name)?;
             volume["hostPath"]["path"].as_str().map(str::to_owned)
         };
+        let of_helm = |key: &str| {
+            daemon_set["metadata"]["annotations"][format!("meta.helm.sh/{key}")].as_str().map(str::to_owned)
+        };
         Some(Self {
+            helm_release: of_helm("release-namespace").zip(of_helm("release-name")).map(Into::into),
             image: daemon["image"].as_str()?.to_owned(),
             pull_secrets: list(&pod["imagePullSecrets"]).to_vec(),
             plugins: path("cni-plugins"),

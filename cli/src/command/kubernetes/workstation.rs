@@ -1,0 +1,146 @@
+//! Commands that concern a node, given on a machine that has only a kubeconfig. They run in the nodes' overlayd pods.
+
+mod overview;
+mod place;
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::Arc;
+
+use overlay_config::Config;
+use overlay_control::api::{ApiError, Flows};
+use overlay_control::codes::{Code, exit};
+use serde_json::{Map, json};
+
+use super::kubectl::Kubectl;
+use super::nodes::{self, Pods};
+use super::objects::NAMESPACE;
+use crate::args::{NodeChoice, Trace};
+use crate::command::{Context, flow};
+use crate::output::{Failure, Outcome, Output};
+
+/// The options of a [`NodeChoice`].
+const OPTIONS: [&str; 3] = ["--node", "--kubeconfig", "--context"];
+
+/// A cluster that has the overlay.
+pub(super) struct Cluster {
+    kubectl: Kubectl,
+    pods: Pods,
+    node: Option<String>,
+}
+
+impl Cluster {
+    /// The cluster that a command is meant for; `None` if it is for this machine's own daemon. Without an option it is for the
+    /// cluster only on a machine that has no trace of a daemon and whose `kubectl` finds our pods.
+    pub(super) fn meant_by(context: &Context<'_>, choice: &NodeChoice) -> Result<Option<Self>, Failure> {
+        let NodeChoice { node, access } = choice;
+        let open = || {
+            let kubectl = Kubectl::new(access);
+            Ok::<_, ApiError>(Self { pods: Pods::find(&kubectl)?, kubectl, node: node.clone() })
+        };
+        if node.is_some() || access.kubeconfig.is_some() || access.context.is_some() {
+            return Ok(Some(open()?));
+        }
+        let is_default = context.socket.as_os_str() == overlay_config::defaults::SOCKET;
+        let state = std::fs::read_dir(Config::state_dir_of("", Path::new("")));
+        let has_state =
+            state.map_or_else(|error| error.kind() != ErrorKind::NotFound, |mut files| files.next().is_some());
+        let has_daemon = has_state || context.socket.exists();
+        if !is_default || has_daemon || Kubectl::pin(access).is_err() {
+            return Ok(None);
+        }
+        let cluster = open().inspect_err(|error| context.output.remark(&format!("{}: {}", error.what, error.why)));
+        Ok(cluster.ok().filter(|cluster| cluster.pods.first_node().is_some()))
+    }
+
+    /// Shows the health of all nodes, or the tables of the chosen one.
+    pub(super) fn status(&self, output: &mut Output) -> Outcome {
+        match &self.node {
+            Some(node) => self.run_on(node, &own_words()),
+            None => overview::print(output, &self.kubectl, &self.pods),
+        }
+    }
+
+    /// Traces on the node that the packet starts or arrives at.
+    pub(super) fn trace(&self, output: &mut Output, trace: &Trace) -> Outcome {
+        let mut node = self.node.clone();
+        for end in [&trace.from, &trace.to] {
+            node = node.map_or_else(|| place::node_of(&self.kubectl, end), |node| Ok(Some(node)))?;
+        }
+        let node = node.as_deref().or(self.pods.first_node()).unwrap_or_default();
+        output.remark(&format!("asking the node {node}"));
+        // Older releases lack `kubernetes trace`.
+        let mut words = own_words();
+        let command = words.iter().position(|word| !word.starts_with('-'));
+        command.filter(|at| words[*at] == "kubernetes").map(|at| words.remove(at));
+        self.run_on(node, &words)
+    }
+
+    /// Lists the flows of all nodes, or of the chosen one.
+    pub(super) fn flows(&self, output: &mut Output) -> Outcome {
+        let mut words = own_words();
+        if let Some(node) = &self.node {
+            return self.run_on(node, &words);
+        }
+        words.extend((!output.json).then(|| "--json".to_owned()));
+        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        let answers =
+            nodes::ask_all::<Flows>(&self.kubectl, &self.kubectl.get(&["nodes"])?, &self.pods, &words, &Arc::from([]))?;
+        let code = if answers.values().all(Result::is_ok) { exit::OK } else { exit::FAILED };
+        if output.json {
+            let shown = |(node, answer): (String, Result<Flows, String>)| {
+                (node, answer.map_or_else(|why| json!({ "unanswered": why }), |flows| json!(flows)))
+            };
+            output.object(
+                "kubernetes-flows",
+                &json!({ "nodes": answers.into_iter().map(shown).collect::<Map<_, _>>() }),
+            )?;
+            return Ok(code);
+        }
+        for (node, answer) in answers {
+            match answer {
+                Ok(flows) if flows.flows.is_empty() => output.note(&format!("on {node}: no flows"))?,
+                Ok(flows) => output.line(&format!("on {node}")).and_then(|()| flow::print(output, &flows))?,
+                Err(why) => output.line(&format!("{node} did not answer: {why}"))?,
+            }
+        }
+        Ok(code)
+    }
+
+    fn run_on(&self, node: &str, words: &[String]) -> Outcome {
+        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        let command = self.pods.command(node, &words).map_err(|why| {
+            let next = format!("see `kubectl -n {NAMESPACE} get pods -o wide`, or choose another node with --node");
+            ApiError::new(Code::NotFound, format!("the node `{node}` cannot be asked"), why, next)
+        })?;
+        Ok(self.kubectl.pass_through(&command)?)
+    }
+}
+
+/// This program's arguments, for the same program on a node.
+fn own_words() -> Vec<String> {
+    without_options(std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()))
+}
+
+fn without_options(mut words: impl Iterator<Item = String>) -> Vec<String> {
+    let mut kept = Vec::new();
+    while let Some(word) = words.next() {
+        if OPTIONS.contains(&word.as_str()) {
+            words.next();
+        } else if !word.split_once('=').is_some_and(|(option, _)| OPTIONS.contains(&option)) {
+            kept.push(word);
+        }
+    }
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_that_choose_the_node_are_not_passed_on() {
+        let words = "-j trace --context=a=b shop/web --kubeconfig /k shop/db --dport=80 --node n1".split(' ');
+        assert_eq!(without_options(words.map(str::to_owned)).join(" "), "-j trace shop/web shop/db --dport=80");
+    }
+}

@@ -1,0 +1,110 @@
+//! `overlayctl kubernetes status` for a whole cluster: each node's own view, beside what Kubernetes says about it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use overlay_control::api::{DataState, Health, Problem, Status};
+use overlay_control::codes::exit;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::command::kubernetes::kubectl::Kubectl;
+use crate::command::kubernetes::nodes::{self, Pods};
+use crate::command::kubernetes::objects::{NAMESPACE, items, name, network_unavailable, readiness, some_of, text};
+use crate::command::status;
+use crate::output::{Outcome, Output};
+use crate::table::Table;
+use crate::units;
+
+/// One node. The first three are absent if its daemon did not answer.
+#[derive(Debug, Serialize)]
+struct Node {
+    health: Option<Health>,
+    version: Option<String>,
+    peers: Option<Peers>,
+    name: String,
+    ready: bool,
+    network_unavailable: bool,
+    problems: Vec<Problem>,
+}
+
+#[derive(Debug, Serialize)]
+struct Peers {
+    up: usize,
+    all: usize,
+}
+
+pub(super) fn print(output: &mut Output, kubectl: &Kubectl, pods: &Pods) -> Outcome {
+    let objects = kubectl.get(&["nodes"])?;
+    let mut answers = nodes::ask_each::<Status>(kubectl, &objects, pods, &["--json", "status"], &Arc::from([]));
+    nodes::ensure_permitted(&answers)?;
+    let nodes: Vec<Node> =
+        items(&objects).iter().filter_map(|object| Some(describe(object, answers.remove(name(object))?))).collect();
+    if output.json {
+        output.object("kubernetes-nodes", &json!({ "nodes": nodes }))?;
+        return Ok(exit::OK);
+    }
+    let mut table = Table::new(&["NODE", "HEALTH", "VERSION", "PEERS UP", "CONDITION"]);
+    // A fault of the cluster is reported by every node, and is shown once.
+    let mut problems: BTreeMap<(&str, &str, &str), (&Problem, Vec<&str>)> = BTreeMap::new();
+    for node in &nodes {
+        let condition = match (node.ready, node.network_unavailable) {
+            (_, true) => "NetworkUnavailable",
+            (true, false) => "Ready",
+            (false, false) => "NotReady",
+        };
+        table.row(vec![
+            node.name.clone(),
+            node.health.map_or("no answer".to_owned(), |health| text(&json!(health)).to_owned()),
+            units::or_dash(node.version.clone()),
+            units::or_dash(node.peers.as_ref().map(|peers| format!("{} of {}", peers.up, peers.all))),
+            condition.to_owned(),
+        ]);
+        for problem in &node.problems {
+            let key = (&*problem.code, &*problem.what, &*problem.why);
+            problems.entry(key).or_insert((problem, Vec::new())).1.push(&node.name);
+        }
+    }
+    output.table(&table, "the cluster has no Linux node")?;
+    for (problem, names) in problems.into_values() {
+        output.line("")?;
+        status::problem(output, Some(&format!("on {}", some_of(&names))), problem)?;
+    }
+    Ok(exit::OK)
+}
+
+fn describe(object: &Value, answer: Result<Status, String>) -> Node {
+    let problem =
+        |code: &str, what: &str, why: String, next: String| Problem { code: code.into(), what: what.into(), why, next };
+    let mut problems = match &answer {
+        Ok(status) => {
+            status.problems.iter().chain(status.peers.iter().flat_map(|peer| &peer.problems)).cloned().collect()
+        }
+        Err(why) => {
+            let next = format!("see `kubectl -n {NAMESPACE} get pods -o wide`, and `describe` the node's pod");
+            vec![problem("NOT_RUNNING", "overlayd did not answer", why.clone(), next)]
+        }
+    };
+    let condition = network_unavailable(object);
+    problems.extend(condition.map(|condition| {
+        let why = format!("the condition NetworkUnavailable is set: {}", text(&condition["message"]));
+        let next = format!(
+            "the issuer clears it once it reaches the node; see `kubectl -n {NAMESPACE} logs deployment/overlay-issuer`"
+        );
+        problem("NETWORK_UNAVAILABLE", "Kubernetes starts no ordinary pod", why, next)
+    }));
+    let status = answer.ok();
+    let peers = |status: &Status| Peers {
+        up: status.peers.iter().filter(|peer| peer.data == DataState::Up).count(),
+        all: status.peers.len(),
+    };
+    Node {
+        health: status.as_ref().map(|status| status.health),
+        peers: status.as_ref().map(peers),
+        version: status.map(|status| status.daemon.version),
+        name: name(object).to_owned(),
+        ready: readiness(object) == "True",
+        network_unavailable: condition.is_some(),
+        problems,
+    }
+}
