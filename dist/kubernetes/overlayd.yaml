@@ -1,18 +1,6 @@
-# The overlay as the network of a Kubernetes cluster:
-#
-#     kubectl apply -f overlayd.yaml
-#
-# Every node needs the image that `cargo lab image` builds. `overlayctl kubernetes check` looks at the cluster beforehand, and
-# `overlayctl kubernetes remove` takes everything off again.
-#
-# A cluster made by kubeadm needs no settings. Others go into the optional ConfigMap `overlay-settings`, which this file leaves
-# alone: OVERLAY_API_SERVER, OVERLAY_POD_RANGES, OVERLAY_SERVICE_RANGES, OVERLAY_NODE_PORT_RANGES, OVERLAY_OUTSIDE_POOL,
-# OVERLAY_CLUSTER_DOMAIN.
-#
-# The CNI plugin goes to /opt/cni/bin, and also to /usr/lib/cni on nodes whose /etc/containerd/config.toml names that, as Debian's
-# does. If the container engine looks elsewhere, apply this file through `sed 's|path: /opt/cni/bin|path: DIRECTORY|'`.
-#
-# On k3s, replace both `path: /etc/kubernetes` with `path: /var/lib/rancher/k3s/agent`.
+# The overlay as the network of a Kubernetes cluster, for `kubectl apply -f`. It is generated from the chart beside it, which has
+# more settings. Those of this file go into the ConfigMap overlay-settings; docs/reference/kubernetes.md lists them.
+---
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -22,6 +10,47 @@ metadata:
     pod-security.kubernetes.io/enforce: privileged
     pod-security.kubernetes.io/audit: privileged
     pod-security.kubernetes.io/warn: privileged
+---
+# The account of the agent on each node. It can change nothing but events.
+apiVersion: v1
+kind: ServiceAccount
+metadata: { name: overlayd, namespace: overlay-system }
+automountServiceAccountToken: false
+---
+# The issuer's account. No other account of the overlay can read the Secret.
+apiVersion: v1
+kind: ServiceAccount
+metadata: { name: overlay-issuer, namespace: overlay-system }
+automountServiceAccountToken: false
+---
+# The issuer's state, with the key of the cluster's authority. The issuer fills it in. It has no `data` here, so applying this
+# file again keeps what is in it.
+apiVersion: v1
+kind: Secret
+metadata: { name: overlay-authority, namespace: overlay-system }
+type: Opaque
+---
+# Where nodes find the issuer. It is filled in and kept in the same way.
+apiVersion: v1
+kind: ConfigMap
+metadata: { name: overlay-issuer, namespace: overlay-system }
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: { name: overlayd, namespace: overlay-system }
+data:
+  # Applying this file resets it. The same key in the ConfigMap overlay-settings overrides it, and is kept.
+  overlayd.toml: |
+    [services]
+    # Kubernetes gives Services their addresses.
+    cidr = []
+    # These would take the ports 8500 and 8600 on every node.
+    http = "off"
+    consul_dns = "off"
+    
+    [metrics]
+    # "0.0.0.0:9821" serves them to Prometheus, and to anybody else who can reach the node.
+    listen = "off"
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -149,41 +178,6 @@ spec:
                   maxItems: 16
                   items: { type: string, maxLength: 49, format: cidr }
 ---
-apiVersion: v1
-kind: ConfigMap
-metadata: { name: overlayd, namespace: overlay-system }
-data:
-  # After a change: kubectl -n overlay-system rollout restart daemonset/overlayd
-  overlayd.toml: |
-    [services]
-    # Kubernetes gives Services their addresses.
-    cidr = []
-    # These would take the ports 8500 and 8600 on every node.
-    http = "off"
-    consul_dns = "off"
-
-    [metrics]
-    # "0.0.0.0:9821" serves them to Prometheus, and to anybody else who can reach the node.
-    listen = "off"
----
-# The issuer's state, with the key of the cluster's authority. The issuer fills it in. It has no `data` here, so applying this
-# file again keeps what is in it.
-apiVersion: v1
-kind: Secret
-metadata: { name: overlay-authority, namespace: overlay-system }
-type: Opaque
----
-# Where nodes find the issuer. It is filled in and kept in the same way.
-apiVersion: v1
-kind: ConfigMap
-metadata: { name: overlay-issuer, namespace: overlay-system }
----
-# The account of the agent on each node. It can change nothing but events.
-apiVersion: v1
-kind: ServiceAccount
-metadata: { name: overlayd, namespace: overlay-system }
-automountServiceAccountToken: false
----
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: { name: overlayd }
@@ -201,35 +195,13 @@ rules:
   - { apiGroups: [""], resources: [events], verbs: [create] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata: { name: overlayd }
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: overlayd }
-subjects: [{ kind: ServiceAccount, name: overlayd, namespace: overlay-system }]
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata: { name: overlayd, namespace: overlay-system }
-rules:
-  - { apiGroups: [""], resources: [configmaps], resourceNames: [overlay-issuer], verbs: [get, list, watch] }
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata: { name: overlayd, namespace: overlay-system }
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: overlayd }
-subjects: [{ kind: ServiceAccount, name: overlayd, namespace: overlay-system }]
----
-# The issuer's account. No other account of this file can read the Secret.
-apiVersion: v1
-kind: ServiceAccount
-metadata: { name: overlay-issuer, namespace: overlay-system }
-automountServiceAccountToken: false
----
-apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: { name: overlay-issuer }
 rules:
   - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
   - { apiGroups: [""], resources: [nodes], verbs: [get, list, watch] }
+  # It sets and clears the condition NetworkUnavailable.
+  - { apiGroups: [""], resources: [nodes/status], verbs: [patch] }
   - { apiGroups: [networking.k8s.io], resources: [servicecidrs], verbs: [list, watch] }
   # It gives Services of the type LoadBalancer their addresses.
   - { apiGroups: [overlay.internal], resources: [addresspools, egressaddresses], verbs: [list, watch] }
@@ -239,9 +211,21 @@ rules:
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
+metadata: { name: overlayd }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: overlayd }
+subjects: [{ kind: ServiceAccount, name: overlayd, namespace: overlay-system }]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
 metadata: { name: overlay-issuer }
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: overlay-issuer }
 subjects: [{ kind: ServiceAccount, name: overlay-issuer, namespace: overlay-system }]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: { name: overlayd, namespace: overlay-system }
+rules:
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [overlay-issuer], verbs: [get, list, watch] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -251,12 +235,6 @@ rules:
   - { apiGroups: [""], resources: [secrets], resourceNames: [overlay-authority], verbs: [get, patch] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [overlay-issuer], verbs: [get, patch] }
 ---
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata: { name: overlay-issuer, namespace: overlay-system }
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: overlay-issuer }
-subjects: [{ kind: ServiceAccount, name: overlay-issuer, namespace: overlay-system }]
----
 # The pod range, and the address of the cluster's DNS.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -264,6 +242,18 @@ metadata: { name: overlay-issuer, namespace: kube-system }
 rules:
   - { apiGroups: [""], resources: [configmaps], resourceNames: [kubeadm-config], verbs: [get] }
   - { apiGroups: [""], resources: [services], resourceNames: [kube-dns], verbs: [get] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: { name: overlayd, namespace: overlay-system }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: overlayd }
+subjects: [{ kind: ServiceAccount, name: overlayd, namespace: overlay-system }]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: { name: overlay-issuer, namespace: overlay-system }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: overlay-issuer }
+subjects: [{ kind: ServiceAccount, name: overlay-issuer, namespace: overlay-system }]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -283,7 +273,8 @@ spec:
   template:
     metadata:
       labels: { app: overlayd }
-      annotations: { kubectl.kubernetes.io/default-container: overlayd }
+      annotations:
+        kubectl.kubernetes.io/default-container: overlayd
     spec:
       serviceAccountName: overlayd
       # Only the agent gets credentials, from the volume `credentials`.
@@ -337,11 +328,13 @@ spec:
             - { name: OVERLAY_SYSCTL_DIR, value: /host/proc/sys }
             # By this the agent tells its own overlayd from that of another pod on the node.
             - { name: OVERLAY_POD, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: metadata.uid } } }
-          # No limits: all traffic of the node's pods would wait for a throttled overlayd.
-          resources: { requests: { cpu: 100m, memory: 32Mi } }
+            - { name: NODE_NAME, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: spec.nodeName } } }
+            # Each file overrides those before it, key by key.
+            - name: OVERLAY_CONFIG_FILES
+              value: /etc/overlay/defaults.toml:/etc/overlay/overlayd.toml:/etc/overlay/settings.toml:/etc/overlay/values.toml:/etc/overlay/node-$(NODE_NAME).toml
+          resources: {"requests":{"cpu":"100m","memory":"32Mi"}}
           securityContext:
-            # crun, and runc 1.2.0 to 1.2.3, deny /dev/net/tun to such a container. With them, replace this block with
-            # `securityContext: { privileged: true }`.
+            # crun, and runc 1.2.0 to 1.2.3, deny /dev/net/tun to such a container. They need the chart's value `privileged`.
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             # Links, routes and nft; raw sockets for GRE and IPIP; the program that holds back pods which flood the overlay.
@@ -354,7 +347,7 @@ spec:
             timeoutSeconds: 15
             failureThreshold: 3
           volumeMounts:
-            - { name: config, mountPath: /etc/overlay, readOnly: true }
+            - { name: configuration, mountPath: /etc/overlay, readOnly: true }
             - { name: scratch, mountPath: /run }
             - { name: socket, mountPath: /run/overlay }
             - { name: state, mountPath: /var/lib/overlay }
@@ -374,7 +367,7 @@ spec:
             - { name: POD_NAME, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: metadata.name } } }
             - { name: POD_NAMESPACE, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: metadata.namespace } } }
             - { name: OVERLAY_POD, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: metadata.uid } } }
-          resources: { requests: { cpu: 20m, memory: 32Mi } }
+          resources: {"requests":{"cpu":"20m","memory":"32Mi"}}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -398,7 +391,11 @@ spec:
             - { name: credentials, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
             - { name: issuer-token, mountPath: /var/run/secrets/overlay, readOnly: true }
       volumes:
-        - { name: config, configMap: { name: overlayd } }
+        - name: configuration
+          projected:
+            sources:
+              - configMap: { name: overlayd, optional: false }
+              - configMap: { name: overlay-settings, optional: true, items: [{ key: overlayd.toml, path: settings.toml }] }
         - { name: scratch, emptyDir: { medium: Memory, sizeLimit: 1Mi } }
         - { name: api-server, emptyDir: { medium: Memory, sizeLimit: 1Mi } }
         - { name: socket, hostPath: { path: /run/overlay, type: DirectoryOrCreate } }
@@ -457,6 +454,8 @@ spec:
         - { key: node-role.kubernetes.io/master, operator: Exists }
         - { key: node-role.kubernetes.io/etcd, operator: Exists }
         - { key: CriticalAddonsOnly, operator: Exists }
+        # `kubeadm upgrade` drains and cordons the only control plane node.
+        - { key: node.kubernetes.io/unschedulable, operator: Exists }
         # No node is Ready before the issuer has run.
         - { key: node.kubernetes.io/not-ready, operator: Exists }
         - { key: node.kubernetes.io/network-unavailable, operator: Exists }
@@ -483,7 +482,7 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: kubelet-config, mountPath: /host/etc/kubernetes, readOnly: true }
-            - { name: api-server, mountPath: /run/overlay-api }
+            - { name: api-address, mountPath: /run/overlay-api }
       containers:
         - name: issuer
           image: localhost/overlayd:0.3.0
@@ -497,17 +496,18 @@ spec:
             - { name: NODE_IP, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: status.hostIP } } }
             - { name: POD_NAME, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: metadata.name } } }
             - { name: POD_NAMESPACE, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: metadata.namespace } } }
-          resources: { requests: { cpu: 20m, memory: 32Mi } }
+          resources: {"requests":{"cpu":"20m","memory":"32Mi"}}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: socket, mountPath: /run/overlay }
-            - { name: api-server, mountPath: /run/overlay-api, readOnly: true }
+            - { name: api-address, mountPath: /run/overlay-api, readOnly: true }
             - { name: credentials, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
       volumes:
-        - { name: api-server, emptyDir: { medium: Memory, sizeLimit: 1Mi } }
+        # An emptyDir would stop `kubectl drain`.
+        - { name: api-address, hostPath: { path: /run/overlay/issuer, type: DirectoryOrCreate } }
         - { name: socket, hostPath: { path: /run/overlay, type: DirectoryOrCreate } }
         - { name: kubelet-config, hostPath: { path: /etc/kubernetes, type: DirectoryOrCreate } }
         - name: credentials

@@ -1,0 +1,56 @@
+# A cluster made by kubeadm 1.33 or later needs none of these. `overlayctl kubernetes check` names those that yours needs.
+
+image:
+  repository: localhost/overlayd
+  # By default, the chart's version.
+  tag: ""
+  # Such as sha256:…. It replaces the tag.
+  digest: ""
+  pullPolicy: IfNotPresent
+# Secrets in the namespace overlay-system, as in [{ name: registry }].
+imagePullSecrets: []
+
+# The kind of the nodes: kubeadm, debian (with Debian's own containerd), k3s, rke2 or crio. It fills in the next three values.
+preset: kubeadm
+cni:
+  # Where the container engine looks for plugins, and for networks.
+  binDir: ""
+  confDir: ""
+kubelet:
+  # The file from which the pods learn the API server's address.
+  kubeconfig: ""
+# crun, and runc 1.2.0 to 1.2.3, deny /dev/net/tun to a container that is not privileged.
+privileged: null
+
+# The API server's real URL, not its ClusterIP. With it, the kubelet's file is not mounted.
+apiServer: ""
+clusterDomain: ""
+# Lists of CIDRs. Empty ones are discovered or have a default. `pods` and `outsidePool` are fixed at the first start.
+ranges:
+  pods: []
+  services: []
+  nodePorts: []
+  outsidePool: []
+
+# overlayd's configuration, by section and key, as in { plumbing: { trusted_sources: [192.0.2.0/24] } }.
+config: {}
+# The same for single nodes, by the Node's name, as in { worker-1: { log: { level: debug } } }.
+nodes: {}
+
+# overlayd has no limit, because all traffic of a node's pods would wait while it is throttled.
+resources:
+  overlayd: { requests: { cpu: 100m, memory: 32Mi } }
+  agent: { requests: { cpu: 20m, memory: 32Mi } }
+  issuer: { requests: { cpu: 20m, memory: 32Mi } }
+issuer:
+  # Besides those for the usual taints of a control plane.
+  tolerations: []
+
+metrics:
+  # Serves them to anybody who can reach the node. A PodMonitor implies it.
+  enabled: false
+  address: 0.0.0.0
+  port: 9821
+  # These two need the Prometheus Operator.
+  podMonitor: { enabled: false, interval: 30s, labels: {} }
+  alerts: { enabled: false, labels: {} }
