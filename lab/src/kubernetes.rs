@@ -21,11 +21,11 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Make a cluster, install the network from its manifest, and wait until the nodes and CoreDNS are ready.
+    /// Make a cluster, install the network from its chart, and wait until the nodes and CoreDNS are ready.
     Up(UpOptions),
     /// Remove the cluster.
     Down,
-    /// Run a command on a node (n1, n2, …), on the API server's host (api) or on the machine outside the cluster (out).
+    /// Run a command on a node (n1, n2, …), on the administrator's machine (api) or on the machine outside the cluster (out).
     Exec {
         /// The host.
         host: String,
@@ -40,7 +40,7 @@ enum Action {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Build the image again, import it on every node, apply the manifest and restart our pods.
+    /// Build the image again, import it on every node, upgrade the chart and restart our pods.
     Load,
     /// Pull the plug of a node. Its disk stays.
     Crash {
@@ -59,6 +59,9 @@ struct UpOptions {
     /// Number of nodes, named n1, n2, …
     #[arg(long, default_value_t = 2)]
     nodes: usize,
+    /// How many of them run the control plane, made by kubeadm. With 0 it runs apart, as a hosted one does.
+    #[arg(long, default_value_t = 1)]
+    control_planes: usize,
     /// Give pods and Services IPv6 addresses too.
     #[arg(long)]
     dual_stack: bool,
@@ -108,7 +111,8 @@ fn up(name: &str, options: &UpOptions) -> Result<()> {
         ProxyMode::Nftables => KubeProxy::Nftables,
     };
     let start = Instant::now();
-    let cluster = Kubernetes::create(name, Spec { nodes: options.nodes, families, kube_proxy }, binaries)?;
+    let spec = Spec { nodes: options.nodes, control_planes: options.control_planes, families, kube_proxy };
+    let cluster = Kubernetes::create(name, spec, binaries)?;
     println!("{:.0?}: Kubernetes is running and the nodes are registered", start.elapsed());
     let installed = if options.no_network { Ok(()) } else { install(&cluster) };
     let command =
@@ -123,7 +127,7 @@ fn up(name: &str, options: &UpOptions) -> Result<()> {
 
 fn install(cluster: &Kubernetes) -> Result<()> {
     cluster.load_image()?;
-    cluster.apply_manifest()?;
+    cluster.install_chart(&serde_json::json!({}))?;
     cluster.wait_ready()
 }
 
@@ -131,7 +135,7 @@ fn load(cluster: &Kubernetes) -> Result<()> {
     cluster.load_image()?;
     // All at once: a rolling update would wait for pods that the old image may keep from being ready.
     cluster.kubectl(&["--namespace", NAMESPACE, "delete", "pods", "--all"])?;
-    cluster.apply_manifest()?;
+    cluster.install_chart(&serde_json::json!({}))?;
     cluster.wait_ready()?;
     println!("the new image is running on all nodes");
     Ok(())

@@ -4,15 +4,17 @@
 //! tree as its root, in the namespaces of a host, with the host's own `/run`, an `/etc` and a `/dev` of its own, and `/sys` read-only.
 
 use anyhow::{Context as _, Result};
+use overlay_packaging::debian::{Origin, unpack};
+use overlay_packaging::platform::Architecture;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
+use crate::cache;
 use crate::command::{run, run_in};
 use crate::lab::Host;
 use crate::netns::{self, View};
-use crate::{cache, packages};
 
 /// Debian 13, which receives only fixes.
 const STABLE: &str = "trixie";
@@ -20,23 +22,10 @@ const STABLE: &str = "trixie";
 pub const SUITE_VARIABLE: &str = "OVERLAY_DEBIAN_SUITE";
 const PACKAGES: &str = "nftables firewalld ufw iptables dbus-daemon systemd udev dash coreutils grep sed procps";
 
-/// Fetches and unpacks them with package lists of its own. Arguments: SUITE PACKAGES MIRROR.
-const UNPACK: &str = r#"
-mkdir -p apt/lists/partial apt/archives/partial apt/none root/usr root/run root/proc root/sys root/dev root/tmp root/var
-echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $3 $1 main" >apt/sources.list
-: >apt/status
-apt() {
-    apt-get -qq -y -o "Dir::Etc::sourcelist=$PWD/apt/sources.list" -o "Dir::Etc::sourceparts=$PWD/apt/none" -o "Dir::Cache=$PWD/apt" \
-        -o "Dir::State::lists=$PWD/apt/lists" -o "Dir::State::status=$PWD/apt/status" -o Acquire::Retries=3 "$@"
-}
-apt update
-apt --no-install-recommends --download-only install $2
-for package in apt/archives/*.deb; do dpkg -x "$package" root; done
-rm -rf apt
-cd root
-# What the packages' scripts would do.
-for directory in bin sbin lib lib64; do ln -s usr/$directory $directory; done
-ln -s /run var/run
+/// Does in their root what the packages' scripts would do.
+const CONFIGURE: &str = r#"
+mkdir -p run proc sys dev tmp
+ln -sfn /run var/run
 for program in iptables ip6tables; do
     for suffix in '' -save -restore; do ln -s xtables-nft-multi usr/sbin/$program$suffix; done
 done
@@ -134,10 +123,11 @@ pub(crate) fn unpacked() -> Result<PathBuf> {
 
 /// The root of the programs of a suite. They are fetched unless the cache has them.
 pub fn unpacked_from(suite: &str) -> Result<PathBuf> {
-    let made = cache::once(&entry_name(suite), (PACKAGES, UNPACK), |directory| {
+    let made = cache::once(&entry_name(suite), (PACKAGES, CONFIGURE), |directory| {
         println!("unpacking {PACKAGES} of Debian {suite} (once)");
-        let arguments = ["-ec", UNPACK, "sh", suite, PACKAGES, &packages::mirror()?];
-        run(Command::new("sh").args(arguments).current_dir(directory)).map(drop)
+        let origin = Origin { architecture: Architecture::OWN, suite: Some(suite) };
+        let root = unpack(origin, &PACKAGES.split(' ').collect::<Vec<_>>(), directory)?;
+        run(Command::new("sh").args(["-ec", CONFIGURE]).current_dir(root)).map(drop)
     });
     Ok(made?.join("root"))
 }

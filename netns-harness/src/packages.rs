@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result, bail};
 use overlay_packaging::binaries::target_directory;
+pub(crate) use overlay_packaging::debian::mirror;
 pub use overlay_packaging::process::exists;
 use overlay_packaging::process::run;
 use std::fs::File;
@@ -57,19 +58,6 @@ pub fn fetched(words: &[&str]) -> Result<PathBuf> {
         std::fs::write(done, state)?;
     }
     Ok(directory)
-}
-
-/// The address of the Debian archive that this machine installs from.
-pub(crate) fn mirror() -> Result<String> {
-    let mut command = Command::new("apt-get");
-    command.args(["indextargets", "--no-release-info", "--format", "$(REPO_URI) $(RELEASE)"]);
-    let sources = run(command.args(["Created-By: Packages", "Component: main"]))?;
-    let is_archive = |(address, release): &(&str, &str)| {
-        let last = address.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
-        last.contains("debian") && !address.contains("security") && !release.contains('-')
-    };
-    let found = sources.lines().filter_map(|line| line.split_once(' ')).find(is_archive);
-    Ok(found.context("apt's sources name no Debian archive")?.0.to_owned())
 }
 
 /// Runs something that needs apt's package lists, and retries with fresh lists if it fails.

@@ -35,11 +35,15 @@ pub const DOWNLOADS: [Download; 11] = [
     Download {
         name: "Kubernetes",
         users: &["kubernetes"],
-        fetch: || kubernetes::provide().and_then(|_| kubernetes::who_program()).map(drop),
+        fetch: || kubernetes::provide(kubernetes::KUBEADM).and_then(|_| kubernetes::who_program()).map(drop),
     },
     Download { name: "a Debian host with podman", users: &["podman"], fetch: || machine::tree().map(drop) },
     Download { name: "a Debian host with Docker", users: &["server"], fetch: || machine::docker_tree().map(drop) },
-    Download { name: "Debian's firewall managers", users: &["coexistence"], fetch: || newest::unpacked().map(drop) },
+    Download {
+        name: "Debian's firewall managers",
+        users: &["coexistence", "kubernetes"],
+        fetch: || newest::unpacked().map(drop),
+    },
     Download { name: "Python clients", users: &["discovery"], fetch: || py_consul().and(py_eureka()).map(drop) },
     Download { name: "Nomad", users: &["discovery"], fetch: || nomad().map(drop) },
     Download { name: "Consul", users: &["discovery"], fetch: || consul().map(drop) },

@@ -41,7 +41,7 @@ impl LabImages {
     /// Makes the images unless this source has made them before.
     pub(super) fn provide() -> Result<LabImages> {
         let recipe = (include_str!("../../examples/who.rs"), TREES, COREDNS, TOOLS_IMAGE);
-        let coredns = conda_program("coredns", COREDNS)?;
+        let coredns = coredns_program()?;
         let made = cache::once("kubernetes-images", recipe, |directory| {
             println!("making the images of the Kubernetes lab (once)");
             make(directory, &coredns)
@@ -59,6 +59,11 @@ impl LabImages {
 /// The static program `who` of the tools image, for a server outside the cluster.
 pub fn who_program() -> Result<PathBuf> {
     Ok(LabImages::provide()?.0.join("who"))
+}
+
+/// The program `coredns`, installed if it is missing.
+pub fn coredns_program() -> Result<PathBuf> {
+    conda_program("coredns", COREDNS)
 }
 
 fn make(directory: &Path, coredns: &Path) -> Result<()> {

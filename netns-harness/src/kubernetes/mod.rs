@@ -1,14 +1,15 @@
 //! A real Kubernetes cluster in namespaces: etcd, the control plane, and a kubelet and containerd on each node.
 //!
 //! It is a [`Lab`] with the hosts n1, n2, …, [`API_HOST`] and [`OUTSIDE_HOST`], so links are cut, daemons are asked and
-//! everything is removed as in any lab. It looks like a cluster made by kubeadm wherever the network depends on that. The API
-//! server is on a host of its own, so that it can fail alone; n1 carries the label of a control plane node.
+//! everything is removed as in any lab. kubeadm makes it, with the API server on n1. Or the control plane is on a host of its own,
+//! so that it can fail alone; n1 then only carries the label of a control plane node.
 
 mod api;
 mod control_plane;
 mod flannel;
 mod host;
 mod images;
+mod kubeadm;
 mod node;
 mod pods;
 mod programs;
@@ -19,7 +20,7 @@ use overlay_packaging::binaries::{Binaries, workspace};
 use overlay_packaging::image::{OVERLAYD_IMAGE, overlayd_image};
 use overlay_packaging::process::feed;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::fs;
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -35,11 +36,13 @@ use crate::wait::wait_slowly;
 pub use api::{Api, is_ready};
 pub use control_plane::ControlPlane;
 pub use host::Host;
-pub use images::{TOOLS_IMAGE, who_program};
+pub use images::{TOOLS_IMAGE, coredns_program, who_program};
 pub use node::Node;
 pub use pods::Pod;
-pub use programs::{REFERENCE_PLUGINS, provide};
-pub use spec::{API_HOST, DNS_ADDRESS, Families, KubeProxy, NAMESPACE, OUTSIDE_HOST, POD_RANGES, SERVICE_RANGES, Spec};
+pub use programs::{REFERENCE_PLUGINS, helm, provide};
+pub use spec::{
+    API_HOST, DNS_ADDRESS, Families, KUBEADM, KubeProxy, NAMESPACE, OUTSIDE_HOST, POD_RANGES, SERVICE_RANGES, Spec,
+};
 
 /// The label of the nodes that the issuer may run on.
 pub const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
@@ -71,7 +74,8 @@ impl Kubernetes {
     /// Makes a cluster without a network plugin. Its nodes are registered, have their podCIDRs, and are not Ready.
     pub fn create(name: &str, spec: Spec, binaries: Binaries) -> Result<Kubernetes> {
         ensure!((1..=MAX_NODES).contains(&spec.nodes), "a cluster has 1 to {MAX_NODES} nodes");
-        let mut directories = provide()?;
+        ensure!(spec.control_planes <= spec.nodes, "the control plane cannot have more nodes than the cluster");
+        let mut directories = provide(spec)?;
         directories.push(std::path::absolute(binaries.path(""))?);
         directories
             .extend(["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"].map(PathBuf::from));
@@ -116,11 +120,19 @@ impl Kubernetes {
             control_plane.start().and(nodes.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
         })?;
         self.on_all_nodes(|node| node.start())?;
+        if self.spec().control_planes == 0 {
+            self.on_all_nodes(|node| node.enrol(&control_plane))?;
+        } else {
+            control_plane.admit(&self.host("n1"))?;
+            self.on_all_nodes(|node| if node.host.name() == "n1" { Ok(()) } else { control_plane.admit(&node.host) })?;
+        }
         self.apply(include_str!("addons.yaml"))?;
         for name in self.spec().node_names() {
             self.wait_registered(&name)?;
         }
-        self.api().patch("/api/v1/nodes/n1", &json!({ "metadata": { "labels": { CONTROL_PLANE_LABEL: "" } } }))?;
+        let labels =
+            json!({ CONTROL_PLANE_LABEL: "", "node.kubernetes.io/exclude-from-external-load-balancers": null });
+        self.api().patch("/api/v1/nodes/n1", &json!({ "metadata": { "labels": labels } }))?;
         // No pod is admitted before its service account exists.
         let account = || self.api().get("/api/v1/namespaces/default/serviceaccounts/default").ok();
         wait_slowly("the default service account", READY_TIMEOUT, account)?;
@@ -146,6 +158,14 @@ impl Kubernetes {
         self.kubectl(&["apply", "-f", &manifest.to_string_lossy()]).map(drop)
     }
 
+    /// Installs or upgrades our chart with these values, without waiting for anything.
+    pub fn install_chart(&self, values: &Value) -> Result<()> {
+        let chart = workspace().join("dist/kubernetes/chart");
+        let words =
+            ["helm", "upgrade", "--install", "overlay", &chart.to_string_lossy(), "-n", "kube-system", "-f", "-"];
+        feed(&mut self.host(API_HOST).command(&words)?, &values.to_string()).map(drop)
+    }
+
     /// Switches kube-proxy on all nodes as an administrator does. One that runs is stopped, and `kube-proxy --cleanup` removes its
     /// rules. This returns once the rules of the new mode are in force.
     pub fn switch_kube_proxy(&self, mode: KubeProxy) -> Result<()> {
@@ -153,7 +173,7 @@ impl Kubernetes {
         self.on_all_nodes(|node| node.switch_kube_proxy(&control_plane, mode))
     }
 
-    /// Makes the underlay deliver packets for these addresses to a node, as a router or a load balancer does.
+    /// Makes the underlay deliver packets for these addresses to a host, as a router or a load balancer does.
     pub fn route_to(&self, node: &str, addresses: &[IpAddr]) -> Result<()> {
         let host = self.lab.host(node)?;
         let route = |address: &IpAddr| {
@@ -263,7 +283,11 @@ impl Kubernetes {
     /// The control plane.
     pub fn control_plane(&self) -> Result<ControlPlane<'_>> {
         let address = self.lab.host(API_HOST)?.underlay_v4();
-        Ok(ControlPlane { host: self.host(API_HOST), api: self.api(), address, spec: self.spec() })
+        let node = |name: &String| Ok((self.host(name), self.lab.host(name)?.underlay_v4()));
+        let nodes =
+            self.spec().node_names().iter().take(self.spec().control_planes).map(node).collect::<Result<_>>()?;
+        let programs = std::env::split_paths(&self.state.search_path).next().unwrap_or_default();
+        Ok(ControlPlane { host: self.host(API_HOST), api: self.api(), address, spec: self.spec(), nodes, programs })
     }
 
     /// Does something on all nodes at once.

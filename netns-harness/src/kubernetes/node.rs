@@ -8,14 +8,24 @@ use std::time::Duration;
 use super::control_plane::ControlPlane;
 use super::host::Host;
 use super::images::PAUSE_IMAGE;
+use super::kubeadm::kubelet_config;
 use super::programs::REFERENCE_PLUGINS;
-use super::spec::{DNS_ADDRESS, KubeProxy, POD_RANGES, Spec};
+use super::spec::{KubeProxy, POD_RANGES, Spec};
 use crate::{wait_for, wait_slowly};
 
 const CONTAINERD_TIMEOUT: Duration = Duration::from_secs(60);
 const KUBE_PROXY_TIMEOUT: Duration = Duration::from_secs(90);
 /// A node runs kube-proxy while this file exists, also after a boot.
 const KUBE_PROXY_CONFIG: &str = "/var/lib/kube-proxy/config.conf";
+
+/// Does what the kubelet's unit does: it starts once kubeadm has written its files. Argument: the node's addresses.
+const KUBELET: &str = r#"
+cd /var/lib/kubelet
+until [ -s config.yaml ] && [ -s kubeadm-flags.env ] && ls /etc/kubernetes/*kubelet.conf >/dev/null 2>&1; do sleep 0.2; done
+. ./kubeadm-flags.env
+exec kubelet --bootstrap-kubeconfig /etc/kubernetes/bootstrap-kubelet.conf --kubeconfig /etc/kubernetes/kubelet.conf \
+    --config config.yaml --node-ip "$0" $KUBELET_KUBEADM_ARGS
+"#;
 
 /// One node of a cluster.
 #[derive(Debug)]
@@ -27,13 +37,19 @@ pub struct Node<'a> {
 }
 
 impl Node<'_> {
-    /// Writes the files that an administrator and `kubeadm join` would.
-    pub(super) fn install(&self, control_plane: &ControlPlane<'_>) -> Result<()> {
+    /// Writes the files that `kubeadm join` would, for a control plane that is apart.
+    pub(super) fn enrol(&self, control_plane: &ControlPlane<'_>) -> Result<()> {
         let host = &self.host;
         let user = format!("system:node:{}", host.name());
         host.write("/etc/kubernetes/kubelet.conf", control_plane.kubeconfig(&user, Some("system:nodes"))?)?;
-        host.write("/etc/kubernetes/pki/ca.crt", control_plane.ca_certificate()?)?;
+        control_plane.copy_to(host, &["ca.crt"])?;
         host.write("/var/lib/kubelet/config.yaml", kubelet_config())?;
+        host.write("/var/lib/kubelet/kubeadm-flags.env", "KUBELET_KUBEADM_ARGS=\n")
+    }
+
+    /// Writes the files that an administrator would.
+    pub(super) fn install(&self, control_plane: &ControlPlane<'_>) -> Result<()> {
+        let host = &self.host;
         host.write("/etc/containerd/config.toml", containerd_config())?;
         fs::create_dir_all(host.on_disk("/opt/cni/bin"))?;
         // containerd calls it for every pod, whatever the network list says.
@@ -130,8 +146,7 @@ impl Node<'_> {
     }
 
     fn start_kubelet(&self) -> Result<()> {
-        let words = "kubelet --config /var/lib/kubelet/config.yaml --kubeconfig /etc/kubernetes/kubelet.conf --node-ip";
-        self.host.start("kubelet", &words.split(' ').chain([self.addresses.as_str()]).collect::<Vec<_>>())
+        self.host.start("kubelet", &["sh", "-c", KUBELET, &self.addresses])
     }
 }
 
@@ -150,26 +165,6 @@ conf_dir = "/etc/cni/net.d"
 [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
 runtime_type = "io.containerd.runc.v2"
 "#
-    )
-}
-
-/// The disk is the real machine's and may be nearly full, which must neither evict pods nor remove images.
-fn kubelet_config() -> String {
-    format!(
-        "apiVersion: kubelet.config.k8s.io/v1beta1
-kind: KubeletConfiguration
-authentication: {{ x509: {{ clientCAFile: /etc/kubernetes/pki/ca.crt }} }}
-cgroupDriver: cgroupfs
-failCgroupV1: false
-failSwapOn: false
-clusterDomain: cluster.local
-clusterDNS: [{DNS_ADDRESS}]
-evictionHard: {{ memory.available: 100Mi }}
-imageGCHighThresholdPercent: 100
-localStorageCapacityIsolation: false
-nodeStatusUpdateFrequency: 4s
-volumePluginDir: /var/lib/volume-plugins
-"
     )
 }
 

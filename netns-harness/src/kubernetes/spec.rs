@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The host that runs etcd, the API server, the controller manager and the scheduler. It is not a node.
+/// The administrator's machine, which also runs etcd. It is not a node. In a cluster without control plane nodes it runs the control plane.
 pub const API_HOST: &str = "api";
 /// A plain host on the same underlay, for a machine outside the cluster.
 pub const OUTSIDE_HOST: &str = "out";
@@ -20,11 +20,18 @@ pub const NAMESPACE: &str = "overlay-system";
 pub struct Spec {
     /// How many nodes it has. They are named n1, n2, …, and node N has the addresses 192.0.2.N and 2001:db8::N.
     pub nodes: usize,
+    /// How many of the first nodes run the control plane. kubeadm makes such a cluster, on containerd 2. With 0, the control plane is
+    /// apart, as a hosted one is, and the nodes have Debian 12's containerd.
+    pub control_planes: usize,
     /// The address families of pods and Services.
     pub families: Families,
     /// How kube-proxy runs on the nodes at first.
     pub kube_proxy: KubeProxy,
 }
+
+/// Three nodes in both families, without kube-proxy, made by kubeadm with the control plane on n1.
+pub const KUBEADM: Spec =
+    Spec { nodes: 3, control_planes: 1, families: Families::DualStack, kube_proxy: KubeProxy::None };
 
 /// The address families of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
