@@ -343,6 +343,8 @@ fn alerts_are_sound_and_fire_when_they_should() {
     };
     let (sound, text) = run(&["check", "rules"], &example("alerts.yml"));
     assert!(sound, "{text}");
+    let (held, text) = run(&["test", "rules"], &workspace().join("tests/tests/chart-alerts.test.yml"));
+    assert!(held, "{text}");
     let cases = workspace().join("tests/tests/alerts.test.yml");
     let (held, text) = run(&["test", "rules"], &cases);
     assert!(held, "{text}");

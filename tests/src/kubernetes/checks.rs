@@ -168,7 +168,7 @@ const ALL: [&[Check]; 8] = [ADDRESSES, CLUSTER_IPS, DNS, NODE_PORTS, HOST_PORTS,
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let fixture = Fixture::new(site::install(&lab_name("kchecks"), THREE_NODES, run.binaries.clone())?)?;
-    let (checks, mut figures) = (ALL.concat(), Vec::new());
+    let mut figures = Vec::new();
     for (mode, what) in [
         (KubeProxy::None, "without kube-proxy"),
         (KubeProxy::Iptables, "with kube-proxy in iptables mode"),
@@ -176,12 +176,17 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     ] {
         fixture.cluster.switch_kube_proxy(mode)?;
         wait_connected(&fixture.cluster)?;
-        let failures = failures(&fixture, &checks)?;
-        failures.iter().for_each(|failure| eprintln!("{what}: {failure}"));
-        let passed = (checks.len() - failures.len()) as f64;
-        figures.push(Figure::new(format!("{what}: passed"), passed, "checks", Bound::AtLeast(33.0)));
+        figures.push(count_passed(&fixture, what)?);
     }
     Ok(figures)
+}
+
+/// Makes all checks, and prints those that fail.
+pub(super) fn count_passed(fixture: &Fixture, what: &str) -> Result<Figure> {
+    let checks = ALL.concat();
+    let failures = failures(fixture, &checks)?;
+    failures.iter().for_each(|failure| eprintln!("{what}: {failure}"));
+    Ok(Figure::new(format!("{what}: passed"), (checks.len() - failures.len()) as f64, "checks", Bound::AtLeast(33.0)))
 }
 
 /// Makes these checks. The error names all that fail.

@@ -2,10 +2,12 @@
 //!
 //! Each row makes a cluster of its own, which is too slow for the suite. `cargo lab soak kubernetes` runs them.
 
+pub mod add_ons;
 pub mod bandwidth;
 pub mod checks;
 mod churn;
 pub mod client;
+pub mod failures;
 pub mod fixture;
 mod flannel;
 mod footprint;
@@ -43,6 +45,14 @@ pub const ROWS: &[Row] = &[
     Row { name: "checks", about: "what users expect works without kube-proxy and beside it", run: checks::run },
     Row { name: "restarts", about: "no request fails while our programs and nodes restart", run: restarts::run },
     Row { name: "upgrade", about: "no request fails while the cluster and a machine are upgraded", run: upgrade::run },
+    Row { name: "adoption", about: "the chart adopts a cluster of 0.2.0 under load", run: upgrade::run_adoption },
+    Row { name: "add-ons", about: "all works and rolls out beside the usual add-ons", run: add_ons::run_together },
+    Row {
+        name: "control-planes",
+        about: "three control plane nodes roll out with a webhook, and lose one",
+        run: add_ons::run_with_three_control_planes,
+    },
+    Row { name: "failures", about: "a dead daemon is avoided, and the API server's crash is calm", run: failures::run },
     Row { name: "upstream", about: "Kubernetes' own tests of Services and DNS pass", run: upstream::run },
     Row { name: "policy-model", about: "random policies are enforced as the model says", run: policy::stage::run },
     Row { name: "policy-delay", about: "a changed policy is soon in force on every node", run: policy::delay::run },

@@ -13,7 +13,7 @@ use super::site::{eventually, start_who, status, wait_connected, wait_for_proble
 use crate::figures::{Bound, Figure, Run};
 use crate::lab_name;
 
-const SPEC: Spec = Spec { nodes: 2, families: Families::Ipv4, kube_proxy: KubeProxy::None };
+const SPEC: Spec = Spec { nodes: 2, control_planes: 0, families: Families::Ipv4, kube_proxy: KubeProxy::None };
 const KUBEADM_FILE: &str = "/etc/kubernetes/kubelet.conf";
 const K3S_DIRECTORY: &str = "/var/lib/rancher/k3s/agent";
 /// Points containerd at another directory of plugins. The mount keeps that directory off the real machine.
@@ -65,17 +65,14 @@ fn load_image(cluster: &Kubernetes) -> Result<()> {
 
 /// Without kube-proxy, our pods find the API server only in the kubelet's file, which is moved to where k3s has it.
 fn install_as_on_k3s(cluster: &Kubernetes) -> Result<()> {
-    for line in block::<2>(KUBERNETES, "kubectl create namespace")? {
-        line.run(cluster)?;
-    }
     let k3s_file = format!("{K3S_DIRECTORY}/kubelet.kubeconfig");
     on_each_node(cluster, &format!("mkdir -p {K3S_DIRECTORY}; mv {KUBEADM_FILE} {k3s_file}"))?;
-    let [apply] = block(KUBERNETES, "sed 's|path: /etc/kubernetes")?;
-    apply.run(cluster)?;
+    let [install] = block(KUBERNETES, "helm install")?;
+    install.run(cluster)?;
     cluster.wait_ready()?;
     start_who(cluster)?;
     wait_healthy(cluster)?;
-    on_each_node(cluster, &format!("mv {k3s_file} {KUBEADM_FILE}"))?;
+    on_each_node(cluster, &format!("cp {k3s_file} {KUBEADM_FILE}"))?;
     ensure_setting_replaces_discovery(cluster)
 }
 
@@ -96,32 +93,24 @@ fn use_other_cni_directory(cluster: &Kubernetes) -> Result<()> {
         cluster.host(&node).kill("containerd")?;
         cluster.host(&node).start("containerd", &["containerd"])?;
     }
-    let [apply] = block(KUBERNETES, "sed 's|path: /opt/cni/bin")?;
-    apply.run(cluster)?;
+    let [upgrade, _] = block(KUBERNETES, "helm upgrade")?;
+    upgrade.with("config.limits.conntrack_entries=500000", "cni.binDir=/usr/libexec/cni").run(cluster)?;
     wait_rolled_out(cluster)?;
     // Only new pods show that containerd finds the plugin.
     cluster.api().delete(&format!("{PODS}?labelSelector=app=who"))?;
     wait_connected(cluster).map(drop)
 }
 
+/// The values that were set before stay.
 fn change_configuration(cluster: &Kubernetes) -> Result<()> {
-    const FLOWS: u64 = 4096;
-    let (api, path) = (cluster.api(), format!("/api/v1/namespaces/{NAMESPACE}/configmaps/overlayd"));
-    let before = api.get(&path)?["data"]["overlayd.toml"].as_str().context("there is no configuration")?.to_owned();
-    api.patch(
-        &path,
-        &json!({ "data": { "overlayd.toml": format!("{before}[limits]\nconntrack_entries = {FLOWS}\n") } }),
-    )?;
-    let issuer = || cluster.wait_for_pods(NAMESPACE, "app=overlay-issuer", 1).map(|mut pods| pods.remove(0).name);
-    let old_issuer = issuer()?;
-    let [restart] = block(KUBERNETES, "kubectl -n overlay-system rollout restart")?;
-    restart.run(cluster)?;
+    block::<2>(KUBERNETES, "helm upgrade")?.iter().try_for_each(|line| line.run(cluster).map(drop))?;
     wait_rolled_out(cluster)?;
     for node in SPEC.node_names() {
         let limit = status(cluster, &node)?.flows.limit;
-        ensure!(limit == FLOWS, "{node} has room for {limit} flows");
+        ensure!(limit == 500_000, "{node} has room for {limit} flows");
     }
-    ensure!(issuer()? != old_issuer, "the issuer was not restarted");
+    let pods = cluster.kubectl(&["-n", NAMESPACE, "get", "pods", "-o", "yaml"])?;
+    ensure!(pods.contains("/usr/libexec/cni") && pods.contains(K3S_DIRECTORY), "earlier values are lost");
     Ok(())
 }
 

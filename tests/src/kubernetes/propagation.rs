@@ -35,7 +35,7 @@ struct Contender {
 }
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
-    let spec = Spec { nodes: 3, families: Families::Ipv4, kube_proxy: KubeProxy::None };
+    let spec = Spec { nodes: 3, control_planes: 0, families: Families::Ipv4, kube_proxy: KubeProxy::None };
     let ours = Contender::new(site::install(&lab_name("kours"), spec, run.binaries.clone())?)?;
     let spec = Spec { kube_proxy: KubeProxy::Nftables, ..spec };
     let reference = Kubernetes::create(&lab_name("kproxy"), spec, run.binaries.clone())?;

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 use super::fixture::{Fixture, ways};
+use super::guide::{KUBERNETES, block};
 use super::load::{Connections, Outcome, Way, under_load_of};
 use super::objects::{PODS, SERVICE_PORT};
 use super::rollout::figures;
@@ -81,6 +82,20 @@ pub fn roll_out_badly(cluster: &Kubernetes) -> Result<()> {
     });
     api.patch(&config, &json!({ "data": good }))?;
     outcome
+}
+
+/// Lets the chart adopt an installation from the plain manifest, as the guide does, and waits for the rollout.
+pub fn adopt(cluster: &Kubernetes, values: &Value) -> Result<()> {
+    let authority = || {
+        Ok(cluster.api().get(&format!("/api/v1/namespaces/{NAMESPACE}/configmaps/overlay-issuer"))?["data"]["authorities"].take())
+    };
+    let before: Result<Value> = authority();
+    let [orphan, install] = block(KUBERNETES, "kubectl -n overlay-system delete daemonset")?;
+    orphan.run(cluster)?;
+    install.with("--take-ownership", &format!("-f <(echo '{values}') --take-ownership")).run(cluster)?;
+    wait_rolled_out(cluster)?;
+    ensure!(before? == authority()?, "the cluster has another authority");
+    Ok(())
 }
 
 /// Waits until our DaemonSet and the issuer have only new pods, and all is well.

@@ -46,7 +46,7 @@ struct Bench<'a> {
 }
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
-    let spec = Spec { nodes: 2, families: Families::Ipv4, kube_proxy: KubeProxy::Nftables };
+    let spec = Spec { nodes: 2, control_planes: 0, families: Families::Ipv4, kube_proxy: KubeProxy::Nftables };
     let cluster = Kubernetes::create(&lab_name("kscale"), spec, run.binaries.clone())?;
     let (count, changes) = (run.count(5000, 50) as u32, run.count(5, 3).max(3));
     let mut bench = Bench { cluster: &cluster, services: (0..count).map(Service::first).collect(), blocks: count };

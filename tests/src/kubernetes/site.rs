@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use overlay_control::api::Status;
-use overlay_netns_harness::kubernetes::{Families, KubeProxy, Kubernetes, NAMESPACE, OUTSIDE_HOST, Pod, Spec};
+use overlay_netns_harness::kubernetes::{KUBEADM, Kubernetes, NAMESPACE, OUTSIDE_HOST, Pod, Spec};
 use overlay_netns_harness::{Binaries, Container, wait_slowly};
 use serde_json::json;
 use std::net::IpAddr;
@@ -17,8 +17,8 @@ use super::objects::{
 /// How long a change may take to show on a busy machine. The figures have their own limits.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Three nodes in both families, without kube-proxy.
-pub const THREE_NODES: Spec = Spec { nodes: 3, families: Families::DualStack, kube_proxy: KubeProxy::None };
+/// Three nodes in both families, without kube-proxy. The control plane is apart.
+pub const THREE_NODES: Spec = Spec { control_planes: 0, ..KUBEADM };
 
 /// Repeats a check until it succeeds. If it never does, the error says how it failed last.
 pub fn eventually<T>(what: &str, mut check: impl FnMut() -> Result<T>) -> Result<T> {
@@ -32,6 +32,15 @@ pub fn install(name: &str, spec: Spec, binaries: Binaries) -> Result<Kubernetes>
     let cluster = Kubernetes::create(name, spec, binaries)?;
     cluster.load_image()?;
     cluster.apply_manifest()?;
+    cluster.wait_ready()?;
+    Ok(cluster)
+}
+
+/// Like [`install`], with Helm.
+pub fn install_chart(name: &str, spec: Spec, binaries: Binaries) -> Result<Kubernetes> {
+    let cluster = Kubernetes::create(name, spec, binaries)?;
+    cluster.load_image()?;
+    cluster.install_chart(&json!({}))?;
     cluster.wait_ready()?;
     Ok(cluster)
 }

@@ -3,15 +3,16 @@
 //! The cluster begins with a release that cannot hand over. The first run builds the programs of both older releases, which takes a quarter of an hour.
 
 use anyhow::{Result, ensure};
-use overlay_netns_harness::kubernetes::{Kubernetes, NAMESPACE, OUTSIDE_HOST};
+use overlay_netns_harness::kubernetes::{KUBEADM, Kubernetes, NAMESPACE, OUTSIDE_HOST, Spec};
 use overlay_netns_harness::older;
 use overlay_packaging::image::OVERLAYD_IMAGE;
+use serde_json::json;
 use std::time::{Duration, Instant};
 
 use super::fixture::{Fixture, wait_for_ways, ways};
 use super::load::{Connections, Outcome, under_load_of};
 use super::objects::{POD_PORT, SERVICE_PORT};
-use super::restarts::{restarted_pods, wait_rolled_out, ways_to_all_nodes};
+use super::restarts::{adopt, restarted_pods, wait_rolled_out, ways_to_all_nodes};
 use super::rollout::figures;
 use super::site::{THREE_NODES, join_outside, status};
 use crate::figures::{Bound, Figure, Run};
@@ -26,13 +27,8 @@ const OLDER_IMAGE: &str = "localhost/overlayd:older";
 const LEAD_IN: Duration = Duration::from_secs(3);
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
-    let (of_cluster, of_machine) = (older::build_image_programs(OLDER_CLUSTER)?, older::build(OLDER_MACHINE)?);
-    let cluster = Kubernetes::create(&lab_name("kupgrade"), THREE_NODES, run.binaries.clone())?;
-    cluster.load_image_of(&of_cluster, OLDER_IMAGE)?;
-    cluster.load_image()?;
-    let manifest = older::file(OLDER_CLUSTER, "dist/kubernetes/overlayd.yaml")?;
-    cluster.apply(&manifest.replace("localhost/overlayd:0.1.0", OLDER_IMAGE))?;
-    let fixture = Fixture::new(cluster)?;
+    let of_machine = older::build(OLDER_MACHINE)?;
+    let fixture = older_cluster(run, THREE_NODES, |manifest| manifest)?;
     let (cluster, lab) = (&fixture.cluster, fixture.cluster.lab());
 
     lab.install(OUTSIDE_HOST, of_machine)?;
@@ -86,6 +82,40 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let rest = vec![served, restarted_pods(cluster)?];
     Ok([figures("cluster upgraded, kept connections", &kept), of_new, figures("machine upgraded", &in_place), rest]
         .concat())
+}
+
+/// The chart adopts a cluster whose user has changed a setting.
+pub(super) fn run_adoption(run: &Run) -> Result<Vec<Figure>> {
+    let own_setting = |manifest: String| {
+        manifest.replace("    [metrics]", "    [limits]\n    conntrack_entries = 50000\n    [metrics]")
+    };
+    let fixture = older_cluster(run, KUBEADM, own_setting)?;
+    let (cluster, ways) =
+        (&fixture.cluster, [fixture.cluster_ip_ways("n1")?, ways_to_all_nodes(&fixture, "n3")?].concat());
+    wait_for_ways(&ways)?;
+    let member = status(cluster, "n2")?.host.id;
+    let kept = under_load_of(&ways, &[Connections::Kept], || {
+        std::thread::sleep(LEAD_IN);
+        adopt(cluster, &json!({}))
+    })?;
+    ensure_image(cluster, OVERLAYD_IMAGE)?;
+    let after = status(cluster, "n2")?;
+    ensure!(
+        after.host.id == member && after.flows.limit == 50_000,
+        "n2 has lost its identity or its setting: {after:#?}"
+    );
+    Ok([figures("kept connections", &kept), vec![restarted_pods(cluster)?]].concat())
+}
+
+/// A cluster that runs the older release from its manifest, and has our image too.
+fn older_cluster(run: &Run, spec: Spec, edit: impl FnOnce(String) -> String) -> Result<Fixture> {
+    let programs = older::build_image_programs(OLDER_CLUSTER)?;
+    let cluster = Kubernetes::create(&lab_name("kupgrade"), spec, run.binaries.clone())?;
+    cluster.load_image_of(&programs, OLDER_IMAGE)?;
+    cluster.load_image()?;
+    let manifest = older::file(OLDER_CLUSTER, "dist/kubernetes/overlayd.yaml")?;
+    cluster.apply(&edit(manifest.replace("localhost/overlayd:0.1.0", OLDER_IMAGE)))?;
+    Fixture::new(cluster)
 }
 
 /// Ensures that all pods of our DaemonSet run an image.

@@ -2,11 +2,10 @@
 
 use anyhow::{Context as _, Error, Result, ensure};
 use overlay_netns_harness::Profile;
-use overlay_netns_harness::kubernetes::{self, Kubernetes, is_ready};
+use overlay_netns_harness::kubernetes::{self, KUBEADM, Kubernetes, is_ready};
 use overlay_packaging::image::build_programs;
 use overlay_tests::kubernetes::fixture::{Fixture, wait_for_ways};
 use overlay_tests::kubernetes::guide::{KUBERNETES, block};
-use overlay_tests::kubernetes::site::THREE_NODES;
 use overlay_tests::{can_have, can_make_namespaces, lab_name};
 use std::collections::BTreeSet;
 use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
@@ -20,7 +19,8 @@ pub(crate) fn in_turn(test: impl FnOnce(&Fixture) -> Result<()>) {
     static PROGRAMS: OnceLock<Result<(), String>> = OnceLock::new();
     static SHARED: OnceLock<Result<Fixture, String>> = OnceLock::new();
     let turn = Turn::queue();
-    let provided = || PROGRAMS.get_or_init(|| kubernetes::provide().map(drop).map_err(|error| format!("{error:#}")));
+    let provided =
+        || PROGRAMS.get_or_init(|| kubernetes::provide(KUBEADM).map(drop).map_err(|error| format!("{error:#}")));
     if !can_make_namespaces("kubernetes") || can_have("kubernetes", provided().clone().map_err(Error::msg)).is_none() {
         return;
     }
@@ -67,11 +67,12 @@ impl Drop for Turn {
 fn make() -> Result<Fixture> {
     let binaries = build_programs(Profile::Dev)?;
     let start = Instant::now();
-    let cluster = Kubernetes::create(&lab_name("kube"), THREE_NODES, binaries)?;
+    let cluster = Kubernetes::create(&lab_name("kube"), KUBEADM, binaries)?;
     cluster.lab().remove_at_exit();
     cluster.load_image()?;
     println!("Kubernetes runs and has the image after {:.1?}", start.elapsed());
-    let [check, apply, wait] = block(KUBERNETES, "overlayctl kubernetes check")?;
+    let [check, _, wait] = block(KUBERNETES, "overlayctl kubernetes check")?;
+    let [apply] = block(KUBERNETES, "kubectl apply -f dist/kubernetes/overlayd.yaml")?;
     let first_check = check.run(&cluster)?;
     FIRST_CHECK.get_or_init(|| first_check);
     apply.run(&cluster)?;

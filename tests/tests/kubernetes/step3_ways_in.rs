@@ -205,7 +205,7 @@ fn many_node_ports_add_no_rules() {
 }
 
 #[test]
-fn node_port_is_reached_on_every_node_from_everywhere_but_not_on_loopback() {
+fn node_port_is_reached_on_every_node_from_everywhere_and_on_its_own_ipv4_loopback() {
     in_turn(|shared| {
         shared.working_ways("n1")?;
         ensure_passed(shared, checks::NODE_PORTS)?;
@@ -220,12 +220,10 @@ fn node_port_is_reached_on_every_node_from_everywhere_but_not_on_loopback() {
                 ensure_answers(network, &shared.underlay(node)?, CLUSTER_PORT, is_right)?;
             }
         }
-        wait_refused(
-            shared,
-            shared.network("n2")?,
-            &[Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
-            CLUSTER_PORT,
-        )
+        for node in ["n1", "n2"] {
+            ensure_answers(shared.network(node)?, &[Ipv4Addr::LOCALHOST.into()], CLUSTER_PORT, is(&one))?;
+        }
+        wait_refused(shared, shared.network("n2")?, &[Ipv6Addr::LOCALHOST.into()], CLUSTER_PORT)
     });
 }
 

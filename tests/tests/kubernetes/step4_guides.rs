@@ -78,8 +78,7 @@ fn tools_follow_a_connection_and_an_own_rule_parts_two_namespaces() {
         let db = start(shared, "shop", &db)?;
         let web = shared.cluster.wait_for_pods("shop", "app=web", 2)?.remove(0);
         let ours = overlayd_pod(&shared.cluster, &web.node)?.name;
-        let [trace, list, capture] =
-            block(TROUBLESHOOTING, "kubectl -n overlay-system exec POD")?.map(|line| line.with("POD", &ours));
+        let [trace, list, capture] = block(TROUBLESHOOTING, "overlayctl trace")?.map(|line| line.with("POD", &ours));
         let mut open = eventually("the database", || Connection::open(&web.network, (db.addresses[0], DB_PORT)))?;
         let to_db = ways(&web.name, &web.network, &db.addresses[..1], DB_PORT);
         let record = || capture.run(&shared.cluster).map(drop);
@@ -88,6 +87,7 @@ fn tools_follow_a_connection_and_an_own_rule_parts_two_namespaces() {
             let capture = scope.spawn(|| under_load_of(&to_db, &[Connections::Kept], record));
             let trace = trace.run(&shared.cluster)?;
             ensure!(trace.contains(&db.addresses[0].to_string()), "{trace}");
+            ensure!(trace.contains("passes"), "{trace}");
             let flows = list.run(&shared.cluster)?;
             ensure!(has_line(&flows, &[&format!("shop/{}", web.name), "shop/db"]), "{flows}");
             open.ask()?;

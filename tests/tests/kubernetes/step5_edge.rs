@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use overlay_netns_harness::timing::{MAX_WAIT, within};
 use overlay_netns_harness::{netns, workspace};
 use overlay_tests::kubernetes::checks::{is_on, sees};
-use overlay_tests::kubernetes::client::{Connection, ask, ask_udp_here, ensure_answers};
+use overlay_tests::kubernetes::client::{Connection, ask, ask_both, ask_udp_here, ensure_answers};
 use overlay_tests::kubernetes::fixture::Fixture;
 use overlay_tests::kubernetes::objects::{Condition, POD_PORT, PODS, SERVICE_PORT, SERVICES, pod, set_endpoints};
 use overlay_tests::kubernetes::segment::{CLIENT, STRANGER, Segment, addresses};
@@ -367,6 +367,26 @@ fn service_that_finds_the_pool_exhausted_says_so_and_gets_the_next_free_address(
         let [one] = shared.pods("app=one")?;
         eventually("the new owner", || {
             ensure_answers(segment.client(), &assigned, SERVICE_PORT, |it| it.pod == one.name)
+        })
+    });
+}
+
+#[test]
+fn tcp_and_udp_services_share_the_address_that_both_ask_for() {
+    on_segment(|shared, segment| {
+        let (api, [address, _]) = (shared.cluster.api(), addresses(65));
+        create_pool(shared, 65, 65)?;
+        for (name, app, protocol) in [("by-tcp", "one", "TCP"), ("by-udp", "who", "UDP"), ("clashing", "who", "TCP")] {
+            let ports = json!([{ "protocol": protocol, "port": SERVICE_PORT, "targetPort": POD_PORT }]);
+            let spec = json!({ "type": "LoadBalancer", "loadBalancerIP": address, "selector": { "app": app }, "ports": ports });
+            api.create(SERVICES, &json!({ "metadata": { "name": name, "labels": { "test": "edge" } }, "spec": spec }))?;
+            let reason = if name == "clashing" { "OverlayAddressNotAssigned" } else { "OverlayAddressAssigned" };
+            wait_for_event(shared, name, reason, &address.to_string())?;
+        }
+        eventually("both Services to answer", || {
+            let [tcp, udp] = ask_both(segment.client(), (address, SERVICE_PORT).into())?;
+            ensure!(tcp.pod == "one" && udp.pod.starts_with("who-"), "{tcp:?} {udp:?}");
+            Ok(())
         })
     });
 }

@@ -3,14 +3,15 @@
 
 use anyhow::{Result, ensure};
 use overlay_netns_harness::kubernetes::NAMESPACE;
-use overlay_tests::kubernetes::client::{Connection, ask};
+use overlay_tests::kubernetes::client::{Connection, ask, ask_udp};
+use overlay_tests::kubernetes::failures::{wait_for_condition, while_daemon_is_dead};
 use overlay_tests::kubernetes::fixture::Fixture;
 use overlay_tests::kubernetes::guide::{TROUBLESHOOTING, block};
 use overlay_tests::kubernetes::load::under_load;
 use overlay_tests::kubernetes::objects::{
     Condition, POD_PORT, SERVICE_PORT, SERVICES, SLICES, create_service, set_endpoints, set_slice,
 };
-use overlay_tests::kubernetes::restarts::{roll_out_badly, wait_rolled_out};
+use overlay_tests::kubernetes::restarts::roll_out_badly;
 use overlay_tests::kubernetes::site::{
     eventually, kill_container, overlayd_pod, service_addresses, status, wait_connected, wait_for_problem,
     wait_for_warning, wait_healthy,
@@ -19,8 +20,53 @@ use serde_json::json;
 
 use crate::shared::in_turn;
 use crate::step3_services::wait_answered_by;
+use crate::step6_with_the_chart::use_chart;
 
 const ALL: [&str; 3] = ["n1", "n2", "n3"];
+
+#[test]
+fn dead_daemon_is_avoided_and_its_node_is_marked_until_it_is_back() {
+    in_turn(|shared| {
+        let (cluster, [one, ..], address) = (&shared.cluster, shared.who()?, shared.service("who")?[0]);
+        let left = json!([{ "op": "add", "path": "/status/conditions/-", "value": { "type": "NetworkUnavailable", "status": "True", "reason": "CalicoIsDown" } }]);
+        cluster.kubectl(&["patch", "node", "n2", "--subresource=status", "--type=json", &format!("--patch={left}")])?;
+        wait_for_condition(cluster, "n2", false)?;
+        while_daemon_is_dead(cluster, "n3", || {
+            // Unlike a TCP connection, a datagram is not tried on another endpoint.
+            eventually("n3 to be avoided", || {
+                (0..30).try_for_each(|_| ask_udp(&one.network, (address, SERVICE_PORT)).map(drop))
+            })?;
+            wait_for_condition(cluster, "n3", true)
+        })?;
+        wait_for_condition(cluster, "n3", false)?;
+        wait_connected(cluster).and_then(|_| wait_healthy(cluster))
+    });
+}
+
+#[test]
+fn mistake_in_the_settings_is_reported_and_a_new_pod_starts_with_the_last_good_ones() {
+    in_turn(|shared| {
+        let (cluster, api, ours) = (&shared.cluster, shared.cluster.api(), format!("/api/v1/namespaces/{NAMESPACE}"));
+        let replace_pod =
+            || shared.kubectl(&format!("-n {NAMESPACE} delete pod {}", overlayd_pod(cluster, "n3")?.name));
+        let data = json!({ "overlayd.toml": "[metrics]\nlisten = \":9821\"" });
+        api.create(
+            &format!("{ours}/configmaps"),
+            &json!({ "metadata": { "name": "overlay-settings" }, "data": data }),
+        )?;
+        let outcome = replace_pod().and_then(|_| {
+            wait_for_problem(cluster, "n3", "settings.toml:2: metrics.listen")?;
+            wait_connected(cluster)
+        });
+        api.delete(&format!("{ours}/configmaps/overlay-settings"))?;
+        outcome?;
+        replace_pod()?;
+        // A kubelet updates a pod's files at once when the pod changes, and otherwise after a minute or more.
+        shared.kubectl(&format!("-n {NAMESPACE} annotate pods -l app=overlayd --overwrite corrected=yes"))?;
+        overlayd_pod(cluster, "n3")?;
+        wait_connected(cluster).and_then(|_| wait_healthy(cluster))
+    });
+}
 
 #[test]
 fn endpoint_that_is_a_cluster_ip_is_reported_and_left_out() {
@@ -66,13 +112,12 @@ fn permissions_that_are_missing_are_named_and_saved_tables_go_on() {
 }
 
 #[test]
-fn rollout_fails_no_request_and_a_bad_one_stops_at_its_first_node() {
+fn rollout_fails_no_request_when_the_chart_adopts_and_a_bad_one_stops_at_its_first_node() {
     in_turn(|shared| {
         let (cluster, [one, ..]) = (&shared.cluster, shared.who()?);
         let outcome = under_load(&[&one], &service_addresses(cluster, "who")?[..1], || {
             roll_out_badly(cluster)?;
-            cluster.kubectl(&["-n", NAMESPACE, "rollout", "restart", "daemonset/overlayd"])?;
-            wait_rolled_out(cluster)
+            use_chart(shared)
         })?;
         ensure!(outcome.failures.is_empty(), "{outcome:#?}");
         for node in ALL {
@@ -119,12 +164,14 @@ fn services_outlast_the_api_server_and_a_restart_of_overlayd_meanwhile() {
 /// The first commands of the troubleshooting guide lead to the object that n1 has a problem with.
 fn first_commands_name(shared: &Fixture, object: &str) -> Result<()> {
     let ours = overlayd_pod(&shared.cluster, "n1")?.name;
-    let [events, pods, status, doctor, agent, issuer] = block(TROUBLESHOOTING, "kubectl get events")?;
+    let [status, events, pods, doctor, agent, issuer] = block(TROUBLESHOOTING, "overlayctl kubernetes status")?;
     // It fails while the node has a problem.
     let doctor = doctor.exiting_with(1);
     for (line, words) in [
         (pods, &*ours),
-        (status, object),
+        (status.clone(), "n3    degraded"),
+        (status.clone(), object),
+        (status.with("status", "status --node n2"), "from this node's agent"),
         (doctor, object),
         (agent, object),
         (issuer, "admitting nodes"),

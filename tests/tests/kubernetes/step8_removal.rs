@@ -1,7 +1,7 @@
 //! One command removes the network from all nodes.
 
 use anyhow::ensure;
-use overlay_netns_harness::kubernetes::NAMESPACE;
+use overlay_netns_harness::kubernetes::{API_HOST, NAMESPACE};
 use overlay_tests::Snapshot;
 use overlay_tests::kubernetes::guide::{KUBERNETES, block};
 use overlay_tests::kubernetes::objects::SERVICES;
@@ -11,7 +11,7 @@ use crate::shared::in_turn;
 use crate::step5_edge::{create_balancer, create_pool, wait_assigned};
 
 #[test]
-fn removal_leaves_nothing_on_any_node() {
+fn removal_leaves_nothing_on_any_node_and_the_chart_installs_afterwards() {
     in_turn(|shared| {
         let cluster = &shared.cluster;
         let leftovers = |node: &str| -> anyhow::Result<String> {
@@ -43,6 +43,14 @@ fn removal_leaves_nothing_on_any_node() {
         ensure!(!objects.contains("overlay"), "{NAMESPACE}, a role or a CRD is left:\n{objects}");
         let status = cluster.api().get(&format!("{SERVICES}/last"))?["status"].take();
         ensure!(status == json!({ "loadBalancer": {} }), "a Service is left with {status}");
-        Ok(())
+        ensure!(
+            !cluster.host(API_HOST).run(&["helm", "list", "-A"])?.contains("overlay"),
+            "Helm still has the release"
+        );
+        // The pods that ran before have no network any more, so only ours are waited for.
+        block::<3>(KUBERNETES, "overlayctl kubernetes check")?
+            .iter()
+            .try_for_each(|line| line.run(cluster).map(drop))?;
+        cluster.wait_for_pods(NAMESPACE, "app=overlayd", 3).map(drop)
     });
 }

@@ -20,7 +20,7 @@ const ABSENT_MEMBERS: usize = 30;
 const RULE: &str = "deny any from K8S_POD_NAME=banned to K8S_POD_NAMESPACE=default";
 
 pub(in crate::kubernetes) fn run(run: &Run) -> Result<Vec<Figure>> {
-    let spec = Spec { nodes: 2, families: Families::Ipv4, kube_proxy: KubeProxy::None };
+    let spec = Spec { nodes: 2, control_planes: 0, families: Families::Ipv4, kube_proxy: KubeProxy::None };
     let cluster = site::install(&lab_name("klabels"), spec, run.binaries.clone())?;
     enlarge(&cluster)?;
     let places = [("client", "n1"), ("server", "n2"), ("sought", "n2"), ("banned", "n2"), ("stranger", "n2")];
