@@ -92,7 +92,7 @@ impl Config {
     /// # Errors
     /// When the file cannot be read.
     pub fn text(path: &Path) -> Result<String, Problems> {
-        crate::stack::text_of(path).unwrap_or_else(|| read_text(path))
+        crate::stack::text_of(path, read_text).unwrap_or_else(|| read_text(path))
     }
 
     /// The text of a configuration file; a missing file is an empty one.
@@ -100,7 +100,7 @@ impl Config {
     /// # Errors
     /// When there is a file that cannot be read.
     pub fn text_or_empty(path: &Path) -> Result<String, Problems> {
-        crate::stack::text_of(path).unwrap_or_else(|| match std::fs::symlink_metadata(path) {
+        crate::stack::text_of(path, read_text).unwrap_or_else(|| match std::fs::symlink_metadata(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
             _ => read_text(path),
         })
