@@ -18,5 +18,5 @@ pub mod time;
 pub use api::{ApiError, Event, Request, Response};
 pub use client::{Call, Client, ControlError};
 pub use codes::Code;
-pub use problem_codes::{ProblemCode, first_names};
+pub use problem_codes::{INSTALL_TABLES, ProblemCode, first_names};
 pub use time::Timestamp;

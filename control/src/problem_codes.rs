@@ -357,6 +357,9 @@ pub fn first_names<T: AsRef<str> + Ord>(names: impl IntoIterator<Item = T>) -> S
     if names.len() <= 3 { shown } else { format!("{shown} and {} more", names.len() - 3) }
 }
 
+/// The operation that a [`ProblemCode::Plumbing`] names when `nft` has left the host without our main tables.
+pub const INSTALL_TABLES: &str = "install the overlay tables";
+
 #[cfg(test)]
 mod tests {
     use std::path::Path;

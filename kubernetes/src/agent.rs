@@ -47,6 +47,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), ApiError> {
     let list = Mutex::new(Err(readiness::not_yet("the network list is not written yet")));
     let is_ready = || {
         readiness::has_tables(&state.daemon.borrow(), &state.problems.all())?;
+        state.breakdown.lock().clone().map_or(Ok(()), Err)?;
         state.turn.readiness().and(list.lock().clone())
     };
     let watcher = Watcher::new(client, state.problems.clone());

@@ -104,13 +104,13 @@ impl Watcher {
 
     /// Whether the server is known to have got as far as a version. One that was restored from a backup would accept the watch, and
     /// stay silent.
-    async fn has_reached(&self, version: &str) -> bool {
-        let (Ok(version), mut latest) = (version.parse::<u128>(), self.latest.lock().await) else { return false };
+    async fn has_reached(&self, version: &str) -> kube::Result<bool> {
+        let (Ok(version), mut latest) = (version.parse::<u128>(), self.latest.lock().await) else { return Ok(false) };
         if !latest.is_some_and(|(known, at)| known >= version && at.elapsed() < VERSION_SERVES_FOR) {
-            let read = Collection::of::<Node>().latest_version(&self.client).await;
-            *latest = read.ok().and_then(|text| text.parse().ok()).map(|known| (known, Instant::now()));
+            let read = Collection::of::<Node>().latest_version(&self.client).await?;
+            *latest = read.parse().ok().map(|known| (known, Instant::now()));
         }
-        latest.is_some_and(|(known, _)| known >= version)
+        Ok(latest.is_some_and(|(known, _)| known >= version))
     }
 }
 
@@ -191,10 +191,11 @@ impl<'a> Follower<'a> {
             let prove = async {
                 accepted.notified().await;
                 sleep(PROOF).await;
-                if let Some(version) = &resumed_at
-                    && !watcher.has_reached(version).await
-                {
-                    return;
+                if let Some(version) = &resumed_at {
+                    match watcher.has_reached(version).await {
+                        Ok(true) => {}
+                        outcome => return outcome.err(),
+                    }
                 }
                 resumed_at = None;
                 self.report(None);
@@ -204,7 +205,7 @@ impl<'a> Follower<'a> {
             let failure = tokio::select! {
                 outcome = relay((&watcher.client, collection), &mut version, &accepted, tell) => outcome.err(),
                 () = requested(restart) => None,
-                () = prove => None,
+                failure = prove => failure,
             };
             tell(Event::Lost);
             // A server that cannot be reached, is overloaded or has not read its roles yet says nothing about the version.

@@ -152,6 +152,8 @@ pub struct LearnedRoutes {
     pub remote: Vec<Prefix>,
     /// Underlay addresses of peers that lie inside those prefixes; the host goes on reaching them directly.
     pub underlay: Vec<IpAddr>,
+    /// Underlay addresses of members among the destinations without masquerading.
+    pub unmasqueraded_members: Vec<IpAddr>,
     /// Prefixes behind this host that it announces to the others; never routed into the overlay here.
     pub announced: Vec<Prefix>,
     /// The networks that the cluster has agreed on.

@@ -24,6 +24,8 @@ use crate::{Gateways, HostKind, Step};
 
 /// How long a gateway that was stopped cleanly is waited for. It takes its connections up again when it is back.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a member may take to answer for the first time before its endpoints are avoided.
+const FIRST_ANSWER: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct SavedGateway {
@@ -117,7 +119,13 @@ impl Kubernetes {
         if !turn.facts.config.node.is_kubernetes_node {
             return;
         }
-        let silent = members.iter().filter(|it| it.state == MemberState::Down).map(|it| it.host);
+        // One that has never answered is not probed, and so never counts as down.
+        let (unheard, awaited): (Vec<_>, Vec<_>) = members
+            .iter()
+            .filter(|it| it.state == MemberState::New)
+            .partition(|it| it.since + FIRST_ANSWER <= turn.now);
+        awaited.iter().for_each(|member| turn.agenda.mark_at(Step::Catalogue, member.since + FIRST_ANSWER));
+        let silent = members.iter().filter(|it| it.state == MemberState::Down).chain(unheard).map(|it| it.host);
         let hosts: BTreeSet<HostId> = silent.chain(lost.iter().copied()).collect();
         let (rib, pool) = (turn.gossip.rib(), &turn.facts.config.overlay.pool);
         let claims = rib.best().filter(|claim| matches!(claim.owner, Owner::Member(host) if hosts.contains(&host)));

@@ -291,6 +291,13 @@ impl Builder<'_> {
         all.filter(|address| claimant(*address).is_some()).collect()
     }
 
+    fn unmasqueraded(&self, members: &[MemberInput<'_>]) -> Vec<IpAddr> {
+        let is_exempt =
+            |address: &IpAddr| self.config.plumbing.masquerade_except.iter().any(|it| it.contains(*address));
+        let addresses = members.iter().flat_map(|member| &member.view.candidates).map(SocketAddr::ip);
+        addresses.filter(is_exempt).collect::<std::collections::BTreeSet<_>>().into_iter().collect()
+    }
+
     fn finish(mut self, rib: &Rib, kubernetes: &Kubernetes, members: &[MemberInput<'_>]) -> Built {
         let gateways = &kubernetes.gateways;
         let mut routes = Vec::new();
@@ -332,6 +339,7 @@ impl Builder<'_> {
             remote,
             announced: announced_in_use(rib),
             underlay: self.claimed_underlay(&owners, members),
+            unmasqueraded_members: self.unmasqueraded(members),
             translated: gateways.translated.clone(),
             unmoved: unmoved.clone(),
             ..LearnedRoutes::default()

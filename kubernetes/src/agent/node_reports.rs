@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use overlay_control::ProblemCode;
 use overlay_control::api::{Problem, Status, call};
+use overlay_control::{ApiError, Code, INSTALL_TABLES, ProblemCode};
 
 use super::state::State;
 use crate::daemon::Daemon;
@@ -57,7 +57,16 @@ pub(super) async fn run(daemon: Daemon, events: Events, state: &State) -> Infall
         for problem in tracker.lasting(now) {
             events.problem(&node, problem);
         }
+        *state.breakdown.lock() = tracker.lasting(now).find_map(breakdown);
     }
+}
+
+/// The error for a problem with which no pod of the node works. A closed forward chain is none, because it may have holes that are not understood.
+fn breakdown(problem: &Problem) -> Option<ApiError> {
+    let Problem { code, what, why, next } = problem;
+    let lacks_tables = [what, why].iter().any(|text| text.contains(INSTALL_TABLES));
+    (lacks_tables || code == ProblemCode::ArpIgnore.name())
+        .then(|| ApiError::new(Code::NotReady, "this node's pods have no network", format!("{what}: {why}"), next))
 }
 
 fn bad_underlay(text: &str) -> Problem {
@@ -177,5 +186,13 @@ mod tests {
         assert_eq!(lasting.len(), 2);
         let expected = (vec!["n2 silent for 6 s".to_owned()], vec!["n3 silent for 6 s".to_owned()]);
         assert_eq!(step(&mut tracker, start + GRACE * 2, &[("n2", "n2 silent for 11 s")]), expected);
+    }
+
+    #[test]
+    fn node_is_not_ready_while_nft_cannot_install_the_tables() {
+        let crashed =
+            |what| Problem { why: format!("nft died of signal 11 when it was to {what}"), ..bad_underlay("") };
+        assert!(breakdown(&crashed(INSTALL_TABLES)).is_some_and(|it| it.why.contains("signal 11")));
+        assert_eq!(breakdown(&crashed("list the rules")), None);
     }
 }

@@ -30,6 +30,8 @@ pub(super) struct State {
     pub(super) turn: Turn,
     /// The mode of the kube-proxy that runs on this node, if one does. The task of the health checks writes it.
     pub(super) kube_proxy: Mutex<Option<KubeProxyMode>>,
+    /// The reason why pods have no network although overlayd runs. The task of the Node's events writes it.
+    pub(super) breakdown: Mutex<Option<ApiError>>,
     /// The problems of all tasks.
     pub(super) problems: Problems,
 }

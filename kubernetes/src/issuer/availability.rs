@@ -1,12 +1,14 @@
 //! Keeps the condition `NetworkUnavailable` of each Node true to what the overlay sees.
 //!
 //! A kubelet does not notice that its node's overlayd is down. Kubernetes turns the condition into a taint, so no new pod is sent there.
+//! There are two witnesses: the issuer's own overlayd, and the readiness of the node's overlayd pod.
 //! Nothing is written to a Node that works and never had the condition.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::Api;
@@ -18,6 +20,7 @@ use serde_json::json;
 use super::cluster::{Cluster, request};
 use crate::admission::{self, node::NodeInfo};
 use crate::events;
+use crate::watch::{Collection, Event};
 
 /// How often overlayd is asked about the members.
 const INTERVAL: Duration = Duration::from_secs(3);
@@ -33,6 +36,36 @@ enum Network {
 
 /// Sets and clears the condition, for ever.
 pub(super) async fn run(cluster: &Cluster) {
+    let pods = RefCell::default();
+    tokio::join!(follow_pods(cluster, &pods), keep_true(cluster, &pods));
+}
+
+/// By name, the node of each overlayd pod, and whether the pod is ready.
+type Pods = BTreeMap<String, (String, bool)>;
+
+async fn follow_pods(cluster: &Cluster, pods: &RefCell<Pods>) {
+    let entry = |pod: Pod| {
+        let mut conditions = pod.status.into_iter().flat_map(|status| status.conditions).flatten();
+        let is_ready = conditions.any(|it| it.type_ == "Ready" && it.status == "True");
+        (
+            pod.metadata.name.unwrap_or_default(),
+            (pod.spec.and_then(|spec| spec.node_name).unwrap_or_default(), is_ready),
+        )
+    };
+    let mut listed = Pods::new();
+    let each = |event: Event<Pod>| match event {
+        Event::Init => listed.clear(),
+        Event::InitApply(pod) => listed.extend([entry(pod)]),
+        Event::InitDone(_) => drop(pods.replace(std::mem::take(&mut listed))),
+        Event::Apply(pod) => pods.borrow_mut().extend([entry(pod)]),
+        Event::Delete(pod) => drop(pods.borrow_mut().remove(&entry(pod).0)),
+        Event::Bookmark(_) | Event::Lost => {}
+    };
+    let ours = Collection::of::<Pod>().in_namespace(&cluster.settings.namespace).with_labels("app=overlayd");
+    match cluster.watcher.follower("watch the overlay's pods").run(ours, each).await {}
+}
+
+async fn keep_true(cluster: &Cluster, pods: &RefCell<Pods>) {
     let (daemon, mut tracker) = (cluster.daemon.clone(), Tracker::default());
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -54,7 +87,8 @@ pub(super) async fn run(cluster: &Cluster) {
         };
         cluster.figures.lock().unavailable_nodes = nodes.values().filter(|node| node.is_unavailable).count() as u64;
         let mut problems = Vec::new();
-        for (node, network) in tracker.changes(nodes.values(), seen, &own, Instant::now()) {
+        let changes = tracker.changes(nodes.values(), (seen, &pods.borrow()), &own, Instant::now());
+        for (node, network) in changes {
             if let Err(error) = write(cluster, node, network).await {
                 problems.push(admission::problem(error));
                 break;
@@ -74,20 +108,23 @@ impl Tracker {
     fn changes<'a>(
         &mut self,
         nodes: impl Iterator<Item = &'a NodeInfo>,
-        mut seen: BTreeMap<String, Network>,
+        (mut seen, pods): (BTreeMap<String, Network>, &Pods),
         own: &str,
         now: Instant,
     ) -> Vec<(&'a NodeInfo, Network)> {
         let nodes: Vec<&NodeInfo> = nodes.filter(|node| !node.is_on_flannel).collect();
-        let others = nodes.iter().filter(|node| node.is_ready && node.facts.name != own);
+        let mut has_ready_pod = BTreeMap::new();
+        pods.values().for_each(|(node, is_ready)| *has_ready_pod.entry(node).or_default() |= *is_ready);
+        let is_failing = |node: &NodeInfo| has_ready_pod.get(&node.name) == Some(&false);
+        let others = nodes.iter().filter(|node| node.is_ready && node.facts.name != own && !is_failing(node));
         let others: Vec<Network> = others.filter_map(|node| seen.get(&node.facts.name).copied()).collect();
-        // A node that reaches none of several others is cut off itself. Marking those would leave the cluster without any.
+        // A node that reaches none of several others whose pods are well is cut off itself. Marking those would leave the cluster without any.
         if others.len() > 1 && !others.contains(&Network::Works) {
             seen = [(own.to_owned(), Network::Down)].into();
         }
         let (before, mut changes) = (std::mem::take(&mut self.0), Vec::new());
         for node in nodes {
-            match seen.get(&node.facts.name) {
+            match if is_failing(node) { Some(&Network::Down) } else { seen.get(&node.facts.name) } {
                 Some(Network::Works) if node.is_unavailable => changes.push((node, Network::Works)),
                 // Kubernetes keeps pods off a node that is not Ready.
                 Some(Network::Down) if node.is_ready => {
@@ -108,7 +145,7 @@ async fn write(cluster: &Cluster, node: &NodeInfo, network: Network) -> Result<(
         Network::Down => (
             "True",
             "OverlayIsDown",
-            "The node's overlayd does not answer, so its pods are cut off. See `kubectl -n overlay-system get pods -o wide`",
+            "The node's overlayd does not work, so its pods are cut off. See `kubectl -n overlay-system get pods -o wide`",
         ),
     };
     let now = Time(Timestamp::now());
@@ -127,19 +164,21 @@ async fn write(cluster: &Cluster, node: &NodeInfo, network: Network) -> Result<(
 mod tests {
     use super::*;
 
-    /// The changes after the grace period. Each word is a node: up or down, and with `!` if it has the condition. The first is the own.
+    /// The changes after the grace period. Each word is a node: up or down, perhaps with an unready pod, and with `!` if it has the condition. The first is the own.
     fn changes(words: &str) -> Vec<String> {
-        let (mut nodes, mut seen) = (Vec::new(), BTreeMap::new());
+        let (mut nodes, mut seen, mut pods) = (Vec::new(), BTreeMap::new(), Pods::new());
         for (number, word) in words.split(' ').enumerate() {
             let node = NodeInfo::example(&format!("n{number}"), 0, &[]);
             let (is_ready, is_on_flannel) = (!word.contains("off"), word.contains("flannel"));
             seen.insert(node.name.clone(), if word.starts_with("up") { Network::Works } else { Network::Down });
+            pods.insert(format!("of-{number}"), (node.name.clone(), !word.contains("unready")));
+            pods.insert(format!("next-of-{number}"), (node.name.clone(), false));
             nodes.push(NodeInfo { is_unavailable: word.ends_with('!'), is_ready, is_on_flannel, ..node });
         }
         let (mut tracker, start) = (Tracker::default(), Instant::now());
-        let early = tracker.changes(nodes.iter(), seen.clone(), "n0", start);
+        let early = tracker.changes(nodes.iter(), (seen.clone(), &pods), "n0", start);
         assert!(early.iter().all(|(_, network)| *network == Network::Works), "{early:?}");
-        let changes = tracker.changes(nodes.iter(), seen, "n0", start + GRACE);
+        let changes = tracker.changes(nodes.iter(), (seen, &pods), "n0", start + GRACE);
         changes.into_iter().map(|(node, network)| format!("{} {network:?}", node.name)).collect()
     }
 
@@ -153,5 +192,11 @@ mod tests {
     #[test]
     fn issuer_that_is_cut_off_marks_only_its_own_node() {
         assert_eq!(changes("up down down down"), ["n0 Down"]);
+    }
+
+    #[test]
+    fn node_whose_pod_is_not_ready_is_down_whatever_gossip_says() {
+        assert_eq!(changes("up down-unready down-unready"), ["n1 Down", "n2 Down"]);
+        assert_eq!(changes("up up-unready up-unready!"), ["n1 Down"]);
     }
 }

@@ -59,10 +59,8 @@ impl Kubeadm<'_> {
     pub(super) fn configure(&self, host: &Host<'_>, address: Ipv4Addr) -> Result<()> {
         let Self { spec, endpoint, etcd, programs } = self;
         let (pods, services) = (spec.per_family(POD_RANGES), spec.per_family(SERVICE_RANGES));
-        let programs = format!(
-            "{{ name: programs, hostPath: '{}', mountPath: /usr/local/bin, readOnly: true }}",
-            programs.display()
-        );
+        let programs =
+            format!("{{ name: programs, hostPath: '{}', mountPath: /bin, readOnly: true }}", programs.display());
         // A busy machine would lose the default lease of 15 s.
         let election = format!(
             "{{ name: leader-elect, value: '{}' }}, {{ name: leader-elect-lease-duration, value: 60s }}, \

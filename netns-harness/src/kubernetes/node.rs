@@ -20,7 +20,7 @@ const KUBE_PROXY_CONFIG: &str = "/var/lib/kube-proxy/config.conf";
 
 /// Does what the kubelet's unit does: it starts once kubeadm has written its files. Argument: the node's addresses.
 const KUBELET: &str = r#"
-cd /var/lib/kubelet
+mkdir -p /var/lib/kubelet && cd /var/lib/kubelet || exit
 until [ -s config.yaml ] && [ -s kubeadm-flags.env ] && ls /etc/kubernetes/*kubelet.conf >/dev/null 2>&1; do sleep 0.2; done
 . ./kubeadm-flags.env
 exec kubelet --bootstrap-kubeconfig /etc/kubernetes/bootstrap-kubelet.conf --kubeconfig /etc/kubernetes/kubelet.conf \

@@ -48,7 +48,7 @@ impl Guards {
     pub(super) fn new(config: Arc<PlumbingConfig>) -> Self {
         let table = |family| (family, config.nft_table.clone());
         Self {
-            guard: Installation::new("install the overlay tables", vec![table("inet"), table("arp")]),
+            guard: Installation::new(overlay_control::INSTALL_TABLES, vec![table("inet"), table("arp")]),
             bridge_guard: Installation::new("bind containers on bridges", vec![table("bridge")]),
             host_policy: Installation::new(
                 "install the policy between containers and this host",

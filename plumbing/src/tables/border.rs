@@ -7,11 +7,13 @@
 //! | the node's own connections with a translated source | nodes | The replies stay in the host's stack, which reverses the translation. |
 //! | outside clients at an unused address of the Service range | nodes | Replies to them are routed like the daemon's own datagrams. |
 
+use std::net::IpAddr;
+
 use overlay_wire::Prefix;
 
-use crate::PlumbingConfig;
 use crate::desired::{Family, Mark, gateway_address};
 use crate::nft::prefix_set;
+use crate::{LearnedRoutes, PlumbingConfig};
 
 /// The `nft` names of each family and its address type, and the suffix of our sets for it.
 const FAMILIES: [(Family, &str, &str, u8); 2] =
@@ -35,14 +37,13 @@ pub(super) struct BorderRules {
 }
 
 impl BorderRules {
-    /// `virtuals` are the ranges of virtual addresses that the host routes into the overlay.
-    pub(super) fn new(config: &PlumbingConfig, virtuals: &[Prefix]) -> Self {
+    pub(super) fn new(config: &PlumbingConfig, learned: &LearnedRoutes) -> Self {
         let mut rules = Self::default();
         let trusted = rules.trust(config);
-        rules.spare_from_masquerading(config, &trusted);
+        rules.spare_from_masquerading(config, &trusted, &learned.unmasqueraded_members);
         if config.is_node {
             rules.return_masked_replies(config);
-            rules.answer_clients_in(config, virtuals);
+            rules.answer_clients_in(config, &learned.virtuals);
         }
         rules
     }
@@ -76,11 +77,13 @@ impl BorderRules {
         all
     }
 
-    fn spare_from_masquerading(&mut self, config: &PlumbingConfig, trusted: &[String]) {
+    /// Members are never spared: they would reply through the overlay, from an address that they do not own there.
+    fn spare_from_masquerading(&mut self, config: &PlumbingConfig, trusted: &[String], members: &[IpAddr]) {
         if config.border.unmasqueraded.is_empty() {
             return;
         }
         prefix_set(&mut self.sets, "unmasked", config.border.unmasqueraded.iter().copied());
+        prefix_set(&mut self.sets, "members", members.iter().copied().map(Prefix::host));
         let mut checks = vec![
             format!("  iifname {{ \"{}\", \"lo\" }} accept", config.interface),
             format!("  iifgroup {} accept", config.group),
@@ -95,7 +98,7 @@ impl BorderRules {
             let inward = format!("{ip} saddr @unmasked{n} {ip} saddr != @overlay{n} {ip} daddr @own{n}");
             // Errors come from the routers on the way. The filter drops those that are about no flow.
             self.raw.extend([format!("  {inward} accept"), format!("  {error} {ip} daddr @own{n} accept")]);
-            self.nat.push(format!("  {ip} daddr @unmasked{n} accept"));
+            self.nat.push(format!("  {ip} daddr @unmasked{n} {ip} daddr != @members{n} accept"));
             checks.extend([
                 format!("  {ip} saddr @behind{n} fib saddr . iif oif != 0 accept"),
                 format!("  {inward} counter drop comment \"overlay address from outside\""),

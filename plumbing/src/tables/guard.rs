@@ -40,7 +40,7 @@ pub fn script(
     let yielded: Vec<Prefix> = virtuals.iter().filter(|range| !learned.virtuals.contains(range)).copied().collect();
     let flannel = GuardRules::new(learned.unmoved.as_deref().unwrap_or_default());
     let bridges = other_bridges::GuardRules::new(config);
-    let border = BorderRules::new(config, &learned.virtuals);
+    let border = BorderRules::new(config, learned);
     text.push_str(&border.sets);
     let kept: Vec<String> = flannel.from_container.into_iter().chain(border.from_container).collect();
     let from_outside = [flannel.raw, bridges.raw, border.raw].concat();

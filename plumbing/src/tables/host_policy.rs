@@ -200,7 +200,8 @@ fn questions(config: &PlumbingConfig, verdict: &str) -> Vec<String> {
 fn entrances(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy) {
     let question_verdict = gates::question_verdict(policy);
     // A DNS cache on a node switches tracking off for its own traffic.
-    let untracked = |verdict: &str| policy.is_node().then(|| format!("  ct state untracked {verdict}"));
+    let untracked =
+        |verdict: &str| policy.is_node().then(|| format!("  ct state untracked meta l4proto {{ 6, 17 }} {verdict}"));
     let neighbours = "  icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
     let ways = [
         "  ct state { invalid, untracked } counter drop comment \"no connection\"".to_owned(),

@@ -1,7 +1,7 @@
 //! Our pods are replaced, their programs are killed, and nodes reboot, while clients use Services in every way.
 
 use anyhow::{Result, ensure};
-use overlay_netns_harness::kubernetes::{Kubernetes, NAMESPACE};
+use overlay_netns_harness::kubernetes::{API_HOST, Kubernetes, NAMESPACE};
 use overlay_packaging::image::OVERLAYD_IMAGE;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -70,6 +70,8 @@ pub fn roll_out_badly(cluster: &Kubernetes) -> Result<()> {
     };
     set_image("localhost/overlayd:missing")?;
     stops_with("ImagePull")?;
+    let overview = cluster.host(API_HOST).run(&["overlayctl", "kubernetes", "status"])?;
+    ensure!(overview.contains("ImagePull"), "{overview}");
     api.patch(&config, &json!({ "data": { "overlayd.toml": "puddle = 1" } }))?;
     set_image(OVERLAYD_IMAGE)?;
     cluster.kubectl(&["-n", NAMESPACE, "rollout", "restart", "daemonset/overlayd"])?;
@@ -90,8 +92,9 @@ pub fn adopt(cluster: &Kubernetes, values: &Value) -> Result<()> {
         Ok(cluster.api().get(&format!("/api/v1/namespaces/{NAMESPACE}/configmaps/overlay-issuer"))?["data"]["authorities"].take())
     };
     let before: Result<Value> = authority();
-    let [orphan, install] = block(KUBERNETES, "kubectl -n overlay-system delete daemonset")?;
+    let [orphan, mark_old, install] = block(KUBERNETES, "kubectl -n overlay-system delete daemonset")?;
     orphan.run(cluster)?;
+    mark_old.run(cluster)?;
     install.with("--take-ownership", &format!("-f <(echo '{values}') --take-ownership")).run(cluster)?;
     wait_rolled_out(cluster)?;
     ensure!(before? == authority()?, "the cluster has another authority");

@@ -173,9 +173,13 @@ fn strict_arp_settings_and_a_closed_forward_chain_need_no_repair() {
 fn tunnels_use_the_internal_ip_or_the_address_that_an_annotation_names() {
     in_turn(|shared| {
         let (cluster, segment) = (&shared.cluster, Segment::attach(&shared.cluster)?);
-        let choose = |annotation: Value, expected: IpAddr| {
-            let change = json!({ "metadata": { "annotations": { "overlay/underlay-address": annotation } } });
-            cluster.api().patch("/api/v1/nodes/n2", &change)?;
+        let annotate = |value: Value| {
+            cluster.api().patch(
+                "/api/v1/nodes/n2",
+                &json!({ "metadata": { "annotations": { "overlay/underlay-address": value } } }),
+            )
+        };
+        let wait_for_use = |expected: IpAddr| {
             eventually(&format!("n1 to reach n2 at {expected}"), || {
                 let peer = status(cluster, "n1")?.peers.into_iter().find(|peer| peer.name == "n2");
                 let endpoint = peer.and_then(|peer| peer.endpoint).unwrap_or_default();
@@ -184,9 +188,10 @@ fn tunnels_use_the_internal_ip_or_the_address_that_an_annotation_names() {
             })
         };
         let second = segment.addresses_of("n2")?[0];
-        let outcome = choose(json!(second), second);
-        choose(Value::Null, shared.underlay("n2")?[0]).and(outcome)?;
+        let outcome = annotate(json!(second)).and_then(|_| wait_for_use(second));
+        annotate(Value::Null).and(outcome)?;
         drop(segment);
+        wait_for_use(shared.underlay("n2")?[0])?;
         wait_connected(cluster).and_then(|_| wait_healthy(cluster))
     });
 }

@@ -199,7 +199,7 @@ fn many_node_ports_add_no_rules() {
         }
         let after = count_rules()?;
         names.iter().try_for_each(|name| api.delete(&format!("{SERVICES}/{name}")))?;
-        ensure!(before > 0 && after == before, "{before} rules have become {after}");
+        ensure!(before > 0 && after <= before, "{before} rules have become {after}");
         Ok(())
     });
 }

@@ -2,7 +2,7 @@
 //! says what is wrong, and recovery needs nobody.
 
 use anyhow::{Result, ensure};
-use overlay_netns_harness::kubernetes::NAMESPACE;
+use overlay_netns_harness::kubernetes::{NAMESPACE, Pod};
 use overlay_tests::kubernetes::client::{Connection, ask, ask_udp};
 use overlay_tests::kubernetes::failures::{wait_for_condition, while_daemon_is_dead};
 use overlay_tests::kubernetes::fixture::Fixture;
@@ -27,15 +27,20 @@ const ALL: [&str; 3] = ["n1", "n2", "n3"];
 #[test]
 fn dead_daemon_is_avoided_and_its_node_is_marked_until_it_is_back() {
     in_turn(|shared| {
-        let (cluster, [one, ..], address) = (&shared.cluster, shared.who()?, shared.service("who")?[0]);
+        let (cluster, [one, two, _], address) = (&shared.cluster, shared.who()?, shared.service("who")?[0]);
         let left = json!([{ "op": "add", "path": "/status/conditions/-", "value": { "type": "NetworkUnavailable", "status": "True", "reason": "CalicoIsDown" } }]);
         cluster.kubectl(&["patch", "node", "n2", "--subresource=status", "--type=json", &format!("--patch={left}")])?;
         wait_for_condition(cluster, "n2", false)?;
         while_daemon_is_dead(cluster, "n3", || {
             // Unlike a TCP connection, a datagram is not tried on another endpoint.
-            eventually("n3 to be avoided", || {
-                (0..30).try_for_each(|_| ask_udp(&one.network, (address, SERVICE_PORT)).map(drop))
-            })?;
+            let avoids = |pod: &Pod| {
+                let ask_often = || (0..30).try_for_each(|_| ask_udp(&pod.network, (address, SERVICE_PORT)).map(drop));
+                eventually(&format!("{} to avoid n3", pod.node), ask_often)
+            };
+            avoids(&one)?;
+            // The new daemon never hears from n3.
+            shared.kubectl(&format!("-n {NAMESPACE} delete pod {}", overlayd_pod(cluster, "n2")?.name))?;
+            overlayd_pod(cluster, "n2").and_then(|_| avoids(&two))?;
             wait_for_condition(cluster, "n3", true)
         })?;
         wait_for_condition(cluster, "n3", false)?;

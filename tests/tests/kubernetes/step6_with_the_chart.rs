@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use overlay_netns_harness::kubernetes::{API_HOST, NAMESPACE};
 use overlay_netns_harness::{http_get, ip_batch, netns};
 use overlay_tests::kubernetes::client::ask;
-use overlay_tests::kubernetes::fixture::Fixture;
+use overlay_tests::kubernetes::fixture::{Fixture, HOST_NETWORK_PORT};
 use overlay_tests::kubernetes::objects::{POD_PORT, SERVICE_PORT};
 use overlay_tests::kubernetes::restarts::adopt;
 use overlay_tests::kubernetes::silence::ensure_unanswered;
@@ -26,7 +26,7 @@ pub(crate) fn use_chart(shared: &Fixture) -> Result<()> {
     if shared.cluster.api().get(&format!("/api/v1/namespaces/{NAMESPACE}/configmaps/overlayd-values")).is_ok() {
         return Ok(());
     }
-    let plumbing = json!({ "trusted_sources": [format!("{TRUSTED}/32")], "trusted_interfaces": ["vpn*"], "masquerade_except": [format!("{UNMASKED}/32")] });
+    let plumbing = json!({ "trusted_sources": [format!("{TRUSTED}/32")], "trusted_interfaces": ["vpn*"], "masquerade_except": [format!("{UNMASKED}/32"), "192.0.2.0/30"] });
     let of_n2 = json!({ "plumbing": { "link_local": [LINK_LOCAL] }, "limits": { "conntrack_entries": FLOWS } });
     adopt(
         &shared.cluster,
@@ -67,7 +67,7 @@ fn trusted_sources_and_interfaces_reach_pods_and_services_through_a_node() {
 }
 
 #[test]
-fn exempt_destination_sees_the_pod_and_cannot_call_it() {
+fn exempt_destination_sees_the_pod_unless_it_is_a_node_and_cannot_call_it() {
     with_chart(|shared| {
         let (pod, unmasked) = (shared.who_on("n2")?, add_outside_address(shared, UNMASKED)?);
         shared.cluster.route_to("n2", &pod.addresses[..1])?;
@@ -75,6 +75,8 @@ fn exempt_destination_sees_the_pod_and_cannot_call_it() {
         ensure!(answer.client == pod.addresses[0], "{answer:?}");
         let call = fetch_from(shared, unmasked, &format!("http://{}:{POD_PORT}/", pod.addresses[0]));
         ensure!(call.is_err(), "{call:?}");
+        let answer = ask(&pod.network, (shared.underlay("n1")?[0], HOST_NETWORK_PORT))?;
+        ensure!(answer.client == shared.underlay("n2")?[0], "{answer:?}");
         Ok(())
     });
 }

@@ -21,9 +21,14 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Each node's answer, or the reason why it gave none.
 pub(super) type Answers<T> = BTreeMap<String, Result<T, String>>;
 
-/// By node, the pod in which overlayd runs, or the reason why it does not.
+/// The pods of our DaemonSet.
 #[derive(Debug)]
-pub(super) struct Pods(BTreeMap<String, Result<String, String>>);
+pub(super) struct Pods {
+    /// By node, the pod in which overlayd runs, or the reason why it does not.
+    by_node: BTreeMap<String, Result<String, String>>,
+    /// By node, the reason why overlayd does not run in one of its pods.
+    pub(super) stuck: BTreeMap<String, String>,
+}
 
 impl Pods {
     pub(super) fn find(kubectl: &Kubectl) -> Result<Self, ApiError> {
@@ -32,17 +37,18 @@ impl Pods {
             items(&pods).iter().map(|pod| (text(&pod["spec"]["nodeName"]).to_owned(), usable(pod))).collect();
         // A node has two during a rollout, and the later entry counts.
         found.sort_by_key(|(_, pod)| pod.is_ok());
-        Ok(Self(found.into_iter().collect()))
+        let stuck = found.iter().filter_map(|(node, pod)| Some((node.clone(), pod.clone().err()?))).collect();
+        Ok(Self { by_node: found.into_iter().collect(), stuck })
     }
 
     /// A node that has a pod, if possible one that can be asked.
     pub(super) fn first_node(&self) -> Option<&str> {
-        self.0.iter().min_by_key(|(_, pod)| pod.is_err()).map(|(node, _)| node.as_str())
+        self.by_node.iter().min_by_key(|(_, pod)| pod.is_err()).map(|(node, _)| node.as_str())
     }
 
     /// The arguments of `kubectl` that run `overlayctl` on a node.
     pub(super) fn command<'a>(&'a self, node: &str, words: &[&'a str]) -> Result<Vec<&'a str>, String> {
-        let pod = self.0.get(node).ok_or("no overlayd pod runs on it")?.as_ref().map_err(String::clone)?;
+        let pod = self.by_node.get(node).ok_or("no overlayd pod runs on it")?.as_ref().map_err(String::clone)?;
         let exec = ["exec", "--stdin", "--namespace", NAMESPACE, "--container", DAEMON_SET, pod, "--", "overlayctl"];
         Ok([&exec[..], words].concat())
     }

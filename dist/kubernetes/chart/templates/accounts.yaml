@@ -69,7 +69,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: { name: overlay-issuer, namespace: overlay-system }
 rules:
-  - { apiGroups: [""], resources: [pods], verbs: [get] }
+  - { apiGroups: [""], resources: [pods], verbs: [get, list, watch] }
   - { apiGroups: [""], resources: [secrets], resourceNames: [overlay-authority], verbs: [get, patch] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [overlay-issuer], verbs: [get, patch] }
 ---

@@ -66,6 +66,8 @@ pub(super) struct Allocator {
     freed: VecDeque<IpAddr>,
     /// The Service that had each of those.
     former: BTreeMap<IpAddr, String>,
+    /// By Service, its wish when it last kept all its addresses. Of two that can no longer share one, the one that has changed gives way.
+    settled: BTreeMap<String, Wish>,
 }
 
 /// A Service whose status is ours to write, and what it has been granted so far.
@@ -91,9 +93,11 @@ impl Allocator {
         let held =
             applicants.iter().flat_map(|it| it.claim.assigned.iter().map(|address| (*address, it.key.to_owned())));
         self.note_freed(held.collect());
-        for applicant in &mut applicants {
-            round.keep(applicant, &applicant.claim.ingress);
-        }
+        let mut holders: Vec<_> = applicants.iter_mut().collect();
+        holders.sort_by_cached_key(|it| self.settled.get(it.key) != it.claim.wish.as_ref());
+        holders.iter_mut().for_each(|applicant| round.keep(applicant, &applicant.claim.ingress));
+        let kept = applicants.iter().filter(|it| !it.granted.is_empty() && it.released.is_empty());
+        self.settled = kept.filter_map(|it| Some((it.key.to_owned(), it.claim.wish.clone()?))).collect();
         for applicant in &mut applicants {
             round.keep(applicant, self.planned.get(applicant.key).map_or(&[], |(_, addresses)| addresses));
         }

@@ -48,7 +48,7 @@ pub(super) struct Claim {
 }
 
 /// A load balancer's request for addresses.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub(super) struct Wish {
     /// Its families, the primary one first.
     pub(super) families: Vec<Family>,

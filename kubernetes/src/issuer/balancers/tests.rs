@@ -252,6 +252,18 @@ fn services_that_ask_for_one_address_share_it_unless_they_would_clash() {
 }
 
 #[test]
+fn service_that_begins_to_clash_loses_the_shared_address_even_if_it_is_older() {
+    let mut bed = Bed::with_pool(&["192.0.2.5"]);
+    let asking = |port: u16| json!({"spec": {"loadBalancerIP": "192.0.2.5", "ports": [{"port": port}]}});
+    bed.put("older", asking(81));
+    bed.put("younger", asking(80));
+    assert_eq!(bed.converge(), []);
+    bed.put("older", asking(80));
+    bed.converge();
+    assert_eq!([bed.addresses("older"), bed.addresses("younger")], ["", "192.0.2.5"]);
+}
+
+#[test]
 fn ten_thousand_services_get_what_egress_addresses_leave_of_the_limit() {
     let mut bed = Bed::with_pool(&["10.0.0.0/8"]);
     bed.egress.insert("mail".to_owned(), vec![ip("192.0.2.9"), ip("2001:db8::9")]);

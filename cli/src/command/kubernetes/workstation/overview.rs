@@ -38,8 +38,10 @@ pub(super) fn print(output: &mut Output, kubectl: &Kubectl, pods: &Pods) -> Outc
     let objects = kubectl.get(&["nodes"])?;
     let mut answers = nodes::ask_each::<Status>(kubectl, &objects, pods, &["--json", "status"], &Arc::from([]));
     nodes::ensure_permitted(&answers)?;
-    let nodes: Vec<Node> =
-        items(&objects).iter().filter_map(|object| Some(describe(object, answers.remove(name(object))?))).collect();
+    let nodes: Vec<Node> = items(&objects)
+        .iter()
+        .filter_map(|object| Some(describe(object, pods, answers.remove(name(object))?)))
+        .collect();
     if output.json {
         output.object("kubernetes-nodes", &json!({ "nodes": nodes }))?;
         return Ok(exit::OK);
@@ -73,7 +75,7 @@ pub(super) fn print(output: &mut Output, kubectl: &Kubectl, pods: &Pods) -> Outc
     Ok(exit::OK)
 }
 
-fn describe(object: &Value, answer: Result<Status, String>) -> Node {
+fn describe(object: &Value, pods: &Pods, answer: Result<Status, String>) -> Node {
     let problem =
         |code: &str, what: &str, why: String, next: String| Problem { code: code.into(), what: what.into(), why, next };
     let mut problems = match &answer {
@@ -85,6 +87,10 @@ fn describe(object: &Value, answer: Result<Status, String>) -> Node {
             vec![problem("NOT_RUNNING", "overlayd did not answer", why.clone(), next)]
         }
     };
+    problems.extend(pods.stuck.get(name(object)).filter(|_| answer.is_ok()).map(|why| {
+        let next = format!("if this lasts, see `kubectl -n {NAMESPACE} describe pod NAME`; the old pod carries on");
+        problem("ROLLOUT_WAITS", "a new pod has not started", why.clone(), next)
+    }));
     let condition = network_unavailable(object);
     problems.extend(condition.map(|condition| {
         let why = format!("the condition NetworkUnavailable is set: {}", text(&condition["message"]));
