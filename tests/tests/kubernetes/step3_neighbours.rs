@@ -7,9 +7,8 @@ use overlay_tests::kubernetes::add_ons::{has_chained_plugin, on_node, start_dns_
 use overlay_tests::kubernetes::client::{ask, ensure_answers, timeout};
 use overlay_tests::kubernetes::fixture::{CLUSTER_PORT, Fixture};
 use overlay_tests::kubernetes::objects::{POD_PORT, PODS, pod};
-use overlay_tests::kubernetes::segment::Segment;
-use overlay_tests::kubernetes::site::{eventually, status, wait_connected, wait_healthy};
-use serde_json::{Value, json};
+use overlay_tests::kubernetes::site::{eventually, wait_healthy};
+use serde_json::json;
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 
@@ -166,32 +165,5 @@ fn strict_arp_settings_and_a_closed_forward_chain_need_no_repair() {
         };
         let outcome = check();
         harden(0, "ACCEPT").and(outcome)
-    });
-}
-
-#[test]
-fn tunnels_use_the_internal_ip_or_the_address_that_an_annotation_names() {
-    in_turn(|shared| {
-        let (cluster, segment) = (&shared.cluster, Segment::attach(&shared.cluster)?);
-        let annotate = |value: Value| {
-            cluster.api().patch(
-                "/api/v1/nodes/n2",
-                &json!({ "metadata": { "annotations": { "overlay/underlay-address": value } } }),
-            )
-        };
-        let wait_for_use = |expected: IpAddr| {
-            eventually(&format!("n1 to reach n2 at {expected}"), || {
-                let peer = status(cluster, "n1")?.peers.into_iter().find(|peer| peer.name == "n2");
-                let endpoint = peer.and_then(|peer| peer.endpoint).unwrap_or_default();
-                ensure!(endpoint.starts_with(&format!("{expected}:")), "it uses {endpoint}");
-                Ok(())
-            })
-        };
-        let second = segment.addresses_of("n2")?[0];
-        let outcome = annotate(json!(second)).and_then(|_| wait_for_use(second));
-        annotate(Value::Null).and(outcome)?;
-        drop(segment);
-        wait_for_use(shared.underlay("n2")?[0])?;
-        wait_connected(cluster).and_then(|_| wait_healthy(cluster))
     });
 }

@@ -38,7 +38,8 @@ fn dead_daemon_is_avoided_and_its_node_is_marked_until_it_is_back() {
                 eventually(&format!("{} to avoid n3", pod.node), ask_often)
             };
             avoids(&one)?;
-            // The new daemon never hears from n3.
+            // The new daemon never hears from n3, which later finds datagrams of both in its sockets, in any order.
+            cluster.lab().expect_error("n2: two machines use its identity");
             shared.kubectl(&format!("-n {NAMESPACE} delete pod {}", overlayd_pod(cluster, "n2")?.name))?;
             overlayd_pod(cluster, "n2").and_then(|_| avoids(&two))?;
             wait_for_condition(cluster, "n3", true)

@@ -6,6 +6,7 @@ use overlay_netns_harness::run_in;
 use overlay_tests::kubernetes::fixture::Fixture;
 use overlay_tests::kubernetes::guide::{TROUBLESHOOTING, block};
 use overlay_tests::kubernetes::objects::{POD_PORT, pod};
+use overlay_tests::kubernetes::segment::Segment;
 use overlay_tests::kubernetes::silence::ensure_unanswered;
 use overlay_tests::kubernetes::site::{eventually, status, wait_connected, wait_for_warning, wait_healthy};
 use serde_json::{Value, json};
@@ -146,6 +147,29 @@ fn token_of_a_node_gets_only_its_name_and_subnets() {
         let after_its_end = ask_issuer(shared, &token)?;
         ensure!(after_its_end["refused"].is_object(), "{after_its_end}");
         delete_pods_of(shared, "spare")
+    });
+}
+
+#[test]
+fn tunnels_move_to_the_card_that_an_annotation_names() {
+    in_turn(|shared| {
+        let (cluster, segment) = (&shared.cluster, Segment::attach(&shared.cluster)?);
+        let annotate = |node: &str, value: Value| {
+            let change = json!({ "metadata": { "annotations": { "overlay/underlay-address": value } } });
+            cluster.api().patch(&format!("/api/v1/nodes/{node}"), &change).map(drop)
+        };
+        // n3 has just joined. Members that have known each other for a minute take half a minute to move.
+        let (pair, second) = (["n1", "n3"], segment.addresses_of("n3")?[0]);
+        pair.into_iter().try_for_each(|node| annotate(node, json!(segment.addresses_of(node)?[0])))?;
+        let outcome = eventually(&format!("n1 to reach n3 at {second}"), || {
+            let peer = status(cluster, "n1")?.peers.into_iter().find(|peer| peer.name == "n3");
+            let endpoint = peer.and_then(|peer| peer.endpoint).unwrap_or_default();
+            ensure!(endpoint.starts_with(&format!("{second}:")), "it uses {endpoint}");
+            Ok(())
+        });
+        pair.into_iter().try_for_each(|node| annotate(node, Value::Null)).and(outcome)?;
+        drop(segment);
+        wait_connected(cluster).and_then(|_| wait_healthy(cluster))
     });
 }
 
