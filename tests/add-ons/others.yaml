@@ -60,6 +60,8 @@ spec:
         - name: multus
           image: docker.io/library/busybox:stable
           command: [/programs/thin_entrypoint, --multus-bin-file=/programs/multus]
+          # It writes any address in brackets, which Go now refuses for IPv4.
+          env: [{ name: KUBERNETES_SERVICE_HOST, value: "::ffff:10.96.0.1" }]
           readinessProbe: { exec: { command: [test, -s, /host/etc/cni/net.d/00-multus.conflist] }, periodSeconds: 2, timeoutSeconds: 5 }
           volumeMounts:
             - { name: programs, mountPath: /programs }
