@@ -1,4 +1,4 @@
-//! What most clusters run besides their network, and the rows that install it.
+//! The add-ons that most clusters run besides their network, and the rows that install them.
 //!
 //! The webhook, metrics-server and Multus are the real programs. `tests/add-ons/node.sh` plays NodeLocal DNSCache and a mesh's installer.
 
