@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{Binaries, HostSpec, Lab, Pings, netns, wait_for};
+use overlay_netns_harness::{Binaries, HostSpec, Lab, Pings, netns, run_in, wait_for};
 use parking_lot::Mutex;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -70,6 +70,10 @@ impl Site {
     pub fn start(subject: &str, binaries: Binaries, encapsulation: &str) -> Result<Site> {
         let overlay = Overlay::start(&lab_name(subject), binaries, &HostSpec::numbered(2), 1, encapsulation, |_| {})?;
         let (lab, server) = (&overlay.lab, overlay.container("h2c1"));
+        // The first flow in the kernel would create this queue, and Linux drops what a device sends at that moment.
+        for host in lab.hosts() {
+            run_in(host.view(), &["tc", "qdisc", "replace", "dev", "eth0", "clsact"])?;
+        }
         let outside = Lan::new(lab)?.add_machine(lab, "outside", 100)?.namespace().to_owned();
         let inside = overlay.container("h1c1").view.namespace().to_owned();
         let echo = Echo::start(server.view.namespace(), (server.v4, 8080).into())?;
@@ -148,6 +152,12 @@ impl Site {
             outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })?;
         let (pings, losses) = (pings.stop()?, std::mem::take(&mut *losses.lock()));
+        if !pings.lost.is_empty() {
+            eprintln!("of {} pings, these were lost: {:?}", pings.sent, pings.lost);
+            for host in self.lab().hosts() {
+                eprintln!("drops of {}: {:?}", host.name(), self.overlay.status(host.name())?.drops);
+            }
+        }
         Ok(Losses {
             answered: losses.answered + u64::from(pings.received),
             lost_pings: pings.lost.len(),
