@@ -120,9 +120,7 @@ fn counting(
     let uplinks: BTreeSet<u32> = links
         .iter()
         .filter(|link| link.up && link.name != ours.interface && link.group != ours.group)
-        .filter(|link| {
-            carries_source(link) || gateways.contains(&link.index) || Interface::from(*link).hardware.is_some()
-        })
+        .filter(|link| carries_source(link) || gateways.contains(&link.index) || is_card(link))
         .map(|link| link.index)
         .collect();
     let is_ours = |ip: IpAddr| ours.prefixes.iter().any(|prefix| prefix.contains(ip));
@@ -132,6 +130,12 @@ fn counting(
         .map(|address| address.ip)
         .filter(|ip| is_reachable_from_elsewhere(*ip))
         .collect()
+}
+
+/// The cards of a host that is itself a container are veths. No engine gives such a name to a veth's outer end.
+fn is_card(link: &Link) -> bool {
+    let is_numbered = link.name.strip_prefix("eth").is_some_and(|number| number.parse::<u8>().is_ok());
+    Interface::from(link).hardware.is_some() || link.kind == Some(InfoKind::Veth) && is_numbered
 }
 
 /// Bridges that can carry outside traffic: those with a default route, or with a port that is not a container's link.
@@ -215,6 +219,7 @@ mod tests {
         assert_eq!(found(&links, &addresses, &[], &[]), [] as [&str; 0]);
         assert_eq!(found(&links, &addresses, &[3], &[]), ["198.51.100.1"]);
         assert_eq!(found(&links, &addresses, &[], &["192.0.2.9"]), ["192.0.2.1", "192.0.2.9"]);
+        assert_eq!(found(&[link(3, "eth1", Some(InfoKind::Veth))], &addresses, &[], &[]), ["198.51.100.1"]);
     }
 
     #[test]
