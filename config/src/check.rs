@@ -236,7 +236,20 @@ impl Checker {
             None => Role::Standby,
         };
         let RawFile {
-            node, overlay, plumbing, members, peers, policy, limits, paths, log, metrics, dns, services, ..
+            node,
+            overlay,
+            plumbing,
+            members,
+            peers,
+            policy,
+            limits,
+            paths,
+            log,
+            relay,
+            metrics,
+            dns,
+            services,
+            ..
         } = file;
         let members = members.into_iter().map(|raw| self.member(raw)).collect::<Vec<_>>();
         let peers = peers.into_iter().map(|raw| self.peer(raw, OriginLayer::File)).collect::<Vec<_>>();
@@ -284,6 +297,7 @@ impl Checker {
             limits,
             paths,
             log,
+            relay,
             metrics,
             dns,
             services,

@@ -92,6 +92,7 @@ impl Config {
             out.inline_table(&format!("instance[{}]", instance.id), instance);
         }
         out.section(&self.metrics);
+        out.section(&self.relay);
         out.0
     }
 }

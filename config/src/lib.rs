@@ -20,6 +20,7 @@ pub mod layer;
 pub mod membership;
 pub mod origin;
 pub mod problem;
+mod proxy;
 mod raw;
 mod reader;
 pub mod schema;
@@ -36,7 +37,8 @@ pub use layer::Layer;
 pub use membership::MembershipLayer;
 pub use origin::{Origin, OriginLayer};
 pub use problem::{Location, Problem, Problems};
-pub use schema::{Applies, ContainerAccess, Services};
+pub use proxy::{Proxy, ProxyError};
+pub use schema::{Applies, ContainerAccess, Relay, Services};
 pub use types::{
     Config, ForeignKind, ForeignPeer, Grant, Limits, Log, LogLevel, Member, Node, Overlay, Paths, Plumbing, Role,
 };

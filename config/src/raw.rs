@@ -11,7 +11,7 @@ use crate::key::PublicKey;
 use crate::origin::Origins;
 use crate::problem::{Location, Problem};
 use crate::reader::{Located, Name, Section, Source, UnicastIp, UnicastPrefix, expect, integer};
-use crate::schema::{Dns, Keys, Limits, Log, Metrics, Node, Overlay, Paths, Plumbing, Services};
+use crate::schema::{Dns, Keys, Limits, Log, Metrics, Node, Overlay, Paths, Plumbing, Relay, Services};
 use crate::types::Grant;
 use crate::{defaults, services};
 
@@ -35,6 +35,7 @@ pub(crate) struct RawFile {
     pub(crate) limits: Limits,
     pub(crate) paths: Paths,
     pub(crate) log: Log,
+    pub(crate) relay: Relay,
     pub(crate) metrics: Metrics,
     pub(crate) dns: Dns,
     pub(crate) services: Services,
@@ -138,6 +139,7 @@ pub(crate) fn read_file(source: &mut Source<'_>) -> RawFile {
         policy: PolicySet::read(source, &mut root, &mut origins),
         limits: Limits::read(source, &mut root, &mut origins),
         log: Log::read(source, &mut root, &mut origins),
+        relay: Relay::read(source, &mut root, &mut origins),
         metrics: Metrics::read(source, &mut root, &mut origins),
         dns: Dns::read(source, &mut root, &mut origins),
         services: services::read(source, &mut root, &mut origins),

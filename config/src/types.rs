@@ -17,7 +17,9 @@ use crate::endpoint::{Endpoint, EndpointOwner, HostName};
 use crate::key::PublicKey;
 use crate::origin::Origins;
 use crate::reader::unicast;
-pub use crate::schema::{Dns, Limits, Log, LogLevel, LogLevelError, Metrics, Node, Overlay, Paths, Plumbing, Services};
+pub use crate::schema::{
+    Dns, Limits, Log, LogLevel, LogLevelError, Metrics, Node, Overlay, Paths, Plumbing, Relay, Services,
+};
 
 /// The source of this host's cluster membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,6 +61,8 @@ pub struct Config {
     pub paths: Paths,
     /// Logging.
     pub log: Log,
+    /// Relays and streams.
+    pub relay: Relay,
     /// The metrics page.
     pub metrics: Metrics,
     /// DNS.

@@ -224,6 +224,9 @@ problem_codes! {
     RecordsMissing "RECORDS_MISSING" Host
         "Not to some containers or instances of the named hosts."
         "Run the command shown.";
+    RelayListen "RELAY_LISTEN" Host
+        "Yes, but hosts without UDP cannot connect here."
+        "Free the port or [allow it](../guide/relays.md#networks-without-udp), then restart.";
     Revoked "REVOKED" Host
         "No."
         "Run `overlayctl leave`, and join again.";
@@ -278,7 +281,7 @@ problem_codes! {
          address](../guide/operations.md#find-hosts-that-have-all-moved).";
     NoDirectPath "NO_DIRECT_PATH" Peer
         "No, although other members reach it."
-        "You may need to [forward a port](../guide/install.md#hosts-behind-nat).";
+        "Allow a [relay](../guide/relays.md), upgrade the host that it names, or forward a port.";
     PeerMtuIpv6 "PEER_MTU_IPV6" Peer
         "IPv4 only."
         "Set `overlay.mtu` there to 1,280 or more.";
@@ -306,6 +309,9 @@ problem_codes! {
     NamesLeftOut "NAMES_LEFT_OUT" Fallback
         "Yes, but other hosts do not find the named containers by some of their names."
         "Add an alias without dots.";
+    OverTcp "OVER_TCP" Fallback
+        "Yes, more slowly."
+        "Nothing, or let the UDP port through.";
     PathMtu "PATH_MTU" Fallback
         "Yes, in smaller packets."
         "Let ICMP through on the way.";
@@ -315,6 +321,9 @@ problem_codes! {
     RoutesLeftOut "ROUTES_LEFT_OUT" Fallback
         "Yes, but a Docker container in several large networks may use the wrong one of its addresses."
         "Keep it in one network.";
+    Relayed "RELAYED" Fallback
+        "Yes, through another member."
+        "Nothing, or [open a direct path](../guide/relays.md#getting-a-direct-path).";
     SegmentationOff "SEGMENTATION_OFF" Fallback
         "Yes, more slowly."
         "Update the kernel or the card's driver.";

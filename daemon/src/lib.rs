@@ -20,6 +20,7 @@ pub mod requests;
 pub mod start;
 pub mod state;
 pub mod storage;
+mod streams;
 mod take_over;
 #[cfg(test)]
 #[path = "../../plumbing/src/tests/host.rs"]

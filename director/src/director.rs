@@ -156,6 +156,7 @@ impl Director {
             }
             Input::Paths => return agenda.defer(Step::Routes),
             Input::DataPathLost(host) => return agenda.mark_if(parts.services.lost.insert(host), Step::Catalogue),
+            Input::RoundTrip(host, took) => return agenda.mark_if(parts.services.measure(host, took), Step::Catalogue),
             Input::DataPathFound(host) => return agenda.mark_if(parts.services.lost.remove(&host), Step::Catalogue),
         };
         self.request(stale);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use overlay_config::Config;
 use overlay_dataplane::RateTable;
@@ -84,6 +84,8 @@ pub enum Input {
     DataPathLost(HostId),
     /// They do not fail.
     DataPathFound(HostId),
+    /// The shortest recent round trip to a member.
+    RoundTrip(HostId, Duration),
     /// Its instances or service definitions have changed.
     Registry,
     /// The Kubernetes tables have changed.

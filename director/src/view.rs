@@ -31,6 +31,8 @@ pub struct View {
     pub outside: Vec<SocketAddr>,
     /// Whether members see this host at an address that is not its own.
     pub is_behind_nat: bool,
+    /// Whether some member could relay for this host.
+    pub has_relay: bool,
     /// The counters of gossip datagrams.
     pub counters: GossipCounters,
     /// The networks of the cluster.

@@ -18,6 +18,8 @@ overlay_dataplane::drop_reasons! {
         Handshake => "wireguard_handshake", "A malformed, unauthenticated or rate-limited handshake.";
         HandshakeQueue => "wireguard_handshake_queue", "The handshake queue is full.";
         GossipQueue => "gossip_queue", "The gossip queue is full.";
+        RelayRefused => "relay_refused", "A relayed datagram that is not from a member, or not for one that this host relays to.";
+        RelayRate => "relay_rate", "The sender has used its share of `relay.rate`.";
         UnknownSource => "plain_unknown_source", "GRE or IPIP that is not from a peer's validated address.";
         WrongEncapsulation => "plain_wrong_encapsulation", "GRE or IPIP from a peer that uses another encapsulation.";
         GreKey => "gre_key", "A wrong, missing or unexpected GRE key.";

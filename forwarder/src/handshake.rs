@@ -1,6 +1,5 @@
 //! The handshake thread: WireGuard handshakes and timers of every peer, off the packet path.
 
-use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,7 +8,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError};
 use overlay_wire::PeerIndex;
 
 use crate::counters::PathDrop;
-use crate::peers::{Peer, PeerKind, PeerState};
+use crate::peers::{Peer, PeerKind, PeerState, Way};
 use crate::shared::{Datagram, HandshakeMessage, SharedRef};
 use crate::sibling::{Content, Parcel};
 use crate::snapshot::{PathPeer, Snapshot};
@@ -97,12 +96,13 @@ impl HandshakeThread {
             sibling.send(Parcel { content: Content::Response, tos: 0, receiver, bytes: &datagram.bytes });
             return;
         }
-        let mut out = [0; HANDSHAKE_MAX];
+        let (mut out, header) = ([0; HANDSHAKE_MAX], datagram.answer_header);
+        let back = Way { destination: Destination { to: datagram.from, source: datagram.local, tos: 0 }, header };
         let path = match self.front.admit(datagram.from, &datagram.bytes, now, &mut out) {
             Admission::Initiation(public) => by_key(snapshot, &public),
             Admission::Answer(index) => snapshot.by_receiver.get(&index).and_then(|index| snapshot.peer(*index)),
             Admission::Cookie(len) => {
-                self.send(datagram.from, datagram.local, &out[..len]);
+                self.send(&back, &out[..len]);
                 return;
             }
             Admission::Drop(_) => {
@@ -122,12 +122,14 @@ impl HandshakeThread {
         let outcome = tunnel.handle_handshake(&datagram.bytes, now, &mut out);
         // An initiator's address is learned only from its first data packet.
         if outcome.is_answer {
-            Peer::learn_path(&mut state, datagram.from, datagram.local);
+            if header.is_none() {
+                Peer::learn_path(&mut state, datagram.from, datagram.local);
+            }
         } else if !outcome.authenticated && datagram.bytes.first() != Some(&3) {
             self.shared.counters.add(PathDrop::Handshake, 1);
         }
         if let Some(len) = outcome.reply {
-            self.send(datagram.from, datagram.local, &out[..len]);
+            self.send(&back, &out[..len]);
         }
         if outcome.established {
             tracing::debug!(peer = %path.peer.name, endpoint = %datagram.from, "session established");
@@ -145,7 +147,7 @@ impl HandshakeThread {
     }
 
     fn send_pending(&mut self, path: &PathPeer, inner_mtu: usize, state: &mut PeerState, now: Instant) {
-        let Some(destination) = state.path else { return };
+        let Some(way) = state.way() else { return };
         self.drop_aged(state, now);
         let (mut packets, mut bytes) = (0, 0);
         while let Some(mut packet) = state.pop_pending() {
@@ -155,13 +157,13 @@ impl HandshakeThread {
             packet.resize(len.next_multiple_of(16).min(inner_mtu.max(len)), 0);
             let Some(tunnel) = state.tunnel.as_mut() else { return };
             let Ok(sealed) = tunnel.seal(&packet, &mut self.sealed) else { return };
-            push(&mut self.batch, &self.sockets, &self.sealed[..sealed], &destination, fragments);
+            push(&mut self.batch, &self.sockets, &self.sealed[..sealed], &way, fragments);
             packets += 1;
             bytes += len as u64;
         }
         if let Some(tunnel) = state.tunnel.as_mut() {
             while let Some(len) = tunnel.take_queued(&mut self.sealed) {
-                push(&mut self.batch, &self.sockets, &self.sealed[..len], &destination, OuterFragments::Never);
+                push(&mut self.batch, &self.sockets, &self.sealed[..len], &way, OuterFragments::Never);
             }
         }
         if packets > 0 {
@@ -173,36 +175,36 @@ impl HandshakeThread {
         let Some(path) = snapshot.peer(index) else { return };
         let mut state = path.peer.state.lock();
         let state = &mut *state;
-        let (Some(tunnel), Some(destination)) = (state.tunnel.as_mut(), state.path) else { return };
+        let (Some(way), Some(tunnel)) = (state.way(), state.tunnel.as_mut()) else { return };
         if tunnel.has_session() {
             self.send_pending(path, inner_mtu(snapshot, path.peer.index), state, now);
             return;
         }
         let mut out = [0; HANDSHAKE_MAX];
         if let Some(len) = tunnel.initiate(now, &mut out) {
-            self.send(destination.to, destination.source, &out[..len]);
+            self.send(&way, &out[..len]);
         }
     }
 
     fn renew(&mut self, path: &PathPeer, now: Instant) {
         let (state, mut out) = (&mut *path.peer.state.lock(), [0; HANDSHAKE_MAX]);
-        let (Some(tunnel), Some(destination)) = (state.tunnel.as_mut(), state.path) else { return };
+        let (Some(way), Some(tunnel)) = (state.way(), state.tunnel.as_mut()) else { return };
         let is_in_use =
             tunnel.has_session() || tunnel.last_handshake().is_none() && self.shared.sibling.load().is_some();
         if let Some(len) = is_in_use.then(|| tunnel.renew(now, &mut out)).flatten() {
-            self.send(destination.to, destination.source, &out[..len]);
+            self.send(&way, &out[..len]);
         }
     }
 
     fn confirm(&mut self, path: &PathPeer, now: Instant) {
         let (mut state, mut out) = (path.peer.state.lock(), [0; HANDSHAKE_MAX]);
-        let destination = state.path;
+        let way = state.way();
         let tunnel = state.tunnel.as_mut().filter(|tunnel| tunnel.has_session());
-        let (Some(len), Some(destination)) = (tunnel.and_then(|it| it.seal(&[], &mut out).ok()), destination) else {
+        let (Some(len), Some(way)) = (tunnel.and_then(|it| it.seal(&[], &mut out).ok()), way) else {
             return;
         };
         drop(state);
-        self.send(destination.to, destination.source, &out[..len]);
+        self.send(&way, &out[..len]);
         // Other implementations forget an unconfirmed session at the next handshake, which the predecessor may have made meanwhile.
         if !matches!(path.peer.kind, PeerKind::Member(_)) {
             self.renew(path, now);
@@ -213,10 +215,10 @@ impl HandshakeThread {
         let mut state = path.peer.state.lock();
         let state = &mut *state;
         self.drop_aged(state, now);
-        let (Some(tunnel), Some(destination)) = (state.tunnel.as_mut(), state.path) else { return };
+        let (Some(way), Some(tunnel)) = (state.way(), state.tunnel.as_mut()) else { return };
         let mut out = [0; HANDSHAKE_MAX];
         if let Some(len) = tunnel.tick(now, &mut out) {
-            self.send(destination.to, destination.source, &out[..len]);
+            self.send(&way, &out[..len]);
         }
         // A responder learns only with the first data packet that it may send.
         if tunnel.has_session() {
@@ -224,8 +226,8 @@ impl HandshakeThread {
         }
     }
 
-    fn send(&mut self, to: SocketAddr, source: Option<IpAddr>, bytes: &[u8]) {
-        push(&mut self.batch, &self.sockets, bytes, &Destination { to, source, tos: 0 }, OuterFragments::Never);
+    fn send(&mut self, way: &Way, bytes: &[u8]) {
+        push(&mut self.batch, &self.sockets, bytes, way, OuterFragments::Never);
     }
 
     fn flush(&mut self) {
@@ -245,9 +247,11 @@ pub(crate) fn push(
     batch: &mut SendBatch,
     sockets: &[Option<Arc<OwnedFd>>; 2],
     bytes: &[u8],
-    destination: &Destination,
+    way: &Way,
     fragments: OuterFragments,
 ) {
+    let (destination, wrapped) = (&way.destination, way.header.map(|header| [&header[..], bytes].concat()));
+    let bytes = wrapped.as_deref().unwrap_or(bytes);
     if batch.family().is_some_and(|v6| v6 != destination.to.is_ipv6()) || !batch.push(bytes, destination, fragments) {
         flush(batch, sockets);
         batch.push(bytes, destination, fragments);

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use overlay_config::{ForeignKind, secret};
 use overlay_wire::gre::ReceiveSequence;
+use overlay_wire::relay::{HEADER_BYTES, StreamId};
 use overlay_wire::{Encapsulation, HostId, PeerIndex};
 use parking_lot::Mutex;
 
@@ -82,6 +83,24 @@ impl std::fmt::Debug for TunnelSettings {
     }
 }
 
+/// The way of a peer's WireGuard datagrams.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Way {
+    /// The peer, its relay, or a stream.
+    pub destination: Destination,
+    /// The header that goes in front, if the destination is a relay.
+    pub header: Option<[u8; HEADER_BYTES]>,
+}
+
+impl Way {
+    /// The bytes that go in front of each datagram.
+    #[inline]
+    #[must_use]
+    pub fn in_front(&self) -> &[u8] {
+        self.header.as_ref().map_or(&[], |header| header)
+    }
+}
+
 /// The state that packets change, under the peer's lock.
 #[derive(Debug, Default)]
 pub struct PeerState {
@@ -97,8 +116,10 @@ pub struct PeerState {
     preshared_file: Option<PathBuf>,
     /// Why the file that the configuration names now cannot be read.
     pub preshared_problem: Option<String>,
-    /// Where the peer's WireGuard datagrams go.
+    /// The peer's direct path, which follows its newest datagram.
     pub path: Option<Destination>,
+    /// The relay or stream that gossip has chosen instead. No datagram changes it.
+    pub bypass: Option<Way>,
     /// Which workers have sealed datagrams for it and not sent them yet.
     pub order: Order,
     /// Next sequence number of a GRE peer that has them.
@@ -110,6 +131,13 @@ pub struct PeerState {
 }
 
 impl PeerState {
+    /// Where the peer's WireGuard datagrams go.
+    #[inline]
+    #[must_use]
+    pub fn way(&self) -> Option<Way> {
+        self.bypass.or(self.path.map(|destination| Way { destination, header: None }))
+    }
+
     /// Reads the tunnel's preshared key; `None` if none is configured. While the file is unreadable, the key last read
     /// from it stays in use.
     ///
@@ -249,10 +277,10 @@ impl Peer {
         }
     }
 
-    /// Moves the path to where an authenticated, newest packet came from.
+    /// Moves the direct path to where an authenticated, newest packet came from, unless that is a stream.
     pub fn learn_path(state: &mut PeerState, from: SocketAddr, local: Option<IpAddr>) -> bool {
         let path = Destination { to: from, source: local, tos: 0 };
-        if state.path == Some(path) {
+        if state.path == Some(path) || StreamId::at(from).is_some() {
             return false;
         }
         state.path = Some(path);

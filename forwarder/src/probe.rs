@@ -21,7 +21,8 @@ const LOST_FOR: Duration = Duration::from_millis(750);
 struct Sent {
     sequence: u16,
     at: Instant,
-    answered: bool,
+    /// Its round trip, once it is answered.
+    took: Option<Duration>,
 }
 
 /// The probe results of one peer.
@@ -54,7 +55,7 @@ impl ProbeState {
     /// Records an echo that is about to be sent, and returns its sequence number.
     pub fn send(&mut self, now: Instant) -> u16 {
         if let Some(last) = self.sent[usize::from(self.next.wrapping_sub(1)) % WINDOW]
-            && !last.answered
+            && last.took.is_none()
         {
             self.unanswered = self.unanswered.saturating_add(1);
             let since = *self.unanswered_since.get_or_insert(last.at);
@@ -62,18 +63,17 @@ impl ProbeState {
         }
         let sequence = self.next;
         self.next = self.next.wrapping_add(1);
-        self.sent[usize::from(sequence) % WINDOW] = Some(Sent { sequence, at: now, answered: false });
+        self.sent[usize::from(sequence) % WINDOW] = Some(Sent { sequence, at: now, took: None });
         sequence
     }
 
     /// Records a reply, even to an echo that counted as lost. Returns the round trip, or `None` if it matches no echo.
     pub fn answer(&mut self, sequence: u16, now: Instant) -> Option<Duration> {
         let sent = self.sent[usize::from(sequence) % WINDOW].as_mut()?;
-        if sent.sequence != sequence || sent.answered {
+        if sent.sequence != sequence || sent.took.is_some() {
             return None;
         }
-        sent.answered = true;
-        let round_trip = now.saturating_duration_since(sent.at);
+        let round_trip = *sent.took.insert(now.saturating_duration_since(sent.at));
         (self.unanswered, self.unanswered_since, self.is_down) = (0, None, false);
         self.last_answer = Some(now);
         // Smoothed as TCP does (RFC 6298, section 2): seven parts old, one part new.
@@ -87,7 +87,7 @@ impl ProbeState {
         let last = self.sent[usize::from(self.next.wrapping_sub(1)) % WINDOW];
         let timeout = self.round_trip.map_or(LATE, |round_trip| LATE.max(round_trip * 4));
         self.last_answer.is_some()
-            && last.is_some_and(|last| !last.answered && now.saturating_duration_since(last.at) > timeout)
+            && last.is_some_and(|last| last.took.is_none() && now.saturating_duration_since(last.at) > timeout)
     }
 
     /// The data path's state.
@@ -106,12 +106,18 @@ impl ProbeState {
         self.round_trip
     }
 
+    /// The shortest of the remembered round trips, which a busy host hardly changes.
+    #[must_use]
+    pub fn shortest_round_trip(&self) -> Option<Duration> {
+        self.sent.iter().flatten().filter_map(|sent| sent.took).min()
+    }
+
     /// Share of echoes lost of those remembered and due, 0 to 1.
     #[must_use]
     pub fn loss(&self, now: Instant) -> f64 {
-        let due = |sent: &&Sent| sent.answered || now.saturating_duration_since(sent.at) > Duration::from_secs(1);
+        let due = |sent: &&Sent| sent.took.is_some() || now.saturating_duration_since(sent.at) > Duration::from_secs(1);
         let all = self.sent.iter().flatten().filter(due).count();
-        let lost = self.sent.iter().flatten().filter(due).filter(|sent| !sent.answered).count();
+        let lost = self.sent.iter().flatten().filter(due).filter(|sent| sent.took.is_none()).count();
         if all == 0 { 0.0 } else { lost as f64 / all as f64 }
     }
 }

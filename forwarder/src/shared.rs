@@ -11,7 +11,10 @@ use crossbeam_channel::Sender;
 use overlay_dataplane::RuleEvent;
 use overlay_dataplane::learned::LearnedTable;
 use overlay_dataplane::service::{ServiceTable, Translator};
+use overlay_routing::relay::RelayShares;
 use overlay_wire::PeerIndex;
+use overlay_wire::relay::HEADER_BYTES;
+use parking_lot::Mutex;
 
 use crate::counters::PathCounters;
 use crate::device::OffloadFaults;
@@ -25,6 +28,8 @@ pub struct Datagram {
     pub from: SocketAddr,
     /// Our address it came to.
     pub local: Option<IpAddr>,
+    /// The header of an answer, if it came through a relay.
+    pub answer_header: Option<[u8; HEADER_BYTES]>,
     /// Its bytes.
     pub bytes: Box<[u8]>,
 }
@@ -116,6 +121,16 @@ impl LockWaits {
     }
 }
 
+/// The traffic that this host relays for others.
+#[derive(Debug, Default)]
+pub struct Relayed {
+    pub(crate) shares: Mutex<RelayShares>,
+    /// The datagrams that it has sent on.
+    pub datagrams: AtomicU64,
+    /// Their bytes.
+    pub bytes: AtomicU64,
+}
+
 /// A command from the control side to a worker.
 #[derive(Debug)]
 pub enum WorkerCommand {
@@ -179,6 +194,8 @@ pub struct Shared {
     pub waits_for_labels: AtomicU32,
     /// Lock contention between workers.
     pub lock_waits: LockWaits,
+    /// The traffic of other pairs.
+    pub relayed: Relayed,
     /// The new flows of a Kubernetes node.
     pub sightings: crate::sightings::SightingQueue,
     /// The drops of its pods.
@@ -229,6 +246,7 @@ impl Shared {
             probe_id: 0,
             waits_for_labels: AtomicU32::new(0),
             lock_waits: LockWaits::default(),
+            relayed: Relayed::default(),
             sightings: Default::default(),
             pod_drops: Default::default(),
             offers: Default::default(),

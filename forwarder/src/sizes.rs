@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use overlay_wire::{Encapsulation, Mtu, Prefix};
 
-use crate::snapshot::GreOptions;
+use crate::snapshot::{GreOptions, PathPeer};
 use crate::wireguard::DATA_OVERHEAD;
 
 /// The largest overhead (WireGuard over IPv6): 40 + 8 + 32 bytes.
@@ -24,6 +24,13 @@ pub fn overhead(encapsulation: Encapsulation, underlay: IpAddr, gre: &GreOptions
                 4 + 4 * (u16::from(gre.key.is_some()) + u16::from(gre.checksum) + u16::from(gre.sequence))
             }
         }
+}
+
+/// The address that a peer's outer packets go to, and the bytes that they add.
+#[must_use]
+pub fn outer(path: &PathPeer) -> Option<(IpAddr, u16)> {
+    let to = path.plain.or_else(|| Some(path.peer.state.lock().way()?.destination))?.to.ip();
+    Some((to, overhead(path.encapsulation, to, &path.gre) + path.relay_overhead))
 }
 
 /// The MTU of the TUN and of containers on an underlay of this MTU, for a host with these prefixes. With IPv6 among them it

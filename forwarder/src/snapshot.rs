@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use overlay_dataplane::Tables;
 use overlay_dataplane::probing::ProbedPath;
+use overlay_routing::relay::RelayTable;
 use overlay_wire::{Encapsulation, PeerIndex};
 
 use crate::peers::Peer;
@@ -25,9 +26,10 @@ pub struct GreOptions {
 }
 
 /// How a peer's WireGuard datagrams are handed to the kernel.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Sending {
     /// Many of one size in one buffer, which the kernel or the network card cuts (`UDP_SEGMENT`).
+    #[default]
     InRuns,
     /// Each by itself.
     OneByOne,
@@ -54,6 +56,8 @@ pub struct PathPeer {
     pub gre: GreOptions,
     /// How WireGuard datagrams leave.
     pub sending: Sending,
+    /// The bytes that a relayed path needs beyond those of a direct one.
+    pub relay_overhead: u16,
     /// The path to probe; `None` for a foreign peer, and while there is no route.
     pub probed: Option<ProbedPath>,
 }
@@ -71,9 +75,21 @@ impl PathPeer {
             awaits_plain: false,
             gre: GreOptions::default(),
             sending: Sending::InRuns,
+            relay_overhead: 0,
             probed: None,
         }
     }
+}
+
+/// This host's part in relaying.
+#[derive(Debug, Clone, Default)]
+pub struct Relaying {
+    /// Whom it relays for, and whose relayed datagrams it accepts.
+    pub table: RelayTable,
+    /// The most that it relays, in bytes per second; 0 for no limit.
+    pub limit: u64,
+    /// How those datagrams leave.
+    pub sending: Sending,
 }
 
 /// Everything the packet path needs from the control side.
@@ -87,6 +103,8 @@ pub struct Snapshot {
     pub by_receiver: HashMap<u32, PeerIndex>,
     /// Outer source and kind of plain packets to peer; only validated, unique sources stand here.
     pub by_source: HashMap<(IpAddr, Encapsulation), PeerIndex>,
+    /// Relays.
+    pub relaying: Relaying,
 }
 
 impl Snapshot {

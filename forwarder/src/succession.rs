@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::PeerIndex;
+use overlay_wire::relay::HEADER_BYTES;
 
 use crate::counters::PathDrop;
 use crate::handshake::{flush, push};
@@ -51,7 +52,8 @@ pub fn make_sessions(
     let (mut silent, mut burst_at) = (Vec::new(), Instant::now());
     let mut awaited: HashMap<u32, Awaited> =
         peers.into_iter().map(|peer| (peer.receiver, Awaited { peer, attempts: 0, due: burst_at })).collect();
-    let (mut batch, mut buffer) = (SendBatch::new(BURST * HANDSHAKE_MAX, false), vec![0; MAX_PARCEL_BYTES]);
+    let (mut batch, mut buffer) =
+        (SendBatch::new(BURST * (HEADER_BYTES + HANDSHAKE_MAX), false), vec![0; MAX_PARCEL_BYTES]);
     let mut out = [0; HANDSHAKE_MAX];
     while !awaited.is_empty() {
         let now = Instant::now();
@@ -64,10 +66,10 @@ pub fn make_sessions(
             for it in awaited.values_mut().filter(|it| it.due <= now).take(BURST) {
                 (it.due, it.attempts) = (now + WAITS[it.attempts], it.attempts + 1);
                 let state = &mut *it.peer.state.lock();
-                if let (Some(tunnel), Some(path)) = (state.tunnel.as_mut(), state.path)
+                if let (Some(way), Some(tunnel)) = (state.way(), state.tunnel.as_mut())
                     && let Some(len) = tunnel.renew(now, &mut out)
                 {
-                    push(&mut batch, sockets, &out[..len], &path, OuterFragments::Never);
+                    push(&mut batch, sockets, &out[..len], &way, OuterFragments::Never);
                 }
             }
             flush(&mut batch, sockets);

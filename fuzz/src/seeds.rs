@@ -11,6 +11,7 @@ use overlay_wire::gossip::document::PieceMessage;
 use overlay_wire::gossip::identities::{Identities, place};
 use overlay_wire::gossip::message::{Message, PlainStatus, RouteVerdict, VersionEntry};
 use overlay_wire::gossip::pod_message::{Occasion, Piece, PodMessage};
+use overlay_wire::gossip::reach::{Half, ReachBody, ReachMessage};
 use overlay_wire::gossip::record::{Record, RecordKey, RecordKind};
 use overlay_wire::gossip::{
     HostBody, Labels, NetworkEntry, NetworkMode, NetworkOptions, NetworksBody, RouteAnnouncement, RoutesBody,
@@ -20,6 +21,7 @@ use overlay_wire::gre::GreHeader;
 use overlay_wire::ipip::Outer;
 use overlay_wire::offload::{GsoKind, VnetHeader};
 use overlay_wire::packet::{Headers, protocol};
+use overlay_wire::relay::{Leg, RelayHeader, ShortId, hello};
 use overlay_wire::{Encapsulation, HostId, Mtu, Prefix, checksum, icmp};
 
 mod discovery;
@@ -61,6 +63,8 @@ pub fn all() -> Vec<Seed> {
     add(&mut seeds, "gossip_record", records());
     add(&mut seeds, "policy", policies());
     add(&mut seeds, "config", configs());
+    let (proxy, answer) = (b"http://ann:s%40cret@proxy.example.com:3128", b"HTTP/1.1 200 OK\r\n\r\n");
+    add(&mut seeds, "config", vec![("proxy", proxy.to_vec()), ("proxy-answer", answer.to_vec())]);
     add(&mut seeds, "control", frames());
     add(&mut seeds, "consul", discovery::consul());
     add(&mut seeds, "eureka", discovery::eureka());
@@ -257,6 +261,8 @@ fn envelopes() -> Vec<(&'static str, Vec<u8>)> {
         ("join", sealed(envelope::join_header(&[1; 32], &[2; 8], &[3; 24]))),
         ("join-ack", sealed(envelope::join_ack_header(&[1; 8], &[2; 24]))),
         ("introduce-ack-content", ack.encode()),
+        ("relayed", sealed(RelayHeader { leg: Leg::ToRelay, tag: [1; 8], other: ShortId([2; 10]) }.emit().to_vec())),
+        ("stream-hello", hello(HostId([2; 16]))),
     ]
 }
 
@@ -292,6 +298,8 @@ fn messages() -> Vec<(&'static str, Vec<u8>)> {
         ("pod-update", Message::Pods(PodMessage::Records { occasion: Occasion::Update, version: 7, pieces })),
         ("piece-request", Message::Pieces(PieceMessage::Request(document, vec![[7; 32]; 2]))),
         ("piece", Message::Pieces(PieceMessage::Piece(document, vec![7; 40]))),
+        ("punch", Message::Reach(ReachMessage::Punch { ttl: 2, endpoints: vec![endpoint()] })),
+        ("join-half", Message::Reach(ReachMessage::Join(Half { ticket: 1, is_second: true, bytes: vec![7; 40] }))),
         ("pod-ack", Message::Pods(PodMessage::Ack { version: 7, addresses: [V4.0].into() })),
     ];
     let encode = |message: Message| {
@@ -331,12 +339,14 @@ fn records() -> Vec<(&'static str, Vec<u8>)> {
         routes: vec![RouteAnnouncement { prefix: prefix("10.42.9.0/24"), metric: 10 }],
         extension: Vec::new(),
     };
+    let reach = ReachBody { is_relayed: true, stream_port: 443, relays: vec![HostId([2; 16])], tokens: vec![[3; 8]] };
     let mut bytes = Vec::new();
     record().encode(&mut bytes);
     vec![
         ("record", bytes),
         ("host", host.encode().expect("a seed body fits")),
         ("routes", routes.encode().expect("a seed body fits")),
+        ("reach", reach.encode()),
         ("networks", networks().encode()),
         ("identities", identities()),
         ("pod", POD.to_vec()),

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::errors::{self, ErrorWatch};
 use crate::journal::{self, ProcessId};
-use crate::nat::{self, Nat};
+use crate::nat::{self, Nat, PROXY_PORT, Place};
 use crate::netns::{self, View};
 use crate::spec::{HostSpec, Impairment, Topology};
 use crate::state::{Directory, LabState, PREFIX};
@@ -25,7 +25,7 @@ pub struct Host {
     index: usize,
     view: View,
     directory: PathBuf,
-    nat: Option<Nat>,
+    place: Option<Place>,
     pub(crate) daemon: Mutex<Option<Child>>,
     /// Programs of another release than the lab's.
     programs: Mutex<Option<Binaries>>,
@@ -49,12 +49,17 @@ impl Host {
 
     /// The NAT in front of it.
     pub fn nat(&self) -> Option<Nat> {
-        self.nat
+        self.place.map(|place| place.kind)
     }
 
     /// Its own IPv4 address where it is behind a NAT.
     pub fn inside_v4(&self) -> Option<Ipv4Addr> {
-        self.nat.map(|_| nat::inside(self.number()))
+        self.place.map(Place::inside)
+    }
+
+    /// The URL of the HTTP proxy on its router, if there is one.
+    pub fn proxy(&self) -> Option<String> {
+        self.place.filter(|it| it.kind == Nat::OnlyProxy).map(|it| format!("http://{}:{PROXY_PORT}", it.gateway()))
     }
 
     /// Its underlay IPv4 address; behind a NAT that of its router.
@@ -167,7 +172,7 @@ impl Lab {
                 index,
                 view: View::with_private(&format!("{PREFIX}{name}-{}", spec.name), &private),
                 directory: private,
-                nat: spec.nat,
+                place: spec.place(index),
                 daemon: Mutex::new(None),
                 programs: Mutex::new(None),
             }
@@ -190,7 +195,7 @@ impl Lab {
             }
             netns::create(host.view.namespace())?;
         }
-        for host in self.hosts.iter().filter(|host| host.nat.is_some()) {
+        for host in self.hosts.iter().filter(|host| host.place.is_some_and(|it| it.site == it.number)) {
             netns::create(&underlay::router(host.view.namespace()))?;
         }
         for (host, spec) in self.hosts.iter().zip(&state.hosts) {
@@ -204,7 +209,28 @@ impl Lab {
             .zip(&self.hosts)
             .map(|(spec, host)| (spec.clone(), host.view.namespace().to_owned()))
             .collect();
-        underlay::build(state.topology, &switch, &hosts)
+        underlay::build(state.topology, &switch, &hosts)?;
+        self.hosts.iter().try_for_each(|host| self.start_proxy(host))
+    }
+
+    fn start_proxy(&self, host: &Host) -> Result<()> {
+        let Some(place) = host.place.filter(|it| it.kind == Nat::OnlyProxy && it.site == it.number) else {
+            return Ok(());
+        };
+        let (config, router) = (host.path("tinyproxy.conf"), self.router(&host.name)?);
+        std::fs::write(&config, nat::proxy_config(place))?;
+        let mut command = netns::command(&View::of(&router), &["tinyproxy", "-d", "-c", &config.to_string_lossy()])?;
+        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().context("starting tinyproxy")?;
+        self.record(&child, "proxy")?;
+        self.children.lock().unwrap_or_else(PoisonError::into_inner).push(child);
+        let connect = || Ok(std::net::TcpStream::connect((place.gateway(), PROXY_PORT))?);
+        Ok(wait_for("the proxy", MAX_WAIT, || netns::within(&router, connect).ok()).map(drop)?)
+    }
+
+    /// The namespace of a host's outermost router.
+    pub fn router(&self, host: &str) -> Result<String> {
+        let place = self.host(host)?.place.with_context(|| format!("{host} has no router"))?;
+        Ok(underlay::router(self.hosts[usize::from(place.site) - 1].view.namespace()))
     }
 
     fn start_wire(&self, wire: &WireSpec, host: &Host, switch: &str) -> Result<()> {
@@ -294,8 +320,7 @@ impl Lab {
 
     /// Forwards a UDP port from a host's router to the host.
     pub fn forward_port(&self, host: &str, port: u16) -> Result<()> {
-        let host = self.host(host)?;
-        nat::forward(&underlay::router(host.view.namespace()), host.number(), port)
+        nat::forward(&self.router(host)?, self.host(host)?.inside_v4().context("it has no router")?, port)
     }
 
     /// Gives a host a new network namespace with nothing but its underlay link, as a boot does. Its processes are killed.

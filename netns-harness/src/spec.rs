@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::nat::Nat;
+use crate::nat::{Nat, Place};
 use crate::wire::WireSpec;
 
 /// How the hosts are joined.
@@ -26,12 +26,22 @@ pub struct HostSpec {
     /// A router with NAT between it and the switch; the host has IPv4 only then.
     #[serde(default)]
     pub nat: Option<Nat>,
+    /// The index of an earlier host whose outermost router it shares.
+    #[serde(default)]
+    pub router_of: Option<usize>,
 }
 
 impl HostSpec {
+    /// Its place behind its routers, if it has any and this index.
+    pub(crate) fn place(&self, index: usize) -> Option<Place> {
+        let number =
+            |index: usize| u8::try_from(index + 1).expect("a lab has at most 200 hosts, checked when it is made");
+        Some(Place { kind: self.nat?, number: number(index), site: number(self.router_of.unwrap_or(index)) })
+    }
+
     /// A host on a plain link with MTU 1500.
     pub fn named(name: &str) -> HostSpec {
-        HostSpec { name: name.to_owned(), mtu: 1500, wire: None, nat: None }
+        HostSpec { name: name.to_owned(), mtu: 1500, wire: None, nat: None, router_of: None }
     }
 
     /// Hosts `h1` to `hN` on plain links.

@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use crate::command::ip_batch;
-use crate::nat::{self, Nat};
+use crate::nat::{self, Nat, Place};
 use crate::netns;
 use crate::spec::{HostSpec, Topology};
 
@@ -40,7 +40,10 @@ pub(crate) fn build(topology: Topology, switch: &str, hosts: &[(HostSpec, String
                 netns::sysctl("net/ipv6/icmp/ratelimit", "0")
             })?;
             for (index, (host, namespace)) in hosts.iter().enumerate() {
-                routed(switch, index, host, namespace)?;
+                match (host.place(index), host.router_of.map(|first| &hosts[first])) {
+                    (Some(place), Some(first)) => beside(switch, first, place, namespace)?,
+                    _ => routed(switch, index, host, namespace)?,
+                }
             }
             Ok(())
         }
@@ -69,7 +72,17 @@ pub(crate) fn router(namespace: &str) -> String {
     format!("{namespace}-nat")
 }
 
-fn behind_router(switch: &str, index: usize, host: &HostSpec, namespace: &str, kind: Nat) -> Result<()> {
+/// Joins a host to the router of another. In a cloud it has a public address of its own there.
+fn beside(switch: &str, (first, its_namespace): &(HostSpec, String), place: Place, namespace: &str) -> Result<()> {
+    let (router, public) = (router(its_namespace), ipv4(usize::from(place.number) - 1));
+    if place.kind == Nat::Cloud {
+        ip_batch(&router, &[format!("addr add {public}/32 dev wan")])?;
+        ip_batch(switch, &[format!("route add {public}/32 dev {}", first.name)])?;
+    }
+    nat::build(&router, namespace, place, (public, first.mtu))
+}
+
+fn behind_router(switch: &str, index: usize, host: &HostSpec, namespace: &str, place: Place) -> Result<()> {
     if host.wire.is_some() {
         bail!("{} cannot be behind a router and a userspace wire", host.name);
     }
@@ -92,13 +105,13 @@ fn behind_router(switch: &str, index: usize, host: &HostSpec, namespace: &str, k
             format!("route add {v4}/32 dev {port}"),
         ],
     )?;
-    nat::build(&router, namespace, number(index), mtu, kind)
+    nat::build(&router, namespace, place, (v4, mtu))
 }
 
 /// Joins one host to the switch.
 pub(crate) fn routed(switch: &str, index: usize, host: &HostSpec, namespace: &str) -> Result<()> {
-    if let Some(kind) = host.nat {
-        return behind_router(switch, index, host, namespace, kind);
+    if let Some(place) = host.place(index) {
+        return behind_router(switch, index, host, namespace, place);
     }
     let (port, mtu) = (&host.name, host.mtu);
     if host.wire.is_none() {

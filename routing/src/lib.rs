@@ -16,5 +16,6 @@ pub mod networks;
 pub mod ownership;
 pub mod peering;
 pub mod policy;
+pub mod relay;
 pub mod rib;
 mod transmit;

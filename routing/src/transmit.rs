@@ -9,6 +9,8 @@ pub struct Transmit {
     pub to: SocketAddr,
     /// The local address to send from, unless the choice is left to the kernel.
     pub source: Option<IpAddr>,
-    /// The payload, at most 1,232 bytes.
+    /// Its time to live over IPv4; 0 for the usual one.
+    pub ttl: u8,
+    /// The payload: at most 1,232 bytes, and a relay's header.
     pub bytes: Vec<u8>,
 }

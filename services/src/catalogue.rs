@@ -12,8 +12,10 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::services::{HostZone, TimedDefinition};
 use overlay_wire::service::{Definition, Health, Instance, PortProtocol, ServiceMode, ServicePort, UDP_META};
 
+mod distance;
 mod vip;
 
+pub use distance::Distance;
 pub(crate) use vip::Cooldown;
 
 /// Whether a host is reachable, as this host sees it.
@@ -154,6 +156,8 @@ pub struct Catalogue {
     pub services: BTreeMap<Arc<str>, Arc<Service>>,
     /// When each service was removed, Unix time in milliseconds; only for removals that are in force.
     pub removed: BTreeMap<Arc<str>, u64>,
+    /// How far each host is by measurement, while a service prefers near instances.
+    pub distances: BTreeMap<Arc<str>, Distance>,
 }
 
 impl Catalogue {
@@ -231,7 +235,7 @@ impl Catalogue {
             let service = shared(before.services.get(&name), service);
             (name, service)
         });
-        Self { nodes, services: services.collect(), removed }
+        Self { nodes, services: services.collect(), removed, distances: BTreeMap::new() }
     }
 
     /// When a service was last defined or removed, Unix time in milliseconds; 0 if it never was.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use overlay_wire::gossip::services::HostZone;
 use overlay_wire::service::{Health, LocalityMode, Nearness};
 
-use crate::catalogue::{Catalogue, Member, Service};
+use crate::catalogue::{Catalogue, Distance, Member, Service};
 
 /// The largest share.
 const SCALE: f64 = 4096.0;
@@ -27,17 +27,25 @@ pub fn shares<'a>(service: &'a Service, catalogue: &Catalogue, own: &str) -> Vec
     let place = |node: &Arc<str>| catalogue.nodes.get(node).map(|node| node.place.clone()).unwrap_or_default();
     let here = catalogue.nodes.get(own).map(|node| node.place.clone()).unwrap_or_default();
     let furthest = locality.prefer.len();
-    let level = |member: &Member| {
-        let distance = distance(own, &here, &member.node, &place(&member.node));
-        let covers = |near: &Nearness| distance.is_some_and(|distance| distance <= *near);
-        locality.prefer.iter().position(covers).unwrap_or(furthest)
+    let level_at = |distance: Option<Nearness>| {
+        locality.prefer.iter().position(|near| distance.is_some_and(|distance| distance <= *near)).unwrap_or(furthest)
+    };
+    let declared = |member: &Member| level_at(distance(own, &here, &member.node, &place(&member.node)));
+    // Round trips stand in for zones only on a host that has none.
+    let level = |member: &Member| match catalogue.distances.get(&member.node).filter(|_| here == HostZone::default()) {
+        Some(Distance::Zone) => level_at(Some(Nearness::Zone)),
+        Some(Distance::Region) => level_at(Some(Nearness::Region)),
+        Some(Distance::Relayed) => furthest + 1,
+        Some(Distance::Far) | None => declared(member),
     };
     if locality.mode == LocalityMode::Strict {
-        let near: Vec<&Member> = usable.into_iter().filter(|member| level(member) < furthest).collect();
-        return even(&near);
+        let within = |level: &dyn Fn(&Member) -> usize| -> Vec<&'a Member> {
+            usable.iter().copied().filter(|member| level(member) < furthest).collect()
+        };
+        return even(&Some(within(&declared)).filter(|near| !near.is_empty()).unwrap_or_else(|| within(&level)));
     }
     // The fraction of the total load that each level can take.
-    let mut loads = [0.0; 4];
+    let mut loads = [0.0; 5];
     let mut rest = 1.0;
     for (at, load) in loads.iter_mut().enumerate() {
         let total = service.members.iter().filter(|member| level(member) == at).count();
@@ -50,7 +58,7 @@ pub fn shares<'a>(service: &'a Service, catalogue: &Catalogue, own: &str) -> Vec
     let sum: f64 = loads.iter().sum();
     let weights =
         |at: usize| usable.iter().filter(|member| level(member) == at).map(|member| weight(member)).sum::<u32>();
-    let all: [u32; 4] = std::array::from_fn(weights);
+    let all: [u32; 5] = std::array::from_fn(weights);
     if loads.iter().filter(|load| **load > 0.0).count() == 1 {
         let near: Vec<&Member> = usable.into_iter().filter(|member| loads[level(member)] > 0.0).collect();
         return even(&near);
@@ -123,6 +131,25 @@ mod tests {
         assert!((of(&half, "b") - 0.7).abs() < 0.01 && (of(&half, "c") - 0.3).abs() < 0.01, "{half:?}");
         let far = spread(LocalityMode::Failover, vec![host("a", "x", 0, 2), host("c", "y", 1, 0)]);
         assert_eq!(far, [("c".to_owned(), 1.0)]);
+    }
+
+    #[test]
+    fn round_trips_stand_in_for_zones_only_where_there_are_none() {
+        let chosen = |mode, zone: &str, own_instances| {
+            let mut reports = vec![host("a", "", own_instances, 0), host("b", "", 1, 0), host("c", "", 1, 0)];
+            reports.iter_mut().for_each(|report| report.place = HostZone::default());
+            reports[0].place.zone = zone.to_owned();
+            let definition =
+                Some(Definition { locality: Locality { mode, ..Locality::default() }, ..Definition::default() });
+            reports[0].definitions.insert("web".to_owned(), TimedDefinition { at_ms: 1, definition });
+            let mut catalogue = Catalogue::new(&reports, &[], &Catalogue::default());
+            catalogue.distances = [("b".into(), Distance::Relayed), ("c".into(), Distance::Region)].into();
+            let all = shares(&catalogue.services["web"], &catalogue, "a");
+            all.iter().map(|(member, _)| &*member.node).collect::<String>()
+        };
+        assert_eq!([chosen(LocalityMode::Off, "", 0), chosen(LocalityMode::Failover, "", 0)], ["bc", "c"]);
+        assert_eq!(chosen(LocalityMode::Failover, "x", 0), "bc");
+        assert_eq!([chosen(LocalityMode::Strict, "", 1), chosen(LocalityMode::Strict, "", 0)], ["a", "c"]);
     }
 
     #[test]

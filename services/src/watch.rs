@@ -58,7 +58,8 @@ impl Watched {
         let changed: Vec<Arc<str>> = changed.map(|(name, _)| Arc::clone(name)).collect();
         let ended = before.services.keys().any(|name| !now.services.contains_key(name));
         let nodes = before.nodes != now.nodes;
-        if changed.is_empty() && !ended && !nodes && before.removed == now.removed {
+        if changed.is_empty() && !ended && !nodes && before.removed == now.removed && before.distances == now.distances
+        {
             return None;
         }
         let index = self.index + 1;

@@ -319,10 +319,12 @@ fn two_nats_that_keep_ports_are_passed() {
     let Some(overlay) = start("punch", &hosts, "wireguard") else { return };
     let _logs = overlay.lab.logs_on_failure();
     let [h1, h2] = ["h1", "h2"].map(|name| overlay.lab.host(name).unwrap().underlay_v4());
-    wait_reaches(&overlay, "h1c1", "h2c1");
-    wait_reaches(&overlay, "h2c1", "h1c1");
-    assert_eq!(endpoint(&overlay, "h1", "h2"), Some(format!("{h2}:{PORT}")));
-    assert_eq!(endpoint(&overlay, "h2", "h1"), Some(format!("{h1}:{PORT}")));
+    // The relay may answer first.
+    for (at, of, address) in [("h1", "h2", h2), ("h2", "h1", h1)] {
+        let is_direct = || (endpoint(&overlay, at, of) == Some(format!("{address}:{PORT}"))).then_some(());
+        wait_for("a direct path", MAX_WAIT, is_direct).unwrap();
+        wait_reaches(&overlay, &format!("{at}c1"), &format!("{of}c1"));
+    }
     wait_for("no problem with h2", MAX_WAIT, || {
         let peer = overlay.peer("h1", "h2").ok()?;
         (peer.problems.is_empty() && peer.data == DataState::Up).then_some(())
@@ -331,10 +333,13 @@ fn two_nats_that_keep_ports_are_passed() {
 }
 
 #[test]
-fn hosts_behind_two_symmetric_nats_are_named_with_the_reason() {
+fn hosts_behind_two_symmetric_nats_without_a_relay_are_named_with_the_reason() {
     let hosts = behind(&[Some(Nat::Symmetric), Some(Nat::Symmetric), None]);
     let Some(overlay) = start("apart", &hosts, "wireguard") else { return };
     let _logs = overlay.lab.logs_on_failure();
+    let path = overlay.lab.host("h3").unwrap().path(overlay_netns_harness::CONFIG_PATH);
+    std::fs::write(&path, std::fs::read_to_string(&path).unwrap() + "\n[relay]\nserve = false\n").unwrap();
+    overlay.lab.ctl_ok("h3", &["config", "reload"]).unwrap();
     let why = "both ends behind NAT, no direct path";
     for (at, of) in [("h1", "h2"), ("h2", "h1")] {
         wait_for(&format!("{at} to say why it does not reach {of}"), MAX_WAIT, || {

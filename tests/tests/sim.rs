@@ -72,6 +72,13 @@ fn revoked_hosts_are_gone_everywhere_in_time() {
 }
 
 #[test]
+fn hosts_behind_nats_all_talk_and_outlast_a_relay() {
+    let outcome = hold("reach", request(24, 5.0, 1));
+    // The control: relays were needed, and the one that died was in use.
+    assert!(value(&outcome, "paths through a relay") > 150.0 && value(&outcome, "paths through the relay that") > 5.0);
+}
+
+#[test]
 fn idle_cluster_is_quiet() {
     let outcome = hold("idle", Request { minutes: Some(1.0), ..request(60, 0.0, 1) });
     assert!(value(&outcome, "datagrams per host") > 4.0, "it still probes");

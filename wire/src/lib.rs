@@ -31,6 +31,7 @@ pub mod offload;
 pub mod packet;
 pub mod policy;
 pub mod prefix;
+pub mod relay;
 pub mod rewrite;
 pub mod service;
 pub mod ttl;

@@ -76,6 +76,12 @@ pub(crate) struct Join {
     /// Underlay prefixes inside which this host accepts unencrypted packets.
     #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
     pub(crate) trusted_underlay: Vec<Prefix>,
+    /// Also ask at this address or name, with or without a port: the issuer's public one, or any member's.
+    #[arg(long, value_name = "ADDRESS")]
+    pub(crate) at: Vec<String>,
+    /// The HTTP proxy to use if UDP gets no answer; default: HTTPS_PROXY.
+    #[arg(long, value_name = "URL")]
+    pub(crate) proxy: Option<overlay_config::Proxy>,
     /// How long to wait for the first packets.
     #[arg(long, default_value = "10s", value_parser = duration)]
     pub(crate) timeout: Duration,

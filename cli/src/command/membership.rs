@@ -4,6 +4,7 @@ mod silence;
 
 use std::collections::BTreeMap;
 use std::io::Read;
+use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -62,12 +63,23 @@ pub(super) fn init(context: &mut Context<'_>, words: Init) -> Outcome {
 }
 
 pub(super) fn join(context: &mut Context<'_>, words: Join) -> Outcome {
-    let Join { token, name, trusted_underlay, timeout, force } = words;
+    let Join { token, name, trusted_underlay, at, proxy, timeout, force } = words;
     let token = read_token(&token)?;
+    let at = at.iter().map(|text| addresses_of(text)).collect::<Result<Vec<_>, _>>()?.concat();
+    let proxy = proxy.or_else(overlay_config::Proxy::from_environment).map(|it| SecretText::new(it.reveal()));
     let is_named = name.is_some();
-    let joined = joined(context, call::membership::Join { token, name, trusted_underlay, force }, is_named)?;
+    let joined = joined(context, call::membership::Join { token, name, trusted_underlay, force, at, proxy }, is_named)?;
     await_member(context, timeout, Wait::Packets)?;
     report(context, &joined, "`overlayctl endpoint add` attaches a container")
+}
+
+/// The addresses that a value of `--at` stands for. Their port is 0 unless it names one.
+fn addresses_of(text: &str) -> Result<Vec<SocketAddr>, ApiError> {
+    let found = text.to_socket_addrs().or_else(|_| (text.trim_matches(['[', ']']), 0).to_socket_addrs());
+    found.map(|all| all.take(4).collect()).map_err(|error| {
+        let next = "write --at 192.0.2.1, --at 192.0.2.1:51821, or a name that resolves";
+        ApiError::new(Code::Usage, format!("`{text}` is no address"), error.to_string(), next)
+    })
 }
 
 pub(super) fn leave(context: &mut Context<'_>, keep_identity: bool) -> Outcome {

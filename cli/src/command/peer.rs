@@ -217,7 +217,7 @@ fn show(output: &mut Output, peer: &PeerStatus) -> Result<(), Failure> {
         ("public key", units::or_dash(peer.public_key)),
         ("subnets", units::list(&peer.subnets)),
         ("encapsulation", encapsulation),
-        ("endpoint", units::or_dash(peer.endpoint.as_ref())),
+        ("endpoint", units::or_dash(peer.way())),
         ("tried at", units::list(&peer.endpoints)),
         ("control", status::control(peer.control).to_owned()),
         ("data", status::data(peer.data).to_owned()),
@@ -232,6 +232,10 @@ fn show(output: &mut Output, peer: &PeerStatus) -> Result<(), Failure> {
         ("commit", units::or_dash(peer.commit.as_ref())),
     ] {
         output.line(&format!("  {name:<14} {value}"))?;
+    }
+    if let Some(fallback) = &peer.no_direct_path {
+        output.line(&format!("  {:<14} {}", "no direct path", fallback.why))?;
+        output.line(&format!("  {:<14} {}", "to get one", fallback.next))?;
     }
     for problem in &peer.problems {
         status::problem(output, None, problem)?;

@@ -175,7 +175,7 @@ fn peer_table(peers: &[PeerStatus]) -> Table {
             peer.name.clone(),
             subnet,
             peer.encapsulation.to_string(),
-            peer.endpoint.clone().unwrap_or_default(),
+            peer.way().unwrap_or_default(),
             control(peer.control).to_owned(),
             data(peer.data).to_owned(),
             peer.rtt_us.map(units::rtt).unwrap_or_default(),

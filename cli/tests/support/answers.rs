@@ -57,6 +57,9 @@ fn published(host_port: u16, endpoint: Option<&str>) -> PublishedPort {
 
 fn peers() -> Vec<PeerStatus> {
     let h2 = PeerStatus {
+        relay: None,
+        over_tcp: false,
+        no_direct_path: None,
         name: "h2".into(),
         kind: PeerKind::Member,
         id: Some(HostId([2; 16])),

@@ -29,6 +29,7 @@ use super::format::{
 };
 use super::section::{KeyReader, Keys, section};
 use super::{Applies, Key};
+use crate::proxy::Proxy;
 use crate::reader::{OwnEndpoint, expect, is_name};
 
 const REQUIRED: &str = "required, unless set by `init` or `join`";
@@ -201,6 +202,73 @@ section! {
             applies: Restart,
             manual: "A file with a permanent WireGuard key for foreign peers, from `overlayctl key generate --kind \
                 wireguard` or `wg genkey`. Without it, the key changes at every start.",
+        }
+    }
+}
+
+section! {
+    /// The ways to members without a direct path.
+    pub struct Relay in "relay" {
+        /// Whether this host's traffic may pass through other members.
+        uses: bool {
+            name: "use",
+            format: Boolean,
+            default: true, // every host reaches every other without a server to run
+            applies: Live,
+            manual: "Reach members through other members where there is no direct path, and accept what comes that way.",
+        }
+        /// Whether this host relays for others.
+        serve: bool {
+            format: Boolean,
+            default: true, // for the same reason
+            applies: Live,
+            manual: "Relay for other members, and pass on requests to join.",
+        }
+        /// The most that it relays, in Mbit/s; 0 for no limit.
+        rate: u32 {
+            format: Integer(0..=1_000_000),
+            default: 100, // enough for most work, and bounded where traffic is billed
+            range: "Mbit/s, 0–1,000,000",
+            applies: Live,
+            manual: "The most that this host relays, shared evenly among the senders; 0 for no limit.",
+        }
+        /// The `KEY=VALUE` that a relay's certificate must have; empty for none.
+        label: String {
+            format: EmptyOr(Text("a label, as in \"role=relay\"", is_key_and_value)),
+            default: String::new(),
+            applies: Live,
+            manual: "Only members whose certificate has this `KEY=VALUE` relay for this host, and this host relays \
+                only if it has it too.",
+        }
+        /// Where streams are accepted; `None`: nowhere.
+        listen: Option<SocketAddr> {
+            format: ListenAddress("an address and port, as in \"[::]:443\", or \"off\"", |_| true),
+            default: None, // port 443 is often taken, and needs a capability
+            applies: Restart,
+            manual: "The TCP `ADDRESS:PORT` at which hosts without UDP connect, such as `\"[::]:443\"`.",
+        }
+        /// The port that callers use; `None`: that of `listen`.
+        public_port: Option<u16> {
+            format: Optional(Integer(1..=65_535)),
+            default: None,
+            applies: Live,
+            manual: "The port that those hosts call, if a router or web server passes it on to another in `listen`.",
+        }
+        /// Listeners to call before any member has been heard.
+        connect: Vec<SocketAddr> {
+            format: List("an address and port, as in \"192.0.2.1:443\"", identity::<SocketAddr>),
+            default: Vec::new(), // `join` remembers its listener, and gossip names the others
+            applies: Live,
+            manual: "Listeners to call while a member has no direct path. Only a host without UDP whose members are \
+                listed in this file needs them.",
+        }
+        /// The HTTP proxy for those calls.
+        proxy: Option<Proxy> {
+            format: Optional(Parsed("a proxy, as in \"http://proxy.example.com:3128\"")),
+            default: None,
+            applies: Live,
+            manual: "The HTTP proxy for those calls: `http://[USER:PASSWORD@]HOST:PORT`. Otherwise the one that `join` \
+                used, or else the daemon's `HTTPS_PROXY`.",
         }
     }
 }
@@ -556,6 +624,7 @@ pub(super) fn by_section() -> Vec<Vec<Key>> {
     vec![
         Node::keys(),
         Overlay::keys(),
+        Relay::keys(),
         Plumbing::keys(),
         PolicySet::keys(),
         Limits::keys(),
@@ -578,6 +647,10 @@ fn is_interface(name: &str) -> bool {
         && name != "."
         && name != ".."
         && name.bytes().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'/' | b':' | b'%'))
+}
+
+fn is_key_and_value(text: &str) -> bool {
+    text.split_once('=').is_some_and(|(key, _)| !key.is_empty())
 }
 
 fn is_nft_name(name: &str) -> bool {

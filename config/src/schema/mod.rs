@@ -18,7 +18,7 @@ mod section;
 use serde::{Deserialize, Serialize};
 
 pub use choices::{ContainerAccess, LogLevel, LogLevelError};
-pub use keys::{Dns, Limits, Log, Metrics, Node, Overlay, Paths, Plumbing, Services};
+pub use keys::{Dns, Limits, Log, Metrics, Node, Overlay, Paths, Plumbing, Relay, Services};
 pub(crate) use section::Keys;
 
 /// When a change takes effect.

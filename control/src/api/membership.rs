@@ -70,6 +70,12 @@ requests! {
             /// Whether a pool that overlaps a network of this host is taken; otherwise it is refused.
             #[serde(default)]
             force: bool,
+            /// Addresses of members to ask besides those of the token. Port 0 stands for the usual ones.
+            #[serde(default, skip_serializing_if = "Vec::is_empty")]
+            at: Vec<std::net::SocketAddr>,
+            /// The HTTP proxy to use if UDP gets no answer.
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            proxy: Option<SecretText>,
         } => changes: true; answer: Joined,
         /// Gives the membership up.
         Leave {

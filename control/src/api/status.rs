@@ -78,11 +78,20 @@ pub struct PeerStatus {
     pub encapsulation: Encapsulation,
     /// Whether traffic from the peer is authenticated.
     pub authenticated: bool,
-    /// The underlay address in use: `ADDRESS:PORT`, or an address for a plain peer.
+    /// The underlay address in use: `ADDRESS:PORT`, or an address for a plain peer. A relayed peer has none.
     pub endpoint: Option<String>,
     /// Every underlay address at which a member is tried, the one in use first.
     #[serde(default)]
     pub endpoints: Vec<String>,
+    /// The member that relays its traffic, while there is no direct path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub relay: Option<String>,
+    /// Whether its traffic leaves this host over TCP, to the peer or to its relay.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub over_tcp: bool,
+    /// Why it needs either, and what would give a direct path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_direct_path: Option<Problem>,
     /// Whether gossip reaches it.
     pub control: ControlState,
     /// Whether packets reach it and come back.
@@ -118,6 +127,16 @@ pub struct PeerStatus {
 }
 
 impl PeerStatus {
+    /// The way to it in a few words: its endpoint, `via h1`, or `tcp 192.0.2.1:443`.
+    #[must_use]
+    pub fn way(&self) -> Option<String> {
+        match (&self.relay, self.over_tcp) {
+            (Some(relay), _) => Some(format!("via {relay}")),
+            (None, true) => Some(self.endpoint.as_ref().map_or_else(|| "tcp".to_owned(), |at| format!("tcp {at}"))),
+            (None, false) => self.endpoint.clone(),
+        }
+    }
+
     /// The release and the commit in one word, such as `0.1.0+772f268a1c`.
     #[must_use]
     pub fn software(&self) -> Option<String> {

@@ -89,6 +89,10 @@ pub enum MembershipChange {
     Hear(oneshot::Sender<overlay_routing::membership::ClusterState>),
     /// Publish the version and state of this host's ledger.
     PublishIssuer(u64, IssuerBody),
+    /// Publish the ids of this issuer's newest tokens.
+    Tokens(Vec<[u8; 8]>),
+    /// Answer a request to join, with the joiner's certificate if it has one.
+    AnswerJoin(overlay_routing::gossip::JoinOrigin, Vec<u8>, Option<Box<SignedCertificate>>),
     /// Put a member's changed certificate in force.
     Reissued(Box<SignedCertificate>),
     /// Ask another issuer to change a member's grants.

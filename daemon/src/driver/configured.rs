@@ -8,8 +8,9 @@ use overlay_routing::identity::IdentityPublic;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::RouteAnnouncement;
 use overlay_wire::gossip::body::{
-    FEATURE_CLOCK, FEATURE_COPIES, FEATURE_DOCUMENTS, FEATURE_EDGE, FEATURE_LABEL_REQUESTS, FEATURE_ON_FAIL,
-    FEATURE_PATHS, FEATURE_PODS, FEATURE_SHARING, FEATURE_TRACE, FEATURE_UNFINISHED_UDP,
+    FEATURE_BYPASS, FEATURE_CLOCK, FEATURE_COPIES, FEATURE_DOCUMENTS, FEATURE_EDGE, FEATURE_LABEL_REQUESTS,
+    FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_PODS, FEATURE_RELAYS, FEATURE_SHARING, FEATURE_TRACE,
+    FEATURE_UNFINISHED_UDP, FEATURE_USES_RELAYS,
 };
 
 use crate::state::host_facts::HostFacts;
@@ -69,6 +70,9 @@ pub(crate) fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[Soc
             | FEATURE_EDGE
             | FEATURE_DOCUMENTS
             | FEATURE_SHARING
+            | FEATURE_BYPASS
+            | if config.relay.uses { FEATURE_USES_RELAYS } else { 0 }
+            | if config.relay.serve { FEATURE_RELAYS } else { 0 }
             | if host_facts.tells_joined_udp { FEATURE_UNFINISHED_UDP } else { 0 },
         software: crate::process::release::software(),
         prefixes: config.node.prefixes.clone(),

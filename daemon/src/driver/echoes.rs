@@ -39,10 +39,11 @@ pub(super) fn probe(
     for member in view.members.iter().filter(|member| wanted(member.host)) {
         let Some(peer) = parts.peer_table.member(member.host) else { continue };
         let Some((from, to)) = echo_ends(&parts.host_facts, member) else { continue };
-        let (before, sequence, after) = {
+        let (before, is_late, shortest, sequence, after) = {
             let mut probes = peer.probes.lock();
-            (probes.state(), probes.send(now), probes.state())
+            (probes.state(), probes.is_late(now), probes.shortest_round_trip(), probes.send(now), probes.state())
         };
+        shortest.into_iter().for_each(|took| director.handle_input(Input::RoundTrip(member.host, took), now));
         if after == DataState::Down {
             director.handle_input(Input::DataPathLost(member.host), now);
             gossip.note_data_path(member.host, DataPath::Fails, now);
@@ -55,7 +56,7 @@ pub(super) fn probe(
             }
         } else {
             director.handle_input(Input::DataPathFound(member.host), now);
-            gossip.note_data_path(member.host, DataPath::Works, now);
+            gossip.note_data_path(member.host, if is_late { DataPath::Late } else { DataPath::Works }, now);
         }
         if let Some(packet) = probe::echo_request(from, to, parts.packet_path.shared.probe_id, sequence, probe::PAYLOAD)
         {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::Severity::{Error, Info, Warn};
-use overlay_routing::gossip::{GossipEvent, Shares, Sharing};
+use overlay_routing::gossip::{Bypass, GossipEvent, Shares, Sharing};
 use overlay_wire::HostId;
 
 use crate::health::events::EventLog;
@@ -38,6 +38,14 @@ impl GossipLog {
             }
             GossipEvent::EndpointChanged { host, endpoint } => {
                 (Info, "member-moved", *host, format!("authentic datagrams come from {endpoint}"))
+            }
+            GossipEvent::PathChanged { host, bypass } => {
+                let way = match bypass {
+                    Some(Bypass::Relay(relay)) => format!("through the relay {}", name(*relay)),
+                    Some(Bypass::Stream(_)) => "over TCP".to_owned(),
+                    None => "directly".to_owned(),
+                };
+                (Info, "member-path", *host, format!("it is reached {way}"))
             }
             GossipEvent::StandingChanged { host, standing } => {
                 (Warn, "certificate", *host, format!("its certificate is now {standing:?}").to_lowercase())

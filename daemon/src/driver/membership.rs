@@ -107,6 +107,10 @@ impl MembershipLink {
         Self { work, keeper, has_unsaved_changes: false, must_save: false, next_save: now, address_saves }
     }
 
+    pub(super) fn saved(&self) -> watch::Ref<'_, Option<SavedMembership>> {
+        self.keeper.borrow()
+    }
+
     /// Returns whether the membership has changed.
     pub(super) fn handle_change(&mut self, change: MembershipChange, parts: &DriverParts, gossip: &mut Gossip) -> bool {
         let now = Instant::now();
@@ -127,6 +131,14 @@ impl MembershipLink {
             MembershipChange::Reissued(certificate) => gossip.publish_reissued(&certificate, now),
             MembershipChange::Hear(answer) => {
                 let _ = answer.send(gossip.heard());
+                return false;
+            }
+            MembershipChange::Tokens(tokens) => {
+                gossip.set_tokens(tokens, now);
+                return false;
+            }
+            MembershipChange::AnswerJoin(origin, datagram, admitted) => {
+                gossip.answer_join(origin, datagram, admitted.map(|it| *it), now);
                 return false;
             }
             MembershipChange::PublishIssuer(version, body) => {

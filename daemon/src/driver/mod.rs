@@ -15,6 +15,7 @@ mod instances;
 mod membership;
 mod path_mtus;
 mod path_probes;
+mod relays;
 pub(crate) mod shortfalls;
 mod sources;
 mod succession;
@@ -121,7 +122,7 @@ impl Driver {
                 _ = stop.changed() => break,
                 Some(first) = self.links.datagrams.recv() => {
                     let waiting = std::iter::from_fn(|| self.links.datagrams.try_recv().ok());
-                    for Datagram { from, local, bytes } in [first].into_iter().chain(waiting.take(DATAGRAMS_PER_TURN)) {
+                    for Datagram { from, local, bytes, .. } in [first].into_iter().chain(waiting.take(DATAGRAMS_PER_TURN)) {
                         self.gossip.handle_datagram_to(local, from, &bytes, Instant::now());
                     }
                 }
@@ -169,7 +170,9 @@ impl Driver {
     }
 
     fn feed_config(&mut self) {
-        self.feed(Input::Config(self.parts.settings.config.load_full()));
+        let (config, streams) = (self.parts.settings.config.load_full(), &self.parts.gossip_view.streams);
+        relays::configure(&mut self.gossip, streams, &config, self.links.membership.saved().as_ref());
+        self.feed(Input::Config(config));
         self.feed(Input::Endpoints(self.parts.gossip_view.own_endpoints.load().to_vec()));
     }
 
@@ -177,6 +180,7 @@ impl Driver {
         let now = Instant::now();
         if self.gossip.poll_timeout().is_some_and(|due| due <= now) {
             self.gossip.handle_timeout(now);
+            relays::order_streams(&self.gossip, &self.parts.gossip_view.streams);
         }
         while let Some(chore) = self.director.poll_chore(now) {
             match chore {

@@ -1,12 +1,11 @@
 //! Sends gossip datagrams from the source address that gossip chooses, because a member knows a multihomed host by one
 //! of its addresses.
 
-use std::net::IpAddr;
 use std::os::fd::AsRawFd as _;
 
 use overlay_forwarder::underlay::{Destination, OuterFragments, SendBatch};
 use overlay_routing::gossip::Transmit;
-use overlay_wire::gossip::envelope::MAX_DATAGRAM_BYTES;
+use overlay_wire::gossip::envelope::{MAX_DATAGRAM_BYTES, MAX_SENT_BYTES};
 
 use crate::net::gossip_sockets::GossipSockets;
 
@@ -28,17 +27,17 @@ impl std::fmt::Debug for Sources {
 impl Sources {
     /// Sends one; what cannot be sent is lost, as any datagram may be. A source that is gone is left to the kernel.
     pub(super) fn send(&mut self, sockets: &GossipSockets, transmit: &Transmit) {
-        match transmit.source {
-            Some(source) => self.send_from(source, sockets, transmit),
-            None => sockets.send(transmit),
-        }
-    }
-
-    fn send_from(&mut self, source: IpAddr, sockets: &GossipSockets, transmit: &Transmit) {
         let socket = if transmit.to.is_ipv4() { &sockets.udp4 } else { &sockets.udp6 };
-        let destination = Destination { to: transmit.to, source: Some(source), tos: 0 };
+        let destination = Destination { to: transmit.to, source: transmit.source, tos: 0 };
+        // A relay's header may take a datagram beyond the smallest MTU of IPv6.
+        let is_large = transmit.bytes.len() > MAX_SENT_BYTES;
+        self.0.set_ttl(transmit.ttl);
         if let Some(socket) = socket
-            && self.0.push(&transmit.bytes, &destination, OuterFragments::Never)
+            && self.0.push(
+                &transmit.bytes,
+                &destination,
+                if is_large { OuterFragments::Allowed } else { OuterFragments::Never },
+            )
         {
             self.0.flush(socket.as_raw_fd());
             self.0.clear();

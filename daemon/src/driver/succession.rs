@@ -52,7 +52,7 @@ impl Driver {
             Occasion::First => self.io.succession.sent = SentRecords::default(),
             Occasion::Update => {}
             Occasion::Last => {
-                while let Ok(Datagram { from, local, bytes }) = self.links.datagrams.try_recv() {
+                while let Ok(Datagram { from, local, bytes, .. }) = self.links.datagrams.try_recv() {
                     self.gossip.handle_datagram_to(local, from, &bytes, Instant::now());
                 }
                 self.transmit();

@@ -14,6 +14,8 @@ pub(crate) enum Reporter {
     /// The socket for the wg tools.
     WgTools,
     Metrics,
+    /// The listener for streams.
+    Streams,
     /// The DNS server.
     Names,
     Http,

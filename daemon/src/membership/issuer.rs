@@ -9,8 +9,8 @@ mod keys;
 mod lent;
 mod refusals;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -20,13 +20,15 @@ use overlay_control::api::{
 };
 use overlay_control::{ApiError, Code, Timestamp};
 use overlay_director::PeerTable;
-use overlay_routing::gossip::{Authority, Transmit};
+use overlay_routing::gossip::{Authority, JoinOrigin};
 use overlay_routing::identity::{IdentityKey, IdentityPublic};
 use overlay_routing::membership::{
     Issuer, IssuerError, JoinContext, JoinDecision, Pending, StaleError, TokenRequest, TokenView, ca_id,
 };
 use overlay_wire::HostId;
 use overlay_wire::gossip::Record;
+use overlay_wire::gossip::reach::MAX_TOKENS;
+use overlay_wire::membership::join::MAX_ISSUER_ENDPOINTS;
 use overlay_wire::membership::{GrantAction, Regrant, Rights, SignedCertificate};
 use rand_core::{OsRng, RngCore};
 use tokio::sync::{mpsc, watch};
@@ -38,7 +40,6 @@ use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange};
 use crate::health::events::EventLog;
 use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::membership::MembershipState;
-use crate::net::gossip_sockets::GossipSockets;
 use crate::process::clock::unix_now;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
@@ -62,8 +63,6 @@ pub(crate) struct IssuerTask {
     /// The issuer, where this host is one.
     pub(crate) issuer: Option<Issuer>,
     pub(crate) identity: IdentityKey,
-    /// The sockets for answering hosts that join.
-    pub(crate) sockets: GossipSockets,
     pub(crate) work: mpsc::Receiver<Work>,
     /// Whether the ledger turned out to be an old copy, until the next token is made.
     pub(crate) was_restored: bool,
@@ -86,6 +85,7 @@ impl IssuerTask {
     /// Runs until `stop` changes.
     pub(crate) async fn run(&mut self, mut stop: watch::Receiver<bool>) {
         self.publish();
+        self.publish_tokens().await;
         let mut news = self.member_state.issuer_news.subscribe();
         news.mark_changed();
         let mut follow_timer = tokio::time::interval(FOLLOW_EVERY);
@@ -265,7 +265,7 @@ impl IssuerTask {
         names
     }
 
-    async fn join(&mut self, from: SocketAddr, datagram: &[u8]) {
+    async fn join(&mut self, from: JoinOrigin, datagram: &[u8]) {
         let Some(own) = self.member_state.certificate() else { return };
         let (names, endpoints) = (self.names(), self.endpoints());
         let (revoked, trusted) = (self.member_state.revoked.load_full(), self.held_keys());
@@ -285,12 +285,12 @@ impl IssuerTask {
         let revoked_before = issuer.revoked().len();
         match issuer.handle_join(datagram, &context) {
             JoinDecision::Silent(why) => tracing::debug!(%from, ?why, "a request to join is met with silence"),
-            JoinDecision::Answer { datagram, refusal } => {
+            JoinDecision::Answer { datagram, refusal, certificate } => {
                 if let Some(refusal) = refusal {
                     let cause = self.signer().map_or_else(|error| error.why, |_| refusal.to_string());
                     self.events.warn("join-refused", Some(&from.to_string()), cause);
                 }
-                self.send(from, datagram);
+                self.send_to_director(MembershipChange::AnswerJoin(from, datagram, certificate)).await;
             }
             JoinDecision::Admit { pending, if_not_stored, certificate } => match self.commit(pending).await {
                 Ok(answer) => {
@@ -302,22 +302,28 @@ impl IssuerTask {
                         // A member that joins again must not go on with what its old certificate allowed.
                         self.send_to_director(MembershipChange::Reissued(certificate.clone())).await;
                     }
-                    let certificate = &certificate.certificate;
-                    let grants: Vec<String> = certificate.grants.iter().map(ToString::to_string).collect();
+                    let grants: Vec<String> = certificate.certificate.grants.iter().map(ToString::to_string).collect();
                     let cause = format!("a token was redeemed from {from}; it may announce {}", grants.join(", "));
-                    self.events.info("member-admitted", Some(&certificate.name), cause);
-                    self.send(from, answer);
+                    self.events.info("member-admitted", Some(&certificate.certificate.name), cause);
+                    self.send_to_director(MembershipChange::AnswerJoin(from, answer, Some(certificate))).await;
                 }
                 Err(error) => {
                     self.events.warn("join-refused", Some(&from.to_string()), error.why);
-                    self.send(from, if_not_stored);
+                    self.send_to_director(MembershipChange::AnswerJoin(from, if_not_stored, None)).await;
                 }
             },
         }
     }
 
-    fn send(&self, to: SocketAddr, bytes: Vec<u8>) {
-        self.sockets.send(&Transmit { to, source: None, bytes });
+    /// Tells the members which requests to pass on. Tokens that are used up count too, so that their refusals get back.
+    async fn publish_tokens(&self) {
+        // Kubernetes nodes reach each other, and each has a token of its own.
+        let Some(issuer) = self.issuer.as_ref().filter(|_| self.custody.loan.is_none()) else { return };
+        let rank = |token: &TokenView| (token.uses_left == 0 || token.is_revoked, Reverse(token.expires));
+        let mut tokens: Vec<_> = issuer.tokens().iter().map(|token| (rank(token), token.id.0)).collect();
+        tokens.sort_unstable();
+        let first = tokens.into_iter().take(MAX_TOKENS).map(|(_, id)| id);
+        self.send_to_director(MembershipChange::Tokens(first.collect())).await;
     }
 
     async fn renew(&mut self, host: HostId, nonce: u64, held: &SignedCertificate) -> Result<(), ApiError> {
@@ -441,7 +447,10 @@ impl IssuerTask {
     async fn invite(&mut self, request: InviteRequest) -> Result<Response, ApiError> {
         let issuer = self.signer()?;
         self.clock_is_believed()?;
-        let endpoints = self.endpoints();
+        let (mut endpoints, mut helpers) = (self.endpoints(), self.gossip_view.join_helpers());
+        helpers.truncate(MAX_ISSUER_ENDPOINTS.saturating_sub(endpoints.len()).max(1));
+        endpoints.truncate(MAX_ISSUER_ENDPOINTS - helpers.len());
+        endpoints.extend(helpers);
         if endpoints.is_empty() {
             return Err(ApiError::new(
                 Code::NotReady,
@@ -477,6 +486,7 @@ impl IssuerTask {
             })?;
         self.was_restored = false;
         let token = self.commit(pending).await?;
+        self.publish_tokens().await;
         let unheard = self.is_alone().then(|| {
             "no member answers: if this host was restored from a snapshot, it may give out a subnet that is in use"
                 .to_owned()

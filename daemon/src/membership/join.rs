@@ -1,10 +1,13 @@
 //! Joining a cluster: the exchange over UDP from a host in standby, from the port it will use as a member.
+//!
+//! If UDP gets no answer, the same request goes over streams to the same addresses.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use overlay_config::{Config, PublicKey};
+use overlay_config::{Config, Proxy, PublicKey};
 use overlay_control::{ApiError, Code};
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{JoinEvent, Joiner, Token};
@@ -12,13 +15,19 @@ use overlay_wire::membership::{Admission, JoinRefusal};
 use rand_core::{OsRng, RngCore};
 use tokio::net::UdpSocket;
 
-use super::saved::{Bytes, SavedMembership, SavedPeer};
+use super::join_calls::Calls;
+use super::saved::{Bytes, SavedMembership, SavedPeer, SavedStream};
 use crate::process::errors::{internal, socket_error};
+use crate::state::streams::StreamEnd;
 use overlay_forwarder::underlay::route::are_private_elsewhere;
 use overlay_forwarder::underlay::{Family, Port, SocketError, open_udp};
 
 /// Long enough for several retransmissions over a bad path.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// The port at which listeners are tried.
+const HTTPS_PORT: u16 = 443;
+/// The most addresses that are asked besides those of the token.
+const MAX_AT: usize = 8;
 /// The largest datagram of the exchange.
 const MAX_DATAGRAM: usize = 2048;
 
@@ -37,34 +46,62 @@ fn parse(text: &str) -> Result<Token, ApiError> {
     })
 }
 
-/// Asks the issuer that a token names; nothing is stored yet.
+/// The ways to ask besides UDP to the token's addresses.
+#[derive(Debug, Default)]
+pub(crate) struct OtherWays {
+    /// More addresses. Port 0 stands for the token's UDP port and for TCP 443.
+    pub(crate) at: Vec<SocketAddr>,
+    pub(crate) proxy: Option<Proxy>,
+}
+
+/// Asks the issuer that a token names; nothing is stored yet. Without `other_ways`, only UDP is used.
 ///
 /// # Errors
 /// When the token is invalid, the issuer refuses, or nobody answers.
 pub(crate) async fn join(
-    text: &str,
+    (text, other_ways): (&str, Option<OtherWays>),
     identity: &IdentityKey,
     name: &str,
     config: &Config,
 ) -> Result<SavedMembership, ApiError> {
-    let token = parse(text)?;
+    let mut token = parse(text)?;
+    let udp_port = token.endpoints.first().map_or(config.overlay.listen_port, SocketAddr::port);
+    let (mut listeners, mut proxy) = (BTreeSet::new(), None);
+    if let Some(OtherWays { at, proxy: given }) = other_ways {
+        let with_port =
+            |at: &SocketAddr, usual| SocketAddr::new(at.ip(), if at.port() == 0 { usual } else { at.port() });
+        listeners.extend(at.iter().take(MAX_AT).map(|at| with_port(at, HTTPS_PORT)));
+        listeners.extend(token.endpoints.iter().map(|at| SocketAddr::new(at.ip(), HTTPS_PORT)));
+        listeners.extend(&config.relay.connect);
+        token.endpoints.splice(..0, at.iter().take(MAX_AT).map(|at| with_port(at, udp_port)));
+        proxy = config.relay.proxy.clone().or(given).or_else(Proxy::from_environment);
+    }
     let endpoints = token.endpoints.clone();
     let mut seed = [0; 32];
     OsRng.fill_bytes(&mut seed);
     let joiner = Joiner::new(token, identity, name, seed, Instant::now(), JOIN_TIMEOUT).map_err(|error| {
         ApiError::new(Code::Invalid, "the join cannot begin", error.to_string(), "correct what is named and try again")
     })?;
-    match exchange(joiner, config).await? {
-        JoinEvent::Admitted(admission) => Ok(saved_membership(&admission)),
-        JoinEvent::Refused(refusal) => Err(refused(refusal)),
-        JoinEvent::NoAnswer if are_private_elsewhere(&endpoints, config.plumbing.mark_socket) => {
-            Err(or_out_of_reach(no_answer(&endpoints)))
+    let mut calls = Calls::start(&listeners, proxy, joiner.request(), config.plumbing.mark_socket);
+    match exchange(joiner, config, (&mut calls, udp_port)).await? {
+        (JoinEvent::Admitted(admission), end) => Ok(SavedMembership {
+            stream: end.map(|end| SavedStream { listener: end.remote, proxy: end.proxy.map(|proxy| proxy.reveal()) }),
+            ..saved_membership(&admission)
+        }),
+        (JoinEvent::Refused(refusal), _) => Err(refused(refusal)),
+        (JoinEvent::NoAnswer, _) if are_private_elsewhere(&endpoints, config.plumbing.mark_socket) => {
+            Err(calls.explain(or_out_of_reach(no_answer(&endpoints))))
         }
-        JoinEvent::NoAnswer => Err(no_answer(&endpoints)),
+        (JoinEvent::NoAnswer, _) => Err(calls.explain(no_answer(&endpoints))),
     }
 }
 
-async fn exchange(mut joiner: Joiner, config: &Config) -> Result<JoinEvent, ApiError> {
+/// Returns the outcome, and the stream over which it came if it did.
+async fn exchange(
+    mut joiner: Joiner,
+    config: &Config,
+    (calls, udp_port): (&mut Calls, u16),
+) -> Result<(JoinEvent, Option<StreamEnd>), ApiError> {
     let (port, mark) = (config.overlay.listen_port, config.plumbing.mark_socket);
     let v4 = socket(open_udp(Family::V4, Port::Alone(port), mark).map_err(socket_error)?)?;
     // A kernel without IPv6 has no such socket. Any other failure is reported.
@@ -84,12 +121,18 @@ async fn exchange(mut joiner: Joiner, config: &Config) -> Result<JoinEvent, ApiE
             }
         }
         if let Some(event) = joiner.poll_event() {
-            return Ok(event);
+            return Ok((event, None));
         }
         let due = joiner.poll_timeout().unwrap_or_else(Instant::now);
         tokio::select! {
             received = v4.recv_from(&mut first) => take(&mut joiner, received, &first),
             received = receive(v6.as_ref(), &mut second) => take(&mut joiner, received, &second),
+            (end, datagram) = calls.next() => {
+                joiner.handle_datagram(SocketAddr::new(end.remote.ip(), udp_port), &datagram);
+                if let Some(event) = joiner.poll_event() {
+                    return Ok((event, Some(end)));
+                }
+            }
             () = tokio::time::sleep_until(due.into()) => joiner.handle_timeout(Instant::now()),
         }
     }
@@ -185,8 +228,7 @@ fn or_out_of_reach(error: ApiError) -> ApiError {
         error.why
     );
     let next = format!(
-        "{}; where no way leads there, write the issuer's public address beside the private one as node.endpoints, `overlayctl \
-         config reload`, open its UDP port, and invite again",
+        "{}; where no way leads there, add `--at` with the public address of the issuer or of any member, and open its UDP port",
         error.next
     );
     ApiError { why, next, ..error }
@@ -205,6 +247,6 @@ mod tests {
             elsewhere.why.starts_with(&near.why) && elsewhere.why.contains("private addresses only"),
             "{elsewhere:?}"
         );
-        assert!(elsewhere.next.starts_with(&near.next) && elsewhere.next.contains("node.endpoints"), "{elsewhere:?}");
+        assert!(elsewhere.next.starts_with(&near.next) && elsewhere.next.contains("--at"), "{elsewhere:?}");
     }
 }

@@ -1,6 +1,5 @@
 //! The requests that other tasks send to the issuer, and the view that it publishes for them.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use overlay_control::ApiError;
@@ -71,7 +70,7 @@ pub(crate) enum Unrenewed {
 #[derive(Debug)]
 pub(crate) enum Work {
     /// A datagram of a host that wants to become a member.
-    Join { from: SocketAddr, datagram: Vec<u8> },
+    Join { from: overlay_routing::gossip::JoinOrigin, datagram: Vec<u8> },
     /// A member asks for a new certificate to replace `held`. The answer echoes `nonce`.
     Renew { host: HostId, nonce: u64, held: Box<SignedCertificate> },
     /// A member with the right `policy` asks to change a member's grants.

@@ -5,6 +5,7 @@ pub(crate) mod custody;
 mod found;
 mod issuer;
 mod join;
+mod join_calls;
 mod keeper;
 mod leave;
 mod loan;
@@ -16,7 +17,7 @@ mod store;
 
 pub(crate) use found::found;
 pub(crate) use issuer::IssuerTask;
-pub(crate) use join::{is_refusal, join};
+pub(crate) use join::{OtherWays, is_refusal, join};
 pub(crate) use keeper::{keep, save_epoch};
 pub(crate) use leave::leave;
 pub(crate) use messages::{IssuerRequest, IssuerView, Unrenewed, Work};

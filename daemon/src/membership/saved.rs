@@ -67,6 +67,17 @@ pub(crate) struct SavedMembership {
     /// The cluster's policy: the revision in force, any on trial, and those kept for rollback.
     #[serde(default)]
     pub(crate) cluster_policy: SavedPolicy,
+    /// Saved in a file of its own, because older releases refuse unknown fields here.
+    #[serde(skip)]
+    pub(crate) stream: Option<SavedStream>,
+}
+
+/// The stream over which this host has joined.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SavedStream {
+    pub(crate) listener: SocketAddr,
+    /// The URL of the proxy, with its password.
+    pub(crate) proxy: Option<String>,
 }
 
 impl SavedMembership {
@@ -90,6 +101,7 @@ impl SavedMembership {
             peers: Vec::new(),
             has_backup: false,
             cluster_policy: SavedPolicy::default(),
+            stream: None,
         }
     }
 

@@ -1,5 +1,5 @@
-//! The two state files of a membership: `membership`, which every member has, and `issuer`, which holds an issuer's
-//! ledger and the authority's secret key.
+//! The state files of a membership: `membership`, which every member has, `issuer`, which holds an issuer's ledger and the authority's
+//! secret key, and `stream`, for a host that has joined over TCP.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,12 +17,15 @@ const MEMBERSHIP_VERSION: u16 = 1;
 const ISSUER_VERSION: u16 = 1;
 const MEMBERSHIP: &str = "membership";
 const ISSUER: &str = "issuer";
+const STREAM: &str = "stream";
+const STREAM_VERSION: u16 = 1;
 
 #[derive(Debug)]
 struct Inner {
     directory: Arc<StateDir>,
     membership: Mutex<(Slots, Option<SavedMembership>)>,
     issuer: Mutex<Slots>,
+    stream: Mutex<Slots>,
     /// Damage that was found and repaired at the start.
     damage: Vec<String>,
     /// Set after leaving, so that tasks that are still running write nothing.
@@ -36,20 +39,27 @@ struct Inner {
 pub(crate) struct Store(Arc<Inner>);
 
 impl Store {
-    /// Opens both files.
+    /// Opens the files.
     ///
     /// # Errors
     /// When one is damaged beyond repair, newer, foreign or unreadable.
     pub(crate) fn open(directory: &Arc<StateDir>) -> Result<Self, StateError> {
         let (membership, loaded) = Slots::open(directory, MEMBERSHIP, MEMBERSHIP_VERSION)?;
         let mut damage: Vec<String> = loaded.iter().filter_map(|loaded| loaded.damage.clone()).collect();
-        let saved = loaded.map(|loaded| decode(directory, &loaded)).transpose()?;
+        let mut saved = loaded.map(|loaded| decode(directory, &loaded)).transpose()?;
+        let (stream, loaded) = Slots::open(directory, STREAM, STREAM_VERSION)?;
+        if let (Some(saved), Some(loaded)) = (&mut saved, loaded) {
+            let damaged = |why: String| StateError::Damaged { path: directory.path().join(STREAM), why };
+            saved.stream = serde_json::from_slice(&loaded.payload).map_err(|error| damaged(error.to_string()))?;
+            damage.extend(loaded.damage);
+        }
         let (issuer, loaded) = Slots::open(directory, ISSUER, ISSUER_VERSION)?;
         damage.extend(loaded.and_then(|loaded| loaded.damage));
         Ok(Self(Arc::new(Inner {
             directory: Arc::clone(directory),
             membership: Mutex::new((membership, saved)),
             issuer: Mutex::new(issuer),
+            stream: Mutex::new(stream),
             damage,
             is_closed: AtomicBool::new(false),
             keeps_plumbing: AtomicBool::new(false),
@@ -134,6 +144,9 @@ impl Store {
         if self.is_closed() || membership.1.as_ref() == Some(&saved) {
             return Ok(());
         }
+        if let Some(stream) = saved.stream.as_ref().filter(|_| membership.1.is_none()) {
+            self.0.stream.lock().store(&serde_json::to_vec(stream).expect("plain values serialise"))?;
+        }
         let bytes = serde_json::to_vec(&saved).expect("plain values serialise");
         membership.0.store(&bytes)?;
         membership.1 = Some(saved);
@@ -169,6 +182,7 @@ impl Store {
         let mut issuer = self.0.issuer.lock();
         // The authority's key first: if it stays, this host is still a member and can leave again.
         issuer.erase()?;
+        self.0.stream.lock().erase()?;
         membership.0.erase()?;
         membership.1 = None;
         // Last, so that a member that failed to leave keeps saving its state.

@@ -8,15 +8,13 @@ use overlay_control::api::{PeerKind as ShownKind, PeerStatus, PingProgress};
 use overlay_director::PeerTable;
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::underlay::refusal::is_refused;
-use overlay_forwarder::underlay::route::are_private_elsewhere;
 use overlay_forwarder::{probe, sizes, worker};
-use overlay_routing::gossip::MemberView;
+use overlay_routing::gossip::{MemberState, MemberView};
 use overlay_wire::{Encapsulation, HostId, PeerIndex, Prefix};
 use rand_core::RngCore;
 use tokio::sync::{mpsc, oneshot};
 
-use super::no_path;
-use super::no_path::OwnSide;
+use super::bypasses;
 use crate::changes::asking::{MemberAnswer, Question};
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::health::doctor::{self, Carrier, Data, PeerFindings, Sizes, Udp};
@@ -113,14 +111,11 @@ impl Prober {
         let asked = PeerFindings {
             peer: status.name.clone(),
             endpoint,
-            no_path: view.as_ref().filter(|view| !view.state.is_reachable()).map(|view| {
-                let (own, mark) =
-                    (OwnSide::of(self.gossip_view.view.load().is_behind_nat), config.plumbing.mark_socket);
-                let addresses = self.gossip_view.own_endpoints.load();
-                no_path::explain(view, own, &addresses, config.overlay.listen_port, |all| {
-                    are_private_elsewhere(all, mark)
-                })
-            }),
+            bypass: status.no_direct_path.as_ref().and_then(|_| status.way()),
+            no_path: (view
+                .as_ref()
+                .filter(|it| !matches!(it.state, MemberState::Up | MemberState::Suspect) || it.bypass.is_some()))
+            .map(|view| bypasses::no_direct_path(&self.gossip_view, &config, view)),
             udp,
             data: targets.iter().zip(&data).map(carried).collect(),
             plain_unused: configured.filter(|kind| !kind.is_encrypted() && status.encapsulation.is_encrypted()),
@@ -409,9 +404,7 @@ fn targets(host_facts: &HostFacts, view: &MemberView, encapsulation: Encapsulati
 fn advertised_size(packet_path: &PacketPath, index: PeerIndex) -> Option<(u16, IpAddr, u16)> {
     let snapshot = packet_path.shared.snapshot.load();
     let advertised = u16::try_from(worker::inner_mtu(&snapshot, index)).ok()?;
-    let path = snapshot.peer(index)?;
-    let to = path.plain.or(path.peer.state.lock().path)?.to.ip();
-    Some((advertised, to, sizes::overhead(path.encapsulation, to, &path.gre)))
+    sizes::outer(snapshot.peer(index)?).map(|(to, overhead)| (advertised, to, overhead))
 }
 
 fn no_clock(status: &PeerStatus, udp: Option<Udp>) -> String {

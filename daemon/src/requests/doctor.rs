@@ -125,17 +125,19 @@ impl Examiner {
             fix: Some(problem.next),
             undo: None,
         };
-        let note = |fallback| Finding { status: FindingStatus::Ok, fix: None, ..finding(fallback) };
+        let note = |mut fallback: Problem| {
+            if [ProblemCode::Relayed, ProblemCode::OverTcp].iter().any(|code| code.name() == fallback.code) {
+                fallback.why = format!("{}; for a direct path, {}", fallback.why, fallback.next);
+            }
+            Finding { status: FindingStatus::Ok, fix: None, ..finding(fallback) }
+        };
         problems.map(finding).chain(worked_around.into_iter().map(note)).collect()
     }
 
     /// The largest encapsulation overhead among the peers whose addresses are known.
     fn largest_overhead(&self) -> u32 {
         let snapshot = self.packet_path.shared.snapshot.load();
-        let added = snapshot.peers.iter().filter_map(|path| {
-            let to = path.plain.or(path.peer.state.lock().path)?.to.ip();
-            Some(u32::from(sizes::overhead(path.encapsulation, to, &path.gre)))
-        });
+        let added = snapshot.peers.iter().filter_map(sizes::outer).map(|(_, overhead)| u32::from(overhead));
         added.max().unwrap_or(doctor::OVERHEAD_BYTES)
     }
 

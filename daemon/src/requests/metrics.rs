@@ -250,6 +250,10 @@ impl MetricsPage {
                 ControlState::Up => 3.0,
             };
             page.put(Metric::PeerControl, &[&member.name], control);
+            if member.bypass.is_some() {
+                let relay = super::bypasses::relay_of(&view, member).map_or("", |relay| &relay.name);
+                page.put(Metric::PeerBypass, &[&member.name, relay], 1.0);
+            }
             let probes = peer.probes.lock();
             put_data(page, &member.name, data_state(probes.state()));
             if let Some(round_trip) = probes.round_trip() {
@@ -257,6 +261,10 @@ impl MetricsPage {
                 page.put(Metric::PeerLoss, &[&member.name], probes.loss(now));
             }
         }
+        let relayed = &self.packet_path.shared.relayed;
+        page.count(Metric::RelayedDatagrams, &[], relayed.datagrams.load(Relaxed));
+        page.count(Metric::RelayedBytes, &[], relayed.bytes.load(Relaxed));
+        page.count(Metric::RelayStreams, &[], self.gossip_view.streams.count() as u64);
         for foreign in &config.peers {
             let Some(peer) = self.peer_table.find_peer(&PeerKind::foreign(&foreign.kind)) else { continue };
             if self.put_peer(page, &snapshot, &peer, &foreign.name, "foreign", now) {

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod ask;
+mod bypasses;
 mod capture;
 mod change;
 mod clock_skew;

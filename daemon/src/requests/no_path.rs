@@ -80,6 +80,15 @@ pub(super) fn explain(
     };
     // A member that was heard before is reachable through a router, such as a VPN.
     if member.last_heard.is_none() && is_elsewhere(&member.candidates) {
+        if member.bypass.is_some() {
+            return NoPath {
+                why: format!("{why}; only private addresses of {name} are known, as when its network lets no UDP out"),
+                next: format!(
+                    "let UDP {port} out of that network, or write the public address of {name} as node.endpoints there"
+                ),
+                cause: Cause::Elsewhere,
+            };
+        }
         return NoPath {
             why: format!("{why}; private addresses, of a network that this host is not connected to"),
             next: format!(
@@ -89,7 +98,7 @@ pub(super) fn explain(
             cause: Cause::Elsewhere,
         };
     }
-    if member.state == MemberState::Degraded {
+    if member.state == MemberState::Degraded || member.bypass.is_some() {
         return NoPath {
             why: format!("{why}; other members reach it, so the fault lies on the way between these two hosts"),
             next: format!(
@@ -152,6 +161,8 @@ mod tests {
             since,
             down_reason: (state == MemberState::Down).then_some(DownReason::NoAnswer),
             endpoint: None,
+            bypass: None,
+            stream_port: 0,
             candidates: Vec::new(),
             validated_source: None,
             observed: None,

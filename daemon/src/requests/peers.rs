@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 use overlay_config::PublicKey;
 use overlay_control::ProblemCode;
 use overlay_control::api::{ControlState, DataState, PeerKind as ShownKind, PeerStatus, Problem};
-use overlay_director::PeerTable;
+use overlay_director::{PeerTable, View};
 use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_forwarder::probe;
 use overlay_forwarder::snapshot::PathPeer;
-use overlay_routing::gossip::MemberState;
+use overlay_routing::gossip::{Bypass, MemberState, MemberView};
 use overlay_routing::ownership::Owner;
 use overlay_wire::{HostId, Prefix};
 
-use super::no_path::OwnSide;
+use super::bypasses;
 use super::problems;
 use super::problems::Here;
 use crate::state::gossip_view::GossipView;
@@ -80,12 +80,10 @@ impl PeerReport {
             let asked = config.encapsulation_with(&member.name);
             status.endpoints = member.candidates.iter().map(ToString::to_string).collect();
             let trusted = &config.overlay.trusted_underlay;
-            let addresses = self.gossip_view.own_endpoints.load();
+            self.add_bypass(&mut status, member, &view);
             let here = Here {
-                addresses: &addresses,
-                port: config.overlay.listen_port,
-                mark: config.plumbing.mark_socket,
-                side: OwnSide::of(view.is_behind_nat),
+                gossip_view: &self.gossip_view,
+                config: &config,
                 is_trusted: member.endpoint.is_some_and(|at| trusted.iter().any(|prefix| prefix.contains(at.ip()))),
             };
             status.problems = problems::of_member(member, &status, asked, here);
@@ -136,6 +134,9 @@ impl PeerReport {
             authenticated: path.encapsulation.is_encrypted(),
             endpoint,
             endpoints: Vec::new(),
+            relay: None,
+            over_tcp: false,
+            no_direct_path: None,
             control: ControlState::None,
             data: DataState::Idle,
             arriving: DataState::Idle,
@@ -151,6 +152,19 @@ impl PeerReport {
             commit: None,
             problems: Vec::new(),
         }
+    }
+
+    fn add_bypass(&self, status: &mut PeerStatus, member: &MemberView, view: &View) {
+        let Some(bypass) = member.bypass else { return };
+        let no_path = bypasses::no_direct_path(&self.gossip_view, &self.settings.config.load(), member);
+        let relay = bypasses::relay_of(view, member);
+        status.relay = relay.map(|relay| relay.name.clone());
+        status.over_tcp = matches!(relay.unwrap_or(member).bypass, Some(Bypass::Stream(_)));
+        status.endpoint = match bypass {
+            Bypass::Stream(stream) => self.gossip_view.streams.end_of(stream).map(|end| end.remote.to_string()),
+            Bypass::Relay(_) => None,
+        };
+        status.no_direct_path = Some(bypasses::fallback(status.relay.as_deref(), vec![&member.name], no_path));
     }
 
     fn add_probes(&self, status: &mut PeerStatus, peer: &Peer, now: Instant) {

@@ -1,31 +1,24 @@
 //! The problems of a peer, each with its cause and next step.
 
-use std::net::SocketAddr;
-
+use overlay_config::Config;
 use overlay_control::ProblemCode;
 use overlay_control::api::{ControlState, DataState, PeerStatus, Problem};
 use overlay_forwarder::sizes;
 use overlay_forwarder::snapshot::PathPeer;
-use overlay_forwarder::underlay::route::are_private_elsewhere;
 use overlay_routing::gossip::{Authority, DownReason, MemberState, MemberView};
 use overlay_wire::{Encapsulation, Mtu, Prefix};
 
-use super::no_path::{self, OwnSide};
+use super::bypasses;
 use crate::health::doctor::NoPath;
+use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::settings::Settings;
 
 /// Local facts that gossip does not supply.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Here<'a> {
-    /// This host's endpoints.
-    pub addresses: &'a [SocketAddr],
-    /// The UDP port.
-    pub port: u16,
-    /// The firewall mark of this host's outer packets.
-    pub mark: u32,
-    /// Whether this host is behind a NAT.
-    pub side: OwnSide,
+    pub gossip_view: &'a GossipView,
+    pub config: &'a Config,
     /// Whether the member is reached inside this host's `trusted_underlay`.
     pub is_trusted: bool,
 }
@@ -38,16 +31,21 @@ pub(super) fn of_member(
     here: Here<'_>,
 ) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let Here { addresses, port, mark, side, is_trusted } = here;
+    let Here { gossip_view, config, is_trusted } = here;
+    let port = config.overlay.listen_port;
     let is_known_by_others = member.state == MemberState::New && member.host_record.is_some();
-    let explain = || no_path::explain(member, side, addresses, port, |all| are_private_elsewhere(all, mark));
+    let explain = || {
+        let no_path = bypasses::no_direct_path(gossip_view, config, member);
+        let call = gossip_view.streams.failure(member.host).map(|why| format!("; {why}")).unwrap_or_default();
+        NoPath { why: no_path.why + &call, ..no_path }
+    };
     if is_known_by_others || member.state == MemberState::Degraded {
         let NoPath { why, next, .. } = explain();
         problems.push(Problem {
             code: ProblemCode::NoDirectPath.into(),
             what: format!("{} is known through other members and does not answer this host", member.name),
             why,
-            next,
+            next: format!("{next}; {}", bypasses::no_bypass(gossip_view, config, member)),
         });
     }
     let endpoint = member.endpoint.map_or_else(|| "its address".to_owned(), |endpoint| endpoint.to_string());
@@ -106,6 +104,7 @@ pub(super) fn of_member(
     if asked != Encapsulation::Wireguard
         && status.encapsulation == Encapsulation::Wireguard
         && status.control == ControlState::Up
+        && member.bypass.is_none()
     {
         problems.push(Problem {
             code: ProblemCode::PlainRefused.into(),
@@ -160,8 +159,7 @@ pub(super) fn of_sizes(
             next: format!("set overlay.mtu to 1280 or more on {name}, or leave it out there"),
         });
     }
-    let outside = path.plain.or(path.peer.state.lock().path)?.to.ip();
-    let overhead = sizes::overhead(path.encapsulation, outside, &path.gre);
+    let (outside, overhead) = sizes::outer(path)?;
     if path.probed.is_some_and(|probed| inner.get() < probed.ceiling) {
         let mtu = inner.get() + overhead;
         return Some(Problem {

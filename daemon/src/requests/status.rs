@@ -20,7 +20,7 @@ use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::firewall::input::INPUT_DROPPED;
 use overlay_wire::Mtu;
 
-use super::{fallbacks, networks, no_path};
+use super::{bypasses, fallbacks, networks, no_path};
 use crate::discovery::names::NameState;
 use crate::edge::EdgeState;
 use crate::health::problem_board::ProblemBoard;
@@ -258,6 +258,7 @@ impl StatusReport {
         let all = plumbing.chain(self.host_problems()).chain(self.state_problems()).chain(self.engines.problems());
         let is_fallback =
             |it: &Problem| ProblemCode::from_name(&it.code).is_some_and(|it| it.scope() == Scope::Fallback);
+        let all = all.chain(bypasses::fallbacks(&self.gossip_view, &self.settings.config.load()));
         all.chain(fallbacks::all(&self.packet_path)).partition(|problem| !is_fallback(problem))
     }
 

@@ -392,8 +392,12 @@ impl Tracer {
         let Some(peer) = self.peer_report.peers().into_iter().find(|peer| peer.name == name) else {
             return step("encapsulation", TraceOutcome::PathDown, format!("{name} is not known any more"));
         };
-        let PeerStatus { encapsulation, endpoint, control, data, .. } = peer;
-        let at = endpoint.map_or_else(|| "at no known address".to_owned(), |at| format!("at {at}"));
+        let PeerStatus { encapsulation, endpoint, control, data, relay, no_direct_path, .. } = peer;
+        let at = match (no_direct_path, relay) {
+            (Some(fallback), Some(relay)) => format!("through the relay {relay} ({})", fallback.why),
+            (Some(fallback), None) => format!("over TCP ({})", fallback.why),
+            (None, _) => endpoint.map_or_else(|| "at no known address".to_owned(), |at| format!("at {at}")),
+        };
         let carried = format!("carried by {encapsulation} to {name} {at}");
         let down = data == DataState::Down || control == ControlState::Down;
         if !down {

@@ -220,7 +220,7 @@ pub(super) async fn assemble_member(
         || BootEpoch { value: saved.as_ref().map_or(0, |it| it.gossip.first_version()), unsaved: None };
     let boot_epoch = boot_epoch.unwrap_or_else(inherited_epoch);
     let inputs = DirectorInputs { boot_epoch: boot_epoch.value, datagrams, worker_events, changes, work, keeper };
-    let started = issuer(&parts, &identity, &ports.sockets, works).and_then(|issuer| {
+    let started = issuer(&parts, &identity, works).and_then(|issuer| {
         let gossip = gossip(&parts, identity, &inputs, issuer.issuer.is_some(), saved.as_ref())?;
         let director = saved.as_mut().and_then(|saved| saved.director.take());
         Ok((driver(&parts, &backend, &ports.sockets, inputs, (gossip, director))?, issuer))
@@ -365,6 +365,7 @@ fn shared_state(
         probe_id: run.map_or((OsRng.next_u32() >> 16) as u16, |run| run.probe_id),
         waits_for_labels: AtomicU32::new(0),
         lock_waits: LockWaits::default(),
+        relayed: Default::default(),
         sightings: Default::default(),
         pod_drops: Default::default(),
         offers: Default::default(),
@@ -423,12 +424,7 @@ fn refuse_kernel_tunnels(config: &Config, tunnels: &BTreeMap<String, String>) ->
 }
 
 /// Creates the issuer's task, even if this host is not an issuer yet.
-fn issuer(
-    parts: &Parts,
-    identity: &IdentityKey,
-    sockets: &Sockets,
-    work: mpsc::Receiver<Work>,
-) -> Result<IssuerTask, ApiError> {
+fn issuer(parts: &Parts, identity: &IdentityKey, work: mpsc::Receiver<Work>) -> Result<IssuerTask, ApiError> {
     Ok(IssuerTask {
         director: parts.director.clone(),
         events: parts.events.clone(),
@@ -441,7 +437,6 @@ fn issuer(
         store: parts.member_state.store.clone(),
         issuer: parts.member_state.store.issuer().map_err(|error| error.to_api())?,
         identity: IdentityKey::from_bytes(&identity.to_bytes()),
-        sockets: sockets.gossip()?,
         work,
         was_restored: false,
         lags: false,

@@ -99,7 +99,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
             offload,
             tells_joined_udp,
         }),
-        gossip_view: Arc::new(GossipView { view: Default::default(), own_endpoints: Default::default() }),
+        gossip_view: Arc::<GossipView>::default(),
         packet_path: Arc::new(packet_path),
         member_state: Arc::new(MembershipState {
             own_certificate: Default::default(),

@@ -24,7 +24,7 @@ use tokio::sync::{Mutex, broadcast, mpsc, watch};
 
 use crate::control_socket::{Backend, Caller, NoBatches};
 use crate::health::events::EventLog;
-use crate::membership::{SavedMembership, Store, found, host_name, identity_or_new, join, leave};
+use crate::membership::{OtherWays, SavedMembership, Store, found, host_name, identity_or_new, join, leave};
 use crate::process::errors::{config_error, on_one_line};
 use crate::process::halt::Halt;
 use crate::process::signals::{SignalAction, notify};
@@ -281,7 +281,7 @@ impl Standby {
 
     async fn join(
         &self,
-        token: &SecretText,
+        (token, other_ways): (&SecretText, OtherWays),
         name: Option<&str>,
         trusted_underlay: Vec<Prefix>,
         overlap: Overlap,
@@ -298,7 +298,7 @@ impl Standby {
         let config = self.read_for_member(&mut text)?;
         let name = host_name(name)?;
         let identity = identity_or_new(&config.node.identity_file)?;
-        let mut saved = join(token.reveal(), &identity, &name, &config).await?;
+        let mut saved = join((token.reveal(), Some(other_ways)), &identity, &name, &config).await?;
         saved.trusted_underlay = trusted_underlay;
         let next = format!(
             "write the cluster's `cidr` under [services] in {} (`overlayctl config show` on a member prints it), and join again with \
@@ -433,9 +433,10 @@ impl Backend for Standby {
             Request::EventsFollow => Ok(Response::Done { changed: false, notes: Vec::new() }),
             Request::EventList => Ok(Response::Events(self.events.history())),
             Request::Membership(MembershipRequest::Init(request)) => self.init(request).await,
-            Request::Membership(MembershipRequest::Join { token, name, trusted_underlay, force }) => {
+            Request::Membership(MembershipRequest::Join { token, name, trusted_underlay, force, at, proxy }) => {
+                let other_ways = OtherWays { at, proxy: proxy.and_then(|url| url.reveal().parse().ok()) };
                 let overlap = if force { Overlap::Accept } else { Overlap::Refuse };
-                self.join(&token, name.as_deref(), trusted_underlay, overlap).await
+                self.join((&token, other_ways), name.as_deref(), trusted_underlay, overlap).await
             }
             Request::Membership(MembershipRequest::Leave { keep_identity })
                 if self.store.saved_membership().is_some() =>

@@ -29,7 +29,7 @@ use crate::process::halt::Halt;
 use crate::requests::{Api, Parts};
 use crate::take_over::{Footing, Outcome};
 use crate::uapi::WgDevice;
-use crate::{http, storage};
+use crate::{http, storage, streams};
 
 /// The state that the writers use, and keep while they are stopped.
 pub(super) struct WriterInputs {
@@ -51,6 +51,7 @@ pub(super) struct Running {
     stop_driver: watch::Sender<bool>,
     driver: task::JoinHandle<Driver>,
     names: Names,
+    streams: Streams,
     inputs: WriterInputs,
     writers: Option<Writers>,
 }
@@ -60,6 +61,31 @@ struct Names {
     halt: watch::Sender<Halt>,
     thread: Option<JoinHandle<()>>,
     servers: Vec<OwnServer>,
+}
+
+/// The thread of the streams.
+struct Streams {
+    halt: watch::Sender<Halt>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Streams {
+    fn start(parts: &Parts, descriptors: &Descriptors) -> Self {
+        let ((halt, halted), config) = (watch::channel(Halt::Not), parts.settings.config.load());
+        let listener = streams::open_listener(&config, descriptors).unwrap_or_else(|problem| {
+            parts.problem_board.not_started(Reporter::Streams, problem);
+            None
+        });
+        let board = Arc::clone(&parts.gossip_view.streams);
+        let thread = streams::start(board, (parts.host_facts.id, &config), listener, halted);
+        let failed = |error: &_| tracing::error!(cause = %error, "nothing can be carried over TCP");
+        Self { halt, thread: thread.inspect_err(failed).ok() }
+    }
+
+    async fn stop(self) {
+        self.halt.send_replace(Halt::AtOnce);
+        join(self.thread).await;
+    }
 }
 
 struct Writers {
@@ -76,11 +102,12 @@ pub(super) struct Remains {
     parts: Arc<Parts>,
     threads: Threads,
     names: Names,
+    streams: Streams,
     neighbours: Option<Neighbours>,
 }
 
 impl Running {
-    /// Starts the driver and the DNS server. A server that cannot start becomes a problem.
+    /// Starts the driver, the DNS server and the streams. A server that cannot start becomes a problem.
     pub(super) fn start(
         process: &Process,
         (parts, footing): (Arc<Parts>, Footing),
@@ -91,7 +118,8 @@ impl Running {
         let driver = tokio::spawn(driver.run(stopped));
         let mut servers = Vec::new();
         let names = Names { thread: serve_names(&parts, &process.descriptors, halted, &mut servers), halt, servers };
-        Self { parts, footing, threads, must_stop: false, stop_driver, driver, names, inputs, writers: None }
+        let streams = Streams::start(&parts, &process.descriptors);
+        Self { parts, footing, threads, must_stop: false, stop_driver, driver, names, streams, inputs, writers: None }
     }
 
     pub(super) fn has_writers(&self) -> bool {
@@ -201,14 +229,16 @@ impl Running {
         self.names.halt.send_replace(Halt::AtOnce);
         self.stop_writers(how).await;
         join(self.names.thread).await;
+        self.streams.stop().await;
         self.threads
     }
 
-    /// Stops gossip and the fast path after the switch. DNS queries and ARP requests are still answered.
+    /// Stops gossip and the fast path after the switch. DNS queries and ARP requests are still answered, and streams carry on.
     pub(super) async fn retire(mut self) -> Remains {
         let neighbours = self.stop_driver().await.and_then(Driver::step_aside);
         self.parts.packet_path.offloader.get().inspect(|fast_path| fast_path.stop());
-        Remains { parts: self.parts, threads: self.threads, names: self.names, neighbours }
+        self.streams.halt.send_replace(Halt::Gently);
+        Remains { parts: self.parts, threads: self.threads, names: self.names, streams: self.streams, neighbours }
     }
 }
 
@@ -222,6 +252,7 @@ impl Remains {
     /// Ends all threads. After a commit it waits for the DNS queries under way; otherwise those finish beside the next start.
     pub(super) async fn end(mut self, outcome: Outcome) {
         self.stop_answering();
+        self.streams.stop().await;
         self.parts.packet_path.workers.stop(false);
         self.threads.finish(&self.parts.packet_path).await;
         // The thread is held, so it ends without removing anything.

@@ -1,18 +1,24 @@
 //! The gossip state that the director publishes for the other tasks.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use overlay_director::{PeerTable, View};
+use overlay_routing::gossip::{Bypass, MemberView, is_private};
 use overlay_wire::HostId;
+use overlay_wire::gossip::body::{FEATURE_NAT, FEATURE_RELAYS};
+
+use super::streams::StreamBoard;
 
 /// The latest [`View`], and how this host is seen.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct GossipView {
     /// The state of gossip at the last rebuild.
     pub(crate) view: ArcSwap<View>,
     /// Where members reach this host.
     pub(crate) own_endpoints: ArcSwap<Vec<SocketAddr>>,
+    pub(crate) streams: Arc<StreamBoard>,
 }
 
 impl GossipView {
@@ -21,6 +27,25 @@ impl GossipView {
         let (own, view) = (self.own_endpoints.load(), self.view.load());
         let own = own.iter().filter(|endpoint| !view.outside.contains(endpoint));
         view.outside.iter().chain(own).copied().collect()
+    }
+
+    /// Where a new host may reach members that would pass its request on: those that accept streams, and public ones if this host is not.
+    pub(crate) fn join_helpers(&self) -> Vec<SocketAddr> {
+        let view = self.view.load();
+        let is_hidden = view.is_behind_nat || self.own_endpoints.load().iter().all(|own| is_private(own.ip()));
+        let helper = |member: &MemberView| {
+            let passes_on =
+                member.state.is_reachable() && member.host_record.is_some() && !member.lacks(FEATURE_RELAYS);
+            let known = member.validated_source.iter().chain(&member.candidates);
+            let public = known.clone().find(|at| !is_private(at.ip())).filter(|_| is_hidden || member.stream_port != 0);
+            let at = public.or(known.clone().next().filter(|_| member.stream_port != 0)).filter(|_| passes_on)?;
+            // A member that needs a relay, or has a router in front, is less likely to be open to a stranger.
+            let is_relayed = matches!(member.bypass, Some(Bypass::Relay(_)));
+            Some((member.stream_port == 0, is_relayed, !member.lacks(FEATURE_NAT), member.rtt, *at))
+        };
+        let mut helpers: Vec<_> = view.members.iter().filter_map(helper).collect();
+        helpers.sort_unstable();
+        helpers.into_iter().map(|(.., at)| at).take(2).collect()
     }
 
     /// The name of a host, as it was known last.

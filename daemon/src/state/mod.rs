@@ -7,3 +7,4 @@ pub mod host_facts;
 pub mod limits;
 pub mod packet_path;
 pub mod settings;
+pub(crate) mod streams;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use overlay_config::{Config, ForeignKind, ForeignPeer};
 use overlay_dataplane::probing::{ProbedPath, Runs};
 use overlay_dataplane::{LocalAddresses, PeerInfo, Route, Tables};
-use overlay_forwarder::peers::{Peer, PeerKind, PeerState, TunnelSettings};
+use overlay_forwarder::peers::{Peer, PeerKind, PeerState, TunnelSettings, Way};
 use overlay_forwarder::probe::ProbeState;
 use overlay_forwarder::sizes;
-use overlay_forwarder::snapshot::{GreOptions, PathPeer, Sending, Snapshot};
+use overlay_forwarder::snapshot::{GreOptions, PathPeer, Relaying, Sending, Snapshot};
 use overlay_forwarder::underlay::Destination;
 use overlay_forwarder::underlay::route::UnderlayRoute;
 use overlay_forwarder::wireguard::is_low_order;
@@ -23,6 +23,7 @@ use overlay_routing::peering::{KeyHolders, Negotiation, PlainRules, Underlay};
 use overlay_routing::rib::Rib;
 use overlay_wire::gossip::PlainStatus;
 use overlay_wire::gossip::body::FEATURE_UNFINISHED_UDP;
+use overlay_wire::relay::{HEADER_BYTES, StreamId};
 use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex};
 
 use super::flannel;
@@ -44,6 +45,8 @@ pub(super) struct MemberInput<'a> {
     pub(super) encapsulation: Option<Encapsulation>,
     /// The GRE key shared with it, and the previous one.
     pub(super) gre: Option<(u32, Option<u32>)>,
+    /// Its relay or stream.
+    pub(super) bypass: Option<Way>,
 }
 
 pub(super) struct Built {
@@ -85,7 +88,11 @@ pub(super) fn build(turn: &mut Turn<'_>, members: &[MemberInput<'_>], kubernetes
     for (index, foreign) in config.peers.iter().enumerate() {
         builder.foreign(index as u32, foreign);
     }
-    builder.finish(&rib, kubernetes, members)
+    let sending = if config.overlay.udp_segmentation { builder.untested } else { Sending::OneByOne };
+    let mut built = builder.finish(&rib, kubernetes, members);
+    let limit = u64::from(config.relay.rate) * 1_000_000 / 8;
+    built.snapshot.relaying = Relaying { table: turn.gossip.relay_table(), limit, sending };
+    built
 }
 
 /// Decides who holds each WireGuard key, given the tunnels that exist now.
@@ -132,7 +139,11 @@ impl Builder<'_> {
         let view = input.view;
         let peer = self.host.peers().peer(&PeerKind::Member(view.host), &view.name, || self.host.random());
         let endpoint = view.validated_source.or(view.endpoint);
-        let route = endpoint.and_then(|endpoint| self.host.route_to(endpoint));
+        let first_hop = input.bypass.map(|way| way.destination.to).or(endpoint);
+        let mut route = first_hop.and_then(|to| self.host.route_to(to));
+        if let Some(route) = route.as_mut().filter(|_| first_hop.and_then(StreamId::at).is_some()) {
+            route.mtu = ASSUMED_MTU;
+        }
         if let Some(record) = &view.host_record {
             match self.holders.other_holder(&record.wireguard_key, view.host) {
                 Some(holder) => self.refuse_key(&peer, &record.wireguard_key, holder),
@@ -140,6 +151,7 @@ impl Builder<'_> {
             }
             self.hosts.extend(record.prefixes.iter().map(|prefix| (prefix.host_address(), peer.index)));
         }
+        let relay_overhead = set_bypass(&peer, input, endpoint);
         let wanted = input.encapsulation.unwrap_or(self.config.overlay.encapsulation);
         let negotiation = Negotiation::with_member(view, wanted, route.map(|route| route.source), input.source);
         let choice = self.plain_rules.choose(&negotiation);
@@ -158,7 +170,8 @@ impl Builder<'_> {
         self.owners.insert(Owner::Member(view.host), peer.index);
         let takes_unfinished_udp =
             view.host_record.as_ref().is_some_and(|record| record.features & FEATURE_UNFINISHED_UDP != 0);
-        let awaits_plain = plain.is_none() && ![choice.status, view.plain].contains(&PlainStatus::Refused);
+        let awaits_plain =
+            plain.is_none() && view.bypass.is_none() && ![choice.status, view.plain].contains(&PlainStatus::Refused);
         let path = PathPeer {
             encapsulation,
             accepts_plain,
@@ -166,9 +179,10 @@ impl Builder<'_> {
             takes_unfinished_udp,
             awaits_plain,
             gre,
+            relay_overhead,
             ..PathPeer::of(peer)
         };
-        self.add(path, &view.name, endpoint.map(|to| (to.ip(), route)), theirs_mtu);
+        self.add(path, &view.name, first_hop.map(|to| (to.ip(), route)), theirs_mtu);
     }
 
     fn foreign(&mut self, index: u32, foreign: &ForeignPeer) {
@@ -247,7 +261,7 @@ impl Builder<'_> {
         let (to, route) = underlay.unwrap_or((IpAddr::from([0; 4]), None));
         let (encapsulation, member) = (path.encapsulation, matches!(path.peer.kind, PeerKind::Member(_)));
         let findings = path.peer.probes.lock().path.findings();
-        let overhead = sizes::overhead(encapsulation, to, &path.gre);
+        let overhead = sizes::overhead(encapsulation, to, &path.gre) + path.relay_overhead;
         let route_mtu = route.map_or(ASSUMED_MTU, |route| route.mtu);
         let path_mtu = findings.path_mtu.map_or(route_mtu, |found| found.min(route_mtu));
         let [ceiling, inner_mtu] =
@@ -378,6 +392,19 @@ impl Builder<'_> {
         snapshot.tables.rates = self.host.rates(&snapshot);
         Built { snapshot, plain: self.plain, learned, hosts }
     }
+}
+
+/// Puts a member's bypass in force, or ends it. Returns the bytes that it needs beyond a direct path to its first hop.
+fn set_bypass(peer: &Peer, input: &MemberInput<'_>, endpoint: Option<SocketAddr>) -> u16 {
+    let state = &mut *peer.state.lock();
+    let before = std::mem::replace(&mut state.bypass, input.bypass);
+    if let (Some(_), None, Some(to)) = (before, input.bypass, endpoint) {
+        Peer::learn_path(state, to, input.source);
+    }
+    let Some(way) = input.bypass.filter(|way| way.header.is_some()) else { return 0 };
+    // The relay may reach the member over IPv6, whose header has 20 bytes more.
+    let may_grow = way.destination.to.is_ipv4() && input.view.candidates.iter().any(SocketAddr::is_ipv6);
+    HEADER_BYTES as u16 + if may_grow { 20 } else { 0 }
 }
 
 /// Where plain packets go. They have no port.

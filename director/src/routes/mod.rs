@@ -10,15 +10,18 @@ use std::sync::Arc;
 use overlay_config::Member;
 use overlay_dataplane::policy::Node;
 use overlay_dataplane::{HostPolicy, Served};
-use overlay_forwarder::peers::Peer;
+use overlay_forwarder::peers::{Peer, Way};
 use overlay_forwarder::snapshot::Snapshot;
+use overlay_forwarder::underlay::Destination;
 use overlay_plumbing::{LearnedRoutes, Openings};
 use overlay_routing::fib::Fib;
 use overlay_routing::gossip::{Authority, Gossip, GossipEvent, MemberView};
 use overlay_routing::identity::IdentityPublic;
+use overlay_routing::relay::Hop;
 use overlay_wire::HostId;
 use overlay_wire::gossip::RecordKind;
 use overlay_wire::policy::{PolicySet, Selector};
+use overlay_wire::relay::RelayHeader;
 
 pub use self::builder::foreign_address;
 use self::builder::{Built, MemberInput};
@@ -98,6 +101,7 @@ impl Routes {
             observed: gossip.observed_addresses().into_iter().collect(),
             outside: gossip.outside_endpoints().to_vec(),
             is_behind_nat: gossip.is_behind_nat(),
+            has_relay: gossip.has_relay(),
             counters: gossip.counters(),
             rib,
             members,
@@ -125,7 +129,12 @@ fn member_inputs<'a>(turn: &Turn<'_>, members: &'a [MemberView]) -> Vec<MemberIn
             None => config.certified.get(&view.name).copied(),
         };
         let source = view.validated_source.and_then(|to| turn.gossip.source_towards(view.host, to));
-        Some(MemberInput { view, source, encapsulation, gre: turn.gossip.gre_keys(view.host, turn.now) })
+        let way = |(hop, header): (Hop, Option<RelayHeader>)| Way {
+            destination: Destination { to: hop.to, source: hop.source, tos: 0 },
+            header: header.map(|header| header.emit()),
+        };
+        let (gre, bypass) = (turn.gossip.gre_keys(view.host, turn.now), turn.gossip.bypass_route(view.host).map(way));
+        Some(MemberInput { view, source, encapsulation, gre, bypass })
     };
     members.iter().filter_map(input).collect()
 }
@@ -151,6 +160,9 @@ fn matters(event: &GossipEvent) -> bool {
         | GossipEvent::EndpointChanged { .. }
         | GossipEvent::OwnAddressChanged { .. }
         | GossipEvent::SourceValidated { .. }
+        | GossipEvent::PathChanged { .. }
+        | GossipEvent::BypassLost { .. }
+        | GossipEvent::DirectPathAnswers { .. }
         | GossipEvent::PlainStatusChanged { .. }
         | GossipEvent::PlainStatusHeard { .. }
         | GossipEvent::RoutesChanged

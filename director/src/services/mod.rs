@@ -3,7 +3,7 @@
 mod problems;
 mod table;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,13 +12,14 @@ use std::time::{Duration, Instant};
 use overlay_config::Config;
 use overlay_dataplane::service::ServiceTable;
 use overlay_forwarder::probe::DataState;
-use overlay_routing::gossip::{DownReason, GossipEvent, MemberView, ungranted_name};
+use overlay_routing::gossip::{Bypass, DownReason, GossipEvent, MemberView, ungranted_name};
 use overlay_services::assembly::{Assembler, HostServices, Input, MemberServices, SavedAssembler};
+use overlay_services::catalogue::Distance;
 use overlay_services::{Catalogue, Watched};
 use overlay_wire::gossip::services::HostZone;
 use overlay_wire::gossip::{NetworkMode, RecordKind};
 use overlay_wire::policy::{PolicySet, Selector};
-use overlay_wire::service::Instance;
+use overlay_wire::service::{Instance, LocalityMode};
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
@@ -45,6 +46,7 @@ pub(crate) struct Services {
     restarting: BTreeSet<String>,
     /// The members whose data path is lost.
     pub(crate) lost: BTreeSet<HostId>,
+    distances: BTreeMap<HostId, Distance>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -60,15 +62,22 @@ impl Services {
     }
 
     pub(crate) fn handle_event(event: &GossipEvent, turn: &mut Turn<'_>) {
-        if concerns(event) {
+        if concerns(event) || matches!(event, GossipEvent::PathChanged { .. }) {
             turn.agenda.mark_at(Step::Catalogue, turn.now + GATHER);
         }
+    }
+
+    /// Notes a member's round trip. Returns whether the catalogue depends on the change.
+    pub(crate) fn measure(&mut self, host: HostId, round_trip: Duration) -> bool {
+        let distance = Distance::measured(round_trip, self.distances.get(&host).copied());
+        self.distances.insert(host, distance) != Some(distance) && prefers_near(&self.watched.catalogue)
     }
 
     pub(crate) fn assemble(&mut self, turn: &mut Turn<'_>, kubernetes: &mut Kubernetes, policy: &PolicySet) {
         let (config, now, members) = (&turn.facts.config, turn.now, turn.gossip.members());
         let known: BTreeSet<HostId> = members.iter().map(|member| member.host).collect();
         self.lost.retain(|host| known.contains(host));
+        self.distances.retain(|host, _| known.contains(host));
         let restarting = || members.iter().filter(|member| is_restarting(member, now));
         let before = replace(&mut self.restarting, restarting().map(|member| member.name.clone()).collect());
         turn.agenda.mark_if(before != self.restarting, Step::Zone);
@@ -83,8 +92,16 @@ impl Services {
             has_heard_members,
             unix_ms: turn.unix_ms,
         };
-        let assembled = self.assembler.handle_input(input, now);
+        let mut assembled = self.assembler.handle_input(input, now);
         turn.out.copies.extend(assembled.copy_changes);
+        if prefers_near(&assembled.catalogue) {
+            let distance = |member: &MemberView| match member.bypass {
+                Some(Bypass::Relay(_)) => Some(Distance::Relayed),
+                _ => self.distances.get(&member.host).copied(),
+            };
+            assembled.catalogue.distances =
+                members.iter().filter_map(|it| Some((it.name.as_str().into(), distance(it)?))).collect();
+        }
         let catalogue = Arc::new(assembled.catalogue);
         self.balance(turn, &catalogue, &ranges);
         turn.agenda.mark_if(replace(&mut self.served, turn.host.served(&catalogue)) != self.served, Step::Routes);
@@ -146,6 +163,10 @@ pub(crate) fn publish(turn: &mut Turn<'_>) {
     turn.gossip.publish_services(&instances, turn.now);
     let (definitions, copies) = turn.host.definitions();
     turn.gossip.publish_definitions(&own_zone(&turn.facts.config), &definitions, &copies, turn.now);
+}
+
+fn prefers_near(catalogue: &Catalogue) -> bool {
+    catalogue.services.values().any(|service| service.definition.locality.mode != LocalityMode::Off)
 }
 
 fn own_zone(config: &Config) -> HostZone {

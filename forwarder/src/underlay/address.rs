@@ -121,6 +121,11 @@ impl<'a> ControlWriter<'a> {
         }
     }
 
+    /// Sets the time to live of an IPv4 datagram.
+    pub(super) fn ttl(&mut self, ttl: u8) {
+        self.push(libc::IPPROTO_IP, libc::IP_TTL, libc::c_int::from(ttl));
+    }
+
     /// Sets DSCP and ECN of the outer header.
     pub(super) fn traffic_class(&mut self, ipv4: bool, tos: u8) {
         let value = libc::c_int::from(tos);

@@ -72,6 +72,8 @@ pub struct SendBatch {
     used: usize,
     runs: Vec<Run>,
     segmentation: bool,
+    /// The time to live of IPv4 datagrams; 0 for that of the socket.
+    ttl: u8,
     /// Destinations towards which the kernel refused it: there is IPsec, or a device without checksum offload.
     singles: Vec<SocketAddr>,
     /// When it refused last.
@@ -96,6 +98,7 @@ impl SendBatch {
             used: 0,
             runs: Vec::with_capacity(1024),
             segmentation,
+            ttl: 0,
             singles: Vec::new(),
             refused: None,
             names: vec![name; MESSAGES],
@@ -103,6 +106,11 @@ impl SendBatch {
             vectors: vec![vector; MESSAGES],
             headers: vec![header; MESSAGES],
         }
+    }
+
+    /// Gives all IPv4 datagrams of the next flushes this time to live; 0 leaves it to the socket.
+    pub fn set_ttl(&mut self, ttl: u8) {
+        self.ttl = ttl;
     }
 
     /// Whether nothing waits.
@@ -330,6 +338,9 @@ impl SendBatch {
             }
             if run.destination.tos != 0 {
                 control.traffic_class(run.destination.to.is_ipv4(), run.destination.tos);
+            }
+            if self.ttl != 0 && run.destination.to.is_ipv4() {
+                control.ttl(self.ttl);
             }
             let control_len = control.len();
             self.vectors[i] = libc::iovec { iov_base: self.arena[run.start..].as_mut_ptr().cast(), iov_len: run.len };

@@ -13,11 +13,13 @@ use overlay_wire::gre::{GreHeader, ReceiveSequence};
 use overlay_wire::ipip::{self, Outer};
 use overlay_wire::offload::coalesce::{Coalescer, Joining, Trust, is_damaged, joined_by_kernel};
 use overlay_wire::packet::{Headers, Transport};
+use overlay_wire::relay::{Leg, RelayHeader};
 use overlay_wire::{Encapsulation, PeerIndex, ecn};
 
 use super::packet::SuperPacket;
+use super::transmit::Transmitter;
 use super::turn::Turn;
-use super::{RawSocket, ReceiveSockets, Worker};
+use super::{RawSocket, ReceiveSockets, Worker, relay};
 use crate::counters::PathDrop;
 use crate::peers::{Peer, PeerKind};
 use crate::probe;
@@ -74,6 +76,13 @@ enum Carrier {
     Foreign,
     /// On a raw socket. The kernel has verified it only if it joined several packets.
     Raw(Joined),
+}
+
+/// Whether a datagram's source address is that of its sender.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Came {
+    Directly,
+    Relayed,
 }
 
 /// The kernel's report on whether it joined a raw socket's packet.
@@ -155,7 +164,7 @@ impl Inbound {
     }
 
     /// Takes every datagram of a UDP message.
-    fn take_udp(&mut self, turn: &mut Turn<'_>, message: &Received<'_>, joining: Joining) {
+    fn take_udp(&mut self, turn: &mut Turn<'_>, message: &Received<'_>, joining: Joining, out: &mut Transmitter) {
         if message.truncated {
             self.shared.counters.add(PathDrop::Truncated, 1);
             return;
@@ -163,24 +172,55 @@ impl Inbound {
         self.note_wait(message, turn.now);
         for datagram in message.bytes.chunks(message.segment) {
             match message_kind(datagram) {
-                Some(4) => self.take_data(turn, datagram, message, joining),
-                Some(_) => {
-                    let message = HandshakeMessage::Received(copy(datagram, message));
-                    if self.shared.handshakes.try_send(message).is_err() {
-                        self.shared.counters.add(PathDrop::HandshakeQueue, 1);
+                Some(4) => self.take_data(turn, (datagram, Came::Directly), message, joining),
+                Some(_) => self.pass_handshake(copy(datagram, message)),
+                None => match RelayHeader::parse(datagram) {
+                    Ok((header, inner)) if message_kind(inner).is_some() && header.leg == Leg::ToRelay => {
+                        relay::send_on(&self.shared, turn, (&header, inner), message, out);
                     }
-                }
-                None if datagram.first().is_some_and(|kind| *kind > 4) => {
-                    if self.shared.gossip.try_send(copy(datagram, message)).is_err() {
-                        self.shared.counters.add(PathDrop::GossipQueue, 1);
+                    Ok((header, inner)) if message_kind(inner).is_some() => {
+                        self.take_relayed(turn, (&header, inner), message, joining);
                     }
-                }
-                None => self.shared.counters.add(PathDrop::Malformed, 1),
+                    _ if datagram.first().is_none_or(|kind| *kind <= 4) => {
+                        self.shared.counters.add(PathDrop::Malformed, 1);
+                    }
+                    _ if self.shared.gossip.try_send(copy(datagram, message)).is_ok() => {}
+                    _ => self.shared.counters.add(PathDrop::GossipQueue, 1),
+                },
             }
         }
     }
 
-    fn take_data(&mut self, turn: &mut Turn<'_>, datagram: &[u8], message: &Received<'_>, joining: Joining) {
+    fn pass_handshake(&self, datagram: Datagram) {
+        if self.shared.handshakes.try_send(HandshakeMessage::Received(datagram)).is_err() {
+            self.shared.counters.add(PathDrop::HandshakeQueue, 1);
+        }
+    }
+
+    /// Takes a WireGuard datagram that a relay has sent on.
+    fn take_relayed(
+        &mut self,
+        turn: &mut Turn<'_>,
+        (header, inner): (&RelayHeader, &[u8]),
+        message: &Received<'_>,
+        joining: Joining,
+    ) {
+        match turn.snapshot.relaying.table.accept(header) {
+            None => self.shared.counters.add(PathDrop::RelayRefused, 1),
+            Some(_) if message_kind(inner) == Some(4) => self.take_data(turn, (inner, Came::Relayed), message, joining),
+            Some(answer) => {
+                self.pass_handshake(Datagram { answer_header: Some(answer.emit()), ..copy(inner, message) })
+            }
+        }
+    }
+
+    fn take_data(
+        &mut self,
+        turn: &mut Turn<'_>,
+        (datagram, came): (&[u8], Came),
+        message: &Received<'_>,
+        joining: Joining,
+    ) {
         let (snapshot, now) = (turn.snapshot, turn.now);
         let peer = receiver_index(datagram).and_then(|index| snapshot.by_receiver.get(&(index >> 8)).copied());
         let Some(locked) = peer.and_then(|peer| turn.lock_peer(peer, &self.shared.lock_waits)) else {
@@ -207,7 +247,7 @@ impl Inbound {
         };
         // A responder's first session becomes usable with the first packet opened.
         locked.usable = true;
-        if opened.newest {
+        if opened.newest && came == Came::Directly {
             Peer::learn_path(&mut locked.state, message.from, message.local);
         }
         locked.path.peer.counters.received(1, opened.len as u64, self.shared.millis(now));
@@ -375,7 +415,7 @@ fn pass_to_predecessor(shared: &Shared, datagram: &[u8], tos: u8) {
 /// byte is enough for the reader to refuse it, and a stranger cannot fill the queues with 64 KiB each.
 fn copy(datagram: &[u8], message: &Received<'_>) -> Datagram {
     let kept = datagram.get(..=MAX_DATAGRAM_BYTES).unwrap_or(datagram);
-    Datagram { from: message.from, local: message.local, bytes: kept.into() }
+    Datagram { from: message.from, local: message.local, answer_header: None, bytes: kept.into() }
 }
 
 /// Checks and removes a GRE header.
@@ -419,7 +459,7 @@ impl Worker {
             if count > 0 {
                 let mut turn = Turn::new(snapshot, now);
                 for message in (0..count).filter_map(|i| batch.message(i)) {
-                    self.inbound.take_udp(&mut turn, &message, joining);
+                    self.inbound.take_udp(&mut turn, &message, joining, &mut self.transmitter);
                 }
                 turn.unlock_peer();
                 self.deliver_batch(snapshot, now);

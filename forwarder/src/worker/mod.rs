@@ -24,6 +24,7 @@ mod learning;
 mod outbound;
 mod packet;
 mod pending;
+mod relay;
 mod succession;
 #[cfg(test)]
 mod testing;

@@ -210,12 +210,13 @@ impl Transmitter {
         while let Err(flush_first) = locked.state.order.reserve(&mut self.sender, outgoing.count() as u64) {
             self.wait_for_older(locked, &flush_first);
         }
-        let Some(path) = locked.state.path.filter(|_| locked.usable) else {
+        let Some(way) = locked.state.way().filter(|_| locked.usable) else {
             self.wait_for_session(locked, outgoing, now);
             return (0, 0);
         };
-        let destination = Destination { tos: ecn::encapsulate(tos), ..path };
-        let Some(outlet) = &mut self.udp[usize::from(path.to.is_ipv6())] else {
+        let (destination, in_front) =
+            (Destination { tos: ecn::encapsulate(tos), ..way.destination }, way.in_front().len());
+        let Some(outlet) = &mut self.udp[usize::from(destination.to.is_ipv6())] else {
             self.shared.counters.add(PathDrop::NoPath, outgoing.count() as u64);
             return (0, 0);
         };
@@ -226,7 +227,7 @@ impl Transmitter {
             let len = outgoing.emit(i, &mut self.scratch);
             let padded = len.next_multiple_of(PADDING).min(inner_mtu.max(len));
             self.scratch[len..padded].fill(0);
-            let room = (padded + DATA_OVERHEAD).max(HANDSHAKE_MAX);
+            let room = in_front + (padded + DATA_OVERHEAD).max(HANDSHAKE_MAX);
             if outlet.batch.reserve(room).is_none() {
                 let flushed = outlet.batch.flush(outlet.fd.as_raw_fd());
                 report(&self.shared, flushed);
@@ -235,9 +236,12 @@ impl Transmitter {
                 self.shared.counters.add(PathDrop::UnderlayFull, (outgoing.count() - i) as u64);
                 break;
             };
-            match tunnel.seal(&self.scratch[..padded], out) {
+            if let Some(header) = &way.header {
+                out[..in_front].copy_from_slice(header);
+            }
+            match tunnel.seal(&self.scratch[..padded], &mut out[in_front..]) {
                 Ok(sealed) => {
-                    outlet.commit(sealed, &destination, fragments, locked.sending);
+                    outlet.commit(in_front + sealed, &destination, fragments, locked.sending);
                     packets += 1;
                     bytes += len as u64;
                 }
@@ -249,6 +253,25 @@ impl Transmitter {
             }
         }
         (packets, bytes)
+    }
+
+    /// Sends another pair's datagram on, behind a new header. Returns whether there was room.
+    pub(super) fn relay(
+        &mut self,
+        (header, inner): (&[u8], &[u8]),
+        destination: &Destination,
+        sending: Sending,
+    ) -> bool {
+        let Some(outlet) = &mut self.udp[usize::from(destination.to.is_ipv6())] else { return false };
+        let len = header.len() + inner.len();
+        if outlet.batch.reserve(len).is_none() {
+            report(&self.shared, outlet.batch.flush(outlet.fd.as_raw_fd()));
+        }
+        let Some(out) = outlet.batch.reserve(len) else { return false };
+        out[..header.len()].copy_from_slice(header);
+        out[header.len()..].copy_from_slice(inner);
+        outlet.commit(len, destination, OuterFragments::Never, sending);
+        true
     }
 
     /// Lets datagrams with older counters leave first. The peer's lock is released meanwhile.

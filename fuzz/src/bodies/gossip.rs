@@ -4,7 +4,9 @@ use overlay_wire::gossip::codec::Reader;
 use overlay_wire::gossip::envelope::{Content, Envelope, IntroduceAckContent, IntroduceContent};
 use overlay_wire::gossip::identities::{Identities, place};
 use overlay_wire::gossip::pods::{decode_occupant, encode_occupant};
+use overlay_wire::gossip::reach::ReachBody;
 use overlay_wire::gossip::{HostBody, IdentitiesBody, Message, NamesBody, NetworksBody, Record, RoutesBody};
+use overlay_wire::relay::{RelayHeader, hello, parse_hello};
 
 /// The clear envelope, and the contents sealed in it.
 pub fn envelope(bytes: &[u8]) {
@@ -17,6 +19,12 @@ pub fn envelope(bytes: &[u8]) {
             | Envelope::JoinAck { header, ciphertext, .. } => (header, ciphertext),
         };
         assert_eq!([header, ciphertext].concat(), bytes);
+    }
+    if let Ok((header, inner)) = RelayHeader::parse(bytes) {
+        assert_eq!([&header.emit(), inner].concat(), bytes);
+    }
+    if let Ok(host) = parse_hello(bytes) {
+        assert_eq!(hello(host), bytes);
     }
     if let Ok(content) = Content::decode(bytes) {
         assert_eq!(content.encode(), bytes);
@@ -64,6 +72,9 @@ pub fn record(bytes: &[u8]) {
     }
     if let Ok(occupant) = decode_occupant(bytes) {
         assert!(encode_occupant(&occupant).is_ok_and(|again| bytes.starts_with(&again)));
+    }
+    if let Some(body) = ReachBody::decode(bytes).ok().filter(|body| *body != ReachBody::default()) {
+        assert_eq!(ReachBody::decode(&body.encode()), Ok(body));
     }
     if let Ok(body) = RoutesBody::decode(bytes) {
         assert_eq!(body.encode().as_deref(), Ok(bytes));

@@ -20,7 +20,12 @@ pub fn policy(bytes: &[u8]) {
 
 /// The configuration file, alone and with a layer over it; a layer that parses prints to text that parses again.
 pub fn config(bytes: &[u8]) {
+    assert!(overlay_config::Proxy::status_of(bytes).is_none_or(|status| status < 1000));
     let Ok(text) = std::str::from_utf8(bytes) else { return };
+    if let Ok(proxy) = text.parse::<overlay_config::Proxy>() {
+        assert_eq!(proxy.credentials().is_some(), text.contains('@'));
+        assert_eq!(proxy.reveal().parse(), Ok(proxy));
+    }
     // A line of dashes divides the file from the layer.
     let (file, layer) = text.split_once("\n---\n").unwrap_or((text, ""));
     for result in [Config::parse(file, "file"), Config::parse_layers(file, "file", Some((layer, "layer")))] {

@@ -1,13 +1,14 @@
 //! First contact: INTRODUCE and its answer, also after a restart of either end.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::envelope::{IntroduceAckContent, IntroduceContent, introduce_ack_header, introduce_header};
 use overlay_wire::gossip::{RecordKey, RecordKind};
+use overlay_wire::relay::StreamId;
 use rand_core::RngCore as _;
 use x25519_dalek::{PublicKey, StaticSecret};
 
@@ -71,20 +72,29 @@ impl Contacts {
         self.crowd = peers.values().filter(|peer| peer.contact.next.is_some()).count() as u32;
     }
 
+    /// The number of members that do not answer.
+    pub(super) fn crowd(&self) -> u32 {
+        self.crowd
+    }
+
     /// Tries a few other members that are down, now that one is back.
     pub(super) fn seek_others(&mut self, transport: &mut Transport, now: Instant) {
         self.reunion.seek_others(transport, now);
     }
 
-    /// Whether the rate limit for strangers lets a JOIN pass.
-    pub(super) fn allow_join(&mut self, from: SocketAddr, now: Instant) -> bool {
-        self.limiter.allow(from.ip(), SourceKind::Stranger, now)
+    /// Whether the rate limit for strangers lets a datagram pass. Each stream counts as a source of its own.
+    pub(super) fn allow_stranger(&mut self, from: SocketAddr, now: Instant) -> bool {
+        let source = StreamId::at(from).map_or(from.ip(), |stream| Ipv4Addr::from(u32::from(stream.0)).into());
+        self.limiter.allow(source, SourceKind::Stranger, now)
     }
 
     /// Whether the rate limit lets an INTRODUCE pass.
     pub(super) fn allow_introduce(&mut self, transport: &Transport, from: SocketAddr, now: Instant) -> bool {
-        let kind = if transport.is_member_address(from) { SourceKind::Member } else { SourceKind::Stranger };
-        self.limiter.allow(from.ip(), kind, now)
+        if transport.is_member_address(from) {
+            self.limiter.allow(from.ip(), SourceKind::Member, now)
+        } else {
+            self.allow_stranger(from, now)
+        }
     }
 
     /// Sends an INTRODUCE to every address of a member and schedules the next.
@@ -97,6 +107,9 @@ impl Contacts {
         // probe is far cheaper than a first contact and is enough to find a member that was only cut off.
         let turn = peer.contact.turn;
         peer.contact.turn = turn.wrapping_add(1);
+        if self.crowd < PROBE_CROWD || turn % 4 == 0 {
+            peer.seek_bypass(now);
+        }
         if peer.pair.is_none() || self.crowd < PROBE_CROWD {
             peer.contact.next = Some(now + pause * (1 + crowd / 64));
         } else {
@@ -107,9 +120,19 @@ impl Contacts {
             }
         }
         let addresses = peer.candidates();
-        if addresses.is_empty() {
-            return;
-        }
+        self.introduce_at(transport, store, host, &addresses, now);
+    }
+
+    /// Sends one INTRODUCE to these addresses of a member.
+    pub(super) fn introduce_at(
+        &mut self,
+        transport: &mut Transport,
+        store: &Store,
+        host: HostId,
+        addresses: &[SocketAddr],
+        now: Instant,
+    ) {
+        let Some(peer) = transport.peers.get_mut(&host).filter(|_| !addresses.is_empty()) else { return };
         let secret = StaticSecret::random_from_rng(&mut transport.rng);
         let ephemeral = PublicKey::from(&secret).to_bytes();
         let Some(keys) = IntroduceKeys::new(&secret, &peer.member.identity.to_x25519()) else { return };
@@ -137,7 +160,7 @@ impl Contacts {
             let peers = &transport.peers;
             self.tags.retain(|tag, host| peers.get(host).is_some_and(|peer| peer.awaits_contact(tag).is_some()));
         }
-        addresses.into_iter().for_each(|to| transport.send_raw(host, to, datagram.clone()));
+        addresses.iter().for_each(|to| transport.send_raw(host, *to, datagram.clone()));
     }
 
     /// Opens an INTRODUCE and verifies its signature. The sender must be a member or present a certificate.
@@ -183,7 +206,8 @@ impl Contacts {
             nonce,
         };
         let key = keys.ack_key(&transcript, &box_shared);
-        let content = IntroduceAckContent { nonce, boot_epoch: self.local.boot_epoch, observed: Some(to), record };
+        let observed = StreamId::at(to).is_none().then_some(to);
+        let content = IntroduceAckContent { nonce, boot_epoch: self.local.boot_epoch, observed, record };
         let mut aead_nonce = [0; 24];
         transport.rng.fill_bytes(&mut aead_nonce);
         let header = introduce_ack_header(&keys.tag(ephemeral), &box_key, &aead_nonce);

@@ -11,6 +11,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::{Message, PlainStatus};
 use rand_core::RngCore as _;
 
+use super::bypass_state::Path;
 use super::peer::{HELP_RATE, Outcomes, ProbeStage, Verification};
 use super::peers::Peers;
 use super::transport::Transport;
@@ -29,24 +30,24 @@ const HELPERS: usize = 3;
 /// The minimum interval between rumour-triggered checks of one member.
 const RUMOUR_GAP: Duration = Duration::from_secs(5);
 /// The maximum number of concurrent probes on behalf of other members.
-const MAX_RELAYS: usize = 1024;
+const MAX_ERRANDS: usize = 1024;
 /// The maximum number of failed rounds in one verification that count as loss.
 const MAX_LOSSES: u32 = 4;
 /// How long a probe for another host may take.
-const RELAY_LIFE: Duration = Duration::from_secs(2);
+const ERRAND_LIFE: Duration = Duration::from_secs(2);
 
 /// Runs the probe rounds, and probes for other members.
 pub(super) struct Detector {
     last_probed: Option<HostId>,
     /// Probes made for others, by their nonce.
-    relays: BTreeMap<u64, Relay>,
+    errands: BTreeMap<u64, Errand>,
     /// Loss of round trips to members that are alive.
     loss: Outcomes,
 }
 
 /// A probe made for another member.
 #[derive(Debug, Clone, Copy)]
-struct Relay {
+struct Errand {
     requester: HostId,
     nonce: u64,
     target: HostId,
@@ -68,7 +69,7 @@ pub(super) struct AnsweredRound {
 impl Detector {
     pub(super) fn new(own: HostId) -> Self {
         // Each host starts at a different member. Otherwise hosts that started together would probe in lockstep.
-        Self { last_probed: Some(own), relays: BTreeMap::new(), loss: Outcomes::default() }
+        Self { last_probed: Some(own), errands: BTreeMap::new(), loss: Outcomes::default() }
     }
 
     /// Starts one tick's probes: every member in a small cluster, or the next few in a large one.
@@ -108,7 +109,7 @@ impl Detector {
             probe.deadline = now + (timeout - repetition.min(timeout));
             probe.repeated = Some((nonce, now));
             let (message, to) = (Message::Probe { nonce, plain: probe.plain }, probe.to);
-            transport.send_to(host, &message, to);
+            transport.send_on(host, &message, to);
             return;
         }
         if !is_reachable {
@@ -158,6 +159,9 @@ impl Detector {
             // It may have restarted, and its own first contact may not reach us.
             peer.seek(now);
         }
+        if peer.is_failing() {
+            peer.bypass.next_seek = Some(now);
+        }
         if verdict && by_others * 2 >= failed {
             // Others can reach it, so only our path is broken. Restart the count.
             peer.verification =
@@ -167,6 +171,7 @@ impl Detector {
                 peer.state = MemberState::Degraded;
                 peer.since = now;
                 peer.validated_source = None;
+                transport.drop_bypass(host);
                 transport.outbox.emit(GossipEvent::MemberDegraded { host });
             }
         } else if verdict {
@@ -182,13 +187,13 @@ impl Detector {
         &mut self,
         transport: &mut Transport,
         host: HostId,
-        from: SocketAddr,
+        from: Path,
         nonce: u64,
         now: Instant,
     ) -> Option<AnsweredRound> {
-        if let Some(relay) = self.relays.get(&nonce).filter(|relay| relay.target == host).copied() {
-            self.relays.remove(&nonce);
-            transport.send(relay.requester, &Message::IndirectAck { nonce: relay.nonce, target: host });
+        if let Some(errand) = self.errands.get(&nonce).filter(|errand| errand.target == host).copied() {
+            self.errands.remove(&nonce);
+            transport.send(errand.requester, &Message::IndirectAck { nonce: errand.nonce, target: host });
             return None;
         }
         let peer = transport.peers.get_mut(&host)?;
@@ -204,7 +209,7 @@ impl Detector {
         (0..peer.verification.failed.min(MAX_LOSSES)).for_each(|_| self.loss.push(true));
         self.loss.push(false);
         peer.measure(now.saturating_duration_since(sent));
-        let validated = (from == probe.to && peer.validated_source != Some(from)).then_some(from);
+        let validated = from.direct().filter(|at| from == probe.to && peer.validated_source != Some(*at));
         if validated.is_some() {
             peer.validated_source = validated;
         }
@@ -232,19 +237,19 @@ impl Detector {
             transport.outbox.counters.rate_limited += 1;
             return;
         }
-        self.relays.retain(|_, relay| now.saturating_duration_since(relay.sent) < RELAY_LIFE);
-        if self.relays.len() >= MAX_RELAYS {
+        self.errands.retain(|_, errand| now.saturating_duration_since(errand.sent) < ERRAND_LIFE);
+        if self.errands.len() >= MAX_ERRANDS {
             return;
         }
         let own_nonce = transport.rng.next_u64();
-        self.relays.insert(own_nonce, Relay { requester, nonce, target, sent: now });
+        self.errands.insert(own_nonce, Errand { requester, nonce, target, sent: now });
         let Some(plain) = transport.peers.get(&target).map(|peer| peer.plain_ours) else { return };
         transport.send(target, &Message::Probe { nonce: own_nonce, plain });
     }
 
     /// Forgets the probes made for or to a removed member.
     pub(super) fn forget(&mut self, host: HostId) {
-        self.relays.retain(|_, relay| relay.requester != host && relay.target != host);
+        self.errands.retain(|_, errand| errand.requester != host && errand.target != host);
     }
 }
 
@@ -287,16 +292,18 @@ pub(super) fn mark_up(transport: &mut Transport, host: HostId, now: Instant) -> 
     Some(was)
 }
 
-pub(super) fn handle_probe(transport: &mut Transport, host: HostId, from: SocketAddr, nonce: u64, plain: PlainStatus) {
+pub(super) fn handle_probe(transport: &mut Transport, host: HostId, from: Path, nonce: u64, plain: PlainStatus) {
     note_plain(transport, host, plain);
     let Some(ours) = transport.peers.get(&host).map(|peer| peer.plain_ours) else { return };
-    transport.answer(host, &Message::Ack { nonce, plain: ours, observed: Some(from) }, from);
+    transport.answer(host, &Message::Ack { nonce, plain: ours, observed: from.direct() }, from);
 }
 
-/// Notes that another member reached `target` for us.
-pub(super) fn handle_indirect_ack(peers: &mut Peers, nonce: u64, target: HostId) {
-    if let Some(probe) = peers.get_mut(&target).and_then(|peer| peer.probe.as_mut()) {
-        probe.others_reach_it |= probe.nonce == nonce && probe.stage == ProbeStage::Indirect;
+/// Notes that `helper` reached `target` for us.
+pub(super) fn handle_indirect_ack(peers: &mut Peers, helper: HostId, nonce: u64, target: HostId) {
+    if let Some(peer) = peers.get_mut(&target)
+        && let Some(probe) = peer.probe.as_mut().filter(|it| it.nonce == nonce && it.stage == ProbeStage::Indirect)
+    {
+        (probe.others_reach_it, peer.bypass.helper) = (true, Some(helper));
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Sans-IO: `handle_*` change state, `poll_*` say what to send, what happened and when to call again. It has no clock and
 //! no ambient randomness; the same inputs with the same seed give the same outputs, byte for byte. Every table is
-//! bounded: members, records per owner, pending contacts, relays, sources, and both output queues.
+//! bounded: members, records per owner, pending contacts, indirect probes, sources, and both output queues.
 //!
 //! [`Gossip`] only coordinates. Each of its fields is a part that owns its state and deadlines and borrows whatever
 //! else it needs. No part calls back into [`Gossip`]: when another part has to act, it says so in its return value.
@@ -18,6 +18,8 @@ use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
 use x25519_dalek::StaticSecret;
 
+mod bypass;
+mod bypass_state;
 mod check;
 mod config;
 mod contact;
@@ -25,6 +27,8 @@ mod coordinator;
 mod detect;
 mod documents;
 mod issuers;
+mod join_origin;
+mod joins;
 mod labels;
 mod limiter;
 mod local;
@@ -41,8 +45,10 @@ mod peers;
 mod pods;
 mod policy;
 mod publish;
+mod punch;
 mod reflexive;
 mod reissued;
+mod relaying;
 mod remainders;
 mod renewal;
 mod reunion;
@@ -66,13 +72,16 @@ pub use crate::cluster::{MAX_MEMBERS, cluster_id};
 pub use crate::policy::ClusterPolicy;
 pub use crate::rib::ForeignPrefixes;
 pub use crate::transmit::Transmit;
+pub use bypass_state::Bypass;
 pub use config::{GossipConfig, GossipError, OwnHost, StaticMember};
 pub use coordinator::Shortfalls;
 pub use documents::MissingDocument;
+pub use join_origin::JoinOrigin;
 pub use limiter::Shares;
 pub use membership::{Introduction, Membership};
 pub use paths::DataPath;
 pub use reflexive::{ReflexiveUse, is_private, is_reachable_from_elsewhere};
+pub use relaying::{RelaySettings, StreamTarget};
 pub use saved::{SavedGossip, SentRecords};
 pub use services::{DEFINING_RIGHT, ReceivedServices, SERVICES_LABEL, VIRTUAL_HOST_KEYS, ungranted_name};
 pub use view::{Authority, DownReason, GossipCounters, GossipEvent, MemberState, MemberView, Sharing, Standing};
@@ -82,6 +91,7 @@ use contact::Contacts;
 use detect::Detector;
 use documents::Documents;
 use issuers::IssuerRole;
+use joins::JoinDesk;
 use local::LocalHost;
 use pods::PodExchange;
 use policy::CurrentPolicy;
@@ -127,6 +137,7 @@ pub struct Gossip {
     trust: Trust,
     renewal: Renewal,
     issuer: IssuerRole,
+    joins: JoinDesk,
     policy: CurrentPolicy,
     tables: Tables,
     service_cache: ServiceCache,
@@ -176,6 +187,7 @@ impl Gossip {
             trust: Trust::new(Arc::clone(&local)),
             renewal: Renewal::default(),
             issuer: IssuerRole::new(),
+            joins: JoinDesk::default(),
             policy: CurrentPolicy::default(),
             tables: Tables::new(config.foreign, now),
             service_cache: ServiceCache::default(),
@@ -185,6 +197,7 @@ impl Gossip {
             next_tick: now + TICK,
             local,
         };
+        gossip.transport.relaying.features = gossip.publisher.own().features;
         prepare(&mut gossip);
         let body = gossip.host_body(gossip.publisher.own())?;
         gossip.set_members(config.members, now)?;

@@ -23,11 +23,15 @@ pub(super) struct Outbox {
 impl Outbox {
     /// Queues a datagram; drops it when the queue is full.
     pub(super) fn transmit(&mut self, source: Option<IpAddr>, to: SocketAddr, bytes: Vec<u8>) {
+        self.push(Transmit { to, source, ttl: 0, bytes });
+    }
+
+    pub(super) fn push(&mut self, transmit: Transmit) {
         if self.transmits.len() >= MAX_QUEUED {
             self.counters.queue_full += 1;
             return;
         }
-        self.transmits.push_back(Transmit { to, source, bytes });
+        self.transmits.push_back(transmit);
     }
 
     /// Queues an event; drops the oldest when the queue is full.

@@ -132,6 +132,10 @@ impl Pair {
         self.receive_tag
     }
 
+    pub(super) fn send_tag(&self) -> [u8; 8] {
+        self.send_tag
+    }
+
     pub(super) fn gre_key(&self) -> u32 {
         self.gre_key
     }

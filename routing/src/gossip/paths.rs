@@ -16,6 +16,7 @@ use overlay_wire::gossip::{HostBody, Message, Record};
 use overlay_wire::{HostId, Prefix};
 use rand_core::RngCore as _;
 
+use super::bypass_state::Path;
 use super::path_state::{Purpose, Trial};
 use super::peer::{MAX_CANDIDATES, Peer};
 use super::peers::Peers;
@@ -38,9 +39,9 @@ const DETOUR_COURTESY: Duration = Duration::from_secs(5);
 /// How long the member with the lower host id stays at an address after switching to it. Without this, two members that
 /// switch at the same time could chase each other forever.
 const HOLD: Duration = Duration::from_millis(1500);
-/// A member behind a NAT sends to each member at least this often. Mappings last at least 30 s: RFC 4787, section 4.3,
-/// asks for two minutes, but the shortest seen in practice is half a minute.
-const KEEPALIVE: Duration = Duration::from_secs(25);
+/// A member behind a NAT sends to each member at least this often. RFC 4787, section 4.3, asks for mappings of two
+/// minutes, but some last only 20 s.
+const KEEPALIVE: Duration = Duration::from_secs(15);
 /// Within this time after first contact, one answer from the preferred address is enough. Later the address may be
 /// flapping.
 const NEW_FOR: Duration = Duration::from_secs(60);
@@ -55,6 +56,8 @@ const KEEPALIVES_PER_TICK: usize = 64;
 pub enum DataPath {
     /// Packets get through in both directions.
     Works,
+    /// The last one is overdue.
+    Late,
     /// Three in a row were lost.
     Fails,
 }
@@ -99,24 +102,36 @@ pub(super) fn set_endpoints(transport: &mut Transport, given: &BTreeMap<HostId, 
     transport.refresh_endpoints();
 }
 
-/// Tries a member's other addresses while gossip gets through and packets do not.
-pub(super) fn note_data_path(transport: &mut Transport, member: HostId, found: DataPath, now: Instant) {
+/// Tries a member's other addresses while gossip gets through and packets do not. Returns whether to try other relays instead.
+pub(super) fn note_data_path(transport: &mut Transport, member: HostId, found: DataPath, now: Instant) -> bool {
     let courtesy = if transport.host() < member { Duration::ZERO } else { DETOUR_COURTESY };
-    let Some(peer) = transport.peers.get_mut(&member) else { return };
+    let Some(peer) = transport.peers.get_mut(&member) else { return false };
     let paths = &mut peer.paths;
-    if found == DataPath::Works || peer.state != MemberState::Up {
+    if found != DataPath::Fails || peer.state != MemberState::Up {
         paths.next_detour = None;
-        return;
+        // In a large cluster gossip's own probe may be minutes away.
+        if found == DataPath::Late && peer.state == MemberState::Up && peer.probe.is_none() {
+            transport.start_probe(member, now);
+        }
+        return false;
     }
     let due = *paths.next_detour.get_or_insert_with(|| {
         paths.detour_pause = DETOUR_PAUSE.0;
         now + DETOUR_AFTER + courtesy
     });
-    let (Some(current), true) = (peer.endpoint, due <= now) else { return };
+    if now < due {
+        return false;
+    }
     paths.next_detour = Some(now + paths.detour_pause);
     paths.detour_pause = (paths.detour_pause * 2).min(DETOUR_PAUSE.1);
+    let current = match peer.path() {
+        Some(Path::Direct(current)) if peer.endpoint.is_some() => current,
+        Some(Path::Bypass(_)) => return true,
+        _ => return false,
+    };
     let others: Vec<SocketAddr> = peer.candidates().into_iter().filter(|other| *other != current).collect();
     others.into_iter().for_each(|other| try_path(transport, member, other, Purpose::Detour, now));
+    false
 }
 
 fn try_path(transport: &mut Transport, host: HostId, to: SocketAddr, purpose: Purpose, now: Instant) {
@@ -128,12 +143,12 @@ fn try_path(transport: &mut Transport, host: HostId, to: SocketAddr, purpose: Pu
         trials.remove(0);
     }
     trials.push(Trial { nonce, to, sent: now, purpose });
-    transport.send_to(host, &Message::PathProbe { nonce }, to);
+    transport.send_on(host, &Message::PathProbe { nonce }, Path::Direct(to));
 }
 
 /// Replies to the path probe's source without changing the path in use.
-pub(super) fn handle_path_probe(transport: &mut Transport, host: HostId, from: SocketAddr, nonce: u64) {
-    transport.answer(host, &Message::PathAck { nonce, observed: Some(from) }, from);
+pub(super) fn handle_path_probe(transport: &mut Transport, host: HostId, from: Path, nonce: u64) {
+    transport.answer(host, &Message::PathAck { nonce, observed: from.direct() }, from);
 }
 
 /// Handles the answer to a path probe. Returns whether it was accepted.
@@ -146,7 +161,7 @@ pub(super) fn handle_path_ack(
     now: Instant,
 ) -> bool {
     let leads = transport.host() < host;
-    let Some(peer) = transport.peers.get_mut(&host) else { return false };
+    let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.bypass.in_use.is_none()) else { return false };
     let is_answered = |trial: &Trial| trial.nonce == nonce && trial.to == from;
     let Some(at) = peer.paths.trials.iter().position(is_answered) else { return false };
     let trial = peer.paths.trials[at];
@@ -198,7 +213,7 @@ pub(super) fn follow(transport: &mut Transport, host: HostId, from: SocketAddr, 
 }
 
 /// Switches to an address that has answered, and makes the member follow.
-fn use_path(transport: &mut Transport, host: HostId, to: SocketAddr, now: Instant) {
+pub(super) fn use_path(transport: &mut Transport, host: HostId, to: SocketAddr, now: Instant) {
     transport.move_endpoint(host, to);
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     peer.paths.answers = 0;
@@ -218,10 +233,8 @@ pub(super) fn return_tick(transport: &mut Transport, now: Instant) {
         let paths = &peer.paths;
         let home = peer.preferred().filter(|home| peer.endpoint.is_some_and(|current| current != *home))?;
         let is_shunned = paths.shunned.is_some_and(|shunned| shunned.address == home && now < shunned.until);
-        let is_due = peer.state == MemberState::Up
-            && peer.pair.is_some()
-            && !is_shunned
-            && paths.next_return.is_none_or(|at| at <= now);
+        let is_due =
+            peer.is_up_directly() && peer.pair.is_some() && !is_shunned && paths.next_return.is_none_or(|at| at <= now);
         is_due.then_some((paths.next_return, peer.host, home))
     };
     let mut due: Vec<(Option<Instant>, HostId, SocketAddr)> = transport.peers.values().filter_map(due).collect();
@@ -234,7 +247,7 @@ pub(super) fn return_tick(transport: &mut Transport, now: Instant) {
 /// preferred only once it has answered.
 pub(super) fn near_tick(transport: &mut Transport, links: &[Prefix], now: Instant) {
     let due = |peer: &Peer| {
-        let is_due = peer.state == MemberState::Up && peer.paths.next_near.is_none_or(|at| at <= now);
+        let is_due = peer.is_up_directly() && peer.paths.next_near.is_none_or(|at| at <= now);
         let near = peer.address_on(links).filter(|near| is_due && peer.paths.near != Some(*near))?;
         Some((peer.host, near))
     };
@@ -283,7 +296,7 @@ pub(super) fn keepalive_tick(transport: &mut Transport, reflexive: &Reflexive, o
     }
     let is_foreign = |address: SocketAddr| !reflexive.is_own(address, own);
     let idle = |peer: &&Peer| {
-        peer.state == MemberState::Up
+        peer.is_up_directly()
             && peer.probe.is_none()
             && peer.verification.next.is_none()
             && now.saturating_duration_since(peer.round_began) >= KEEPALIVE
@@ -294,13 +307,15 @@ pub(super) fn keepalive_tick(transport: &mut Transport, reflexive: &Reflexive, o
     hosts.into_iter().for_each(|host| transport.start_probe(host, now));
 }
 
-/// Called when an unreachable member publishes new addresses. Both ends try each other immediately, which is what opens
-/// a path through two NATs.
-pub(super) fn seek_moved(peers: &mut Peers, record: &Record, now: Instant) {
+/// Called when a member without a direct path publishes new addresses. Both ends try each other immediately, which is what opens
+/// a path through two NATs. Returns whether there are new ones.
+pub(super) fn seek_moved(peers: &mut Peers, record: &Record, now: Instant) -> bool {
     let endpoints = HostBody::decode(&record.body).map(|body| body.endpoints).unwrap_or_default();
-    let Some(peer) = peers.get_mut(&record.key.owner) else { return };
+    let Some(peer) = peers.get_mut(&record.key.owner) else { return false };
     let candidates = peer.candidates();
-    if !peer.state.is_reachable() && endpoints.iter().any(|endpoint| !candidates.contains(endpoint)) {
+    let has_moved = endpoints.iter().any(|endpoint| !candidates.contains(endpoint));
+    if has_moved && !peer.state.is_reachable() {
         peer.seek(now);
     }
+    has_moved
 }

@@ -5,12 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use overlay_wire::gossip::body::MAX_ENDPOINTS;
+use overlay_wire::gossip::reach::ReachBody;
 use overlay_wire::gossip::{PlainStatus, RecordKey, RouteVerdict};
 use overlay_wire::{HostId, Prefix};
 use rand_chacha::ChaCha20Rng;
 use rand_core::RngCore as _;
 use x25519_dalek::StaticSecret;
 
+use super::bypass_state::{BypassState, Path};
 use super::config::StaticMember;
 use super::limiter::{Bucket, Rate};
 use super::offers::Offers;
@@ -31,6 +33,8 @@ pub(super) const DIGEST_RATE: Rate = Rate { per_second: 2, burst: 8 };
 /// Indirect probes made for one member. A host that has lost half of a large cluster asks each remaining member for
 /// about six a second.
 pub(super) const HELP_RATE: Rate = Rate { per_second: 32, burst: 128 };
+/// Bytes of gossip that are relayed for one member. It may need a relay for all of a large cluster.
+pub(super) const RELAYED_RATE: Rate = Rate { per_second: 256 * 1024, burst: 1024 * 1024 };
 /// The first retry of a first contact.
 const CONTACT_FIRST: Duration = Duration::from_millis(100);
 /// The longest pause between first contacts.
@@ -83,6 +87,10 @@ pub(super) struct Peer {
     pub(super) round_began: Instant,
     pub(super) verification: Verification,
     pub(super) paths: Paths,
+    pub(super) bypass: BypassState,
+    /// The feature bits of its HOST record, and its REACH record.
+    pub(super) features: u64,
+    pub(super) reach: ReachBody,
     pub(super) plain_ours: PlainStatus,
     /// The last plain status that it heard from us: the one in the newest probe that it answered.
     pub(super) plain_heard: PlainStatus,
@@ -90,10 +98,11 @@ pub(super) struct Peer {
     pub(super) bucket: Bucket,
     /// Limits the work on datagrams that are then rejected.
     pub(super) rejected: Bucket,
-    /// Its remaining budgets: bytes of records, answers to digests, and indirect probes.
+    /// Its remaining budgets: bytes of records, answers to digests, probes on its behalf, and relayed gossip.
     pub(super) answers: Bucket,
     pub(super) digests: Bucket,
     pub(super) help: Bucket,
+    pub(super) relayed: Bucket,
     /// When it was last probed out of turn, because something unexpected came from it.
     pub(super) last_prompt_probe: Option<Instant>,
     /// When a rumour last made us probe it.
@@ -171,7 +180,7 @@ pub(super) struct PendingContact {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Probe {
     pub(super) nonce: u64,
-    pub(super) to: SocketAddr,
+    pub(super) to: Path,
     pub(super) sent: Instant,
     pub(super) deadline: Instant,
     pub(super) stage: ProbeStage,
@@ -254,6 +263,9 @@ impl Peer {
             round_began: now,
             verification: Verification::default(),
             paths: Paths::default(),
+            bypass: BypassState::default(),
+            features: 0,
+            reach: ReachBody::default(),
             plain_ours: PlainStatus::default(),
             plain_heard: PlainStatus::default(),
             plain_theirs: PlainStatus::default(),
@@ -262,6 +274,7 @@ impl Peer {
             answers: Bucket::full(ANSWER_RATE, now),
             digests: Bucket::full(DIGEST_RATE, now),
             help: Bucket::full(HELP_RATE, now),
+            relayed: Bucket::full(RELAYED_RATE, now),
             last_prompt_probe: None,
             last_rumour: None,
             last_older_run: None,
@@ -273,10 +286,13 @@ impl Peer {
         }
     }
 
-    /// When it next has something due: first contact, the deadline of a probe, the next round.
+    /// When it next has something due: first contact, the deadline of a probe, the next round, a trial of another path.
     pub(super) fn due(&self) -> Option<Instant> {
         let round = if self.probe.is_some() { None } else { self.verification.next };
-        [self.contact.next, self.probe.map(|probe| probe.deadline), round].into_iter().flatten().min()
+        [self.contact.next, self.probe.map(|probe| probe.deadline), round, self.bypass.due()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// The addresses to try, the learned one first.
@@ -306,23 +322,36 @@ impl Peer {
         self.add_hints(newer);
     }
 
-    /// Whether it answered a probe at the address where datagrams go.
+    /// Whether it answered a probe on the path that datagrams take.
     pub(super) fn is_proven(&self) -> bool {
-        self.validated_source.is_some() && self.validated_source == self.endpoint
+        self.bypass.in_use.is_some() || self.validated_source.is_some() && self.validated_source == self.endpoint
     }
 
-    /// Where datagrams go.
+    /// The path that datagrams take.
+    pub(super) fn path(&self) -> Option<Path> {
+        self.bypass.current().map(Path::Bypass).or_else(|| self.address().map(Path::Direct))
+    }
+
+    /// Whether it is up, and reached without a relay or a stream.
+    pub(super) fn is_up_directly(&self) -> bool {
+        self.state == MemberState::Up && self.bypass.in_use.is_none()
+    }
+
+    /// Its address for a direct path.
     pub(super) fn address(&self) -> Option<SocketAddr> {
         self.endpoint.or_else(|| self.candidates().first().copied())
     }
 
     /// Where the next probe goes. Normally this is the usual address, but the others are tried in turn after a few
     /// failed verification rounds or while the member is unreachable.
-    pub(super) fn probe_address(&self) -> Option<SocketAddr> {
+    pub(super) fn probe_path(&self) -> Option<Path> {
+        if let Some(bypass) = self.bypass.current() {
+            return Some(Path::Bypass(bypass));
+        }
         let candidates = self.candidates();
         let reachable = self.state.is_reachable();
         let turn = if reachable { self.verification.failed.saturating_sub(2) } else { self.contact.turn } as usize;
-        if candidates.is_empty() { None } else { Some(candidates[turn % candidates.len()]) }
+        if candidates.is_empty() { None } else { Some(Path::Direct(candidates[turn % candidates.len()])) }
     }
 
     /// All of its known addresses.

@@ -8,6 +8,7 @@ use std::ops::Bound;
 use std::time::Instant;
 
 use overlay_wire::HostId;
+use overlay_wire::relay::ShortId;
 
 use super::peer::Peer;
 
@@ -62,6 +63,11 @@ impl Peers {
         let low = last.map_or(Bound::Unbounded, Bound::Excluded);
         let wrapped = last.map(|last| self.members.range(..=last)).into_iter().flatten();
         self.members.range((low, Bound::Unbounded)).chain(wrapped).map(|(_, peer)| peer)
+    }
+
+    /// The member whose id begins like this.
+    pub(super) fn find(&self, id: ShortId) -> Option<&Peer> {
+        self.members.range(id.lowest()..).next().map(|(_, peer)| peer).filter(|peer| ShortId::of(peer.host) == id)
     }
 
     /// The member at an index in host id order.

@@ -23,6 +23,8 @@ use crate::rib::Rib;
 /// How many reports are kept, one per member. The oldest report of a local address is evicted first, then the oldest
 /// overall.
 const MAX_REPORTS: usize = 16;
+/// The most addresses in a request to punch. A symmetric NAT has one for each member, and none of them helps.
+const MAX_HINTS: usize = 4;
 /// Reports older than this are ignored.
 const REPORT_LIFE: Duration = Duration::from_secs(300);
 /// The minimum interval between two changes to the published addresses.
@@ -98,6 +100,13 @@ impl Reflexive {
     /// The addresses to publish in addition to the local ones.
     pub(super) fn endpoints(&self) -> &[SocketAddr] {
         &self.outside.endpoints
+    }
+
+    /// Every address that a member has reported lately, newest first. They are only hints, so one report is enough.
+    pub(super) fn reported(&self, now: Instant) -> Vec<SocketAddr> {
+        let mut seen = BTreeSet::new();
+        let recent = self.reports.iter().rev().filter(|it| now.saturating_duration_since(it.at) < REPORT_LIFE);
+        recent.map(|report| report.address).filter(|address| seen.insert(*address)).take(MAX_HINTS).collect()
     }
 
     pub(super) fn is_behind_nat(&self) -> bool {
@@ -181,9 +190,10 @@ impl Reflexive {
         if self.wanted == ReflexiveUse::Ignore || self.next_change.is_some_and(|at| now < at) {
             return false;
         }
-        // A member that only others reach cannot correct its report.
+        // A member without a direct path cannot correct its report.
         let answers = |state| matches!(state, MemberState::Up | MemberState::Suspect);
-        let is_there = |host: HostId| peers.get(&host).is_some_and(|peer| answers(peer.state));
+        let is_there =
+            |host: HostId| peers.get(&host).is_some_and(|peer| answers(peer.state) && peer.bypass.in_use.is_none());
         let outside = self.judge(own, is_there);
         if outside == self.outside {
             return false;

@@ -13,6 +13,7 @@ mod own_addresses;
 mod paths;
 mod pods;
 mod probing;
+mod relays;
 mod services;
 mod shares;
 mod sim;

@@ -10,17 +10,24 @@ use std::time::{Duration, Instant};
 use overlay_wire::HostId;
 use overlay_wire::gossip::envelope::MAX_MESSAGE_BYTES;
 use overlay_wire::gossip::{HostBody, Message, PlainStatus, Record};
+use overlay_wire::relay::{Leg, RelayHeader, ShortId};
 use rand_chacha::ChaCha20Rng;
 use rand_core::RngCore as _;
 
+use super::bypass_state::{Bypass, Path};
 use super::local::LocalHost;
 use super::outbox::Outbox;
 use super::pair::{Ended, OpenError, Opened, OwnSide, Pair};
-use super::peer::{GRE_KEY_OVERLAP, LabelExchange, MEMBER_RATE, Peer, Probe, ProbeStage, REJECTED_RATE, Verification};
+use super::peer::{
+    GRE_KEY_OVERLAP, LabelExchange, MEMBER_RATE, Peer, Probe, ProbeStage, REJECTED_RATE, RELAYED_RATE, Verification,
+};
 use super::peers::Peers;
+use super::relaying::Relaying;
 use super::view::{DownReason, GossipEvent, MemberState};
 use crate::cluster::MAX_MEMBERS;
 use crate::crypto::Sealed;
+use crate::relay::{self, Hop};
+use crate::transmit::Transmit;
 
 /// The minimum interval between unscheduled probes to one member.
 const PROMPT_GAP: Duration = Duration::from_millis(200);
@@ -31,6 +38,7 @@ pub(super) struct Transport {
     /// The only source of randomness, so that one seed decides a whole run.
     pub(super) rng: ChaCha20Rng,
     pub(super) outbox: Outbox,
+    pub(super) relaying: Relaying,
     local: Arc<LocalHost>,
     /// Receive tags of all pairs.
     tags: BTreeMap<[u8; 8], HostId>,
@@ -53,6 +61,7 @@ impl Transport {
             peers: Peers::default(),
             rng,
             outbox: Outbox::default(),
+            relaying: Relaying::default(),
             local,
             tags: BTreeMap::new(),
             ended_at: 0,
@@ -112,27 +121,85 @@ impl Transport {
         Some((host, opened))
     }
 
-    /// Seals a message for a member and queues it for the member's usual address.
+    /// The member that sends with this tag.
+    pub(super) fn sender_of(&self, tag: &[u8; 8]) -> Option<&Peer> {
+        self.peers.get(self.tags.get(tag)?)
+    }
+
+    /// Seals a message for a member and queues it for the path in use.
     pub(super) fn send(&mut self, host: HostId, message: &Message) {
-        if let Some(to) = self.peers.get(&host).and_then(Peer::address) {
-            self.send_to(host, message, to);
+        if let Some(path) = self.peers.get(&host).and_then(Peer::path) {
+            self.send_on(host, message, path);
         }
     }
 
-    /// Seals a message for a member and queues it for one of its addresses.
-    pub(super) fn send_to(&mut self, host: HostId, message: &Message, to: SocketAddr) {
-        self.send_from(self.source_towards(host, to), host, message, to);
+    /// Seals a message for a member and queues it for one of its paths.
+    pub(super) fn send_on(&mut self, host: HostId, message: &Message, path: Path) {
+        let bypass = match path {
+            Path::Direct(to) => return self.send_with_ttl(host, message, to, 0),
+            Path::Bypass(bypass) => bypass,
+        };
+        if let Some((hop, header)) = self.route(host, bypass)
+            && let Some(mut datagram) = self.seal(host, message)
+        {
+            datagram.splice(..0, header.iter().flat_map(RelayHeader::emit));
+            self.outbox.transmit(hop.source, hop.to, datagram);
+        }
     }
 
-    /// Answers the current datagram, from the local address at which it arrived.
-    pub(super) fn answer(&mut self, host: HostId, message: &Message, to: SocketAddr) {
-        self.send_from(self.arrived_at, host, message, to);
+    /// Seals a message for one of a member's addresses. A `ttl` of 0 is the usual one.
+    pub(super) fn send_with_ttl(&mut self, host: HostId, message: &Message, to: SocketAddr, ttl: u8) {
+        if let Some(bytes) = self.seal(host, message) {
+            self.outbox.push(Transmit { to, source: self.source_towards(host, to), ttl, bytes });
+        }
     }
 
-    fn send_from(&mut self, source: Option<IpAddr>, host: HostId, message: &Message, to: SocketAddr) {
-        let Some(pair) = self.peers.get_mut(&host).and_then(|peer| peer.pair.as_mut()) else { return };
-        if let Some(datagram) = pair.seal(message, self.local.boot_epoch, &mut self.rng) {
-            self.outbox.transmit(source, to, datagram);
+    /// Answers the current datagram on its path, from the local address at which it arrived.
+    pub(super) fn answer(&mut self, host: HostId, message: &Message, path: Path) {
+        let Path::Direct(to) = path else { return self.send_on(host, message, path) };
+        self.seal(host, message).into_iter().for_each(|datagram| self.answer_raw(to, datagram));
+    }
+
+    fn seal(&mut self, host: HostId, message: &Message) -> Option<Vec<u8>> {
+        self.peers.get_mut(&host)?.pair.as_mut()?.seal(message, self.local.boot_epoch, &mut self.rng)
+    }
+
+    /// The way to a member that may relay for this host.
+    pub(super) fn relay_hop(&self, relay: HostId) -> Option<Hop> {
+        self.peers.get(&relay).filter(|peer| self.relaying.may_use(peer))?.hop()
+    }
+
+    /// The first hop of a bypass to a member, and the header that a relay needs.
+    pub(super) fn route(&self, host: HostId, bypass: Bypass) -> Option<(Hop, Option<RelayHeader>)> {
+        match bypass {
+            Bypass::Stream(stream) => Some((Hop { to: stream.address(), source: None, tag: [0; 8] }, None)),
+            Bypass::Relay(relay) => {
+                let hop = self.relay_hop(relay)?;
+                Some((hop, Some(RelayHeader { leg: Leg::ToRelay, tag: hop.tag, other: ShortId::of(host) })))
+            }
+        }
+    }
+
+    /// Sends another pair's sealed datagram on, or counts it.
+    pub(super) fn relay(&mut self, from: SocketAddr, header: &RelayHeader, inner: &[u8], now: Instant) {
+        let ends = self.sender_of(&header.tag).zip(self.peers.find(header.other)).filter(|_| self.relaying.serves());
+        let ends = ends.map(|(sender, receiver)| (self.relaying.neighbour(sender), self.relaying.neighbour(receiver)));
+        let next = ends.and_then(|(sender, receiver)| Some((sender.host, relay::forward(from, &sender, &receiver)?)));
+        let Some((sender, (hop, header))) = next else {
+            self.outbox.counters.unknown_sender += 1;
+            return;
+        };
+        if self.peers.get_mut(&sender).is_some_and(|peer| peer.relayed.take(RELAYED_RATE, inner.len() as u64, now)) {
+            self.outbox.transmit(hop.source, hop.to, [&header.emit()[..], inner].concat());
+        } else {
+            self.outbox.counters.rate_limited += 1;
+        }
+    }
+
+    /// Stops using a member's bypass, because it does not answer there either.
+    pub(super) fn drop_bypass(&mut self, host: HostId) {
+        if self.peers.get_mut(&host).is_some_and(|peer| peer.bypass.end()) {
+            self.outbox.emit(GossipEvent::BypassLost { host });
         }
     }
 
@@ -155,7 +222,7 @@ impl Transport {
     pub(super) fn start_probe(&mut self, host: HostId, now: Instant) {
         let nonce = self.rng.next_u64();
         let Some(peer) = self.peers.get_mut(&host) else { return };
-        let Some(to) = peer.probe_address().filter(|_| peer.pair.is_some()) else { return };
+        let Some(to) = peer.probe_path().filter(|_| peer.pair.is_some()) else { return };
         let (stage, pause) = match peer.probe_repetition() {
             Some(pause) => (ProbeStage::First, pause),
             None => (ProbeStage::Direct, peer.probe_timeout()),
@@ -165,14 +232,15 @@ impl Transport {
         peer.probe =
             Some(Probe { nonce, to, sent: now, deadline, stage, repeated: None, others_reach_it: false, plain });
         let message = Message::Probe { nonce, plain };
-        self.send_to(host, &message, to);
+        self.send_on(host, &message, to);
     }
 
     /// Sends a probe at once, at most every 200 ms, to a member that we hear but who has not answered us yet.
     pub(super) fn prompt_probe(&mut self, host: HostId, now: Instant) {
         let Some(peer) = self.peers.get_mut(&host) else { return };
         let recent = peer.last_prompt_probe.is_some_and(|last| now.saturating_duration_since(last) < PROMPT_GAP);
-        if peer.probe.is_some() || recent || (peer.state == MemberState::Up && peer.validated_source.is_some()) {
+        let has_answered = peer.validated_source.is_some() || peer.bypass.in_use.is_some();
+        if peer.probe.is_some() || recent || (peer.state == MemberState::Up && has_answered) {
             return;
         }
         peer.last_prompt_probe = Some(now);
@@ -196,6 +264,7 @@ impl Transport {
             let delay = if reason == DownReason::Left { Duration::from_secs(1) } else { Duration::ZERO };
             peer.seek(now + delay);
         }
+        self.drop_bypass(host);
         self.outbox.emit(GossipEvent::MemberDown { host, reason });
     }
 
@@ -284,6 +353,7 @@ impl Transport {
         };
         let Some(peer) = self.peers.get_mut(&host) else { return };
         let wireguard_key = body.as_ref().map(|body| body.wireguard_key);
+        peer.features = body.as_ref().map_or(0, |body| body.features);
         let same_channel = match (&peer.pair, &body) {
             (Some(pair), Some(body)) => pair.is_for(&body.box_key, body.boot_epoch),
             _ => false,
@@ -306,6 +376,9 @@ impl Transport {
                 self.tags.insert(pair.receive_tag(), host);
             }
             peer.probe = None;
+            if !peer.state.is_reachable() {
+                peer.seek_bypass(now);
+            }
         }
         let cut_off = peer.pair.is_none() && peer.state.is_reachable();
         if cut_off {

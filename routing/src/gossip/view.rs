@@ -8,6 +8,8 @@ use overlay_wire::gossip::{HostBody, PlainStatus, RecordKey, TraceAnswer, Traced
 use overlay_wire::membership::{Regrant, Rights, SignedCertificate};
 use serde::{Deserialize, Serialize};
 
+use super::bypass_state::Bypass;
+use super::join_origin::JoinOrigin;
 use crate::identity::IdentityPublic;
 use crate::policy::ClusterPolicy;
 use crate::rib::Refused;
@@ -161,6 +163,23 @@ pub enum GossipEvent {
         /// The member.
         host: HostId,
     },
+    /// A member is reached through a relay or a stream, through another one, or directly again.
+    PathChanged {
+        /// The member.
+        host: HostId,
+        /// The bypass now in use.
+        bypass: Option<Bypass>,
+    },
+    /// A member's bypass has stopped answering, and nothing replaces it.
+    BypassLost {
+        /// The member.
+        host: HostId,
+    },
+    /// A direct path to a member with a bypass has begun to answer, which changes [`super::Gossip::relay_table`].
+    DirectPathAnswers {
+        /// The member.
+        host: HostId,
+    },
     /// A sealed probe was answered from exactly this source.
     SourceValidated {
         /// The member.
@@ -255,8 +274,8 @@ pub enum GossipEvent {
     /// A host asks to join; pass it to [`crate::membership::Issuer::handle_join`]. It has already passed the rate
     /// limit.
     JoinReceived {
-        /// Where the answer goes.
-        from: SocketAddr,
+        /// Where the answer goes; see [`super::Gossip::answer_join`].
+        from: JoinOrigin,
         /// The whole datagram.
         datagram: Vec<u8>,
     },
@@ -344,15 +363,19 @@ pub struct MemberView {
     pub since: Instant,
     /// The reason, if it is down.
     pub down_reason: Option<DownReason>,
-    /// Where its datagrams go; learned from the newest authenticated datagram, else configured.
+    /// Its address for a direct path; learned from the newest authenticated datagram, else configured.
     pub endpoint: Option<SocketAddr>,
+    /// The relay or stream in use, while there is no direct path.
+    pub bypass: Option<Bypass>,
+    /// The TCP port at which it accepts streams; 0 for none.
+    pub stream_port: u16,
     /// Every address at which it is tried, starting with the one in use.
     pub candidates: Vec<SocketAddr>,
     /// The most recent address that answered a sealed probe sent to that same address.
     pub validated_source: Option<SocketAddr>,
     /// The address at which it sees this host.
     pub observed: Option<SocketAddr>,
-    /// Smoothed round trip of direct probes.
+    /// Smoothed round trip of probes.
     pub rtt: Option<Duration>,
     /// Lost direct probes among the last 64, in percent.
     pub loss_percent: u8,

@@ -157,10 +157,20 @@ impl Joiner {
             self.next = Some((now + self.pause).min(self.deadline));
             self.pause = (self.pause * 2).min(MAX_PAUSE);
             self.transmits.clear();
-            let datagrams =
-                self.token.endpoints.iter().map(|to| Transmit { to: *to, source: None, bytes: self.datagram.clone() });
+            let datagrams = self.token.endpoints.iter().map(|to| Transmit {
+                to: *to,
+                source: None,
+                ttl: 0,
+                bytes: self.datagram.clone(),
+            });
             self.transmits.extend(datagrams);
         }
+    }
+
+    /// The request, for a way other than UDP.
+    #[must_use]
+    pub fn request(&self) -> &[u8] {
+        &self.datagram
     }
 
     /// The next datagram to send.

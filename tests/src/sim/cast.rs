@@ -6,7 +6,9 @@ use overlay_routing::gossip::{OwnHost, StaticMember, cluster_id};
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{CaKey, DEFAULT_VALIDITY_SECS, Issuer, IssuerConfig};
 use overlay_wire::gossip::Grant;
-use overlay_wire::gossip::body::{FEATURE_LABEL_REQUESTS, FEATURE_PODS};
+use overlay_wire::gossip::body::{
+    FEATURE_BYPASS, FEATURE_LABEL_REQUESTS, FEATURE_PODS, FEATURE_RELAYS, FEATURE_USES_RELAYS,
+};
 use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::{CaId, Certificate, ClusterSettings, Labels, Rights, Serial, SignedCertificate};
 use overlay_wire::neighbour::Mac;
@@ -91,7 +93,7 @@ pub(crate) fn own_host(index: usize) -> OwnHost {
         wireguard_key,
         encapsulation: Encapsulation::Wireguard,
         mtu: Mtu::new(1420).expect("1420 is a valid MTU"),
-        features: 0,
+        features: FEATURE_BYPASS | FEATURE_USES_RELAYS | FEATURE_RELAYS,
         software: "0.1.0".into(),
         prefixes: vec![subnet(index)],
     }
@@ -99,7 +101,8 @@ pub(crate) fn own_host(index: usize) -> OwnHost {
 
 /// A Kubernetes node's own record.
 pub(crate) fn own_node(index: usize) -> OwnHost {
-    OwnHost { features: FEATURE_LABEL_REQUESTS | FEATURE_PODS, ..own_host(index) }
+    let own = own_host(index);
+    OwnHost { features: own.features | FEATURE_LABEL_REQUESTS | FEATURE_PODS, ..own }
 }
 
 /// A host as the others' configuration names it.

@@ -15,6 +15,7 @@ mod fault;
 mod liar;
 pub(crate) mod link;
 mod machine;
+mod nat;
 mod node;
 mod outcome;
 mod pod_model;

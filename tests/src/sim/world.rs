@@ -7,10 +7,11 @@ use std::collections::{BTreeSet, BinaryHeap};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use overlay_routing::gossip::{Gossip, GossipEvent, StaticMember, Transmit};
+use overlay_routing::gossip::{Gossip, GossipEvent, ReflexiveUse, StaticMember, Transmit};
 use overlay_routing::membership::Issuer;
 use overlay_wire::gossip::RouteAnnouncement;
 use overlay_wire::neighbour::Frame;
+use overlay_wire::relay::RelayHeader;
 use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng as _;
 
@@ -20,6 +21,7 @@ use super::disk::Damage;
 use super::fault::Fault;
 use super::liar::LIE_GAP;
 use super::link::{Link, below, chance};
+use super::nat::Nats;
 use super::node::{Node, Role};
 use super::referee::{Broken, Referee, Scene, Violation};
 use super::trace::{Line, Trace};
@@ -108,6 +110,7 @@ pub struct World {
     pub(super) now: Duration,
     pub(crate) nodes: Vec<Node>,
     pub(crate) link: Link,
+    pub(crate) nats: Nats,
     pub(crate) referee: Referee,
     pub(super) model: DecisionModel,
     pub(crate) settings: Settings,
@@ -136,6 +139,7 @@ impl World {
             now: Duration::ZERO,
             nodes: Vec::with_capacity(nodes),
             link: Link::new(nodes, settings.loss, settings.seed),
+            nats: Nats::default(),
             referee: Referee::new(nodes),
             model: DecisionModel::default(),
             settings,
@@ -354,7 +358,9 @@ impl World {
             self.show(index, &event)?;
         }
         while let Some(Transmit { to, bytes, .. }) = self.nodes[index].engine_mut().and_then(Gossip::poll_transmit) {
-            self.judge(|referee, _| referee.datagram(index, bytes.len()))?;
+            self.judge(|referee, _| {
+                referee.datagram(index, RelayHeader::parse(&bytes).map_or(bytes.len(), |(_, inner)| inner.len()))
+            })?;
             self.carry(index, to, bytes);
         }
         let node = &self.nodes[index];
@@ -377,7 +383,8 @@ impl World {
         let sent = &mut self.nodes[from].sent;
         sent.datagrams += 1;
         sent.bytes += bytes.len() as u64 + HEADER_BYTES;
-        let to = cast::index_of(address).filter(|to| *to < self.nodes.len());
+        let (source, to) = self.nats.route(from, address);
+        let to = to.filter(|to| *to < self.nodes.len());
         self.note(&[self.now.as_nanos() as u64, from as u64, to.map_or(u64::MAX, |to| to as u64)], &bytes);
         let Some(to) = to else { return };
         let copies = 1 + usize::from(chance(&mut self.rng, self.link.duplicate));
@@ -389,7 +396,7 @@ impl World {
                 }
                 let bytes = if copy == 0 { std::mem::take(&mut bytes) } else { bytes.clone() };
                 let at = self.now + delay;
-                self.schedule(at, What::Deliver { to, from: cast::address(from), bytes });
+                self.schedule(at, What::Deliver { to, from: source, bytes });
             }
         }
     }
@@ -476,7 +483,10 @@ impl World {
         let epoch = node.disk.next_epoch(now);
         node.disturbed = Some(now);
         let clock = node.clock(self.base, now);
-        let engine = self.engine(index, seed, epoch, clock);
+        let mut engine = self.engine(index, seed, epoch, clock);
+        if self.nats.kind(index).is_some() {
+            engine.set_local_addresses([cast::address(index).ip()].into(), ReflexiveUse::Publish, clock);
+        }
         self.referee.started(index, &engine).map_err(|broken| self.violation(broken))?;
         self.nodes[index].role = Role::Honest(Box::new(engine));
         self.nodes[index].wake = None;

@@ -48,6 +48,12 @@ pub const FEATURE_EDGE: u64 = 1024;
 pub const FEATURE_DOCUMENTS: u64 = 2048;
 /// Feature bit: the host knows edge addresses with several users, and networks with several gateways.
 pub const FEATURE_SHARING: u64 = 4096;
+/// Feature bit: the host knows relays, streams and punching.
+pub const FEATURE_BYPASS: u64 = 8192;
+/// Feature bit: the host sends and accepts datagrams through relays.
+pub const FEATURE_USES_RELAYS: u64 = 16_384;
+/// Feature bit: the host relays for others.
+pub const FEATURE_RELAYS: u64 = 32_768;
 
 /// The body of a HOST record, in which a host describes itself.
 #[derive(Clone, PartialEq, Eq, Debug)]

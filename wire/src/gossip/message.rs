@@ -6,6 +6,7 @@ use crate::codec::{DecodeError, Reader, put_optional_socket_addr, put_prefix};
 use crate::gossip::document::PieceMessage;
 use crate::gossip::label_message::LabelMessage;
 use crate::gossip::pod_message::PodMessage;
+use crate::gossip::reach::ReachMessage;
 use crate::gossip::record::{Record, RecordKey};
 use crate::gossip::trace::{TraceAnswer, TracedPacket};
 use crate::membership::join::{certificate, put_certificate};
@@ -195,6 +196,8 @@ pub enum Message {
     Pods(PodMessage),
     /// About the pieces of a document. Sent only to hosts that have published one or have the feature.
     Pieces(PieceMessage),
+    /// About punching, or a host that joins through the sender. Sent only to hosts with the feature.
+    Reach(ReachMessage),
 }
 
 impl Message {
@@ -241,6 +244,7 @@ impl Message {
             Self::Pods(message) => message.encode(out),
             Self::Pieces(message) => message.encode(out),
             Self::Labels(message) => message.encode(out),
+            Self::Reach(message) => message.encode(out),
             Self::VerdictRequest { version } => out.extend_from_slice(&version.to_be_bytes()),
             Self::Verdicts { version, entries } => {
                 out.extend_from_slice(&version.to_be_bytes());
@@ -346,6 +350,7 @@ impl Message {
             22 => Self::Labels(LabelMessage::decode(&mut reader)?),
             23 => Self::Pods(PodMessage::decode(&mut reader)?),
             24 => Self::Pieces(PieceMessage::decode(&mut reader)?),
+            25 => Self::Reach(ReachMessage::decode(&mut reader)?),
             kind => return Err(DecodeError::UnknownMessage(kind)),
         };
         reader.finish()?;
@@ -380,6 +385,7 @@ impl Message {
             Self::Labels(_) => "labels",
             Self::Pods(_) => "pods",
             Self::Pieces(_) => "pieces",
+            Self::Reach(_) => "reach",
         }
     }
 
@@ -409,6 +415,7 @@ impl Message {
             Self::Labels(_) => 22,
             Self::Pods(_) => 23,
             Self::Pieces(_) => 24,
+            Self::Reach(_) => 25,
         }
     }
 

@@ -60,6 +60,8 @@ impl RecordKind {
     pub const MORE_LABELS: Self = Self(18);
     /// The tags and metadata of instances that have too many for a SERVICES record. They are only ever in a document.
     pub const MORE_TAGS: Self = Self(19);
+    /// How the host is reached without a direct path: see [`super::reach`].
+    pub const REACH: Self = Self(20);
 }
 
 /// Identifies a record. Versions with the same key replace each other.

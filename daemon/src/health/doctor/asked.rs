@@ -14,7 +14,9 @@ pub struct PeerFindings {
     pub peer: String,
     /// Its underlay address.
     pub endpoint: Option<SocketAddr>,
-    /// Why it is not reachable, where gossip does not reach it.
+    /// The relay or stream that reaches it, as in `via h1`.
+    pub bypass: Option<String>,
+    /// Why it has no direct path, if it has none.
     pub no_path: Option<NoPath>,
     /// The UDP port; absent for a foreign peer, which answers no probes of ours.
     pub udp: Option<Udp>,
@@ -40,8 +42,10 @@ pub struct NoPath {
 }
 
 /// The known cause of a member being unreachable.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
+    /// TCP passes and UDP does not.
+    NoUdp,
     /// Both ends are behind NAT, so a refusal may come from the peer's router.
     Nats,
     /// It was never heard from, and has only private addresses in networks that this host is not connected to.
@@ -171,7 +175,7 @@ fn udp(asked: &PeerFindings) -> Check {
     let port = asked.endpoint.map_or(0, |endpoint| endpoint.port());
     // A refusal proves that the address is reachable.
     let says_all = |no: &&NoPath| match no.cause {
-        Cause::Nats | Cause::Families => true,
+        Cause::NoUdp | Cause::Nats | Cause::Families => true,
         Cause::Elsewhere => asked.udp != Some(Udp::Refused),
         Cause::Path => asked.udp == Some(Udp::Silent { heard: false }),
         Cause::Silence => false,
@@ -180,6 +184,14 @@ fn udp(asked: &PeerFindings) -> Check {
     let tried = asked.no_path.as_ref().map_or_else(String::new, |no| format!(" ({})", no.why));
     match asked.udp {
         None => Check::skipped(name, format!("{peer} is a foreign peer and answers no probes of overlayd")),
+        Some(Udp::Answered { round_trip }) if asked.bypass.is_some() => {
+            let (way, ms) = (asked.bypass.as_deref().unwrap_or_default(), round_trip.as_secs_f64() * 1000.0);
+            let (why, next) = asked.no_path.as_ref().map_or(("", ""), |no| (&no.why, &no.next));
+            Check::ok(
+                name,
+                format!("{peer} answers ({way}) within {ms:.1} ms, but not directly: {why}; for a direct path, {next}"),
+            )
+        }
         _ if asked.endpoint.is_none() => Check::advised(
             name,
             format!("no address of {peer} is known here and it has not called"),

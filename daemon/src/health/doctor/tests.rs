@@ -55,6 +55,7 @@ fn ask(facts: &mut Facts, change: impl FnOnce(&mut PeerFindings)) {
     let mut asked = PeerFindings {
         peer: "h2".into(),
         endpoint: Some("192.0.2.2:51821".parse().unwrap()),
+        bypass: None,
         no_path: None,
         udp: Some(Udp::Answered { round_trip: Duration::from_micros(400) }),
         data: vec![Data { answered: 3, ..LOST }],

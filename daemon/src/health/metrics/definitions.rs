@@ -189,6 +189,18 @@ metrics! {
         PeerLoss = Gauge "overlay_peer_probe_loss" "ratio" ["peer"]
             "The share of the last 32 tunnel probes that were lost. Members only, after the first answer."
             manual: "Over the last 32 probes. Members only.";
+        PeerBypass = Gauge "overlay_peer_bypass_info" "" ["peer" "relay"]
+            "1 for a member without a direct path. The label names its relay, and is empty if it is reached over TCP."
+            manual: "Always 1. `relay` is empty for a member that is reached over TCP. Only on a host that lacks a direct path.";
+        RelayedDatagrams = Counter "overlay_relay_forwarded" "datagrams" []
+            "WireGuard datagrams that this host has relayed for others."
+            manual: "Relayed for other members.";
+        RelayedBytes = Counter "overlay_relay_forwarded" "bytes" []
+            "The bytes of those datagrams."
+            manual: "Their bytes.";
+        RelayStreams = Gauge "overlay_relay_streams" "" []
+            "Open WebSockets that carry datagrams, in both directions."
+            manual: "Open WebSockets, whichever end called.";
         PeerHandshakeAge = Gauge "overlay_peer_handshake_age" "seconds" ["peer"]
             "Time since the last WireGuard handshake, from the first one on."
             manual: "A busy WireGuard tunnel has a handshake every two minutes, and an idle one has none.";

@@ -289,11 +289,14 @@ function drawChosen(peers) {
   if (!peer) return null;
   const node = state.nodes?.find(({ name }) => name === peer.name);
   const others = peer.endpoints.filter((endpoint) => endpoint !== peer.endpoint);
+  const way = peer.relay ? `through the relay ${peer.relay}` : `to ${peer.endpoint ?? 'no known address'}`;
   return make('div.chosen', { 'data-key': `chosen ${peer.name}`, role: 'region', 'aria-label': `Peer ${peer.name}` },
     make('h3', null, peer.name),
     facts([
       ['Prefixes', peer.subnets.join(', ')],
-      ['Way', `${ENCAPSULATIONS[peer.encapsulation] ?? peer.encapsulation} to ${peer.endpoint ?? 'no known address'}`],
+      ['Way', `${ENCAPSULATIONS[peer.encapsulation] ?? peer.encapsulation} ${way}${peer.over_tcp ? ', over TCP' : ''}`],
+      ['No direct path', peer.no_direct_path?.why],
+      ['To get one', peer.no_direct_path?.next],
       ['Other addresses', others.join(', ')],
       ['Authenticated', peer.authenticated ? 'yes' : 'no'],
       ['Last handshake', peer.handshake_age_ms !== null && `${span(peer.handshake_age_ms)} ago`],

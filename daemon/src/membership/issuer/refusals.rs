@@ -80,8 +80,7 @@ pub(super) fn private_only(endpoints: &[SocketAddr]) -> Option<String> {
     let shown: Vec<String> = endpoints.iter().map(ToString::to_string).collect();
     endpoints.iter().all(|endpoint| is_private(endpoint.ip())).then(|| {
         format!(
-            "the token has private addresses only ({}): for hosts of other networks write this host's public address beside the \
-             private one as node.endpoints, `overlayctl config reload`, and invite again",
+            "the token has private addresses only ({}): a host of another network joins with `--at` and this host's public address",
             shown.join(", ")
         )
     })

@@ -75,7 +75,7 @@ impl Standby {
     async fn join_as_node(&self, token: &SecretText) -> Result<CustodyResponse, ApiError> {
         let mut text = self.text.lock().await;
         let (config, identity) = self.prepare(&mut text)?;
-        match join(token.reveal(), &identity, ANY_NAME, &config).await {
+        match join((token.reveal(), None), &identity, ANY_NAME, &config).await {
             Ok(saved) => self.become_node(&text, saved, &identity).await.map(|()| CustodyResponse::Done),
             Err(error) if is_refusal(&error, JoinRefusal::Revoked) => {
                 leave(&self.store, &config, false).and(Err(error))

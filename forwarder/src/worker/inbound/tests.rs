@@ -66,12 +66,12 @@ fn damaged_packet_of_a_foreign_peer_is_not_joined() {
     let joined = |kind, second: &[u8]| {
         let (ours, mut theirs) = tunnels(now);
         let snapshot = snapshot(kind, Some(ours));
-        let mut inbound = worker(ServiceTable::default(), now).inbound;
+        let Worker { mut inbound, mut transmitter, .. } = worker(ServiceTable::default(), now);
         let mut turn = Turn::new(&snapshot, now);
         for packet in [&segment(1, 100)[..], second] {
             let mut sealed = [0; 300];
             let len = theirs.seal(packet, &mut sealed).expect("a session");
-            inbound.take_udp(&mut turn, &message(&sealed[..len]), Joining::Tcp);
+            inbound.take_udp(&mut turn, &message(&sealed[..len]), Joining::Tcp, &mut transmitter);
         }
         inbound.coalescer.entries().iter().map(|entry| entry.segments).collect::<Vec<_>>()
     };

@@ -168,7 +168,13 @@ impl Gossip {
             RecordKind::ISSUER,
             RecordKind::REISSUED,
         ];
-        let is_kept = |key: RecordKey| kept.contains(&key.kind) || key == document_key(key.owner, RecordKind::POLICY);
+        // A host without UDP must know the listeners before it hears any member.
+        let listens = |host| self.transport.peers.get(&host).is_some_and(|peer| peer.reach.stream_port != 0);
+        let is_kept = |key: RecordKey| {
+            kept.contains(&key.kind)
+                || key == document_key(key.owner, RecordKind::POLICY)
+                || key.kind == RecordKind::REACH && listens(key.owner)
+        };
         self.store.iter().filter(|record| is_kept(record.key)).cloned().collect()
     }
 

@@ -7,11 +7,14 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::envelope::Envelope;
 use overlay_wire::gossip::message::DIGEST_BUCKETS;
 use overlay_wire::gossip::{Message, PlainStatus};
+use overlay_wire::relay::{FROM_RELAY, HELLO, TO_RELAY};
 
 use crate::crypto::Sealed;
+use crate::gossip::bypass_state::{Aim, Bypass, Path};
+use crate::gossip::join_origin::{JoinOrigin, Way};
 use crate::gossip::spread::VersionList;
 use crate::gossip::view::{DownReason, GossipEvent, MemberState};
-use crate::gossip::{Gossip, detect, paths, sources, spread, verdicts};
+use crate::gossip::{Gossip, bypass, detect, paths, punch, sources, spread, verdicts};
 
 impl Gossip {
     /// Handles a datagram from the underlay. One that fails authentication is counted and silently dropped.
@@ -28,14 +31,20 @@ impl Gossip {
             IpAddr::V6(_) => from,
         };
         match Envelope::parse(bytes) {
-            Err(_) => self.transport.outbox.counters.malformed += 1,
+            Err(_) => match bytes.first() {
+                Some(&(TO_RELAY | FROM_RELAY)) => self.handle_relayed(from, bytes, now),
+                Some(&HELLO) => self.handle_hello(from, bytes, now),
+                _ => self.transport.outbox.counters.malformed += 1,
+            },
             Ok(Envelope::Sealed { header, tag, nonce, ciphertext }) => {
-                self.handle_sealed(from, tag, &Sealed { header, nonce, ciphertext }, now);
+                self.handle_sealed(Path::of(from), tag, &Sealed { header, nonce, ciphertext }, now);
             }
             Ok(Envelope::Introduce { header, ephemeral, nonce, ciphertext }) => {
                 self.handle_introduce(from, &ephemeral, &Sealed { header, nonce, ciphertext }, now);
             }
-            Ok(Envelope::Join { .. }) => self.handle_join(from, bytes, now),
+            Ok(Envelope::Join { token, .. }) => {
+                self.handle_join(JoinOrigin { address: from, way: Way::Here(own) }, &token, bytes, now);
+            }
             // A joiner has its own state machine, so a member is never waiting for this answer.
             Ok(Envelope::JoinAck { .. }) => self.transport.outbox.counters.unknown_sender += 1,
             Ok(Envelope::IntroduceAck { header, tag, box_key, nonce, ciphertext }) => {
@@ -46,14 +55,19 @@ impl Gossip {
         self.transport.peers.reindex_timers();
     }
 
-    fn handle_sealed(&mut self, from: SocketAddr, tag: [u8; 8], sealed: &Sealed<'_>, now: Instant) {
+    pub(super) fn handle_sealed(&mut self, from: Path, tag: [u8; 8], sealed: &Sealed<'_>, now: Instant) {
         let Some((host, opened)) = self.transport.open(tag, sealed, now) else { return };
-        self.transport.heard_from(host, from, now);
         let message = Message::decode(&opened.message);
-        // Path probes and their answers test a path other than the one in use.
-        let moves = !matches!(message, Ok(Message::PathProbe { .. } | Message::PathAck { .. }));
-        if opened.is_newest && moves {
-            paths::follow(&mut self.transport, host, from, now);
+        if let Path::Direct(from) = from {
+            self.transport.heard_from(host, from, now);
+            // Path probes and their answers test a path other than the one in use.
+            let moves = !matches!(message, Ok(Message::PathProbe { .. } | Message::PathAck { .. }));
+            if opened.is_newest && moves {
+                paths::follow(&mut self.transport, host, from, now);
+            }
+            if matches!(message, Ok(Message::Probe { .. } | Message::PathProbe { .. })) {
+                punch::handle_direct_datagram(&mut self.transport, host, from, now);
+            }
         }
         match message {
             Ok(message) => self.handle_message(host, from, message, now),
@@ -61,7 +75,7 @@ impl Gossip {
         }
     }
 
-    fn handle_message(&mut self, host: HostId, from: SocketAddr, message: Message, now: Instant) {
+    fn handle_message(&mut self, host: HostId, from: Path, message: Message, now: Instant) {
         let is_answer = matches!(message, Message::Ack { .. } | Message::PathAck { .. });
         let transport = &mut self.transport;
         match message {
@@ -70,7 +84,9 @@ impl Gossip {
             Message::IndirectProbe { nonce, target } => {
                 self.detector.handle_indirect_probe(transport, host, nonce, target, now)
             }
-            Message::IndirectAck { nonce, target } => detect::handle_indirect_ack(&mut transport.peers, nonce, target),
+            Message::IndirectAck { nonce, target } => {
+                detect::handle_indirect_ack(&mut transport.peers, host, nonce, target)
+            }
             Message::Digest(hashes) => self.handle_digest(host, &hashes, now),
             Message::Versions { bucket, after, through, entries } => {
                 let list = VersionList { bucket, after, through, entries };
@@ -109,16 +125,52 @@ impl Gossip {
             Message::Labels(message) => self.handle_label_message(host, message, now),
             Message::Pods(message) => self.pods.handle_message(transport, &self.store, host, message, now),
             Message::Pieces(message) => self.handle_piece_message(host, message, now),
-            Message::PathProbe { nonce } => paths::handle_path_probe(transport, host, from, nonce),
-            Message::PathAck { nonce, observed } => {
-                if paths::handle_path_ack(transport, host, from, nonce, observed, now) {
-                    self.note_observed(host, observed, now);
-                }
-            }
+            Message::PathProbe { nonce } => self.handle_path_probe(host, from, nonce, now),
+            Message::PathAck { nonce, observed } => self.handle_path_ack(host, from, (nonce, observed), now),
+            Message::Reach(message) => self.handle_reach_message(host, message, now),
             Message::Certificate { nonce, certificate } => self.handle_certificate(nonce, *certificate, now),
         }
         if !is_answer {
             self.transport.prompt_probe(host, now);
+        }
+    }
+
+    fn handle_path_probe(&mut self, host: HostId, from: Path, nonce: u64, now: Instant) {
+        paths::handle_path_probe(&mut self.transport, host, from, nonce);
+        let (Path::Bypass(bypass), Some(peer)) = (from, self.transport.peers.get_mut(&host)) else { return };
+        match bypass {
+            Bypass::Relay(relay) => peer.bypass.helper = Some(relay),
+            Bypass::Stream(stream) => peer.bypass.stream = Some(stream),
+        }
+        // The member has lost its path, and so this host's may be gone too.
+        if peer.is_failing() {
+            peer.seek_bypass(now);
+        } else {
+            detect::handle_suspect(&mut self.transport, host, now);
+        }
+    }
+
+    fn handle_path_ack(&mut self, host: HostId, from: Path, answer: (u64, Option<SocketAddr>), now: Instant) {
+        let (transport, (nonce, observed)) = (&mut self.transport, answer);
+        let trial = transport.peers.get_mut(&host).and_then(|peer| peer.bypass.take_trial(nonce, from, now));
+        match (from, trial) {
+            (Path::Bypass(found), Some(trial)) if bypass::handle_answer(transport, host, found, trial, now) => {
+                self.member_answers(host, now);
+                spread::answer_wants(&mut self.transport, &self.store, host, now);
+            }
+            (Path::Bypass(_), _) => {}
+            (Path::Direct(from), Some(trial)) => {
+                let round_trip = now.saturating_duration_since(trial.sent);
+                if punch::handle_direct_answer(transport, host, from, round_trip, now) {
+                    self.member_answers(host, now);
+                }
+                self.note_observed(host, observed, now);
+            }
+            (Path::Direct(from), None) => {
+                if paths::handle_path_ack(transport, host, from, nonce, observed, now) {
+                    self.note_observed(host, observed, now);
+                }
+            }
         }
     }
 
@@ -142,9 +194,14 @@ impl Gossip {
         }
         self.accept_record(content.record, now);
         self.contacts.answer_introduce(&mut self.transport, &self.store, &introducer);
-        self.transport.heard_from(introducer.host, from, now);
-        self.transport.move_endpoint(introducer.host, from);
-        self.transport.prompt_probe(introducer.host, now);
+        if let stream @ Path::Bypass(_) = Path::of(from) {
+            bypass::try_path(&mut self.transport, introducer.host, stream, Aim::Replace, now);
+        } else {
+            self.transport.heard_from(introducer.host, from, now);
+            self.transport.move_endpoint(introducer.host, from);
+            self.transport.prompt_probe(introducer.host, now);
+            punch::handle_direct_datagram(&mut self.transport, introducer.host, from, now);
+        }
         // It had lost touch with this host, and may have forgotten who subscribes.
         self.pods.confirm(&mut self.transport, &self.store, introducer.host, now);
     }
@@ -165,7 +222,17 @@ impl Gossip {
         let Some(peer) = self.transport.peers.get_mut(&host) else { return };
         // Accept one answer per INTRODUCE: a duplicate no longer finds a pending entry.
         peer.contact.pending.clear();
-        peer.measure(now.saturating_duration_since(sent));
+        if let stream @ Path::Bypass(_) = Path::of(from) {
+            return bypass::try_path(&mut self.transport, host, stream, Aim::Replace, now);
+        }
+        let round_trip = now.saturating_duration_since(sent);
+        if peer.bypass.in_use.is_some() {
+            if punch::handle_direct_answer(&mut self.transport, host, from, round_trip, now) {
+                self.member_answers(host, now);
+            }
+            return;
+        }
+        peer.measure(round_trip);
         if peer.endpoint != Some(from) {
             // The current probe went to the old address.
             peer.probe = None;
@@ -177,34 +244,26 @@ impl Gossip {
         self.transport.prompt_probe(host, now);
     }
 
-    /// Only applies the rate limit; the issuer handles the JOIN itself.
-    fn handle_join(&mut self, from: SocketAddr, datagram: &[u8], now: Instant) {
-        if !self.issuer.is_issuer() || self.issuer.is_clock_doubted(&self.trust, &self.transport.peers, now) {
-            self.transport.outbox.counters.unknown_sender += 1;
-        } else if self.contacts.allow_join(from, now) {
-            self.transport.outbox.emit(GossipEvent::JoinReceived { from, datagram: datagram.to_vec() });
-        } else {
-            self.transport.outbox.counters.rate_limited += 1;
-        }
-    }
-
     fn handle_ack(
         &mut self,
         host: HostId,
-        from: SocketAddr,
+        from: Path,
         nonce: u64,
         plain: PlainStatus,
         observed: Option<SocketAddr>,
         now: Instant,
     ) {
         detect::note_plain(&mut self.transport, host, plain);
+        if let (Path::Direct(_), Some(peer)) = (from, self.transport.peers.get_mut(&host)) {
+            peer.bypass.answered_directly = Some(now);
+        }
         if let Some(round_trip) = self.questions.handle_ack(host, nonce, now) {
             self.member_answers(host, now);
             self.transport.outbox.emit(GossipEvent::CheckAnswered { host, round_trip });
             return;
         }
         let Some(round) = self.detector.handle_ack(&mut self.transport, host, from, nonce, now) else { return };
-        self.note_observed(host, observed, now);
+        self.note_observed(host, observed.filter(|_| from.direct().is_some()), now);
         self.member_answers(host, now);
         round.finish(&mut self.transport, now);
         spread::answer_wants(&mut self.transport, &self.store, host, now);

@@ -158,7 +158,7 @@ impl Gossip {
         }
     }
 
-    /// Applies a newly stored record that affects membership, the policy or a document.
+    /// Applies a newly stored record that affects membership, the policy, a document or the ways to a member.
     pub(super) fn note_membership_record(&mut self, key: RecordKey, now: Instant) {
         match key.kind {
             RecordKind::CERTIFICATE => {
@@ -172,6 +172,7 @@ impl Gossip {
             }
             RecordKind::POLICY => self.refresh_policy(),
             RecordKind::DOCUMENT => self.note_document(key, now),
+            RecordKind::REACH => self.note_reach(key, now),
             RecordKind::REISSUED => self.note_reissued(key, now),
             _ => {}
         }

@@ -14,6 +14,7 @@ mod pods;
 mod policy;
 mod reachability;
 mod records;
+mod relays;
 mod report;
 mod succession;
 mod timers;

@@ -7,9 +7,10 @@ use std::time::Instant;
 use overlay_wire::gossip::{Message, PlainStatus, TraceAnswer, TracedPacket};
 use overlay_wire::{HostId, Prefix};
 
+use crate::gossip::bypass_state::Aim;
 use crate::gossip::paths::DataPath;
 use crate::gossip::reflexive::ReflexiveUse;
-use crate::gossip::{Gossip, detect, paths};
+use crate::gossip::{Gossip, bypass, detect, paths};
 
 impl Gossip {
     /// Sets whether this host is willing to carry a member's packets unencrypted. The status is sent along with probes.
@@ -21,6 +22,7 @@ impl Gossip {
     /// address.
     pub fn probe_now(&mut self, now: Instant) {
         detect::probe_now(&mut self.transport, now);
+        self.search_again(now);
     }
 
     /// Tells every reachable member that this host is stopping.
@@ -39,7 +41,9 @@ impl Gossip {
     /// Reports the state of the data path to a member; call it about once a second. If gossip gets through but packets
     /// do not, the member's other addresses are tried, and the first to answer is used.
     pub fn note_data_path(&mut self, member: HostId, found: DataPath, now: Instant) {
-        paths::note_data_path(&mut self.transport, member, found, now);
+        if paths::note_data_path(&mut self.transport, member, found, now) {
+            bypass::try_other_relays(&mut self.transport, member, Aim::Replace, now);
+        }
     }
 
     /// Asks a member for an answer right now: by a probe where the two share keys, and by first contact where it is not
@@ -110,6 +114,12 @@ impl Gossip {
         let (Some(address), Some(peer)) = (observed, self.transport.peers.get_mut(&host)) else { return };
         peer.observed = Some(address);
         self.reflexive.observe(host, address, &self.publisher.own().endpoints, self.tables.rib(), now);
+        // An issuer's next token may be made at once, and needs the address.
+        let is_new =
+            self.reflexive.endpoints().is_empty() && !self.reflexive.is_own(address, &self.publisher.own().endpoints);
+        if is_new && self.issuer.is_issuer() {
+            self.refresh_reflexive(now);
+        }
     }
 
     /// Publishes the observed addresses if the accepted set has changed.
@@ -117,6 +127,7 @@ impl Gossip {
         let own = &self.publisher.own().endpoints;
         if self.reflexive.update(&self.transport.peers, &mut self.transport.outbox, own, now) {
             self.publish_host(now);
+            self.search_again(now);
         }
     }
 }

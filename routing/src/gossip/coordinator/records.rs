@@ -10,7 +10,7 @@ use crate::gossip::store::{Freshness, Merge, Store};
 use crate::gossip::validation::is_valid_body;
 use crate::gossip::verdicts::is_judged;
 use crate::gossip::view::GossipEvent;
-use crate::gossip::{Gossip, membership, paths, sources};
+use crate::gossip::{Gossip, membership, paths, punch, sources};
 use crate::rib::ForeignPrefixes;
 
 /// The delay before members are asked about a new record, which gives its push time to arrive.
@@ -29,6 +29,7 @@ impl Gossip {
     /// When the record does not fit. Nothing changes in that case.
     pub fn set_own_host(&mut self, own: OwnHost, now: Instant) -> Result<(), GossipError> {
         let body = self.host_body(&own)?;
+        self.transport.relaying.features = own.features;
         self.publisher.set_own(own);
         self.tables.invalidate();
         self.publish(self.local.key(RecordKind::HOST), body, now);
@@ -121,8 +122,8 @@ impl Gossip {
         }
         let key = record.key;
         let is_host = record.key.kind == RecordKind::HOST;
-        if is_host {
-            paths::seek_moved(&mut self.transport.peers, &record, now);
+        if is_host && paths::seek_moved(&mut self.transport.peers, &record, now) {
+            self.transport.peers.get_mut(&key.owner).into_iter().for_each(|peer| punch::search_again(peer, now));
         }
         let run = |store: &Store| is_host.then(|| store.host_body(key.owner)).flatten().map(|body| body.box_key);
         let run_before = run(&self.store);

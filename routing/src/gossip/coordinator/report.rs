@@ -126,6 +126,8 @@ impl Gossip {
             since: peer.since,
             down_reason: peer.down_reason,
             endpoint: peer.address(),
+            bypass: peer.bypass.current(),
+            stream_port: peer.reach.stream_port,
             candidates: peer.candidates(),
             validated_source: peer.validated_source,
             observed: peer.observed,

@@ -13,13 +13,14 @@ use overlay_wire::gossip::{IdentitiesBody, NamesBody, Record, RecordKind};
 use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
 
-use crate::gossip::Gossip;
+use crate::gossip::bypass_state::Bypass;
 use crate::gossip::config::{GossipConfig, GossipError};
 use crate::gossip::documents::document_key;
 use crate::gossip::peer::{Outcomes, Peer};
 use crate::gossip::reflexive::Reflexive;
 use crate::gossip::saved::{Blob, LEAD, SavedDocument, SavedGossip, SavedMember, SentRecords, before};
 use crate::gossip::view::{MemberState, Sharing, Standing};
+use crate::gossip::{Gossip, punch};
 
 impl Gossip {
     /// Saves this run for a successor. Records and documents that `sent` already has are left out.
@@ -152,6 +153,7 @@ impl Gossip {
             validated_source: peer.validated_source,
             observed: peer.observed,
             near: peer.paths.near,
+            bypass: peer.bypass.current(),
             silent_for: peer.last_heard.map(|at| now.saturating_duration_since(at)),
             rtt: peer.rtt,
             rounds: peer.rounds.save(),
@@ -164,6 +166,7 @@ impl Gossip {
     }
 
     fn load_member(&mut self, saved: &SavedMember, now: Instant) {
+        let leads = self.local.host < saved.host;
         let Some(peer) = self.transport.peers.get_mut(&saved.host) else { return };
         // Its next probe verifies a suspect again.
         peer.state = if saved.state == MemberState::Suspect { MemberState::Up } else { saved.state };
@@ -177,6 +180,12 @@ impl Gossip {
             peer.frozen.clone_from(&saved.frozen);
         }
         (peer.endpoint, peer.source, peer.paths.near) = (saved.endpoint, saved.source, saved.near);
+        peer.bypass.end();
+        if let Some(bypass) = saved.bypass {
+            punch::begin_search(peer, leads, now);
+            peer.bypass.in_use = Some((bypass, now));
+            peer.bypass.next_compare = matches!(bypass, Bypass::Relay(_)).then_some(now);
+        }
         (peer.validated_source, peer.observed) = (saved.validated_source, saved.observed);
         (peer.last_heard, peer.rtt) = (saved.silent_for.map(|age| before(now, age)), saved.rtt);
         (peer.plain_ours, peer.plain_heard, peer.plain_theirs) =

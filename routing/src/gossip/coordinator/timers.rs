@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::gossip::TICK;
-use crate::gossip::{Gossip, detect, paths, spread};
+use crate::gossip::{Gossip, bypass, detect, paths, punch, spread};
 
 /// If a timer fires this late, the process must have been stalled.
 const STALL: Duration = Duration::from_secs(2);
@@ -33,6 +33,10 @@ impl Gossip {
             if self.transport.peers.get(&host).is_some_and(|peer| due(peer.contact.next)) {
                 self.contacts.send_introduce(&mut self.transport, &self.store, host, now);
             }
+            if self.transport.peers.get(&host).is_some_and(|peer| due(peer.bypass.next_seek)) {
+                bypass::rescue(&mut self.transport, host, self.contacts.crowd(), now);
+            }
+            punch::handle_timeout(&mut self.transport, &self.reflexive, host, now);
         }
         if due(self.spreader.poll_timeout()) {
             self.spreader.push_tick(&mut self.transport, &self.store, now);
@@ -86,6 +90,7 @@ impl Gossip {
         self.renewal_tick(now);
         self.issuer.catch_up_tick(&self.transport.peers, now);
         self.refresh_reflexive(now);
+        self.relays_tick(now);
         self.tables.follow_gateways(&self.transport.peers, now);
         paths::near_tick(&mut self.transport, &self.links, now);
         paths::return_tick(&mut self.transport, now);

@@ -479,7 +479,7 @@ fn records_asked_for_with_another_host_as_sender_are_not_sent_to_it() {
     let mut sent: Vec<usize> = Vec::new();
     for question in &questions {
         let gossip = &mut sim.nodes[liar].gossip;
-        gossip.transport.send_to(host, question, address(asked));
+        gossip.transport.send_with_ttl(host, question, address(asked), 0);
         let question = gossip.poll_transmit().expect("a channel").bytes;
         let gossip = &mut sim.nodes[asked].gossip;
         gossip.handle_datagram(victim, &question, now);

@@ -542,7 +542,7 @@ fn behind_a_nat_nobody_is_left_without_a_datagram_for_long() {
         );
         std::iter::from_fn(|| gossip.poll_transmit()).map(|sent| sent.to).collect::<BTreeSet<_>>().len()
     };
-    assert_eq!(kept_open(&mut sim, 0, 20), 0, "rounds were made lately");
+    assert_eq!(kept_open(&mut sim, 0, 10), 0, "rounds were made lately");
     let (neighbour, inside) = (sim.id(1), sim.nodes[0].address);
     let sees_us_at = |sim: &mut Sim, seen| {
         std::mem::replace(
@@ -551,10 +551,10 @@ fn behind_a_nat_nobody_is_left_without_a_datagram_for_long() {
         )
     };
     let outside = sees_us_at(&mut sim, Some(inside));
-    assert_eq!(kept_open(&mut sim, 0, 26), 1, "no NAT stands between it and the one that sees its own address");
+    assert_eq!(kept_open(&mut sim, 0, 16), 1, "no NAT stands between it and the one that sees its own address");
     sees_us_at(&mut sim, outside);
-    assert_eq!(kept_open(&mut sim, 0, 26), 1, "the other was sent to just now");
-    assert_eq!(kept_open(&mut sim, 2, 26), 0, "no NAT stands in front of it");
+    assert_eq!(kept_open(&mut sim, 0, 16), 1, "the other was sent to just now");
+    assert_eq!(kept_open(&mut sim, 2, 16), 0, "no NAT stands in front of it");
 }
 
 /// The addresses that the first host publishes over time, while 23 members take turns reporting where they see it, four

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use overlay_wire::gossip::Grant;
+use overlay_wire::relay::HEADER_BYTES;
 use overlay_wire::{Encapsulation, HostId, Mtu, Prefix};
 use rand_chacha::ChaCha20Rng;
 use rand_core::{RngCore, SeedableRng};
@@ -48,6 +49,8 @@ pub(crate) struct Nat {
     pub(crate) kind: NatKind,
     /// Port outside and remote end of each mapping.
     mappings: Vec<(u16, SocketAddr)>,
+    /// When each remote end last sent or was sent something. Only [`NatKind::Unfiltered`] forgets.
+    used: BTreeMap<SocketAddr, Instant>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,19 +59,30 @@ pub(crate) enum NatKind {
     EndpointIndependent,
     /// Another port for each remote end.
     Symmetric,
+    /// One port, except for a remote end that has sent first. It forgets after 30 s, and is two hops from other routers.
+    Unfiltered,
 }
 
 impl Nat {
     pub(crate) fn new(ip: IpAddr, kind: NatKind) -> Self {
-        Self { ip, kind, mappings: Vec::new() }
+        Self { ip, kind, mappings: Vec::new(), used: BTreeMap::new() }
     }
 
-    fn outside(&mut self, from: SocketAddr, to: SocketAddr) -> SocketAddr {
+    /// Notes a datagram from or to a remote end, and returns whether that was known.
+    fn track(&mut self, remote: SocketAddr, now: Instant) -> bool {
+        let is_known = self.used.insert(remote, now).is_some_and(|at| now - at < Duration::from_secs(30));
+        self.mappings.retain(|(_, other)| is_known || *other != remote || self.kind != NatKind::Unfiltered);
+        is_known
+    }
+
+    fn outside(&mut self, from: SocketAddr, to: SocketAddr, now: Instant) -> SocketAddr {
+        let has_sent_first = self.track(to, now);
         let known = self.mappings.iter().find(|(_, remote)| *remote == to).map(|(port, _)| *port);
         let port = known.unwrap_or_else(|| {
             let port = match self.kind {
                 NatKind::EndpointIndependent => from.port(),
-                NatKind::Symmetric => 20_000 + self.mappings.len() as u16,
+                NatKind::Unfiltered if !has_sent_first => from.port(),
+                NatKind::Symmetric | NatKind::Unfiltered => 20_000 + self.mappings.len() as u16,
             };
             self.mappings.push((port, to));
             port
@@ -84,6 +98,8 @@ pub(crate) struct Sim {
     pub(crate) loss_percent: u32,
     pub(crate) duplicate_percent: u32,
     pub(crate) delay: (Duration, Duration),
+    /// The delay that is added to what a node sends.
+    pub(crate) lag: BTreeMap<usize, Duration>,
     /// Ordered pairs of nodes between which nothing passes.
     pub(crate) cut: BTreeSet<(usize, usize)>,
     /// Addresses that nothing reaches and nothing leaves.
@@ -144,6 +160,7 @@ impl Sim {
             loss_percent: 0,
             duplicate_percent: 0,
             delay: (Duration::from_micros(200), Duration::from_micros(800)),
+            lag: BTreeMap::new(),
             cut: BTreeSet::new(),
             dead: BTreeSet::new(),
             sent: Vec::new(),
@@ -283,6 +300,8 @@ impl Sim {
         if self.dead.contains(&from) || self.dead.contains(&to) {
             return;
         }
+        let nats = self.nodes.iter_mut().filter_map(|node| node.nat.as_mut());
+        nats.filter(|nat| nat.ip == to.ip() && to.port() == 51821).for_each(|nat| _ = nat.track(from, now));
         let gets_in = |node: &Node| match &node.nat {
             Some(nat) => nat.ip == to.ip() && nat.mappings.contains(&(to.port(), from)),
             None => node.address == to || node.others.contains(&to),
@@ -306,13 +325,13 @@ impl Sim {
     }
 
     fn carry(&mut self, index: usize, transmit: Transmit) {
-        assert!(transmit.bytes.len() <= 1232, "a datagram of {} bytes", transmit.bytes.len());
+        assert!(transmit.bytes.len() <= 1232 + HEADER_BYTES, "a datagram of {} bytes", transmit.bytes.len());
         let node = &mut self.nodes[index];
         let own = node.source_of(&transmit);
-        let from = node.nat.as_mut().map_or(own, |nat| nat.outside(own, transmit.to));
+        let from = node.nat.as_mut().map_or(own, |nat| nat.outside(own, transmit.to, self.now));
         let to_index = self.nodes.iter().position(|node| node.address == transmit.to);
         self.sent.push((from, transmit.to, transmit.bytes.clone()));
-        if to_index.is_some_and(|to| self.cut.contains(&(index, to))) {
+        if to_index.is_some_and(|to| self.cut.contains(&(index, to))) || (1..=2).contains(&transmit.ttl) {
             return;
         }
         let copies = 1 + u32::from(self.rng.next_u32() % 100 < self.duplicate_percent);
@@ -321,7 +340,8 @@ impl Sim {
                 continue;
             }
             let spread = (self.delay.1 - self.delay.0).as_micros().max(1) as u64;
-            let at = self.now + self.delay.0 + Duration::from_micros(self.rng.next_u64() % spread);
+            let lag = self.lag.get(&index).copied().unwrap_or_default();
+            let at = self.now + lag + self.delay.0 + Duration::from_micros(self.rng.next_u64() % spread);
             self.serial += 1;
             self.wire.insert((at, self.serial), (from, transmit.to, transmit.bytes.clone()));
         }

@@ -62,6 +62,8 @@ pub enum JoinDecision {
         datagram: Vec<u8>,
         /// Why the joiner is refused; `None` where it was admitted before.
         refusal: Option<JoinRefusal>,
+        /// Its certificate in that case.
+        certificate: Option<Box<SignedCertificate>>,
     },
     /// Save the state, commit, and send the resulting datagram.
     Admit {
@@ -104,7 +106,7 @@ impl Issuer {
             return JoinDecision::Silent(JoinSilence::Unauthenticated);
         };
         let refuse = |refusal| match self.sealed(&opened, &JoinAnswer::Refused(refusal), context) {
-            Some(datagram) => JoinDecision::Answer { datagram, refusal: Some(refusal) },
+            Some(datagram) => JoinDecision::Answer { datagram, refusal: Some(refusal), certificate: None },
             None => JoinDecision::Silent(JoinSilence::Malformed),
         };
         let host = opened.identity.host_id();
@@ -117,7 +119,9 @@ impl Issuer {
             // The answer was lost or the host is retrying. Send the same certificate without redeeming the token again.
             return match self.admission(entry, held, context).and_then(|answer| self.sealed(&opened, &answer, context))
             {
-                Some(datagram) => JoinDecision::Answer { datagram, refusal: None },
+                Some(datagram) => {
+                    JoinDecision::Answer { datagram, refusal: None, certificate: Some(Box::new(held.clone())) }
+                }
                 None => refuse(JoinRefusal::Unavailable),
             };
         }

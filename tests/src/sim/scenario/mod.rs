@@ -13,6 +13,7 @@ mod deciding;
 mod figures;
 mod healing;
 mod quiet;
+mod reaching;
 mod revoking;
 mod serving;
 mod spreading;
@@ -72,7 +73,7 @@ pub struct Scenario {
 }
 
 /// Every scenario.
-pub const SCENARIOS: [Scenario; 19] = [
+pub const SCENARIOS: [Scenario; 20] = [
     Scenario {
         name: "convergence",
         about: "one host changes its routes: how long until all others use them",
@@ -138,6 +139,11 @@ pub const SCENARIOS: [Scenario; 19] = [
         name: "pod-labels",
         about: "one of at least 32 nodes follows another's pods through a cut, restarts and an older member",
         run: subscribing::run,
+    },
+    Scenario {
+        name: "reach",
+        about: "three of four hosts are behind NAT, and a relay dies: every pair must talk, directly where it can",
+        run: reaching::run,
     },
     Scenario { name: "idle", about: "nothing happens: what each host sends", run: quiet::run },
     Scenario { name: "cold-start", about: "all hosts start for the first time within 10 s", run: starting::run_cold },

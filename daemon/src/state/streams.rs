@@ -1,0 +1,72 @@
+//! The state that the driver, the thread of the streams and `status` share.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use overlay_config::Proxy;
+use overlay_routing::gossip::{MAX_MEMBERS, StreamTarget};
+use overlay_wire::HostId;
+use overlay_wire::relay::StreamId;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+/// The streams that this host should open.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct StreamOrders {
+    pub(crate) targets: Vec<StreamTarget>,
+    pub(crate) proxy: Option<Proxy>,
+}
+
+/// The other end of a stream.
+#[derive(Debug, Clone)]
+pub(crate) struct StreamEnd {
+    pub(crate) remote: SocketAddr,
+    pub(crate) proxy: Option<Proxy>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct StreamBoard {
+    pub(crate) orders: watch::Sender<StreamOrders>,
+    open: Mutex<BTreeMap<StreamId, StreamEnd>>,
+    /// Why the last call failed: for each listener, and under `None` for those known only by address.
+    failures: Mutex<BTreeMap<Option<HostId>, String>>,
+}
+
+/// A stream's place on the board.
+pub(crate) struct Entry<'a>(&'a StreamBoard, StreamId);
+
+impl StreamBoard {
+    pub(crate) fn enter(&self, stream: StreamId, end: StreamEnd) -> Entry<'_> {
+        self.open.lock().insert(stream, end);
+        Entry(self, stream)
+    }
+
+    /// The other end of a stream; `None` if it has ended, or is a predecessor's.
+    pub(crate) fn end_of(&self, stream: StreamId) -> Option<StreamEnd> {
+        self.open.lock().get(&stream).cloned()
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.open.lock().len()
+    }
+
+    pub(crate) fn note_failure(&self, listener: Option<HostId>, why: String) {
+        let failures = &mut *self.failures.lock();
+        if failures.len() >= MAX_MEMBERS {
+            failures.clear();
+        }
+        failures.insert(listener, why);
+    }
+
+    /// Why the last call to a member failed, and the last one to an address.
+    pub(crate) fn failure(&self, member: HostId) -> Option<String> {
+        let failures = self.failures.lock();
+        [None, Some(member)].iter().filter_map(|key| failures.get(key).cloned()).reduce(|all, why| all + "; " + &why)
+    }
+}
+
+impl Drop for Entry<'_> {
+    fn drop(&mut self) {
+        self.0.open.lock().remove(&self.1);
+    }
+}

@@ -1,0 +1,165 @@
+//! Passes datagrams between one WebSocket and the daemon's UDP port.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use futures_util::stream::{SplitSink, SplitStream};
+use futures_util::{SinkExt as _, StreamExt as _};
+use overlay_forwarder::underlay::socket::grow_receive_buffer;
+use overlay_wire::HostId;
+use overlay_wire::gossip::envelope::{MAX_DATAGRAM_BYTES, SEALED};
+use overlay_wire::relay::{HELLO, STREAM_HOST, StreamId, hello};
+use tokio::net::UdpSocket;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout};
+use tokio_tungstenite::tungstenite::{Error, Message};
+
+use super::socket::{MAX_MESSAGE_BYTES, WebSocket};
+use crate::process::halt::{Halt, halted};
+use crate::state::streams::{StreamBoard, StreamEnd};
+
+/// The listener's request to open another stream, because a successor has taken over.
+const MOVE: &str = "move";
+const PING_EVERY: Duration = Duration::from_secs(3);
+/// A stream on which nothing arrives for this long is dead.
+const SILENCE: Duration = Duration::from_secs(10);
+/// The queue towards the other end. It holds two runs of datagrams and a little more.
+const QUEUE_BYTES: usize = 512 << 10;
+/// The most datagrams that are written together.
+const BATCH: usize = 64;
+/// The messages and the time that a caller has until it is known.
+const STRANGER_MESSAGES: u32 = 32;
+const STRANGER_TIME: Duration = Duration::from_secs(20);
+
+/// The facts of this host that every stream needs.
+#[derive(Debug)]
+pub(super) struct Local {
+    pub(super) host: HostId,
+    /// The daemon's UDP port, and the mark of its sockets.
+    pub(super) port: u16,
+    pub(super) mark: u32,
+    pub(super) board: Arc<StreamBoard>,
+    pub(super) halt: watch::Receiver<Halt>,
+}
+
+/// This host's end of a stream.
+#[derive(Debug)]
+pub(super) enum Side {
+    /// It has called, and expects one of these members.
+    Caller(Vec<HostId>),
+    Listener,
+}
+
+/// The state of a stream that its owner watches.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    has_sealed: AtomicBool,
+    pub(super) asked_to_move: Notify,
+}
+
+impl Progress {
+    /// Whether the other end is a member. Gossip seals datagrams for nobody else.
+    pub(super) fn is_known(&self) -> bool {
+        self.has_sealed.load(Relaxed)
+    }
+}
+
+/// Carries datagrams until the stream ends, and returns why it did.
+pub(super) async fn carry(
+    socket: WebSocket,
+    (side, end): (Side, StreamEnd),
+    local: Arc<Local>,
+    progress: Arc<Progress>,
+) -> io::Error {
+    let carried = async {
+        let udp = UdpSocket::bind((STREAM_HOST, 0)).await?;
+        socket2::SockRef::from(&udp).set_mark(local.mark)?;
+        udp.connect(SocketAddr::from((Ipv4Addr::LOCALHOST, local.port))).await?;
+        grow_receive_buffer(&udp, QUEUE_BYTES);
+        udp.writable().await?;
+        let _entry = local.board.enter(StreamId(udp.local_addr()?.port()), end);
+        let (mut sink, source) = socket.split();
+        if let Side::Caller(_) = side {
+            sink.send(Message::binary(hello(local.host))).await.map_err(io::Error::other)?;
+        }
+        tokio::select! {
+            ended = send(sink, &udp, (&side, &local), &progress) => ended,
+            ended = receive(source, &udp, &side, &progress) => ended,
+        }
+    };
+    let ended: io::Result<std::convert::Infallible> = carried.await;
+    let Err(error) = ended;
+    error
+}
+
+async fn send<T>(
+    mut sink: SplitSink<WebSocket, Message>,
+    udp: &UdpSocket,
+    (side, local): (&Side, &Local),
+    progress: &Progress,
+) -> io::Result<T> {
+    let (mut buffer, mut pings) = (vec![0; MAX_MESSAGE_BYTES], tokio::time::interval(PING_EVERY));
+    pings.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut may_move = matches!(side, Side::Listener);
+    loop {
+        let first = tokio::select! {
+            received = udp.recv(&mut buffer) => match received {
+                Ok(len) => Message::binary(buffer[..len].to_vec()),
+                // An earlier datagram found the daemon's port closed.
+                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => continue,
+                Err(error) => return Err(error),
+            },
+            _ = pings.tick() => {
+                // The first tick is at once. A busy listener may have dropped an earlier INTRODUCE.
+                if let (Side::Caller(expected), false) = (side, progress.is_known()) {
+                    expected.iter().for_each(|member| _ = udp.try_send(&hello(*member)));
+                }
+                Message::Ping(Default::default())
+            }
+            halt = halted(&local.halt), if may_move => {
+                may_move = false;
+                if halt == Halt::Gently { Message::text(MOVE) } else { continue }
+            }
+        };
+        let waiting = std::iter::from_fn(|| udp.try_recv(&mut buffer).ok().map(|len| buffer[..len].to_vec()));
+        for message in [first].into_iter().chain(waiting.take(BATCH).map(Message::binary)) {
+            if matches!(&message, Message::Binary(bytes) if bytes.first() == Some(&SEALED)) {
+                progress.has_sealed.store(true, Relaxed);
+            }
+            sink.feed(message).await.map_err(io::Error::other)?;
+        }
+        sink.flush().await.map_err(io::Error::other)?;
+    }
+}
+
+async fn receive<T>(
+    mut source: SplitStream<WebSocket>,
+    udp: &UdpSocket,
+    side: &Side,
+    progress: &Progress,
+) -> io::Result<T> {
+    let (opened, mut messages) = (Instant::now(), 0_u32);
+    loop {
+        let next = timeout(SILENCE, source.next()).await.map_err(|_| io::Error::other("it has fallen silent"))?;
+        let is_cut = |error: &Error| matches!(error, Error::Io(cause) if cause.kind() == io::ErrorKind::UnexpectedEof);
+        let next = next.filter(|next| !next.as_ref().is_err_and(is_cut));
+        let message = next.ok_or_else(|| io::Error::other("the other end has closed it"))?.map_err(io::Error::other)?;
+        messages = messages.saturating_add(1);
+        let is_too_much =
+            messages > STRANGER_MESSAGES || message.len() > MAX_DATAGRAM_BYTES || opened.elapsed() > STRANGER_TIME;
+        if matches!(side, Side::Listener) && is_too_much && !progress.is_known() {
+            return Err(io::Error::other("the caller is no member"));
+        }
+        match message {
+            // Each hello costs the listener a signature.
+            Message::Binary(bytes) if bytes.first() == Some(&HELLO) && messages > 1 => {}
+            // A datagram that cannot be sent is lost, as any may be.
+            Message::Binary(bytes) => _ = udp.send(&bytes).await,
+            Message::Text(text) if text == MOVE => progress.asked_to_move.notify_one(),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Keeps a stream open to each listener that gossip asks for.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_routing::gossip::StreamTarget;
+use overlay_wire::HostId;
+use rand_core::{OsRng, RngCore as _};
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{Instant, sleep};
+
+use super::carry::{Local, Progress, Side, carry};
+use super::socket::connect;
+use crate::process::halt::{Halt, halted};
+use crate::state::streams::StreamEnd;
+
+/// The first and the longest pause before a listener's addresses are tried again.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(16));
+/// How long a stream stays open when it is no longer needed here, so that the other end can leave it too.
+const LINGER: Duration = Duration::from_secs(5);
+/// A stream that has lasted this long is opened again at once.
+const STEADY_AFTER: Duration = Duration::from_secs(5);
+
+/// A target by its member, or by its address if the member is unknown.
+type Key = Result<HostId, Option<SocketAddr>>;
+
+fn key(target: &StreamTarget) -> Key {
+    target.host.ok_or(target.addresses.first().copied())
+}
+
+/// Follows the driver's orders until it is told to stop. The streams go on after that.
+pub(super) async fn keep_streams(local: Arc<Local>) {
+    let (mut orders, mut kept) = (local.board.orders.subscribe(), BTreeMap::<Key, JoinHandle<()>>::new());
+    loop {
+        let wanted: Vec<Key> = orders.borrow_and_update().targets.iter().map(key).collect();
+        for unwanted in kept.keys().filter(|key| !wanted.contains(key)).copied().collect::<Vec<_>>() {
+            let task = kept.remove(&unwanted);
+            tokio::spawn(async move {
+                sleep(LINGER).await;
+                task.inspect(JoinHandle::abort);
+            });
+        }
+        for key in wanted {
+            kept.entry(key).or_insert_with(|| tokio::spawn(keep_stream(key, Arc::clone(&local))));
+        }
+        tokio::select! {
+            _ = halted(&local.halt) => return,
+            _ = orders.changed() => {}
+        }
+    }
+}
+
+/// Calls one listener again and again: at each of its addresses, through the proxy first and then without it.
+async fn keep_stream(wanted: Key, local: Arc<Local>) {
+    let (mut streams, mut pause) = (JoinSet::new(), PAUSE.0);
+    loop {
+        let orders = local.board.orders.borrow().clone();
+        let is_retired = *local.halt.borrow() != Halt::Not;
+        let Some(target) = orders.targets.iter().find(|it| key(it) == wanted && !is_retired) else { break };
+        let proxies = orders.proxy.iter().map(Some).chain([None]);
+        let ways: Vec<_> = proxies.flat_map(|proxy| target.addresses.iter().map(move |to| (proxy, *to))).collect();
+        let mut failures = Vec::new();
+        for (proxy, to) in ways {
+            let socket = match connect(to, proxy, local.mark).await {
+                Ok(socket) => socket,
+                Err(error) => {
+                    failures.push(format!("TCP {to}: {error}"));
+                    local.board.note_failure(target.host, failures.join("; "));
+                    continue;
+                }
+            };
+            let (opened, progress) = (Instant::now(), Arc::<Progress>::default());
+            let (side, end) = (Side::Caller(target.expected.clone()), StreamEnd { remote: to, proxy: proxy.cloned() });
+            let stream = streams.spawn(carry(socket, (side, end), Arc::clone(&local), Arc::clone(&progress))).id();
+            // The old stream carries on beside the new one until its listener closes it.
+            let ended = async {
+                while let Some(ended) = streams.join_next_with_id().await {
+                    if let Some((_, cause)) = ended.ok().filter(|(id, _)| *id == stream) {
+                        return local.board.note_failure(target.host, format!("the stream to {to} ended: {cause}"));
+                    }
+                }
+            };
+            tokio::select! {
+                () = ended => {}
+                () = progress.asked_to_move.notified() => {}
+            }
+            if opened.elapsed() >= STEADY_AFTER {
+                pause = PAUSE.0;
+            }
+            // Only the last two stay, whatever the listener asks for.
+            if streams.len() > 2 {
+                streams.shutdown().await;
+            }
+            break;
+        }
+        // All callers of a listener lose it at the same moment.
+        sleep(pause / 2 + pause * (OsRng.next_u32() % 64) / 64).await;
+        pause = (pause * 2).min(PAUSE.1);
+    }
+    streams.join_all().await;
+}

@@ -1,0 +1,155 @@
+//! Finds a way around a missing direct path: a relay or a stream.
+//!
+//! Each host chooses for its own datagrams, and only by path probes that came back. A datagram that merely arrives never changes the
+//! choice, so a path that works one way cannot make it flap. `punch` finds the way back.
+
+use std::time::{Duration, Instant};
+
+use overlay_wire::HostId;
+use overlay_wire::gossip::Message;
+use overlay_wire::gossip::body::FEATURE_USES_RELAYS;
+use rand_core::RngCore as _;
+
+use super::bypass_state::{Aim, Bypass, BypassTrial, Path};
+use super::peer::Peer;
+use super::punch;
+use super::transport::Transport;
+use super::view::{GossipEvent, MemberState};
+
+/// The lead that a direct first contact gets.
+const HEAD_START: Duration = Duration::from_millis(200);
+/// A direct path is kept while any answer came over it within this time. A member that was stalled answers on all paths at once.
+const DIRECT_GRACE: Duration = Duration::from_millis(500);
+/// The interval between comparisons of relays.
+const COMPARE_EVERY: Duration = Duration::from_secs(20);
+/// The least gain for which the relay is changed, besides a fifth of the round trip.
+const MIN_GAIN: Duration = Duration::from_millis(5);
+/// Relays drawn at random, besides those that either host has named.
+const DRAWN: usize = 2;
+/// With this many members away, each attempt tries only one relay.
+const CROWD: u32 = 16;
+
+impl Peer {
+    /// Whether the path in use has failed too often for ordinary loss to explain it.
+    pub(super) fn is_failing(&self) -> bool {
+        let rounds = self.verification.rounds_needed(true) / 3;
+        !matches!(self.state, MemberState::Up | MemberState::Suspect) || self.verification.failed >= rounds
+    }
+
+    /// Has bypasses tried soon, unless a direct answer comes first.
+    pub(super) fn seek_bypass(&mut self, now: Instant) {
+        if self.features & FEATURE_USES_RELAYS != 0 || self.bypass.stream.is_some() {
+            self.bypass.next_seek.get_or_insert(now + HEAD_START);
+        }
+    }
+}
+
+/// Tries the bypasses to a member whose path fails. `crowd` is the number of members that are away.
+pub(super) fn rescue(transport: &mut Transport, host: HostId, crowd: u32, now: Instant) {
+    let Some(peer) = transport.peers.get_mut(&host) else { return };
+    peer.bypass.next_seek = None;
+    if !peer.is_failing() {
+        return;
+    }
+    let (stream, current) = (peer.bypass.stream.map(Bypass::Stream), peer.bypass.current());
+    let mut relays = relays_to(transport, host);
+    if crowd >= CROWD && relays.len() > 1 {
+        relays.retain(|relay| Some(Bypass::Relay(*relay)) != current);
+        relays = vec![relays[transport.rng.next_u32() as usize % relays.len()]];
+    }
+    for bypass in stream.into_iter().chain(relays.into_iter().map(Bypass::Relay)) {
+        try_path(transport, host, Path::Bypass(bypass), Aim::Rescue, now);
+    }
+}
+
+/// Tries the relays other than the one in use.
+pub(super) fn try_other_relays(transport: &mut Transport, host: HostId, aim: Aim, now: Instant) {
+    let current = transport.peers.get(&host).and_then(|peer| peer.bypass.current());
+    for relay in relays_to(transport, host).into_iter().map(Bypass::Relay).filter(|it| Some(*it) != current) {
+        try_path(transport, host, Path::Bypass(relay), aim, now);
+    }
+}
+
+/// Compares the relays of a few members that are due.
+pub(super) fn compare_tick(transport: &mut Transport, now: Instant) {
+    let is_due = |peer: &&Peer| peer.bypass.next_compare.is_some_and(|at| at <= now);
+    let due: Vec<HostId> = transport.peers.values().filter(is_due).map(|peer| peer.host).take(4).collect();
+    let pause = COMPARE_EVERY * punch::slowness(transport);
+    for host in due {
+        let Some(peer) = transport.peers.get_mut(&host) else { continue };
+        peer.bypass.next_compare = Some(now + pause);
+        // A stream that has stalled once may work again.
+        if let Some(stream) = peer.bypass.stream {
+            try_path(transport, host, Path::Bypass(Bypass::Stream(stream)), Aim::Replace, now);
+        }
+        try_other_relays(transport, host, Aim::Compare, now);
+    }
+}
+
+/// The relays that may lead to a member: those that it or this host has named, and a few others.
+fn relays_to(transport: &mut Transport, host: HostId) -> Vec<HostId> {
+    let Some(peer) = transport.peers.get(&host).filter(|peer| peer.features & FEATURE_USES_RELAYS != 0) else {
+        return Vec::new();
+    };
+    let named = peer.bypass.helper.iter().chain(&peer.bypass.faster).chain(&peer.reach.relays);
+    let named: Vec<HostId> = named.chain(&transport.relaying.home_relays).copied().collect();
+    let mut found = Vec::new();
+    for relay in named.into_iter().chain(transport.random_reachable(DRAWN, host)) {
+        if relay != host && !found.contains(&relay) && transport.relay_hop(relay).is_some() {
+            found.push(relay);
+        }
+    }
+    found
+}
+
+pub(super) fn try_path(transport: &mut Transport, host: HostId, path: Path, aim: Aim, now: Instant) {
+    let nonce = transport.rng.next_u64();
+    let Some(peer) = transport.peers.get_mut(&host) else { return };
+    peer.bypass.add_trial(BypassTrial { nonce, path, sent: now, aim });
+    transport.send_on(host, &Message::PathProbe { nonce }, path);
+}
+
+/// Handles the answer to a trial of a bypass. Returns whether the bypass is now in use.
+pub(super) fn handle_answer(
+    transport: &mut Transport,
+    host: HostId,
+    found: Bypass,
+    trial: BypassTrial,
+    now: Instant,
+) -> bool {
+    let leads = transport.host() < host;
+    let Some(peer) = transport.peers.get_mut(&host) else { return false };
+    let (round_trip, current) = (now.saturating_duration_since(trial.sent), peer.bypass.current());
+    if let Bypass::Stream(stream) = found {
+        peer.bypass.stream = Some(stream);
+    }
+    let is_recent = |at: Instant| now.saturating_duration_since(at) < DIRECT_GRACE;
+    let is_wanted = match (current, trial.aim, found) {
+        (None, ..) => peer.is_failing() && !peer.bypass.answered_directly.is_some_and(is_recent),
+        (Some(current), ..) if current == found => false,
+        // Only a stream lets the member relay for this host.
+        (Some(Bypass::Relay(_)), _, Bypass::Stream(_)) | (_, Aim::Replace, _) => true,
+        (_, Aim::Compare, Bypass::Relay(relay)) => {
+            let is_faster = peer.rtt.is_some_and(|old| round_trip + MIN_GAIN.max(old / 5) <= old);
+            let was_faster = peer.bypass.faster.take_if(|faster| *faster == relay).is_some();
+            if is_faster && !was_faster && peer.bypass.faster.is_none() {
+                (peer.bypass.faster, peer.bypass.next_compare) = (Some(relay), Some(now));
+            }
+            is_faster && was_faster
+        }
+        _ => peer.is_failing(),
+    };
+    if !is_wanted {
+        return false;
+    }
+    let since = peer.bypass.in_use.map_or(now, |(_, since)| since);
+    if current.is_none() {
+        punch::begin_search(peer, leads, now);
+    }
+    peer.bypass.forget_trials();
+    peer.bypass.in_use = Some((found, since));
+    peer.bypass.next_compare = matches!(found, Bypass::Relay(_)).then_some(now + COMPARE_EVERY);
+    (peer.validated_source, peer.probe, peer.rtt, peer.bypass.faster) = (None, None, Some(round_trip), None);
+    transport.outbox.emit(GossipEvent::PathChanged { host, bypass: Some(found) });
+    true
+}

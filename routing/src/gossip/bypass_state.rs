@@ -1,0 +1,143 @@
+//! The kinds of path to a member, and one member's state while it is reached around a missing direct path.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use overlay_wire::HostId;
+use overlay_wire::relay::StreamId;
+use serde::{Deserialize, Serialize};
+
+/// How long the answer to a trial may take.
+const TRIAL_LIFE: Duration = Duration::from_secs(3);
+/// The most trials that await their answers, for one member.
+const MAX_TRIALS: usize = 32;
+
+/// A way to a member without a direct path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Bypass {
+    /// Through this member.
+    Relay(HostId),
+    /// Over a TCP stream.
+    Stream(StreamId),
+}
+
+/// The way that a datagram takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Path {
+    Direct(SocketAddr),
+    Bypass(Bypass),
+}
+
+impl Path {
+    /// The path of a datagram that came from this address without a relay.
+    pub(super) fn of(address: SocketAddr) -> Self {
+        StreamId::at(address).map_or(Self::Direct(address), |stream| Self::Bypass(Bypass::Stream(stream)))
+    }
+
+    pub(super) fn direct(self) -> Option<SocketAddr> {
+        match self {
+            Self::Direct(address) => Some(address),
+            Self::Bypass(_) => None,
+        }
+    }
+}
+
+/// The reason for a trial, which decides what its answer does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Aim {
+    /// The path in use does not answer, so the first other one that does is taken.
+    Rescue,
+    /// The relay in use loses packets although gossip passes, or the stream is new.
+    Replace,
+    /// Another relay is taken if it is clearly faster.
+    Compare,
+    /// A direct path is taken once it has answered often enough.
+    Return,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct BypassTrial {
+    pub(super) nonce: u64,
+    pub(super) path: Path,
+    pub(super) sent: Instant,
+    pub(super) aim: Aim,
+}
+
+/// The search for a direct path while a bypass is in use.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Search {
+    /// The address that was in use before.
+    pub(super) left: Option<SocketAddr>,
+    /// No direct path is tried before this, because the last one soon failed.
+    pub(super) rests_until: Option<Instant>,
+    /// The rounds of punching so far, the step within the current one, and when the next step is due.
+    pub(super) round: u32,
+    pub(super) step: usize,
+    pub(super) next_step: Option<Instant>,
+    /// The addresses in the member's last request to punch.
+    pub(super) called_at: Vec<SocketAddr>,
+    /// The address that answers, how often in a row, and when it did last.
+    pub(super) answering: Option<(SocketAddr, u32, Instant)>,
+    /// When that address is asked again.
+    pub(super) next_check: Option<Instant>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct BypassState {
+    /// The bypass in use, and since when there has been one.
+    pub(super) in_use: Option<(Bypass, Instant)>,
+    pub(super) search: Search,
+    trials: Vec<BypassTrial>,
+    /// A member that has just reached it, or relayed for it.
+    pub(super) helper: Option<HostId>,
+    /// The stream on which it has last answered or sent a path probe.
+    pub(super) stream: Option<StreamId>,
+    /// When bypasses are next tried.
+    pub(super) next_seek: Option<Instant>,
+    /// When other relays are next compared with the one in use, and the one that was faster last time.
+    pub(super) next_compare: Option<Instant>,
+    pub(super) faster: Option<HostId>,
+    /// When it last answered any probe directly, however late.
+    pub(super) answered_directly: Option<Instant>,
+    /// When the last bypass ended, and how long the search had rested before.
+    pub(super) returned: Option<(Instant, Duration)>,
+}
+
+impl BypassState {
+    pub(super) fn current(&self) -> Option<Bypass> {
+        self.in_use.map(|(bypass, _)| bypass)
+    }
+
+    pub(super) fn due(&self) -> Option<Instant> {
+        [self.next_seek, self.search.next_step, self.search.next_check].into_iter().flatten().min()
+    }
+
+    /// Stops using a bypass. Returns whether there was one.
+    pub(super) fn end(&mut self) -> bool {
+        (self.search, self.trials, self.next_compare, self.faster) = Default::default();
+        self.in_use.take().is_some()
+    }
+
+    pub(super) fn forget_trials(&mut self) {
+        self.trials.clear();
+    }
+
+    pub(super) fn add_trial(&mut self, trial: BypassTrial) {
+        self.trials.retain(|old| trial.sent.saturating_duration_since(old.sent) < TRIAL_LIFE);
+        if self.trials.len() >= MAX_TRIALS {
+            self.trials.remove(0);
+        }
+        self.trials.push(trial);
+    }
+
+    /// Whether a trial of this path began less than `gap` ago.
+    pub(super) fn is_trying(&self, path: Path, gap: Duration, now: Instant) -> bool {
+        self.trials.iter().any(|trial| trial.path == path && now.saturating_duration_since(trial.sent) < gap)
+    }
+
+    /// Removes the trial that an answer on this path belongs to.
+    pub(super) fn take_trial(&mut self, nonce: u64, path: Path, now: Instant) -> Option<BypassTrial> {
+        let at = self.trials.iter().position(|trial| trial.nonce == nonce && trial.path == path)?;
+        Some(self.trials.remove(at)).filter(|trial| now.saturating_duration_since(trial.sent) < TRIAL_LIFE)
+    }
+}

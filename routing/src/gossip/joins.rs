@@ -1,0 +1,141 @@
+//! Passes a request to join on to its issuer, and the answer back, for issuers that the joiner cannot reach.
+//!
+//! Issuers publish the ids of their tokens, so a stranger without a token makes a member send nothing. The exchange is sealed between
+//! joiner and issuer. It is larger than a message, and so travels in two halves.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use overlay_wire::HostId;
+use overlay_wire::codec::{Reader, put_socket_addr};
+use overlay_wire::gossip::Message;
+use overlay_wire::gossip::reach::{Half, ReachMessage};
+use overlay_wire::membership::{Rights, SignedCertificate};
+use overlay_wire::relay::StreamId;
+use rand_core::RngCore as _;
+
+use super::join_origin::{JoinOrigin, Way};
+use super::limiter::{Bucket, Rate};
+use super::membership::Introduction;
+use super::transport::Transport;
+
+/// The most requests that await an answer, and the most halves that await their other.
+const MAX_WAITING: usize = 256;
+/// The requests that are passed on. They must leave room in this host's budget at the issuer.
+const PASS_RATE: Rate = Rate { per_second: 16, burst: 32 };
+/// How long either may wait.
+const WAIT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(super) struct JoinDesk {
+    /// The members that publish tokens.
+    pub(super) issuers: Vec<HostId>,
+    /// The requests that were passed on, by issuer and ticket.
+    passed: BTreeMap<(HostId, u64), (JoinOrigin, Instant)>,
+    halves: BTreeMap<(HostId, u64), (Half, Instant)>,
+    passes: Option<Bucket>,
+}
+
+impl JoinDesk {
+    /// The reachable issuer that has published a token.
+    pub(super) fn issuer_of(&self, transport: &Transport, token: &[u8; 8]) -> Option<HostId> {
+        let mut issuers = self.issuers.iter().filter_map(|host| transport.peers.get(host));
+        let found = issuers
+            .find(|it| it.authority.has(Rights::ISSUER) && it.state.is_reachable() && it.reach.tokens.contains(token));
+        found.map(|peer| peer.host).filter(|_| transport.relaying.serves())
+    }
+
+    pub(super) fn pass(
+        &mut self,
+        transport: &mut Transport,
+        issuer: HostId,
+        (origin, datagram): (JoinOrigin, &[u8]),
+        now: Instant,
+    ) {
+        if !self.passes.get_or_insert_with(|| Bucket::full(PASS_RATE, now)).take(PASS_RATE, 1, now) {
+            transport.outbox.counters.rate_limited += 1;
+            return;
+        }
+        let (ticket, mut payload) = (transport.rng.next_u64(), Vec::new());
+        remember(&mut self.passed, (issuer, ticket), origin, now);
+        put_socket_addr(&mut payload, origin.address);
+        payload.extend_from_slice(datagram);
+        for half in Half::split(ticket, &payload) {
+            transport.send(issuer, &Message::Reach(ReachMessage::Join(half)));
+        }
+    }
+
+    /// Returns a request that a member has passed on, once both halves are there.
+    pub(super) fn handle_request(&mut self, member: HostId, half: Half, now: Instant) -> Option<(JoinOrigin, Vec<u8>)> {
+        let way = Way::Through(member, half.ticket);
+        let payload = self.complete(member, half, now)?;
+        let mut reader = Reader::new(&payload);
+        let address = reader.socket_addr("joiner's address").ok()?;
+        Some((JoinOrigin { address, way }, reader.rest().to_vec()))
+    }
+
+    /// Sends an issuer's answer to the joiner, once both halves are there. Returns the joiner if it was admitted.
+    pub(super) fn handle_answer(
+        &mut self,
+        transport: &mut Transport,
+        issuer: HostId,
+        half: Half,
+        now: Instant,
+    ) -> Option<Introduction> {
+        let key = (issuer, half.ticket);
+        let (origin, _) = *self.passed.get(&key)?;
+        let payload = self.complete(issuer, half, now)?;
+        self.passed.remove(&key);
+        let mut reader = Reader::new(&payload);
+        let len = reader.u16("answer's length").ok()?;
+        let datagram = reader.bytes("answer", len.into()).ok()?.to_vec();
+        answer(transport, origin, datagram, SignedCertificate::decode(reader.rest()).ok())
+    }
+
+    fn complete(&mut self, member: HostId, half: Half, now: Instant) -> Option<Vec<u8>> {
+        let key = (member, half.ticket);
+        match self.halves.remove(&key).filter(|(other, _)| other.is_second != half.is_second) {
+            Some((other, _)) if half.is_second => Some([other.bytes, half.bytes].concat()),
+            Some((other, _)) => Some([half.bytes, other.bytes].concat()),
+            None => {
+                remember(&mut self.halves, key, half, now);
+                None
+            }
+        }
+    }
+}
+
+/// Sends an answer the way that its request came. Returns the joiner if it was admitted and gets the answer from this host.
+pub(super) fn answer(
+    transport: &mut Transport,
+    origin: JoinOrigin,
+    datagram: Vec<u8>,
+    admitted: Option<SignedCertificate>,
+) -> Option<Introduction> {
+    match origin.way {
+        Way::Here(source) => {
+            transport.outbox.transmit(source, origin.address, datagram);
+            let endpoints = StreamId::at(origin.address).is_none().then_some(origin.address).into_iter().collect();
+            admitted.map(|certificate| Introduction { certificate, endpoints })
+        }
+        Way::Through(member, ticket) => {
+            let certificate = admitted.map(|it| it.to_bytes()).unwrap_or_default();
+            let payload = [&(datagram.len() as u16).to_be_bytes()[..], &datagram, &certificate].concat();
+            for half in Half::split(ticket, &payload) {
+                transport.send(member, &Message::Reach(ReachMessage::JoinAnswer(half)));
+            }
+            None
+        }
+    }
+}
+
+/// Adds an entry. The oldest makes room for it.
+fn remember<T>(table: &mut BTreeMap<(HostId, u64), (T, Instant)>, key: (HostId, u64), value: T, now: Instant) {
+    table.retain(|_, (_, at)| now.saturating_duration_since(*at) < WAIT);
+    if table.len() >= MAX_WAITING
+        && let Some(oldest) = table.iter().min_by_key(|(_, (_, at))| *at).map(|(key, _)| *key)
+    {
+        table.remove(&oldest);
+    }
+    table.insert(key, (value, now));
+}
