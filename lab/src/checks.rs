@@ -148,6 +148,7 @@ pub(crate) fn figures_on_record() -> Result<()> {
     }
     for (set, name) in [
         (&crate::rows::RESTART, "restart"),
+        (&crate::rows::REACH, "reach"),
         (&crate::rows::MEMBERSHIP, "membership"),
         (&crate::rows::CONTAINERS, "containers"),
         (&crate::rows::SERVICES, "services"),

@@ -3,7 +3,9 @@
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use overlay_netns_harness::wire::WireSpec;
-use overlay_netns_harness::{Binaries, Cluster, HostSpec, Impairment, Lab, Profile, Topology, clean, wait_for};
+use overlay_netns_harness::{
+    Binaries, CONFIG_PATH, Cluster, Host, HostSpec, Impairment, Lab, Nat, Profile, Topology, clean, wait_for,
+};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -48,6 +50,9 @@ pub(crate) struct UpOptions {
     /// MTU of a host's underlay link, as h2=1400.
     #[arg(long, value_parser = pair::<u32>)]
     mtu: Vec<(String, u32)>,
+    /// A router in front of a host, as h2=symmetric: home, symmetric, cloud, carrier, unfiltered, https (only TCP 443) or proxy.
+    #[arg(long, value_parser = router)]
+    router: Vec<(String, Nat)>,
     /// Packets lost on a host's link in percent, as h3=5.
     #[arg(long, value_parser = pair::<f64>)]
     loss: Vec<(String, f64)>,
@@ -108,6 +113,9 @@ pub(crate) struct CleanOptions {
 
 pub(crate) fn up(options: &UpOptions) -> Result<()> {
     packages::ensure(packages::DEMO)?;
+    if options.router.iter().any(|(_, kind)| *kind == Nat::OnlyProxy) {
+        packages::ensure(&[packages::PROXY])?;
+    }
     signals::clean_on_interrupt();
     let page = options.page.map(|port| {
         TcpListener::bind((Ipv4Addr::LOCALHOST, port))
@@ -141,6 +149,7 @@ fn start(options: &UpOptions, binaries: Binaries) -> Result<Lab> {
         )?;
     }
     Cluster::new(options.hosts, &options.encapsulation).write(&lab)?;
+    allow_streams(&lab)?;
     println!("starting {} daemons", options.hosts);
     lab.start_daemons()?;
     for host in lab.hosts() {
@@ -163,6 +172,29 @@ fn start(options: &UpOptions, binaries: Binaries) -> Result<Lab> {
     Ok(lab)
 }
 
+/// Has the first host without a router accept streams, if some host has no UDP.
+fn allow_streams(lab: &Lab) -> Result<()> {
+    let is_without_udp = |host: &&Host| matches!(host.nat(), Some(Nat::OnlyHttps | Nat::OnlyProxy));
+    let Some(listener) = lab.hosts().iter().find(|host| host.nat().is_none()) else { return Ok(()) };
+    let add = |host: &Host, lines: String| {
+        let path = host.path(CONFIG_PATH);
+        std::fs::write(&path, std::fs::read_to_string(&path)? + "\n[relay]\n" + &lines)
+    };
+    for caller in lab.hosts().iter().filter(is_without_udp) {
+        let proxy = caller.proxy().map(|url| format!("proxy = \"{url}\"\n")).unwrap_or_default();
+        add(caller, format!("connect = [\"{}:443\"]\n{proxy}", listener.underlay_v4()))?;
+    }
+    if lab.hosts().iter().any(|host| is_without_udp(&host)) {
+        add(listener, "listen = \"[::]:443\"\n".to_owned())?;
+    }
+    Ok(())
+}
+
+fn router(text: &str) -> Result<(String, Nat)> {
+    let (host, kind) = text.split_once('=').context("write HOST=KIND, as in h2=symmetric")?;
+    Ok((host.to_owned(), kind.parse()?))
+}
+
 /// The first container, and one on another host if there is one.
 fn pair_to_ping(lab: &Lab) -> Option<(String, String)> {
     let containers = lab.containers();
@@ -183,7 +215,7 @@ fn suggestions(lab: &Lab) -> Vec<String> {
 
 fn hosts(options: &UpOptions) -> Result<Vec<HostSpec>> {
     let mut hosts = HostSpec::numbered(options.hosts);
-    let named = options.mtu.iter().map(|(host, _)| host);
+    let named = options.mtu.iter().map(|(host, _)| host).chain(options.router.iter().map(|(host, _)| host));
     let faults = [&options.loss, &options.duplicate, &options.delay, &options.jitter, &options.corrupt];
     for name in named.chain(faults.iter().flat_map(|list| list.iter().map(|(host, _)| host))) {
         if !hosts.iter().any(|host| host.name == *name) {
@@ -194,6 +226,7 @@ fn hosts(options: &UpOptions) -> Result<Vec<HostSpec>> {
         if let Some((_, mtu)) = options.mtu.iter().find(|(name, _)| *name == host.name) {
             host.mtu = *mtu;
         }
+        host.nat = options.router.iter().find(|(name, _)| *name == host.name).map(|(_, kind)| *kind);
         let wire = WireSpec {
             seed: options.seed,
             delay_ms: value(&options.delay, &host.name),

@@ -9,6 +9,10 @@ pub(crate) type Need = (&'static str, &'static str);
 
 /// Packages for clusters.
 pub(crate) const DEMO: &[Need] = &[("ip", "iproute2"), ("nft", "nftables"), ("ping", "iputils-ping")];
+/// The HTTP proxy on a router.
+pub(crate) const PROXY: Need = ("tinyproxy", "tinyproxy-bin");
+/// Packages for the figures of relays.
+pub(crate) const REACH: &[Need] = &[PROXY, ("nebula", "nebula")];
 /// Packages for the whole suite. They are installed before the tests, some of which compare files of this machine.
 pub(crate) const TEST: &[Need] = &[
     ("ip", "iproute2"),
@@ -36,6 +40,7 @@ pub(crate) const TEST: &[Need] = &[
     ("tshark", "tshark"),
     ("haproxy", "haproxy"),
     ("nginx", "nginx-light"),
+    PROXY,
     ("ethtool", "ethtool"),
     ("dig", "bind9-dnsutils"),
     ("python3-consul", "python3-consul"),

@@ -32,6 +32,13 @@ pub(crate) const RESTART: Set = Set {
     program: "overlay-restart-soak",
 };
 
+pub(crate) const REACH: Set = Set {
+    name: "reach",
+    rows: &["situations", "failover", "take-over", "punching", "near", "speed", "older"],
+    open: &[],
+    program: "overlay-reach-soak",
+};
+
 pub(crate) const MEMBERSHIP: Set = Set {
     name: "membership",
     rows: &["revocation", "token", "forged", "spoofed", "garbage", "flood", "replay", "canary", "kills", "restart"],
@@ -125,6 +132,9 @@ pub(crate) fn run(set: &Set, only: Option<&str>, seed: u64, size: u64, json: Opt
         bail!("no row {name}; there are {}", set.rows.join(", "));
     }
     packages::ensure(packages::DEMO)?;
+    if set.name == REACH.name {
+        packages::ensure(packages::REACH)?;
+    }
     println!("building the daemons and the scenarios (release)");
     let build_programs = if set.name == KUBERNETES.name { image::build_programs } else { Binaries::build };
     let binaries = build_programs(Profile::Release)?;

@@ -24,6 +24,8 @@ enum Name {
     Mtu,
     /// Daemons killed and taken over again and again, under load. Each row alone with `--row`.
     Restart,
+    /// Hosts behind all kinds of routers: relays, streams and punching. Each row alone with `--row`.
+    Reach,
     /// Verified streams over wires that delay, reorder, corrupt, lose and repeat.
     Faults,
     /// Throughput with and without saving the flow table, in turns.
@@ -87,7 +89,7 @@ pub(crate) struct Options {
     /// With `upgrade`: write what the hosts of the older release leave on disk into this new directory, and stop there.
     #[arg(long)]
     record: Option<PathBuf>,
-    /// Only this row of `restart`, `membership`, `containers`, `services` or `kubernetes`; or of `packages` or `arm64`, which then
+    /// Only this row of `restart`, `reach`, `membership`, `containers`, `services` or `kubernetes`; or of `packages` or `arm64`, which then
     /// write no result.
     #[arg(long, alias = "only")]
     row: Option<String>,
@@ -107,6 +109,7 @@ struct Report {
 pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     let set = match options.name {
         Name::Restart => Some(&rows::RESTART),
+        Name::Reach => Some(&rows::REACH),
         Name::Membership => Some(&rows::MEMBERSHIP),
         Name::Containers => Some(&rows::CONTAINERS),
         Name::Services => Some(&rows::SERVICES),

@@ -16,6 +16,7 @@ mod outer;
 mod overlay;
 pub mod page;
 mod processors;
+pub mod reach;
 pub mod refusal;
 pub mod restart;
 pub mod services;
@@ -37,7 +38,9 @@ pub use outer::{ECN_COMBINED, Outer, wireguard_kind};
 pub use overlay::Overlay;
 pub use shared::{SharedLab, can_have, can_make_namespaces, can_use, lab_name, tool};
 pub use snapshot::{Snapshot, allocated_kib, resident_kib};
-pub use traffic::{Capture, Conversation, Echo, Found, bind_device, hold_much, raw_sender, raw_sender_v6, udp_socket};
+pub use traffic::{
+    Capture, Conversation, Echo, Found, bind_device, has_arrived, hold_much, raw_sender, raw_sender_v6, udp_socket,
+};
 pub use wireguard::{Program, WireguardDevice};
 
 /// How long other hosts wait for a member that has announced its stop: the daemon's `RESTART_TIME`.
