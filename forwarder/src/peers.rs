@@ -19,6 +19,8 @@ use crate::underlay::Destination;
 use crate::wireguard::order::Order;
 use crate::wireguard::{Pace, PublicKeyBytes, Tunnel};
 
+/// How long datagrams may still come over a path that gossip has left.
+const STRAGGLERS_LAST: Duration = Duration::from_secs(1);
 /// Packets queued for a peer while its first handshake is under way, at most.
 const PENDING_PACKETS: usize = 128;
 /// The shortest interval between requests for a session, however many packets are pending, because all peers share the
@@ -118,6 +120,8 @@ pub struct PeerState {
     pub preshared_problem: Option<String>,
     /// The peer's direct path, which follows its newest datagram.
     pub path: Option<Destination>,
+    /// The address that gossip has just left, and until when datagrams from there do not move the path.
+    former: Option<(SocketAddr, Instant)>,
     /// The relay or stream that gossip has chosen instead. No datagram changes it.
     pub bypass: Option<Way>,
     /// Which workers have sealed datagrams for it and not sent them yet.
@@ -280,11 +284,19 @@ impl Peer {
     /// Moves the direct path to where an authenticated, newest packet came from, unless that is a stream.
     pub fn learn_path(state: &mut PeerState, from: SocketAddr, local: Option<IpAddr>) -> bool {
         let path = Destination { to: from, source: local, tos: 0 };
-        if state.path == Some(path) || StreamId::at(from).is_some() {
+        let is_straggler = || state.former.is_some_and(|(former, until)| former == from && Instant::now() < until);
+        if state.path == Some(path) || StreamId::at(from).is_some() || is_straggler() {
             return false;
         }
         state.path = Some(path);
         true
+    }
+
+    /// Moves the direct path for gossip. Datagrams that are still under way on the old one would otherwise move it back.
+    pub fn choose_path(state: &mut PeerState, to: SocketAddr, local: Option<IpAddr>) {
+        let left = state.path.map(|old| (old.to, Instant::now() + STRAGGLERS_LAST));
+        state.former = left.into_iter().chain(state.former).find(|(former, _)| *former != to);
+        Self::learn_path(state, to, local);
     }
 }
 
@@ -292,6 +304,18 @@ impl Peer {
 mod tests {
     use super::*;
     use crate::wireguard::Keys;
+
+    #[test]
+    fn straggler_does_not_undo_a_choice_but_a_new_address_does() {
+        let (mut state, [old, chosen, new]) = (PeerState::default(), [1, 2, 3].map(|it| ([192, 0, 2, it], 9).into()));
+        Peer::learn_path(&mut state, old, None);
+        Peer::choose_path(&mut state, chosen, None);
+        state.former.as_mut().unwrap().1 += Duration::from_secs(1000);
+        assert!(!Peer::learn_path(&mut state, old, None));
+        assert!(Peer::learn_path(&mut state, new, None));
+        Peer::choose_path(&mut state, old, None);
+        assert_eq!(state.path.unwrap().to, old);
+    }
 
     #[test]
     fn gre_and_ipip_peers_at_one_address_are_two() {

@@ -142,7 +142,7 @@ fn member_inputs<'a>(turn: &Turn<'_>, members: &'a [MemberView]) -> Vec<MemberIn
 /// Points a member's tunnel at the endpoint where it answers, until packets prove a newer one.
 pub fn move_path(peers: &PeerTable, gossip: &Gossip, host: HostId, endpoint: SocketAddr) {
     if let Some(peer) = peers.member(host) {
-        Peer::learn_path(&mut peer.state.lock(), endpoint, gossip.source_towards(host, endpoint));
+        Peer::choose_path(&mut peer.state.lock(), endpoint, gossip.source_towards(host, endpoint));
     }
 }
 
