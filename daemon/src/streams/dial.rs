@@ -84,7 +84,8 @@ async fn keep_stream(wanted: Key, local: Arc<Local>) {
             };
             tokio::select! {
                 () = ended => {}
-                () = progress.asked_to_move.notified() => {}
+                // The old daemon may exit within a second.
+                () = progress.asked_to_move.notified() => pause = PAUSE.0,
             }
             if opened.elapsed() >= STEADY_AFTER {
                 pause = PAUSE.0;
