@@ -220,7 +220,8 @@ impl Lab {
         let (config, router) = (host.path("tinyproxy.conf"), self.router(&host.name)?);
         std::fs::write(&config, nat::proxy_config(place))?;
         let mut command = netns::command(&View::of(&router), &["tinyproxy", "-d", "-c", &config.to_string_lossy()])?;
-        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().context("starting tinyproxy")?;
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        let child = command.spawn().context("starting tinyproxy")?;
         self.record(&child, "proxy")?;
         self.children.lock().unwrap_or_else(PoisonError::into_inner).push(child);
         let connect = || Ok(std::net::TcpStream::connect((place.gateway(), PROXY_PORT))?);
