@@ -39,6 +39,8 @@ pub struct Packet {
     pub notes: Notes,
     /// The revision of the tables it was decided with.
     pub revision: u64,
+    /// The id of their list of rules.
+    pub rule_list: u64,
     /// Its length, of which `bytes` may be a part.
     pub length: u32,
     /// Its headers; `None`: it is no valid IP packet.
@@ -58,6 +60,8 @@ pub struct Observation<'a> {
     pub notes: &'a Notes,
     /// The revision of the policy in force.
     pub revision: u64,
+    /// The id of its list of rules.
+    pub rule_list: u64,
     /// Absent where they could not be parsed.
     pub headers: Option<&'a Headers>,
     /// The packet's parts in order.
@@ -149,6 +153,7 @@ impl Tap {
             verdict: observation.verdict,
             notes: *observation.notes,
             revision: observation.revision,
+            rule_list: observation.rule_list,
             length: length as u32,
             headers: observation.headers.copied(),
             bytes: bytes.into_boxed_slice(),
@@ -321,6 +326,7 @@ mod tests {
                 verdict,
                 notes: &Notes::default(),
                 revision: 1,
+                rule_list: 1,
                 headers: Some(&headers),
                 parts: &[&packet[..20], &packet[20..]],
             });

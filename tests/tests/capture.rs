@@ -115,6 +115,24 @@ fn dropped_packets_are_written_with_verdict_rule_and_peer() {
 }
 
 #[test]
+fn rule_is_named_although_routes_have_changed_since() {
+    let Some(overlay) = overlay() else { return };
+    let _logs = overlay.lab.logs_on_failure();
+    let directory = tempfile::tempdir().unwrap();
+    apply(&overlay, "h1", Some(&["deny udp/7803 from any to any"]));
+    let (drops, revision) = (overlay.drops("h1", "policy_deny"), || overlay.ask("h1", Request::PolicyShow).unwrap());
+    send(&overlay, 7803, 1);
+    wait_for("the drop", MAX_WAIT, || (overlay.drops("h1", "policy_deny") > drops).then_some(())).unwrap();
+    let before = revision();
+    overlay.lab.ctl_ok("h1", &["network", "create", "later"]).unwrap();
+    assert_ne!(revision(), before);
+    let file = Running::start(&overlay, "h1", directory.path(), &["--back", "50s", "-c", "1", "udp/7803"]).end();
+    let packets = tshark(&file, "udp", &["frame.comment"]);
+    assert!(packets[0][0].contains("rule 1: deny udp/7803"), "{packets:?}");
+    apply(&overlay, "h1", None);
+}
+
+#[test]
 fn passing_packets_are_seen_on_both_hosts_and_only_those_chosen() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use overlay_control::api::{CaptureRequest, CaptureVerdict, Captured, CapturedPacket, MAX_SNAPLEN};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::capture::Filter;
+use overlay_dataplane::policy::DecidedBy;
 use overlay_dataplane::{Origin, Route, Tuple, Verdict, trace};
 use overlay_forwarder::capture::{Capture, Choice, MAX_CAPTURES, Packet, peer_of};
 use overlay_forwarder::shared::SharedRef;
@@ -189,8 +190,11 @@ fn shown(shared: &SharedRef, index: &NameIndex, containers: &ContainerIndex, pac
         Verdict::Drop(reason) => format!("dropped: {reason}"),
         Verdict::DropWithReply(reason) => format!("dropped, and the sender told: {reason}"),
     };
-    // Rule numbers and texts are valid for one revision only.
-    let decision = packet.notes.decision.filter(|_| packet.revision == tables.revision);
+    // A rule's number is valid for as long as the list of rules. Other grounds are valid for one revision.
+    let decision = packet.notes.decision.filter(|decision| match decision.by {
+        DecidedBy::Rule(_) => packet.rule_list == tables.policy.list(),
+        _ => packet.revision == tables.revision,
+    });
     let tuple = packet.headers.as_ref().map(tuple_of);
     let names = tuple.as_ref().map(|tuple| index.names(tuple)).unwrap_or_default();
     CapturedPacket {

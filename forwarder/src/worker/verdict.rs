@@ -230,6 +230,7 @@ impl Worker {
             verdict,
             notes,
             revision: turn.snapshot.tables.revision,
+            rule_list: turn.snapshot.tables.policy.list(),
             headers: Some(packet.headers),
             parts: &parts[..count],
         });
@@ -240,8 +241,9 @@ impl Worker {
     pub(super) fn capture_malformed(&self, turn: &Turn<'_>, bytes: &[u8], verdict: Verdict) {
         if self.shared.captures.is_active() {
             let (notes, revision) = (&Notes::default(), turn.snapshot.tables.revision);
+            let rule_list = turn.snapshot.tables.policy.list();
             let observation =
-                Observation { origin: Origin::Tun, verdict, notes, revision, headers: None, parts: &[bytes] };
+                Observation { origin: Origin::Tun, verdict, notes, revision, rule_list, headers: None, parts: &[bytes] };
             self.shared.captures.record(&observation);
         }
     }
