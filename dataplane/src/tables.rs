@@ -74,6 +74,8 @@ pub struct Tables {
     pub link_local: Vec<IpAddr>,
     /// Whether this host is a Kubernetes node.
     pub is_node: bool,
+    /// The addresses of the cluster's HTTP proxies. Each stands for many clients, and so gets a larger share of the flow table.
+    pub proxies: Vec<IpAddr>,
 }
 
 impl Tables {

@@ -119,6 +119,7 @@ pub(crate) fn tables(rules: &str) -> Tables {
         spare_pool: Vec::new(),
         link_local: Vec::new(),
         is_node: false,
+        proxies: Vec::new(),
         owners: Fib::build(routes.map(|(text, route)| (prefix(text), route)).to_vec()),
         policy: policy(rules),
         revision: 1,

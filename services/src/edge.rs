@@ -8,5 +8,5 @@ mod book;
 mod plan;
 
 pub use announcer::{Announcer, Candidacy, Standing};
-pub use book::{Book, DefinitionKey, SavedDefinition};
+pub use book::{Book, DefinitionKey};
 pub use plan::{Candidate, Placement, plan};

@@ -11,6 +11,7 @@
 mod addresses;
 mod answer;
 pub mod assembly;
+pub mod book;
 pub mod catalogue;
 pub mod consul;
 mod copies;

@@ -7,6 +7,7 @@
 //! | `CONTAINER.NETWORK.net.DOMAIN` | a container of that network |
 //! | `HEX.addr.DOMAIN` | the address itself, 8 or 32 hexadecimal digits, inside the overlay or of an instance |
 //! | `…svc.DOMAIN`, `…ep.DOMAIN`, `…consul` | services and instances: [`crate::service_names`] |
+//! | `NAME.site.DOMAIN` | the proxies of a site with this name |
 //! | `ns.dns.DOMAIN` | this host |
 //! | reverse names inside the overlay | a container or a host |
 
@@ -51,6 +52,7 @@ pub struct Zone {
     pub(crate) serial: u32,
     hosts: BTreeMap<Label, Addresses>,
     containers: BTreeMap<Label, Addresses>,
+    sites: BTreeMap<Label, Addresses>,
     networks: Networks,
     own: Addresses,
     /// The first two labels of each address's name.
@@ -104,6 +106,7 @@ impl Zone {
             serial,
             hosts: BTreeMap::new(),
             containers: BTreeMap::new(),
+            sites: BTreeMap::new(),
             networks: Networks::default(),
             own: Addresses::default(),
             names: BTreeMap::new(),
@@ -129,6 +132,11 @@ impl Zone {
     /// Adds addresses of a container; several hosts may have one of the same name.
     pub fn add_container(&mut self, name: &str, addresses: &[IpAddr]) {
         Self::add(&mut self.containers, &mut self.names, "ctr", name, addresses);
+    }
+
+    /// Adds a site's name below `site`, with the addresses of its proxies.
+    pub fn add_site(&mut self, name: &str, addresses: &[IpAddr]) {
+        Self::add(&mut self.sites, &mut BTreeMap::new(), "site", name, addresses);
     }
 
     /// Adds a block of a network. Addresses outside all blocks belong to the default network.
@@ -256,6 +264,7 @@ impl Zone {
         let found = match kind {
             Kind::Node => self.hosts.get(&*label).map(whole),
             Kind::Container => self.containers.get(&*label).map(|all| self.find_container(all, asker)),
+            Kind::Site => self.sites.get(&*label).map(whole),
             Kind::Server => (label == b"ns").then(|| whole(&self.own)),
             // Dealt with above.
             Kind::Service | Kind::Instance | Kind::Network => None,
@@ -344,10 +353,11 @@ enum Kind {
     Service,
     Instance,
     Network,
+    Site,
 }
 
 impl Kind {
-    const ALL: [(&'static [u8], Self); 7] = [
+    const ALL: [(&'static [u8], Self); 8] = [
         (b"node", Self::Node),
         (b"ctr", Self::Container),
         (b"addr", Self::Address),
@@ -355,6 +365,7 @@ impl Kind {
         (b"svc", Self::Service),
         (b"ep", Self::Instance),
         (b"net", Self::Network),
+        (b"site", Self::Site),
     ];
 }
 

@@ -12,6 +12,8 @@ use siphasher::sip::SipHasher13;
 
 /// Cells per row.
 const CELLS: usize = 1 << 15;
+/// The shares of a proxy: half of the table.
+const PROXY_SHARES: u32 = 4;
 
 #[derive(Debug)]
 pub(super) struct Shares {
@@ -44,11 +46,22 @@ impl Shares {
 
     /// Whether the source may hold one flow more.
     pub(super) fn allows(&self, source: [u64; 2]) -> bool {
+        self.is_below(source, self.limit)
+    }
+
+    /// Whether a proxy may hold one flow more.
+    #[cold]
+    pub(super) fn allows_proxy(&self, source: [u64; 2]) -> bool {
+        self.is_below(source, self.limit.saturating_mul(PROXY_SHARES))
+    }
+
+    #[inline]
+    fn is_below(&self, source: [u64; 2], limit: u32) -> bool {
         let gone = match &self.shadow {
             None => 0,
             Some(removed) => removed.lock().iter().filter(|other| **other == source).count() as u32,
         };
-        self.cells(source).iter().any(|cell| cell.load(Ordering::Relaxed).saturating_sub(gone) < self.limit)
+        self.cells(source).iter().any(|cell| cell.load(Ordering::Relaxed).saturating_sub(gone) < limit)
     }
 
     pub(super) fn add(&self, source: [u64; 2]) {

@@ -70,6 +70,14 @@ fn flood_from_many_sources_evicts_unanswered_flows_only() {
 }
 
 #[test]
+fn proxy_gets_half_of_the_table() {
+    let mut world = World::new("");
+    world.tables.proxies = vec![A.parse().unwrap()];
+    let opened = (1..1000u16).filter(|port| world.out(&mut udp(A, *port, B, 80, 0)) == Verdict::Forward(H2)).count();
+    assert_eq!(opened, 512);
+}
+
+#[test]
 fn shares_come_back_when_flows_end() {
     let mut world = World::new("");
     let open = |world: &mut World| {

@@ -242,8 +242,15 @@ impl Worker {
         if self.shared.captures.is_active() {
             let (notes, revision) = (&Notes::default(), turn.snapshot.tables.revision);
             let rule_list = turn.snapshot.tables.policy.list();
-            let observation =
-                Observation { origin: Origin::Tun, verdict, notes, revision, rule_list, headers: None, parts: &[bytes] };
+            let observation = Observation {
+                origin: Origin::Tun,
+                verdict,
+                notes,
+                revision,
+                rule_list,
+                headers: None,
+                parts: &[bytes],
+            };
             self.shared.captures.record(&observation);
         }
     }

@@ -39,6 +39,7 @@ impl Shards {
             RecordKind::EGRESS_SOURCES => (32, 128),
             RecordKind::EDGE_DEFINITIONS => (64, 512),
             RecordKind::MORE_LABELS | RecordKind::MORE_TAGS => (0, 2048),
+            RecordKind::SITES => (0, 12_288),
             _ => return None,
         };
         Some(Self { in_records, in_all })

@@ -17,6 +17,7 @@ pub mod pods;
 pub mod reach;
 pub mod record;
 pub mod services;
+pub mod sites;
 pub mod trace;
 
 #[cfg(test)]

@@ -62,6 +62,8 @@ impl RecordKind {
     pub const MORE_TAGS: Self = Self(19);
     /// How the host is reached without a direct path: see [`super::reach`].
     pub const REACH: Self = Self(20);
+    /// Sites and their proxies: see [`super::sites`]. They are only ever in a document.
+    pub const SITES: Self = Self(21);
 }
 
 /// Identifies a record. Versions with the same key replace each other.

@@ -16,6 +16,10 @@ pub const MAX_TAGS: usize = 128;
 pub const MAX_META: usize = 64;
 /// The metadata of an instance whose port is UDP. It decides the protocol of a service that defines no ports.
 pub const UDP_META: (&str, &str) = ("overlay-protocol", "udp");
+/// The key of the metadata that lists, with commas, the names of the sites that an instance claims.
+pub const HOSTS_META: &str = "overlay-hosts";
+/// The metadata of an instance whose sites speak HTTP/2 to it.
+pub const HTTP2_META: (&str, &str) = ("overlay-http", "2");
 /// The most bytes of tags, metadata and names of checks together.
 pub const MAX_TEXT_BYTES: usize = 8192;
 /// The most tags in a record, and the most bytes of text. Further tags and metadata travel in a document.

@@ -11,7 +11,8 @@ pub use definition::{
     OnFail, Outlier, Over, PortProtocol, ServiceLimits, ServiceMode, ServicePort,
 };
 pub use instance::{
-    CheckStatus, Health, Instance, MAX_CHECKS, MAX_ID_BYTES, MAX_META, MAX_TAGS, MAX_TEXT_BYTES, UDP_META, is_id,
+    CheckStatus, HOSTS_META, HTTP2_META, Health, Instance, MAX_CHECKS, MAX_ID_BYTES, MAX_META, MAX_TAGS,
+    MAX_TEXT_BYTES, UDP_META, is_id,
 };
 pub use span::{Span, SpanError};
 

@@ -33,7 +33,8 @@ impl Gossip {
         let own = self.store.of_kind(self.local.host, RecordKind::DOCUMENT).filter(|record| !record.is_withdrawal());
         let mut in_documents: Vec<RecordKind> = own.map(|record| RecordKind(record.key.shard)).collect();
         let is_author = self.policy.get().is_some_and(|policy| policy.author == self.local.host);
-        in_documents.retain(|kind| *kind != RecordKind::POLICY || is_author);
+        // Only proxies need the sites, and older releases run none.
+        in_documents.retain(|kind| *kind != RecordKind::SITES && (*kind != RecordKind::POLICY || is_author));
         let is_old =
             |host: &HostId| !in_documents.is_empty() && documents::reads_documents(&self.store, *host) == Some(false);
         let too_old = self.transport.peers.keys().copied().filter(is_old).collect();

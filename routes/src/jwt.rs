@@ -1,0 +1,173 @@
+//! JSON Web Tokens (RFC 7519) that are signed with a public key (RFC 7517 and 7518). The caller verifies the signature.
+//!
+//! Shared secrets are not supported, because every host of the cluster stores a site's definition.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use http::{HeaderName, HeaderValue};
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::values::{Field, Url};
+
+/// How far the issuer's clock may be from the proxy's.
+const LEEWAY_SECONDS: f64 = 60.0;
+/// The most keys of a set that are tried for one token.
+const MAX_KEYS: usize = 32;
+
+/// The tokens that a rule accepts.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Jwt {
+    /// The value of `iss`.
+    pub issuer: String,
+    /// A value of `aud`.
+    pub audience: String,
+    /// The issuer's keys.
+    pub keys: Option<Keys>,
+    /// The place from which the proxy fetches them.
+    pub keys_url: Option<Url>,
+    /// The claims that the backend gets, each with its header.
+    #[serde(default)]
+    pub claims: BTreeMap<String, Field>,
+}
+
+/// A public key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Key {
+    /// An RSA modulus and exponent.
+    Rsa(Vec<u8>, Vec<u8>),
+    /// An uncompressed point on P-256 or P-384.
+    Ec(Vec<u8>),
+    /// An Ed25519 key.
+    Ed(Vec<u8>),
+}
+
+/// A set of keys, each with its id. Keys of other kinds, and for other uses, are left out.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Keys(pub Vec<(Option<String>, Key)>);
+
+impl TryFrom<String> for Keys {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let set: Value = serde_json::from_str(&text).unwrap_or_default();
+        let listed = set["keys"].as_array().ok_or("a key set is JSON with the list `keys`")?;
+        if listed.iter().any(|key| key.get("d").or(key.get("k")).is_some()) {
+            return Err("the set has a private or shared key; give only public ones");
+        }
+        let key = |key: &Value| {
+            let part = |name: &str| URL_SAFE_NO_PAD.decode(key[name].as_str()?.trim_end_matches('=')).ok();
+            let number = |name| Some(part(name)?.into_iter().skip_while(|byte| *byte == 0).collect());
+            let public = match (key["kty"].as_str()?, key["crv"].as_str()) {
+                ("RSA", _) => Key::Rsa(number("n")?, number("e")?),
+                ("EC", Some("P-256" | "P-384")) => Key::Ec([vec![4], part("x")?, part("y")?].concat()),
+                ("OKP", Some("Ed25519")) => Key::Ed(part("x")?),
+                _ => return None,
+            };
+            key.get("use").is_none_or(|it| it == "sig").then(|| (key["kid"].as_str().map(str::to_owned), public))
+        };
+        let keys: Vec<_> = listed.iter().filter_map(key).collect();
+        match keys.len() {
+            1..=MAX_KEYS => Ok(Self(keys)),
+            _ => Err("the set needs 1 to 32 signing keys of RSA, P-256, P-384 or Ed25519"),
+        }
+    }
+}
+
+/// A token whose signature has not been verified.
+#[derive(Debug)]
+pub struct Token<'a> {
+    /// The value of `alg`.
+    pub algorithm: String,
+    /// The value of `kid`.
+    pub key_id: Option<String>,
+    /// The signed text.
+    pub signed: &'a str,
+    /// The signature.
+    pub signature: Vec<u8>,
+    claims: Value,
+}
+
+impl<'a> Token<'a> {
+    /// Parses the compact form.
+    #[must_use]
+    pub fn parse(text: &'a str) -> Option<Self> {
+        let (signed, signature) = text.rsplit_once('.')?;
+        let json = |part: &str| serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(part).ok()?).ok();
+        let (header, claims) = signed.split_once('.')?;
+        let header = json(header).filter(|header| header.get("crit").is_none())?;
+        Some(Self {
+            algorithm: header["alg"].as_str()?.to_owned(),
+            key_id: header["kid"].as_str().map(str::to_owned),
+            signed,
+            signature: URL_SAFE_NO_PAD.decode(signature).ok()?,
+            claims: json(claims)?,
+        })
+    }
+
+    /// The keys that may have signed it.
+    pub fn candidates<'k>(&self, keys: &'k Keys) -> impl Iterator<Item = &'k Key> {
+        keys.0.iter().filter(|(id, _)| id.is_none() || self.key_id.is_none() || *id == self.key_id).map(|(_, key)| key)
+    }
+}
+
+impl Jwt {
+    /// Whether a token's claims are acceptable at a time.
+    #[must_use]
+    pub fn accepts(&self, token: &Token<'_>, unix_seconds: u64) -> bool {
+        let (claims, now) = (&token.claims, unix_seconds as f64);
+        let audiences = claims["aud"].as_array().map_or(std::slice::from_ref(&claims["aud"]), Vec::as_slice);
+        claims["iss"] == *self.issuer
+            && audiences.iter().any(|audience| *audience == *self.audience)
+            && claims["exp"].as_f64().is_some_and(|end| now < end + LEEWAY_SECONDS)
+            && claims.get("nbf").is_none_or(|start| start.as_f64().is_some_and(|start| now + LEEWAY_SECONDS >= start))
+    }
+
+    /// The headers that tell the backend a token's claims.
+    pub fn headers(&self, token: &Token<'_>) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
+        self.claims.iter().filter_map(|(claim, Field(name))| {
+            let value = token.claims.get(claim)?;
+            let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+            Some((name.clone(), HeaderValue::from_bytes(text.as_bytes()).ok()?))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn issuer_audience_and_times_all_count() {
+        let jwt: Jwt = crate::values::read(json!({ "issuer": "i", "audience": "a" })).unwrap();
+        let accepts = |claims: Value| {
+            let [header, claims] = [json!({ "alg": "ES256" }), claims].map(|it| URL_SAFE_NO_PAD.encode(it.to_string()));
+            jwt.accepts(&Token::parse(&format!("{header}.{claims}.")).unwrap(), 1000)
+        };
+        assert!(accepts(json!({ "iss": "i", "aud": ["x", "a"], "exp": 1001, "nbf": 999 })));
+        for bad in [
+            json!({ "iss": "j", "aud": "a", "exp": 1001 }),
+            json!({ "iss": "i", "aud": "b", "exp": 1001 }),
+            json!({ "iss": "i", "aud": "a", "exp": 900 }),
+            json!({ "iss": "i", "aud": "a" }),
+            json!({ "iss": "i", "aud": "a", "exp": 2000, "nbf": 1100 }),
+            json!([]),
+        ] {
+            assert!(!accepts(bad.clone()), "{bad}");
+        }
+    }
+
+    #[test]
+    fn secret_keys_are_refused() {
+        let keys = |key: Value| Keys::try_from(json!({ "keys": [key] }).to_string());
+        assert!(keys(json!({ "kty": "OKP", "crv": "Ed25519", "x": "AA" })).is_ok());
+        assert!(keys(json!({ "kty": "OKP", "crv": "Ed25519", "x": "AA", "d": "AA" })).is_err());
+        assert!(keys(json!({ "kty": "oct", "k": "AA" })).is_err());
+    }
+}

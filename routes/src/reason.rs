@@ -1,0 +1,92 @@
+//! The reasons for which the proxy answers a request itself. The table in `docs/reference/proxy.md` is generated from this file.
+
+use http::StatusCode;
+
+macro_rules! reasons {
+    ($($variant:ident $name:literal $status:literal $kind:literal $meaning:literal;)+) => {
+        /// Why the proxy has answered a request itself.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Reason {
+            $(#[doc = $meaning] $variant,)+
+        }
+
+        impl Reason {
+            /// Every reason, in the order of the manual.
+            pub const ALL: &[Self] = &[$(Self::$variant,)+];
+
+            /// Its name in answers, logs and metrics.
+            #[must_use]
+            pub fn name(self) -> &'static str {
+                match self { $(Self::$variant => $name,)+ }
+            }
+
+            /// The usual status of the answer.
+            #[must_use]
+            pub fn status(self) -> StatusCode {
+                StatusCode::from_u16(match self { $(Self::$variant => $status,)+ }).expect("the table has valid codes")
+            }
+
+            /// The value of `Proxy-Status` (RFC 9209).
+            #[must_use]
+            pub fn proxy_status(self) -> &'static str {
+                match self { $(Self::$variant => concat!("overlay-proxy; error=", $kind, "; details=\"", $name, "\""),)+ }
+            }
+
+            /// Its meaning, for the client and the manual.
+            #[must_use]
+            pub fn meaning(self) -> &'static str {
+                match self { $(Self::$variant => $meaning,)+ }
+            }
+        }
+    };
+}
+
+reasons! {
+    Preflight "preflight" 204 "proxy_internal_response" "The rule has `cors`, and this is a preflight request.";
+    Challenge "challenge" 200 "proxy_internal_response" "A certificate authority has asked for the answer to its challenge.";
+    Redirect "redirect" 302 "proxy_internal_response" "The rule has `redirect`.";
+    SignIn "sign_in" 302 "http_request_denied" "The authentication service wants the client to sign in.";
+    HttpsOnly "https_only" 308 "proxy_internal_response" "The site is served over HTTPS.";
+    Malformed "malformed" 400 "http_request_error" "The request is not valid HTTP, or its body broke off.";
+    BadHost "bad_host" 400 "http_request_error" "The request has no host, an invalid one, or two.";
+    BadMethod "bad_method" 400 "http_request_error" "The method has lower-case letters.";
+    BadFraming "bad_framing" 400 "http_request_error" "The only transfer coding allowed is one `chunked`.";
+    BadPath "bad_path" 400 "http_request_error" "The path is invalid, or servers could read it in ways that lead to different rules.";
+    Unauthenticated "unauthenticated" 401 "http_request_denied" "The password or token is missing, wrong or expired.";
+    AuthRefused "auth_refused" 403 "http_request_denied" "The authentication service has refused the request. The client gets its answer.";
+    SourceDenied "source_denied" 403 "http_request_denied" "The site does not allow the client's address.";
+    NoSite "no_site" 404 "destination_not_found" "No site has this name.";
+    NoRule "no_rule" 404 "destination_not_found" "No rule of the site matches the request.";
+    NoConnect "no_connect" 405 "http_request_denied" "The proxy does not support `CONNECT`.";
+    ClientSlow "client_slow" 408 "http_request_error" "The client has stopped sending its body.";
+    BodyTooLarge "body_too_large" 413 "http_request_error" "The body is larger than the rule's `max_body`.";
+    TargetTooLong "target_too_long" 414 "http_request_error" "The path and query exceed 16 KiB.";
+    Misdirected "misdirected" 421 "http_request_error" "The connection was made for another site. Browsers then open a new one.";
+    RateLimited "rate_limited" 429 "http_request_denied" "The request exceeds a `rate_limit`.";
+    ClientBusy "client_busy" 429 "http_request_denied" "The client has too many requests under way.";
+    HeadTooLarge "head_too_large" 431 "http_request_error" "The headers exceed 64 KiB or 100 fields.";
+    ClientLeft "client_left" 499 "http_request_error" "The client left before the answer. Only logs and metrics show this.";
+    ConnectFailed "connect_failed" 502 "connection_refused" "No instance accepted a connection.";
+    BackendTls "backend_tls" 502 "tls_certificate_error" "The TLS handshake with the instance failed.";
+    BackendClosed "backend_closed" 502 "connection_terminated" "The instance went away before it answered.";
+    BackendInvalid "backend_invalid" 502 "http_protocol_error" "The instance's answer is not valid HTTP.";
+    NoInstance "no_instance" 503 "destination_unavailable" "The service has no healthy instance that may serve the site.";
+    CircuitOpen "circuit_open" 503 "destination_unavailable" "No instance has accepted connections lately. The proxy tries again every second.";
+    BackendBusy "backend_busy" 503 "connection_limit_reached" "The service has as many requests under way as `max_requests` allows.";
+    ProxyBusy "proxy_busy" 503 "connection_limit_reached" "The proxy has too many requests or password checks under way.";
+    AuthUnavailable "auth_unavailable" 503 "proxy_internal_error" "The authentication service does not answer, or the keys for tokens could not be fetched.";
+    DaemonAway "daemon_away" 503 "destination_ip_unroutable" "overlayd does not run on the proxy's host, so the instances are out of reach.";
+    ConnectTimeout "connect_timeout" 504 "connection_timeout" "No instance answered an attempt to connect.";
+    Timeout "timeout" 504 "http_response_timeout" "The instance did not answer within the rule's `timeout`.";
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn manual_lists_every_reason() {
+        let row = |it: &Reason| format!("| `{}` | {} | {} |", it.name(), it.status().as_u16(), it.meaning());
+        crate::manual::check_tables("proxy.md", [("## Answers".to_owned(), Reason::ALL.iter().map(row).collect())]);
+    }
+}

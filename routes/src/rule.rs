@@ -1,0 +1,362 @@
+//! One rule of a site: which requests it takes, where they go, and what happens to them on the way.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use http::HeaderName;
+use overlay_wire::service::Span;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::cors::Cors;
+use crate::jwt::Jwt;
+use crate::limit::RateLimit;
+use crate::rewrite::{HeaderChanges, HostName, Matched, Path, Redirect, Rewrite};
+use crate::values::{Certificates, Field, Invalid, Method, Pattern, Range, Size, Target, Targets, is_in, parsed};
+
+/// The wait for an answer's head, as in nginx.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest silence of an answer or a tunnel. Event streams and WebSockets can be silent for long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The highest cost of a password's hash. At 14, one check takes about a second.
+const MAX_BCRYPT_COST: u32 = 14;
+
+/// A rule, with the settings that it inherits from its site. `docs/reference/sites.md` describes each key.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Rule {
+    /// Its name in traces and logs.
+    pub name: Option<String>,
+    /// A prefix of whole segments.
+    pub path: Option<Path>,
+    /// The whole path.
+    pub exact: Option<Path>,
+    /// An expression for the whole path.
+    pub regex: Option<Pattern>,
+    /// The methods; all if empty.
+    pub method: Vec<Method>,
+    /// Headers that must all match.
+    pub header: BTreeMap<Field, Wanted>,
+    /// Query parameters that must all match.
+    pub query: BTreeMap<String, Wanted>,
+    /// The services that get the requests; empty for a redirect.
+    pub to: Targets,
+    /// The answer, in place of a service's.
+    pub redirect: Option<Box<Redirect>>,
+    /// The change to the host and path.
+    pub rewrite: Option<Box<Rewrite>>,
+    /// The changes to the request's headers.
+    pub request_headers: Option<Box<HeaderChanges>>,
+    /// The changes to the answer's headers.
+    pub response_headers: Option<Box<HeaderChanges>>,
+    /// The service that gets copies.
+    pub mirror: Option<Box<Mirror>>,
+    /// The other origins that may use it.
+    pub cors: Option<Box<Cors>>,
+    /// The cookie that keeps a client with one instance.
+    pub affinity: Option<CookieName>,
+    /// The protocol that the instances speak.
+    pub protocol: Protocol,
+    /// TLS to the instances.
+    pub tls: Option<Box<BackendTls>>,
+    /// Whether the instances expect a PROXY header.
+    pub proxy_protocol: bool,
+    /// The wait for an answer's head, from the last byte of the request.
+    pub timeout: Option<Span>,
+    /// The longest silence after that.
+    pub idle_timeout: Option<Span>,
+    /// The retries beyond those that are always safe.
+    pub retry: Option<Box<Retry>>,
+    /// The most requests under way to one of its services.
+    pub max_requests: Option<NonZeroU32>,
+    /// The largest body of a request.
+    pub max_body: Option<Size>,
+    /// Its own rate limits. Those of the site apply too.
+    pub rate_limit: Vec<RateLimit>,
+    /// The clients that may use it; all if empty.
+    pub sources: Vec<Range>,
+    /// The clients that may not.
+    pub deny_sources: Vec<Range>,
+    /// The users who may use it, with the hashes of their passwords.
+    pub basic_auth: Vec<User>,
+    /// The tokens that it accepts.
+    pub jwt: Option<Box<Jwt>>,
+    /// The service that decides about each request.
+    pub forward_auth: Option<Box<ForwardAuth>>,
+    /// Whether answers are compressed.
+    pub compress: bool,
+    /// Whether answers are cached.
+    pub cache: bool,
+}
+
+/// The value that a header or a query parameter must have.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(try_from = "Value")]
+pub enum Wanted {
+    /// This text.
+    Exactly(String),
+    /// A text that matches.
+    Like(Pattern),
+}
+
+impl Wanted {
+    /// Whether a value fits.
+    #[must_use]
+    pub fn fits(&self, value: &[u8]) -> bool {
+        match self {
+            Self::Exactly(text) => text.as_bytes() == value,
+            Self::Like(pattern) => pattern.0.is_match(&String::from_utf8_lossy(value)),
+        }
+    }
+}
+
+impl TryFrom<Value> for Wanted {
+    type Error = String;
+
+    fn try_from(value: Value) -> Result<Self, String> {
+        let regex = value.as_object().filter(|table| table.len() == 1).and_then(|table| table.get("regex")?.as_str());
+        match (value.as_str(), regex) {
+            (Some(text), _) => Ok(Self::Exactly(text.to_owned())),
+            (_, Some(regex)) => regex.to_owned().try_into().map(Self::Like),
+            _ => Err("give a text in quotes, or { regex = \"…\" }".to_owned()),
+        }
+    }
+}
+
+/// A service that gets copies of requests. Its answers are dropped.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Mirror {
+    /// The service.
+    pub to: Target,
+    /// The share of requests; all if absent.
+    pub percent: Option<f64>,
+}
+
+parsed! {
+    /// The name of a cookie.
+    CookieName(String), "the name of a cookie",
+    |text| text.parse::<HeaderName>().ok().map(|_| text.to_owned())
+}
+
+/// The protocol between the proxy and an instance.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Protocol {
+    /// HTTP/1.1.
+    #[default]
+    Http1,
+    /// HTTP/2, which gRPC needs. WebSockets still use HTTP/1.1.
+    #[serde(alias = "grpc")]
+    Http2,
+}
+
+/// TLS to the instances.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackendTls {
+    /// The name that their certificates must have.
+    pub name: HostName,
+    /// The authorities that are trusted; those of the system if absent.
+    pub ca: Option<Certificates>,
+}
+
+/// Retries of requests that an instance has received.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Retry {
+    /// The most retries of one request; 2 if absent.
+    pub attempts: Option<u8>,
+    /// The statuses that are retried.
+    pub statuses: Vec<u16>,
+    /// The wait for each attempt.
+    pub timeout: Option<Span>,
+    /// Whether requests such as POST are retried too, although they may have had an effect.
+    pub unsafe_methods: bool,
+}
+
+/// A user with the bcrypt hash of a password, as `htpasswd -nB` prints them.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(try_from = "String")]
+pub struct User {
+    /// The name.
+    pub name: String,
+    /// The hash.
+    pub hash: String,
+}
+
+impl TryFrom<String> for User {
+    type Error = &'static str;
+
+    // The text may be a password by mistake, so no message quotes it.
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let (name, hash) = text.trim().split_once(':').unwrap_or_default();
+        let is_digit = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'/');
+        let cost = match hash.split('$').collect::<Vec<_>>()[..] {
+            ["", "2a" | "2b" | "2y", cost, digits] if digits.len() == 53 && digits.bytes().all(is_digit) => {
+                cost.parse().ok()
+            }
+            _ => None,
+        };
+        match cost.filter(|_| !name.is_empty() && !name.contains(char::is_control)) {
+            Some(4..=MAX_BCRYPT_COST) => Ok(Self { name: name.to_owned(), hash: hash.to_owned() }),
+            Some(_) => Err("the cost of the hash must be 4 to 14"),
+            None => Err("write NAME:HASH with a bcrypt hash, as `htpasswd -nB NAME` prints it"),
+        }
+    }
+}
+
+parsed! {
+    /// A path with an optional query.
+    PathAndQuery(http::Uri), "a path that begins with /",
+    |text| text.parse().ok().filter(|_| text.starts_with('/'))
+}
+
+parsed! {
+    /// A URL or a path, to which the client's URL is appended.
+    SignIn(String), "a URL or a path, such as /oauth2/start?rd=",
+    |text| text.parse::<http::Uri>().ok().filter(|it| it.scheme().is_some() || text.starts_with('/')).map(|_| text.to_owned())
+}
+
+/// A service that is asked about each request. A status of 2xx lets the request pass, and the client gets any other answer.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ForwardAuth {
+    /// The service.
+    pub to: Target,
+    /// The path that is asked for.
+    pub path: PathAndQuery,
+    /// The headers of its answer that the backend gets.
+    #[serde(default)]
+    pub copy: Vec<Field>,
+    /// The place to which a client is sent if the answer is 401.
+    pub sign_in: Option<SignIn>,
+}
+
+impl Rule {
+    /// The prefix that it matches, without a final slash.
+    #[must_use]
+    pub fn prefix(&self) -> &str {
+        self.path.as_ref().map_or("", |path| path.0.trim_end_matches('/'))
+    }
+
+    /// Its match of the path, for rewrites and redirects.
+    #[must_use]
+    pub fn matched(&self) -> Matched<'_> {
+        Matched { prefix: self.prefix(), regex: self.regex.as_ref() }
+    }
+
+    /// The wait for an answer's head.
+    #[must_use]
+    pub fn timeout(&self) -> Duration {
+        self.timeout.map_or(TIMEOUT, Span::duration)
+    }
+
+    /// The longest silence of an answer or a tunnel.
+    #[must_use]
+    pub fn idle_timeout(&self) -> Duration {
+        self.idle_timeout.map_or(IDLE_TIMEOUT, Span::duration)
+    }
+
+    /// Whether a client's address may use it.
+    #[must_use]
+    pub fn admits(&self, client: IpAddr) -> bool {
+        (self.sources.is_empty() || is_in(&self.sources, client)) && !is_in(&self.deny_sources, client)
+    }
+
+    /// Whether clients have to prove who they are.
+    #[must_use]
+    pub fn authenticates(&self) -> bool {
+        !self.basic_auth.is_empty() || self.jwt.is_some() || self.forward_auth.is_some()
+    }
+
+    /// Every service that it sends anything to.
+    pub fn targets(&self) -> impl Iterator<Item = &Target> {
+        let others = self.mirror.iter().map(|it| &it.to).chain(self.forward_auth.iter().map(|it| &it.to));
+        self.to.0.iter().map(|(target, _)| target).chain(others)
+    }
+
+    /// The headers by which it tells backends who the user is.
+    pub fn identity_fields(&self) -> impl Iterator<Item = &HeaderName> {
+        let claims = self.jwt.iter().flat_map(|jwt| jwt.claims.values());
+        claims.chain(self.forward_auth.iter().flat_map(|it| &it.copy)).map(|name| &name.0)
+    }
+
+    /// The headers of requests that it sets or removes.
+    pub fn changed_fields(&self) -> impl Iterator<Item = &HeaderName> {
+        self.request_headers.iter().flat_map(|it| it.set.keys().chain(&it.remove)).map(|name| &name.0)
+    }
+
+    /// Checks the keys against each other.
+    pub(crate) fn check(&self) -> Result<(), Invalid> {
+        let paths = [self.path.is_some(), self.exact.is_some(), self.regex.is_some()];
+        let (rewrite, redirect, retry) = (self.rewrite.as_deref(), self.redirect.as_deref(), self.retry.as_deref());
+        let changes = [
+            rewrite.map(|it| (it.path.is_some(), it.prefix.is_some())),
+            redirect.map(|it| (it.path.is_some(), it.prefix.is_some())),
+        ];
+        let is_bad = |change: Option<(bool, bool)>| {
+            change.is_some_and(|(path, prefix)| prefix && (path || paths[1] || paths[2]))
+        };
+        let is_open = |cors: &Cors| cors.credentials && cors.origins.iter().any(|origin| origin.0 == "*");
+        let is_idle = |it: &Redirect| {
+            it.scheme.is_none() && it.host.is_none() && it.port.is_none() && changes[1] == Some((false, false))
+        };
+        let is_zero = |time: Option<Span>| time.is_some_and(Span::is_zero);
+        let prefix = "it replaces the rule's `path`, and does not go with a new `path`, `exact` or `regex`";
+        let faults = [
+            (
+                paths.iter().filter(|is_given| **is_given).count() > 1,
+                "path",
+                "give only one of `path`, `exact` and `regex`",
+            ),
+            (self.prefix().ends_with('*'), "path", "a path already matches everything below it, so leave the * out"),
+            (self.to.0.is_empty() == redirect.is_none(), "to", "give either a service in `to`, or a `redirect`"),
+            (is_bad(changes[0]), "rewrite.prefix", prefix),
+            (is_bad(changes[1]), "redirect.prefix", prefix),
+            (redirect.is_some_and(is_idle), "redirect", "it changes nothing, so clients would come back for ever"),
+            (
+                redirect.and_then(|it| it.status).is_some_and(|it| !matches!(it, 301..=303 | 307 | 308)),
+                "redirect.status",
+                "write 301, 302, 303, 307 or 308",
+            ),
+            (
+                self.mirror.as_ref().and_then(|it| it.percent).is_some_and(|it| !(0.0..=100.0).contains(&it)),
+                "mirror.percent",
+                "write 0 to 100",
+            ),
+            (
+                self.cors.as_deref().is_some_and(is_open),
+                "cors.credentials",
+                "every website could act for your users; name the origins",
+            ),
+            (
+                self.proxy_protocol && self.protocol == Protocol::Http2,
+                "proxy_protocol",
+                "clients share a connection of HTTP/2, so it cannot name one",
+            ),
+            (is_zero(self.timeout), "timeout", "it must be above zero"),
+            (is_zero(self.idle_timeout), "idle_timeout", "it must be above zero"),
+            (retry.is_some_and(|it| is_zero(it.timeout)), "retry.timeout", "it must be above zero"),
+            (retry.and_then(|it| it.attempts).is_some_and(|it| it > 5), "retry.attempts", "write 0 to 5"),
+            (
+                retry.is_some_and(|it| it.statuses.iter().any(|it| !(400..600).contains(it))),
+                "retry.statuses",
+                "write 400 to 599",
+            ),
+            (
+                self.jwt.as_ref().is_some_and(|it| it.keys.is_some() == it.keys_url.is_some()),
+                "jwt",
+                "give either `keys` or `keys_url`",
+            ),
+            (
+                self.jwt.is_some() && !self.basic_auth.is_empty(),
+                "jwt",
+                "it needs the same header as `basic_auth`, so switch one off with `= false`",
+            ),
+        ];
+        faults.into_iter().find(|(is_fault, ..)| *is_fault).map_or(Ok(()), |(_, key, why)| Err(Invalid::new(key, why)))
+    }
+}

@@ -1,0 +1,340 @@
+//! A site: one name with all its rules.
+//!
+//! Its definition is a JSON object with the same keys as the TOML that users write. Settings beside `to` are inherited: each rule is read
+//! from the site's table with its own keys laid over it. The site's own `to` or `redirect` becomes a last rule that takes everything.
+
+use std::collections::BTreeSet;
+
+use http::request::Parts;
+use overlay_wire::gossip::sites::MAX_TEXT_BYTES;
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
+use crate::limit::RateLimit;
+use crate::matching::Index;
+use crate::reason::Reason;
+use crate::rule::Rule;
+use crate::values::{Certificates, Invalid, Target, read};
+
+/// The most rules of a site.
+const MAX_RULES: usize = 8192;
+/// The most bytes of settings that all rules of a site inherit together.
+const MAX_INHERITED_BYTES: usize = 4 << 20;
+/// The keys that belong to the site, and that no rule inherits.
+const OWN_KEYS: [&str; 7] = ["hosts", "proxies", "http", "certificate", "client_ca", "passthrough", "rate_limit"];
+/// The keys that only a rule can have.
+const MATCH_KEYS: [&str; 7] = ["name", "path", "exact", "regex", "method", "header", "query"];
+/// The keys that take one value or a list.
+const LIST_KEYS: [&str; 7] = ["hosts", "proxies", "method", "rate_limit", "sources", "deny_sources", "basic_auth"];
+/// The keys that can be honoured without reading the requests.
+const PASSTHROUGH_KEYS: [&str; 8] =
+    ["hosts", "proxies", "passthrough", "to", "sources", "deny_sources", "proxy_protocol", "idle_timeout"];
+/// The value of `hosts` that allows every host.
+pub const ALL_HOSTS: &str = "all";
+
+/// The keys of a definition.
+pub type Table = Map<String, Value>;
+
+/// A checked site.
+#[derive(Debug)]
+pub struct Site {
+    /// Its own settings.
+    pub settings: Settings,
+    /// Its rules, as they were written.
+    pub rules: Box<[Rule]>,
+    /// Whether the last rule is made of the site's own `to` or `redirect`.
+    has_default: bool,
+    index: Index,
+}
+
+/// The settings of a whole site.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub struct Settings {
+    /// The hosts whose instances may serve it; those with the right `policy` if empty.
+    pub hosts: Vec<String>,
+    /// The proxies that serve it; all if empty.
+    pub proxies: Vec<String>,
+    /// The treatment of plain HTTP.
+    pub http: Plain,
+    /// The source of its certificate; chosen by [`Source::of`] if absent.
+    pub certificate: Option<Source>,
+    /// The authorities of the certificates that clients must show.
+    pub client_ca: Option<Certificates>,
+    /// Whether the instances end TLS themselves.
+    pub passthrough: bool,
+    /// The limits on all its requests together.
+    pub rate_limit: Vec<RateLimit>,
+}
+
+/// The treatment of requests without TLS, at a site that has a source of certificates.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Plain {
+    /// They are sent to HTTPS.
+    #[default]
+    Redirect,
+    /// They are served.
+    Serve,
+}
+
+/// The source of a site's certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Source {
+    /// The proxy's directory of certificates.
+    Files,
+    /// An ACME authority.
+    Acme,
+    /// The proxies' own authority.
+    Inner,
+    /// None: the site speaks plain HTTP.
+    None,
+}
+
+/// The facts that choose a source of certificates.
+#[derive(Debug, Clone, Copy)]
+pub struct Supply {
+    /// Whether a file covers the name.
+    pub has_file: bool,
+    /// Whether the name lies in the overlay's domain.
+    pub is_inner: bool,
+    /// Whether the proxy has an ACME authority.
+    pub has_acme: bool,
+}
+
+impl Source {
+    /// The source for a site of this name.
+    #[must_use]
+    pub fn of(name: &str, settings: &Settings, supply: Supply) -> Self {
+        settings.certificate.unwrap_or(match supply {
+            Supply { has_file: true, .. } => Self::Files,
+            Supply { is_inner: true, .. } => Self::Inner,
+            // Wildcards need the DNS challenge.
+            Supply { has_acme: true, .. } if !name.starts_with('*') => Self::Acme,
+            Supply { has_acme, .. } if has_acme || settings.client_ca.is_some() => Self::Files,
+            _ => Self::None,
+        })
+    }
+
+    /// Its name in definitions and reports.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Files => "files",
+            Self::Acme => "acme",
+            Self::Inner => "inner",
+            Self::None => "none",
+        }
+    }
+}
+
+/// Parses the text of any definition.
+///
+/// # Errors
+/// When it is too long, or no JSON object.
+pub fn table(text: &str) -> Result<Table, Invalid> {
+    if text.len() > MAX_TEXT_BYTES {
+        return Err(Invalid::new("", format!("it takes {} bytes, and {MAX_TEXT_BYTES} are allowed", text.len())));
+    }
+    serde_json::from_str(text).map_err(|error| Invalid::new("", error.to_string()))
+}
+
+/// The text of a definition. Equal tables have equal texts.
+#[must_use]
+pub fn text(table: Table) -> String {
+    let mut value = Value::Object(table);
+    value.sort_all_objects();
+    value.to_string()
+}
+
+/// Turns single values into lists, under these keys.
+pub(crate) fn make_lists(table: &mut Table, keys: &[&str]) -> Result<(), Invalid> {
+    for (key, value) in table.iter_mut().filter(|(key, _)| keys.contains(&key.as_str())) {
+        match value {
+            // An empty list of sources or users would otherwise let everybody in.
+            Value::Array(list) if list.is_empty() => {
+                return Err(Invalid::new(key, "the list is empty; leave the key out"));
+            }
+            Value::Array(_) | Value::Bool(false) => {}
+            _ => *value = Value::Array(vec![value.take()]),
+        }
+    }
+    Ok(())
+}
+
+impl Site {
+    /// Parses and checks a definition.
+    ///
+    /// # Errors
+    /// The first fault, with its key.
+    pub fn parse(name: &str, text: &str) -> Result<Self, Invalid> {
+        let mut shared = table(text)?;
+        make_lists(&mut shared, &LIST_KEYS)?;
+        if let Some(key) = MATCH_KEYS.into_iter().find(|key| shared.contains_key(*key)) {
+            return Err(Invalid::new(key, "only a rule matches requests; move this into a table `rule`"));
+        }
+        if shared.get("passthrough") == Some(&Value::Bool(true))
+            && let Some(key) = shared.keys().find(|key| !PASSTHROUGH_KEYS.contains(&key.as_str()))
+        {
+            return Err(Invalid::new(key, "with `passthrough` the proxy sees no requests, so it cannot honour this"));
+        }
+        let own = OWN_KEYS.into_iter().filter_map(|key| shared.remove_entry(key)).collect();
+        let settings: Settings = read(Value::Object(own))?;
+        settings.check(name)?;
+        let written = match shared.remove("rule") {
+            None => Vec::new(),
+            Some(Value::Array(written)) => written,
+            Some(_) => {
+                return Err(Invalid::new("rule", "write each rule as [[site.\"NAME\".rule]], in double brackets"));
+            }
+        };
+        let default: Rule = read(Value::Object(shared.clone()))?;
+        if written.len() > MAX_RULES || written.len() * self::text(shared.clone()).len() > MAX_INHERITED_BYTES {
+            let why = format!("a site has at most {MAX_RULES} rules, which inherit at most 4 MiB of settings in all");
+            return Err(Invalid::new("rule", why));
+        }
+        let numbered = written.into_iter().zip(1..);
+        let rules =
+            numbered.map(|(own, number)| inherit(&shared, own).map_err(|it| it.below(&format!("rule {number}"))));
+        let mut rules: Vec<Rule> = rules.collect::<Result<_, _>>()?;
+        let has_default = rules.is_empty() || !default.to.0.is_empty() || default.redirect.is_some();
+        if has_default {
+            default.check()?;
+            rules.push(default);
+        }
+        Ok(Self { settings, index: Index::new(&rules), rules: rules.into(), has_default })
+    }
+
+    /// The position of the rule for a normalised request.
+    ///
+    /// # Errors
+    /// When none matches, or servers could read the path as that of another rule.
+    pub fn find(&self, head: &Parts) -> Result<usize, Reason> {
+        self.index.find(&self.rules, head)
+    }
+
+    /// The name or the number of a rule.
+    #[must_use]
+    pub fn rule_name(&self, at: usize) -> String {
+        let is_default = self.has_default && at + 1 == self.rules.len();
+        let name = self.rules.get(at).and_then(|rule| rule.name.clone());
+        name.unwrap_or_else(|| if is_default { "default".to_owned() } else { (at + 1).to_string() })
+    }
+
+    /// Every service that it sends anything to.
+    #[must_use]
+    pub fn targets(&self) -> BTreeSet<Target> {
+        self.rules.iter().flat_map(Rule::targets).cloned().collect()
+    }
+}
+
+impl Settings {
+    fn check(&self, name: &str) -> Result<(), Invalid> {
+        if self.client_ca.is_some() && (self.http == Plain::Serve || self.certificate == Some(Source::None)) {
+            return Err(Invalid::new(
+                "client_ca",
+                "clients without TLS show no certificate, so the site cannot also serve plain HTTP",
+            ));
+        }
+        if self.certificate == Some(Source::Acme) && name.starts_with('*') {
+            return Err(Invalid::new(
+                "certificate",
+                "a wildcard needs the DNS challenge; get the certificate with lego or certbot, and use `files`",
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn inherit(shared: &Table, own: Value) -> Result<Rule, Invalid> {
+    let Value::Object(mut own) = own else { return Err(Invalid::new("", "a rule is a table")) };
+    make_lists(&mut own, &LIST_KEYS)?;
+    let mut all = shared.clone();
+    if own.contains_key("to") || own.contains_key("redirect") {
+        all.retain(|key, _| key != "to" && key != "redirect");
+    }
+    for (key, value) in own {
+        if value != Value::Bool(false) || all.remove(&key).is_none() {
+            all.insert(key, value);
+        }
+    }
+    let rule: Rule = read(Value::Object(all))?;
+    rule.check().map(|()| rule)
+}
+
+/// The definition of a site that labels have claimed: the settings of its delegation, with the claimant's service.
+///
+/// # Errors
+/// When the delegation names no hosts, or a destination of its own.
+pub fn claimed(delegation: &str, service: &str, protocol: Option<&str>) -> Result<String, Invalid> {
+    let mut table = table(delegation)?;
+    if !table.contains_key("hosts") {
+        return Err(Invalid::new("hosts", "name the hosts whose containers may claim such names"));
+    }
+    if let Some(key) = ["to", "redirect"].into_iter().find(|key| table.contains_key(*key)) {
+        return Err(Invalid::new(key, "a claimed name leads to the service that claims it"));
+    }
+    table.insert("to".to_owned(), service.into());
+    if let Some(protocol) = protocol.filter(|_| !table.contains_key("passthrough")) {
+        table.insert("protocol".to_owned(), protocol.into());
+    }
+    Ok(text(table))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn parse(site: Value) -> Result<Site, Invalid> {
+        Site::parse("shop.example.com", &site.to_string())
+    }
+
+    #[test]
+    fn rules_inherit_settings_until_they_switch_them_off() {
+        let rules = json!([{ "path": "/a" }, { "path": "/b", "sources": false, "redirect": { "path": "/" } }]);
+        let site = parse(json!({ "to": "shop", "sources": "10.0.0.0/8", "rule": rules })).unwrap();
+        let outside = [192, 0, 2, 1].into();
+        assert_eq!(site.rules.iter().map(|rule| rule.admits(outside)).collect::<Vec<_>>(), [false, true, false]);
+        assert_eq!(site.rules.iter().map(|rule| rule.to.0.len()).collect::<Vec<_>>(), [1, 0, 1]);
+        assert_eq!([site.rule_name(1), site.rule_name(2)], ["2", "default"]);
+    }
+
+    #[test]
+    fn fault_is_named_with_its_key() {
+        for (site, key) in [
+            (json!({}), "to"),
+            (json!({ "to": "Shop!" }), "to"),
+            (json!({ "to": "a", "compres": false }), "compres"),
+            (json!({ "to": "a", "path": "/x" }), "path"),
+            (json!({ "to": "a", "sources": [] }), "sources"),
+            (json!({ "to": "a", "basic_auth": "ann:secret" }), "basic_auth[0]"),
+            (json!({ "to": "a", "passthrough": true, "rate_limit": { "rate": "1/s" } }), "rate_limit"),
+            (
+                json!({ "to": "a", "request_headers": { "set": { "Content-Length": "1" } } }),
+                "request_headers.set.Content-Length",
+            ),
+            (json!({ "to": "a", "cors": { "origins": ["*"], "credentials": true } }), "cors.credentials"),
+            (json!({ "rule": [{ "to": "a" }, { "to": "a", "regex": "(" }] }), "rule 2.regex"),
+            (json!({ "rule": [{ "to": "a", "path": "/api/*" }] }), "rule 1.path"),
+            (json!({ "rule": [{ "to": "a", "hosts": ["h1"] }] }), "rule 1.hosts"),
+        ] {
+            let fault = parse(site.clone()).unwrap_err();
+            assert_eq!(fault.key, key, "{site}: {fault}");
+            assert!(!fault.why.contains("secret"), "{fault}");
+        }
+    }
+
+    #[test]
+    fn site_is_never_plain_because_its_certificate_is_missing() {
+        let supply = |has_acme| Supply { has_file: false, is_inner: false, has_acme };
+        let (open, closed) =
+            (Settings::default(), Settings { client_ca: Some(Certificates(Vec::new())), ..Settings::default() });
+        assert_eq!(Source::of("a.com", &open, supply(false)), Source::None);
+        assert_eq!(Source::of("a.com", &open, supply(true)), Source::Acme);
+        assert_eq!(Source::of("*.a.com", &open, supply(true)), Source::Files);
+        assert_eq!(Source::of("a.com", &closed, supply(false)), Source::Files);
+    }
+}

@@ -1,0 +1,125 @@
+//! Cluster-wide definitions that this host knows. For each name the newest is in force, whoever wrote it.
+
+use std::collections::BTreeMap;
+
+use overlay_wire::gossip::services::{Timed, next_definition_time, takes_effect_in};
+use overlay_wire::gossip::sites::{EntryKey, MAX_TEXT_BYTES, Subject, Version};
+use serde::{Deserialize, Serialize};
+
+/// A kind of definition with keys of type `K`.
+pub trait Definable<K>: Ord + Clone {
+    /// The most definitions and removals together.
+    const MAX_ENTRIES: usize;
+
+    /// Whether an entry is well formed.
+    fn is_valid(key: &K, timed: &Timed<Self>) -> bool;
+}
+
+impl Definable<EntryKey> for Version {
+    const MAX_ENTRIES: usize = 16_384;
+
+    fn is_valid((subject, name): &EntryKey, timed: &Timed<Self>) -> bool {
+        let fits = timed.definition.as_ref().is_none_or(|version| version.bytes() <= 2 * MAX_TEXT_BYTES);
+        *subject != Subject::Presence && name.len() <= 255 && fits
+    }
+}
+
+/// An entry as it is saved.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Saved<K, V> {
+    key: K,
+    timed: Timed<V>,
+    /// Whether it was written on this host.
+    is_own: bool,
+}
+
+/// Definitions and removals.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Book<K, V>(BTreeMap<K, Saved<K, V>>);
+
+impl<K, V> Default for Book<K, V> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<K: Ord + Clone, V: Definable<K>> Book<K, V> {
+    /// The book with these entries; invalid ones are left out.
+    #[must_use]
+    pub fn load(saved: Vec<Saved<K, V>>) -> Self {
+        let valid = saved.into_iter().filter(|entry| V::is_valid(&entry.key, &entry.timed));
+        Self(valid.take(V::MAX_ENTRIES).map(|entry| (entry.key.clone(), entry)).collect())
+    }
+
+    /// Its entries, to be saved.
+    #[must_use]
+    pub fn saved(&self) -> Vec<Saved<K, V>> {
+        self.0.values().cloned().collect()
+    }
+
+    /// Whether it has neither definitions nor removals.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The definition in force under a key.
+    #[must_use]
+    pub fn definition(&self, key: &K) -> Option<&V> {
+        self.0.get(key)?.timed.definition.as_ref()
+    }
+
+    /// The definitions in force by key, each with the time at which it was written.
+    pub fn definitions(&self) -> impl Iterator<Item = (&K, &V, u64)> {
+        self.0.values().filter_map(|entry| Some((&entry.key, entry.timed.definition.as_ref()?, entry.timed.at_ms)))
+    }
+
+    /// Writes a definition or a removal that is newer than what is known. Returns false if there is no room.
+    pub fn write(&mut self, key: K, definition: Option<V>, now_ms: u64) -> bool {
+        let at_ms = next_definition_time(self.0.get(&key).map_or(0, |known| known.timed.at_ms), now_ms);
+        self.insert(Saved { key, timed: Timed { at_ms, definition }, is_own: true })
+    }
+
+    /// Merges the definitions of an authorised member, and returns whether anything changed.
+    pub fn merge(&mut self, published: &BTreeMap<K, Timed<V>>, now_ms: u64) -> bool {
+        let mut has_changed = false;
+        for (key, timed) in published {
+            let is_newer = match self.0.get(key) {
+                Some(known) => known.timed < *timed,
+                None => !timed.is_expired(now_ms),
+            };
+            if is_newer && takes_effect_in(timed.at_ms, now_ms).is_zero() && V::is_valid(key, timed) {
+                has_changed |= self.insert(Saved { key: key.clone(), timed: timed.clone(), is_own: false });
+            }
+        }
+        has_changed
+    }
+
+    /// Forgets old removals.
+    pub fn expire(&mut self, now_ms: u64) {
+        self.0.retain(|_, entry| !entry.timed.is_expired(now_ms));
+    }
+
+    /// All entries. A few hosts publish these, so that a definition outlives the host where it was written.
+    #[must_use]
+    pub fn all(&self) -> BTreeMap<K, Timed<V>> {
+        self.0.values().map(|entry| (entry.key.clone(), entry.timed.clone())).collect()
+    }
+
+    /// The entries that were written on this host.
+    #[must_use]
+    pub fn own(&self) -> BTreeMap<K, Timed<V>> {
+        self.0.values().filter(|entry| entry.is_own).map(|entry| (entry.key.clone(), entry.timed.clone())).collect()
+    }
+
+    /// In a full book a new entry takes the place of the oldest removal, if that is older.
+    fn insert(&mut self, entry: Saved<K, V>) -> bool {
+        if self.0.len() >= V::MAX_ENTRIES && !self.0.contains_key(&entry.key) {
+            let removals = self.0.values().filter(|it| it.timed.definition.is_none() && it.timed < entry.timed);
+            let Some(oldest) = removals.min_by_key(|it| it.timed.at_ms).map(|it| it.key.clone()) else { return false };
+            self.0.remove(&oldest);
+        }
+        self.0.insert(entry.key.clone(), entry);
+        true
+    }
+}

@@ -1,0 +1,170 @@
+//! The SITES document: the definitions of sites, proxies and delegations that a host publishes, and the state of its own proxy.
+//!
+//! A definition is JSON text that gossip does not read, so hosts keep and pass on settings that they do not know. An entry is encoded
+//! with `postcard` and cut into parts, which are filed under the hash of its key. A document takes effect whole, so its parts always fit.
+
+use std::collections::BTreeMap;
+use std::hash::Hasher as _;
+
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
+
+use super::edge::Table;
+use super::record::RecordKind;
+use super::services::Timed;
+
+/// The most bytes of one definition.
+pub const MAX_TEXT_BYTES: usize = 512 * 1024;
+/// Bytes of an entry in one part. Three parts fill a piece.
+const PART_BYTES: usize = 320;
+
+/// The kind of an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Subject {
+    /// The definition of a proxy.
+    Proxy,
+    /// The definition of a site.
+    Site,
+    /// The permission for labels to claim names.
+    Delegation,
+    /// The state of the publisher's own proxy. Other hosts never republish it.
+    Presence,
+}
+
+impl Subject {
+    /// The word for it in messages.
+    #[must_use]
+    pub fn noun(self) -> &'static str {
+        match self {
+            Self::Proxy | Self::Presence => "proxy",
+            Self::Site => "site",
+            Self::Delegation => "delegation",
+        }
+    }
+}
+
+/// An entry's kind and name.
+pub type EntryKey = (Subject, String);
+/// Entries by key.
+pub type Entries = BTreeMap<EntryKey, Timed<Version>>;
+/// Parts of entries, by the hash of their key and their number.
+pub type Parts = BTreeMap<(u64, u16), Vec<u8>>;
+
+/// One version of a definition.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Version {
+    /// Its text; `None` for a removal on trial.
+    pub text: Option<String>,
+    /// Its trial, until it is confirmed.
+    pub trial: Option<Trial>,
+}
+
+/// The end of an unconfirmed change. Every host goes back by its own clock, so the author need not be there.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Trial {
+    /// When it ends, Unix time in milliseconds.
+    pub until_ms: u64,
+    /// The text that is in force after that.
+    pub before: Option<String>,
+}
+
+impl Version {
+    /// The text in force at a time.
+    #[must_use]
+    pub fn text_at(&self, now_ms: u64) -> Option<&str> {
+        match &self.trial {
+            Some(trial) if now_ms >= trial.until_ms => trial.before.as_deref(),
+            _ => self.text.as_deref(),
+        }
+    }
+
+    /// Its trial, if that has not ended.
+    #[must_use]
+    pub fn trial_at(&self, now_ms: u64) -> Option<&Trial> {
+        self.trial.as_ref().filter(|trial| now_ms < trial.until_ms)
+    }
+
+    /// The bytes of its texts.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.text.iter().chain(self.trial.iter().flat_map(|trial| &trial.before)).map(String::len).sum()
+    }
+}
+
+/// The table of a host's [`Parts`].
+#[derive(Debug)]
+pub struct Sites;
+
+impl Table for Sites {
+    const KIND: RecordKind = RecordKind::SITES;
+    type Key = (u64, u16);
+    type Value = Vec<u8>;
+
+    fn is_valid(_: &Self::Key, part: &Self::Value) -> bool {
+        part.len() <= PART_BYTES
+    }
+}
+
+/// Cuts entries into parts.
+#[must_use]
+pub fn emit(entries: &Entries) -> Parts {
+    let mut parts = Parts::new();
+    for entry @ ((subject, name), _) in entries {
+        let mut hasher = SipHasher13::new();
+        hasher.write(&[*subject as u8]);
+        hasher.write(name.as_bytes());
+        let mut hash = hasher.finish();
+        while parts.contains_key(&(hash, 0)) {
+            hash = hash.wrapping_add(1);
+        }
+        let bytes = postcard::to_extend(&entry, Vec::new()).unwrap_or_default();
+        parts.extend((0..=u16::MAX).zip(bytes.chunks(PART_BYTES)).map(|(at, part)| ((hash, at), part.to_vec())));
+    }
+    parts
+}
+
+/// Joins parts into entries. Those that are incomplete, or of a later release's kind, are left out.
+#[must_use]
+pub fn parse(parts: &Parts) -> Entries {
+    let entry = |hash: u64| {
+        let numbered = parts.range((hash, 0)..=(hash, u16::MAX)).zip(0..=u16::MAX);
+        let whole = numbered.take_while(|(((_, number), _), expected)| number == expected);
+        postcard::from_bytes(&whole.map(|((_, part), _)| part.as_slice()).collect::<Vec<_>>().concat()).ok()
+    };
+    parts.keys().filter(|(_, number)| *number == 0).filter_map(|(hash, _)| entry(*hash)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entries(count: usize, bytes: usize) -> Entries {
+        let timed = Timed { at_ms: 7, definition: Some(Version { text: Some("x".repeat(bytes)), trial: None }) };
+        (0..count).map(|n| ((Subject::Site, format!("site-{n}.example.com")), timed.clone())).collect()
+    }
+
+    #[test]
+    fn small_and_large_entries_come_back_through_a_document() {
+        for wanted in [entries(500, 40), entries(1, MAX_TEXT_BYTES)] {
+            let placed = Sites::bodies(Vec::new(), &emit(&wanted));
+            let parts: Parts = placed.pieces.iter().flat_map(|body| Sites::decode(body).unwrap()).collect();
+            assert_eq!((placed.left_out, parse(&parts) == wanted), (0, true));
+        }
+    }
+
+    #[test]
+    fn entry_with_a_missing_part_is_left_out_and_the_others_stay() {
+        let mut parts = emit(&entries(2, 1000));
+        let middle = *parts.keys().find(|(_, number)| *number == 1).unwrap();
+        parts.remove(&middle);
+        assert_eq!(parse(&parts).len(), 1);
+    }
+
+    #[test]
+    fn unconfirmed_text_gives_way_to_the_one_before() {
+        let trial = Some(Trial { until_ms: 10, before: Some("old".into()) });
+        let version = Version { text: Some("new".into()), trial };
+        assert_eq!([version.text_at(9), version.text_at(10)], [Some("new"), Some("old")]);
+    }
+}
