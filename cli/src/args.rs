@@ -13,6 +13,7 @@ mod plugin;
 mod policy;
 mod route;
 mod service;
+mod site;
 mod tree;
 
 use std::net::IpAddr;
@@ -37,6 +38,7 @@ pub(crate) use network::{Ipam, Network};
 pub(crate) use policy::Policy;
 pub(crate) use route::Route;
 pub(crate) use service::{Check, Instance, InstanceWords, Lb, Service, ServiceWords};
+pub(crate) use site::{Proxy, ProxyWords, SettingWords, Site, SiteWords, Tap, Top, TrialWords};
 pub(crate) use tree::{parse, tree, usage_error};
 
 /// Shows and changes the overlay network of this host.
@@ -132,6 +134,16 @@ pub(crate) enum Command {
     /// Fixed source addresses for containers that connect to the outside.
     #[command(subcommand)]
     Egress(Egress),
+    /// Sites: names that the proxies serve over HTTP and HTTPS.
+    #[command(subcommand)]
+    Site(Site),
+    /// Proxies: the hosts that serve sites.
+    #[command(subcommand)]
+    Proxy(Proxy),
+    /// Follow the requests that this host's proxy finishes.
+    Tap(Tap),
+    /// Rates, errors and waits of the sites on this host's proxy.
+    Top(Top),
     /// Limits on rates.
     #[command(subcommand)]
     Limit(Limit),
@@ -173,7 +185,7 @@ pub(crate) enum Command {
         #[arg(long, default_value = "200ms", value_parser = duration)]
         interval: Duration,
     },
-    /// Every decision on a packet, on this host and on the other, in order.
+    /// Every decision on a packet or an HTTP request, on this host and on the other, in order.
     Trace(Trace),
     /// Capture inner packets with what was decided about them, as pcapng.
     Capture(Capture),

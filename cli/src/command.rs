@@ -4,6 +4,7 @@ mod authority;
 mod capture;
 mod cluster_policy;
 mod config;
+mod definition;
 mod dns;
 mod doctor;
 mod edge;
@@ -25,9 +26,12 @@ mod ping;
 mod plugin;
 mod plumbing;
 mod policy;
+mod proxy;
 mod route;
 mod service;
+mod site;
 mod status;
+mod tap;
 mod trace;
 mod upgrade;
 mod version;
@@ -143,6 +147,10 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
         Some(Command::Lb(verb)) => service::lb(context, verb),
         Some(Command::Edge(verb)) => edge::edge(context, verb),
         Some(Command::Egress(verb)) => edge::egress(context, verb),
+        Some(Command::Site(verb)) => site::run(context, verb),
+        Some(Command::Proxy(verb)) => proxy::run(context, verb),
+        Some(Command::Tap(words)) => tap::tap(context, &words),
+        Some(Command::Top(words)) => tap::top(context, &words),
         Some(Command::Limit(verb)) => limit::run(context, verb),
         Some(Command::Nat(verb)) => nat::run(context, verb),
         Some(Command::Network(verb)) => network::run(context, verb),

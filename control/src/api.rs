@@ -18,10 +18,12 @@ mod nat;
 mod network;
 mod networks;
 mod policy;
+mod proxy;
 mod request;
 mod request_table;
 mod secret;
 mod service;
+mod site;
 mod status;
 mod trace;
 mod trial;
@@ -65,6 +67,10 @@ pub use policy::{
     ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyRequest, PolicyRevision, PolicyStage, PolicyTexts,
     PolicyWritten,
 };
+pub use proxy::{
+    CertificateState, PROXY_NAME, PoolInstance, ProxyPeer, ProxyReport, ProxyRequest, ProxyState, ProxyTables,
+    RequestLine, STREAM_NAME, SiteFigure, SiteText, WAIT_BOUNDS_MS, pool_key,
+};
 pub use request::{Answer, ConfigText, EncapsulationSetting, Request, Response};
 pub use request_table::Row;
 pub use secret::SecretText;
@@ -72,6 +78,7 @@ pub use service::{
     Candidate, CheckInfo, Choice, EndpointServices, EngineKind, InstanceInfo, SaidBy, ServiceInfo, ServiceRequest,
     ServiceResponse,
 };
+pub use site::{ProxyHost, ProxyInfo, ProxyRun, SiteDefinition, SiteDetail, SiteInfo, SiteList, SiteRequest, Tapped};
 pub use status::{
     ControlState, DataState, FastPathStatus, FlowUse, Health, HostInfo, PeerKind, PeerStatus, Status, VersionInfo,
 };

@@ -218,6 +218,12 @@ problem_codes! {
     PolicyRule "POLICY_RULE" Host
         "Yes, but a rule is misleading."
         "Correct it.";
+    ProxyDown "PROXY_DOWN" Host
+        "Yes, but this host serves no sites."
+        "Read `journalctl -u overlay-proxy -u overlay-proxy.socket`. Another program may have port 80 or 443.";
+    ProxyFault "PROXY_FAULT" Host
+        "Yes, but the proxy cannot do the named part of its work."
+        "Follow the problem's next step.";
     RecordsFull "RECORDS_FULL" Host
         "Not to the containers or instances that other hosts do not learn of."
         "Stay within [the limits](limits.md#what-one-host-publishes).";
@@ -245,6 +251,21 @@ problem_codes! {
     ServiceTooLarge "SERVICE_TOO_LARGE" Host
         "Yes, but not to every instance."
         "Split the service.";
+    SiteCertificate "SITE_CERTIFICATE" Host
+        "Yes, but the site's certificate is missing, bad or about to expire."
+        "Correct the file, or the cause for which the authority has refused the order.";
+    SiteClaimRefused "SITE_CLAIM_REFUSED" Host
+        "Yes, but a container does not get the name that its label claims."
+        "Delegate the name with `overlayctl site allow`, or change the label.";
+    SiteInstanceIgnored "SITE_INSTANCE_IGNORED" Host
+        "Yes, but some instances get no requests, because the site does not name their hosts."
+        "If they are yours, add their hosts with `overlayctl site set NAME --hosts`.";
+    SiteInvalid "SITE_INVALID" Host
+        "Yes, but the previous version of a definition stays in force here."
+        "Upgrade this host, or define it again.";
+    SiteUnserved "SITE_UNSERVED" Host
+        "Yes, but requests for the site get an error."
+        "Run `overlayctl trace` with the site's URL.";
     StartRefused "START_REFUSED" Host
         "Yes, but Docker has given up on starting the named containers."
         "Start or remove them.";

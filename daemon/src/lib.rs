@@ -17,6 +17,7 @@ mod membership;
 pub mod net;
 pub mod process;
 pub mod requests;
+mod sites;
 pub mod start;
 pub mod state;
 pub mod storage;

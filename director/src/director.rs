@@ -17,6 +17,7 @@ use crate::inputs::{Facts, Inputs};
 use crate::install::{Installer, Revisions};
 use crate::kubernetes::{Kubernetes, SavedGateway};
 use crate::policy::Policy;
+use crate::proxy_facts::Extended;
 use crate::routes::Routes;
 use crate::services::{self, SavedServices, Services};
 use crate::turn::Turn;
@@ -48,6 +49,7 @@ struct Parts {
     edge: Edge,
     installer: Installer,
     policy: Policy,
+    extended: Extended,
 }
 
 /// The state that a successor cannot recompute from gossip, the inputs and [`Start`]. Times count from the moment of saving.
@@ -66,7 +68,8 @@ pub struct SavedDirector {
 
 impl Parts {
     fn run(&mut self, step: Step, turn: &mut Turn<'_>) {
-        let Self { kubernetes, services, zone, gates, routes, edge, installer, policy } = self;
+        let Self { kubernetes, services, zone, gates, routes, edge, installer, policy, extended } = self;
+        let mut in_force = || extended.of(policy.in_force(turn.facts), &turn.inputs.proxies.rules);
         match step {
             Step::Labels => {
                 turn.gossip.await_labels(&turn.inputs.labels.awaited);
@@ -75,10 +78,16 @@ impl Parts {
             Step::Names => turn.gossip.publish_names(turn.inputs.names.clone(), turn.now),
             Step::Instances => services::publish(turn),
             Step::Frontends => kubernetes.update_frontends(turn),
-            Step::Catalogue => services.assemble(turn, kubernetes, &policy.in_force(turn.facts)),
+            Step::Catalogue => {
+                let in_force = in_force();
+                services.assemble(turn, kubernetes, &in_force);
+            }
             Step::Zone => zone.build(turn, services),
             Step::Gates => gates.build(turn),
-            Step::Routes => routes.build(turn, kubernetes, services, &policy.in_force(turn.facts)),
+            Step::Routes => {
+                let in_force = in_force();
+                routes.build(turn, kubernetes, services, &in_force);
+            }
             Step::Edge => edge.refresh(turn, &routes.view, services, gates.own_pods()),
             Step::ServiceTable => installer.service_table(turn, services, kubernetes, edge),
             Step::Snapshot => installer.snapshot(turn, routes, gates, edge),
@@ -135,6 +144,12 @@ impl Director {
             }
             Input::Labels(labels) => store(&mut inputs.labels, labels, &[Step::Labels, Step::Gates]),
             Input::Names(names) => store(&mut inputs.names, names, &[Step::Names, Step::Zone]),
+            Input::Proxies(proxies) => {
+                let (before, now) = (replace(&mut inputs.proxies, proxies), &inputs.proxies);
+                agenda.mark_if(before.rules != now.rules || before.addresses != now.addresses, Step::Routes);
+                agenda.mark_if(before.names != now.names, Step::Zone);
+                return agenda.mark_if(before.public != now.public, Step::Edge);
+            }
             Input::PolicyTried(trial, outcome) => {
                 if outcome.is_ok() {
                     // A rebuild during the trial may have given the kernel the old policy again.
@@ -254,7 +269,8 @@ impl Director {
     /// The state for a successor.
     #[must_use]
     pub fn save(&self, host: &dyn Host, now: Instant) -> SavedDirector {
-        let Parts { kubernetes, services, zone, gates, routes: _, edge, installer, policy: _ } = &self.parts;
+        let Parts { kubernetes, services, zone, gates, routes: _, edge, installer, policy: _, extended: _ } =
+            &self.parts;
         SavedDirector {
             listening_for: self.facts.listening_until.saturating_duration_since(now),
             gateway: kubernetes.save(now),

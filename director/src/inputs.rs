@@ -27,7 +27,7 @@ use overlay_wire::{HostId, Mtu, Prefix};
 use parking_lot::Mutex;
 
 use crate::elections::Outcomes;
-use crate::{NodePolicies, PeerTable, PolicyState, PolicyTrial};
+use crate::{NodePolicies, PeerTable, PolicyState, PolicyTrial, ProxyFacts};
 
 /// One reading of both clocks.
 #[derive(Debug, Clone, Copy)]
@@ -78,6 +78,8 @@ pub enum Input {
     Elections(Outcomes),
     /// The compiled network policies.
     NodePolicies(NodePolicies),
+    /// The facts about the cluster's proxies.
+    Proxies(Arc<ProxyFacts>),
     /// The kernel's answer to a trial.
     PolicyTried(PolicyTrial, Result<(), PolicyRefusal>),
     /// Probes of a member's data path fail.
@@ -157,6 +159,7 @@ pub(crate) struct Inputs {
     pub(crate) edge_rules: Arc<EdgeRules>,
     pub(crate) elections: Outcomes,
     pub(crate) policies: NodePolicies,
+    pub(crate) proxies: Arc<ProxyFacts>,
 }
 
 /// The host's addresses: that of the first prefix of each family.

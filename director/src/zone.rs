@@ -74,6 +74,7 @@ impl ZoneBuilder {
             }
         }
         own.iter().for_each(|(name, addresses)| zone.add_container(name, addresses));
+        turn.inputs.proxies.names.iter().for_each(|(name, addresses)| zone.add_site(name, addresses));
         let datacenter = config.services.consul_dns.map(|_| config.services.datacenter.clone());
         zone.set_services(Arc::clone(&services.watched.catalogue), &config.node.name, datacenter);
         turn.out.zone = Some(zone);

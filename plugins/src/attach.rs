@@ -81,7 +81,10 @@ impl Namespace {
     }
 
     /// Runs `work` on a thread inside the namespace. Any program that it starts runs inside too.
-    pub(crate) fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    ///
+    /// # Errors
+    /// When it cannot be entered.
+    pub fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
         let file = File::open(&self.0)?;
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().spawn_scoped(scope, || {

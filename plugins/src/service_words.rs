@@ -8,12 +8,13 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-use overlay_wire::service::{CheckSpec, Probe, Registration, Span, UDP_META};
+use overlay_wire::service::{CheckSpec, HOSTS_META, HTTP2_META, Probe, Registration, Span, UDP_META};
 
 /// The prefix of the keys.
 pub(crate) const PREFIX: &str = "overlay.service.";
 /// The recognised keys.
-const KNOWN_KEYS: &str = "name, port, tags, weight, check, check.http, check.tcp, check.ttl and check.interval";
+const KNOWN_KEYS: &str =
+    "name, port, host, protocol, tags, weight, check, check.http, check.tcp, check.ttl and check.interval";
 /// The maximum number of services per container. Any beyond that are rejected together.
 const MAX_SERVICES: usize = 16;
 /// The interval and timeout of a container's checks.
@@ -73,7 +74,19 @@ fn refusal(number: Option<u16>, why: &str) -> String {
 }
 
 fn service(words: &BTreeMap<&str, &str>, address: IpAddr) -> Result<Registration, String> {
-    let known = ["name", "port", "tags", "weight", "check", "check.http", "check.tcp", "check.ttl", "check.interval"];
+    let known = [
+        "name",
+        "port",
+        "host",
+        "protocol",
+        "tags",
+        "weight",
+        "check",
+        "check.http",
+        "check.tcp",
+        "check.ttl",
+        "check.interval",
+    ];
     if let Some(word) = words.keys().find(|word| !known.contains(*word)) {
         return Err(format!("{}: there is no such word; there are {KNOWN_KEYS}", shown(word)));
     }
@@ -89,6 +102,16 @@ fn service(words: &BTreeMap<&str, &str>, address: IpAddr) -> Result<Registration
     }
     if let Some(weight) = words.get("weight") {
         instance.weight = number(words, "weight", weight)?;
+    }
+    // The daemon judges the names, and says in `status` why it refuses one. The instance still serves its service then.
+    if let Some(hosts) = words.get("host") {
+        let names = hosts.split(',').map(|name| name.trim().trim_end_matches('.').to_ascii_lowercase());
+        instance.meta.insert(HOSTS_META.to_owned(), names.collect::<Vec<_>>().join(","));
+    }
+    match words.get("protocol") {
+        None | Some(&"http1") => {}
+        Some(&("http2" | "grpc")) => _ = instance.meta.insert(HTTP2_META.0.to_owned(), HTTP2_META.1.to_owned()),
+        Some(_) => return Err(bad(words, "protocol", "it is http1, http2 or grpc")),
     }
     let tags = words.get("tags").into_iter().flat_map(|tags| tags.split(',')).map(str::trim);
     instance.tags = tags.filter(|tag| !tag.is_empty()).map(str::to_owned).collect();

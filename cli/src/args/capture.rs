@@ -11,8 +11,14 @@ use super::duration;
 pub(crate) struct Trace {
     /// Who sends: an address, a container by its name, id or DNS name, a host, or a pod or Service as NAMESPACE/NAME.
     pub(crate) from: String,
-    /// Who gets it.
+    /// Who gets it, or the URL of a request to a site.
     pub(crate) to: String,
+    /// With a URL: the request's method; default: GET.
+    #[arg(long, short = 'X')]
+    pub(crate) method: Option<String>,
+    /// With a URL: a header of the request.
+    #[arg(long, short = 'H', value_name = "NAME: VALUE")]
+    pub(crate) header: Vec<String>,
     /// `tcp`, `udp`, `sctp`, `icmp` or a number; default: `tcp` with a port, else `icmp`.
     #[arg(long, short)]
     pub(crate) protocol: Option<String>,

@@ -146,12 +146,22 @@ fn attach(context: &mut Context<'_>, add: EndpointAdd) -> Outcome {
         labels_awaited: false,
         ..EndpointRequest::default()
     };
-    let _turn = NamespaceLock::take(&namespace)?;
-    let route_query = RouteQuery::run(&namespace);
+    let lease = link(context, &namespace, request)?;
+    report(context, &lease)
+}
+
+/// Gives a namespace its link, or leaves it as it was.
+pub(super) fn link(
+    context: &mut Context<'_>,
+    namespace: &Namespace,
+    request: EndpointRequest,
+) -> Result<EndpointLease, Failure> {
+    let _turn = NamespaceLock::take(namespace)?;
+    let route_query = RouteQuery::run(namespace);
     let lease = context.call(call::EndpointPrepare(request))?;
-    let shared = Sharing::find(route_query, &namespace, &lease, |request| context.call(request));
+    let shared = Sharing::find(route_query, namespace, &lease, |request| context.call(request));
     let configured =
-        shared.and_then(|sharing| netns_attach::configure(&namespace, &lease, None, &sharing).map_err(Into::into));
+        shared.and_then(|sharing| netns_attach::configure(namespace, &lease, None, &sharing).map_err(Into::into));
     if let Err(error) = configured {
         // The daemon removes its end, which removes the other too. If the daemon is gone, we do it.
         if context.call(call::EndpointAbort { lease: lease.lease }).is_err() {
@@ -160,7 +170,7 @@ fn attach(context: &mut Context<'_>, add: EndpointAdd) -> Outcome {
         return Err(error);
     }
     match context.call(call::EndpointCommit { lease: lease.lease }) {
-        Ok(Done { .. }) => report(context, &lease),
+        Ok(Done { .. }) => Ok(lease),
         Err(failure) => {
             netns_attach::remove_link(&lease);
             Err(failure)

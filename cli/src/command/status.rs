@@ -88,6 +88,9 @@ fn overview(output: &mut Output, status: &Status) -> Result<(), Failure> {
     if !status.edge.is_empty() {
         field(output, "edge", &super::edge::summary(&status.edge))?;
     }
+    if let Some(list) = &status.sites {
+        field(output, "sites", &super::site::summary(list))?;
+    }
     output.line("")?;
     let mut table = peer_table(&status.peers);
     DETAILS.iter().for_each(|column| table.remove_column(column));

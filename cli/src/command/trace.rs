@@ -1,5 +1,7 @@
 //! `overlayctl trace`.
 
+mod request;
+
 use std::time::Instant;
 
 use overlay_control::api::{ApiError, CaptureRequest, Trace, TraceOutcome, TraceRequest, TraceStep, call};
@@ -11,6 +13,10 @@ use crate::args::Trace as Words;
 use crate::output::{Failure, Outcome, Output};
 
 pub(super) fn run(context: &mut Context<'_>, words: &Words) -> Outcome {
+    if words.to.contains("://") {
+        let trace = request::trace(context, words)?;
+        return show(context.output, &trace, words).map(|()| exit_code(trace.outcome));
+    }
     let protocol = match words.protocol.as_deref() {
         None if words.dport.is_some() => Some(6),
         None => None,

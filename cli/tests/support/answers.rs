@@ -169,6 +169,7 @@ fn status() -> Status {
         fallbacks: vec![problem("PATH_MTU")],
         service_traffic: Some(service_traffic()),
         edge: edge().addresses,
+        sites: None,
     }
 }
 

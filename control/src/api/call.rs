@@ -9,5 +9,7 @@ pub use super::nat::calls as nat;
 pub use super::networks::calls as network;
 pub use super::networks::ipam_calls as ipam;
 pub use super::policy::calls as cluster_policy;
+pub use super::proxy::calls as proxy;
 pub use super::request::calls::*;
 pub use super::service::calls as service;
+pub use super::site::calls as site;

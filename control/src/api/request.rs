@@ -27,8 +27,10 @@ use super::network::{
 };
 use super::networks::{IpamAddress, IpamFinding, IpamRequest, IpamResponse, IpamUsage, NetworkInfo, NetworkRequest};
 use super::policy::{ClusterPolicyStatus, PolicyRequest, PolicyTexts, PolicyWritten};
+use super::proxy::{ProxyRequest, ProxyTables, SiteFigure};
 use super::request_table::{Row, requests};
 use super::service::{CheckInfo, Choice, ServiceInfo, ServiceRequest, ServiceResponse};
+use super::site::{SiteDefinition, SiteDetail, SiteList, SiteRequest, Tapped};
 use super::status::{PeerStatus, Status, VersionInfo};
 use super::trace::{Trace, TraceRequest};
 use super::trial::PolicyTrial;
@@ -188,6 +190,10 @@ requests! {
         Service(request: ServiceRequest) => changes: request.is_change(),
         /// Public addresses and egress rules.
         Edge(request: EdgeRequest) => changes: request.is_change(),
+        /// Sites and their proxies.
+        Site(request: SiteRequest) => changes: request.is_change(),
+        /// The requests of this host's proxy.
+        Proxy(request: ProxyRequest) => changes: request.is_change(),
         /// The tables of a Kubernetes cluster.
         Kubernetes(request: KubernetesRequest) => changes: request.is_change(),
         /// Networks of the cluster.
@@ -273,6 +279,20 @@ requests! {
         Service(Box<ServiceResponse>),
         /// Public addresses and egress rules.
         Edge(EdgeReport),
+        /// Sites, proxies and delegations.
+        Sites(SiteList),
+        /// One site.
+        Site(Box<SiteDetail>),
+        /// Their definitions.
+        SiteDefinitions(Vec<SiteDefinition>),
+        /// The counters of a proxy.
+        SiteFigures(Vec<SiteFigure>),
+        /// Requests that it has finished.
+        Tapped(Tapped),
+        /// Its tables, if they have changed.
+        ProxyTables(Option<Box<ProxyTables>>),
+        /// The addresses of a name.
+        Resolved(Vec<IpAddr>),
         /// The Kubernetes tables in force.
         Kubernetes(KubernetesStatus),
         /// The effect of changed policies on the flows of this node.

@@ -245,4 +245,7 @@ pub struct Status {
     /// The public addresses and egress addresses of the cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub edge: Vec<super::EdgeAddress>,
+    /// Proxies and the first sites, those with faults before the others.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sites: Option<super::SiteList>,
 }

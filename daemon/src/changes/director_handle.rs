@@ -1,5 +1,6 @@
 //! The requests that other tasks send to the director, and the handle that they send them with.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -8,6 +9,7 @@ use overlay_control::ApiError;
 use overlay_director::{Input, PolicyChange, Revision};
 use overlay_routing::gossip::{Introduction, MemberView};
 use overlay_wire::HostId;
+use overlay_wire::gossip::sites::Parts;
 use overlay_wire::gossip::{Labels, Record, TraceAnswer, TracedPacket};
 use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -45,6 +47,10 @@ pub enum Change {
     Services(oneshot::Sender<()>),
     /// Put the definitions of edge addresses in force, and reply once this host has acted on them.
     Edge(oneshot::Sender<()>),
+    /// Read these members' documents about sites. Changes nothing.
+    ReadSites(BTreeSet<HostId>, oneshot::Sender<SiteNews>),
+    /// Publish this host's, first to these members. The reply comes once the facts about proxies are in force.
+    PublishSites(Parts, Vec<HostId>, oneshot::Sender<()>),
     /// Put the Kubernetes tables in force, and reply once the packet path has them.
     Kubernetes(oneshot::Sender<()>),
     /// Put the compiled network policies in force. The reply is as for `Labels`.
@@ -59,6 +65,15 @@ pub enum Change {
     SearchLabels(Labels, oneshot::Sender<usize>),
     /// Save the driver's state for a successor.
     Save(Occasion, oneshot::Sender<Box<SavedDriver>>),
+}
+
+/// Gossip's knowledge about sites.
+#[derive(Debug)]
+pub struct SiteNews {
+    pub(crate) parts: Vec<(HostId, Parts)>,
+    /// The hosts that may write for the whole cluster.
+    pub(crate) definers: BTreeSet<HostId>,
+    pub(crate) revoked: BTreeSet<HostId>,
 }
 
 /// A request about membership, from the issuer or the API.

@@ -1,10 +1,13 @@
 //! Access rights on the control socket, based on the peer credentials that the kernel reports.
 //!
-//! Root, the daemon's user and the group `overlay-admin` may make changes; the group `overlay` may read. The kernel reports only a
-//! caller's primary group, so other groups are looked up in `/etc/group` for each connection. A change of groups needs no restart.
+//! Root, the daemon's user and the group `overlay-admin` may make changes; the group `overlay` may read. The proxy's user may only watch
+//! its tables and report. The kernel reports only a caller's primary group, so other groups are looked up in `/etc/group` for each
+//! connection. A change of groups needs no restart.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+
+use overlay_control::api::PROXY_NAME;
 
 /// The group with write access.
 const ADMIN_GROUP: &str = "overlay-admin";
@@ -13,10 +16,11 @@ const READ_GROUP: &str = "overlay";
 /// The largest group or user file read, in bytes.
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
-/// A caller's access level. Each includes the ones before it.
+/// A caller's access level. From `Read` on, each includes the one before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Right {
     None,
+    Proxy,
     Read,
     Change,
 }
@@ -55,7 +59,9 @@ impl Access {
         }
         let (groups, users) = (read(&self.group), read(&self.passwd));
         let user = user_name(&users, caller.uid);
-        if is_member(&groups, ADMIN_GROUP, caller.gid, user) {
+        if user == Some(PROXY_NAME) {
+            Right::Proxy
+        } else if is_member(&groups, ADMIN_GROUP, caller.gid, user) {
             Right::Change
         } else if is_member(&groups, READ_GROUP, caller.gid, user) {
             Right::Read

@@ -13,11 +13,14 @@ const ALL: usize = 64;
 const READ_ONLY: usize = 48;
 /// Concurrent connections of one read-only user.
 const OF_ONE: usize = 24;
+/// Concurrent connections of the proxy. It has two, and so has each process that it has replaced and that still finishes requests.
+const PROXY: usize = 12;
 
 /// The quotas of connections, by user id.
 pub(super) struct ConnectionLimits {
     all: Quota<u32>,
     read_only: Quota<u32>,
+    proxy: Quota<u32>,
 }
 
 /// A connection's slot in each quota that applies to its user.
@@ -25,12 +28,18 @@ type ConnectionSlot = (Slot<u32>, Option<Slot<u32>>);
 
 impl ConnectionLimits {
     pub(super) fn new() -> Self {
-        Self { all: Quota::new(ALL, ALL), read_only: Quota::new(READ_ONLY, OF_ONE) }
+        Self { all: Quota::new(ALL, ALL), read_only: Quota::new(READ_ONLY, OF_ONE), proxy: Quota::new(PROXY, PROXY) }
     }
 
     /// Takes a slot for a user, or returns the refusal to send.
     pub(super) fn take(&self, uid: u32, right: Right) -> Result<ConnectionSlot, ApiError> {
         let slot = self.all.take(uid).ok_or_else(|| busy(ALL, "that is as many as the daemon allows"))?;
+        if right == Right::Proxy {
+            return Ok((
+                slot,
+                Some(self.proxy.take(uid).ok_or_else(|| busy(PROXY, "that is as many as the proxy may have"))?),
+            ));
+        }
         match (right < Right::Change).then(|| self.read_only.take_units(uid, 1)).transpose() {
             Ok(read_only) => Ok((slot, read_only)),
             Err(Exceeded::Total) => Err(busy(READ_ONLY, "that is as many as users who may only look have together")),

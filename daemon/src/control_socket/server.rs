@@ -7,7 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_control::api::{ApiError, CaptureRequest, Captured, Event, MAX_POD_WAIT, Request, Response};
+use overlay_control::api::{
+    ApiError, CaptureRequest, Captured, Event, MAX_POD_WAIT, ProxyRequest, Request, Response, SiteRequest,
+};
 use overlay_control::codes::Code;
 use overlay_control::frame::{
     self, FrameError, HEADER_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame,
@@ -205,9 +207,25 @@ async fn serve<B: Backend>(
                 return Err(error);
             }
         };
-        if request.is_change() && right < Right::Change {
-            send(&mut stream, Reply::Error(forbidden("this changes something, and members of overlay may only look")))
-                .await?;
+        let refusal = match right {
+            Right::Proxy if matches!(request, Request::Proxy(_)) => None,
+            Right::Proxy => Some("the proxy's user may only watch its tables and report"),
+            _ if request.is_change() && right < Right::Change => {
+                Some("this changes something, and members of overlay may only look")
+            }
+            _ => None,
+        };
+        if let Some(why) = refusal {
+            send(&mut stream, Reply::Error(forbidden(why))).await?;
+            continue;
+        }
+        // These wait all the time, so a take-over does not wait for them. Their callers connect again.
+        if matches!(request, Request::Proxy(ProxyRequest::Watch { .. }) | Request::Site(SiteRequest::Tap { .. })) {
+            let answer = tokio::select! {
+                _ = halted(halt) => return Ok(()),
+                answer = backend.handle(caller, request) => answer,
+            };
+            send(&mut stream, answer.map_or_else(Reply::Error, |response| Reply::Ok(Box::new(response)))).await?;
             continue;
         }
         if request == Request::EventsFollow {
@@ -240,6 +258,7 @@ async fn serve<B: Backend>(
             | Request::Engine(_)
             | Request::Dns(_)
             | Request::Nat(_)
+            | Request::Site(_)
             | Request::Network(_)
             | Request::Limit(_) => CHANGE_DEADLINE,
             _ => REQUEST_DEADLINE,

@@ -12,6 +12,7 @@ use overlay_plumbing::{Desired, PlumbingHandle};
 use overlay_routing::gossip::GossipEvent;
 use overlay_routing::policy::PolicyRefusal;
 use overlay_services::Part;
+use overlay_wire::gossip::RecordKind;
 
 use super::{Driver, instances, membership};
 use crate::changes::director_handle::Change;
@@ -72,6 +73,11 @@ impl Driver {
     fn handle_gossip_event(&mut self, event: &GossipEvent, now: Instant) {
         match event {
             GossipEvent::ClockAsked { host, nonce } => self.gossip.answer_clock(*host, *nonce, unix_ms()),
+            GossipEvent::RecordChanged { key }
+                if key.kind == RecordKind::SITES && key.owner != self.gossip.host_id() =>
+            {
+                self.parts.sites.note_document(key.owner);
+            }
             GossipEvent::OwnIdentityElsewhere { .. } => {
                 self.parts.problem_board.set_duplicate_identity("another machine of this cluster");
             }
@@ -154,6 +160,7 @@ impl Driver {
             parts.name_state.upstreams.cluster.store(dns);
         }
         if let Some(refused) = out.service_problems.take() {
+            parts.sites.note_members_heard();
             let away = instances::problems(&state.registry);
             parts.report(Reporter::Services, &[("service-refused", refused), ("instance-away", away)]);
         }

@@ -10,11 +10,12 @@ use overlay_dataplane::RuleEvent;
 use overlay_director::{Input, Step};
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::shared::WorkerEvent;
+use overlay_wire::gossip::sites::Sites;
 use tokio::sync::oneshot;
 
 use super::{Driver, announcements, endpoints, foreign_prefixes, own_endpoints, own_host, static_members};
 use crate::changes::asking::{MemberAnswer, Question};
-use crate::changes::director_handle::Change;
+use crate::changes::director_handle::{Change, SiteNews};
 use crate::process::clock::unix_ms;
 use crate::state::settings::check_identities;
 
@@ -32,6 +33,17 @@ impl Driver {
             }
             Change::Services(done) => self.reply_after(&[Step::Instances, Step::Catalogue], done, ()),
             Change::Edge(done) => self.reply_after(&[Step::Edge], done, ()),
+            Change::ReadSites(members, done) => {
+                let (gossip, view) = (&self.gossip, self.parts.gossip_view.view.load());
+                let parts = members.into_iter().map(|host| (host, gossip.table_of::<Sites>(host))).collect();
+                let hosts = view.members.iter().map(|member| member.host).chain([gossip.host_id()]);
+                let definers = hosts.filter(|host| gossip.may_define_services(*host)).collect();
+                let _ = done.send(SiteNews { parts, definers, revoked: gossip.revoked().clone() });
+            }
+            Change::PublishSites(parts, waiting, done) => {
+                self.gossip.publish_table::<Sites>(&parts, &waiting, now);
+                self.reply_after(&[], done, ());
+            }
             Change::Kubernetes(done) => {
                 self.feed(Input::Kubernetes);
                 self.turn();

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_director::elections::Outcomes;
-use overlay_director::{Input, NodePolicies};
+use overlay_director::{Input, NodePolicies, ProxyFacts};
 use overlay_plumbing::Openings;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::resident::{Residents, linked};
@@ -26,6 +26,7 @@ pub(super) struct Feeds {
     edge_rules: Feed<Arc<EdgeRules>>,
     policies: Feed<NodePolicies>,
     registry: Feed<u64>,
+    proxies: Feed<Arc<ProxyFacts>>,
 }
 
 impl Feeds {
@@ -41,6 +42,7 @@ impl Feeds {
             edge_rules: Feed::new(parts.plumbing.edge_rules()),
             policies: Feed::new(parts.kubernetes.policies.subscribe()),
             registry: Feed::new(parts.service_state.registry.subscribe()),
+            proxies: Feed::new(parts.sites.facts.subscribe()),
         }
     }
 
@@ -55,6 +57,7 @@ impl Feeds {
             () = self.edge_rules.changed() => {}
             () = self.policies.changed() => {}
             () = self.registry.changed() => {}
+            () = self.proxies.changed() => {}
         }
     }
 
@@ -72,6 +75,7 @@ impl Feeds {
         let inputs = [
             residents.map(|residents| Input::Linked(linked(&residents).collect())),
             registered,
+            self.proxies.take().map(Input::Proxies),
             self.elections.take().map(Input::Elections),
             self.openings.take().map(Input::Openings),
             self.names.take().map(Input::Names),

@@ -32,6 +32,7 @@ use crate::health::events::EventLog;
 use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::kubernetes::KubernetesState;
 use crate::membership::MembershipState;
+use crate::sites::SiteState;
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
@@ -58,6 +59,7 @@ pub(crate) struct DriverParts {
     pub(crate) problem_board: Arc<ProblemBoard>,
     pub(crate) service_state: Arc<ServiceState>,
     pub(crate) settings: Arc<Settings>,
+    pub(crate) sites: Arc<SiteState>,
 }
 
 impl DriverParts {

@@ -15,7 +15,7 @@ use crate::health::problem_board::Reporter;
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The kinds of entries that a host publishes: a label for metrics, the words for them, and what follows where they are missing.
-pub(crate) const SUBJECTS: [(RecordKind, &str, &str, &str); 11] = [
+pub(crate) const SUBJECTS: [(RecordKind, &str, &str, &str); 12] = [
     (RecordKind::POLICY, "policy", "rules of the cluster's policy", "the previous rules stay in force"),
     (RecordKind::NAMES, "names", "names of containers", "they do not resolve"),
     (RecordKind::IDENTITIES, "labels", "labelled addresses", "rules about labels deny these containers"),
@@ -37,6 +37,7 @@ pub(crate) const SUBJECTS: [(RecordKind, &str, &str, &str); 11] = [
         "label rules deny such a container",
     ),
     (RecordKind::MORE_TAGS, "more_tags", "tags beyond an instance's first 700 bytes", "clients do not see them"),
+    (RecordKind::SITES, "sites", "definitions of sites", "proxies do not serve them"),
 ];
 
 /// Shows gossip's shortfalls as problems, and logs each new kind.

@@ -37,6 +37,8 @@ pub(crate) enum Reporter {
     Gossip,
     /// Public addresses and egress rules.
     Edge,
+    /// Sites, and this host's proxy.
+    Sites,
     /// `overlay-kubernetes`, or its silence.
     KubernetesAgent,
     /// The Service ranges of Kubernetes.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use overlay_control::api::{EdgeAddress, EdgePart, EdgeReport, EdgeRequest, Response};
 use overlay_control::{ApiError, Code};
-use overlay_director::common_hosts;
+use overlay_director::{address_user, common_hosts};
 use overlay_wire::edge::{EdgeDefinition, MAX_ADDRESSES, Purpose};
 use overlay_wire::gossip::body::FEATURE_SHARING;
 
@@ -76,12 +76,7 @@ impl EdgeRequests {
             return Ok(false);
         }
         if !self.service_state.may_define.load(Relaxed) {
-            return Err(ApiError::new(
-                Code::Permission,
-                UNCHANGED,
-                "this host's certificate does not give it the right to write for the whole cluster",
-                "run this on a host with the right `policy`: `overlayctl cert list` shows them",
-            ));
+            return Err(may_not_define());
         }
         check_clocks(&self.prober.ask_clocks().await).map_err(|error| ApiError { what: UNCHANGED.into(), ..error })?;
         let (state, key) = (Arc::clone(&self.state), (purpose, name.to_owned()));
@@ -94,10 +89,15 @@ impl EdgeRequests {
     }
 
     pub(super) fn check(&self, name: &str, definition: &EdgeDefinition) -> Result<(), ApiError> {
-        let refuse = |why: String, next: &str| Err(ApiError::new(Code::Invalid, UNCHANGED, why, next));
         if let Err(error) = definition.check(name) {
-            return refuse(error.to_string(), "correct the value and try again");
+            return Err(ApiError::new(Code::Invalid, UNCHANGED, error.to_string(), "correct the value and try again"));
         }
+        self.check_addresses(name, definition)
+    }
+
+    /// Checks a valid definition against the cluster's hosts and its other addresses.
+    pub(super) fn check_addresses(&self, name: &str, definition: &EdgeDefinition) -> Result<(), ApiError> {
+        let refuse = |why: String, next: &str| Err(ApiError::new(Code::Invalid, UNCHANGED, why, next));
         let (config, view) = (self.settings.config.load(), self.gossip_view.view.load());
         let is_known = |host: &String| *host == config.node.name || view.members.iter().any(|it| it.name == *host);
         if let Some(host) = definition.hosts().iter().find(|host| !is_known(host)) {
@@ -139,6 +139,9 @@ impl EdgeRequests {
         other: &EdgeAddress,
         hosts: &[String],
     ) -> Result<Vec<String>, String> {
+        if [name, &other.name].iter().any(|name| name.starts_with(&address_user(""))) {
+            return Err("a proxy shares no address".to_owned());
+        }
         let theirs = self.state.book.lock().get(other.purpose, &other.name).cloned();
         let theirs = theirs.ok_or("Kubernetes shares no address")?;
         if let Some(old) = self.gossip_view.view.load().members.iter().find(|it| it.lacks(FEATURE_SHARING)) {
@@ -182,4 +185,14 @@ impl EdgeRequests {
 fn too_many() -> ApiError {
     let why = format!("a cluster has at most {MAX_ADDRESSES} edge addresses");
     ApiError::new(Code::Busy, UNCHANGED, why, "remove some that are not used; `overlayctl edge list` shows them")
+}
+
+/// The refusal on a host without the right `policy`.
+pub(super) fn may_not_define() -> ApiError {
+    ApiError::new(
+        Code::Permission,
+        UNCHANGED,
+        "this host's certificate does not give it the right to write for the whole cluster",
+        "run this on a host with the right `policy`: `overlayctl cert list` shows them",
+    )
 }

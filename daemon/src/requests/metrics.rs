@@ -28,6 +28,7 @@ use crate::health::metrics::{HttpFigures, Metric, Page, Source};
 use crate::kubernetes::{FlowHistory, KubernetesState};
 use crate::membership::MembershipState;
 use crate::requests::status::StatusReport;
+use crate::sites::SiteState;
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
@@ -43,6 +44,7 @@ const MAX_KUBERNETES_ENDPOINTS: usize = 20;
 #[derive(Debug)]
 pub(crate) struct MetricsPage {
     pub(super) edge: Arc<EdgeState>,
+    pub(super) sites: Arc<SiteState>,
     pub(super) flow_history: Arc<FlowHistory>,
     pub(super) flow_saves: Arc<SaveFigures>,
     pub(super) gossip_view: Arc<GossipView>,
@@ -80,6 +82,7 @@ impl Source for MetricsPage {
         self.put_names(&mut page).await;
         self.put_services(&mut page);
         self.put_edge(&mut page);
+        super::proxy_metrics::put(&mut page, &self.sites);
         self.put_gossip(&mut page);
         page.text().ok()
     }

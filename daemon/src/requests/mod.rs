@@ -34,8 +34,10 @@ mod pod_names;
 mod policy;
 mod ports;
 mod problems;
+mod proxy_metrics;
 mod routes;
 mod services;
+mod sites;
 mod status;
 mod trace;
 mod trial;
@@ -43,7 +45,7 @@ mod wiring;
 
 use std::sync::Arc;
 
-use overlay_control::api::{CaptureRequest, DnsRequest, Event, MembershipRequest, Request, Response};
+use overlay_control::api::{CaptureRequest, DnsRequest, Event, MembershipRequest, Request, Response, SiteRequest};
 use overlay_control::{ApiError, Code};
 use overlay_wire::PeerIndex;
 use tokio::sync::broadcast;
@@ -70,6 +72,7 @@ use crate::requests::pings::PingRequests;
 use crate::requests::policy::PolicyRequests;
 use crate::requests::ports::PortRequests;
 use crate::requests::routes::RouteRequests;
+use crate::requests::sites::SiteRequests;
 use crate::requests::status::StatusReport;
 use crate::requests::trace::Tracer;
 use crate::state::packet_path::PacketPath;
@@ -105,6 +108,7 @@ pub(crate) struct Api {
     pub(crate) rates: Arc<LimitRequests>,
     pub(crate) route_requests: Arc<RouteRequests>,
     pub(crate) service_requests: Arc<ServiceRequests>,
+    pub(crate) site_requests: Arc<SiteRequests>,
     pub(crate) status_report: Arc<StatusReport>,
     pub(crate) tracer: Arc<Tracer>,
     pub(crate) upgrades: Arc<Upgrades>,
@@ -114,7 +118,10 @@ impl Backend for Api {
     type Batches = Reading;
 
     async fn handle(&self, caller: Caller, request: Request) -> Result<Response, ApiError> {
-        if request.is_change() {
+        // A proxy and a tap ask all the time, and change nothing.
+        if request.is_change()
+            && !matches!(request, Request::Proxy(_) | Request::Site(SiteRequest::Tap { from: Some(_) }))
+        {
             log_change(caller, &request);
             self.packet_path.offloader.take_over();
         }
@@ -165,6 +172,8 @@ impl Backend for Api {
             Request::Dns(request) => self.name_requests.dns(request).await,
             Request::Service(request) => self.service_requests.service(request).await,
             Request::Edge(request) => self.edge_requests.handle(request).await,
+            Request::Site(request) => self.site_requests.site(request).await,
+            Request::Proxy(request) => self.site_requests.proxy(request).await,
             Request::Kubernetes(request) => self.kubernetes.handle(request).await,
             Request::Network(request) => self.network_requests.network(request).await,
             Request::Ipam(request) => self.endpoint_requests.ipam(request).await,

@@ -31,6 +31,7 @@ use crate::process::upgrades::Upgrades;
 use crate::requests::cluster_policy::ClusterPolicyRequests;
 use crate::requests::membership::MembershipRequests;
 use crate::requests::peers::PeerReport;
+use crate::sites::SiteState;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;
@@ -47,6 +48,7 @@ const NO_BACKUP: &str = ProblemCode::NoBackup.name();
 pub(crate) struct StatusReport {
     pub(super) engines: Arc<super::engines::EngineRequests>,
     pub(super) edge: Arc<EdgeState>,
+    pub(super) sites: Arc<SiteState>,
     pub(super) gossip_view: Arc<GossipView>,
     pub(super) host_facts: Arc<HostFacts>,
     pub(super) kubernetes: Arc<KubernetesState>,
@@ -218,6 +220,7 @@ impl StatusReport {
         Status {
             health,
             edge: self.edge.report.load().addresses.clone(),
+            sites: self.sites.plan.load().summary(),
             ready: self.missing().is_empty(),
             daemon: self.version(),
             host: HostInfo {

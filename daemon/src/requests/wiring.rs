@@ -38,9 +38,11 @@ use crate::requests::pod_admission::PodAdmission;
 use crate::requests::policy::PolicyRequests;
 use crate::requests::ports::PortRequests;
 use crate::requests::routes::RouteRequests;
+use crate::requests::sites::SiteRequests;
 use crate::requests::status::StatusReport;
 use crate::requests::trace::Tracer;
 use crate::requests::{MetricsPage, ServiceRequests};
+use crate::sites::{SiteKeeper, SiteState};
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
@@ -66,6 +68,7 @@ pub(crate) struct Parts {
     pub(crate) kubernetes: Arc<KubernetesState>,
     pub(crate) flow_history: Arc<FlowHistory>,
     pub(crate) edge: Arc<EdgeState>,
+    pub(crate) sites: Arc<SiteState>,
     pub(crate) limits: Arc<Limits>,
     pub(crate) http_figures: Arc<HttpFigures>,
     pub(crate) flow_saves: Arc<SaveFigures>,
@@ -104,6 +107,7 @@ impl Api {
             problem_board,
             service_state,
             settings,
+            sites,
             upgrades,
         } = parts;
         let layer_editor = handler! { LayerEditor: director, settings };
@@ -145,13 +149,21 @@ impl Api {
         let service_requests = handler! { ServiceRequests:
             edge_requests, director, events, packet_path, plumbing, service_state, settings, prober
         };
+        let keeper = handler! { SiteKeeper:
+            director, events, gossip_view, host_facts, plumbing, problem_board, service_state, settings, sites;
+            waiting: Default::default()
+        };
+        let site_requests = handler! { SiteRequests:
+            edge_requests, prober, keeper; defining: tokio::sync::Mutex::new(()),
+            lookups: Arc::new(tokio::sync::Semaphore::new(8))
+        };
         let tracer = handler! { Tracer:
             containers, edge, director, gossip_view, host_facts, kubernetes, packet_path, peer_table, plumbing,
             settings, peer_report, service_requests
         };
         let status_report = handler! { StatusReport:
             edge, gossip_view, host_facts, kubernetes, member_state, name_state, packet_path, peer_table, plumbing,
-            problem_board, settings, cluster_requests, member_requests, peer_report, upgrades;
+            problem_board, settings, sites, cluster_requests, member_requests, peer_report, upgrades;
             engines: Arc::clone(&engine_requests), was_ready: Default::default()
         };
         let examiner = handler! { Examiner:
@@ -160,7 +172,7 @@ impl Api {
         };
         let metrics_page = handler! { MetricsPage:
             edge, kubernetes, flow_history, flow_saves, gossip_view, host_facts, http_figures, member_state, name_state,
-            packet_path, peer_table, plumbing, policy_state, service_state, settings, status_report
+            packet_path, peer_table, plumbing, policy_state, service_state, settings, sites, status_report
         };
         Self {
             events: events.clone(),
@@ -200,6 +212,7 @@ impl Api {
             rates,
             route_requests,
             service_requests,
+            site_requests,
             status_report,
             tracer,
             upgrades: upgrades.clone(),

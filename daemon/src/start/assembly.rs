@@ -51,6 +51,7 @@ use crate::membership::{IssuerTask, SavedMembership, Work};
 use crate::process::clock::unix_ms;
 use crate::process::errors::{internal, key_remedy, plumbing_error};
 use crate::requests::{Api, Parts};
+use crate::sites::SiteState;
 use crate::state::cluster_policy::restore_policy;
 use crate::state::fast_path::Offloader;
 use crate::state::host_facts::plumbing_config;
@@ -205,6 +206,7 @@ pub(super) async fn assemble_member(
         registry: open_registry(process, &config, &events, start)?,
         changes: change,
         limits,
+        sites: SiteState::open(process.store.directory()).map_err(|error| error.to_api())?,
         edge: EdgeState::open(process.store.directory()).map_err(|error| error.to_api())?,
         events,
         plumbing: plumbing.clone(),
@@ -521,6 +523,7 @@ fn driver(
         problem_board: parts.problem_board.clone(),
         service_state: parts.service_state.clone(),
         settings: parts.settings.clone(),
+        sites: parts.sites.clone(),
     };
     let tracer = Arc::clone(&api.tracer);
     let traces = Traces::new(Box::new(move |host, packet| {

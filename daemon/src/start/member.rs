@@ -142,6 +142,7 @@ async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<(
     }
     if has_left {
         parts.edge.erase();
+        parts.sites.erase();
         fast_path::remove(&parts.settings.config.load().overlay.interface);
     }
     if leaves {

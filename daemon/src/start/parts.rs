@@ -26,6 +26,7 @@ use crate::kubernetes::KubernetesState;
 use crate::membership::{MembershipState, Work};
 use crate::process::clock::unix_now;
 use crate::requests::Parts;
+use crate::sites::SiteState;
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
@@ -49,6 +50,7 @@ pub(super) struct Ingredients {
     pub(super) changes: mpsc::Sender<Change>,
     pub(super) limits: Limits,
     pub(super) edge: EdgeState,
+    pub(super) sites: SiteState,
     pub(super) events: EventLog,
     pub(super) plumbing: PlumbingHandle,
     pub(super) kubernetes: KubernetesState,
@@ -71,6 +73,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
         changes,
         limits,
         edge,
+        sites,
         events,
         plumbing,
         kubernetes,
@@ -131,6 +134,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
         problem_board: Arc::default(),
         limits: Arc::new(limits),
         edge: Arc::new(edge),
+        sites: Arc::new(sites),
         http_figures: Arc::default(),
         flow_saves: Arc::default(),
         flow_history: Arc::default(),

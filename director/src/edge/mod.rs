@@ -175,8 +175,9 @@ impl Edge {
             let tables = receiver.tables();
             let overlay = [&config.overlay.pool, &config.node.prefixes, &config.services.cidr, tables.service_ranges()];
             let here = Surroundings { name: &config.node.name, overlay: &overlay.concat() };
-            let wanted =
+            let mut wanted =
                 WantedAddresses { blocked: self.blocked.clone(), ..WantedAddresses::new(tables, &definitions, here) };
+            inputs.proxies.public.iter().for_each(|proxy| wanted.insert_proxy(proxy, here));
             let rules = egress::rules(tables.cluster(), &definitions, &wanted);
             (wanted, rules)
         };
@@ -191,7 +192,8 @@ impl Edge {
         let is_own_container = |address| {
             config.node.prefixes.iter().any(|own| own.contains(address)) && !turn.facts.addresses.contains(&address)
         };
-        let public = self.public.next(&definitions, &services.table, &mut wanted, is_own_container);
+        let mut public = self.public.next(&definitions, &services.table, &mut wanted, is_own_container);
+        inputs.proxies.public.iter().for_each(|proxy| public.add_proxy(proxy, &turn.facts.addresses, &mut wanted));
         if public.exposed != self.public.exposed {
             turn.agenda.defer(Step::Routes);
         }

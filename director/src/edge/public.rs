@@ -11,6 +11,7 @@ use overlay_wire::edge::{EdgeDefinition, Public, Purpose, TrafficPolicy};
 use overlay_wire::kubernetes::ServiceProtocol;
 
 use super::WantedAddresses;
+use crate::{PublicProxy, address_user};
 
 type Key = (SocketAddr, u8, Clients);
 
@@ -39,6 +40,32 @@ impl PublicPorts {
         self.entrances.is_some() == other.entrances.is_some()
             && self.frontends.len() == other.frontends.len()
             && self.frontends.iter().all(is_there)
+    }
+
+    /// Leads ports 80 and 443 of a proxy's addresses to its sockets on this host, whose overlay addresses are `own`.
+    pub(crate) fn add_proxy(&mut self, proxy: &PublicProxy, own: &[IpAddr], wanted: &mut WantedAddresses) {
+        for address in &proxy.public.addresses {
+            let (is_its, is_blocked) = (
+                wanted.belongs_to(*address, Purpose::Public, &address_user(&proxy.name)),
+                wanted.blocked.contains(address),
+            );
+            let Some(wanted) = wanted.usable.get_mut(address).filter(|it| is_its && it.obstacle.is_none()) else {
+                continue;
+            };
+            let Some(host) = own.iter().find(|own| own.is_ipv4() == address.is_ipv4()) else {
+                wanted.obstacle = Some("this host has no overlay address of its family");
+                continue;
+            };
+            let Some(ports) = proxy.ports else {
+                wanted.obstacle = Some("the proxy does not run on this host");
+                continue;
+            };
+            for (public, port) in [80, 443].into_iter().zip(ports).filter(|_| !is_blocked) {
+                let entrance = (ServiceProtocol::Tcp, Entrance::Address((*address, public).into()));
+                let destination = Destination { address: (*host, port).into(), sources: None };
+                self.entrances.get_or_insert_default().insert(entrance, destination);
+            }
+        }
     }
 
     /// The ports for these definitions and services. It notes in `wanted` where an address lacks an instance.

@@ -10,6 +10,8 @@ use overlay_wire::Prefix;
 use overlay_wire::edge::{EdgeDefinition, MAX_ADDRESSES, Purpose, TrafficPolicy, is_announceable};
 use overlay_wire::kubernetes::EndpointState;
 
+use crate::{PublicProxy, address_user};
+
 /// The most unusable addresses that `status` names.
 const MAX_SHOWN: usize = 8;
 const NOT_NAMED: &str = "this host is not among those named for it";
@@ -30,6 +32,12 @@ pub(crate) struct Wanted {
 }
 
 impl Wanted {
+    fn new(purpose: Purpose, name: &str, hosts: &[String], this_host: &str) -> Self {
+        let is_named = hosts.is_empty() || hosts.iter().any(|host| host == this_host);
+        let (users, obstacle) = (vec![(purpose, name.to_owned())], (!is_named).then_some(NOT_NAMED));
+        Self { users, is_shareable: false, hosts: hosts.to_vec(), obstacle, is_unserved: false }
+    }
+
     /// Whether it has a user of this kind.
     pub(crate) fn has(&self, purpose: Purpose) -> bool {
         self.users.iter().any(|(of, _)| *of == purpose)
@@ -84,30 +92,30 @@ impl WantedAddresses {
     /// Those of Kubernetes come first, and then the definitions in their order.
     pub(crate) fn new(tables: &Tables, definitions: &[(String, EdgeDefinition)], here: Surroundings<'_>) -> Self {
         let mut all = Self::default();
-        let of = |purpose, name: &str, hosts: &[String]| {
-            let is_named = hosts.is_empty() || hosts.iter().any(|host| host == here.name);
-            let obstacle = (!is_named).then_some(NOT_NAMED);
-            Wanted {
-                users: vec![(purpose, name.to_owned())],
-                is_shareable: false,
-                hosts: hosts.to_vec(),
-                obstacle,
-                is_unserved: false,
-            }
-        };
         for (name, egress) in tables.cluster().egress.iter().filter(|(_, it)| it.exit.check().is_ok()) {
             for address in &egress.exit.addresses {
-                all.insert(*address, of(Purpose::Egress, name, &egress.exit.gateways), here);
+                all.insert(*address, Wanted::new(Purpose::Egress, name, &egress.exit.gateways, here.name), here);
             }
         }
         all.insert_balancers(tables, here);
-        for (name, definition) in definitions {
-            for address in definition.addresses() {
-                let wanted = of(definition.purpose(), name, definition.hosts());
-                all.insert(*address, Wanted { is_shareable: true, ..wanted }, here);
-            }
-        }
+        definitions.iter().for_each(|definition| all.insert_definition(definition, here));
         all
+    }
+
+    fn insert_definition(&mut self, (name, definition): &(String, EdgeDefinition), here: Surroundings<'_>) {
+        for address in definition.addresses() {
+            let wanted = Wanted::new(definition.purpose(), name, definition.hosts(), here.name);
+            self.insert(*address, Wanted { is_shareable: true, ..wanted }, here);
+        }
+    }
+
+    /// Adds the addresses of a proxy. Older releases do not know them, so they are shared with nothing.
+    pub(crate) fn insert_proxy(&mut self, proxy: &PublicProxy, here: Surroundings<'_>) {
+        let name = address_user(&proxy.name);
+        for address in &proxy.public.addresses {
+            let wanted = Wanted::new(Purpose::Public, &name, &proxy.public.hosts, here.name);
+            self.insert(*address, Wanted { is_unserved: !proxy.is_served, ..wanted }, here);
+        }
     }
 
     /// Whether an address is usable and belongs to this service or rule.
@@ -160,7 +168,9 @@ impl WantedAddresses {
 
     fn insert(&mut self, address: IpAddr, wanted: Wanted, here: Surroundings<'_>) {
         let why = if let Some(first) = self.usable.get_mut(&address) {
-            let may_share = first.is_shareable && !(first.has(Purpose::Egress) && wanted.has(Purpose::Egress));
+            let may_share = first.is_shareable
+                && wanted.is_shareable
+                && !(first.has(Purpose::Egress) && wanted.has(Purpose::Egress));
             if may_share && first.narrow(&wanted.hosts, here.name) {
                 first.users.extend(wanted.users);
                 return;

@@ -78,6 +78,7 @@ impl Routes {
         let before = &self.snapshot.tables.policy;
         let filter = before.recompile(policy, &names).with_published(published).with_served(served);
         snapshot.tables.policy = filter.with_node(node).with_networks(&networks).with_hosts(hosts);
+        snapshot.tables.proxies.clone_from(&turn.inputs.proxies.addresses);
         // A peer's default route must not lead to that peer's metadata service.
         let link_local = config.plumbing.link_local.iter().copied().map(overlay_wire::Prefix::host);
         let kept = protected.all().iter().copied().chain(link_local);

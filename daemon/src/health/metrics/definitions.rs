@@ -328,6 +328,35 @@ metrics! {
             "Times that this host began to announce an address."
             manual: "Announcements that this host began.";
     }
+    "Sites" {
+        ProxyUp = Gauge "overlay_proxy_up" "" []
+            "Whether this host's proxy serves requests."
+            manual: "Only on hosts with a proxy. 1 while it serves requests.";
+        ProxyConnections = Gauge "overlay_proxy_connections" "" []
+            "Open connections of clients."
+            manual: "Only on hosts with a proxy. Open connections of clients.";
+        ProxyRequests = Counter "overlay_proxy_requests" "" ["site" "service" "status"]
+            "Requests, by the class of their status."
+            manual: "Only on hosts with a proxy, from a site's first request on. `1xx` to `5xx`.";
+        ProxyWait = Histogram "overlay_proxy_wait" "seconds" ["site" "service"]
+            "The time until an answer began."
+            manual: "Only on hosts with a proxy. The time until an answer began.";
+        ProxySent = Counter "overlay_proxy_sent" "bytes" ["site" "service"]
+            "The bodies of answers."
+            manual: "Only on hosts with a proxy. The bodies of answers.";
+        ProxyAnswers = Counter "overlay_proxy_answers" "" ["site" "reason"]
+            "Requests that the proxy has answered itself."
+            manual: "Only on hosts with a proxy. Its [own answers](proxy.md#answers).";
+        ProxyEvents = Counter "overlay_proxy_events" "" ["site" "service" "event"]
+            "Retries, ejections, cache hits and the like."
+            manual: "Only on hosts with a proxy. Retries, ejections and [other events](proxy.md#events).";
+        ProxyCertificateExpiry = Gauge "overlay_proxy_certificate_expiry" "seconds" ["name" "source"]
+            "When a certificate expires, as Unix time."
+            manual: "Only on hosts with a proxy. Unix time. The inner authority has no name.";
+        ProxyCertificateFailures = Gauge "overlay_proxy_certificate_failures" "" ["name" "source"]
+            "The orders in a row that have failed."
+            manual: "Only on hosts with a proxy. The orders in a row that have failed.";
+    }
     "Gossip" {
         GossipReceived = Counter "overlay_gossip_received" "datagrams" []
             "Gossip datagrams accepted.";

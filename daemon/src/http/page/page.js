@@ -391,6 +391,25 @@ function drawServices() {
   return show('services', sorted.map((service) => drawService(service, services.length <= 6)));
 }
 
+// -- Sites --------------------------------------------------------------------------------------------------------
+
+/**
+ * @typedef {{ name: string, to: string[], instances: number, certificate: string, expires: ?string, notes: string[] }} Site
+ * @typedef {{ name: string, hosts: { name: string, state: string }[] }} SiteProxy
+ * @param {{ sites?: { sites: Site[], more: number, proxies: SiteProxy[] } }} status
+ */
+function drawSites({ sites: list }) {
+  byId('sites-section').hidden = !list;
+  if (!list) return;
+  const proxies = list.proxies.map(({ name, hosts }) => `proxy ${name}: ${hosts.map((it) => `${it.name} ${it.state}`).join(', ')}`);
+  show('sites-sum', [count(list.sites.length + list.more), list.more && `${count(list.more)} not shown`, ...proxies].filter(Boolean).join('; '));
+  const head = ['Site', 'Leads to', 'Instances', 'Certificate', 'Notes'].map((name) => make('th', { scope: 'col' }, name));
+  const rows = list.sites.map(({ name, to, instances, certificate, expires, notes }) => make('tr', { 'data-key': name },
+    [name, to.join(', '), count(instances), expires ? `${certificate}, until ${expires.slice(0, 10)}` : certificate, notes.join('; ')]
+      .map((text) => make('td', null, text))));
+  show('sites', make('div.scroll', null, make('table', null, make('thead', null, make('tr', null, head)), make('tbody', null, rows))));
+}
+
 // -- Edge addresses -----------------------------------------------------------------------------------------------
 
 function drawEdge({ edge = [] }) {
@@ -525,6 +544,7 @@ function draw() {
   drawHost(state.status);
   drawPeers(state.status);
   drawServices();
+  drawSites(state.status);
   drawEdge(state.status);
   drawDrops(state.status);
   drawFlows();

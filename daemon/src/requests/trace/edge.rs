@@ -54,6 +54,16 @@ impl Tracer {
                 Some(format!("the packet arrives at {announcer}; run `overlayctl trace` there for the rest"));
             return Some(arrival);
         }
+        if name.starts_with(&overlay_director::address_user("")) {
+            arrival.steps.push(match (packet.protocol, packet.dst_port) {
+                (6, 80 | 443) => {
+                    step("proxy", TraceOutcome::Pass, "overlay-proxy accepts the connection".to_owned(), None)
+                }
+                _ => step("proxy", TraceOutcome::Dropped, "a proxy has only the TCP ports 80 and 443".to_owned(), None),
+            });
+            arrival.missing = Some("the rest depends on the request; give `overlayctl trace` its URL".to_owned());
+            return Some(arrival);
+        }
         let frontend = table.all_frontends().find(|it| {
             (&*it.service, it.protocol, it.vip.port()) == (name.as_str(), packet.protocol, packet.dst_port)
                 && it.clients.are_outside()

@@ -1,0 +1,181 @@
+//! Arguments of `overlayctl site`, `proxy`, `tap` and `top`.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Subcommand;
+use overlay_control::api::PROXY_NAME;
+
+use super::duration;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Site {
+    /// Serve a name from a service. A site of the same name is replaced.
+    Add(SiteWords),
+    /// Change some settings of a site.
+    Set(SiteWords),
+    /// Remove a site.
+    Rm {
+        /// Its name.
+        name: String,
+        #[command(flatten)]
+        trial: TrialWords,
+    },
+    /// Every site, and the names that labels may claim.
+    List,
+    /// One site, with its instances and certificates.
+    Show {
+        /// Its name, or a host name that it serves.
+        name: String,
+    },
+    /// Let the labels of containers claim a name, or all names under a wildcard.
+    Allow {
+        /// The name, such as '*.apps.example.com'.
+        name: String,
+        /// The hosts whose containers may, with commas, or `all`.
+        #[arg(long, value_name = "HOST", value_delimiter = ',', required = true)]
+        hosts: Vec<String>,
+        #[command(flatten)]
+        settings: SettingWords,
+    },
+    /// Take such a permission back.
+    Disallow {
+        /// The name, as `allow` got it.
+        name: String,
+        #[command(flatten)]
+        trial: TrialWords,
+    },
+    /// Put the definitions of a TOML file in force, all or none.
+    Apply {
+        /// The file; `-` for standard input.
+        file: PathBuf,
+        /// Also remove the sites that the file lacks.
+        #[arg(long)]
+        prune: bool,
+        #[command(flatten)]
+        trial: TrialWords,
+    },
+    /// Check such a file, without a daemon.
+    Check {
+        /// The file; `-` for standard input.
+        file: PathBuf,
+    },
+    /// Print all definitions as such a file.
+    Export,
+    /// Keep the changes that were made with --confirm.
+    Confirm,
+    /// Take them back now.
+    Rollback,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct SiteWords {
+    /// The site's name, such as shop.example.com or '*.example.com'.
+    pub(crate) name: String,
+    /// The service that gets its requests; several with weights, as in shop=90,shop-next=10.
+    #[arg(long, value_name = "SERVICE[:PORT][=WEIGHT]", value_delimiter = ',')]
+    pub(crate) to: Vec<String>,
+    /// The hosts whose instances may serve it, with commas, or `all`; default: those that have one now.
+    #[arg(long, value_name = "HOST", value_delimiter = ',')]
+    pub(crate) hosts: Vec<String>,
+    #[command(flatten)]
+    pub(crate) settings: SettingWords,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct SettingWords {
+    /// Any other setting, as a line of TOML: --set compress=true, --set rate_limit.rate=10/s. KEY=@FILE reads a text from a file.
+    #[arg(long, value_name = "KEY=VALUE")]
+    pub(crate) set: Vec<String>,
+    /// Take a setting away.
+    #[arg(long, value_name = "KEY")]
+    pub(crate) unset: Vec<String>,
+    #[command(flatten)]
+    pub(crate) trial: TrialWords,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct TrialWords {
+    /// Take the change back after this time, unless `site confirm` is run.
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    pub(crate) confirm: Option<Duration>,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Proxy {
+    /// Run a proxy on some hosts, at their ports 80 and 443. A proxy of the same name is replaced.
+    Add(Box<ProxyWords>),
+    /// Change some settings of a proxy.
+    Set(Box<ProxyWords>),
+    /// Stop a proxy on all its hosts. Its sites and certificates stay.
+    Rm {
+        /// Its name.
+        name: String,
+        #[command(flatten)]
+        trial: TrialWords,
+    },
+    /// Every proxy, with the state of its hosts.
+    List,
+    /// One proxy.
+    Show {
+        /// Its name.
+        name: String,
+    },
+    /// Print the certificate that clients must trust for inner names.
+    Ca,
+    /// Prepare the network namespace of this host's proxy. systemd runs this.
+    Attach {
+        /// The namespace's name.
+        #[arg(long, value_name = "NAME", default_value = PROXY_NAME)]
+        netns: String,
+    },
+    /// Remove that namespace. systemd runs this.
+    Detach {
+        /// The namespace's name.
+        #[arg(long, value_name = "NAME", default_value = PROXY_NAME)]
+        netns: String,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ProxyWords {
+    /// The proxy's name.
+    pub(crate) name: String,
+    /// The hosts that run it, with commas.
+    #[arg(long, value_name = "HOST", value_delimiter = ',')]
+    pub(crate) hosts: Vec<String>,
+    /// A free address in the hosts' own network, which moves to another of them when one fails. One of each family, with a comma.
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
+    pub(crate) public: Vec<IpAddr>,
+    /// Get certificates from Let's Encrypt, and agree to its terms. `--set acme.directory=URL` chooses another authority.
+    #[arg(long)]
+    pub(crate) acme: bool,
+    #[command(flatten)]
+    pub(crate) settings: SettingWords,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Tap {
+    /// Only the requests for this site or host name.
+    pub(crate) site: Option<String>,
+    /// Only those that went to this service.
+    #[arg(long)]
+    pub(crate) service: Option<String>,
+    /// Only those with a status of 400 or more.
+    #[arg(long)]
+    pub(crate) errors: bool,
+    /// End after this many.
+    #[arg(short, long)]
+    pub(crate) count: Option<u64>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Top {
+    /// The time that each table covers. The proxy reports once a second.
+    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = duration)]
+    pub(crate) interval: Duration,
+    /// End after this many tables.
+    #[arg(short, long)]
+    pub(crate) count: Option<u64>,
+}

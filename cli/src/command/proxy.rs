@@ -1,0 +1,163 @@
+//! `overlayctl proxy`.
+
+use std::process::Command;
+
+use overlay_control::api::{ApiError, EndpointRequest, EndpointState, PROXY_NAME, ProxyInfo, call};
+use overlay_control::codes::{Code, exit};
+use overlay_plugins::attach::Namespace;
+use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::sites::Subject;
+use serde_json::json;
+
+use super::definition::Draft;
+use super::{Context, endpoint, not_listed};
+use crate::args::{Proxy, ProxyWords};
+use crate::output::{Failure, Outcome};
+use crate::table::Table;
+use crate::units;
+
+/// The settings of the proxy's namespace: it may listen at ports 80 and 443 there, and reuse the ports of closed connections.
+const SETTINGS: [(&str, &str); 2] = [("ip_unprivileged_port_start", "0"), ("tcp_tw_reuse", "1")];
+
+pub(super) fn run(context: &mut Context<'_>, verb: Proxy) -> Outcome {
+    match verb {
+        Proxy::Add(words) => return define(context, Draft::new(Subject::Proxy, &words.name)?, &words),
+        Proxy::Set(words) => {
+            let draft = Draft::read(context, Subject::Proxy, &words.name)?;
+            return define(context, draft, &words);
+        }
+        Proxy::Rm { name, trial } => return Draft::new(Subject::Proxy, &name)?.remove(context, &trial),
+        Proxy::List => {
+            let proxies = context.call(call::site::List)?.proxies;
+            if context.output.json {
+                context.output.object("proxy-list", &json!({ "proxies": proxies }))?;
+            } else {
+                context.output.table(&table(&proxies), "no proxies")?;
+            }
+        }
+        Proxy::Show { name } => {
+            let draft = Draft::read(context, Subject::Proxy, &name)?;
+            let found = context.call(call::site::List)?.proxies.into_iter().find(|proxy| proxy.name == name);
+            let proxy = found.ok_or_else(|| not_listed("proxy", &name))?;
+            if context.output.json {
+                context.output.object("proxy", &json!({ "proxy": proxy, "definition": draft.table }))?;
+            } else {
+                context.output.table(&table(&[proxy]), "")?;
+                context.output.text(&format!("\n{}", draft.to_toml()))?;
+            }
+        }
+        Proxy::Ca => {
+            let all: String =
+                context.call(call::site::List)?.proxies.into_iter().flat_map(|proxy| proxy.authorities).collect();
+            if all.is_empty() {
+                let why = "a proxy makes one a few seconds after it gets its first inner name";
+                return Err(ApiError::new(
+                    Code::NotFound,
+                    "there is no inner authority",
+                    why,
+                    "add a site such as wiki.site.overlay.internal",
+                )
+                .into());
+            }
+            if context.output.json {
+                context.output.object("proxy-ca", &json!({ "pem": all }))
+            } else {
+                context.output.text(&all)
+            }?;
+        }
+        Proxy::Attach { netns } => attach(context, &netns)?,
+        Proxy::Detach { netns } => {
+            // Without a daemon, the link goes with its namespace.
+            let _ = context.call(call::EndpointRemove { name: PROXY_NAME.to_owned() });
+            if Namespace::named(&netns).check().is_ok() {
+                ip_netns("delete", &netns)?;
+            }
+        }
+    }
+    Ok(exit::OK)
+}
+
+fn define(context: &mut Context<'_>, mut draft: Draft, words: &ProxyWords) -> Outcome {
+    draft.set_list("hosts", &words.hosts);
+    draft.set_list("public", &words.public);
+    if words.acme && !draft.table.get("acme").is_some_and(serde_json::Value::is_object) {
+        draft.table.insert("acme".to_owned(), json!({}));
+    }
+    let done = format!("the proxy {} is defined; `overlayctl proxy list` shows where it runs", draft.name);
+    draft.write(context, &words.settings, &done)
+}
+
+fn table(proxies: &[ProxyInfo]) -> Table {
+    let mut table = Table::new(&["PROXY", "HOST", "STATE", "CALLS FROM", "PUBLIC", "ACME"]);
+    for (proxy, host) in proxies.iter().flat_map(|proxy| proxy.hosts.iter().map(move |host| (proxy, host))) {
+        let (state, acme) = (host.state.name().to_owned(), proxy.acme.clone().unwrap_or_default());
+        table.row(vec![
+            proxy.name.clone(),
+            host.name.clone(),
+            state,
+            units::list(&host.addresses),
+            units::list(&proxy.public),
+            acme,
+        ]);
+    }
+    table
+}
+
+/// Makes the namespace if it is missing, and attaches it with the label `proxy=NAME`. It is safe to repeat.
+fn attach(context: &mut Context<'_>, netns: &str) -> Result<(), Failure> {
+    let (host, proxies) = (context.call(call::Status)?.host.name, context.call(call::site::List)?.proxies);
+    let proxy = proxies.into_iter().find(|proxy| proxy.hosts.iter().any(|it| it.name == host));
+    let proxy = proxy.ok_or_else(|| {
+        ApiError::new(
+            Code::NotFound,
+            "this host runs no proxy",
+            format!("no proxy names {host}"),
+            "add one with `overlayctl proxy add`",
+        )
+    })?;
+    let (namespace, labels) = (Namespace::named(netns), Labels::from([("proxy".to_owned(), proxy.name)]));
+    if namespace.check().is_err() {
+        ip_netns("add", netns)?;
+    }
+    let set = namespace.enter(|| {
+        SETTINGS.iter().try_for_each(|(key, value)| std::fs::write(format!("/proc/sys/net/ipv4/{key}"), value))
+    });
+    set.flatten().map_err(|error| {
+        ApiError::new(
+            Code::Namespace,
+            format!("cannot configure the namespace {netns}"),
+            error.to_string(),
+            "run this as root",
+        )
+    })?;
+    match context.call(call::EndpointList)?.into_iter().find(|endpoint| endpoint.name == PROXY_NAME) {
+        Some(known)
+            if known.state == EndpointState::Attached && namespace.is(&known.netns) && known.labels == labels =>
+        {
+            return context.output.note("unchanged");
+        }
+        Some(known) => _ = context.call(call::EndpointRemove { name: known.name })?,
+        None => {}
+    }
+    let (name, interface, netns) = (PROXY_NAME.to_owned(), "eth0".to_owned(), namespace.path().display().to_string());
+    let lease = endpoint::link(
+        context,
+        &namespace,
+        EndpointRequest { name, interface, netns, labels, ..EndpointRequest::default() },
+    )?;
+    context.output.note(&format!("the proxy calls from {}", units::list(&lease.addresses)))
+}
+
+fn ip_netns(verb: &str, name: &str) -> Result<(), ApiError> {
+    let why = match Command::new("ip").args(["netns", verb, name]).output() {
+        Ok(output) if output.status.success() => return Ok(()),
+        Ok(output) => String::from_utf8_lossy(&output.stderr).into_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(ApiError::new(
+        Code::Namespace,
+        format!("`ip netns {verb} {name}` failed"),
+        why,
+        "run this as root, with iproute2 installed",
+    ))
+}

@@ -1,0 +1,199 @@
+//! `overlayctl site`.
+
+use std::path::Path;
+
+use overlay_control::api::{ApiError, ProxyRun, SiteDefinition, SiteDetail, SiteList, call};
+use overlay_control::codes::{Code, exit};
+use overlay_routes::file::{self, Definitions};
+use overlay_routes::site::{self, Table as Keys};
+use overlay_wire::gossip::sites::Subject;
+use serde_json::{Value, json};
+
+use super::Context;
+use super::definition::{self, Draft};
+use crate::args::{Site, SiteWords, TrialWords};
+use crate::output::{Failure, Outcome, Output};
+use crate::table::Table;
+use crate::units;
+
+pub(super) fn run(context: &mut Context<'_>, verb: Site) -> Outcome {
+    match verb {
+        Site::Add(words) => define(context, Draft::new(Subject::Site, &words.name)?, &words),
+        Site::Set(words) => {
+            let draft = Draft::read(context, Subject::Site, &words.name)?;
+            define(context, draft, &words)
+        }
+        Site::Rm { name, trial } => Draft::new(Subject::Site, &name)?.remove(context, &trial),
+        Site::Allow { name, hosts, settings } => {
+            let mut draft =
+                Draft::read(context, Subject::Delegation, &name).or_else(|_| Draft::new(Subject::Delegation, &name))?;
+            draft.set_list("hosts", &hosts);
+            let done = format!("labels on {} may claim {}", units::list(&hosts), draft.name);
+            draft.write(context, &settings, &done)
+        }
+        Site::Disallow { name, trial } => Draft::new(Subject::Delegation, &name)?.remove(context, &trial),
+        Site::Apply { file, prune, trial } => apply(context, read_file(&file)?, prune.then_some(Subject::Site), &trial),
+        Site::Check { file } => {
+            let count = read_file(&file)?.len();
+            if context.output.json {
+                context.output.object("site-check", &json!({ "definitions": count }))?;
+            }
+            context.output.note(&format!("{} is valid: {count} definitions", file.display())).map(|()| exit::OK)
+        }
+        Site::Confirm => context.change(call::site::Confirm, "confirmed"),
+        Site::Rollback => context.change(call::site::Rollback, "taken back"),
+        Site::Export => {
+            let all = context.call(call::site::Read { only: None })?.into_iter();
+            let text = file::emit(&all.filter_map(|it| Some(((it.subject, it.name), it.text?))).collect());
+            if context.output.json {
+                context.output.object("site-export", &json!({ "text": text }))
+            } else {
+                context.output.text(&text)
+            }
+            .map(|()| exit::OK)
+        }
+        Site::List => {
+            let list = context.call(call::site::List)?;
+            print_list(context.output, &list).map(|()| exit::OK)
+        }
+        Site::Show { name } => {
+            let detail = context.call(call::site::Show { name: name.trim_end_matches('.').to_ascii_lowercase() })?;
+            print_site(context.output, &detail).map(|()| exit::OK)
+        }
+    }
+}
+
+fn define(context: &mut Context<'_>, mut draft: Draft, words: &SiteWords) -> Outcome {
+    let weighted = |word: &String| {
+        let (service, weight) = word.split_once('=').unwrap_or((word, "1"));
+        (service.to_owned(), weight.parse::<u64>().map_or_else(|_| Value::from(weight), Value::from))
+    };
+    match &words.to[..] {
+        [] => None,
+        [one] if !one.contains('=') => draft.table.insert("to".to_owned(), one.as_str().into()),
+        several => draft.table.insert("to".to_owned(), several.iter().map(weighted).collect::<Keys>().into()),
+    };
+    draft.set_list("hosts", &words.hosts);
+    let name = draft.name.clone();
+    let code = draft.write(context, &words.settings, &format!("the site {name} is in force"))?;
+    if let Ok(SiteDetail { info, .. }) = context.call(call::site::Show { name: name.clone() }).map(|it| *it) {
+        info.notes
+            .iter()
+            .filter(|note| !note.starts_with("it has no certificate"))
+            .for_each(|note| context.output.remark(note));
+        if info.certificate == "none" {
+            context.output.remark(&format!(
+                "{name} speaks plain HTTP, because its proxy has neither --acme nor a certificate for it"
+            ));
+        }
+    }
+    Ok(code)
+}
+
+fn read_file(path: &Path) -> Result<Definitions, ApiError> {
+    file::parse(&definition::read_text(path)?).map_err(|faults| {
+        let more = if faults.len() > 5 { format!("; and {} more", faults.len() - 5) } else { String::new() };
+        let why = faults.iter().take(5).map(ToString::to_string).collect::<Vec<_>>().join("; ") + &more;
+        ApiError::new(
+            Code::Invalid,
+            format!("{} was refused", path.display()),
+            why,
+            "correct it; docs/reference/sites.md describes every key",
+        )
+    })
+}
+
+/// Applies a file, and removes the definitions of the `pruned` kind that it lacks.
+fn apply(context: &mut Context<'_>, wanted: Definitions, pruned: Option<Subject>, trial: &TrialWords) -> Outcome {
+    if wanted.is_empty() {
+        let why = "it has no definition, and a failed export would look the same";
+        return Err(ApiError::new(
+            Code::Invalid,
+            "the file was refused",
+            why,
+            "remove single sites with `overlayctl site rm`",
+        )
+        .into());
+    }
+    let known = context.call(call::site::Read { only: None })?.into_iter();
+    let known: Definitions = known.filter_map(|it| Some(((it.subject, it.name), it.text?))).collect();
+    let removed = known.keys().filter(|key| Some(key.0) == pruned && !wanted.contains_key(*key)).map(|key| (key, None));
+    // Only what differs is sent, so that a large file fits a request.
+    let differing =
+        wanted.iter().filter(|(key, text)| known.get(*key) != Some(*text)).map(|(key, text)| (key, Some(text.clone())));
+    let changes = differing.chain(removed).map(|((subject, name), text)| SiteDefinition {
+        subject: *subject,
+        name: name.clone(),
+        text,
+    });
+    definition::write(context, changes.collect(), trial, "the file is in force")
+}
+
+fn print_list(output: &mut Output, list: &SiteList) -> Result<(), Failure> {
+    if output.json {
+        return output.object("site-list", &json!({ "sites": list.sites, "delegations": list.delegations }));
+    }
+    let mut table = Table::new(&["SITE", "TO", "INSTANCES", "FROM", "CERTIFICATE", "EXPIRES", "NOTE"]);
+    for site in &list.sites {
+        let trial = site.trial_until.map(|until| format!("on trial until {}", until.to_short_string()));
+        table.row(vec![
+            site.name.clone(),
+            units::list(&site.to),
+            site.instances.to_string(),
+            if site.claimed_under.is_some() { "labels" } else { "definition" }.to_owned(),
+            site.certificate.clone(),
+            site.expires.map(|at| at.to_short_string()).unwrap_or_default(),
+            trial.iter().chain(&site.notes).cloned().collect::<Vec<_>>().join("; "),
+        ]);
+    }
+    output.table(&table, "no sites")?;
+    list.delegations
+        .iter()
+        .try_for_each(|(name, hosts)| output.note(&format!("labels on {} may claim {name}", units::list(hosts))))
+}
+
+fn print_site(output: &mut Output, site: &SiteDetail) -> Result<(), Failure> {
+    let SiteDetail { info, text, pools, certificates, .. } = site;
+    if output.json {
+        let definition = site::table(text).unwrap_or_default();
+        return output.object(
+            "site",
+            &json!({ "site": info, "definition": definition, "pools": pools, "certificates": certificates }),
+        );
+    }
+    let mut fields = vec![
+        ("proxies", units::list(&info.proxies)),
+        ("certificate", units::or_dash(Some(&info.certificate).filter(|it| !it.is_empty()))),
+    ];
+    fields.extend(certificates.iter().map(|(host, it)| {
+        let held = it
+            .expires
+            .map_or("none yet".to_owned(), |at| format!("{}, expires {}", it.fingerprint, at.to_short_string()));
+        let failures = if it.failures > 0 {
+            format!("; {} orders have failed, see `overlayctl status` there", it.failures)
+        } else {
+            String::new()
+        };
+        ("", format!("on {host}: {held}{failures}"))
+    }));
+    fields.extend(info.claimed_under.iter().map(|name| ("claimed under", name.clone())));
+    fields.extend(info.trial_until.map(|until| ("on trial until", until.to_short_string())));
+    for (target, it) in pools.iter().flat_map(|(target, pool)| pool.iter().map(move |it| (target, it))) {
+        let draining = if it.weight == 0 { ", draining" } else { "" };
+        fields.push(("instance", format!("{target}: {} on {} at {}{draining}", it.id, it.host, it.address)));
+    }
+    fields.extend(info.notes.iter().map(|note| ("note", note.clone())));
+    output.fields(&format!("site {}", info.name), &fields)?;
+    output.text(&format!("\n{}", file::emit(&[((Subject::Site, info.name.clone()), text.clone())].into())))
+}
+
+/// The sites and proxies in one line, for `status`.
+pub(super) fn summary(list: &SiteList) -> String {
+    let faulty = list.sites.iter().filter(|site| !site.notes.is_empty()).count();
+    let faulty = if faulty > 0 { format!(", {faulty} with a note") } else { String::new() };
+    let proxies = list.proxies.iter().map(|proxy| {
+        let running = proxy.hosts.iter().filter(|host| host.state == ProxyRun::Running).count();
+        format!("; proxy {} runs on {running} of {} hosts", proxy.name, proxy.hosts.len())
+    });
+    format!("{}{faulty}{}", list.sites.len() + list.more, proxies.collect::<String>())
+}

@@ -1,0 +1,251 @@
+//! The conversation between `overlay-proxy` and its daemon: tables one way, and reports the other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+use super::answer::Done;
+use super::error::Problem;
+use super::request_table::requests;
+use super::site::ProxyHost;
+use crate::time::Timestamp;
+
+/// The proxy's user, and the name of its endpoint and its network namespace.
+pub const PROXY_NAME: &str = "overlay-proxy";
+/// The upper bounds of the times until an answer begins, in milliseconds. One more bucket has the rest.
+pub const WAIT_BOUNDS_MS: [u64; 11] = [1, 2, 5, 10, 25, 50, 100, 250, 1000, 2500, 10_000];
+/// The server name of the streams that carry packets over TCP.
+pub const STREAM_NAME: &str = "stream.overlay.internal";
+
+requests! {
+    /// The requests of a proxy. Its user may make no others.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum ProxyRequest, mod calls {
+        /// Waits a few seconds for newer tables.
+        Watch {
+            /// The revision that the proxy has.
+            revision: u64,
+            /// The revision of its sites.
+            sites_revision: u64,
+        } => changes: true; answer: Option<Box<ProxyTables>>,
+        /// Says that the proxy runs, at least once a second. The answer has `changed` if the daemon lacks its state.
+        Report(report: Box<ProxyReport>) => changes: true; answer: Done,
+        /// Looks a name up, because the host's resolver may be out of the proxy's reach.
+        Lookup {
+            /// The name.
+            host: String,
+        } => changes: true; answer: Vec<IpAddr>,
+    }
+}
+
+/// A site as a proxy gets it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiteText {
+    /// Its name.
+    pub name: String,
+    /// Its definition.
+    pub text: String,
+    /// The instances that may serve it, in words. Sites with the same scope share their pools.
+    pub scope: String,
+}
+
+/// The key of the instances of one service within a scope.
+#[must_use]
+pub fn pool_key(target: &impl std::fmt::Display, scope: &str) -> String {
+    format!("{target} {scope}")
+}
+
+/// An instance that may serve a site.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolInstance {
+    /// Its address and port.
+    pub address: SocketAddr,
+    /// Its host.
+    pub host: String,
+    /// Its id.
+    pub id: String,
+    /// Its share of new requests; 0 while it only finishes those that it has.
+    pub weight: u16,
+}
+
+/// A host of the same proxy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProxyPeer {
+    /// Its name, state and addresses.
+    #[serde(flatten)]
+    pub host: ProxyHost,
+    /// Its host id.
+    pub id: String,
+    /// The fingerprint by which its proxy proves itself.
+    pub key: String,
+    /// The certificates that it can share.
+    pub certificates: Vec<CertificateState>,
+}
+
+/// Everything that a proxy needs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProxyTables {
+    /// Changes with any field.
+    pub revision: u64,
+    /// Changes with `sites`.
+    pub sites_revision: u64,
+    /// This host's name.
+    pub host: String,
+    /// The overlay's domain.
+    pub domain: String,
+    /// The name and definition of the proxy that this host is to run.
+    pub proxy: Option<(String, String)>,
+    /// Its sites; absent if the proxy has them.
+    pub sites: Option<Vec<SiteText>>,
+    /// The instances, by [`pool_key`].
+    pub pools: BTreeMap<String, Vec<PoolInstance>>,
+    /// All hosts of the proxy, this one included.
+    pub peers: Vec<ProxyPeer>,
+    /// The ids of revoked hosts.
+    pub revoked: BTreeSet<String>,
+    /// The daemon's listener for streams.
+    pub streams: Option<SocketAddr>,
+    /// Whether somebody waits for its requests.
+    pub is_tapped: bool,
+}
+
+/// A certificate that a proxy has or wants. It never includes the key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CertificateState {
+    /// The name that it covers; empty for the inner authority.
+    pub name: String,
+    /// Its source: `files`, `acme` or `inner`.
+    pub source: String,
+    /// The start of its SHA-256 fingerprint; empty while there is none.
+    pub fingerprint: String,
+    /// Its expiry.
+    pub expires: Option<Timestamp>,
+    /// The orders in a row that have failed.
+    pub failures: u32,
+}
+
+/// The state of a proxy that other hosts learn.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProxyState {
+    /// Whether it accepts connections.
+    pub is_serving: bool,
+    /// The host's ports for HTTP and HTTPS.
+    pub ports: [u16; 2],
+    /// The fingerprint by which it proves itself to its peers.
+    pub key: String,
+    /// Its certificates.
+    pub certificates: Vec<CertificateState>,
+    /// The certificate of the inner authority, in PEM.
+    pub authority: Option<String>,
+}
+
+/// News from a proxy.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProxyReport {
+    /// Its state and problems; absent if they have not changed.
+    pub state: Option<(ProxyState, Vec<Problem>)>,
+    /// The connections of clients; absent from a process that has been replaced and only finishes its requests.
+    pub connections: Option<u32>,
+    /// The growth of its counters since its last report.
+    pub figures: Vec<SiteFigure>,
+    /// The requests for a tap.
+    pub lines: Vec<RequestLine>,
+    /// The number of those that it had no room for.
+    pub lost_lines: u64,
+}
+
+/// The counters of one site and service.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SiteFigure {
+    /// The site; empty before a request has one.
+    pub site: String,
+    /// The service; empty before a request has one.
+    pub service: String,
+    /// The answers with 1xx to 5xx.
+    pub statuses: [u64; 5],
+    /// The answers by [`WAIT_BOUNDS_MS`].
+    pub waits: [u64; WAIT_BOUNDS_MS.len() + 1],
+    /// The sum of those times.
+    pub wait_us: u64,
+    /// The bytes of the answers' bodies.
+    pub sent_bytes: u64,
+    /// The proxy's own answers, by reason.
+    pub reasons: BTreeMap<String, u64>,
+    /// Retries, ejections, cache hits and the like.
+    pub events: BTreeMap<String, u64>,
+}
+
+impl SiteFigure {
+    /// The most reasons, and the most kinds of event.
+    const MAX_WORDS: usize = 64;
+
+    /// Adds the counts of another.
+    pub fn add(&mut self, more: &Self) {
+        let own = self.statuses.iter_mut().chain(&mut self.waits).chain([&mut self.wait_us, &mut self.sent_bytes]);
+        let added = more.statuses.iter().chain(&more.waits).chain([&more.wait_us, &more.sent_bytes]);
+        own.zip(added).for_each(|(count, more)| *count = count.saturating_add(*more));
+        for (own, more) in [(&mut self.reasons, &more.reasons), (&mut self.events, &more.events)] {
+            for (word, more) in more.iter().filter(|(word, _)| word.len() <= 64) {
+                if own.len() < Self::MAX_WORDS || own.contains_key(word) {
+                    let count = own.entry(word.clone()).or_default();
+                    *count = count.saturating_add(*more);
+                }
+            }
+        }
+    }
+}
+
+/// A finished request, for the access log and `tap`. It has no query and no header but the user agent, because those carry credentials.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RequestLine {
+    /// When it began.
+    pub at: Option<Timestamp>,
+    /// The client's address.
+    pub client: Option<IpAddr>,
+    /// `http` or `https`.
+    pub scheme: String,
+    /// `HTTP/1.1` and the like, or `TLS` for a connection that was passed through.
+    pub protocol: String,
+    /// The method.
+    pub method: String,
+    /// The host that was asked for.
+    pub host: String,
+    /// The start of the path.
+    pub path: String,
+    /// The start of `User-Agent`.
+    pub user_agent: String,
+    /// The status of the answer.
+    pub status: u16,
+    /// The reason, if the proxy has answered itself.
+    pub reason: Option<String>,
+    /// The site.
+    pub site: Option<String>,
+    /// The name or number of the rule.
+    pub rule: Option<String>,
+    /// The service.
+    pub service: Option<String>,
+    /// The instance that was tried last, as `ID on HOST`.
+    pub instance: Option<String>,
+    /// Its address.
+    pub instance_address: Option<SocketAddr>,
+    /// The number of attempts.
+    pub attempts: u8,
+    /// `hit`, `revalidated` or `miss`.
+    pub cache: Option<String>,
+    /// The bytes of the answer's body.
+    pub sent_bytes: u64,
+    /// The time until the answer began.
+    pub wait_us: u64,
+    /// The time until it ended.
+    pub duration_us: u64,
+    /// The id of its trace.
+    pub trace_id: Option<String>,
+}

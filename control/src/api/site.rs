@@ -1,0 +1,176 @@
+//! Sites, their proxies and delegations, as `overlayctl` changes and shows them. Definitions travel as the JSON text that gossip carries.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use overlay_wire::gossip::sites::Subject;
+use serde::{Deserialize, Serialize};
+
+use super::answer::Done;
+use super::proxy::{CertificateState, PoolInstance, RequestLine, SiteFigure};
+use super::request_table::requests;
+use crate::time::Timestamp;
+
+requests! {
+    /// Requests about sites.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum SiteRequest, mod calls {
+        /// All sites, proxies and delegations.
+        List => changes: false; answer: SiteList,
+        /// The site that serves a host name, or has this name.
+        Show {
+            /// The name.
+            name: String,
+        } => changes: false; answer: Box<SiteDetail>,
+        /// The definitions in force.
+        Read {
+            /// Only the one of this kind and name.
+            only: Option<(Subject, String)>,
+        } => changes: false; answer: Vec<SiteDefinition>,
+        /// Replaces and removes definitions for the whole cluster, all or none.
+        Write {
+            /// The changes.
+            changes: Vec<SiteDefinition>,
+            /// The time after which they are taken back unless confirmed, in milliseconds.
+            trial_ms: Option<u64>,
+        } => changes: true; answer: Done,
+        /// Keeps the changes on trial.
+        Confirm => changes: true; answer: Done,
+        /// Takes them back now.
+        Rollback => changes: true; answer: Done,
+        /// The counters of this host's proxy.
+        Figures => changes: false; answer: Vec<SiteFigure>,
+        /// Waits a moment for requests that this host's proxy finishes. The proxy reports them for as long as somebody asks.
+        Tap {
+            /// The value of `next` in the last answer.
+            from: Option<u64>,
+        } => changes: true; answer: Tapped,
+    }
+}
+
+/// A definition, or its removal.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiteDefinition {
+    /// Its kind.
+    pub subject: Subject,
+    /// Its name.
+    pub name: String,
+    /// Its text; `None` for a removal.
+    pub text: Option<String>,
+}
+
+/// A site in brief.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiteInfo {
+    /// Its name.
+    pub name: String,
+    /// The delegation under which labels have claimed it; absent if it is defined.
+    pub claimed_under: Option<String>,
+    /// The services that it leads to.
+    pub to: Vec<String>,
+    /// Their instances that get requests.
+    pub instances: u32,
+    /// The proxies that serve it.
+    pub proxies: Vec<String>,
+    /// The source of its certificate: `files`, `acme`, `inner`, `none` or `passthrough`.
+    pub certificate: String,
+    /// The earliest expiry of that certificate on a running proxy.
+    pub expires: Option<Timestamp>,
+    /// The end of its trial.
+    pub trial_until: Option<Timestamp>,
+    /// Its faults.
+    pub notes: Vec<String>,
+}
+
+/// A site in full.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiteDetail {
+    /// The summary.
+    #[serde(flatten)]
+    pub info: SiteInfo,
+    /// Its definition.
+    pub text: String,
+    /// Whether it has a name in the overlay's domain.
+    pub is_inner: bool,
+    /// The instances of each service that it leads to.
+    pub pools: BTreeMap<String, Vec<PoolInstance>>,
+    /// Its certificate on each host whose proxy has or wants one.
+    pub certificates: BTreeMap<String, CertificateState>,
+}
+
+/// The state of a proxy on one host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProxyRun {
+    /// It serves requests.
+    Running,
+    /// The host answers, but its proxy does not run.
+    Stopped,
+    /// The host does not answer, or is no member.
+    Unreachable,
+}
+
+impl ProxyRun {
+    /// Its name in JSON and tables.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Stopped => "stopped",
+            Self::Unreachable => "unreachable",
+        }
+    }
+}
+
+/// One host of a proxy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProxyHost {
+    /// The host's name.
+    pub name: String,
+    /// The state of its proxy.
+    pub state: ProxyRun,
+    /// The addresses from which that calls instances.
+    pub addresses: Vec<IpAddr>,
+}
+
+/// A proxy.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProxyInfo {
+    /// Its name.
+    pub name: String,
+    /// Its hosts.
+    pub hosts: Vec<ProxyHost>,
+    /// Its public addresses.
+    pub public: Vec<IpAddr>,
+    /// The directory of its ACME authority.
+    pub acme: Option<String>,
+    /// The certificates of its authority for inner names, in PEM.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub authorities: Vec<String>,
+}
+
+/// All sites, proxies and delegations.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiteList {
+    /// The sites, by name.
+    pub sites: Vec<SiteInfo>,
+    /// The number of further sites, which `status` leaves out.
+    #[serde(default)]
+    pub more: usize,
+    /// The proxies.
+    pub proxies: Vec<ProxyInfo>,
+    /// The hosts whose labels may claim each pattern of names.
+    pub delegations: BTreeMap<String, Vec<String>>,
+}
+
+/// Requests that a proxy has finished.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tapped {
+    /// The requests, the oldest first.
+    pub lines: Vec<RequestLine>,
+    /// The number of those that were lost before them.
+    pub lost: u64,
+    /// The position from which to go on.
+    pub next: u64,
+}

@@ -1,0 +1,8 @@
+//! Sites on this host: their definitions and file, the task that plans them, and the link to the host's proxy.
+
+mod keeper;
+mod link;
+mod state;
+
+pub(crate) use keeper::SiteKeeper;
+pub(crate) use state::SiteState;

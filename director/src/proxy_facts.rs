@@ -1,0 +1,59 @@
+//! The things that proxies need from the packet path: public addresses, names, and a way to the instances of their sites.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_wire::edge::Public;
+use overlay_wire::policy::{DefaultPolicy, PolicySet, Rule};
+use serde::{Deserialize, Serialize};
+
+/// The facts about the cluster's proxies.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProxyFacts {
+    /// The proxies that have public addresses.
+    pub public: Vec<PublicProxy>,
+    /// The addresses of all their endpoints.
+    pub addresses: Vec<IpAddr>,
+    /// The rules that let them reach their sites' instances in other networks.
+    pub rules: Vec<Rule>,
+    /// The addresses for each name below `site`.
+    pub names: BTreeMap<String, Vec<IpAddr>>,
+}
+
+/// A proxy with public addresses.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PublicProxy {
+    /// Its name.
+    pub name: String,
+    /// Its addresses and hosts.
+    pub public: Public,
+    /// This host's ports for HTTP and HTTPS, while it serves here.
+    pub ports: Option<[u16; 2]>,
+    /// Whether it serves on any host.
+    pub is_served: bool,
+}
+
+/// A proxy's name among the users of edge addresses. No service can have it.
+#[must_use]
+pub fn address_user(proxy: &str) -> String {
+    format!("proxy {proxy}")
+}
+
+/// The policy with the proxies' rules after its own, so that any rule of the user's comes first. `default deny` gets none.
+#[derive(Debug, Default)]
+pub(crate) struct Extended(Option<(Arc<PolicySet>, Arc<PolicySet>)>);
+
+impl Extended {
+    /// The result is the same `Arc` for as long as both parts stay the same.
+    pub(crate) fn of(&mut self, policy: Arc<PolicySet>, rules: &[Rule]) -> Arc<PolicySet> {
+        if rules.is_empty() || policy.default == DefaultPolicy::Deny {
+            self.0 = None;
+            return policy;
+        }
+        self.0.take_if(|(own, whole)| !Arc::ptr_eq(own, &policy) || whole.rules[own.rules.len()..] != *rules);
+        let extend = || Arc::new(PolicySet { default: policy.default, rules: [&policy.rules[..], rules].concat() });
+        Arc::clone(&self.0.get_or_insert_with(|| (Arc::clone(&policy), extend())).1)
+    }
+}

@@ -1,0 +1,201 @@
+//! The names that containers claim with a label, and who holds each.
+//!
+//! A claim counts only under a delegation that names its host, and never against a defined site. Of two services the current holder
+//! stays. Nothing that a claimant says decides that: hosts go by what they have seen, and where that differs, by the first proxy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use overlay_control::api::ProxyRun;
+use overlay_routes::names::{Names, is_host_name};
+use overlay_routes::site::ALL_HOSTS;
+use overlay_services::Catalogue;
+use overlay_services::catalogue::Member;
+use overlay_wire::service::{HOSTS_META, HTTP2_META};
+use serde::{Deserialize, Serialize};
+
+use super::Surroundings;
+use super::definitions::Definitions;
+use super::proxies::Proxy;
+
+/// How long a name stays with its holder after the last claim, so that a restart does not lose it.
+const GRACE_MS: u64 = 30_000;
+/// The most claimed names.
+const MAX_CLAIMED: usize = 8192;
+
+/// The holders of claimed names.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holders(BTreeMap<String, Holder>);
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Holder {
+    service: String,
+    speaks_http2: bool,
+    /// Whether some host saw it have the name alone. Otherwise it is only the first in the alphabet.
+    is_witnessed: bool,
+    is_contested: bool,
+    /// When its last claim ended.
+    gone_ms: Option<u64>,
+}
+
+/// A name with its holder.
+#[derive(Debug)]
+pub(super) struct Claim {
+    pub(super) service: String,
+    pub(super) speaks_http2: bool,
+    pub(super) delegation: String,
+}
+
+/// A claim that does not count.
+#[derive(Debug)]
+pub(super) struct Refusal {
+    pub(super) name: String,
+    pub(super) service: String,
+    pub(super) host: String,
+    pub(super) why: String,
+    pub(super) next: String,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Claims {
+    pub(super) held: BTreeMap<String, Claim>,
+    /// The claims whose instances are not healthy yet.
+    pub(super) starting: BTreeMap<String, Claim>,
+    pub(super) refused: Vec<Refusal>,
+}
+
+/// Whether any instance claims a name.
+#[must_use]
+pub fn has_claims(catalogue: &Catalogue) -> bool {
+    catalogue.services.values().flat_map(|service| &service.members).any(|it| it.instance.meta.contains_key(HOSTS_META))
+}
+
+/// The names that an instance claims.
+pub(super) fn names_of(member: &Member) -> impl Iterator<Item = &str> {
+    member.instance.meta.get(HOSTS_META).into_iter().flat_map(|names| names.split(','))
+}
+
+/// Whether a list of hosts allows one.
+pub(super) fn is_listed(hosts: &[String], host: &str) -> bool {
+    hosts.iter().any(|listed| listed == host || listed == ALL_HOSTS)
+}
+
+impl Holders {
+    pub(super) fn settle(&mut self, definitions: &Definitions, proxies: &[Proxy], here: &Surroundings<'_>) -> Claims {
+        let (delegated, mut defined, mut claims) = (definitions.delegated(), Names::default(), Claims::default());
+        definitions.sites.keys().for_each(|name| defined.insert(name, name));
+        // A defined wildcard beats the claims below it, unless their delegation is at least as narrow.
+        let rival_site =
+            |name: &str, pattern: &str| defined.find(name).filter(|site| **site == name || site.len() > pattern.len());
+        let mut valid: BTreeMap<&str, BTreeMap<&str, Vec<&Member>>> = BTreeMap::new();
+        let members = here.catalogue.services.values().flat_map(|service| &service.members);
+        for (member, name) in members.flat_map(|member| names_of(member).map(move |name| (member, name))) {
+            let (service, host) = (member.instance.service.as_str(), &*member.node);
+            let allow = || format!("if it may have the name: `overlayctl site allow {name} --hosts {host}`");
+            let (why, next) = match delegated.find(name) {
+                _ if !is_host_name(name) => {
+                    ("it is not a host name in lower case".to_owned(), "correct the label".to_owned())
+                }
+                None => ("labels may claim only names that `site allow` has delegated".to_owned(), allow()),
+                Some((pattern, outline)) if !is_listed(&outline.settings.hosts, host) => {
+                    (format!("the delegation {pattern} does not name {host}"), allow())
+                }
+                Some((pattern, _)) => match rival_site(name, pattern) {
+                    Some(site) => (format!("the site {site} is defined"), "remove the label, or that site".to_owned()),
+                    None => {
+                        valid.entry(name).or_default().entry(service).or_default().push(member);
+                        continue;
+                    }
+                },
+            };
+            claims.refused.push(Refusal { name: name.into(), service: service.into(), host: host.into(), why, next });
+        }
+        if here.has_heard_members {
+            self.0
+                .retain(|name, _| delegated.find(name).is_some_and(|(pattern, _)| rival_site(name, pattern).is_none()));
+            self.follow(&valid, proxies, here);
+        }
+        let claim = |name: &str, service: &str, speaks_http2| {
+            let delegation = delegated.find(name)?.0.clone();
+            Some((name.to_owned(), Claim { service: service.to_owned(), speaks_http2, delegation }))
+        };
+        claims.held = self.0.iter().filter_map(|(name, it)| claim(name, &it.service, it.speaks_http2)).collect();
+        for (name, services) in &valid {
+            let holder = self.0.get(*name).map(|holder| holder.service.as_str());
+            for (service, members) in services.iter().filter(|(service, _)| holder != Some(**service)) {
+                let (why, next) = match holder {
+                    Some(holder) => (
+                        format!("the service {holder} has it"),
+                        "give one of them another name, or define a site with a rule for each",
+                    ),
+                    None if self.0.len() >= MAX_CLAIMED => {
+                        (format!("labels have claimed {MAX_CLAIMED} names"), "use a wildcard site")
+                    }
+                    None => {
+                        claims.starting.extend(claim(name, service, false));
+                        continue;
+                    }
+                };
+                let hosts: BTreeSet<&str> = members.iter().map(|member| &*member.node).collect();
+                let (name, service) = (name.to_string(), service.to_string());
+                let refusal = |host: &str| Refusal {
+                    name: name.clone(),
+                    service: service.clone(),
+                    host: host.into(),
+                    why: why.clone(),
+                    next: next.into(),
+                };
+                claims.refused.extend(hosts.into_iter().map(refusal));
+            }
+        }
+        claims
+    }
+
+    fn follow(
+        &mut self,
+        valid: &BTreeMap<&str, BTreeMap<&str, Vec<&Member>>>,
+        proxies: &[Proxy],
+        here: &Surroundings<'_>,
+    ) {
+        self.0.retain(|name, holder| {
+            let services = valid.get(name.as_str());
+            let is_claiming = services.is_some_and(|services| services.contains_key(holder.service.as_str()));
+            holder.gone_ms = (!is_claiming).then(|| holder.gone_ms.unwrap_or(here.now_ms).min(here.now_ms));
+            holder.is_contested = services.is_some_and(|services| services.len() > usize::from(is_claiming));
+            holder.gone_ms.is_none_or(|gone_ms| here.now_ms < gone_ms + GRACE_MS)
+        });
+        let hosts = || proxies.iter().flat_map(|proxy| &proxy.hosts).filter(|host| host.run != ProxyRun::Unreachable);
+        for (name, services) in valid {
+            let known = self.0.get(*name);
+            let witnessed = known.filter(|holder| holder.is_witnessed).map(|holder| &holder.service);
+            let mut said = hosts().filter_map(|host| match host.id == Some(here.own) {
+                true => witnessed,
+                false => host.presence.holders.get(*name).filter(|service| services.contains_key(service.as_str())),
+            });
+            let said = said.next().filter(|_| services.len() > 1).or(witnessed);
+            // A new name waits for a healthy instance, so that its first answer after 404 is no error.
+            let first = services.iter().find(|(_, members)| members.iter().any(|member| member.is_usable()));
+            let service = said.map(String::as_str).or(first.map(|(service, _)| *service));
+            let Some((service, members)) = service.and_then(|service| services.get_key_value(service)) else {
+                continue;
+            };
+            let speaks_http2 =
+                members.iter().all(|it| it.instance.meta.get(HTTP2_META.0).is_some_and(|it| it == HTTP2_META.1));
+            let (is_contested, is_witnessed) = (services.len() > 1, said.is_some() || services.len() == 1);
+            if known.is_some() || self.0.len() < MAX_CLAIMED {
+                let holder =
+                    Holder { service: service.to_string(), speaks_http2, is_witnessed, is_contested, gone_ms: None };
+                self.0.insert(name.to_string(), holder);
+            }
+        }
+    }
+
+    /// The contested names whose first holder this host knows.
+    pub(super) fn contested(&self) -> BTreeMap<String, String> {
+        let known = self.0.iter().filter(|(_, holder)| holder.is_contested && holder.is_witnessed);
+        known.map(|(name, holder)| (name.clone(), holder.service.clone())).collect()
+    }
+
+    pub(super) fn due_ms(&self) -> Option<u64> {
+        self.0.values().filter_map(|holder| holder.gone_ms).min().map(|gone_ms| gone_ms + GRACE_MS)
+    }
+}

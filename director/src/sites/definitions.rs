@@ -1,0 +1,97 @@
+//! The definitions in force, each parsed once. If this release cannot read one, its previous version stays.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use overlay_routes::names::Names;
+use overlay_routes::site::{self, Settings};
+use overlay_routes::values::Target;
+use overlay_routes::{Invalid, ProxyDefinition, Site, file};
+use overlay_wire::gossip::sites::{EntryKey, Subject};
+
+use super::SiteBook;
+
+/// The parts of a site that concern the daemon.
+#[derive(Debug)]
+pub(super) struct Outline {
+    pub(super) text: String,
+    pub(super) settings: Settings,
+    pub(super) targets: BTreeSet<Target>,
+}
+
+impl Outline {
+    pub(super) fn parse(name: &str, text: &str) -> Result<Self, Invalid> {
+        let site = Site::parse(name, text)?;
+        Ok(Self { text: text.to_owned(), targets: site.targets(), settings: site.settings })
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Definitions {
+    pub(super) sites: BTreeMap<String, Arc<Outline>>,
+    /// Each has the delegation's own text, and the settings of a site claimed under it.
+    pub(super) delegations: BTreeMap<String, Arc<Outline>>,
+    pub(super) proxies: BTreeMap<String, Arc<(String, ProxyDefinition)>>,
+    /// The sites that labels have claimed, from the last plan.
+    pub(super) claimed: BTreeMap<String, Arc<Outline>>,
+    /// The definitions that cannot be read.
+    pub(super) faults: Vec<(EntryKey, Invalid)>,
+    /// The ends of the sites' trials, and the first end of any.
+    pub(super) trials: BTreeMap<String, u64>,
+    pub(super) due_ms: Option<u64>,
+}
+
+impl Definitions {
+    pub(super) fn read(&mut self, book: &SiteBook, now_ms: u64) {
+        let mut before = std::mem::take(self);
+        self.claimed = std::mem::take(&mut before.claimed);
+        for (key @ (subject, name), version, _) in book.definitions() {
+            if let Some(trial) = version.trial_at(now_ms) {
+                self.due_ms = self.due_ms.into_iter().chain([trial.until_ms]).min();
+                self.trials.extend((*subject == Subject::Site).then(|| (name.clone(), trial.until_ms)));
+            }
+            let Some(text) = version.text_at(now_ms) else { continue };
+            let is_same = |known: &Outline| known.text == text;
+            let read = match (subject, file::name(*subject, name)) {
+                (_, Err(fault)) => Err(fault),
+                (Subject::Site, _) => {
+                    carry((&mut before.sites, &mut self.sites), name, is_same, || Outline::parse(name, text))
+                }
+                (Subject::Delegation, _) => {
+                    carry((&mut before.delegations, &mut self.delegations), name, is_same, || {
+                        let outline = Outline::parse("claimed", &site::claimed(text, "claimant", None)?)?;
+                        Ok(Outline { text: text.to_owned(), ..outline })
+                    })
+                }
+                (Subject::Proxy | Subject::Presence, _) => {
+                    let parse = || Ok((text.to_owned(), ProxyDefinition::parse(text)?));
+                    carry((&mut before.proxies, &mut self.proxies), name, |known| known.0 == text, parse)
+                }
+            };
+            self.faults.extend(read.err().map(|fault| (key.clone(), fault)));
+        }
+    }
+
+    /// The delegations by the names that they cover.
+    pub(super) fn delegated(&self) -> Names<(&String, &Outline)> {
+        let mut names = Names::default();
+        self.delegations.iter().for_each(|(pattern, outline)| names.insert(pattern, (pattern, &**outline)));
+        names
+    }
+}
+
+type Parsed<T> = BTreeMap<String, Arc<T>>;
+
+/// Moves a definition from one map to the next, and parses it only if it has changed.
+pub(super) fn carry<T>(
+    (before, next): (&mut Parsed<T>, &mut Parsed<T>),
+    name: &str,
+    is_same: impl Fn(&T) -> bool,
+    parse: impl FnOnce() -> Result<T, Invalid>,
+) -> Result<(), Invalid> {
+    next.extend(before.remove_entry(name));
+    if !next.get(name).is_some_and(|known| is_same(known)) {
+        next.insert(name.to_owned(), Arc::new(parse()?));
+    }
+    Ok(())
+}

@@ -1,0 +1,353 @@
+//! Everything that follows from the definitions: the tables of this host's proxy, the reports, and the facts for the packet path.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use overlay_control::api::{
+    CertificateState, Problem, ProxyTables, SiteDetail, SiteInfo, SiteList, SiteText, pool_key,
+};
+use overlay_control::{ProblemCode, Timestamp, first_names};
+use overlay_routes::names::{Names, certificate_names, is_below};
+use overlay_routes::site::{self, Source, Supply};
+use overlay_wire::HostId;
+use overlay_wire::edge::Public;
+use overlay_wire::gossip::sites::Parts;
+
+use super::Surroundings;
+use super::claims::Claims;
+use super::definitions::{Definitions, Outline, carry};
+use super::pools::{Pool, Scope};
+use super::proxies::Proxy;
+use crate::{ProxyFacts, PublicProxy, host_addresses};
+
+/// The most problems of one kind that `status` shows. `site list` has the rest.
+const MAX_SHOWN: usize = 10;
+/// The most sites in `status`.
+const MAX_IN_STATUS: usize = 100;
+/// The most services in other networks that get rules. Each change of the catalogue looks at every rule.
+const MAX_OPENED: usize = 1024;
+
+/// The result of planning.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// The tables of this host's proxy, without their revisions.
+    pub tables: ProxyTables,
+    /// The facts for the director.
+    pub facts: ProxyFacts,
+    /// The problems that concern this host.
+    pub problems: Vec<Problem>,
+    /// This host's document.
+    pub published: Parts,
+    /// The members with a proxy, which should get that document first.
+    pub waiting: Vec<HostId>,
+    /// When to plan again at the latest, in Unix milliseconds.
+    pub due_ms: Option<u64>,
+    /// The sites in brief, with the proxies and delegations.
+    pub list: SiteList,
+    details: Names<Detail>,
+    pools: BTreeMap<String, Pool>,
+}
+
+#[derive(Debug)]
+struct Detail {
+    /// Its position in the list.
+    at: usize,
+    outline: Arc<Outline>,
+    scope: String,
+    is_inner: bool,
+    certificates: BTreeMap<String, CertificateState>,
+}
+
+/// The certificates of each host's proxy, by source and name.
+type Held<'a> = BTreeMap<(&'a str, &'a str, &'a str), &'a CertificateState>;
+
+impl Plan {
+    pub(super) fn new(
+        definitions: &mut Definitions,
+        proxies: &[Proxy],
+        claims: Claims,
+        here: &Surroundings<'_>,
+    ) -> Self {
+        let (host, mut plan) = (&here.config.node.name, Self::default());
+        let own = proxies.iter().find(|proxy| proxy.hosts.iter().any(|it| it.name == *host));
+        plan.add_proxies(proxies, own, here);
+        let (mut before, definers) = (std::mem::take(&mut definitions.claimed), here.definer_names());
+        for (name, claim) in claims.held.iter().chain(&claims.starting) {
+            let Some(delegation) = definitions.delegations.get(&claim.delegation) else { continue };
+            let Ok(text) = site::claimed(&delegation.text, &claim.service, claim.speaks_http2.then_some("http2"))
+            else {
+                continue;
+            };
+            let parsed = carry(
+                (&mut before, &mut definitions.claimed),
+                name,
+                |it| it.text == text,
+                || Outline::parse(name, &text),
+            );
+            let key = (overlay_wire::gossip::sites::Subject::Site, name.clone());
+            definitions.faults.extend(parsed.err().map(|fault| (key, fault)));
+        }
+        let hosts = proxies.iter().flat_map(|proxy| &proxy.hosts);
+        let held = hosts.flat_map(|host| {
+            host.presence.state.certificates.iter().map(move |it| ((&*host.name, &*it.source, &*it.name), it))
+        });
+        let (held, mut opened): (Held<'_>, _) = (held.collect(), BTreeSet::new());
+        let all: BTreeMap<_, _> = definitions.claimed.iter().chain(&definitions.sites).collect();
+        for (name, outline) in all {
+            let claim = claims.held.get(name).or(claims.starting.get(name));
+            let scope =
+                Scope { hosts: &outline.settings.hosts, definers: &definers, claim: claim.map(|_| name.as_str()) };
+            let serving: Vec<&Proxy> = proxies.iter().filter(|proxy| proxy.serves(&outline.settings)).collect();
+            for target in &outline.targets {
+                let key = pool_key(target, &scope.words());
+                let pool = plan.pools.entry(key).or_insert_with(|| Pool::new(here.catalogue, target, scope));
+                if pool.addresses.iter().any(|address| is_fenced_off(*address, here)) {
+                    opened.extend(serving.iter().map(|proxy| (&target.service, &proxy.name)));
+                }
+            }
+            if claims.starting.contains_key(name) {
+                continue;
+            }
+            let is_inner = is_below(name, &plan.tables.domain);
+            let mut detail = Detail {
+                at: plan.list.sites.len(),
+                outline: Arc::clone(outline),
+                scope: scope.words(),
+                is_inner,
+                certificates: BTreeMap::new(),
+            };
+            let mut info = SiteInfo {
+                name: name.clone(),
+                claimed_under: claim.map(|claim| claim.delegation.clone()),
+                to: outline.targets.iter().map(ToString::to_string).collect(),
+                proxies: serving.iter().map(|proxy| proxy.name.clone()).collect(),
+                trial_until: definitions.trials.get(name).copied().map(Timestamp::from_unix_ms),
+                ..SiteInfo::default()
+            };
+            describe_certificate(&mut info, &mut detail, &serving, &held);
+            plan.add_site(info, detail, &serving, own.is_some_and(|own| own.serves(&outline.settings)));
+        }
+        plan.open(&opened, proxies);
+        plan.add_faults(definitions, claims);
+        plan.list.delegations =
+            definitions.delegations.iter().map(|(name, it)| (name.clone(), it.settings.hosts.clone())).collect();
+        plan
+    }
+
+    fn add_proxies(&mut self, proxies: &[Proxy], own: Option<&Proxy>, here: &Surroundings<'_>) {
+        let (config, hosts) = (here.config, || proxies.iter().flat_map(|proxy| &proxy.hosts));
+        self.list.proxies = proxies.iter().map(Proxy::info).collect();
+        self.waiting = hosts().filter_map(|host| host.id).filter(|id| *id != here.own).collect();
+        self.facts.addresses = hosts().flat_map(|host| &host.presence.addresses).copied().collect();
+        let public = proxies.iter().filter(|proxy| !proxy.definition.public.is_empty()).map(|proxy| PublicProxy {
+            name: proxy.name.clone(),
+            public: Public {
+                addresses: proxy.definition.public.clone(),
+                hosts: proxy.definition.hosts.clone(),
+                ..Public::default()
+            },
+            ports: proxy.running().any(|host| host.id == Some(here.own)).then_some(here.proxy.ports),
+            is_served: proxy.running().next().is_some(),
+        });
+        self.facts.public = public.collect();
+        (self.tables.host, self.tables.domain) =
+            (config.node.name.clone(), config.dns.domain.trim_end_matches('.').to_ascii_lowercase());
+        self.tables.sites = Some(Vec::new());
+        let Some(own) = own else { return };
+        self.tables.proxy = Some((own.name.clone(), own.text.clone()));
+        self.tables.peers = own.hosts.iter().map(|host| host.peer()).collect();
+        self.tables.revoked = here.revoked.iter().map(ToString::to_string).collect();
+        // The proxy passes streams on if the daemon listens for them at another port.
+        if let Some(listen) =
+            config.relay.listen.filter(|listen| listen.port() != here.proxy.ports[1] && !listen.ip().is_loopback())
+        {
+            let addresses = host_addresses(&config.node.prefixes);
+            let overlay = addresses.into_iter().find(|address| listen.is_ipv6() || address.is_ipv4());
+            let to = if listen.ip().is_unspecified() { overlay } else { Some(listen.ip()) };
+            self.tables.streams = to.map(|to| SocketAddr::new(to, listen.port()));
+            let ways = to.into_iter().flat_map(|to| here.endpoint.iter().map(move |from| (from, to)));
+            let rules = ways.filter_map(|(from, to)| {
+                format!("allow tcp/{} from {from} to {to} name proxy", listen.port()).parse().ok()
+            });
+            self.facts.rules.extend(rules);
+        }
+    }
+
+    fn add_site(&mut self, mut info: SiteInfo, detail: Detail, serving: &[&Proxy], is_served_here: bool) {
+        let name = info.name.clone();
+        if serving.is_empty() {
+            info.notes.push("no proxy serves it".to_owned());
+        }
+        for target in &detail.outline.targets {
+            let key = pool_key(target, &detail.scope);
+            let Some(pool) = self.pools.get(&key) else { continue };
+            info.instances += pool.instances.iter().filter(|it| it.weight > 0).count() as u32;
+            if is_served_here {
+                self.tables.pools.entry(key).or_insert_with(|| pool.instances.clone());
+            }
+            let (fault, ignored) = (pool.fault.clone(), pool.ignored.clone());
+            // A container that has been stopped for good is no fault, and its name goes soon.
+            if let Some(why) =
+                fault.clone().filter(|_| is_served_here && (info.claimed_under.is_none() || !pool.addresses.is_empty()))
+            {
+                let next =
+                    format!("see `overlayctl site show {name}` and `overlayctl service show {}`", target.service);
+                self.report(ProblemCode::SiteUnserved, format!("requests for {name} cannot reach {target}"), why, next);
+            }
+            info.notes.extend(fault);
+            if !ignored.is_empty() && info.claimed_under.is_none() {
+                let what = format!(
+                    "the instances of {} on {} get no requests for {name}",
+                    target.service,
+                    first_names(&ignored)
+                );
+                info.notes.push(format!(
+                    "its hosts do not include {}, where {} has instances",
+                    first_names(&ignored),
+                    target.service
+                ));
+                if is_served_here || ignored.contains(self.tables.host.as_str()) {
+                    let next = format!(
+                        "if they are yours, name all hosts that may serve it: `overlayctl site set {name} --hosts HOST,…`"
+                    );
+                    self.report(
+                        ProblemCode::SiteInstanceIgnored,
+                        what,
+                        "the site does not name their hosts".to_owned(),
+                        next,
+                    );
+                }
+            }
+        }
+        if let Some(label) = name.strip_suffix(&format!(".site.{}", self.tables.domain)) {
+            let running = serving.iter().flat_map(|proxy| proxy.running());
+            self.facts
+                .names
+                .insert(label.to_owned(), running.flat_map(|host| &host.presence.addresses).copied().collect());
+        }
+        if is_served_here {
+            let site = SiteText { name: name.clone(), text: detail.outline.text.clone(), scope: detail.scope.clone() };
+            self.tables.sites.get_or_insert_default().push(site);
+        }
+        self.list.sites.push(info);
+        self.details.insert(&name, detail);
+    }
+
+    /// Makes the rules that let proxies reach these services.
+    fn open(&mut self, opened: &BTreeSet<(&String, &String)>, proxies: &[Proxy]) {
+        for (service, proxy) in opened.iter().take(MAX_OPENED) {
+            let hosts = proxies.iter().filter(|it| it.name == **proxy).flat_map(|proxy| &proxy.hosts);
+            let rule = |from| format!("allow tcp from {from} to service:{service} name proxy").parse().ok();
+            self.facts.rules.extend(hosts.flat_map(|host| &host.presence.addresses).filter_map(rule));
+        }
+        if let Some((service, proxy)) = opened.iter().nth(MAX_OPENED).filter(|_| self.tables.proxy.is_some()) {
+            let what = format!("the proxy {proxy} may not reach {service} and the services after it in the alphabet");
+            let why = format!("sites open the way to at most {MAX_OPENED} services in other networks");
+            let next = format!("add a rule such as `allow tcp from proxy={proxy} to net:NETWORK`");
+            self.report(ProblemCode::SiteUnserved, what, why, next);
+        }
+    }
+
+    fn add_faults(&mut self, definitions: &Definitions, claims: Claims) {
+        let runs_proxy = self.tables.proxy.is_some();
+        for ((subject, name), fault) in &definitions.faults {
+            let what = format!("the newest definition of the {} {name} is not in force here", subject.noun());
+            let next = "upgrade this host if a later release wrote it, or define it again".to_owned();
+            self.report(ProblemCode::SiteInvalid, what, fault.to_string(), next);
+        }
+        for refusal in claims.refused {
+            let what = format!("{} on {} does not get the name {}", refusal.service, refusal.host, refusal.name);
+            if let Some(info) = self.details.get(&refusal.name).and_then(|it| self.list.sites.get_mut(it.at)) {
+                info.notes.extend((info.notes.len() < MAX_SHOWN).then(|| format!("{what}: {}", refusal.why)));
+            }
+            if runs_proxy || refusal.host == self.tables.host {
+                self.report(ProblemCode::SiteClaimRefused, what, refusal.why, refusal.next);
+            }
+        }
+    }
+
+    fn report(&mut self, code: ProblemCode, what: String, why: String, next: String) {
+        let problem = Problem { code: code.into(), what, why, next };
+        if self.problems.iter().filter(|it| it.code == problem.code).count() < MAX_SHOWN
+            && !self.problems.contains(&problem)
+        {
+            self.problems.push(problem);
+        }
+    }
+
+    /// The site that has a name, or serves it.
+    #[must_use]
+    pub fn site(&self, name: &str) -> Option<SiteDetail> {
+        let detail = self.details.get(name).or_else(|| self.details.find(name))?;
+        let pool = |target| {
+            Some((ToString::to_string(target), self.pools.get(&pool_key(target, &detail.scope))?.instances.clone()))
+        };
+        Some(SiteDetail {
+            info: self.list.sites.get(detail.at)?.clone(),
+            text: detail.outline.text.clone(),
+            is_inner: detail.is_inner,
+            pools: detail.outline.targets.iter().filter_map(pool).collect(),
+            certificates: detail.certificates.clone(),
+        })
+    }
+
+    /// Whether a site has this very name.
+    #[must_use]
+    pub fn has_site(&self, name: &str) -> bool {
+        self.details.get(name).is_some()
+    }
+
+    /// The part of the list that `status` shows; `None` in a cluster without sites and proxies.
+    #[must_use]
+    pub fn summary(&self) -> Option<SiteList> {
+        let SiteList { sites, proxies, delegations, .. } = &self.list;
+        let (faulty, sound) =
+            (sites.iter().filter(|it| !it.notes.is_empty()), sites.iter().filter(|it| it.notes.is_empty()));
+        let mut proxies = proxies.clone();
+        proxies.iter_mut().for_each(|proxy| proxy.authorities.clear());
+        (!sites.is_empty() || !proxies.is_empty()).then(|| SiteList {
+            sites: faulty.chain(sound).take(MAX_IN_STATUS).cloned().collect(),
+            more: sites.len().saturating_sub(MAX_IN_STATUS),
+            proxies,
+            delegations: delegations.clone(),
+        })
+    }
+}
+
+/// Whether a container of the default network needs a rule to reach an address.
+fn is_fenced_off(address: IpAddr, here: &Surroundings<'_>) -> bool {
+    let networks = &here.view.networks;
+    networks.hosts().contains(&address)
+        || networks.iter().any(|(_, network)| network.blocks().any(|it| it.contains(address)))
+}
+
+fn describe_certificate(info: &mut SiteInfo, detail: &mut Detail, serving: &[&Proxy], held: &Held<'_>) {
+    let (name, settings) = (info.name.as_str(), &detail.outline.settings);
+    if settings.passthrough {
+        return info.certificate = "passthrough".to_owned();
+    }
+    let (mut sources, mut lacking) = (BTreeSet::new(), Vec::new());
+    for (proxy, host) in serving.iter().flat_map(|proxy| proxy.hosts.iter().map(move |host| (proxy, host))) {
+        let find =
+            |source: Source, name: &str| held.get(&(host.name.as_str(), source.name(), name)).map(|it| (*it).clone());
+        let file = certificate_names(name).find_map(|name| find(Source::Files, &name));
+        let supply =
+            Supply { has_file: file.is_some(), is_inner: detail.is_inner, has_acme: proxy.definition.acme.is_some() };
+        let source = Source::of(name, settings, supply);
+        let state = match source {
+            Source::Files => file,
+            Source::Acme => find(source, name),
+            Source::Inner => find(source, ""),
+            Source::None => None,
+        };
+        let is_running = host.run == overlay_control::api::ProxyRun::Running;
+        sources.extend((is_running || proxy.running().next().is_none()).then_some(source.name()));
+        let expires = state.as_ref().and_then(|state| state.expires);
+        lacking.extend((is_running && source != Source::None && expires.is_none()).then_some(&host.name));
+        info.expires = info.expires.into_iter().chain(expires.filter(|_| is_running)).min();
+        detail.certificates.extend(state.map(|state| (host.name.clone(), state)));
+    }
+    info.certificate = sources.into_iter().collect::<Vec<_>>().join(", ");
+    info.notes.extend((!lacking.is_empty()).then(|| format!("it has no certificate on {}", first_names(lacking))));
+}

@@ -1,0 +1,103 @@
+//! The proxies, each with the state of its hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use overlay_control::api::{ProxyHost, ProxyInfo, ProxyPeer, ProxyRun};
+use overlay_routes::ProxyDefinition;
+use overlay_routes::site::{Settings, Source};
+use overlay_routing::ownership::Owner;
+use overlay_wire::HostId;
+
+use super::Surroundings;
+use super::definitions::Definitions;
+use super::exchange::Presence;
+
+#[derive(Debug)]
+pub(super) struct Proxy {
+    pub(super) name: String,
+    pub(super) text: String,
+    pub(super) definition: ProxyDefinition,
+    pub(super) hosts: Vec<Host>,
+}
+
+#[derive(Debug)]
+pub(super) struct Host {
+    pub(super) name: String,
+    pub(super) id: Option<HostId>,
+    pub(super) run: ProxyRun,
+    pub(super) presence: Presence,
+}
+
+/// All proxies. A host that two of them name runs the first.
+pub(super) fn assemble(
+    definitions: &Definitions,
+    heard: &BTreeMap<HostId, Presence>,
+    here: &Surroundings<'_>,
+) -> Vec<Proxy> {
+    let host = |name: &String| {
+        let (id, is_reachable, mut presence) = if *name == here.config.node.name {
+            (
+                Some(here.own),
+                true,
+                Presence { state: here.proxy.clone(), addresses: here.endpoint.to_vec(), ..Presence::default() },
+            )
+        } else {
+            let member = here.view.members.iter().find(|member| member.name == *name);
+            let presence = member.and_then(|member| heard.get(&member.host)).cloned().unwrap_or_default();
+            (member.map(|member| member.host), member.is_some_and(|member| member.state.is_reachable()), presence)
+        };
+        // Rules are made for these addresses, so a host can name only its own.
+        presence
+            .addresses
+            .retain(|at| id == Some(here.own) || id.is_some() && here.view.rib.owner(*at) == id.map(Owner::Member));
+        presence.addresses.truncate(2);
+        let run = match (is_reachable, presence.state.is_serving) {
+            (false, _) => ProxyRun::Unreachable,
+            (true, false) => ProxyRun::Stopped,
+            (true, true) => ProxyRun::Running,
+        };
+        Host { name: name.clone(), id, run, presence }
+    };
+    let mut taken = BTreeSet::new();
+    let proxies = definitions.proxies.iter().map(|(name, parsed)| {
+        let hosts = parsed.1.hosts.iter().filter(|name| taken.insert(*name)).map(host).collect();
+        Proxy { name: name.clone(), text: parsed.0.clone(), definition: parsed.1.clone(), hosts }
+    });
+    proxies.collect()
+}
+
+impl Proxy {
+    pub(super) fn serves(&self, site: &Settings) -> bool {
+        site.proxies.is_empty() || site.proxies.contains(&self.name)
+    }
+
+    pub(super) fn running(&self) -> impl Iterator<Item = &Host> {
+        self.hosts.iter().filter(|host| host.run == ProxyRun::Running)
+    }
+
+    pub(super) fn info(&self) -> ProxyInfo {
+        let authorities: BTreeSet<&String> =
+            self.hosts.iter().flat_map(|host| &host.presence.state.authority).collect();
+        ProxyInfo {
+            name: self.name.clone(),
+            hosts: self.hosts.iter().map(Host::info).collect(),
+            public: self.definition.public.clone(),
+            acme: self.definition.acme.as_ref().map(|acme| acme.directory.0.to_string()),
+            authorities: authorities.into_iter().cloned().collect(),
+        }
+    }
+}
+
+impl Host {
+    fn info(&self) -> ProxyHost {
+        ProxyHost { name: self.name.clone(), state: self.run, addresses: self.presence.addresses.clone() }
+    }
+
+    pub(super) fn peer(&self) -> ProxyPeer {
+        let state = &self.presence.state;
+        let shared =
+            state.certificates.iter().filter(|it| it.source != Source::Files.name() && !it.fingerprint.is_empty());
+        let id = self.id.map(|id| id.to_string()).unwrap_or_default();
+        ProxyPeer { host: self.info(), id, key: state.key.clone(), certificates: shared.cloned().collect() }
+    }
+}

@@ -1,0 +1,204 @@
+//! Plans for a host h1 that may define sites, beside hosts that may not.
+
+use std::collections::BTreeMap;
+
+use overlay_control::ApiError;
+use overlay_control::api::SiteDefinition;
+use overlay_services::catalogue::{HostReport, Presence};
+use overlay_wire::gossip::sites::{self, Subject};
+use overlay_wire::service::{HOSTS_META, Health, Instance};
+
+use super::*;
+
+const OWN: HostId = HostId([1; 16]);
+const CONFIG: &str =
+    "[node]\nname = 'h1'\nprefixes = ['10.42.1.0/24']\n[overlay]\ncluster = 'c'\npool = ['10.42.0.0/16']";
+
+#[derive(Default)]
+struct Cluster {
+    book: SiteBook,
+    planner: Planner,
+    /// Host, service and claimed name.
+    instances: Vec<(&'static str, &'static str, Option<&'static str>)>,
+    now_ms: u64,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let mut cluster = Self::default();
+        cluster.write(Subject::Proxy, "edge", r#"{"hosts":["h1"]}"#, None).unwrap();
+        cluster
+    }
+
+    fn with<T>(&mut self, work: impl FnOnce(&mut SiteBook, &mut Planner, &Surroundings<'_>) -> T) -> T {
+        let mut reports: BTreeMap<&str, HostReport> = BTreeMap::new();
+        for ((host, service, name), last) in self.instances.iter().zip(4..) {
+            let meta = name.iter().map(|name| (HOSTS_META.to_owned(), name.to_string())).collect();
+            let (service, address, health) = (service.to_string(), [10, 42, 1, last].into(), Health::Passing);
+            let (id, tags, checks) = (last.to_string(), Vec::new(), Vec::new());
+            let instance = Instance {
+                service,
+                id,
+                address,
+                port: 80,
+                weight: 1,
+                health,
+                draining: false,
+                external: false,
+                tags,
+                meta,
+                checks,
+            };
+            let report = || HostReport {
+                name: (*host).into(),
+                id: (*host).into(),
+                addresses: Vec::new(),
+                presence: Presence::Here,
+                place: Default::default(),
+                instances: Vec::new(),
+                definitions: BTreeMap::new(),
+                copies: BTreeSet::new(),
+            };
+            reports.entry(host).or_insert_with(report).instances.push(instance);
+        }
+        let here = Surroundings {
+            own: OWN,
+            config: &Config::parse(CONFIG, "file").unwrap(),
+            view: &View::default(),
+            catalogue: &Catalogue::new(&reports.into_values().collect::<Vec<_>>(), &[], &Catalogue::default()),
+            definers: &[OWN, HostId([2; 16])].into(),
+            revoked: &BTreeSet::new(),
+            proxy: &ProxyState::default(),
+            endpoint: &[],
+            has_heard_members: true,
+            now_ms: self.now_ms,
+        };
+        work(&mut self.book, &mut self.planner, &here)
+    }
+
+    fn decide(&mut self, decide: impl FnOnce(Writing<'_>) -> Result<Decision, ApiError>) -> Result<(), ApiError> {
+        self.with(|book, _, here| {
+            let decision = decide(Writing { book, here })?;
+            decision.versions.into_iter().for_each(|(key, version)| assert!(book.write(key, version, here.now_ms)));
+            Ok(())
+        })
+    }
+
+    fn write(&mut self, subject: Subject, name: &str, text: &str, trial_ms: Option<u64>) -> Result<(), ApiError> {
+        self.decide(|it| {
+            it.write(vec![SiteDefinition { subject, name: name.into(), text: Some(text.into()) }], trial_ms)
+        })
+    }
+
+    fn plan(&mut self) -> Plan {
+        self.with(|book, planner, here| planner.plan(book, here))
+    }
+
+    /// The services of a site, and the hosts of their instances.
+    fn served(&mut self, name: &str) -> String {
+        let pools = self.plan().site(name).map(|site| site.pools).unwrap_or_default();
+        pools.iter().map(|(to, pool)| pool.iter().fold(to.clone(), |all, it| format!("{all} {}", it.host))).collect()
+    }
+
+    fn codes(&mut self) -> Vec<String> {
+        self.plan().problems.into_iter().map(|problem| problem.code).collect()
+    }
+}
+
+#[test]
+fn member_that_registers_an_instance_later_gets_no_requests() {
+    let mut cluster = Cluster { instances: vec![("h2", "shop", None)], ..Cluster::new() };
+    cluster.write(Subject::Site, "shop.test", r#"{"to":"shop"}"#, None).unwrap();
+    cluster.write(Subject::Site, "later.test", r#"{"to":"later"}"#, None).unwrap();
+    cluster.instances.extend([("h3", "shop", None), ("h3", "later", None), ("h1", "later", None)]);
+    // Applying the same file again must not adopt it.
+    cluster.write(Subject::Site, "shop.test", r#"{"to":"shop","compress":true}"#, None).unwrap();
+    assert_eq!([cluster.served("shop.test"), cluster.served("later.test")], ["shop h2", "later h1"]);
+    assert_eq!(cluster.codes(), ["SITE_INSTANCE_IGNORED"; 2]);
+}
+
+#[test]
+fn label_needs_a_delegation_for_its_host_and_never_beats_a_defined_site() {
+    let mut cluster = Cluster { instances: vec![("h1", "blog", Some("a.apps.test"))], ..Cluster::new() };
+    assert_eq!(
+        (cluster.served("a.apps.test"), cluster.codes()),
+        (String::new(), vec!["SITE_CLAIM_REFUSED".to_owned()])
+    );
+    cluster.write(Subject::Delegation, "*.apps.test", r#"{"hosts":["h1"]}"#, None).unwrap();
+    cluster.instances.extend([("h3", "blog", Some("a.apps.test")), ("h1", "blog", None)]);
+    assert_eq!(cluster.served("a.apps.test"), "blog h1");
+    cluster.write(Subject::Site, "a.apps.test", r#"{"to":"other"}"#, None).unwrap();
+    assert_eq!(cluster.served("a.apps.test"), "other");
+}
+
+#[test]
+fn holder_keeps_its_name_through_a_restart_but_not_for_ever() {
+    let (holder, rival) = (("h1", "zebra", Some("a.apps.test")), ("h1", "ant", Some("a.apps.test")));
+    let mut cluster = Cluster { instances: vec![holder], ..Cluster::new() };
+    cluster.write(Subject::Delegation, "*.apps.test", r#"{"hosts":"all"}"#, None).unwrap();
+    let steps = [
+        (vec![holder], "zebra h1"),
+        (vec![holder, rival], "zebra h1"),
+        (vec![rival], "zebra"),
+        (vec![holder, rival], "zebra h1"),
+    ];
+    for (instances, expected) in
+        steps.into_iter().chain([(vec![rival], "zebra"), (vec![rival], "zebra"), (vec![rival], "ant h1")])
+    {
+        (cluster.instances, cluster.now_ms) = (instances, cluster.now_ms + 20_000);
+        assert_eq!(cluster.served("a.apps.test"), expected);
+    }
+}
+
+#[test]
+fn trial_goes_back_to_before_both_changes_and_a_late_confirmation_is_refused() {
+    let mut cluster = Cluster::new();
+    for (to, trial_ms) in [("a", None), ("b", Some(5000)), ("c", Some(5000))] {
+        cluster.write(Subject::Site, "s.test", &format!(r#"{{"to":"{to}"}}"#), trial_ms).unwrap();
+    }
+    assert_eq!((cluster.served("s.test"), cluster.plan().due_ms), ("c".to_owned(), Some(5000)));
+    cluster.now_ms = 5000;
+    assert_eq!(cluster.served("s.test"), "a");
+    assert_eq!(cluster.decide(|it| it.end_trials(Verdict::Confirm)).unwrap_err().code, "CONFLICT");
+    cluster.write(Subject::Site, "s.test", r#"{"to":"d"}"#, Some(5000)).unwrap();
+    cluster.decide(|it| it.end_trials(Verdict::Confirm)).unwrap();
+    cluster.now_ms = 99_000;
+    assert_eq!(cluster.served("s.test"), "d");
+}
+
+#[test]
+fn member_without_the_right_defines_nothing_and_an_unreadable_site_leaves_the_old_one() {
+    let mut cluster = Cluster::new();
+    cluster.write(Subject::Site, "s.test", r#"{"to":"a"}"#, None).unwrap();
+    assert_eq!(cluster.served("s.test"), "a");
+    for (host, text, expected) in
+        [(3, r#"{"to":"evil"}"#, "a"), (2, r#"{"to":"b","of_a_later_release":1}"#, "a"), (2, r#"{"to":"c"}"#, "c")]
+    {
+        let mut theirs = SiteBook::default();
+        cluster.now_ms += 10;
+        theirs.write(
+            (Subject::Site, "s.test".into()),
+            Some(Version { text: Some(text.into()), trial: None }),
+            cluster.now_ms,
+        );
+        cluster.with(|book, planner, here| {
+            planner.handle_parts(HostId([host; 16]), &sites::emit(&theirs.all()));
+            planner.merge(book, here)
+        });
+        assert_eq!(cluster.served("s.test"), expected);
+        assert_eq!(cluster.codes().contains(&"SITE_INVALID".to_owned()), text.contains("later"));
+    }
+}
+
+#[test]
+fn host_runs_one_proxy_and_must_be_a_member() {
+    let mut cluster = Cluster::new();
+    assert_eq!(cluster.write(Subject::Proxy, "other", r#"{"hosts":["h1"]}"#, None).unwrap_err().code, "CONFLICT");
+    assert!(
+        cluster
+            .write(Subject::Proxy, "other", r#"{"hosts":["h9"]}"#, None)
+            .unwrap_err()
+            .why
+            .contains("no member is called h9")
+    );
+}
