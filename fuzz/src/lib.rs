@@ -32,6 +32,8 @@ pub const TARGETS: &[(&str, Body)] = &[
     ("policy", bodies::text::policy),
     ("config", bodies::text::config),
     ("control", bodies::text::control),
+    ("request", bodies::sites::request),
+    ("sites", bodies::sites::sites),
     ("dataplane", bodies::dataplane::engine),
     ("flows", bodies::dataplane::saved_flows),
     ("dns", bodies::dns::message),
@@ -54,7 +56,8 @@ pub const TARGETS: &[(&str, Body)] = &[
 pub fn cost(name: &str) -> u64 {
     match name {
         "gossip_machine" | "gossip_certified" | "issuer" => 50,
-        "fib" | "dataplane" | "config" => 4,
+        "sites" => 16,
+        "fib" | "dataplane" | "config" | "request" => 4,
         _ => 1,
     }
 }

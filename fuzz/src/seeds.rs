@@ -63,6 +63,15 @@ pub fn all() -> Vec<Seed> {
     add(&mut seeds, "gossip_record", records());
     add(&mut seeds, "policy", policies());
     add(&mut seeds, "config", configs());
+    seeds.push(("sites", "example".to_owned(), include_bytes!("../../examples/sites.toml").to_vec()));
+    for (name, request) in [
+        ("dots", "GET\n/admin/%2e%2e/..//f%2Fc;x?a=b\nhost:Shop.Example.com.:80\ncookie:a=1\ncookie:b=2"),
+        ("upgrade", "GET\nhttp://a/f/x\nhost:a\nconnection:upgrade, host\nupgrade:websocket\nte:trailers"),
+        ("chunked", "POST\n/admin/x\nhost:[::1]\ntransfer-encoding:chunked\nx-forwarded-for:192.0.2.1, [::1]:5"),
+        ("balancer", "PROXY TCP4 192.0.2.1 192.0.2.2 5 443\r\n"),
+    ] {
+        seeds.push(("request", name.to_owned(), request.as_bytes().to_vec()));
+    }
     let (proxy, answer) = (b"http://ann:s%40cret@proxy.example.com:3128", b"HTTP/1.1 200 OK\r\n\r\n");
     add(&mut seeds, "config", vec![("proxy", proxy.to_vec()), ("proxy-answer", answer.to_vec())]);
     add(&mut seeds, "control", frames());

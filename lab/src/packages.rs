@@ -13,6 +13,8 @@ pub(crate) const DEMO: &[Need] = &[("ip", "iproute2"), ("nft", "nftables"), ("pi
 pub(crate) const PROXY: Need = ("tinyproxy", "tinyproxy-bin");
 /// Packages for the figures of relays.
 pub(crate) const REACH: &[Need] = &[PROXY, ("nebula", "nebula")];
+/// Packages for the figures of sites.
+pub(crate) const SITES: &[Need] = &[("curl", "curl"), ("openssl", "openssl"), ("nginx", "nginx-light")];
 /// Packages for the whole suite. They are installed before the tests, some of which compare files of this machine.
 pub(crate) const TEST: &[Need] = &[
     ("ip", "iproute2"),
@@ -40,6 +42,7 @@ pub(crate) const TEST: &[Need] = &[
     ("tshark", "tshark"),
     ("haproxy", "haproxy"),
     ("nginx", "nginx-light"),
+    ("openssl", "openssl"),
     PROXY,
     ("ethtool", "ethtool"),
     ("dig", "bind9-dnsutils"),

@@ -39,6 +39,13 @@ pub(crate) const REACH: Set = Set {
     program: "overlay-reach-soak",
 };
 
+pub(crate) const SITES: Set = Set {
+    name: "sites",
+    rows: &["changes", "acme", "h2spec", "autobahn", "cache"],
+    open: &[],
+    program: "overlay-sites-soak",
+};
+
 pub(crate) const MEMBERSHIP: Set = Set {
     name: "membership",
     rows: &["revocation", "token", "forged", "spoofed", "garbage", "flood", "replay", "canary", "kills", "restart"],
@@ -134,6 +141,9 @@ pub(crate) fn run(set: &Set, only: Option<&str>, seed: u64, size: u64, json: Opt
     packages::ensure(packages::DEMO)?;
     if set.name == REACH.name {
         packages::ensure(packages::REACH)?;
+    }
+    if set.name == SITES.name {
+        packages::ensure(packages::SITES)?;
     }
     println!("building the daemons and the scenarios (release)");
     let build_programs = if set.name == KUBERNETES.name { image::build_programs } else { Binaries::build };

@@ -66,6 +66,8 @@ enum Name {
     Containers,
     /// The figures of services on real daemons. Each row alone with `--row`.
     Services,
+    /// The figures of HTTP sites on real proxies, with other projects' test suites. Each row alone with `--row`.
+    Sites,
     /// The figures of Kubernetes on real clusters. Each row alone with `--row`.
     Kubernetes,
 }
@@ -89,8 +91,8 @@ pub(crate) struct Options {
     /// With `upgrade`: write what the hosts of the older release leave on disk into this new directory, and stop there.
     #[arg(long)]
     record: Option<PathBuf>,
-    /// Only this row of `restart`, `reach`, `membership`, `containers`, `services` or `kubernetes`; or of `packages` or `arm64`, which then
-    /// write no result.
+    /// Only this row of `restart`, `reach`, `membership`, `containers`, `services`, `sites` or `kubernetes`; or of `packages` or `arm64`,
+    /// which then write no result.
     #[arg(long, alias = "only")]
     row: Option<String>,
 }
@@ -113,6 +115,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         Name::Membership => Some(&rows::MEMBERSHIP),
         Name::Containers => Some(&rows::CONTAINERS),
         Name::Services => Some(&rows::SERVICES),
+        Name::Sites => Some(&rows::SITES),
         Name::Kubernetes => Some(&rows::KUBERNETES),
         _ => None,
     };

@@ -210,10 +210,10 @@ impl Lab {
             .map(|(spec, host)| (spec.clone(), host.view.namespace().to_owned()))
             .collect();
         underlay::build(state.topology, &switch, &hosts)?;
-        self.hosts.iter().try_for_each(|host| self.start_proxy(host))
+        self.hosts.iter().try_for_each(|host| self.start_tinyproxy(host))
     }
 
-    fn start_proxy(&self, host: &Host) -> Result<()> {
+    fn start_tinyproxy(&self, host: &Host) -> Result<()> {
         let Some(place) = host.place.filter(|it| it.kind == Nat::OnlyProxy && it.site == it.number) else {
             return Ok(());
         };
@@ -293,7 +293,7 @@ impl Lab {
 
     /// The path of one of the project's programs, if it is one.
     pub fn binary(&self, program: &str) -> Option<String> {
-        ["overlayd", "overlayctl", "overlay-cni", "overlay-docker", "overlay-podman", "overlay-lab"]
+        ["overlayd", "overlayctl", "overlay-cni", "overlay-docker", "overlay-podman", "overlay-proxy", "overlay-lab"]
             .contains(&program)
             .then(|| self.binaries.path(program))
     }

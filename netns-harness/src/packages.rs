@@ -153,7 +153,7 @@ pub fn go_program(package: &str, version: &str) -> Result<PathBuf> {
 }
 
 /// The Python with a package of the Python Package Index, in an environment of its own in the cache; installed once.
-pub(crate) fn python_with(package: &str, version: &str) -> Result<PathBuf> {
+pub fn python_with(package: &str, version: &str) -> Result<PathBuf> {
     let root = cache::directory()?.join(format!("{package}-{version}"));
     let (python, done) = (root.join("bin/python3"), root.join("installed"));
     let _lock = cache::lock(&format!("{package}-{version}"))?;
@@ -182,7 +182,7 @@ os._exit(0)  # Its threads can crash an interpreter that shuts down.
 ";
 
 /// A program from conda-forge, installed into the cache once: by micromamba where the machine has it, else by py-rattler.
-pub(crate) fn conda_program(name: &str, version: &str) -> Result<PathBuf> {
+pub fn conda_program(name: &str, version: &str) -> Result<PathBuf> {
     Ok(conda_packages(&[name], version)?.join("bin").join(name))
 }
 

@@ -6,8 +6,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-const LAB_PROGRAMS: [&str; 7] =
-    ["overlayd", "overlayctl", "overlay-cni", "overlay-cni-static", "overlay-docker", "overlay-podman", "overlay-lab"];
+const LAB_PROGRAMS: [&str; 8] = [
+    "overlayd",
+    "overlayctl",
+    "overlay-cni",
+    "overlay-cni-static",
+    "overlay-docker",
+    "overlay-podman",
+    "overlay-proxy",
+    "overlay-lab",
+];
 
 /// How the programs are compiled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

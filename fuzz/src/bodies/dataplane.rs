@@ -202,6 +202,7 @@ fn tables(revision: u64, policy: &str) -> Tables {
         spare_pool: Vec::new(),
         link_local: Vec::new(),
         is_node: false,
+        proxies: Vec::new(),
         owners: Fib::build(vec![
             (own[0], Route::Local),
             (own[1], Route::Local),

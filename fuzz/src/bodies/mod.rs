@@ -11,6 +11,7 @@ pub mod outer;
 pub mod packet;
 pub mod podman;
 pub mod routing;
+pub mod sites;
 pub mod text;
 
 /// Reads parameters off the front of an input; missing bytes read as zero.

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use std::path::{Path, PathBuf};
 
 /// The crates without input and output of their own, and the formats that all programs share.
-const BASE: &[&str] = &["wire", "routing", "dataplane", "services", "formats", "config", "control"];
+const BASE: &[&str] = &["wire", "routing", "dataplane", "services", "formats", "routes", "config", "control"];
 /// The crates that any program may use, and that know no other.
 const STANDALONE: &[&str] = &["resolver", "commit"];
 /// The crates that make up overlayd. Other programs talk to it over the control socket only.
@@ -21,6 +21,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("dataplane", &[&["wire", "routing"]]),
     ("services", &[&["wire"]]),
     ("formats", &[&["wire"]]),
+    ("routes", &[&["wire"]]),
     ("config", &[&["wire"]]),
     ("control", &[&["wire", "config"]]),
     ("resolver", &[]),
@@ -32,6 +33,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("director", &[BASE, &["forwarder", "plumbing"]]),
     ("daemon", &[BASE, STANDALONE, &["forwarder", "plumbing", "director"]]),
     ("plugins", &[BASE, &["netlink"]]),
+    ("proxy", &[BASE, STANDALONE]),
     ("kubernetes", &[BASE, &["plugins"]]),
     ("cli", &[BASE, STANDALONE, &["plugins"]]),
 ];

@@ -27,7 +27,7 @@ pub(super) fn build(stage: &Stage, out: &Path) -> Result<PathBuf> {
     let libraries = if stage.is_static { String::new() } else { libraries(stage, work.path())? + ", " };
     let control = format!(
         "Package: overlayd\nVersion: {version}\nArchitecture: {architecture}\nMaintainer: overlayd <overlayd@localhost>\n\
-         Installed-Size: {kib}\nDepends: {libraries}init-system-helpers, nftables, iproute2, systemd\n\
+         Installed-Size: {kib}\nDepends: {libraries}init-system-helpers, nftables, iproute2, systemd\nRecommends: ca-certificates\n\
          Section: net\nPriority: optional\n\
          Description: container overlay network daemon\n Carries container packets between hosts inside WireGuard, GRE or \
          IP-in-IP,\n learns subnets by signed gossip and filters every packet.\n"

@@ -12,9 +12,18 @@ use overlay_packaging::platform::{Architecture, needed_libraries};
 use super::files::{copy, find, make_directory, output, write};
 
 /// The crates whose programs are packed.
-const CRATES: [&str; 3] = ["overlay-daemon", "overlay-cli", "overlay-plugins"];
-pub(super) const PROGRAMS: [&str; 5] = ["overlayd", "overlayctl", "overlay-cni", "overlay-docker", "overlay-podman"];
-pub(super) const UNITS: [&str; 3] = ["overlayd.service", "overlay-docker.socket", "overlay-docker.service"];
+const CRATES: [&str; 4] = ["overlay-daemon", "overlay-cli", "overlay-plugins", "overlay-proxy"];
+pub(super) const PROGRAMS: [&str; 6] =
+    ["overlayd", "overlayctl", "overlay-cni", "overlay-docker", "overlay-podman", "overlay-proxy"];
+pub(super) const UNITS: [&str; 7] = [
+    "overlayd.service",
+    "overlay-docker.socket",
+    "overlay-docker.service",
+    "overlay-proxy.path",
+    "overlay-proxy.socket",
+    "overlay-proxy.service",
+    "overlay-proxy-network.service",
+];
 /// Files that configure the host's other programs, by their places below `dist/`, and where a package has them.
 pub(super) const SETTINGS: [(&str, &str); 4] = [
     ("sysctl.d/60-overlayd.conf", "usr/lib"),

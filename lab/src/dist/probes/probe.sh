@@ -98,6 +98,41 @@ overlayctl plugin docker remove
 fails test -e /etc/docker/daemon.json
 fails plugin Plugin.Activate ''
 
+# The proxy: a definition starts it, a reload replaces it, and it gives its ports back.
+soon() {
+    for _ in $(seq 600); do
+        ! eval "$1" >/dev/null 2>&1 || return 0
+        sleep 0.1
+    done
+    systemctl status --no-pager 'overlay-proxy*' || true
+    overlayctl status
+    exit 1
+}
+proxy() { systemctl show --property=MainPID --value overlay-proxy; }
+overlayctl site add old.example.com --set redirect.host=new.example.com
+overlayctl proxy add edge --hosts h1
+soon "curl -si -H 'Host: old.example.com' http://127.0.0.1/ | grep 'location: http://new.example.com/'"
+soon 'overlayctl proxy list | grep running'
+main=$(proxy)
+test "$(stat -c %U "/proc/$main")" = overlay-proxy
+for set in Prm Eff Bnd Amb; do grep -q "^Cap$set:.0000000000000000$" "/proc/$main/status"; done
+grep -q '^Seccomp:.2$' "/proc/$main/status"
+test "$(readlink "/proc/$main/ns/net")" != "$(readlink /proc/self/ns/net)"
+(setpriv --reuid=overlay-proxy --regid=overlay --clear-groups overlayctl status 2>&1 || true) | grep 'only watch its tables'
+systemctl reload overlay-proxy
+soon "test \$(proxy) != $main && ! test -e /proc/$main"
+test "$(systemctl show --property=NRestarts --value overlay-proxy)" = 0
+main=$(proxy)
+systemctl restart overlayd
+wait_active
+test "$(proxy)" = "$main"
+kill -9 "$main"
+curl -si -m 50 -H 'Host: old.example.com' http://127.0.0.1/ | grep 302
+overlayctl proxy rm edge
+soon '! test -e /run/netns/overlay-proxy && ! systemctl is-active overlay-proxy.socket'
+overlayctl proxy add edge --hosts h1
+soon 'systemctl is-active overlay-proxy'
+
 # Out of service is out of service, also after an upgrade.
 systemctl disable --now overlayd
 ./install

@@ -1,0 +1,117 @@
+//! Starts the HTTP proxy of a lab host, as systemd would.
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_control::api::{ProxyRun, call};
+use overlay_packaging::process::run;
+use std::fs;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use crate::lab::Lab;
+use crate::netns::{self, View};
+use crate::timing::MAX_WAIT;
+use crate::wait_for;
+
+/// The proxy's directory of certificates on a lab host.
+const CERTIFICATES: &str = "/run/overlay-proxy";
+
+/// A proxy that was started. It ends with its lab.
+#[derive(Debug, Clone)]
+pub struct Proxy {
+    /// Its network namespace.
+    pub view: View,
+    /// The file with its messages and its access log.
+    pub log: PathBuf,
+}
+
+impl Proxy {
+    /// Its processes: one, or more during an upgrade.
+    pub fn pids(&self) -> Vec<i32> {
+        let is_proxy =
+            |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "overlay-proxy\n");
+        netns::processes(self.view.namespace()).into_iter().filter(is_proxy).collect()
+    }
+
+    /// Sends a signal to its only process, and waits until that has ended.
+    pub fn replace_or_end(&self, signal: libc::c_int) -> Result<()> {
+        let pid = self.signal(signal)?;
+        wait_for("the proxy to end", MAX_WAIT, || (!self.pids().contains(&pid)).then_some(()))
+            .map(drop)
+            .with_context(|| self.logged())
+    }
+
+    /// Sends a signal to its only process, and returns that.
+    pub fn signal(&self, signal: libc::c_int) -> Result<i32> {
+        let pids = self.pids();
+        ensure!(pids.len() == 1, "the proxy has the processes {pids:?}\n{}", self.logged());
+        // SAFETY: kill has no preconditions, and the process runs in this lab's namespace.
+        unsafe { libc::kill(pids[0], signal) };
+        Ok(pids[0])
+    }
+
+    /// Everything that it has written.
+    pub fn logged(&self) -> String {
+        fs::read_to_string(&self.log).unwrap_or_default()
+    }
+}
+
+impl Lab {
+    /// The directory from which a host's proxy reads certificates.
+    pub fn certificates(&self, host: &str) -> Result<PathBuf> {
+        let directory = self.host(host)?.path(CERTIFICATES);
+        fs::create_dir_all(&directory)?;
+        Ok(directory)
+    }
+
+    /// Puts a self-signed certificate for a name into that directory, and returns its file. Its key is beside it.
+    pub fn add_certificate(&self, host: &str, file: &str, name: &str) -> Result<PathBuf> {
+        let certificate = self.certificates(host)?.join(format!("{file}.crt"));
+        let mut command = Command::new("openssl");
+        command.args(
+            "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30 -addext basicConstraints=CA:FALSE"
+                .split(' '),
+        );
+        command.args(["-subj", &format!("/CN={name}"), "-addext", &format!("subjectAltName=DNS:{name}")]);
+        run(command.arg("-keyout").arg(certificate.with_extension("key")).arg("-out").arg(&certificate))
+            .map(|_| certificate)
+    }
+
+    /// Waits until a host is named in `proxy add`, and then until its proxy runs with these further arguments.
+    pub fn start_proxy(&self, host: &str, arguments: &[&str]) -> Result<Proxy> {
+        let wanted = self.host(host)?.path("/run/overlay/proxy-wanted");
+        wait_for(&format!("{host} to ask for a proxy"), MAX_WAIT, || wanted.exists().then_some(()))?;
+        let name = format!("{host}proxy");
+        let namespace = self.namespace(&name);
+        let view = if netns::list(&namespace).is_empty() { self.add_namespace(&name)? } else { View::of(&namespace) };
+        self.ctl_ok(host, &["proxy", "attach", "--netns", view.namespace()])?;
+        let proxy = self.spawn_proxy(host, view, arguments)?;
+        let runs = || {
+            let proxies = self.control(host).ok()?.call(call::site::List).ok()?.proxies;
+            proxies
+                .iter()
+                .flat_map(|it| &it.hosts)
+                .any(|it| it.name == host && it.state == ProxyRun::Running)
+                .then_some(())
+        };
+        wait_for(&format!("the proxy of {host}"), MAX_WAIT, runs).with_context(|| proxy.logged())?;
+        Ok(proxy)
+    }
+
+    /// Starts a proxy in a namespace that is attached already, and waits until it listens.
+    pub fn spawn_proxy(&self, host: &str, view: View, arguments: &[&str]) -> Result<Proxy> {
+        let host = self.host(host)?;
+        let (program, log) = (self.program(host, "overlay-proxy"), host.path("/run/overlay-proxy.log"));
+        let argv = [&program, "--user", "root", "--netns", view.namespace(), "--certificates", CERTIFICATES];
+        let file = fs::OpenOptions::new().create(true).append(true).open(&log)?;
+        let mut command = netns::command(host.view(), &[&argv[..], arguments].concat())?;
+        let mut child =
+            command.env("RUST_BACKTRACE", "1").stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn()?;
+        self.record(&child, &format!("overlay-proxy of {}", host.name()))?;
+        let (pid, proxy) = (child.id(), Proxy { view, log });
+        std::thread::spawn(move || child.wait());
+        // It starts its threads once it has all its sockets.
+        let has_threads = || fs::read_dir(format!("/proc/{pid}/task")).ok()?.nth(1).map(drop);
+        wait_for("the proxy to listen", MAX_WAIT, has_threads).with_context(|| proxy.logged())?;
+        Ok(proxy)
+    }
+}

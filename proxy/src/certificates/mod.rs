@@ -1,0 +1,19 @@
+//! Certificates: from files, from an ACME authority, and from the proxies' own authority for inner names.
+//!
+//! The hosts of a proxy share them without a store. Gossip carries only fingerprints and expiry dates, and keys travel over mutual TLS,
+//! pinned to keys that the hosts have signed.
+
+mod acme;
+mod files;
+mod held;
+mod inner;
+mod keeper;
+mod order;
+mod peers;
+mod ranking;
+mod store;
+
+pub(crate) use held::Held;
+pub(crate) use keeper::{Keeper, Parts};
+pub(crate) use peers::PEER_PORT;
+pub(crate) use store::Store;

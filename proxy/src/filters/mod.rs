@@ -1,0 +1,23 @@
+//! The filters that need input, output or much memory: authentication, compression and the cache.
+
+mod cache;
+mod compress;
+mod forward_auth;
+mod passwords;
+mod tokens;
+
+pub(crate) use cache::{Lookup, SharedCache};
+pub(crate) use compress::compress;
+pub(crate) use forward_auth::{Permission, ask as ask_forward_auth};
+pub(crate) use passwords::Passwords;
+pub(crate) use tokens::Issuers;
+
+use hyper::HeaderMap;
+use hyper::header::AUTHORIZATION;
+
+/// The credentials of a request, if it has exactly one header for them, of this scheme.
+fn credentials<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a str> {
+    let mut all = headers.get_all(AUTHORIZATION).iter();
+    let (given, rest) = all.next()?.to_str().ok()?.split_once(' ')?;
+    (given.eq_ignore_ascii_case(scheme) && all.next().is_none()).then_some(rest.trim())
+}

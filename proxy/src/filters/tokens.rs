@@ -1,0 +1,136 @@
+//! Verifies JSON Web Tokens, and keeps the keys that their issuers publish.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use anyhow::{anyhow, ensure};
+use bytes::Bytes;
+use hyper::{HeaderMap, Request};
+use overlay_control::ProblemCode;
+use overlay_control::api::Problem;
+use overlay_routes::Reason;
+use overlay_routes::jwt::{Jwt, Key, Keys, Token};
+use overlay_routes::values::Url;
+use parking_lot::Mutex;
+use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
+
+use crate::board::problem;
+use crate::clock::{now_ms, unix_ms};
+use crate::upstream::Fetcher;
+
+/// How long fetched keys are used before they are fetched again. They stay in use while that fails.
+const FRESH_MS: u64 = 300_000;
+/// The shortest time between two fetches, however many tokens name unknown keys.
+const FETCH_EVERY_MS: u64 = 5000;
+/// How long an issuer that no request has needed is remembered, and its failure shown.
+const UNUSED_MS: (u64, u64) = (3_600_000, 60_000);
+
+/// The issuers' keys, by URL.
+#[derive(Debug, Default)]
+pub(crate) struct Issuers(Mutex<BTreeMap<String, Arc<Issuer>>>);
+
+#[derive(Debug, Default)]
+struct Issuer {
+    known: Mutex<Known>,
+    fetching: Arc<tokio::sync::Mutex<()>>,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Known {
+    keys: Option<Arc<Keys>>,
+    fetched_ms: u64,
+    tried_ms: u64,
+    failure: Option<String>,
+}
+
+impl Issuers {
+    /// The headers for the backend, if the request has a valid token.
+    pub(crate) async fn check(
+        &self,
+        jwt: &Jwt,
+        headers: &HeaderMap,
+        fetcher: &'static Fetcher,
+    ) -> Result<HeaderMap, Reason> {
+        let token = super::credentials(headers, "Bearer").and_then(Token::parse);
+        let token = token.filter(|token| jwt.accepts(token, unix_ms() / 1000)).ok_or(Reason::Unauthenticated)?;
+        let fetched = match &jwt.keys_url {
+            Some(url) => self.keys(url, &token, fetcher).await,
+            None => None,
+        };
+        let keys = jwt.keys.as_ref().or(fetched.as_deref()).ok_or(Reason::AuthUnavailable)?;
+        let is_signed = token.candidates(keys).any(|key| is_signed_by(&token, key));
+        is_signed.then(|| jwt.headers(&token).collect()).ok_or(Reason::Unauthenticated)
+    }
+
+    async fn keys(&self, url: &Url, token: &Token<'_>, fetcher: &'static Fetcher) -> Option<Arc<Keys>> {
+        let issuer = Arc::clone(self.0.lock().entry(url.0.to_string()).or_default());
+        let Known { keys, fetched_ms, tried_ms, .. } = issuer.known.lock().clone();
+        let has_key = keys.as_ref().is_some_and(|keys| token.candidates(keys).next().is_some());
+        let is_due = now_ms() >= tried_ms + FETCH_EVERY_MS && (!has_key || now_ms() >= fetched_ms + FRESH_MS);
+        // A task of its own, so that a client that leaves does not end the fetch.
+        if let Some(turn) = is_due.then(|| Arc::clone(&issuer.fetching).try_lock_owned().ok()).flatten() {
+            let (issuer, url) = (Arc::clone(&issuer), url.clone());
+            tokio::spawn(async move { (issuer.fetch(url, fetcher).await, turn) });
+        }
+        if has_key {
+            return keys;
+        }
+        drop(issuer.fetching.lock().await);
+        issuer.known.lock().keys.clone()
+    }
+
+    /// The recent failures to fetch keys.
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        let mut all = self.0.lock();
+        all.retain(|_, issuer| Arc::strong_count(issuer) > 1 || now_ms() < issuer.known.lock().tried_ms + UNUSED_MS.0);
+        let failed = all.iter().filter_map(|(url, issuer)| {
+            let known = issuer.known.lock();
+            let why = known.failure.as_ref().filter(|_| now_ms() < known.tried_ms + UNUSED_MS.1)?;
+            Some(problem(
+                ProblemCode::ProxyFault,
+                format!("the keys at {url} cannot be fetched"),
+                why,
+                "check the site's `jwt.keys_url`",
+            ))
+        });
+        failed.collect()
+    }
+}
+
+impl Issuer {
+    async fn fetch(&self, url: Url, fetcher: &Fetcher) {
+        let fetched = async {
+            let answer = fetcher.fetch(Request::get(url.0).body(Bytes::new())?, None).await?;
+            ensure!(answer.status().is_success(), "the server has answered {}", answer.status());
+            Keys::try_from(String::from_utf8_lossy(answer.body()).into_owned()).map_err(|why| anyhow!(why))
+        };
+        let (fetched, mut known) = (fetched.await, self.known.lock());
+        (known.tried_ms, known.failure) = (now_ms(), fetched.as_ref().err().map(ToString::to_string));
+        if let Ok(keys) = fetched {
+            (known.keys, known.fetched_ms) = (Some(Arc::new(keys)), now_ms());
+        }
+    }
+}
+
+/// Whether a key has signed a token. The key's kind limits the algorithms, so `none` and HMAC never pass.
+fn is_signed_by(token: &Token<'_>, key: &Key) -> bool {
+    let (message, given) = (token.signed.as_bytes(), &token.signature[..]);
+    let rsa = |n: &[u8], e: &[u8], scheme| RsaPublicKeyComponents { n, e }.verify(scheme, message, given);
+    let verified = match (token.algorithm.as_str(), key) {
+        ("RS256", Key::Rsa(n, e)) => rsa(n, e, &signature::RSA_PKCS1_2048_8192_SHA256),
+        ("RS384", Key::Rsa(n, e)) => rsa(n, e, &signature::RSA_PKCS1_2048_8192_SHA384),
+        ("RS512", Key::Rsa(n, e)) => rsa(n, e, &signature::RSA_PKCS1_2048_8192_SHA512),
+        ("PS256", Key::Rsa(n, e)) => rsa(n, e, &signature::RSA_PSS_2048_8192_SHA256),
+        ("PS384", Key::Rsa(n, e)) => rsa(n, e, &signature::RSA_PSS_2048_8192_SHA384),
+        ("PS512", Key::Rsa(n, e)) => rsa(n, e, &signature::RSA_PSS_2048_8192_SHA512),
+        ("ES256", Key::Ec(point)) => {
+            UnparsedPublicKey::new(&signature::ECDSA_P256_SHA256_FIXED, point).verify(message, given)
+        }
+        ("ES384", Key::Ec(point)) => {
+            UnparsedPublicKey::new(&signature::ECDSA_P384_SHA384_FIXED, point).verify(message, given)
+        }
+        ("EdDSA" | "Ed25519", Key::Ed(key)) => UnparsedPublicKey::new(&signature::ED25519, key).verify(message, given),
+        _ => return false,
+    };
+    verified.is_ok()
+}

@@ -1,0 +1,27 @@
+//! The HTTP gateway: it ends TLS, routes requests by their site's rules, and balances them over the instances of services.
+//!
+//! It has no capabilities, and calls instances from a network namespace of its own, like a container. It gets its tables from overlayd over
+//! the control socket. A change swaps them whole and touches no connection. `overlay-routes` makes the decisions.
+
+#![forbid(unsafe_code)]
+
+mod board;
+mod certificates;
+mod clients;
+mod clock;
+mod digest;
+mod filters;
+mod link;
+mod observe;
+mod process;
+mod reply;
+mod request;
+mod serve;
+mod shared;
+mod stream;
+mod tables;
+mod tls;
+mod upstream;
+mod vault;
+
+pub use process::main;

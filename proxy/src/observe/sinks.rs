@@ -1,0 +1,90 @@
+//! The bounded queues into which finished requests go.
+
+use std::io::{self, BufWriter, Write as _};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::mpsc::{self, Receiver, SyncSender};
+
+use overlay_control::api::RequestLine;
+use parking_lot::Mutex;
+
+use super::figures::{Figures, Series};
+use super::spans::{Exporter, MAX_SPANS, SpanIds};
+
+/// The most lines that wait for the access log.
+const MAX_LOG_LINES: usize = 8192;
+/// The most requests in one report for a tap, of which there are ten a second.
+const MAX_TAP_LINES: usize = 200;
+
+/// The places that want a request's details.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Wanted {
+    pub(crate) is_logged: bool,
+    pub(crate) is_tapped: bool,
+    pub(crate) span: Option<SpanIds>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Observers {
+    pub(crate) figures: Figures,
+    /// The counters of everything that has no site.
+    pub(crate) general: Arc<Series>,
+    /// The lines that the access log has not written yet.
+    pub(crate) unwritten: Arc<AtomicU32>,
+    log: SyncSender<Box<RequestLine>>,
+    /// The requests for a tap, and the number of those that had no room.
+    tap: Mutex<(Vec<RequestLine>, u64)>,
+    spans: tokio::sync::mpsc::Sender<(SpanIds, Box<RequestLine>)>,
+}
+
+impl Observers {
+    pub(crate) fn start() -> io::Result<(Self, Exporter)> {
+        let ((log, lines), (spans, finished)) =
+            (mpsc::sync_channel(MAX_LOG_LINES), tokio::sync::mpsc::channel(MAX_SPANS));
+        let (figures, unwritten) = (Figures::default(), Arc::<AtomicU32>::default());
+        let general = figures.series("", "");
+        let counters = (Arc::clone(&unwritten), Arc::clone(&general));
+        std::thread::Builder::new()
+            .name("access-log".into())
+            .spawn(move || write_log(&lines, &counters.0, &counters.1))?;
+        Ok((Self { figures, general, unwritten, log, tap: Mutex::default(), spans }, Exporter(finished)))
+    }
+
+    pub(super) fn deliver(&self, line: Box<RequestLine>, wanted: Wanted) {
+        if wanted.is_tapped {
+            let (lines, lost) = &mut *self.tap.lock();
+            if lines.len() < MAX_TAP_LINES { lines.push(*line.clone()) } else { *lost += 1 }
+        }
+        if let Some(ids) = wanted.span {
+            self.general.count("span_lost", self.spans.try_send((ids, line.clone())).is_err().into());
+        }
+        if wanted.is_logged {
+            self.unwritten.fetch_add(1, Relaxed);
+            if self.log.try_send(line).is_err() {
+                self.unwritten.fetch_sub(1, Relaxed);
+                self.general.count("log_line_lost", 1);
+            }
+        }
+    }
+
+    pub(crate) fn take_tapped(&self) -> (Vec<RequestLine>, u64) {
+        std::mem::take(&mut *self.tap.lock())
+    }
+}
+
+/// Writes one line of JSON for each request to standard output.
+fn write_log(lines: &Receiver<Box<RequestLine>>, unwritten: &AtomicU32, general: &Series) {
+    let mut out = BufWriter::new(io::stdout());
+    while let Ok(first) = lines.recv() {
+        let mut count = 0;
+        for line in std::iter::once(first).chain(lines.try_iter().take(MAX_LOG_LINES)) {
+            // A whole line in one write, because two processes share the output during an upgrade.
+            let text = serde_json::to_string(&line).unwrap_or_default() + "\n";
+            general.count("log_line_lost", out.write_all(text.as_bytes()).is_err().into());
+            count += 1;
+        }
+        let _ = out.flush();
+        unwritten.fetch_sub(count, Relaxed);
+    }
+}

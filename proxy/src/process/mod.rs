@@ -1,0 +1,279 @@
+//! The life of the process: its sockets and rights, its start, the upgrade to a successor, and its end.
+
+mod confine;
+mod sockets;
+mod successor;
+
+use std::net::SocketAddr;
+use std::num::NonZeroUsize;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser};
+use overlay_control::ProblemCode;
+use sd_notify::NotifyState;
+use tokio::net::TcpListener;
+use tokio::runtime::{Builder, Runtime};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
+
+use self::sockets::Sockets;
+use crate::board::problem;
+use crate::certificates::{Keeper, Parts};
+use crate::link::{self, Origin};
+use crate::observe::{Exporter, Observers};
+use crate::serve;
+use crate::shared::{Shared, Stage};
+use crate::upstream::Fetcher;
+use crate::vault::Vault;
+
+/// How long connections may go on after a stop, and after an upgrade.
+const DRAIN: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(300));
+/// The most threads that carry requests, unless more are asked for.
+const MAX_THREADS: usize = 8;
+
+/// Serves the sites of the overlay network. systemd starts it on the hosts that `overlayctl proxy add` names.
+///
+/// SIGHUP starts the installed program as a successor, without losing a request. SIGTERM finishes the requests under way.
+#[derive(Debug, Parser)]
+#[command(name = "overlay-proxy", max_term_width = 100)]
+struct Options {
+    /// The control socket of the daemon.
+    #[arg(long, value_name = "PATH", env = "OVERLAY_SOCKET", default_value = overlay_config::defaults::SOCKET)]
+    socket: PathBuf,
+    /// The directory for keys and tables.
+    #[arg(long, value_name = "DIRECTORY", default_value = "/var/lib/overlay-proxy")]
+    state: PathBuf,
+    /// The directory with certificates from files.
+    #[arg(long, value_name = "DIRECTORY", default_value = "/etc/overlay-proxy")]
+    certificates: PathBuf,
+    /// The threads that carry requests; default: one for each processor, up to 8.
+    #[arg(long, value_name = "COUNT")]
+    threads: Option<NonZeroUsize>,
+    /// The least important messages that are logged.
+    #[arg(long, value_name = "LEVEL", default_value = "info")]
+    log_level: tracing::Level,
+    /// Without systemd: the host's address for HTTP.
+    #[arg(long, value_name = "ADDRESS:PORT", default_value = "[::]:80")]
+    http: SocketAddr,
+    /// Without systemd: the host's address for HTTPS.
+    #[arg(long, value_name = "ADDRESS:PORT", default_value = "[::]:443")]
+    https: SocketAddr,
+    /// Without systemd: the network namespace that `overlayctl proxy attach` has prepared.
+    #[arg(long, value_name = "NAME", default_value = overlay_control::api::PROXY_NAME)]
+    netns: String,
+    /// Without systemd: the user to become.
+    #[arg(long, value_name = "NAME", default_value = overlay_control::api::PROXY_NAME)]
+    user: String,
+    /// Take the sockets of a running proxy from standard input.
+    #[arg(long, hide = true)]
+    take_over: bool,
+}
+
+/// Runs the proxy until it is stopped, replaced or no longer wanted on this host.
+#[must_use]
+pub fn main(version: &'static str) -> ExitCode {
+    let options = Options::from_arg_matches(&Options::command().version(version).get_matches())
+        .unwrap_or_else(|error| error.exit());
+    tracing_subscriber::fmt()
+        .with_writer(std::io::stderr)
+        .with_max_level(options.log_level)
+        .with_target(false)
+        .log_internal_errors(false)
+        .init();
+    match run(&options, version) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            tracing::error!("overlay-proxy cannot run: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(options: &Options, version: &str) -> Result<()> {
+    // After an upgrade of the package, the link names a deleted file.
+    let program = std::env::current_exe()?;
+    let sockets = match (options.take_over, Sockets::from_systemd()?) {
+        (true, _) => successor::receive()?,
+        (false, Some(outer)) => Sockets::complete(outer)?,
+        (false, None) => {
+            let outer = [sockets::listen(options.http)?, sockets::listen(options.https)?];
+            confine::enter(&options.netns)?;
+            let sockets = Sockets::complete(outer)?;
+            confine::become_user(&options.user, &options.state, &options.socket)?;
+            sockets
+        }
+    };
+    confine::give_up_rights()?;
+    let threads = options.threads.map_or_else(
+        || std::thread::available_parallelism().map_or(1, |it| it.get().min(MAX_THREADS)),
+        NonZeroUsize::get,
+    );
+    let mut builder = if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    let runtime =
+        builder.worker_threads(threads).max_blocking_threads(16).thread_name("requests").enable_all().build()?;
+    let (observers, exporter) = Observers::start()?;
+    let shared = Box::leak(Box::new(Shared::new(observers, Fetcher(options.socket.clone()))?));
+    let process = Process { options, shared, sockets, program };
+    let ended = runtime.block_on(process.run(exporter, version));
+    runtime.shutdown_background();
+    ended
+}
+
+struct Process<'a> {
+    options: &'a Options,
+    shared: &'static Shared,
+    sockets: Sockets,
+    program: PathBuf,
+}
+
+/// The signals that end the process.
+struct Stop([Signal; 2]);
+
+impl Stop {
+    async fn next(&mut self) {
+        let [term, interrupt] = &mut self.0;
+        tokio::select! { _ = term.recv() => {}, _ = interrupt.recv() => {} }
+    }
+}
+
+impl Process<'_> {
+    async fn run(self, exporter: Exporter, version: &str) -> Result<()> {
+        let (shared, options, vault) = (self.shared, self.options, Vault(self.options.state.clone()));
+        let (mut stop, mut reload) =
+            (Stop([signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?]), signal(SignalKind::hangup())?);
+        let mut origin = link::follow(shared, options.socket.clone(), vault.clone())?;
+        // Connections wait in the sockets until there are tables. A predecessor has better ones than the disk.
+        let is_enough = |it: &Origin| *it != Origin::Nothing && (*it != Origin::Disk || !options.take_over);
+        let first = tokio::select! { () = stop.next() => return Ok(()), first = origin.wait_for(is_enough) => *first? };
+        if first == Origin::Dismissed {
+            tracing::info!("this host runs no proxy; `overlayctl proxy add` names the hosts that do");
+            let _ = sd_notify::notify(&[NotifyState::Ready, NotifyState::Stopping]);
+            return Ok(());
+        }
+        self.start(exporter, &vault)?;
+        let is_last = Arc::new(AtomicBool::new(false));
+        let reporter = link::report(shared, options.socket.clone(), {
+            let it = Arc::clone(&is_last);
+            move || it.load(Relaxed)
+        })?;
+        tracing::info!(version, proxy = shared.tables.load().name, pid = std::process::id(), "overlay-proxy serves");
+        let _ = if options.take_over { successor::report_ready() } else { sd_notify::notify(&[NotifyState::Ready]) };
+        let stage = loop {
+            tokio::select! {
+                () = stop.next() => break Stage::Stopping,
+                () = dismissed(&mut origin) => break Stage::Stopping,
+                _ = reload.recv() => if self.upgrade().await { break Stage::Replaced },
+            }
+        };
+        shared.enter(stage);
+        shared.board.change_state(|state| state.is_serving = false);
+        drop(self.sockets);
+        drain(shared, stage, &mut stop).await;
+        is_last.store(true, Relaxed);
+        shared.board.wake();
+        let written = async {
+            while !reporter.is_finished() || shared.observers.unwritten.load(Relaxed) > 0 {
+                tokio::time::sleep(Duration::from_millis(10)).await
+            }
+        };
+        let _ = tokio::time::timeout(Duration::from_secs(1), written).await;
+        Ok(())
+    }
+
+    /// Loads the certificates, and then accepts connections.
+    fn start(&self, exporter: Exporter, vault: &Vault) -> Result<()> {
+        let shared = self.shared;
+        let parts = Parts {
+            store: &shared.certificates,
+            tables: &shared.tables,
+            fetcher: &shared.fetcher,
+            board: &shared.board,
+        };
+        let keeper = Keeper::open(
+            parts,
+            vault.below(&format!("proxy-{}", shared.tables.load().name)),
+            self.options.certificates.clone(),
+        )?;
+        let (peers, runtime) = (self.sockets.peers().try_clone()?, Builder::new_current_thread().enable_all().build()?);
+        // These wait for the disk and for outside servers, so they have a thread of their own.
+        std::thread::Builder::new()
+            .name("certificates".into())
+            .spawn(move || keep(shared, &runtime, (keeper, peers), exporter))?;
+        for (listener, door) in self.sockets.doors() {
+            tokio::spawn(serve::accept(shared, TcpListener::from_std(listener.try_clone()?)?, door));
+        }
+        let ports = self.sockets.ports().context("the sockets have no address")?;
+        shared.enter(Stage::Serving);
+        shared.board.change_state(|state| (state.is_serving, state.ports) = (true, ports));
+        Ok(())
+    }
+
+    /// Starts a successor, and returns whether it has taken over.
+    async fn upgrade(&self) -> bool {
+        let started = successor::start(&self.program, &self.sockets).await;
+        let (what, next) = (
+            "the proxy was not upgraded, and the old one goes on",
+            "read `journalctl -u overlay-proxy`, then `systemctl reload overlay-proxy`",
+        );
+        self.shared.board.set_problems(
+            "upgrade",
+            started.as_ref().err().map(|why| problem(ProblemCode::ProxyFault, what, format!("{why:#}"), next)),
+        );
+        let Ok(pid) = started else { return false };
+        tracing::info!(pid, "a successor has taken over");
+        let _ = sd_notify::notify(&[NotifyState::MainPid(pid)]);
+        true
+    }
+}
+
+fn keep(
+    shared: &'static Shared,
+    runtime: &Runtime,
+    (keeper, peers): (Keeper, std::net::TcpListener),
+    exporter: Exporter,
+) {
+    let target =
+        || Some(shared.tables.load()).and_then(|tables| Some((tables.settings.otlp.clone()?.0, tables.host.clone())));
+    runtime.block_on(async {
+        let keeping = async {
+            match TcpListener::from_std(peers) {
+                Ok(peers) => tokio::select! { () = keeper.run(peers) => {}, () = shared.reach(Stage::Replaced) => {} },
+                Err(error) => tracing::error!(%error, "certificates are not kept"),
+            }
+        };
+        tokio::join!(keeping, exporter.run(&shared.fetcher, &shared.board, target));
+    });
+}
+
+async fn dismissed(origin: &mut watch::Receiver<Origin>) {
+    if origin.wait_for(|it| *it == Origin::Dismissed).await.is_ok() {
+        tracing::info!("this host no longer runs this proxy");
+    }
+}
+
+/// Waits until the connections have ended, or their time is up.
+async fn drain(shared: &Shared, stage: Stage, stop: &mut Stop) {
+    let mut deadline = Instant::now() + if stage == Stage::Replaced { DRAIN.1 } else { DRAIN.0 };
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(Duration::from_millis(20)) => {}
+            () = stop.next() => {
+                shared.enter(Stage::Stopping);
+                deadline = deadline.min(Instant::now() + DRAIN.0);
+            }
+        }
+        match shared.clients.connections.load(Relaxed) {
+            0 => return,
+            connections if Instant::now() >= deadline => {
+                return tracing::info!(connections, "the last connections are closed");
+            }
+            _ => {}
+        }
+    }
+}

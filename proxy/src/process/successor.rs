@@ -1,0 +1,70 @@
+//! The upgrade: the running proxy starts the installed program, and hands it the listening sockets over its standard input.
+//!
+//! Both accept until the successor says that it serves. If it does not, the running proxy goes on as before.
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::net::TcpListener;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
+    recvmsg, send, sendmsg,
+};
+use tokio::io::AsyncReadExt as _;
+
+use super::sockets::Sockets;
+
+const FLAG: &str = "--take-over";
+/// The time that a successor gets to have its tables.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const SPACE: usize = rustix::cmsg_space!(ScmRights(5));
+
+/// Starts a successor, waits until it serves, and returns its process id.
+pub(super) async fn start(program: &Path, sockets: &Sockets) -> Result<u32> {
+    let (ours, theirs) = UnixStream::pair()?;
+    let (mut space, descriptors) = ([MaybeUninit::uninit(); SPACE], sockets.0.each_ref().map(|socket| socket.as_fd()));
+    let mut message = SendAncillaryBuffer::new(&mut space);
+    message.push(SendAncillaryMessage::ScmRights(&descriptors));
+    sendmsg(&ours, &[IoSlice::new(b"1")], &mut message, SendFlags::empty())?;
+    ours.set_nonblocking(true)?;
+    let mut ours = tokio::net::UnixStream::from_std(ours)?;
+    let mut command = Command::new(program);
+    command.args(std::env::args_os().skip(1).filter(|word| word != FLAG)).arg(FLAG).stdin(OwnedFd::from(theirs));
+    let mut child =
+        command.env_remove("LISTEN_FDS").spawn().with_context(|| format!("cannot start {}", program.display()))?;
+    drop(command);
+    match tokio::time::timeout(START_TIMEOUT, ours.read_u8()).await {
+        Ok(Ok(_)) => Ok(child.id()),
+        failed => {
+            let _ = child.kill();
+            let status = tokio::task::spawn_blocking(move || child.wait()).await??;
+            Err(if failed.is_err() {
+                anyhow!("its successor got no tables from overlayd")
+            } else {
+                anyhow!("its successor has ended ({status})")
+            })
+        }
+    }
+}
+
+/// Takes the sockets of the predecessor.
+pub(super) fn receive() -> Result<Sockets> {
+    let mut space = [MaybeUninit::uninit(); SPACE];
+    let mut message = RecvAncillaryBuffer::new(&mut space);
+    recvmsg(io::stdin(), &mut [IoSliceMut::new(&mut [0])], &mut message, RecvFlags::CMSG_CLOEXEC)
+        .context("no proxy hands over")?;
+    let descriptors =
+        message.drain().filter_map(|it| if let RecvAncillaryMessage::ScmRights(all) = it { Some(all) } else { None });
+    let listeners: Vec<TcpListener> = descriptors.flatten().map(TcpListener::from).collect();
+    listeners.try_into().map(Sockets).map_err(|_| anyhow!("the running proxy has other sockets; restart it instead"))
+}
+
+pub(super) fn report_ready() -> io::Result<()> {
+    Ok(send(io::stdin(), b"1", SendFlags::NOSIGNAL).map(drop)?)
+}

@@ -1,0 +1,125 @@
+//! The body of an answer to a client, and the answers that the proxy makes itself.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use hyper::body::{Body, Frame, SizeHint};
+use hyper::header::{self, HeaderValue};
+use hyper::{Response, StatusCode};
+use overlay_routes::Reason;
+
+use crate::clients::Turn;
+use crate::observe::Record;
+use crate::upstream::{BodyError, Download};
+
+/// The largest piece of a body from memory, so that a slow client is seen to read on.
+const PIECE_BYTES: usize = 64 * 1024;
+
+/// The origin of a body.
+pub(crate) enum Source {
+    Memory(Bytes),
+    Backend(Download),
+    /// Another source behind a filter.
+    Filtered(Pin<Box<dyn Body<Data = Bytes, Error = BodyError> + Send>>),
+}
+
+impl Default for Source {
+    fn default() -> Self {
+        Self::Memory(Bytes::new())
+    }
+}
+
+impl Body for Source {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        match self.get_mut() {
+            Self::Memory(bytes) => {
+                Poll::Ready((!bytes.is_empty()).then(|| Ok(Frame::data(bytes.split_to(bytes.len().min(PIECE_BYTES))))))
+            }
+            Self::Backend(download) => Pin::new(download).poll_frame(context),
+            Self::Filtered(body) => body.as_mut().poll_frame(context),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Self::Memory(bytes) => bytes.is_empty(),
+            Self::Backend(download) => download.is_end_stream(),
+            Self::Filtered(body) => body.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Memory(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Self::Backend(download) => download.size_hint(),
+            Self::Filtered(body) => body.size_hint(),
+        }
+    }
+}
+
+/// An answer that is not yet accounted for. The proxy's own carry their [`Reason`] as an extension.
+pub(crate) type Answer = Response<Source>;
+
+/// The proxy's own answer.
+pub(crate) fn own(reason: Reason) -> Answer {
+    let (status, mut answer) = (reason.status(), Answer::default());
+    if status != StatusCode::NO_CONTENT && !status.is_redirection() {
+        *answer.body_mut() = Source::Memory(format!("{}: {}\n", reason.name(), reason.meaning()).into());
+        answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    }
+    *answer.status_mut() = status;
+    with_reason(answer, reason)
+}
+
+/// Marks an answer as the proxy's own.
+pub(crate) fn with_reason(mut answer: Answer, reason: Reason) -> Answer {
+    answer.headers_mut().append("proxy-status", HeaderValue::from_static(reason.proxy_status()));
+    answer.extensions_mut().insert(reason);
+    answer
+}
+
+/// The proxy's own answer, with one more header.
+pub(crate) fn own_with(reason: Reason, name: header::HeaderName, value: HeaderValue) -> Answer {
+    let mut answer = own(reason);
+    answer.headers_mut().insert(name, value);
+    answer
+}
+
+/// A body with the account of its request, which ends with it.
+pub(crate) struct Reply {
+    pub(crate) source: Source,
+    /// `None` once a tunnel has taken it over.
+    pub(crate) account: Option<(Record, Turn)>,
+}
+
+impl Body for Reply {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let Self { source, account } = self.get_mut();
+        account.iter_mut().for_each(|(_, turn)| turn.go_on());
+        let frame = ready!(Pin::new(source).poll_frame(context));
+        match (&frame, account) {
+            (Some(Ok(frame)), Some((record, turn))) => {
+                record.sent_bytes += frame.data_ref().map_or(0, |data| data.len() as u64);
+                turn.hand_over();
+            }
+            (Some(Err(_)), Some((record, _))) => record.series().count("answer_cut", 1),
+            _ => {}
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.source.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.source.size_hint()
+    }
+}

@@ -1,0 +1,43 @@
+//! The facts about a client's connection that all its requests share.
+
+use std::sync::Arc;
+
+use hyper::HeaderMap;
+use hyper::header::HeaderValue;
+use overlay_routes::names::covers;
+
+use crate::certificates::Held;
+use crate::clients::Seat;
+use crate::upstream::Ends;
+
+#[derive(Debug)]
+pub(crate) struct Caller {
+    pub(crate) ends: Ends,
+    /// The client's address, as text.
+    pub(crate) address: HeaderValue,
+    /// Whether it has come through the overlay, and not to a port of the host.
+    pub(crate) is_inner: bool,
+    pub(crate) tls: Option<Secured>,
+    pub(crate) seat: Arc<Seat>,
+}
+
+/// The outcome of a TLS handshake.
+#[derive(Debug)]
+pub(crate) struct Secured {
+    /// The name that the client has asked for.
+    pub(crate) server_name: Option<String>,
+    /// The certificate that it was shown.
+    pub(crate) shown: Arc<Held>,
+    /// The hash of the authorities against which its own was verified.
+    pub(crate) client_auth: Option<u64>,
+    /// The headers that describe that certificate.
+    pub(crate) identity: HeaderMap,
+}
+
+impl Secured {
+    /// Whether the connection may be used for a host. One without a server name has got the default certificate.
+    pub(super) fn covers(&self, host: &str) -> bool {
+        self.server_name.as_deref().is_none_or(|name| name == host)
+            || self.shown.names.iter().any(|name| covers(name, host))
+    }
+}

@@ -1,0 +1,96 @@
+//! Checks whether a request may reach its rule's service: by its source, the rate limits, and then authentication.
+
+use std::hash::BuildHasher as _;
+
+use hyper::header::{self, HeaderMap, HeaderValue};
+use hyper::http::request::Parts;
+use overlay_routes::limit::{By, client_key};
+use overlay_routes::{Reason, cors, forwarded};
+
+use super::Routed;
+use super::caller::Caller;
+use crate::clock::now_ms;
+use crate::filters::{Permission, ask_forward_auth};
+use crate::reply::{Answer, own, own_with};
+use crate::shared::Shared;
+
+/// Checks a request. The error is its answer, which may also be a preflight's or a redirect.
+pub(super) async fn check(
+    (shared, caller): (&'static Shared, &Caller),
+    routed: &Routed,
+    head: &Parts,
+) -> Result<Option<Box<Permission>>, Box<Answer>> {
+    let rule = routed.rule();
+    if !rule.admits(routed.client) || !caller.is_inner && !routed.served.is_public(rule) {
+        return Err(own(Reason::SourceDenied).into());
+    }
+    limit_rate(shared, routed, &head.headers)?;
+    // Browsers send no credentials with a preflight.
+    if rule.cors.is_some() && cors::is_preflight(head) {
+        return Err(own(Reason::Preflight).into());
+    }
+    let permission = match rule.authenticates() {
+        true => Some(Box::new(Box::pin(authenticate((shared, caller), routed, head)).await?)),
+        false => None,
+    };
+    let Some(redirect) = &rule.redirect else { return Ok(permission) };
+    let location = redirect.location(rule.matched(), (routed.scheme, &routed.checked), &head.uri).map_err(own)?;
+    let mut answer = own_with(Reason::Redirect, header::LOCATION, location);
+    *answer.status_mut() = redirect.status();
+    Err(answer.into())
+}
+
+fn limit_rate(shared: &Shared, routed: &Routed, headers: &HeaderMap) -> Result<(), Box<Answer>> {
+    let limits = routed.served.site.settings.rate_limit.iter().chain(&routed.rule().rate_limit);
+    let limits = limits.zip(&routed.plan().limit_ids);
+    // The limits of one client come first, so that a client beyond its own does not use up that of all.
+    let (own, common) =
+        (limits.clone().filter(|(it, _)| it.by != By::Site), limits.filter(|(it, _)| it.by == By::Site));
+    for (limit, id) in own.chain(common) {
+        // Only the first line counts, so a client cannot get a new bucket by adding one.
+        let value = if let By::Header(name) = &limit.by { headers.get(name) } else { None };
+        let key = match (&limit.by, value) {
+            (By::Site, _) => 0,
+            (_, Some(value)) => shared.secret.hash_one(value),
+            (_, None) => shared.secret.hash_one(client_key(routed.client)),
+        };
+        let taken = shared.limiter.lock().take(limit, (*id, key), now_ms());
+        taken.map_err(|wait| {
+            own_with(Reason::RateLimited, header::RETRY_AFTER, (wait.as_millis().div_ceil(1000) as u64).max(1).into())
+        })?;
+    }
+    Ok(())
+}
+
+async fn authenticate(
+    (shared, caller): (&'static Shared, &Caller),
+    routed: &Routed,
+    head: &Parts,
+) -> Result<Permission, Box<Answer>> {
+    let (rule, mut identity) = (routed.rule(), HeaderMap::new());
+    let refuse = |challenge: String| {
+        move |reason| match HeaderValue::try_from(challenge) {
+            Ok(challenge) if reason == Reason::Unauthenticated => own_with(reason, header::WWW_AUTHENTICATE, challenge),
+            _ => own(reason),
+        }
+    };
+    if !rule.basic_auth.is_empty() {
+        let user = shared.passwords.check(&rule.basic_auth, &head.headers, routed.client).await;
+        identity.insert(
+            forwarded::USER,
+            user.map_err(refuse(format!("Basic realm=\"{}\", charset=\"UTF-8\"", routed.served.name)))?,
+        );
+    }
+    if let Some(jwt) = &rule.jwt {
+        let claims = shared.issuers.check(jwt, &head.headers, &shared.fetcher).await;
+        identity.extend(claims.map_err(refuse(format!("Bearer realm=\"{}\"", routed.served.name)))?);
+    }
+    let mut permission = Permission::default();
+    if let Some(auth) = rule.forward_auth.as_deref().zip(routed.plan().forward_auth.as_ref()) {
+        let mut about = caller.tls.as_ref().map(|tls| tls.identity.clone()).unwrap_or_default();
+        routed.introduce(&mut about);
+        permission = ask_forward_auth(auth, head, about, caller.ends).await?;
+    }
+    permission.identity.extend(identity);
+    Ok(permission)
+}

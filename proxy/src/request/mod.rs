@@ -1,0 +1,224 @@
+//! The way of one request: normalise it, find its site and rule, check its client, and answer it from a service or the cache.
+
+mod caller;
+mod forward;
+mod guard;
+mod tunnel;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+
+use hyper::body::Incoming;
+use hyper::header::{self, HeaderMap, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{Method, Request, Response, StatusCode, Version};
+use overlay_routes::normalise::{self, Checked};
+use overlay_routes::rewrite::{Matched, Redirect, Scheme};
+use overlay_routes::site::{Plain, Source as CertificateSource};
+use overlay_routes::values::is_in;
+use overlay_routes::{Reason, Rule, cors, forwarded};
+
+pub(crate) use self::caller::{Caller, Secured};
+pub(crate) use self::tunnel::join;
+use crate::clock::ms_at;
+use crate::filters::compress;
+use crate::observe::{Record, SpanIds, Wanted};
+use crate::reply::{Answer, Reply, Source, own, own_with};
+use crate::shared::{Shared, Stage};
+use crate::tables::{RulePlan, Served, Tables};
+
+/// The start of the path of the challenge HTTP-01.
+const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
+/// The most characters of a path and of a user agent in logs.
+const LOGGED_CHARS: usize = 256;
+
+/// A request that has its rule.
+struct Routed {
+    served: Arc<Served>,
+    /// The position of the rule.
+    at: usize,
+    checked: Checked,
+    client: IpAddr,
+    /// The value of `X-Forwarded-For`.
+    chain: HeaderValue,
+    scheme: Scheme,
+}
+
+impl Routed {
+    fn rule(&self) -> &Rule {
+        &self.served.site.rules[self.at]
+    }
+
+    fn plan(&self) -> &RulePlan {
+        &self.served.plans[self.at]
+    }
+
+    /// Tells a backend about the client.
+    fn introduce(&self, headers: &mut HeaderMap) {
+        headers.insert(forwarded::FOR, self.chain.clone());
+        let scheme = if self.scheme == Scheme::Https {
+            const { HeaderValue::from_static("https") }
+        } else {
+            const { HeaderValue::from_static("http") }
+        };
+        headers.insert(forwarded::PROTO, scheme);
+        headers.insert(forwarded::HOST, self.checked.authority.clone());
+    }
+}
+
+/// Answers a request.
+pub(crate) async fn answer(
+    shared: &'static Shared,
+    caller: Arc<Caller>,
+    request: Request<Incoming>,
+) -> Response<Reply> {
+    let (started, (mut head, body)) = (Instant::now(), request.into_parts());
+    let tables = shared.tables.load();
+    let (mut turn, admitted) = caller.seat.begin(&tables.settings, ms_at(started));
+    let span =
+        tables.settings.otlp.as_ref().and_then(|_| SpanIds::begin(&mut head.headers, tables.settings.sample_percent));
+    let mut record = Record::new(
+        &shared.observers,
+        started,
+        Wanted { is_logged: tables.settings.access_log, is_tapped: tables.is_tapped, span },
+    );
+    let routed = route((shared, &tables), &caller, &mut head, &mut record);
+    drop(tables);
+    let (mut answer, routed) = match (routed, admitted) {
+        (Err(answer), _) => (*answer, None),
+        (Ok(_), Err(reason)) => (own(reason), None),
+        (Ok(routed), Ok(())) => {
+            let origin = routed.rule().cors.as_ref().and_then(|cors| cors.allowed(&head.headers));
+            let mut answer = match guard::check((shared, &caller), &routed, &head).await {
+                Ok(permission) => {
+                    forward::forward((shared, &caller, &routed), (&mut head, body), permission, &mut record).await
+                }
+                Err(answer) => {
+                    record.count_under(routed.served.series(&shared.observers));
+                    *answer
+                }
+            };
+            finish(routed.rule(), (&head, origin), &mut answer);
+            (answer, Some(routed))
+        }
+    };
+    record.reason = answer.extensions_mut().remove();
+    let is_unreachable = |it| {
+        matches!(
+            it,
+            Reason::NoInstance | Reason::CircuitOpen | Reason::ConnectFailed | Reason::ConnectTimeout | Reason::Timeout
+        )
+    };
+    if record.reason.is_some_and(is_unreachable) && shared.is_daemon_away.load(Relaxed) {
+        (answer, record.reason) = (own(Reason::DaemonAway), Some(Reason::DaemonAway));
+    }
+    record.answer(answer.status().as_u16());
+    if let Some(routed) = routed.filter(|_| answer.status() == StatusCode::SWITCHING_PROTOCOLS) {
+        tunnel::spawn((head, &mut answer), routed.rule().idle_timeout(), (record, Arc::clone(&caller.seat)));
+        return answer.map(|source| Reply { source, account: None });
+    }
+    // After an ambiguous request, the rest of its connection is not trusted either.
+    let is_last =
+        shared.has_reached(Stage::Replaced) || record.reason.is_some_and(|it| it.status() == StatusCode::BAD_REQUEST);
+    if is_last && head.version != Version::HTTP_2 {
+        answer.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    if head.method == Method::HEAD && record.reason.is_some() {
+        *answer.body_mut() = Source::default();
+    }
+    // A connection asks for the body at once, unless its client has stopped reading.
+    if head.version == Version::HTTP_2 {
+        turn.hand_over();
+    }
+    answer.map(|source| Reply { source, account: Some((record, turn)) })
+}
+
+/// Normalises a request and finds its rule. The error is its answer.
+fn route(
+    (shared, tables): (&Shared, &Tables),
+    caller: &Caller,
+    head: &mut Parts,
+    record: &mut Record,
+) -> Result<Routed, Box<Answer>> {
+    let (peer, trusted) = (caller.ends.client.ip(), &tables.settings.trusted);
+    let origin = is_in(trusted, peer).then(|| forwarded::origin(&head.headers, peer, trusted));
+    let is_https = caller.tls.is_some() || origin.as_ref().is_some_and(|origin| origin.is_https == Some(true));
+    let (client, chain) = origin.map_or_else(|| (peer, caller.address.clone()), |origin| (origin.client, origin.chain));
+    let (scheme, checked) = (if is_https { Scheme::Https } else { Scheme::Http }, normalise::request(head));
+    record.describe(|line| {
+        let start = |bytes: &[u8]| String::from_utf8_lossy(bytes).chars().take(LOGGED_CHARS).collect::<String>();
+        (line.client, line.scheme, line.protocol) =
+            (Some(client), scheme.name().to_owned(), format!("{:?}", head.version));
+        (line.method, line.path) = (start(head.method.as_str().as_bytes()), start(head.uri.path().as_bytes()));
+        line.host = checked.as_ref().map_or("", Checked::host).to_owned();
+        line.user_agent = head.headers.get(header::USER_AGENT).map(|it| start(it.as_bytes())).unwrap_or_default();
+    });
+    let checked = checked.map_err(own)?;
+    let host = checked.host();
+    if let Some(proof) =
+        head.uri.path().strip_prefix(CHALLENGE_PATH).and_then(|token| shared.certificates.http_proof(host, token))
+    {
+        return Err(own(Reason::Challenge).map(|_| Source::Memory(proof.into())).into());
+    }
+    let served = tables.sites.find(host).ok_or_else(|| own(Reason::NoSite))?;
+    if served.is_inner && !caller.is_inner && !served.site.rules.iter().any(|rule| served.is_public(rule)) {
+        return Err(own(Reason::NoSite).into());
+    }
+    record.describe(|line| line.site = Some(served.name.clone()));
+    let found = check_connection((shared, tables), caller, (served, &checked), (head, scheme)).and_then(|()| {
+        forwarded::remove_claims(&mut head.headers, &[]);
+        served.site.find(head).map_err(|reason| own(reason).into())
+    });
+    // A request that goes on is counted under its service.
+    if found.is_err() {
+        record.count_under(served.series(&shared.observers));
+    }
+    let at = found?;
+    record.describe(|line| line.rule = Some(served.site.rule_name(at)));
+    Ok(Routed { served: Arc::clone(served), at, checked, client, chain, scheme })
+}
+
+/// Checks that a connection may carry requests for a site.
+fn check_connection(
+    (shared, tables): (&Shared, &Tables),
+    caller: &Caller,
+    (served, checked): (&Served, &Checked),
+    (head, scheme): (&Parts, Scheme),
+) -> Result<(), Box<Answer>> {
+    let settings = &served.site.settings;
+    let needs_own_tls = settings.passthrough || served.client_auth.is_some();
+    let is_misdirected = match &caller.tls {
+        Some(tls) => settings.passthrough || tls.client_auth != served.client_auth_id() || !tls.covers(checked.host()),
+        None => needs_own_tls && scheme == Scheme::Https,
+    };
+    if is_misdirected {
+        return Err(own(Reason::Misdirected).into());
+    }
+    let has_source = || shared.certificates.source(served, checked.host(), tables) != CertificateSource::None;
+    if scheme == Scheme::Http && (needs_own_tls || settings.http == Plain::Redirect && has_source()) {
+        let port = (!caller.is_inner).then_some(tables.settings.https_port);
+        let redirect = Redirect { scheme: Some(Scheme::Https), port, ..Redirect::default() };
+        let location =
+            redirect.location(Matched { prefix: "", regex: None }, (scheme, checked), &head.uri).map_err(own)?;
+        return Err(own_with(Reason::HttpsOnly, header::LOCATION, location).into());
+    }
+    Ok(())
+}
+
+/// Applies the rule's filters to an answer, also to one of the proxy's own.
+fn finish(rule: &Rule, (head, origin): (&Parts, Option<HeaderValue>), answer: &mut Answer) {
+    if let Some(changes) = &rule.response_headers {
+        changes.apply(answer.headers_mut());
+    }
+    if let Some(rules) = &rule.cors {
+        if cors::is_preflight(head) {
+            answer.headers_mut().extend(rules.preflight(&head.headers));
+        }
+        rules.mark(origin, answer.headers_mut());
+    }
+    if rule.compress && !answer.status().is_informational() {
+        compress(head, answer);
+    }
+}

@@ -1,0 +1,103 @@
+//! Reads a client's hello, and by its server name ends TLS, answers a challenge, or passes the connection on.
+//!
+//! A name that has no certificate gets an alert. It never causes an order.
+
+use std::sync::Arc;
+
+use anyhow::{Result, bail, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hyper::header::{HeaderMap, HeaderValue};
+use overlay_control::api::STREAM_NAME;
+use overlay_routes::forwarded;
+use tokio::io::AsyncWriteExt as _;
+use tokio_rustls::StartHandshake;
+use tokio_rustls::rustls::server::{Accepted, Acceptor};
+
+use super::connection::Protocol;
+use super::{Opening, passthrough};
+use crate::clients::Seat;
+use crate::request::Secured;
+use crate::stream::Stream;
+use crate::tls;
+
+/// The largest hello, with the framing of its records.
+const MAX_HELLO_BYTES: usize = 32 * 1024;
+/// A record with the fatal alert `unrecognized_name` (RFC 6066, section 3).
+const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
+
+pub(super) enum Greeted {
+    Secured(Stream, Protocol, Box<Secured>, Seat),
+    /// The connection carries no requests for this proxy.
+    HandedOn,
+}
+
+pub(super) async fn greet(mut opening: Opening) -> Result<Greeted> {
+    let (accepted, shared) = (read_hello(&mut opening).await?, opening.shared);
+    let hello = accepted.client_hello();
+    let server_name = hello.server_name().map(|name| name.trim_end_matches('.').to_ascii_lowercase());
+    let (tables, name) = (shared.tables.load_full(), server_name.as_deref().unwrap_or_default());
+    let wants_proof = hello.alpn().is_some_and(|offered| offered.eq([tls::ACME]));
+    if let Some(proof) = wants_proof.then(|| shared.certificates.tls_proof(name)).flatten() {
+        let mut config = tls::showing(&shared.tls, proof);
+        config.alpn_protocols = vec![tls::ACME.to_vec()];
+        StartHandshake::from_parts(accepted, opening.tcp).into_stream(Arc::new(config)).await?.shutdown().await?;
+        return Ok(Greeted::HandedOn);
+    }
+    if let Some(daemon) = tables.streams.filter(|_| name == STREAM_NAME) {
+        tokio::spawn(passthrough::to_daemon(opening, daemon));
+        return Ok(Greeted::HandedOn);
+    }
+    let is_visible = |served: &&Arc<crate::tables::Served>| {
+        opening.door.is_inner || served.site.rules.iter().any(|rule| served.is_public(rule))
+    };
+    let served = tables.sites.find(name).filter(is_visible).cloned();
+    if let Some(served) = served.clone().filter(|served| served.site.settings.passthrough) {
+        tokio::spawn(passthrough::to_site(opening, served, name.to_owned()));
+        return Ok(Greeted::HandedOn);
+    }
+    let Some(shown) = shared.certificates.pick(served.as_deref(), name, &tables) else {
+        shared.observers.general.count("no_certificate", 1);
+        opening.tcp.write_all(&UNRECOGNIZED_NAME).await?;
+        return Ok(Greeted::HandedOn);
+    };
+    let base = served.as_ref().and_then(|served| served.client_auth.as_ref()).map_or(&shared.tls, |auth| &auth.0);
+    let (config, client_auth) =
+        (tls::showing(base, Arc::clone(&shown.key)), served.as_ref().and_then(|it| it.client_auth_id()));
+    drop((tables, served, opening.early));
+    let stream = StartHandshake::from_parts(accepted, opening.tcp).into_stream(Arc::new(config)).await?;
+    let session = stream.get_ref().1;
+    let protocol = if session.alpn_protocol() == Some(tls::HTTP2) { Protocol::Http2 } else { Protocol::Http1 };
+    let identity = session.peer_certificates().and_then(<[_]>::first).map(|der| describe(der)).unwrap_or_default();
+    let secured = Box::new(Secured { server_name, shown, client_auth, identity });
+    Ok(Greeted::Secured(Stream::Tls(Box::new(stream.into())), protocol, secured, opening.seat))
+}
+
+/// Reads up to the end of the hello. All bytes stay in `early`, in case an instance gets them.
+async fn read_hello(opening: &mut Opening) -> Result<Accepted> {
+    let (mut acceptor, mut fed) = (Acceptor::default(), 0);
+    loop {
+        while fed < opening.early.len() {
+            fed += acceptor.read_tls(&mut &opening.early[fed..])?;
+        }
+        match acceptor.accept() {
+            Ok(Some(accepted)) => return Ok(accepted),
+            Ok(None) => ensure!(fed < MAX_HELLO_BYTES, "the hello is too large"),
+            Err((error, mut alert)) => {
+                let mut bytes = Vec::new();
+                alert.write_all(&mut bytes)?;
+                opening.tcp.write_all(&bytes).await?;
+                bail!(error);
+            }
+        }
+        opening.read_more().await?;
+    }
+}
+
+/// The headers that tell a backend about a client's certificate.
+fn describe(der: &[u8]) -> HeaderMap {
+    let subject = x509_parser::parse_x509_certificate(der).map(|(_, parsed)| parsed.subject().to_string());
+    let texts =
+        [(forwarded::CERTIFICATE, Some(format!(":{}:", STANDARD.encode(der)))), (forwarded::SUBJECT, subject.ok())];
+    texts.into_iter().filter_map(|(name, text)| Some((name, HeaderValue::from_bytes(text?.as_bytes()).ok()?))).collect()
+}

@@ -1,0 +1,150 @@
+//! Accepts the connections of clients, and finds out what each speaks.
+
+mod connection;
+mod handshake;
+mod passthrough;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use hyper::header::HeaderValue;
+use overlay_routes::proxy_protocol::{self, Header};
+use overlay_routes::rewrite::Scheme;
+use overlay_routes::values::is_in;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+
+use self::connection::Protocol;
+use self::handshake::Greeted;
+use crate::clients::Seat;
+use crate::request::Caller;
+use crate::shared::{Shared, Stage};
+use crate::stream::Stream;
+use crate::upstream::Ends;
+
+/// The time for the PROXY header and the TLS handshake, or for the first bytes.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause after `accept` has failed, as it does when no descriptor is left.
+const RETRY_AFTER: Duration = Duration::from_millis(50);
+/// The start of a connection of HTTP/2 without TLS (RFC 9113, section 3.4).
+const PREFACE: &[u8] = b"PRI * HTTP/2.0";
+
+/// A port at which the proxy listens.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Door {
+    pub(crate) scheme: Scheme,
+    /// Whether it is in the proxy's own namespace, and not the host's.
+    pub(crate) is_inner: bool,
+}
+
+/// Accepts connections until the process stops serving.
+pub(crate) async fn accept(shared: &'static Shared, listener: TcpListener, door: Door) {
+    let mut ended = std::pin::pin!(shared.reach(Stage::Replaced));
+    loop {
+        let accepted = tokio::select! {
+            biased;
+            () = &mut ended => return,
+            accepted = listener.accept() => accepted,
+        };
+        let Ok((tcp, from)) = accepted else {
+            shared.observers.general.count("accept_failed", 1);
+            tokio::time::sleep(RETRY_AFTER).await;
+            continue;
+        };
+        let canonical = |at: SocketAddr| SocketAddr::new(at.ip().to_canonical(), at.port());
+        let (settings, client) = (&shared.tables.load().settings, canonical(from));
+        let has_header = !door.is_inner && is_in(&settings.proxy_protocol, client.ip());
+        let stands_for_many = has_header || is_in(&settings.trusted, client.ip());
+        let seat = shared
+            .clients
+            .admit(settings)
+            .and_then(|mut seat| (stands_for_many || seat.assign(client.ip(), settings)).then_some(seat));
+        let (Some(seat), Ok(server)) = (seat, tcp.local_addr()) else {
+            shared.observers.general.count("connection_refused", 1);
+            continue;
+        };
+        let opening =
+            Opening { shared, door, tcp, early: Vec::new(), ends: Ends { client, server: canonical(server) }, seat };
+        tokio::spawn(opening.run(has_header));
+    }
+}
+
+/// A connection whose protocol is not known yet.
+struct Opening {
+    shared: &'static Shared,
+    door: Door,
+    tcp: TcpStream,
+    /// The bytes that have been read from it.
+    early: Vec<u8>,
+    ends: Ends,
+    seat: Seat,
+}
+
+impl Opening {
+    /// Hands the connection to a task of its own, which then holds only what its protocol needs.
+    async fn run(self, has_header: bool) {
+        let (shared, client) = (self.shared, self.ends.client);
+        if let Err(error) =
+            timeout(OPENING_TIMEOUT, self.open(has_header)).await.unwrap_or_else(|late| Err(late.into()))
+        {
+            shared.observers.general.count("opening_failed", 1);
+            tracing::debug!(%client, %error, "a connection has ended before its first request");
+        }
+    }
+
+    async fn open(mut self, has_header: bool) -> Result<()> {
+        // Health checks connect and leave.
+        if self.tcp.read_buf(&mut self.early).await.unwrap_or(0) == 0 {
+            return Ok(());
+        }
+        if has_header {
+            self.read_proxy_header().await?;
+        }
+        let (shared, ends, is_inner) = (self.shared, self.ends, self.door.is_inner);
+        let (stream, protocol, tls, seat) = match self.door.scheme {
+            Scheme::Http => {
+                while self.early.len() < PREFACE.len() && PREFACE.starts_with(&self.early) {
+                    self.read_more().await?;
+                }
+                let protocol = if self.early.starts_with(PREFACE) { Protocol::Http2 } else { Protocol::Http1 };
+                (Stream::Plain(self.tcp, self.early.into()), protocol, None, self.seat)
+            }
+            Scheme::Https => match handshake::greet(self).await? {
+                Greeted::Secured(stream, protocol, tls, seat) => (stream, protocol, Some(*tls), seat),
+                Greeted::HandedOn => return Ok(()),
+            },
+        };
+        let address = HeaderValue::try_from(ends.client.ip().to_string())?;
+        connection::spawn(shared, (stream, protocol), Caller { ends, address, is_inner, tls, seat: Arc::new(seat) });
+        Ok(())
+    }
+
+    async fn read_more(&mut self) -> Result<()> {
+        self.early.reserve(2048);
+        ensure!(self.tcp.read_buf(&mut self.early).await? > 0, "the client has left");
+        Ok(())
+    }
+
+    async fn read_proxy_header(&mut self) -> Result<()> {
+        let (length, ends) = loop {
+            match proxy_protocol::parse(&self.early) {
+                Header::Partial => self.read_more().await?,
+                Header::Invalid => bail!("the load balancer has sent no PROXY header"),
+                Header::Whole(length, ends) => break (length, ends),
+            }
+        };
+        self.early.drain(..length);
+        if let Some((client, server)) = ends {
+            self.ends = Ends { client, server };
+            let settings = &self.shared.tables.load().settings;
+            ensure!(
+                is_in(&settings.trusted, client.ip()) || self.seat.assign(client.ip(), settings),
+                "the client has too many connections"
+            );
+        }
+        Ok(())
+    }
+}

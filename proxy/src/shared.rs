@@ -1,0 +1,99 @@
+//! The parts that all connections share. They last as long as the process.
+
+use std::hash::RandomState;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU8};
+
+use arc_swap::ArcSwap;
+use overlay_routes::limit::Limiter;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio_rustls::rustls::ServerConfig;
+
+use crate::board::Board;
+use crate::certificates::Store;
+use crate::clients::Clients;
+use crate::filters::{Issuers, Passwords, SharedCache};
+use crate::observe::Observers;
+use crate::tables::Tables;
+use crate::upstream::Fetcher;
+
+/// The stages of the process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Stage {
+    /// It waits for its tables.
+    Starting,
+    Serving,
+    /// A successor accepts the connections, and this process finishes its own.
+    Replaced,
+    /// It finishes its connections, and nobody follows.
+    Stopping,
+}
+
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(crate) tables: ArcSwap<Tables>,
+    /// Whether overlayd does not answer.
+    pub(crate) is_daemon_away: AtomicBool,
+    pub(crate) certificates: Store,
+    /// The TLS settings of the sites that ask for no client's certificate.
+    pub(crate) tls: ServerConfig,
+    pub(crate) clients: Clients,
+    pub(crate) limiter: Mutex<Limiter>,
+    /// Hashes the keys of the limiter, so that no client can aim at another's bucket.
+    pub(crate) secret: RandomState,
+    pub(crate) passwords: Passwords,
+    pub(crate) issuers: Issuers,
+    pub(crate) cache: SharedCache,
+    pub(crate) observers: Observers,
+    pub(crate) fetcher: Fetcher,
+    pub(crate) board: Board,
+    stage: watch::Sender<Stage>,
+    /// The same, for requests, which take no lock.
+    stage_number: AtomicU8,
+    has_successor: AtomicBool,
+}
+
+impl Shared {
+    pub(crate) fn new(observers: Observers, fetcher: Fetcher) -> anyhow::Result<Self> {
+        Ok(Self {
+            tables: ArcSwap::default(),
+            is_daemon_away: AtomicBool::new(false),
+            certificates: Store::default(),
+            tls: crate::tls::for_clients(None)?,
+            clients: Clients::default(),
+            limiter: Mutex::default(),
+            secret: RandomState::new(),
+            passwords: Passwords::default(),
+            issuers: Issuers::default(),
+            cache: SharedCache::default(),
+            observers,
+            fetcher,
+            board: Board::default(),
+            stage: watch::Sender::new(Stage::Starting),
+            stage_number: AtomicU8::new(Stage::Starting as u8),
+            has_successor: AtomicBool::new(false),
+        })
+    }
+
+    /// Moves on to a stage, unless the process is past it.
+    pub(crate) fn enter(&self, stage: Stage) {
+        self.has_successor.fetch_or(stage == Stage::Replaced, Relaxed);
+        self.stage_number.fetch_max(stage as u8, Relaxed);
+        self.stage.send_modify(|now| *now = stage.max(*now));
+    }
+
+    pub(crate) fn has_reached(&self, stage: Stage) -> bool {
+        self.stage_number.load(Relaxed) >= stage as u8
+    }
+
+    /// Whether a successor speaks for this host now.
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.has_successor.load(Relaxed)
+    }
+
+    /// Waits until the process is in a stage, or past it.
+    pub(crate) async fn reach(&self, stage: Stage) {
+        let _ = self.stage.subscribe().wait_for(|now| *now >= stage).await;
+    }
+}

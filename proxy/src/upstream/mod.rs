@@ -1,0 +1,18 @@
+//! Calls to instances: connections and their pools, the bodies in both directions, and retries.
+
+mod connect;
+mod download;
+mod exchange;
+mod fetch;
+mod pool;
+mod upload;
+
+pub(crate) use connect::{Ends, Transport, dial, secure};
+pub(crate) use download::Download;
+pub(crate) use exchange::{Call, Trail};
+pub(crate) use fetch::Fetcher;
+pub(crate) use pool::{Instance, Member, Pool};
+pub(crate) use upload::{Content, Upload};
+
+/// The error of a body.
+pub(crate) type BodyError = Box<dyn std::error::Error + Send + Sync>;

@@ -1,0 +1,190 @@
+//! Instances with their idle connections, and the pools from which a rule chooses. Both outlive changes of the sites.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32};
+
+use arc_swap::ArcSwap;
+use hyper::client::conn::{http1, http2};
+use overlay_control::api::PoolInstance;
+use overlay_routes::Reason;
+use overlay_routes::balance::{self, Budget, Candidate, Health};
+use parking_lot::Mutex;
+
+use super::connect::MAX_STREAMS;
+use super::upload::Payload;
+use crate::clock::now_ms;
+use crate::digest;
+
+/// How long a connection of HTTP/1.1 stays idle. Many servers close theirs after 5 s, and a request could cross that.
+const IDLE_MS: u64 = 3000;
+/// The same for HTTP/2, where a server says which requests it has not begun.
+const MULTIPLEXED_IDLE_MS: u64 = 60_000;
+
+#[derive(Debug)]
+pub(crate) struct Instance {
+    pub(crate) address: SocketAddr,
+    /// Its id and host, for people.
+    pub(crate) name: String,
+    /// The value of the cookie that leads to it, on every proxy.
+    pub(crate) token: String,
+    pub(crate) health: Health,
+    /// Whether it has failed or ended, so that requests stop waiting for it.
+    pub(crate) is_gone: AtomicBool,
+    /// The newest comes last and is used first.
+    idle: Mutex<Vec<Idle>>,
+    multiplexed: Mutex<Vec<Multiplexed>>,
+    /// Held while a connection of HTTP/2 is opened, so that a burst of requests opens one.
+    pub(super) opening: tokio::sync::Mutex<()>,
+}
+
+#[derive(Debug)]
+struct Idle {
+    transport: u64,
+    sender: http1::SendRequest<Payload>,
+    since_ms: u64,
+}
+
+#[derive(Debug)]
+struct Multiplexed {
+    transport: u64,
+    sender: http2::SendRequest<Payload>,
+    /// Each request holds a clone.
+    streams: Arc<()>,
+    used_ms: u64,
+}
+
+impl Instance {
+    pub(crate) fn new(told: &PoolInstance) -> Self {
+        Self {
+            address: told.address,
+            name: format!("{} on {}", told.id, told.host),
+            token: format!("{:016x}", digest::short(&[&told.host, &told.id])),
+            health: Health::default(),
+            is_gone: AtomicBool::new(false),
+            idle: Mutex::default(),
+            multiplexed: Mutex::default(),
+            opening: tokio::sync::Mutex::default(),
+        }
+    }
+
+    pub(super) fn take_idle(&self, transport: u64, now_ms: u64) -> Option<http1::SendRequest<Payload>> {
+        let mut idle = self.idle.lock();
+        let at = idle.iter().rposition(|it| it.transport == transport && !it.sender.is_closed())?;
+        Some(idle.remove(at)).filter(|it| now_ms < it.since_ms + IDLE_MS).map(|it| it.sender)
+    }
+
+    /// A connection of HTTP/2 with room for a request, and the request's hold on it.
+    pub(super) fn take_stream(&self, transport: u64, now_ms: u64) -> Option<(http2::SendRequest<Payload>, Arc<()>)> {
+        let mut all = self.multiplexed.lock();
+        all.retain(|it| !it.sender.is_closed());
+        let free = all
+            .iter_mut()
+            .find(|it| it.transport == transport && Arc::strong_count(&it.streams) <= MAX_STREAMS as usize)?;
+        free.used_ms = now_ms;
+        Some((free.sender.clone(), Arc::clone(&free.streams)))
+    }
+
+    pub(super) fn add_multiplexed(&self, transport: u64, sender: http2::SendRequest<Payload>) -> Arc<()> {
+        let streams = Arc::new(());
+        self.multiplexed.lock().push(Multiplexed {
+            transport,
+            sender,
+            streams: Arc::clone(&streams),
+            used_ms: now_ms(),
+        });
+        streams
+    }
+
+    /// Sends no further request on the connection with this hold.
+    pub(super) fn retire(&self, streams: &Arc<()>) {
+        self.multiplexed.lock().retain(|it| !Arc::ptr_eq(&it.streams, streams));
+    }
+
+    /// Closes the connections that have been idle for too long.
+    pub(crate) fn sweep(&self, now_ms: u64) {
+        self.idle.lock().retain(|it| now_ms < it.since_ms + IDLE_MS && !it.sender.is_closed());
+        self.multiplexed
+            .lock()
+            .retain(|it| now_ms < it.used_ms + MULTIPLEXED_IDLE_MS || Arc::strong_count(&it.streams) > 1);
+    }
+}
+
+/// An instance that gets new requests.
+#[derive(Debug)]
+pub(crate) struct Member {
+    pub(crate) instance: Arc<Instance>,
+    pub(crate) weight: u16,
+}
+
+impl Candidate for Member {
+    fn weight(&self) -> u16 {
+        self.weight
+    }
+
+    fn health(&self) -> &Health {
+        &self.instance.health
+    }
+}
+
+/// The instances of one service that may serve a site.
+#[derive(Debug, Default)]
+pub(crate) struct Pool {
+    pub(crate) members: ArcSwap<Vec<Member>>,
+    pub(super) budget: Budget,
+    pub(super) in_flight: AtomicU32,
+}
+
+impl Pool {
+    /// Chooses an instance, if possible one that has not been tried.
+    pub(crate) fn choose(&self, tried: &[SocketAddr], now_ms: u64) -> Result<Arc<Instance>, Reason> {
+        let members = self.members.load();
+        let choose = |tried: &[SocketAddr]| {
+            balance::choose(&members, |it| !tried.contains(&it.instance.address), fastrand::u64(..), now_ms)
+        };
+        let chosen = choose(tried).or_else(|| if tried.is_empty() { None } else { choose(&[]) });
+        let reason = if members.is_empty() { Reason::NoInstance } else { Reason::CircuitOpen };
+        chosen.map(|member| Arc::clone(&member.instance)).ok_or(reason)
+    }
+
+    /// The instance that a cookie leads to, if it is still usable.
+    pub(crate) fn find(&self, token: &[u8], now_ms: u64) -> Option<Arc<Instance>> {
+        let members = self.members.load();
+        let found = members.iter().find(|it| it.instance.token.as_bytes() == token && !it.health().is_ejected(now_ms));
+        found.map(|member| Arc::clone(&member.instance))
+    }
+}
+
+/// One request's use of an instance.
+#[derive(Debug)]
+pub(crate) struct Lease {
+    pool: Arc<Pool>,
+    pub(super) instance: Arc<Instance>,
+    /// Its connection of HTTP/1.1, with the transport's id, if that may serve another request.
+    pub(super) connection: Option<(u64, http1::SendRequest<Payload>)>,
+    /// Its hold on a connection of HTTP/2.
+    pub(super) stream: Option<Arc<()>>,
+}
+
+impl Lease {
+    pub(super) fn new(pool: &Arc<Pool>, instance: Arc<Instance>) -> Self {
+        pool.in_flight.fetch_add(1, Relaxed);
+        instance.health.in_flight.fetch_add(1, Relaxed);
+        Self { pool: Arc::clone(pool), instance, connection: None, stream: None }
+    }
+
+    /// Keeps the connection for the next request. Both bodies must have ended.
+    pub(super) fn keep_connection(&mut self) {
+        if let Some((transport, sender)) = self.connection.take().filter(|(_, sender)| !sender.is_closed()) {
+            self.instance.idle.lock().push(Idle { transport, sender, since_ms: now_ms() });
+        }
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.pool.in_flight.fetch_sub(1, Relaxed);
+        self.instance.health.in_flight.fetch_sub(1, Relaxed);
+    }
+}
