@@ -68,8 +68,8 @@ pub use policy::{
     PolicyWritten,
 };
 pub use proxy::{
-    CertificateState, PROXY_NAME, PoolInstance, ProxyPeer, ProxyReport, ProxyRequest, ProxyState, ProxyTables,
-    RequestLine, STREAM_NAME, SiteFigure, SiteText, WAIT_BOUNDS_MS, pool_key,
+    CertificateState, PROXY_NAME, PROXY_WANTED_FILE, PoolInstance, ProxyPeer, ProxyReport, ProxyRequest, ProxyState,
+    ProxyTables, RequestLine, STREAM_NAME, SiteFigure, SiteText, WAIT_BOUNDS_MS, pool_key,
 };
 pub use request::{Answer, ConfigText, EncapsulationSetting, Request, Response};
 pub use request_table::Row;

@@ -71,6 +71,12 @@ impl Follower {
                     }
                     told.into_iter().for_each(|told| self.take(*told));
                 }
+                // The host has left its cluster.
+                Err(ControlError::Api(_))
+                    if !socket.with_file_name(overlay_control::api::PROXY_WANTED_FILE).exists() =>
+                {
+                    self.take(ProxyTables::default())
+                }
                 // A take-over closes the connection once.
                 Err(ControlError::Closed) if failures == 0 => failures = 1,
                 Err(error) => {

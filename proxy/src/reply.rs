@@ -1,6 +1,7 @@
 //! The body of an answer to a client, and the answers that the proxy makes itself.
 
 use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -15,6 +16,9 @@ use crate::upstream::{BodyError, Download};
 
 /// The largest piece of a body from memory, so that a slow client is seen to read on.
 const PIECE_BYTES: usize = 64 * 1024;
+
+/// The largest piece that a connection of HTTP/2 may keep without its request counting as under way.
+const UNCOUNTED_BYTES: usize = 2048;
 
 /// The origin of a body.
 pub(crate) enum Source {
@@ -91,9 +95,41 @@ pub(crate) fn own_with(reason: Reason, name: header::HeaderName, value: HeaderVa
 
 /// A body with the account of its request, which ends with it.
 pub(crate) struct Reply {
-    pub(crate) source: Source,
+    source: Source,
     /// `None` once a tunnel has taken it over.
-    pub(crate) account: Option<(Record, Turn)>,
+    account: Option<(Record, Turn)>,
+    is_http2: bool,
+    /// Takes the turn over when this is dropped. HTTP/2 drops a body as soon as it has queued the last piece.
+    heir: Option<Arc<OnceLock<Turn>>>,
+}
+
+/// A piece that keeps its request within the limits until it is written.
+struct Queued {
+    bytes: Bytes,
+    _turn: Arc<OnceLock<Turn>>,
+}
+
+impl AsRef<[u8]> for Queued {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Reply {
+    pub(crate) fn new(source: Source, account: Option<(Record, Turn)>, is_http2: bool) -> Self {
+        Self { source, account, is_http2, heir: None }
+    }
+}
+
+impl Drop for Reply {
+    fn drop(&mut self) {
+        if let Some(heir) = self.heir.take()
+            && let Some((_, mut turn)) = self.account.take()
+        {
+            turn.hand_over();
+            let _ = heir.set(turn);
+        }
+    }
 }
 
 impl Body for Reply {
@@ -101,13 +137,19 @@ impl Body for Reply {
     type Error = BodyError;
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let Self { source, account } = self.get_mut();
+        let Self { source, account, is_http2, heir } = self.get_mut();
         account.iter_mut().for_each(|(_, turn)| turn.go_on());
-        let frame = ready!(Pin::new(source).poll_frame(context));
-        match (&frame, account) {
+        let mut frame = ready!(Pin::new(source).poll_frame(context));
+        match (&mut frame, account) {
             (Some(Ok(frame)), Some((record, turn))) => {
                 record.sent_bytes += frame.data_ref().map_or(0, |data| data.len() as u64);
                 turn.hand_over();
+                if let Some(data) = frame.data_mut().filter(|data| *is_http2 && data.len() > UNCOUNTED_BYTES) {
+                    *data = Bytes::from_owner(Queued {
+                        bytes: std::mem::take(data),
+                        _turn: Arc::clone(heir.get_or_insert_default()),
+                    });
+                }
             }
             (Some(Err(_)), Some((record, _))) => record.series().count("answer_cut", 1),
             _ => {}

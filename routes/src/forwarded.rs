@@ -20,6 +20,10 @@ pub const CERTIFICATE: HeaderName = HeaderName::from_static("client-cert");
 /// The subject of that certificate.
 pub const SUBJECT: HeaderName = HeaderName::from_static("x-client-subject");
 
+/// Further headers that only a proxy may send. Some servers prefer the URL in them to the one that was matched.
+const OTHER_CLAIMS: [&str; 6] =
+    ["x-real-ip", "x-client-subject", "x-original-url", "x-original-uri", "x-original-method", "x-rewrite-url"];
+
 /// The client of a request that has come through trusted proxies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
@@ -63,9 +67,7 @@ pub fn remove_claims(headers: &mut HeaderMap, protected: &[HeaderName]) {
         let name = name.as_str();
         let is_like = |other: &str| name.len() == other.len() && begins_like(name, other);
         let is_known = match name.as_bytes() {
-            [b'x', ..] => {
-                begins_like(name, "x-forwarded-") || ["x-real-ip", "x-client-subject"].into_iter().any(is_like)
-            }
+            [b'x', ..] => begins_like(name, "x-forwarded-") || OTHER_CLAIMS.into_iter().any(is_like),
             [b'c', b'l', ..] => begins_like(name, "client-cert"),
             _ => name == "forwarded",
         };

@@ -11,8 +11,8 @@ use serde::Deserialize;
 
 use crate::values::parsed;
 
-/// The most buckets. Beyond that, new clients of a limit share one.
-const MAX_BUCKETS: usize = 131_072;
+/// The most buckets of one limit, and of all. Beyond that, new clients of a limit share one.
+const MAX_BUCKETS: (usize, usize) = (32_768, 262_144);
 /// The shortest time between two searches for buckets that are full again.
 const SWEEP_EVERY_MS: u64 = 10_000;
 
@@ -79,6 +79,8 @@ pub fn client_key(address: IpAddr) -> IpAddr {
 pub struct Limiter {
     /// By limit and client, each with the time at which it is certainly full.
     buckets: BTreeMap<(u64, u64), (TokenBucket<Millis>, u64)>,
+    /// The number of each limit's buckets.
+    counts: BTreeMap<u64, usize>,
     swept_ms: u64,
 }
 
@@ -90,15 +92,21 @@ impl Limiter {
     pub fn take(&mut self, limit: &RateLimit, key: (u64, u64), now_ms: u64) -> Result<(), Duration> {
         if now_ms >= self.swept_ms + SWEEP_EVERY_MS {
             self.buckets.retain(|_, (_, full_ms)| *full_ms > now_ms);
+            self.counts.clear();
+            self.buckets.keys().for_each(|(limit, _)| *self.counts.entry(*limit).or_default() += 1);
             self.swept_ms = now_ms;
         }
         // A request costs one token for each second of the period, which keeps the rate a whole number.
         let (Frequency((count, seconds)), now) = (limit.rate.clone(), Millis(now_ms));
         let (count, cost) = (u64::from(count), u64::from(seconds));
         let rate = Rate { per_second: count, burst: limit.burst.map_or(count, |it| it.get().into()) * cost };
-        let has_room = self.buckets.len() < MAX_BUCKETS || self.buckets.contains_key(&key);
+        let own = self.counts.entry(key.0).or_default();
+        let has_room = *own < MAX_BUCKETS.0 && self.buckets.len() < MAX_BUCKETS.1 || self.buckets.contains_key(&key);
         let key = if has_room { key } else { (key.0, 0) };
-        let (bucket, full_ms) = self.buckets.entry(key).or_insert_with(|| (TokenBucket::full(rate, now), now_ms));
+        let (bucket, full_ms) = self.buckets.entry(key).or_insert_with(|| {
+            *own += 1;
+            (TokenBucket::full(rate, now), now_ms)
+        });
         if !bucket.take(rate, cost, now) {
             return Err(Duration::from_nanos(rate.nanos_for(cost)));
         }
@@ -127,8 +135,9 @@ mod tests {
     fn flood_of_clients_is_bounded_and_gets_no_free_pass() {
         let (mut limiter, limit) = (Limiter::default(), limit());
         let passed =
-            (1..=MAX_BUCKETS as u64 + 100).filter(|client| limiter.take(&limit, (1, *client), 0).is_ok()).count();
-        assert_eq!((passed, limiter.buckets.len()), (MAX_BUCKETS + 2, MAX_BUCKETS + 1));
+            (1..=MAX_BUCKETS.0 as u64 + 100).filter(|client| limiter.take(&limit, (1, *client), 0).is_ok()).count();
+        assert_eq!((passed, limiter.buckets.len()), (MAX_BUCKETS.0 + 2, MAX_BUCKETS.0 + 1));
+        assert!((1..5).all(|client| limiter.take(&limit, (2, client), 0).is_ok()), "other limits keep their room");
         assert!(limiter.take(&limit, (1, 1), 60_000).is_ok() && limiter.buckets.len() == 1);
     }
 }

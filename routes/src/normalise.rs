@@ -52,6 +52,10 @@ pub fn request(head: &mut Parts) -> Result<Checked, Reason> {
         match *name {
             header::HOST => (hosts, host) = (hosts + 1, Some(value)),
             header::COOKIE => cookies += 1,
+            // HTTP/2 lets these pass, and a server of HTTP/1.1 might frame them otherwise.
+            header::CONTENT_LENGTH if value.is_empty() || head.headers.get_all(name).iter().nth(1).is_some() => {
+                return Err(Reason::Malformed);
+            }
             _ => is_unusual |= is_hop_by_hop(name) || matches!(name.as_str(), "expect" | "proxy"),
         }
     }

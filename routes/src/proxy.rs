@@ -27,6 +27,8 @@ pub struct ProxyDefinition {
     pub trusted: Vec<Range>,
     /// The load balancers in front of it that send a PROXY header.
     pub proxy_protocol: Vec<Range>,
+    /// The ports for HTTP and HTTPS on its hosts, to which the public addresses lead.
+    pub ports: [u16; 2],
     /// The port in redirects to HTTPS.
     pub https_port: u16,
     /// Whether each request is logged.
@@ -51,6 +53,7 @@ impl Default for ProxyDefinition {
             acme: None,
             trusted: Vec::new(),
             proxy_protocol: Vec::new(),
+            ports: [80, 443],
             https_port: 443,
             access_log: false,
             otlp: None,

@@ -312,6 +312,14 @@ impl Rule {
                 "path",
                 "give only one of `path`, `exact` and `regex`",
             ),
+            (
+                self.path
+                    .iter()
+                    .chain(&self.exact)
+                    .any(|it| !crate::normalise::other_readings(&it.0).is_ok_and(|it| it.is_empty())),
+                "path",
+                "servers read `;` and escaped characters such as %2F or %40 in several ways; write them unescaped, or use `regex`",
+            ),
             (self.prefix().ends_with('*'), "path", "a path already matches everything below it, so leave the * out"),
             (self.to.0.is_empty() == redirect.is_none(), "to", "give either a service in `to`, or a `redirect`"),
             (is_bad(changes[0]), "rewrite.prefix", prefix),

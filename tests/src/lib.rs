@@ -23,6 +23,7 @@ pub mod services;
 mod shared;
 pub mod silence;
 pub mod sim;
+pub mod sites;
 mod snapshot;
 mod traffic;
 mod wireguard;

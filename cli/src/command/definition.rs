@@ -55,6 +55,9 @@ impl Draft {
     /// Applies the general options, and puts the result in force.
     pub(super) fn write(mut self, context: &mut Context<'_>, words: &SettingWords, done: &str) -> Outcome {
         for key in &words.unset {
+            if key == "hosts" {
+                return Err(usage(Invalid::new(key, "it cannot be taken away; name other hosts with --hosts")).into());
+            }
             let (parents, last) = key.rsplit_once('.').unwrap_or(("", key));
             let mut parents = parents.split('.').filter(|parent| !parent.is_empty());
             parents

@@ -118,9 +118,12 @@ fn apply(context: &mut Context<'_>, wanted: Definitions, pruned: Option<Subject>
     let known = context.call(call::site::Read { only: None })?.into_iter();
     let known: Definitions = known.filter_map(|it| Some(((it.subject, it.name), it.text?))).collect();
     let removed = known.keys().filter(|key| Some(key.0) == pruned && !wanted.contains_key(*key)).map(|key| (key, None));
-    // Only what differs is sent, so that a large file fits a request.
-    let differing =
-        wanted.iter().filter(|(key, text)| known.get(*key) != Some(*text)).map(|(key, text)| (key, Some(text.clone())));
+    // Of a large file only what differs is sent, so that it fits a request. What is equal may still be on trial.
+    let is_small = wanted.iter().map(|((_, name), text)| name.len() + 2 * text.len() + 64).sum::<usize>() < 900_000;
+    let differing = wanted
+        .iter()
+        .filter(|(key, text)| is_small || known.get(*key) != Some(*text))
+        .map(|(key, text)| (key, Some(text.clone())));
     let changes = differing.chain(removed).map(|((subject, name), text)| SiteDefinition {
         subject: *subject,
         name: name.clone(),

@@ -33,8 +33,6 @@ use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::settings::Settings;
 
-/// The file beside the control socket that `overlay-proxy.path` watches. The daemon has no right to start a service itself.
-const WANTED_FILE: &str = "proxy-wanted";
 /// How often that file is written while no proxy runs.
 const ASK_EVERY: Duration = Duration::from_secs(5);
 /// How long a proxy may take to start.
@@ -266,7 +264,8 @@ impl SiteKeeper {
         progress.down = progress.down.or(Some((now, now))).filter(|_| is_wanted && !is_serving);
         let must_ask =
             progress.down.as_mut().filter(|(_, asked)| *asked == now || *asked + ASK_EVERY <= now).map(|it| it.1 = now);
-        let file: PathBuf = self.settings.config.load().paths.socket.with_file_name(WANTED_FILE);
+        let file: PathBuf =
+            self.settings.config.load().paths.socket.with_file_name(overlay_control::api::PROXY_WANTED_FILE);
         if is_new && !is_wanted {
             let _ = std::fs::remove_file(file);
         } else if let Some(Err(error)) = (is_new || must_ask.is_some()).then(|| std::fs::write(&file, "")) {

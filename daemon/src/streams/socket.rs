@@ -21,7 +21,7 @@ use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 use super::proxy::tunnel;
 
 /// The server name and the path of every stream. A web server that has the port can pass streams on by either.
-const SERVER_NAME: &str = "stream.overlay.internal";
+const SERVER_NAME: &str = overlay_control::api::STREAM_NAME;
 const PATH: &str = "/.well-known/overlay/stream";
 /// How long it may take to open one.
 const OPEN_WITHIN: Duration = Duration::from_secs(5);

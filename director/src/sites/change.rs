@@ -101,6 +101,15 @@ impl Writing<'_> {
             let trial = trial_ms.map(|ms| Trial { until_ms: now_ms + ms, before });
             decision.versions.insert(key, (text.is_some() || trial.is_some()).then_some(Version { text, trial }));
         }
+        if !decision.versions.is_empty() {
+            // A new definition whose trial has run out would otherwise take room for ever.
+            let is_void = |it: &Version| {
+                it.text_at(now_ms).is_none() && it.trial.as_ref().is_some_and(|it| it.until_ms + TRIAL_MS.1 < now_ms)
+            };
+            for (key, ..) in self.book.definitions().filter(|(_, version, _)| is_void(version)) {
+                decision.versions.entry(key.clone()).or_default();
+            }
+        }
         self.check_whole(&mut decision)?;
         if let Some(ms) = trial_ms.filter(|_| !decision.versions.is_empty()) {
             let until = Timestamp::from_unix_ms(now_ms + ms).to_short_string();
@@ -151,8 +160,11 @@ impl Writing<'_> {
                     let targets = Site::parse(name, text)?.targets();
                     let services =
                         targets.iter().filter_map(|it| self.here.catalogue.services.get(it.service.as_str()));
-                    let hosts: BTreeSet<&str> =
-                        services.flat_map(|it| &it.members).map(|member| &*member.node).collect();
+                    let hosts: BTreeSet<&str> = services
+                        .flat_map(|it| &it.members)
+                        .map(|member| &*member.node)
+                        .filter(|host| *host != ALL_HOSTS)
+                        .collect();
                     if !hosts.is_subset(definers) {
                         let list = hosts.iter().copied().collect::<Vec<_>>();
                         decision.notes.push(format!(

@@ -21,6 +21,9 @@ use super::proxies::Proxy;
 const GRACE_MS: u64 = 30_000;
 /// The most claimed names.
 const MAX_CLAIMED: usize = 8192;
+/// The most names of one instance, and the most refusals that are explained.
+const MAX_NAMES: usize = 32;
+const MAX_REFUSED: usize = 1024;
 
 /// The holders of claimed names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,7 +74,7 @@ pub fn has_claims(catalogue: &Catalogue) -> bool {
 
 /// The names that an instance claims.
 pub(super) fn names_of(member: &Member) -> impl Iterator<Item = &str> {
-    member.instance.meta.get(HOSTS_META).into_iter().flat_map(|names| names.split(','))
+    member.instance.meta.get(HOSTS_META).into_iter().flat_map(|names| names.split(',')).take(MAX_NAMES + 1)
 }
 
 /// Whether a list of hosts allows one.
@@ -88,10 +91,14 @@ impl Holders {
             |name: &str, pattern: &str| defined.find(name).filter(|site| **site == name || site.len() > pattern.len());
         let mut valid: BTreeMap<&str, BTreeMap<&str, Vec<&Member>>> = BTreeMap::new();
         let members = here.catalogue.services.values().flat_map(|service| &service.members);
-        for (member, name) in members.flat_map(|member| names_of(member).map(move |name| (member, name))) {
+        for (member, (at, name)) in members.flat_map(|member| names_of(member).enumerate().map(move |it| (member, it)))
+        {
             let (service, host) = (member.instance.service.as_str(), &*member.node);
             let allow = || format!("if it may have the name: `overlayctl site allow {name} --hosts {host}`");
             let (why, next) = match delegated.find(name) {
+                _ if at == MAX_NAMES => {
+                    (format!("an instance can claim {MAX_NAMES} names"), "define a wildcard site".to_owned())
+                }
                 _ if !is_host_name(name) => {
                     ("it is not a host name in lower case".to_owned(), "correct the label".to_owned())
                 }
@@ -107,7 +114,8 @@ impl Holders {
                     }
                 },
             };
-            claims.refused.push(Refusal { name: name.into(), service: service.into(), host: host.into(), why, next });
+            let refusal = || Refusal { name: name.into(), service: service.into(), host: host.into(), why, next };
+            claims.refused.extend((claims.refused.len() < MAX_REFUSED).then(refusal));
         }
         if here.has_heard_members {
             self.0
@@ -144,7 +152,9 @@ impl Holders {
                     why: why.clone(),
                     next: next.into(),
                 };
-                claims.refused.extend(hosts.into_iter().map(refusal));
+                claims
+                    .refused
+                    .extend(hosts.into_iter().map(refusal).take(MAX_REFUSED.saturating_sub(claims.refused.len())));
             }
         }
         claims
@@ -173,14 +183,16 @@ impl Holders {
             });
             let said = said.next().filter(|_| services.len() > 1).or(witnessed);
             // A new name waits for a healthy instance, so that its first answer after 404 is no error.
-            let first = services.iter().find(|(_, members)| members.iter().any(|member| member.is_usable()));
-            let service = said.map(String::as_str).or(first.map(|(service, _)| *service));
+            let mut healthy = services.iter().filter(|(_, members)| members.iter().any(|member| member.is_usable()));
+            let (first, has_rival) = (healthy.next().map(|(service, _)| *service), healthy.next().is_some());
+            let service = said.or(known.map(|holder| &holder.service)).map(String::as_str).or(first);
             let Some((service, members)) = service.and_then(|service| services.get_key_value(service)) else {
                 continue;
             };
             let speaks_http2 =
                 members.iter().all(|it| it.instance.meta.get(HTTP2_META.0).is_some_and(|it| it == HTTP2_META.1));
-            let (is_contested, is_witnessed) = (services.len() > 1, said.is_some() || services.len() == 1);
+            let (is_contested, is_witnessed) =
+                (services.len() > 1, said.is_some() || known.is_none() && !has_rival || services.len() == 1);
             if known.is_some() || self.0.len() < MAX_CLAIMED {
                 let holder =
                     Holder { service: service.to_string(), speaks_http2, is_witnessed, is_contested, gone_ms: None };

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::OnceLock;
 
 use overlay_control::api::ProxyState;
 use overlay_wire::HostId;
@@ -16,6 +17,8 @@ use super::{SiteBook, Surroundings};
 const KEEPERS: usize = 3;
 /// How often definitions that cannot be merged yet are looked at.
 const RETRY_MS: u64 = 5000;
+/// The most bytes of a presence: the daemon's limit on its proxy's state, and room for the holders.
+const MAX_PRESENCE_BYTES: usize = 1 << 20;
 
 /// The state of a host's proxy, as the host signs it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +33,8 @@ pub(super) struct Presence {
 
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
-    pub(super) presences: BTreeMap<HostId, Presence>,
+    /// A text is parsed only once a proxy names its host, because any member can publish one.
+    presences: BTreeMap<HostId, (String, OnceLock<Option<Presence>>)>,
     /// The definitions that are not merged, because they are dated in the future or their publisher lacks the right.
     pending: BTreeMap<HostId, Entries>,
 }
@@ -39,11 +43,16 @@ impl Exchange {
     pub(super) fn handle_parts(&mut self, host: HostId, parts: &Parts) {
         let mut entries = sites::parse(parts);
         let text = entries.remove(&(Subject::Presence, String::new())).and_then(|timed| timed.definition?.text);
-        match text.and_then(|text| serde_json::from_str(&text).ok()) {
-            Some(presence) => self.presences.insert(host, presence),
+        match text.filter(|text| text.len() <= MAX_PRESENCE_BYTES) {
+            Some(text) => self.presences.insert(host, (text, OnceLock::new())),
             None => self.presences.remove(&host),
         };
         self.pending.insert(host, entries);
+    }
+
+    pub(super) fn presence(&self, host: HostId) -> Option<&Presence> {
+        let (text, parsed) = self.presences.get(&host)?;
+        parsed.get_or_init(|| serde_json::from_str(text).ok()).as_ref()
     }
 
     pub(super) fn merge(&mut self, book: &mut SiteBook, here: &Surroundings<'_>) -> bool {

@@ -12,6 +12,7 @@ mod pools;
 mod proxies;
 #[cfg(test)]
 mod tests;
+mod ways;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -74,6 +75,7 @@ pub struct Planner {
     pub holders: Holders,
     definitions: Definitions,
     exchange: Exchange,
+    ways: ways::Ways,
 }
 
 impl Planner {
@@ -90,13 +92,14 @@ impl Planner {
     /// Works out everything that follows from the definitions.
     pub fn plan(&mut self, book: &SiteBook, here: &Surroundings<'_>) -> Plan {
         self.definitions.read(book, here.now_ms);
-        let proxies = proxies::assemble(&self.definitions, &self.exchange.presences, here);
+        let proxies = proxies::assemble(&self.definitions, &self.exchange, here);
         let claims = self.holders.settle(&self.definitions, &proxies, here);
-        let mut plan = Plan::new(&mut self.definitions, &proxies, claims, here);
+        let mut plan = Plan::new((&mut self.definitions, &mut self.ways), &proxies, claims, here);
         let own = proxies.iter().flat_map(|proxy| &proxy.hosts).find(|host| host.name == here.config.node.name);
         let presence = own.map(|own| exchange::Presence { holders: self.holders.contested(), ..own.presence.clone() });
         plan.published = exchange::published(book, presence.as_ref(), here);
-        let due = [self.definitions.due_ms, self.holders.due_ms(), self.exchange.due_ms(here.now_ms)];
+        let due =
+            [self.definitions.due_ms, self.holders.due_ms(), self.ways.due_ms(), self.exchange.due_ms(here.now_ms)];
         plan.due_ms = due.into_iter().flatten().min();
         plan
     }

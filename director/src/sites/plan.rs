@@ -1,7 +1,7 @@
 //! Everything that follows from the definitions: the tables of this host's proxy, the reports, and the facts for the packet path.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use overlay_control::api::{
@@ -19,14 +19,13 @@ use super::claims::Claims;
 use super::definitions::{Definitions, Outline, carry};
 use super::pools::{Pool, Scope};
 use super::proxies::Proxy;
+use super::ways::{self, MAX_RULES, Ways};
 use crate::{ProxyFacts, PublicProxy, host_addresses};
 
 /// The most problems of one kind that `status` shows. `site list` has the rest.
 const MAX_SHOWN: usize = 10;
 /// The most sites in `status`.
 const MAX_IN_STATUS: usize = 100;
-/// The most services in other networks that get rules. Each change of the catalogue looks at every rule.
-const MAX_OPENED: usize = 1024;
 
 /// The result of planning.
 #[derive(Debug, Default)]
@@ -64,7 +63,7 @@ type Held<'a> = BTreeMap<(&'a str, &'a str, &'a str), &'a CertificateState>;
 
 impl Plan {
     pub(super) fn new(
-        definitions: &mut Definitions,
+        (definitions, ways): (&mut Definitions, &mut Ways),
         proxies: &[Proxy],
         claims: Claims,
         here: &Surroundings<'_>,
@@ -93,6 +92,7 @@ impl Plan {
             host.presence.state.certificates.iter().map(move |it| ((&*host.name, &*it.source, &*it.name), it))
         });
         let (held, mut opened): (Held<'_>, _) = (held.collect(), BTreeSet::new());
+        ways.begin_plan(here);
         let all: BTreeMap<_, _> = definitions.claimed.iter().chain(&definitions.sites).collect();
         for (name, outline) in all {
             let claim = claims.held.get(name).or(claims.starting.get(name));
@@ -101,9 +101,9 @@ impl Plan {
             let serving: Vec<&Proxy> = proxies.iter().filter(|proxy| proxy.serves(&outline.settings)).collect();
             for target in &outline.targets {
                 let key = pool_key(target, &scope.words());
-                let pool = plan.pools.entry(key).or_insert_with(|| Pool::new(here.catalogue, target, scope));
-                if pool.addresses.iter().any(|address| is_fenced_off(*address, here)) {
-                    opened.extend(serving.iter().map(|proxy| (&target.service, &proxy.name)));
+                let pool = plan.pools.entry(key.clone()).or_insert_with(|| Pool::new(here.catalogue, target, scope));
+                for proxy in serving.iter().filter(|proxy| opened.insert((key.clone(), &proxy.name))) {
+                    pool.destinations.iter().for_each(|to| ways.open(&proxy.name, to, here));
                 }
             }
             if claims.starting.contains_key(name) {
@@ -128,7 +128,7 @@ impl Plan {
             describe_certificate(&mut info, &mut detail, &serving, &held);
             plan.add_site(info, detail, &serving, own.is_some_and(|own| own.serves(&outline.settings)));
         }
-        plan.open(&opened, proxies);
+        plan.add_rules(ways.rules(proxies, host));
         plan.add_faults(definitions, claims);
         plan.list.delegations =
             definitions.delegations.iter().map(|(name, it)| (name.clone(), it.settings.hosts.clone())).collect();
@@ -147,7 +147,9 @@ impl Plan {
                 hosts: proxy.definition.hosts.clone(),
                 ..Public::default()
             },
-            ports: proxy.running().any(|host| host.id == Some(here.own)).then_some(here.proxy.ports),
+            // The proxy must not choose them, or it could lead the address to any port of its host.
+            ports: Some(proxy.definition.ports)
+                .filter(|ports| *ports == here.proxy.ports && proxy.running().any(|host| host.id == Some(here.own))),
             is_served: proxy.running().next().is_some(),
         });
         self.facts.public = public.collect();
@@ -156,6 +158,27 @@ impl Plan {
         self.tables.sites = Some(Vec::new());
         let Some(own) = own else { return };
         self.tables.proxy = Some((own.name.clone(), own.text.clone()));
+        let (name, [http, https]) = (&own.name, here.proxy.ports);
+        if here.proxy.is_serving && here.endpoint.is_empty() {
+            let (why, next) = ("its endpoint was removed", "`systemctl restart overlay-proxy-network`");
+            self.report(
+                ProblemCode::ProxyDown,
+                format!("the proxy {name} has no address here"),
+                why.into(),
+                next.into(),
+            );
+        } else if here.proxy.is_serving && !own.definition.public.is_empty() && own.definition.ports != [http, https] {
+            let (what, why) = (
+                format!("this host cannot take the public address of {name}"),
+                format!("its proxy listens at {http} and {https}"),
+            );
+            self.report(
+                ProblemCode::ProxyFault,
+                what,
+                why,
+                format!("`overlayctl proxy set {name} --set 'ports=[{http}, {https}]'`"),
+            );
+        }
         self.tables.peers = own.hosts.iter().map(|host| host.peer()).collect();
         self.tables.revoked = here.revoked.iter().map(ToString::to_string).collect();
         // The proxy passes streams on if the daemon listens for them at another port.
@@ -166,10 +189,11 @@ impl Plan {
             let overlay = addresses.into_iter().find(|address| listen.is_ipv6() || address.is_ipv4());
             let to = if listen.ip().is_unspecified() { overlay } else { Some(listen.ip()) };
             self.tables.streams = to.map(|to| SocketAddr::new(to, listen.port()));
-            let ways = to.into_iter().flat_map(|to| here.endpoint.iter().map(move |from| (from, to)));
-            let rules = ways.filter_map(|(from, to)| {
-                format!("allow tcp/{} from {from} to {to} name proxy", listen.port()).parse().ok()
-            });
+            let rules = self
+                .tables
+                .streams
+                .iter()
+                .flat_map(|to| here.endpoint.iter().filter_map(|from| ways::rule(*from, *to)));
             self.facts.rules.extend(rules);
         }
     }
@@ -189,7 +213,7 @@ impl Plan {
             let (fault, ignored) = (pool.fault.clone(), pool.ignored.clone());
             // A container that has been stopped for good is no fault, and its name goes soon.
             if let Some(why) =
-                fault.clone().filter(|_| is_served_here && (info.claimed_under.is_none() || !pool.addresses.is_empty()))
+                fault.clone().filter(|_| is_served_here && (info.claimed_under.is_none() || pool.has_trusted))
             {
                 let next =
                     format!("see `overlayctl site show {name}` and `overlayctl service show {}`", target.service);
@@ -234,19 +258,14 @@ impl Plan {
         self.details.insert(&name, detail);
     }
 
-    /// Makes the rules that let proxies reach these services.
-    fn open(&mut self, opened: &BTreeSet<(&String, &String)>, proxies: &[Proxy]) {
-        for (service, proxy) in opened.iter().take(MAX_OPENED) {
-            let hosts = proxies.iter().filter(|it| it.name == **proxy).flat_map(|proxy| &proxy.hosts);
-            let rule = |from| format!("allow tcp from {from} to service:{service} name proxy").parse().ok();
-            self.facts.rules.extend(hosts.flat_map(|host| &host.presence.addresses).filter_map(rule));
-        }
-        if let Some((service, proxy)) = opened.iter().nth(MAX_OPENED).filter(|_| self.tables.proxy.is_some()) {
-            let what = format!("the proxy {proxy} may not reach {service} and the services after it in the alphabet");
-            let why = format!("sites open the way to at most {MAX_OPENED} services in other networks");
-            let next = format!("add a rule such as `allow tcp from proxy={proxy} to net:NETWORK`");
+    fn add_rules(&mut self, rules: Vec<overlay_wire::policy::Rule>) {
+        if rules.len() == MAX_RULES {
+            let what = "proxies may not reach all instances in other networks".to_owned();
+            let why = format!("sites add at most {MAX_RULES} rules on a host");
+            let next = "add a rule such as `allow tcp from proxy=NAME to net:NETWORK`".to_owned();
             self.report(ProblemCode::SiteUnserved, what, why, next);
         }
+        self.facts.rules.extend(rules);
     }
 
     fn add_faults(&mut self, definitions: &Definitions, claims: Claims) {
@@ -313,13 +332,6 @@ impl Plan {
             delegations: delegations.clone(),
         })
     }
-}
-
-/// Whether a container of the default network needs a rule to reach an address.
-fn is_fenced_off(address: IpAddr, here: &Surroundings<'_>) -> bool {
-    let networks = &here.view.networks;
-    networks.hosts().contains(&address)
-        || networks.iter().any(|(_, network)| network.blocks().any(|it| it.contains(address)))
 }
 
 fn describe_certificate(info: &mut SiteInfo, detail: &mut Detail, serving: &[&Proxy], held: &Held<'_>) {

@@ -10,9 +10,10 @@ use overlay_control::api::PoolInstance;
 use overlay_routes::values::Target;
 use overlay_services::Catalogue;
 use overlay_services::catalogue::{Member, Presence, Service};
-use overlay_wire::service::{OnFail, PortProtocol, ServicePort};
+use overlay_wire::service::{OnFail, PortProtocol, ServicePort, UDP_META};
 
 use super::claims::{is_listed, names_of};
+use super::ways::Destination;
 
 /// The instances that a site trusts.
 #[derive(Debug, Clone, Copy)]
@@ -37,8 +38,9 @@ impl Scope<'_> {
 #[derive(Debug, Default)]
 pub(super) struct Pool {
     pub(super) instances: Vec<PoolInstance>,
-    /// The addresses of all trusted instances, whatever their health.
-    pub(super) addresses: Vec<std::net::IpAddr>,
+    /// All trusted instances that have the port, whatever their health.
+    pub(super) destinations: Vec<Destination>,
+    pub(super) has_trusted: bool,
     /// The hosts whose instances are not trusted.
     pub(super) ignored: BTreeSet<Arc<str>>,
     /// The reason why no instance gets requests.
@@ -53,25 +55,25 @@ impl Pool {
         let usable: BTreeSet<*const Member> = service.usable().map(std::ptr::from_ref).collect();
         let claims = |member: &&Member| scope.claim.is_none_or(|claim| names_of(member).any(|name| name == claim));
         let mut pool = Self::default();
-        let mut has_port = false;
         for member in service.members.iter().filter(claims) {
             if !scope.trusts(&member.node) {
                 pool.ignored.insert(Arc::clone(&member.node));
                 continue;
             }
             let (instance, is_usable) = (&member.instance, usable.contains(&std::ptr::from_ref(member)));
-            pool.addresses.push(instance.address);
+            pool.has_trusted = true;
             let Some(port) = port_of(service, target.port.as_deref(), member) else { continue };
-            has_port = true;
+            let (host, id, address) = (Arc::clone(&member.node), instance.id.clone(), (instance.address, port).into());
+            pool.destinations.push(Destination { service: target.service.clone(), host, id, address });
             let may_finish = instance.draining || instance.weight == 0 || service.definition.on_fail == OnFail::Keep;
             if is_usable || may_finish && member.presence != Presence::Gone {
                 let (host, id, weight) =
                     (member.node.to_string(), instance.id.clone(), if is_usable { instance.weight } else { 0 });
-                pool.instances.push(PoolInstance { address: (instance.address, port).into(), host, id, weight });
+                pool.instances.push(PoolInstance { address, host, id, weight });
             }
         }
-        pool.fault =
-            pool.instances.iter().all(|it| it.weight == 0).then(|| match (pool.addresses.is_empty(), has_port) {
+        pool.fault = pool.instances.iter().all(|it| it.weight == 0).then(|| {
+            match (!pool.has_trusted, !pool.destinations.is_empty()) {
                 (true, _) if pool.ignored.is_empty() => format!("{} has no instance", target.service),
                 (true, _) => format!("{} has no instance on a host that the site names", target.service),
                 (false, false) => format!(
@@ -80,13 +82,20 @@ impl Pool {
                     target.port.as_ref().map_or("a TCP port".to_owned(), |it| format!("the port {it}"))
                 ),
                 (false, true) => format!("{} has no healthy instance", target.service),
-            });
+            }
+        });
         pool
     }
 }
 
 /// The port of an instance. Without a wish it is the service's port `http`, or else 80, or else its first.
 fn port_of(service: &Service, wanted: Option<&str>, member: &Member) -> Option<u16> {
+    // Such a service lists only the lowest ports of all members' instances, which an untrusted one could fill.
+    if service.definition.ports.is_empty() {
+        let (instance, is_wanted) = (&member.instance, |port: &u16| wanted.is_none_or(|it| it.parse() == Ok(*port)));
+        let is_udp = instance.meta.get(UDP_META.0).is_some_and(|it| it == UDP_META.1);
+        return Some(instance.port).filter(|port| *port != 0 && !is_udp && is_wanted(port));
+    }
     let ports = service.ports.iter().filter(|port| port.protocol != PortProtocol::Udp);
     let target = |port: &ServicePort| service.target(port, &member.instance);
     match wanted {
@@ -94,9 +103,6 @@ fn port_of(service: &Service, wanted: Option<&str>, member: &Member) -> Option<u
             Some(port) => target(port),
             None => wanted.parse().ok().filter(|port| ports.clone().any(|known| target(known) == Some(*port))),
         },
-        None if service.definition.ports.is_empty() => {
-            ports.clone().find_map(target).filter(|_| member.instance.port != 0)
-        }
         None => target(ports.min_by_key(|port| (port.name != "http", port.port != 80))?),
     }
 }

@@ -1,6 +1,6 @@
 //! The proxies, each with the state of its hosts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use overlay_control::api::{ProxyHost, ProxyInfo, ProxyPeer, ProxyRun};
 use overlay_routes::ProxyDefinition;
@@ -10,7 +10,7 @@ use overlay_wire::HostId;
 
 use super::Surroundings;
 use super::definitions::Definitions;
-use super::exchange::Presence;
+use super::exchange::{Exchange, Presence};
 
 #[derive(Debug)]
 pub(super) struct Proxy {
@@ -29,11 +29,7 @@ pub(super) struct Host {
 }
 
 /// All proxies. A host that two of them name runs the first.
-pub(super) fn assemble(
-    definitions: &Definitions,
-    heard: &BTreeMap<HostId, Presence>,
-    here: &Surroundings<'_>,
-) -> Vec<Proxy> {
+pub(super) fn assemble(definitions: &Definitions, heard: &Exchange, here: &Surroundings<'_>) -> Vec<Proxy> {
     let host = |name: &String| {
         let (id, is_reachable, mut presence) = if *name == here.config.node.name {
             (
@@ -43,7 +39,7 @@ pub(super) fn assemble(
             )
         } else {
             let member = here.view.members.iter().find(|member| member.name == *name);
-            let presence = member.and_then(|member| heard.get(&member.host)).cloned().unwrap_or_default();
+            let presence = member.and_then(|member| heard.presence(member.host)).cloned().unwrap_or_default();
             (member.map(|member| member.host), member.is_some_and(|member| member.state.is_reachable()), presence)
         };
         // Rules are made for these addresses, so a host can name only its own.
@@ -51,7 +47,7 @@ pub(super) fn assemble(
             .addresses
             .retain(|at| id == Some(here.own) || id.is_some() && here.view.rib.owner(*at) == id.map(Owner::Member));
         presence.addresses.truncate(2);
-        let run = match (is_reachable, presence.state.is_serving) {
+        let run = match (is_reachable, presence.state.is_serving && !presence.addresses.is_empty()) {
             (false, _) => ProxyRun::Unreachable,
             (true, false) => ProxyRun::Stopped,
             (true, true) => ProxyRun::Running,

@@ -79,7 +79,8 @@ struct Failure {
     count: u32,
     until_ms: u64,
     why: String,
-    /// A hash of the site and the authority. A change of either ends the wait.
+    at_ms: u64,
+    /// A hash of the site and the authority. A change of either shortens the wait.
     definitions: u64,
 }
 
@@ -127,10 +128,10 @@ impl Keeper {
                     .filter(|peer| peer.host.state == ProxyRun::Running)
                     .for_each(|peer| self.fetch(peer, &tables));
                 // Until the members know that this proxy runs, its peers would not answer it.
-                let is_known = tables
-                    .peers
-                    .iter()
-                    .any(|it| it.host.state == ProxyRun::Running && it.key == self.identity.fingerprint);
+                let own = tables.peers.iter().find(|it| it.key == self.identity.fingerprint);
+                // Whatever a revoked host orders is spoilt at once, so it would use up the authority's limits.
+                let is_known =
+                    own.is_some_and(|it| it.host.state == ProxyRun::Running && !tables.revoked.contains(&it.id));
                 if is_known && Instant::now() >= may_order {
                     wanted.into_iter().for_each(|(name, definitions)| self.advance(name, definitions, &tables));
                 }
@@ -196,7 +197,13 @@ impl Keeper {
             }
         }
         self.wants.retain(|name, want| wanted.contains_key(name) || want.is_busy);
-        self.failures.retain(|name, failure| wanted.get(name) == Some(&failure.definitions));
+        self.failures.retain(|name, failure| {
+            if wanted.get(name).is_some_and(|it| *it != failure.definitions) {
+                let wait_s = if failure.count < 3 { 0 } else { BACK_OFF_S[3] };
+                failure.until_ms = failure.until_ms.min(failure.at_ms + 1000 * wait_s);
+            }
+            wanted.contains_key(name) || now_ms < failure.until_ms
+        });
         let mut states: Vec<CertificateState> = Vec::new();
         for name in wanted.keys() {
             self.wants.entry(name.clone()).or_default();
@@ -392,6 +399,7 @@ impl Keeper {
                         Failure {
                             count: count + 1,
                             until_ms,
+                            at_ms: unix_ms(),
                             why: format!("{why:#}").chars().take(600).collect(),
                             definitions,
                         },

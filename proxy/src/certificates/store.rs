@@ -40,7 +40,7 @@ pub(crate) struct Store {
     /// Those that the proxies share: by site, and the inner authority.
     pub(super) shared: RwLock<BTreeMap<String, Arc<Held>>>,
     /// The names for which this proxy is about to order, or has.
-    pub(super) ordering: Mutex<BTreeSet<String>>,
+    pub(crate) ordering: Mutex<BTreeSet<String>>,
     /// The certificates of inner sites.
     issued: Mutex<BTreeMap<String, Arc<Held>>>,
     /// Each with its end; the newest comes last.

@@ -20,17 +20,17 @@ use crate::upstream::BodyError;
 
 /// The largest body is this fraction of the cache.
 const LARGEST_SHARE: usize = 8;
-/// The slots by which URLs count their invalidations.
+/// The slots by which URLs count their invalidations are this many squared.
 const GENERATIONS: usize = 32;
 
 #[derive(Debug, Default)]
 pub(crate) struct SharedCache {
     stored: Mutex<Cache>,
     capacity: AtomicUsize,
-    /// The bytes of the bodies that are still arriving. They may take as much again as the cache.
-    filling: AtomicUsize,
+    /// The bytes of all bodies: stored ones, those that are still arriving, and evicted ones that clients still read.
+    held: AtomicUsize,
     /// An answer that was under way during an invalidation may be out of date, and is not stored.
-    generations: [AtomicU64; GENERATIONS],
+    generations: [[AtomicU64; GENERATIONS]; GENERATIONS],
 }
 
 impl SharedCache {
@@ -40,7 +40,7 @@ impl SharedCache {
     }
 
     fn generation(&self, url: &str) -> &AtomicU64 {
-        &self.generations[crate::digest::short(&[url]) as usize % GENERATIONS]
+        &self.generations.as_flattened()[crate::digest::short(&[url]) as usize % GENERATIONS.pow(2)]
     }
 
     /// Forgets what a successful change to a URL may have outdated (RFC 9111, section 4.4). A URL here is `AUTHORITY/TARGET`.
@@ -125,7 +125,7 @@ impl Lookup {
         if let Some(stored) = freshness.map(|freshness| Stored::new(self.rule, request, head, freshness)) {
             let mut filling = Filling {
                 source: std::mem::take(answer.body_mut()),
-                body: Vec::new(),
+                body: Counted(Vec::new(), self.cache),
                 largest,
                 stored: Some(stored),
                 lookup: self,
@@ -160,7 +160,7 @@ fn from_memory(stored: &Stored, headers: HeaderMap, conditions: &HeaderMap, stat
 /// A body that is stored if it arrives whole.
 struct Filling {
     source: Source,
-    body: Vec<u8>,
+    body: Counted,
     largest: usize,
     /// `None` once it is stored or given up.
     stored: Option<Stored>,
@@ -170,21 +170,30 @@ struct Filling {
 impl Filling {
     fn store_if_whole(&mut self, has_ended: bool) {
         if let Some(stored) = self.stored.take_if(|_| has_ended || self.source.is_end_stream()) {
-            let body = self.release().into_boxed_slice();
-            self.lookup.store(stored, body.into());
+            let mut body = self.release();
+            body.0.shrink_to_fit();
+            self.lookup.store(stored, Bytes::from_owner(body));
         }
     }
 
-    fn release(&mut self) -> Vec<u8> {
+    fn release(&mut self) -> Counted {
         self.stored = None;
-        self.lookup.cache.filling.fetch_sub(self.body.len(), Relaxed);
-        std::mem::take(&mut self.body)
+        Counted(std::mem::take(&mut self.body.0), self.body.1)
     }
 }
 
-impl Drop for Filling {
+/// A body that counts as held for as long as it exists.
+struct Counted(Vec<u8>, &'static SharedCache);
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for Counted {
     fn drop(&mut self) {
-        self.release();
+        self.1.held.fetch_sub(self.0.len(), Relaxed);
     }
 }
 
@@ -197,9 +206,9 @@ impl Body for Filling {
         let frame = ready!(Pin::new(&mut this.source).poll_frame(context));
         match frame.as_ref().map(|frame| frame.as_ref().ok().and_then(Frame::data_ref)) {
             Some(Some(piece)) if this.stored.is_some() => {
-                this.body.extend_from_slice(piece);
-                let filling = this.lookup.cache.filling.fetch_add(piece.len(), Relaxed);
-                if this.body.len() > this.largest || filling > this.largest * LARGEST_SHARE {
+                this.body.0.extend_from_slice(piece);
+                let held = this.lookup.cache.held.fetch_add(piece.len(), Relaxed);
+                if this.body.0.len() > this.largest || held > 2 * this.largest * LARGEST_SHARE {
                     this.release();
                 }
             }

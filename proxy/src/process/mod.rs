@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use overlay_control::ProblemCode;
+use rustix::process::Pid;
 use sd_notify::NotifyState;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
@@ -34,6 +35,8 @@ use crate::vault::Vault;
 
 /// How long connections may go on after a stop, and after an upgrade.
 const DRAIN: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(300));
+/// How long an upgrade waits for the orders under way.
+const ORDERS_FINISH: Duration = Duration::from_secs(30);
 /// The most threads that carry requests, unless more are asked for.
 const MAX_THREADS: usize = 8;
 
@@ -164,17 +167,17 @@ impl Process<'_> {
         })?;
         tracing::info!(version, proxy = shared.tables.load().name, pid = std::process::id(), "overlay-proxy serves");
         let _ = if options.take_over { successor::report_ready() } else { sd_notify::notify(&[NotifyState::Ready]) };
-        let stage = loop {
+        let successor = loop {
             tokio::select! {
-                () = stop.next() => break Stage::Stopping,
-                () = dismissed(&mut origin) => break Stage::Stopping,
-                _ = reload.recv() => if self.upgrade().await { break Stage::Replaced },
+                () = stop.next() => break None,
+                () = dismissed(&mut origin) => break None,
+                _ = reload.recv() => if let Some(pid) = self.upgrade().await { break Some(pid) },
             }
         };
-        shared.enter(stage);
+        shared.enter(if successor.is_some() { Stage::Replaced } else { Stage::Stopping });
         shared.board.change_state(|state| state.is_serving = false);
         drop(self.sockets);
-        drain(shared, stage, &mut stop).await;
+        drain(shared, successor, &mut stop).await;
         is_last.store(true, Relaxed);
         shared.board.wake();
         let written = async {
@@ -214,8 +217,13 @@ impl Process<'_> {
         Ok(())
     }
 
-    /// Starts a successor, and returns whether it has taken over.
-    async fn upgrade(&self) -> bool {
+    /// Starts a successor, and returns it if it has taken over.
+    async fn upgrade(&self) -> Option<Pid> {
+        // An order that is cut off has to be placed again, and authorities limit that.
+        let latest = Instant::now() + ORDERS_FINISH;
+        while !self.shared.certificates.ordering.lock().is_empty() && Instant::now() < latest {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
         let started = successor::start(&self.program, &self.sockets).await;
         let (what, next) = (
             "the proxy was not upgraded, and the old one goes on",
@@ -225,10 +233,10 @@ impl Process<'_> {
             "upgrade",
             started.as_ref().err().map(|why| problem(ProblemCode::ProxyFault, what, format!("{why:#}"), next)),
         );
-        let Ok(pid) = started else { return false };
+        let pid = started.ok()?;
         tracing::info!(pid, "a successor has taken over");
         let _ = sd_notify::notify(&[NotifyState::MainPid(pid)]);
-        true
+        Pid::from_raw(pid.cast_signed())
     }
 }
 
@@ -258,8 +266,8 @@ async fn dismissed(origin: &mut watch::Receiver<Origin>) {
 }
 
 /// Waits until the connections have ended, or their time is up.
-async fn drain(shared: &Shared, stage: Stage, stop: &mut Stop) {
-    let mut deadline = Instant::now() + if stage == Stage::Replaced { DRAIN.1 } else { DRAIN.0 };
+async fn drain(shared: &Shared, successor: Option<Pid>, stop: &mut Stop) {
+    let mut deadline = Instant::now() + if successor.is_some() { DRAIN.1 } else { DRAIN.0 };
     loop {
         tokio::select! {
             () = tokio::time::sleep(Duration::from_millis(20)) => {}
@@ -270,6 +278,8 @@ async fn drain(shared: &Shared, stage: Stage, stop: &mut Stop) {
         }
         match shared.clients.connections.load(Relaxed) {
             0 => return,
+            // systemd learns of that only once this process, its parent, has ended.
+            _ if successor.is_some_and(successor::has_failed) => return tracing::warn!("the successor has failed"),
             connections if Instant::now() >= deadline => {
                 return tracing::info!(connections, "the last connections are closed");
             }

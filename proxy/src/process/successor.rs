@@ -16,6 +16,7 @@ use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
     recvmsg, send, sendmsg,
 };
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use tokio::io::AsyncReadExt as _;
 
 use super::sockets::Sockets;
@@ -51,6 +52,12 @@ pub(super) async fn start(program: &Path, sockets: &Sockets) -> Result<u32> {
             })
         }
     }
+}
+
+/// Whether a successor has ended with a fault. It is not reaped.
+pub(super) fn has_failed(pid: Pid) -> bool {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    waitid(WaitId::Pid(pid), options).ok().flatten().is_some_and(|status| status.exit_status() != Some(0))
 }
 
 /// Takes the sockets of the predecessor.

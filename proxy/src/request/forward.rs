@@ -39,7 +39,11 @@ pub(super) async fn forward(
         return own(Reason::BodyTooLarge);
     }
     let (has_body, is_websocket) = (!body.is_end_stream(), routed.checked.is_websocket);
-    let content = if has_body { Content::Upload(Upload::new(body, max_bytes, started)) } else { Content::NONE };
+    let content = if has_body {
+        Content::Upload(Upload::new((body, head.version == hyper::Version::HTTP_2), max_bytes, started))
+    } else {
+        Content::NONE
+    };
     let url = served
         .has_cache
         .then(|| format!("{}{}", String::from_utf8_lossy(routed.checked.authority.as_bytes()), head.uri));

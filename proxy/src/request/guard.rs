@@ -44,11 +44,21 @@ fn limit_rate(shared: &Shared, routed: &Routed, headers: &HeaderMap) -> Result<(
     let limits = routed.served.site.settings.rate_limit.iter().chain(&routed.rule().rate_limit);
     let limits = limits.zip(&routed.plan().limit_ids);
     // The limits of one client come first, so that a client beyond its own does not use up that of all.
-    let (own, common) =
+    let (personal, common) =
         (limits.clone().filter(|(it, _)| it.by != By::Site), limits.filter(|(it, _)| it.by == By::Site));
-    for (limit, id) in own.chain(common) {
-        // Only the first line counts, so a client cannot get a new bucket by adding one.
-        let value = if let By::Header(name) = &limit.by { headers.get(name) } else { None };
+    for (limit, id) in personal.chain(common) {
+        let value = match &limit.by {
+            // Servers differ in which line they read, so a client could get a new bucket by adding one.
+            By::Header(name) if headers.get_all(name).iter().nth(1).is_some() => {
+                return Err(own(Reason::Malformed).into());
+            }
+            // The scheme can be spelt in many ways.
+            By::Header(name) if name == header::AUTHORIZATION => {
+                headers.get(name).and_then(|it| it.as_bytes().trim_ascii().rsplit(u8::is_ascii_whitespace).next())
+            }
+            By::Header(name) => headers.get(name).map(HeaderValue::as_bytes),
+            _ => None,
+        };
         let key = match (&limit.by, value) {
             (By::Site, _) => 0,
             (_, Some(value)) => shared.secret.hash_one(value),

@@ -117,7 +117,7 @@ pub(crate) async fn answer(
     record.answer(answer.status().as_u16());
     if let Some(routed) = routed.filter(|_| answer.status() == StatusCode::SWITCHING_PROTOCOLS) {
         tunnel::spawn((head, &mut answer), routed.rule().idle_timeout(), (record, Arc::clone(&caller.seat)));
-        return answer.map(|source| Reply { source, account: None });
+        return answer.map(|source| Reply::new(source, None, false));
     }
     // After an ambiguous request, the rest of its connection is not trusted either.
     let is_last =
@@ -132,7 +132,7 @@ pub(crate) async fn answer(
     if head.version == Version::HTTP_2 {
         turn.hand_over();
     }
-    answer.map(|source| Reply { source, account: Some((record, turn)) })
+    answer.map(|source| Reply::new(source, Some((record, turn)), head.version == Version::HTTP_2))
 }
 
 /// Normalises a request and finds its rule. The error is its answer.
@@ -168,7 +168,7 @@ fn route(
     }
     record.describe(|line| line.site = Some(served.name.clone()));
     let found = check_connection((shared, tables), caller, (served, &checked), (head, scheme)).and_then(|()| {
-        forwarded::remove_claims(&mut head.headers, &[]);
+        forwarded::remove_claims(&mut head.headers, &served.identity);
         served.site.find(head).map_err(|reason| own(reason).into())
     });
     // A request that goes on is counted under its service.

@@ -94,8 +94,7 @@ impl Compiler {
                 known.orphaned_ms.get_or_insert(now_ms);
                 continue;
             };
-            known.orphaned_ms = None;
-            if instances == known.told {
+            if known.orphaned_ms.take().is_none() && instances == known.told {
                 continue;
             }
             let members = instances.iter().filter_map(|it| {
@@ -108,12 +107,6 @@ impl Compiler {
         if !dropped.is_empty() {
             let named = self.pools.values().filter(|known| known.orphaned_ms.is_none()).flat_map(|known| &known.told);
             named.for_each(|instance| _ = dropped.remove(&key_of(instance)));
-            for known in
-                self.pools.values_mut().filter(|known| known.told.iter().any(|it| dropped.contains(&key_of(it))))
-            {
-                // An orphan must take its instances anew if it is named again.
-                known.told.clear();
-            }
             dropped
                 .iter()
                 .filter_map(|key| self.instances.remove(key))

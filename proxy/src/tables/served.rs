@@ -25,6 +25,8 @@ pub(crate) struct Served {
     /// Whether its name lies in the overlay's domain.
     pub(crate) is_inner: bool,
     pub(crate) has_cache: bool,
+    /// The headers that any of its rules fills after authentication. Another rule may lead to a backend that trusts them.
+    pub(crate) identity: Box<[HeaderName]>,
     /// The TLS settings that demand a client's certificate, and a hash of their authorities.
     pub(crate) client_auth: Option<Box<(ServerConfig, u64)>>,
     series: OnceLock<Arc<Series>>,
@@ -58,7 +60,6 @@ impl Served {
     /// `pool` finds or makes the pool with a key.
     pub(super) fn new(text: &SiteText, domain: &str, mut pool: impl FnMut(String) -> Arc<Pool>) -> Result<Self> {
         let site = Site::parse(&text.name, &text.text)?;
-        // A rule without authentication may lead to a backend that trusts another rule's headers.
         let mut identity: Vec<HeaderName> = site.rules.iter().flat_map(Rule::identity_fields).cloned().collect();
         identity.sort_by(|a, b| a.as_str().cmp(b.as_str()));
         identity.dedup();
@@ -78,7 +79,7 @@ impl Served {
                 mirror: rule.mirror.as_ref().map(|mirror| pool(&mirror.to)),
                 forward_auth: rule.forward_auth.as_ref().map(|auth| pool(&auth.to)),
                 transport: Transport::of(rule).context("tls")?,
-                protected: identity.iter().chain(rule.changed_fields()).cloned().collect(),
+                protected: rule.changed_fields().cloned().collect(),
                 limit_ids: limits.map(|limit| digest::short(&[&text.name, &limit])).collect(),
             })
         };
@@ -91,6 +92,7 @@ impl Served {
             name: text.name.clone(),
             id: Self::id_of(text),
             plans,
+            identity: identity.into(),
             is_inner: is_below(&text.name, domain),
             has_cache: site.rules.iter().any(|rule| rule.cache),
             client_auth: client_auth.transpose()?,

@@ -53,6 +53,10 @@ impl Body for Download {
         let Poll::Ready(frame) = Pin::new(&mut this.source).poll_frame(context) else {
             return this.poll_silence(context).map(|()| Some(Err("the instance has been silent for too long".into())));
         };
+        // hyper takes a reset with NO_ERROR for the end, even in the middle of a body.
+        if frame.is_none() && this.lease.stream.is_some() && !this.source.is_end_stream() {
+            return Poll::Ready(Some(Err("the instance has reset its answer".into())));
+        }
         (this.silent_since, this.has_ended) = (None, frame.is_none());
         if matches!(frame, Some(Err(_))) {
             this.lease.connection = None;

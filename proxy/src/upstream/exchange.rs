@@ -6,6 +6,7 @@
 use std::error::Error as _;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
@@ -164,14 +165,14 @@ impl Call<'_> {
     }
 
     async fn attempt(&self, lease: &mut Lease, began: Instant) -> Result<Response<Incoming>, Failure> {
-        let instance = Arc::clone(&lease.instance);
+        let (instance, is_sent) = (Arc::clone(&lease.instance), AtomicBool::new(false));
         let each = self.rule.retry.as_ref().and_then(|retry| retry.timeout).map(Span::duration);
         let deadlines = |moved: Instant| {
             let whole = moved.max(self.started) + self.rule.timeout();
             (whole, each.map_or(whole, |each| whole.min(moved.max(began) + each)))
         };
         let (mut sending, mut timer) = (
-            pin!(self.send(lease, began)),
+            pin!(self.send(lease, began, &is_sent)),
             pin!(sleep_until(deadlines(self.started).1.min(began + LOOK_EVERY).into())),
         );
         let ended = loop {
@@ -183,6 +184,7 @@ impl Call<'_> {
             let (now, progress) = (Instant::now(), self.content.progress());
             let (whole, own) = deadlines(progress.map_or(self.started, |it| it.moved));
             break Err(match () {
+                () if instance.is_gone.load(Relaxed) && !is_sent.load(Relaxed) => Failure::Unsent,
                 () if instance.is_gone.load(Relaxed) => Failure::Broken { was_idle: true },
                 () if now >= whole && progress.is_some_and(|it| it.waits_for_client) => {
                     Failure::Client(Reason::ClientSlow)
@@ -198,10 +200,15 @@ impl Call<'_> {
         ended.map_err(|failure| self.content.progress().and_then(|it| it.fault).map_or(failure, Failure::Client))
     }
 
-    async fn send(&self, lease: &mut Lease, began: Instant) -> Result<Response<Incoming>, Failure> {
+    async fn send(
+        &self,
+        lease: &mut Lease,
+        began: Instant,
+        is_sent: &AtomicBool,
+    ) -> Result<Response<Incoming>, Failure> {
         let transport = self.transport;
         let mut answer = if transport.protocol == Protocol::Http2 && !self.is_websocket {
-            Box::pin(self.send_http2(lease)).await?
+            Box::pin(self.send_http2(lease, is_sent)).await?
         } else {
             let idle = if transport.names_client { None } else { lease.instance.take_idle(transport.id, ms_at(began)) };
             let was_idle = idle.is_some();
@@ -215,6 +222,7 @@ impl Call<'_> {
             if request.body().size_hint().exact().is_none() {
                 request.headers_mut().insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
             }
+            is_sent.store(true, Relaxed);
             let answer = sender.try_send_request(request).await.map_err(|mut error| match error.take_message() {
                 Some(_) => Failure::Unsent,
                 None if error.error().is_parse() => Failure::Invalid,
@@ -258,7 +266,7 @@ impl Call<'_> {
         connect::speak_http1(stream).await.map_err(|_| Failure::Unsent)
     }
 
-    async fn send_http2(&self, lease: &mut Lease) -> Result<Response<Incoming>, Failure> {
+    async fn send_http2(&self, lease: &mut Lease, is_sent: &AtomicBool) -> Result<Response<Incoming>, Failure> {
         let (instance, id) = (&lease.instance, self.transport.id);
         let mut found = instance.take_stream(id, now_ms());
         if found.is_none() {
@@ -285,6 +293,7 @@ impl Call<'_> {
             (Some(if self.transport.is_secure() { Scheme::HTTPS } else { Scheme::HTTP }), host);
         *request.uri_mut() = Uri::from_parts(parts).map_err(|_| Failure::Client(Reason::BadHost))?;
         let stream = lease.stream.insert(stream);
+        is_sent.store(true, Relaxed);
         sender.try_send_request(request).await.map_err(|mut error| {
             let cause = error.error().source().and_then(|cause| cause.downcast_ref::<h2::Error>());
             let is_closing = cause.is_some_and(|it| it.is_go_away() && it.is_remote());

@@ -29,6 +29,7 @@ pub(crate) struct Upload(Arc<Mutex<State>>);
 #[derive(Debug)]
 struct State {
     source: Incoming,
+    is_http2: bool,
     length: Option<u64>,
     max_bytes: u64,
     received: u64,
@@ -56,10 +57,11 @@ pub(super) struct Progress {
 }
 
 impl Upload {
-    pub(crate) fn new(source: Incoming, max_bytes: u64, now: Instant) -> Self {
+    pub(crate) fn new((source, is_http2): (Incoming, bool), max_bytes: u64, now: Instant) -> Self {
         let length = source.size_hint().exact();
         Self(Arc::new(Mutex::new(State {
             source,
+            is_http2,
             length,
             max_bytes,
             received: 0,
@@ -120,6 +122,10 @@ impl State {
         self.waits_for_client = true;
         let frame =
             ready!(Pin::new(&mut self.source).poll_frame(context)).transpose().map_err(|_| Reason::Malformed)?;
+        // hyper takes a reset with NO_ERROR for the end, even in the middle of a body.
+        if frame.is_none() && self.is_http2 && !self.source.is_end_stream() {
+            return Poll::Ready(Err(Reason::Malformed));
+        }
         let piece = frame.and_then(|frame| frame.into_data().ok());
         (self.waits_for_client, self.moved) = (false, Instant::now());
         self.has_ended = piece.is_none() || self.source.is_end_stream();

@@ -77,7 +77,8 @@ impl Freshness {
     #[must_use]
     pub fn of((status, headers): (StatusCode, &HeaderMap), audience: Audience, asked_ms: Range<u64>) -> Option<Self> {
         let directives = Directives::of(headers);
-        let is_shared = ["public", "s-maxage", "must-revalidate"].iter().any(|name| directives.has(name));
+        // RFC 9111 would also take `must-revalidate`, but personal pages often have that.
+        let is_shared = directives.has("public") || directives.has("s-maxage");
         let is_unknown = directives.has("must-understand") && status.canonical_reason().is_none();
         let is_forbidden = directives.has("no-store") || directives.has("private") || is_unknown;
         let has_odd_vary = headers.get_all(header::VARY).iter().any(|line| line.to_str().is_err());

@@ -15,6 +15,7 @@ mod networks;
 mod ports;
 mod services;
 mod several;
+mod sites;
 mod today;
 mod transcripts;
 

@@ -186,7 +186,8 @@ fn follow(
         .map_or("defined".to_owned(), |under| format!("claimed by labels under {under}"));
     way.pass("site", format!("{}, {origin}", detail.info.name));
     certificate(way, asked.scheme, &site, detail)?;
-    forwarded::remove_claims(&mut asked.head.headers, &[]);
+    let identity: Vec<_> = site.rules.iter().flat_map(Rule::identity_fields).cloned().collect();
+    forwarded::remove_claims(&mut asked.head.headers, &identity);
     let rule = choose_rule(way, &site, &asked.head)?;
     if !rule.admits(asked.client) || detail.is_inner && !asked.is_inside && rule.sources.is_empty() {
         let permit =

@@ -1,0 +1,87 @@
+//! The rules that let proxies reach the instances of their sites in other networks.
+//!
+//! Each opens one port of one trusted instance. A rule outlasts its site's change, because connections such as WebSockets do.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use overlay_routing::ownership::Owner;
+use overlay_wire::policy::Rule;
+
+use super::Surroundings;
+use super::proxies::Proxy;
+
+/// How long a way stays open after its site has stopped using it, if the instance lasts as long.
+const LINGER_MS: u64 = 3_600_000;
+/// The most rules on one host.
+pub(super) const MAX_RULES: usize = 4096;
+
+/// An instance at one of its ports.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Destination {
+    pub(super) service: String,
+    pub(super) host: Arc<str>,
+    pub(super) id: String,
+    pub(super) address: SocketAddr,
+}
+
+/// Each destination with a proxy's name, and since when no site has used that way.
+#[derive(Debug, Default)]
+pub(super) struct Ways(BTreeMap<(Destination, String), Option<u64>>);
+
+impl Ways {
+    /// Notes that no way is in use, until [`Ways::open`] says so again.
+    pub(super) fn begin_plan(&mut self, here: &Surroundings<'_>) {
+        self.0.retain(|(to, _), unused_ms| {
+            let members = here.catalogue.services.get(to.service.as_str()).map_or(&[][..], |it| &it.members);
+            let at = members.binary_search_by(|it| (&it.node, &it.instance.id).cmp(&(&to.host, &to.id)));
+            at.is_ok_and(|at| members[at].instance.address == to.address.ip())
+                && here.now_ms < *unused_ms.get_or_insert(here.now_ms) + LINGER_MS
+        });
+    }
+
+    /// Opens a way, if a container of the default network would need a rule for it.
+    pub(super) fn open(&mut self, proxy: &str, to: &Destination, here: &Surroundings<'_>) {
+        let (networks, address) = (&here.view.networks, to.address.ip());
+        let is_own = *to.host == *here.config.node.name;
+        // Any host can register any address as an external instance, also one in another host's network.
+        let is_its_hosts = || match here.view.rib.owner(address) {
+            Some(Owner::Member(id)) if id != here.own => {
+                here.view.members.iter().any(|it| it.host == id && *it.name == *to.host)
+            }
+            _ => is_own,
+        };
+        let is_in_network = || networks.iter().any(|(_, network)| network.blocks().any(|it| it.contains(address)));
+        if (networks.hosts().contains(&address) || is_in_network()) && is_its_hosts() {
+            self.0.insert((to.clone(), proxy.to_owned()), None);
+        }
+    }
+
+    /// The rules for the ways that begin or end on this host; those in use first if there are too many.
+    pub(super) fn rules(&self, proxies: &[Proxy], host: &str) -> Vec<Rule> {
+        let mut pairs: Vec<(bool, IpAddr, SocketAddr)> = Vec::new();
+        for ((to, proxy), unused_ms) in &self.0 {
+            let hosts = proxies.iter().filter(|it| it.name == *proxy).flat_map(|proxy| &proxy.hosts);
+            let sources = hosts.filter(|it| it.name == host || *to.host == *host).flat_map(|it| &it.presence.addresses);
+            pairs.extend(
+                sources
+                    .filter(|from| from.is_ipv4() == to.address.is_ipv4())
+                    .map(|from| (unused_ms.is_some(), *from, to.address)),
+            );
+        }
+        if pairs.len() > MAX_RULES {
+            pairs.sort_unstable();
+        }
+        pairs.into_iter().take(MAX_RULES).filter_map(|(_, from, to)| rule(from, to)).collect()
+    }
+
+    pub(super) fn due_ms(&self) -> Option<u64> {
+        self.0.values().flatten().min().map(|unused_ms| unused_ms + LINGER_MS)
+    }
+}
+
+/// The rule that lets a proxy reach a port.
+pub(super) fn rule(from: IpAddr, to: SocketAddr) -> Option<Rule> {
+    format!("allow tcp/{} from {from} to {} name proxy", to.port(), to.ip()).parse().ok()
+}
