@@ -1,5 +1,5 @@
 //! The demonstration: three hosts with two containers each, once per encapsulation, and two containers of a real engine
-//! where one is installed. When everything works, its output fits a terminal of 80 by 24 characters.
+//! where one is installed. It ends with a request through a site. When everything works, its output fits a terminal of 80 by 24 characters.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
@@ -14,6 +14,7 @@ use crate::bench::median;
 use crate::{packages, signals};
 
 mod engine;
+mod site;
 
 const ENCAPSULATIONS: [&str; 3] = ["wireguard", "gre", "ipip"];
 /// A port every container may reach.
@@ -60,7 +61,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     let start = Instant::now();
     println!("{INTRODUCTION}");
     print_row(["over", "ready in", "new route", "pings", "round trip", "TCP", "closed port"].map(str::to_owned));
-    let mut engines = None;
+    let mut closing = None;
     for over in ENCAPSULATIONS.into_iter().filter(|over| options.encapsulation.as_deref().is_none_or(|it| it == *over))
     {
         let lab = Lab::create(
@@ -70,7 +71,8 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
             binaries.clone(),
         )?;
         let shown = show(&lab, over, options.seconds).and_then(|()| {
-            engines = Some(engines.take().map_or_else(|| engine::show(&lab), Ok)?);
+            let once = || anyhow::Ok([engine::show(&lab)?, vec![site::show(&lab)?]].concat());
+            closing = Some(closing.take().map_or_else(once, Ok)?);
             Ok(())
         });
         if shown.is_err() {
@@ -79,7 +81,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         shown.with_context(|| format!("the cluster over {over} did not work; the ends of its logs are above"))?;
     }
     println!();
-    engines.into_iter().flatten().for_each(|line| println!("{line}"));
+    closing.into_iter().flatten().for_each(|line| println!("{line}"));
     if !options.release {
         println!("{UNOPTIMISED}");
     }

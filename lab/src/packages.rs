@@ -15,6 +15,9 @@ pub(crate) const PROXY: Need = ("tinyproxy", "tinyproxy-bin");
 pub(crate) const REACH: &[Need] = &[PROXY, ("nebula", "nebula")];
 /// Packages for the figures of sites.
 pub(crate) const SITES: &[Need] = &[("curl", "curl"), ("openssl", "openssl"), ("nginx", "nginx-light")];
+/// Further packages for the benchmark of the proxy.
+pub(crate) const PROXY_BENCH: &[Need] =
+    &[("h2load", "nghttp2-client"), ("haproxy", "haproxy"), ("taskset", "util-linux")];
 /// Packages for the whole suite. They are installed before the tests, some of which compare files of this machine.
 pub(crate) const TEST: &[Need] = &[
     ("ip", "iproute2"),

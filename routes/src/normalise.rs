@@ -268,7 +268,7 @@ pub fn other_readings(path: &str) -> Result<Vec<String>, Reason> {
         let (mut decoded, mut parts) = (String::new(), path.split('%'));
         decoded.extend(parts.next());
         for part in parts {
-            match escaped(part.bytes().next(), part.bytes().nth(1)) {
+            match escaped(part.bytes().next(), part.as_bytes().get(1).copied()) {
                 Some(b'\\') => decoded.extend(["/", &part[2..]]),
                 Some(byte) if is_plain(byte) => decoded.extend(std::iter::once(byte.into()).chain(part[2..].chars())),
                 _ => decoded.extend(["%", part]),

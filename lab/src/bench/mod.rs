@@ -11,6 +11,7 @@ mod measured;
 mod placement;
 mod plot;
 mod programs;
+mod proxy;
 mod rate;
 mod report;
 mod scaling;
@@ -54,6 +55,9 @@ pub(crate) struct Options {
     /// Measure the flows that the kernel carries against their targets.
     #[arg(long, conflicts_with_all = ["peers", "scaling", "workers"])]
     fast_path: bool,
+    /// Measure the HTTP proxy against nginx, HAProxy, Envoy, Traefik and Caddy.
+    #[arg(long, conflicts_with_all = ["scaling", "workers", "fast_path", "seconds"])]
+    proxy: bool,
     /// Only these rows of `--fast-path`, separated by commas.
     #[arg(long, value_delimiter = ',', value_name = "ROW", requires = "fast_path")]
     only: Vec<fast_path::Row>,
@@ -77,6 +81,9 @@ pub(crate) fn run_bench(options: &Options) -> Result<ExitCode> {
     }
     if options.workers {
         return workers::run(options);
+    }
+    if options.proxy {
+        return proxy::run(options);
     }
     if options.fast_path {
         return fast_path::run(options);

@@ -43,7 +43,7 @@ pub(crate) async fn ask(
     }
     let text = |name| about.get(name).and_then(|it: &HeaderValue| it.to_str().ok()).unwrap_or_default();
     let url = format!("{}://{}{}", text(forwarded::PROTO), text(forwarded::HOST), request.uri);
-    let value = |text: &str| HeaderValue::from_bytes(text.as_bytes()).map_err(|_| own(Reason::BadPath));
+    let value = |text: &str| HeaderValue::from_bytes(text.as_bytes()).map_err(|_| Box::new(own(Reason::BadPath)));
     head.headers.extend(about);
     for (name, text) in [
         ("x-forwarded-method", request.method.as_str()),

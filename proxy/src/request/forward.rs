@@ -144,7 +144,9 @@ fn prepare(routed: &Routed, caller: &Caller, head: &mut Parts, identity: HeaderM
     }
     if let Some(rewrite) = &rule.rewrite {
         head.uri = rewrite.apply(rule.matched(), &head.uri)?;
-        headers.extend(rewrite.host.iter().filter_map(|host| Some((header::HOST, host.0.parse().ok()?))));
+        if let Some(host) = rewrite.host.as_ref().and_then(|host| host.0.parse().ok()) {
+            headers.insert(header::HOST, host);
+        }
     }
     Ok(())
 }

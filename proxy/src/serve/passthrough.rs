@@ -15,7 +15,7 @@ use crate::observe::{Record, Wanted};
 use crate::request::join;
 use crate::stream::Stream;
 use crate::tables::Served;
-use crate::upstream::{Instance, dial};
+use crate::upstream::dial;
 
 /// The most instances that are tried.
 const MAX_ATTEMPTS: usize = 3;
@@ -53,8 +53,7 @@ pub(super) async fn to_site(opening: Opening, served: Arc<Served>, name: String)
     if !rule.admits(opening.ends.client.ip()) {
         return record.refuse(Reason::SourceDenied);
     }
-    let (mut tried, mut opened): (Vec<SocketAddr>, Result<(Stream, Arc<Instance>), Reason>) =
-        (Vec::new(), Err(Reason::NoInstance));
+    let (mut tried, mut opened) = (Vec::<SocketAddr>::new(), Err(Reason::NoInstance));
     while opened.is_err() && tried.len() < MAX_ATTEMPTS {
         let instance = match backend.pool.choose(&tried, now_ms()) {
             Ok(instance) if !tried.contains(&instance.address) => instance,

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{run_in, tools, wait_for, wait_slowly};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::time::Duration;
 
 use super::edge::{Edge, HOSTS, Helper, OUTSIDE, PUBLIC};
@@ -89,23 +89,29 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     ])
 }
 
-/// Starts Pebble, for which these names lead to the public address. Also returns the file of its root certificate.
-fn start_pebble(edge: &Edge, names: &[String]) -> Result<(Helper, String)> {
-    let profile = |seconds: u64| json!({ "description": "", "validityPeriod": seconds });
+/// A script that runs Pebble at an address, with profiles of these lives in seconds. The names lead to the public address. It needs a
+/// mount namespace of its own, and leaves the certificate of the directory in `pebble.crt`.
+pub fn pebble_script(address: &str, names: &str, profiles: &[(&str, u64)]) -> Result<String> {
+    let profiles: Value =
+        profiles.iter().map(|(name, life)| (*name, json!({ "description": "", "validityPeriod": life }))).collect();
     let config = json!({ "pebble": {
         "listenAddress": "0.0.0.0:14000", "managementListenAddress": "127.0.0.1:15000", "httpPort": 80, "tlsPort": 443,
-        "certificate": "pebble.crt", "privateKey": "pebble.key", "retryAfter": { "authz": 1, "order": 1 },
-        "profiles": { "long": profile(90 * 86_400), "short": profile(SHORT_S) },
+        "certificate": "pebble.crt", "privateKey": "pebble.key", "retryAfter": { "authz": 1, "order": 1 }, "profiles": profiles,
     }});
-    edge.write("pebble.json", &config.to_string())?;
-    edge.write("hosts", &format!("{PUBLIC} {}\n127.0.0.1 elsewhere.test\n", names.join(" ")))?;
-    let script = format!(
-        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=pebble -addext basicConstraints=CA:FALSE \
-         -addext subjectAltName=IP:{OUTSIDE} -keyout pebble.key -out pebble.crt
+    Ok(format!(
+        "echo '{config}' > pebble.json
+         openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=pebble -addext basicConstraints=CA:FALSE \
+         -addext subjectAltName=IP:{address} -keyout pebble.key -out pebble.crt
+         printf '%s\\n' '{PUBLIC} {names}' '127.0.0.1 localhost elsewhere.test' > hosts
          mount --bind hosts /etc/hosts
          PEBBLE_VA_NOSLEEP=1 PEBBLE_WFE_NONCEREJECT=0 PEBBLE_AUTHZREUSE=0 exec {} -config pebble.json",
         tools::pebble()?.display()
-    );
+    ))
+}
+
+/// Starts Pebble outside. Also returns the file of its root certificate.
+fn start_pebble(edge: &Edge, names: &[String]) -> Result<(Helper, String)> {
+    let script = pebble_script(OUTSIDE, &names.join(" "), &[("long", 90 * 86_400), ("short", SHORT_S)])?;
     let pebble = edge.spawn(&edge.outside, &["unshare", "--mount", "sh", "-ec", &script])?;
     let root = || run_in(&edge.outside, &["curl", "-sSfk", "--noproxy", "*", "https://127.0.0.1:15000/roots/0"]).ok();
     let (root, _) = wait_for("Pebble", MAX_WAIT, root).with_context(|| pebble.logged())?;

@@ -9,6 +9,7 @@ mod message;
 mod suites;
 
 use crate::figures::Row;
+pub use acme::pebble_script;
 pub use backend::Backend;
 pub use edge::{Edge, HOSTS, Helper, OUTSIDE, PUBLIC, connect};
 pub use message::{Message, Wire};

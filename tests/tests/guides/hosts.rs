@@ -75,6 +75,26 @@ impl Hosts {
         overlay_tests::Lan::new(&self.lab).map(drop)
     }
 
+    /// Runs Pebble on `office`, where the pages' names lead to the public address, and puts it in the place of Let's Encrypt.
+    pub(crate) fn add_authority(&mut self) -> Result<()> {
+        let start = overlay_tests::sites::pebble_script(
+            "192.0.2.67",
+            "blog.apps.example.com shop.example.com",
+            &[("long", 86_400)],
+        )?;
+        let script = format!(
+            "cat > pebble.sh <<'END'\n{start}\nEND
+            setsid sh -e pebble.sh >/run/pebble.log 2>&1 </dev/null &
+            until curl -sfk https://127.0.0.1:15000/roots/0 > root.crt; do sleep 0.1; done
+            echo \"cacert $PWD/root.crt\" > .curlrc"
+        );
+        self.printed.insert(
+            "--acme",
+            "--acme --set acme.directory=https://192.0.2.67:14000/dir --set acme.ca=@pebble.crt".into(),
+        );
+        self.prepare("office", &script)
+    }
+
     /// Runs a script that sets up what a page takes for granted.
     pub(crate) fn prepare(&self, host: &str, script: &str) -> Result<()> {
         let ended = self.shell(host, script)?;

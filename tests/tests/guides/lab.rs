@@ -60,6 +60,7 @@ fn lab_works_as_written_and_traces_as_shown() -> Result<()> {
         } else if command.starts_with("cargo lab demo") {
             let fits = said.lines().count() < 24 && said.lines().all(|line| line.chars().count() <= 80);
             assert!(fits && said.contains("unoptimised") && said.ends_with("cargo lab up --page\n"), "{said}");
+            assert!(said.contains("on h1 answered from h3: \"Hello, 192.0.2.2\""), "{said}");
         }
     }
     assert_eq!(steady(traced.lines()), steady(shown[1..].iter()));

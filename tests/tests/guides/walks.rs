@@ -48,8 +48,14 @@ printf '#!/bin/sh\necho; echo $REMOTE_ADDR\n' > www/cgi-bin/who
 chmod +x www/cgi-bin/who
 busybox httpd -p 8000 -h www"#;
 
-/// This page needs hosts on one Ethernet segment.
+/// What the proxy's units do.
+const PROXY_UNITS: &str = "
+setsid sh -c 'until [ -e /run/overlay/proxy-wanted ]; do sleep 0.1; done
+    overlayctl proxy attach && setpriv --pdeathsig KILL overlay-proxy --user root; true' >/run/proxy.log 2>&1 </dev/null &";
+
+/// These pages need hosts on one Ethernet segment, and the second a certificate authority too.
 const PUBLIC_ADDRESSES: &str = "docs/guide/public-addresses.md";
+const SITES: &str = "docs/guide/sites.md";
 
 /// One way through the manual.
 pub(crate) struct Walk {
@@ -114,6 +120,17 @@ walks! {
         ],
         given: &[("h1", DOCKER), ("h2", DOCKER)],
     };
+    sites_work_as_written: "gw", Walk {
+        parts: &[CLUSTER, (SITES, &[])],
+        tools: &[
+            ("command -v dockerd", "docker.io"),
+            ("command -v docker-compose", "docker-compose"),
+            ("command -v iptables", "iptables"),
+            ("command -v openssl", "openssl"),
+            ("dpkg -s busybox-static", "busybox-static"),
+        ],
+        given: &[("h1", DOCKER), ("h2", DOCKER), ("h1", PROXY_UNITS), ("h2", PROXY_UNITS)],
+    };
 }
 
 impl Walk {
@@ -136,8 +153,11 @@ impl Walk {
             return Ok(());
         }
         let mut hosts = Hosts::start(lab)?;
-        if self.parts.iter().any(|(page, _)| *page == PUBLIC_ADDRESSES) {
+        if self.parts.iter().any(|(page, _)| [PUBLIC_ADDRESSES, SITES].contains(page)) {
             hosts.add_lan()?;
+        }
+        if self.parts.iter().any(|(page, _)| *page == SITES) {
+            hosts.add_authority()?;
         }
         let mut given = self.given;
         for block in self.blocks(&Elsewhere::load()?)? {

@@ -4,7 +4,7 @@ use anyhow::Result;
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::wait_for;
 use overlay_tests::allocated_kib;
-use overlay_tests::sites::{Edge, HOSTS, connect};
+use overlay_tests::sites::{Edge, HOSTS, Wire, connect};
 use std::io::Read as _;
 
 use crate::{edge, own_edge};
@@ -31,16 +31,21 @@ fn ask_http2(edge: &Edge, request: &[u8]) -> Result<String> {
     let mut wire = edge.connect()?;
     wire.write([PREFACE, request].concat())?;
     loop {
-        let mut head = [0; 9];
-        wire.0.read_exact(&mut head)?;
-        let mut payload = vec![0; usize::from(head[1]) << 8 | usize::from(head[2])];
-        wire.0.read_exact(&mut payload)?;
-        match head[3] {
-            0 => return Ok(String::from_utf8(payload)?),
-            3 => return Ok(String::new()),
+        match read_frame(&mut wire)? {
+            (0, _, payload) => return Ok(String::from_utf8(payload)?),
+            (3, ..) => return Ok(String::new()),
             _ => {}
         }
     }
+}
+
+/// The kind, the stream and the payload of the next frame.
+fn read_frame(wire: &mut Wire) -> Result<(u8, u8, Vec<u8>)> {
+    let mut head = [0; 9];
+    wire.0.read_exact(&mut head)?;
+    let mut payload = vec![0; usize::from(head[1]) << 8 | usize::from(head[2])];
+    wire.0.read_exact(&mut payload)?;
+    Ok((head[3], head[8], payload))
 }
 
 #[test]
@@ -79,7 +84,16 @@ fn ambiguous_request_is_refused_and_reaches_no_backend() -> Result<()> {
     }
     let refused = ask_http2(&edge, &self::get(1, "strict.test", &[("host", "other.test")]))?;
     assert!(!refused.starts_with("GET"), "{refused}");
+    let lengths = ask_http2(&edge, &self::get(1, "strict.test", &[("content-length", "0"), ("content-length", "00")]))?;
+    assert!(!lengths.starts_with("GET"), "{lengths}");
     assert_eq!(backend.requests(), 0);
+
+    // An upload that is reset with NO_ERROR has not ended.
+    let (aborting, mut start) = (edge.connect()?, self::get(1, "strict.test", &[]));
+    start[4] = 4;
+    aborting.write([PREFACE, &start, &frame(0, 0, 1, b"half"), &frame(3, 0, 1, &[0; 4])].concat())?;
+    assert_eq!(edge.ask("GET strict.test", &[])?.status(), 200);
+    assert_eq!((backend.requests(), backend.last().body), (1, Vec::new()));
     Ok(())
 }
 
@@ -155,13 +169,8 @@ fn slow_and_flooding_clients_meet_limits_in_bounded_memory_beside_other_clients(
     greedy.write(
         [PREFACE.to_vec(), (0..150).flat_map(|n| get(n * 2 + 1, "web.test", &[("x-do", "hold")])).collect()].concat(),
     )?;
-    let mut head = [0; 9];
-    // The first stream that is refused.
-    while head[3] != 3 {
-        greedy.0.read_exact(&mut head)?;
-        greedy.0.read_exact(&mut vec![0; usize::from(head[2])])?;
-    }
-    assert_eq!(head[5..], 201u32.to_be_bytes(), "after {} requests", backend.requests() - asked);
+    let refused = std::iter::repeat_with(|| read_frame(&mut greedy).unwrap()).find(|(kind, ..)| *kind == 3);
+    assert_eq!(refused.unwrap().1, 201, "the stream after 100, with {} requests", backend.requests() - asked);
 
     let mut slow: Vec<_> = (0..300).map(|_| edge.connect()).collect::<Result<_>>()?;
     slow.iter().for_each(|wire| _ = wire.write(format!("GET / HTTP/1.1\r\nX-A: {}", "x".repeat(30_000))));
@@ -172,5 +181,31 @@ fn slow_and_flooding_clients_meet_limits_in_bounded_memory_beside_other_clients(
     assert!(memory_mib() < before + 64, "from {before} to {} MiB", memory_mib());
     assert!(slow.iter_mut().all(|wire| wire.ends()));
     assert_eq!(edge.ask("GET web.test", &[])?.status(), 200);
+    Ok(())
+}
+
+#[test]
+fn answers_that_a_client_leaves_queued_count_against_its_limit() -> Result<()> {
+    let Some(edge) = edge() else { return Ok(()) };
+    let backend = edge.backend(0, "queued")?;
+    backend.say("x".repeat(60_000));
+    edge.site("queued.test", "to = 'queued'\ncache = true")?;
+    let h3 = edge.lab().host("h3")?.view();
+    let ask = || connect(h3, HOSTS[0], 80)?.ask("GET queued.test", &["X-Answer: Cache-Control: max-age=600"]);
+    assert_eq!(ask()?.status(), 200);
+    let mut connections = Vec::new();
+    for _ in 0..130 {
+        // A window of one byte lets each answer begin, and no more.
+        let mut wire = connect(h3, HOSTS[0], 80)?;
+        wire.write([PREFACE, &frame(4, 0, 0, &[0, 4, 0, 0, 0, 1])].concat())?;
+        wire.write((0..4).flat_map(|n| get(n * 2 + 1, "queued.test", &[])).collect::<Vec<u8>>())?;
+        for _ in 0..4 {
+            while read_frame(&mut wire)?.0 != 0 {}
+        }
+        connections.push(wire);
+    }
+    assert_eq!(ask()?.verdict(), (429, "client_busy"));
+    drop(connections);
+    wait_for("the client to be served again", MAX_WAIT, || ask().ok().filter(|it| it.status() == 200))?;
     Ok(())
 }

@@ -26,7 +26,7 @@ fn site_survives_the_host_that_defined_it_and_held_its_address() -> Result<()> {
     // The other one starts afresh while the first is still away.
     let (other, at) = if lost == "h1" { ("h2", 1) } else { ("h1", 0) };
     edge.proxies[at].replace_or_end(libc::SIGKILL)?;
-    assert!(edge.await_problem(other, "PROXY_DOWN")?.contains(other));
+    assert!(edge.await_problem(other, "PROXY_DOWN")?.contains("edge does not run"));
     lab.kill_daemon(other)?;
     lab.start_daemon(other)?;
     lab.start_proxy(other, &[])?;
@@ -70,7 +70,7 @@ fn proxy_reaches_only_its_instances_in_another_network_and_a_rule_can_stop_it() 
     let Some(edge) = own_edge("sn") else { return Ok(()) };
     let lab = edge.lab();
     for (host, name) in [("h1", "near"), ("h3", "far")] {
-        lab.ctl_ok(host, &["network", "add", "back"])?;
+        lab.ctl_ok(host, &["network", "create", "back"])?;
         let view = lab.add_namespace(name)?;
         lab.ctl_ok(host, &["endpoint", "add", name, "--netns", view.namespace(), "--network", "back"])?;
         let Container { v4, .. } = lab.container(name)?;
@@ -84,6 +84,15 @@ fn proxy_reaches_only_its_instances_in_another_network_and_a_rule_can_stop_it() 
             overlay_netns_harness::run_in(&edge.proxies[0].view, &argv).is_ok()
         };
         assert!(!from_proxy(81) && other.requests() == 0, "{name}");
+        let mut socket = edge.connect()?;
+        assert_eq!(socket.open_websocket(&format!("{name}.test"))?.status(), 101);
+        edge.site(&format!("{name}.test"), "redirect.path = '/'")?;
+        assert!(socket.echoes() && from_proxy(80), "a change of the site closes the way to {name}");
+        edge.site(&format!("{name}.test"), &format!("to = '{name}'"))?;
+        for on in ["h1", "h2", "h3"] {
+            let traced = lab.ctl_ok(on, &["trace", "192.0.2.100", &format!("http://{name}.test/")])?;
+            assert!(traced.contains("proxy"), "{traced}");
+        }
         lab.ctl_ok(host, &["policy", "add", &format!("reject tcp from any to service:{name}")])?;
         let is_stopped = || edge.ask(&format!("GET {name}.test"), &[]).ok().filter(|it| it.status() >= 502);
         wait_for("the rule to stop the proxy", MAX_WAIT, is_stopped)?;

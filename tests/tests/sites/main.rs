@@ -1,5 +1,7 @@
 //! HTTP sites on real daemons and proxies, called from a machine outside.
 
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
+
 mod certificates;
 mod explaining;
 mod hostile;

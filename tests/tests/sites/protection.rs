@@ -134,8 +134,7 @@ fn authentication_service_decides_and_its_absence_closes_the_site() -> Result<()
 fn instance_on_a_host_that_the_site_does_not_name_gets_nothing_and_is_shown() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let _own = edge.backend(1, "bank")?;
-    // The command names the hosts that have an instance now.
-    edge.ctl("site add bank.test --to bank")?;
+    edge.ctl("site add bank.test --to bank --hosts h2")?;
     let intruder = edge.backend(2, "bank")?;
     assert!(edge.await_problem("h1", "SITE_INSTANCE_IGNORED")?.contains("h3"));
     edge.apply("")?;

@@ -107,8 +107,8 @@ fn filters_redirect_rewrite_change_headers_mirror_and_answer_preflights() -> Res
     let answer = edge.ask("GET filters.test/v1/a?b", &["X-A: own", "X-B: own", "X-C: own"])?;
     let seen = answer.echoed();
     assert_eq!(
-        (seen.target(), seen.header("host"), seen.header("x-forwarded-host")),
-        ("/a?b", "inner.test", "filters.test")
+        (seen.target(), seen.headers("host"), seen.header("x-forwarded-host")),
+        ("/a?b", vec!["inner.test"], "filters.test")
     );
     assert_eq!(["x-a", "x-b", "x-c"].map(|name| seen.headers(name)), [vec!["set"], vec!["own", "added"], vec![]]);
     assert_eq!(answer.header("x-instance"), "");
@@ -171,7 +171,10 @@ fn cache_keeps_only_what_may_be_shared_and_each_site_its_own() -> Result<()> {
     for (line, headers) in [
         ("GET a.cached.test/other", &[fresh][..]),
         ("GET a.cached.test/kept/private", &["X-Answer: Cache-Control: private, max-age=600"]),
-        ("GET a.cached.test/kept/user", &[fresh, "Authorization: Bearer x"]),
+        (
+            "GET a.cached.test/kept/user",
+            &["X-Answer: Cache-Control: max-age=600, must-revalidate", "Authorization: Bearer x"],
+        ),
         ("GET a.cached.test/kept/cookie", &[fresh, "X-Answer: Set-Cookie: session=1"]),
     ] {
         assert!(reaches(line, headers) && reaches(line, headers), "{line}");
