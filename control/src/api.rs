@@ -68,8 +68,8 @@ pub use policy::{
     PolicyWritten,
 };
 pub use proxy::{
-    CertificateState, PROXY_NAME, PROXY_WANTED_FILE, PoolInstance, ProxyPeer, ProxyReport, ProxyRequest, ProxyState,
-    ProxyTables, RequestLine, STREAM_NAME, SiteFigure, SiteText, WAIT_BOUNDS_MS, pool_key,
+    CertificateState, PROXY_NAME, PROXY_WANTED_FILE, PoolInstance, ProxyHost, ProxyPeer, ProxyReport, ProxyRequest,
+    ProxyRun, ProxyState, ProxyTables, RequestLine, STREAM_NAME, SiteFigure, SiteText, WAIT_BOUNDS_MS, pool_key,
 };
 pub use request::{Answer, ConfigText, EncapsulationSetting, Request, Response};
 pub use request_table::Row;
@@ -78,7 +78,7 @@ pub use service::{
     Candidate, CheckInfo, Choice, EndpointServices, EngineKind, InstanceInfo, SaidBy, ServiceInfo, ServiceRequest,
     ServiceResponse,
 };
-pub use site::{ProxyHost, ProxyInfo, ProxyRun, SiteDefinition, SiteDetail, SiteInfo, SiteList, SiteRequest, Tapped};
+pub use site::{ProxyInfo, SiteDefinition, SiteDetail, SiteInfo, SiteList, SiteRequest, Tapped};
 pub use status::{
     ControlState, DataState, FastPathStatus, FlowUse, Health, HostInfo, PeerKind, PeerStatus, Status, VersionInfo,
 };

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use super::answer::Done;
 use super::error::Problem;
 use super::request_table::requests;
-use super::site::ProxyHost;
 use crate::time::Timestamp;
 
 /// The proxy's user, and the name of its endpoint and its network namespace.
@@ -129,6 +128,41 @@ pub struct CertificateState {
     pub expires: Option<Timestamp>,
     /// The orders in a row that have failed.
     pub failures: u32,
+}
+
+/// The state of a proxy on one host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProxyRun {
+    /// It serves requests.
+    Running,
+    /// The host answers, but its proxy does not run.
+    Stopped,
+    /// The host does not answer, or is no member.
+    Unreachable,
+}
+
+impl ProxyRun {
+    /// Its name in JSON and tables.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Stopped => "stopped",
+            Self::Unreachable => "unreachable",
+        }
+    }
+}
+
+/// One host of a proxy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProxyHost {
+    /// The host's name.
+    pub name: String,
+    /// The state of its proxy.
+    pub state: ProxyRun,
+    /// The addresses from which that calls instances.
+    pub addresses: Vec<IpAddr>,
 }
 
 /// The state of a proxy that other hosts learn.

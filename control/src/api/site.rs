@@ -7,7 +7,7 @@ use overlay_wire::gossip::sites::Subject;
 use serde::{Deserialize, Serialize};
 
 use super::answer::Done;
-use super::proxy::{CertificateState, PoolInstance, RequestLine, SiteFigure};
+use super::proxy::{CertificateState, PoolInstance, ProxyHost, RequestLine, SiteFigure};
 use super::request_table::requests;
 use crate::time::Timestamp;
 
@@ -97,41 +97,6 @@ pub struct SiteDetail {
     pub pools: BTreeMap<String, Vec<PoolInstance>>,
     /// Its certificate on each host whose proxy has or wants one.
     pub certificates: BTreeMap<String, CertificateState>,
-}
-
-/// The state of a proxy on one host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ProxyRun {
-    /// It serves requests.
-    Running,
-    /// The host answers, but its proxy does not run.
-    Stopped,
-    /// The host does not answer, or is no member.
-    Unreachable,
-}
-
-impl ProxyRun {
-    /// Its name in JSON and tables.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Running => "running",
-            Self::Stopped => "stopped",
-            Self::Unreachable => "unreachable",
-        }
-    }
-}
-
-/// One host of a proxy.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProxyHost {
-    /// The host's name.
-    pub name: String,
-    /// The state of its proxy.
-    pub state: ProxyRun,
-    /// The addresses from which that calls instances.
-    pub addresses: Vec<IpAddr>,
 }
 
 /// A proxy.

@@ -122,10 +122,9 @@ impl Conntrack {
             let hash = entry.original.symmetric_hash(&self.secret);
             let mut shard = self.shards[self.shard_of(hash)].lock();
             // A flow may have been saved twice: it moved while it was written.
-            // Its source may be a proxy, which is not known yet.
             let fits = shard.find(&entry.original, hash).is_none()
                 && shard.has_room()
-                && self.shares.allows_proxy(entry.original.source());
+                && self.shares.allows(entry.original.source());
             match fits.then(|| shard.insert(entry, hash, now, &self.shares)).flatten() {
                 Some(_) => restored.flows += 1,
                 None => restored.refused += 1,

@@ -36,7 +36,7 @@ pub fn request(bytes: &[u8]) {
 pub fn sites(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     match file::parse(text) {
-        Ok(definitions) => assert_eq!(file::parse(&file::emit(&definitions)).map(|it| it.len()), Ok(definitions.len())),
+        Ok(definitions) => assert_eq!(file::parse(&file::emit(&definitions)), Ok(definitions)),
         Err(faults) => assert!(faults.iter().all(|fault| !fault.why.is_empty()) && !faults.is_empty()),
     }
 }
