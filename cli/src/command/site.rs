@@ -91,7 +91,7 @@ fn define(context: &mut Context<'_>, mut draft: Draft, words: &SiteWords) -> Out
 }
 
 fn read_file(path: &Path) -> Result<Definitions, ApiError> {
-    file::parse(&definition::read_text(path)?).map_err(|faults| {
+    let read = file::parse(&definition::read_text(path)?).map_err(|faults| {
         let more = if faults.len() > 5 { format!("; and {} more", faults.len() - 5) } else { String::new() };
         let why = faults.iter().take(5).map(ToString::to_string).collect::<Vec<_>>().join("; ") + &more;
         ApiError::new(
@@ -100,21 +100,19 @@ fn read_file(path: &Path) -> Result<Definitions, ApiError> {
             why,
             "correct it; docs/reference/sites.md describes every key",
         )
-    })
+    })?;
+    if read.is_empty() {
+        let (what, why) = (
+            format!("{} was refused", path.display()),
+            "it has no definition, and a failed export would look the same",
+        );
+        return Err(ApiError::new(Code::Invalid, what, why, "remove single sites with `overlayctl site rm`"));
+    }
+    Ok(read)
 }
 
 /// Applies a file, and removes the definitions of the `pruned` kind that it lacks.
 fn apply(context: &mut Context<'_>, wanted: Definitions, pruned: Option<Subject>, trial: &TrialWords) -> Outcome {
-    if wanted.is_empty() {
-        let why = "it has no definition, and a failed export would look the same";
-        return Err(ApiError::new(
-            Code::Invalid,
-            "the file was refused",
-            why,
-            "remove single sites with `overlayctl site rm`",
-        )
-        .into());
-    }
     let known = context.call(call::site::Read { only: None })?.into_iter();
     let known: Definitions = known.filter_map(|it| Some(((it.subject, it.name), it.text?))).collect();
     let removed = known.keys().filter(|key| Some(key.0) == pruned && !wanted.contains_key(*key)).map(|key| (key, None));

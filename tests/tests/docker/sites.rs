@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use super::engine::{DRIVER, Docker};
 use super::{LIMIT, nothing_left, overlay};
 
-/// A server that ends at once when it is stopped, as many do.
-const SERVER: &str = "trap exit TERM; httpd -f -p 8080 -h / & wait";
+/// A server that closes its port at once when it is stopped, and only finishes the requests that it has.
+const SERVER: &str = "trap 'kill $!; sleep 1; exit' TERM; httpd -f -p 8080 -h / & wait";
 
 #[test]
 fn labels_claim_a_delegated_name_and_a_rolling_stop_fails_no_request() -> Result<()> {

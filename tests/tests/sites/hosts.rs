@@ -91,7 +91,10 @@ fn proxy_reaches_only_its_instances_in_another_network_and_a_rule_can_stop_it() 
         edge.site(&format!("{name}.test"), &format!("to = '{name}'"))?;
         for on in ["h1", "h2", "h3"] {
             let traced = lab.ctl_ok(on, &["trace", "192.0.2.100", &format!("http://{name}.test/")])?;
-            assert!(traced.contains("proxy"), "{traced}");
+            assert!(
+                traced.contains("instance") && traced.contains("not known") == (on == "h3" && host == "h1"),
+                "{traced}"
+            );
         }
         lab.ctl_ok(host, &["policy", "add", &format!("reject tcp from any to service:{name}")])?;
         let is_stopped = || edge.ask(&format!("GET {name}.test"), &[]).ok().filter(|it| it.status() >= 502);

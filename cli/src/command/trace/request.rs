@@ -137,9 +137,18 @@ pub(super) fn trace(context: &mut Context<'_>, words: &Words) -> Result<Trace, F
         }
     };
     if let Some((from, to)) = instance {
-        let packets = context.call(packet(&from.to_string(), to.ip(), to.port()))?;
-        way.steps.extend(packets.steps);
-        (trace.to, trace.port, trace.missing) = (to.ip(), to.port(), packets.missing);
+        (trace.to, trace.port) = (to.ip(), to.port());
+        match context.call(packet(&from.to_string(), to.ip(), to.port())) {
+            Ok(packets) => {
+                way.steps.extend(packets.steps);
+                trace.missing = packets.missing;
+            }
+            // Only the hosts at the two ends can trace the packets.
+            Err(Failure::Api(error)) if error.code == Code::Invalid.name() => {
+                trace.missing = Some(format!("the packets' way, because {}; {}", error.what, error.next));
+            }
+            Err(other) => return Err(other),
+        }
     }
     Ok(Trace { outcome: way.steps.last().map_or(TraceOutcome::Pass, |step| step.outcome), steps: way.steps, ..trace })
 }

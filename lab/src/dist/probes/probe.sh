@@ -100,10 +100,12 @@ fails plugin Plugin.Activate ''
 
 # The proxy: a definition starts it, a reload replaces it, and it gives its ports back.
 soon() {
-    for _ in $(seq 600); do
+    latest=$(($(date +%s) + 60))
+    while [ "$(date +%s)" -lt $latest ]; do
         ! eval "$1" >/dev/null 2>&1 || return 0
-        sleep 0.1
+        sleep 0.2
     done
+    journalctl --no-pager --lines 20 --unit 'overlay-proxy*'
     systemctl status --no-pager 'overlay-proxy*' || true
     overlayctl status
     exit 1
@@ -111,7 +113,7 @@ soon() {
 proxy() { systemctl show --property=MainPID --value overlay-proxy; }
 overlayctl site add old.example.com --set redirect.host=new.example.com
 overlayctl proxy add edge --hosts h1
-soon "curl -si -H 'Host: old.example.com' http://127.0.0.1/ | grep 'location: http://new.example.com/'"
+soon "curl -si -m 5 -H 'Host: old.example.com' http://127.0.0.1/ | grep 'location: http://new.example.com/'"
 soon 'overlayctl proxy list | grep running'
 main=$(proxy)
 test "$(stat -c %U "/proc/$main")" = overlay-proxy
