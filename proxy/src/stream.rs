@@ -9,6 +9,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
+/// The most bytes that are copied together for one write.
+const JOINED_BYTES: usize = 4096;
+
 #[derive(Debug)]
 pub(crate) enum Stream {
     /// A connection, and the bytes that were read from it to tell its protocol.
@@ -60,6 +63,20 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        // For a short message, copying it together and `send` cost less than `writev`.
+        if let [first, ..] = parts
+            && matches!(*self, Self::Plain(..))
+        {
+            if parts.len() == 1 {
+                return self.poll_write(context, first);
+            }
+            let length: usize = parts.iter().map(|part| part.len()).sum();
+            if length <= JOINED_BYTES {
+                let mut joined = Vec::with_capacity(length);
+                parts.iter().for_each(|part| joined.extend_from_slice(part));
+                return self.poll_write(context, &joined);
+            }
+        }
         either!(self, inner => inner.poll_write_vectored(context, parts))
     }
 

@@ -52,7 +52,8 @@ pub(super) fn spawn(shared: &'static Shared, (stream, protocol): (Stream, Protoc
     let (io, caller) = (TokioIo::new(stream), Arc::new(caller));
     let watchdog = Watchdog { shared, protocol, caller: Arc::clone(&caller), opened_ms: now_ms(), closing_ms: None };
     let service = service_fn(move |request| {
-        let answering = answer(shared, Arc::clone(&caller), request);
+        // The future is large, and hyper would copy it several times.
+        let answering = Box::pin(answer(shared, Arc::clone(&caller), request));
         async move { Ok::<_, Infallible>(answering.await) }
     });
     match protocol {

@@ -100,7 +100,7 @@ fn labels_claim_a_delegated_name_and_a_rolling_stop_fails_no_request() -> Result
     lab.ctl_ok("h1", &["site", "disallow", "*.apps.test"])?;
     lab.ctl_ok("h1", &["proxy", "rm", "edge"])?;
     wait_for("the proxy to end", LIMIT, || proxy.pids().is_empty().then_some(()))?;
-    lab.ctl_ok("h1", &["proxy", "detach", "--netns", proxy.view.namespace()])?;
+    lab.ctl_ok("h1", &["endpoint", "rm", "overlay-proxy"])?;
     ["h1", "h2"].iter().for_each(|host| nothing_left(&overlay, host));
     Ok(())
 }

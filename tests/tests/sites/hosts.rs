@@ -96,7 +96,10 @@ fn proxy_reaches_only_its_instances_in_another_network_and_a_rule_can_stop_it() 
                 "{traced}"
             );
         }
-        lab.ctl_ok(host, &["policy", "add", &format!("reject tcp from any to service:{name}")])?;
+        edge.ctl(&format!(
+            "policy apply {}",
+            edge.write("rules", &format!("default members\nreject tcp from any to service:{name}"))?
+        ))?;
         let is_stopped = || edge.ask(&format!("GET {name}.test"), &[]).ok().filter(|it| it.status() >= 502);
         wait_for("the rule to stop the proxy", MAX_WAIT, is_stopped)?;
         edge.ctl(&format!("site rm {name}.test"))?;

@@ -42,7 +42,7 @@ const HEADERS: [&str; 5] = [
     "cookie: session=5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a",
 ];
 /// The processor time of a proxy in one measurement, in microseconds.
-const TURN_US: f64 = 300_000.0;
+const TURN_US: f64 = 400_000.0;
 
 struct Contender {
     name: &'static str,
@@ -103,7 +103,7 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
             })?,
         );
     }
-    let turns = if options.quick { 2 } else { options.rounds * 3 };
+    let turns = if options.quick { 2 } else { options.rounds * 5 };
     for (case, (name, ..)) in CASES.iter().enumerate() {
         let counts = all.iter().map(|it| Ok((TURN_US / it.load(case, 2000)?) as u32)).collect::<Result<Vec<_>>>()?;
         println!("{name}, {turns} turns");
@@ -193,8 +193,8 @@ impl Contender {
         let (_, is_secure, options) = CASES[case];
         let (scheme, port) = (if is_secure { "https" } else { "http" }, self.ports[usize::from(is_secure)]);
         let line = format!(
-            "taskset -c {FAR} h2load -n{count} --tls13-ciphers=TLS_AES_128_GCM_SHA256 {options} --connect-to=127.0.0.1:{port} \
-             {scheme}://{}/api/items",
+            "taskset -c {FAR} h2load -n{count} --tls13-ciphers=TLS_AES_128_GCM_SHA256 --groups=X25519:P-256 {options} \
+             --connect-to=127.0.0.1:{port} {scheme}://{}/api/items",
             self.site
         );
         let argv: Vec<&str> = line.split_whitespace().chain(HEADERS.iter().flat_map(|it| ["-H", it])).collect();
