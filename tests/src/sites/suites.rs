@@ -99,6 +99,7 @@ pub(super) fn cache(run: &Run) -> Result<Vec<Figure>> {
          http {{ access_log off; proxy_cache_path {directory}/cache keys_zone=all:8m; proxy_temp_path {directory}/temp;
             server {{ listen 8080; location / {{ proxy_pass http://{origin}:8000; proxy_http_version 1.1; proxy_cache all; proxy_cache_revalidate on; }} }} }}"
     ))?;
+    std::fs::create_dir_all(edge.lab().host("h1")?.path("/var/lib/nginx"))?;
     let nginx = edge.spawn(host, &["nginx", "-e", "stderr", "-p", ".", "-c", &config])?;
     wait_for("nginx", MAX_WAIT, || connect(&edge.outside, HOSTS[0], 8080).ok()).with_context(|| nginx.logged())?;
     let count = edge.write("count.mjs", COUNT_REQUIRED)?;
