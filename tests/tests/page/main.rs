@@ -104,6 +104,17 @@ fn services_of_both_hosts_are_shown_and_text_from_another_host_stays_text() {
     .unwrap();
 }
 
+#[test]
+fn sites_are_shown_with_their_faults() {
+    let Some(overlay) = overlay() else { return };
+    let lab = &overlay.lab;
+    lab.ctl_ok("h2", &["site", "add", "shop.example.com", "--to", "nothing"]).unwrap();
+    let browser = open(lab, "b9");
+    until(&browser, "#sites", &["shop.example.com", "nothing", "no proxy serves it"]);
+    assert_eq!(browser.complaints(), [""; 0]);
+    lab.ctl_ok("h2", &["site", "rm", "shop.example.com"]).unwrap();
+}
+
 /// Draws 19 copies of the real peer with long names, and 30 services, of which one has lost an instance and one all.
 const LARGE_CLUSTER: &str = "
     const many = (length, make) => Array.from({ length }, (_, index) => make(index));

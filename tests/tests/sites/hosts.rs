@@ -3,7 +3,8 @@
 use anyhow::Result;
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Container, wait_for};
-use overlay_tests::sites::{Backend, HOSTS, PUBLIC, connect};
+use overlay_tests::Overlay;
+use overlay_tests::sites::{Backend, Edge, HOSTS, PUBLIC, connect};
 
 use crate::own_edge;
 
@@ -96,13 +97,29 @@ fn proxy_reaches_only_its_instances_in_another_network_and_a_rule_can_stop_it() 
                 "{traced}"
             );
         }
-        edge.ctl(&format!(
-            "policy apply {}",
-            edge.write("rules", &format!("default members\nreject tcp from any to service:{name}"))?
-        ))?;
+        let rules = edge.write("rules", &format!("default members\nreject tcp from any to service:{name}"))?;
+        lab.ctl_ok(host, &["policy", "apply", "--local", &rules])?;
         let is_stopped = || edge.ask(&format!("GET {name}.test"), &[]).ok().filter(|it| it.status() >= 502);
         wait_for("the rule to stop the proxy", MAX_WAIT, is_stopped)?;
         edge.ctl(&format!("site rm {name}.test"))?;
     }
+    Ok(())
+}
+
+#[test]
+fn streams_of_relays_pass_the_proxy_at_port_443() -> Result<()> {
+    let Some(mut edge) = own_edge("sr") else { return Ok(()) };
+    let handshake = |edge: &Edge| {
+        let argv = ["openssl", "s_client", "-connect", "192.0.2.65:443", "-servername", "stream.overlay.internal"];
+        overlay_netns_harness::run_in(&edge.outside, &argv).ok()
+    };
+    assert_eq!(handshake(&edge), None);
+    let Overlay { cluster, lab, .. } = &mut edge.overlay;
+    cluster.extra.insert("h1".to_owned(), "[relay]\nlisten = '[::]:8443'\npublic_port = 443\n".to_owned());
+    cluster.write_config(lab, lab.host("h1")?)?;
+    lab.kill_daemon("h1")?;
+    lab.start_daemon("h1")?;
+    let (said, _) = wait_for("the daemon's certificate", MAX_WAIT, || handshake(&edge))?;
+    assert!(said.contains("BEGIN CERTIFICATE"), "{said}");
     Ok(())
 }
