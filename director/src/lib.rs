@@ -36,6 +36,6 @@ pub use node_policies::NodePolicies;
 pub use outputs::{Census, Event, Outputs, PolicyState, PolicyStatuses, PolicyTrial};
 pub use peer_table::PeerTable;
 pub use policy::{PolicyChange, Revision, describe_origin};
-pub use proxy_facts::{ProxyFacts, PublicProxy, address_user};
+pub use proxy_facts::{ProxyFacts, PublicProxy, address_user, policy_warnings};
 pub use routes::{foreign_address, move_path};
 pub use view::{Gateways, HostKind, View};

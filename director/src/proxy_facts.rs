@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use overlay_dataplane::policy::{CompiledPolicy, Warning};
 use overlay_wire::edge::Public;
 use overlay_wire::policy::{DefaultPolicy, PolicySet, Rule};
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,19 @@ pub struct PublicProxy {
 #[must_use]
 pub fn address_user(proxy: &str) -> String {
     format!("proxy {proxy}")
+}
+
+/// The name of the rules that are added for proxies.
+pub(crate) const RULE_NAME: &str = "proxy";
+
+/// The warnings about a policy in force. It is no fault if a rule of the user's decides before one that was added for a proxy.
+pub fn policy_warnings(policy: &CompiledPolicy) -> impl Iterator<Item = &Warning> {
+    let is_added =
+        |at: usize| policy.rules().get(at).is_some_and(|rule| rule.options.name.as_deref() == Some(RULE_NAME));
+    policy
+        .warnings()
+        .iter()
+        .filter(move |warning| !matches!(warning, Warning::Shadowed { rule, .. } if is_added(*rule)))
 }
 
 /// The policy with the proxies' rules after its own, so that any rule of the user's comes first. `default deny` gets none.

@@ -176,7 +176,9 @@ impl ConfigRequests {
             })
             .await?;
         let mut notes: Vec<String> =
-            self.packet_path.shared.snapshot.load().tables.policy.warnings().iter().map(ToString::to_string).collect();
+            overlay_director::policy_warnings(&self.packet_path.shared.snapshot.load().tables.policy)
+                .map(ToString::to_string)
+                .collect();
         if let Some(cluster) = self.policy_state.state.load().tracker.in_force().filter(|rules| rules.text.is_some()) {
             let note =
                 format!("it is kept and not in force: revision {} of the cluster's policy counts", cluster.revision);

@@ -121,7 +121,8 @@ impl MetricsPage {
         let [egress, ingress] = self.flow_history.audited();
         page.count(Metric::PolicyAudited, &["egress"], egress);
         page.count(Metric::PolicyAudited, &["ingress"], ingress);
-        let warnings = self.packet_path.shared.snapshot.load().tables.policy.warnings().len();
+        let warnings =
+            overlay_director::policy_warnings(&self.packet_path.shared.snapshot.load().tables.policy).count();
         page.count(Metric::PolicyWarnings, &[], warnings as u64);
     }
 

@@ -316,7 +316,7 @@ impl StatusReport {
                 },
             });
         }
-        for warning in self.packet_path.shared.snapshot.load().tables.policy.warnings() {
+        for warning in overlay_director::policy_warnings(&self.packet_path.shared.snapshot.load().tables.policy) {
             problems.push(Problem {
                 code: ProblemCode::PolicyRule.into(),
                 what: "a policy rule does not do what it seems to".to_owned(),

@@ -11,6 +11,7 @@ use overlay_wire::policy::Rule;
 
 use super::Surroundings;
 use super::proxies::Proxy;
+use crate::proxy_facts::RULE_NAME;
 
 /// How long a way stays open after its site has stopped using it, if the instance lasts as long.
 const LINGER_MS: u64 = 3_600_000;
@@ -83,5 +84,5 @@ impl Ways {
 
 /// The rule that lets a proxy reach a port.
 pub(super) fn rule(from: IpAddr, to: SocketAddr) -> Option<Rule> {
-    format!("allow tcp/{} from {from} to {} name proxy", to.port(), to.ip()).parse().ok()
+    format!("allow tcp/{} from {from} to {} name {RULE_NAME}", to.port(), to.ip()).parse().ok()
 }
