@@ -157,7 +157,7 @@ fn edge_addresses_are_shown_only_while_there_are_some() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
     let _logs = lab.logs_on_failure();
-    let browser = open(lab, "b9");
+    let browser = open(lab, "b5");
     let is_hidden = || browser.run("return document.getElementById('edge-section').hidden") == true;
     until(&browser, "#live", &["Live"]);
     assert!(is_hidden());
