@@ -13,8 +13,14 @@ use crate::packages::{self, Need};
 use crate::static_build::build_static;
 
 /// The sources of the image's files, and the tools that make it.
-const NEEDS: &[Need] =
-    &[("nft", "nftables"), ("ip", "iproute2"), ("iptables", "iptables"), ("netbase", "netbase"), ("strip", "binutils")];
+const NEEDS: &[Need] = &[
+    ("nft", "nftables"),
+    ("ip", "iproute2"),
+    ("iptables", "iptables"),
+    ("netbase", "netbase"),
+    ("strip", "binutils"),
+    ("ca-certificates", "ca-certificates"),
+];
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {

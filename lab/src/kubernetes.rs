@@ -2,7 +2,9 @@
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand, ValueEnum};
-use overlay_netns_harness::kubernetes::{API_HOST, Families, KubeProxy, Kubernetes, NAMESPACE, OUTSIDE_HOST, Spec};
+use overlay_netns_harness::kubernetes::{
+    API_HOST, Families, GatewaySuite, KubeProxy, Kubernetes, NAMESPACE, OUTSIDE_HOST, Spec,
+};
 use overlay_netns_harness::{Binaries, Profile};
 use overlay_packaging::image::build_programs;
 use std::process::{Command, ExitCode};
@@ -42,6 +44,14 @@ enum Action {
     },
     /// Build the image again, import it on every node, upgrade the chart and restart our pods.
     Load,
+    /// Run the conformance suite of the Gateway API in a cluster from `up --gateway`. Its Gateways and backends stay for the next run.
+    Conformance {
+        /// The names of the tests to run, such as HTTPRouteMatching; default all.
+        tests: Vec<String>,
+        /// Flags for the suite, after `--`.
+        #[arg(last = true)]
+        flags: Vec<String>,
+    },
     /// Pull the plug of a node. Its disk stays.
     Crash {
         /// The node.
@@ -71,6 +81,9 @@ struct UpOptions {
     /// Build nothing and install no network. The nodes stay NotReady until `load`, or until another plugin is installed.
     #[arg(long)]
     no_network: bool,
+    /// Switch the gateway on, with the CRDs of the Gateway API and a pool of addresses that the host api reaches.
+    #[arg(long, conflicts_with = "no_network")]
+    gateway: bool,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -94,6 +107,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
             open()?;
             load(&Kubernetes::open(name, build_programs(Profile::Dev)?)?)?;
         }
+        Action::Conformance { tests, flags } => return conformance(&open()?, tests, flags),
         Action::Crash { node } => open()?.node(node)?.crash()?,
         Action::Boot { node } => open()?.node(node)?.boot()?,
     }
@@ -114,7 +128,11 @@ fn up(name: &str, options: &UpOptions) -> Result<()> {
     let spec = Spec { nodes: options.nodes, control_planes: options.control_planes, families, kube_proxy };
     let cluster = Kubernetes::create(name, spec, binaries)?;
     println!("{:.0?}: Kubernetes is running and the nodes are registered", start.elapsed());
-    let installed = if options.no_network { Ok(()) } else { install(&cluster) };
+    let installed = match options {
+        UpOptions { no_network: true, .. } => Ok(()),
+        UpOptions { gateway: true, .. } => cluster.install_with_gateway(1),
+        _ => install(&cluster),
+    };
     let command =
         if name == "kube" { "cargo lab kubernetes".to_owned() } else { format!("cargo lab kubernetes --name {name}") };
     // A cluster whose network does not come up is kept too, so that the reason can be found.
@@ -139,6 +157,14 @@ fn load(cluster: &Kubernetes) -> Result<()> {
     cluster.wait_ready()?;
     println!("the new image is running on all nodes");
     Ok(())
+}
+
+fn conformance(cluster: &Kubernetes, tests: &[String], flags: &[String]) -> Result<ExitCode> {
+    let suite = GatewaySuite::provide()?;
+    suite.load_images(cluster)?;
+    let mut command = suite.command(cluster, &Vec::from_iter(tests.iter().map(String::as_str)))?;
+    let status = command.arg("-cleanup-base-resources=false").args(flags).status()?;
+    Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn exec(cluster: &Kubernetes, host: &str, words: &[String]) -> Result<ExitCode> {

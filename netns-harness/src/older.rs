@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_packaging::binaries::{Binaries, cargo, target_directory, workspace};
-use overlay_packaging::image::program_names;
+use overlay_packaging::image::older_program_names;
 use overlay_packaging::process::run;
 use std::fs;
 use std::path::Path;
@@ -21,7 +21,7 @@ pub fn build_image_programs(revision: &str) -> Result<Binaries> {
     if let Some(directory) = std::env::var_os("OVERLAY_OLDER_BIN_DIR") {
         return Ok(Binaries::at(directory.into()));
     }
-    let programs = program_names().into_iter().flat_map(|program| ["--bin", program]);
+    let programs = older_program_names().flat_map(|program| ["--bin", program]);
     build_targets(revision, &programs.chain(["--workspace"]).collect::<Vec<_>>(), "overlay-kubernetes")
 }
 

@@ -26,7 +26,7 @@ pub struct Download {
 }
 
 /// Every download of the system tests. Those that may install Debian packages come first.
-pub const DOWNLOADS: [Download; 14] = [
+pub const DOWNLOADS: [Download; 15] = [
     Download {
         name: "a kernel for qemu",
         users: &["interop_kernel", "interop_wireguard"],
@@ -47,6 +47,11 @@ pub const DOWNLOADS: [Download; 14] = [
     },
     Download { name: "Python clients", users: &["discovery"], fetch: || py_consul().and(py_eureka()).map(drop) },
     Download { name: "gRPC", users: &["sites"], fetch: || grpc().map(drop) },
+    Download {
+        name: "the Gateway API",
+        users: &["kubernetes"],
+        fetch: || kubernetes::Channel::Standard.crds().map(drop),
+    },
     Download { name: "Nomad", users: &["discovery"], fetch: || nomad().map(drop) },
     Download { name: "Consul", users: &["discovery"], fetch: || consul().map(drop) },
     Download { name: "Pebble", users: &["sites", "guides"], fetch: || pebble().map(drop) },

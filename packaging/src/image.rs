@@ -3,6 +3,7 @@
 //! An image is written in the format of `docker save`, which `ctr`, `podman` and `docker` all load under the name inside it.
 //! The same files give the same bytes: names are sorted, and owners, modes and times are fixed.
 
+mod authorities;
 mod licences;
 mod second_nft;
 mod system;
@@ -26,32 +27,41 @@ use crate::process::run;
 pub const OVERLAYD_IMAGE: &str = concat!("localhost/overlayd:", env!("CARGO_PKG_VERSION"));
 
 /// The crates whose programs are in the image.
-const CRATES: [&str; 4] = ["overlay-daemon", "overlay-cli", "overlay-kubernetes", "overlay-plugins"];
+const CRATES: [&str; 5] = ["overlay-daemon", "overlay-cli", "overlay-kubernetes", "overlay-plugins", "overlay-proxy"];
 
 /// The time of every file, and of the image itself.
 const CREATED: &str = "2024-01-01T00:00:00Z";
 /// Our programs: the name that cargo builds, and the name in the image.
-const PROGRAMS: [(&str, &str); 4] = [
+const PROGRAMS: [(&str, &str); 5] = [
     ("overlayd", "overlayd"),
     ("overlayctl", "overlayctl"),
     ("overlay-kubernetes", "overlay-kubernetes"),
     (STATIC_PLUGIN, "overlay-cni"),
+    ("overlay-proxy", "overlay-proxy"),
 ];
+/// The programs in the images of releases that had no proxy.
+const OLDER_PROGRAMS: &[(&str, &str)] = PROGRAMS.split_at(4).0;
 /// The CNI plugin that needs no library on the node.
 const STATIC_PLUGIN: &str = "overlay-cni-static";
 /// Where the image has its licence texts.
 const DOCUMENTS: &str = "usr/share/doc";
 /// The code that decides what is in the image. A change to it makes earlier archives stale.
-const RECIPE: [&str; 4] = [
+const RECIPE: [&str; 5] = [
     include_str!("image.rs"),
+    include_str!("image/authorities.rs"),
     include_str!("image/second_nft.rs"),
     include_str!("image/system.rs"),
     include_str!("image/licences.rs"),
 ];
 
 /// The names under which cargo builds the programs of overlayd's image.
-pub fn program_names() -> [&'static str; 4] {
+pub fn program_names() -> [&'static str; 5] {
     PROGRAMS.map(|(built, _)| built)
+}
+
+/// Like [`program_names`], for [`older_image`].
+pub fn older_program_names() -> impl Iterator<Item = &'static str> {
+    OLDER_PROGRAMS.iter().map(|(built, _)| *built)
 }
 
 /// Builds the programs of overlayd's image. `OVERLAY_BIN_DIR` names ready ones instead.
@@ -68,13 +78,25 @@ pub fn build_programs(profile: Profile) -> Result<Binaries> {
 /// # Errors
 /// When a program is missing, the plugin is not static, or the machine lacks a Debian package that the image copies from.
 pub fn overlayd_image(binaries: &Binaries, name: &str, archive: &Path) -> Result<()> {
+    image_of(binaries, &PROGRAMS, name, archive)
+}
+
+/// Like [`overlayd_image`], from the programs of a release that had no proxy.
+///
+/// # Errors
+/// As for [`overlayd_image`].
+pub fn older_image(binaries: &Binaries, name: &str, archive: &Path) -> Result<()> {
+    image_of(binaries, OLDER_PROGRAMS, name, archive)
+}
+
+fn image_of(binaries: &Binaries, wanted: &[(&str, &str)], name: &str, archive: &Path) -> Result<()> {
     check_name(name)?;
-    let programs = programs(binaries)?;
+    let programs = programs(binaries, wanted)?;
     let directory = parent(archive)?;
     let lock = File::open(&directory)?;
     lock.lock()?;
     let system = system::Files::find(&programs)?;
-    let inputs = fingerprint(name, programs.iter().chain(&system.sources()?))?;
+    let inputs = fingerprint(name, programs.iter().chain(&system.sources()?).chain([&authorities::SOURCE.into()]))?;
     let stamp = directory.join(format!(".{}.inputs", archive.file_name().unwrap_or_default().display()));
     let state = || fingerprint(&inputs, [&archive.to_owned()]);
     if state().is_ok_and(|state| fs::read_to_string(&stamp).is_ok_and(|saved| saved == state)) {
@@ -99,7 +121,7 @@ pub fn overlayd_image(binaries: &Binaries, name: &str, archive: &Path) -> Result
 /// When a program is missing or not static, or the packages cannot be fetched.
 pub fn foreign_image(binaries: &Binaries, architecture: Architecture, name: &str, archive: &Path) -> Result<()> {
     check_name(name)?;
-    let programs = programs(binaries)?;
+    let programs = programs(binaries, &PROGRAMS)?;
     for program in &programs {
         ensure!(needed_libraries(program)?.is_empty(), "{} is not static", program.display());
     }
@@ -108,9 +130,9 @@ pub fn foreign_image(binaries: &Binaries, architecture: Architecture, name: &str
     pack(tree.path(), name, architecture, json!({ "Cmd": ["/usr/bin/overlayd"] }), archive)
 }
 
-fn programs(binaries: &Binaries) -> Result<[PathBuf; 4]> {
-    let programs = PROGRAMS.map(|(built, _)| PathBuf::from(binaries.path(built)));
-    for (path, (built, _)) in programs.iter().zip(PROGRAMS) {
+fn programs(binaries: &Binaries, wanted: &[(&str, &str)]) -> Result<Vec<PathBuf>> {
+    let programs: Vec<PathBuf> = wanted.iter().map(|(built, _)| binaries.path(built).into()).collect();
+    for (path, (built, _)) in programs.iter().zip(wanted) {
         ensure!(path.is_file(), "{} is missing; `cargo build --workspace --bin {built}` builds it", path.display());
     }
     Ok(programs)
@@ -189,6 +211,7 @@ fn fill(tree: &Path, programs: &[PathBuf], system: &system::Files, architecture:
     }
     system.copy_to(tree)?;
     second_nft::add(tree, system, architecture)?;
+    authorities::add(tree).context("the image needs the package ca-certificates")?;
     symlink("../run", tree.join("var/run"))?;
     fs::write(tree.join("etc/passwd"), "root:x:0:0:root:/:/usr/sbin/nologin\n")?;
     fs::write(tree.join("etc/group"), "root:x:0:\n")?;

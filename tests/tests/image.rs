@@ -54,6 +54,8 @@ fn ctr_podman_and_docker_load_the_image_and_its_programs_run() {
     let inside =
         |line: &str| run(&format!("docker run --rm --network none --cap-add NET_ADMIN {OVERLAYD_IMAGE} {line}"));
     assert!(inside("overlay-kubernetes --version").unwrap().contains(env!("CARGO_PKG_VERSION")));
+    let unprivileged = format!("docker run --rm --network none --user 65532 {OVERLAYD_IMAGE} overlay-proxy --version");
+    assert!(run(&unprivileged).unwrap().contains(env!("CARGO_PKG_VERSION")));
     inside("nft add table inet t; add chain inet t c; add rule inet t c meta l4proto gre accept").unwrap();
     inside("iptables -A FORWARD -m comment --comment overlayd -j ACCEPT").unwrap();
     assert!(inside("ip link show lo").unwrap().contains("LOOPBACK"));

@@ -59,6 +59,7 @@ const CLOSEST: &[(&str, &str)] = &[
     ),
     ("docs/results/", ""),
     ("examples/", "config/examples tests/guides"),
+    ("examples/kubernetes/", "tests/guides tests/kubernetes"),
     ("formats/", "tests/coexistence tests/policy_model"),
     ("forwarder/", "tests/connectivity tests/encapsulator tests/workers"),
     ("forwarder/src/device/", "tests/offloads"),
@@ -104,6 +105,7 @@ const CLOSEST: &[(&str, &str)] = &[
     ("tests/src/services/", "tests/services_figures"),
     ("tests/src/sites/", "tests/sites"),
     ("tests/src/sim/", "tests/sim"),
+    ("tests/upstream-gateway/", "tests/kubernetes"),
     ("wire/", "tests/connectivity tests/bit_exact tests/upgrade"),
 ];
 

@@ -7,6 +7,7 @@
 mod api;
 mod control_plane;
 mod flannel;
+mod gateway;
 mod host;
 mod images;
 mod kubeadm;
@@ -17,7 +18,7 @@ mod spec;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_packaging::binaries::{Binaries, workspace};
-use overlay_packaging::image::{OVERLAYD_IMAGE, overlayd_image};
+use overlay_packaging::image::{OVERLAYD_IMAGE, older_image, overlayd_image};
 use overlay_packaging::process::feed;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -35,6 +36,7 @@ use crate::state::PREFIX;
 use crate::wait::wait_slowly;
 pub use api::{Api, is_ready};
 pub use control_plane::ControlPlane;
+pub use gateway::{Channel, GATEWAY_CLIENT, GatewaySuite};
 pub use host::Host;
 pub use images::{TOOLS_IMAGE, coredns_program, who_program};
 pub use node::Node;
@@ -141,14 +143,15 @@ impl Kubernetes {
 
     /// Builds our image from the lab's programs and imports it on every node.
     pub fn load_image(&self) -> Result<()> {
-        self.load_image_of(&self.lab.binaries, OVERLAYD_IMAGE)
+        let archive = image_archive(&self.lab.binaries)?;
+        overlayd_image(&self.lab.binaries, OVERLAYD_IMAGE, &archive)?;
+        self.on_all_nodes(|node| node.import(&archive))
     }
 
-    /// Like [`Kubernetes::load_image`], with other programs and another name.
-    pub fn load_image_of(&self, programs: &Binaries, name: &str) -> Result<()> {
-        // Beside the programs, where the next cluster finds it unless they have changed.
-        let archive = std::path::absolute(programs.path("overlayd-image.tar"))?;
-        overlayd_image(programs, name, &archive)?;
+    /// Like [`Kubernetes::load_image`], with the programs of an older release and another name.
+    pub fn load_older_image(&self, programs: &Binaries, name: &str) -> Result<()> {
+        let archive = image_archive(programs)?;
+        older_image(programs, name, &archive)?;
         self.on_all_nodes(|node| node.import(&archive))
     }
 
@@ -300,4 +303,9 @@ impl Kubernetes {
                 .try_for_each(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
         })
     }
+}
+
+/// The archive lies beside its programs, where the next cluster finds it unless they have changed.
+fn image_archive(programs: &Binaries) -> Result<PathBuf> {
+    Ok(std::path::absolute(programs.path("overlayd-image.tar"))?)
 }

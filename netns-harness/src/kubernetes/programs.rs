@@ -20,9 +20,10 @@ const RUNC: &str = "1.4.1";
 pub const REFERENCE_PLUGINS: &str = "/usr/lib/cni";
 
 /// Programs with their Debian packages. A package is named twice where no program tells that it is there.
-const DEBIAN: [(&str, &str); 10] = [
+const DEBIAN: [(&str, &str); 11] = [
     ("strip", "binutils"),
     ("netbase", "netbase"),
+    ("ca-certificates", "ca-certificates"),
     ("ip", "iproute2"),
     ("nft", "nftables"),
     ("iptables", "iptables"),

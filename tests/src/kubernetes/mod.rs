@@ -11,6 +11,7 @@ pub mod failures;
 pub mod fixture;
 mod flannel;
 mod footprint;
+pub mod gateway;
 pub mod guide;
 pub mod load;
 pub mod objects;
@@ -63,6 +64,11 @@ pub const ROWS: &[Row] = &[
         name: "upstream-cluster-policy",
         about: "the conformance suite of ClusterNetworkPolicy passes",
         run: upstream::cluster_policy::run,
+    },
+    Row {
+        name: "gateway-conformance",
+        about: "the conformance suite of the Gateway API passes",
+        run: upstream::gateway::run,
     },
     Row { name: "flannel", about: "a cluster moves over from flannel by the guide, under traffic", run: flannel::run },
     Row {

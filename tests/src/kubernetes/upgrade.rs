@@ -111,7 +111,7 @@ pub(super) fn run_adoption(run: &Run) -> Result<Vec<Figure>> {
 fn older_cluster(run: &Run, spec: Spec, edit: impl FnOnce(String) -> String) -> Result<Fixture> {
     let programs = older::build_image_programs(OLDER_CLUSTER)?;
     let cluster = Kubernetes::create(&lab_name("kupgrade"), spec, run.binaries.clone())?;
-    cluster.load_image_of(&programs, OLDER_IMAGE)?;
+    cluster.load_older_image(&programs, OLDER_IMAGE)?;
     cluster.load_image()?;
     let manifest = older::file(OLDER_CLUSTER, "dist/kubernetes/overlayd.yaml")?;
     cluster.apply(&edit(manifest.replace("localhost/overlayd:0.1.0", OLDER_IMAGE)))?;

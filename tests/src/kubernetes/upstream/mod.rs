@@ -5,6 +5,7 @@
 
 mod build;
 pub(super) mod cluster_policy;
+pub(super) mod gateway;
 mod specs;
 
 use anyhow::{Context as _, Result, ensure};
