@@ -107,6 +107,7 @@ pub(crate) const KUBERNETES: Set = Set {
         "policy-starts",
         "upstream-policy",
         "upstream-cluster-policy",
+        "gateway",
         "gateway-conformance",
         "flannel",
         "other-clusters",

@@ -2,6 +2,7 @@
 //!
 //! It answers HTTP on the TCP port and any datagram on the UDP port with `POD NODE sees ADDRESS`; `NODE` comes from the
 //! environment. A datagram that starts with `!` is printed instead of answered. `/bytes/N` is answered with N bytes.
+//! A path that starts with `/echo` is answered with the head of its request.
 //! `/healthz` fails while the file `/sick` exists. Connections are kept open until the file `/closing` exists.
 //!
 //! Before anything else it sends the datagram `POD NODE 0` to each address. Ten more follow within a second, numbered 1 to 10.
@@ -85,8 +86,10 @@ fn answer_requests(mut stream: &TcpStream) -> io::Result<()> {
     let mut lines = BufReader::new(stream).lines();
     while let Some(request) = lines.next().transpose()? {
         let mut closes = request.ends_with("HTTP/1.0") || Path::new("/closing").exists();
+        let mut received = format!("{request}\n");
         while let Some(header) = lines.next().transpose()?.filter(|header| !header.is_empty()) {
             closes |= header.eq_ignore_ascii_case("connection: close");
+            received.extend([&header, "\n"]);
         }
         let path = request.split(' ').nth(1).unwrap_or_default();
         let status = if path == "/healthz" && Path::new("/sick").exists() { "500 Sick" } else { "200 OK" };
@@ -100,7 +103,7 @@ fn answer_requests(mut stream: &TcpStream) -> io::Result<()> {
                 left -= stream.write(&chunk[..left.min(chunk.len())])?;
             }
         } else {
-            let body = answer(stream.peer_addr()?);
+            let body = if path.starts_with("/echo") { received } else { answer(stream.peer_addr()?) };
             stream.write_all((head(body.len()) + &body).as_bytes())?;
         }
         if closes {

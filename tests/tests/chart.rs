@@ -72,6 +72,8 @@ fn values_reach_the_manifest() {
         ),
         (json!({ "metrics": { "podMonitor": { "enabled": true }, "address": "::" } }), "[::]:9821", "PrometheusRule"),
         (json!({ "metrics": { "alerts": { "enabled": true } } }), "{{ $labels.pool }}", "PodMonitor"),
+        (json!({}), "name: overlay-issuer", "app: overlay-gateway"),
+        (json!({ "gateway": { "enabled": true } }), "routepolicies.overlay.internal", "PodMonitor"),
     ] {
         let Some(manifest) = render(&values).map(Result::unwrap) else { return };
         assert!(manifest.contains(present) && !manifest.contains(absent), "{values}:\n{manifest}");
@@ -88,6 +90,7 @@ fn schema_refuses_mistakes_and_names_them() {
         (json!({ "cni": { "binDir": "bin }, x: {" } }), "binDir"),
         (json!({ "apiServer": "192.0.2.1:6443" }), "apiServer"),
         (json!({ "metrics": { "port": ":9821" } }), "port"),
+        (json!({ "gateway": { "replicas": "two" } }), "replicas"),
     ] {
         let Some(complaint) = render(&values).map(Result::unwrap_err) else { return };
         assert!(complaint.contains("schema") && complaint.contains(named), "{values}: {complaint}");

@@ -82,6 +82,14 @@ impl Connection {
         Answer::parse(&body)
     }
 
+    /// Sends one request for a host name, and returns the status of its answer.
+    pub fn status(&mut self, host: &str, path: &str) -> Result<u16> {
+        self.stream.get_mut().write_all(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes())?;
+        let (status, length) = self.read_head()?;
+        io::copy(&mut (&mut self.stream).take(length), &mut io::sink())?;
+        Ok(status)
+    }
+
     /// Fetches this many bytes, and returns their rate in Mbit/s.
     pub fn download(&mut self, bytes: u64) -> Result<f64> {
         let start = Instant::now();
@@ -113,14 +121,21 @@ impl Connection {
             self.stream.get_ref().set_read_timeout(Some(timeout()))?;
         }
         self.send(path)?;
-        let mut length = 0;
+        Ok(self.read_head()?.1)
+    }
+
+    /// Reads the head of an answer, and returns its status and the length of its body.
+    fn read_head(&mut self) -> Result<(u16, u64)> {
+        let (mut status, mut length) = (0, 0);
         loop {
             let mut line = String::new();
             ensure!(self.stream.read_line(&mut line).context("waiting for an answer")? > 0, "the server closed");
-            match line.trim_end().split_once(": ") {
-                Some(("Content-Length", value)) => length = value.parse()?,
-                Some(("Connection", value)) => self.is_closing = value == "close",
-                None if line == "\r\n" => return Ok(length),
+            line.make_ascii_lowercase();
+            match line.trim_end().split_once(' ') {
+                Some(("http/1.0" | "http/1.1", rest)) => status = rest.get(..3).unwrap_or(rest).parse()?,
+                Some(("content-length:", value)) => length = value.parse()?,
+                Some(("connection:", value)) => self.is_closing = value == "close",
+                None if line == "\r\n" => return Ok((status, length)),
                 _ => {}
             }
         }

@@ -65,6 +65,7 @@ pub const ROWS: &[Row] = &[
         about: "the conformance suite of ClusterNetworkPolicy passes",
         run: upstream::cluster_policy::run,
     },
+    Row { name: "gateway", about: "routes are soon served, and no change costs a request", run: gateway::figures::run },
     Row {
         name: "gateway-conformance",
         about: "the conformance suite of the Gateway API passes",

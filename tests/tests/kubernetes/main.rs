@@ -17,6 +17,7 @@ mod step4_policy_try;
 mod step4_policy_ways;
 mod step4_sctp;
 mod step5_edge;
+mod step5_gateway;
 mod step5_outside;
 mod step5_with_kube_proxy;
 mod step6_faults;
