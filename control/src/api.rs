@@ -11,6 +11,7 @@ mod edge;
 mod endpoint;
 mod engine;
 mod error;
+mod gateway;
 mod kubernetes;
 mod limit;
 mod membership;
@@ -20,6 +21,7 @@ mod networks;
 mod policy;
 mod proxy;
 mod request;
+mod request_log;
 mod request_table;
 mod secret;
 mod service;
@@ -44,6 +46,9 @@ pub use endpoint::{
 };
 pub use engine::{EngineReport, Omission, StoppedContainer};
 pub use error::{ApiError, Problem};
+pub use gateway::{
+    GATEWAY_CONTROLLER, GatewayHello, GatewayNews, GatewayUpdate, GatewayWay, MAX_NEWS_BYTES, MAX_UPDATE_BYTES,
+};
 pub use kubernetes::{
     Handler, IssuerFigures, KubeProxy, KubeProxyMode, KubernetesRequest, KubernetesStatus, NetworkPolicyStatus,
     ProgramFigures, ServiceTraffic,
@@ -72,6 +77,7 @@ pub use proxy::{
     ProxyRun, ProxyState, ProxyTables, RequestLine, STREAM_NAME, SiteFigure, SiteText, WAIT_BOUNDS_MS, pool_key,
 };
 pub use request::{Answer, ConfigText, EncapsulationSetting, Request, Response};
+pub use request_log::RequestLog;
 pub use request_table::Row;
 pub use secret::SecretText;
 pub use service::{

@@ -136,7 +136,8 @@ fn malformed(field: &str, text: &str, expected: &str) -> String {
     format!("{:?} in spec.{field} is not {expected}", printable(text, QUOTED_BYTES))
 }
 
-fn selector(value: &Value) -> serde_json::Result<Option<LabelSelector>> {
+/// Reads a label selector; `None` if there is none.
+pub(crate) fn selector(value: &Value) -> serde_json::Result<Option<LabelSelector>> {
     let Some(given) = Option::<SelectorObject>::deserialize(value)? else { return Ok(None) };
     let labels = given.match_labels.into_iter().flatten();
     let mut all: Vec<_> =

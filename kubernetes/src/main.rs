@@ -11,6 +11,7 @@ mod api;
 mod daemon;
 mod edge;
 mod events;
+mod gateway;
 mod issuer;
 mod join;
 mod logging;
@@ -46,6 +47,8 @@ enum Command {
     Agent,
     /// Admit nodes to the overlay and give load balancers their addresses. One runs in each cluster.
     Issuer,
+    /// Run proxies for Gateways and Ingresses, and send them their routes. One runs in each cluster that asks for it.
+    Gateway,
     /// Copy the CNI plugin to the node and find the API server's address.
     Install,
     /// Find the API server's address in the kubelet's configuration.
@@ -80,7 +83,7 @@ fn run_until_stopped(command: Command) -> anyhow::Result<()> {
             _ = interrupt.recv() => {}
         }
         match command {
-            Command::Agent | Command::Issuer => Ok(()),
+            Command::Agent | Command::Issuer | Command::Gateway => Ok(()),
             _ => Err(anyhow::anyhow!("stopped by a signal before it had finished")),
         }
     });
@@ -94,6 +97,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Agent => Ok(agent::run(Settings::from_environment()?).await?),
 
         Command::Issuer => issuer::run(Settings::from_environment()?).await,
+        Command::Gateway => gateway::run(Settings::from_environment()?).await,
 
         Command::Install => blocking(node_files::install).await,
         Command::FindApiServer => blocking(node_files::find_api_server).await,

@@ -9,7 +9,7 @@ use overlay_control::api::{Problem, ProxyState};
 use parking_lot::Mutex;
 
 /// The most problems of one part.
-const MAX_SHOWN: usize = 10;
+pub(crate) const MAX_SHOWN: usize = 10;
 
 #[derive(Debug, Default)]
 pub(crate) struct Board {

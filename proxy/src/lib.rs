@@ -1,7 +1,7 @@
 //! The HTTP gateway: it ends TLS, routes requests by their site's rules, and balances them over the instances of services.
 //!
 //! It has no capabilities, and calls instances from a network namespace of its own, like a container. It gets its tables from overlayd over
-//! the control socket. A change swaps them whole and touches no connection. `overlay-routes` makes the decisions.
+//! the control socket, or in Kubernetes from the controller of the Gateways. A change swaps them whole and touches no connection. `overlay-routes` makes the decisions.
 
 #![forbid(unsafe_code)]
 
@@ -11,6 +11,7 @@ mod clients;
 mod clock;
 mod digest;
 mod filters;
+mod gateway;
 mod link;
 mod observe;
 mod process;

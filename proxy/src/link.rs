@@ -126,9 +126,8 @@ impl Follower {
 
     fn apply(&mut self, told: ProxyTables) {
         let tables = self.compiler.compile(told, &self.shared.tables.load(), now_ms());
-        self.shared.cache.resize(usize::try_from(tables.settings.cache_size.0).unwrap_or(usize::MAX));
         let is_tapped = tables.is_tapped;
-        self.shared.tables.store(Arc::new(tables));
+        self.shared.put_in_force(Arc::new(tables));
         if is_tapped {
             self.shared.board.wake();
         }

@@ -1,6 +1,7 @@
 //! The parts that all connections share. They last as long as the process.
 
 use std::hash::RandomState;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8};
 
@@ -74,6 +75,11 @@ impl Shared {
             stage_number: AtomicU8::new(Stage::Starting as u8),
             has_successor: AtomicBool::new(false),
         })
+    }
+
+    pub(crate) fn put_in_force(&self, tables: Arc<Tables>) {
+        self.cache.resize(usize::try_from(tables.settings.cache_size.0).unwrap_or(usize::MAX));
+        self.tables.store(tables);
     }
 
     /// Moves on to a stage, unless the process is past it.

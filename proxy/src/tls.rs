@@ -1,12 +1,18 @@
 //! The TLS settings towards clients and towards servers.
 
+mod verifiers;
+
 use std::sync::{Arc, LazyLock};
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
+use overlay_routes::gateway::{BackendTls, Trust, authorities};
 use overlay_routes::values::Certificates;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
-use tokio_rustls::rustls::pki_types::CertificateDer;
-use tokio_rustls::rustls::server::{NoServerSessionStorage, ResolvesServerCertUsingSni, WebPkiClientVerifier};
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::server::{
+    NoServerSessionStorage, ResolvesServerCertUsingSni, WantsServerCert, WebPkiClientVerifier,
+};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{ClientConfig, ConfigBuilder, RootCertStore, ServerConfig, WantsVerifier};
 
@@ -51,13 +57,24 @@ pub(crate) fn for_clients(client_ca: Option<&Certificates>) -> Result<ServerConf
             server_builder().with_client_cert_verifier(verifier)
         }
     };
-    let mut config = builder.with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new()));
-    config.alpn_protocols = vec![HTTP2.to_vec(), HTTP1.to_vec(), b"http/1.0".to_vec()];
-    config.session_storage = Arc::new(NoServerSessionStorage {});
+    let mut config = finish(builder);
     if client_ca.is_none() {
         config.ticketer = ring::Ticketer::new()?;
     }
     Ok(config)
+}
+
+/// The settings for asking clients for a certificate, and serving them whatever they show.
+pub(crate) fn for_any_client(client_ca: &Certificates) -> Result<ServerConfig> {
+    let verifier = Arc::new(verifiers::AnyClient(roots(client_ca)?.subjects()));
+    Ok(finish(server_builder().with_client_cert_verifier(verifier)))
+}
+
+fn finish(builder: ConfigBuilder<ServerConfig, WantsServerCert>) -> ServerConfig {
+    let mut config = builder.with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new()));
+    config.alpn_protocols = vec![HTTP2.to_vec(), HTTP1.to_vec(), b"http/1.0".to_vec()];
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config
 }
 
 /// Such settings, for one connection with this certificate.
@@ -71,6 +88,28 @@ pub(crate) fn showing(base: &ServerConfig, key: Arc<CertifiedKey>) -> ServerConf
 pub(crate) fn for_servers(ca: Option<&Certificates>, protocol: &[u8]) -> Result<Arc<ClientConfig>> {
     let roots = ca.map_or_else(|| Ok(Arc::clone(&SYSTEM_ROOTS)), roots)?;
     let mut config = client_builder().with_root_certificates(roots).with_no_client_auth();
+    config.alpn_protocols = vec![protocol.to_vec()];
+    Ok(Arc::new(config))
+}
+
+/// The settings for calling a Service of Kubernetes.
+pub(crate) fn for_backend(wanted: &BackendTls, protocol: &[u8]) -> Result<Arc<ClientConfig>> {
+    let roots = match &wanted.trust {
+        Trust::System => Some(Arc::clone(&SYSTEM_ROOTS)),
+        Trust::Given(pem) => Some(roots(&authorities(pem).map_err(|why| anyhow!(why))?)?),
+        Trust::Anybody => None,
+    };
+    let verifier = Arc::new(verifiers::OneOfNames { roots, names: wanted.names.clone() });
+    let builder = client_builder().dangerous().with_custom_certificate_verifier(verifier);
+    let mut config = match &wanted.client {
+        None => builder.with_no_client_auth(),
+        Some(own) => {
+            let chain = CertificateDer::pem_slice_iter(own.chain.as_bytes()).collect::<Result<_, _>>();
+            let pair = chain.ok().zip(PrivateKeyDer::from_pem_slice(own.key.as_bytes()).ok());
+            let (chain, key) = pair.ok_or_else(|| anyhow!("{} is not valid PEM", own.origin))?;
+            builder.with_client_auth_cert(chain, key)?
+        }
+    };
     config.alpn_protocols = vec![protocol.to_vec()];
     Ok(Arc::new(config))
 }

@@ -13,6 +13,8 @@ pub const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 pub const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 /// The host that the client asked for.
 pub const HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+/// The client's address alone, as nginx sends it.
+pub const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 /// The user whose password was checked.
 pub const USER: HeaderName = HeaderName::from_static("x-forwarded-user");
 /// The client's certificate (RFC 9440).

@@ -8,9 +8,12 @@
 
 pub mod balance;
 pub mod cache;
+pub mod claims;
 pub mod cors;
 pub mod file;
 pub mod forwarded;
+pub mod gateway;
+pub mod ingress;
 pub mod jwt;
 pub mod limit;
 #[cfg(test)]

@@ -29,13 +29,24 @@ pub struct Index {
     rest: Vec<usize>,
 }
 
+/// The precedence among the rules of a site that have a regular expression.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RegexOrder {
+    /// Methods, headers and query parameters count first.
+    #[default]
+    Ranked,
+    /// The first that matches wins, as in nginx.
+    Written,
+}
+
 fn rank(rule: &Rule) -> [usize; 5] {
     let kind = usize::from(rule.exact.is_some()) * 2 + usize::from(rule.regex.is_some());
     [kind, rule.prefix().len(), usize::from(!rule.method.is_empty()), rule.header.len(), rule.query.len()]
 }
 
 impl Index {
-    pub(crate) fn new(rules: &[Rule]) -> Self {
+    pub(crate) fn new(rules: &[Rule], regex_order: RegexOrder) -> Self {
         let (mut index, mut order) = (Self::default(), rules.iter().enumerate().collect::<Vec<_>>());
         order.sort_by_key(|(_, rule)| Reverse(rank(rule)));
         for (at, rule) in order {
@@ -47,6 +58,9 @@ impl Index {
                 (.., prefix) => index.prefixes.entry(prefix.into()).or_default(),
             };
             list.push(at);
+        }
+        if regex_order == RegexOrder::Written {
+            index.regex.sort_unstable();
         }
         index
     }
@@ -184,7 +198,8 @@ mod tests {
             { "regex": "/api/v[0-9]/x.*" },
             { "exact": "/api/v2/x" },
         ]));
-        let find = |line, fields: &[_]| Index::new(&rules).find(&rules, &head(line, fields)).unwrap();
+        let find =
+            |line, fields: &[_]| Index::new(&rules, RegexOrder::Ranked).find(&rules, &head(line, fields)).unwrap();
         let canary = [("x-canary", "1")];
         assert_eq!([find("GET /apiary", &[]), find("GET /api", &[]), find("GET /api/?%76=a+b&v=c", &[])], [0, 1, 2]);
         assert_eq!(
@@ -199,7 +214,7 @@ mod tests {
     #[test]
     fn path_that_a_server_could_read_as_another_rules_is_refused() {
         let rules = rules(json!([{}, { "path": "/admin/users" }, { "path": "/a@b" }]));
-        let find = |path: &str| Index::new(&rules).find(&rules, &head(&format!("GET {path}"), &[]));
+        let find = |path: &str| Index::new(&rules, RegexOrder::Ranked).find(&rules, &head(&format!("GET {path}"), &[]));
         for bad in ["/admin%2Fusers", "/admin;x/users", "/admin/users;x", "/%2Fadmin/users", "/admin%5Cusers", "/a%40b"]
         {
             assert_eq!(find(bad), Err(Reason::BadPath), "{bad}");
@@ -219,7 +234,7 @@ mod tests {
             };
             let (rules, head) = (rules(written.iter().map(rule).collect()), head(&format!("GET {path}"), &[]));
             let matching = (0..rules.len()).filter(|at| fits_path(&rules[*at], &path) && miss(&rules[*at], &head).is_none());
-            prop_assert_eq!(Index::new(&rules).find(&rules, &head).ok(), matching.min_by_key(|at| Reverse(rank(&rules[*at]))));
+            prop_assert_eq!(Index::new(&rules, RegexOrder::Ranked).find(&rules, &head).ok(), matching.min_by_key(|at| Reverse(rank(&rules[*at]))));
         }
     }
 }

@@ -88,10 +88,13 @@ impl<T> Names<T> {
     /// The value with the most specific name that covers a host.
     #[must_use]
     pub fn find(&self, host: &str) -> Option<&T> {
-        self.exact.get(host).or_else(|| {
-            let suffixes = host.match_indices('.').map(|(at, _)| &host[at..]);
-            suffixes.chain([""]).find_map(|suffix| self.wildcards.get(suffix))
-        })
+        self.covering(host).next()
+    }
+
+    /// The values whose names cover a host, the most specific first.
+    pub fn covering<'a>(&'a self, host: &str) -> impl Iterator<Item = &'a T> {
+        let suffixes = host.match_indices('.').map(move |(at, _)| &host[at..]).chain([""]);
+        self.exact.get(host).into_iter().chain(suffixes.filter_map(|suffix| self.wildcards.get(suffix)))
     }
 
     /// All values.

@@ -66,11 +66,13 @@ reasons! {
     ClientBusy "client_busy" 429 "http_request_denied" "The client has too many requests under way.";
     HeadTooLarge "head_too_large" 431 "http_request_error" "The headers exceed 64 KiB or 100 fields.";
     ClientLeft "client_left" 499 "http_request_error" "The client left before the answer. Only logs and metrics show this.";
+    NoBackend "no_backend" 500 "proxy_configuration_error" "The route names no valid backend, or one of its filters or policies is not valid. Its status says which.";
     ConnectFailed "connect_failed" 502 "connection_refused" "No instance accepted a connection.";
     BackendTls "backend_tls" 502 "tls_certificate_error" "The TLS handshake with the instance failed.";
     BackendClosed "backend_closed" 502 "connection_terminated" "The instance went away before it answered.";
     BackendInvalid "backend_invalid" 502 "http_protocol_error" "The instance's answer is not valid HTTP.";
     NoInstance "no_instance" 503 "destination_unavailable" "The service has no healthy instance that may serve the site.";
+    IngressRefused "ingress_refused" 503 "proxy_configuration_error" "The Ingress for this path is refused. Its events say why.";
     CircuitOpen "circuit_open" 503 "destination_unavailable" "No instance has accepted connections lately. The proxy tries again every second.";
     BackendBusy "backend_busy" 503 "connection_limit_reached" "The service has as many requests under way as `max_requests` allows.";
     ProxyBusy "proxy_busy" 503 "connection_limit_reached" "The proxy has too many requests or password checks under way.";

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use http::HeaderName;
 use overlay_wire::service::Span;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::cors::Cors;
@@ -142,7 +142,7 @@ parsed! {
 }
 
 /// The protocol between the proxy and an instance.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
     /// HTTP/1.1.
@@ -173,6 +173,8 @@ pub struct Retry {
     pub statuses: Vec<u16>,
     /// The wait for each attempt.
     pub timeout: Option<Span>,
+    /// The pause before each retry.
+    pub backoff: Option<Span>,
     /// Whether requests such as POST are retried too, although they may have had an effect.
     pub unsafe_methods: bool,
 }

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use crate::limit::RateLimit;
-use crate::matching::Index;
+use crate::matching::{Index, RegexOrder};
 use crate::reason::Reason;
 use crate::rule::Rule;
 use crate::values::{Certificates, Invalid, Target, read};
@@ -203,7 +203,18 @@ impl Site {
             default.check()?;
             rules.push(default);
         }
-        Ok(Self { settings, index: Index::new(&rules), rules: rules.into(), has_default })
+        Ok(Self { settings, has_default, ..Self::of_rules(rules, RegexOrder::Ranked) })
+    }
+
+    /// A site that has nothing but rules.
+    #[must_use]
+    pub fn of_rules(rules: Vec<Rule>, order: RegexOrder) -> Self {
+        Self {
+            settings: Settings::default(),
+            index: Index::new(&rules, order),
+            rules: rules.into(),
+            has_default: false,
+        }
     }
 
     /// The position of the rule for a normalised request.

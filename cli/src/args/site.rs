@@ -168,6 +168,8 @@ pub(crate) struct Tap {
     /// End after this many.
     #[arg(short, long)]
     pub(crate) count: Option<u64>,
+    #[command(flatten)]
+    pub(crate) access: super::ClusterAccess,
 }
 
 #[derive(Debug, clap::Args)]
@@ -178,4 +180,6 @@ pub(crate) struct Top {
     /// End after this many tables.
     #[arg(short, long)]
     pub(crate) count: Option<u64>,
+    #[command(flatten)]
+    pub(crate) access: super::ClusterAccess,
 }

@@ -13,7 +13,7 @@ use overlay_control::codes::exit;
 
 use super::status::handler;
 use super::{Context, trace};
-use crate::args::{Command, Flow, Kubernetes, KubernetesPolicy};
+use crate::args::{Command, Flow, Kubernetes, KubernetesPolicy, Tap, Top};
 use crate::output::{Failure, Outcome};
 use crate::units;
 use kubectl::Kubectl;
@@ -27,6 +27,9 @@ pub(super) fn run_on_nodes(context: &mut Context<'_>, command: Option<&Command>)
         }
         Some(Command::Trace(words) | Command::Kubernetes(Kubernetes::Trace(words))) => {
             Cluster::meant_by(context, &words.choice)?.map(|cluster| cluster.trace(context.output, words))
+        }
+        Some(Command::Tap(Tap { access, .. }) | Command::Top(Top { access, .. })) => {
+            Cluster::with_access(context, access)?.map(|cluster| cluster.run_at_gateways())
         }
         Some(Command::Flow(Flow::List { choice, .. })) => {
             Cluster::meant_by(context, choice)?.map(|cluster| cluster.flows(context.output))

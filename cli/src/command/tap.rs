@@ -1,4 +1,4 @@
-//! `overlayctl tap` and `top`: the live requests of this host's proxy.
+//! `overlayctl tap` and `top`: the live requests of this host's proxy, or of a cluster's Gateways.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
@@ -59,7 +59,7 @@ fn describe(line: &RequestLine) -> String {
     let at = line.at.map(|at| at.to_string()).unwrap_or_default();
     let details = [
         line.reason.clone(),
-        line.rule.as_ref().map(|rule| format!("rule {rule}")),
+        line.rule.as_ref().map(|rule| if rule.contains(' ') { rule.clone() } else { format!("rule {rule}") }),
         line.service
             .as_ref()
             .map(|service| line.instance.iter().fold(format!("to {service}"), |text, it| format!("{text}: {it}"))),

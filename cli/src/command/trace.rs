@@ -1,6 +1,8 @@
 //! `overlayctl trace`.
 
+mod gateway;
 mod request;
+mod way;
 
 use std::time::Instant;
 

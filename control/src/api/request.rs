@@ -15,6 +15,7 @@ use super::dns::{DnsRequest, DnsStatus};
 use super::edge::{EdgeReport, EdgeRequest};
 use super::endpoint::{EndpointInfo, EndpointLease, EndpointRequest, LabelChange};
 use super::engine::EngineReport;
+use super::gateway::GatewayWay;
 use super::kubernetes::{KubernetesRequest, KubernetesStatus};
 use super::limit::{LimitInfo, LimitRequest};
 use super::membership::{
@@ -285,6 +286,8 @@ requests! {
         Site(Box<SiteDetail>),
         /// Their definitions.
         SiteDefinitions(Vec<SiteDefinition>),
+        /// What the Gateways of Kubernetes have for a request.
+        GatewayWays(Option<Vec<GatewayWay>>),
         /// The counters of a proxy.
         SiteFigures(Vec<SiteFigure>),
         /// Requests that it has finished.

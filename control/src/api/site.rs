@@ -7,6 +7,7 @@ use overlay_wire::gossip::sites::Subject;
 use serde::{Deserialize, Serialize};
 
 use super::answer::Done;
+use super::gateway::GatewayWay;
 use super::proxy::{CertificateState, PoolInstance, ProxyHost, RequestLine, SiteFigure};
 use super::request_table::requests;
 use crate::time::Timestamp;
@@ -23,6 +24,15 @@ requests! {
             /// The name.
             name: String,
         } => changes: false; answer: Box<SiteDetail>,
+        /// What the Gateways and Ingresses of Kubernetes have for a request. Only their controller answers with a list.
+        Gateways {
+            /// The request's host.
+            host: String,
+            /// Its port.
+            port: u16,
+            /// Whether it uses TLS.
+            is_secure: bool,
+        } => changes: true; answer: Option<Vec<GatewayWay>>,
         /// The definitions in force.
         Read {
             /// Only the one of this kind and name.

@@ -15,7 +15,7 @@ pub(super) fn put(page: &mut Page, state: &SiteState) {
     page.count(Metric::ProxyUp, &[], link.is_serving().into());
     page.count(Metric::ProxyConnections, &[], if link.is_serving() { link.connections.into() } else { 0 });
     let mut reasons: BTreeMap<(&str, &str), u64> = BTreeMap::new();
-    for figure in link.figures.values() {
+    for figure in link.requests.figures.values() {
         let (site, service) = (&*plain(&figure.site), &*plain(&figure.service));
         for (class, count) in ["1xx", "2xx", "3xx", "4xx", "5xx"].into_iter().zip(figure.statuses) {
             page.count(Metric::ProxyRequests, &[site, service, class], count);

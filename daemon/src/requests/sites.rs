@@ -45,6 +45,7 @@ impl SiteRequests {
                     state.plan.load().site(&name).ok_or_else(|| not_found("site", &name, "overlayctl site list"));
                 found.map(|site| Response::Site(Box::new(site)))
             }
+            SiteRequest::Gateways { .. } => Ok(Response::GatewayWays(None)),
             SiteRequest::Read { only } => self.keeper.read(only).await.map(Response::SiteDefinitions),
             SiteRequest::Write { changes, trial_ms } => {
                 self.change(move |writing| writing.write(changes, trial_ms)).await
@@ -53,7 +54,7 @@ impl SiteRequests {
             SiteRequest::Rollback => self.change(|writing| writing.end_trials(Verdict::Rollback)).await,
             SiteRequest::Figures => {
                 self.check_proxy()?;
-                Ok(Response::SiteFigures(state.link.lock().figures.values().cloned().collect()))
+                Ok(Response::SiteFigures(state.link.lock().requests.figures.values().cloned().collect()))
             }
             SiteRequest::Tap { from } => self.tap(from).await.map(Response::Tapped),
         }
@@ -103,7 +104,7 @@ impl SiteRequests {
         self.check_proxy()?;
         let state = &self.keeper.sites;
         let arrived = state.lines.notified();
-        let tapped = state.link.lock().tap(from, Instant::now());
+        let tapped = state.link.lock().requests.tap(from, Instant::now());
         if !state.tables.borrow().is_tapped {
             state.wake.notify_one();
         }
@@ -111,7 +112,7 @@ impl SiteRequests {
             return Ok(tapped);
         }
         let _ = timeout(TAP, arrived).await;
-        Ok(state.link.lock().tap(from, Instant::now()))
+        Ok(state.link.lock().requests.tap(from, Instant::now()))
     }
 
     pub(super) async fn proxy(&self, request: ProxyRequest) -> Result<Response, ApiError> {

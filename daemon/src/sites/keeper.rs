@@ -199,7 +199,7 @@ impl SiteKeeper {
         }
         if inputs.has_heard_members {
             self.offer(tables);
-            self.sites.link.lock().figures.retain(|(site, _), _| site.is_empty() || plan.has_site(site));
+            self.sites.link.lock().requests.figures.retain(|(site, _), _| site.is_empty() || plan.has_site(site));
         }
         let Plan { list, problems, .. } = &plan;
         progress.is_in_use = !list.sites.is_empty()
@@ -245,7 +245,7 @@ impl SiteKeeper {
     fn follow_proxy(&self, progress: &mut Progress) {
         let (is_serving, is_tapped, reported) = {
             let link = self.sites.link.lock();
-            (link.is_serving(), link.is_tapped(), link.problems().to_vec())
+            (link.is_serving(), link.requests.is_tapped(), link.problems().to_vec())
         };
         let (tables, now) = (Arc::clone(&self.sites.tables.borrow()), Instant::now());
         if tables.revision == 0 {

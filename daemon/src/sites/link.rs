@@ -1,23 +1,16 @@
 //! The reports of this host's proxy: its state, its counters, and its requests for a tap. The proxy faces the internet, so all are bounded.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use overlay_control::ProblemCode;
-use overlay_control::api::{Problem, ProxyReport, ProxyState, RequestLine, SiteFigure, Tapped};
+use overlay_control::api::{Problem, ProxyReport, ProxyState, RequestLog};
 
 /// The seconds without a report after which the proxy counts as stopped. They are counted, so a pause of the daemon does not add up.
 const MAX_SILENT_SECONDS: u32 = 5;
-/// The most pairs of site and service that have counters.
-const MAX_FIGURES: usize = 16_384;
-/// The most requests that wait for a tap.
-const MAX_LINES: usize = 2048;
 /// The most problems of a proxy.
 const MAX_PROBLEMS: usize = 40;
 /// The most bytes of a proxy's state, which every member stores.
 const MAX_STATE_BYTES: usize = 500_000;
-/// How long the proxy goes on reporting requests after a tap has last asked.
-const TAP_LASTS: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
 pub(crate) struct ProxyLink {
@@ -27,11 +20,7 @@ pub(crate) struct ProxyLink {
     problems: Vec<Problem>,
     silent_seconds: u32,
     pub(crate) connections: u32,
-    pub(crate) figures: BTreeMap<(String, String), SiteFigure>,
-    lines: VecDeque<RequestLine>,
-    /// The number of all requests for a tap so far, the lost ones included.
-    line_count: u64,
-    tapped_until: Option<Instant>,
+    pub(crate) requests: RequestLog,
 }
 
 impl ProxyLink {
@@ -62,37 +51,15 @@ impl ProxyLink {
         if let Some(connections) = report.connections {
             (self.connections, self.silent_seconds) = (connections, 0);
         }
-        for more in report.figures.iter().filter(|it| it.site.len() + it.service.len() < 512) {
-            let key = (more.site.clone(), more.service.clone());
-            let key = if self.figures.len() < MAX_FIGURES || self.figures.contains_key(&key) {
-                key
-            } else {
-                Default::default()
-            };
-            let empty = |(site, service): &(String, String)| SiteFigure {
-                site: site.clone(),
-                service: service.clone(),
-                ..SiteFigure::default()
-            };
-            self.figures.entry(key).or_insert_with_key(empty).add(more);
-        }
-        if self.tapped_until.is_some() {
-            let count = report.lines.len() as u64;
-            self.line_count = self.line_count.saturating_add(report.lost_lines).saturating_add(count);
-            self.lines.extend(
-                report.lines.into_iter().filter(|line| serde_json::to_vec(line).is_ok_and(|it| it.len() < 8192)),
-            );
-            self.lines.drain(..self.lines.len().saturating_sub(MAX_LINES));
-        }
+        self.requests.add_figures(&report.figures);
+        self.requests.add_lines(report.lines, report.lost_lines);
         has_state || was_silent != self.is_silent()
     }
 
     /// Counts a second.
     pub(super) fn handle_tick(&mut self, now: Instant) {
         self.silent_seconds = self.silent_seconds.saturating_add(1);
-        if self.tapped_until.take_if(|until| *until <= now).is_some() {
-            self.lines = VecDeque::new();
-        }
+        self.requests.handle_timeout(now);
     }
 
     fn is_silent(&self) -> bool {
@@ -114,19 +81,6 @@ impl ProxyLink {
     pub(super) fn problems(&self) -> &[Problem] {
         if self.is_serving() { &self.problems } else { &[] }
     }
-
-    pub(super) fn is_tapped(&self) -> bool {
-        self.tapped_until.is_some()
-    }
-
-    /// The requests from a position on, or none for a new tap.
-    pub(crate) fn tap(&mut self, from: Option<u64>, now: Instant) -> Tapped {
-        self.tapped_until = Some(now + TAP_LASTS);
-        let new = from.map_or(0, |from| self.line_count.saturating_sub(from));
-        let kept = self.lines.len().min(usize::try_from(new).unwrap_or(usize::MAX));
-        let lines = self.lines.range(self.lines.len() - kept..).cloned().collect();
-        Tapped { lines, lost: new - kept as u64, next: self.line_count }
-    }
 }
 
 #[cfg(test)]
@@ -141,19 +95,5 @@ mod tests {
         assert!(
             link.handle_report(ProxyReport { connections: Some(0), ..ProxyReport::default() }) && link.is_serving()
         );
-    }
-
-    #[test]
-    fn slow_tap_is_told_what_it_has_lost() {
-        let (mut link, now) = (ProxyLink::default(), Instant::now());
-        let from = link.tap(None, now).next;
-        link.handle_report(ProxyReport {
-            lines: vec![RequestLine::default(); MAX_LINES + 5],
-            lost_lines: 2,
-            ..ProxyReport::default()
-        });
-        let tapped = link.tap(Some(from), now);
-        assert_eq!((tapped.lines.len(), tapped.lost), (MAX_LINES, 7));
-        assert_eq!(link.tap(Some(tapped.next), now).lines, []);
     }
 }

@@ -42,9 +42,26 @@ resources:
   overlayd: { requests: { cpu: 100m, memory: 32Mi } }
   agent: { requests: { cpu: 20m, memory: 32Mi } }
   issuer: { requests: { cpu: 20m, memory: 32Mi } }
+  # The controller of the Gateways, and each of their proxies.
+  gateway: { requests: { cpu: 20m, memory: 64Mi } }
+  proxy: { requests: { cpu: 20m, memory: 32Mi } }
 issuer:
   # Besides those for the usual taints of a control plane.
   tolerations: []
+
+gateway:
+  # Serves the Gateway API and Ingresses, both of the class `overlay`. Its controller may read all Secrets.
+  enabled: false
+  # The proxies of each Gateway, and those of the Ingresses: how many, and where.
+  replicas: 2
+  nodeSelector: {}
+  tolerations: []
+  # Their settings, as in { access_log: true, trusted: [192.0.2.0/24] }.
+  proxy: {}
+  # For the Service of the Ingresses, as in { overlay/addresses: 192.0.2.80 }.
+  ingressServiceAnnotations: {}
+  # The domains besides the overlay's into which a backend of the type ExternalName may lead; "*" allows all.
+  externalNames: []
 
 metrics:
   # Serves them to anybody who can reach the node. A PodMonitor implies it.

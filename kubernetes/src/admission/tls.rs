@@ -125,7 +125,7 @@ pub(crate) async fn ask(issuer: &Published, question: &Question) -> io::Result<A
     deprecated,
     reason = "it lacks post-quantum key exchange, but the tokens that it carries expire within minutes"
 )]
-fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
@@ -146,19 +146,28 @@ where
     timeout(ANSWER_TIMEOUT, answering).await?
 }
 
-async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
+/// Sends one message: a length and JSON.
+pub(crate) async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
     let body = serde_json::to_vec(message)?;
     let length = u32::try_from(body.len()).map_err(io::Error::other)?;
     stream.write_all(&[&length.to_be_bytes()[..], &body].concat()).await?;
     stream.flush().await
 }
 
-async fn receive<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
-    let length = stream.read_u32().await?;
-    if length > MAX_MESSAGE_BYTES {
+/// Receives a short message.
+pub(crate) async fn receive<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+    receive_at_most(stream, MAX_MESSAGE_BYTES as usize).await
+}
+
+pub(crate) async fn receive_at_most<T: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+    most_bytes: usize,
+) -> io::Result<T> {
+    let length = stream.read_u32().await? as usize;
+    if length > most_bytes {
         return Err(io::Error::other(format!("a message of {length} bytes is too long")));
     }
-    let mut body = vec![0; length as usize];
+    let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;
     Ok(serde_json::from_slice(&body)?)
 }

@@ -76,6 +76,11 @@ pub(crate) struct Held {
 }
 
 impl Held {
+    /// Checks a chain and its key.
+    pub(crate) fn of_pem(chain: &str, key: &str) -> Result<Self> {
+        Self::new(Bundle { chain: chain.to_owned(), key: key.to_owned(), ..Bundle::default() })
+    }
+
     pub(super) fn new(bundle: Bundle) -> Result<Self> {
         let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(bundle.chain.as_bytes())
             .collect::<Result<_, _>>()

@@ -1,6 +1,6 @@
 //! Asks a service whether a request may pass, with the headers that oauth2-proxy, Authelia and authentik expect.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use http_body_util::{BodyExt as _, Limited};
@@ -12,7 +12,8 @@ use overlay_routes::{Reason, Rule, forwarded};
 use overlay_wire::service::Span;
 
 use crate::reply::{Answer, Source, own, own_with, with_reason};
-use crate::upstream::{Call, Content, Ends, Pool, Trail, Transport};
+use crate::tables::Backend;
+use crate::upstream::{Call, Content, Ends, Trail};
 
 /// The settings of the question.
 static RULE: LazyLock<Rule> = LazyLock::new(|| Rule { timeout: Some(Span::from_secs(10)), ..Rule::default() });
@@ -30,7 +31,7 @@ pub(crate) struct Permission {
 
 /// Asks about a request. `about` has the `X-Forwarded-` headers, and the error is the client's answer.
 pub(crate) async fn ask(
-    (auth, pool): (&ForwardAuth, &Arc<Pool>),
+    (auth, backend): (&ForwardAuth, &Backend),
     request: &Parts,
     about: HeaderMap,
     ends: Ends,
@@ -54,7 +55,10 @@ pub(crate) async fn ask(
     ] {
         head.headers.insert(name, value(text)?);
     }
-    let (transport, content) = (&Transport::default(), &Content::NONE);
+    if let Some(host) = backend.host.as_deref() {
+        head.headers.insert(header::HOST, host.clone());
+    }
+    let (pool, transport, content) = (&backend.pool, &backend.transport, &Content::NONE);
     let call =
         Call { pool, transport, rule: &RULE, head: &head, content, ends, is_websocket: false, started: Instant::now() };
     let answer = call.exchange(&mut Trail::default()).await.ok().filter(|answer| !answer.status().is_server_error());

@@ -26,6 +26,7 @@ use tokio::sync::watch;
 use self::sockets::Sockets;
 use crate::board::problem;
 use crate::certificates::{Keeper, Parts};
+use crate::gateway::{self, Controller};
 use crate::link::{self, Origin};
 use crate::observe::{Exporter, Observers};
 use crate::serve;
@@ -73,6 +74,15 @@ struct Options {
     /// Without systemd: the user to become.
     #[arg(long, value_name = "NAME", default_value = overlay_control::api::PROXY_NAME)]
     user: String,
+    /// In a pod of a Kubernetes Gateway: the controller that has its routes.
+    #[arg(long, value_name = "ADDRESS:PORT", requires = "controller_certificate", hide = true)]
+    controller: Option<SocketAddr>,
+    /// The controller's certificate, in PEM.
+    #[arg(long, env = "OVERLAY_CONTROLLER_CERTIFICATE", hide = true)]
+    controller_certificate: Option<String>,
+    /// The file with the pod's token for the controller.
+    #[arg(long, default_value = "/var/run/secrets/overlay/token", hide = true)]
+    token: PathBuf,
     /// Take the sockets of a running proxy from standard input.
     #[arg(long, hide = true)]
     take_over: bool,
@@ -99,19 +109,37 @@ pub fn main(version: &'static str) -> ExitCode {
 }
 
 fn run(options: &Options, version: &str) -> Result<()> {
+    if let Some((address, certificate)) = options.controller.zip(options.controller_certificate.clone()) {
+        let controller = Controller { address, certificate, token: options.token.clone() };
+        tracing::info!(version, "overlay-proxy starts");
+        return run_threads(options, Fetcher(None), async |shared, exporter| {
+            gateway::run(shared, (controller, exporter), Stop::new()?.next()).await
+        });
+    }
     // After an upgrade of the package, the link names a deleted file.
     let program = std::env::current_exe()?;
     let sockets = match (options.take_over, Sockets::from_systemd()?) {
         (true, _) => successor::receive()?,
         (false, Some(outer)) => Sockets::complete(outer)?,
         (false, None) => {
-            let outer = [sockets::listen(options.http)?, sockets::listen(options.https)?];
+            let outer = [serve::listen(options.http)?, serve::listen(options.https)?];
             confine::enter(&options.netns)?;
             let sockets = Sockets::complete(outer)?;
             confine::become_user(&options.user, &options.state, &options.socket)?;
             sockets
         }
     };
+    run_threads(options, Fetcher(Some(options.socket.clone())), async |shared, exporter| {
+        Process { options, shared, sockets, program }.run(exporter, version).await
+    })
+}
+
+/// Gives up all rights, starts the threads, and runs the process on them.
+fn run_threads(
+    options: &Options,
+    fetcher: Fetcher,
+    process: impl AsyncFnOnce(&'static Shared, Exporter) -> Result<()>,
+) -> Result<()> {
     confine::give_up_rights()?;
     let threads = options.threads.map_or_else(
         || std::thread::available_parallelism().map_or(1, |it| it.get().min(MAX_THREADS)),
@@ -121,9 +149,7 @@ fn run(options: &Options, version: &str) -> Result<()> {
     let runtime =
         builder.worker_threads(threads).max_blocking_threads(16).thread_name("requests").enable_all().build()?;
     let (observers, exporter) = Observers::start()?;
-    let shared = Box::leak(Box::new(Shared::new(observers, Fetcher(options.socket.clone()))?));
-    let process = Process { options, shared, sockets, program };
-    let ended = runtime.block_on(process.run(exporter, version));
+    let ended = runtime.block_on(process(Box::leak(Box::new(Shared::new(observers, fetcher)?)), exporter));
     runtime.shutdown_background();
     ended
 }
@@ -139,6 +165,10 @@ struct Process<'a> {
 struct Stop([Signal; 2]);
 
 impl Stop {
+    fn new() -> Result<Self> {
+        Ok(Self([signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?]))
+    }
+
     async fn next(&mut self) {
         let [term, interrupt] = &mut self.0;
         tokio::select! { _ = term.recv() => {}, _ = interrupt.recv() => {} }
@@ -148,8 +178,7 @@ impl Stop {
 impl Process<'_> {
     async fn run(self, exporter: Exporter, version: &str) -> Result<()> {
         let (shared, options, vault) = (self.shared, self.options, Vault(self.options.state.clone()));
-        let (mut stop, mut reload) =
-            (Stop([signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?]), signal(SignalKind::hangup())?);
+        let (mut stop, mut reload) = (Stop::new()?, signal(SignalKind::hangup())?);
         let mut origin = link::follow(shared, options.socket.clone(), vault.clone())?;
         // Connections wait in the sockets until there are tables. A predecessor has better ones than the disk.
         let is_enough = |it: &Origin| *it != Origin::Nothing && (*it != Origin::Disk || !options.take_over);
@@ -246,8 +275,7 @@ fn keep(
     (keeper, peers): (Keeper, std::net::TcpListener),
     exporter: Exporter,
 ) {
-    let target =
-        || Some(shared.tables.load()).and_then(|tables| Some((tables.settings.otlp.clone()?.0, tables.host.clone())));
+    let target = || shared.tables.load().collector();
     runtime.block_on(async {
         let keeping = async {
             match TcpListener::from_std(peers) {

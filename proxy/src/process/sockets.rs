@@ -1,18 +1,13 @@
 //! The listening sockets: two in the host's network namespace, which keep the clients' addresses, and three in the proxy's own.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
-use std::time::Duration;
+use std::net::{Ipv6Addr, TcpListener};
 
 use anyhow::{Context as _, Result, ensure};
 use listenfd::ListenFd;
 use overlay_routes::rewrite::Scheme;
-use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 
 use crate::certificates::PEER_PORT;
-use crate::serve::Door;
-
-/// The silence after which a client is probed, and the time between probes.
-const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(120), Duration::from_secs(30));
+use crate::serve::{Door, listen, prepare};
 
 /// The host's sockets for HTTP and HTTPS, the proxy's own for both, and the one for its peers.
 #[derive(Debug)]
@@ -40,17 +35,13 @@ impl Sockets {
                 .context("the proxy's namespace is in use, or `overlayctl proxy attach` has not prepared it")
         };
         let sockets = [http, https, own(80)?, own(443)?, own(PEER_PORT)?];
-        // Accepted connections inherit these.
-        for socket in sockets.iter().map(SockRef::from) {
-            socket.set_nonblocking(true)?;
-            socket.set_tcp_nodelay(true)?;
-            socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE.0).with_interval(KEEPALIVE.1))?;
-        }
+        sockets.iter().try_for_each(prepare)?;
         Ok(Self(sockets))
     }
 
     pub(super) fn doors(&self) -> impl Iterator<Item = (&TcpListener, Door)> {
-        let doors = [false, true].map(|is_inner| [Scheme::Http, Scheme::Https].map(|scheme| Door { scheme, is_inner }));
+        let doors = [false, true]
+            .map(|is_inner| [Scheme::Http, Scheme::Https].map(|scheme| Door { scheme, is_inner, listeners: None }));
         self.0.iter().zip(doors.into_iter().flatten())
     }
 
@@ -61,21 +52,4 @@ impl Sockets {
     pub(super) fn ports(&self) -> std::io::Result<[u16; 2]> {
         Ok([self.0[0].local_addr()?.port(), self.0[1].local_addr()?.port()])
     }
-}
-
-/// Listens at an address. `[::]` stands for both families, and for IPv4 where the kernel has no other.
-pub(super) fn listen(mut address: SocketAddr) -> Result<TcpListener> {
-    let mut open = || {
-        if address.ip() == Ipv6Addr::UNSPECIFIED && Socket::new(Domain::IPV6, Type::STREAM, None).is_err() {
-            address.set_ip(Ipv4Addr::UNSPECIFIED.into());
-        }
-        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-        if address.is_ipv6() {
-            socket.set_only_v6(false)?;
-        }
-        socket.set_reuse_address(true)?;
-        socket.bind(&address.into())?;
-        socket.listen(i32::MAX).map(|()| socket.into())
-    };
-    open().with_context(|| format!("cannot listen at {address}"))
 }

@@ -17,6 +17,8 @@ pub(crate) struct Caller {
     pub(crate) address: HeaderValue,
     /// Whether it has come through the overlay, and not to a port of the host.
     pub(crate) is_inner: bool,
+    /// The port, if it has come to listeners of a Gateway.
+    pub(crate) listeners: Option<u16>,
     pub(crate) tls: Option<Secured>,
     pub(crate) seat: Arc<Seat>,
 }

@@ -34,6 +34,9 @@ pub(super) async fn forward(
     let (backend, sticky) = choose(routed, &head.headers, ms_at(started));
     record.count_under(backend.series(served, &shared.observers));
     record.describe(|line| line.service = Some(backend.name.to_string()));
+    if !backend.is_valid {
+        return own(Reason::NoBackend);
+    }
     let max_bytes = rule.max_body.as_ref().map_or(u64::MAX, |size| size.0);
     if body.size_hint().lower() > max_bytes {
         return own(Reason::BodyTooLarge);
@@ -54,6 +57,7 @@ pub(super) async fn forward(
     if let Err(reason) = prepare(routed, caller, head, identity) {
         return own(reason);
     }
+    backend.changes[0].iter().for_each(|changes| changes.apply(&mut head.headers));
     let is_cacheable = rule.cache && !has_body && !is_websocket && cache::is_cacheable(&head.method, &head.headers);
     let mut lookup = url.as_ref().filter(|_| is_cacheable).map(|url| {
         let id = served.id ^ ((routed.at as u64) << 1 | u64::from(routed.scheme == Scheme::Https));
@@ -65,7 +69,7 @@ pub(super) async fn forward(
             let mut trail = Trail { instance: sticky.clone(), ..Trail::default() };
             let call = Call {
                 pool: &backend.pool,
-                transport: &plan.transport,
+                transport: &backend.transport,
                 rule,
                 head,
                 content: &content,
@@ -74,9 +78,15 @@ pub(super) async fn forward(
                 started,
             };
             let answer = call.exchange(&mut trail).await;
+            if let Some(instance) = trail.instance.as_ref().filter(|_| caller.listeners.is_some())
+                && shared.tables.load().is_counted
+            {
+                let name = format!("{}: {}", backend.name, instance.name);
+                record.count_under(&shared.observers.figures.series(&served.name, &name));
+            }
             note(&trail, record);
-            if plan.mirror.is_some() && !is_websocket {
-                mirror(routed, (head, &content), caller.ends, record);
+            for at in (0..plan.mirrors.len()).filter(|_| !is_websocket) {
+                mirror((routed, at), (head, &content), caller.ends, record);
             }
             if let (Some(name), Some(instance), Ok(_)) = (&rule.affinity, &trail.instance, &answer)
                 && !sticky.is_some_and(|sticky| Arc::ptr_eq(&sticky, instance))
@@ -106,6 +116,7 @@ pub(super) async fn forward(
         record.series().count(if word == "miss" { "cache_miss" } else { "cache_hit" }, 1);
         record.describe(|line| line.cache = Some(word.to_owned()));
     }
+    backend.changes[1].iter().for_each(|changes| changes.apply(answer.headers_mut()));
     cookies.into_iter().for_each(|cookie| _ = answer.headers_mut().append(header::SET_COOKIE, cookie));
     answer
 }
@@ -160,15 +171,9 @@ fn note(trail: &Trail, record: &mut Record) {
     });
 }
 
-/// Sends a copy of a request to the rule's mirror, if its whole body was kept.
-fn mirror(routed: &Routed, (head, content): (&Parts, &Content), ends: Ends, record: &Record) {
-    if routed
-        .rule()
-        .mirror
-        .as_ref()
-        .and_then(|mirror| mirror.percent)
-        .is_some_and(|percent| fastrand::f64() * 100.0 >= percent)
-    {
+/// Sends a copy of a request to one of the rule's mirrors, if its whole body was kept.
+fn mirror((routed, which): (&Routed, usize), (head, content): (&Parts, &Content), ends: Ends, record: &Record) {
+    if fastrand::f64() * 100.0 >= routed.plan().mirrors[which].1 {
         return;
     }
     let body = match content {
@@ -181,17 +186,9 @@ fn mirror(routed: &Routed, (head, content): (&Parts, &Content), ends: Ends, reco
     let (served, at, head) = (Arc::clone(&routed.served), routed.at, head.clone());
     tokio::spawn(async move {
         let (rule, plan, content) = (&served.site.rules[at], &served.plans[at], &Content::Whole(body));
-        let pool = plan.mirror.as_ref()?;
-        let call = Call {
-            pool,
-            transport: &plan.transport,
-            rule,
-            head: &head,
-            content,
-            ends,
-            is_websocket: false,
-            started: Instant::now(),
-        };
+        let Backend { pool, transport, .. } = &plan.mirrors[which].0;
+        let call =
+            Call { pool, transport, rule, head: &head, content, ends, is_websocket: false, started: Instant::now() };
         let mut body = call.exchange(&mut Trail::default()).await.ok()?.into_body();
         // Reading it to the end keeps the connection.
         let drained = async { while let Some(Ok(_)) = http_body_util::BodyExt::frame(&mut body).await {} };

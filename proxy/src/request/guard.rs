@@ -5,6 +5,7 @@ use std::hash::BuildHasher as _;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use overlay_routes::limit::{By, client_key};
+use overlay_routes::rewrite::Redirect;
 use overlay_routes::{Reason, cors, forwarded};
 
 use super::Routed;
@@ -24,6 +25,9 @@ pub(super) async fn check(
     if !rule.admits(routed.client) || !caller.is_inner && !routed.served.is_public(rule) {
         return Err(own(Reason::SourceDenied).into());
     }
+    if let Some(reason) = routed.plan().refusal {
+        return Err(own(reason).into());
+    }
     limit_rate(shared, routed, &head.headers)?;
     // Browsers send no credentials with a preflight.
     if rule.cors.is_some() && cors::is_preflight(head) {
@@ -34,6 +38,10 @@ pub(super) async fn check(
         false => None,
     };
     let Some(redirect) = &rule.redirect else { return Ok(permission) };
+    // In the Gateway API, the port that stays is the listener's.
+    let port =
+        redirect.port.or(caller.listeners.filter(|_| redirect.scheme.is_none() && !routed.is_scheme_told(caller)));
+    let redirect = Redirect { port, ..Redirect::clone(redirect) };
     let location = redirect.location(rule.matched(), (routed.scheme, &routed.checked), &head.uri).map_err(own)?;
     let mut answer = own_with(Reason::Redirect, header::LOCATION, location);
     *answer.status_mut() = redirect.status();
@@ -96,7 +104,7 @@ async fn authenticate(
         identity.extend(claims.map_err(refuse(format!("Bearer realm=\"{}\"", routed.served.name)))?);
     }
     let mut permission = Permission::default();
-    if let Some(auth) = rule.forward_auth.as_deref().zip(routed.plan().forward_auth.as_ref()) {
+    if let Some(auth) = rule.forward_auth.as_deref().zip(routed.plan().forward_auth.as_deref()) {
         let mut about = caller.tls.as_ref().map(|tls| tls.identity.clone()).unwrap_or_default();
         routed.introduce(&mut about);
         permission = ask_forward_auth(auth, head, about, caller.ends).await?;

@@ -14,6 +14,7 @@ use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Version};
+use overlay_routes::gateway::{self, Mode};
 use overlay_routes::normalise::{self, Checked};
 use overlay_routes::rewrite::{Matched, Redirect, Scheme};
 use overlay_routes::site::{Plain, Source as CertificateSource};
@@ -27,7 +28,7 @@ use crate::filters::compress;
 use crate::observe::{Record, SpanIds, Wanted};
 use crate::reply::{Answer, Reply, Source, own, own_with};
 use crate::shared::{Shared, Stage};
-use crate::tables::{RulePlan, Served, Tables};
+use crate::tables::{Listeners, PortKey, RulePlan, Served, Tables};
 
 /// The start of the path of the challenge HTTP-01.
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
@@ -55,6 +56,11 @@ impl Routed {
         &self.served.plans[self.at]
     }
 
+    /// Whether a trusted proxy in front has ended TLS, so that the client has called another port.
+    fn is_scheme_told(&self, caller: &Caller) -> bool {
+        self.scheme == Scheme::Https && caller.tls.is_none()
+    }
+
     /// Tells a backend about the client.
     fn introduce(&self, headers: &mut HeaderMap) {
         headers.insert(forwarded::FOR, self.chain.clone());
@@ -65,6 +71,9 @@ impl Routed {
         };
         headers.insert(forwarded::PROTO, scheme);
         headers.insert(forwarded::HOST, self.checked.authority.clone());
+        if self.plan().sends_real_ip {
+            headers.extend(HeaderValue::try_from(self.client.to_string()).map(|it| (forwarded::REAL_IP, it)));
+        }
     }
 }
 
@@ -162,15 +171,21 @@ fn route(
     {
         return Err(own(Reason::Challenge).map(|_| Source::Memory(proof.into())).into());
     }
-    let served = tables.sites.find(host).ok_or_else(|| own(Reason::NoSite))?;
-    if served.is_inner && !caller.is_inner && !served.site.rules.iter().any(|rule| served.is_public(rule)) {
-        return Err(own(Reason::NoSite).into());
-    }
+    let (served, found) = match caller.listeners.zip(tables.listeners.as_deref()) {
+        Some(listeners) => find_at_listener(listeners, caller, host, head)?,
+        None => {
+            let served = tables.sites.find(host).ok_or_else(|| own(Reason::NoSite))?;
+            if served.is_inner && !caller.is_inner && !served.site.rules.iter().any(|rule| served.is_public(rule)) {
+                return Err(own(Reason::NoSite).into());
+            }
+            let found = check_connection((shared, tables), caller, (served, &checked), (head, scheme)).and_then(|()| {
+                forwarded::remove_claims(&mut head.headers, &served.identity);
+                served.site.find(head).map_err(|reason| own(reason).into())
+            });
+            (served, found)
+        }
+    };
     record.describe(|line| line.site = Some(served.name.clone()));
-    let found = check_connection((shared, tables), caller, (served, &checked), (head, scheme)).and_then(|()| {
-        forwarded::remove_claims(&mut head.headers, &served.identity);
-        served.site.find(head).map_err(|reason| own(reason).into())
-    });
     // A request that goes on is counted under its service.
     if found.is_err() {
         record.count_under(served.series(&shared.observers));
@@ -178,6 +193,33 @@ fn route(
     let at = found?;
     record.describe(|line| line.rule = Some(served.site.rule_name(at)));
     Ok(Routed { served: Arc::clone(served), at, checked, client, chain, scheme })
+}
+
+/// A site, and the position of its rule or the answer.
+type Found<'a> = (&'a Arc<Served>, Result<usize, Box<Answer>>);
+
+/// Finds the site and the rule among those of a Gateway's port. A connection serves only the listener for which it was made.
+fn find_at_listener<'a>(
+    (port, listeners): (u16, &'a Listeners),
+    caller: &Caller,
+    host: &str,
+    head: &mut Parts,
+) -> Result<Found<'a>, Box<Answer>> {
+    let find = |host| listeners.find(PortKey::Tcp(port), host);
+    let listening = find(host).ok_or_else(|| own(Reason::NoSite))?;
+    let is_its_own = caller.tls.as_ref().map_or(listening.mode == Mode::Http, |tls| {
+        let greeted = find(tls.server_name.as_deref().unwrap_or_default());
+        listening.mode == Mode::Https
+            && greeted.is_some_and(|greeted| std::ptr::eq(greeted, listening))
+            && tls.client_auth == listening.keys.client_auth_id()
+    });
+    if !is_its_own {
+        return Err(own(Reason::Misdirected).into());
+    }
+    listening.sites.covering(host).for_each(|served| forwarded::remove_claims(&mut head.headers, &served.identity));
+    let found = gateway::find(listening.sites.covering(host), |served| (&served.site, served.falls_through), head);
+    let (served, found) = found.ok_or_else(|| own(Reason::NoSite))?;
+    Ok((served, found.map_err(|reason| own(reason).into())))
 }
 
 /// Checks that a connection may carry requests for a site.

@@ -10,15 +10,20 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::header::{HeaderMap, HeaderValue};
 use overlay_control::api::STREAM_NAME;
 use overlay_routes::forwarded;
+use overlay_routes::gateway::Mode;
 use tokio::io::AsyncWriteExt as _;
 use tokio_rustls::StartHandshake;
+use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::server::{Accepted, Acceptor};
 
+use super::Opening;
 use super::connection::Protocol;
-use super::{Opening, passthrough};
+use super::passthrough::{self, Passing};
+use crate::certificates::Held;
 use crate::clients::Seat;
 use crate::request::Secured;
 use crate::stream::Stream;
+use crate::tables::{Listening, PortKey, UNVERIFIED};
 use crate::tls;
 
 /// The largest hello, with the framing of its records.
@@ -37,6 +42,13 @@ pub(super) async fn greet(mut opening: Opening) -> Result<Greeted> {
     let hello = accepted.client_hello();
     let server_name = hello.server_name().map(|name| name.trim_end_matches('.').to_ascii_lowercase());
     let (tables, name) = (shared.tables.load_full(), server_name.as_deref().unwrap_or_default());
+    if let Some((port, listeners)) = opening.door.listeners.zip(tables.listeners.as_ref()) {
+        let Some(listening) = listeners.find(PortKey::Tcp(port), name) else {
+            shared.observers.general.count("no_certificate", 1);
+            return Ok(Greeted::HandedOn);
+        };
+        return greet_for(listening, (opening, accepted), server_name).await;
+    }
     let wants_proof = hello.alpn().is_some_and(|offered| offered.eq([tls::ACME]));
     if let Some(proof) = wants_proof.then(|| shared.certificates.tls_proof(name)).flatten() {
         let mut config = tls::showing(&shared.tls, proof);
@@ -53,7 +65,7 @@ pub(super) async fn greet(mut opening: Opening) -> Result<Greeted> {
     };
     let served = tables.sites.find(name).filter(is_visible).cloned();
     if let Some(served) = served.clone().filter(|served| served.site.settings.passthrough) {
-        tokio::spawn(passthrough::to_site(opening, served, name.to_owned()));
+        tokio::spawn(passthrough::to_site(opening.into(), served, name.to_owned()));
         return Ok(Greeted::HandedOn);
     }
     let Some(shown) = shared.certificates.pick(served.as_deref(), name, &tables) else {
@@ -64,11 +76,50 @@ pub(super) async fn greet(mut opening: Opening) -> Result<Greeted> {
     let base = served.as_ref().and_then(|served| served.client_auth.as_ref()).map_or(&shared.tls, |auth| &auth.0);
     let (config, client_auth) =
         (tls::showing(base, Arc::clone(&shown.key)), served.as_ref().and_then(|it| it.client_auth_id()));
-    drop((tables, served, opening.early));
+    drop((tables, served));
+    secure((opening, accepted), config, (server_name, shown, client_auth)).await
+}
+
+/// The same at a listener of a Gateway.
+async fn greet_for(
+    listening: &Listening,
+    (opening, accepted): (Opening, Accepted),
+    server_name: Option<String>,
+) -> Result<Greeted> {
+    let (name, keys) = (server_name.clone().unwrap_or_default(), &listening.keys);
+    let served = listening.sites.find(&name).cloned();
+    if listening.mode == Mode::Passthrough {
+        served.map(|served| tokio::spawn(passthrough::to_site(opening.into(), served, name)));
+        return Ok(Greeted::HandedOn);
+    }
+    let Some(shown) = keys.pick(&name) else { bail!("the listener has no certificate") };
+    let base = keys.client_auth.as_ref().map_or(&opening.shared.tls, |auth| &auth.0);
+    let mut config = tls::showing(base, Arc::clone(&shown.key));
+    if listening.mode == Mode::Https {
+        return secure((opening, accepted), config, (server_name, shown, keys.client_auth_id())).await;
+    }
+    let (Some(served), Opening { shared, tcp, ends, seat, .. }) = (served, opening) else {
+        return Ok(Greeted::HandedOn);
+    };
+    config.alpn_protocols.clear();
+    let stream = StartHandshake::from_parts(accepted, tcp).into_stream(Arc::new(config)).await?;
+    let passing = Passing { shared, stream: Stream::Tls(Box::new(stream.into())), ends, seat };
+    tokio::spawn(passthrough::to_site(passing, served, name));
+    Ok(Greeted::HandedOn)
+}
+
+/// Finishes the handshake of a connection that carries requests.
+async fn secure(
+    (opening, accepted): (Opening, Accepted),
+    config: ServerConfig,
+    (server_name, shown, client_auth): (Option<String>, Arc<Held>, Option<u64>),
+) -> Result<Greeted> {
+    drop(opening.early);
     let stream = StartHandshake::from_parts(accepted, opening.tcp).into_stream(Arc::new(config)).await?;
     let session = stream.get_ref().1;
     let protocol = if session.alpn_protocol() == Some(tls::HTTP2) { Protocol::Http2 } else { Protocol::Http1 };
-    let identity = session.peer_certificates().and_then(<[_]>::first).map(|der| describe(der)).unwrap_or_default();
+    let verified = session.peer_certificates().and_then(<[_]>::first).filter(|_| client_auth != Some(UNVERIFIED));
+    let identity = verified.map(|der| describe(der)).unwrap_or_default();
     let secured = Box::new(Secured { server_name, shown, client_auth, identity });
     Ok(Greeted::Secured(Stream::Tls(Box::new(stream.into())), protocol, secured, opening.seat))
 }

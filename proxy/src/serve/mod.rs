@@ -2,6 +2,7 @@
 
 mod connection;
 mod handshake;
+mod listen;
 mod passthrough;
 
 use std::net::SocketAddr;
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use hyper::header::HeaderValue;
+use overlay_routes::gateway::Mode;
 use overlay_routes::proxy_protocol::{self, Header};
 use overlay_routes::rewrite::Scheme;
 use overlay_routes::values::is_in;
@@ -19,10 +21,12 @@ use tokio::time::timeout;
 
 use self::connection::Protocol;
 use self::handshake::Greeted;
+pub(crate) use self::listen::{listen, prepare};
 use crate::clients::Seat;
 use crate::request::Caller;
 use crate::shared::{Shared, Stage};
 use crate::stream::Stream;
+use crate::tables::PortKey;
 use crate::upstream::Ends;
 
 /// The time for the PROXY header and the TLS handshake, or for the first bytes.
@@ -38,6 +42,8 @@ pub(crate) struct Door {
     pub(crate) scheme: Scheme,
     /// Whether it is in the proxy's own namespace, and not the host's.
     pub(crate) is_inner: bool,
+    /// Its number, if it belongs to listeners of a Gateway. They then decide the scheme.
+    pub(crate) listeners: Option<u16>,
 }
 
 /// Accepts connections until the process stops serving.
@@ -96,15 +102,23 @@ impl Opening {
     }
 
     async fn open(mut self, has_header: bool) -> Result<()> {
-        // Health checks connect and leave.
-        if self.tcp.read_buf(&mut self.early).await.unwrap_or(0) == 0 {
+        let mode = self.door.listeners.and_then(|port| self.shared.tables.load().listeners.as_ref()?.mode(port));
+        // Health checks connect and leave. On a plain stream the server may speak first.
+        if (mode != Some(Mode::Tcp) || has_header) && self.tcp.read_buf(&mut self.early).await.unwrap_or(0) == 0 {
             return Ok(());
         }
         if has_header {
             self.read_proxy_header().await?;
         }
-        let (shared, ends, is_inner) = (self.shared, self.ends, self.door.is_inner);
-        let (stream, protocol, tls, seat) = match self.door.scheme {
+        let (shared, ends, Door { is_inner, listeners, .. }) = (self.shared, self.ends, self.door);
+        if let (Some(port), Some(Mode::Tcp)) = (listeners, mode) {
+            let tables = shared.tables.load();
+            let served = tables.listeners.as_ref().and_then(|it| it.find(PortKey::Tcp(port), "")?.sites.find(""));
+            served.map(|served| tokio::spawn(passthrough::to_site(self.into(), Arc::clone(served), String::new())));
+            return Ok(());
+        }
+        let scheme = if mode.is_some_and(Mode::is_tls) { Scheme::Https } else { self.door.scheme };
+        let (stream, protocol, tls, seat) = match scheme {
             Scheme::Http => {
                 while self.early.len() < PREFACE.len() && PREFACE.starts_with(&self.early) {
                     self.read_more().await?;
@@ -118,7 +132,11 @@ impl Opening {
             },
         };
         let address = HeaderValue::try_from(ends.client.ip().to_string())?;
-        connection::spawn(shared, (stream, protocol), Caller { ends, address, is_inner, tls, seat: Arc::new(seat) });
+        connection::spawn(
+            shared,
+            (stream, protocol),
+            Caller { ends, address, is_inner, listeners, tls, seat: Arc::new(seat) },
+        );
         Ok(())
     }
 

@@ -10,17 +10,33 @@ use overlay_routes::balance::Outcome;
 use overlay_routes::rule::Protocol;
 
 use super::Opening;
+use crate::clients::Seat;
 use crate::clock::now_ms;
 use crate::observe::{Record, Wanted};
 use crate::request::join;
+use crate::shared::Shared;
 use crate::stream::Stream;
 use crate::tables::Served;
-use crate::upstream::dial;
+use crate::upstream::{Ends, dial};
 
 /// The most instances that are tried.
 const MAX_ATTEMPTS: usize = 3;
 /// The longest silence of a stream. Its ends send keepalives far more often.
 const STREAM_IDLE: Duration = Duration::from_secs(300);
+
+/// A connection whose bytes go to an instance as they are.
+pub(super) struct Passing {
+    pub(super) shared: &'static Shared,
+    pub(super) stream: Stream,
+    pub(super) ends: Ends,
+    pub(super) seat: Seat,
+}
+
+impl From<Opening> for Passing {
+    fn from(Opening { shared, tcp, early, ends, seat, .. }: Opening) -> Self {
+        Self { shared, stream: Stream::Plain(tcp, early.into()), ends, seat }
+    }
+}
 
 pub(super) async fn to_daemon(opening: Opening, daemon: SocketAddr) {
     match dial(daemon).await {
@@ -38,16 +54,22 @@ pub(super) async fn to_daemon(opening: Opening, daemon: SocketAddr) {
 }
 
 /// Such a connection counts as one request, with the status 200 once an instance has it.
-pub(super) async fn to_site(opening: Opening, served: Arc<Served>, name: String) {
-    let (shared, rule, plan) = (opening.shared, &served.site.rules[0], &served.plans[0]);
+pub(super) async fn to_site(opening: Passing, served: Arc<Served>, name: String) {
+    let (shared, Some(rule), Some(plan)) = (opening.shared, served.site.rules.first(), served.plans.first()) else {
+        return;
+    };
     let tables = shared.tables.load_full();
     let wanted = Wanted { is_logged: tables.settings.access_log, is_tapped: tables.is_tapped, span: None };
-    let (mut record, backend) =
-        (Record::new(&shared.observers, Instant::now(), wanted), &plan.backends[rule.to.choose(fastrand::u32(..))]);
+    let mut record = Record::new(&shared.observers, Instant::now(), wanted);
     drop(tables);
+    let backend = plan.backends.get(rule.to.choose(fastrand::u32(..))).filter(|it| it.is_valid);
+    let Some(backend) = backend.filter(|_| plan.refusal.is_none()) else {
+        return record.refuse(plan.refusal.unwrap_or(Reason::NoBackend));
+    };
     record.count_under(backend.series(&served, &shared.observers));
     record.describe(|line| {
-        (line.client, line.scheme, line.protocol) = (Some(opening.ends.client.ip()), "https".into(), "TLS".into());
+        let (scheme, protocol) = if name.is_empty() { ("tcp", "TCP") } else { ("https", "TLS") };
+        (line.client, line.scheme, line.protocol) = (Some(opening.ends.client.ip()), scheme.into(), protocol.into());
         (line.host, line.site, line.service) = (name, Some(served.name.clone()), Some(backend.name.to_string()));
     });
     if !rule.admits(opening.ends.client.ip()) {
@@ -61,7 +83,7 @@ pub(super) async fn to_site(opening: Opening, served: Arc<Served>, name: String)
             _ => break,
         };
         tried.push(instance.address);
-        let stream = plan.transport.open(instance.address, Protocol::Http1, opening.ends).await;
+        let stream = backend.transport.open(instance.address, Protocol::Http1, opening.ends).await;
         instance.health.note(if stream.is_ok() { Outcome::Answered } else { Outcome::Unreachable }, now_ms());
         record.describe(|line| {
             (line.instance, line.instance_address, line.attempts) =
@@ -75,7 +97,7 @@ pub(super) async fn to_site(opening: Opening, served: Arc<Served>, name: String)
     };
     record.answer(200);
     instance.health.in_flight.fetch_add(1, Relaxed);
-    record.sent_bytes = join(Stream::Plain(opening.tcp, opening.early.into()), stream, rule.idle_timeout()).await;
+    record.sent_bytes = join(opening.stream, stream, rule.idle_timeout()).await;
     instance.health.in_flight.fetch_sub(1, Relaxed);
     drop((record, opening.seat));
 }

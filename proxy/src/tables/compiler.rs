@@ -53,7 +53,7 @@ impl Compiler {
         let sites = told
             .sites
             .map_or_else(|| Arc::clone(&before.sites), |sites| self.compile_sites(&sites, &told.domain, before));
-        self.fill_pools(told.pools, now_ms);
+        self.fill_pools(&told.pools, now_ms);
         let ProxyTables { host, domain, peers, revoked, streams, is_tapped, .. } = told;
         Tables {
             name,
@@ -65,6 +65,7 @@ impl Compiler {
             revoked,
             streams,
             is_tapped,
+            ..Tables::default()
         }
     }
 
@@ -74,7 +75,7 @@ impl Compiler {
         for text in texts {
             let mut served = before.sites.get(&text.name).cloned();
             if served.as_ref().is_none_or(|known| known.id != Served::id_of(text) || domain != before.domain) {
-                match Served::new(text, domain, |key| Arc::clone(&self.pools.entry(key).or_default().pool)) {
+                match Served::new(text, domain, |key| self.pool(key)) {
                     Ok(new) => served = Some(Arc::new(new)),
                     Err(why) => {
                         let what = format!("the newest definition of the site {} is not in force here", text.name);
@@ -87,14 +88,19 @@ impl Compiler {
         Arc::new(sites)
     }
 
-    fn fill_pools(&mut self, mut told: BTreeMap<String, Vec<PoolInstance>>, now_ms: u64) {
+    /// Finds or makes the pool with a key.
+    pub(super) fn pool(&mut self, key: String) -> Arc<Pool> {
+        Arc::clone(&self.pools.entry(key).or_default().pool)
+    }
+
+    pub(super) fn fill_pools(&mut self, told: &BTreeMap<String, Vec<PoolInstance>>, now_ms: u64) {
         let mut dropped = BTreeSet::new();
         for (key, known) in &mut self.pools {
-            let Some(instances) = told.remove(key) else {
+            let Some(instances) = told.get(key) else {
                 known.orphaned_ms.get_or_insert(now_ms);
                 continue;
             };
-            if known.orphaned_ms.take().is_none() && instances == known.told {
+            if known.orphaned_ms.take().is_none() && *instances == known.told {
                 continue;
             }
             let members = instances.iter().filter_map(|it| {
@@ -102,7 +108,7 @@ impl Compiler {
                 (it.weight > 0).then(|| Member { instance: Arc::clone(instance), weight: it.weight })
             });
             known.pool.members.store(Arc::new(members.collect()));
-            dropped.extend(std::mem::replace(&mut known.told, instances).iter().map(key_of));
+            dropped.extend(std::mem::replace(&mut known.told, instances.clone()).iter().map(key_of));
         }
         if !dropped.is_empty() {
             let named = self.pools.values().filter(|known| known.orphaned_ms.is_none()).flat_map(|known| &known.told);

@@ -1,6 +1,8 @@
 //! The tables in force. They are immutable, and a request keeps the site with which it began.
 
 mod compiler;
+mod gateway;
+mod listeners;
 mod served;
 
 use std::collections::BTreeSet;
@@ -12,6 +14,8 @@ use overlay_routes::ProxyDefinition;
 use overlay_routes::names::Names;
 
 pub(crate) use compiler::Compiler;
+pub(crate) use gateway::GatewayCompiler;
+pub(crate) use listeners::{Listeners, Listening, PortKey, UNVERIFIED};
 pub(crate) use served::{Backend, RulePlan, Served};
 
 #[derive(Debug, Default)]
@@ -28,9 +32,18 @@ pub(crate) struct Tables {
     pub(crate) revoked: BTreeSet<String>,
     pub(crate) streams: Option<SocketAddr>,
     pub(crate) is_tapped: bool,
+    /// In a Gateway's pod, the listeners. They have the sites then.
+    pub(crate) listeners: Option<Arc<Listeners>>,
+    /// Whether requests are counted by instance, for `top`.
+    pub(crate) is_counted: bool,
 }
 
 impl Tables {
+    /// The collector of spans, and this host's name for it.
+    pub(crate) fn collector(&self) -> Option<(hyper::Uri, String)> {
+        Some((self.settings.otlp.clone()?.0, self.host.clone()))
+    }
+
     /// The other hosts of the proxy.
     pub(crate) fn others(&self) -> impl Iterator<Item = &ProxyPeer> {
         self.peers.iter().filter(|peer| peer.host.name != self.host)

@@ -1,5 +1,6 @@
 //! Opens connections to instances.
 
+use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use overlay_routes::gateway::Backend;
 use overlay_routes::rule::Protocol;
 use overlay_routes::{Reason, Rule, proxy_protocol};
 use socket2::{SockRef, TcpKeepalive};
@@ -49,6 +51,30 @@ pub(crate) struct Transport {
     tls: Option<Arc<(ServerName<'static>, [Arc<ClientConfig>; 2])>>,
     /// Whether a connection begins with a PROXY header, and so belongs to one client.
     pub(super) names_client: bool,
+}
+
+/// The TLS settings of a Gateway's backends by their hashes, so that rules share them.
+#[derive(Debug, Default)]
+pub(crate) struct Transports(HashMap<u64, Transport>);
+
+impl Transports {
+    pub(crate) fn to(&mut self, backend: &Backend) -> anyhow::Result<Transport> {
+        let plain = Transport { protocol: backend.protocol, ..Transport::default() };
+        let Some(wanted) = &backend.tls else { return Ok(plain) };
+        let id = digest::short(&[&serde_json::to_string(wanted)?]);
+        if let Some(known) = self.0.get(&id) {
+            return Ok(Transport { protocol: backend.protocol, ..known.clone() });
+        }
+        // An address is not sent as a server name.
+        let name = wanted.server_name.clone().unwrap_or_else(|| "0.0.0.0".to_owned()).try_into()?;
+        let configs = [tls::for_backend(wanted, tls::HTTP1)?, tls::for_backend(wanted, tls::HTTP2)?];
+        Ok(self.0.entry(id).or_insert(Transport { id, tls: Some(Arc::new((name, configs))), ..plain }).clone())
+    }
+
+    /// Forgets those that no rule uses.
+    pub(crate) fn sweep(&mut self) {
+        self.0.retain(|_, known| known.tls.as_ref().is_some_and(|tls| Arc::strong_count(tls) > 1));
+    }
 }
 
 impl Transport {

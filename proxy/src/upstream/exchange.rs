@@ -145,8 +145,10 @@ impl Call<'_> {
                 return ended.map(|answer| answer.map(download)).map_err(Failure::reason);
             };
             drop((ended, lease));
-            if tried.contains(&next.address) {
-                Box::pin(sleep(PAUSE * u32::from(trail.attempts))).await;
+            let backoff = self.rule.retry.as_ref().and_then(|retry| retry.backoff).filter(|_| !is_unsent);
+            let pause = tried.contains(&next.address).then(|| PAUSE * u32::from(trail.attempts));
+            if let Some(pause) = pause.max(backoff.map(|it| it.duration().min(self.rule.timeout()))) {
+                Box::pin(sleep(pause)).await;
             }
             (instance, began) = (next, Instant::now());
         }

@@ -23,9 +23,9 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_BODY_BYTES: usize = 1 << 20;
 const USER_AGENT: &str = concat!("overlay-proxy/", env!("CARGO_PKG_VERSION"));
 
-/// A client that has the daemon at this socket look names up.
+/// A client that has the daemon at this socket look names up. Without one it uses the system's resolver.
 #[derive(Debug)]
-pub(crate) struct Fetcher(pub(crate) PathBuf);
+pub(crate) struct Fetcher(pub(crate) Option<PathBuf>);
 
 impl Fetcher {
     /// Sends one request on a connection of its own.
@@ -69,7 +69,10 @@ impl Fetcher {
         if let Ok(address) = host.parse() {
             return Ok(vec![address]);
         }
-        let (socket, host) = (self.0.clone(), host.to_owned());
+        let Some(socket) = self.0.clone() else {
+            return Ok(tokio::net::lookup_host((host, 0)).await?.map(|found| found.ip()).collect());
+        };
+        let host = host.to_owned();
         let found =
             tokio::task::spawn_blocking(move || Client::connect(&socket)?.call(call::proxy::Lookup { host })).await?;
         found.map_err(|error| anyhow!("{error}: {}", error.to_api().why))

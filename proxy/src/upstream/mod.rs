@@ -7,7 +7,7 @@ mod fetch;
 mod pool;
 mod upload;
 
-pub(crate) use connect::{Ends, Transport, dial, secure};
+pub(crate) use connect::{Ends, Transport, Transports, dial, secure};
 pub(crate) use download::Download;
 pub(crate) use exchange::{Call, Trail};
 pub(crate) use fetch::Fetcher;

@@ -58,6 +58,11 @@ fn before_the_crds_exist_ingresses_are_served_or_refused() {
         stage.wait_for(200, address, "https://tls.test/", &[])?;
         let reply = stage.wait_for(308, address, "http://tls.test/cart", &[])?;
         ensure!(reply.head.contains("location: https://tls.test/cart"), "{reply:?}");
+        // cert-manager's solver brings an Ingress of its own.
+        let mut solver = ingress("solver", "tls.test", "/.well-known/acme-challenge/token");
+        solver["metadata"]["annotations"] =
+            json!({ "nginx.ingress.kubernetes.io/whitelist-source-range": "0.0.0.0/0,::/0" });
+        api.create(&ingresses("default"), &solver)?;
         stage.wait_for(200, address, "http://tls.test/.well-known/acme-challenge/token", &[])?;
 
         wait_refused(stage, "snippet", "configuration-snippet")?;

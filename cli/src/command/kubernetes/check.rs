@@ -2,6 +2,7 @@
 
 mod cluster;
 mod facts;
+mod ingresses;
 mod neighbours;
 mod ranges;
 #[cfg(test)]
@@ -52,6 +53,7 @@ fn gather(kubectl: &Kubectl) -> Result<Facts, ApiError> {
         config_maps: get(&["configmaps", "--namespace", NAMESPACE]),
         webhooks: get(&["validatingwebhookconfigurations,mutatingwebhookconfigurations"]),
         api_servers: get(&["endpointslice", "kubernetes", "--namespace", "default"]),
+        ingresses: get(&["ingresses.networking.k8s.io", "--all-namespaces"]),
         local_mtus: overlay_plugins::host_links::address_mtus().unwrap_or_default(),
     })
 }
@@ -60,5 +62,6 @@ fn judge(facts: &Facts) -> Vec<Finding> {
     let mut findings = ranges::check(facts);
     findings.extend(cluster::check(facts));
     findings.extend(neighbours::check(facts));
+    findings.extend(ingresses::check(facts));
     findings
 }

@@ -24,7 +24,11 @@ use pods::{Installation, Progress};
 /// The annotation of the namespace that holds an [`Installation`] once the DaemonSet is gone.
 const ANNOTATION: &str = "overlay/removal";
 /// The manifest's objects outside its namespace, each with its own namespace.
-const OTHER_OBJECTS: [(&str, &str); 8] = [
+const OTHER_OBJECTS: [(&str, &str); 12] = [
+    ("clusterrolebinding/overlay-gateway", "default"),
+    ("clusterrole/overlay-gateway", "default"),
+    ("ingressclass/overlay", "default"),
+    ("customresourcedefinition/routepolicies.overlay.internal", "default"),
     ("clusterrolebinding/overlayd", "default"),
     ("clusterrolebinding/overlay-issuer", "default"),
     ("clusterrole/overlayd", "default"),
@@ -81,6 +85,9 @@ pub(super) fn run(output: &mut Output, removal: &Removal) -> Outcome {
     }
     // Without its role, even an issuer on a silent node cannot assign them again.
     if changed {
+        // Proxies would go on serving the routes and keys that they have.
+        let proxies = ["deployments,services,serviceaccounts", "--all-namespaces", "--selector=overlay.internal/proxy"];
+        kubectl.run(&[&["delete"], &proxies[..], &["--wait=false"]].concat())?;
         addresses::release(kubectl)?;
         clear_conditions(kubectl)?;
     }

@@ -8,14 +8,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use overlay_config::Config;
-use overlay_control::api::{ApiError, Flows};
+use overlay_control::api::{ApiError, Flows, GATEWAY_CONTROLLER};
 use overlay_control::codes::{Code, exit};
 use serde_json::{Map, json};
 
 use super::kubectl::Kubectl;
 use super::nodes::{self, Pods};
 use super::objects::NAMESPACE;
-use crate::args::{NodeChoice, Trace};
+use crate::args::{ClusterAccess, NodeChoice, Trace};
 use crate::command::{Context, flow};
 use crate::output::{Failure, Outcome, Output};
 
@@ -33,7 +33,19 @@ impl Cluster {
     /// The cluster that a command is meant for; `None` if it is for this machine's own daemon. Without an option it is for the
     /// cluster only on a machine that has no trace of a daemon and whose `kubectl` finds our pods.
     pub(super) fn meant_by(context: &Context<'_>, choice: &NodeChoice) -> Result<Option<Self>, Failure> {
-        let NodeChoice { node, access } = choice;
+        Self::chosen_by(context, &choice.node, &choice.access)
+    }
+
+    /// The same for a command that has no `--node`.
+    pub(super) fn with_access(context: &Context<'_>, access: &ClusterAccess) -> Result<Option<Self>, Failure> {
+        Self::chosen_by(context, &None, access)
+    }
+
+    fn chosen_by(
+        context: &Context<'_>,
+        node: &Option<String>,
+        access: &ClusterAccess,
+    ) -> Result<Option<Self>, Failure> {
         let open = || {
             let kubectl = Kubectl::new(access);
             Ok::<_, ApiError>(Self { pods: Pods::find(&kubectl)?, kubectl, node: node.clone() })
@@ -63,6 +75,9 @@ impl Cluster {
 
     /// Traces on the node that the packet starts or arrives at.
     pub(super) fn trace(&self, output: &mut Output, trace: &Trace) -> Outcome {
+        if trace.to.contains("://") && self.node.is_none() {
+            return self.run_at_gateways();
+        }
         let mut node = self.node.clone();
         for end in [&trace.from, &trace.to] {
             node = node.map_or_else(|| place::node_of(&self.kubectl, end), |node| Ok(Some(node)))?;
@@ -105,6 +120,18 @@ impl Cluster {
             }
         }
         Ok(code)
+    }
+
+    /// Runs the command in the pod of the controller of the Gateways.
+    pub(super) fn run_at_gateways(&self) -> Outcome {
+        let controller = format!("deployment/{GATEWAY_CONTROLLER}");
+        if self.kubectl.get(&[&controller, "--namespace", NAMESPACE])?.is_null() {
+            let (why, next) = ("the chart's value gateway.enabled is off", "see docs/guide/kubernetes-gateway.md");
+            return Err(ApiError::new(Code::NotFound, "the cluster has no HTTP gateway", why, next).into());
+        }
+        let (start, own) = (["exec", "--namespace", NAMESPACE, &controller, "--", "overlayctl"], own_words());
+        let words: Vec<&str> = start.into_iter().chain(own.iter().map(String::as_str)).collect();
+        Ok(self.kubectl.pass_through(&words)?)
     }
 
     fn run_on(&self, node: &str, words: &[String]) -> Outcome {

@@ -6,64 +6,27 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use http::request::Parts;
 use overlay_control::api::{
-    ApiError, ProxyHost, ProxyRun, SiteDetail, Trace, TraceOutcome, TraceRequest, TraceStep, call,
+    ApiError, GATEWAY_CONTROLLER, GatewayWay, ProxyHost, ProxyRun, SiteDetail, Trace, TraceOutcome, TraceRequest, call,
 };
 use overlay_control::codes::Code;
-use overlay_routes::matching::{describe, why_not};
 use overlay_routes::normalise::{self, Checked};
 use overlay_routes::rewrite::Scheme;
 use overlay_routes::site::Plain;
-use overlay_routes::{Reason, Rule, Site, cors, forwarded};
+use overlay_routes::{Reason, Rule, Site, forwarded};
 
+use super::gateway;
+use super::way::{Asked, Way, choose_rule, serve};
 use crate::args::Trace as Words;
 use crate::command::Context;
 use crate::output::Failure;
-use crate::units;
-
-/// The most rules that are shown beside the winner.
-const MAX_LOSERS: usize = 12;
-
-/// The steps so far, all on the proxy's host.
-struct Way {
-    host: String,
-    steps: Vec<TraceStep>,
-}
-
-impl Way {
-    fn add(&mut self, step: &str, outcome: TraceOutcome, text: String, permit: Option<String>) {
-        self.steps.push(TraceStep { host: self.host.clone(), step: step.to_owned(), outcome, text, permit });
-    }
-
-    fn pass(&mut self, step: &str, text: String) {
-        self.add(step, TraceOutcome::Pass, text, None);
-    }
-
-    /// Ends the way with an answer of the proxy's own.
-    fn refuse<T>(&mut self, step: &str, reason: Reason, more: &str, permit: Option<String>) -> Option<T> {
-        let outcome = match reason {
-            Reason::SourceDenied => TraceOutcome::Denied,
-            Reason::NoSite | Reason::NoRule => TraceOutcome::NoRoute,
-            Reason::NoInstance => TraceOutcome::PathDown,
-            _ if reason.status().as_u16() < 400 => TraceOutcome::Pass,
-            _ => TraceOutcome::Dropped,
-        };
-        let text =
-            format!("the proxy answers {} {}: {} {more}", reason.status().as_u16(), reason.name(), reason.meaning());
-        self.add(step, outcome, text.trim_end().to_owned(), permit);
-        None
-    }
-}
-
-struct Asked {
-    head: Parts,
-    scheme: Scheme,
-    client: IpAddr,
-    /// Whether the client is a container or a host of the overlay.
-    is_inside: bool,
-}
 
 pub(super) fn trace(context: &mut Context<'_>, words: &Words) -> Result<Trace, Failure> {
     let (head, scheme) = parse(words)?;
+    let (host, port) =
+        (head.uri.host().unwrap_or_default().to_ascii_lowercase(), head.uri.port_u16().unwrap_or(scheme.port()));
+    if let Ok(Some(ways)) = context.call(call::site::Gateways { host, port, is_secure: scheme == Scheme::Https }) {
+        return through_gateways(words, (head, scheme), ways);
+    }
     let (status, proxies) = (context.call(call::Status)?, context.call(call::site::List)?.proxies);
     let packet = |from: &str, to: IpAddr, port| {
         let (from, to) = (from.to_owned(), to.to_string());
@@ -84,7 +47,6 @@ pub(super) fn trace(context: &mut Context<'_>, words: &Words) -> Result<Trace, F
         .parse()
         .or_else(|_| context.call(packet(&words.from, own, scheme.port())).map(|trace| trace.from))?;
     let mut prefixes = status.host.prefixes.iter().chain(status.peers.iter().flat_map(|peer| &peer.subnets));
-    let described = format!("{} {} from {client}", head.method, words.to);
     let mut asked = Asked { head, scheme, client, is_inside: prefixes.any(|prefix| prefix.contains(client)) };
     let (mut way, checked) =
         (Way { host: status.host.name.clone(), steps: Vec::new() }, normalise::request(&mut asked.head));
@@ -101,20 +63,7 @@ pub(super) fn trace(context: &mut Context<'_>, words: &Words) -> Result<Trace, F
         status.edge.iter().any(|it| public.contains(&it.address) && it.announcer.as_deref() == Some(host))
     };
     let chosen = hosts.min_by_key(|(proxy, host)| (host.name != way.host, !announces(&proxy.public, &host.name)));
-    let mut trace = Trace {
-        packet: described,
-        from: client,
-        to: own,
-        protocol: 6,
-        source_port: words.sport,
-        port: scheme.port(),
-        steps: Vec::new(),
-        outcome: TraceOutcome::Pass,
-        missing: None,
-        sent: None,
-        filter: None,
-        names: Default::default(),
-    };
+    let mut trace = begin(words, &asked, own);
     let instance = match chosen {
         None => {
             let next = "`overlayctl proxy list` shows the proxies, and `overlayctl proxy add` adds one";
@@ -149,6 +98,48 @@ pub(super) fn trace(context: &mut Context<'_>, words: &Words) -> Result<Trace, F
             }
             Err(other) => return Err(other),
         }
+    }
+    Ok(Trace { outcome: way.steps.last().map_or(TraceOutcome::Pass, |step| step.outcome), steps: way.steps, ..trace })
+}
+
+/// A trace without steps.
+fn begin(words: &Words, asked: &Asked, to: IpAddr) -> Trace {
+    Trace {
+        packet: format!("{} {} from {}", asked.head.method, words.to, asked.client),
+        from: asked.client,
+        to,
+        protocol: 6,
+        source_port: words.sport,
+        port: asked.scheme.port(),
+        steps: Vec::new(),
+        outcome: TraceOutcome::Pass,
+        missing: None,
+        sent: None,
+        filter: None,
+        names: Default::default(),
+    }
+}
+
+/// The trace that the controller of a cluster's Gateways allows. It knows no packets.
+fn through_gateways(words: &Words, (head, scheme): (Parts, Scheme), ways: Vec<GatewayWay>) -> Result<Trace, Failure> {
+    let client = words.from.parse().map_err(|_| {
+        let next = "give the address from which the client calls, as in `overlayctl trace 203.0.113.9 URL`";
+        ApiError::new(
+            Code::Usage,
+            format!("`{}` is no address", words.from),
+            "a Gateway knows its clients by address",
+            next,
+        )
+    })?;
+    let mut asked = Asked { head, scheme, client, is_inside: false };
+    let mut way = Way { host: GATEWAY_CONTROLLER.to_owned(), steps: Vec::new() };
+    let mut trace = begin(words, &asked, Ipv4Addr::UNSPECIFIED.into());
+    let checked =
+        normalise::request(&mut asked.head).map_or_else(|reason| way.refuse("request", reason, "", None), Some);
+    if let Some(to) = checked.and_then(|checked| gateway::follow(&mut way, &mut asked, &checked, ways)) {
+        (trace.to, trace.port) = (to.ip(), to.port());
+        let next = format!("overlayctl trace NAMESPACE/PROXY-POD {} --dport {}", to.ip(), to.port());
+        trace.missing = Some(format!("the packets' way to the instance, which `{next}` shows"));
     }
     Ok(Trace { outcome: way.steps.last().map_or(TraceOutcome::Pass, |step| step.outcome), steps: way.steps, ..trace })
 }
@@ -198,56 +189,18 @@ fn follow(
     let identity: Vec<_> = site.rules.iter().flat_map(Rule::identity_fields).cloned().collect();
     forwarded::remove_claims(&mut asked.head.headers, &identity);
     let rule = choose_rule(way, &site, &asked.head)?;
-    if !rule.admits(asked.client) || detail.is_inner && !asked.is_inside && rule.sources.is_empty() {
-        let permit =
-            format!("add {} to the `sources` of the rule or the site, or take it out of `deny_sources`", asked.client);
-        return way.refuse("source", Reason::SourceDenied, "", Some(permit));
+    if detail.is_inner && !asked.is_inside && rule.sources.is_empty() {
+        return way.deny(asked.client);
     }
-    if rule.cors.is_some() && cors::is_preflight(&asked.head) {
-        return way.refuse("cors", Reason::Preflight, "", None);
-    }
-    filters(way, &site, rule);
-    if let Some(redirect) = &rule.redirect {
-        let place = redirect.location(rule.matched(), (asked.scheme, &checked), &asked.head.uri);
-        let place = place.map_or_else(|reason| way.refuse("redirect", reason, "", None), Some)?;
-        way.pass(
-            "redirect",
-            format!(
-                "the proxy answers {} with {}",
-                redirect.status().as_u16(),
-                String::from_utf8_lossy(place.as_bytes())
-            ),
-        );
-        return None;
-    }
-    let target = rule
-        .rewrite
-        .as_ref()
-        .map_or(Ok(asked.head.uri.clone()), |rewrite| rewrite.apply(rule.matched(), &asked.head.uri));
-    let target = target.map_or_else(|reason| way.refuse("rewrite", reason, "", None), Some)?;
-    let total: u32 = rule.to.0.iter().map(|(_, weight)| weight).sum();
-    let shares: Vec<String> = rule
-        .to
-        .0
-        .iter()
-        .map(|(to, weight)| format!("{to} {}", units::percent(f64::from(*weight) * 100.0 / f64::from(total))))
-        .collect();
-    let (to, _) = rule.to.0.iter().rev().max_by_key(|(_, weight)| *weight)?;
-    let service = if shares.len() > 1 { format!("{}; following {to}", shares.join(", ")) } else { to.to_string() };
-    way.pass("service", if site.settings.passthrough { service } else { format!("{service}, which gets {target}") });
-    let usable: Vec<_> = detail.pools.get(&to.to_string()).into_iter().flatten().filter(|it| it.weight > 0).collect();
+    let to = serve(way, (asked, &checked), (&site, rule))?;
     let show = format!("see `overlayctl service show {}`", to.service);
-    let instance = usable
-        .first()
-        .or_else(|| way.refuse("instance", Reason::NoInstance, &detail.info.notes.join("; "), Some(show)))?;
-    let others = if usable.len() > 1 { format!(", one of {}", usable.len()) } else { String::new() };
-    way.pass("instance", format!("{} on {} at {}{others}", instance.id, instance.host, instance.address));
-    let from = proxy.addresses.iter().find(|address| address.is_ipv4() == instance.address.is_ipv4());
+    let instance = way.instance(detail.pools.get(&to.to_string()), &detail.info.notes.join("; "), show)?;
+    let from = proxy.addresses.iter().find(|address| address.is_ipv4() == instance.is_ipv4());
     Some((
         *from.or_else(|| {
             way.refuse("instance", Reason::ConnectFailed, "The proxy has no address of its family.", None)
         })?,
-        instance.address,
+        instance,
     ))
 }
 
@@ -293,50 +246,4 @@ fn certificate(way: &mut Way, scheme: Scheme, site: &Site, detail: &SiteDetail) 
         }
     }
     Some(())
-}
-
-fn choose_rule<'a>(way: &mut Way, site: &'a Site, head: &Parts) -> Option<&'a Rule> {
-    let found = site.find(head);
-    let winner = found.ok().map(|at| &site.rules[at]);
-    let losers = site.rules.iter().enumerate().filter(|(at, _)| found != Ok(*at) && found != Err(Reason::BadPath));
-    let mut losers: Vec<_> = losers.map(|(at, rule)| (at, rule, why_not(rule, winner, head))).collect();
-    // Those with the right path come first, because they are what people wonder about.
-    losers.sort_by_key(|(.., (_, has_path))| !has_path);
-    if let Ok(at) = found {
-        way.pass("rule", format!("{} wins: {}", site.rule_name(at), describe(&site.rules[at])));
-    }
-    losers.iter().take(MAX_LOSERS).for_each(|(at, rule, (why, _))| {
-        way.pass("other rule", format!("{} ({}): {why}", site.rule_name(*at), describe(rule)))
-    });
-    if losers.len() > MAX_LOSERS {
-        way.pass("other rule", format!("{} more lose too", losers.len() - MAX_LOSERS));
-    }
-    winner.or_else(|| way.refuse("rule", found.err()?, "", None))
-}
-
-/// Names the filters whose outcome only a real request shows.
-fn filters(way: &mut Way, site: &Site, rule: &Rule) {
-    let demands = [
-        (site.settings.client_ca.is_some(), "a client certificate"),
-        (!rule.basic_auth.is_empty(), "a password"),
-        (rule.jwt.is_some(), "a token"),
-        (rule.forward_auth.is_some(), "the permission of its authentication service"),
-    ];
-    let others = [
-        (!site.settings.rate_limit.is_empty() || !rule.rate_limit.is_empty(), "rate_limit"),
-        (rule.request_headers.is_some(), "request_headers"),
-        (rule.response_headers.is_some(), "response_headers"),
-        (rule.cors.is_some(), "cors"),
-        (rule.mirror.is_some(), "mirror"),
-        (rule.affinity.is_some(), "affinity"),
-        (rule.retry.is_some(), "retry"),
-        (rule.cache, "cache"),
-        (rule.compress, "compress"),
-    ];
-    for (step, start, listed) in [("authentication", "the client needs ", &demands[..]), ("filters", "", &others[..])] {
-        let names: Vec<&str> = listed.iter().filter(|(is_on, _)| *is_on).map(|(_, name)| *name).collect();
-        if !names.is_empty() {
-            way.pass(step, format!("{start}{}", names.join(", ")));
-        }
-    }
 }

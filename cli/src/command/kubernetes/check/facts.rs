@@ -27,6 +27,7 @@ pub(super) struct Facts {
     pub(super) webhooks: Answer,
     /// The EndpointSlice `kubernetes`.
     pub(super) api_servers: Answer,
+    pub(super) ingresses: Answer,
     /// The addresses of the machine that runs the command, each with the MTU of its interface.
     pub(super) local_mtus: Vec<(IpAddr, u32)>,
 }

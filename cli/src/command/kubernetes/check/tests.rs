@@ -41,6 +41,7 @@ fn after(change: impl FnOnce(&mut Facts)) -> Vec<String> {
         config_maps: Ok(Value::Null),
         webhooks: Ok(Value::Null),
         api_servers: Ok(json!({ "endpoints": [{ "addresses": ["192.0.2.1"] }] })),
+        ingresses: Ok(Value::Null),
         local_mtus: vec![("192.0.2.1".parse().unwrap(), 1300)],
     };
     facts.nodes[0]["metadata"]["labels"]["node-role.kubernetes.io/control-plane"] = json!("");

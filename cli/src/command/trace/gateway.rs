@@ -1,0 +1,67 @@
+//! The way of an HTTP request through a Gateway of Kubernetes, or through the proxies of its Ingresses.
+
+use std::net::SocketAddr;
+
+use overlay_control::api::{GatewayWay, TraceOutcome};
+use overlay_routes::Reason;
+use overlay_routes::gateway::{self, SitePlan};
+use overlay_routes::normalise::Checked;
+
+use super::way::{Asked, Way, choose_rule, serve};
+
+/// Follows a request through the best of the Gateways that listen for it. Returns the instance, if it gets that far.
+pub(super) fn follow(
+    way: &mut Way,
+    asked: &mut Asked,
+    checked: &Checked,
+    mut all: Vec<GatewayWay>,
+) -> Option<SocketAddr> {
+    let parse = |it: &GatewayWay| {
+        it.sites.iter().filter_map(|(name, text)| Some((name.clone(), SitePlan::parse(text).ok()?))).collect::<Vec<_>>()
+    };
+    let has_rule = |it: &GatewayWay| parse(it).iter().any(|(_, (_, site))| site.find(&asked.head).is_ok());
+    all.sort_by_cached_key(|it| (!has_rule(it), it.sites.first().is_none_or(|(name, _)| name.starts_with('*'))));
+    let Some(chosen) = all.first() else {
+        let next = Some("see `kubectl get gateways,ingresses --all-namespaces`".to_owned());
+        way.add(
+            "gateway",
+            TraceOutcome::NoRoute,
+            "no Gateway has a listener for this host, port and scheme".to_owned(),
+            next,
+        );
+        return None;
+    };
+    way.host.clone_from(&chosen.gateway);
+    let others: Vec<&str> = all[1..].iter().filter(|it| has_rule(it)).map(|it| it.gateway.as_str()).collect();
+    let others = if others.is_empty() { String::new() } else { format!("; {} would serve it too", others.join(", ")) };
+    let place = if chosen.addresses.is_empty() { "no address".to_owned() } else { chosen.addresses.join(" and ") };
+    let is_up = chosen.proxies > 0 && !chosen.addresses.is_empty();
+    let text =
+        format!("the listener {} at {place}, with {} connected proxies{others}", chosen.listener, chosen.proxies);
+    let next = (!is_up).then(|| "see the condition Programmed of the Gateway".to_owned());
+    way.add("gateway", if is_up { TraceOutcome::Pass } else { TraceOutcome::PathDown }, text, next);
+    if chosen.is_passthrough {
+        way.pass("certificate", "the instance shows its own".to_owned());
+    } else if is_up && asked.scheme == overlay_routes::rewrite::Scheme::Https {
+        let from = if chosen.secrets.is_empty() {
+            "no Secret, so clients do not trust it".to_owned()
+        } else {
+            format!("the Secret {}", chosen.secrets.join(" or "))
+        };
+        way.pass("certificate", format!("from {from}"));
+    }
+    let sites = is_up.then(|| parse(chosen))?;
+    let found = gateway::find(&sites, |(_, (plan, site))| (site, plan.falls_through), &asked.head);
+    let ((name, (plan, site)), found) = found.or_else(|| way.refuse("site", Reason::NoSite, "", None))?;
+    way.pass("site", name.clone());
+    let (rule, entry) = (choose_rule(way, site, &asked.head)?, &plan.entries[found.ok()?]);
+    if let Some(reason) = entry.refusal() {
+        return way.refuse("rule", reason, "", None);
+    }
+    let to = serve(way, (asked, checked), (site, rule))?;
+    if to.service.is_empty() {
+        return way.refuse("service", Reason::NoBackend, "", None);
+    }
+    let show = "see the Service's endpoints with `kubectl get endpointslices`".to_owned();
+    way.instance(chosen.pools.get(&to.service), "", show)
+}

@@ -1,0 +1,160 @@
+//! The steps of a request inside a proxy, which are the same on plain hosts and in Kubernetes.
+
+use std::net::{IpAddr, SocketAddr};
+
+use http::request::Parts;
+use overlay_control::api::{PoolInstance, TraceOutcome, TraceStep};
+use overlay_routes::matching::{describe, why_not};
+use overlay_routes::normalise::Checked;
+use overlay_routes::rewrite::Scheme;
+use overlay_routes::values::Target;
+use overlay_routes::{Reason, Rule, Site, cors};
+
+use crate::units;
+
+/// The most rules that are shown beside the winner.
+const MAX_LOSERS: usize = 12;
+
+/// The steps so far, all on the proxy's host.
+pub(super) struct Way {
+    pub(super) host: String,
+    pub(super) steps: Vec<TraceStep>,
+}
+
+impl Way {
+    pub(super) fn add(&mut self, step: &str, outcome: TraceOutcome, text: String, permit: Option<String>) {
+        self.steps.push(TraceStep { host: self.host.clone(), step: step.to_owned(), outcome, text, permit });
+    }
+
+    pub(super) fn pass(&mut self, step: &str, text: String) {
+        self.add(step, TraceOutcome::Pass, text, None);
+    }
+
+    /// Ends the way with an answer of the proxy's own.
+    pub(super) fn refuse<T>(&mut self, step: &str, reason: Reason, more: &str, permit: Option<String>) -> Option<T> {
+        let outcome = match reason {
+            Reason::SourceDenied => TraceOutcome::Denied,
+            Reason::NoSite | Reason::NoRule => TraceOutcome::NoRoute,
+            Reason::NoInstance => TraceOutcome::PathDown,
+            _ if reason.status().as_u16() < 400 => TraceOutcome::Pass,
+            _ => TraceOutcome::Dropped,
+        };
+        let text =
+            format!("the proxy answers {} {}: {} {more}", reason.status().as_u16(), reason.name(), reason.meaning());
+        self.add(step, outcome, text.trim_end().to_owned(), permit);
+        None
+    }
+
+    /// Ends the way because of the client's address.
+    pub(super) fn deny<T>(&mut self, client: IpAddr) -> Option<T> {
+        let permit = format!("add {client} to the `sources` of the rule or the site, or take it out of `deny_sources`");
+        self.refuse("source", Reason::SourceDenied, "", Some(permit))
+    }
+
+    /// Picks one of the instances that get requests. `more` and `next` explain that there is none.
+    pub(super) fn instance(&mut self, all: Option<&Vec<PoolInstance>>, more: &str, next: String) -> Option<SocketAddr> {
+        let usable: Vec<_> = all.into_iter().flatten().filter(|it| it.weight > 0).collect();
+        let instance = usable.first().or_else(|| self.refuse("instance", Reason::NoInstance, more, Some(next)))?;
+        let others = if usable.len() > 1 { format!(", one of {}", usable.len()) } else { String::new() };
+        self.pass("instance", format!("{} on {} at {}{others}", instance.id, instance.host, instance.address));
+        Some(instance.address)
+    }
+}
+
+pub(super) struct Asked {
+    pub(super) head: Parts,
+    pub(super) scheme: Scheme,
+    pub(super) client: IpAddr,
+    /// Whether the client is a container or a host of the overlay.
+    pub(super) is_inside: bool,
+}
+
+/// Follows a request from its rule to the service that gets most such requests.
+pub(super) fn serve<'a>(
+    way: &mut Way,
+    (asked, checked): (&Asked, &Checked),
+    (site, rule): (&Site, &'a Rule),
+) -> Option<&'a Target> {
+    if !rule.admits(asked.client) {
+        return way.deny(asked.client);
+    }
+    if rule.cors.is_some() && cors::is_preflight(&asked.head) {
+        return way.refuse("cors", Reason::Preflight, "", None);
+    }
+    filters(way, site, rule);
+    if let Some(redirect) = &rule.redirect {
+        let place = redirect.location(rule.matched(), (asked.scheme, checked), &asked.head.uri);
+        let place = place.map_or_else(|reason| way.refuse("redirect", reason, "", None), Some)?;
+        way.pass(
+            "redirect",
+            format!(
+                "the proxy answers {} with {}",
+                redirect.status().as_u16(),
+                String::from_utf8_lossy(place.as_bytes())
+            ),
+        );
+        return None;
+    }
+    let target = rule
+        .rewrite
+        .as_ref()
+        .map_or(Ok(asked.head.uri.clone()), |rewrite| rewrite.apply(rule.matched(), &asked.head.uri));
+    let target = target.map_or_else(|reason| way.refuse("rewrite", reason, "", None), Some)?;
+    let total: u32 = rule.to.0.iter().map(|(_, weight)| weight).sum();
+    let shares: Vec<String> = rule
+        .to
+        .0
+        .iter()
+        .map(|(to, weight)| format!("{to} {}", units::percent(f64::from(*weight) * 100.0 / f64::from(total))))
+        .collect();
+    let (to, _) = rule.to.0.iter().rev().max_by_key(|(_, weight)| *weight)?;
+    let service = if shares.len() > 1 { format!("{}; following {to}", shares.join(", ")) } else { to.to_string() };
+    way.pass("service", if site.settings.passthrough { service } else { format!("{service}, which gets {target}") });
+    Some(to)
+}
+
+pub(super) fn choose_rule<'a>(way: &mut Way, site: &'a Site, head: &Parts) -> Option<&'a Rule> {
+    let found = site.find(head);
+    let winner = found.ok().map(|at| &site.rules[at]);
+    let losers = site.rules.iter().enumerate().filter(|(at, _)| found != Ok(*at) && found != Err(Reason::BadPath));
+    let mut losers: Vec<_> = losers.map(|(at, rule)| (at, rule, why_not(rule, winner, head))).collect();
+    // Those with the right path come first, because they are what people wonder about.
+    losers.sort_by_key(|(.., (_, has_path))| !has_path);
+    if let Ok(at) = found {
+        way.pass("rule", format!("{} wins: {}", site.rule_name(at), describe(&site.rules[at])));
+    }
+    losers.iter().take(MAX_LOSERS).for_each(|(at, rule, (why, _))| {
+        way.pass("other rule", format!("{} ({}): {why}", site.rule_name(*at), describe(rule)))
+    });
+    if losers.len() > MAX_LOSERS {
+        way.pass("other rule", format!("{} more lose too", losers.len() - MAX_LOSERS));
+    }
+    winner.or_else(|| way.refuse("rule", found.err()?, "", None))
+}
+
+/// Names the filters whose outcome only a real request shows.
+fn filters(way: &mut Way, site: &Site, rule: &Rule) {
+    let demands = [
+        (site.settings.client_ca.is_some(), "a client certificate"),
+        (!rule.basic_auth.is_empty(), "a password"),
+        (rule.jwt.is_some(), "a token"),
+        (rule.forward_auth.is_some(), "the permission of its authentication service"),
+    ];
+    let others = [
+        (!site.settings.rate_limit.is_empty() || !rule.rate_limit.is_empty(), "rate_limit"),
+        (rule.request_headers.is_some(), "request_headers"),
+        (rule.response_headers.is_some(), "response_headers"),
+        (rule.cors.is_some(), "cors"),
+        (rule.mirror.is_some(), "mirror"),
+        (rule.affinity.is_some(), "affinity"),
+        (rule.retry.is_some(), "retry"),
+        (rule.cache, "cache"),
+        (rule.compress, "compress"),
+    ];
+    for (step, start, listed) in [("authentication", "the client needs ", &demands[..]), ("filters", "", &others[..])] {
+        let names: Vec<&str> = listed.iter().filter(|(is_on, _)| *is_on).map(|(_, name)| *name).collect();
+        if !names.is_empty() {
+            way.pass(step, format!("{start}{}", names.join(", ")));
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! The conversation between the proxies of a Kubernetes Gateway and their controller, and what `overlayctl trace` learns of a Gateway.
+//!
+//! A proxy sends [`GatewayHello`] over TLS, and then [`GatewayNews`] and [`GatewayUpdate`] take turns. Each is a frame. The proxy sends
+//! its news once the last update is in force, and the controller answers when something has changed or two seconds have passed.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::error::Problem;
+use super::proxy::{PoolInstance, RequestLine, SiteFigure};
+
+/// The name in the controller's certificate, and the audience of the proxies' tokens.
+pub const GATEWAY_CONTROLLER: &str = "overlay-gateway";
+/// The largest update, in bytes. The first has all routes and keys of a Gateway.
+pub const MAX_UPDATE_BYTES: usize = 256 << 20;
+/// The largest news, in bytes.
+pub const MAX_NEWS_BYTES: usize = 4 << 20;
+
+/// The first message of a proxy.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct GatewayHello {
+    /// The token of its service account, which says whose proxy it is.
+    pub token: super::secret::SecretText,
+}
+
+/// News from a proxy.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GatewayNews {
+    /// The parts of the updates so far that it cannot honour.
+    pub problems: Vec<Problem>,
+    /// The growth of its counters, while somebody watches them.
+    pub figures: Vec<SiteFigure>,
+    /// The requests for a tap.
+    pub lines: Vec<RequestLine>,
+    /// The number of those that it had no room for.
+    pub lost_lines: u64,
+}
+
+/// The changes since the last update of a connection. The first one replaces everything that the proxy has.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GatewayUpdate {
+    /// Why the proxy gets nothing. The connection then ends.
+    pub refusal: Option<String>,
+    /// The definition of the proxy, as on plain hosts.
+    pub settings: Option<String>,
+    /// All listeners, as JSON. They include keys.
+    pub listeners: Option<String>,
+    /// Sites by their listener and name, each with its text, or without one if it is gone.
+    pub sites: Vec<(String, String, Option<String>)>,
+    /// The instances of pools, or `None` for those that are gone.
+    pub pools: BTreeMap<String, Option<Vec<PoolInstance>>>,
+    /// Whether somebody waits for its requests.
+    pub is_tapped: bool,
+    /// Whether somebody watches its counters.
+    pub is_counted: bool,
+}
+
+/// What one Gateway, or the proxies of the Ingresses, have for a host and a port.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GatewayWay {
+    /// The Gateway in words.
+    pub gateway: String,
+    /// Its addresses.
+    pub addresses: Vec<String>,
+    /// Its proxies that are connected to the controller.
+    pub proxies: usize,
+    /// The listener's name.
+    pub listener: String,
+    /// The Secrets with the listener's certificates for the host.
+    pub secrets: Vec<String>,
+    /// Whether the instances end TLS.
+    pub is_passthrough: bool,
+    /// The names and texts of the sites that cover the host, the narrowest first.
+    pub sites: Vec<(String, String)>,
+    /// The instances of their pools.
+    pub pools: BTreeMap<String, Vec<PoolInstance>>,
+}

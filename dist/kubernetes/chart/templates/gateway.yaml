@@ -1,0 +1,207 @@
+{{- if .Values.gateway.enabled }}
+{{- $gateway := .Values.gateway }}
+# The controller of the Gateway API and of Ingresses. No other account of the overlay can read the cluster's Secrets.
+apiVersion: v1
+kind: ServiceAccount
+metadata: { name: overlay-gateway, namespace: overlay-system }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: { name: overlay-gateway }
+rules:
+  - { apiGroups: [""], resources: [namespaces, secrets, configmaps], verbs: [list, watch] }
+  - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
+  - { apiGroups: [networking.k8s.io], resources: [ingresses, ingressclasses], verbs: [list, watch] }
+  - { apiGroups: [networking.k8s.io], resources: [ingresses/status], verbs: [patch] }
+  - { apiGroups: [overlay.internal], resources: [routepolicies], verbs: [list, watch] }
+  - { apiGroups: [overlay.internal], resources: [routepolicies/status], verbs: [patch] }
+  {{- $kinds := list "gatewayclasses" "gateways" "listenersets" "httproutes" "grpcroutes" "tlsroutes" "tcproutes" "udproutes" "backendtlspolicies" }}
+  - { apiGroups: [gateway.networking.k8s.io], resources: [{{ join ", " $kinds }}, referencegrants], verbs: [list, watch] }
+  - { apiGroups: [gateway.networking.k8s.io], resources: [{{ join "/status, " $kinds }}/status], verbs: [patch] }
+  - { apiGroups: [gateway.networking.k8s.io], resources: [gatewayclasses], verbs: [create] }
+  - { apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], verbs: [get] }
+  # It runs the proxies of each Gateway in the Gateway's namespace.
+  - { apiGroups: [""], resources: [services, serviceaccounts], verbs: [get, list, watch, create, patch, delete] }
+  - { apiGroups: [apps], resources: [deployments], verbs: [get, list, watch, create, patch, delete] }
+  - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
+  # After an outage, one Node's version shows whether the API server has gone back to an older state.
+  - { apiGroups: [""], resources: [nodes], verbs: [list] }
+  - { apiGroups: [""], resources: [events], verbs: [create] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: { name: overlay-gateway }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: overlay-gateway }
+subjects: [{ kind: ServiceAccount, name: overlay-gateway, namespace: overlay-system }]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: { name: overlay-gateway, namespace: overlay-system }
+rules:
+  - { apiGroups: [""], resources: [secrets], resourceNames: [overlay-gateway], verbs: [get, update] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: { name: overlay-gateway, namespace: overlay-system }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: overlay-gateway }
+subjects: [{ kind: ServiceAccount, name: overlay-gateway, namespace: overlay-system }]
+---
+# The controller fills it with the certificate by which proxies know it.
+apiVersion: v1
+kind: Secret
+metadata: { name: overlay-gateway, namespace: overlay-system }
+---
+apiVersion: v1
+kind: Service
+metadata: { name: overlay-gateway, namespace: overlay-system }
+spec:
+  selector: { app: overlay-gateway }
+  ports: [{ name: proxies, port: 9823 }]
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: { name: overlay-gateway, namespace: overlay-system, labels: { app: overlay-gateway } }
+spec:
+  replicas: 1
+  selector: { matchLabels: { app: overlay-gateway } }
+  # Two would contradict each other about the proxies. Unlike Recreate, this does not wait for an old pod whose node is lost.
+  strategy: { type: RollingUpdate, rollingUpdate: { maxUnavailable: 1, maxSurge: 0 } }
+  template:
+    metadata:
+      labels: { app: overlay-gateway }
+    spec:
+      serviceAccountName: overlay-gateway
+      enableServiceLinks: false
+      {{- with .Values.imagePullSecrets }}
+      imagePullSecrets: {{ toJson . }}
+      {{- end }}
+      priorityClassName: system-cluster-critical
+      nodeSelector: { kubernetes.io/os: linux }
+      tolerations:
+        - { key: node-role.kubernetes.io/control-plane, operator: Exists }
+        # Proxies learn of no new pod while it is away, so it moves soon after its node is declared lost.
+        - { key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 5 }
+        - { key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 5 }
+      terminationGracePeriodSeconds: 5
+      securityContext: { runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, seccompProfile: { type: RuntimeDefault } }
+      containers:
+        - name: controller
+          image: {{ include "overlay.image" . }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command: [overlay-kubernetes, gateway]
+          terminationMessagePolicy: FallbackToLogsOnError
+          ports: [{ name: proxies, containerPort: 9823 }]
+          readinessProbe: { tcpSocket: { port: proxies }, periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 5 }
+          env:
+            - { name: NODE_NAME, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: spec.nodeName } } }
+            # An emptyDir would stop `kubectl drain`.
+            - { name: OVERLAY_SOCKET, value: /dev/shm/gateway.sock }
+            {{- $own := dict "namespace" "overlay-system" "image" (include "overlay.image" .) "imagePullPolicy" .Values.image.pullPolicy
+              "imagePullSecrets" .Values.imagePullSecrets "resources" .Values.resources.proxy
+              "overlayDomain" (dig "dns" "domain" "overlay.internal" (.Values.config | default dict)) }}
+            - name: OVERLAY_GATEWAY
+              value: {{ merge $own $gateway | toJson | quote }}
+          resources: {{ toJson .Values.resources.gateway }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+---
+apiVersion: networking.k8s.io/v1
+kind: IngressClass
+metadata: { name: overlay }
+spec: { controller: overlay.internal/ingress }
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: routepolicies.overlay.internal
+  labels: { gateway.networking.k8s.io/policy: Inherited }
+  annotations: { helm.sh/resource-policy: keep }
+spec:
+  group: overlay.internal
+  scope: Namespaced
+  names: { kind: RoutePolicy, plural: routepolicies, singular: routepolicy }
+  versions:
+    - name: v1
+      served: true
+      storage: true
+      subresources: { status: {} }
+      additionalPrinterColumns:
+        - { name: Target, type: string, jsonPath: ".spec.targetRefs[0].name" }
+        - { name: Accepted, type: string, jsonPath: '.status.ancestors[0].conditions[?(@.type=="Accepted")].status' }
+        - { name: Age, type: date, jsonPath: .metadata.creationTimestamp }
+      schema:
+        openAPIV3Schema:
+          description: Protects and speeds up the routes of a Gateway, or single routes. All policies of a rule apply together.
+          type: object
+          required: [spec]
+          properties:
+            spec:
+              type: object
+              required: [targetRefs]
+              properties:
+                targetRefs:
+                  description: Gateways or routes in this namespace. A sectionName is the name of a listener or of a rule.
+                  type: array
+                  minItems: 1
+                  maxItems: 16
+                  items:
+                    type: object
+                    required: [kind, name]
+                    properties:
+                      group: { type: string, enum: [gateway.networking.k8s.io], default: gateway.networking.k8s.io }
+                      kind: { type: string, enum: [Gateway, HTTPRoute, GRPCRoute, TLSRoute, TCPRoute, UDPRoute] }
+                      name: { type: string, maxLength: 253 }
+                      sectionName: { type: string, maxLength: 253 }
+                rateLimit:
+                  description: Limits that each proxy applies by itself.
+                  type: array
+                  maxItems: 8
+                  items:
+                    type: object
+                    required: [rate]
+                    properties:
+                      rate: { type: string, pattern: '^[1-9][0-9]{0,6}/[smh]$', description: "Such as 100/s, 30/m or 1000/h." }
+                      burst: { type: integer, minimum: 1, maximum: 10000000 }
+                      by: { type: string, pattern: '^(client|site|header:[\w-]{1,64})$', description: "client, site for all clients together, or header:NAME." }
+                basicAuth:
+                  type: object
+                  required: [secretName]
+                  properties:
+                    secretName: { type: string, maxLength: 253, description: "A Secret whose key auth has lines as `htpasswd -nB` prints them." }
+                jwt:
+                  type: object
+                  required: [issuer, audience]
+                  properties:
+                    issuer: { type: string, maxLength: 1024 }
+                    audience: { type: string, maxLength: 1024 }
+                    keys: { type: string, maxLength: 65536, description: The issuer's public keys as a JSON Web Key Set. }
+                    keysUrl: { type: string, maxLength: 1024, description: Where the proxies fetch them instead. }
+                    claims:
+                      description: The claims that the backend gets, each with the name of its header.
+                      type: object
+                      maxProperties: 32
+                      additionalProperties: { type: string, maxLength: 128 }
+                forwardAuth:
+                  description: A Service that is asked about each request. A status of 2xx lets the request pass.
+                  type: object
+                  required: [backendRef, path]
+                  properties:
+                    backendRef:
+                      type: object
+                      required: [name, port]
+                      properties:
+                        name: { type: string, maxLength: 63 }
+                        namespace: { type: string, maxLength: 63 }
+                        port: { type: integer, minimum: 1, maximum: 65535 }
+                    path: { type: string, maxLength: 1024 }
+                    copy: { type: array, maxItems: 32, items: { type: string, maxLength: 128 }, description: The headers of its answer that the backend gets. }
+                    signIn: { type: string, maxLength: 1024, description: Where a client is sent after 401. Its own URL is appended. }
+                sources: { type: array, minItems: 1, maxItems: 256, items: { type: string, maxLength: 49 }, description: The only addresses and ranges that are served. }
+                denySources: { type: array, maxItems: 256, items: { type: string, maxLength: 49 } }
+                maxBody: { type: string, maxLength: 24, description: "The largest body of a request, such as 10MiB." }
+                compress: { type: boolean }
+                cache: { type: boolean }
+            status: { type: object, x-kubernetes-preserve-unknown-fields: true }
+{{- end }}

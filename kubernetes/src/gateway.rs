@@ -1,0 +1,143 @@
+//! The controller of the Gateway API and of Ingresses. It runs proxies for each Gateway, and sends each its routes and keys.
+//!
+//! It is the only part of the overlay that may read Secrets. It says nothing to a proxy until it has listed every kind, so that its own
+//! restart takes no route away. `docs/adr/0030-gateways-in-kubernetes.md` has the reasons for the design.
+
+mod desk;
+mod feed;
+mod identity;
+mod instances;
+mod names;
+mod objects;
+mod outcome;
+mod settings;
+mod state;
+mod status;
+#[cfg(test)]
+mod tests;
+mod translate;
+mod watches;
+mod workload;
+mod writer;
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use futures_util::future::join_all;
+use overlay_control::api::GATEWAY_CONTROLLER;
+use tokio::net::{TcpListener, UnixListener};
+use tokio::task::LocalSet;
+use tokio::time::{sleep, timeout};
+
+use self::feed::Feed;
+use self::objects::{Kind, Stale};
+use self::outcome::Source;
+use self::settings::GatewaySettings;
+use self::state::{Controller, State};
+use self::writer::{FEED_PORT, Writer};
+use crate::api;
+use crate::events::Events;
+use crate::problems::Problems;
+use crate::settings::Settings;
+use crate::watch::Watcher;
+
+/// How often the names of backends are looked up.
+const LOOK_UP_EVERY: Duration = Duration::from_secs(5);
+
+/// Runs the controller for ever.
+pub(crate) async fn run(common: Settings) -> Result<()> {
+    let (settings, client) = (GatewaySettings::from_environment()?, api::connect(&common)?);
+    let (certificate, acceptor) = loop {
+        match identity::provide(&client, &settings.namespace).await {
+            Ok(found) => break found,
+            Err(error) => tracing::warn!(why = format!("{error:#}"), "cannot use the Secret {GATEWAY_CONTROLLER}"),
+        }
+        sleep(Duration::from_secs(2)).await;
+    };
+    let mut state = State::default();
+    state.memory.fallback = identity::self_signed("ingress.invalid")?;
+    let controller = Controller::new(settings, state);
+    let _ = std::fs::remove_file(&common.socket);
+    let socket =
+        UnixListener::bind(&common.socket).with_context(|| format!("cannot open {}", common.socket.display()))?;
+    let events = Events::start(client.clone(), GATEWAY_CONTROLLER, &common.node_name);
+    let watcher = Watcher::new(client.clone(), Problems::default());
+    let feed = Feed { controller: controller.clone(), client: client.clone(), events: events.clone(), acceptor };
+    // The open port tells the kubelet that this pod is ready.
+    let feeding = async {
+        let _ = controller.news.subscribe().wait_for(|()| controller.state.borrow().revision > 0).await;
+        let listener = match TcpListener::bind((Ipv6Addr::UNSPECIFIED, FEED_PORT)).await {
+            Ok(listener) => listener,
+            Err(_) => {
+                TcpListener::bind((Ipv4Addr::UNSPECIFIED, FEED_PORT)).await.context("cannot listen for proxies")?
+            }
+        };
+        tracing::info!("all objects are read, and proxies are served");
+        match feed.serve(listener).await {}
+    };
+    let watching = Kind::ALL.iter().map(|kind| watches::follow(&controller, &watcher, *kind));
+    let writer = Writer { controller: &controller, client, events, certificate: &certificate };
+    let all = async {
+        tokio::select! {
+            failed = feeding => failed,
+            _ = join_all(watching) => Ok(()),
+            never = keep_fresh(&controller) => match never {},
+            never = keep_names(&controller) => match never {},
+            never = writer.run() => match never {},
+            never = desk::serve(controller.clone(), socket) => match never {},
+        }
+    };
+    LocalSet::new().run_until(all).await
+}
+
+/// Translates after every change. Changes that come meanwhile are taken together.
+async fn keep_fresh(controller: &Controller) -> Infallible {
+    loop {
+        controller.is_stale.notified().await;
+        let began = Instant::now();
+        controller.state.borrow_mut().refresh(&controller.settings);
+        controller.news.send_replace(());
+        controller.has_names.notify_one();
+        controller.may_write.notify_one();
+        // The other tasks get at least half of the time.
+        sleep(began.elapsed()).await;
+    }
+}
+
+/// Looks up new names at once, and all of them now and then.
+async fn keep_names(controller: &Controller) -> Infallible {
+    let (mut last, mut failed) = (Instant::now(), BTreeSet::new());
+    loop {
+        let _ = timeout(LOOK_UP_EVERY, controller.has_names.notified()).await;
+        let names: BTreeSet<String> = {
+            let state = controller.state.borrow();
+            let pools = state.published.values().flat_map(|published| &published.plan.pools);
+            pools
+                .filter_map(|pool| if let Source::Name(name, _) = &pool.source { Some(name.clone()) } else { None })
+                .collect()
+        };
+        if last.elapsed() < LOOK_UP_EVERY && controller.state.borrow().resolved.keys().eq(&names) {
+            continue;
+        }
+        last = Instant::now();
+        let answers =
+            join_all(names.iter().map(|name| names::look_up(name, &controller.settings.overlay_domain))).await;
+        controller.change(|state| {
+            let (mut before, had_failed) = (state.resolved.clone(), std::mem::take(&mut failed));
+            let found = names.into_iter().zip(answers).map(|(name, answer)| {
+                let addresses = answer.unwrap_or_else(|error| {
+                    if failed.insert(name.clone()) && !had_failed.contains(&name) {
+                        tracing::warn!(name, %error, "a backend's name cannot be looked up, and keeps its addresses");
+                    }
+                    before.remove(&name).unwrap_or_default()
+                });
+                (name, addresses)
+            });
+            let before = std::mem::replace(&mut state.resolved, found.collect());
+            if before == state.resolved { Stale::Nothing } else { Stale::Instances }
+        });
+    }
+}

@@ -1,0 +1,52 @@
+//! Follows every kind. A kind whose CRD is missing counts as empty, and is looked for again every few seconds.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use super::objects::{Kind, Sent, list};
+use super::state::Controller;
+use crate::api;
+use crate::watch::{Event, Watcher};
+
+/// How often a missing CRD is looked for. Only one controller asks.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+
+pub(super) async fn follow(controller: &Controller, watcher: &Watcher, kind: Kind) -> Infallible {
+    let mut follower = watcher.follower(String::leak(format!("watch {}", kind.plural())));
+    loop {
+        let mut is_absent = true;
+        for version in kind.versions() {
+            let mut tell =
+                |event: Event<Sent>| controller.change(|state| state.objects.handle_event((kind, version), event));
+            let failure = follower.follow(&kind.collection(version), &mut tell).await;
+            if !kind.is_custom() || failure.as_ref().and_then(api::status_code) != Some(404) {
+                follower.recover(failure).await;
+                is_absent = false;
+                break;
+            }
+        }
+        // A server that has just started may not serve a CRD yet, and routes must not vanish for that.
+        if is_absent && !has_crd(watcher, kind).await {
+            follower.report(None);
+            controller.change(|state| state.objects.set_absent(kind));
+        }
+        if is_absent {
+            follower.pause(LOOK_EVERY).await;
+        }
+    }
+}
+
+/// Whether the CRD may exist in a version that is understood.
+async fn has_crd(watcher: &Watcher, kind: Kind) -> bool {
+    let crds = kube::core::Request::new("/apis/apiextensions.k8s.io/v1/customresourcedefinitions");
+    let Ok(request) = crds.get(&format!("{}.{}", kind.plural(), kind.group()), &kube::api::GetParams::default()) else {
+        return false;
+    };
+    match watcher.client.request::<serde_json::Value>(request).await {
+        Ok(crd) => {
+            let mut served = list(&crd["spec"]["versions"]).iter().filter(|it| it["served"] == true);
+            served.any(|it| kind.versions().iter().any(|version| it["name"] == *version))
+        }
+        Err(error) => api::status_code(&error) != Some(404),
+    }
+}

@@ -1,0 +1,55 @@
+//! Opens and closes the ports of the listeners. Connections outlive the port that has accepted them.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv6Addr, SocketAddr};
+
+use anyhow::Result;
+use overlay_control::ProblemCode;
+use overlay_control::api::Problem;
+use overlay_routes::rewrite::Scheme;
+use tokio::net::TcpListener;
+use tokio::task::AbortHandle;
+
+use super::datagrams;
+use crate::board::problem;
+use crate::serve::{self, Door};
+use crate::shared::Shared;
+use crate::tables::{PortKey, Tables};
+
+/// The task of each open port.
+#[derive(Debug, Default)]
+pub(super) struct Ports(BTreeMap<PortKey, AbortHandle>);
+
+impl Ports {
+    /// Makes the open ports those of the tables. One that cannot be opened is tried again at the next call.
+    pub(super) fn follow(&mut self, shared: &'static Shared, tables: &Tables) -> Vec<Problem> {
+        let wanted: Vec<PortKey> = tables.listeners.iter().flat_map(|it| it.ports()).collect();
+        self.0.retain(|key, task| wanted.contains(key) || (task.abort(), false).1);
+        let mut problems = Vec::new();
+        for key in wanted {
+            match (!self.0.contains_key(&key)).then(|| open(shared, key)) {
+                None => {}
+                Some(Ok(task)) => _ = self.0.insert(key, task),
+                Some(Err(why)) => {
+                    let next = "allow the pod its sysctl net.ipv4.ip_unprivileged_port_start, or choose another port";
+                    let what = format!("a proxy cannot open the port {}", key.port());
+                    problems.push(problem(ProblemCode::ProxyFault, what, format!("{why:#}"), next));
+                }
+            }
+        }
+        problems
+    }
+}
+
+fn open(shared: &'static Shared, key: PortKey) -> Result<AbortHandle> {
+    let task = match key {
+        PortKey::Udp(port) => tokio::spawn(datagrams::serve(shared, datagrams::bind(port)?, port)),
+        PortKey::Tcp(port) => {
+            let listener = serve::listen(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))?;
+            serve::prepare(&listener)?;
+            let door = Door { scheme: Scheme::Http, is_inner: false, listeners: Some(port) };
+            tokio::spawn(serve::accept(shared, TcpListener::from_std(listener)?, door))
+        }
+    };
+    Ok(task.abort_handle())
+}

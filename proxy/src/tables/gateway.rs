@@ -1,0 +1,159 @@
+//! Turns the updates of a Gateway's controller into the tables in force. Whatever has not changed is kept, with its connections.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, anyhow};
+use overlay_control::ProblemCode;
+use overlay_control::api::{GatewayUpdate, PoolInstance, Problem};
+use overlay_routes::ProxyDefinition;
+use overlay_routes::gateway::{Credential, Listener, Mode, authorities};
+use overlay_routes::names::Names;
+
+use super::listeners::{Keys, Listeners, Listening, PortKey, UNVERIFIED};
+use super::{Compiler, Served, Tables};
+use crate::board::problem;
+use crate::certificates::Held;
+use crate::upstream::Transports;
+use crate::{digest, tls};
+
+const UPGRADE: &str = "if the controller is newer than this proxy, wait for the rollout of the proxies";
+
+#[derive(Debug, Default)]
+pub(crate) struct GatewayCompiler {
+    pools: Compiler,
+    instances: BTreeMap<String, Vec<PoolInstance>>,
+    /// Without their certificates.
+    listeners: Vec<(Listener, Arc<Keys>)>,
+    /// By the hash of their PEM.
+    certificates: HashMap<u64, Arc<Held>>,
+    /// By listener and name.
+    sites: BTreeMap<String, BTreeMap<String, Arc<Served>>>,
+    /// The sites of an earlier connection, until the first update of this one.
+    earlier: Vec<Arc<Served>>,
+    transports: Transports,
+    /// By what they are about.
+    refused: BTreeMap<String, String>,
+}
+
+impl GatewayCompiler {
+    /// Prepares for an update that has everything.
+    pub(crate) fn begin_again(&mut self) {
+        self.earlier = std::mem::take(&mut self.sites).into_values().flat_map(BTreeMap::into_values).collect();
+        self.instances.clear();
+        self.refused.clear();
+    }
+
+    /// The pools are filled before the tables are returned, so a new route never lacks its instances.
+    pub(crate) fn compile(&mut self, update: GatewayUpdate, before: &Tables, now_ms: u64) -> Tables {
+        let GatewayUpdate { settings, listeners, sites, pools, is_tapped, is_counted, .. } = update;
+        let has_new_routes = listeners.is_some() || !sites.is_empty();
+        let settings = settings.and_then(|text| {
+            self.note("its settings".to_owned(), ProxyDefinition::parse(&text).map_err(anyhow::Error::from))
+        });
+        listeners.inspect(|text| self.compile_listeners(text));
+        self.compile_sites(sites);
+        if has_new_routes || !pools.is_empty() {
+            for (key, instances) in pools {
+                _ = match instances {
+                    Some(instances) => self.instances.insert(key, instances),
+                    None => self.instances.remove(&key),
+                };
+            }
+            self.pools.fill_pools(&self.instances, now_ms);
+        }
+        let listeners = if has_new_routes { Some(Arc::new(self.assemble())) } else { before.listeners.clone() };
+        let settings = settings.unwrap_or_else(|| before.settings.clone());
+        let host = std::env::var("HOSTNAME").unwrap_or_default();
+        Tables { settings, host, listeners, is_tapped, is_counted, ..Tables::default() }
+    }
+
+    fn note<T>(&mut self, subject: String, outcome: Result<T>) -> Option<T> {
+        self.refused.remove(&subject);
+        outcome.map_err(|why| self.refused.insert(subject, format!("{why:#}"))).ok()
+    }
+
+    fn compile_listeners(&mut self, text: &str) {
+        self.refused.retain(|subject, _| !subject.starts_with("the listener"));
+        let read = serde_json::from_str::<Vec<Listener>>(text).ok().context("they cannot be read");
+        let Some(listeners) = self.note("the listeners".to_owned(), read) else { return };
+        let known = std::mem::take(&mut self.certificates);
+        self.listeners.clear();
+        for mut listener in listeners {
+            let keys = self.keys(&listener, &known);
+            listener.certificates = Vec::new();
+            let keys = self.note(format!("the listener {}", listener.name), keys);
+            self.listeners.extend(keys.map(|keys| (listener, Arc::new(keys))));
+        }
+    }
+
+    fn keys(&mut self, listener: &Listener, known: &HashMap<u64, Arc<Held>>) -> Result<Keys> {
+        let mut keys = Keys::default();
+        for Credential { origin, chain, key, hosts } in &listener.certificates {
+            let id = digest::short(&[chain, key]);
+            let held = known.get(&id).cloned().map_or_else(|| Held::of_pem(chain, key).map(Arc::new), Ok);
+            let Some(held) = self.note(format!("the listener {} with {origin}", listener.name), held) else { continue };
+            for name in hosts.as_ref().unwrap_or(&held.names) {
+                keys.named.entry(name.clone()).or_insert_with(|| Arc::clone(&held));
+            }
+            keys.default.get_or_insert_with(|| Arc::clone(&held));
+            self.certificates.insert(id, held);
+        }
+        if let Some(check) = &listener.clients {
+            let ca = authorities(&check.ca).map_err(|why| anyhow!(why))?;
+            keys.client_auth = Some(match check.is_optional {
+                true => (tls::for_any_client(&ca)?, UNVERIFIED),
+                false => (tls::for_clients(Some(&ca))?, digest::short(&[&check.ca])),
+            });
+        }
+        Ok(keys)
+    }
+
+    fn compile_sites(&mut self, changes: Vec<(String, String, Option<String>)>) {
+        // A route usually has the same site at the listeners for HTTP and HTTPS.
+        let mut known: HashMap<u64, _> = std::mem::take(&mut self.earlier).into_iter().map(|it| (it.id, it)).collect();
+        for (listener, name, text) in changes {
+            let subject = format!("the routes of {name} at {listener}");
+            let served = text.map(|text| match known.get(&digest::short(&[&name, &text])) {
+                Some(served) => Ok(Arc::clone(served)),
+                None => Served::of_plan((&name, &text), &mut self.transports, |key| self.pools.pool(key)).map(Arc::new),
+            });
+            // Old rules must not stay, because the new ones may protect more. Nor may a wider name take over.
+            let served = self.note(subject, served.transpose()).unwrap_or_else(|| Some(Served::empty(&name).into()));
+            known.extend(served.clone().map(|served| (served.id, served)));
+            let sites = self.sites.entry(listener).or_default();
+            _ = match served {
+                Some(served) => sites.insert(name, served),
+                None => sites.remove(&name),
+            };
+        }
+        self.sites.retain(|_, sites| !sites.is_empty());
+    }
+
+    fn assemble(&self) -> Listeners {
+        let mut all = Listeners::default();
+        for (Listener { name, port, hostname, mode, .. }, keys) in &self.listeners {
+            let mut sites = Names::default();
+            self.sites
+                .get(name)
+                .into_iter()
+                .flatten()
+                .for_each(|(name, served)| sites.insert(name, Arc::clone(served)));
+            let port = if *mode == Mode::Udp { PortKey::Udp(*port) } else { PortKey::Tcp(*port) };
+            all.0.entry(port).or_default().insert(hostname, Listening { keys: Arc::clone(keys), mode: *mode, sites });
+        }
+        all
+    }
+
+    pub(crate) fn sweep(&mut self, now_ms: u64) {
+        self.pools.sweep(now_ms);
+        self.transports.sweep();
+    }
+
+    pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
+        let refused = |(subject, why): (&String, &String)| {
+            problem(ProblemCode::SiteInvalid, format!("a proxy cannot use {subject}"), why, UPGRADE)
+        };
+        self.refused.iter().map(refused)
+    }
+}

@@ -1,0 +1,75 @@
+//! The listeners of a Kubernetes Gateway, each with its certificates and its own sites.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use overlay_routes::gateway::Mode;
+use overlay_routes::names::{Names, certificate_names};
+use tokio_rustls::rustls::ServerConfig;
+
+use super::Served;
+use crate::certificates::Held;
+
+/// The hash of a demand for clients' certificates that accepts any. Backends learn nothing of those.
+pub(crate) const UNVERIFIED: u64 = 0;
+
+/// A port with its protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PortKey {
+    Tcp(u16),
+    Udp(u16),
+}
+
+impl PortKey {
+    pub(crate) fn port(self) -> u16 {
+        let (Self::Tcp(port) | Self::Udp(port)) = self;
+        port
+    }
+}
+
+/// The listeners of each port, by their host names.
+#[derive(Debug, Default)]
+pub(crate) struct Listeners(pub(super) BTreeMap<PortKey, Names<Listening>>);
+
+#[derive(Debug)]
+pub(crate) struct Listening {
+    pub(crate) keys: Arc<Keys>,
+    pub(crate) mode: Mode,
+    pub(crate) sites: Names<Arc<Served>>,
+}
+
+/// The TLS side of a listener.
+#[derive(Debug, Default)]
+pub(crate) struct Keys {
+    /// By each server name for which they are shown.
+    pub(super) named: BTreeMap<String, Arc<Held>>,
+    pub(super) default: Option<Arc<Held>>,
+    /// The settings that ask for a client's certificate, and a hash of that demand.
+    pub(crate) client_auth: Option<(ServerConfig, u64)>,
+}
+
+impl Listeners {
+    pub(crate) fn ports(&self) -> impl Iterator<Item = PortKey> {
+        self.0.keys().copied()
+    }
+
+    /// The listener with the narrowest name that covers a host. No other sees the host's requests.
+    pub(crate) fn find(&self, port: PortKey, host: &str) -> Option<&Listening> {
+        self.0.get(&port)?.find(host)
+    }
+
+    /// The mode of one listener of a port. All of them begin alike.
+    pub(crate) fn mode(&self, port: u16) -> Option<Mode> {
+        self.0.get(&PortKey::Tcp(port))?.values().next().map(|listening| listening.mode)
+    }
+}
+
+impl Keys {
+    pub(crate) fn pick(&self, server_name: &str) -> Option<Arc<Held>> {
+        certificate_names(server_name).find_map(|name| self.named.get(&name)).or(self.default.as_ref()).cloned()
+    }
+
+    pub(crate) fn client_auth_id(&self) -> Option<u64> {
+        self.client_auth.as_ref().map(|auth| auth.1)
+    }
+}

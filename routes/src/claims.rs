@@ -1,0 +1,70 @@
+//! Which Kubernetes namespace has which host name, among the routes of one Gateway or among the Ingresses.
+//!
+//! A name belongs to the namespace that has named it first, and a wildcard also reserves the names below it that nobody had before.
+
+use crate::gateway::ANY_HOST;
+use crate::names::Names;
+
+/// The annotation by which the holder of a name lets other namespaces use it: their names with commas between, or `*`.
+pub const SHARE_ANNOTATION: &str = "overlay/share-hosts";
+
+/// The holders of names.
+#[derive(Debug, Default)]
+pub struct Claims(Names<Holder>);
+
+#[derive(Debug)]
+struct Holder {
+    namespace: Box<str>,
+    guests: Vec<String>,
+}
+
+impl Claims {
+    /// The other namespace that keeps this one from a name.
+    #[must_use]
+    pub fn obstacle(&self, name: &str, namespace: &str) -> Option<&str> {
+        let holder = self.0.find(name)?;
+        let is_guest = holder.guests.iter().any(|guest| guest == "*" || guest == namespace);
+        (*holder.namespace != *namespace && !is_guest).then_some(&holder.namespace)
+    }
+
+    /// Gives a name to a namespace, unless another has this very name. `shared` is the value of [`SHARE_ANNOTATION`].
+    pub fn insert(&mut self, name: &str, namespace: &str, shared: &str) {
+        let known = self.0.get(name);
+        if name == ANY_HOST || known.is_some_and(|it| *it.namespace != *namespace || shared.is_empty()) {
+            return;
+        }
+        let mut guests = known.map(|holder| holder.guests.clone()).unwrap_or_default();
+        guests.extend(shared.split(',').map(str::trim).filter(|guest| !guest.is_empty()).map(str::to_owned));
+        // A guest's name below a wildcard stays open to the wildcard's holder.
+        guests.extend(self.0.find(name).map(|wider| wider.namespace.to_string()).filter(|it| it != namespace));
+        self.0.insert(name, Holder { namespace: namespace.into(), guests });
+    }
+}
+
+/// Why a name is refused, and what would allow it.
+#[must_use]
+pub fn refusal(name: &str, holder: &str) -> String {
+    format!(
+        "the host {name} belongs to the namespace {holder}, which can share it with the annotation {SHARE_ANNOTATION}"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_stays_with_its_first_namespace_unless_that_shares_it() {
+        let mut claims = Claims::default();
+        claims.insert("old.example.com", "old", "");
+        claims.insert("*.example.com", "wide", "guest");
+        claims.insert("old.example.com", "wide", "*");
+        claims.insert(ANY_HOST, "all", "");
+        assert_eq!(claims.obstacle("old.example.com", "wide"), Some("old"));
+        assert_eq!(claims.obstacle("old.example.com", "old"), None);
+        assert_eq!(claims.obstacle("new.example.com", "old"), Some("wide"));
+        assert_eq!(claims.obstacle("*.a.example.com", "old"), Some("wide"));
+        assert_eq!(claims.obstacle("new.example.com", "guest"), None);
+        assert_eq!(claims.obstacle("example.org", "old"), None);
+    }
+}

@@ -1,0 +1,172 @@
+//! Kubernetes Ingresses, read as ingress-nginx reads them. The controller and `overlayctl kubernetes check` share this.
+//!
+//! An Ingress whose protection cannot be honoured is refused whole. Any other annotation of ingress-nginx that has no effect gets a note.
+
+mod annotations;
+#[cfg(test)]
+mod tests;
+
+use serde_json::{Value, json};
+
+pub use self::annotations::{AuthService, Canary, Settings, UpstreamTls};
+use crate::gateway::{ANY_HOST, Entry};
+use crate::site::Table;
+
+/// The paths that certificate authorities ask for over plain HTTP.
+const CHALLENGES: &str = "/.well-known/acme-challenge";
+
+/// What an Ingress asks for.
+#[derive(Debug, Clone)]
+pub struct Ingress {
+    /// Its paths.
+    pub paths: Vec<IngressPath>,
+    /// Its certificates: the name of a Secret, which may be empty, and the hosts for it.
+    pub tls: Vec<(String, Vec<String>)>,
+    /// Its annotations, or why it is refused.
+    pub settings: Result<Settings, String>,
+    /// Whether it makes the paths of its hosts regular expressions. That counts even if it is refused.
+    pub uses_regex: bool,
+    /// The annotations that have no effect.
+    pub ignored: Vec<String>,
+}
+
+/// One path of one host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IngressPath {
+    /// The host, written like the name of a site.
+    pub host: String,
+    /// The path as it is written.
+    pub path: String,
+    /// How it is matched.
+    pub kind: PathKind,
+    /// The Service.
+    pub service: String,
+    /// The number or the name of its port.
+    pub port: Value,
+}
+
+/// The `pathType` of a path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PathKind {
+    /// The whole path.
+    Exact,
+    /// Whole segments.
+    Prefix,
+    /// Any path that begins with the text, which is what `ImplementationSpecific` means to ingress-nginx.
+    Text,
+    /// The `defaultBackend`.
+    Default,
+}
+
+/// How all paths of one host are matched.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Matching {
+    /// By their types.
+    Plain,
+    /// The same, but as expressions in the order of their lengths, because one is of the kind [`PathKind::Text`].
+    Text,
+    /// As expressions for the start of the path, in any case, whatever their types.
+    Regex,
+}
+
+fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+impl Ingress {
+    /// Reads an Ingress from its annotations and its `spec`.
+    #[must_use]
+    pub fn read(annotations: &Value, spec: &Value) -> Self {
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let path = |host: &str, path: &str, kind, backend: &Value| {
+            let port = &backend["service"]["port"];
+            let port = Some(&port["number"]).filter(|it| !it.is_null()).unwrap_or(&port["name"]).clone();
+            let (host, path) = (host.to_owned(), if path.is_empty() { "/" } else { path }.to_owned());
+            IngressPath { host, path, kind, service: text(&backend["service"]["name"]), port }
+        };
+        let (mut paths, default) = (Vec::new(), spec.get("defaultBackend").filter(|it| it.is_object()));
+        for rule in list(&spec["rules"]) {
+            let host = rule["host"].as_str().filter(|host| !host.is_empty()).unwrap_or(ANY_HOST);
+            for given in list(&rule["http"]["paths"]) {
+                let kind = match given["pathType"].as_str() {
+                    Some("Exact") => PathKind::Exact,
+                    Some("Prefix") => PathKind::Prefix,
+                    _ => PathKind::Text,
+                };
+                paths.push(path(host, &text(&given["path"]), kind, &given["backend"]));
+            }
+            paths.extend(default.map(|backend| path(host, "/", PathKind::Default, backend)));
+        }
+        if list(&spec["rules"]).is_empty() {
+            paths.extend(default.map(|backend| path(ANY_HOST, "/", PathKind::Default, backend)));
+        }
+        let tls = list(&spec["tls"]).iter();
+        let tls = tls.map(|it| (text(&it["secretName"]), list(&it["hosts"]).iter().map(text).collect())).collect();
+        let (settings, ignored) = annotations::read(annotations);
+        let mut ingress = Self { paths, tls, settings, uses_regex: annotations::uses_regex(annotations), ignored };
+        if let Err(why) = ingress.check() {
+            ingress.settings = Err(why);
+        }
+        ingress
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let settings = self.settings.as_ref().map_err(String::clone)?;
+        for path in &self.paths {
+            if path.service.is_empty() {
+                return Err(format!("the backend of {} is not a Service", path.path));
+            }
+            if settings.is_passthrough && path.host == ANY_HOST {
+                return Err("ssl-passthrough needs a host in each rule".to_owned());
+            }
+            path.condition(self.matching(path))?;
+        }
+        Ok(())
+    }
+
+    /// The matching that one of its paths needs. A host has the greatest of those of all its paths, in all Ingresses.
+    #[must_use]
+    pub fn matching(&self, path: &IngressPath) -> Matching {
+        match path.kind {
+            _ if self.uses_regex => Matching::Regex,
+            PathKind::Text if path.path != "/" => Matching::Text,
+            _ => Matching::Plain,
+        }
+    }
+}
+
+impl IngressPath {
+    /// The keys of a rule that match it.
+    ///
+    /// # Errors
+    /// When it is no valid path or expression.
+    pub fn condition(&self, matching: Matching) -> Result<Table, String> {
+        let escaped = || regex_lite::escape(self.path.trim_end_matches('/'));
+        let (key, value) = match (matching, self.kind) {
+            (_, PathKind::Default) => return Ok(Table::new()),
+            (Matching::Regex, _) => ("regex", format!("(?i)(?:{}).*", self.path)),
+            (_, PathKind::Exact) => ("exact", self.path.clone()),
+            (Matching::Plain, _) => ("path", self.path.clone()),
+            (_, PathKind::Prefix) => ("regex", format!("{}(?:/.*)?", escaped())),
+            (_, PathKind::Text) => ("regex", format!("{}.*", regex_lite::escape(&self.path))),
+        };
+        let rule = Table::from_iter([(key.to_owned(), value.into())]);
+        let checked = Entry { rule: rule.clone(), ..Entry::default() }.to_rule();
+        checked.map(|_| rule).map_err(|fault| format!("the path {}: {}", self.path, fault.why))
+    }
+
+    /// The keys of a rule that takes at least its requests, even if it is not valid.
+    #[must_use]
+    pub fn widest_condition(&self, matching: Matching) -> Table {
+        self.condition(matching).unwrap_or_else(|_| {
+            let start = self.path.split(|c: char| !c.is_ascii_alphanumeric() && !"/-_".contains(c)).next();
+            Table::from_iter([("regex".to_owned(), json!(format!("(?i){}.*", start.unwrap_or_default())))])
+        })
+    }
+
+    /// Whether it answers a certificate authority, and so is never redirected to HTTPS.
+    #[must_use]
+    pub fn is_challenge(&self) -> bool {
+        self.path.starts_with(CHALLENGES)
+    }
+}
