@@ -34,7 +34,6 @@ use tokio::time::{sleep, timeout};
 
 use self::feed::Feed;
 use self::objects::{Kind, Stale};
-use self::outcome::Source;
 use self::settings::GatewaySettings;
 use self::state::{Controller, State};
 use self::writer::{FEED_PORT, Writer};
@@ -63,12 +62,15 @@ pub(crate) async fn run(common: Settings) -> Result<()> {
     let _ = std::fs::remove_file(&common.socket);
     let socket =
         UnixListener::bind(&common.socket).with_context(|| format!("cannot open {}", common.socket.display()))?;
-    let events = Events::start(client.clone(), GATEWAY_CONTROLLER, &common.node_name);
+    let events = || Events::start(client.clone(), GATEWAY_CONTROLLER, &common.node_name);
     let watcher = Watcher::new(client.clone(), Problems::default());
-    let feed = Feed { controller: controller.clone(), client: client.clone(), events: events.clone(), acceptor };
+    let feed = Feed { controller: controller.clone(), client: client.clone(), events: events(), acceptor };
     // The open port tells the kubelet that this pod is ready.
     let feeding = async {
-        let _ = controller.news.subscribe().wait_for(|()| controller.state.borrow().revision > 0).await;
+        while !controller.state.borrow().is_whole() {
+            sleep(Duration::from_millis(20)).await;
+        }
+        controller.state.borrow_mut().refresh(&controller.settings);
         let listener = match TcpListener::bind((Ipv6Addr::UNSPECIFIED, FEED_PORT)).await {
             Ok(listener) => listener,
             Err(_) => {
@@ -79,7 +81,12 @@ pub(crate) async fn run(common: Settings) -> Result<()> {
         match feed.serve(listener).await {}
     };
     let watching = Kind::ALL.iter().map(|kind| watches::follow(&controller, &watcher, *kind));
-    let writer = Writer { controller: &controller, client, events, certificate: &certificate };
+    let writer = Writer {
+        controller: &controller,
+        client: client.clone(),
+        events: [events(), events()],
+        certificate: &certificate,
+    };
     let all = async {
         tokio::select! {
             failed = feeding => failed,
@@ -112,13 +119,7 @@ async fn keep_names(controller: &Controller) -> Infallible {
     let (mut last, mut failed) = (Instant::now(), BTreeSet::new());
     loop {
         let _ = timeout(LOOK_UP_EVERY, controller.has_names.notified()).await;
-        let names: BTreeSet<String> = {
-            let state = controller.state.borrow();
-            let pools = state.published.values().flat_map(|published| &published.plan.pools);
-            pools
-                .filter_map(|pool| if let Source::Name(name, _) = &pool.source { Some(name.clone()) } else { None })
-                .collect()
-        };
+        let names = controller.state.borrow().names();
         if last.elapsed() < LOOK_UP_EVERY && controller.state.borrow().resolved.keys().eq(&names) {
             continue;
         }

@@ -27,6 +27,12 @@ impl Claims {
         (*holder.namespace != *namespace && !is_guest).then_some(&holder.namespace)
     }
 
+    /// Whether a namespace has this very name.
+    #[must_use]
+    pub fn is_held(&self, name: &str, namespace: &str) -> bool {
+        self.0.get(name).is_some_and(|holder| *holder.namespace == *namespace)
+    }
+
     /// Gives a name to a namespace, unless another has this very name. `shared` is the value of [`SHARE_ANNOTATION`].
     pub fn insert(&mut self, name: &str, namespace: &str, shared: &str) {
         let known = self.0.get(name);
@@ -35,8 +41,6 @@ impl Claims {
         }
         let mut guests = known.map(|holder| holder.guests.clone()).unwrap_or_default();
         guests.extend(shared.split(',').map(str::trim).filter(|guest| !guest.is_empty()).map(str::to_owned));
-        // A guest's name below a wildcard stays open to the wildcard's holder.
-        guests.extend(self.0.find(name).map(|wider| wider.namespace.to_string()).filter(|it| it != namespace));
         self.0.insert(name, Holder { namespace: namespace.into(), guests });
     }
 }

@@ -186,6 +186,15 @@ pub fn authorities(pem: &str) -> Result<Certificates, &'static str> {
     Certificates::try_from(pem.to_owned()).map_err(|_| why)
 }
 
+/// The keys of a rule that takes at least the requests of a path or an expression that is not valid.
+#[must_use]
+pub fn starting_like(path: &str) -> Table {
+    let end = path.find(|c: char| !c.is_ascii_alphanumeric() && !"/-_".contains(c)).unwrap_or(path.len());
+    // The last character may be optional.
+    let end = if path[end..].starts_with(['?', '*', '{']) { end.saturating_sub(1) } else { end };
+    Table::from_iter([("regex".to_owned(), format!("(?i){}.*", &path[..end.min(64)]).into())])
+}
+
 impl Entry {
     /// Checks it, and returns its rule.
     ///

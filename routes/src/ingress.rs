@@ -6,10 +6,13 @@ mod annotations;
 #[cfg(test)]
 mod tests;
 
-use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
 
 pub use self::annotations::{AuthService, Canary, Settings, UpstreamTls};
-use crate::gateway::{ANY_HOST, Entry};
+use crate::claims::{self, Claims};
+use crate::gateway::{ANY_HOST, Entry, starting_like};
 use crate::site::Table;
 
 /// The paths that certificate authorities ask for over plain HTTP.
@@ -26,6 +29,8 @@ pub struct Ingress {
     pub settings: Result<Settings, String>,
     /// Whether it makes the paths of its hosts regular expressions. That counts even if it is refused.
     pub uses_regex: bool,
+    /// Its annotation that protects all paths of its hosts, also those of other Ingresses. It is refused then.
+    pub guards_hosts: Option<String>,
     /// The annotations that have no effect.
     pub ignored: Vec<String>,
 }
@@ -103,7 +108,9 @@ impl Ingress {
         let tls = list(&spec["tls"]).iter();
         let tls = tls.map(|it| (text(&it["secretName"]), list(&it["hosts"]).iter().map(text).collect())).collect();
         let (settings, ignored) = annotations::read(annotations);
-        let mut ingress = Self { paths, tls, settings, uses_regex: annotations::uses_regex(annotations), ignored };
+        let (uses_regex, guards_hosts) =
+            (annotations::uses_regex(annotations), annotations::guard_of_hosts(annotations));
+        let mut ingress = Self { paths, tls, settings, uses_regex, guards_hosts, ignored };
         if let Err(why) = ingress.check() {
             ingress.settings = Err(why);
         }
@@ -116,12 +123,33 @@ impl Ingress {
             if path.service.is_empty() {
                 return Err(format!("the backend of {} is not a Service", path.path));
             }
-            if settings.is_passthrough && path.host == ANY_HOST {
-                return Err("ssl-passthrough needs a host in each rule".to_owned());
+            if settings.is_passthrough && path.host.starts_with('*') {
+                return Err("ssl-passthrough needs a host without a wildcard in each rule".to_owned());
             }
             path.condition(self.matching(path))?;
         }
         Ok(())
+    }
+
+    /// Every host name that it takes.
+    #[must_use]
+    pub fn names(&self) -> BTreeSet<String> {
+        let hosts = self.paths.iter().map(|path| &path.host);
+        let has_twins = self.settings.as_ref().is_ok_and(|settings| settings.redirects_www);
+        let twins = hosts.clone().filter(|host| has_twins && !host.starts_with('*')).map(|host| twin(host));
+        hosts.cloned().chain(twins).collect()
+    }
+
+    /// Takes its names for its namespace, which shares them as `shared` says. If another has one, it is refused and loses its paths there.
+    pub fn claim(&mut self, claims: &mut Claims, (namespace, shared): (&str, &str)) {
+        for name in self.names() {
+            let Some(holder) = claims.obstacle(&name, namespace) else {
+                claims.insert(&name, namespace, shared);
+                continue;
+            };
+            self.settings = Err(claims::refusal(&name, holder));
+            self.paths.retain(|path| path.host != name);
+        }
     }
 
     /// The matching that one of its paths needs. A host has the greatest of those of all its paths, in all Ingresses.
@@ -135,20 +163,57 @@ impl Ingress {
     }
 }
 
+/// The host that `from-to-www-redirect` sends to this one.
+#[must_use]
+pub fn twin(host: &str) -> String {
+    host.strip_prefix("www.").map_or_else(|| format!("www.{host}"), str::to_owned)
+}
+
+/// Refuses the Ingresses that share a host with one whose refused annotation protects that whole host. Each comes with its name.
+pub fn refuse_guarded<'a>(all: impl IntoIterator<Item = (String, &'a mut Ingress)>) {
+    let (all, mut guarded): (Vec<_>, _) = (all.into_iter().collect(), BTreeMap::new());
+    for (name, Ingress { paths, guards_hosts, .. }) in &all {
+        let why = guards_hosts
+            .as_ref()
+            .map(|it| format!("{it} of the Ingress {name} protects its whole host, and is not supported"));
+        guarded.extend(
+            paths
+                .iter()
+                .filter(|path| path.host != ANY_HOST)
+                .filter_map(|path| Some((path.host.clone(), why.clone()?))),
+        );
+    }
+    for (_, ingress) in all.into_iter().filter(|(_, ingress)| ingress.settings.is_ok()) {
+        if let Some(why) =
+            ingress.paths.iter().find_map(|path| guarded.get(&path.host).filter(|_| !path.is_challenge()))
+        {
+            ingress.settings = Err(why.clone());
+        }
+    }
+}
+
 impl IngressPath {
     /// The keys of a rule that match it.
     ///
     /// # Errors
     /// When it is no valid path or expression.
     pub fn condition(&self, matching: Matching) -> Result<Table, String> {
-        let escaped = || regex_lite::escape(self.path.trim_end_matches('/'));
+        // Requests are matched in their normal form.
+        let normal = crate::normalise::path(&self.path).map_or_else(|_| self.path.clone(), Into::into);
+        if matching == Matching::Regex && !self.path.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(format!(
+                "the path {} is an expression, so write its spaces and letters beyond ASCII as %XX",
+                self.path
+            ));
+        }
+        let escaped = || regex_lite::escape(normal.trim_end_matches('/'));
         let (key, value) = match (matching, self.kind) {
             (_, PathKind::Default) => return Ok(Table::new()),
             (Matching::Regex, _) => ("regex", format!("(?i)(?:{}).*", self.path)),
             (_, PathKind::Exact) => ("exact", self.path.clone()),
             (Matching::Plain, _) => ("path", self.path.clone()),
             (_, PathKind::Prefix) => ("regex", format!("{}(?:/.*)?", escaped())),
-            (_, PathKind::Text) => ("regex", format!("{}.*", regex_lite::escape(&self.path))),
+            (_, PathKind::Text) => ("regex", format!("{}.*", regex_lite::escape(&normal))),
         };
         let rule = Table::from_iter([(key.to_owned(), value.into())]);
         let checked = Entry { rule: rule.clone(), ..Entry::default() }.to_rule();
@@ -158,10 +223,7 @@ impl IngressPath {
     /// The keys of a rule that takes at least its requests, even if it is not valid.
     #[must_use]
     pub fn widest_condition(&self, matching: Matching) -> Table {
-        self.condition(matching).unwrap_or_else(|_| {
-            let start = self.path.split(|c: char| !c.is_ascii_alphanumeric() && !"/-_".contains(c)).next();
-            Table::from_iter([("regex".to_owned(), json!(format!("(?i){}.*", start.unwrap_or_default())))])
-        })
+        self.condition(matching).unwrap_or_else(|_| starting_like(&self.path))
     }
 
     /// Whether it answers a certificate authority, and so is never redirected to HTTPS.

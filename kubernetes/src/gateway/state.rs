@@ -1,7 +1,7 @@
 //! Everything that the controller's tasks share. They run on one thread, and none holds it across an `await`.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,7 +11,7 @@ use tokio::sync::{Notify, watch};
 
 use super::instances::{Instances, Resolved, Slices};
 use super::objects::{Key, Kind, Objects, Stale};
-use super::outcome::{Outcome, Plan};
+use super::outcome::{Outcome, Plan, Source};
 use super::settings::GatewaySettings;
 use super::translate::{Memory, translate};
 
@@ -81,6 +81,19 @@ impl Controller {
 }
 
 impl State {
+    /// The names in DNS that pools have.
+    pub(super) fn names(&self) -> BTreeSet<String> {
+        let pools = self.published.values().flat_map(|published| &published.plan.pools);
+        pools
+            .filter_map(|pool| if let Source::Name(name, _) = &pool.source { Some(name.clone()) } else { None })
+            .collect()
+    }
+
+    /// Whether everything has been translated and looked up once.
+    pub(super) fn is_whole(&self) -> bool {
+        self.revision > 0 && self.names().iter().all(|name| self.resolved.contains_key(name))
+    }
+
     /// Makes anew whatever is stale, once all kinds are known.
     pub(super) fn refresh(&mut self, settings: &GatewaySettings) {
         if !self.objects.is_complete() {

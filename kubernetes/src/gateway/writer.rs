@@ -35,6 +35,8 @@ const RETRY_AFTER: (Duration, Duration) = (Duration::from_secs(3), Duration::fro
 const BATCH: (usize, usize) = (256, 8);
 /// The shortest time between two statuses of a Gateway, which every new route changes.
 const GATEWAY_PAUSE: Duration = Duration::from_millis(500);
+/// The most Ingresses that get a lesser warning: about as many events as can be written before they are due again.
+const MAX_WARNINGS: usize = 512;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The kinds that have a status of ours, those that people wait for first.
 const JUDGED: [Kind; 11] = [
@@ -79,7 +81,8 @@ struct Sent {
 pub(super) struct Writer<'a> {
     pub(super) controller: &'a Controller,
     pub(super) client: Client,
-    pub(super) events: Events,
+    /// For refusals, and for lesser warnings. Each has its own queue, so that many warnings delay no refusal.
+    pub(super) events: [Events; 2],
     /// The controller's certificate, in PEM.
     pub(super) certificate: &'a str,
 }
@@ -176,12 +179,11 @@ impl Writer<'_> {
                 }
             }
         }
-        // Kubernetes deletes those of a deleted Gateway. These are of one that has changed its class.
+        // Kubernetes deletes those of a deleted Gateway. These are of one that has changed or lost its class. Our own class comes back.
         let has_left = |key: &Key| {
-            objects.in_namespace(Kind::Gateway, &key.namespace).any(|it| {
-                workload::name_for(&it.key) == *key
-                    && objects.get(Kind::GatewayClass, &Key::new("", text(&it.spec["gatewayClassName"]))).is_some()
-            })
+            objects
+                .in_namespace(Kind::Gateway, &key.namespace)
+                .any(|it| workload::name_for(&it.key) == *key && it.spec["gatewayClassName"] != CLASS)
         };
         for kind in KINDS.into_iter().filter(|_| state.stale < Stale::Routes) {
             let ours = objects
@@ -196,20 +198,21 @@ impl Writer<'_> {
 
     /// An Ingress has no conditions, so events say what is wrong with it.
     fn tell_of_ingresses(&self, state: &State) {
+        let mut warnings = 0..MAX_WARNINGS;
         for object in state.objects.all(Kind::Ingress) {
             let Some(Verdict::Ingress(verdict)) = state.outcome.verdicts.get(&(Kind::Ingress, object.key.clone()))
             else {
                 continue;
             };
             if let Some(why) = &verdict.refusal {
-                self.events.warning(
+                self.events[0].warning(
                     &object.reference(Kind::Ingress),
                     "OverlayIngressRefused",
                     &format!("It is not served: {why}"),
                 );
-            } else if !verdict.warnings.is_empty() {
+            } else if !verdict.warnings.is_empty() && warnings.next().is_some() {
                 let message = format!("It is served, but {}", verdict.warnings.join("; "));
-                self.events.warning(&object.reference(Kind::Ingress), "OverlayIngressIncomplete", &message);
+                self.events[1].warning(&object.reference(Kind::Ingress), "OverlayIngressIncomplete", &message);
             }
         }
     }

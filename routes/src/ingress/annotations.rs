@@ -1,12 +1,14 @@
 //! The annotations of ingress-nginx, with its defaults.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use http::Uri;
 use overlay_wire::Prefix;
 use serde_json::{Value, json};
 
 use crate::gateway::Entry;
+use crate::names::is_host_name;
 use crate::rule::Protocol;
 use crate::site::Table;
 use crate::values::quoted;
@@ -104,6 +106,12 @@ pub(super) fn uses_regex(annotations: &Value) -> bool {
     given.text("rewrite-target").is_some() || given.flag("use-regex") == Ok(Some(true))
 }
 
+/// The annotation that ingress-nginx applies to a whole server, and that may protect it.
+pub(super) fn guard_of_hosts(annotations: &Value) -> Option<String> {
+    let mut given = unread(annotations);
+    ["auth-tls-secret", "server-snippet"].into_iter().find(|name| given.text(name).is_some()).map(str::to_owned)
+}
+
 /// The settings or the reason for a refusal, and the annotations that have no effect.
 pub(super) fn read(annotations: &Value) -> (Result<Settings, String>, Vec<String>) {
     let mut given = unread(annotations);
@@ -193,6 +201,9 @@ impl<'a> Unread<'a> {
         };
         if settings.is_passthrough && (settings.users.is_some() || settings.auth.is_some()) {
             return Err("with ssl-passthrough the proxy sees no requests, so it cannot authenticate them".to_owned());
+        }
+        if settings.is_passthrough && settings.rule.contains_key("rate_limit") {
+            self.0.insert("limit-rps or limit-rpm", "true");
         }
         let checked = Entry { rule: settings.rule.clone(), ..Entry::default() }.to_rule();
         checked.map(|_| settings).map_err(|fault| format!("an annotation is not valid: {fault}"))
@@ -309,7 +320,8 @@ impl<'a> Unread<'a> {
         };
         let url = self.parsed("auth-url", "a URL in which only $host is a variable", |value| {
             let uri: Uri = Some(on_own_host(value)).filter(|url| !url.contains(['$', '@']))?.parse().ok()?;
-            matches!(uri.scheme_str(), Some("http" | "https")).then_some(uri)
+            let is_named = is_host_name(&uri.host()?.to_ascii_lowercase()) || uri.host()?.parse::<Ipv4Addr>().is_ok();
+            (is_named && matches!(uri.scheme_str(), Some("http" | "https"))).then_some(uri)
         })?;
         let Some(url) = url else { return Ok(None) };
         self.parsed("auth-method", "GET", |value| (value == "GET").then_some(()))?;

@@ -74,6 +74,13 @@ fn paths_match_as_in_ingress_nginx() {
 }
 
 #[test]
+fn path_matches_requests_in_their_normal_form_or_is_closed() {
+    assert!(matches(&ingress(&[], "/café", "ImplementationSpecific"), "/caf%C3%A9/menu"));
+    let as_expression = ingress(&[("use-regex", "true")], "/café", "Prefix");
+    assert!(as_expression.settings.is_err() && matches(&as_expression, "/caf%C3%A9"));
+}
+
+#[test]
 fn defaults_and_units_are_those_of_ingress_nginx() {
     assert_eq!(Value::Object(settings(&[]).rule), json!({ "max_body": "1048576B" }));
     assert!(settings(&[("proxy-body-size", "0")]).rule.is_empty());

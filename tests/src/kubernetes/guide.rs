@@ -18,6 +18,10 @@ pub const POLICY: &str = "docs/guide/kubernetes-policy.md";
 pub const TROUBLESHOOTING: &str = "docs/guide/kubernetes-troubleshooting.md";
 /// The guide to moving from flannel.
 pub const FROM_FLANNEL: &str = "docs/guide/kubernetes-from-flannel.md";
+/// The guide to the HTTP gateway.
+pub const GATEWAY_GUIDE: &str = "docs/guide/kubernetes-gateway.md";
+/// The guide to moving from ingress-nginx.
+pub const FROM_NGINX: &str = "docs/guide/kubernetes-from-ingress-nginx.md";
 
 /// The directory that commands run in, on a node and on the administrator's machine.
 pub const HOME: &str = "/var/lib";

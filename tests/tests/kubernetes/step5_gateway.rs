@@ -7,12 +7,12 @@ mod stage;
 use anyhow::{Context as _, Result, ensure};
 use overlay_control::api::call;
 use overlay_netns_harness::kubernetes::{API_HOST, NAMESPACE, OUTSIDE_HOST, who_program};
-use overlay_netns_harness::workspace;
 use overlay_tests::kubernetes::client::{ask, ask_udp};
 use overlay_tests::kubernetes::fixture::Fixture;
 use overlay_tests::kubernetes::gateway::{
     GATEWAY_LABEL, collection, condition, create, first_ipv4, route, wait_for_reason, wait_programmed,
 };
+use overlay_tests::kubernetes::guide::{FROM_NGINX, GATEWAY_GUIDE, block};
 use overlay_tests::kubernetes::objects::{DEPLOYMENTS, POD_PORT, PODS, SERVICE_PORT, SERVICES};
 use overlay_tests::kubernetes::segment::CLIENT;
 use overlay_tests::kubernetes::silence::ensure_unanswered;
@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::process::Stdio;
 
-use crate::step1_installation::{WEB, deploy_web};
+use crate::step1_installation::WEB;
 use crate::step3_neighbours::POLICIES;
 use stage::{GATEWAY, RIVAL, SECRETS, Stage, TCP_PORT, UDP_PORT, custom, on_stage, on_stage_for_the_last_time};
 
@@ -114,19 +114,55 @@ fn crds_arrive_and_a_gateway_serves_http_https_tcp_and_udp() {
 }
 
 #[test]
-fn example_answers_at_the_address_of_its_gateway() {
+fn guides_serve_the_example_and_move_an_ingress_from_another_class() {
     on_stage(|shared, stage| {
         stage.gateway(shared)?;
-        deploy_web(shared)?;
-        shared.cluster.apply(&fs::read_to_string(workspace().join("examples/kubernetes/gateway.yaml"))?)?;
-        let outcome = wait_programmed(&stage.api, "shop", "web")
-            .and_then(|address| stage.wait_for(200, address, "http://shop.example.com/", &[]));
+        let outcome = serve_example(shared, stage).and_then(|()| move_ingress(shared, stage));
         stage.api.delete(&collection("shop", "gateways"))?;
+        stage.api.delete(&ingresses("shop"))?;
         stage.api.delete(WEB)?;
-        let reply = outcome?;
-        ensure!(reply.body.starts_with("web-"), "{reply:?}");
-        Ok(())
+        outcome
     });
+}
+
+fn serve_example(shared: &Fixture, stage: &Stage) -> Result<()> {
+    let [apply, wait, get] = block(GATEWAY_GUIDE, "kubectl apply -f examples/kubernetes/web.yaml")?;
+    apply.run(&shared.cluster)?;
+    wait.run(&shared.cluster)?;
+    let address = wait_programmed(&stage.api, "shop", "web")?;
+    ensure!(get.run(&shared.cluster)?.contains(&address.to_string()), "the address is not shown");
+    let reply = stage.wait_for(200, address, "http://shop.example.com/", &[])?;
+    ensure!(reply.body.starts_with("web-"), "{reply:?}");
+    let [trace] = block(GATEWAY_GUIDE, "overlayctl trace")?;
+    let traced = trace.run(&shared.cluster)?;
+    ensure!(traced.contains("HTTPRoute shop/web rule 1") && traced.contains("web-"), "{traced}");
+    Ok(())
+}
+
+/// No controller serves the class `nginx` here, because ingress-nginx needs an image that cannot be built from packages.
+fn move_ingress(shared: &Fixture, stage: &Stage) -> Result<()> {
+    let (cluster, mut web) = (&shared.cluster, ingress("web", "moved.test", "/"));
+    web["spec"]["ingressClassName"] = json!("nginx");
+    web["spec"]["rules"][0]["http"]["paths"][0]["backend"]["service"] =
+        json!({ "name": "web", "port": { "number": 80 } });
+    web["metadata"]["annotations"] = json!({ "nginx.ingress.kubernetes.io/proxy-buffer-size": "8k" });
+    stage.api.create(&ingresses("shop"), &web)?;
+    let [check] = block(FROM_NGINX, "overlayctl kubernetes check")?;
+    let found = check.run(cluster)?;
+    ensure!(found.contains("shop/web would be served, but these have no effect: proxy-buffer-size"), "{found}");
+    for line in block::<3>(FROM_NGINX, "kubectl -n shop patch ingress web --dry-run")? {
+        line.run(cluster)?;
+    }
+    let status = |name: &str| anyhow::Ok(stage.api.get(&format!("{}/{name}", ingresses("shop")))?["status"].take());
+    let address = first_ipv4(&status("web-copy")?["loadBalancer"]["ingress"], "ip")?;
+    ensure!(status("web")?["loadBalancer"]["ingress"].is_null(), "the Ingress of the other class was touched");
+    stage.wait_for(200, address, "http://moved.test/", &[])?;
+    for line in block::<2>(FROM_NGINX, "kubectl -n shop patch ingress web --type")? {
+        line.run(cluster)?;
+        let reply = stage.fetch(address, "http://moved.test/", &[])?;
+        ensure!(reply.status == 200, "{reply:?}");
+    }
+    eventually("the address of the original", || first_ipv4(&status("web")?["loadBalancer"]["ingress"], "ip")).map(drop)
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use overlay_routes::gateway::{Backend, BackendTls, Credential, Trust};
-use overlay_routes::names::is_below;
+use overlay_routes::names::{is_below, is_host_name};
 use overlay_routes::rule::Protocol;
 use serde_json::{Value, json};
 
@@ -88,7 +88,13 @@ impl<'a> Backends<'a> {
 
     /// Adds the TLS settings that a Service's policy demands. If that is not valid, nothing is sent to the backend.
     pub(super) fn secure(&self, backend: &mut Backend, (service, pool): (Key, &Pool), client: Option<&Credential>) {
-        let port = if let Source::Service(_, port) = &pool.source { Some(port.clone()) } else { None };
+        let ports = self.objects.get(Kind::Service, &service).map_or(&[][..], |it| list(&it.spec["ports"]));
+        let port = match &pool.source {
+            Source::Service(_, port) => Some(port.clone()),
+            Source::Name(_, number) => {
+                ports.iter().find(|it| it["port"] == *number).map(|it| text(&it["name"]).to_owned())
+            }
+        };
         let policy = self.policies.get(&(service.clone(), port)).or_else(|| self.policies.get(&(service, None)));
         match policy.map(|policy| self.tls(policy)) {
             None => {}
@@ -106,6 +112,9 @@ impl<'a> Backends<'a> {
         let other_names =
             list(&given["subjectAltNames"]).iter().filter_map(|it| it["hostname"].as_str().or(it["uri"].as_str()));
         let (mut names, host): (Vec<String>, _) = (other_names.map(str::to_owned).collect(), text(&given["hostname"]));
+        if !is_host_name(host) {
+            return Err(Fault::new("Invalid", format!("{host} is no host name")));
+        }
         if names.is_empty() {
             names.push(host.to_owned());
         }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_routes::claims::{self, Claims, SHARE_ANNOTATION};
-use overlay_routes::gateway::{ANY_HOST, Mode, SitePlan};
+use overlay_routes::gateway::{ANY_HOST, Listener, Mode, SitePlan};
 use overlay_routes::matching::RegexOrder;
 use overlay_routes::names::Names;
 use serde_json::Value;
@@ -31,22 +31,19 @@ impl Attachment<'_> {
         &self.route.1.spec["parentRefs"][self.at]
     }
 
-    fn hostnames(&self) -> impl Iterator<Item = &str> {
-        list(&self.route.1.spec["hostnames"]).iter().map(text)
-    }
-
-    /// How weak its claim to its names is. An old route that is edited must not take a name from a younger one, so the holders of the last
-    /// pass come first. After a restart, the status says who they were.
-    fn weakness(&self, earlier: Option<&Claims>) -> u8 {
+    /// Whether its status says that it is served as it is now.
+    fn was_accepted(&self) -> bool {
         let route = self.route.1;
-        if let Some(earlier) = earlier {
-            return self.hostnames().any(|name| earlier.obstacle(name, &route.key.namespace).is_some()).into();
-        }
-        let conditions = list(&route.status["parents"]).iter().flat_map(|parent| list(&parent["conditions"]));
-        let judged = conditions.filter(|it| it["type"] == "Accepted" && it["observedGeneration"] == route.generation);
-        judged.map(|it| if it["reason"] == "HostnameConflict" { 2 } else { 0 }).max().unwrap_or(1)
+        let own = list(&route.status["parents"]).iter().filter(|parent| parent["parentRef"] == *self.reference());
+        let mut conditions = own.flat_map(|parent| list(&parent["conditions"]));
+        conditions.any(|it| {
+            it["type"] == "Accepted" && it["status"] != "False" && it["observedGeneration"] == route.generation
+        })
     }
 }
+
+/// Listeners by their positions, each with the name of a site there.
+type Places<'a> = Vec<(usize, &'a str)>;
 
 /// The routes of one name at one listener.
 type Members<'a> = Vec<(&'a Object, Arc<Rules>)>;
@@ -125,16 +122,18 @@ pub(super) fn translate<'a>(
         claims: Claims::default(),
         doors,
     };
-    let earlier = pass.earlier_claims.get(&assembly.proxies);
-    attachments.sort_by_cached_key(|it| (it.weakness(earlier), it.route.1.age()));
-    for attachment in attachments {
-        let (verdict, (kind, route)) = (assembly.attach(pass, attachment), attachment.route);
+    attachments.sort_by_key(|it| it.route.1.age());
+    let placed: Vec<_> = attachments.into_iter().map(|it| (assembly.places(pass, &it), it)).collect();
+    assembly.keep_holders(&placed, pass.earlier_claims.get(&assembly.proxies));
+    for (places, attachment) in placed {
+        let (verdict, (kind, route)) = (assembly.attach(pass, attachment, places), attachment.route);
         let known = pass.outcome.verdicts.entry((kind, route.key.clone())).or_insert(Verdict::Route(Vec::new()));
         if let Verdict::Route(parents) = known {
             parents.push(verdict);
             parents.sort_by_key(|parent| parent.at);
         }
     }
+    assembly.refuse_intruders();
     let verdict = |kind, owner: &Object| ListenersVerdict {
         proxies: assembly.proxies.clone(),
         listeners: assembly.doors.iter().filter(|it| it.is_of(kind, &owner.key)).map(|it| it.verdict.clone()).collect(),
@@ -172,10 +171,15 @@ fn lies_in(name: &str, wider: &str) -> bool {
 }
 
 impl<'a> Assembly<'a> {
-    fn attach(&mut self, pass: &mut Pass<'a>, attachment: Attachment<'a>) -> ParentVerdict {
+    fn attach(
+        &mut self,
+        pass: &mut Pass<'a>,
+        attachment: Attachment<'a>,
+        places: Result<Places<'a>, Fault>,
+    ) -> ParentVerdict {
         let ((kind, route), at) = (attachment.route, attachment.at);
         let mut verdict = ParentVerdict { at, proxies: None, refusal: None, references: None, flaw: None };
-        let places = self.places(pass, &attachment).and_then(|places| self.claim(route, &places).map(|()| places));
+        let places = places.and_then(|places| self.claim(route, &places).map(|()| places));
         let places = places.unwrap_or_else(|fault| {
             let rules = pass.rules((kind, route), (&Inheritance::default(), ""));
             (verdict.refusal, verdict.references) = (Some(fault), rules.references.clone());
@@ -200,7 +204,7 @@ impl<'a> Assembly<'a> {
     }
 
     /// The listeners that take a route, each with the names of its sites there.
-    fn places(&self, pass: &Pass<'_>, attachment: &Attachment<'a>) -> Result<Vec<(usize, &'a str)>, Fault> {
+    fn places(&self, pass: &Pass<'_>, attachment: &Attachment<'a>) -> Result<Places<'a>, Fault> {
         let ((kind, route), (parent_kind, parent), reference) =
             (attachment.route, attachment.parent, attachment.reference());
         let is_meant = |door: &Door<'_>| {
@@ -233,29 +237,86 @@ impl<'a> Assembly<'a> {
         if places.is_empty() { Err(Fault::new("NoMatchingListenerHostname", why())) } else { Ok(places) }
     }
 
-    /// Gives a route its names, unless another namespace has one of them. The Gateway's own namespace may use any.
-    fn claim(&mut self, route: &Object, places: &[(usize, &str)]) -> Result<(), Fault> {
-        let (namespace, doors) = (route.key.namespace.as_str(), &self.doors);
-        let is_admin = namespace == self.gateway.key.namespace;
+    /// The names that a route reserves, each with whether it names that itself. The Gateway's own namespace reserves only exact ones.
+    fn wanted<'b>(
+        doors: &'b [Door<'_>],
+        is_admin: bool,
+        places: &'b [(usize, &str)],
+    ) -> impl Iterator<Item = (&'b str, bool)> {
         let narrowed = places.iter().map(|(door, name)| {
             let own = doors[*door].listener.as_ref().map_or(ANY_HOST, |listener| &listener.hostname);
-            (*name != ANY_HOST, if lies_in(name, own) { *name } else { own })
+            (if lies_in(name, own) { *name } else { own }, *name != ANY_HOST)
         });
-        // Routes that name no host share their listener, as the specification demands.
-        let mut named = narrowed.clone().filter(|(is_named, _)| *is_named && !is_admin);
-        if let Some(why) =
-            named.find_map(|(_, name)| Some(claims::refusal(name, self.claims.obstacle(name, namespace)?)))
-        {
-            return Err(Fault::new("HostnameConflict", why));
+        narrowed.filter(move |(name, is_named)| match (is_admin, name.starts_with('*')) {
+            (true, is_wildcard) => *is_named && !is_wildcard,
+            (false, is_wildcard) => *is_named || !is_wildcard,
+        })
+    }
+
+    /// Leaves names with those who had them in the last pass, so that an older route cannot be edited to take one. After a restart, the
+    /// statuses say who had them.
+    fn keep_holders(&mut self, placed: &[(Result<Places<'_>, Fault>, Attachment<'_>)], earlier: Option<&Claims>) {
+        let is_admin = |route: &Object| route.key.namespace == self.gateway.key.namespace;
+        let mut placed: Vec<_> =
+            placed.iter().filter_map(|(places, it)| Some((places.as_ref().ok()?, it, it.route.1))).collect();
+        // Guests and the Gateway's namespace are accepted too, without being holders.
+        placed.sort_by_cached_key(|(.., route)| (route.annotations[SHARE_ANNOTATION].is_null(), is_admin(route)));
+        for (places, attachment, route) in placed {
+            let namespace = route.key.namespace.as_str();
+            for (name, _) in Self::wanted(&self.doors, is_admin(route), places) {
+                if earlier.map_or_else(|| attachment.was_accepted(), |earlier| earlier.is_held(name, namespace)) {
+                    self.claims.insert(name, namespace, text(&route.annotations[SHARE_ANNOTATION]));
+                }
+            }
         }
-        for (_, name) in narrowed.filter(|(is_named, name)| !name.starts_with('*') || *is_named && !is_admin) {
+    }
+
+    /// Gives a route its names, unless another namespace has one of them. The Gateway's own namespace may use any.
+    fn claim(&mut self, route: &Object, places: &[(usize, &str)]) -> Result<(), Fault> {
+        let namespace = route.key.namespace.as_str();
+        let is_admin = namespace == self.gateway.key.namespace;
+        // Routes that name no host share their listener, as the specification demands.
+        for (name, _) in Self::wanted(&self.doors, is_admin, places).filter(|(_, is_named)| *is_named && !is_admin) {
+            if let Some(holder) = self.claims.obstacle(name, namespace) {
+                return Err(Fault::new("HostnameConflict", claims::refusal(name, holder)));
+            }
+        }
+        for (name, _) in Self::wanted(&self.doors, is_admin, places) {
             self.claims.insert(name, namespace, text(&route.annotations[SHARE_ANNOTATION]));
         }
         Ok(())
     }
 
+    /// Refuses the listeners of other namespaces that would draw somebody's host away from a wider listener.
+    fn refuse_intruders(&mut self) {
+        for at in 0..self.doors.len() {
+            let (Door { owner, listener, .. }, claims) = (&self.doors[at], &self.claims);
+            let namespace = owner.1.key.namespace.as_str();
+            let Some(own) = listener.as_ref().filter(|_| namespace != self.gateway.key.namespace) else { continue };
+            let is_wider = |it: &Listener| {
+                it.port == own.port && it.hostname != own.hostname && lies_in(&own.hostname, &it.hostname)
+            };
+            let wider =
+                self.doors.iter().zip(&self.sites).filter(|(door, _)| door.listener.as_ref().is_some_and(is_wider));
+            let taken = wider.flat_map(|(_, sites)| sites.keys()).filter(|name| **name != ANY_HOST).find_map(|name| {
+                let name = if lies_in(name, &own.hostname) {
+                    *name
+                } else {
+                    Some(&*own.hostname).filter(|it| lies_in(it, name))?
+                };
+                Some(claims::refusal(name, claims.obstacle(name, namespace)?))
+            });
+            if let Some(why) = taken {
+                let verdict = &mut self.doors[at].verdict;
+                (verdict.refusal, verdict.is_served) = (Some(Fault::new("HostnameConflict", why)), false);
+            }
+        }
+    }
+
     fn finish(self, pass: &mut Pass<'_>) {
         let (mut plan, mut ports) = (Plan::default(), BTreeSet::new());
+        let broken = self.doors.iter().filter(|door| door.owner.0 == Kind::Gateway && !door.verdict.is_served);
+        let broken: Vec<_> = broken.filter_map(|door| door.listener.as_ref().map(listeners::without_keys)).collect();
         for (door, sites) in self.doors.into_iter().zip(self.sites).filter(|(door, _)| door.verdict.is_served) {
             let Some(listener) = door.listener else { continue };
             let mut wildcards = Names::default();
@@ -283,6 +344,13 @@ impl<'a> Assembly<'a> {
             }
             ports.insert((listener.port, listener.mode == Mode::Udp));
             plan.listeners.push(listener);
+        }
+        // A wider listener must not serve the hosts of a broken one, whose policies it lacks.
+        for listener in broken.into_iter().filter(|listener| listener.mode < Mode::Tcp) {
+            let mut beside = plan.listeners.iter().filter(|it| it.port == listener.port && it.mode != Mode::Udp);
+            let mode =
+                beside.clone().next().map(|it| it.mode).filter(|_| beside.all(|it| it.hostname != listener.hostname));
+            plan.listeners.extend(mode.map(|mode| Listener { mode, ..listener }));
         }
         let addresses =
             list(&self.gateway.spec["addresses"]).iter().filter_map(|it| text(&it["value"]).parse::<IpAddr>().ok());

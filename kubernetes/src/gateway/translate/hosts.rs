@@ -6,6 +6,7 @@ use std::sync::Arc;
 use overlay_routes::gateway::{Backend, BackendTls, Entry, SitePlan, Trust};
 use overlay_routes::ingress::{AuthService, Ingress, IngressPath, Matching, PathKind, Settings, UpstreamTls};
 use overlay_routes::matching::RegexOrder;
+use overlay_routes::names::is_host_name;
 use overlay_routes::site::Table;
 use serde_json::{Value, json};
 
@@ -208,7 +209,7 @@ impl Builder<'_> {
             |secret: &&Key| objects.get(Kind::Secret, secret).is_some_and(|it| it.spec["tls.key"].is_null());
         let client =
             secret.as_ref().filter(|it| !has_only_authority(it)).map(|it| credential(objects, it)).transpose()?;
-        if let Some(name) = wish.server_name.as_ref().filter(|name| !overlay_routes::names::is_host_name(name)) {
+        if let Some(name) = wish.server_name.as_ref().filter(|name| !is_host_name(name)) {
             return Err(format!("proxy-ssl-name is {name}, which is no host name"));
         }
         Ok(BackendTls {
@@ -223,12 +224,27 @@ impl Builder<'_> {
     fn auth_service(&mut self, main: &Member<'_>, auth: &AuthService) -> Result<Backend, String> {
         let Some(host) = auth.host.as_ref().filter(|host| **host != main.path.host) else {
             let serves = |it: &&Member<'_>| {
-                auth.path.starts_with(&it.path.path)
-                    && it.settings().is_some_and(|it| it.auth.is_none() && it.canary.is_none())
+                let rest = auth.path.strip_prefix(it.path.path.trim_end_matches('/'));
+                let fits = |rest: &str| match it.path.kind {
+                    PathKind::Exact => auth.path == it.path.path,
+                    PathKind::Prefix => rest.is_empty() || rest.starts_with('/'),
+                    _ => auth.path.starts_with(&it.path.path),
+                };
+                rest.is_some_and(fits) && !it.is_canary()
             };
-            let found = self.members.iter().filter(serves).max_by_key(|it| it.path.path.len());
+            // Its Service is asked directly, so the Ingress must add nothing to the decision. Nor may a page for all paths answer.
+            let is_plain = |it: &Settings| {
+                let decides = ["sources", "deny_sources", "redirect"].iter().any(|key| it.rule.contains_key(*key));
+                it.auth.is_none() && it.users.is_none() && it.rewrite_target.is_none() && !decides
+            };
+            let found = self.members.iter().filter(serves).min_by_key(|it| Reverse(it.path.path.len()));
             let found =
-                found.ok_or_else(|| format!("no Ingress without auth-url serves {} of this host", auth.path))?;
+                found.filter(|it| it.path.path != "/" && it.settings().is_some_and(is_plain)).ok_or_else(|| {
+                    format!(
+                        "auth-url needs an Ingress of its own for {}, without authentication, ranges or rewrites",
+                        auth.path
+                    )
+                })?;
             return self.backend(found, found);
         };
         let tls = auth.is_secure.then(|| BackendTls {

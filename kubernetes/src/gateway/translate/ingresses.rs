@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use overlay_routes::claims::{self, Claims, SHARE_ANNOTATION};
+use overlay_routes::claims::{Claims, SHARE_ANNOTATION};
 use overlay_routes::gateway::{ANY_HOST, Credential, Entry, Listener, Mode};
-use overlay_routes::ingress::Ingress;
+use overlay_routes::ingress::{Ingress, refuse_guarded, twin};
 use overlay_routes::names::certificate_names;
 use serde_json::json;
 
@@ -34,19 +34,6 @@ fn listener(name: &str, (port, mode): (u16, Mode), hostname: &str) -> Listener {
     }
 }
 
-/// The host that `from-to-www-redirect` sends to this one.
-fn twin(host: &str) -> String {
-    host.strip_prefix("www.").map_or_else(|| format!("www.{host}"), str::to_owned)
-}
-
-/// Every name that an Ingress takes.
-fn names(ingress: &Ingress) -> BTreeSet<String> {
-    let hosts = ingress.paths.iter().map(|path| &path.host);
-    let has_twins = ingress.settings.as_ref().is_ok_and(|settings| settings.redirects_www);
-    let twins = hosts.clone().filter(|host| has_twins && !host.starts_with('*')).map(|host| twin(host));
-    hosts.cloned().chain(twins).collect()
-}
-
 pub(super) fn translate(pass: &mut Pass<'_>) {
     let objects = pass.backends.objects;
     let classes: Vec<_> =
@@ -61,29 +48,31 @@ pub(super) fn translate(pass: &mut Pass<'_>) {
     let proxies = Key::new(&pass.backends.settings.namespace, PROXIES);
     let ours = objects.all(Kind::Ingress).filter(is_ours);
     let mut all: Vec<_> = ours.map(|object| (object, Ingress::read(&object.annotations, &object.spec))).collect();
-    let earlier = pass.earlier_claims.get(&proxies);
-    // The holders of the last pass come first, and after a restart those that have an address.
-    all.sort_by_cached_key(|(object, ingress)| {
-        let is_new = list(&object.status["loadBalancer"]["ingress"]).is_empty();
-        let is_rival =
-            |earlier: &Claims| names(ingress).iter().any(|it| earlier.obstacle(it, &object.key.namespace).is_some());
-        (earlier.map_or(is_new, is_rival), object.age())
-    });
-    let (mut claims, mut verdicts) = (Claims::default(), BTreeMap::new());
-    all.retain(|(object, ingress)| {
-        let (namespace, names) = (object.key.namespace.as_str(), names(ingress));
-        let taken = names.iter().find_map(|name| Some(claims::refusal(name, claims.obstacle(name, namespace)?)));
-        let is_placed = taken.is_none();
-        names
-            .iter()
-            .filter(|_| is_placed)
-            .for_each(|name| claims.insert(name, namespace, text(&object.annotations[SHARE_ANNOTATION])));
-        let warnings = ingress.ignored.iter().map(|name| format!("the annotation {name} has no effect")).collect();
-        let refusal = taken.or(ingress.settings.as_ref().err().cloned());
-        verdicts.insert(object.key.clone(), IngressVerdict { proxies: proxies.clone(), refusal, warnings });
-        is_placed
-    });
     all.sort_by_key(|(object, _)| object.age());
+    let (mut claims, earlier) = (Claims::default(), pass.earlier_claims.get(&proxies));
+    // Names stay with the holders of the last pass, and after a restart with those that have an address. Guests have one too.
+    let (sharing, others): (Vec<_>, Vec<_>) =
+        all.iter().partition(|(it, _)| it.annotations[SHARE_ANNOTATION].is_string());
+    for (object, ingress) in sharing.into_iter().chain(others) {
+        let (namespace, has_address) =
+            (&object.key.namespace, !list(&object.status["loadBalancer"]["ingress"]).is_empty());
+        for name in ingress.names().iter().filter(|name| earlier.map_or(has_address, |it| it.is_held(name, namespace)))
+        {
+            claims.insert(name, namespace, text(&object.annotations[SHARE_ANNOTATION]));
+        }
+    }
+    for (object, ingress) in &mut all {
+        ingress.claim(&mut claims, (&object.key.namespace, text(&object.annotations[SHARE_ANNOTATION])));
+    }
+    refuse_guarded(all.iter_mut().map(|(object, ingress)| (object.key.to_string(), ingress)));
+    let verdict = |(object, ingress): &(&Object, Ingress)| {
+        let warnings = ingress.ignored.iter().map(|name| format!("the annotation {name} has no effect")).collect();
+        (
+            object.key.clone(),
+            IngressVerdict { proxies: proxies.clone(), refusal: ingress.settings.as_ref().err().cloned(), warnings },
+        )
+    };
+    let mut verdicts: BTreeMap<_, _> = all.iter().map(verdict).collect();
     let plan = plan(pass, &all, &mut verdicts);
     let ports = if verdicts.is_empty() { BTreeSet::new() } else { [(80, false), (443, false)].into() };
     pass.outcome.verdicts.extend(verdicts.into_iter().map(|(key, it)| ((Kind::Ingress, key), Verdict::Ingress(it))));
@@ -105,7 +94,7 @@ fn plan(pass: &mut Pass<'_>, all: &[(&Object, Ingress)], verdicts: &mut BTreeMap
             // A certificate is shown only for the Ingress's own hosts, whatever else it covers.
             let is_listed =
                 |host: &String| listed.is_empty() || certificate_names(host).any(|name| listed.contains(&name));
-            let hosts: Vec<String> = names(ingress).into_iter().filter(is_listed).collect();
+            let hosts: Vec<String> = ingress.names().into_iter().filter(is_listed).collect();
             secured.extend(hosts.iter().cloned());
             match checked(pass.backends.objects, &mut pass.memory.credentials, Key::new(&object.key.namespace, secret))
             {
@@ -123,8 +112,14 @@ fn plan(pass: &mut Pass<'_>, all: &[(&Object, Ingress)], verdicts: &mut BTreeMap
     };
     for (name, paths) in &members {
         let has_certificate = secured.contains(*name);
-        let origin = paths.iter().fold(has_certificate.to_string(), |text, Member { object, .. }| {
-            format!("{text} {} {} {}", object.uid, object.generation, object.annotations)
+        let origin = paths.iter().fold(has_certificate.to_string(), |text, Member { object, ingress, .. }| {
+            format!(
+                "{text} {} {} {} {:?}",
+                object.uid,
+                object.generation,
+                object.annotations,
+                ingress.settings.as_ref().err()
+            )
         });
         let host = earlier.remove(*name).filter(|known| known.origin == origin);
         let host = host.unwrap_or_else(|| {

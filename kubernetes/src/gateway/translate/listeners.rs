@@ -140,6 +140,19 @@ impl<'a> Door<'a> {
     }
 }
 
+/// A listener that takes the same hosts, and completes no handshake.
+pub(super) fn without_keys(listener: &Listener) -> Listener {
+    let Listener { name, port, hostname, mode, .. } = listener;
+    Listener {
+        name: name.clone(),
+        port: *port,
+        hostname: hostname.clone(),
+        mode: *mode,
+        certificates: Vec::new(),
+        clients: None,
+    }
+}
+
 /// Refuses the listeners that clash, and decides which are served. One of an earlier owner wins, and two of the same owner both lose.
 pub(super) fn settle(doors: &mut [Door<'_>]) {
     let clash = |a: &Listener, b: &Listener| {
@@ -152,17 +165,21 @@ pub(super) fn settle(doors: &mut [Door<'_>]) {
             (a.hostname == b.hostname).then(|| Fault::new("HostnameConflict", why()))
         }
     };
-    let mut has_lost = vec![false; doors.len()];
-    for at in 0..doors.len() {
-        let (own, owner) = (&doors[at], doors[at].owner);
-        let counts = |(other, door): &(usize, &Door<'_>)| {
-            *other != at && (*other < at && !has_lost[*other] || door.is_of(owner.0, &owner.1.key))
+    let mut winners: Vec<Listener> = Vec::new();
+    for own in doors.chunk_by_mut(|a, b| a.is_of(b.owner.0, &b.owner.1.key)) {
+        let with_earlier = |door: &Door<'_>| winners.iter().find_map(|winner| clash(door.listener.as_ref()?, winner));
+        let lost: Vec<_> = own.iter().map(with_earlier).collect();
+        let with_own = |at: usize| {
+            let mut rivals = (0..own.len()).filter(|other| *other != at && lost[*other].is_none());
+            rivals.find_map(|other| clash(own[at].listener.as_ref()?, own[other].listener.as_ref()?))
         };
-        let mut rivals = doors.iter().enumerate().filter(counts).map(|(_, door)| door);
-        let conflict = rivals.find_map(|rival| clash(own.listener.as_ref()?, rival.listener.as_ref()?));
-        has_lost[at] = conflict.is_some();
-        let Door { listener, verdict, .. } = &mut doors[at];
-        verdict.refusal = verdict.refusal.take().or(conflict);
+        let conflicts: Vec<_> = (0..own.len()).map(|at| lost[at].clone().or_else(|| with_own(at))).collect();
+        for (door, conflict) in own.iter_mut().zip(conflicts) {
+            winners.extend(door.listener.as_ref().filter(|_| conflict.is_none()).map(without_keys));
+            door.verdict.refusal = door.verdict.refusal.take().or(conflict);
+        }
+    }
+    for Door { listener, verdict, .. } in doors {
         let has_keys = |it: &Listener| !it.certificates.is_empty() || !matches!(it.mode, Mode::Https | Mode::Terminate);
         verdict.is_served =
             verdict.refusal.is_none() && !verdict.kinds.is_empty() && listener.as_ref().is_some_and(has_keys);

@@ -31,10 +31,13 @@ pub(super) struct Policy {
     pool: Option<Arc<Pool>>,
 }
 
-/// The policies of each target, the oldest first, each with the section that it is confined to.
+/// A policy, and the listener or rule that it is confined to.
+type Attached = (Option<String>, Arc<Policy>);
+
+/// The policies of each target, the oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Policies {
-    attached: BTreeMap<(Kind, Key), Vec<(Option<String>, Arc<Policy>)>>,
+    attached: BTreeMap<(Kind, Key), Vec<Attached>>,
     all: BTreeMap<Key, Arc<Policy>>,
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use overlay_routes::gateway::{Backend, Credential, Entry};
+use overlay_routes::gateway::{Backend, Credential, Entry, starting_like};
 use overlay_routes::rule::Protocol;
 use overlay_routes::site::Table;
 use overlay_wire::service::Span;
@@ -68,8 +68,8 @@ pub(super) fn translate(
     let (empty, given) = ([Value::Null], list(&route.spec["rules"]));
     for (rule, number) in given.iter().chain(empty.iter().filter(|_| given.is_empty())).zip(1..) {
         let label = rule["name"].as_str().map_or_else(|| format!("{number}"), str::to_owned);
+        let own = policies.of((kind, &route.key), rule["name"].as_str());
         let whole = reader.action(rule).and_then(|mut entry| {
-            let own = policies.of((kind, &route.key), rule["name"].as_str());
             policy::apply(&mut entry, (&inherited.policies, &own), carries, &mut reader.rules.pools)?;
             entry.to_rule().map(|_| entry).map_err(|fault| fault.to_string())
         });
@@ -77,11 +77,17 @@ pub(super) fn translate(
         let (action, matches) = (whole.unwrap_or_default(), list(&rule["matches"]));
         for given in matches.iter().chain(empty.iter().filter(|_| matches.is_empty())) {
             let mut entry = Entry { rule: condition(kind, given), ..Entry::default() };
+            let name = table([("name", format!("{} {} rule {label}", kind.name(), route.key).into())]);
             if let Err(fault) = entry.to_rule() {
                 flaw.get_or_insert(format!("Dropped Rule {label}, or one of its matches: {fault}"));
+                // What a policy was meant to protect must not fall to a wider rule.
+                let rule = starting_like(text(&given["path"]["value"])).into_iter().chain(name).collect();
+                entries.extend(
+                    serde_json::to_string(&Entry { rule, ..Entry::default() }).ok().filter(|_| !own.is_empty()),
+                );
                 continue;
             }
-            entry.rule.insert("name".to_owned(), format!("{} {} rule {label}", kind.name(), route.key).into());
+            entry.rule.extend(name);
             entry.rule.extend(action.rule.clone());
             entries.extend(serde_json::to_string(&Entry { rule: entry.rule, ..action.clone() }));
         }

@@ -14,6 +14,7 @@ use crate::containers::percentile;
 use crate::figures::{Bound, Figure, Run};
 use crate::kubernetes::client::{Connection, ask};
 use crate::kubernetes::footprint::resident_mib;
+use crate::kubernetes::guide::{GATEWAY_GUIDE, block};
 use crate::kubernetes::load::{Connections, Way, under_load_of};
 use crate::kubernetes::objects::{PODS, SERVICE_PORT, create_service};
 use crate::kubernetes::rollout::{self, deploy, roll_out};
@@ -63,6 +64,8 @@ impl Stage {
     fn new(run: &Run) -> Result<Stage> {
         let cluster = Kubernetes::create(&lab_name("kgateway"), TWO_NODES, run.binaries.clone())?;
         cluster.install_with_gateway(PROXIES)?;
+        let [switch_on] = block(GATEWAY_GUIDE, "helm upgrade")?;
+        switch_on.run(&cluster)?;
         let (api, listener) = (cluster.api(), json!({ "name": "http", "protocol": "HTTP", "port": 80 }));
         create(
             &api,

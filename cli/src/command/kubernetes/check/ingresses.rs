@@ -1,7 +1,8 @@
 //! Says which of a cluster's Ingresses the overlay's gateway would serve, whatever their class is now. It reads no Secret.
 
-use overlay_routes::claims::{self, Claims, SHARE_ANNOTATION};
-use overlay_routes::ingress::Ingress;
+use overlay_routes::claims::{Claims, SHARE_ANNOTATION};
+use overlay_routes::ingress::{Ingress, refuse_guarded};
+use serde_json::Value;
 
 use super::facts::{Facts, Finding, Status};
 use crate::command::kubernetes::objects::{full_name, items, some_of, text};
@@ -17,14 +18,14 @@ pub(super) fn check(facts: &Facts) -> Vec<Finding> {
     };
     all.sort_by_key(|object| text(&object["metadata"]["creationTimestamp"]));
     let (mut claims, mut findings, mut whole) = (Claims::default(), Vec::new(), Vec::new());
-    for object in all {
+    let read = |object: &Value| (full_name(object), Ingress::read(&object["metadata"]["annotations"], &object["spec"]));
+    let mut named: Vec<_> = all.iter().map(|object| read(object)).collect();
+    for (object, (_, ingress)) in all.iter().zip(&mut named) {
         let (annotations, namespace) = (&object["metadata"]["annotations"], text(&object["metadata"]["namespace"]));
-        let (ingress, name) = (Ingress::read(annotations, &object["spec"]), full_name(object));
-        let hosts = || ingress.paths.iter().map(|path| path.host.as_str());
-        let taken = hosts().find_map(|host| Some(claims::refusal(host, claims.obstacle(host, namespace)?)));
-        hosts()
-            .filter(|_| taken.is_none())
-            .for_each(|host| claims.insert(host, namespace, text(&annotations[SHARE_ANNOTATION])));
+        ingress.claim(&mut claims, (namespace, text(&annotations[SHARE_ANNOTATION])));
+    }
+    refuse_guarded(named.iter_mut().map(|(name, ingress)| (name.clone(), ingress)));
+    for (name, ingress) in named {
         let mut notes = Vec::from_iter(
             (!ingress.ignored.is_empty()).then(|| format!("these have no effect: {}", ingress.ignored.join(", "))),
         );
@@ -32,7 +33,7 @@ pub(super) fn check(facts: &Facts) -> Vec<Finding> {
         notes.extend(
             users.map(|secret| format!("the Secret {secret} must be in its namespace, and have only bcrypt hashes")),
         );
-        match taken.or(ingress.settings.err()) {
+        match ingress.settings.err() {
             Some(why) => {
                 findings.push(Status::Warning.because(CHECK, format!("{name} would be refused: {why}"), GUIDE))
             }

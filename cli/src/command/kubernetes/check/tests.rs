@@ -257,3 +257,20 @@ fn condition_that_another_plugin_left_is_named() {
             json!({ "type": "NetworkUnavailable", "status": "True", "reason": "CalicoIsDown" });
     });
 }
+
+#[test]
+fn ingresses_that_would_not_work_as_they_are_are_named_with_the_cause() {
+    let ingress = |namespace: &str, annotations: Value| {
+        let path = json!({ "path": "/", "pathType": "Prefix", "backend": { "service": { "name": "web", "port": { "number": 80 } } } });
+        let metadata = json!({ "namespace": namespace, "name": "web", "annotations": annotations });
+        json!({ "metadata": metadata, "spec": { "rules": [{ "host": "shop.test", "http": { "paths": [path] } }] } })
+    };
+    let with = |items: Value| move |facts: &mut Facts| facts.ingresses = Ok(json!({ "items": items }));
+    let annotated =
+        |name: &str| with(json!([ingress("a", json!({ format!("nginx.ingress.kubernetes.io/{name}"): "8" }))]));
+    assert_eq!(after(annotated("limit-rps")), [""; 0]);
+    finds("ingresses warning: a/web would be refused", "server-snippet", annotated("server-snippet"));
+    finds("ingresses warning: a/web would be served", "limit-connections", annotated("limit-connections"));
+    let rivals = with(json!([ingress("a", Value::Null), ingress("b", Value::Null)]));
+    finds("ingresses warning: b/web would be refused", "belongs to the namespace a", rivals);
+}

@@ -1,0 +1,125 @@
+use super::*;
+use crate::gateway::outcome::Verdict;
+
+const PROXIES: &str = "overlay-system/overlay-ingress";
+
+impl Cluster {
+    /// An Ingress with one path of `shop.test`, whose `tls` names the Secret `shop`.
+    fn ingress(&mut self, name: &str, (path, service): (&str, &str), annotations: &[(&str, &str)]) {
+        let named =
+            annotations.iter().map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), json!(value)));
+        let backend = json!({ "service": { "name": service, "port": { "number": 80 } } });
+        let rules = json!([{ "host": "shop.test", "http": { "paths": [{ "path": path, "pathType": "Prefix", "backend": backend }] } }]);
+        let spec = json!({ "ingressClassName": "overlay", "rules": rules, "tls": [{ "secretName": "shop", "hosts": ["shop.test", "else.test"] }] });
+        let metadata = json!({ "annotations": named.collect::<serde_json::Map<_, _>>() });
+        self.put_whole(Kind::Ingress, name, json!({ "metadata": metadata, "spec": spec }));
+    }
+
+    fn get(&self, path: &str, headers: &[(&str, &str)]) -> Result<Entry, Reason> {
+        self.ask_at((PROXIES, "https"), &format!("https://shop.test{path}"), headers)
+    }
+
+    fn refusal(&self, name: &str) -> Option<String> {
+        let Verdict::Ingress(verdict) = &self.state.outcome.verdicts[&(Kind::Ingress, key(name))] else { panic!() };
+        verdict.refusal.clone()
+    }
+}
+
+#[test]
+fn path_of_a_refused_ingress_does_not_fall_to_a_wider_one() {
+    let mut cluster = Cluster::new();
+    cluster.ingress("a/all", ("/", "web"), &[]);
+    cluster.secret("a/weak", &[("auth", "ann:$apr1$abcdefgh$0123456789012345678901")]);
+    cluster.secret("b/users", &[("auth", ANN)]);
+    for (annotations, why) in [
+        (&[("configuration-snippet", "deny all;")][..], "configuration-snippet"),
+        (&[("auth-type", "basic"), ("auth-secret", "absent")], "does not exist"),
+        (&[("auth-type", "basic"), ("auth-secret", "weak")], "bcrypt"),
+        (&[("auth-type", "basic"), ("auth-secret", "b/users")], "another namespace"),
+    ] {
+        cluster.ingress("a/admin", ("/admin", "web"), annotations);
+        assert_eq!(cluster.get("/admin/x", &[]).unwrap_err(), Reason::IngressRefused);
+        assert!(cluster.refusal("a/admin").unwrap().contains(why));
+        assert!(cluster.get("/", &[]).is_ok() && cluster.refusal("a/all").is_none());
+    }
+}
+
+#[test]
+fn rewrite_in_one_ingress_makes_expressions_of_all_paths_of_its_host() {
+    let mut cluster = Cluster::new();
+    cluster.ingress("a/plain", ("/shop", "web"), &[]);
+    assert_eq!(cluster.get("/SHOPping", &[]).unwrap_err(), Reason::NoRule);
+    cluster.ingress("a/api", ("/api/(.*)", "web"), &[("rewrite-target", "/$1")]);
+    assert!(!cluster.get("/SHOPping", &[]).unwrap().rule.contains_key("rewrite"));
+    assert_eq!(cluster.get("/api/v1", &[]).unwrap().rule["rewrite"]["path"], "/${1}");
+}
+
+#[test]
+fn canary_is_chosen_by_header_cookie_and_weight_and_keeps_the_protection() {
+    let mut cluster = Cluster::new();
+    cluster.put(Kind::Service, "a/next", json!({ "ports": [{ "port": 80 }] }));
+    let canary =
+        [("canary", "true"), ("canary-by-header", "x-try"), ("canary-by-cookie", "try"), ("canary-weight", "10")];
+    cluster.ingress("a/canary", ("/", "next"), &canary);
+    assert_eq!(cluster.get("/", &[]).unwrap_err(), Reason::NoRule, "it is served alone");
+    cluster.ingress("a/main", ("/", "web"), &[("whitelist-source-range", "10.0.0.0/8")]);
+    let shares = |headers| {
+        let entry = cluster.get("/", headers).unwrap();
+        assert_eq!(entry.rule["sources"], json!(["10.0.0.0/8"]));
+        entry
+            .backends
+            .iter()
+            .map(|it| format!("{} {}", it.pool.clone().unwrap(), it.weight))
+            .collect::<Vec<_>>()
+            .join(", ")
+    };
+    assert_eq!(shares(&[]), "a/web:80 90, a/next:80 10");
+    assert_eq!(shares(&[("cookie", "a=b; try=always")]), "a/next:80 1");
+    assert_eq!(shares(&[("x-try", "never"), ("cookie", "try=always")]), "a/web:80 1");
+}
+
+#[test]
+fn auth_url_on_the_same_host_leads_to_the_ingress_that_serves_it() {
+    let mut cluster = Cluster::new();
+    cluster.ingress("a/app", ("/", "web"), &[("auth-url", "https://$host/oauth2/auth")]);
+    assert_eq!(cluster.get("/", &[]).unwrap_err(), Reason::IngressRefused);
+    cluster.put(Kind::Service, "a/oauth", json!({ "ports": [{ "port": 80 }] }));
+    cluster.ingress("a/oauth", ("/oauth2", "oauth"), &[]);
+    assert_eq!(cluster.get("/", &[]).unwrap().auth.unwrap().pool.unwrap(), "a/oauth:80");
+
+    // A public page would say yes to everybody.
+    cluster.ingress("a/app", ("/", "web"), &[]);
+    cluster.ingress("a/admin", ("/admin", "web"), &[("auth-url", "https://$host/oauth2/auth")]);
+    cluster.ingress("a/oauth", ("/oauth2", "oauth"), &[("configuration-snippet", "x")]);
+    assert_eq!(cluster.get("/admin", &[]).unwrap_err(), Reason::IngressRefused);
+    cluster.delete(Kind::Ingress, "a/oauth");
+    assert_eq!(cluster.get("/admin", &[]).unwrap_err(), Reason::IngressRefused);
+}
+
+#[test]
+fn certificate_is_shown_only_for_the_hosts_of_its_own_ingress() {
+    let mut cluster = Cluster::new();
+    cluster.certificate("a/shop", "else.test");
+    cluster.certificate("b/shop", "shop.test");
+    cluster.ingress("a/shop", ("/", "web"), &[]);
+    cluster.ingress("b/taker", ("/taken", "web"), &[]);
+    let listeners = &cluster.state.published[&key(PROXIES)].plan.listeners;
+    let shown: Vec<_> =
+        listeners.iter().flat_map(|it| &it.certificates).skip(1).map(|it| (&*it.origin, it.hosts.clone())).collect();
+    assert_eq!(shown, [("a/shop", Some(vec!["shop.test".to_owned()]))]);
+    assert!(cluster.refusal("b/taker").unwrap().contains("belongs to the namespace a"));
+}
+
+#[test]
+fn protection_of_a_whole_host_refuses_all_its_ingresses_but_a_stranger_refuses_none() {
+    let mut cluster = Cluster::new();
+    cluster.ingress("a/api", ("/api", "web"), &[]);
+    cluster.ingress("b/spoiler", ("/", "web"), &[("server-snippet", "deny all;")]);
+    assert!(cluster.get("/api", &[]).is_ok());
+    cluster.ingress(
+        "a/front",
+        (&format!("/{}(", "x".repeat(9000)), "web"),
+        &[("auth-tls-secret", "a/ca"), ("use-regex", "true")],
+    );
+    assert_eq!(cluster.get("/api", &[]).unwrap_err(), Reason::IngressRefused);
+}
