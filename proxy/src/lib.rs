@@ -12,6 +12,7 @@ mod clock;
 mod digest;
 mod filters;
 mod gateway;
+mod held;
 mod link;
 mod observe;
 mod process;

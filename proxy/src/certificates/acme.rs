@@ -16,8 +16,8 @@ use overlay_routes::values::Certificates;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use tokio::sync::Mutex;
 
-use super::held::{Bundle, Held, pem};
 use super::store::Proof;
+use crate::held::{Bundle, Held, pem};
 use crate::upstream::Fetcher;
 use crate::vault::Vault;
 

@@ -11,10 +11,10 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_control::ProblemCode;
 use overlay_control::api::{PROXY_NAME, Problem};
 
-use super::held::{Bundle, Held};
 use super::store::DEFAULT;
 use crate::board::problem;
 use crate::clock::unix_ms;
+use crate::held::{Bundle, Held};
 use crate::vault::Vault;
 
 /// The largest file that is read.

@@ -9,7 +9,7 @@ use time::{Duration, OffsetDateTime};
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 
-use super::held::{AUTHORITY, Bundle, Held, pem};
+use crate::held::{AUTHORITY, Bundle, Held, pem};
 
 const AUTHORITY_LASTS: Duration = Duration::days(20 * 365);
 /// Each proxy issues its own, and again after half of this time.

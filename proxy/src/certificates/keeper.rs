@@ -15,7 +15,6 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use super::files::Files;
-use super::held::{AUTHORITY, Bundle, Held};
 use super::order::Order;
 use super::peers::{Identity, MAX_NAMES, PEER_PORT, Question};
 use super::store::Store;
@@ -23,6 +22,7 @@ use super::{acme, ranking};
 use crate::board::{Board, problem};
 use crate::clock::unix_ms;
 use crate::digest;
+use crate::held::{AUTHORITY, Bundle, Held};
 use crate::tables::Tables;
 use crate::upstream::Fetcher;
 use crate::vault::Vault;

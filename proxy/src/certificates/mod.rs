@@ -5,7 +5,6 @@
 
 mod acme;
 mod files;
-mod held;
 mod inner;
 mod keeper;
 mod order;
@@ -13,7 +12,6 @@ mod peers;
 mod ranking;
 mod store;
 
-pub(crate) use held::Held;
 pub(crate) use keeper::{Keeper, Parts};
 pub(crate) use peers::PEER_PORT;
 pub(crate) use store::Store;

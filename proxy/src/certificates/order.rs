@@ -5,11 +5,11 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, ensure};
 use overlay_control::api::ProxyRun;
 
-use super::held::{Bundle, Held};
 use super::peers::{Identity, Question};
 use super::store::{Proof, Store};
 use super::{acme, inner, ranking};
 use crate::clock::unix_ms;
+use crate::held::{Bundle, Held};
 use crate::tables::Tables;
 
 pub(super) struct Order {

@@ -23,9 +23,9 @@ use tokio_rustls::rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, PeerIncompatible, SignatureScheme, crypto,
 };
 
-use super::held::{Bundle, Held};
 use super::inner;
 use super::store::{Proof, Store};
+use crate::held::{Bundle, Held};
 use crate::stream::Stream;
 use crate::tables::Tables;
 use crate::upstream::{dial, secure};

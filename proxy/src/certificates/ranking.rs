@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use overlay_control::api::ProxyRun;
 
-use super::held::{AUTHORITY, Held};
 use crate::digest;
+use crate::held::{AUTHORITY, Held};
 use crate::tables::Tables;
 
 /// The time that a running proxy gets to order, before the next one does.

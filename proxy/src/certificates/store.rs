@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::sign::CertifiedKey;
 
-use super::held::{AUTHORITY, Held};
 use super::inner;
 use crate::clock::{now_ms, unix_ms};
+use crate::held::{AUTHORITY, Held};
 use crate::tables::{Served, Tables};
 use crate::tls;
 

@@ -6,8 +6,8 @@ use hyper::HeaderMap;
 use hyper::header::HeaderValue;
 use overlay_routes::names::covers;
 
-use crate::certificates::Held;
 use crate::clients::Seat;
+use crate::held::Held;
 use crate::upstream::Ends;
 
 #[derive(Debug)]

@@ -13,7 +13,7 @@ use overlay_routes::names::Names;
 use super::listeners::{Keys, Listeners, Listening, PortKey, UNVERIFIED};
 use super::{Compiler, Served, Tables};
 use crate::board::problem;
-use crate::certificates::Held;
+use crate::held::Held;
 use crate::upstream::Transports;
 use crate::{digest, tls};
 

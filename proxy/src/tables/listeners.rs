@@ -8,7 +8,7 @@ use overlay_routes::names::{Names, certificate_names};
 use tokio_rustls::rustls::ServerConfig;
 
 use super::Served;
-use crate::certificates::Held;
+use crate::held::Held;
 
 /// The hash of a demand for clients' certificates that accepts any. Backends learn nothing of those.
 pub(crate) const UNVERIFIED: u64 = 0;

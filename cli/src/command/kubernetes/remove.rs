@@ -23,7 +23,7 @@ use pods::{Installation, Progress};
 
 /// The annotation of the namespace that holds an [`Installation`] once the DaemonSet is gone.
 const ANNOTATION: &str = "overlay/removal";
-/// The manifest's objects outside its namespace, each with its own namespace.
+/// The chart's objects outside its namespace, each with its own namespace.
 const OTHER_OBJECTS: [(&str, &str); 12] = [
     ("clusterrolebinding/overlay-gateway", "default"),
     ("clusterrole/overlay-gateway", "default"),
@@ -290,7 +290,9 @@ mod tests {
     fn every_object_of_the_manifest_outside_its_namespace_is_deleted() {
         let manifest = include_str!("../../../../dist/kubernetes/overlayd.yaml");
         let mut outside = Vec::new();
-        for object in manifest.split("\n---\n").skip(2) {
+        let gateway = include_str!("../../../../dist/kubernetes/chart/templates/gateway.yaml");
+        let gateway = gateway.replace("metadata:\n  name: ", "metadata: { name: ");
+        for object in manifest.split("\n---\n").skip(2).chain(gateway.split("\n---\n")) {
             let field = |key: &str| object.lines().find_map(|line| line.strip_prefix(key)).unwrap();
             let (kind, metadata) = (field("kind: ").to_lowercase(), field("metadata: { name: "));
             if !metadata.contains(NAMESPACE) {

@@ -98,6 +98,7 @@ fn plan(pass: &mut Pass<'_>, all: &[(&Object, Ingress)], verdicts: &mut BTreeMap
             secured.extend(hosts.iter().cloned());
             match checked(pass.backends.objects, &mut pass.memory.credentials, Key::new(&object.key.namespace, secret))
             {
+                Ok(_) if hosts.is_empty() => {}
                 Ok(found) => https.certificates.push(Credential { hosts: Some(hosts), ..Credential::clone(&found) }),
                 Err(why) => verdicts.entry(object.key.clone()).or_default().warnings.push(format!(
                     "{}, so clients see a certificate that they do not trust",

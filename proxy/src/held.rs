@@ -20,26 +20,26 @@ use x509_parser::extensions::{GeneralName, ParsedExtension};
 use crate::{digest, tls};
 
 /// The name under which the inner authority is kept.
-pub(super) const AUTHORITY: &str = "";
+pub(crate) const AUTHORITY: &str = "";
 /// The digits of a fingerprint that reports carry.
 const SHOWN_DIGITS: usize = 16;
 
 /// A certificate and its key, in PEM.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Bundle {
+pub(crate) struct Bundle {
     /// The site that it is for, or the file that it came from.
-    pub(super) name: String,
-    pub(super) chain: String,
-    pub(super) key: String,
+    pub(crate) name: String,
+    pub(crate) chain: String,
+    pub(crate) key: String,
     /// The directory of its ACME authority, or the domain of the inner one.
     #[serde(default)]
-    pub(super) origin: String,
+    pub(crate) origin: String,
     /// The ACME account that has ordered it.
     #[serde(default)]
-    pub(super) account: String,
+    pub(crate) account: String,
     /// The ids of all hosts that may have had the key.
     #[serde(default)]
-    pub(super) known_to: BTreeSet<String>,
+    pub(crate) known_to: BTreeSet<String>,
 }
 
 impl fmt::Debug for Bundle {
@@ -50,13 +50,13 @@ impl fmt::Debug for Bundle {
 
 impl Bundle {
     /// The name of its file in the vault. A site's own may be too long for one.
-    pub(super) fn file(name: &str) -> String {
+    pub(crate) fn file(name: &str) -> String {
         digest::fingerprint(name.as_bytes())[..32].to_owned()
     }
 }
 
 /// Writes DER as PEM (RFC 7468).
-pub(super) fn pem(label: &str, der: &[u8]) -> String {
+pub(crate) fn pem(label: &str, der: &[u8]) -> String {
     let lines: String = der.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
     format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
 }
@@ -67,12 +67,12 @@ pub(crate) struct Held {
     pub(crate) key: Arc<CertifiedKey>,
     /// The names that it covers, in lower case.
     pub(crate) names: Vec<String>,
-    pub(super) bundle: Bundle,
-    pub(super) fingerprint: String,
+    pub(crate) bundle: Bundle,
+    pub(crate) fingerprint: String,
     /// Its validity, in Unix milliseconds.
-    pub(super) valid_ms: std::ops::Range<u64>,
+    pub(crate) valid_ms: std::ops::Range<u64>,
     /// Its name for renewal information (RFC 9773).
-    pub(super) identifier: Option<CertificateIdentifier<'static>>,
+    pub(crate) identifier: Option<CertificateIdentifier<'static>>,
 }
 
 impl Held {
@@ -81,7 +81,7 @@ impl Held {
         Self::new(Bundle { chain: chain.to_owned(), key: key.to_owned(), ..Bundle::default() })
     }
 
-    pub(super) fn new(bundle: Bundle) -> Result<Self> {
+    pub(crate) fn new(bundle: Bundle) -> Result<Self> {
         let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(bundle.chain.as_bytes())
             .collect::<Result<_, _>>()
             .map_err(|_| anyhow!("the certificate is not valid PEM"))?;
@@ -123,18 +123,18 @@ impl Held {
     }
 
     /// The time after some sixths of its validity.
-    pub(super) fn after_sixths(&self, sixths: u64) -> u64 {
+    pub(crate) fn after_sixths(&self, sixths: u64) -> u64 {
         self.valid_ms.start + (self.valid_ms.end - self.valid_ms.start) / 6 * sixths
     }
 
     /// Its expiry in words, if that is near or past: in its last sixth, and at most 14 days before.
-    pub(super) fn expiry_words(&self, now_ms: u64) -> Option<String> {
+    pub(crate) fn expiry_words(&self, now_ms: u64) -> Option<String> {
         let is_near = now_ms >= self.after_sixths(5).max(self.valid_ms.end.saturating_sub(14 * 86_400_000));
         let verb = if now_ms >= self.valid_ms.end { "expired" } else { "expires" };
         is_near.then(|| format!("{verb} at {}", Timestamp::from_unix_ms(self.valid_ms.end).to_short_string()))
     }
 
-    pub(super) fn state(&self, name: &str, source: Source) -> CertificateState {
+    pub(crate) fn state(&self, name: &str, source: Source) -> CertificateState {
         let (fingerprint, expires) = (self.fingerprint.clone(), Some(Timestamp::from_unix_ms(self.valid_ms.end)));
         CertificateState { name: name.to_owned(), source: source.name().to_owned(), fingerprint, expires, failures: 0 }
     }
