@@ -404,3 +404,21 @@ fn invalid_match_of_a_protected_rule_does_not_fall_to_an_open_one() {
         (Err(Reason::NoBackend), Ok("a/web:80".into()))
     );
 }
+
+#[test]
+fn solver_of_cert_manager_gets_its_path_although_the_host_redirects_and_has_no_certificate_yet() {
+    let mut cluster = Cluster::new();
+    let tls = json!({ "certificateRefs": [{ "name": "not-yet" }] });
+    cluster.gateway("infra/edge", &[json!({ "name": "https", "port": 443, "protocol": "HTTPS", "tls": tls })]);
+    let (mut redirect, mut solver) = (route("shop.test", "web"), route("shop.test", "web"));
+    redirect["rules"] =
+        json!([{ "filters": [{ "type": "RequestRedirect", "requestRedirect": { "scheme": "https" } }] }]);
+    solver["rules"][0]["matches"] =
+        json!([{ "path": { "type": "Exact", "value": "/.well-known/acme-challenge/t-_1" } }]);
+    cluster.put(Kind::HttpRoute, "a/redirect", redirect);
+    cluster.put(Kind::HttpRoute, "infra/solver", solver);
+    assert_eq!(cluster.ask("http://shop.test/.well-known/acme-challenge/t-_1").unwrap(), "infra/web:80");
+    assert!(
+        cluster.ask_at(("infra/edge-overlay", "http"), "http://shop.test/", &[]).unwrap().rule.contains_key("redirect")
+    );
+}

@@ -14,9 +14,10 @@ use crate::kubernetes::gateway::TWO_NODES;
 use crate::lab_name;
 
 /// Each profile, with the number of its core tests in this release of the suite.
-const CORE_TESTS: [(&str, u32); 5] = [("HTTP", 37), ("GRPC", 15), ("TLS", 20), ("TCP", 19), ("UDP", 20)];
-/// The most extended tests of the HTTP profile that a published report has passed.
-const EXTENDED_HTTP_TESTS: f64 = 57.0;
+const CORE_TESTS: [(&str, u32); 5] = [("HTTP", 36), ("GRPC", 14), ("TLS", 19), ("TCP", 18), ("UDP", 19)];
+/// The most extended tests of the HTTP profile that a published report has passed, which is 57, and `GatewayInvalidParametersRef`. Those
+/// reports count it as a core test of every profile, and this release of the suite as an extended one.
+const EXTENDED_HTTP_TESTS: f64 = 58.0;
 /// The tests of a run below full size.
 const FEW: &str = "HTTPRouteSimpleSameNamespace|GRPCExactMethodMatching|TLSRouteSimpleSameNamespace";
 const RECORD: &str = "docs/results/gateway-conformance.yaml";
