@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use overlay_control::api::{
     GATEWAY_CONTROLLER, GatewayHello, GatewayNews, GatewayUpdate, MAX_NEWS_BYTES, MAX_UPDATE_BYTES, SecretText,
 };
-use overlay_control::frame;
+use overlay_control::frame::{self, FrameError};
 use overlay_routes::gateway::authorities;
 use tokio::runtime::Handle;
 use tokio_rustls::rustls::{ClientConnection, StreamOwned};
@@ -92,7 +92,11 @@ impl Follower {
     fn converse(&mut self) -> Result<std::convert::Infallible> {
         let (mut stream, shared, mut is_first) = (self.connect()?, self.shared, true);
         loop {
-            let body = frame::read(&mut stream, MAX_UPDATE_BYTES)?.context("it has closed the connection")?;
+            let body = match frame::read(&mut stream, MAX_UPDATE_BYTES) {
+                Err(FrameError::Io(error)) if error.kind() == io::ErrorKind::UnexpectedEof => None,
+                read => read.map_err(|error| anyhow!("{error}"))?,
+            };
+            let body = body.context("it has closed the connection")?;
             // The parser's message could quote a key.
             let update: GatewayUpdate = serde_json::from_slice(&body).ok().context("its update cannot be read")?;
             drop(body);
