@@ -264,7 +264,13 @@ mod tests {
             assert!(std::process::Command::new("sh").args(["-c", script]).status().unwrap().success());
             let open = |offload| {
                 let config = DeviceConfig { name: "overlay0".into(), offload, mtu: Mtu::ETHERNET, credits: None };
-                Queue::open(&config, QueueIndex(0)).map(|queue| queue.offload())
+                let open = || Queue::open(&config, QueueIndex(0)).map(|queue| queue.offload());
+                // A process that another test starts holds the last queue open until it has executed its program.
+                let again = |_| {
+                    std::thread::sleep(std::time::Duration::from_millis(100));
+                    open()
+                };
+                (0..50).fold(open(), |opened, _| opened.or_else(again))
             };
             assert_ne!(open(true).unwrap(), Offload::None);
             assert_eq!(open(false).unwrap(), Offload::None);
