@@ -1,4 +1,4 @@
-//! What the proxies of one Kubernetes Gateway serve: listeners with their keys, and the sites of each listener.
+//! The plan for the proxies of one Kubernetes Gateway: listeners with their keys, and the sites of each listener.
 //!
 //! The controller writes these as JSON, and the proxy and `overlayctl trace` read them. A site has the same rules as on plain hosts. Only
 //! its backends are described apart from them, because in Kubernetes each Service has its own protocol and TLS settings.
@@ -30,7 +30,7 @@ pub struct Listener {
     pub port: u16,
     /// The hosts that it takes, written like the name of a site.
     pub hostname: String,
-    /// What it speaks.
+    /// Its protocol.
     pub mode: Mode,
     /// Its certificates. The first serves the clients that fit no other.
     pub certificates: Vec<Credential>,

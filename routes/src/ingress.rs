@@ -18,7 +18,7 @@ use crate::site::Table;
 /// The paths that certificate authorities ask for over plain HTTP.
 const CHALLENGES: &str = "/.well-known/acme-challenge";
 
-/// What an Ingress asks for.
+/// The paths, certificates and annotations of one Ingress.
 #[derive(Debug, Clone)]
 pub struct Ingress {
     /// Its paths.

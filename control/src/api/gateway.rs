@@ -58,7 +58,7 @@ pub struct GatewayUpdate {
     pub is_counted: bool,
 }
 
-/// What one Gateway, or the proxies of the Ingresses, have for a host and a port.
+/// The listener and the sites for one host and port, at a Gateway or at the proxies of the Ingresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayWay {
     /// The Gateway in words.

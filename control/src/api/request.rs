@@ -286,7 +286,7 @@ requests! {
         Site(Box<SiteDetail>),
         /// Their definitions.
         SiteDefinitions(Vec<SiteDefinition>),
-        /// What the Gateways of Kubernetes have for a request.
+        /// The Gateways of Kubernetes that listen for a request.
         GatewayWays(Option<Vec<GatewayWay>>),
         /// The counters of a proxy.
         SiteFigures(Vec<SiteFigure>),

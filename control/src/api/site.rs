@@ -24,7 +24,7 @@ requests! {
             /// The name.
             name: String,
         } => changes: false; answer: Box<SiteDetail>,
-        /// What the Gateways and Ingresses of Kubernetes have for a request. Only their controller answers with a list.
+        /// The Gateways and Ingresses of Kubernetes that listen for a request. Only their controller answers with a list.
         Gateways {
             /// The request's host.
             host: String,

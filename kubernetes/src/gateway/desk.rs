@@ -70,7 +70,7 @@ async fn answer(controller: &Controller, request: Request) -> Result<Response, A
     }
 }
 
-/// What one set of proxies has for a host, a port, and whether the request uses TLS.
+/// The listener and sites of one set of proxies for a host and a port, with or without TLS.
 fn way(state: &State, key: &Key, (host, port, is_secure): (&str, u16, bool)) -> Option<GatewayWay> {
     let (proxies, published, mut listeners) =
         (state.outcome.proxies.get(key)?, state.published.get(key)?, Names::default());

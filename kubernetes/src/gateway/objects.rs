@@ -255,7 +255,7 @@ impl Object {
     }
 }
 
-/// What has to be made anew after a change. Each includes those before it.
+/// The results that a change outdates. Each includes those before it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stale {
     #[default]

@@ -1,4 +1,4 @@
-//! What the objects amount to: the plan of each set of proxies, and the verdict on each object.
+//! The result of a translation: the plan of each set of proxies, and the verdict on each object.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -124,6 +124,6 @@ pub(super) struct AncestorVerdict {
 pub(super) struct IngressVerdict {
     pub(super) proxies: Key,
     pub(super) refusal: Option<String>,
-    /// What is served otherwise than it asks.
+    /// The ways in which it is served differently than it asks.
     pub(super) warnings: Vec<String>,
 }

@@ -43,7 +43,7 @@ pub(super) struct State {
     /// For each object with a verdict: its generation, and the revision that first had that.
     pub(super) arrivals: BTreeMap<(Kind, Key), (i64, u64)>,
     pub(super) resolved: Resolved,
-    /// What each set of proxies is sent.
+    /// The routes and instances that each set of proxies is sent.
     pub(super) published: BTreeMap<Key, Published>,
     /// For each set of proxies, the revision that each connected one has in force.
     pub(super) sessions: BTreeMap<Key, BTreeMap<u64, u64>>,

@@ -17,7 +17,7 @@ use crate::gateway::outcome::Outcome;
 /// The rules of routes, by the route's UID, its generation, and what it inherits.
 pub(super) type KnownRules = HashMap<(String, i64, String), Arc<Rules>>;
 
-/// What one pass leaves for the next.
+/// The results that one pass keeps for the next.
 #[derive(Debug, Default)]
 pub(in crate::gateway) struct Memory {
     pub(super) rules: KnownRules,

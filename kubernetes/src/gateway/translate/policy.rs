@@ -144,7 +144,7 @@ fn read(backends: &Backends<'_>, policy: &Object, used: &mut Option<Arc<Pool>>) 
     Ok(entry)
 }
 
-/// What a rule can do with the keys of a policy.
+/// The traffic of a rule, which decides the keys of a policy that it can honour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Carries {
     Requests,

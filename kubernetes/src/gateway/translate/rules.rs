@@ -20,7 +20,7 @@ const GRPC_TIMEOUT: Span = Span::from_secs(3600);
 /// The most retries of one request.
 const MAX_RETRIES: u64 = 10;
 
-/// What a listener adds to the routes that it has.
+/// The settings that a listener adds to its routes.
 #[derive(Debug, Default)]
 pub(super) struct Inheritance {
     pub(super) policies: Vec<Arc<Policy>>,
