@@ -7,6 +7,7 @@ mod cluster_policy;
 mod flaw;
 mod network_policy;
 mod node;
+mod requests;
 mod values;
 
 use serde::Deserialize;
@@ -16,7 +17,7 @@ pub use flaw::{Fallback, Fault, Flaw, Part};
 pub use network_policy::NetworkPolicyObject;
 pub use node::NodeObject;
 
-use overlay_wire::kubernetes::policy::Policy;
+use overlay_wire::kubernetes::policy::{AUDIT_ANNOTATION, HTTP_AUDIT_ANNOTATION, Policy, RequestLimit};
 use values::Lenient;
 
 /// A policy of either kind, told apart by its field `kind`.
@@ -66,17 +67,37 @@ pub struct Metadata {
 struct Annotations {
     #[serde(rename = "overlay/audit")]
     audit: Option<Lenient<String>>,
+    #[serde(rename = "overlay/http")]
+    http: Option<Lenient<String>>,
+    #[serde(rename = "overlay/http-audit")]
+    http_audit: Option<Lenient<String>>,
 }
 
 impl Metadata {
     fn is_audited(&self, flaws: &mut Vec<Flaw>) -> bool {
-        let fault = match self.annotations.as_ref().and_then(|all| all.audit.as_ref()).map(Lenient::get) {
-            None => return false,
-            Some(Ok(value)) if value == "true" || value == "false" => return value == "true",
-            Some(Ok(value)) => Fault::invalid("value", value, "\"true\" or \"false\""),
-            Some(Err(fault)) => fault,
-        };
-        flaws.push(Flaw { part: Part::AuditAnnotation, fault, fallback: Fallback::Enforced });
-        false
+        is_true(self.annotations.as_ref().and_then(|all| all.audit.as_ref())).unwrap_or_else(|fault| {
+            flaws.push(Flaw { part: Part::Annotation(AUDIT_ANNOTATION), fault, fallback: Fallback::Enforced });
+            false
+        })
+    }
+
+    /// Applies the annotations about HTTP requests to a policy that is otherwise complete.
+    fn limit_requests(&self, policy: &mut Policy, flaws: &mut Vec<Flaw>) {
+        let Some(Annotations { http: Some(text), http_audit, .. }) = &self.annotations else { return };
+        let audit = is_true(http_audit.as_ref()).unwrap_or_else(|fault| {
+            let part = Part::Annotation(HTTP_AUDIT_ANNOTATION);
+            flaws.push(Flaw { part, fault, fallback: Fallback::LimitEnforced });
+            false
+        });
+        let lines = text.get().and_then(|text| requests::lines(text));
+        requests::limit(policy, lines.map(|requests| RequestLimit { requests, audit }), flaws);
+    }
+}
+
+fn is_true(annotation: Option<&Lenient<String>>) -> Result<bool, Fault> {
+    match annotation.map(Lenient::get).transpose()?.map(String::as_str) {
+        None | Some("false") => Ok(false),
+        Some("true") => Ok(true),
+        Some(value) => Err(Fault::invalid("value", value, "\"true\" or \"false\"")),
     }
 }

@@ -62,7 +62,14 @@ fn allowing(parties: Vec<Party>) -> Option<Vec<PolicyRule>> {
 }
 
 fn ingress(name: &str, parties: Vec<Party>) -> Policy {
-    Policy { tier: Tier::Namespace, subject: app(name), egress: None, ingress: allowing(parties), audit: false }
+    Policy {
+        tier: Tier::Namespace,
+        subject: app(name),
+        egress: None,
+        ingress: allowing(parties),
+        audit: false,
+        http: None,
+    }
 }
 
 fn egress(name: &str, parties: Vec<Party>) -> Policy {

@@ -76,7 +76,8 @@ fn naming(pattern: &str) -> Arc<Policies> {
     let parties = vec![Party::Domain(pattern.to_owned())];
     let rule = PolicyRule { name: String::new(), action: RuleAction::Accept, parties, ports: vec![Ports::All] };
     let subject = PodSet { namespaces: Namespaces::Named("a".to_owned()), pods: LabelSelector::default() };
-    let policy = Policy { tier: Tier::Admin(1), subject, egress: Some(vec![rule]), ingress: None, audit: false };
+    let policy =
+        Policy { tier: Tier::Admin(1), subject, egress: Some(vec![rule]), ingress: None, audit: false, http: None };
     let policies = [("names".to_owned(), Arc::new(policy))].into();
     Arc::new(Policies::compile(&PolicyTables { policies, ..PolicyTables::default() }))
 }

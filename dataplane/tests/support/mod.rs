@@ -91,8 +91,14 @@ impl Node {
                 ports: vec![Ports::Numbered { protocol: PolicyProtocol::Tcp, first: port, last: port }],
             };
             let subject = app("app0".to_owned());
-            let policy =
-                Policy { tier: Tier::Namespace, subject, egress: Some(vec![rule]), ingress: None, audit: false };
+            let policy = Policy {
+                tier: Tier::Namespace,
+                subject,
+                egress: Some(vec![rule]),
+                ingress: None,
+                audit: false,
+                http: None,
+            };
             (format!("shop/{n:05}"), Arc::new(policy))
         };
         let pod = |address: &str, n: u16| {

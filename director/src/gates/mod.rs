@@ -275,7 +275,8 @@ mod tests {
     fn allowing(party: Party) -> Arc<Policies> {
         let (parties, ports) = (vec![party], vec![Ports::All]);
         let ingress = Some(vec![PolicyRule { name: String::new(), action: RuleAction::Accept, parties, ports }]);
-        let policy = Policy { tier: Tier::Namespace, subject: all_pods(), egress: None, ingress, audit: false };
+        let policy =
+            Policy { tier: Tier::Namespace, subject: all_pods(), egress: None, ingress, audit: false, http: None };
         let policies = [("a/b".to_owned(), Arc::new(policy))].into();
         Arc::new(Policies::compile(&PolicyTables { policies, ..PolicyTables::default() }))
     }

@@ -90,14 +90,22 @@ impl ClusterPolicyObject {
     pub fn reduce(&self) -> Reduced {
         let mut flaws = Vec::new();
         let audit = self.metadata.is_audited(&mut flaws);
-        let policy = match self.spec.as_ref().map_or(Err(Fault::Has("no content")), Lenient::get) {
+        let mut policy = match self.spec.as_ref().map_or(Err(Fault::Has("no content")), Lenient::get) {
             Ok(spec) => spec.reduce(&mut flaws),
             Err(fault) => {
                 flaws.push(Flaw { part: Part::Field("spec"), fault, fallback: Fallback::OnlyDenies });
                 let rules = Some(vec![PolicyRule::denying_all(String::new())]);
-                Policy { tier: Tier::Admin(0), subject: all_pods(), egress: rules.clone(), ingress: rules, audit }
+                Policy {
+                    tier: Tier::Admin(0),
+                    subject: all_pods(),
+                    egress: rules.clone(),
+                    ingress: rules,
+                    audit,
+                    http: None,
+                }
             }
         };
+        self.metadata.limit_requests(&mut policy, &mut flaws);
         Reduced { key: self.metadata.name.clone(), policy: Policy { audit, ..policy }, flaws }
     }
 }
@@ -134,7 +142,7 @@ impl Spec {
             (!rules.is_empty()).then(|| reduced.collect())
         };
         let ingress = reduce(Gate::Ingress, items(&self.ingress));
-        Policy { tier, subject, egress: reduce(Gate::Egress, items(&self.egress)), ingress, audit: false }
+        Policy { tier, subject, egress: reduce(Gate::Egress, items(&self.egress)), ingress, audit: false, http: None }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use overlay_wire::kubernetes::policy::{AUDIT_ANNOTATION, Gate};
+use overlay_wire::kubernetes::policy::Gate;
 
 /// How much of a wrong value is quoted. The longest valid one is a domain name, and its start is enough to find it.
 const QUOTED_CHARACTERS: usize = 64;
@@ -27,8 +27,8 @@ impl fmt::Display for Flaw {
 /// A part of a policy's object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
-    /// The annotation that puts it on audit.
-    AuditAnnotation,
+    /// The annotation with this key.
+    Annotation(&'static str),
     /// The field at this path.
     Field(&'static str),
     /// The rule with this index.
@@ -38,7 +38,7 @@ pub enum Part {
 impl fmt::Display for Part {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::AuditAnnotation => write!(out, "the annotation {AUDIT_ANNOTATION}"),
+            Self::Annotation(key) => write!(out, "the annotation {key}"),
             Self::Field(path) => out.write_str(path),
             Self::Rule(gate, index) => write!(out, "spec.{gate}[{index}]"),
         }
@@ -77,6 +77,12 @@ impl Fault {
 pub enum Fallback {
     /// The policy is not on audit.
     Enforced,
+    /// The limit on requests is not on audit.
+    LimitEnforced,
+    /// The policy has no limit on requests.
+    Unchecked,
+    /// None of the policy's ingress rules accepts anything.
+    NoIngress,
     /// One peer or port of a NetworkPolicy's rule is left out.
     EntryLeftOut,
     /// The rule matches no traffic.
@@ -91,6 +97,9 @@ impl fmt::Display for Fallback {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(match self {
             Self::Enforced => "the policy is enforced",
+            Self::LimitEnforced => "the limit on requests is enforced",
+            Self::Unchecked => "the policy checks no requests",
+            Self::NoIngress => "the policy's ingress rules allow nothing",
             Self::EntryLeftOut => "that entry allows nothing",
             Self::MatchesNothing => "the rule allows nothing",
             Self::DeniesAll => "the rule denies all traffic",

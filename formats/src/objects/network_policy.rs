@@ -77,11 +77,13 @@ impl NetworkPolicyObject {
             egress: Some(Vec::new()),
             ingress: Some(Vec::new()),
             audit: self.metadata.is_audited(&mut flaws),
+            http: None,
         };
         match self.spec.as_ref().map_or(Ok(&Spec::default()), Lenient::get) {
             Ok(spec) => spec.fill(&mut policy, namespace, &mut flaws),
             Err(fault) => flaws.push(Flaw { part: Part::Field("spec"), fault, fallback: Fallback::OnlyDenies }),
         }
+        self.metadata.limit_requests(&mut policy, &mut flaws);
         Reduced { key: format!("{namespace}/{}", self.metadata.name), policy, flaws }
     }
 }

@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use overlay_wire::kubernetes::policy::{LabelSelector, Namespaces, Party, PodSet, Policy, PolicyRule, Ports};
+use overlay_wire::kubernetes::policy::{
+    LabelSelector, Namespaces, Party, PodSet, Policy, PolicyRule, Ports, RequestLimit,
+};
 
 use super::list::List;
 use super::object::close;
@@ -153,7 +155,8 @@ fn namespace_of(key: &str) -> &str {
 /// An upper bound on the entries that overlayd counts for the policy.
 pub(super) fn policy_entries(policy: &Policy) -> usize {
     let rules = policy.egress.iter().chain(&policy.ingress).flatten();
-    1 + set_entries(&policy.subject) + rules.map(rule_entries).sum::<usize>()
+    let requests = policy.http.as_ref().map_or(0, RequestLimit::entries);
+    1 + set_entries(&policy.subject) + requests + rules.map(rule_entries).sum::<usize>()
 }
 
 fn rule_entries(rule: &PolicyRule) -> usize {

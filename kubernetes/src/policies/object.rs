@@ -116,6 +116,7 @@ impl Reduce for Policy {
 
 /// Makes a policy small. It then allows nothing, and forbids at least what it forbade.
 pub(super) fn close(policy: &mut Policy) {
+    policy.http = None;
     for rules in [&mut policy.egress, &mut policy.ingress].into_iter().flatten() {
         let denies = policy.tier != Tier::Namespace && rules.iter().any(|rule| rule.action != RuleAction::Accept);
         *rules = Vec::from_iter(denies.then(|| PolicyRule::denying_all(String::new())));

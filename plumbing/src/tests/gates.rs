@@ -52,7 +52,7 @@ pub(crate) fn accept(parties: Vec<Party>, ports: Vec<Ports>) -> PolicyRule {
 }
 
 pub(crate) fn network_policy(name: &str, egress: Option<Vec<PolicyRule>>, ingress: Option<Vec<PolicyRule>>) -> Policy {
-    Policy { tier: Tier::Namespace, subject: app(name), egress, ingress, audit: false }
+    Policy { tier: Tier::Namespace, subject: app(name), egress, ingress, audit: false, http: None }
 }
 
 fn egress(parties: Vec<Party>, ports: Vec<Ports>) -> Policy {

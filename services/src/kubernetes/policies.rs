@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use overlay_wire::kubernetes::policy::{
     LabelSelector, Namespaces, ObjectLabels, Party, Pod, PodSet, Policy, PolicyChanges, PolicyRule, PolicyTables,
-    SelectableNode,
+    RequestLimit, SelectableNode,
 };
 
 /// How many entries some changes add and remove.
@@ -79,7 +79,8 @@ fn apply_one<T: Clone + PartialEq>(table: &mut Table<T>, changes: Changes<T>, ot
 
 fn policy_entries(policy: &Policy) -> usize {
     let rules = policy.egress.iter().chain(&policy.ingress).flatten();
-    1 + set_entries(&policy.subject) + rules.map(rule_entries).sum::<usize>()
+    let requests = policy.http.as_ref().map_or(0, RequestLimit::entries);
+    1 + set_entries(&policy.subject) + requests + rules.map(rule_entries).sum::<usize>()
 }
 
 fn rule_entries(rule: &PolicyRule) -> usize {
@@ -122,7 +123,7 @@ mod tests {
             let ports = vec![Ports::All; ports];
             let rule = PolicyRule { name: String::new(), action: RuleAction::Accept, parties: Vec::new(), ports };
             let subject = PodSet { namespaces: Namespaces::Named("a".to_owned()), pods: LabelSelector::default() };
-            Policy { tier: Tier::Namespace, subject, egress: None, ingress: Some(vec![rule]), audit: false }
+            Policy { tier: Tier::Namespace, subject, egress: None, ingress: Some(vec![rule]), audit: false, http: None }
         });
         let changes = PolicyChanges { policies: [(key.to_owned(), policy)].into(), ..PolicyChanges::default() };
         TableChanges { policy: Some(changes), ..TableChanges::default() }

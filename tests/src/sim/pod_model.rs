@@ -30,7 +30,8 @@ pub(crate) fn deploy(config: &mut HostConfig, node: usize, roles: &[&str], admit
     let has_role = Requirement { key: ROLE.into(), operator: Operator::In, values: [admitted.into()].into() };
     let (parties, ports) = (vec![Party::Pods(pods(vec![has_role]))], vec![Ports::All]);
     let ingress = Some(vec![PolicyRule { name: String::new(), action: RuleAction::Accept, parties, ports }]);
-    let policy = Policy { tier: Tier::Namespace, subject: pods(Vec::new()), egress: None, ingress, audit: false };
+    let policy =
+        Policy { tier: Tier::Namespace, subject: pods(Vec::new()), egress: None, ingress, audit: false, http: None };
     let mut tables = PolicyTables::default();
     tables.policies.insert(format!("{NAMESPACE}/{admitted}"), Arc::new(policy));
     tables.namespaces.insert(NAMESPACE.into(), Arc::default());

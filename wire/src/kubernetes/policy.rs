@@ -11,9 +11,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::Prefix;
 use crate::packet::protocol;
+use crate::policy::Requests;
 
 /// The annotation that puts a policy on audit, with the value `true`.
 pub const AUDIT_ANNOTATION: &str = "overlay/audit";
+/// The annotation that limits the ingress rules of a NetworkPolicy to some HTTP requests, with one `METHODS [PATHS]` per line.
+pub const HTTP_ANNOTATION: &str = "overlay/http";
+/// The annotation that puts only that limit on audit, with the value `true`.
+pub const HTTP_AUDIT_ANNOTATION: &str = "overlay/http-audit";
 
 /// The labels of a Kubernetes object. A value may be empty.
 pub type ObjectLabels = BTreeMap<String, String>;
@@ -249,6 +254,27 @@ pub struct Policy {
     /// Whether its drops are only logged. Its accepts and passes count as usual.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub audit: bool,
+    /// The HTTP requests that the ingress rules of a NetworkPolicy are limited to. Those rules then have only TCP ports.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub http: Option<RequestLimit>,
+}
+
+/// The HTTP requests that a NetworkPolicy allows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestLimit {
+    /// The lines of its annotation, at least one. A request passes if any of them covers it.
+    pub requests: Vec<Requests>,
+    /// Whether other requests are only reported.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub audit: bool,
+}
+
+impl RequestLimit {
+    /// The number of its methods and paths, for the limits on the size of the tables.
+    #[must_use]
+    pub fn entries(&self) -> usize {
+        self.requests.iter().map(|line| line.to_string().split([' ', ',']).count()).sum()
+    }
 }
 
 impl Policy {

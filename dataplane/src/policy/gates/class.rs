@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use overlay_wire::kubernetes::policy::{Gate, ObjectLabels, Pod, PolicyProtocol, RuleAction, Tier};
 
 use super::Policies;
+use crate::policy::Inspection;
 use crate::policy::bits::RuleBits;
 
 /// The selectors of some [`Policies`] that match a pod. It is valid only with those policies.
@@ -20,6 +21,8 @@ pub(super) struct GateClass {
     pub(super) isolation: Option<Isolation>,
     /// Whether a policy that is not on audit isolates it or has a rule that denies.
     pub(super) may_drop: bool,
+    /// Whether one of those rules allows only some HTTP requests.
+    pub(super) is_limited: bool,
     /// The rules that have it as a party.
     pub(super) as_party: RuleBits,
     /// The rules that name a port of it, ascending by port.
@@ -77,7 +80,9 @@ impl Policies {
             let denies = |number: u32| {
                 list.rules.get(number as usize).is_some_and(|rule| rule.action == RuleAction::Deny && !rule.is_audited)
             };
+            let limits = |number: u32| list.rules.get(number as usize).is_some_and(|it| it.limit != Inspection::None);
             GateClass {
+                is_limited: list.has_limits && as_subject.iter().any(limits),
                 may_drop: isolation.is_some_and(|it| !it.is_audited) || as_subject.iter().any(denies),
                 as_subject,
                 isolation,

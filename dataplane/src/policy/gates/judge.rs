@@ -6,10 +6,10 @@ use std::ops::Range;
 use overlay_wire::kubernetes::policy::{Gate, Party, PolicyProtocol, RuleAction};
 
 use super::class::GateClass;
-use super::rule_list::{PortMatches, RuleList};
+use super::rule_list::{Listed, PortMatches, RuleList};
 use super::{FlowAge, LearnedNames, PodClass, Policies, RuleRef};
-use crate::policy::Tuple;
 use crate::policy::bits::{RuleBits, lowest_accepted};
+use crate::policy::{Inspection, Tuple};
 
 static NONE: RuleBits = RuleBits::EMPTY;
 
@@ -86,9 +86,9 @@ impl Policies {
         let (mut from, mut audited) = (0, None);
         loop {
             let found = search.first(from..end);
-            // Among NetworkPolicies it does not matter which one allows.
-            let before = found.map_or(end, |rule| if tier.contains(&rule) { tier.start } else { rule });
-            if let Some(rule) = search.first_possible(from..before).and_then(|it| search.list.rules.get(it as usize)) {
+            if matches!(other, Counterpart::Unknown)
+                && let Some(rule) = search.awaited(from..end, found)
+            {
                 let ruling = if search.subject.may_drop { Ruling::AwaitsCounterpart } else { Ruling::Undecided };
                 return ruling(rule.origin);
             }
@@ -117,7 +117,7 @@ impl Policies {
 }
 
 /// Finds the rules of one gate that match one flow.
-struct Search<'a> {
+pub(super) struct Search<'a> {
     policies: &'a Policies,
     gate: Gate,
     list: &'a RuleList,
@@ -131,7 +131,8 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    fn new(
+    #[inline]
+    pub(super) fn new(
         policies: &'a Policies,
         gate: Gate,
         subject: &'a GateClass,
@@ -143,6 +144,66 @@ impl<'a> Search<'a> {
         let protocol = PolicyProtocol::from_number(tuple.protocol);
         let ports = list.ports_of(protocol, tuple.dst_port);
         Self { policies, gate, list, subject, other, flow, address, protocol, ports }
+    }
+
+    /// The rule for which the flow has to wait for an unknown pod's labels. `found` is the first that matches without them.
+    fn awaited(&self, within: Range<u32>, found: Option<u32>) -> Option<&'a Listed> {
+        let tier = &self.list.namespace_tier;
+        let Some(found) = found.filter(|rule| tier.contains(rule)) else {
+            return self.listed(self.first_possible(within.start..found.unwrap_or(within.end))?);
+        };
+        // Among NetworkPolicies it matters which ones allow only if they limit requests.
+        let is_limited = || self.subject.is_limited && self.limit() == Some(Inspection::Enforced);
+        match self.first_possible(within.start..tier.start) {
+            Some(rule) => self.listed(rule),
+            None if is_limited() => self.uncertain().find(|rule| Some(rule.origin.policy) != self.policy_of(found)),
+            None => None,
+        }
+    }
+
+    /// Whether the admin tier decides, so that no NetworkPolicy is asked.
+    pub(super) fn is_decided_by_admin(&self) -> bool {
+        let (mut from, end) = (0, self.list.namespace_tier.start);
+        while let Some((number, rule)) = self.first(from..end).and_then(|it| Some((it, self.listed(it)?))) {
+            if rule.action == RuleAction::Pass || self.first_possible(from..number).is_some() {
+                return false;
+            }
+            if rule.action == RuleAction::Accept || !rule.is_audited {
+                return true;
+            }
+            from = self.list.rules_of(rule.origin.policy).end;
+        }
+        false
+    }
+
+    /// One matching rule of each NetworkPolicy that allows the flow.
+    pub(super) fn allowing(&self) -> impl Iterator<Item = &'a Listed> {
+        let tier = &self.list.namespace_tier;
+        let first_from = move |from| self.listed(self.first(from..tier.end)?);
+        std::iter::successors(first_from(tier.start), move |rule| {
+            first_from(self.list.rules_of(rule.origin.policy).end)
+        })
+    }
+
+    /// The mildest limit among those policies, because they add up. `None` if there are none.
+    pub(super) fn limit(&self) -> Option<Inspection> {
+        self.allowing().map(|rule| rule.limit).min()
+    }
+
+    /// The rules of NetworkPolicies that match only if an unknown pod has the right labels.
+    pub(super) fn uncertain(&self) -> impl Iterator<Item = &'a Listed> {
+        let tier = &self.list.namespace_tier;
+        let first_from = move |from| self.first_possible(from..tier.end);
+        let possible = std::iter::successors(first_from(tier.start), move |rule| first_from(rule + 1));
+        possible.filter(|rule| self.first(*rule..rule + 1).is_none()).filter_map(|rule| self.listed(rule))
+    }
+
+    fn listed(&self, number: u32) -> Option<&'a Listed> {
+        self.list.rules.get(number as usize)
+    }
+
+    fn policy_of(&self, number: u32) -> Option<u32> {
+        self.listed(number).map(|rule| rule.origin.policy)
     }
 
     /// The first rule that matches regardless of an unknown pod's labels.

@@ -1,7 +1,7 @@
 //! The gates as plain lists, for flows that bypass the packet path or whose real ends it cannot see.
 //!
 //! The lists are made by asking [`Policies::judge`], once for each range of ports that the rules treat alike. They are sorted, so the
-//! same policies and pods give equal lists.
+//! same policies and pods give equal lists. No proxy checks these flows, so a rule that limits requests allows none of them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -113,7 +113,8 @@ impl<'a> Residents<'a> {
                 for &&(protocol, dst, dst_port) in &own {
                     let Some(named) = PolicyProtocol::from_number(protocol) else { continue };
                     let tuple = Tuple { src: *client, dst, protocol, src_port: 0, dst_port };
-                    let judge = || self.gates.policies.judge(Gate::Ingress, class, other, &nameless(&tuple));
+                    let judge =
+                        || self.gates.policies.judge_without_proxy(Gate::Ingress, class, other, &nameless(&tuple));
                     // A pod always reaches itself.
                     let ruling = if *client == pod { Ruling::Open } else { judge() };
                     passing.insert(Some(named), (dst_port, dst_port), ruling);
@@ -212,7 +213,7 @@ impl<'a> Survey<'a> {
         let ask = |protocol, dst_port| {
             // A gate looks only at the address of the other end.
             let tuple = Tuple { src: address, dst: address, protocol, src_port: 0, dst_port };
-            self.policies.judge(self.gate, subject, Counterpart::Address, &nameless(&tuple))
+            self.policies.judge_without_proxy(self.gate, subject, Counterpart::Address, &nameless(&tuple))
         };
         let mut passing = Passing::default();
         passing.insert(None, (0, u16::MAX), ask(protocol::ICMP, 0));

@@ -10,6 +10,7 @@ mod judge;
 mod kernel;
 mod policies;
 mod population;
+mod requests;
 mod rule_list;
 #[cfg(test)]
 pub(crate) mod tests;

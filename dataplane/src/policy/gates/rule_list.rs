@@ -11,6 +11,7 @@ use overlay_wire::kubernetes::policy::{
     Gate, LabelSelector, Party, Policy, PolicyProtocol, PolicyRule, Ports, RuleAction, SelectableNode, Tier,
 };
 
+use crate::policy::Inspection;
 use crate::policy::bits::RuleBits;
 
 static NONE: RuleBits = RuleBits::EMPTY;
@@ -30,6 +31,8 @@ pub(super) struct Listed {
     pub(super) origin: RuleRef,
     pub(super) action: RuleAction,
     pub(super) is_audited: bool,
+    /// Whether it allows only some HTTP requests.
+    pub(super) limit: Inspection,
     /// Whether it has an `ipBlock` with exceptions. The index of addresses leaves those out.
     pub(super) has_exceptions: bool,
     /// Its ranges of more than one port, sorted and disjoint.
@@ -37,7 +40,7 @@ pub(super) struct Listed {
 }
 
 impl Listed {
-    fn new(origin: RuleRef, policy: &Policy, rule: &PolicyRule) -> Self {
+    fn new(gate: Gate, origin: RuleRef, policy: &Policy, rule: &PolicyRule) -> Self {
         let has_exceptions =
             rule.parties.iter().any(|party| matches!(party, Party::Block { except, .. } if !except.is_empty()));
         let ranges = rule.ports.iter().filter_map(|ports| match *ports {
@@ -51,7 +54,12 @@ impl Listed {
             *end = if overlaps { (*end).max(*last) } else { *end };
             overlaps
         });
-        Self { origin, action: rule.action, is_audited: policy.audit, has_exceptions, ranges }
+        let limit = match policy.http.as_ref().filter(|_| gate == Gate::Ingress) {
+            None => Inspection::None,
+            Some(limit) if limit.audit || policy.audit => Inspection::Audited,
+            Some(_) => Inspection::Enforced,
+        };
+        Self { origin, action: rule.action, is_audited: policy.audit, limit, has_exceptions, ranges }
     }
 
     pub(super) fn has_in_range(&self, protocol: PolicyProtocol, port: u16) -> bool {
@@ -67,6 +75,8 @@ pub(super) struct RuleList {
     starts: Vec<u32>,
     /// The rules of NetworkPolicies. Those of the admin tier come before, and those of the baseline tier after.
     pub(super) namespace_tier: Range<u32>,
+    /// Whether any rule allows only some HTTP requests.
+    pub(super) has_limits: bool,
     pub(super) for_anyone: RuleBits,
     /// All rules that have pods as a party.
     pub(super) for_pods: RuleBits,
@@ -144,7 +154,7 @@ impl RuleList {
         let (mut next, mut namespace_tier) = (0, 0..0);
         for (number, (_, policy)) in (0u32..).zip(policies) {
             for (place, rule) in (0u32..).zip(policy.rules(gate).unwrap_or_default()) {
-                rules.push(Listed::new(RuleRef { policy: number, place }, policy, rule));
+                rules.push(Listed::new(gate, RuleRef { policy: number, place }, policy, rule));
                 draft.insert(next, rule);
                 next += 1;
             }
@@ -159,6 +169,7 @@ impl RuleList {
         let ports = [0, 1, 2].map(|protocol| draft.port_table(protocol));
         let (blocks, block_of) = nest(draft.blocks);
         Self {
+            has_limits: rules.iter().any(|rule| rule.limit != Inspection::None),
             rules,
             starts,
             namespace_tier,

@@ -2,11 +2,11 @@
 
 use overlay_wire::kubernetes::policy::{
     LabelSelector, Namespaces, Occupant, Operator, Party, PodSet, Policy, PolicyProtocol, PolicyRule, PolicyTables,
-    Ports, Requirement, RuleAction, Tier,
+    Ports, RequestLimit, Requirement, RuleAction, Tier,
 };
 
 use super::*;
-use crate::policy::Node;
+use crate::policy::{Inspection, Node};
 use crate::testing::{ACK, H2, SYN, World, ip, policy, prefix, segment};
 use crate::{DropReason, Verdict, explain};
 
@@ -31,7 +31,7 @@ fn rule(action: RuleAction, party: Party, port: u16) -> PolicyRule {
 }
 
 fn into_db(tier: Tier, rules: Vec<PolicyRule>) -> Policy {
-    Policy { tier, subject: app("db"), egress: None, ingress: Some(rules), audit: false }
+    Policy { tier, subject: app("db"), egress: None, ingress: Some(rules), audit: false, http: None }
 }
 
 /// Only `web` reaches `db`, at port 5432.
@@ -188,4 +188,130 @@ fn explanation_names_the_policy_and_the_rule() {
     assert!(words(5432).starts_with("ingress to shop/db: NetworkPolicy shop/p0, ingress rule 1 allows it; "));
     assert_eq!(words(80), "ingress to shop/db: NetworkPolicy shop/p0 isolates the pod, and no ingress rule allows it");
     assert!(words(22).ends_with("shop/p1 (Admin, priority 7), ingress rule 1 \"no-ssh\" denies it"), "{}", words(22));
+}
+
+/// A NetworkPolicy that allows a party only some requests at port 80 of `db`.
+fn limited(party: Party, lines: &[&str]) -> Policy {
+    let http = Some(RequestLimit { requests: lines.iter().map(|it| it.parse().unwrap()).collect(), audit: false });
+    Policy { http, ..into_db(Tier::Namespace, vec![rule(RuleAction::Accept, party, 80)]) }
+}
+
+fn web_reads() -> Policy {
+    limited(Party::Pods(app("web")), &["GET /items"])
+}
+
+fn on_port_80(tier: Tier, action: RuleAction, party: Party) -> Policy {
+    into_db(tier, vec![rule(action, party, 80)])
+}
+
+/// The inspection of a connection to port 80 of `db`, and its checks in words.
+fn checks(policies: Vec<Policy>, src: &str) -> (Inspection, Vec<String>) {
+    let (tables, tuple) = (node_with("", policies).tables, tuple(src, DB, 80));
+    let words = tables.request_checks(&tuple).into_iter().map(|it| {
+        let requests = it.requests.map_or_else(|| "the rest".to_owned(), |it| it.to_string());
+        format!("{} {requests}{}", it.action, if it.is_audited { " on audit" } else { "" })
+    });
+    (tables.inspection(&tuple), words.collect())
+}
+
+fn expected(inspection: Inspection, words: &[&str]) -> (Inspection, Vec<String>) {
+    (inspection, words.iter().map(|it| (*it).to_owned()).collect())
+}
+
+#[test]
+fn limits_of_the_policies_that_admit_a_connection_add_up() {
+    let both = || vec![web_reads(), limited(Party::Anyone, &["HEAD", "PUT /a"]), web_to_db()];
+    let all = ["allow GET /items", "allow HEAD", "allow PUT /a", "deny the rest"];
+    assert_eq!(checks(both(), WEB), expected(Inspection::Enforced, &all));
+    assert_eq!(checks(both(), WEB_THERE), expected(Inspection::Enforced, &all));
+    assert_eq!(checks(both(), JOB_THERE), expected(Inspection::Enforced, &all[1..]));
+    let world = node_with("", both());
+    assert_eq!(world.tables.request_checks(&tuple(WEB, DB, 80))[0].by, "NetworkPolicy shop/p0");
+    for other in [tuple(WEB, DB, 5432), tuple(DB, WEB, 80), tuple(WEB, WEB_THERE, 80), tuple("10.42.1.1", DB, 80)] {
+        assert_eq!(world.tables.inspection(&other), Inspection::None, "{other:?}");
+    }
+    assert!(world.tables.policy.has_request_rules());
+    assert!(!node_with("", vec![web_to_db()]).tables.policy.has_request_rules());
+}
+
+#[test]
+fn only_an_unlimited_policy_or_the_admin_tier_lifts_a_limit() {
+    let anyone = |tier, action| on_port_80(tier, action, Party::Anyone);
+    let audited_denial = || Policy { audit: true, ..anyone(Tier::Admin(1), RuleAction::Deny) };
+    for (others, inspection) in [
+        (vec![anyone(Tier::Namespace, RuleAction::Accept)], Inspection::None),
+        (vec![anyone(Tier::Admin(1), RuleAction::Accept)], Inspection::None),
+        (vec![audited_denial(), anyone(Tier::Admin(2), RuleAction::Accept)], Inspection::None),
+        (vec![audited_denial()], Inspection::Enforced),
+        (
+            vec![anyone(Tier::Admin(1), RuleAction::Pass), anyone(Tier::Admin(2), RuleAction::Accept)],
+            Inspection::Enforced,
+        ),
+        (vec![anyone(Tier::Baseline(1), RuleAction::Accept)], Inspection::Enforced),
+        (vec![on_port_80(Tier::Namespace, RuleAction::Accept, Party::Pods(app("job")))], Inspection::Enforced),
+    ] {
+        assert_eq!(checks([vec![web_reads()], others.clone()].concat(), WEB).0, inspection, "{others:?}");
+    }
+}
+
+#[test]
+fn limit_on_audit_refuses_nothing_even_beside_an_enforced_one() {
+    let http = web_reads().http.map(|limit| RequestLimit { audit: true, ..limit });
+    for audited in [Policy { audit: true, ..web_reads() }, Policy { http, ..web_reads() }] {
+        let both = || vec![audited.clone(), limited(Party::Anyone, &["HEAD"])];
+        let words = ["allow GET /items on audit", "allow HEAD on audit", "deny the rest"];
+        assert_eq!(checks(both(), WEB), expected(Inspection::Audited, &words));
+        assert_eq!(checks(both(), JOB_THERE).0, Inspection::Enforced);
+    }
+}
+
+#[test]
+fn unknown_client_waits_if_its_labels_decide_about_its_requests() {
+    let verdict = |policies| node_with("", policies).from(H2, &mut syn(UNKNOWN, DB, 80));
+    let (anyone_peeks, open_to) =
+        (|| limited(Party::Anyone, &["HEAD"]), |party| on_port_80(Tier::Namespace, RuleAction::Accept, party));
+    let waits = Verdict::PendingLabels(ip(UNKNOWN));
+    assert_eq!(verdict(vec![web_reads()]), waits);
+    assert_eq!(verdict(vec![anyone_peeks(), web_reads()]), waits);
+    assert_eq!(verdict(vec![open_to(Party::Pods(app("web"))), anyone_peeks()]), waits);
+    assert_eq!(verdict(vec![anyone_peeks(), web_reads(), open_to(Party::Anyone)]), Verdict::Deliver);
+    let ruling =
+        gates(vec![anyone_peeks(), anyone_peeks()], &population()).judge(&tuple(UNKNOWN, DB, 80), FlowAge::New);
+    assert_eq!(ruling.obstacle(), None);
+}
+
+#[test]
+fn rule_that_only_might_match_allows_no_request() {
+    assert_eq!(checks(vec![web_reads()], UNKNOWN), expected(Inspection::Enforced, &["deny any"]));
+    let web = || Party::Pods(app("web"));
+    for perhaps in [
+        vec![on_port_80(Tier::Namespace, RuleAction::Accept, web())],
+        vec![on_port_80(Tier::Admin(1), RuleAction::Accept, web())],
+        vec![
+            on_port_80(Tier::Admin(1), RuleAction::Pass, web()),
+            on_port_80(Tier::Admin(2), RuleAction::Accept, Party::Anyone),
+        ],
+    ] {
+        let policies = [vec![limited(Party::Anyone, &["HEAD"])], perhaps].concat();
+        assert_eq!(checks(policies, UNKNOWN), expected(Inspection::Enforced, &["allow HEAD", "deny the rest"]));
+    }
+}
+
+#[test]
+fn limited_port_is_closed_on_the_paths_that_only_the_kernel_judges() {
+    let permits = |policy| {
+        let gates = gates(vec![policy], &population());
+        let residents = Residents::of(&gates);
+        [residents.entered_from_overlay(), residents.entered_by_neighbours(&[(6, ip(DB), 80)])].map(|groups| {
+            let is_from_others = |permit: &&Permit| permit.others != Some(vec![ip(DB)]);
+            groups.iter().flat_map(|group| &group.permits).filter(is_from_others).count()
+        })
+    };
+    let policy = limited(Party::Anyone, &["GET"]);
+    assert_eq!(permits(Policy { http: None, ..policy.clone() }), [1, 1]);
+    assert_eq!(
+        permits(Policy { http: policy.http.clone().map(|it| RequestLimit { audit: true, ..it }), ..policy.clone() }),
+        [1, 1]
+    );
+    assert_eq!(permits(policy), [0, 0]);
 }

@@ -1,6 +1,6 @@
 //! Rulings in words, for `trace`, the log and `policy try`.
 
-use overlay_wire::kubernetes::policy::{Gate, Tier};
+use overlay_wire::kubernetes::policy::{Gate, HTTP_ANNOTATION, Tier};
 
 use super::{Gates, Passage, Policies, RuleRef, Ruling, Source};
 use crate::pending;
@@ -32,6 +32,14 @@ impl Policies {
         let wait = format!("packets wait up to {} s for them, then they are denied", pending::WAIT.as_secs());
         match ruling {
             Ruling::Open => "no policy decides, so it passes".to_owned(),
+            Ruling::Accepted(rule)
+                if gate == Gate::Ingress && self.policy(rule.policy).is_some_and(|(_, it)| it.http.is_some()) =>
+            {
+                format!(
+                    "{} allows it, for the requests in the annotation {HTTP_ANNOTATION}",
+                    self.rule_words(gate, rule)
+                )
+            }
             Ruling::Accepted(rule) => format!("{} allows it", self.rule_words(gate, rule)),
             Ruling::Audited(source) => {
                 format!("{}, but the policy is on audit, so it passes and is logged", self.denial_words(gate, source))

@@ -38,7 +38,8 @@ fn tables(pods: &[(&str, &str, &str)]) -> PolicyTables {
 
 fn with_policy(mut tables: PolicyTables) -> PolicyTables {
     let subject = PodSet { namespaces: Namespaces::Named("shop".to_owned()), pods: LabelSelector::default() };
-    let policy = Policy { tier: Tier::Namespace, subject, egress: None, ingress: Some(Vec::new()), audit: false };
+    let policy =
+        Policy { tier: Tier::Namespace, subject, egress: None, ingress: Some(Vec::new()), audit: false, http: None };
     tables.policies.insert("shop/closed".to_owned(), Arc::new(policy));
     tables
 }

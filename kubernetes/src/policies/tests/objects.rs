@@ -1,8 +1,13 @@
 //! The reduction in `overlay_formats::objects`, which has no JSON parser of its own to be tested with.
 
 use overlay_formats::objects::{NodeObject, PolicyObject, Reduced};
-use overlay_wire::kubernetes::policy::{AUDIT_ANNOTATION, PolicyRule, RuleAction, Tier};
+use overlay_wire::kubernetes::policy::{
+    AUDIT_ANNOTATION, HTTP_ANNOTATION, HTTP_AUDIT_ANNOTATION, Policy, PolicyRule, RuleAction, Tier,
+};
 use serde_json::{Value, json};
+
+use crate::policies::budget::policy_entries;
+use crate::policies::object::close;
 
 fn reduce(object: Value) -> Reduced {
     serde_json::from_value::<PolicyObject>(object).unwrap().reduce()
@@ -182,4 +187,69 @@ fn node_has_the_addresses_of_its_status_and_the_first_of_each_pod_range() {
         json!(reduced),
         json!(["n1", {"labels": {"a": "b"}, "addresses": ["10.42.1.1", "192.0.2.1", "fd00:1::1"]}])
     );
+}
+
+/// A NetworkPolicy with one ingress rule, the number of that rule's ports, and the flaws in words.
+fn annotated(annotations: &Value, ports: &Value) -> (Policy, usize, Vec<String>) {
+    let (metadata, spec) = (json!({"name": "p", "annotations": annotations}), json!({"ingress": [{"ports": ports}]}));
+    let Reduced { policy, flaws, .. } = reduce(json!({"kind": "NetworkPolicy", "metadata": metadata, "spec": spec}));
+    let kept = policy.ingress.as_ref().unwrap()[0].ports.len();
+    (policy, kept, flaws.iter().map(ToString::to_string).collect())
+}
+
+#[test]
+fn limit_on_requests_is_read_stored_and_counted() {
+    let ports = json!([{"port": 80}, {"port": "web"}, {"port": 90, "endPort": 99}]);
+    let (mut policy, kept, flaws) =
+        annotated(&json!({HTTP_ANNOTATION: "\r\n  GET,HEAD  /items \r\n\n\tany\n"}), &ports);
+    assert_eq!((&json!(policy)["http"], kept, flaws), (&json!({"requests": ["GET,HEAD /items", "any"]}), 3, vec![]));
+    let (plain, ..) = annotated(&json!({HTTP_AUDIT_ANNOTATION: "true"}), &ports);
+    assert_eq!(json!(plain).get("http"), None, "the form of release 0.2.0");
+    for policy in [&policy, &plain] {
+        assert_eq!(&serde_json::from_value::<Policy>(json!(policy)).unwrap(), policy);
+    }
+    assert_eq!(policy_entries(&policy), policy_entries(&plain) + 4);
+    close(&mut policy);
+    assert_eq!(policy_entries(&policy), 1);
+    for (value, expected) in [("true", (true, 0)), ("false", (false, 0)), ("yes", (false, 1))] {
+        let (policy, _, flaws) = annotated(&json!({HTTP_ANNOTATION: "GET", HTTP_AUDIT_ANNOTATION: value}), &ports);
+        assert_eq!((policy.http.unwrap().audit, flaws.len()), expected);
+    }
+}
+
+#[test]
+fn unreadable_limit_closes_the_ingress_rules() {
+    let long = [json!("GET\n".repeat(65)), json!(format!("GET /{}", "a".repeat(8192)))];
+    for text in [json!("GET /a\nget /b"), json!(" \n"), json!(["GET"])].into_iter().chain(long) {
+        let (policy, kept, flaws) = annotated(&json!({HTTP_ANNOTATION: text}), &json!([{"port": 80}]));
+        assert_eq!((policy.http, kept, flaws.len()), (None, 0, 1), "{text}");
+        assert!(flaws[0].starts_with("the annotation overlay/http has "), "{flaws:?}");
+        assert!(flaws[0].ends_with("so the policy's ingress rules allow nothing"), "{flaws:?}");
+    }
+}
+
+#[test]
+fn limited_policy_allows_only_listed_tcp_ports_unless_it_is_on_audit() {
+    let mixed = json!([{"port": 443}, {"protocol": "UDP", "port": 443}, {"protocol": "SCTP", "port": "web"}]);
+    for (ports, enforced, written) in [(json!([]), 0, 1), (json!([{"protocol": "TCP"}]), 0, 1), (mixed, 1, 3)] {
+        let (policy, kept, flaws) = annotated(&json!({HTTP_ANNOTATION: "GET"}), &ports);
+        assert_eq!((policy.http.is_some(), kept, flaws.len()), (true, enforced, 1), "{ports}");
+        for audit in [AUDIT_ANNOTATION, HTTP_AUDIT_ANNOTATION] {
+            let (policy, kept, flaws) = annotated(&json!({HTTP_ANNOTATION: "GET", audit: "true"}), &ports);
+            assert_eq!((policy.http, kept, flaws.len()), (None, written, 1), "{ports}");
+        }
+    }
+}
+
+#[test]
+fn limit_in_the_wrong_place_is_a_flaw_and_opens_nothing() {
+    let metadata = json!({"name": "p", "annotations": {HTTP_ANNOTATION: "GET"}});
+    let rules = ["Accept", "Deny"].map(|action| json!({"action": action, "from": [{"namespaces": {}}]}));
+    let spec = json!({"tier": "Admin", "priority": 7, "subject": {"namespaces": {}}, "ingress": rules});
+    let Reduced { policy, flaws, .. } =
+        reduce(json!({"kind": "ClusterNetworkPolicy", "metadata": metadata, "spec": spec}));
+    let ports: Vec<usize> = policy.ingress.unwrap().iter().map(|rule| rule.ports.len()).collect();
+    assert_eq!((policy.http, ports, flaws.len()), (None, vec![0, 1], 1));
+    let egress = reduce(json!({"kind": "NetworkPolicy", "metadata": metadata, "spec": {"policyTypes": ["Egress"]}}));
+    assert_eq!((egress.policy.http, egress.flaws.len()), (None, 1));
 }

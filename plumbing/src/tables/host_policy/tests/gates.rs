@@ -56,7 +56,14 @@ fn policies() -> impl Strategy<Value = Vec<Policy>> {
         select(vec![Tier::Admin(1), Tier::Namespace, Tier::Namespace, Tier::Baseline(1)]).prop_flat_map(|tier| {
             let rules = || option::of(vec(policy_rule(tier), 0..4));
             (select(vec!["a", "b"]), rules(), rules(), prop::bool::weighted(0.3)).prop_map(
-                move |(name, egress, ingress, audit)| Policy { tier, subject: app(name), egress, ingress, audit },
+                move |(name, egress, ingress, audit)| Policy {
+                    tier,
+                    subject: app(name),
+                    egress,
+                    ingress,
+                    audit,
+                    http: None,
+                },
             )
         });
     vec(policy, 1..6)

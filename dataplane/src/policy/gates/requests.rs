@@ -1,0 +1,81 @@
+//! The NetworkPolicies that allow only some HTTP requests.
+//!
+//! Policies add up. One that admits a connection without a limit lets every request pass, and so does one whose limit is on audit.
+
+use overlay_wire::kubernetes::policy::Gate;
+use overlay_wire::policy::Requests;
+
+use super::judge::Search;
+use super::rule_list::Listed;
+use super::{Counterpart, Flow, FlowAge, Gates, Placement, PodClass, Policies, Ruling, Source};
+use crate::policy::{FlowEnd, Inspection, Tuple};
+
+/// One line of a NetworkPolicy's limit.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::policy) struct Allowance<'a> {
+    /// The policy's key.
+    pub(in crate::policy) policy: &'a str,
+    pub(in crate::policy) requests: &'a Requests,
+    pub(in crate::policy) is_audited: bool,
+    /// The end whose unknown labels decide whether the policy admits the connection.
+    pub(in crate::policy) unknown: Option<FlowEnd>,
+}
+
+impl Gates {
+    /// Whether any NetworkPolicy limits requests.
+    #[must_use]
+    pub fn limits_requests(&self) -> bool {
+        self.policies.list(Gate::Ingress).has_limits
+    }
+
+    /// Visits the requests that the ingress gate of a local pod allows on an admitted connection. It visits none if the gate allows
+    /// every request.
+    pub(in crate::policy) fn allowed_requests<'a>(&'a self, tuple: &Tuple, visit: &mut dyn FnMut(Allowance<'a>)) {
+        let Placement::Here(subject) = self.locate(tuple.dst) else { return };
+        let subject = &subject.0[Gate::Ingress as usize];
+        if !subject.is_limited {
+            return;
+        }
+        let from = self.locate(tuple.src);
+        let flow = Flow { tuple, age: FlowAge::Established, names: None };
+        let search = Search::new(&self.policies, Gate::Ingress, subject, from.as_counterpart(), &flow);
+        if matches!(from, Placement::Masked) || search.is_decided_by_admin() {
+            return;
+        }
+        let mut visit_lines = |rule: &Listed, is_audited, unknown| {
+            let Some((policy, content)) = self.policies.policy(rule.origin.policy) else { return };
+            for requests in content.http.iter().flat_map(|limit| &limit.requests) {
+                visit(Allowance { policy, requests, is_audited, unknown });
+            }
+        };
+        match search.limit() {
+            Some(Inspection::None) => {}
+            Some(limit) => search.allowing().for_each(|rule| visit_lines(rule, limit == Inspection::Audited, None)),
+            // The client's labels can be forgotten while its connection lasts.
+            None => {
+                if let Some(rule) = search.uncertain().find(|rule| rule.limit == Inspection::Enforced) {
+                    visit_lines(rule, false, Some(FlowEnd::Source));
+                }
+            }
+        }
+    }
+}
+
+impl Policies {
+    /// Like [`Self::judge`], for a flow that cannot be led through the proxy. It is denied if its requests would have to be checked.
+    pub(super) fn judge_without_proxy(
+        &self,
+        gate: Gate,
+        subject: &PodClass,
+        other: Counterpart<'_>,
+        flow: &Flow<'_>,
+    ) -> Ruling {
+        let (ruling, class) = (self.judge(gate, subject, other, flow), &subject.0[gate as usize]);
+        let Some(isolation) = class.isolation.filter(|_| class.is_limited && ruling.allows()) else { return ruling };
+        let search = Search::new(self, gate, class, other, flow);
+        if !search.is_decided_by_admin() && search.limit() == Some(Inspection::Enforced) {
+            return Ruling::Denied(Source::Isolation(isolation.policy));
+        }
+        ruling
+    }
+}

@@ -1,0 +1,69 @@
+//! The annotation that limits a NetworkPolicy to some HTTP requests.
+//!
+//! Protocols are declared, never guessed, so the limit applies to the TCP ports that the ingress rules name. Any other traffic could
+//! carry unchecked requests, and a limited policy allows none of it.
+
+use overlay_wire::kubernetes::policy::{
+    Gate, HTTP_ANNOTATION, Policy, PolicyProtocol, Ports, RequestLimit, RuleAction, Tier,
+};
+use overlay_wire::policy::Requests;
+
+use super::flaw::{Fallback, Fault, Flaw, Part};
+
+/// The most lines and bytes of the annotation. The proxy gets a copy for each connection, and reads it for each request.
+const MAX_LINES: usize = 64;
+const MAX_BYTES: usize = 8192;
+
+/// Parses the annotation's lines, and skips the blank ones.
+pub(super) fn lines(text: &str) -> Result<Vec<Requests>, Fault> {
+    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
+    let parse = |line: &str| {
+        line.parse().map_err(|_| Fault::invalid("line", line, "methods and paths, as in GET,HEAD /items,/users/*/name"))
+    };
+    match lines.clone().count() {
+        0 => Err(Fault::Has("no requests")),
+        count if count > MAX_LINES || text.len() > MAX_BYTES => Err(Fault::Has("more than 64 lines or 8 KiB")),
+        _ => lines.map(parse).collect(),
+    }
+}
+
+/// Gives a policy its limit, and takes from its ingress rules whatever the limit cannot cover.
+pub(super) fn limit(policy: &mut Policy, limit: Result<RequestLimit, Fault>, flaws: &mut Vec<Flaw>) {
+    let part = Part::Annotation(HTTP_ANNOTATION);
+    let Some(rules) = &mut policy.ingress else {
+        let fault = Fault::Has("no ingress rules to limit");
+        return flaws.push(Flaw { part, fault, fallback: Fallback::Unchecked });
+    };
+    let limit =
+        if policy.tier == Tier::Namespace { limit } else { Err(Fault::Has("a meaning only on a NetworkPolicy")) };
+    let limit = match limit {
+        Ok(limit) => limit,
+        Err(fault) => {
+            rules.iter_mut().filter(|rule| rule.action == RuleAction::Accept).for_each(|rule| rule.ports.clear());
+            return flaws.push(Flaw { part, fault, fallback: Fallback::NoIngress });
+        }
+    };
+    let (is_audited, mut is_checked) = (limit.audit || policy.audit, true);
+    for (index, rule) in rules.iter_mut().enumerate().filter(|(_, rule)| !rule.ports.iter().all(is_declared)) {
+        // An audit must not stop any traffic.
+        let fallback = if is_audited {
+            is_checked = false;
+            Fallback::Unchecked
+        } else {
+            rule.ports.retain(is_declared);
+            if rule.ports.is_empty() { Fallback::MatchesNothing } else { Fallback::EntryLeftOut }
+        };
+        let fault = Fault::Has("traffic other than listed TCP ports, which the annotation overlay/http cannot limit");
+        flaws.push(Flaw { part: Part::Rule(Gate::Ingress, index), fault, fallback });
+    }
+    policy.http = is_checked.then_some(limit);
+}
+
+/// Whether these are particular TCP ports.
+fn is_declared(ports: &Ports) -> bool {
+    match *ports {
+        Ports::All | Ports::Numbered { first: 0, .. } => false,
+        Ports::Numbered { protocol, .. } => protocol == PolicyProtocol::Tcp,
+        Ports::Named { protocol, .. } => protocol == Some(PolicyProtocol::Tcp),
+    }
+}
