@@ -91,8 +91,15 @@ impl Health {
         self.is_ejected(now_ms) && self.refusals.load(Relaxed) >= REFUSALS_TO_EJECT
     }
 
+    /// Whether a failure still counts against it.
+    #[must_use]
+    pub fn has_failed_lately(&self, now_ms: u64) -> bool {
+        self.failures.load(Relaxed) > 0
+            && now_ms < self.failed_ms.load(Relaxed) + EJECTION_MS * u64::from(2 * MAX_EJECTIONS)
+    }
+
     /// Takes the turn to try an unreachable instance.
-    fn take_probe(&self, now_ms: u64) -> bool {
+    pub fn take_probe(&self, now_ms: u64) -> bool {
         self.failed_ms
             .fetch_update(Relaxed, Relaxed, |last| (now_ms >= last + PROBE_EVERY_MS).then_some(now_ms))
             .is_ok()

@@ -6,14 +6,20 @@ use overlay_wire::gossip::sites::{EntryKey, Subject};
 use overlay_wire::service::is_service_name;
 use serde_json::Value;
 
+use crate::mesh::{self, ServiceRules};
 use crate::names::site_name;
 use crate::proxy::ProxyDefinition;
 use crate::site::{self, Site, Table};
 use crate::values::{Invalid, quoted};
 
 /// The tables of a file.
-const SECTIONS: [(&str, Subject); 3] =
-    [("proxy", Subject::Proxy), ("site", Subject::Site), ("allow", Subject::Delegation)];
+const SECTIONS: [(&str, Subject); 5] = [
+    ("proxy", Subject::Proxy),
+    ("site", Subject::Site),
+    ("allow", Subject::Delegation),
+    ("service", Subject::Service),
+    (mesh::NAME, Subject::Mesh),
+];
 
 /// The texts of definitions.
 pub type Definitions = BTreeMap<EntryKey, String>;
@@ -25,10 +31,11 @@ pub type Definitions = BTreeMap<EntryKey, String>;
 pub fn name(subject: Subject, text: &str) -> Result<String, Invalid> {
     match subject {
         Subject::Site | Subject::Delegation => site_name(text),
-        Subject::Proxy if is_service_name(text) => Ok(text.to_owned()),
+        Subject::Proxy | Subject::Service if is_service_name(text) => Ok(text.to_owned()),
+        Subject::Mesh => Ok(mesh::NAME.to_owned()),
         _ => Err(Invalid::new(
             "",
-            format!("{} is not the name of a proxy: use lower-case letters, digits and -", quoted(text)),
+            format!("{} is not the name of a {}: use lower-case letters, digits and -", quoted(text), subject.noun()),
         )),
     }
 }
@@ -43,6 +50,8 @@ pub fn check(subject: Subject, name: &str, text: &str) -> Result<(), Invalid> {
         // A claimed name is never a wildcard.
         Subject::Delegation => Site::parse("claimed", &site::claimed(text, "claimant", None)?).map(drop),
         Subject::Proxy | Subject::Presence => ProxyDefinition::parse(text).map(drop),
+        Subject::Service => ServiceRules::parse(name, text).map(drop),
+        Subject::Mesh => mesh::settings(text).map(drop),
     }
 }
 
@@ -69,15 +78,21 @@ pub fn parse(text: &str) -> Result<Definitions, Vec<Invalid>> {
         let (Some(&(_, subject)), Value::Object(entries)) = (subject, entries) else {
             faults.push(Invalid::new(
                 section,
-                "the tables of this file are [site.\"NAME\"], [allow.\"NAME\"] and [proxy.NAME]",
+                "the tables of this file are [site.\"NAME\"], [allow.\"NAME\"], [proxy.NAME], [service.NAME] and [mesh]",
             ));
             continue;
+        };
+        // The mesh has one definition, without a name.
+        let entries = match subject {
+            Subject::Mesh => Table::from_iter([(String::new(), Value::Object(entries))]),
+            _ => entries,
         };
         for (written, value) in entries {
             let entry = || {
                 let Value::Object(table) = value else { return Err(Invalid::new("", "this must be a table")) };
-                let is_split =
-                    !written.contains('.') && subject != Subject::Proxy && table.values().all(Value::is_object);
+                let is_split = !written.contains('.')
+                    && matches!(subject, Subject::Site | Subject::Delegation)
+                    && table.values().all(Value::is_object);
                 let (name, text) = (name(subject, &written)?, site::text(table));
                 check(subject, &name, &text).map_err(|fault| match is_split && text != "{}" {
                     true => Invalid::new("", "put a name with dots in quotes, as in [site.\"shop.example.com\"]"),
@@ -88,10 +103,15 @@ pub fn parse(text: &str) -> Result<Definitions, Vec<Invalid>> {
                     None => Ok(()),
                 }
             };
-            faults.extend(entry().err().map(|fault| fault.below(&format!("{section}.\"{written}\""))));
+            faults.extend(entry().err().map(|fault| fault.below(&header(subject, &section, &written))));
         }
     }
     if faults.is_empty() { Ok(definitions) } else { Err(faults) }
+}
+
+/// The name of a definition's table.
+fn header(subject: Subject, section: &str, name: &str) -> String {
+    if subject == Subject::Mesh { section.to_owned() } else { format!("{section}.\"{name}\"") }
 }
 
 /// Writes definitions as a file that [`parse`] reads.
@@ -100,7 +120,7 @@ pub fn emit(definitions: &Definitions) -> String {
     let mut text = String::new();
     for ((subject, name), definition) in definitions {
         let Some((section, _)) = SECTIONS.iter().find(|(_, known)| known == subject) else { continue };
-        let (header, mut table) = (format!("{section}.\"{name}\""), site::table(definition).unwrap_or_default());
+        let (header, mut table) = (header(*subject, section, name), site::table(definition).unwrap_or_default());
         let rules = table.remove("rule");
         let rules = rules.iter().filter_map(Value::as_array).flatten().filter_map(Value::as_object);
         for (header, table) in

@@ -63,6 +63,15 @@ fn begins_like(name: &str, start: &str) -> bool {
     name.len() >= start.len() && name.bytes().zip(start.bytes()).all(is_same)
 }
 
+/// Removes these headers and their look-alikes.
+pub fn remove_alike(headers: &mut HeaderMap, names: &[impl AsRef<str>]) {
+    let is_like = |name: &str, other: &str| name.len() == other.len() && begins_like(name, other);
+    let is_listed = |name: &&HeaderName| names.iter().any(|other| is_like(name.as_str(), other.as_ref()));
+    for name in headers.keys().filter(is_listed).cloned().collect::<Vec<_>>() {
+        headers.remove(name);
+    }
+}
+
 /// Removes the headers that speak about the client, those in `protected`, and their look-alikes.
 pub fn remove_claims(headers: &mut HeaderMap, protected: &[HeaderName]) {
     let is_claim = |name: &&HeaderName| {

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
+pub mod access;
 pub mod balance;
 pub mod cache;
 pub mod claims;
@@ -20,6 +21,7 @@ pub mod limit;
 #[path = "../../tests/support/manual.rs"]
 mod manual;
 pub mod matching;
+pub mod mesh;
 pub mod names;
 pub mod normalise;
 pub mod proxy;

@@ -55,6 +55,7 @@ reasons! {
     Unauthenticated "unauthenticated" 401 "http_request_denied" "The password or token is missing, wrong or expired.";
     AuthRefused "auth_refused" 403 "http_request_denied" "The authentication service has refused the request. The client gets its answer.";
     SourceDenied "source_denied" 403 "http_request_denied" "The site does not allow the client's address.";
+    RequestDenied "request_denied" 403 "http_request_denied" "The policy does not allow this client to make this request.";
     NoSite "no_site" 404 "destination_not_found" "No site has this name.";
     NoRule "no_rule" 404 "destination_not_found" "No rule of the site matches the request.";
     NoConnect "no_connect" 405 "http_request_denied" "The proxy does not support `CONNECT`.";
@@ -72,6 +73,8 @@ reasons! {
     BackendClosed "backend_closed" 502 "connection_terminated" "The instance went away before it answered.";
     BackendInvalid "backend_invalid" 502 "http_protocol_error" "The instance's answer is not valid HTTP.";
     NoInstance "no_instance" 503 "destination_unavailable" "The service has no healthy instance that may serve the site.";
+    Injected "injected" 503 "proxy_internal_response" "The rule has a `fault`, which makes requests fail for a test.";
+    NotInMesh "not_in_mesh" 503 "destination_not_found" "The connection has outlasted its service's place in the mesh, or its client's address. A new one will work.";
     IngressRefused "ingress_refused" 503 "proxy_configuration_error" "The Ingress for this path is refused. Its events say why.";
     CircuitOpen "circuit_open" 503 "destination_unavailable" "No instance has accepted connections lately. The proxy tries again every second.";
     BackendBusy "backend_busy" 503 "connection_limit_reached" "The service has as many requests under way as `max_requests` allows.";

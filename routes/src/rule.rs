@@ -69,6 +69,8 @@ pub struct Rule {
     pub idle_timeout: Option<Span>,
     /// The retries beyond those that are always safe.
     pub retry: Option<Box<Retry>>,
+    /// The delays and errors that it injects.
+    pub fault: Option<Box<Fault>>,
     /// The most requests under way to one of its services.
     pub max_requests: Option<NonZeroU32>,
     /// The largest body of a request.
@@ -151,6 +153,28 @@ pub enum Protocol {
     /// HTTP/2, which gRPC needs. WebSockets still use HTTP/1.1.
     #[serde(alias = "grpc")]
     Http2,
+    /// The version that the client speaks.
+    Same,
+}
+
+impl Protocol {
+    /// Whether a request of this version goes on over HTTP/2.
+    #[must_use]
+    pub fn is_http2_for(self, client: http::Version) -> bool {
+        self == Self::Http2 || self == Self::Same && client == http::Version::HTTP_2
+    }
+}
+
+/// A delay or an error, for testing how clients cope with it.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Fault {
+    /// The pause before the request goes on. It counts towards the rule's timeout.
+    pub delay: Option<Span>,
+    /// The status of the answer, in place of the service's.
+    pub status: Option<u16>,
+    /// The share of requests; all if absent.
+    pub percent: Option<f64>,
 }
 
 /// TLS to the instances.
@@ -307,6 +331,7 @@ impl Rule {
             it.scheme.is_none() && it.host.is_none() && it.port.is_none() && changes[1] == Some((false, false))
         };
         let is_zero = |time: Option<Span>| time.is_some_and(Span::is_zero);
+        let fault = self.fault.as_deref();
         let prefix = "it replaces the rule's `path`, and does not go with a new `path`, `exact` or `regex`";
         let faults = [
             (
@@ -343,9 +368,24 @@ impl Rule {
                 "every website could act for your users; name the origins",
             ),
             (
-                self.proxy_protocol && self.protocol == Protocol::Http2,
+                self.proxy_protocol && self.protocol != Protocol::Http1,
                 "proxy_protocol",
                 "clients share a connection of HTTP/2, so it cannot name one",
+            ),
+            (
+                fault.is_some_and(|it| it.delay.is_none() && it.status.is_none()),
+                "fault",
+                "give `delay`, `status` or both",
+            ),
+            (
+                fault.and_then(|it| it.status).is_some_and(|it| !(400..600).contains(&it)),
+                "fault.status",
+                "write 400 to 599",
+            ),
+            (
+                fault.and_then(|it| it.percent).is_some_and(|it| !(0.0..=100.0).contains(&it)),
+                "fault.percent",
+                "write 0 to 100",
             ),
             (is_zero(self.timeout), "timeout", "it must be above zero"),
             (is_zero(self.idle_timeout), "idle_timeout", "it must be above zero"),

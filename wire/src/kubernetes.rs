@@ -47,6 +47,9 @@ pub struct Cluster {
     /// The EgressAddresses, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub egress: BTreeMap<String, PodEgress>,
+    /// The chart's settings for the mesh's proxies, as the text of a definition.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mesh_settings: Option<String>,
 }
 
 /// An EgressAddress: pods, and how they leave the cluster.
@@ -215,6 +218,24 @@ pub struct EndpointSlice {
     pub endpoints: Vec<Endpoint>,
 }
 
+/// The translated routes whose parent is one Service.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MeshRoutes {
+    /// The ports that they put into the mesh.
+    pub ports: Vec<MeshPort>,
+}
+
+/// One TCP port of a Service in the mesh.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MeshPort {
+    /// Its number.
+    pub port: u16,
+    /// The texts of its rules, by the namespace of the clients. An empty one stands for all others.
+    pub plans: BTreeMap<String, String>,
+    /// The pools that the rules name, each with the key of its Service and the name of the port there.
+    pub pools: BTreeMap<String, (String, String)>,
+}
+
 /// Changes to the tables. An entry replaces the one with its key, and `None` removes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableChanges {
@@ -227,6 +248,9 @@ pub struct TableChanges {
     /// EndpointSlices.
     #[serde(default)]
     pub slices: BTreeMap<String, Option<EndpointSlice>>,
+    /// The routes of Services in the mesh, by the key of the Service.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub mesh: BTreeMap<String, Option<MeshRoutes>>,
     /// Network policies and what they select. A node enforces policies only if its whole tables had this part.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<policy::PolicyChanges>,

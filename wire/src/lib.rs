@@ -25,6 +25,7 @@ pub mod id;
 pub mod ipip;
 pub mod kubernetes;
 pub mod membership;
+pub mod mesh;
 pub mod mss;
 pub mod neighbour;
 pub mod offload;

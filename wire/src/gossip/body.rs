@@ -54,6 +54,8 @@ pub const FEATURE_BYPASS: u64 = 8192;
 pub const FEATURE_USES_RELAYS: u64 = 16_384;
 /// Feature bit: the host relays for others.
 pub const FEATURE_RELAYS: u64 = 32_768;
+/// Feature bit: the host routes requests between services, and enforces rules about requests.
+pub const FEATURE_MESH: u64 = 65_536;
 
 /// The body of a HOST record, in which a host describes itself.
 #[derive(Clone, PartialEq, Eq, Debug)]

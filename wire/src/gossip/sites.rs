@@ -30,6 +30,10 @@ pub enum Subject {
     Delegation,
     /// The state of the publisher's own proxy. Other hosts never republish it.
     Presence,
+    /// The rules for requests to a service. They put it into the mesh.
+    Service,
+    /// The settings of the mesh's proxies.
+    Mesh,
 }
 
 impl Subject {
@@ -40,6 +44,8 @@ impl Subject {
             Self::Proxy | Self::Presence => "proxy",
             Self::Site => "site",
             Self::Delegation => "delegation",
+            Self::Service => "service",
+            Self::Mesh => "mesh",
         }
     }
 }

@@ -38,6 +38,7 @@ impl FromStr for PolicyFile {
         let text = text.strip_prefix('\u{feff}').unwrap_or(text).replace("\r\n", "\n").replace('\r', "\n");
         let space = |c: char| if c.is_whitespace() && c != '\n' { ' ' } else { c };
         let text: String = text.chars().map(space).collect();
+        let text = super::written_text(&text);
         let policy: PolicySet = text.parse()?;
         let is_default = |line: &str| line.trim_start().starts_with("default ");
         let has_default = text.lines().any(is_default);

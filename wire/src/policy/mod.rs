@@ -1,7 +1,7 @@
 //! The packet-filter language: one rule per line, the same in TOML, on the command line and over the control socket.
 //!
 //! ```text
-//! allow|deny|reject PROTOCOL[/PORT[-PORT][,PORT…]] from SELECTOR to SELECTOR [log] [count] [audit] [name NAME]
+//! allow|deny|reject PROTOCOL[/PORT[-PORT][,PORT…]] from SELECTOR to SELECTOR [http METHODS [PATHS]] [log] [count] [audit] [name NAME]
 //! ```
 //!
 //! `PROTOCOL` is `any`, `tcp`, `udp`, `icmp`, `icmpv6` or a number; `SELECTOR` is `any`, a prefix or address,
@@ -13,6 +13,7 @@ mod doubt;
 mod file;
 mod parse;
 mod print;
+mod requests;
 mod set;
 #[cfg(test)]
 mod tests;
@@ -20,6 +21,7 @@ mod tests;
 pub use doubt::Doubt;
 pub use file::{PolicyFile, PolicyFileError};
 pub use parse::RuleError;
+pub use requests::{RequestCheck, Requests, RequestsError, published_text, written_text};
 pub use set::{DefaultPolicy, DefaultPolicyError, PolicySet, PolicySetError};
 
 use crate::Prefix;
@@ -48,8 +50,17 @@ pub struct Rule {
     pub options: RuleOptions,
 }
 
+impl Rule {
+    /// Whether it only refuses some requests. Later rules then decide about the connection.
+    #[must_use]
+    pub fn leaves_connections(&self) -> bool {
+        self.options.http.is_some() && self.action != Action::Allow
+    }
+}
+
 /// The action of a rule.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Action {
     /// Lets the packet pass.
     Allow,
@@ -168,10 +179,12 @@ pub struct RuleOptions {
     pub log: bool,
     /// Count packets that match.
     pub count: bool,
-    /// Write new flows that match to the audit record.
+    /// Write new flows that match to the audit record. A rule about requests then only reports what it would refuse.
     pub audit: bool,
     /// The rule's name in output.
     pub name: Option<String>,
+    /// The HTTP requests to which the rule is limited.
+    pub http: Option<Box<Requests>>,
 }
 
 /// Whether `text` may be a host, service or rule name: letters, digits, `.`, `_`, `-`, first a letter or digit.

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use super::requests::{METHODS, PATHS, Requests};
 use super::{
     Action, MAX_PORT_RANGES, MAX_RULE_BYTES, PortRange, Protocol, Rule, RuleOptions, Selector, is_label, is_name,
 };
@@ -11,7 +12,7 @@ use crate::prefix::PrefixError;
 
 const SELECTOR: &str = "any, a prefix, an address, label=value, host:NAME, net:NAME or service:NAME";
 const PROTOCOL: &str = "any, tcp, udp, icmp, icmpv6 or a protocol number from 0 to 255";
-const OPTION: &str = "log, count, audit, name NAME or the end of the rule";
+const OPTION: &str = "http METHODS, log, count, audit, name NAME or the end of the rule";
 
 /// Why a rule was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -66,6 +67,12 @@ pub enum RuleError {
         /// How many were given.
         count: usize,
     },
+    /// A rule about requests does not say where HTTP is spoken.
+    #[error("word {position}: `http` needs the ports that speak it, as in tcp/8080")]
+    HttpWithoutPort {
+        /// The word's position, counted from 1.
+        position: usize,
+    },
     /// An option appears twice.
     #[error("word {position}: `{found}` is given twice")]
     Repeated {
@@ -86,7 +93,7 @@ pub enum RuleError {
 }
 
 /// Up to 64 characters of untrusted text, without control characters, for an error message.
-fn excerpt(text: &str) -> String {
+pub(super) fn excerpt(text: &str) -> String {
     text.chars().take(64).flat_map(char::escape_debug).collect()
 }
 
@@ -126,7 +133,7 @@ impl FromStr for Rule {
         let from = selector(&mut words)?;
         words.keyword("to", "to SELECTOR")?;
         let to = selector(&mut words)?;
-        let options = options(&mut words)?;
+        let options = options(&mut words, protocol == Protocol::TCP && !ports.is_empty())?;
         if let (Selector::Prefix(a), Selector::Prefix(b)) = (&from, &to)
             && a.is_ipv4() != b.is_ipv4()
         {
@@ -224,7 +231,17 @@ fn named(words: &Words<'_>, name: &str, expected: &'static str) -> Result<String
     if is_name(name) { Ok(name.to_owned()) } else { Err(words.unexpected(name, expected)) }
 }
 
-fn options(words: &mut Words<'_>) -> Result<RuleOptions, RuleError> {
+fn requests(words: &mut Words<'_>) -> Result<Requests, RuleError> {
+    let word = words.next(METHODS)?;
+    let requests = Requests::with_methods(word).ok_or_else(|| words.unexpected(word, METHODS))?;
+    if !words.rest.clone().next().is_some_and(|word| word.contains('/')) {
+        return Ok(requests);
+    }
+    let word = words.next(PATHS)?;
+    requests.with_paths(word).ok_or_else(|| words.unexpected(word, PATHS))
+}
+
+fn options(words: &mut Words<'_>, has_tcp_ports: bool) -> Result<RuleOptions, RuleError> {
     let mut options = RuleOptions::default();
     while let Some(word) = words.rest.next() {
         words.position += 1;
@@ -233,6 +250,13 @@ fn options(words: &mut Words<'_>) -> Result<RuleOptions, RuleError> {
             "log" => (&mut options.log, "log"),
             "count" => (&mut options.count, "count"),
             "audit" => (&mut options.audit, "audit"),
+            "http" if !has_tcp_ports => return Err(RuleError::HttpWithoutPort { position }),
+            "http" => {
+                if options.http.replace(Box::new(requests(words)?)).is_some() {
+                    return Err(RuleError::Repeated { position, found: "http" });
+                }
+                continue;
+            }
             "name" => {
                 const EXPECTED: &str = "a name with letters, digits, dot, dash and underscore";
                 let name = words.next(EXPECTED)?;

@@ -55,6 +55,7 @@ impl fmt::Display for Rule {
             write!(f, "{}{range}", if index == 0 { '/' } else { ',' })?;
         }
         write!(f, " from {} to {}", self.from, self.to)?;
+        self.options.http.iter().try_for_each(|requests| write!(f, " http {requests}"))?;
         for (word, set) in [("log", self.options.log), ("count", self.options.count), ("audit", self.options.audit)] {
             if set {
                 write!(f, " {word}")?;

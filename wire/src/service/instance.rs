@@ -20,6 +20,8 @@ pub const UDP_META: (&str, &str) = ("overlay-protocol", "udp");
 pub const HOSTS_META: &str = "overlay-hosts";
 /// The metadata of an instance whose sites speak HTTP/2 to it.
 pub const HTTP2_META: (&str, &str) = ("overlay-http", "2");
+/// The metadata of an instance that declares its port to speak HTTP. A service is in the mesh if all its instances do.
+pub const MESH_META: (&str, &str) = ("overlay-mesh", "http");
 /// The most bytes of tags, metadata and names of checks together.
 pub const MAX_TEXT_BYTES: usize = 8192;
 /// The most tags in a record, and the most bytes of text. Further tags and metadata travel in a document.

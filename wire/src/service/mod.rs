@@ -12,7 +12,7 @@ pub use definition::{
 };
 pub use instance::{
     CheckStatus, HOSTS_META, HTTP2_META, Health, Instance, MAX_CHECKS, MAX_ID_BYTES, MAX_META, MAX_TAGS,
-    MAX_TEXT_BYTES, UDP_META, is_id,
+    MAX_TEXT_BYTES, MESH_META, UDP_META, is_id,
 };
 pub use span::{Span, SpanError};
 

@@ -1,0 +1,95 @@
+//! The definitions of the mesh: the rules of a service, which are those of a site, and the settings of its proxies.
+
+use serde_json::Value;
+
+use crate::proxy::ProxyDefinition;
+use crate::site::{self, Site, make_lists};
+use crate::values::{Invalid, read};
+
+/// The name of the mesh's one definition.
+pub const NAME: &str = "mesh";
+/// The keys of a site that mean nothing between services.
+const EDGE_KEYS: [&str; 7] = ["hosts", "proxies", "http", "certificate", "client_ca", "passthrough", "cache"];
+/// The keys of a proxy that the mesh has too.
+const SETTINGS: [&str; 5] = ["access_log", "otlp", "sample_percent", "max_connections", "max_client_connections"];
+/// The wait for an answer's head. Programs have their own timeouts, and the switch must not cut a slow request short.
+pub const TIMEOUT: &str = "1h";
+
+/// The checked rules of a service.
+#[derive(Debug)]
+pub struct ServiceRules {
+    /// Its ports that speak HTTP; all its TCP ports if empty.
+    pub ports: Vec<u16>,
+    /// The text of the site that has the same rules, with the mesh's defaults.
+    pub text: String,
+    /// That site.
+    pub site: Site,
+}
+
+impl ServiceRules {
+    /// Parses and checks a definition. Requests that no rule takes go to the service itself.
+    ///
+    /// # Errors
+    /// The first fault, with its key.
+    pub fn parse(service: &str, text: &str) -> Result<Self, Invalid> {
+        let mut table = site::table(text)?;
+        let at_edge = |key: &str| Invalid::new(key, "only a site has this key");
+        if let Some(key) = EDGE_KEYS.into_iter().find(|key| table.contains_key(*key)) {
+            return Err(at_edge(key));
+        }
+        make_lists(&mut table, &["ports"])?;
+        let ports = table.remove("ports").map_or(Ok(Vec::new()), read).map_err(|fault| fault.below("ports"))?;
+        if !table.contains_key("redirect") {
+            table.entry("to").or_insert(service.into());
+        }
+        table.entry("protocol").or_insert("same".into());
+        table.entry("timeout").or_insert(TIMEOUT.into());
+        let text = site::text(table);
+        let site = Site::parse(service, &text)?;
+        if site.rules.iter().any(|rule| rule.cache) {
+            return Err(at_edge("cache"));
+        }
+        Ok(Self { ports, text, site })
+    }
+}
+
+/// Parses and checks the definition of the mesh.
+///
+/// # Errors
+/// The first fault, with its key.
+pub fn settings(text: &str) -> Result<ProxyDefinition, Invalid> {
+    let mut table = site::table(text)?;
+    if let Some(key) = table.keys().find(|key| !SETTINGS.contains(&key.as_str())) {
+        return Err(Invalid::new(key, format!("the keys of the mesh are {}", SETTINGS.join(", "))));
+    }
+    table.insert("hosts".to_owned(), site::ALL_HOSTS.into());
+    // A client is a program that may serve many users. Its requests still take at most half of a service's room.
+    table.entry("max_connections").or_insert(Value::from(16_384));
+    table.entry("max_client_connections").or_insert(Value::from(1024));
+    ProxyDefinition::parse(&site::text(table))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::normalise::tests::head;
+    use crate::rule::Protocol;
+
+    #[test]
+    fn requests_that_no_rule_takes_go_to_the_service_itself() {
+        let text = r#"{"ports":80,"rule":[{"header":{"x-canary":"1"},"to":"next"}]}"#;
+        let ServiceRules { ports, site, .. } = ServiceRules::parse("api", text).unwrap();
+        let rule = |fields| &site.rules[site.find(&head("GET /", fields)).unwrap()];
+        assert_eq!([rule(&[]), rule(&[("x-canary", "1")])].map(|it| it.to.0[0].0.to_string()), ["api", "next"]);
+        assert_eq!((ports, rule(&[]).protocol, rule(&[]).timeout().as_secs()), (vec![80], Protocol::Same, 3600));
+    }
+
+    #[test]
+    fn keys_of_the_edge_are_refused() {
+        for (text, key) in [(r#"{"hosts":"a"}"#, "hosts"), (r#"{"rule":[{"cache":true}]}"#, "cache")] {
+            assert_eq!(ServiceRules::parse("api", text).unwrap_err().key, key);
+        }
+        assert_eq!(settings(r#"{"acme":true}"#).unwrap_err().key, "acme");
+        assert_eq!(settings("{}").unwrap().max_client_connections, 1024);
+    }
+}

@@ -1,0 +1,219 @@
+//! The clause that limits a rule to some HTTP requests, and the form in which older hosts get such a rule.
+//!
+//! ```text
+//! http any|METHOD[,METHOD…] [PATH[,PATH…]]
+//! ```
+//!
+//! Older hosts cannot read the clause, and would keep an earlier policy. So a published rule stands in a comment, after a plain rule
+//! that refuses its connections.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Action, Rule, RuleOptions};
+
+/// The most methods of a clause, and the most paths.
+const MAX_LISTED: usize = 32;
+/// The start of the comment that has a published rule.
+const MARKER: &str = "#requests: ";
+/// The name of the rule that older hosts enforce instead.
+const STAND_IN_NAME: &str = "needs-upgrade";
+pub(super) const METHODS: &str = "any, or up to 32 methods in upper case, as in GET,HEAD";
+pub(super) const PATHS: &str =
+    "up to 32 paths such as /items,/users/*/name, of letters, digits and -._~:@, where * is one whole segment";
+
+/// The requests that a rule is about.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Requests {
+    methods: Vec<String>,
+    paths: Vec<String>,
+}
+
+/// A text is not `METHODS [PATHS]`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("found `{found}`, expected {expected}")]
+pub struct RequestsError {
+    found: String,
+    expected: &'static str,
+}
+
+impl Requests {
+    /// All requests with these methods; `None` if the word is no such list.
+    pub(super) fn with_methods(word: &str) -> Option<Self> {
+        let is_method = |it: &str| !it.is_empty() && it.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'-');
+        // `ANY` would be a method that nobody sends.
+        let methods = if word == "any" { Vec::new() } else { list(word, |it| is_method(it) && it != "ANY")? };
+        Some(Self { methods, paths: Vec::new() })
+    }
+
+    /// Only those of them below these paths; `None` if the word is no such list.
+    pub(super) fn with_paths(self, word: &str) -> Option<Self> {
+        let is_plain = |it: &str| it.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~:@".contains(&byte));
+        let is_segment = |it: &str| it == "*" || is_plain(it) && !matches!(it, "" | "." | "..");
+        let is_path = |it: &str| it.starts_with('/') && segments(it).all(is_segment);
+        Some(Self { paths: list(word, is_path)?, ..self })
+    }
+
+    /// Whether a rule with this action covers a request whose path is normalised. A rule that refuses ignores the path's case,
+    /// because some servers do.
+    #[must_use]
+    pub fn cover(&self, action: Action, method: &str, path: &str) -> bool {
+        let fits = |wanted: &str, given: &str| match action {
+            _ if wanted == "*" => true,
+            Action::Allow => wanted == given,
+            Action::Deny | Action::Reject => wanted.eq_ignore_ascii_case(given),
+        };
+        let is_below = |prefix: &String| {
+            let mut given = segments(path);
+            segments(prefix).all(|wanted| given.next().is_some_and(|given| fits(wanted, given)))
+        };
+        (self.methods.is_empty() || self.methods.iter().any(|it| it == method))
+            && (self.paths.is_empty() || self.paths.iter().any(is_below))
+    }
+}
+
+fn segments(path: &str) -> impl Iterator<Item = &str> {
+    path.split_terminator('/').skip(1)
+}
+
+fn list(word: &str, is_valid: impl Fn(&str) -> bool) -> Option<Vec<String>> {
+    let items: Option<Vec<String>> = word.split(',').map(|it| is_valid(it).then(|| it.to_owned())).collect();
+    items.filter(|items| items.len() <= MAX_LISTED)
+}
+
+impl FromStr for Requests {
+    type Err = RequestsError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let refuse = |found, expected| RequestsError { found: super::parse::excerpt(found), expected };
+        let (methods, paths) = text.trim().split_once(char::is_whitespace).unwrap_or((text.trim(), ""));
+        let requests = Self::with_methods(methods).ok_or_else(|| refuse(methods, METHODS))?;
+        match paths.trim_start() {
+            "" => Ok(requests),
+            paths => requests.with_paths(paths).ok_or_else(|| refuse(paths, PATHS)),
+        }
+    }
+}
+
+impl fmt::Display for Requests {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&if self.methods.is_empty() { "any".to_owned() } else { self.methods.join(",") })?;
+        if self.paths.is_empty() { Ok(()) } else { write!(f, " {}", self.paths.join(",")) }
+    }
+}
+
+impl TryFrom<String> for Requests {
+    type Error = RequestsError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        text.parse()
+    }
+}
+
+impl From<Requests> for String {
+    fn from(requests: Requests) -> Self {
+        requests.to_string()
+    }
+}
+
+/// One of the rules that cover a connection. The first that covers a request decides it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestCheck {
+    /// The rule in words, such as `rule 3`.
+    pub by: String,
+    /// Its action.
+    pub action: Action,
+    /// Its requests; all if absent.
+    pub requests: Option<Requests>,
+    /// Whether it only reports what it would refuse.
+    pub is_audited: bool,
+}
+
+/// The plain rule that an older host gets for a rule about requests. One on audit refuses nothing there either.
+fn stand_in(rule: &Rule) -> String {
+    let action = match (rule.options.audit, rule.action) {
+        (false, _) => Action::Reject,
+        (true, Action::Allow) => Action::Allow,
+        (true, _) => return String::new(),
+    };
+    let options = RuleOptions { name: Some(STAND_IN_NAME.to_owned()), ..RuleOptions::default() };
+    format!("{} ", Rule { action, options, ..rule.clone() })
+}
+
+fn stand_in_for(line: &str) -> Option<String> {
+    let rule: Rule = line.split('#').next()?.parse().ok()?;
+    rule.options.http.is_some().then(|| stand_in(&rule))
+}
+
+/// A line as it was written, from its published form.
+pub(super) fn written_line(line: &str) -> &str {
+    let parts = line.split_once(MARKER).filter(|(before, rest)| stand_in_for(rest).is_some_and(|it| it == *before));
+    parts.map_or(line, |(_, written)| written)
+}
+
+/// A policy's text in the form that hosts of every release can read.
+#[must_use]
+pub fn published_text(text: &str) -> String {
+    let publish = |line: &str| stand_in_for(line).map_or_else(|| line.to_owned(), |it| format!("{it}{MARKER}{line}"));
+    text.split_inclusive('\n').map(publish).collect()
+}
+
+/// A published text as it was written.
+#[must_use]
+pub fn written_text(text: &str) -> String {
+    text.split_inclusive('\n').map(written_line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::PolicySet;
+    use super::*;
+
+    #[test]
+    fn path_covers_whole_segments_below_it() {
+        let requests: Requests = "GET,HEAD /items/,/users/*/name".parse().unwrap();
+        let covers = |action, line: &str| {
+            let (method, path) = line.split_once(' ').unwrap();
+            requests.cover(action, method, path)
+        };
+        for line in ["GET /items", "HEAD /items/", "GET /items/7", "GET /users/7/name/first"] {
+            assert!(covers(Action::Allow, line), "{line}");
+        }
+        for line in ["POST /items", "GET /itemsx", "GET /", "GET /users/name", "GET /users/7/mail", "GET /ITEMS"] {
+            assert!(!covers(Action::Allow, line), "{line}");
+        }
+        assert!(covers(Action::Deny, "GET /ITEMS/7"));
+        assert!("any /".parse::<Requests>().unwrap().cover(Action::Allow, "PUT", "/"));
+    }
+
+    #[test]
+    fn clause_that_could_mislead_is_refused() {
+        for text in
+            ["", "get", "ANY", "GET,", "GET items", "GET /a*", "GET /a//b", "GET /a/..", "GET /%61", "GET /a /b"]
+        {
+            assert!(text.parse::<Requests>().is_err(), "{text}");
+        }
+        for rule in ["allow udp/53 from any to any http GET", "allow tcp from any to any http GET"] {
+            assert_eq!(rule.parse::<Rule>(), Err(super::super::RuleError::HttpWithoutPort { position: 7 }));
+        }
+    }
+
+    #[test]
+    fn older_host_reads_a_refusal_and_a_newer_one_the_rule() {
+        let text = "allow tcp/80 from a=b to any http GET /x name n # why\r\n\
+                    deny tcp/81 from any to any http any audit\n\
+                    # allow tcp/82 from any to any http GET\n\
+                    allow tcp/83 from any to any #requests: allow tcp/1 from any to any http GET";
+        let published = published_text(text);
+        assert_eq!(written_text(&published), text);
+        assert_eq!(published.parse::<PolicySet>(), text.parse());
+        let older: Vec<&str> = published.lines().map(|line| line.split('#').next().unwrap().trim()).collect();
+        assert_eq!(older, ["reject tcp/80 from a=b to any name needs-upgrade", "", "", "allow tcp/83 from any to any"]);
+        let rules = text.parse::<PolicySet>().unwrap().rules;
+        assert_eq!(rules[0].to_string(), "allow tcp/80 from a=b to any http GET /x name n");
+        assert_eq!((rules.len(), &rules[2].options.http), (3, &None));
+    }
+}
