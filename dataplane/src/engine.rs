@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_wire::mesh::is_ticket;
 use overlay_wire::packet::{Headers, ParseError, Transport};
 use overlay_wire::{Mtu, PeerIndex, mss};
 
@@ -19,7 +20,7 @@ use crate::policy::{RuleEvent, RuleLog, SightingBatch, Tuple};
 use crate::rate::Load;
 use crate::reason::{Counters, DropReason};
 use crate::reply::{self, Answer};
-use crate::tables::Tables;
+use crate::tables::{Route, Tables};
 use crate::verdict::{Origin, Released, Reply, Verdict};
 
 /// The shortest time between two sweeps.
@@ -240,7 +241,9 @@ impl Engine {
         let Input { tables, origin, headers, segments, now, .. } = *input;
         // Each host has a metadata service of its own, so such packets never cross between hosts.
         let link_local = if origin == Origin::Tun { &tables.link_local[..] } else { &[] };
-        if let Err(reason) = early::check(headers, link_local) {
+        if let Err(reason) = early::check(headers, link_local)
+            && !is_with_ticket(input, reason)
+        {
             return Outcome::Drop(reason);
         }
         recorder.note(|notes| {
@@ -511,6 +514,20 @@ pub fn rehearse(
     let mut rehearsal = Rehearsal::default();
     let verdict = engine.run(&mut rehearsal, &input, packet, &mut Reply::new());
     (verdict, rehearsal.0)
+}
+
+/// Whether a packet has a reserved address only because it runs between the mesh's proxy and a ticket. The translator lets no other
+/// container send to one.
+#[cold]
+fn is_with_ticket(input: &Input<'_>, reason: DropReason) -> bool {
+    let Input { tables, origin, headers, .. } = *input;
+    let (ticket, other) = if is_ticket(headers.src) { (headers.src, headers.dst) } else { (headers.dst, headers.src) };
+    (reason, origin) == (DropReason::Martian, Origin::Tun)
+        && headers.tcp().is_some()
+        && is_ticket(ticket)
+        && tables.owner(ticket) == Some(Route::Local)
+        && tables.proxies.contains(&other)
+        && tables.is_own_container(other)
 }
 
 /// The peers a packet comes from and goes to.

@@ -7,9 +7,11 @@
 use std::net::IpAddr;
 
 use overlay_wire::PeerIndex;
+use overlay_wire::policy::RequestCheck;
 
 use crate::end::End;
-use crate::policy::LabelUse;
+use crate::policy::gates::FlowAge;
+use crate::policy::{Decision, Inspection, LabelUse, Tuple};
 use crate::reason::DropReason;
 use crate::tables::{Route, Tables};
 use crate::verdict::Origin;
@@ -91,6 +93,37 @@ pub(crate) fn end(tables: &Tables, owner: Option<Route>, address: IpAddr) -> End
         Some(Route::Peer(peer)) if tables.peer(peer).is_some_and(|peer| peer.member) => of_member(),
         Some(Route::Peer(_)) => End::Foreign,
         None => End::Outside,
+    }
+}
+
+impl Tables {
+    /// Whether the requests of an admitted connection have to be checked.
+    #[must_use]
+    pub fn inspection(&self, tuple: &Tuple) -> Inspection {
+        if !self.policy.has_request_rules() {
+            return Inspection::None;
+        }
+        let (ends, labels) = self.ends_of(tuple);
+        self.policy.inspection(tuple, ends, labels)
+    }
+
+    /// The checks for those requests.
+    #[must_use]
+    pub fn request_checks(&self, tuple: &Tuple) -> Vec<RequestCheck> {
+        let (ends, labels) = self.ends_of(tuple);
+        self.policy.request_checks(tuple, ends, labels)
+    }
+
+    /// The filter's decision about a connection that it has admitted before.
+    #[must_use]
+    pub fn decide_again(&self, tuple: &Tuple) -> Decision {
+        let (ends, labels) = self.ends_of(tuple);
+        self.policy.decide_aged(tuple, ends, labels, FlowAge::Established)
+    }
+
+    fn ends_of(&self, tuple: &Tuple) -> ((End, End), LabelUse) {
+        let (source, target) = (self.owner(tuple.src), self.owner(tuple.dst));
+        ((end(self, source, tuple.src), end(self, target, tuple.dst)), label_use(self, [source, target]))
     }
 }
 

@@ -92,6 +92,9 @@ drop_reasons! {
         ServiceLimit => "service_limit", "The service has reached its flow limit.";
         ServiceFlowsFull => "service_flows_full", "The table of service flows, or the client's share, is full.";
         NoGateway => "no_gateway", "No gateway announces the container's egress address.";
+        MeshDown => "mesh_down", "The connection needs the mesh's proxy, which does not run.";
+        MeshBypass => "mesh_bypass", "The connection is older than the rule about its requests, and has not passed the proxy.";
+        NoTicket => "no_ticket", "The sender is not the mesh's proxy, or no client has asked it for this.";
     }
 }
 

@@ -62,6 +62,15 @@ impl Mark {
         Self { value: value ^ (1 << free.trailing_zeros()), mask }
     }
 
+    /// Returns the mark of what the host sends to a container's port under rules about requests. It differs from that of containers in
+    /// the next bit of the signature.
+    #[must_use]
+    pub fn of_guarded(config: &PlumbingConfig) -> Self {
+        let Self { value, mask } = Self::of_containers(config);
+        let free = 0x7f00_0000 & !Self::of_bit(config.mark_container).mask & !config.mark_socket;
+        Self { value: value ^ (1 << (free & (free - 1)).trailing_zeros()), mask }
+    }
+
     /// Returns the mark that has this bit and no other in its hexadecimal digit. Cilium counts through a whole digit, so half of its marks
     /// have any one bit of it.
     #[must_use]
@@ -160,6 +169,7 @@ pub fn rules(config: &PlumbingConfig) -> BTreeSet<RuleSpec> {
     let base = config.rule_priority;
     let entries = [
         (base, Selector::Arrived(config.interface.clone()), config.tables.local),
+        (base, Selector::Marked(Mark::of_guarded(config)), config.tables.egress),
         (base + 1, Selector::Arrived("lo".into()), config.tables.local),
         (base + 2, Selector::Marked(Mark::of_bridge_replies(config)), config.tables.local),
         (base + 10, Selector::Marked(Mark::of_containers(config)), config.tables.egress),

@@ -203,9 +203,10 @@ impl Ports {
             .map(|one| &one.port)
             .filter(|port| port.target.is_ipv4() && port.host_ip.is_none_or(|ip| ip.is_loopback()));
         let mut names: Vec<String> = reached
-            .map(|port| {
+            .flat_map(|port| {
+                // The way to a container of this host leads through the TUN too, if a rule is about its requests.
                 let own = attachments.iter().find(|one| one.addresses.contains(&port.target.ip()));
-                own.map_or_else(|| config.interface.clone(), |own| own.interface().to_owned())
+                own.map(|own| own.interface().to_owned()).into_iter().chain([config.interface.clone()])
             })
             .collect();
         names.sort_unstable();

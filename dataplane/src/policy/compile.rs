@@ -34,7 +34,7 @@ impl Resolved<'_> {
                     .iter()
                     .all(|t| own.ports.iter().any(|o| o.first() <= t.first() && t.last() <= o.last())));
         let from = covers((&self.from, &own.from), (&later.from, &theirs.from));
-        protocol && ports && from && covers((&self.to, &own.to), (&later.to, &theirs.to))
+        own.options.http.is_none() && protocol && ports && from && covers((&self.to, &own.to), (&later.to, &theirs.to))
     }
 
     fn has_family(&self, ipv4: bool) -> bool {

@@ -42,6 +42,8 @@ pub enum Grounds {
     OwnNode,
     /// A machine outside reaches a pod through a Service or a hostPort, and no rule says otherwise.
     Exposed,
+    /// The mesh's proxy talks to a ticket. The filter judges the client and the instance in another flow.
+    Mesh,
 }
 
 impl fmt::Display for Grounds {
@@ -63,6 +65,7 @@ impl fmt::Display for Grounds {
             Self::Node => "a Kubernetes node always reaches its own pods, and endpoints outside the overlay",
             Self::OwnNode => "pods may connect to their own node",
             Self::Exposed => "the outside may connect to the pods that a Service leads it to",
+            Self::Mesh => "the mesh's proxy carries a connection that is judged by its real ends",
         })
     }
 }

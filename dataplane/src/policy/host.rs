@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use overlay_routing::networks::Networks;
 use overlay_wire::Prefix;
-use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Protocol, RuleOptions, Selector};
+use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Protocol, Rule, RuleOptions, Selector};
 
 use super::gates::{Crossing, Gates, PodGroup, Residents};
 use super::selector::{Addresses, resolve};
@@ -50,6 +50,17 @@ pub struct HostRule {
     pub options: RuleOptions,
 }
 
+/// Ports of this host's containers that a rule about requests covers. Connections to them must not get around the daemon.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Guarded {
+    /// The containers; no prefix lies inside another.
+    pub to: Vec<Prefix>,
+    /// The TCP ports, sorted and disjoint.
+    pub ports: Vec<PortRange>,
+    /// Whether the rule is on audit.
+    pub is_audited: bool,
+}
+
 /// The policy between this host and its own containers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct HostPolicy {
@@ -62,6 +73,7 @@ pub struct HostPolicy {
     is_node: bool,
     /// For each [`Crossing`].
     groups: [Vec<PodGroup>; 3],
+    guarded: Vec<Guarded>,
 }
 
 impl HostPolicy {
@@ -108,7 +120,7 @@ impl HostPolicy {
         };
         for (number, (place, rule)) in (0u32..).zip(set.rules.iter().enumerate()) {
             let (from_host, to_host) = (may_be_host(&rule.from), may_be_host(&rule.to));
-            if !from_host && !to_host {
+            if !from_host && !to_host && rule.options.http.is_none() {
                 continue;
             }
             let mut end = |selector: &Selector| match selector {
@@ -119,6 +131,10 @@ impl HostPolicy {
             };
             let (from, to) = (end(&rule.from), end(&rule.to));
             warnings.clear();
+            if rule.options.http.is_some() {
+                let perhaps = if is_label(&rule.to) { &awaited[..] } else { &[] };
+                policy.guard(rule, to.as_ref(), perhaps, containers);
+            }
             let (Some(from), Some(to)) = (from, to) else { continue };
             let mut lines = vec![(from.clone(), to.clone(), rule.action, rule.options.clone())];
             // A container that may turn out to have the label is denied until its labels are known. If the rule would
@@ -134,29 +150,57 @@ impl HostPolicy {
                 lines.push((from, to, Action::Deny, RuleOptions::default()));
             }
             for (from, to, action, options) in lines {
-                let mut keep = |from: Addresses, to: Addresses, list: fn(&mut Self) -> &mut Vec<HostRule>| {
-                    if ![true, false].into_iter().any(|ipv4| from.has_family(ipv4) && to.has_family(ipv4)) {
-                        return;
-                    }
-                    list(&mut policy).push(HostRule {
-                        number,
-                        action,
-                        protocol: rule.protocol,
-                        ports: joined(&rule.ports),
-                        from: from.minimal(),
-                        to: to.minimal(),
-                        options: options.clone(),
-                    });
-                };
-                if to_host {
-                    keep(within(&from, containers), to.clone(), |policy| &mut policy.to_host);
+                let mut keep =
+                    |from: Addresses, to: Addresses, action: Action, list: fn(&mut Self) -> &mut Vec<HostRule>| {
+                        if ![true, false].into_iter().any(|ipv4| from.has_family(ipv4) && to.has_family(ipv4)) {
+                            return;
+                        }
+                        list(&mut policy).push(HostRule {
+                            number,
+                            action,
+                            protocol: rule.protocol,
+                            ports: joined(&rule.ports),
+                            from: from.minimal(),
+                            to: to.minimal(),
+                            options: options.clone(),
+                        });
+                    };
+                // No proxy checks requests to the host itself. Those to containers go on to the daemon, which decides again.
+                if to_host && rule.options.http.is_some() && !rule.options.audit {
+                    keep(within(&from, containers), to.clone(), Action::Reject, |policy| &mut policy.to_host);
+                } else if to_host && !rule.leaves_connections() {
+                    keep(within(&from, containers), to.clone(), action, |policy| &mut policy.to_host);
                 }
-                if from_host {
-                    keep(from, within(&to, containers), |policy| &mut policy.to_container);
+                if from_host && !rule.leaves_connections() {
+                    keep(from, within(&to, containers), action, |policy| &mut policy.to_container);
                 }
             }
         }
         policy
+    }
+
+    /// Notes the ports that a rule about requests covers, at `to` and at the containers whose labels are awaited.
+    fn guard(&mut self, rule: &Rule, to: Option<&Addresses>, awaited: &[Prefix], containers: &[Prefix]) {
+        let narrower = |prefix: &Prefix, own: &Prefix| if own.covers(prefix) { *prefix } else { *own };
+        let mut covered = awaited.to_vec();
+        match to {
+            Some(Addresses::Any) => covered.extend(containers),
+            Some(Addresses::Prefixes(prefixes)) => covered.extend(prefixes.iter().flat_map(|prefix| {
+                containers.iter().filter(|own| own.overlaps(prefix)).map(move |own| narrower(prefix, own))
+            })),
+            None => {}
+        }
+        if let Addresses::Prefixes(to) = Addresses::Prefixes(covered).minimal()
+            && !to.is_empty()
+        {
+            self.guarded.push(Guarded { to, ports: joined(&rule.ports), is_audited: rule.options.audit });
+        }
+    }
+
+    /// The ports of this host's containers that rules about requests cover.
+    #[must_use]
+    pub fn guarded(&self) -> &[Guarded] {
+        &self.guarded
     }
 
     /// Appends rules for the ports of this host that registrations have opened. The ports stay closed to
@@ -304,7 +348,7 @@ fn within(addresses: &Addresses, containers: &[Prefix]) -> Addresses {
 }
 
 /// The same ports, ascending, with ranges that touch joined.
-fn joined(ports: &[PortRange]) -> Vec<PortRange> {
+pub(super) fn joined(ports: &[PortRange]) -> Vec<PortRange> {
     let mut sorted = ports.to_vec();
     sorted.sort_unstable();
     let mut joined: Vec<PortRange> = Vec::with_capacity(sorted.len());

@@ -15,6 +15,7 @@ mod networks;
 mod node;
 mod published;
 mod record;
+mod requests;
 mod selector;
 mod served;
 mod sightings;
@@ -30,14 +31,16 @@ use overlay_routing::identities::Identities;
 use overlay_routing::networks::Networks;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::Gate;
+use overlay_wire::mesh::{PROXY_PORT, is_ticket};
 use overlay_wire::packet::protocol;
-use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Rule, Selector};
+use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Rule, Selector};
 
 pub use default::Grounds;
-pub use host::{HostPolicy, HostRule, HostWay};
+pub use host::{Guarded, HostPolicy, HostRule, HostWay};
 pub use labels::LabelUse;
 pub use node::Node;
 pub use published::{Opening, Published};
+pub use requests::Inspection;
 pub use selector::Addresses;
 pub use served::Served;
 pub use sightings::{Decider, SIGHTING_DELAY, Sighting, SightingBatch};
@@ -255,6 +258,10 @@ pub struct CompiledPolicy {
     gates: Option<Arc<Gates>>,
     /// The rules that allow something to or from a host, a network or a service by name.
     named_allows: Vec<u32>,
+    /// The ports that rules about requests name, sorted and disjoint.
+    guarded_ports: Vec<PortRange>,
+    /// Whether a NetworkPolicy limits requests.
+    has_request_gates: bool,
 }
 
 impl CompiledPolicy {
@@ -282,7 +289,8 @@ impl CompiledPolicy {
                 (names, compile::compile(&set.rules, hosts))
             }
         };
-        Self { set: Arc::clone(set), names, matcher, warnings, hits, named_allows, ..Self::default() }
+        let guarded_ports = requests::guarded_ports(&set.rules);
+        Self { set: Arc::clone(set), names, matcher, warnings, hits, named_allows, guarded_ports, ..Self::default() }
     }
 
     /// Whether both were compiled from the very same value, not just from equal ones.
@@ -363,7 +371,7 @@ impl CompiledPolicy {
     /// The policy with Kubernetes' network policies. They are asked when no rule matches, and what they allow goes on to the default.
     #[must_use]
     pub fn with_gates(self, gates: Option<Arc<Gates>>) -> Self {
-        Self { gates, ..self }
+        Self { has_request_gates: gates.as_ref().is_some_and(|it| it.limits_requests()), gates, ..self }
     }
 
     /// Kubernetes' network policies, on a node that enforces them.
@@ -439,7 +447,22 @@ impl CompiledPolicy {
 
     /// The same for a flow that may have been allowed before.
     #[must_use]
-    pub fn decide_aged(&self, tuple: &Tuple, (from, to): (End, End), labels: LabelUse, age: FlowAge) -> Decision {
+    pub fn decide_aged(&self, tuple: &Tuple, ends: (End, End), labels: LabelUse, age: FlowAge) -> Decision {
+        let decision = self.decide_connection(tuple, ends, labels, age);
+        if self.has_request_rules() && decision.allows() {
+            return self.unchecked(tuple, ends, labels).unwrap_or(decision);
+        }
+        decision
+    }
+
+    #[inline]
+    fn decide_connection(&self, tuple: &Tuple, (from, to): (End, End), labels: LabelUse, age: FlowAge) -> Decision {
+        // Tickets are this host's, and outside the pool.
+        if from == End::Behind && tuple.dst_port == PROXY_PORT && is_ticket(tuple.src)
+            || to == End::Behind && is_ticket(tuple.dst)
+        {
+            return Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Mesh) };
+        }
         let decision_of = |rule: Option<u32>| match rule {
             Some(rule) => Decision { action: self.action(rule), by: DecidedBy::Rule(rule) },
             None => self.stopped_at_gate(tuple, age).unwrap_or_else(|| self.by_default(tuple, from, to)),
@@ -458,7 +481,7 @@ impl CompiledPolicy {
         let mut next = 0;
         let mut open: Option<(Decision, Action)> = None;
         for _ in 0..MAX_OPEN_RULES {
-            let found = matches.first(next);
+            let found = self.first_deciding(&matches, next);
             let Some((rule, of)) = found.and_then(|rule| Some((rule, matches.unknown(rule)?))) else {
                 let decision = decision_of(found);
                 // The unknown labels do not matter if the possible matches have the same action as what follows them.

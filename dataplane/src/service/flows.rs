@@ -20,7 +20,9 @@ use super::log::{EndedFlow, Outcome};
 use super::recent::Entry;
 use super::saved::SavedFlow;
 use super::table::{Backend, BackendState, Frontend, FrontendState};
+use super::tickets::{Leg, Tickets};
 use crate::slots::Slots;
+use overlay_wire::mesh::{Side, is_ticket};
 use overlay_wire::packet::protocol;
 
 pub(crate) const SHARDS: usize = 16;
@@ -130,6 +132,8 @@ pub(crate) struct Flow {
     pub(crate) recent: Option<Entry>,
     /// Its slot, while the kernel carries it.
     pub(crate) slot: Option<Box<SlotReader>>,
+    /// Its part in the mesh. It does not change while the flow is in the table.
+    pub(crate) leg: Leg,
     began_ms: u64,
     used_ms: u64,
 }
@@ -204,23 +208,43 @@ impl Flow {
             unacknowledged: None,
             recent: None,
             slot: None,
+            leg: Leg::None,
             began_ms: 0,
             used_ms: 0,
         }
     }
 
-    /// A flow that keeps its destination but gets another source port.
-    pub(crate) fn detour(key: &NatKey, mask: SocketAddr, now: Instant) -> Self {
-        let saved = SavedFlow {
-            protocol: key.protocol,
-            client: key.src,
-            vip: key.dst,
-            backend: key.dst,
-            mask: Some(mask),
-            idle_ms: 0,
-            expects: [0; 2],
-        };
+    /// A flow to a place that no frontend lists. If that is its own destination, it only gets another source port.
+    pub(crate) fn unlisted(key: &NatKey, backend: SocketAddr, mask: SocketAddr, now: Instant) -> Self {
+        let NatKey { protocol, src: client, dst: vip } = *key;
+        let saved = SavedFlow { protocol, client, vip, backend, mask: Some(mask), idle_ms: 0, expects: [0; 2] };
         Self { phase: Phase::Opening, ..Self::restored(&saved, now) }
+    }
+
+    /// The same flow, counted and limited as one of a service's port. It must not be in the table yet.
+    pub(crate) fn counted_with(self, frontend: &Frontend) -> Self {
+        Self { frontend: Arc::clone(&frontend.state), volume: frontend.limits.bytes_per_sec, ..self }
+    }
+
+    /// Whether it leads to the mesh's proxy, or comes from there.
+    #[inline]
+    pub(crate) fn is_leg(&self) -> bool {
+        !matches!(self.leg, Leg::None)
+    }
+
+    /// Whether it is translated after the filter, on the way to an instance of this host.
+    #[inline]
+    pub(crate) fn is_inward(&self) -> bool {
+        match &self.leg {
+            Leg::None => false,
+            Leg::ToProxy(ticket) => Side::of(ticket.address) == Some(Side::Server),
+            Leg::FromProxy(_) => Side::of(self.vip.ip()) == Some(Side::Server),
+        }
+    }
+
+    /// The client whose flow it is, also if the proxy has opened it.
+    pub(crate) fn holder(&self) -> IpAddr {
+        if let Leg::FromProxy(client) = self.leg { client } else { self.client.ip() }
     }
 
     /// Whether the flow keeps its destination.
@@ -253,6 +277,7 @@ impl Flow {
             unacknowledged: None,
             recent: None,
             slot: None,
+            leg: Leg::None,
             began_ms: 0,
             used_ms: 0,
         }
@@ -331,7 +356,7 @@ impl Flow {
         SavedFlow { protocol, client, vip, backend, mask, idle_ms: self.idle_ms(now_ms), expects }
     }
 
-    fn forward(&self) -> NatKey {
+    pub(crate) fn forward(&self) -> NatKey {
         NatKey { protocol: self.protocol, src: self.client, dst: self.vip }
     }
 
@@ -443,6 +468,12 @@ impl Shard {
         self.flows.get_mut(at as usize)?.as_mut().map(|flow| (at, flow))
     }
 
+    /// The flow at a place that [`Self::find`] has returned.
+    #[inline]
+    pub(crate) fn at(&self, at: u32) -> Option<&Flow> {
+        self.flows.get(at as usize)?.as_ref()
+    }
+
     /// Whether a key belongs to a flow that is still active.
     pub(crate) fn is_in_use(&self, key: &NatKey) -> bool {
         let flow = self.by_key.get(key).and_then(|at| self.flows.get(*at as usize)?.as_ref());
@@ -457,7 +488,7 @@ impl Shard {
     }
 
     pub(crate) fn add(&mut self, mut flow: Flow, used_ms: u64) -> Result<(), Full> {
-        let client = flow.client.ip();
+        let client = flow.holder();
         if !self.has_room(&flow) {
             self.make_room(&flow, used_ms);
             if !self.has_room(&flow) {
@@ -496,7 +527,7 @@ impl Shard {
     }
 
     fn has_room(&self, new: &Flow) -> bool {
-        let held = self.clients.get(&new.client.ip()).copied().unwrap_or(0) as usize;
+        let held = self.clients.get(&new.holder()).copied().unwrap_or(0) as usize;
         self.len() < self.capacity && held < (self.capacity / SHARE).max(1) && !self.is_outside_full(new)
     }
 
@@ -513,7 +544,7 @@ impl Shard {
             let at = self.swept % self.flows.len();
             self.swept = at + 1;
             let gives_way = |flow: &Flow| {
-                let is_rival = is_full || is_outside_full && flow.is_outside || flow.client.ip() == new.client.ip();
+                let is_rival = is_full || is_outside_full && flow.is_outside || flow.holder() == new.holder();
                 flow.phase == Phase::Closing || is_rival && (flow.is_abandoned(now_ms) || flow.is_unconfirmed())
             };
             if let Some(flow) = self.flows[at].as_mut().filter(|flow| gives_way(flow)) {
@@ -549,7 +580,7 @@ impl Shard {
             flow.state.pending.fetch_sub(1, Ordering::Relaxed);
             flow.frontend.pending.fetch_sub(1, Ordering::Relaxed);
         }
-        let client = flow.client.ip();
+        let client = flow.holder();
         if let Some(held) = self.clients.get_mut(&client) {
             *held -= 1;
             if *held == 0 {
@@ -622,6 +653,7 @@ impl Shard {
 #[derive(Debug)]
 pub(crate) struct Flows {
     shards: Box<[Mutex<Shard>]>,
+    pub(crate) tickets: Tickets,
     secret: Keyed,
     all: Arc<AtomicUsize>,
 }
@@ -632,7 +664,8 @@ impl Flows {
         let secret = Keyed(seed);
         let each = capacity.div_ceil(SHARDS);
         let all = Arc::default();
-        Self { shards: (0..SHARDS).map(|_| Mutex::new(Shard::new(each, &secret, &all))).collect(), secret, all }
+        let shards = (0..SHARDS).map(|_| Mutex::new(Shard::new(each, &secret, &all))).collect();
+        Self { shards, tickets: Tickets::default(), secret, all }
     }
 
     /// Locks the shard for a client's address, or for its mask.
@@ -657,6 +690,23 @@ impl Flows {
         hasher.finish()
     }
 
+    /// The same for any value.
+    pub(crate) fn secret_hash_of(&self, value: impl std::hash::Hash) -> u64 {
+        self.secret.hash_one(value)
+    }
+
+    /// Gives a restored flow its part in the mesh, which its addresses tell. `None` if its ticket stands for something else.
+    pub(crate) fn with_leg(&self, flow: Flow) -> Option<Flow> {
+        let leg = match flow.mask.map(|mask| mask.ip()) {
+            Some(mask) if is_ticket(mask) => Leg::ToProxy(self.tickets.claim(mask, (flow.client.ip(), flow.vip))?),
+            Some(mask) if is_ticket(flow.vip.ip()) => {
+                Leg::FromProxy(self.tickets.get(flow.vip.ip()).map_or(mask, |ticket| ticket.client))
+            }
+            _ => return Some(flow),
+        };
+        Some(Flow { leg, ..flow })
+    }
+
     /// The shard with this number; `None` past the last.
     pub(crate) fn nth(&self, number: usize) -> Option<MutexGuard<'_, Shard>> {
         self.shards.get(number).map(Mutex::lock)
@@ -665,6 +715,7 @@ impl Flows {
     /// Removes expired flows, with a bounded amount of work.
     pub(crate) fn expire(&self, now_ms: u64) {
         self.shards.iter().for_each(|shard| shard.lock().sweep(now_ms));
+        self.tickets.expire(now_ms);
     }
 
     pub(crate) fn seed(&self) -> [u8; 16] {

@@ -3,10 +3,12 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use overlay_wire::mesh::is_ticket;
+
 use super::flows::{NatKey, Phase, SlotReader};
 use super::translator::{Translator, has_valid_backend};
 use super::{Scene, opening};
-use crate::policy::Tuple;
+use crate::policy::{Inspection, Tuple};
 use crate::slots::Slots;
 use crate::tables::Route;
 
@@ -15,7 +17,7 @@ use crate::tables::Route;
 pub enum Translation {
     /// The flow is not translated.
     None,
-    /// One end is a client of this host, and sees other addresses than the filter does.
+    /// One end is on this host, and sees other addresses than the filter does. Except in the mesh it is a client.
     Client {
         /// Which end: 0 for the flow's source, 1 for its destination.
         end: usize,
@@ -38,16 +40,19 @@ impl Translator {
         now: Instant,
     ) -> Option<Translation> {
         let (services, now_ms) = (scene.services, self.now_ms(now));
-        if services.is_empty() {
-            return Some(Translation::None);
-        }
-        if services.is_virtual(tuple.src) || services.is_virtual(tuple.dst) {
+        let is_virtual = |address| services.is_virtual(address) && !is_ticket(address);
+        if is_virtual(tuple.src) || is_virtual(tuple.dst) {
             return None;
         }
-        let mut found = Translation::None;
+        let mut found = self.hand_over_inward(scene, tuple, (slots, slot), now_ms)?;
+        if services.is_empty() {
+            return Some(found);
+        }
         for (end, key) in answers(tuple).iter().enumerate() {
             let mut shard = self.flows.shard(key.dst);
-            let Some((_, flow)) = shard.find(key, now_ms).filter(|(_, flow)| flow.backend == key.src) else {
+            let Some((_, flow)) =
+                shard.find(key, now_ms).filter(|(_, flow)| flow.backend == key.src && !flow.is_inward())
+            else {
                 // The next datagram to a service's external address would be translated.
                 if services.is_external(key.src.ip()) {
                     return None;
@@ -79,13 +84,50 @@ impl Translator {
             }
             found = Translation::Client { end, client, vip };
         }
-        Some(found)
+        // A ticket is no place to deliver to.
+        (found != Translation::None || !is_ticket(tuple.src) && !is_ticket(tuple.dst)).then_some(found)
+    }
+
+    /// The same for a flow that passes the mesh's proxy after the filter, or would have to.
+    fn hand_over_inward(
+        &self,
+        scene: Scene<'_>,
+        tuple: &Tuple,
+        (slots, slot): (&Slots, u32),
+        now_ms: u64,
+    ) -> Option<Translation> {
+        let [_, key] = answers(tuple);
+        let mut shard = self.flows.shard(key.src);
+        let Some((_, flow)) = shard.find(&key, now_ms).filter(|(_, flow)| flow.is_inward() && flow.client == key.src)
+        else {
+            drop(shard);
+            let real = self.hidden_client(scene, &key, now_ms).map(|src| Tuple { src, ..*tuple });
+            let is_enforced = |tuple: &Tuple| scene.tables.inspection(tuple) == Inspection::Enforced;
+            let must_be_checked =
+                real.iter().chain([tuple]).any(is_enforced) && scene.tables.is_own_container(tuple.dst);
+            return (!must_be_checked).then_some(Translation::None);
+        };
+        if flow.read_slot() {
+            flow.touch(now_ms);
+        }
+        opening::recheck_inward(scene, flow).ok()?;
+        let proxy = if is_ticket(tuple.dst) { flow.client } else { flow.backend };
+        let has_proxy = scene.services.mesh().is_some_and(|mesh| mesh.proxies.contains(&proxy.ip()));
+        let vip = flow
+            .mask
+            .filter(|_| has_proxy && flow.phase == Phase::Open && flow.fins == 0 && flow.unacknowledged.is_none())?;
+        if flow.slot.as_ref().is_none_or(|reader| reader.number != slot) {
+            flow.slot = slots.get(slot).map(|_| Box::new(SlotReader::new(slots, slot, 0)));
+        }
+        Some(Translation::Client { end: 1, client: flow.backend, vip })
     }
 
     /// Separates a flow from its slot, so that the slot can serve another.
     pub fn take_back(&self, tuple: &Tuple, slot: u32, now: Instant) {
-        for key in answers(tuple) {
-            let mut shard = self.flows.shard(key.dst);
+        let [reply, original] = answers(tuple);
+        // The last is the key of an inward flow.
+        for (key, near) in [(reply, reply.dst), (original, original.dst), (original, original.src)] {
+            let mut shard = self.flows.shard(near);
             if let Some((_, flow)) = shard.find(&key, self.now_ms(now))
                 && flow.slot.as_ref().is_some_and(|reader| reader.number == slot)
             {

@@ -11,12 +11,14 @@ mod fragmented;
 mod handover;
 mod log;
 mod maglev;
+mod mesh_table;
 mod opening;
 mod outlier;
 mod progress;
 mod recent;
 mod saved;
 mod table;
+mod tickets;
 mod translator;
 mod weights;
 mod witnesses;
@@ -28,6 +30,7 @@ use crate::conntrack::Conntrack;
 use crate::tables::Tables;
 pub use handover::Translation;
 pub use log::{EndedFlow, FlowLog, Outcome};
+pub use mesh_table::{Entrance, MeshTable};
 pub use overlay_wire::service::Algorithm;
 pub use recent::{LastingMemory, RECENT_WORDS, RecentFlows};
 pub use saved::SavedFlow;
@@ -35,6 +38,7 @@ pub use table::{
     Backend, BackendState, CONNECT_BOUNDS_US, Clients, Frontend, FrontendOptions, FrontendState, MAX_BACKENDS,
     NodeAddresses, Outlier, ServiceCounts, ServiceTable, Unlisted,
 };
+pub use tickets::Ticket;
 pub use translator::{Back, Ending, Translator, Way};
 
 /// The tables that decide a packet to or from a virtual address.

@@ -4,6 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use overlay_wire::Prefix;
+use overlay_wire::packet::protocol;
 use overlay_wire::service::Algorithm;
 use parking_lot::MutexGuard;
 
@@ -12,6 +14,7 @@ use super::balance::Draw;
 use super::flows::{Flow, Flows, Full, NatKey, Shard, is_connection};
 use super::outlier::note_failure;
 use super::table::{Backend, Clients, Frontend};
+use super::tickets::Leg;
 use crate::end::End;
 use crate::policy::gates::TRANSLATOR_PORTS;
 use crate::policy::{Decision, Tuple};
@@ -44,6 +47,11 @@ pub(super) fn open(
     key: &NatKey,
     now: Now,
 ) -> Result<Flow, DropReason> {
+    choose(flows, scene, frontend, key, admit(frontend, now)?, &[], now)
+}
+
+/// Counts a new flow within its service's limits, and returns its number.
+pub(super) fn admit(frontend: &Frontend, now: Now) -> Result<u64, DropReason> {
     let state = &frontend.state;
     let limits = &frontend.limits;
     let is_full = |most: u32, now: &std::sync::atomic::AtomicU32| most > 0 && now.load(Ordering::Relaxed) >= most;
@@ -54,8 +62,7 @@ pub(super) fn open(
         state.counts.limited.fetch_add(1, Ordering::Relaxed);
         return Err(DropReason::ServiceLimit);
     }
-    let turn = state.counts.opened.fetch_add(1, Ordering::Relaxed);
-    choose(flows, scene, frontend, key, turn, &[], now)
+    Ok(state.counts.opened.fetch_add(1, Ordering::Relaxed))
 }
 
 /// Chooses a backend that is not in `tried`, and builds the flow without inserting it.
@@ -243,20 +250,31 @@ impl Scene<'_> {
     /// Whether the backend must see this host as the client, because its reply would otherwise bypass the packet path.
     #[must_use]
     pub fn hides(&self, protocol: u8, client: SocketAddr, backend: &Backend) -> bool {
-        let (from, address) = (client.ip(), backend.address.ip());
+        self.hides_from(protocol, client, backend.address, backend.bridged)
+    }
+
+    /// The same for a backend's address, and the block of its neighbours on a bridge.
+    pub(super) fn hides_from(
+        &self,
+        protocol: u8,
+        client: SocketAddr,
+        backend: SocketAddr,
+        bridged: Option<Prefix>,
+    ) -> bool {
+        let (from, address) = (client.ip(), backend.ip());
         let is_host = |address: IpAddr| self.tables.local.host.contains(&address);
-        let is_served_here = self.tables.policy.is_served_here(backend.address);
+        let is_served_here = self.tables.policy.is_served_here(backend);
         let owner = self.tables.owner(address);
         // The kernel would not forward a packet from the TUN that has one of its own addresses as source.
         if owner.is_none() && is_host(from) {
             return true;
         }
         (is_served_here || owner == Some(Route::Local))
-            && (backend.bridged.is_some_and(|block| block.contains(from))
+            && (bridged.is_some_and(|block| block.contains(from))
                 || from == address
                 || is_host(from)
                 // A client that the filter bars from the host keeps its address, so that the filter can refuse it.
-                || (is_served_here || is_host(address)) && ask(*self, protocol, client, backend.address).allows())
+                || (is_served_here || is_host(address)) && ask(*self, protocol, client, backend).allows())
     }
 }
 
@@ -272,7 +290,7 @@ fn ask(scene: Scene<'_>, protocol: u8, client: SocketAddr, backend: SocketAddr) 
 #[cold]
 pub(super) fn recheck(scene: Scene<'_>, flow: &mut Flow) -> Option<DropReason> {
     let is_host = |address: IpAddr| scene.tables.local.host.contains(&address);
-    let (client, backend) = (flow.client, flow.backend);
+    let (client, backend) = (SocketAddr::new(flow.holder(), flow.client.port()), flow.backend);
     let is_hidden = flow.mask.is_some_and(|mask| mask.ip() != client.ip());
     let is_on_host = is_host(backend.ip()) || scene.tables.policy.is_served_here(backend);
     if is_hidden && is_on_host && !is_host(client.ip()) {
@@ -288,6 +306,28 @@ pub(super) fn recheck(scene: Scene<'_>, flow: &mut Flow) -> Option<DropReason> {
     }
     flow.asked = scene.tables.revision;
     None
+}
+
+/// Asks the filter about a client for which the proxy connects to an instance of this host. No packet shows it that pair.
+pub(super) fn check_admitted(scene: Scene<'_>, client: IpAddr, instance: SocketAddr) -> Result<(), DropReason> {
+    let tuple =
+        Tuple { src: client, dst: instance.ip(), protocol: protocol::TCP, src_port: 0, dst_port: instance.port() };
+    match scene.tables.decide_again(&tuple) {
+        decision if decision.missing().is_some() => Err(DropReason::IdentityUnknown),
+        decision if decision.allows() => Ok(()),
+        _ => Err(DropReason::PolicyRevoked),
+    }
+}
+
+/// The same for an inward flow from the proxy that was admitted under other tables.
+pub(super) fn recheck_inward(scene: Scene<'_>, flow: &mut Flow) -> Result<(), DropReason> {
+    if let Leg::FromProxy(client) = flow.leg
+        && flow.asked != scene.tables.revision
+    {
+        check_admitted(scene, client, flow.backend)?;
+        flow.asked = scene.tables.revision;
+    }
+    Ok(())
 }
 
 /// Picks a port at an address that no flow to the backend uses. Ports are used in rotation, because the backend may

@@ -12,6 +12,7 @@ use overlay_wire::service::{Algorithm, ServiceLimits};
 
 use super::log::FlowLog;
 use super::maglev::Maglev;
+use super::mesh_table::MeshTable;
 use super::weights;
 use super::witnesses::Witnesses;
 
@@ -435,6 +436,7 @@ pub struct ServiceTable {
     /// The addresses of frontends outside the ranges, sorted.
     external_addresses: Vec<IpAddr>,
     node: NodeAddresses,
+    mesh: Option<Arc<MeshTable>>,
     /// The virtual addresses that have an instance; built when first asked for.
     answering: OnceLock<HashSet<IpAddr>>,
     /// Changes whenever the services do, so that each flow checks that its backend still exists.
@@ -497,6 +499,20 @@ impl ServiceTable {
     #[must_use]
     pub fn on_node(self, node: NodeAddresses) -> Self {
         Self { node, ..self }
+    }
+
+    /// This table on a host that needs the mesh's proxy. Tickets count as virtual addresses there.
+    #[must_use]
+    pub fn with_mesh(mut self, mesh: Option<Arc<MeshTable>>) -> Self {
+        self.ranges.extend(mesh.iter().flat_map(|_| overlay_wire::mesh::ticket_ranges()));
+        Self { mesh, ..self }
+    }
+
+    /// The mesh, on a host that needs its proxy.
+    #[inline]
+    #[must_use]
+    pub fn mesh(&self) -> Option<&MeshTable> {
+        self.mesh.as_deref()
     }
 
     /// Whether an address outside the ranges has ports of services.

@@ -3,6 +3,7 @@
 mod copy;
 mod kubernetes;
 mod limits;
+mod mesh;
 mod outliers;
 mod sctp;
 mod unsaved;

@@ -1,11 +1,14 @@
 //! Translates packets to virtual addresses, and their replies.
 
+mod mesh;
+
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use overlay_wire::crc32c;
 use overlay_wire::icmp::{Quote, tcp_reset};
+use overlay_wire::mesh::is_ticket;
 use overlay_wire::packet::{Headers, Sctp, Transport, protocol};
 use overlay_wire::rewrite::{self, Ends, Sums};
 use overlay_wire::service::Over;
@@ -19,6 +22,7 @@ use super::progress::{Side, note_backend, note_client, passes};
 use super::recent::RecentFlows;
 use super::saved::SavedFlow;
 use super::table::{Clients, Frontend, ServiceTable, Unlisted};
+use super::tickets::Leg;
 use crate::reason::DropReason;
 use crate::tables::Route;
 
@@ -57,6 +61,16 @@ pub enum Back {
     /// The packet says that the backend refuses the flow, which has moved to another backend. Drop it, and handle the
     /// enclosed SYN or INIT to the virtual address as if the client had sent it again.
     Retry(Box<[u8]>),
+    /// The packet says that an instance admits the client, whose flow has moved to the mesh's proxy. Drop it, and handle the enclosed
+    /// packets as if the client had sent them.
+    Turned {
+        /// The reset for the instance.
+        reset: Box<[u8]>,
+        /// The client's SYN, if it was kept.
+        syn: Option<Box<[u8]>>,
+    },
+    /// It cannot be delivered, and the sender gets an error.
+    Refused(DropReason),
     /// It is a first fragment, and was copied to wait for [`Translator::take_first_fragment`].
     Pending,
 }
@@ -130,6 +144,9 @@ impl Translator {
         if scene.tables.owners.lookup(headers.src) != Some(&Route::Local) && !scene.is_outside_client(headers.src) {
             return Way::Dropped(DropReason::SpoofedSource);
         }
+        if scene.services.mesh().is_some() && is_ticket(headers.dst) {
+            return self.to_ticket(scene, headers, packet, sums, now);
+        }
         self.translate(scene, headers, packet, sums, now)
     }
 
@@ -181,6 +198,11 @@ impl Translator {
     /// The client's kernel may also have given it the same port as a connection that reaches the same instance through a virtual
     /// address. It then gets another source port, so that the replies differ.
     pub fn direct(&self, scene: Scene<'_>, headers: &Headers, packet: &mut [u8], sums: Sums, now: Instant) -> Way {
+        if self.flows.tickets.has_servers()
+            && let Some(way) = self.inward_reply(headers, packet, sums, now)
+        {
+            return way;
+        }
         if scene.services.is_external(headers.dst) && self.is_for_service(scene, headers, packet, self.now_ms(now)) {
             return self.translate(scene, headers, packet, sums, now);
         }
@@ -217,7 +239,7 @@ impl Translator {
             Some(ends) => ends,
             None => {
                 let opened = opening::free_port(&self.flows, scene, &key, dst, src.ip(), now).and_then(|mask| {
-                    let mut flow = Flow::detour(&key, mask, now.at);
+                    let mut flow = Flow::unlisted(&key, dst, mask, now.at);
                     flow.revision = scene.services.revision;
                     let ends = forward_ends(&flow);
                     let added = self.flows.shard(src).add(flow, now_ms);
@@ -298,12 +320,18 @@ impl Translator {
                 return Err(Way::Refused(if is_tcp { DropReason::TcpNoFlow } else { DropReason::SctpNoFlow }));
             }
         }
+        if is_ticket(key.dst.ip()) {
+            return self.open_for_client(scene, key, now).map_err(Way::Refused);
+        }
         let is_sure = || scene.services.has_heard_members || scene.services.has_address(key.dst.ip());
         let refuse = |reason| if is_sure() { Way::Refused(reason) } else { Way::Dropped(reason) };
         let frontend = scene.services.find_for(key.src.ip(), key.dst, key.protocol);
         let frontend = frontend.ok_or_else(|| refuse(DropReason::NoService))?;
         if !frontend.clients.are_outside() && scene.is_outside_client(key.src.ip()) {
             return Err(Way::Dropped(DropReason::SpoofedSource));
+        }
+        if let Some(opened) = self.open_to_proxy(scene, frontend, key, now) {
+            return opened;
         }
         let opened = opening::open(&self.flows, scene, frontend, key, now);
         let mut flow = opened.map_err(|reason| match (reason, frontend.limits.over) {
@@ -386,13 +414,20 @@ impl Translator {
             return if self.later_fragment(headers, packet, now_ms) { Back::Translated } else { Back::Direct };
         }
         if matches!(headers.transport, Transport::Icmp(icmp) if icmp.is_error) {
+            if is_answer
+                && self.flows.tickets.has_servers()
+                && self.inward_error(headers, packet, now_ms) != Back::Direct
+            {
+                return Back::Translated;
+            }
             return self.backward_error(scene, headers, packet, is_answer, now);
         }
         let Some((src_port, dst_port)) = headers.ports() else { return Back::Direct };
         let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
         let key = NatKey { protocol: headers.protocol, src, dst };
         let mut shard = self.flows.shard(dst);
-        let Some((at, flow)) = shard.find(&key, now_ms).filter(|(_, flow)| flow.backend == src) else {
+        let Some((at, flow)) = shard.find(&key, now_ms).filter(|(_, flow)| flow.backend == src && !flow.is_inward())
+        else {
             return Back::Direct;
         };
         if flow.asked != scene.tables.revision
@@ -403,6 +438,14 @@ impl Translator {
             }
             return Back::Dropped(reason);
         }
+        if flow.phase == Phase::Opening
+            && let Some(tcp) = headers.tcp().filter(|tcp| tcp.flags.syn() && Self::is_scouting(scene, flow))
+            && let Some(scout) = shard.remove(at)
+        {
+            drop(shard);
+            return self.turn_to_proxy(scene, scout, tcp.ack, now);
+        }
+        let Some(flow) = shard.at(at) else { return Back::Direct };
         let refused = flow.phase == Phase::Opening
             && (headers.tcp().is_some_and(|tcp| tcp.flags.rst())
                 || headers.sctp().is_some_and(|sctp| sctp.chunk == Sctp::ABORT));
@@ -449,7 +492,8 @@ impl Translator {
         let Some((src, dst)) = quoted_ends(&quote) else { return Back::Direct };
         let key = NatKey { protocol: quote.protocol, src: dst, dst: src };
         let mut shard = self.flows.shard(src);
-        let Some((at, flow)) = shard.find(&key, now_ms).filter(|(_, flow)| flow.backend == dst) else {
+        let Some((at, flow)) = shard.find(&key, now_ms).filter(|(_, flow)| flow.backend == dst && !flow.is_inward())
+        else {
             return Back::Direct;
         };
         let (client, vip) = (flow.mask.map(|_| flow.client), flow.vip);
@@ -567,8 +611,9 @@ fn keeps_backend(services: &ServiceTable, flow: &Flow, now_ms: u64) -> bool {
 
 /// Whether a flow may go on using its backend.
 pub(super) fn has_valid_backend(services: &ServiceTable, flow: &Flow, now_ms: u64) -> bool {
-    if flow.is_detour() {
-        return true;
+    if flow.is_detour() || flow.is_leg() {
+        // The proxy ends its own connections, and an inward flow is checked at its client's next packet.
+        return !matches!(flow.leg, Leg::ToProxy(_)) || flow.is_inward() || mesh::has_proxy(services, flow);
     }
     let frontend = services.find_for(flow.client.ip(), flow.vip, flow.protocol);
     let is_connected = is_connection(flow.protocol) && flow.phase != Phase::Opening;
@@ -650,7 +695,7 @@ impl Translator {
             saved.mask.is_none_or(|mask| self.flows.shard_of(mask) == self.flows.shard_of(saved.client))
         };
         let add = |saved: &SavedFlow| {
-            let flow = Flow::restored(saved, now.at);
+            let Some(flow) = self.flows.with_leg(Flow::restored(saved, now.at)) else { return false };
             let is_detour = flow.is_detour();
             let mut shard = self.flows.shard(saved.client);
             let is_added = shard.add(flow, now_ms.saturating_sub(saved.idle_ms)).is_ok();

@@ -118,22 +118,21 @@ impl Worker {
         len > 0
     }
 
-    /// Gives a packet from an instance the virtual address that its client connected to. Returns whether the packet is still to
-    /// be delivered.
+    /// Gives a packet from an instance the virtual address that its client connected to, or leads one for an instance through the
+    /// mesh's proxy. Returns whether the packet is still to be delivered.
     #[inline]
-    pub(super) fn translate_reply(&mut self, turn: &Turn<'_>, packet: &mut SuperPacket<'_>) -> bool {
-        if self.services.is_empty() {
+    pub(super) fn translate_reply(&mut self, turn: &mut Turn<'_>, packet: &mut SuperPacket<'_>) -> bool {
+        let has_mesh = self.services.mesh().is_some() || turn.snapshot.tables.policy.has_request_rules();
+        if self.services.is_empty() && !has_mesh {
             return true;
         }
         let (headers, vnet) = (packet.headers, packet.segmentation.vnet);
-        match self.shared.translator.backward(
-            self.scene(turn),
-            headers,
-            packet.head_mut(),
-            sums(&vnet),
-            false,
-            turn.now,
-        ) {
+        let (translator, scene, bytes) = (&self.shared.translator, self.scene(turn), packet.head_mut());
+        let back = match has_mesh.then(|| translator.inward(scene, headers, bytes, sums(&vnet), turn.now)) {
+            None | Some(Back::Direct) => translator.backward(scene, headers, bytes, sums(&vnet), false, turn.now),
+            Some(back) => back,
+        };
+        match back {
             Back::Direct => true,
             Back::Translated => {
                 if let Some(first) = self.shared.translator.take_first_fragment(headers) {
@@ -148,6 +147,19 @@ impl Worker {
             }
             Back::Retry(syn) => {
                 self.connects.push(syn);
+                false
+            }
+            Back::Turned { reset, syn } => {
+                self.connects.extend(syn.into_iter().chain([reset]));
+                false
+            }
+            Back::Refused(reason) => {
+                let (tables, segments) = (&turn.snapshot.tables, packet.segmentation.segments);
+                let verdict =
+                    self.engine.refuse(tables, headers, packet.head(), segments, reason, turn.now, &mut self.reply);
+                if let Verdict::DropWithReply(_) = verdict {
+                    self.send_reply(turn, packet.origin);
+                }
                 false
             }
         }

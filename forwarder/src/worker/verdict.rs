@@ -125,7 +125,7 @@ impl Worker {
     }
 
     /// Sends the engine's reply back to where the dropped packet came from.
-    fn send_reply(&mut self, turn: &mut Turn<'_>, origin: Origin) {
+    pub(super) fn send_reply(&mut self, turn: &mut Turn<'_>, origin: Origin) {
         match origin {
             Origin::Tun => {
                 self.translate_own_reply(turn);

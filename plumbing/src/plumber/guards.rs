@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use overlay_dataplane::HostPolicy;
+use overlay_dataplane::policy::Guarded;
 use overlay_dataplane::policy::gates::Crossing;
 use overlay_wire::Prefix;
 
@@ -29,6 +30,8 @@ pub(super) struct Guards {
     host_policy: Installation,
     host_script: String,
     names_host_addresses: bool,
+    /// The ports that neighbours on a bridge must not reach.
+    guarded: Vec<Guarded>,
 }
 
 /// The inputs of the guard's script, besides the configuration.
@@ -57,6 +60,7 @@ impl Guards {
             .changing_parts(),
             host_script: host_policy::script(&config, &HostPolicy::default()),
             names_host_addresses: false,
+            guarded: Vec::new(),
             config,
         }
     }
@@ -67,7 +71,7 @@ impl Guards {
     }
 
     fn keep(&mut self, policy: &HostPolicy, script: String) {
-        self.host_script = script;
+        (self.host_script, self.guarded) = (script, policy.guarded().to_vec());
         self.names_host_addresses = !policy.groups(Crossing::ToNode).is_empty();
     }
 
@@ -121,7 +125,7 @@ impl Guards {
     ) {
         let name = &self.config.nft_table;
         if attachments.iter().any(|attachment| attachment.bridge.is_some()) {
-            let script = bridge_guard::script(&self.config, attachments);
+            let script = bridge_guard::script(&self.config, attachments, &self.guarded);
             let result = self.bridge_guard.ensure(&script, scope.verification());
             return outcome.note_if_changed(result, || format!("installed the nft table bridge {name}"));
         }

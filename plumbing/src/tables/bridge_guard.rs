@@ -7,13 +7,15 @@
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
+use overlay_dataplane::policy::Guarded;
+
 use crate::PlumbingConfig;
 use crate::desired::Attachment;
 use crate::nft::{line, sources};
 
 /// The script that installs the table.
 #[must_use]
-pub fn script(config: &PlumbingConfig, attachments: &[Attachment]) -> String {
+pub fn script(config: &PlumbingConfig, attachments: &[Attachment], guarded: &[Guarded]) -> String {
     let (name, group) = (&config.nft_table, config.group);
     let ports: Vec<&Attachment> = attachments.iter().filter(|attachment| attachment.bridge.is_some()).collect();
     let mut text = String::with_capacity(2048);
@@ -63,6 +65,7 @@ pub fn script(config: &PlumbingConfig, attachments: &[Attachment]) -> String {
     for content in lines {
         line(&mut text, 1, format_args!("{content}"));
     }
+    super::guarded::bridge_chain(&mut text, config, guarded);
     writeln!(text, "}}").expect("writing to a String cannot fail");
     text
 }
@@ -82,7 +85,7 @@ mod tests {
             siblings: vec!["10.42.1.4".parse().unwrap(), "fd42::4".parse().unwrap()],
             internal: false,
         };
-        let text = script(&config(std::path::Path::new("/nowhere")), &[attachment]);
+        let text = script(&config(std::path::Path::new("/nowhere")), &[attachment], &[]);
         let (v4, v6) = ("\"ov1\" . 10.42.1.200, \"ov1\" . 10.42.1.4", "\"ov1\" . fd42::200, \"ov1\" . fd42::4");
         assert_eq!((text.matches(v4).count(), text.matches(v6).count()), (2, 1), "packets and ARP: {text}");
         assert!(text.contains("iifname \"ov1\" @th,64,128 0xfd420000000000000000000000000004 accept"), "{text}");

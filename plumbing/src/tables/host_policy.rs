@@ -134,6 +134,7 @@ pub fn script(config: &PlumbingConfig, policy: &HostPolicy) -> String {
     }
     text.push_str(&chains);
     entrances(&mut text, config, policy);
+    super::guarded::host_chain(&mut text, config, policy);
     line(&mut text, 0, format_args!("}}"));
     text
 }

@@ -201,7 +201,7 @@ impl Flows {
             let mut shard = self.shard(client);
             shard.replace(&NatKey { protocol, src: client, dst: vip });
             if change.kind != REMOVAL {
-                let flow = change.to_flow(recent, now).filter(|_| change.kind == FLOW);
+                let flow = change.to_flow(recent, now).filter(|_| change.kind == FLOW).and_then(|it| self.with_leg(it));
                 let is_added = flow.is_some_and(|flow| {
                     detours += u64::from(flow.is_detour());
                     shard.replace(&flow.backward());

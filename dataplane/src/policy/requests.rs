@@ -1,0 +1,222 @@
+//! Rules about requests: which connections have to pass the mesh's proxy on the instance's host, and what it checks.
+//!
+//! The filter admits a connection if the rules could allow any of its requests. The proxy gets the rules that cover the connection, up
+//! to the first that is not about requests.
+
+use overlay_wire::mesh::is_ticket;
+use overlay_wire::packet::protocol;
+use overlay_wire::policy::{Action, PortRange, RequestCheck, Requests, Rule};
+
+use super::matcher::Matches;
+use super::{CompiledPolicy, DecidedBy, Decision, FlowEnd, LabelUse, Tuple};
+use crate::end::End;
+
+/// Whether the requests of a connection have to be checked.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Inspection {
+    /// No rule is about them.
+    None,
+    /// Only rules on audit are, so the connection may also pass unchecked.
+    Audited,
+    /// It must not pass unchecked.
+    Enforced,
+}
+
+/// A rule that covers a connection.
+#[derive(Clone, Copy, Debug)]
+struct Check<'a> {
+    by: Source<'a>,
+    action: Action,
+    requests: Option<&'a Requests>,
+    is_audited: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Source<'a> {
+    /// A rule's place, and the end whose unknown labels decide whether it matches.
+    Rule(u32, Option<FlowEnd>),
+    /// The same for a NetworkPolicy's key.
+    Policy(&'a str, Option<FlowEnd>),
+}
+
+/// The ports that rules about requests name.
+pub(super) fn guarded_ports(rules: &[Rule]) -> Vec<PortRange> {
+    let guarded = rules.iter().filter(|rule| rule.options.http.is_some());
+    super::host::joined(&guarded.flat_map(|rule| &rule.ports).copied().collect::<Vec<_>>())
+}
+
+impl CompiledPolicy {
+    /// Whether any rule or NetworkPolicy is about requests.
+    #[inline]
+    #[must_use]
+    pub fn has_request_rules(&self) -> bool {
+        !self.guarded_ports.is_empty() || self.has_request_gates
+    }
+
+    /// Whether the requests of an admitted connection have to be checked.
+    #[must_use]
+    pub fn inspection(&self, tuple: &Tuple, ends: (End, End), labels: LabelUse) -> Inspection {
+        let mut inspection = Inspection::None;
+        self.walk(tuple, ends, labels, &mut |check| inspection = inspection.max(check.inspection()));
+        inspection
+    }
+
+    /// The checks for those requests; none if no rule is about them. If a rule allows only some, and no later one decides about the
+    /// others, the last check refuses them.
+    #[must_use]
+    pub fn request_checks(&self, tuple: &Tuple, ends: (End, End), labels: LabelUse) -> Vec<RequestCheck> {
+        let (mut checks, is_enforced) = (Vec::new(), self.inspection(tuple, ends, labels) == Inspection::Enforced);
+        self.walk(tuple, ends, labels, &mut |Check { by, action, requests, is_audited }| {
+            let by = match by {
+                // Labels can be forgotten while a connection lasts, and a rule that only might match allows nothing.
+                Source::Rule(_, Some(_)) | Source::Policy(_, Some(_)) if action == Action::Allow => {
+                    let by = "labels that are not known yet".to_owned();
+                    return checks.push(RequestCheck {
+                        by,
+                        action: Action::Deny,
+                        requests: Some(Requests::default()),
+                        is_audited: is_audited || !is_enforced,
+                    });
+                }
+                Source::Rule(number, _) => match self.rule(number).and_then(|rule| rule.options.name.as_ref()) {
+                    Some(name) => format!("rule {} {name}", number + 1),
+                    None => format!("rule {}", number + 1),
+                },
+                Source::Policy(name, _) => format!("NetworkPolicy {name}"),
+            };
+            checks.push(RequestCheck { by, action, requests: requests.cloned(), is_audited });
+        });
+        if checks.iter().all(|check| check.requests.is_none()) {
+            return Vec::new();
+        }
+        let limiting = checks.iter().filter(|it| it.action == Action::Allow).min_by_key(|it| it.is_audited);
+        let rest = limiting.filter(|_| checks.iter().all(|it| it.requests.is_some())).map(|limiting| {
+            let by = format!("{}, which allows only other requests", limiting.by);
+            RequestCheck { by, action: Action::Deny, requests: None, is_audited: false }
+        });
+        checks.extend(rest);
+        checks
+    }
+
+    /// The first rule from this one on that may decide about a connection.
+    #[inline]
+    pub(super) fn first_deciding(&self, matches: &Matches<'_>, from: u32) -> Option<u32> {
+        let mut found = matches.first(from)?;
+        while !self.guarded_ports.is_empty() && self.rule(found).is_some_and(Rule::leaves_connections) {
+            found = matches.first(found + 1)?;
+        }
+        Some(found)
+    }
+
+    /// The decision that replaces an admission, if the connection's requests cannot be checked: not yet, because labels are missing,
+    /// or not at all, because it leads to no container.
+    #[cold]
+    pub(super) fn unchecked(&self, tuple: &Tuple, ends: (End, End), labels: LabelUse) -> Option<Decision> {
+        let (mut inspection, mut awaited, mut enforced) = (Inspection::None, None, None);
+        self.walk(tuple, ends, labels, &mut |check| {
+            inspection = inspection.max(check.inspection());
+            if let Source::Rule(rule, unknown) = check.by {
+                awaited = awaited.or(unknown.map(|of| DecidedBy::Labels { rule, of }));
+                enforced = enforced.or((check.inspection() == Inspection::Enforced).then_some(DecidedBy::Rule(rule)));
+            }
+        });
+        match awaited.filter(|_| inspection == Inspection::Enforced) {
+            Some(by) => Some(Decision { action: Action::Deny, by }),
+            None => enforced.filter(|_| ends.1 != End::Member).map(|by| Decision { action: Action::Reject, by }),
+        }
+    }
+
+    /// Visits the rules that cover a connection, or might.
+    fn walk<'a>(&'a self, tuple: &Tuple, (from, to): (End, End), labels: LabelUse, visit: &mut dyn FnMut(Check<'a>)) {
+        let at = self.guarded_ports.partition_point(|range| range.last() < tuple.dst_port);
+        let is_guarded = self.guarded_ports.get(at).is_some_and(|range| range.contains(tuple.dst_port));
+        if tuple.protocol != protocol::TCP
+            || !is_guarded && !self.has_request_gates
+            || is_ticket(tuple.src)
+            || is_ticket(tuple.dst)
+            || self.node.as_ref().is_some_and(|node| node.always_allows(tuple, from, to))
+        {
+            return;
+        }
+        let (matches, mut next, mut is_admitted) = (self.matcher.lookup(tuple, labels), 0, false);
+        while let Some((number, rule)) = matches.first(next).and_then(|it| Some((it, self.rule(it)?))) {
+            let (unknown, requests) = (matches.unknown(number), rule.options.http.as_deref());
+            let is_audited = rule.options.audit && requests.is_some();
+            visit(Check { by: Source::Rule(number, unknown), action: rule.action, requests, is_audited });
+            if requests.is_none() && unknown.is_none() {
+                return;
+            }
+            is_admitted |= rule.action == Action::Allow && unknown.is_none();
+            next = number + 1;
+        }
+        // The gates are asked only about a connection that no rule decides.
+        if let Some(gates) = self.gates.as_ref().filter(|_| self.has_request_gates && !is_admitted) {
+            gates.allowed_requests(tuple, &mut |line| {
+                let (by, requests) = (Source::Policy(line.policy, line.unknown), Some(line.requests));
+                visit(Check { by, action: Action::Allow, requests, is_audited: line.is_audited });
+            });
+        }
+    }
+
+    fn rule(&self, number: u32) -> Option<&Rule> {
+        self.set.rules.get(number as usize)
+    }
+}
+
+impl Check<'_> {
+    fn inspection(&self) -> Inspection {
+        match (self.requests, self.is_audited) {
+            (None, _) => Inspection::None,
+            (Some(_), true) => Inspection::Audited,
+            (Some(_), false) => Inspection::Enforced,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{ip, tables};
+
+    const MEMBERS: (End, End) = (End::Member, End::Member);
+
+    fn to_port(src: &str, dst_port: u16) -> Tuple {
+        Tuple { src: ip(src), dst: ip("10.42.1.5"), protocol: 6, src_port: 40_000, dst_port }
+    }
+
+    fn checks(policy: &str, src: &str) -> Vec<String> {
+        let checks = tables(policy).policy.request_checks(&to_port(src, 80), MEMBERS, LabelUse::Count);
+        checks.iter().map(|it| format!("{} {}", it.action, it.by)).collect()
+    }
+
+    #[test]
+    fn connection_gets_the_rules_up_to_the_first_plain_one() {
+        let policy = "deny tcp/80 from any to any http DELETE\nallow tcp/80 from role=db to any http GET name reads";
+        let rest = "deny rule 2 reads, which allows only other requests";
+        assert_eq!(checks(policy, "10.42.2.5"), ["deny rule 1", "allow rule 2 reads", rest]);
+        assert_eq!(checks(policy, "10.42.2.6"), ["deny rule 1"]);
+        let ended = format!("{policy}\nallow tcp from any to any\ndeny tcp/80 from any to any http PUT");
+        assert_eq!(checks(&ended, "10.42.2.5"), ["deny rule 1", "allow rule 2 reads", "allow rule 3"]);
+        assert!(checks(&format!("allow tcp from any to any\n{policy}"), "10.42.2.5").is_empty());
+    }
+
+    #[test]
+    fn rule_that_refuses_requests_leaves_the_connection_to_later_ones() {
+        let decide = |policy, ends: (End, End)| tables(policy).policy.decide(&to_port("10.42.2.5", 80), ends.0, ends.1);
+        assert!(decide("deny tcp/80 from any to any http DELETE", MEMBERS).allows());
+        assert!(!decide("deny tcp/80 from any to any http DELETE\ndefault deny", MEMBERS).allows());
+        assert!(decide("allow tcp/80 from any to any http GET\ndefault deny", MEMBERS).allows());
+        for to in [End::Host, End::Outside, End::Foreign, End::Behind] {
+            assert_eq!(decide("allow tcp/80 from any to any http GET", (End::Member, to)).action, Action::Reject);
+            assert!(decide("allow tcp/80 from any to any http GET audit", (End::Member, to)).allows());
+        }
+    }
+
+    #[test]
+    fn connection_waits_for_labels_that_decide_only_about_its_requests() {
+        for rule in ["allow tcp/80 from role=db to any http GET", "deny tcp/80 from role=db to any http PUT"] {
+            let decide = |port| tables(rule).policy.decide(&to_port("10.42.2.9", port), End::Member, End::Member);
+            assert_eq!((decide(80).missing(), decide(81).missing()), (Some(FlowEnd::Source), None), "{rule}");
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! Connections through the mesh's proxy, with translation and filter in the order of a worker.
+
+use overlay_routing::fib::Fib;
+use overlay_wire::mesh::{PROXY_PORT, Side, ticket_ranges};
+
+use super::*;
+use crate::policy::Tuple;
+use crate::slots::{Slot, Slots};
+use crate::tables::Route;
+
+const PROXY: &str = "10.42.1.9";
+/// An instance on this host.
+const HERE: &str = "10.42.1.6:8080";
+const RULE: &str = "allow tcp/8080 from any to 10.42.1.6 http GET";
+
+type Pair = (SocketAddr, SocketAddr);
+
+/// The end of a packet.
+#[derive(PartialEq, Debug)]
+enum Fate {
+    ToPeer(Pair),
+    ToDevice(Pair),
+    Turned(Pair),
+    Lost(DropReason),
+}
+
+impl Fate {
+    #[track_caller]
+    fn ends(self) -> Pair {
+        match self {
+            Self::ToPeer(ends) | Self::ToDevice(ends) => ends,
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+fn proxy(port: u16) -> SocketAddr {
+    SocketAddr::new(ip(PROXY), port)
+}
+
+fn mesh() -> MeshTable {
+    let entrance = Arc::new(Entrance { is_open: true, targets: [(7, at(TWO[1]))].into() });
+    let entrances = [(at("10.96.0.1:80"), entrance)].into();
+    MeshTable { serving: vec![ip(PROXY)], proxies: vec![ip(PROXY)], entrances, ..MeshTable::default() }
+}
+
+impl Host {
+    fn meshed(rules: &str, mesh: MeshTable) -> Self {
+        let mut host = Self::new(&TWO[..1], &FrontendOptions::default());
+        let owners = [(prefix("10.42.1.0/24"), Route::Local), (prefix("10.42.2.0/24"), Route::Peer(H2))];
+        host.world.tables.owners =
+            Fib::build(owners.into_iter().chain(ticket_ranges().map(|it| (it, Route::Local))).collect());
+        host.world.tables.proxies = vec![ip(PROXY)];
+        host.world.set_policy(rules);
+        host.services = host.services.with_mesh(Some(Arc::new(mesh)));
+        host
+    }
+
+    /// Sends a segment without data. The first byte of a direction is 1001 from the opener, and 5001 to it.
+    fn send(&mut self, (src, dst): Pair, flags: u8, is_reply: bool) -> Fate {
+        let (seq, ack) = if is_reply { (5001, 1001) } else { (1001, 5001) };
+        let (seq, ack) = (seq - u32::from(flags & SYN != 0), if flags & ACK == 0 { 0 } else { ack });
+        let bytes =
+            &mut segment(&src.ip().to_string(), src.port(), &dst.ip().to_string(), dst.port(), flags, seq, ack, 0);
+        let verdict = if self.world.tables.owner(src.ip()) == Some(Route::Peer(H2)) {
+            self.world.from(H2, bytes)
+        } else {
+            let (headers, now) = (Headers::parse(bytes).unwrap(), self.world.now);
+            let translate = if self.services.is_virtual(dst.ip()) { Translator::forward } else { Translator::direct };
+            match translate(&self.translator, self.scene(), &headers, bytes, Sums::Complete, now) {
+                Way::Refused(reason) | Way::Dropped(reason) => return Fate::Lost(reason),
+                _ => self.world.out(bytes),
+            }
+        };
+        if verdict != Verdict::Deliver {
+            return verdict.drop_reason().map_or_else(|| Fate::ToPeer(ends(bytes)), Fate::Lost);
+        }
+        let headers = Headers::parse(bytes).unwrap();
+        let inward = self.translator.inward(self.scene(), &headers, bytes, Sums::Complete, self.world.now);
+        match if inward == Back::Direct { self.backward(bytes) } else { inward } {
+            Back::Refused(reason) | Back::Dropped(reason) => Fate::Lost(reason),
+            Back::Turned { reset, .. } => Fate::Turned(ends(&reset)),
+            _ => (check(bytes), Fate::ToDevice(ends(bytes))).1,
+        }
+    }
+
+    /// Makes a whole handshake, and returns the ends that its far side sees.
+    #[track_caller]
+    fn open(&mut self, (src, dst): Pair) -> Pair {
+        let seen = self.send((src, dst), SYN, false).ends();
+        assert_eq!(self.send((seen.1, seen.0), SYN | ACK, true).ends(), (dst, src));
+        assert_eq!(self.send((src, dst), ACK, false).ends(), seen);
+        seen
+    }
+
+    /// Connects the client to the service, and returns its ticket.
+    fn call(&mut self, port: u16) -> IpAddr {
+        let (client, instance) = (SocketAddr::new(ip(CLIENT), port), at(TWO[0]));
+        assert_eq!(self.send((client, at("10.96.0.1:80")), SYN, false), Fate::ToPeer((client, instance)));
+        assert_eq!(self.send((instance, client), SYN | ACK, true), Fate::Turned((client, instance)));
+        let (ticket, to) = self.open((client, at("10.96.0.1:80")));
+        assert_eq!((Side::of(ticket.ip()), to), (Some(Side::Client), proxy(PROXY_PORT)));
+        ticket.ip()
+    }
+}
+
+#[test]
+fn instance_sees_the_client_behind_the_proxy() {
+    let mut host = Host::meshed("default members", mesh());
+    let ticket = host.call(40_000);
+    let (from, to) = host.open((proxy(50_000), (ticket, 7).into()));
+    assert_eq!((from.ip(), to), (ip(CLIENT), at(TWO[1])));
+    // The next connection needs no instance's answer, until that is too old.
+    assert_eq!(host.open((at("10.42.1.5:40001"), at("10.96.0.1:80"))).0.ip(), ticket);
+    host.advance(Duration::from_secs(3));
+    assert_eq!(host.call(40_002), ticket);
+}
+
+#[test]
+fn filter_judges_the_client_and_not_the_proxy() {
+    let rules = "deny tcp from 10.42.1.5 to 10.42.2.6\nallow tcp from 10.42.1.5 to any\ndefault deny";
+    let mut host = Host::meshed(rules, mesh());
+    let ticket = host.call(40_000);
+    assert_eq!(host.send((proxy(50_000), (ticket, 7).into()), SYN, false), Fate::Lost(DropReason::PolicyDeny));
+    let other = (at("10.42.1.7:40000"), at("10.96.0.1:80"));
+    assert_eq!(host.send(other, SYN, false), Fate::Lost(DropReason::PolicyDefault));
+}
+
+#[test]
+fn ticket_serves_only_the_proxy_only_for_its_service_and_only_while_its_client_is_there() {
+    let mut host = Host::meshed("default members", mesh());
+    let (ticket, no_ticket) = (host.call(40_000), Fate::Lost(DropReason::NoTicket));
+    assert_eq!(host.send((at("10.42.1.7:50000"), (ticket, 7).into()), SYN, false), no_ticket);
+    assert_eq!(host.send((proxy(50_000), (ticket, 8).into()), SYN, false), no_ticket);
+    for side in [Side::Client, Side::Server] {
+        assert_eq!(host.send((proxy(50_000), (side.ticket(ticket, 1), 7).into()), SYN, false), no_ticket);
+    }
+    assert_eq!(host.send((at("10.42.2.5:50000"), (ticket, 7).into()), SYN, false), Fate::Lost(DropReason::Martian));
+    let held = (proxy(50_001), (ticket, 7).into());
+    host.open(held);
+    host.translator.end_tickets_of(&[ip(CLIENT)]);
+    assert_eq!(host.send((proxy(50_002), (ticket, 7).into()), SYN, false), no_ticket);
+    assert_eq!(host.send(held, ACK, false), Fate::Lost(DropReason::TcpNoFlow));
+}
+
+#[test]
+fn connection_under_a_rule_about_requests_passes_the_proxy_on_every_way_in() {
+    let mut host = Host::meshed(&format!("{RULE}\ndefault open"), mesh());
+    let clients = [("10.42.2.5", "10.42.2.5"), (CLIENT, CLIENT), ("198.51.100.7", "198.51.100.7"), ("10.42.1.1", MASK)];
+    for (port, (client, shown)) in (50_000..).zip(clients) {
+        let (ticket, to) = host.open(((ip(client), 40_000).into(), at(HERE)));
+        let told = host.translator.ticket(ticket.ip()).unwrap();
+        assert_eq!((told.client, told.called, to), (ip(client), at(HERE), proxy(PROXY_PORT)));
+        let (from, to) = host.open((proxy(port), (ticket.ip(), 22).into()));
+        assert_eq!((from.ip(), to), (ip(shown), at(HERE)), "the ticket's port chooses nothing");
+    }
+    let other_port = (at("10.42.2.5:40000"), at("10.42.1.6:8081"));
+    assert_eq!(host.open(other_port), other_port);
+    let as_client = (at(HERE), at("10.42.2.5:80"));
+    assert_eq!(host.open(as_client), as_client);
+}
+
+#[test]
+fn nothing_passes_unchecked_unless_the_rule_is_on_audit() {
+    let (old, new) = ((at("10.42.2.5:40000"), at(HERE)), (at("10.42.2.5:40001"), at(HERE)));
+    let mut host = Host::meshed("default members", MeshTable { serving: Vec::new(), ..mesh() });
+    host.open(old);
+    host.world.set_policy(&format!("{RULE} audit"));
+    assert_eq!((host.send(old, ACK, false), host.send(new, SYN, false)), (Fate::ToDevice(old), Fate::ToDevice(new)));
+    host.world.set_policy(RULE);
+    assert_eq!(host.send(old, ACK, false), Fate::Lost(DropReason::MeshBypass));
+    assert_eq!(host.send(new, SYN, false), Fate::Lost(DropReason::MeshDown));
+    assert_eq!(host.send((at("10.42.1.5:40000"), at("10.96.0.1:80")), SYN, false), Fate::Lost(DropReason::MeshDown));
+    let tuple = Tuple { src: old.0.ip(), dst: old.1.ip(), protocol: protocol::TCP, src_port: 40_000, dst_port: 8080 };
+    host.services = ServiceTable::default();
+    assert_eq!(
+        host.translator.hand_over(
+            host.scene(),
+            &tuple,
+            &Slots::new(Arc::new(vec![Slot::default()])),
+            0,
+            host.world.now
+        ),
+        None
+    );
+    assert_eq!(host.send(new, SYN, false), Fate::Lost(DropReason::MeshDown));
+}
+
+#[test]
+fn tickets_survive_a_restart_and_a_take_over_with_their_flows() {
+    let mut host = Host::meshed(&format!("{RULE}\ndefault members"), mesh());
+    let (ticket, inbound) = (host.call(40_000), (at("10.42.2.5:40000"), at(HERE)));
+    let seen = host.open(inbound);
+    let (now, start) = (host.world.now, host.world.now - Duration::from_secs(1000));
+    let [restarted, successor] = [(); 2].map(|()| Translator::new(16_000, [3; 16], start));
+    assert_eq!(restarted.restore(&host.translator.save(now), now), 2);
+    host.translator.begin_copy();
+    host.translator.take_changes(now, &mut |changes| assert_eq!(successor.apply_changes(changes, now), 0));
+    for (port, translator) in [(50_000, restarted), (50_002, successor)] {
+        host.translator = translator;
+        assert_eq!(host.send(inbound, ACK, false), Fate::ToDevice(seen));
+        assert_eq!(host.open((proxy(port), (ticket, 7).into())).0.ip(), ip(CLIENT));
+        assert_eq!(host.open((proxy(port + 1), (seen.0.ip(), 8080).into())).0.ip(), inbound.0.ip());
+    }
+}
+
+#[test]
+fn proxy_cannot_act_on_the_server_side_for_a_client_that_is_denied_now() {
+    let mut host = Host::meshed(RULE, mesh());
+    let ticket = (host.open((at("10.42.2.5:40000"), at(HERE))).0.ip(), 8080).into();
+    host.open((proxy(50_000), ticket));
+    host.world.set_policy(&format!("deny tcp from 10.42.2.5 to any\n{RULE}"));
+    assert_eq!(host.send((proxy(50_000), ticket), ACK, false), Fate::Lost(DropReason::PolicyRevoked));
+    assert_eq!(host.send((proxy(50_001), ticket), SYN, false), Fate::Lost(DropReason::PolicyRevoked));
+}
+
+#[test]
+fn client_that_the_service_address_hides_is_checked_as_itself() {
+    let mut host = Host::meshed("allow tcp/8080 from 10.42.1.5 to any http GET", mesh());
+    host.bridged = Some(prefix("10.42.1.0/28"));
+    host.serve(&[HERE], &FrontendOptions::default(), &[], 2);
+    host.services = host.services.with_mesh(Some(Arc::new(MeshTable { entrances: [].into(), ..mesh() })));
+    let (ticket, to) = host.open((at("10.42.1.5:40000"), at("10.96.0.1:80")));
+    assert_eq!((host.translator.ticket(ticket.ip()).map(|it| it.client), to), (Some(ip(CLIENT)), proxy(PROXY_PORT)));
+}

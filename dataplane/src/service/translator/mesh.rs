@@ -1,0 +1,316 @@
+//! Leads connections through the mesh's proxy, and gives the proxy's own connections their client's address.
+//!
+//! A proxied call has two *legs* on a host, and each is a flow of the table. The filter judges the client and the instance in one of
+//! them, and sees only the proxy and a ticket in the other.
+//!
+//! | side | leg | sent as | delivered as | translated |
+//! | --- | --- | --- | --- | --- |
+//! | client | to the proxy | client → service | ticket → proxy | before the filter |
+//! | client | from the proxy | proxy → ticket | client → instance | before the filter |
+//! | server | to the proxy | client → instance | ticket → proxy | after the filter |
+//! | server | from the proxy | proxy → ticket | client → instance | after the filter |
+//!
+//! Replies take the reverse way. Flows that are translated after the filter are called *inward*.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use overlay_wire::icmp::{Quote, tcp_reset};
+use overlay_wire::mesh::{PROXY_PORT, Side};
+use overlay_wire::packet::{Headers, Transport, protocol};
+use overlay_wire::rewrite::{Ends, Sums};
+use overlay_wire::service::Over;
+
+use super::super::Scene;
+use super::super::flows::{Flow, NatKey, Phase};
+use super::super::mesh_table::MeshTable;
+use super::super::opening::{self, Now};
+use super::super::progress::{note_backend, note_client};
+use super::super::table::{Clients, Frontend};
+use super::super::tickets::{Leg, Ticket};
+use super::{Back, Translator, Way, forward_ends, opens, quoted_ends};
+use crate::policy::{Inspection, Tuple};
+use crate::reason::DropReason;
+
+impl Translator {
+    /// The meaning of a ticket, while it is valid.
+    #[must_use]
+    pub fn ticket(&self, address: IpAddr) -> Option<Arc<Ticket>> {
+        self.flows.tickets.get(address)
+    }
+
+    /// Ends the tickets of clients that have given up their addresses, and the proxy's connections for them.
+    pub fn end_tickets_of(&self, clients: &[IpAddr]) {
+        for mut shard in (0..).map_while(|part| self.flows.nth(part)) {
+            shard.take_out(|flow| flow.is_leg() && clients.contains(&flow.holder()));
+        }
+    }
+
+    /// Handles a packet from the TUN to a ticket.
+    pub(super) fn to_ticket(
+        &self,
+        scene: Scene<'_>,
+        headers: &Headers,
+        packet: &mut [u8],
+        sums: Sums,
+        now: Instant,
+    ) -> Way {
+        let is_from_proxy = scene.services.mesh().is_some_and(|mesh| mesh.proxies.contains(&headers.src));
+        let Some(tcp) = headers.tcp().filter(|_| is_from_proxy) else { return Way::Dropped(DropReason::NoTicket) };
+        match (Side::of(headers.dst), tcp.src_port == PROXY_PORT) {
+            (Some(Side::Client), false) => self.translate(scene, headers, packet, sums, now),
+            (Some(Side::Server), true) => {
+                self.inward_reply(headers, packet, sums, now).unwrap_or(Way::Refused(DropReason::NoTicket))
+            }
+            _ => Way::Direct,
+        }
+    }
+
+    /// Opens the leg from the proxy to the instance that the ticket's port names.
+    pub(super) fn open_for_client(&self, scene: Scene<'_>, key: &NatKey, now: Now) -> Result<Ends, DropReason> {
+        let (ticket, mesh) = self.ticket(key.dst.ip()).zip(scene.services.mesh()).ok_or(DropReason::NoTicket)?;
+        let client = ticket.client;
+        let instance = match Side::of(ticket.address) {
+            Some(Side::Server) => Some(&ticket.called),
+            _ => mesh.entrances.get(&ticket.called).and_then(|it| it.targets.get(&key.dst.port())),
+        };
+        let instance = *instance.filter(|it| it.is_ipv4() == client.is_ipv4()).ok_or(DropReason::NoTicket)?;
+        if Side::of(ticket.address) == Some(Side::Server) {
+            opening::check_admitted(scene, client, instance)?;
+        }
+        let bridged = mesh.bridged.iter().copied().find(|block| block.contains(instance.ip()));
+        let is_hidden = scene.hides_from(protocol::TCP, SocketAddr::new(client, key.src.port()), instance, bridged)
+            || Side::of(ticket.address) == Some(Side::Server) && mesh.host_addresses.contains(&client);
+        let shown = if is_hidden { scene.services.mask(client).ok_or(DropReason::NoBackend)? } else { client };
+        let mask = opening::free_port(&self.flows, scene, key, instance, shown, now)?;
+        self.add_leg(scene, Flow::unlisted(key, instance, mask, now.at), Leg::FromProxy(client), now)
+    }
+
+    /// Leads a new connection to a service to the proxy, if that is the way for it now.
+    ///
+    /// A client that no instance admits must not get a connection from the proxy either, and only the instance's host knows all rules.
+    /// So the first SYN goes to an instance as usual, and [`Self::turn_to_proxy`] follows its answer.
+    pub(super) fn open_to_proxy(
+        &self,
+        scene: Scene<'_>,
+        frontend: &Frontend,
+        key: &NatKey,
+        now: Now,
+    ) -> Option<Result<Ends, Way>> {
+        let mesh = takes(scene, frontend, key)?;
+        let Some(proxy) = mesh.proxy_for(key.src.ip()) else {
+            return Some(Err(if mesh.is_starting { Way::Dropped } else { Way::Refused }(DropReason::MeshDown)));
+        };
+        let Some(ticket) = self.issue(Side::Client, key) else {
+            return Some(Err(Way::Dropped(DropReason::ServiceFlowsFull)));
+        };
+        let has_instance = frontend.awaits_backend || frontend.backends().iter().any(|it| it.share() > 0);
+        if has_instance && !ticket.is_admitted(scene.tables.revision, now.ms) {
+            return None;
+        }
+        let opened = opening::admit(frontend, now).and_then(|_| {
+            let flow = self.leg_to(scene, key, (proxy, &ticket), now)?.counted_with(frontend);
+            self.add_leg(scene, flow, Leg::ToProxy(ticket), now)
+        });
+        Some(opened.map_err(|reason| match (reason, frontend.limits.over) {
+            (DropReason::ServiceLimit, Over::Drop) | (DropReason::ServiceFlowsFull, _) => Way::Dropped(reason),
+            _ => Way::Refused(reason),
+        }))
+    }
+
+    /// Whether an instance's answer to this flow's SYN only shows that the client may use the proxy.
+    pub(super) fn is_scouting(scene: Scene<'_>, flow: &Flow) -> bool {
+        let key = flow.forward();
+        let frontend = || scene.services.find_for(key.src.ip(), key.dst, key.protocol);
+        scene.services.mesh().is_some()
+            && !flow.is_leg()
+            && frontend().is_some_and(|it| takes(scene, it, &key).is_some())
+    }
+
+    /// Replaces such a flow, which has left the table, by one to the proxy. The instance's program never sees the connection.
+    pub(super) fn turn_to_proxy(&self, scene: Scene<'_>, scout: Flow, expected_seq: u32, now: Now) -> Back {
+        let key = scout.forward();
+        scout.state.note_answer(key.src.ip());
+        let proxy = scene.services.mesh().and_then(|mesh| mesh.proxy_for(key.src.ip()));
+        let frontend = scene.services.find_for(key.src.ip(), key.dst, key.protocol);
+        let turned = || {
+            let (proxy, frontend, ticket) = (proxy?, frontend?, self.issue(Side::Client, &key)?);
+            ticket.note_admitted(scene.tables.revision, now.ms);
+            let mut flow = self.leg_to(scene, &key, (proxy, &ticket), now).ok()?.counted_with(frontend);
+            flow.is_unsent = true;
+            self.add_leg(scene, flow, Leg::ToProxy(ticket), now).ok()
+        };
+        // Without a flow, the repeated SYN is refused or counted for the reason that applies.
+        if turned().is_none() {
+            scout.frontend.counts.failed.fetch_add(1, Ordering::Relaxed);
+        }
+        let reset = tcp_reset(scout.mask.unwrap_or(scout.client), scout.backend, expected_seq);
+        Back::Turned { reset: reset.into(), syn: scout.syn }
+    }
+
+    /// Translates a packet that the filter has admitted, if it belongs to an inward flow or has to.
+    pub fn inward(&self, scene: Scene<'_>, headers: &Headers, packet: &mut [u8], sums: Sums, now: Instant) -> Back {
+        let has_flows = self.flows.tickets.has_servers();
+        let side = Side::of(headers.dst);
+        if !has_flows && side.is_none() && !scene.tables.policy.has_request_rules() {
+            return Back::Direct;
+        }
+        let (now_ms, now) = self.both(now);
+        if matches!(headers.transport, Transport::Icmp(icmp) if icmp.is_error) {
+            return self.inward_error(headers, packet, now_ms);
+        }
+        let Some(tcp) = headers.tcp().filter(|_| side != Some(Side::Client)) else { return Back::Direct };
+        let key = key_of(headers, (tcp.src_port, tcp.dst_port));
+        let found = if has_flows { self.inward_flow(scene, headers, &key, now_ms) } else { None };
+        let ends = match found {
+            Some(ends) => ends,
+            None if side.is_some() && opens(headers) => self.open_for_client(scene, &key, now).map_err(Back::Refused),
+            None if side.is_some() => Err(Back::Refused(DropReason::NoTicket)),
+            None => self.open_for_server(scene, headers, &key, now),
+        };
+        match ends.map(|ends| self.change(headers, packet, &ends, sums, now_ms)) {
+            Ok(_) => Back::Translated,
+            Err(back) => back,
+        }
+    }
+
+    /// Follows an inward flow with a packet from its client. A SYN ends an old flow with the same ends.
+    fn inward_flow(
+        &self,
+        scene: Scene<'_>,
+        headers: &Headers,
+        key: &NatKey,
+        now_ms: u64,
+    ) -> Option<Result<Ends, Back>> {
+        let mut shard = self.flows.shard(key.src);
+        let (at, flow) = shard.find(key, now_ms).filter(|(_, flow)| flow.is_inward() && flow.client == key.src)?;
+        let is_orphaned = matches!(flow.leg, Leg::ToProxy(_)) && !has_proxy(scene.services, flow);
+        if is_orphaned || opens(headers) && flow.phase != Phase::Opening {
+            shard.remove(at);
+            return (!opens(headers)).then_some(Err(Back::Refused(DropReason::MeshDown)));
+        }
+        if let Err(reason) = opening::recheck_inward(scene, flow) {
+            if !reason.is_denial() {
+                return Some(Err(Back::Dropped(reason)));
+            }
+            shard.remove(at);
+            return Some(Err(Back::Refused(reason)));
+        }
+        note_client(flow, headers);
+        flow.touch(now_ms);
+        Some(Ok(forward_ends(flow)))
+    }
+
+    /// Leads a connection to the proxy if rules are about its requests. `Err` has the fate of a packet that does not go there.
+    fn open_for_server(&self, scene: Scene<'_>, headers: &Headers, key: &NatKey, now: Now) -> Result<Ends, Back> {
+        let (tables, tuple) = (scene.tables, tuple_of(key));
+        // Rules are about the real client, also where the service address stands in for it.
+        let real = self.hidden_client(scene, key, now.ms).map(|src| Tuple { src, ..tuple });
+        let real = real.filter(|it| tables.inspection(it) >= tables.inspection(&tuple)).unwrap_or(tuple);
+        let inspection = tables.inspection(&real);
+        if inspection == Inspection::None || !tables.is_own_container(tuple.dst) {
+            return Err(Back::Direct);
+        }
+        let unchecked = |back| if inspection == Inspection::Enforced { back } else { Back::Direct };
+        if !opens(headers) {
+            let is_harmless =
+                headers.tcp().is_some_and(|tcp| tcp.flags.rst()) || scene.conntrack.awaits_reply(&tuple, now.at);
+            return Err(if is_harmless { Back::Direct } else { unchecked(Back::Refused(DropReason::MeshBypass)) });
+        }
+        let mesh = scene.services.mesh();
+        let Some(proxy) = mesh.and_then(|mesh| mesh.proxy_for(tuple.src)) else {
+            let is_expected = mesh.is_none_or(|mesh| mesh.is_starting);
+            return Err(unchecked(if is_expected { Back::Dropped } else { Back::Refused }(DropReason::MeshDown)));
+        };
+        let opened = self
+            .issue(Side::Server, &NatKey { src: (real.src, 0).into(), ..*key })
+            .ok_or(DropReason::ServiceFlowsFull)
+            .and_then(|ticket| {
+                let mut flow = self.leg_to(scene, key, (proxy, &ticket), now)?;
+                flow.is_outside = tables.is_outside(tuple.src);
+                self.add_leg(scene, flow, Leg::ToProxy(ticket), now)
+            });
+        opened.map_err(|reason| unchecked(Back::Dropped(reason)))
+    }
+
+    /// The client of a connection that comes from this host's service address.
+    pub(in crate::service) fn hidden_client(&self, scene: Scene<'_>, key: &NatKey, now_ms: u64) -> Option<IpAddr> {
+        scene.services.mask(key.src.ip()).filter(|mask| *mask == key.src.ip())?;
+        let mut shard = self.flows.shard(key.src);
+        let (_, flow) = shard.find(&NatKey { src: key.dst, dst: key.src, ..*key }, now_ms)?;
+        (flow.mask == Some(key.src) && !flow.is_inward()).then(|| flow.holder())
+    }
+
+    /// Translates a reply of an inward flow, before the filter sees it. `None` if it is no such reply.
+    pub(super) fn inward_reply(&self, headers: &Headers, packet: &mut [u8], sums: Sums, now: Instant) -> Option<Way> {
+        let ((now_ms, now), tcp) = (self.both(now), headers.tcp()?);
+        let key = key_of(headers, (tcp.src_port, tcp.dst_port));
+        let mut shard = self.flows.shard(key.dst);
+        let (_, flow) = shard.find(&key, now_ms).filter(|(_, flow)| flow.is_inward() && flow.backend == key.src)?;
+        if note_backend(flow, headers, now) {
+            self.note_recent(flow, now_ms);
+        }
+        // Only the client keeps its ticket alive.
+        if matches!(flow.leg, Leg::FromProxy(_)) {
+            flow.touch(now_ms);
+        }
+        let ends = Ends { src: Some(flow.vip), dst: Some(flow.client) };
+        drop(shard);
+        Some(self.change(headers, packet, &ends, sums, now_ms))
+    }
+
+    /// Passes an ICMP error about such a reply to the proxy, which has sent it in the instance's name.
+    pub(super) fn inward_error(&self, headers: &Headers, packet: &mut [u8], now_ms: u64) -> Back {
+        let quote = Quote::parse(packet, headers).filter(|quote| quote.protocol == protocol::TCP);
+        let is_inward = quote.as_ref().and_then(quoted_ends).is_some_and(|(src, dst)| {
+            let key = NatKey { protocol: protocol::TCP, src: dst, dst: src };
+            self.flows.shard(dst).find(&key, now_ms).is_some_and(|(_, flow)| flow.is_inward() && flow.client == dst)
+        });
+        let is_translated = is_inward && self.forward_error(headers, packet, now_ms) == Way::Translated;
+        if is_translated { Back::Translated } else { Back::Direct }
+    }
+
+    fn issue(&self, side: Side, key: &NatKey) -> Option<Arc<Ticket>> {
+        let pair = (key.src.ip(), key.dst);
+        self.flows.tickets.issue(side, pair, self.flows.secret_hash_of(pair))
+    }
+
+    /// A flow that reaches the proxy from a ticket.
+    fn leg_to(
+        &self,
+        scene: Scene<'_>,
+        key: &NatKey,
+        (proxy, ticket): (SocketAddr, &Ticket),
+        now: Now,
+    ) -> Result<Flow, DropReason> {
+        let mask = opening::free_port(&self.flows, scene, key, proxy, ticket.address, now)?;
+        Ok(Flow::unlisted(key, proxy, mask, now.at))
+    }
+
+    fn add_leg(&self, scene: Scene<'_>, mut flow: Flow, leg: Leg, now: Now) -> Result<Ends, DropReason> {
+        (flow.leg, flow.revision, flow.asked) = (leg, scene.services.revision, scene.tables.revision);
+        let ends = forward_ends(&flow);
+        self.flows.shard(flow.client).add(flow, now.ms).map(|()| ends).map_err(|_| DropReason::ServiceFlowsFull)
+    }
+}
+
+/// The mesh, if a connection to a service is for the proxy. Clients outside the overlay are balanced by connection.
+fn takes<'a>(scene: Scene<'a>, frontend: &Frontend, key: &NatKey) -> Option<&'a MeshTable> {
+    let is_inside = frontend.clients == Clients::Inside && !scene.is_outside_client(key.src.ip());
+    scene.services.mesh().filter(|mesh| key.protocol == protocol::TCP && is_inside && mesh.takes(key.src.ip(), key.dst))
+}
+
+/// Whether the proxy at the end of a flow still has its address.
+pub(super) fn has_proxy(services: &super::ServiceTable, flow: &Flow) -> bool {
+    services.mesh().is_some_and(|mesh| mesh.proxies.contains(&flow.backend.ip()))
+}
+
+fn key_of(headers: &Headers, (src_port, dst_port): (u16, u16)) -> NatKey {
+    NatKey { protocol: protocol::TCP, src: (headers.src, src_port).into(), dst: (headers.dst, dst_port).into() }
+}
+
+fn tuple_of(NatKey { protocol, src, dst }: &NatKey) -> Tuple {
+    Tuple { src: src.ip(), dst: dst.ip(), protocol: *protocol, src_port: src.port(), dst_port: dst.port() }
+}
