@@ -15,6 +15,7 @@ mod gateway;
 mod kubernetes;
 mod limit;
 mod membership;
+mod mesh;
 mod nat;
 mod network;
 mod networks;
@@ -58,6 +59,10 @@ pub use membership::{
     CertificateInfo, Export, InitRequest, Invitation, InviteRequest, Joined, MembershipRequest, MembershipResponse,
     TokenInfo,
 };
+pub use mesh::{
+    MESH_NAME, MESH_WANTED_FILE, MeshFigure, MeshNews, MeshProxyRequest, MeshRequest, MeshRules, MeshRun, MeshService,
+    MeshServiceInfo, MeshStatus, MeshTables, TicketInfo, caller_key,
+};
 pub use nat::{NatRequest, PortProtocol, PortSelector, PublishRequest, PublishedPort, UnknownProtocol};
 pub use network::{
     DoctorMode, Event, Finding, FindingStatus, Flow, FlowSelector, KubernetesNames, PingProgress, PingReply,
@@ -88,6 +93,6 @@ pub use site::{ProxyInfo, SiteDefinition, SiteDetail, SiteInfo, SiteList, SiteRe
 pub use status::{
     ControlState, DataState, FastPathStatus, FlowUse, Health, HostInfo, PeerKind, PeerStatus, Status, VersionInfo,
 };
-pub use trace::{Trace, TraceOutcome, TraceRequest, TraceStep};
+pub use trace::{MESH_STEP, REQUESTS_STEP, Trace, TraceOutcome, TraceRequest, TraceStep};
 pub use trial::{PolicyTrial, TrialEffect, TrialRequest, TriedFlow};
 pub use upgrade::{TakeOver, UpgradeStatus};

@@ -188,6 +188,12 @@ problem_codes! {
     MemberTooOld "MEMBER_TOO_OLD" Host
         "Yes, but the named hosts lack some of this host's names, labels or services."
         "Upgrade them.";
+    MeshDown "MESH_DOWN" Host
+        "Not from this host to services in the mesh, nor to its instances under rules about requests."
+        "Read `journalctl -u overlay-mesh`, or in Kubernetes the log of the node's pod of `overlay-mesh`.";
+    MeshUnserved "MESH_UNSERVED" Host
+        "Not to the named service or instance."
+        "Follow the problem's next step.";
     MetricsListen "METRICS_LISTEN" Host
         "Yes, but metrics are not served."
         "Free the address or change `metrics.listen`, then restart.";

@@ -14,7 +14,8 @@ mod kubernetes;
 #[path = "../../tests/support/manual.rs"]
 mod manual;
 mod membership;
-pub mod net;
+pub mod mesh;
+mod net;
 pub mod process;
 pub mod requests;
 mod sites;

@@ -131,6 +131,8 @@ impl Director {
                 return self.handle_input(Input::Host, now);
             }
             Input::Openings(openings) => {
+                let has_mesh = inputs.mesh.ranges().next().is_some();
+                agenda.mark_if(has_mesh && inputs.openings.addresses != openings.addresses, Step::ServiceTable);
                 inputs.openings = openings;
                 return self.handle_input(Input::Host, now);
             }
@@ -150,6 +152,11 @@ impl Director {
                 agenda.mark_if(before.names != now.names, Step::Zone);
                 return agenda.mark_if(before.public != now.public, Step::Edge);
             }
+            Input::Mesh(mesh) => {
+                let (before, now) = (replace(&mut inputs.mesh, mesh), &inputs.mesh);
+                agenda.mark_if(before.proxies != now.proxies || before.ranges().ne(now.ranges()), Step::Routes);
+                return agenda.mark_if(before != *now, Step::ServiceTable);
+            }
             Input::PolicyTried(trial, outcome) => {
                 if outcome.is_ok() {
                     // A rebuild during the trial may have given the kernel the old policy again.
@@ -161,6 +168,11 @@ impl Director {
             }
             // Members or a busy cluster can cause the rest at any rate, so it leaves the budget in force.
             Input::Linked(linked) => return agenda.mark(store(&mut inputs.linked, linked, &[Step::Zone])),
+            Input::Containers(containers) => {
+                let stale = store(&mut inputs.containers, containers, &[Step::Routes]);
+                let rules = parts.routes.snapshot.tables.policy.rules();
+                return agenda.mark(if rules.iter().any(|rule| rule.options.http.is_some()) { stale } else { &[] });
+            }
             Input::Endpoints(endpoints) => return agenda.mark(store(&mut inputs.endpoints, endpoints, &[Step::Edge])),
             Input::EdgeRules(rules) => return agenda.mark(store(&mut inputs.edge_rules, rules, &[Step::Edge])),
             Input::Elections(outcomes) => return agenda.mark(store(&mut inputs.elections, outcomes, &[Step::Edge])),

@@ -27,6 +27,7 @@ use overlay_wire::{HostId, Mtu, Prefix};
 use parking_lot::Mutex;
 
 use crate::elections::Outcomes;
+use crate::mesh::MeshFacts;
 use crate::{NodePolicies, PeerTable, PolicyState, PolicyTrial, ProxyFacts};
 
 /// One reading of both clocks.
@@ -70,6 +71,8 @@ pub enum Input {
     Names(BTreeMap<String, Vec<IpAddr>>),
     /// The addresses of each container that has several links.
     Linked(Vec<Vec<IpAddr>>),
+    /// The addresses of each container, by link and over all its links.
+    Containers(Vec<Vec<IpAddr>>),
     /// Its published ports and own networks.
     Openings(Openings),
     /// The rules for edge addresses that its kernel has.
@@ -80,6 +83,8 @@ pub enum Input {
     NodePolicies(NodePolicies),
     /// The facts about the cluster's proxies.
     Proxies(Arc<ProxyFacts>),
+    /// The facts about its mesh proxy.
+    Mesh(Arc<MeshFacts>),
     /// The kernel's answer to a trial.
     PolicyTried(PolicyTrial, Result<(), PolicyRefusal>),
     /// Probes of a member's data path fail.
@@ -155,11 +160,13 @@ pub(crate) struct Inputs {
     pub(crate) labels: Arc<OwnLabels>,
     pub(crate) names: BTreeMap<String, Vec<IpAddr>>,
     pub(crate) linked: Vec<Vec<IpAddr>>,
+    pub(crate) containers: Vec<Vec<IpAddr>>,
     pub(crate) openings: Openings,
     pub(crate) edge_rules: Arc<EdgeRules>,
     pub(crate) elections: Outcomes,
     pub(crate) policies: NodePolicies,
     pub(crate) proxies: Arc<ProxyFacts>,
+    pub(crate) mesh: Arc<MeshFacts>,
 }
 
 /// The host's addresses: that of the first prefix of each family.

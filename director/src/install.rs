@@ -47,7 +47,8 @@ impl Installer {
         let table = services.table.joined(frontends.ranges(), further, self.revisions.services);
         let has_outside_clients = !frontends.ranges().is_empty() || edge.public.entrances.is_some();
         let addresses = has_outside_clients.then(|| node_addresses(&turn.facts.config));
-        turn.out.services = Some(table.on_node(addresses.unwrap_or_default()));
+        let mesh = turn.inputs.mesh.table(&services.bridged, &turn.inputs.openings.addresses);
+        turn.out.services = Some(table.on_node(addresses.unwrap_or_default()).with_mesh(mesh));
         if self.own_ranges != services.table.ranges() || !Arc::ptr_eq(&self.node_ports, frontends.external_ports()) {
             (self.own_ranges, self.node_ports) = (services.table.ranges().to_vec(), frontends.external_ports().clone());
             turn.agenda.mark(&[Step::Plumbing]);
@@ -79,7 +80,8 @@ impl Installer {
                 Some(Arc::new(ports))
             }
         };
-        let virtuals = [&self.own_ranges[..], &self.node_ports.service_ranges].concat();
+        let mut virtuals = [&self.own_ranges[..], &self.node_ports.service_ranges].concat();
+        virtuals.extend(turn.inputs.mesh.ranges());
         let policy = gates.gated_host_policy(turn, &routes.host_policy);
         let routes = LearnedRoutes { virtuals, external_ports, edge: edge.kernel.clone(), ..routes.learned.clone() };
         let host_policy = match self.desired.as_ref().filter(|desired| *desired.host_policy == *policy) {

@@ -14,6 +14,7 @@ mod gates;
 mod inputs;
 mod install;
 mod kubernetes;
+pub mod mesh;
 mod node_policies;
 mod outputs;
 mod peer_table;

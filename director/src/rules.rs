@@ -1,7 +1,7 @@
 //! Resolves the names in rules, and derives the policy that the kernel enforces between this host and its containers.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_config::Config;
@@ -42,6 +42,8 @@ pub struct Names<'a> {
     identities: &'a Identities,
     services: &'a Catalogue,
     kind: HostKind,
+    /// The further addresses of this host's instances, for the services that rules about requests name.
+    further: HashMap<String, Vec<Prefix>>,
 }
 
 impl<'a> Names<'a> {
@@ -57,7 +59,21 @@ impl<'a> Names<'a> {
         for member in &config.members {
             members.entry(member.name.clone()).or_default();
         }
-        Self { members, networks, identities, services, kind }
+        Self { members, networks, identities, services, kind, further: HashMap::new() }
+    }
+
+    /// Lets a service that a rule about requests names stand for all addresses of its containers here. An instance has one, and the
+    /// container's others would be ways around the rule.
+    pub(crate) fn with_containers(mut self, policy: &PolicySet, containers: &[Vec<IpAddr>]) -> Self {
+        for rule in policy.rules.iter().filter(|rule| rule.options.http.is_some()) {
+            let Selector::Service(name) = &rule.to else { continue };
+            let members = self.services.services.get(name.as_str()).map_or(&[][..], |it| &it.members);
+            let instances: BTreeSet<IpAddr> = members.iter().map(|it| it.instance.address).collect();
+            let own = containers.iter().filter(|addresses| addresses.iter().any(|it| instances.contains(it)));
+            let further: BTreeSet<&IpAddr> = own.flatten().filter(|it| !instances.contains(it)).collect();
+            self.further.insert(name.clone(), further.into_iter().copied().map(Prefix::host).collect());
+        }
+        self
     }
 
     /// Takes this host's own networks out of the prefixes of peers: a rule about a peer says nothing about machines here.
@@ -84,7 +100,8 @@ impl HostResolver for Names<'_> {
 
     fn service(&self, name: &str) -> Option<Vec<Prefix>> {
         let service = self.services.services.get(name)?;
-        Some(service.members.iter().map(|member| Prefix::host(member.instance.address)).collect())
+        let instances = service.members.iter().map(|member| Prefix::host(member.instance.address));
+        Some(instances.chain(self.further.get(name).into_iter().flatten().copied()).collect())
     }
 
     fn identities(&self) -> Option<&Identities> {

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
 use overlay_routes::limit::client_key;
 use overlay_routes::{ProxyDefinition, Reason};
@@ -15,6 +15,9 @@ use crate::clock::now_ms;
 /// The requests that may be under way for each connection that is allowed.
 const REQUESTS_PER_CONNECTION: u32 = 2;
 
+/// The daemon's name for the clients that are not in the cluster.
+const OUTSIDE_CLIENT: &str = "outside";
+
 /// The connections and requests of all clients.
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
@@ -22,6 +25,8 @@ pub(crate) struct Clients {
     requests: AtomicU32,
     /// Each client's connections, and its requests.
     each: Mutex<HashMap<IpAddr, (u32, Arc<AtomicU32>)>>,
+    /// The client of the mesh that last had too many connections, and when.
+    crowded: Mutex<Option<(String, u64)>>,
 }
 
 /// One connection's place within the limits.
@@ -36,21 +41,46 @@ pub(crate) struct Seat {
     pub(crate) unread: AtomicU32,
     /// When a request last began or ended, or the client last read on; 0 before the first request.
     pub(crate) active_ms: AtomicU64,
+    /// Whether it should end after the requests under way, because it need not pass the proxy any more.
+    pub(crate) is_ending: AtomicBool,
 }
 
 impl Clients {
     /// Admits a connection, unless there are too many.
     pub(crate) fn admit(&'static self, limits: &ProxyDefinition) -> Option<Seat> {
         let is_full = self.connections.fetch_add(1, Relaxed) >= limits.max_connections;
-        let (requests, unread, active_ms) = Default::default();
-        Some(Seat { clients: self, client: None, requests, unread, active_ms }).filter(|_| !is_full)
+        let (requests, unread, active_ms, is_ending) = Default::default();
+        Some(Seat { clients: self, client: None, requests, unread, active_ms, is_ending }).filter(|_| !is_full)
+    }
+
+    /// The client of the mesh that has had too many connections in the last minute.
+    pub(crate) fn crowded(&self, now_ms: u64) -> Option<String> {
+        self.crowded.lock().clone().filter(|(_, at_ms)| now_ms < at_ms + 60_000).map(|(name, _)| name)
     }
 }
 
 impl Seat {
     /// Counts the connection against its client, and returns whether that has room for it.
     pub(crate) fn assign(&mut self, address: IpAddr, limits: &ProxyDefinition) -> bool {
-        let (key, mut each) = (client_key(address), self.clients.each.lock());
+        self.count_under(client_key(address), limits)
+    }
+
+    /// The same in the mesh, where each address is a client of its own. Anybody can be a client from outside, so those get no place
+    /// once half of all are taken.
+    pub(crate) fn assign_in_mesh(&mut self, address: IpAddr, name: &str, limits: &ProxyDefinition) -> bool {
+        if name == OUTSIDE_CLIENT {
+            return self.assign(address, limits)
+                && self.clients.connections.load(Relaxed) <= limits.max_connections.div_ceil(2);
+        }
+        let has_room = self.count_under(address, limits);
+        if !has_room {
+            *self.clients.crowded.lock() = Some((name.to_owned(), now_ms()));
+        }
+        has_room
+    }
+
+    fn count_under(&mut self, key: IpAddr, limits: &ProxyDefinition) -> bool {
+        let mut each = self.clients.each.lock();
         let (connections, requests) = each.entry(key).or_default();
         *connections += 1;
         self.client = Some((key, Arc::clone(requests)));

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use overlay_control::api::{ProxyReport, ProxyTables, SiteFigure, call};
+use overlay_control::api::{Done, ProxyReport, ProxyTables, SiteFigure, call};
 use overlay_control::{Client, ControlError, ProblemCode};
 use tokio::sync::watch;
 
@@ -19,7 +19,7 @@ use crate::tables::Compiler;
 use crate::vault::Vault;
 
 const FILE: &str = "tables";
-const RETRY_AFTER: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The time between two reports, without and with a tap.
 const REPORT_EVERY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(100));
 /// The most series in one request, which keeps it within the socket's limit.
@@ -135,7 +135,7 @@ impl Follower {
 }
 
 /// Sends a request, on a new connection if the last one has failed.
-fn ask<C: overlay_control::Call>(
+pub(crate) fn ask<C: overlay_control::Call>(
     client: &mut Option<Client>,
     socket: &std::path::Path,
     request: C,
@@ -146,10 +146,10 @@ fn ask<C: overlay_control::Call>(
     Ok(answer)
 }
 
-/// Reports until `is_last` is true, and then once more.
-pub(crate) fn report(
+/// Reports until `is_last` is true, and then once more. `to_call` makes the request for a report.
+pub(crate) fn report<C: overlay_control::Call<Answer = Done>>(
     shared: &'static Shared,
-    socket: PathBuf,
+    (socket, to_call): (PathBuf, impl Fn(Box<ProxyReport>) -> C + Send + 'static),
     is_last: impl Fn() -> bool + Send + 'static,
 ) -> std::io::Result<JoinHandle<()>> {
     let reporter = thread::Builder::new().name("reports".into()).spawn(move || {
@@ -165,7 +165,7 @@ pub(crate) fn report(
             let connections = (!is_replaced).then(|| shared.clients.connections.load(Relaxed));
             let state = shared.board.take().filter(|_| !is_replaced);
             let has_state = state.is_some();
-            let mut send = |report| ask(&mut client, &socket, call::proxy::Report(Box::new(report)));
+            let mut send = |report| ask(&mut client, &socket, to_call(Box::new(report)));
             let mut answer = send(ProxyReport { state, connections, ..ProxyReport::default() });
             let lacks_state = answer.as_ref().map_or(has_state, |done| done.changed);
             if !lines.is_empty() || lost_lines > 0 {

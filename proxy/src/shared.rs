@@ -17,6 +17,7 @@ use crate::clients::Clients;
 use crate::filters::{Issuers, Passwords, SharedCache};
 use crate::observe::Observers;
 use crate::tables::Tables;
+use crate::tickets::Tickets;
 use crate::upstream::Fetcher;
 
 /// The stages of the process.
@@ -40,6 +41,7 @@ pub(crate) struct Shared {
     /// The TLS settings of the sites that ask for no client's certificate.
     pub(crate) tls: ServerConfig,
     pub(crate) clients: Clients,
+    pub(crate) tickets: Tickets,
     pub(crate) limiter: Mutex<Limiter>,
     /// Hashes the keys of the limiter, so that no client can aim at another's bucket.
     pub(crate) secret: RandomState,
@@ -63,6 +65,7 @@ impl Shared {
             certificates: Store::default(),
             tls: crate::tls::for_clients(None)?,
             clients: Clients::default(),
+            tickets: Tickets::default(),
             limiter: Mutex::default(),
             secret: RandomState::new(),
             passwords: Passwords::default(),

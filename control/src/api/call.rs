@@ -5,6 +5,8 @@ pub use super::edge::calls as edge;
 pub use super::kubernetes::calls as kubernetes;
 pub use super::limit::calls as limit;
 pub use super::membership::calls as membership;
+pub use super::mesh::calls as mesh;
+pub use super::mesh::proxy_calls as mesh_proxy;
 pub use super::nat::calls as nat;
 pub use super::networks::calls as network;
 pub use super::networks::ipam_calls as ipam;

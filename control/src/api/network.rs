@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_wire::policy::PolicySet;
+use overlay_wire::policy::{PolicySet, RequestCheck};
 use overlay_wire::{Encapsulation, Prefix};
 use serde::{Deserialize, Serialize};
 
@@ -149,6 +149,9 @@ pub struct TestVerdict {
     pub to_owner: Option<String>,
     /// The steps of the decision, in order.
     pub steps: Vec<String>,
+    /// The rules for the requests of an allowed connection, if any rule is about them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub checks: Vec<RequestCheck>,
 }
 
 /// One tracked flow.

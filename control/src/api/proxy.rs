@@ -285,4 +285,16 @@ pub struct RequestLine {
     pub duration_us: u64,
     /// The id of its trace.
     pub trace_id: Option<String>,
+    /// In the mesh, the side whose proxy has seen it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub side: Option<overlay_wire::mesh::Side>,
+    /// In the mesh, the client's name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_name: Option<String>,
+    /// The rule of the policy that has refused it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refused_by: Option<String>,
+    /// The rule on audit that would have refused it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub audited_by: Option<String>,
 }

@@ -21,6 +21,7 @@ use super::limit::{LimitInfo, LimitRequest};
 use super::membership::{
     CertificateInfo, Export, Invitation, Joined, MembershipRequest, MembershipResponse, TokenInfo,
 };
+use super::mesh::{MeshFigure, MeshNews, MeshProxyRequest, MeshRequest, MeshStatus, MeshTables, TicketInfo};
 use super::nat::{NatRequest, PublishedPort};
 use super::network::{
     DoctorMode, Event, Finding, Flow, FlowSelector, PingProgress, PolicyView, RouteAdded, RouteEntry, RouteWhy,
@@ -195,6 +196,10 @@ requests! {
         Site(request: SiteRequest) => changes: request.is_change(),
         /// The requests of this host's proxy.
         Proxy(request: ProxyRequest) => changes: request.is_change(),
+        /// The mesh.
+        Mesh(request: MeshRequest) => changes: request.is_change(),
+        /// The requests of this host's mesh proxy.
+        MeshProxy(request: MeshProxyRequest) => changes: request.is_change(),
         /// The tables of a Kubernetes cluster.
         Kubernetes(request: KubernetesRequest) => changes: request.is_change(),
         /// Networks of the cluster.
@@ -294,6 +299,16 @@ requests! {
         Tapped(Tapped),
         /// Its tables, if they have changed.
         ProxyTables(Option<Box<ProxyTables>>),
+        /// The mesh.
+        Mesh(MeshStatus),
+        /// The tables of its proxy.
+        MeshTables(Box<MeshTables>),
+        /// That proxy's counters.
+        MeshFigures(Vec<MeshFigure>),
+        /// The news for that proxy.
+        MeshNews(MeshNews),
+        /// The meaning of a ticket, if it is valid.
+        Ticket(Option<Box<TicketInfo>>),
         /// The addresses of a name.
         Resolved(Vec<IpAddr>),
         /// The Kubernetes tables in force.

@@ -248,4 +248,7 @@ pub struct Status {
     /// Proxies and the first sites, those with faults before the others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sites: Option<super::SiteList>,
+    /// The mesh; absent while this host needs no mesh proxy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mesh: Option<super::MeshStatus>,
 }

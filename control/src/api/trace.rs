@@ -2,9 +2,15 @@
 
 use std::net::IpAddr;
 
+use overlay_wire::policy::RequestCheck;
 use serde::{Deserialize, Serialize};
 
 use super::network::KubernetesNames;
+
+/// The step at which a connection to a service in the mesh goes to the proxy of its client's host.
+pub const MESH_STEP: &str = "mesh";
+/// The step at which the destination's host leads a connection through its proxy, because rules are about its requests.
+pub const REQUESTS_STEP: &str = "requests";
 
 /// The packet to trace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,6 +97,9 @@ pub struct Trace {
     /// A capture filter for the flow, if its packets carry other addresses than these two.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub filter: Option<String>,
+    /// The rules by which the destination's host judges the requests of this connection.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub checks: Vec<RequestCheck>,
     /// The pods and the Service at its ends.
     #[serde(flatten)]
     pub names: KubernetesNames,

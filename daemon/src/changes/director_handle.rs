@@ -47,6 +47,8 @@ pub enum Change {
     Services(oneshot::Sender<()>),
     /// Put the definitions of edge addresses in force, and reply once this host has acted on them.
     Edge(oneshot::Sender<()>),
+    /// Put the inputs that have changed in force.
+    Turn(oneshot::Sender<()>),
     /// Read these members' documents about sites. Changes nothing.
     ReadSites(BTreeSet<HostId>, oneshot::Sender<SiteNews>),
     /// Publish this host's, first to these members. The reply comes once the facts about proxies are in force.

@@ -1,13 +1,13 @@
 //! Access rights on the control socket, based on the peer credentials that the kernel reports.
 //!
-//! Root, the daemon's user and the group `overlay-admin` may make changes; the group `overlay` may read. The proxy's user may only watch
+//! Root, the daemon's user and the group `overlay-admin` may make changes; the group `overlay` may read. A proxy's user may only watch
 //! its tables and report. The kernel reports only a caller's primary group, so other groups are looked up in `/etc/group` for each
 //! connection. A change of groups needs no restart.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use overlay_control::api::PROXY_NAME;
+use overlay_control::api::{MESH_NAME, PROXY_NAME};
 
 /// The group with write access.
 const ADMIN_GROUP: &str = "overlay-admin";
@@ -21,6 +21,7 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 pub(crate) enum Right {
     None,
     Proxy,
+    Mesh,
     Read,
     Change,
 }
@@ -61,6 +62,8 @@ impl Access {
         let user = user_name(&users, caller.uid);
         if user == Some(PROXY_NAME) {
             Right::Proxy
+        } else if user == Some(MESH_NAME) {
+            Right::Mesh
         } else if is_member(&groups, ADMIN_GROUP, caller.gid, user) {
             Right::Change
         } else if is_member(&groups, READ_GROUP, caller.gid, user) {

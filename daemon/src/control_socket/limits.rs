@@ -13,7 +13,7 @@ const ALL: usize = 64;
 const READ_ONLY: usize = 48;
 /// Concurrent connections of one read-only user.
 const OF_ONE: usize = 24;
-/// Concurrent connections of the proxy. It has two, and so has each process that it has replaced and that still finishes requests.
+/// Concurrent connections of each proxy. It has two or three, and so has each process that it has replaced and that still finishes requests.
 const PROXY: usize = 12;
 
 /// The quotas of connections, by user id.
@@ -28,13 +28,17 @@ type ConnectionSlot = (Slot<u32>, Option<Slot<u32>>);
 
 impl ConnectionLimits {
     pub(super) fn new() -> Self {
-        Self { all: Quota::new(ALL, ALL), read_only: Quota::new(READ_ONLY, OF_ONE), proxy: Quota::new(PROXY, PROXY) }
+        Self {
+            all: Quota::new(ALL, ALL),
+            read_only: Quota::new(READ_ONLY, OF_ONE),
+            proxy: Quota::new(2 * PROXY, PROXY),
+        }
     }
 
     /// Takes a slot for a user, or returns the refusal to send.
     pub(super) fn take(&self, uid: u32, right: Right) -> Result<ConnectionSlot, ApiError> {
         let slot = self.all.take(uid).ok_or_else(|| busy(ALL, "that is as many as the daemon allows"))?;
-        if right == Right::Proxy {
+        if matches!(right, Right::Proxy | Right::Mesh) {
             return Ok((
                 slot,
                 Some(self.proxy.take(uid).ok_or_else(|| busy(PROXY, "that is as many as the proxy may have"))?),

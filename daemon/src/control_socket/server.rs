@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_control::api::{
-    ApiError, CaptureRequest, Captured, Event, MAX_POD_WAIT, ProxyRequest, Request, Response, SiteRequest,
+    ApiError, CaptureRequest, Captured, Event, MAX_POD_WAIT, MeshProxyRequest, MeshRequest, ProxyRequest, Request,
+    Response, SiteRequest,
 };
 use overlay_control::codes::Code;
 use overlay_control::frame::{
@@ -209,7 +210,10 @@ async fn serve<B: Backend>(
         };
         let refusal = match right {
             Right::Proxy if matches!(request, Request::Proxy(_)) => None,
-            Right::Proxy => Some("the proxy's user may only watch its tables and report"),
+            Right::Mesh if matches!(request, Request::MeshProxy(_) | Request::Proxy(ProxyRequest::Lookup { .. })) => {
+                None
+            }
+            Right::Proxy | Right::Mesh => Some("the proxy's user may only watch its tables and report"),
             _ if request.is_change() && right < Right::Change => {
                 Some("this changes something, and members of overlay may only look")
             }
@@ -220,7 +224,13 @@ async fn serve<B: Backend>(
             continue;
         }
         // These wait all the time, so a take-over does not wait for them. Their callers connect again.
-        if matches!(request, Request::Proxy(ProxyRequest::Watch { .. }) | Request::Site(SiteRequest::Tap { .. })) {
+        if matches!(
+            request,
+            Request::Proxy(ProxyRequest::Watch { .. })
+                | Request::MeshProxy(MeshProxyRequest::Watch { .. })
+                | Request::Site(SiteRequest::Tap { .. })
+                | Request::Mesh(MeshRequest::Tap { .. })
+        ) {
             let answer = tokio::select! {
                 _ = halted(halt) => return Ok(()),
                 answer = backend.handle(caller, request) => answer,

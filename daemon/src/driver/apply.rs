@@ -108,7 +108,9 @@ impl Driver {
         }
         if let Some(snapshot) = out.snapshot.take() {
             let has_same_rules = path.shared.snapshot.load().tables.policy.shares_source_with(&snapshot.tables.policy);
+            let filter = (snapshot.tables.revision, snapshot.tables.policy.has_request_rules());
             path.apply(snapshot);
+            parts.mesh.filter.send_if_modified(|known| std::mem::replace(known, filter) != filter);
             if !has_same_rules {
                 parts.tell_fast_path_the_rules();
             }

@@ -33,6 +33,7 @@ impl Driver {
             }
             Change::Services(done) => self.reply_after(&[Step::Instances, Step::Catalogue], done, ()),
             Change::Edge(done) => self.reply_after(&[Step::Edge], done, ()),
+            Change::Turn(done) => self.reply_after(&[], done, ()),
             Change::ReadSites(members, done) => {
                 let (gossip, view) = (&self.gossip, self.parts.gossip_view.view.load());
                 let parts = members.into_iter().map(|host| (host, gossip.table_of::<Sites>(host))).collect();

@@ -9,7 +9,7 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::RouteAnnouncement;
 use overlay_wire::gossip::body::{
     FEATURE_BYPASS, FEATURE_CLOCK, FEATURE_COPIES, FEATURE_DOCUMENTS, FEATURE_EDGE, FEATURE_LABEL_REQUESTS,
-    FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_PODS, FEATURE_RELAYS, FEATURE_SHARING, FEATURE_TRACE,
+    FEATURE_MESH, FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_PODS, FEATURE_RELAYS, FEATURE_SHARING, FEATURE_TRACE,
     FEATURE_UNFINISHED_UDP, FEATURE_USES_RELAYS,
 };
 
@@ -70,6 +70,7 @@ pub(crate) fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[Soc
             | FEATURE_EDGE
             | FEATURE_DOCUMENTS
             | FEATURE_SHARING
+            | FEATURE_MESH
             | FEATURE_BYPASS
             | if config.relay.uses { FEATURE_USES_RELAYS } else { 0 }
             | if config.relay.serve { FEATURE_RELAYS } else { 0 }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_director::elections::Outcomes;
+use overlay_director::mesh::MeshFacts;
 use overlay_director::{Input, NodePolicies, ProxyFacts};
 use overlay_plumbing::Openings;
 use overlay_plumbing::lease::OwnLabels;
@@ -27,6 +28,7 @@ pub(super) struct Feeds {
     policies: Feed<NodePolicies>,
     registry: Feed<u64>,
     proxies: Feed<Arc<ProxyFacts>>,
+    mesh: Feed<Arc<MeshFacts>>,
 }
 
 impl Feeds {
@@ -43,6 +45,7 @@ impl Feeds {
             policies: Feed::new(parts.kubernetes.policies.subscribe()),
             registry: Feed::new(parts.service_state.registry.subscribe()),
             proxies: Feed::new(parts.sites.facts.subscribe()),
+            mesh: Feed::new(parts.mesh.facts.subscribe()),
         }
     }
 
@@ -58,6 +61,7 @@ impl Feeds {
             () = self.policies.changed() => {}
             () = self.registry.changed() => {}
             () = self.proxies.changed() => {}
+            () = self.mesh.changed() => {}
         }
     }
 
@@ -73,9 +77,13 @@ impl Feeds {
             Input::Registry
         });
         let inputs = [
+            residents.as_ref().map(|residents| {
+                Input::Containers(residents.values().map(|it| it.addresses.clone()).chain(linked(residents)).collect())
+            }),
             residents.map(|residents| Input::Linked(linked(&residents).collect())),
             registered,
             self.proxies.take().map(Input::Proxies),
+            self.mesh.take().map(Input::Mesh),
             self.elections.take().map(Input::Elections),
             self.openings.take().map(Input::Openings),
             self.names.take().map(Input::Names),

@@ -32,6 +32,7 @@ use crate::health::events::EventLog;
 use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::kubernetes::KubernetesState;
 use crate::membership::MembershipState;
+use crate::mesh::MeshState;
 use crate::sites::SiteState;
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
@@ -59,6 +60,7 @@ pub(crate) struct DriverParts {
     pub(crate) problem_board: Arc<ProblemBoard>,
     pub(crate) service_state: Arc<ServiceState>,
     pub(crate) settings: Arc<Settings>,
+    pub(crate) mesh: Arc<MeshState>,
     pub(crate) sites: Arc<SiteState>,
 }
 

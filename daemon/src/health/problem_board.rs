@@ -39,6 +39,8 @@ pub(crate) enum Reporter {
     Edge,
     /// Sites, and this host's proxy.
     Sites,
+    /// The mesh, and its proxy on this host.
+    Mesh,
     /// `overlay-kubernetes`, or its silence.
     KubernetesAgent,
     /// The Service ranges of Kubernetes.

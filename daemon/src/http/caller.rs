@@ -164,7 +164,7 @@ pub(super) fn is_by_file(request: &Request) -> bool {
 /// Checks that the client may make this request.
 pub(super) fn may_ask(request: &Request) -> Result<(), Refusal> {
     match request.extensions().get::<Arc<Client>>().map(|client| &**client) {
-        Some(Client::User(user)) if user.is_by_file && user.right() == Right::Proxy => {
+        Some(Client::User(user)) if user.is_by_file && matches!(user.right(), Right::Proxy | Right::Mesh) => {
             Err(Refusal::new(StatusCode::FORBIDDEN, "the proxy's user may only watch its tables and report"))
         }
         Some(Client::User(_)) if guest::is_read(request.method()) => Ok(()),

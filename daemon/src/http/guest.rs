@@ -156,6 +156,7 @@ mod tests {
             "/metrics",
             "/v1/agent/metrics",
             "/v1/overlay/flows",
+            "/v1/overlay/mesh",
             "/v1/overlay/status",
             "/v1/overlay/events",
             "/page.js",

@@ -11,7 +11,8 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use overlay_control::api::{
-    Event, FlowSelector, Request, Response as ControlResponse, ServiceRequest, ServiceResponse,
+    Event, FlowSelector, MeshRequest, Request, Response as ControlResponse, ServiceRequest, ServiceResponse,
+    WAIT_BOUNDS_MS,
 };
 use overlay_services::catalogue::Presence;
 use overlay_wire::service::{Definition, Registration};
@@ -41,6 +42,7 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
         .route("/v1/overlay/status", get(status))
         .route("/v1/overlay/nodes", get(nodes))
         .route("/v1/overlay/flows", get(flows))
+        .route("/v1/overlay/mesh", get(mesh))
         .route("/v1/overlay/events", get(events))
         .route("/v1/overlay/lb/{service}", get(explain))
         .route("/v1/overlay/checks", get(checks))
@@ -139,6 +141,15 @@ async fn flows(State(http): State<Arc<HttpState>>, pairs: Pairs) -> Answer {
     let limit = value(&pairs, "limit")?.unwrap_or(USUAL_FLOWS);
     match http.ask(Request::FlowList { selector, limit }).await? {
         ControlResponse::Flows { flows, more } => Ok(answer(StatusCode::OK, &json!({ "flows": flows, "more": more }))),
+        _ => Err(unexpected().into()),
+    }
+}
+
+async fn mesh(State(http): State<Arc<HttpState>>) -> Answer {
+    match http.ask(Request::Mesh(MeshRequest::Figures)).await? {
+        ControlResponse::MeshFigures(pairs) => {
+            Ok(answer(StatusCode::OK, &json!({ "pairs": pairs, "wait_bounds_ms": WAIT_BOUNDS_MS })))
+        }
         _ => Err(unexpected().into()),
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use overlay_services::kubernetes::Tables;
 use overlay_wire::HostId;
 use overlay_wire::kubernetes::policy::{ObjectLabels, Pod, Policy, PolicyTables, SelectableNode};
-use overlay_wire::kubernetes::{Cluster, EndpointSlice, Service, TableChanges};
+use overlay_wire::kubernetes::{Cluster, EndpointSlice, MeshRoutes, Service, TableChanges};
 use serde::{Deserialize, Serialize};
 
 use crate::storage::{StateDir, StateError};
@@ -49,6 +49,8 @@ struct Borrowed<'a> {
     cluster: &'a Cluster,
     services: BTreeMap<&'a str, &'a Service>,
     slices: BTreeMap<&'a str, &'a EndpointSlice>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    mesh: BTreeMap<&'a str, &'a MeshRoutes>,
     #[serde(skip_serializing_if = "Option::is_none")]
     policy: Option<BorrowedPolicy<'a>>,
 }
@@ -117,7 +119,8 @@ impl TableFile {
         let (services, slices) = (tables.all_services().collect(), tables.all_slices().collect());
         let policy = tables.policy().map(BorrowedPolicy::of);
         let is_policy_off = policy.is_none();
-        let tables = Borrowed { cluster: tables.cluster(), services, slices, policy };
+        let tables =
+            Borrowed { cluster: tables.cluster(), services, slices, mesh: tables.all_mesh_routes().collect(), policy };
         self.directory.replace_with(NAME, |file| {
             let mut writer = BufWriter::with_capacity(WRITE_BYTES, file);
             serde_json::to_writer(&mut writer, &Content { version: VERSION, host: self.host, is_policy_off, tables })?;
@@ -160,6 +163,7 @@ mod tests {
         tables.apply(TableChanges {
             services: [("a/b".to_owned(), Some(Service::default()))].into(),
             slices: [("a/b-1".to_owned(), Some(EndpointSlice::default()))].into(),
+            mesh: [("a/b".to_owned(), Some(MeshRoutes { ports: vec![Default::default()] }))].into(),
             ..Default::default()
         });
         file.save(&tables).unwrap();

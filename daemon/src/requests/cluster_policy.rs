@@ -17,7 +17,7 @@ use overlay_routing::policy::PastPolicy;
 use overlay_wire::HostId;
 use overlay_wire::membership::PolicyOutcome;
 use overlay_wire::membership::document::MAX_TRIAL_SECS;
-use overlay_wire::policy::{DefaultPolicy, PolicyFile, PolicyFileError, PolicySet};
+use overlay_wire::policy::{DefaultPolicy, PolicyFile, PolicyFileError, PolicySet, published_text, written_text};
 
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::membership::MembershipState;
@@ -94,7 +94,7 @@ impl ClusterPolicyRequests {
                 })?;
                 let mut notes = self.policy_requests.policy_warnings(&policy);
                 notes.extend(widened(self.policy_state.in_force(&self.settings).default).filter(|_| !has_default));
-                self.write_policy(notes, PolicyChange::Apply(text, confirm_s)).await
+                self.write_policy(notes, PolicyChange::Apply(published_text(&text), confirm_s)).await
             }
             PolicyRequest::Confirm => self.write_policy(Vec::new(), PolicyChange::Confirm).await,
             PolicyRequest::Rollback { revision, confirm_s } => {
@@ -107,7 +107,7 @@ impl ClusterPolicyRequests {
                 let state = self.policy_state.state.load();
                 Ok(Response::PolicyTexts(Box::new(PolicyTexts {
                     revision: state.tracker.newest().map_or(0, |newest| newest.revision),
-                    cluster: state.tracker.document().and_then(|document| document.rules.clone()),
+                    cluster: state.tracker.document().and_then(|document| document.rules.as_deref()).map(written_text),
                     local: self.settings.config.load().policy.as_ref().clone(),
                 })))
             }

@@ -27,6 +27,7 @@ use crate::edge::EdgeState;
 use crate::health::metrics::{HttpFigures, Metric, Page, Source};
 use crate::kubernetes::{FlowHistory, KubernetesState};
 use crate::membership::MembershipState;
+use crate::mesh::MeshState;
 use crate::requests::status::StatusReport;
 use crate::sites::SiteState;
 use crate::state::cluster_policy::ClusterPolicy;
@@ -45,6 +46,7 @@ const MAX_KUBERNETES_ENDPOINTS: usize = 20;
 pub(crate) struct MetricsPage {
     pub(super) edge: Arc<EdgeState>,
     pub(super) sites: Arc<SiteState>,
+    pub(super) mesh: Arc<MeshState>,
     pub(super) flow_history: Arc<FlowHistory>,
     pub(super) flow_saves: Arc<SaveFigures>,
     pub(super) gossip_view: Arc<GossipView>,
@@ -83,6 +85,7 @@ impl Source for MetricsPage {
         self.put_services(&mut page);
         self.put_edge(&mut page);
         super::proxy_metrics::put(&mut page, &self.sites);
+        super::proxy_metrics::put_mesh(&mut page, &self.mesh);
         self.put_gossip(&mut page);
         page.text().ok()
     }

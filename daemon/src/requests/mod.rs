@@ -23,6 +23,7 @@ mod kubernetes;
 mod label_lookup;
 mod limits;
 mod membership;
+mod mesh;
 mod metrics;
 mod networks;
 mod next_start;
@@ -45,7 +46,9 @@ mod wiring;
 
 use std::sync::Arc;
 
-use overlay_control::api::{CaptureRequest, DnsRequest, Event, MembershipRequest, Request, Response, SiteRequest};
+use overlay_control::api::{
+    CaptureRequest, DnsRequest, Event, MembershipRequest, MeshRequest, Request, Response, SiteRequest,
+};
 use overlay_control::{ApiError, Code};
 use overlay_wire::PeerIndex;
 use tokio::sync::broadcast;
@@ -66,6 +69,7 @@ use crate::requests::flows::FlowRequests;
 use crate::requests::kubernetes::KubernetesRequests;
 use crate::requests::limits::LimitRequests;
 use crate::requests::membership::MembershipRequests;
+use crate::requests::mesh::MeshRequests;
 use crate::requests::networks::NetworkRequests;
 use crate::requests::peers::PeerReport;
 use crate::requests::pings::PingRequests;
@@ -109,6 +113,7 @@ pub(crate) struct Api {
     pub(crate) route_requests: Arc<RouteRequests>,
     pub(crate) service_requests: Arc<ServiceRequests>,
     pub(crate) site_requests: Arc<SiteRequests>,
+    pub(crate) mesh_requests: Arc<MeshRequests>,
     pub(crate) status_report: Arc<StatusReport>,
     pub(crate) tracer: Arc<Tracer>,
     pub(crate) upgrades: Arc<Upgrades>,
@@ -120,7 +125,13 @@ impl Backend for Api {
     async fn handle(&self, caller: Caller, request: Request) -> Result<Response, ApiError> {
         // A proxy and a tap ask all the time, and change nothing.
         if request.is_change()
-            && !matches!(request, Request::Proxy(_) | Request::Site(SiteRequest::Tap { from: Some(_) }))
+            && !matches!(
+                request,
+                Request::Proxy(_)
+                    | Request::MeshProxy(_)
+                    | Request::Site(SiteRequest::Tap { from: Some(_) })
+                    | Request::Mesh(MeshRequest::Tap { from: Some(_) })
+            )
         {
             log_change(caller, &request);
             self.packet_path.offloader.take_over();
@@ -174,6 +185,8 @@ impl Backend for Api {
             Request::Edge(request) => self.edge_requests.handle(request).await,
             Request::Site(request) => self.site_requests.site(request).await,
             Request::Proxy(request) => self.site_requests.proxy(request).await,
+            Request::Mesh(request) => self.mesh_requests.mesh(request).await,
+            Request::MeshProxy(request) => Ok(self.mesh_requests.proxy(request).await),
             Request::Kubernetes(request) => self.kubernetes.handle(request).await,
             Request::Network(request) => self.network_requests.network(request).await,
             Request::Ipam(request) => self.endpoint_requests.ipam(request).await,

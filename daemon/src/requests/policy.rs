@@ -107,6 +107,7 @@ impl PolicyRequests {
             from_owner: owner(test.from),
             to_owner: owner(test.to),
             steps: steps.iter().map(|step| format!("{}: {}", step.stage, step.detail)).collect(),
+            checks: if verdict == Verdict::Allow { snapshot.tables.request_checks(&tuple) } else { Vec::new() },
         })
     }
 }

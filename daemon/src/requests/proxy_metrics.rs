@@ -1,11 +1,15 @@
-//! The metrics of this host's proxy.
+//! The metrics of this host's proxies: the one for sites, and the mesh's.
 
 use std::collections::BTreeMap;
 
-use overlay_control::api::WAIT_BOUNDS_MS;
+use overlay_control::api::{MeshFigure, MeshRun, SiteFigure, WAIT_BOUNDS_MS};
 
 use crate::health::metrics::{Metric, Page};
+use crate::mesh::MeshState;
 use crate::sites::SiteState;
+
+/// The classes of statuses.
+const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
 pub(super) fn put(page: &mut Page, state: &SiteState) {
     if state.tables.borrow().proxy.is_none() {
@@ -17,16 +21,10 @@ pub(super) fn put(page: &mut Page, state: &SiteState) {
     let mut reasons: BTreeMap<(&str, &str), u64> = BTreeMap::new();
     for figure in link.requests.figures.values() {
         let (site, service) = (&*plain(&figure.site), &*plain(&figure.service));
-        for (class, count) in ["1xx", "2xx", "3xx", "4xx", "5xx"].into_iter().zip(figure.statuses) {
+        for (class, count) in CLASSES.into_iter().zip(figure.statuses) {
             page.count(Metric::ProxyRequests, &[site, service, class], count);
         }
-        let bounds = WAIT_BOUNDS_MS.iter().map(|ms| *ms as f64 / 1e3).chain([f64::INFINITY]);
-        page.histogram(
-            Metric::ProxyWait,
-            &[site, service],
-            figure.wait_us as f64 / 1e6,
-            bounds.zip(figure.waits).collect(),
-        );
+        put_waits(page, Metric::ProxyWait, &[site, service], figure);
         page.count(Metric::ProxySent, &[site, service], figure.sent_bytes);
         figure
             .events
@@ -47,7 +45,66 @@ pub(super) fn put(page: &mut Page, state: &SiteState) {
     }
 }
 
+pub(super) fn put_mesh(page: &mut Page, state: &MeshState) {
+    let run = state.facts.borrow().run;
+    if run == MeshRun::Unneeded {
+        return;
+    }
+    // The proxy's reports wait for this lock.
+    let (connections, figures) = {
+        let link = state.link.lock();
+        (link.connections(), link.requests.figures.values().cloned().collect::<Vec<_>>())
+    };
+    page.count(Metric::MeshUp, &[], (run == MeshRun::Running).into());
+    page.count(Metric::MeshConnections, &[], connections.into());
+    figures.into_iter().for_each(|figure| put_pair(page, &figure.into()));
+}
+
+/// Pairs can be many, so a series begins with its first count.
+fn put_pair(page: &mut Page, MeshFigure { side, client, counts }: &MeshFigure) {
+    let (side, client, service) = (side.map_or("", |side| side.name()), &*plain(client), &*plain(&counts.service));
+    let statuses = CLASSES.into_iter().zip(counts.statuses).map(|(class, count)| (Metric::MeshRequests, class, count));
+    let words = [(Metric::MeshAnswers, &counts.reasons), (Metric::MeshEvents, &counts.events)];
+    let words = words
+        .into_iter()
+        .flat_map(|(metric, all)| all.iter().map(move |(word, count)| (metric, word.as_str(), *count)));
+    for (metric, word, count) in statuses.chain(words).filter(|(.., count)| *count > 0) {
+        page.count(metric, &[side, client, service, &plain(word)], count);
+    }
+    if counts.waits.iter().any(|count| *count > 0) {
+        put_waits(page, Metric::MeshWait, &[side, client, service], counts);
+    }
+}
+
+fn put_waits(page: &mut Page, metric: Metric, labels: &[&str], figure: &SiteFigure) {
+    let bounds = WAIT_BOUNDS_MS.iter().map(|ms| *ms as f64 / 1e3).chain([f64::INFINITY]);
+    page.histogram(metric, labels, figure.wait_us as f64 / 1e6, bounds.zip(figure.waits).collect());
+}
+
 /// A label's value without anything that could break the page.
 fn plain(text: &str) -> String {
-    text.replace(|c: char| !c.is_ascii_alphanumeric() && !"*._-:".contains(c), "?")
+    text.replace(|c: char| !c.is_ascii_alphanumeric() && !"*._-:/".contains(c), "?")
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_wire::mesh::Side;
+
+    use super::*;
+
+    #[test]
+    fn pair_has_only_the_series_that_have_counted_and_keeps_its_namespaces() {
+        let mut counts = SiteFigure { service: "shop/api".into(), statuses: [0, 7, 0, 0, 0], ..SiteFigure::default() };
+        counts.events.extend([("audited".into(), 2), ("retry".into(), 0)]);
+        let mut page = Page::default();
+        put_pair(&mut page, &MeshFigure { side: Some(Side::Server), client: "shop/\"web".into(), counts });
+        let text = page.text().unwrap();
+        let series: Vec<&str> = text.lines().filter(|line| line.starts_with("overlay_mesh")).collect();
+        let pair = r#"side="server",client="shop/?web",service="shop/api""#;
+        let wanted = [
+            format!(r#"overlay_mesh_requests_total{{{pair},status="2xx"}} 7"#),
+            format!(r#"overlay_mesh_events_total{{{pair},event="audited"}} 2"#),
+        ];
+        assert_eq!(series.iter().map(|line| line.trim_end_matches(".0")).collect::<Vec<_>>(), wanted);
+    }
 }

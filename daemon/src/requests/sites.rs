@@ -20,8 +20,8 @@ use crate::process::errors::ended;
 use crate::sites::SiteKeeper;
 
 /// How long a proxy's watch waits for new tables, and a tap for requests.
-const WATCH: Duration = Duration::from_secs(3);
-const TAP: Duration = Duration::from_millis(500);
+pub(super) const WATCH: Duration = Duration::from_secs(3);
+pub(super) const TAP: Duration = Duration::from_millis(500);
 const UNCHANGED: &str = "nothing was changed";
 
 #[derive(Debug)]

@@ -26,6 +26,7 @@ use crate::edge::EdgeState;
 use crate::health::problem_board::ProblemBoard;
 use crate::kubernetes::{KubernetesState, blanket_rule, pod_problems};
 use crate::membership::MembershipState;
+use crate::mesh::MeshState;
 use crate::process::clock::{EARLIEST_UNIX, unix_ms};
 use crate::process::upgrades::Upgrades;
 use crate::requests::cluster_policy::ClusterPolicyRequests;
@@ -49,6 +50,7 @@ pub(crate) struct StatusReport {
     pub(super) engines: Arc<super::engines::EngineRequests>,
     pub(super) edge: Arc<EdgeState>,
     pub(super) sites: Arc<SiteState>,
+    pub(super) mesh: Arc<MeshState>,
     pub(super) gossip_view: Arc<GossipView>,
     pub(super) host_facts: Arc<HostFacts>,
     pub(super) kubernetes: Arc<KubernetesState>,
@@ -221,6 +223,7 @@ impl StatusReport {
             health,
             edge: self.edge.report.load().addresses.clone(),
             sites: self.sites.plan.load().summary(),
+            mesh: self.mesh.summary(),
             ready: self.missing().is_empty(),
             daemon: self.version(),
             host: HostInfo {

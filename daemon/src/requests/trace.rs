@@ -4,6 +4,7 @@
 mod answer;
 mod edge;
 mod gates;
+mod mesh;
 mod service;
 
 use std::net::IpAddr;
@@ -108,13 +109,25 @@ impl Tracer {
             label_lookup::fetch_pods(&self.director, &self.packet_path, &addresses),
         );
         let filter = backend.and_then(|backend| self.service_filter(&packet, backend));
-        let (steps, missing) = match (self.arrival(&packet), lead) {
+        let (arrival, mut last) = (self.arrival(&packet), packet);
+        let entrance = self.mesh_step(&packet).filter(|_| arrival.is_none());
+        let (mut steps, mut missing) = match (arrival, lead) {
+            _ if entrance.as_ref().is_some_and(|step| step.outcome != TraceOutcome::Pass) => (Vec::new(), None),
+            // The rules of a service without instances may lead to others.
+            (None, Some((_, None))) if entrance.is_some() => {
+                (Vec::new(), Some("the rest depends on the request; give `overlayctl trace` its URL".to_owned()))
+            }
             (Some(edge::Arrival { steps, led: None, missing }), _) => (steps, missing),
             (Some(edge::Arrival { steps, led: Some(led), .. }), _) => {
                 let (rest, missing) = self.both_parts(&led, &leases).await?;
+                last = led;
                 ([steps, rest].concat(), missing)
             }
-            (None, None) => self.both_parts(&packet, &leases).await?,
+            (None, None) => {
+                let (mut steps, missing) = self.both_parts(&packet, &leases).await?;
+                self.stop_neighbour(&packet, &mut steps);
+                (steps, missing)
+            }
             (None, Some((step, None))) => (vec![step], None),
             // Hairpin: the backend is the sender, and the packet path masks the source.
             (None, Some((step, Some(backend)))) if backend.ip() == from => (vec![step], None),
@@ -126,17 +139,36 @@ impl Tracer {
                 let led = gossip::TracedPacket { src, dst: backend.ip(), dst_port: backend.port(), ..packet };
                 let (mut steps, missing) = self.both_parts(&led, &leases).await?;
                 steps.insert(0, step);
+                last = led;
                 (steps, missing)
             }
         };
+        steps.splice(..0, entrance);
+        let checks = self.checks(&last, &steps).await.unwrap_or_else(|why| {
+            missing = Some(why);
+            Vec::new()
+        });
         let outcome = steps.last().map_or(TraceOutcome::Pass, |step| step.outcome);
         let sent = if request.send { self.send_traced(&packet) } else { None };
         let packet = format!("{tuple}, {size} bytes");
         let (source_port, port) = (src_port, dst_port);
         let mut names = self.directory().index().names(&tuple);
         names.destination_pod = backend.map_or(names.destination_pod, |backend| self.directory().pod_at(backend.ip()));
-        let trace =
-            Trace { packet, from, to, protocol, source_port, port, steps, outcome, missing, sent, filter, names };
+        let trace = Trace {
+            packet,
+            from,
+            to,
+            protocol,
+            source_port,
+            port,
+            steps,
+            outcome,
+            missing,
+            sent,
+            filter,
+            checks,
+            names,
+        };
         Ok(Response::Trace(Box::new(trace)))
     }
 
@@ -328,6 +360,9 @@ impl Tracer {
             if is_path && passes && part == Part::Source {
                 goes_to = self.route_steps(src, dst, tables, &mut path, &step);
             }
+        }
+        if path.last().is_some_and(|step| step.outcome == TraceOutcome::Pass) {
+            path.extend(self.requests_step(&tuple, tables));
         }
         if path.last().is_some_and(|step| step.outcome == TraceOutcome::Pass) {
             path.push(match goes_to {
@@ -585,6 +620,9 @@ impl Tracer {
             _ => None,
         };
         let Some(part) = part else { return gossip::TraceAnswer::default() };
+        if mesh::PAGES.contains(&packet.size) {
+            return mesh::page(&self.own_checks(packet), packet.size);
+        }
         let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.unwrap_or_default();
         let ends = [packet.src, packet.dst];
         // An answer that says "unknown" is better than none.

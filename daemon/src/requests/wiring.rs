@@ -16,6 +16,7 @@ use crate::health::metrics::HttpFigures;
 use crate::health::problem_board::ProblemBoard;
 use crate::kubernetes::{FlowHistory, HistoryKeeper, KubernetesState};
 use crate::membership::MembershipState;
+use crate::mesh::{MeshKeeper, MeshState};
 use crate::process::upgrades::Upgrades;
 use crate::requests::ask::Prober;
 use crate::requests::capture::CaptureRequests;
@@ -31,6 +32,7 @@ use crate::requests::in_force::InForce;
 use crate::requests::kubernetes::KubernetesRequests;
 use crate::requests::limits::LimitRequests;
 use crate::requests::membership::MembershipRequests;
+use crate::requests::mesh::MeshRequests;
 use crate::requests::networks::NetworkRequests;
 use crate::requests::peers::PeerReport;
 use crate::requests::pings::PingRequests;
@@ -69,6 +71,7 @@ pub(crate) struct Parts {
     pub(crate) flow_history: Arc<FlowHistory>,
     pub(crate) edge: Arc<EdgeState>,
     pub(crate) sites: Arc<SiteState>,
+    pub(crate) mesh: Arc<MeshState>,
     pub(crate) limits: Arc<Limits>,
     pub(crate) http_figures: Arc<HttpFigures>,
     pub(crate) flow_saves: Arc<SaveFigures>,
@@ -108,6 +111,7 @@ impl Api {
             service_state,
             settings,
             sites,
+            mesh,
             upgrades,
         } = parts;
         let layer_editor = handler! { LayerEditor: director, settings };
@@ -153,6 +157,10 @@ impl Api {
             director, events, gossip_view, host_facts, plumbing, problem_board, service_state, settings, sites;
             waiting: Default::default()
         };
+        let mesh_keeper = handler! { MeshKeeper:
+            director, events, gossip_view, kubernetes, mesh, packet_path, plumbing, problem_board, service_state, settings, sites
+        };
+        let mesh_requests = handler! { MeshRequests: mesh_keeper };
         let site_requests = handler! { SiteRequests:
             edge_requests, prober, keeper; defining: tokio::sync::Mutex::new(()),
             lookups: Arc::new(tokio::sync::Semaphore::new(8))
@@ -163,7 +171,7 @@ impl Api {
         };
         let status_report = handler! { StatusReport:
             edge, gossip_view, host_facts, kubernetes, member_state, name_state, packet_path, peer_table, plumbing,
-            problem_board, settings, sites, cluster_requests, member_requests, peer_report, upgrades;
+            problem_board, settings, sites, mesh, cluster_requests, member_requests, peer_report, upgrades;
             engines: Arc::clone(&engine_requests), was_ready: Default::default()
         };
         let examiner = handler! { Examiner:
@@ -172,7 +180,7 @@ impl Api {
         };
         let metrics_page = handler! { MetricsPage:
             edge, kubernetes, flow_history, flow_saves, gossip_view, host_facts, http_figures, member_state, name_state,
-            packet_path, peer_table, plumbing, policy_state, service_state, settings, sites, status_report
+            packet_path, peer_table, plumbing, policy_state, service_state, settings, sites, mesh, status_report
         };
         Self {
             events: events.clone(),
@@ -213,6 +221,7 @@ impl Api {
             route_requests,
             service_requests,
             site_requests,
+            mesh_requests,
             status_report,
             tracer,
             upgrades: upgrades.clone(),

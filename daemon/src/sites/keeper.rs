@@ -34,11 +34,11 @@ use crate::state::host_facts::HostFacts;
 use crate::state::settings::Settings;
 
 /// How often that file is written while no proxy runs.
-const ASK_EVERY: Duration = Duration::from_secs(5);
+pub(crate) const ASK_EVERY: Duration = Duration::from_secs(5);
 /// How long a proxy may take to start.
-const START_TIME: Duration = Duration::from_secs(10);
+pub(crate) const START_TIME: Duration = Duration::from_secs(10);
 /// The longest pause after a turn. The pause is as long as the turn was, so members cannot keep a processor busy.
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) struct SiteKeeper {
@@ -199,6 +199,11 @@ impl SiteKeeper {
         }
         if inputs.has_heard_members {
             self.offer(tables);
+            self.sites.mesh.send_if_modified(|known| {
+                let is_new = known.as_deref() != Some(&plan.mesh);
+                *known = known.take().filter(|_| !is_new).or_else(|| Some(Arc::new(plan.mesh.clone())));
+                is_new
+            });
             self.sites.link.lock().requests.figures.retain(|(site, _), _| site.is_empty() || plan.has_site(site));
         }
         let Plan { list, problems, .. } = &plan;
@@ -335,6 +340,6 @@ impl SiteKeeper {
 }
 
 /// A revision that no earlier run of the daemon has used.
-fn next_revision(last: u64) -> u64 {
+pub(crate) fn next_revision(last: u64) -> u64 {
     unix_ms().saturating_mul(1000).max(last + 1)
 }

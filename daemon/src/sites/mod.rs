@@ -4,5 +4,5 @@ mod keeper;
 mod link;
 mod state;
 
-pub(crate) use keeper::SiteKeeper;
+pub(crate) use keeper::{ASK_EVERY, MAX_PAUSE, START_TIME, SiteKeeper, next_revision};
 pub(crate) use state::SiteState;

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use arc_swap::ArcSwap;
 use overlay_control::api::{ProxyState, ProxyTables};
 use overlay_director::ProxyFacts;
-use overlay_director::sites::{Holders, Plan, Planner, SiteBook};
+use overlay_director::sites::{Holders, MeshDefinitions, Plan, Planner, SiteBook};
 use overlay_services::book::Saved;
 use overlay_wire::HostId;
 use overlay_wire::gossip::sites::{EntryKey, Version};
@@ -32,6 +32,8 @@ pub(crate) struct SiteState {
     pub(crate) facts: watch::Sender<Arc<ProxyFacts>>,
     /// The proxy's tables. Their revision is 0 until this host has heard from the members.
     pub(crate) tables: watch::Sender<Arc<ProxyTables>>,
+    /// The definitions of the mesh; `None` until then.
+    pub(crate) mesh: watch::Sender<Option<Arc<MeshDefinitions>>>,
     pub(crate) link: Mutex<ProxyLink>,
     /// Notified when requests for a tap have arrived.
     pub(crate) lines: Notify,
@@ -86,6 +88,7 @@ impl SiteState {
             plan: ArcSwap::default(),
             facts: watch::Sender::new(Arc::new(beside.facts.clone())),
             tables: watch::Sender::default(),
+            mesh: watch::Sender::default(),
             link: Mutex::new(ProxyLink::new(beside.proxy.clone())),
             lines: Notify::new(),
             stale: Mutex::default(),

@@ -48,6 +48,7 @@ use crate::edge::EdgeState;
 use crate::health::events::EventLog;
 use crate::kubernetes::{KubernetesState, LearnedFile, Restored, TableFile};
 use crate::membership::{IssuerTask, SavedMembership, Work};
+use crate::mesh::MeshState;
 use crate::process::clock::unix_ms;
 use crate::process::errors::{internal, key_remedy, plumbing_error};
 use crate::requests::{Api, Parts};
@@ -206,6 +207,7 @@ pub(super) async fn assemble_member(
         registry: open_registry(process, &config, &events, start)?,
         changes: change,
         limits,
+        mesh: MeshState::open(process.store.directory()).map_err(|error| error.to_api())?,
         sites: SiteState::open(process.store.directory()).map_err(|error| error.to_api())?,
         edge: EdgeState::open(process.store.directory()).map_err(|error| error.to_api())?,
         events,
@@ -524,6 +526,7 @@ fn driver(
         service_state: parts.service_state.clone(),
         settings: parts.settings.clone(),
         sites: parts.sites.clone(),
+        mesh: parts.mesh.clone(),
     };
     let tracer = Arc::clone(&api.tracer);
     let traces = Traces::new(Box::new(move |host, packet| {

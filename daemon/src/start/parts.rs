@@ -24,6 +24,7 @@ use crate::edge::EdgeState;
 use crate::health::events::EventLog;
 use crate::kubernetes::KubernetesState;
 use crate::membership::{MembershipState, Work};
+use crate::mesh::MeshState;
 use crate::process::clock::unix_now;
 use crate::requests::Parts;
 use crate::sites::SiteState;
@@ -51,6 +52,7 @@ pub(super) struct Ingredients {
     pub(super) limits: Limits,
     pub(super) edge: EdgeState,
     pub(super) sites: SiteState,
+    pub(super) mesh: MeshState,
     pub(super) events: EventLog,
     pub(super) plumbing: PlumbingHandle,
     pub(super) kubernetes: KubernetesState,
@@ -74,6 +76,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
         limits,
         edge,
         sites,
+        mesh,
         events,
         plumbing,
         kubernetes,
@@ -135,6 +138,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
         limits: Arc::new(limits),
         edge: Arc::new(edge),
         sites: Arc::new(sites),
+        mesh: Arc::new(mesh),
         http_figures: Arc::default(),
         flow_saves: Arc::default(),
         flow_history: Arc::default(),

@@ -225,10 +225,9 @@ mod tests {
             let endpoints = pods.into_iter().map(endpoint).collect();
             let slice = EndpointSlice { service: "shop/web".to_owned(), ports: ports.to_vec(), endpoints };
             let changed = self.tables.apply(TableChanges {
-                cluster: None,
                 services: [("shop/web".to_owned(), Some(service))].into(),
                 slices: [("shop/web-a".to_owned(), Some(slice))].into(),
-                policy: None,
+                ..TableChanges::default()
             });
             self.frontends.update(
                 &self.tables,
@@ -289,7 +288,7 @@ mod tests {
             cluster: Some(Cluster { service_ranges: vec![prefix("10.96.0.0/12")], ..Cluster::default() }),
             services: [("shop/web".to_owned(), Some(service))].into(),
             slices: [("shop/web-a".to_owned(), Some(slice))].into(),
-            policy: None,
+            ..TableChanges::default()
         });
         let (pods, pool) = (&[prefix("10.42.1.0/24")], &[prefix("10.42.0.0/16")]);
         let down = [prefix("10.42.3.0/24")].into_iter().collect();

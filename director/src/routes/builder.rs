@@ -67,6 +67,7 @@ pub(super) fn build(turn: &mut Turn<'_>, members: &[MemberInput<'_>], kubernetes
     let validated_sources = members.iter().filter_map(|member| member.view.validated_source);
     let mut builder = Builder {
         facts,
+        tickets: turn.inputs.mesh.ranges().collect(),
         host,
         out: turn.out,
         config,
@@ -116,6 +117,8 @@ fn sending_where_untested(peer_table: &PeerTable, members: &[MemberInput<'_>]) -
 
 struct Builder<'a> {
     facts: &'a Facts,
+    /// The ranges of the mesh's tickets, which are this host's.
+    tickets: Vec<overlay_wire::Prefix>,
     host: &'a dyn Host,
     out: &'a mut Outputs,
     config: &'a Config,
@@ -343,6 +346,10 @@ impl Builder<'_> {
             let of_flannel: ProtectedNetworks = unmoved.iter().copied().collect();
             routes.retain(|(prefix, _)| !of_flannel.covers(prefix));
             routes.extend(of_flannel.all().iter().map(|prefix| (*prefix, Route::Local)));
+        }
+        for tickets in &self.tickets {
+            routes.retain(|(prefix, _)| !tickets.covers(prefix));
+            routes.push((*tickets, Route::Local));
         }
         let owners = Fib::build(routes);
         // A member's host address counts only if the member owns it.

@@ -71,14 +71,15 @@ impl Routes {
         let (kind, catalogue) = (HostKind::in_gossip(gossip), &services.watched.catalogue);
         let known = Known { rib: &rib, networks: &networks, identities: &identities, services: catalogue, kind };
         let Openings { published, protected, addresses } = turn.inputs.openings.clone();
-        let names = Names::new(config, known).without(&protected, config);
+        let names =
+            Names::new(config, known).without(&protected, config).with_containers(policy, &turn.inputs.containers);
         let served = Served::new(services.served.clone(), policy, &names);
         self.host_policy = host_policy_of(config, policy, &names, &served);
         let node = (kind == HostKind::Node).then(|| Node { pods: config.node.prefixes.clone(), addresses });
         let before = &self.snapshot.tables.policy;
         let filter = before.recompile(policy, &names).with_published(published).with_served(served);
         snapshot.tables.policy = filter.with_node(node).with_networks(&networks).with_hosts(hosts);
-        snapshot.tables.proxies.clone_from(&turn.inputs.proxies.addresses);
+        snapshot.tables.proxies = [&turn.inputs.proxies.addresses[..], &turn.inputs.mesh.proxies].concat();
         // A peer's default route must not lead to that peer's metadata service.
         let link_local = config.plumbing.link_local.iter().copied().map(overlay_wire::Prefix::host);
         let kept = protected.all().iter().copied().chain(link_local);

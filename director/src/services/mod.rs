@@ -39,6 +39,8 @@ pub(crate) struct Services {
     pub(crate) watched: Watched,
     /// The ports at which programs of the host itself serve instances.
     pub(crate) served: BTreeSet<SocketAddr>,
+    /// The blocks of this host whose containers are neighbours on a bridge.
+    pub(crate) bridged: Vec<Prefix>,
     tables: TableBuilder,
     /// The table of the overlay's own services, without those of Kubernetes.
     pub(crate) table: ServiceTable,
@@ -141,8 +143,8 @@ impl Services {
         });
         let [before, after] =
             [&self.table, &table].map(|table| (table.revision, table.has_heard_members, table.ranges()));
-        turn.agenda.mark_if(before != after, Step::ServiceTable);
-        self.table = table;
+        turn.agenda.mark_if(before != after || bridged != self.bridged, Step::ServiceTable);
+        (self.table, self.bridged) = (table, bridged);
     }
 
     pub(crate) fn save(&self, host: &dyn Host, now: Instant) -> SavedServices {

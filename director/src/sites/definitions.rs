@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use overlay_routes::mesh::{self, ServiceRules};
 use overlay_routes::names::Names;
 use overlay_routes::site::{self, Settings};
 use overlay_routes::values::Target;
@@ -26,8 +27,34 @@ impl Outline {
     }
 }
 
+/// The parts of a service's rules that concern the daemon.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ServiceOutline {
+    text: String,
+    pub(crate) site_text: String,
+    pub(crate) ports: Vec<u16>,
+    pub(crate) targets: BTreeSet<Target>,
+}
+
+impl ServiceOutline {
+    pub(crate) fn parse(name: &str, text: &str) -> Result<Self, Invalid> {
+        let ServiceRules { ports, text: site_text, site } = ServiceRules::parse(name, text)?;
+        Ok(Self { text: text.to_owned(), site_text, ports, targets: site.targets() })
+    }
+}
+
+/// The definitions of the mesh.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MeshDefinitions {
+    /// The rules of services.
+    pub services: BTreeMap<String, Arc<ServiceOutline>>,
+    /// The settings of the proxies.
+    pub settings: Option<String>,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Definitions {
+    pub(super) mesh: MeshDefinitions,
     pub(super) sites: BTreeMap<String, Arc<Outline>>,
     /// Each has the delegation's own text, and the settings of a site claimed under it.
     pub(super) delegations: BTreeMap<String, Arc<Outline>>,
@@ -62,6 +89,15 @@ impl Definitions {
                         let outline = Outline::parse("claimed", &site::claimed(text, "claimant", None)?)?;
                         Ok(Outline { text: text.to_owned(), ..outline })
                     })
+                }
+                (Subject::Service, _) => {
+                    let (maps, parse) =
+                        ((&mut before.mesh.services, &mut self.mesh.services), || ServiceOutline::parse(name, text));
+                    carry(maps, name, |known| known.text == text, parse)
+                }
+                (Subject::Mesh, _) => {
+                    self.mesh.settings = before.mesh.settings.take();
+                    mesh::settings(text).map(|_| self.mesh.settings = Some(text.to_owned()))
                 }
                 (Subject::Proxy | Subject::Presence, _) => {
                     let parse = || Ok((text.to_owned(), ProxyDefinition::parse(text)?));

@@ -27,8 +27,10 @@ use overlay_wire::gossip::sites::{EntryKey, Version};
 pub use self::change::{Decision, Verdict, Writing};
 pub use self::claims::{Holders, has_claims};
 use self::definitions::Definitions;
+pub use self::definitions::{MeshDefinitions, ServiceOutline};
 use self::exchange::Exchange;
 pub use self::plan::Plan;
+pub(crate) use self::pools::instances_of;
 use crate::View;
 
 /// The definitions of sites, proxies and delegations.
@@ -97,6 +99,7 @@ impl Planner {
         let mut plan = Plan::new((&mut self.definitions, &mut self.ways), &proxies, claims, here);
         let own = proxies.iter().flat_map(|proxy| &proxy.hosts).find(|host| host.name == here.config.node.name);
         let presence = own.map(|own| exchange::Presence { holders: self.holders.contested(), ..own.presence.clone() });
+        plan.mesh = self.definitions.mesh.clone();
         plan.published = exchange::published(book, presence.as_ref(), here);
         let due =
             [self.definitions.due_ms, self.holders.due_ms(), self.ways.due_ms(), self.exchange.due_ms(here.now_ms)];

@@ -16,7 +16,7 @@ use overlay_wire::gossip::sites::Parts;
 
 use super::Surroundings;
 use super::claims::Claims;
-use super::definitions::{Definitions, Outline, carry};
+use super::definitions::{Definitions, MeshDefinitions, Outline, carry};
 use super::pools::{Pool, Scope};
 use super::proxies::Proxy;
 use super::ways::{self, MAX_RULES, Ways};
@@ -34,6 +34,8 @@ pub struct Plan {
     pub tables: ProxyTables,
     /// The facts for the director.
     pub facts: ProxyFacts,
+    /// The definitions of the mesh, which is planned apart.
+    pub mesh: MeshDefinitions,
     /// The problems that concern this host.
     pub problems: Vec<Problem>,
     /// This host's document.

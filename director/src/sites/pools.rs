@@ -88,6 +88,13 @@ impl Pool {
     }
 }
 
+/// The instances of a service on all hosts, and the reason if none gets requests.
+pub(crate) fn instances_of(catalogue: &Catalogue, target: &Target) -> (Vec<PoolInstance>, Option<String>) {
+    let scope = Scope { hosts: &[overlay_routes::site::ALL_HOSTS.to_owned()], definers: &BTreeSet::new(), claim: None };
+    let Pool { instances, fault, .. } = Pool::new(catalogue, target, scope);
+    (instances, fault)
+}
+
 /// The port of an instance. Without a wish it is the service's port `http`, or else 80, or else its first.
 fn port_of(service: &Service, wanted: Option<&str>, member: &Member) -> Option<u16> {
     // Such a service lists only the lowest ports of all members' instances, which an untrusted one could fill.

@@ -13,7 +13,7 @@ use overlay_wire::service::Span;
 
 use crate::reply::{Answer, Source, own, own_with, with_reason};
 use crate::tables::Backend;
-use crate::upstream::{Call, Content, Ends, Trail};
+use crate::upstream::{Behalf, Call, Content, Ends, Trail};
 
 /// The settings of the question.
 static RULE: LazyLock<Rule> = LazyLock::new(|| Rule { timeout: Some(Span::from_secs(10)), ..Rule::default() });
@@ -34,7 +34,7 @@ pub(crate) async fn ask(
     (auth, backend): (&ForwardAuth, &Backend),
     request: &Parts,
     about: HeaderMap,
-    ends: Ends,
+    (ends, behalf): (Ends, Option<&Behalf>),
 ) -> Result<Permission, Box<Answer>> {
     let (mut head, ()) = Request::new(()).into_parts();
     (head.uri, head.headers) = (auth.path.0.clone(), request.headers.clone());
@@ -59,8 +59,17 @@ pub(crate) async fn ask(
         head.headers.insert(header::HOST, host.clone());
     }
     let (pool, transport, content) = (&backend.pool, &backend.transport, &Content::NONE);
-    let call =
-        Call { pool, transport, rule: &RULE, head: &head, content, ends, is_websocket: false, started: Instant::now() };
+    let call = Call {
+        pool,
+        transport,
+        rule: &RULE,
+        head: &head,
+        content,
+        ends,
+        behalf,
+        is_websocket: false,
+        started: Instant::now(),
+    };
     let answer = call.exchange(&mut Trail::default()).await.ok().filter(|answer| !answer.status().is_server_error());
     let answer = answer.ok_or_else(|| own(Reason::AuthUnavailable))?;
     if let Some(place) = auth.sign_in.as_ref().filter(|_| answer.status() == StatusCode::UNAUTHORIZED) {

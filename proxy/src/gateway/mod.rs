@@ -53,7 +53,7 @@ pub(crate) async fn run(
 }
 
 /// Accepts the kubelet's connections, once the first routes are in force.
-async fn answer_probes(shared: &Shared) -> Result<()> {
+pub(crate) async fn answer_probes(shared: &Shared) -> Result<()> {
     shared.reach(Stage::Serving).await;
     let listener = crate::serve::listen(SocketAddr::from((Ipv6Addr::UNSPECIFIED, READY_PORT)))?;
     listener.set_nonblocking(true)?;

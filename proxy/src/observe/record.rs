@@ -26,7 +26,7 @@ pub(crate) struct Record {
 
 impl Record {
     pub(crate) fn new(observers: &'static Observers, started: Instant, wanted: Wanted) -> Self {
-        let details = (wanted.is_logged || wanted.is_tapped || wanted.span.is_some()).then(|| {
+        let details = (wanted.is_logged || wanted.is_tapped || wanted.is_audited || wanted.span.is_some()).then(|| {
             let (at, trace_id) = (Some(Timestamp::from_unix_ms(unix_ms())), wanted.span.map(|ids| ids.trace_id()));
             Box::new((RequestLine { at, trace_id, ..RequestLine::default() }, wanted))
         });
@@ -38,6 +38,11 @@ impl Record {
         if let Some(details) = &mut self.details {
             add(&mut details.0);
         }
+    }
+
+    /// Has it written to the access log, even if that is off.
+    pub(crate) fn log(&mut self) {
+        self.details.iter_mut().for_each(|details| details.1.is_logged = true);
     }
 
     pub(crate) fn count_under(&mut self, series: &Arc<Series>) {

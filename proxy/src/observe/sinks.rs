@@ -22,6 +22,8 @@ const MAX_TAP_LINES: usize = 200;
 pub(crate) struct Wanted {
     pub(crate) is_logged: bool,
     pub(crate) is_tapped: bool,
+    /// Whether a rule on audit may ask for it to be logged.
+    pub(crate) is_audited: bool,
     pub(crate) span: Option<SpanIds>,
 }
 

@@ -101,7 +101,7 @@ fn text(key: &str, value: &str) -> Value {
     json!({ "key": key, "value": { "stringValue": value } })
 }
 
-/// A server span with the attributes of OpenTelemetry's conventions for HTTP.
+/// A server span, or on the client's side of the mesh a client span, with the attributes of OpenTelemetry's conventions for HTTP.
 fn span(ids: SpanIds, line: &RequestLine) -> Value {
     let client = line.client.map(|client| client.to_string());
     let texts = [
@@ -112,6 +112,7 @@ fn span(ids: SpanIds, line: &RequestLine) -> Value {
         ("client.address", client.as_ref()),
         ("user_agent.original", Some(&line.user_agent)),
         ("error.type", line.reason.as_ref().filter(|_| line.status >= 500)),
+        ("overlay.client", line.client_name.as_ref()),
         ("overlay.rule", line.rule.as_ref()),
         ("overlay.service", line.service.as_ref()),
         ("overlay.instance", line.instance.as_ref()),
@@ -124,7 +125,7 @@ fn span(ids: SpanIds, line: &RequestLine) -> Value {
         "spanId": format!("{:016x}", ids.own),
         "parentSpanId": ids.parent.map(|parent| format!("{parent:016x}")).unwrap_or_default(),
         "name": format!("{} {}", line.method, line.site.as_deref().unwrap_or_default()).trim_end(),
-        "kind": 2,
+        "kind": if line.side == Some(overlay_wire::mesh::Side::Client) { 3 } else { 2 },
         "startTimeUnixNano": start_ns.to_string(),
         "endTimeUnixNano": (start_ns + u128::from(line.duration_us) * 1000).to_string(),
         "attributes": attributes,

@@ -13,24 +13,25 @@ use rustix::thread::{self, CapabilitySet, CapabilitySets, LinkNameSpaceType};
 
 pub(super) fn enter(namespace: &str) -> Result<()> {
     let path = Path::new("/run/netns").join(namespace);
-    let file = File::open(&path)
-        .with_context(|| format!("cannot open {}; run `overlayctl proxy attach` first", path.display()))?;
+    let file = File::open(&path).with_context(|| {
+        format!("cannot open {}; run `overlayctl proxy attach` or `overlayctl mesh attach` first", path.display())
+    })?;
     thread::move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))
         .context("entering the namespace needs root")
 }
 
 /// Becomes a user who owns the state directory, and who is in the group of the daemon's socket.
-pub(super) fn become_user(name: &str, state: &Path, socket: &Path) -> Result<()> {
+pub(super) fn become_user(name: &str, state: Option<&Path>, socket: &Path) -> Result<()> {
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let ids = users.lines().find_map(|line| match line.split(':').collect::<Vec<_>>()[..] {
         [user, _, uid, gid, ..] if user == name => Some((uid.parse().ok()?, gid.parse().ok()?)),
         _ => None,
     });
     let (uid, gid) = ids.with_context(|| format!("there is no user {name}; add one with `useradd --system {name}`"))?;
-    let prepare = || {
+    let prepare = |state: &Path| {
         DirBuilder::new().recursive(true).mode(0o700).create(state).and_then(|()| chown(state, Some(uid), Some(gid)))
     };
-    prepare().with_context(|| format!("cannot prepare {}", state.display()))?;
+    state.map(|state| prepare(state).with_context(|| format!("cannot prepare {}", state.display()))).transpose()?;
     // Root's group would open more than the socket.
     let groups: Vec<Gid> =
         fs::metadata(socket).iter().map(|file| file.gid()).filter(|gid| *gid != 0).map(Gid::from_raw).collect();

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use overlay_control::ProblemCode;
+use overlay_control::api::{MESH_NAME, PROXY_NAME, call};
 use rustix::process::Pid;
 use sd_notify::NotifyState;
 use tokio::net::TcpListener;
@@ -28,6 +29,7 @@ use crate::board::problem;
 use crate::certificates::{Keeper, Parts};
 use crate::gateway::{self, Controller};
 use crate::link::{self, Origin};
+use crate::mesh::{self, Unneeded};
 use crate::observe::{Exporter, Observers};
 use crate::serve;
 use crate::shared::{Shared, Stage};
@@ -36,12 +38,14 @@ use crate::vault::Vault;
 
 /// How long connections may go on after a stop, and after an upgrade.
 const DRAIN: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(300));
+/// How long a pod that is being deleted still accepts connections.
+const LAST_CONNECTIONS: Duration = Duration::from_secs(2);
 /// How long an upgrade waits for the orders under way.
 const ORDERS_FINISH: Duration = Duration::from_secs(30);
 /// The most threads that carry requests, unless more are asked for.
 const MAX_THREADS: usize = 8;
 
-/// Serves the sites of the overlay network. systemd starts it on the hosts that `overlayctl proxy add` names.
+/// Serves the sites of the overlay network, or carries the requests between its services. systemd starts it where it is needed.
 ///
 /// SIGHUP starts the installed program as a successor, without losing a request. SIGTERM finishes the requests under way.
 #[derive(Debug, Parser)]
@@ -50,6 +54,12 @@ struct Options {
     /// The control socket of the daemon.
     #[arg(long, value_name = "PATH", env = "OVERLAY_SOCKET", default_value = overlay_config::defaults::SOCKET)]
     socket: PathBuf,
+    /// Carry the requests between services, instead of serving sites. The default namespace and user are then overlay-mesh.
+    #[arg(long, conflicts_with = "controller")]
+    mesh: bool,
+    /// In a pod of the mesh's DaemonSet: stay in its namespace, and wait while the node needs no proxy.
+    #[arg(long, requires = "mesh", hide = true)]
+    in_pod: bool,
     /// The directory for keys and tables.
     #[arg(long, value_name = "DIRECTORY", default_value = "/var/lib/overlay-proxy")]
     state: PathBuf,
@@ -69,10 +79,10 @@ struct Options {
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "[::]:443")]
     https: SocketAddr,
     /// Without systemd: the network namespace that `overlayctl proxy attach` has prepared.
-    #[arg(long, value_name = "NAME", default_value = overlay_control::api::PROXY_NAME)]
+    #[arg(long, value_name = "NAME", default_value = PROXY_NAME, default_value_if("mesh", "true", MESH_NAME))]
     netns: String,
     /// Without systemd: the user to become.
-    #[arg(long, value_name = "NAME", default_value = overlay_control::api::PROXY_NAME)]
+    #[arg(long, value_name = "NAME", default_value = PROXY_NAME, default_value_if("mesh", "true", MESH_NAME))]
     user: String,
     /// In a pod of a Kubernetes Gateway: the controller that has its routes.
     #[arg(long, value_name = "ADDRESS:PORT", requires = "controller_certificate", hide = true)]
@@ -119,13 +129,19 @@ fn run(options: &Options, version: &str) -> Result<()> {
     // After an upgrade of the package, the link names a deleted file.
     let program = std::env::current_exe()?;
     let sockets = match (options.take_over, Sockets::from_systemd()?) {
-        (true, _) => successor::receive()?,
+        (true, _) => successor::receive(if options.mesh { 1 } else { 5 })?,
+        (false, _) if options.mesh && (options.in_pod || !rustix::process::geteuid().is_root()) => Sockets::of_mesh()?,
+        (false, _) if options.mesh => {
+            confine::enter(&options.netns)?;
+            confine::become_user(&options.user, None, &options.socket)?;
+            Sockets::of_mesh()?
+        }
         (false, Some(outer)) => Sockets::complete(outer)?,
         (false, None) => {
             let outer = [serve::listen(options.http)?, serve::listen(options.https)?];
             confine::enter(&options.netns)?;
             let sockets = Sockets::complete(outer)?;
-            confine::become_user(&options.user, &options.state, &options.socket)?;
+            confine::become_user(&options.user, Some(&options.state), &options.socket)?;
             sockets
         }
     };
@@ -179,21 +195,35 @@ impl Process<'_> {
     async fn run(self, exporter: Exporter, version: &str) -> Result<()> {
         let (shared, options, vault) = (self.shared, self.options, Vault(self.options.state.clone()));
         let (mut stop, mut reload) = (Stop::new()?, signal(SignalKind::hangup())?);
-        let mut origin = link::follow(shared, options.socket.clone(), vault.clone())?;
+        let mut origin = match options.mesh {
+            true => mesh::follow(shared, &options.socket, if options.in_pod { Unneeded::Wait } else { Unneeded::End })?,
+            false => link::follow(shared, options.socket.clone(), vault.clone())?,
+        };
         // Connections wait in the sockets until there are tables. A predecessor has better ones than the disk.
         let is_enough = |it: &Origin| *it != Origin::Nothing && (*it != Origin::Disk || !options.take_over);
         let first = tokio::select! { () = stop.next() => return Ok(()), first = origin.wait_for(is_enough) => *first? };
         if first == Origin::Dismissed {
-            tracing::info!("this host runs no proxy; `overlayctl proxy add` names the hosts that do");
+            match options.mesh {
+                true => {
+                    tracing::info!("this host needs no mesh proxy; `overlayctl service set NAME --http` changes that")
+                }
+                false => tracing::info!("this host runs no proxy; `overlayctl proxy add` names the hosts that do"),
+            }
             let _ = sd_notify::notify(&[NotifyState::Ready, NotifyState::Stopping]);
             return Ok(());
         }
-        self.start(exporter, &vault)?;
+        if options.mesh { self.start_mesh(exporter) } else { self.start(exporter, &vault) }?;
+        if options.in_pod {
+            tokio::spawn(gateway::answer_probes(shared));
+        }
         let is_last = Arc::new(AtomicBool::new(false));
-        let reporter = link::report(shared, options.socket.clone(), {
-            let it = Arc::clone(&is_last);
-            move || it.load(Relaxed)
-        })?;
+        let (socket, flag) = (options.socket.clone(), Arc::clone(&is_last));
+        let was_last = move || flag.load(Relaxed);
+        let of_mesh = |report| call::mesh_proxy::Report { addresses: mesh::own_addresses(), report };
+        let reporter = match options.mesh {
+            true => link::report(shared, (socket, of_mesh), was_last)?,
+            false => link::report(shared, (socket, call::proxy::Report), was_last)?,
+        };
         tracing::info!(version, proxy = shared.tables.load().name, pid = std::process::id(), "overlay-proxy serves");
         let _ = if options.take_over { successor::report_ready() } else { sd_notify::notify(&[NotifyState::Ready]) };
         let successor = loop {
@@ -203,10 +233,16 @@ impl Process<'_> {
                 _ = reload.recv() => if let Some(pid) = self.upgrade().await { break Some(pid) },
             }
         };
-        shared.enter(if successor.is_some() { Stage::Replaced } else { Stage::Stopping });
+        // Another pod gets the node's new connections, once the daemon has heard this.
+        if options.in_pod {
+            shared.board.change_state(|state| state.is_serving = false);
+            tokio::time::sleep(LAST_CONNECTIONS).await;
+        }
+        let is_followed = successor.is_some() || options.in_pod;
+        shared.enter(if is_followed { Stage::Replaced } else { Stage::Stopping });
         shared.board.change_state(|state| state.is_serving = false);
         drop(self.sockets);
-        drain(shared, successor, &mut stop).await;
+        drain(shared, (successor, if is_followed { DRAIN.1 } else { DRAIN.0 }), &mut stop).await;
         is_last.store(true, Relaxed);
         shared.board.wake();
         let written = async {
@@ -237,10 +273,23 @@ impl Process<'_> {
         std::thread::Builder::new()
             .name("certificates".into())
             .spawn(move || keep(shared, &runtime, (keeper, peers), exporter))?;
+        self.accept(self.sockets.ports().context("the sockets have no address")?)
+    }
+
+    /// The mesh has no certificates.
+    fn start_mesh(&self, exporter: Exporter) -> Result<()> {
+        let (shared, runtime) = (self.shared, Builder::new_current_thread().enable_all().build()?);
+        let export =
+            move || runtime.block_on(exporter.run(&shared.fetcher, &shared.board, || shared.tables.load().collector()));
+        std::thread::Builder::new().name("spans".into()).spawn(export)?;
+        self.accept([0; 2])
+    }
+
+    fn accept(&self, ports: [u16; 2]) -> Result<()> {
+        let shared = self.shared;
         for (listener, door) in self.sockets.doors() {
             tokio::spawn(serve::accept(shared, TcpListener::from_std(listener.try_clone()?)?, door));
         }
-        let ports = self.sockets.ports().context("the sockets have no address")?;
         shared.enter(Stage::Serving);
         shared.board.change_state(|state| (state.is_serving, state.ports) = (true, ports));
         Ok(())
@@ -254,10 +303,9 @@ impl Process<'_> {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         let started = successor::start(&self.program, &self.sockets).await;
-        let (what, next) = (
-            "the proxy was not upgraded, and the old one goes on",
-            "read `journalctl -u overlay-proxy`, then `systemctl reload overlay-proxy`",
-        );
+        let unit = if self.options.mesh { MESH_NAME } else { PROXY_NAME };
+        let what = "the proxy was not upgraded, and the old one goes on";
+        let next = format!("read `journalctl -u {unit}`, then `systemctl reload {unit}`");
         self.shared.board.set_problems(
             "upgrade",
             started.as_ref().err().map(|why| problem(ProblemCode::ProxyFault, what, format!("{why:#}"), next)),
@@ -294,8 +342,8 @@ async fn dismissed(origin: &mut watch::Receiver<Origin>) {
 }
 
 /// Waits until the connections have ended, or their time is up.
-async fn drain(shared: &Shared, successor: Option<Pid>, stop: &mut Stop) {
-    let mut deadline = Instant::now() + if successor.is_some() { DRAIN.1 } else { DRAIN.0 };
+async fn drain(shared: &Shared, (successor, time): (Option<Pid>, Duration), stop: &mut Stop) {
+    let mut deadline = Instant::now() + time;
     loop {
         tokio::select! {
             () = tokio::time::sleep(Duration::from_millis(20)) => {}

@@ -1,4 +1,5 @@
 //! The listening sockets: two in the host's network namespace, which keep the clients' addresses, and three in the proxy's own.
+//! The mesh's proxy has only one.
 
 use std::net::{Ipv6Addr, TcpListener};
 
@@ -11,7 +12,7 @@ use crate::serve::{Door, listen, prepare};
 
 /// The host's sockets for HTTP and HTTPS, the proxy's own for both, and the one for its peers.
 #[derive(Debug)]
-pub(super) struct Sockets(pub(super) [TcpListener; 5]);
+pub(super) struct Sockets(pub(super) Vec<TcpListener>);
 
 impl Sockets {
     /// The host's sockets, if systemd has passed them.
@@ -36,13 +37,21 @@ impl Sockets {
         };
         let sockets = [http, https, own(80)?, own(443)?, own(PEER_PORT)?];
         sockets.iter().try_for_each(prepare)?;
-        Ok(Self(sockets))
+        Ok(Self(sockets.into()))
+    }
+
+    /// The socket of the mesh's proxy, in the current namespace.
+    pub(super) fn of_mesh() -> Result<Self> {
+        let socket = listen((Ipv6Addr::UNSPECIFIED, overlay_wire::mesh::PROXY_PORT).into())?;
+        prepare(&socket)?;
+        Ok(Self(vec![socket]))
     }
 
     pub(super) fn doors(&self) -> impl Iterator<Item = (&TcpListener, Door)> {
         let doors = [false, true]
             .map(|is_inner| [Scheme::Http, Scheme::Https].map(|scheme| Door { scheme, is_inner, listeners: None }));
-        self.0.iter().zip(doors.into_iter().flatten())
+        // The mesh's is like the proxy's own door for HTTP.
+        self.0.iter().zip(doors.into_iter().flatten().skip(if self.0.len() == 1 { 2 } else { 0 }))
     }
 
     pub(super) fn peers(&self) -> &TcpListener {

@@ -29,7 +29,8 @@ const SPACE: usize = rustix::cmsg_space!(ScmRights(5));
 /// Starts a successor, waits until it serves, and returns its process id.
 pub(super) async fn start(program: &Path, sockets: &Sockets) -> Result<u32> {
     let (ours, theirs) = UnixStream::pair()?;
-    let (mut space, descriptors) = ([MaybeUninit::uninit(); SPACE], sockets.0.each_ref().map(|socket| socket.as_fd()));
+    let (mut space, descriptors) =
+        ([MaybeUninit::uninit(); SPACE], Vec::from_iter(sockets.0.iter().map(|socket| socket.as_fd())));
     let mut message = SendAncillaryBuffer::new(&mut space);
     message.push(SendAncillaryMessage::ScmRights(&descriptors));
     sendmsg(&ours, &[IoSlice::new(b"1")], &mut message, SendFlags::empty())?;
@@ -60,8 +61,8 @@ pub(super) fn has_failed(pid: Pid) -> bool {
     waitid(WaitId::Pid(pid), options).ok().flatten().is_some_and(|status| status.exit_status() != Some(0))
 }
 
-/// Takes the sockets of the predecessor.
-pub(super) fn receive() -> Result<Sockets> {
+/// Takes this many sockets from the predecessor.
+pub(super) fn receive(count: usize) -> Result<Sockets> {
     let mut space = [MaybeUninit::uninit(); SPACE];
     let mut message = RecvAncillaryBuffer::new(&mut space);
     recvmsg(io::stdin(), &mut [IoSliceMut::new(&mut [0])], &mut message, RecvFlags::CMSG_CLOEXEC)
@@ -69,7 +70,9 @@ pub(super) fn receive() -> Result<Sockets> {
     let descriptors =
         message.drain().filter_map(|it| if let RecvAncillaryMessage::ScmRights(all) = it { Some(all) } else { None });
     let listeners: Vec<TcpListener> = descriptors.flatten().map(TcpListener::from).collect();
-    listeners.try_into().map(Sockets).map_err(|_| anyhow!("the running proxy has other sockets; restart it instead"))
+    (listeners.len() == count)
+        .then_some(Sockets(listeners))
+        .context("the running proxy has other sockets; restart it instead")
 }
 
 pub(super) fn report_ready() -> io::Result<()> {

@@ -8,6 +8,7 @@ use overlay_routes::names::covers;
 
 use crate::clients::Seat;
 use crate::held::Held;
+use crate::tickets::Ticket;
 use crate::upstream::Ends;
 
 #[derive(Debug)]
@@ -20,6 +21,8 @@ pub(crate) struct Caller {
     /// The port, if it has come to listeners of a Gateway.
     pub(crate) listeners: Option<u16>,
     pub(crate) tls: Option<Secured>,
+    /// Its ticket, in the mesh. The ends are then the client and what it has called.
+    pub(crate) ticket: Option<Arc<Ticket>>,
     pub(crate) seat: Arc<Seat>,
 }
 

@@ -1,13 +1,14 @@
 //! Prepares a request for its service, and gets the answer from an instance or the cache.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use overlay_routes::cache::{self, Audience};
 use overlay_routes::rewrite::Scheme;
+use overlay_routes::rule::Fault;
 use overlay_routes::{Reason, forwarded};
 use tokio::sync::Semaphore;
 
@@ -19,6 +20,7 @@ use crate::observe::Record;
 use crate::reply::{Answer, Source, own};
 use crate::shared::Shared;
 use crate::tables::Backend;
+use crate::tickets::Visit;
 use crate::upstream::{Call, Content, Ends, Instance, Trail, Upload};
 
 /// The copies that may be under way to mirrors. A slow mirror loses the further ones.
@@ -32,8 +34,21 @@ pub(super) async fn forward(
 ) -> Answer {
     let (rule, plan, served, started) = (routed.rule(), routed.plan(), &routed.served, record.started);
     let (backend, sticky) = choose(routed, &head.headers, ms_at(started));
-    record.count_under(backend.series(served, &shared.observers));
-    record.describe(|line| line.service = Some(backend.name.to_string()));
+    match &routed.visit {
+        Some(visit) if *backend.name != *served.name => {
+            record.count_under(&visit.series(&backend.name, &shared.observers))
+        }
+        Some(_) => {}
+        None => record.count_under(backend.series(served, &shared.observers)),
+    }
+    record.describe(|line| {
+        line.service = Some(routed.visit.as_ref().map_or(&*backend.name, |it| it.service(&backend.name)).to_owned())
+    });
+    if let Some(fault) = rule.fault.as_deref().filter(|it| fastrand::f64() * 100.0 < it.percent.unwrap_or(100.0))
+        && let Some(answer) = Box::pin(inject(fault, rule.timeout(), record)).await
+    {
+        return answer;
+    }
     if !backend.is_valid {
         return own(Reason::NoBackend);
     }
@@ -68,12 +83,13 @@ pub(super) async fn forward(
         None => {
             let mut trail = Trail { instance: sticky.clone(), ..Trail::default() };
             let call = Call {
-                pool: &backend.pool,
+                pool: routed.visit.as_ref().and_then(Visit::own_pool).unwrap_or(&backend.pool),
                 transport: &backend.transport,
                 rule,
                 head,
                 content: &content,
                 ends: caller.ends,
+                behalf: routed.behalf(),
                 is_websocket,
                 started,
             };
@@ -121,6 +137,19 @@ pub(super) async fn forward(
     answer
 }
 
+/// Delays a request, and returns its answer if it is not to go on.
+async fn inject(fault: &Fault, timeout: Duration, record: &Record) -> Option<Answer> {
+    record.series().count("fault", 1);
+    let delay = fault.delay.map_or(Duration::ZERO, |it| it.duration());
+    tokio::time::sleep(delay.min(timeout)).await;
+    if delay >= timeout {
+        return Some(own(Reason::Timeout));
+    }
+    let (status, mut answer) = (fault.status?.try_into().ok()?, own(Reason::Injected));
+    *answer.status_mut() = status;
+    Some(answer)
+}
+
 /// The service, and the instance if the client's cookie names one. A client stays with its service also between canaries.
 fn choose<'a>(routed: &'a Routed, headers: &HeaderMap, now_ms: u64) -> (&'a Backend, Option<Arc<Instance>>) {
     let (rule, backends) = (routed.rule(), &routed.plan().backends);
@@ -137,10 +166,14 @@ fn choose<'a>(routed: &'a Routed, headers: &HeaderMap, now_ms: u64) -> (&'a Back
 /// Gives a request the form in which the backend gets it.
 fn prepare(routed: &Routed, caller: &Caller, head: &mut Parts, identity: HeaderMap) -> Result<(), Reason> {
     let (rule, protected, headers) = (routed.rule(), &routed.plan().protected, &mut head.headers);
-    if !protected.is_empty() {
-        forwarded::remove_claims(headers, protected);
+    if routed.visit.is_none() {
+        if !protected.is_empty() {
+            forwarded::remove_claims(headers, protected);
+        }
+        routed.introduce(headers);
+    } else if !protected.is_empty() {
+        forwarded::remove_alike(headers, protected);
     }
-    routed.introduce(headers);
     if !identity.is_empty() {
         headers.extend(identity);
     }
@@ -183,12 +216,22 @@ fn mirror((routed, which): (&Routed, usize), (head, content): (&Parts, &Content)
     let Some((body, room)) = body.zip(MIRRORED.try_acquire().ok()) else {
         return record.series().count("mirror_skipped", 1);
     };
-    let (served, at, head) = (Arc::clone(&routed.served), routed.at, head.clone());
+    let (served, at, head, visit) = (Arc::clone(&routed.served), routed.at, head.clone(), routed.visit.clone());
     tokio::spawn(async move {
         let (rule, plan, content) = (&served.site.rules[at], &served.plans[at], &Content::Whole(body));
         let Backend { pool, transport, .. } = &plan.mirrors[which].0;
-        let call =
-            Call { pool, transport, rule, head: &head, content, ends, is_websocket: false, started: Instant::now() };
+        let behalf = visit.as_ref().map(|visit| &visit.ticket.behalf);
+        let call = Call {
+            pool,
+            transport,
+            rule,
+            head: &head,
+            content,
+            ends,
+            behalf,
+            is_websocket: false,
+            started: Instant::now(),
+        };
         let mut body = call.exchange(&mut Trail::default()).await.ok()?.into_body();
         // Reading it to the end keeps the connection.
         let drained = async { while let Some(Ok(_)) = http_body_util::BodyExt::frame(&mut body).await {} };

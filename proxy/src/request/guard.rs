@@ -39,8 +39,8 @@ pub(super) async fn check(
     };
     let Some(redirect) = &rule.redirect else { return Ok(permission) };
     // In the Gateway API, the port that stays is the listener's.
-    let port =
-        redirect.port.or(caller.listeners.filter(|_| redirect.scheme.is_none() && !routed.is_scheme_told(caller)));
+    let called = caller.listeners.or(routed.visit.as_ref().map(|_| caller.ends.server.port()));
+    let port = redirect.port.or(called.filter(|_| redirect.scheme.is_none() && !routed.is_scheme_told(caller)));
     let redirect = Redirect { port, ..Redirect::clone(redirect) };
     let location = redirect.location(rule.matched(), (routed.scheme, &routed.checked), &head.uri).map_err(own)?;
     let mut answer = own_with(Reason::Redirect, header::LOCATION, location);
@@ -70,6 +70,7 @@ fn limit_rate(shared: &Shared, routed: &Routed, headers: &HeaderMap) -> Result<(
         let key = match (&limit.by, value) {
             (By::Site, _) => 0,
             (_, Some(value)) => shared.secret.hash_one(value),
+            (_, None) if routed.visit.is_some() => shared.secret.hash_one(routed.client),
             (_, None) => shared.secret.hash_one(client_key(routed.client)),
         };
         let taken = shared.limiter.lock().take(limit, (*id, key), now_ms());
@@ -107,7 +108,7 @@ async fn authenticate(
     if let Some(auth) = rule.forward_auth.as_deref().zip(routed.plan().forward_auth.as_deref()) {
         let mut about = caller.tls.as_ref().map(|tls| tls.identity.clone()).unwrap_or_default();
         routed.introduce(&mut about);
-        permission = ask_forward_auth(auth, head, about, caller.ends).await?;
+        permission = ask_forward_auth(auth, head, about, (caller.ends, routed.behalf())).await?;
     }
     permission.identity.extend(identity);
     Ok(permission)

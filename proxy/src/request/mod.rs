@@ -3,6 +3,7 @@
 mod caller;
 mod forward;
 mod guard;
+mod mesh;
 mod tunnel;
 
 use std::net::IpAddr;
@@ -29,6 +30,8 @@ use crate::observe::{Record, SpanIds, Wanted};
 use crate::reply::{Answer, Reply, Source, own, own_with};
 use crate::shared::{Shared, Stage};
 use crate::tables::{Listeners, PortKey, RulePlan, Served, Tables};
+use crate::tickets::Visit;
+use crate::upstream::Behalf;
 
 /// The start of the path of the challenge HTTP-01.
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
@@ -45,6 +48,8 @@ struct Routed {
     /// The value of `X-Forwarded-For`.
     chain: HeaderValue,
     scheme: Scheme,
+    /// In the mesh, the client's ticket.
+    visit: Option<Visit>,
 }
 
 impl Routed {
@@ -54,6 +59,10 @@ impl Routed {
 
     fn plan(&self) -> &RulePlan {
         &self.served.plans[self.at]
+    }
+
+    fn behalf(&self) -> Option<&Behalf> {
+        self.visit.as_ref().map(|visit| &visit.ticket.behalf)
     }
 
     /// Whether a trusted proxy in front has ended TLS, so that the client has called another port.
@@ -84,6 +93,14 @@ pub(crate) async fn answer(
     request: Request<Incoming>,
 ) -> Response<Reply> {
     let (started, (mut head, body)) = (Instant::now(), request.into_parts());
+    let mut visit = None;
+    if let Some(ticket) = &caller.ticket {
+        visit = shared.tickets.known(ticket);
+        if visit.is_none() {
+            visit = Box::pin(shared.tickets.ask(ticket)).await;
+        }
+    }
+    let is_audited = visit.as_ref().is_some_and(|it| it.info().checks.iter().any(|check| check.is_audited));
     let tables = shared.tables.load();
     let (mut turn, admitted) = caller.seat.begin(&tables.settings, ms_at(started));
     let span =
@@ -91,9 +108,9 @@ pub(crate) async fn answer(
     let mut record = Record::new(
         &shared.observers,
         started,
-        Wanted { is_logged: tables.settings.access_log, is_tapped: tables.is_tapped, span },
+        Wanted { is_logged: tables.settings.access_log, is_tapped: tables.is_tapped, is_audited, span },
     );
-    let routed = route((shared, &tables), &caller, &mut head, &mut record);
+    let routed = route((shared, &tables), (&caller, visit), &mut head, &mut record);
     drop(tables);
     let (mut answer, routed) = match (routed, admitted) {
         (Err(answer), _) => (*answer, None),
@@ -105,7 +122,9 @@ pub(crate) async fn answer(
                     forward::forward((shared, &caller, &routed), (&mut head, body), permission, &mut record).await
                 }
                 Err(answer) => {
-                    record.count_under(routed.served.series(&shared.observers));
+                    if routed.visit.is_none() {
+                        record.count_under(routed.served.series(&shared.observers));
+                    }
                     *answer
                 }
             };
@@ -129,8 +148,9 @@ pub(crate) async fn answer(
         return answer.map(|source| Reply::new(source, None, false));
     }
     // After an ambiguous request, the rest of its connection is not trusted either.
-    let is_last =
-        shared.has_reached(Stage::Replaced) || record.reason.is_some_and(|it| it.status() == StatusCode::BAD_REQUEST);
+    let is_last = caller.seat.is_ending.load(Relaxed)
+        || shared.has_reached(Stage::Replaced)
+        || record.reason.is_some_and(|it| it.status() == StatusCode::BAD_REQUEST);
     if is_last && head.version != Version::HTTP_2 {
         answer.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
@@ -147,7 +167,7 @@ pub(crate) async fn answer(
 /// Normalises a request and finds its rule. The error is its answer.
 fn route(
     (shared, tables): (&Shared, &Tables),
-    caller: &Caller,
+    (caller, visit): (&Caller, Option<Visit>),
     head: &mut Parts,
     record: &mut Record,
 ) -> Result<Routed, Box<Answer>> {
@@ -164,6 +184,24 @@ fn route(
         line.host = checked.as_ref().map_or("", Checked::host).to_owned();
         line.user_agent = head.headers.get(header::USER_AGENT).map(|it| start(it.as_bytes())).unwrap_or_default();
     });
+    if let Some(mesh) = &tables.mesh {
+        let Some(visit) = visit else {
+            caller.seat.is_ending.store(true, Relaxed);
+            return Err(
+                own(if shared.is_daemon_away.load(Relaxed) { Reason::DaemonAway } else { Reason::NotInMesh }).into()
+            );
+        };
+        let served = mesh::rules_for(mesh, &visit, caller).map_err(own)?;
+        record.count_under(&visit.series(&served.name, &shared.observers));
+        record.describe(|line| {
+            (line.side, line.client_name) = (Some(visit.ticket.side), Some(visit.info().client_name.clone()));
+            line.site = Some(visit.service(&served.name).to_owned());
+        });
+        let checked = checked.map_err(own)?;
+        let at = mesh::find((served, &visit), head, (record, &shared.observers)).map_err(own)?;
+        record.describe(|line| line.rule = visit.own_pool().is_none().then(|| served.site.rule_name(at)));
+        return Ok(Routed { served: Arc::clone(served), at, checked, client, chain, scheme, visit: Some(visit) });
+    }
     let checked = checked.map_err(own)?;
     let host = checked.host();
     if let Some(proof) =
@@ -192,7 +230,7 @@ fn route(
     }
     let at = found?;
     record.describe(|line| line.rule = Some(served.site.rule_name(at)));
-    Ok(Routed { served: Arc::clone(served), at, checked, client, chain, scheme })
+    Ok(Routed { served: Arc::clone(served), at, checked, client, chain, scheme, visit: None })
 }
 
 /// A site, and the position of its rule or the answer.

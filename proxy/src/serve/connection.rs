@@ -113,7 +113,8 @@ impl Watchdog {
         // hyper has answered a request that it could not parse.
         if let Some(error) = ended.await.err().filter(hyper::Error::is_parse) {
             let (shared, tables) = (self.shared, self.shared.tables.load());
-            let wanted = Wanted { is_logged: tables.settings.access_log, is_tapped: tables.is_tapped, span: None };
+            let wanted =
+                Wanted { is_logged: tables.settings.access_log, is_tapped: tables.is_tapped, ..Wanted::default() };
             let mut record = Record::new(&shared.observers, Instant::now(), wanted);
             record.describe(|line| line.client = Some(self.caller.ends.client.ip()));
             record.refuse(if error.is_parse_too_large() { Reason::HeadTooLarge } else { Reason::Malformed });
@@ -137,7 +138,7 @@ impl Watchdog {
                 self.shared.has_reached(Stage::Stopping)
                     || silent_ms >= FAREWELL_MS && self.shared.has_reached(Stage::Replaced)
             }
-            Protocol::Http2 => self.shared.has_reached(Stage::Replaced),
+            Protocol::Http2 => self.shared.has_reached(Stage::Replaced) || self.caller.seat.is_ending.load(Relaxed),
         };
         if self.closing_ms.is_none() && (is_ending || is_idle && silent_ms >= IDLE_MS) {
             self.closing_ms = Some(now_ms);

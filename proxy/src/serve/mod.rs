@@ -11,10 +11,12 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use hyper::header::HeaderValue;
+use overlay_control::api::TicketInfo;
 use overlay_routes::gateway::Mode;
 use overlay_routes::proxy_protocol::{self, Header};
 use overlay_routes::rewrite::Scheme;
 use overlay_routes::values::is_in;
+use overlay_wire::mesh::Side;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -23,16 +25,20 @@ use self::connection::Protocol;
 use self::handshake::Greeted;
 pub(crate) use self::listen::{listen, prepare};
 use crate::clients::Seat;
+use crate::clock::now_ms;
 use crate::request::Caller;
 use crate::shared::{Shared, Stage};
 use crate::stream::Stream;
 use crate::tables::PortKey;
+use crate::tickets::Ticket;
 use crate::upstream::Ends;
 
 /// The time for the PROXY header and the TLS handshake, or for the first bytes.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after `accept` has failed, as it does when no descriptor is left.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
+/// How long a connection waits for the tables that have its service.
+const TABLES_WAIT_MS: u64 = 3000;
 /// The start of a connection of HTTP/2 without TLS (RFC 9113, section 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0";
 
@@ -61,9 +67,11 @@ pub(crate) async fn accept(shared: &'static Shared, listener: TcpListener, door:
             continue;
         };
         let canonical = |at: SocketAddr| SocketAddr::new(at.ip().to_canonical(), at.port());
-        let (settings, client) = (&shared.tables.load().settings, canonical(from));
+        let (tables, client) = (shared.tables.load(), canonical(from));
+        let settings = &tables.settings;
         let has_header = !door.is_inner && is_in(&settings.proxy_protocol, client.ip());
-        let stands_for_many = has_header || is_in(&settings.trusted, client.ip());
+        // In the mesh the client is known once its ticket is.
+        let stands_for_many = tables.mesh.is_some() || has_header || is_in(&settings.trusted, client.ip());
         let seat = shared
             .clients
             .admit(settings)
@@ -103,6 +111,13 @@ impl Opening {
 
     async fn open(mut self, has_header: bool) -> Result<()> {
         let mode = self.door.listeners.and_then(|port| self.shared.tables.load().listeners.as_ref()?.mode(port));
+        let mut ticket = None;
+        if self.shared.tables.load().mesh.is_some() {
+            ticket = Box::pin(self.redeem_ticket()).await;
+            if ticket.is_none() {
+                return Ok(());
+            }
+        }
         // Health checks connect and leave. On a plain stream the server may speak first.
         if (mode != Some(Mode::Tcp) || has_header) && self.tcp.read_buf(&mut self.early).await.unwrap_or(0) == 0 {
             return Ok(());
@@ -135,9 +150,32 @@ impl Opening {
         connection::spawn(
             shared,
             (stream, protocol),
-            Caller { ends, address, is_inner, listeners, tls, seat: Arc::new(seat) },
+            Caller { ends, address, is_inner, listeners, tls, ticket, seat: Arc::new(seat) },
         );
         Ok(())
+    }
+
+    /// Finds out whom the connection is from, and counts it against that client. Only the kubelet connects without a ticket.
+    async fn redeem_ticket(&mut self) -> Option<Arc<Ticket>> {
+        let shared = self.shared;
+        let ticket = shared.tickets.get(self.ends.client.ip(), now_ms())?;
+        let Some(visit) = shared.tickets.ask(&ticket).await.filter(|it| !it.is_last) else {
+            shared.observers.general.count("opening_failed", 1);
+            return None;
+        };
+        let TicketInfo { client, client_name, called, .. } = visit.info();
+        if !self.seat.assign_in_mesh(*client, client_name, &shared.tables.load().settings) {
+            shared.observers.general.count("connection_refused", 1);
+            return None;
+        }
+        self.ends = Ends { client: SocketAddr::new(*client, self.ends.client.port()), server: *called };
+        // The packet path hears of a new service first.
+        let is_known = || shared.tables.load().mesh.as_ref().is_some_and(|mesh| mesh.entrances.contains_key(called));
+        let latest_ms = now_ms() + TABLES_WAIT_MS;
+        while ticket.side == Side::Client && !is_known() && now_ms() < latest_ms {
+            tokio::time::sleep(RETRY_AFTER / 10).await;
+        }
+        Some(ticket)
     }
 
     async fn read_more(&mut self) -> Result<()> {

@@ -59,7 +59,7 @@ pub(super) async fn to_site(opening: Passing, served: Arc<Served>, name: String)
         return;
     };
     let tables = shared.tables.load_full();
-    let wanted = Wanted { is_logged: tables.settings.access_log, is_tapped: tables.is_tapped, span: None };
+    let wanted = Wanted { is_logged: tables.settings.access_log, is_tapped: tables.is_tapped, ..Wanted::default() };
     let mut record = Record::new(&shared.observers, Instant::now(), wanted);
     drop(tables);
     let backend = plan.backends.get(rule.to.choose(fastrand::u32(..))).filter(|it| it.is_valid);

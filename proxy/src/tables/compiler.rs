@@ -93,6 +93,14 @@ impl Compiler {
         Arc::clone(&self.pools.entry(key).or_default().pool)
     }
 
+    /// Gives the instances the numbers by which tickets lead to them, before [`Self::fill_pools`] puts them to use.
+    pub(super) fn number(&mut self, told: &BTreeMap<String, Vec<PoolInstance>>, numbers: &BTreeMap<SocketAddr, u16>) {
+        for told in told.iter().filter(|(key, _)| self.pools.contains_key(*key)).flat_map(|(_, told)| told) {
+            let instance = self.instances.entry(key_of(told)).or_insert_with(|| Arc::new(Instance::new(told)));
+            instance.number.store(numbers.get(&told.address).copied().unwrap_or(0), Relaxed);
+        }
+    }
+
     pub(super) fn fill_pools(&mut self, told: &BTreeMap<String, Vec<PoolInstance>>, now_ms: u64) {
         let mut dropped = BTreeSet::new();
         for (key, known) in &mut self.pools {
@@ -135,7 +143,7 @@ impl Compiler {
             let named: BTreeSet<InstanceKey> = self.pools.values().flat_map(|known| &known.told).map(key_of).collect();
             self.instances.retain(|key, _| named.contains(key));
         }
-        self.instances.values().for_each(|instance| instance.sweep(now_ms));
+        self.instances.values().for_each(|instance| instance.connections.sweep(now_ms));
     }
 
     pub(crate) fn problems(&self, now_ms: u64) -> impl Iterator<Item = Problem> {

@@ -3,6 +3,7 @@
 mod compiler;
 mod gateway;
 mod listeners;
+mod mesh;
 mod served;
 
 use std::collections::BTreeSet;
@@ -16,6 +17,7 @@ use overlay_routes::names::Names;
 pub(crate) use compiler::Compiler;
 pub(crate) use gateway::GatewayCompiler;
 pub(crate) use listeners::{Listeners, Listening, PortKey, UNVERIFIED};
+pub(crate) use mesh::{Mesh, MeshCompiler};
 pub(crate) use served::{Backend, RulePlan, Served};
 
 #[derive(Debug, Default)]
@@ -36,6 +38,8 @@ pub(crate) struct Tables {
     pub(crate) listeners: Option<Arc<Listeners>>,
     /// Whether requests are counted by instance, for `top`.
     pub(crate) is_counted: bool,
+    /// In the mesh's proxy, the services.
+    pub(crate) mesh: Option<Mesh>,
 }
 
 impl Tables {

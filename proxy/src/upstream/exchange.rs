@@ -4,6 +4,7 @@
 //! within the service's budget. All other retries are the rule's choice.
 
 use std::error::Error as _;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -24,7 +25,7 @@ use tokio::time::{sleep, sleep_until};
 
 use super::connect::{self, Ends, Transport};
 use super::download::Download;
-use super::pool::{Instance, Lease, Pool};
+use super::pool::{Behalf, Instance, Lease, Pool};
 use super::upload::{Content, Payload};
 use crate::clock::{ms_at, now_ms};
 
@@ -48,6 +49,8 @@ pub(crate) struct Call<'a> {
     pub(crate) head: &'a Parts,
     pub(crate) content: &'a Content,
     pub(crate) ends: Ends,
+    /// In the mesh, the client for which it is made.
+    pub(crate) behalf: Option<&'a Behalf>,
     pub(crate) is_websocket: bool,
     pub(crate) started: Instant,
 }
@@ -109,11 +112,11 @@ impl Call<'_> {
             return Err(Reason::BackendBusy);
         }
         self.pool.budget.earn();
-        let mut instance = trail.instance.take().map_or_else(|| self.pool.choose(&[], ms_at(self.started)), Ok)?;
+        let mut instance = trail.instance.take().map_or_else(|| self.choose(&[], ms_at(self.started)), Ok)?;
         let (mut tried, mut unsent, mut began) = (Vec::new(), 0, self.started);
         loop {
             (trail.attempts, trail.instance) = (trail.attempts + 1, Some(Arc::clone(&instance)));
-            let (address, mut lease) = (instance.address, Lease::new(self.pool, instance));
+            let (address, mut lease) = (instance.address, Lease::new(self.pool, instance, self.behalf));
             let ended = self.attempt(&mut lease, began).await;
             let outcome = match &ended {
                 Ok(answer) if matches!(answer.status().as_u16(), 502..=504) => Some(Outcome::Failed),
@@ -123,7 +126,7 @@ impl Call<'_> {
             // An instance that one request tries again and again has failed once.
             if let Some(outcome) = outcome.filter(|it| *it == Outcome::Answered || !tried.contains(&address)) {
                 let now_ms = if outcome == Outcome::Answered { 0 } else { now_ms() };
-                trail.ejections += u8::from(lease.instance.health.note(outcome, now_ms));
+                trail.ejections += u8::from(lease.note(outcome, now_ms));
             }
             let is_unsent = matches!(ended, Err(Failure::Unreachable(_) | Failure::Unsent));
             unsent += u8::from(is_unsent);
@@ -131,7 +134,7 @@ impl Call<'_> {
                 if is_unsent { unsent < MAX_UNSENT } else { self.may_repeat(&ended, trail.attempts - unsent) };
             let next = (may_retry && self.content.progress().is_none_or(|it| it.can_repeat)).then(|| {
                 tried.extend(outcome.map(|_| address));
-                self.pool.choose(&tried, now_ms())
+                self.choose(&tried, now_ms())
             });
             let is_futile = |next: &Arc<Instance>| {
                 tried.contains(&next.address)
@@ -151,6 +154,13 @@ impl Call<'_> {
                 Box::pin(sleep(pause)).await;
             }
             (instance, began) = (next, Instant::now());
+        }
+    }
+
+    fn choose(&self, tried: &[SocketAddr], now_ms: u64) -> Result<Arc<Instance>, Reason> {
+        match self.behalf {
+            Some(behalf) => self.pool.choose_for(behalf, tried, now_ms),
+            None => self.pool.choose(tried, now_ms),
         }
     }
 
@@ -209,14 +219,15 @@ impl Call<'_> {
         is_sent: &AtomicBool,
     ) -> Result<Response<Incoming>, Failure> {
         let transport = self.transport;
-        let mut answer = if transport.protocol == Protocol::Http2 && !self.is_websocket {
+        let mut answer = if transport.protocol.is_http2_for(self.head.version) && !self.is_websocket {
             Box::pin(self.send_http2(lease, is_sent)).await?
         } else {
-            let idle = if transport.names_client { None } else { lease.instance.take_idle(transport.id, ms_at(began)) };
+            let idle =
+                if transport.names_client { None } else { lease.connections().take_idle(transport.id, ms_at(began)) };
             let was_idle = idle.is_some();
             let mut sender = match idle {
                 Some(sender) => sender,
-                None => Box::pin(self.open_http1(&lease.instance)).await?,
+                None => Box::pin(self.open_http1(lease.address())).await?,
             };
             sender.ready().await.map_err(|_| Failure::Unsent)?;
             let mut request = self.request();
@@ -261,28 +272,27 @@ impl Call<'_> {
 
     async fn open_http1(
         &self,
-        instance: &Instance,
+        address: SocketAddr,
     ) -> Result<hyper::client::conn::http1::SendRequest<Payload>, Failure> {
-        let stream =
-            self.transport.open(instance.address, Protocol::Http1, self.ends).await.map_err(Failure::Unreachable)?;
+        let stream = self.transport.open(address, Protocol::Http1, self.ends).await.map_err(Failure::Unreachable)?;
         connect::speak_http1(stream).await.map_err(|_| Failure::Unsent)
     }
 
     async fn send_http2(&self, lease: &mut Lease, is_sent: &AtomicBool) -> Result<Response<Incoming>, Failure> {
-        let (instance, id) = (&lease.instance, self.transport.id);
-        let mut found = instance.take_stream(id, now_ms());
+        let (connections, reach, id) = (lease.connections(), lease.reach(), self.transport.id);
+        let mut found = connections.take_stream(id, now_ms());
         if found.is_none() {
-            let was_unreachable = instance.health.is_unreachable(now_ms());
-            let _opening = instance.opening.lock().await;
-            found = instance.take_stream(id, now_ms());
-            if found.is_none() && (was_unreachable || !instance.health.is_unreachable(now_ms())) {
+            let was_unreachable = reach.is_unreachable(now_ms());
+            let _opening = connections.opening.lock().await;
+            found = connections.take_stream(id, now_ms());
+            if found.is_none() && (was_unreachable || !reach.is_unreachable(now_ms())) {
                 let stream = self
                     .transport
-                    .open(instance.address, Protocol::Http2, self.ends)
+                    .open(lease.address(), Protocol::Http2, self.ends)
                     .await
                     .map_err(Failure::Unreachable)?;
                 let sender = connect::speak_http2(stream).await.map_err(|_| Failure::Unsent)?;
-                found = Some((sender.clone(), instance.add_multiplexed(id, sender)));
+                found = Some((sender.clone(), connections.add_multiplexed(id, sender)));
             }
         }
         // The requests that have queued behind a failed attempt do not each wait for their own.
@@ -294,7 +304,7 @@ impl Call<'_> {
         (parts.scheme, parts.authority) =
             (Some(if self.transport.is_secure() { Scheme::HTTPS } else { Scheme::HTTP }), host);
         *request.uri_mut() = Uri::from_parts(parts).map_err(|_| Failure::Client(Reason::BadHost))?;
-        let stream = lease.stream.insert(stream);
+        lease.stream = Some(stream);
         is_sent.store(true, Relaxed);
         sender.try_send_request(request).await.map_err(|mut error| {
             let cause = error.error().source().and_then(|cause| cause.downcast_ref::<h2::Error>());
@@ -303,8 +313,8 @@ impl Call<'_> {
                 .and_then(h2::Error::reason)
                 .is_some_and(|it| it == h2::Reason::REFUSED_STREAM || is_closing && it == h2::Reason::NO_ERROR);
             let is_invalid = cause.is_some_and(h2::Error::is_library);
-            if is_closing {
-                instance.retire(stream);
+            if let Some(stream) = lease.stream.as_ref().filter(|_| is_closing) {
+                lease.connections().retire(stream);
             }
             match error.take_message().is_some() || is_refused {
                 true => Failure::Unsent,

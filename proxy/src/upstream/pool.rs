@@ -1,15 +1,16 @@
 //! Instances with their idle connections, and the pools from which a rule chooses. Both outlive changes of the sites.
 
-use std::net::SocketAddr;
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32};
 
 use arc_swap::ArcSwap;
 use hyper::client::conn::{http1, http2};
 use overlay_control::api::PoolInstance;
 use overlay_routes::Reason;
-use overlay_routes::balance::{self, Budget, Candidate, Health};
+use overlay_routes::balance::{self, Budget, Candidate, Health, Outcome};
 use parking_lot::Mutex;
 
 use super::connect::MAX_STREAMS;
@@ -32,11 +33,50 @@ pub(crate) struct Instance {
     pub(crate) health: Health,
     /// Whether it has failed or ended, so that requests stop waiting for it.
     pub(crate) is_gone: AtomicBool,
+    /// In the mesh, the port of a ticket that leads to it.
+    pub(crate) number: AtomicU16,
+    /// The connections that all clients of a site share.
+    pub(crate) connections: Connections,
+}
+
+/// The open connections to one instance that no request has for itself.
+#[derive(Debug, Default)]
+pub(crate) struct Connections {
     /// The newest comes last and is used first.
     idle: Mutex<Vec<Idle>>,
     multiplexed: Mutex<Vec<Multiplexed>>,
     /// Held while a connection of HTTP/2 is opened, so that a burst of requests opens one.
     pub(super) opening: tokio::sync::Mutex<()>,
+}
+
+/// The proxy's connections for one client of the mesh. They bear that client's address, so no other may use them.
+#[derive(Debug)]
+pub(crate) struct Behalf {
+    /// The address through which they are opened.
+    ticket: IpAddr,
+    lines: Mutex<HashMap<SocketAddr, Arc<Line>>>,
+}
+
+/// Those of them that lead to one instance.
+#[derive(Debug, Default)]
+pub(super) struct Line {
+    connections: Connections,
+    /// The failed attempts to connect. A rule may refuse this client alone, so they do not count for others.
+    reach: Health,
+}
+
+impl Behalf {
+    pub(crate) fn new(ticket: IpAddr) -> Self {
+        Self { ticket, lines: Mutex::default() }
+    }
+
+    /// Closes the connections that have been idle for too long.
+    pub(crate) fn sweep(&self, now_ms: u64) {
+        self.lines.lock().retain(|_, line| {
+            line.connections.sweep(now_ms);
+            Arc::strong_count(line) > 1 || !line.connections.is_empty() || line.reach.has_failed_lately(now_ms)
+        });
+    }
 }
 
 #[derive(Debug)]
@@ -63,10 +103,15 @@ impl Instance {
             token: format!("{:016x}", digest::short(&[&told.host, &told.id])),
             health: Health::default(),
             is_gone: AtomicBool::new(false),
-            idle: Mutex::default(),
-            multiplexed: Mutex::default(),
-            opening: tokio::sync::Mutex::default(),
+            number: AtomicU16::new(told.address.port()),
+            connections: Connections::default(),
         }
+    }
+}
+
+impl Connections {
+    fn is_empty(&self) -> bool {
+        self.idle.lock().is_empty() && self.multiplexed.lock().is_empty()
     }
 
     pub(super) fn take_idle(&self, transport: u64, now_ms: u64) -> Option<http1::SendRequest<Payload>> {
@@ -148,6 +193,29 @@ impl Pool {
         chosen.map(|member| Arc::clone(&member.instance)).ok_or(reason)
     }
 
+    /// The same for a client of the mesh, among the instances of its family that accept its connections.
+    pub(super) fn choose_for(
+        &self,
+        behalf: &Behalf,
+        tried: &[SocketAddr],
+        now_ms: u64,
+    ) -> Result<Arc<Instance>, Reason> {
+        let (members, lines) = (self.members.load(), behalf.lines.lock());
+        let has_family = |it: &Member| it.instance.address.is_ipv4() == behalf.ticket.is_ipv4();
+        let barred = |it: &Member| lines.get(&it.instance.address).filter(|line| line.reach.is_unreachable(now_ms));
+        let choose = |tried: &[SocketAddr]| {
+            let is_wanted =
+                |it: &Member| has_family(it) && !tried.contains(&it.instance.address) && barred(it).is_none();
+            balance::choose(&members, is_wanted, fastrand::u64(..), now_ms)
+        };
+        // If all that this client can reach are ejected, they are still better than none.
+        let any =
+            || members.iter().find(|it| has_family(it) && barred(it).is_none_or(|line| line.reach.take_probe(now_ms)));
+        let chosen = choose(tried).or_else(|| if tried.is_empty() { None } else { choose(&[]) }).or_else(any);
+        let reason = || if members.iter().any(has_family) { Reason::CircuitOpen } else { Reason::NoInstance };
+        chosen.map(|member| Arc::clone(&member.instance)).ok_or_else(reason)
+    }
+
     /// The instance that a cookie leads to, if it is still usable.
     pub(crate) fn find(&self, token: &[u8], now_ms: u64) -> Option<Arc<Instance>> {
         let members = self.members.load();
@@ -161,6 +229,8 @@ impl Pool {
 pub(crate) struct Lease {
     pool: Arc<Pool>,
     pub(super) instance: Arc<Instance>,
+    /// In the mesh, the client's ticket and its own connections.
+    own: Option<(IpAddr, Arc<Line>)>,
     /// Its connection of HTTP/1.1, with the transport's id, if that may serve another request.
     pub(super) connection: Option<(u64, http1::SendRequest<Payload>)>,
     /// Its hold on a connection of HTTP/2.
@@ -168,16 +238,42 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    pub(super) fn new(pool: &Arc<Pool>, instance: Arc<Instance>) -> Self {
+    pub(super) fn new(pool: &Arc<Pool>, instance: Arc<Instance>, behalf: Option<&Behalf>) -> Self {
         pool.in_flight.fetch_add(1, Relaxed);
         instance.health.in_flight.fetch_add(1, Relaxed);
-        Self { pool: Arc::clone(pool), instance, connection: None, stream: None }
+        let own = behalf.map(|it| (it.ticket, Arc::clone(it.lines.lock().entry(instance.address).or_default())));
+        Self { pool: Arc::clone(pool), instance, own, connection: None, stream: None }
+    }
+
+    /// The address at which a new connection is opened.
+    pub(super) fn address(&self) -> SocketAddr {
+        self.own
+            .as_ref()
+            .map_or(self.instance.address, |(ticket, _)| (*ticket, self.instance.number.load(Relaxed)).into())
+    }
+
+    pub(super) fn connections(&self) -> &Connections {
+        self.own.as_ref().map_or(&self.instance.connections, |(_, line)| &line.connections)
+    }
+
+    /// The record of the attempts to connect.
+    pub(super) fn reach(&self) -> &Health {
+        self.own.as_ref().map_or(&self.instance.health, |(_, line)| &line.reach)
+    }
+
+    /// Notes the end of the attempt, and returns whether it has ejected the instance.
+    pub(super) fn note(&self, outcome: Outcome, now_ms: u64) -> bool {
+        if outcome == Outcome::Unreachable {
+            return self.reach().note(outcome, now_ms);
+        }
+        self.own.iter().for_each(|(_, line)| _ = line.reach.note(Outcome::Answered, now_ms));
+        self.instance.health.note(outcome, now_ms)
     }
 
     /// Keeps the connection for the next request. Both bodies must have ended.
     pub(super) fn keep_connection(&mut self) {
         if let Some((transport, sender)) = self.connection.take().filter(|(_, sender)| !sender.is_closed()) {
-            self.instance.idle.lock().push(Idle { transport, sender, since_ms: now_ms() });
+            self.connections().idle.lock().push(Idle { transport, sender, since_ms: now_ms() });
         }
     }
 }

@@ -48,7 +48,13 @@ async fn check(parts: &Arc<CheckParts>, mut stop: watch::Receiver<bool>) {
         for due in due {
             let (parts, queue) = (Arc::clone(parts), Arc::clone(&queue));
             tokio::spawn(async move {
-                let Some((health, mut output)) = queue.run(&due, probe::run(&due.probe, due.timeout)).await else {
+                let is_guarded = probe::target(&due.probe).is_some_and(|at| {
+                    let tables = &parts.packet_path.shared.snapshot.load().tables;
+                    tables.policy.has_request_rules() && tables.is_own_container(at.ip())
+                });
+                let mark = is_guarded.then(|| parts.settings.config.load().plumbing.mark_socket);
+                let Some((health, mut output)) = queue.run(&due, probe::run(&due.probe, due.timeout, mark)).await
+                else {
                     return;
                 };
                 let snapshot = parts.packet_path.shared.snapshot.load();

@@ -9,13 +9,14 @@ use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use overlay_services::health::MAX_OUTPUT_BYTES;
 use overlay_wire::service::{Health, Probe};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 
-/// Runs a probe, and returns the health and the output to show.
-pub(super) async fn run(probe: &Probe, timeout: Duration) -> (Health, String) {
+/// Runs a probe, and returns the health and the output to show. With the daemon's mark, it reaches a container of this host directly,
+/// also at a port under rules about requests.
+pub(super) async fn run(probe: &Probe, timeout: Duration, mark: Option<u32>) -> (Health, String) {
     let outcome = match probe {
-        Probe::Tcp(address) => tokio::time::timeout(timeout, connect(*address)).await,
-        Probe::Http(url) => tokio::time::timeout(timeout, get(url)).await,
+        Probe::Tcp(address) => tokio::time::timeout(timeout, connect(*address, mark)).await,
+        Probe::Http(url) => tokio::time::timeout(timeout, get(url, mark)).await,
         Probe::Ttl(_) => return (Health::Critical, "it waits to be told".to_owned()),
     };
     match outcome {
@@ -38,20 +39,27 @@ pub(super) fn target(probe: &Probe) -> Option<SocketAddr> {
     }
 }
 
-async fn connect(address: SocketAddr) -> Result<(Health, String), String> {
+async fn dial(addresses: &[SocketAddr], mark: Option<u32>) -> std::io::Result<TcpStream> {
+    let (Some(mark), [address]) = (mark, addresses) else { return TcpStream::connect(addresses).await };
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket2::SockRef::from(&socket).set_mark(mark)?;
+    socket.connect(*address).await
+}
+
+async fn connect(address: SocketAddr, mark: Option<u32>) -> Result<(Health, String), String> {
     // Close gracefully: a reset would surprise a server that is about to write.
-    let _stream = TcpStream::connect(address).await.map_err(|error| format!("{address}: {error}"))?;
+    let _stream = dial(&[address], mark).await.map_err(|error| format!("{address}: {error}"))?;
     Ok((Health::Passing, format!("{address} accepts connections")))
 }
 
 /// Asks for a page. 2xx is passing, 429 a warning (what Consul does); redirects are not followed.
-async fn get(url: &str) -> Result<(Health, String), String> {
+async fn get(url: &str, mark: Option<u32>) -> Result<(Health, String), String> {
     let url: hyper::Uri = url.parse().map_err(|error| format!("{error}"))?;
     let (host, port) = (url.host().unwrap_or_default(), url.port_u16().unwrap_or(80));
     let name = host.trim_matches(['[', ']']).to_owned();
     let failed = |error: std::io::Error| format!("{name}:{port}: {error}");
     let addresses = crate::net::host_names::lookup(&name, port).await.map_err(failed)?;
-    let stream = TcpStream::connect(addresses.as_slice()).await.map_err(failed)?;
+    let stream = dial(&addresses, mark).await.map_err(failed)?;
     let opened = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = opened.map_err(|error| error.to_string())?;
     let path = url.path_and_query().map_or("/", |path| path.as_str());
@@ -109,7 +117,7 @@ mod tests {
 
     async fn ask(answer: &[u8]) -> (Health, String) {
         let address = server(answer.to_vec()).await;
-        run(&Probe::Http(format!("http://{address}/healthz")), Duration::from_millis(500)).await
+        run(&Probe::Http(format!("http://{address}/healthz")), Duration::from_millis(500), None).await
     }
 
     #[tokio::test]
@@ -143,7 +151,7 @@ mod tests {
             }
         });
         for _ in 0..20 {
-            let (health, output) = run(&Probe::Http(format!("http://{address}/")), Duration::from_secs(5)).await;
+            let (health, output) = run(&Probe::Http(format!("http://{address}/")), Duration::from_secs(5), None).await;
             assert!(health == Health::Passing && output.ends_with("fine"), "{output}");
         }
     }
@@ -151,8 +159,8 @@ mod tests {
     #[tokio::test]
     async fn connect_is_enough_for_tcp_and_a_closed_port_is_critical() {
         let address = server(Vec::new()).await;
-        assert_eq!(run(&Probe::Tcp(address), Duration::from_secs(1)).await.0, Health::Passing);
+        assert_eq!(run(&Probe::Tcp(address), Duration::from_secs(1), None).await.0, Health::Passing);
         let closed = TcpListener::bind("127.0.0.1:0").await.and_then(|listener| listener.local_addr()).expect("a port");
-        assert_eq!(run(&Probe::Tcp(closed), Duration::from_secs(1)).await.0, Health::Critical);
+        assert_eq!(run(&Probe::Tcp(closed), Duration::from_secs(1), None).await.0, Health::Critical);
     }
 }

@@ -357,6 +357,28 @@ metrics! {
             "The orders in a row that have failed."
             manual: "Only on hosts with a proxy. The orders in a row that have failed.";
     }
+    "The mesh" {
+        MeshUp = Gauge "overlay_mesh_up" "" []
+            "Whether this host's mesh proxy serves requests."
+            manual: "Only on hosts that need a mesh proxy. 1 while it serves requests.";
+        MeshConnections = Gauge "overlay_mesh_connections" "" []
+            "Open connections of its clients."
+            manual: "Only on such hosts. Open connections of clients.";
+        MeshRequests = Counter "overlay_mesh_requests" "" ["side" "client" "service" "status"]
+            "Requests between services, by the class of their status."
+            manual: "Only on such hosts, from the first request with that status on: `1xx` to `5xx`. The `side` is `client` \
+                     for calls to a service in the mesh, and `server` for requests that rules check. One request can count \
+                     on both.";
+        MeshWait = Histogram "overlay_mesh_wait" "seconds" ["side" "client" "service"]
+            "The time until an answer began."
+            manual: "Only on such hosts. The time until an answer began.";
+        MeshAnswers = Counter "overlay_mesh_answers" "" ["side" "client" "service" "reason"]
+            "Requests that the mesh proxy has answered itself."
+            manual: "Only on such hosts. The proxy's [own answers](proxy.md#answers), such as `request_denied`.";
+        MeshEvents = Counter "overlay_mesh_events" "" ["side" "client" "service" "event"]
+            "Retries, ejections, faults, audited requests and the like."
+            manual: "Only on such hosts. Retries, `fault`, `audited` and [other events](proxy.md#events).";
+    }
     "Gossip" {
         GossipReceived = Counter "overlay_gossip_received" "datagrams" []
             "Gossip datagrams accepted.";

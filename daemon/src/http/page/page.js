@@ -10,6 +10,9 @@ const MAX_SPOKES = 12;
 const MAX_TILES = 300;
 const MAX_INSTANCES = 50;
 const MAX_NAMES = 8;
+const MAX_PAIRS = 50;
+// The time that the rates of the mesh cover.
+const WINDOW_MS = 30000;
 // A connection is felt to be slow from about here.
 const LOSSY_PERCENT = 5;
 
@@ -30,6 +33,7 @@ const state = {
   failed: {}, answered: null, silent: null,
   opened: null, drops: null, started: null,
   before: null, rates: new Map(),
+  mesh: null, readings: [],
   chosen: null, paused: false,
 };
 
@@ -410,6 +414,66 @@ function drawSites({ sites: list }) {
   show('sites', make('div.scroll', null, make('table', null, make('thead', null, make('tr', null, head)), make('tbody', null, rows))));
 }
 
+// -- The mesh -----------------------------------------------------------------------------------------------------
+
+const total = (numbers) => numbers.reduce((sum, one) => sum + one, 0);
+const keyOfPair = ({ side, client, counts }) => `${side} ${client} ${counts.service}`;
+
+/** Keeps the counters of the last moments. After a pause, the reading from before it stays until the window has passed. */
+function rememberPairs(at) {
+  if (!state.mesh) state.readings = [];
+  else state.readings.push({ at, pairs: new Map(state.mesh.pairs.map((pair) => [keyOfPair(pair), pair.counts])) });
+  while (state.readings.length > 2 && state.readings[1].at <= at - WINDOW_MS) state.readings.shift();
+}
+
+/** The growth of a pair's counters since the oldest reading. */
+function growthOf(pair) {
+  const before = state.readings[0].pairs.get(keyOfPair(pair));
+  const grown = (name) => pair.counts[name].map((number, index) => Math.max(0, number - (before?.[name][index] ?? 0)));
+  return { pair, statuses: grown('statuses'), waits: grown('waits') };
+}
+
+/** The bound of the bucket that holds a share of the waits. */
+function waitOf(waits, part) {
+  const bounds = state.mesh.wait_bounds_ms;
+  const bound = bounds.find((_, index) => total(waits.slice(0, index + 1)) >= total(waits) * part);
+  return bound ? `< ${count(bound)} ms` : `> ${bounds.at(-1) / 1000} s`;
+}
+
+function drawPair({ pair, statuses, waits }, seconds) {
+  const requests = total(statuses);
+  const percent = (number) => `${Math.round((number * 1000) / requests) / 10}\u00a0%`;
+  const figures = requests
+    ? [(requests / seconds).toFixed(1), percent(statuses[3]), percent(statuses[4]), waitOf(waits, 0.5), waitOf(waits, 0.99)]
+    : Array(5).fill('–');
+  const level = statuses[4] ? 'warn' : requests ? 'good' : 'idle';
+  return make('tr', { 'data-key': keyOfPair(pair) },
+    make('td', null, make('span.state', null, mark(level), pair.client)),
+    [pair.counts.service, pair.side].map((text) => make('td', null, text)),
+    [...figures, count(total(pair.counts.statuses))].map((text) => make('td.number', null, text)));
+}
+
+function drawMesh({ mesh }) {
+  byId('mesh-section').hidden = !mesh;
+  if (!mesh) return null;
+  const services = new Set(mesh.services.map(({ name }) => name)).size;
+  show('mesh-sum', `${many(services, 'service')}; proxy ${mesh.proxy}, ${many(mesh.connections, 'connection')}`);
+  if (!state.mesh || !state.readings.length) return show('mesh', make('p.quiet', null, state.failed.mesh ?? ''));
+  const pairs = state.mesh.pairs.filter(({ side, counts }) => side && total(counts.statuses) > 0);
+  if (!pairs.length) return show('mesh', make('p.quiet', null, 'No request has passed this host\u2019s proxy.'));
+  const seconds = (state.readings.at(-1).at - state.readings[0].at) / 1000;
+  const rows = pairs.map(growthOf);
+  // Failing pairs come first. The others keep their order, so that rows do not jump.
+  const rank = ({ statuses }) => (statuses[4] ? 0 : total(statuses) ? 1 : 2);
+  rows.sort((one, other) => rank(one) - rank(other));
+  const head = ['Client', 'Service', 'Side'].map((name) => make('th', { scope: 'col' }, name));
+  const numbers = ['Requests/s', '4xx', '5xx', 'Median', '99 %', 'In all'].map((name) => make('th.number', { scope: 'col' }, name));
+  return show('mesh', make('div.scroll', null, make('table', null,
+    make('thead', null, make('tr', null, head, numbers)),
+    make('tbody', null, rows.slice(0, MAX_PAIRS).map((row) => drawPair(row, seconds))))),
+  rows.length > MAX_PAIRS && make('p.quiet', null, `and ${count(rows.length - MAX_PAIRS)} more; see overlayctl top`));
+}
+
 // -- Edge addresses -----------------------------------------------------------------------------------------------
 
 function drawEdge({ edge = [] }) {
@@ -507,7 +571,7 @@ function remember(status) {
   const now = performance.now();
   // Another start of the daemon counts from zero.
   if (state.started !== status.daemon.started) {
-    Object.assign(state, { started: status.daemon.started, drops: state.opened ? {} : status.drops, before: null });
+    Object.assign(state, { started: status.daemon.started, drops: state.opened ? {} : status.drops, before: null, readings: [] });
     state.opened ??= new Date();
   }
   const totals = new Map(status.peers.map((peer) => [peer.name, peer.tx_bytes + peer.rx_bytes]));
@@ -517,10 +581,13 @@ function remember(status) {
     state.rates = new Map([...totals].map(rate));
   }
   state.before = { at: now, totals };
+  rememberPairs(now);
 }
 
 async function refresh() {
   const parts = ['status', 'services', 'nodes', 'flows', 'checks'];
+  if (state.status?.mesh) parts.push('mesh');
+  else state.mesh = null;
   const told = await Promise.allSettled(parts.map((part) => ask(part === 'flows' ? flowsPath() : part)));
   state.failed = {};
   told.forEach(({ status: outcome, value, reason }, index) => {
@@ -545,6 +612,7 @@ function draw() {
   drawPeers(state.status);
   drawServices();
   drawSites(state.status);
+  drawMesh(state.status);
   drawEdge(state.status);
   drawDrops(state.status);
   drawFlows();

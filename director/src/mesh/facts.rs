@@ -1,0 +1,70 @@
+//! The things that the mesh needs from the packet path.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use overlay_control::api::MeshRun;
+use overlay_dataplane::service::{Entrance, MeshTable};
+use overlay_wire::Prefix;
+use serde::{Deserialize, Serialize};
+
+/// The facts about the mesh on this host. A restarted daemon goes by them until it has heard from the members.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MeshFacts {
+    /// The state of the proxy.
+    pub run: MeshRun,
+    /// The addresses at which it gets new connections.
+    pub serving: Vec<IpAddr>,
+    /// Its addresses, and those of a proxy that only finishes its connections.
+    pub proxies: Vec<IpAddr>,
+    /// The places to which it may connect for its clients.
+    pub ways: Ways,
+}
+
+/// The ports of services in the mesh, and their instances.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Ways {
+    /// The ports.
+    pub ports: Vec<Way>,
+    /// The port of a ticket that leads to each instance.
+    pub numbers: BTreeMap<SocketAddr, u16>,
+}
+
+/// One port of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Way {
+    /// Its virtual addresses.
+    pub at: Vec<SocketAddr>,
+    /// Whether new connections go to the proxy.
+    pub is_open: bool,
+    /// The instances that its rules lead to, or did a moment ago.
+    pub to: Vec<SocketAddr>,
+}
+
+impl MeshFacts {
+    /// The ranges of tickets, on a host that needs the proxy.
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = Prefix> {
+        overlay_wire::mesh::ticket_ranges().into_iter().filter(|_| self.run != MeshRun::Unneeded)
+    }
+
+    /// The packet path's table, on such a host.
+    pub(crate) fn table(&self, bridged: &[Prefix], host_addresses: &[IpAddr]) -> Option<Arc<MeshTable>> {
+        self.ranges().next()?;
+        let entrances = self.ways.ports.iter().flat_map(|way| {
+            let targets = way.to.iter().filter_map(|to| Some((*self.ways.numbers.get(to)?, *to))).collect();
+            let entrance = Arc::new(Entrance { is_open: way.is_open, targets });
+            way.at.iter().map(move |at| (*at, Arc::clone(&entrance)))
+        });
+        Some(Arc::new(MeshTable {
+            serving: self.serving.clone(),
+            is_starting: self.run == MeshRun::Starting,
+            proxies: self.proxies.clone(),
+            entrances: entrances.collect(),
+            bridged: bridged.to_vec(),
+            host_addresses: host_addresses.to_vec(),
+        }))
+    }
+}

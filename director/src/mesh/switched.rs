@@ -1,0 +1,85 @@
+//! The ports of services that are in the mesh now, and the overlay's own among them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use overlay_control::api::{MeshRules, MeshService, MeshServiceInfo, PoolInstance, SiteText, pool_key};
+use overlay_routes::values::Target;
+use overlay_services::Catalogue;
+use overlay_services::catalogue::Service;
+use overlay_wire::service::{MESH_META, PortProtocol};
+
+use crate::sites::{MeshDefinitions, ServiceOutline, instances_of};
+
+/// Ports of services, with their instances.
+#[derive(Debug, Default)]
+pub struct Switched {
+    /// Each port as the proxy gets it, and as `status` shows it. The planner fills in the number of instances.
+    pub ports: Vec<(MeshService, MeshServiceInfo)>,
+    /// The instances, by the keys that the ports name.
+    pub pools: BTreeMap<String, Vec<PoolInstance>>,
+    /// The services that were put into the mesh and have no port there, each with the reason.
+    pub left_out: Vec<(String, String)>,
+}
+
+impl Switched {
+    /// Adds the overlay's own services that a definition or their labels have put into the mesh.
+    pub fn add_own(&mut self, definitions: &MeshDefinitions, catalogue: &Catalogue) {
+        for (name, service) in &catalogue.services {
+            let (outline, source) = match definitions.services.get(&**name) {
+                Some(outline) => (Arc::clone(outline), "definition"),
+                None if is_labelled(service) => match ServiceOutline::parse(name, "{}") {
+                    Ok(outline) => (Arc::new(outline), "label"),
+                    Err(_) => continue,
+                },
+                None => continue,
+            };
+            let tcp = service.ports.iter().filter(|it| it.protocol == PortProtocol::Tcp).map(|it| it.port);
+            let ports: Vec<u16> = tcp.filter(|it| outline.ports.is_empty() || outline.ports.contains(it)).collect();
+            let lacking = match outline.ports.iter().find(|it| !ports.contains(it)) {
+                _ if service.vips.is_empty() => Some("it has no virtual address".to_owned()),
+                Some(port) => Some(format!("it has no TCP port {port}")),
+                None => ports.is_empty().then(|| "it has no TCP port".to_owned()),
+            };
+            self.left_out.extend(lacking.map(|why| (name.to_string(), why)));
+            for port in ports.into_iter().filter(|_| !service.vips.is_empty()) {
+                self.add_port((service, port), (&outline, source), catalogue);
+            }
+        }
+    }
+
+    fn add_port(
+        &mut self,
+        (service, port): (&Service, u16),
+        (outline, source): (&ServiceOutline, &str),
+        catalogue: &Catalogue,
+    ) {
+        let (name, scope) = (service.name.to_string(), format!("for port {port}"));
+        let mut info = MeshServiceInfo { name: name.clone(), port, source: source.to_owned(), ..Default::default() };
+        let mut pools = Vec::new();
+        for target in &outline.targets {
+            let (instances, fault) = instances_of(catalogue, &at_port(target, port, catalogue));
+            // A service that leads only to itself is merely stopped, which `service list` shows.
+            info.notes.extend(fault.filter(|_| target.service != name || target.port.is_some()));
+            info.to.push(target.to_string());
+            pools.push(pool_key(target, &scope));
+            self.pools.insert(pool_key(target, &scope), instances);
+        }
+        let rules = MeshRules::Site(SiteText { name: name.clone(), text: outline.site_text.clone(), scope });
+        self.ports
+            .push((MeshService { name, addresses: service.vips.clone(), port, rules, pools, is_ending: false }, info));
+    }
+}
+
+/// Whether all instances declare HTTP. One alone must not decide for the others, whose ports may speak something else.
+fn is_labelled(service: &Service) -> bool {
+    let mut declared = service.members.iter().map(|it| it.instance.meta.get(MESH_META.0));
+    !service.members.is_empty() && declared.all(|it| it.is_some_and(|it| it == MESH_META.1))
+}
+
+/// A target that names no port gets the one that the client has called, if its service has that.
+fn at_port(target: &Target, called: u16, catalogue: &Catalogue) -> Target {
+    let ports = catalogue.services.get(target.service.as_str()).map_or(&[][..], |it| &it.ports);
+    let has_it = ports.iter().any(|it| it.port == called && it.protocol == PortProtocol::Tcp);
+    Target { service: target.service.clone(), port: target.port.clone().or(has_it.then(|| called.to_string())) }
+}

@@ -1,0 +1,54 @@
+use overlay_control::api::MeshRules;
+
+use super::*;
+
+fn switched(name: &str, instances: &[&str]) -> Switched {
+    let instance =
+        |at: &&str| PoolInstance { address: at.parse().unwrap(), host: "h".into(), id: (*at).into(), weight: 1 };
+    let service = MeshService {
+        name: name.to_owned(),
+        addresses: vec!["10.96.0.1".parse().unwrap()],
+        port: 80,
+        rules: MeshRules::Plans(BTreeMap::new()),
+        pools: vec![name.to_owned()],
+        is_ending: false,
+    };
+    let pools = [(name.to_owned(), instances.iter().map(instance).collect())].into();
+    Switched { ports: vec![(service, MeshServiceInfo::default())], pools, left_out: Vec::new() }
+}
+
+#[test]
+fn instance_stays_in_reach_of_tickets_until_the_proxy_has_heard_that_it_is_gone() {
+    let mut planner = MeshPlanner::default();
+    let first = planner.plan(switched("api", &["10.42.1.5:80", "10.42.1.6:80"]), 0);
+    let second = planner.plan(switched("api", &["10.42.1.6:80"]), 1000);
+    assert_eq!((&second.ways, second.pools["api"].len(), second.due_ms), (&first.ways, 1, Some(1000 + LINGER_MS)));
+    let last = planner.plan(switched("api", &["10.42.1.6:80"]), 1000 + LINGER_MS);
+    let kept: SocketAddr = "10.42.1.6:80".parse().unwrap();
+    assert_eq!((&last.ways.ports[0].to, last.due_ms), (&vec![kept], None));
+    assert_eq!(last.ways.numbers, [(kept, first.ways.numbers[&kept])].into());
+}
+
+#[test]
+fn port_that_leaves_the_mesh_serves_its_connections_until_another_service_gets_its_address() {
+    let mut planner = MeshPlanner::default();
+    planner.plan(switched("api", &["10.42.1.5:80"]), 0);
+    let ending = planner.plan(Switched::default(), 1);
+    assert!(ending.services[0].is_ending && !ending.ways.ports[0].is_open && ending.list.is_empty());
+    assert_eq!((ending.pools["api"].len(), ending.due_ms), (1, Some(1 + ENDING_MS)));
+    let names: Vec<String> = planner.plan(switched("other", &[]), 2).services.into_iter().map(|it| it.name).collect();
+    assert_eq!(names, ["other"]);
+    planner.plan(Switched::default(), 3);
+    assert!(planner.plan(Switched::default(), 3 + ENDING_MS).services.is_empty());
+}
+
+#[test]
+fn every_instance_has_its_own_number_also_after_a_restart_and_those_without_are_reported() {
+    let all: Vec<String> = (0..50_000).map(|at| format!("10.42.{}.{}:80", at / 250, at % 250)).collect();
+    let all: Vec<&str> = all.iter().map(String::as_str).collect();
+    let plan = MeshPlanner::default().plan(switched("api", &all), 0);
+    let numbers: BTreeSet<u16> = plan.ways.numbers.values().copied().collect();
+    assert_eq!((numbers.len(), plan.pools["api"].len(), plan.problems.len()), (MAX_INSTANCES, MAX_INSTANCES, 1));
+    let again = MeshPlanner::after(&plan.ways).plan(switched("api", &all[40_000..41_000]), 0);
+    assert!(again.ways.numbers.iter().all(|(instance, number)| plan.ways.numbers[instance] == *number));
+}
