@@ -7,6 +7,7 @@ mod edge;
 mod kubernetes;
 mod limit;
 mod membership;
+mod mesh;
 mod nat;
 mod network;
 mod plugin;
@@ -34,6 +35,7 @@ pub(crate) use cluster_access::{ClusterAccess, NodeChoice};
 pub(crate) use kubernetes::{Kubernetes, KubernetesPolicy, PolicyTry, Removal};
 pub(crate) use limit::{Limit, LimitDirection};
 pub(crate) use membership::{Ca, Cert, Init, Invite, Join, Node, Token};
+pub(crate) use mesh::{HttpWords, Mesh};
 pub(crate) use network::{Ipam, Network};
 pub(crate) use policy::Policy;
 pub(crate) use route::Route;
@@ -140,9 +142,12 @@ pub(crate) enum Command {
     /// Proxies: the hosts that serve sites.
     #[command(subcommand)]
     Proxy(Proxy),
+    /// The mesh: requests between services, through a proxy on each host.
+    #[command(subcommand)]
+    Mesh(Mesh),
     /// Follow the requests that this host's proxy finishes.
     Tap(Tap),
-    /// Rates, errors and waits of the sites on this host's proxy.
+    /// Rates, errors and waits of the sites on this host, and of each pair of client and service in the mesh.
     Top(Top),
     /// Limits on rates.
     #[command(subcommand)]

@@ -17,6 +17,7 @@ mod kubernetes;
 mod limit;
 mod man;
 mod membership;
+mod mesh;
 mod nat;
 mod network;
 mod node;
@@ -32,6 +33,7 @@ mod service;
 mod site;
 mod status;
 mod tap;
+mod top;
 mod trace;
 mod upgrade;
 mod version;
@@ -149,8 +151,9 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
         Some(Command::Egress(verb)) => edge::egress(context, verb),
         Some(Command::Site(verb)) => site::run(context, verb),
         Some(Command::Proxy(verb)) => proxy::run(context, verb),
-        Some(Command::Tap(words)) => tap::tap(context, &words),
-        Some(Command::Top(words)) => tap::top(context, &words),
+        Some(Command::Mesh(verb)) => mesh::run(context, verb),
+        Some(Command::Tap(words)) => tap::run(context, &words),
+        Some(Command::Top(words)) => top::run(context, &words),
         Some(Command::Limit(verb)) => limit::run(context, verb),
         Some(Command::Nat(verb)) => nat::run(context, verb),
         Some(Command::Network(verb)) => network::run(context, verb),

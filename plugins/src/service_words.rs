@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-use overlay_wire::service::{CheckSpec, HOSTS_META, HTTP2_META, Probe, Registration, Span, UDP_META};
+use overlay_wire::service::{CheckSpec, HOSTS_META, HTTP2_META, MESH_META, Probe, Registration, Span, UDP_META};
 
 /// The prefix of the keys.
 pub(crate) const PREFIX: &str = "overlay.service.";
 /// The recognised keys.
 const KNOWN_KEYS: &str =
-    "name, port, host, protocol, tags, weight, check, check.http, check.tcp, check.ttl and check.interval";
+    "name, port, host, protocol, http, tags, weight, check, check.http, check.tcp, check.ttl and check.interval";
 /// The maximum number of services per container. Any beyond that are rejected together.
 const MAX_SERVICES: usize = 16;
 /// The interval and timeout of a container's checks.
@@ -79,6 +79,7 @@ fn service(words: &BTreeMap<&str, &str>, address: IpAddr) -> Result<Registration
         "port",
         "host",
         "protocol",
+        "http",
         "tags",
         "weight",
         "check",
@@ -112,6 +113,12 @@ fn service(words: &BTreeMap<&str, &str>, address: IpAddr) -> Result<Registration
         None | Some(&"http1") => {}
         Some(&("http2" | "grpc")) => _ = instance.meta.insert(HTTP2_META.0.to_owned(), HTTP2_META.1.to_owned()),
         Some(_) => return Err(bad(words, "protocol", "it is http1, http2 or grpc")),
+    }
+    match words.get("http") {
+        None | Some(&"false") => {}
+        Some(&"true") if port != 0 && !is_tcp => return Err(bad(words, "http", "a UDP port cannot speak HTTP")),
+        Some(&"true") => _ = instance.meta.insert(MESH_META.0.to_owned(), MESH_META.1.to_owned()),
+        Some(_) => return Err(bad(words, "http", "it is true or false")),
     }
     let tags = words.get("tags").into_iter().flat_map(|tags| tags.split(',')).map(str::trim);
     instance.tags = tags.filter(|tag| !tag.is_empty()).map(str::to_owned).collect();
@@ -212,6 +219,7 @@ mod tests {
             ("overlay.service.port", "80", "name is missing"),
             ("overlay.service.name", "We b", "overlay.service.service"),
             ("overlay.service.1.port", "http", "overlay.service.1.port=http"),
+            ("overlay.service.http", "yes", "http=yes: it is true or false"),
             ("overlay.service.colour", "red", "colour"),
             ("overlay.service.check.http", "http://192.0.2.1/", "check.http"),
             ("overlay.service.check", "all", "check=all"),
@@ -229,5 +237,20 @@ mod tests {
             assert_eq!(found.instances.len(), 1, "{key}={value}: {found:?}");
             assert!(found.refused.len() == 1 && found.refused[0].contains(word), "{key}={value}: {found:?}");
         }
+    }
+
+    #[test]
+    fn http_puts_a_tcp_port_into_the_mesh() {
+        let declared = |port, http| {
+            let found = asked(&[
+                ("overlay.service.name", "api"),
+                ("overlay.service.port", port),
+                ("overlay.service.http", http),
+            ]);
+            found.instances.first().map(|it| it.meta.get(MESH_META.0).cloned())
+        };
+        assert_eq!(declared("80", "true"), Some(Some(MESH_META.1.to_owned())));
+        assert_eq!(declared("80", "false"), Some(None));
+        assert_eq!(declared("53/udp", "true"), None);
     }
 }

@@ -11,7 +11,7 @@ pub(crate) enum Service {
     Add(Box<ServiceWords>),
     /// Change parts of what a service is.
     Set(Box<ServiceWords>),
-    /// Say that a service is no more. Its instances stay registered.
+    /// Say that a service is no more. Its rules for requests go too, and its instances stay registered.
     Rm {
         /// Its name.
         name: String,
@@ -66,6 +66,33 @@ pub(crate) struct ServiceWords {
     pub(crate) connects_per_sec: Option<u32>,
     #[command(flatten)]
     pub(crate) public: super::PublicWords,
+    #[command(flatten)]
+    pub(crate) mesh: super::HttpWords,
+}
+
+impl ServiceWords {
+    /// Whether any option concerns the service's definition.
+    pub(crate) fn are_about_definition(&self) -> bool {
+        let Self {
+            name: _,
+            public: _,
+            mesh: _,
+            ports,
+            headless,
+            vip,
+            lb,
+            affinity,
+            locality,
+            drain,
+            on_fail,
+            connect_retries,
+            max_connections,
+            connects_per_sec,
+        } = self;
+        let balancing = [lb.is_some(), affinity.is_some(), locality.is_some(), drain.is_some(), on_fail.is_some()];
+        let limits = [connect_retries.is_some(), max_connections.is_some(), connects_per_sec.is_some()];
+        !ports.is_empty() || *headless || !vip.is_empty() || balancing.contains(&true) || limits.contains(&true)
+    }
 }
 
 /// When near instances are preferred.

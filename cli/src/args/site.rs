@@ -50,7 +50,8 @@ pub(crate) enum Site {
     Apply {
         /// The file; `-` for standard input.
         file: PathBuf,
-        /// Also remove the sites that the file lacks.
+        /// Also remove the sites that the file lacks, unless it is only about the mesh. If it has rules of services, remove those of the
+        /// other services too.
         #[arg(long)]
         prune: bool,
         #[command(flatten)]
@@ -157,8 +158,14 @@ pub(crate) struct ProxyWords {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Tap {
-    /// Only the requests for this site or host name.
+    /// Only the requests for this site or host name; in the mesh, for this service.
     pub(crate) site: Option<String>,
+    /// The requests between services. This is the default on a host that serves no sites.
+    #[arg(long)]
+    pub(crate) mesh: bool,
+    /// Only those of this client: its address, or in the mesh its name.
+    #[arg(long)]
+    pub(crate) client: Option<String>,
     /// Only those that went to this service.
     #[arg(long)]
     pub(crate) service: Option<String>,
@@ -174,6 +181,9 @@ pub(crate) struct Tap {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Top {
+    /// Only the requests between services.
+    #[arg(long)]
+    pub(crate) mesh: bool,
     /// The time that each table covers. The proxy reports once a second.
     #[arg(long, value_name = "TIME", default_value = "3s", value_parser = duration)]
     pub(crate) interval: Duration,

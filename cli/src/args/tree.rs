@@ -62,13 +62,14 @@ mod tests {
     use super::*;
 
     /// Commands with subcommands that lack `list` or `show`, each with the reason.
-    const EXEMPT: [(&str, &[&str], &str); 9] = [
+    const EXEMPT: [(&str, &[&str], &str); 10] = [
         ("ca", &["list"], "a cluster has one authority"),
         ("dns", &["list"], "a host has one server"),
         ("flow", &["show"], "a flow has no name, and `list` selects by its fields"),
         ("key", &["list"], "keys are files anywhere"),
         ("kubernetes", &["list"], "kubectl lists the objects"),
         ("lb", &["list", "show"], "balancing is a property of a service"),
+        ("mesh", &["list", "show"], "a cluster has one, and `status` lists its services"),
         ("plugin", &["list", "show"], "it only installs and removes"),
         ("plumbing", &["list", "show"], "it only removes, and `doctor` checks"),
         ("wait", &["list", "show"], "it is a verb"),

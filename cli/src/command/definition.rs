@@ -1,7 +1,8 @@
-//! Edits the definition of a site, a proxy or a delegation with options, and sends it to the daemon.
+//! Edits the definition of a site, a proxy, a delegation or the mesh with options, and sends it to the daemon.
 
 use std::io::Read as _;
 use std::path::Path;
+use std::time::Duration;
 
 use overlay_control::api::{ApiError, Done, SiteDefinition, call};
 use overlay_control::codes::Code;
@@ -24,26 +25,33 @@ pub(super) struct Draft {
     pub(super) table: Table,
 }
 
-fn usage(fault: Invalid) -> ApiError {
-    ApiError::new(
-        Code::Invalid,
-        "nothing was changed",
-        fault.to_string(),
-        "correct it; docs/reference/sites.md describes every key",
-    )
+/// The error for a fault in a definition.
+pub(super) fn usage(subject: Subject, fault: Invalid) -> ApiError {
+    let page = if matches!(subject, Subject::Service | Subject::Mesh) { "mesh" } else { "sites" };
+    let next = format!("correct it; docs/reference/{page}.md describes every key");
+    ApiError::new(Code::Invalid, "nothing was changed", fault.to_string(), next)
 }
 
 impl Draft {
     pub(super) fn new(subject: Subject, name: &str) -> Result<Self, Failure> {
-        Ok(Self { subject, name: file::name(subject, name).map_err(usage)?, table: Table::new() })
+        Ok(Self {
+            subject,
+            name: file::name(subject, name).map_err(|fault| usage(subject, fault))?,
+            table: Table::new(),
+        })
     }
 
     /// The definition in force.
     pub(super) fn read(context: &mut Context<'_>, subject: Subject, name: &str) -> Result<Self, Failure> {
+        Self::find(context, subject, name)?.ok_or_else(|| not_listed(subject.noun(), name))
+    }
+
+    /// The definition in force, if there is one.
+    pub(super) fn find(context: &mut Context<'_>, subject: Subject, name: &str) -> Result<Option<Self>, Failure> {
         let draft = Self::new(subject, name)?;
         let found = context.call(call::site::Read { only: Some((subject, draft.name.clone())) })?;
-        let text = found.into_iter().find_map(|it| it.text).ok_or_else(|| not_listed(subject.noun(), name))?;
-        Ok(Self { table: site::table(&text).map_err(usage)?, ..draft })
+        let Some(text) = found.into_iter().find_map(|it| it.text) else { return Ok(None) };
+        Ok(Some(Self { table: site::table(&text).map_err(|fault| usage(subject, fault))?, ..draft }))
     }
 
     /// Sets a list, unless it is empty.
@@ -54,9 +62,18 @@ impl Draft {
 
     /// Applies the general options, and puts the result in force.
     pub(super) fn write(mut self, context: &mut Context<'_>, words: &SettingWords, done: &str) -> Outcome {
-        for key in &words.unset {
-            if key == "hosts" {
-                return Err(usage(Invalid::new(key, "it cannot be taken away; name other hosts with --hosts")).into());
+        self.edit("--set", &words.set, &words.unset)?;
+        write(context, vec![self.definition()], &words.trial, done)
+    }
+
+    /// Takes keys away, and then sets those that were given with `option`.
+    pub(super) fn edit(&mut self, option: &str, set: &[String], unset: &[String]) -> Result<(), ApiError> {
+        for key in unset {
+            if key == "hosts" && !matches!(self.subject, Subject::Service | Subject::Mesh) {
+                return Err(usage(
+                    self.subject,
+                    Invalid::new(key, "it cannot be taken away; name other hosts with --hosts"),
+                ));
             }
             let (parents, last) = key.rsplit_once('.').unwrap_or(("", key));
             let mut parents = parents.split('.').filter(|parent| !parent.is_empty());
@@ -64,11 +81,15 @@ impl Draft {
                 .try_fold(&mut self.table, |table, parent| table.get_mut(parent)?.as_object_mut())
                 .map(|table| table.remove(last));
         }
-        for setting in &words.set {
-            merge(&mut self.table, parse_setting(setting)?);
+        for setting in set {
+            merge(&mut self.table, parse_setting(self.subject, option, setting)?);
         }
-        let change = SiteDefinition { subject: self.subject, name: self.name, text: Some(site::text(self.table)) };
-        write(context, vec![change], &words.trial, done)
+        Ok(())
+    }
+
+    /// The definition as the daemon gets it.
+    pub(super) fn definition(&self) -> SiteDefinition {
+        SiteDefinition { subject: self.subject, name: self.name.clone(), text: Some(site::text(self.table.clone())) }
     }
 
     pub(super) fn remove(self, context: &mut Context<'_>, trial: &TrialWords) -> Outcome {
@@ -88,15 +109,26 @@ pub(super) fn write(
     trial: &TrialWords,
     done: &str,
 ) -> Outcome {
-    let trial_ms = trial.confirm.map(|time| time.as_millis() as u64);
+    let answer = send(context, changes, trial.confirm, done)?;
+    context.print_change(answer, done)
+}
+
+/// Puts changes in force. If that changes anything, `done` is the first note of the answer.
+pub(super) fn send(
+    context: &mut Context<'_>,
+    changes: Vec<SiteDefinition>,
+    trial: Option<Duration>,
+    done: &str,
+) -> Result<Done, Failure> {
+    let trial_ms = trial.map(|time| time.as_millis() as u64);
     let Done { changed, notes } = context.call(call::site::Write { changes, trial_ms })?;
-    let notes = changed.then(|| done.to_owned()).into_iter().chain(notes).collect();
-    context.print_change(Done { changed, notes }, done)
+    Ok(Done { changed, notes: changed.then(|| done.to_owned()).into_iter().chain(notes).collect() })
 }
 
 /// Parses `KEY=VALUE`. A value that is no TOML is a text.
-fn parse_setting(setting: &str) -> Result<Table, ApiError> {
-    let (key, value) = setting.split_once('=').ok_or_else(|| usage(Invalid::new("--set", "write KEY=VALUE")))?;
+fn parse_setting(subject: Subject, option: &str, setting: &str) -> Result<Table, ApiError> {
+    let (key, value) =
+        setting.split_once('=').ok_or_else(|| usage(subject, Invalid::new(option, "write KEY=VALUE")))?;
     let quoted = |text: &str| file::parse_table(&format!("{key} = {}", Value::from(text)));
     match value.trim().strip_prefix('@') {
         Some(path) => quoted(&read_text(Path::new(path))?),
@@ -105,7 +137,7 @@ fn parse_setting(setting: &str) -> Result<Table, ApiError> {
             file::parse_table(setting).ok().filter(|_| !value.contains('#')).map_or_else(|| quoted(value.trim()), Ok)
         }
     }
-    .map_err(|fault| usage(Invalid::new(format!("--set {}", key.trim()), fault.why)))
+    .map_err(|fault| usage(subject, Invalid::new(format!("{option} {}", key.trim()), fault.why)))
 }
 
 fn merge(table: &mut Table, more: Table) {
@@ -138,7 +170,7 @@ mod tests {
 
     #[test]
     fn settings_are_toml_or_text_and_join_their_tables() {
-        let mut table = Table::new();
+        let (mut table, parse_setting) = (Table::new(), |setting| parse_setting(Subject::Site, "--set", setting));
         for setting in
             ["compress=true", "rate_limit.rate=10/s", "rate_limit.burst = 5", "sources=['10.0.0.0/8']", "a=1#2"]
         {

@@ -10,7 +10,7 @@ use overlay_control::codes::{Code, exit};
 use overlay_dataplane::{CompiledPolicy, Warning};
 use overlay_wire::membership::MAX_POLICY_BYTES;
 use overlay_wire::membership::document::MAX_RULES_BYTES;
-use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet};
+use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet, RequestCheck};
 
 use super::{Context, cluster_policy, flow};
 use crate::args::Policy;
@@ -206,7 +206,7 @@ fn test(context: &mut Context<'_>, test: PolicyTest) -> Outcome {
         context.output.object("policy-test", &verdict)?;
         return Ok(code);
     }
-    let TestVerdict { verdict, rule, reason, from_owner, to_owner, steps } = &verdict;
+    let TestVerdict { verdict, rule, reason, from_owner, to_owner, steps, checks } = &verdict;
     let word = match verdict {
         Verdict::Allow => "allow",
         Verdict::Deny => "deny",
@@ -225,7 +225,14 @@ fn test(context: &mut Context<'_>, test: PolicyTest) -> Outcome {
         }
     }
     steps.iter().try_for_each(|step| context.output.line(&format!("  step  {step}")))?;
+    checks.iter().try_for_each(|check| context.output.line(&format!("  http  {}", describe_check(check))))?;
     Ok(code)
+}
+
+/// One of the rules for a connection's requests.
+pub(super) fn describe_check(RequestCheck { by, action, requests, is_audited }: &RequestCheck) -> String {
+    let requests = requests.as_ref().map_or("all others".to_owned(), ToString::to_string);
+    format!("{action} {requests}{} ({by})", if *is_audited { ", on audit" } else { "" })
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `overlayctl proxy`.
+//! `overlayctl proxy`, and the network namespace of a proxy.
 
 use std::process::Command;
 
@@ -16,8 +16,19 @@ use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
 
-/// The settings of the proxy's namespace: it may listen at ports 80 and 443 there, and reuse the ports of closed connections.
-const SETTINGS: [(&str, &str); 2] = [("ip_unprivileged_port_start", "0"), ("tcp_tw_reuse", "1")];
+/// The setting of a namespace that lets its proxy listen at ports 80 and 443.
+const LOW_PORTS: (&str, &str) = ("ip_unprivileged_port_start", "0");
+/// The setting that lets it reuse the ports of closed connections.
+pub(super) const REUSE_PORTS: (&str, &str) = ("tcp_tw_reuse", "1");
+
+/// The container in which a proxy runs.
+pub(super) struct Home<'a> {
+    pub(super) endpoint: &'a str,
+    pub(super) netns: &'a str,
+    pub(super) labels: Labels,
+    /// Keys and values below `net.ipv4`.
+    pub(super) settings: &'a [(&'a str, &'a str)],
+}
 
 pub(super) fn run(context: &mut Context<'_>, verb: Proxy) -> Outcome {
     match verb {
@@ -65,14 +76,11 @@ pub(super) fn run(context: &mut Context<'_>, verb: Proxy) -> Outcome {
                 context.output.text(&all)
             }?;
         }
-        Proxy::Attach { netns } => attach(context, &netns)?,
-        Proxy::Detach { netns } => {
-            // Without a daemon, the link goes with its namespace.
-            let _ = context.call(call::EndpointRemove { name: PROXY_NAME.to_owned() });
-            if Namespace::named(&netns).check().is_ok() {
-                ip_netns("delete", &netns)?;
-            }
+        Proxy::Attach { netns } => {
+            let labels = Labels::from([("proxy".to_owned(), own_proxy(context)?)]);
+            attach(context, Home { endpoint: PROXY_NAME, netns: &netns, labels, settings: &[LOW_PORTS, REUSE_PORTS] })?;
         }
+        Proxy::Detach { netns } => detach(context, PROXY_NAME, &netns)?,
     }
     Ok(exit::OK)
 }
@@ -103,8 +111,8 @@ fn table(proxies: &[ProxyInfo]) -> Table {
     table
 }
 
-/// Makes the namespace if it is missing, and attaches it with the label `proxy=NAME`. It is safe to repeat.
-fn attach(context: &mut Context<'_>, netns: &str) -> Result<(), Failure> {
+/// The name of the proxy that this host belongs to.
+fn own_proxy(context: &mut Context<'_>) -> Result<String, Failure> {
     let (host, proxies) = (context.call(call::Status)?.host.name, context.call(call::site::List)?.proxies);
     let proxy = proxies.into_iter().find(|proxy| proxy.hosts.iter().any(|it| it.name == host));
     let proxy = proxy.ok_or_else(|| {
@@ -115,12 +123,18 @@ fn attach(context: &mut Context<'_>, netns: &str) -> Result<(), Failure> {
             "add one with `overlayctl proxy add`",
         )
     })?;
-    let (namespace, labels) = (Namespace::named(netns), Labels::from([("proxy".to_owned(), proxy.name)]));
+    Ok(proxy.name)
+}
+
+/// Makes the namespace if it is missing, and attaches it. It is safe to repeat.
+pub(super) fn attach(context: &mut Context<'_>, home: Home<'_>) -> Result<(), Failure> {
+    let Home { endpoint: name, netns, labels, settings } = home;
+    let namespace = Namespace::named(netns);
     if namespace.check().is_err() {
         ip_netns("add", netns)?;
     }
     let set = namespace.enter(|| {
-        SETTINGS.iter().try_for_each(|(key, value)| std::fs::write(format!("/proc/sys/net/ipv4/{key}"), value))
+        settings.iter().try_for_each(|(key, value)| std::fs::write(format!("/proc/sys/net/ipv4/{key}"), value))
     });
     set.flatten().map_err(|error| {
         ApiError::new(
@@ -130,7 +144,7 @@ fn attach(context: &mut Context<'_>, netns: &str) -> Result<(), Failure> {
             "run this as root",
         )
     })?;
-    match context.call(call::EndpointList)?.into_iter().find(|endpoint| endpoint.name == PROXY_NAME) {
+    match context.call(call::EndpointList)?.into_iter().find(|endpoint| endpoint.name == name) {
         Some(known)
             if known.state == EndpointState::Attached && namespace.is(&known.netns) && known.labels == labels =>
         {
@@ -139,13 +153,20 @@ fn attach(context: &mut Context<'_>, netns: &str) -> Result<(), Failure> {
         Some(known) => _ = context.call(call::EndpointRemove { name: known.name })?,
         None => {}
     }
-    let (name, interface, netns) = (PROXY_NAME.to_owned(), "eth0".to_owned(), namespace.path().display().to_string());
+    let (name, interface, netns) = (name.to_owned(), "eth0".to_owned(), namespace.path().display().to_string());
     let lease = endpoint::link(
         context,
         &namespace,
         EndpointRequest { name, interface, netns, labels, ..EndpointRequest::default() },
     )?;
     context.output.note(&format!("the proxy calls from {}", units::list(&lease.addresses)))
+}
+
+/// Removes a proxy's endpoint and its namespace.
+pub(super) fn detach(context: &mut Context<'_>, endpoint: &str, netns: &str) -> Result<(), ApiError> {
+    // Without a daemon, the link goes with its namespace.
+    let _ = context.call(call::EndpointRemove { name: endpoint.to_owned() });
+    if Namespace::named(netns).check().is_ok() { ip_netns("delete", netns) } else { Ok(()) }
 }
 
 fn ip_netns(verb: &str, name: &str) -> Result<(), ApiError> {

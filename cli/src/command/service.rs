@@ -1,29 +1,60 @@
 //! `overlayctl service`, `instance`, `check` and `lb`.
 
-use overlay_control::api::{ApiError, EdgeRequest, InstanceInfo, Request, ServiceInfo, ServiceRequest, call};
+use overlay_control::api::{
+    ApiError, Done, EdgeRequest, InstanceInfo, MeshServiceInfo, Request, ServiceInfo, ServiceRequest, SiteDefinition,
+    SiteRequest, call,
+};
 use overlay_control::codes::{Code, exit};
 use overlay_wire::edge::{EdgeDefinition, Purpose};
 use overlay_wire::service::{CheckSpec, Probe, Registration, ServiceMode, ServicePort};
+use serde::Serialize;
 
+use super::definition::{self, Draft};
+use super::mesh::{self, RulesChange};
 use super::{Context, not_listed};
 use crate::args::{Check, Instance, InstanceWords, Lb, Service, ServiceWords};
 use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
 
+/// A service with its part in the mesh.
+#[derive(Serialize)]
+struct Shown<'a> {
+    #[serde(flatten)]
+    service: &'a ServiceInfo,
+    /// Its ports that are in the mesh.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    mesh: Vec<&'a MeshServiceInfo>,
+    /// Its rules for requests.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rules: Option<&'a overlay_routes::site::Table>,
+}
+
+impl<'a> Shown<'a> {
+    fn new(service: &'a ServiceInfo, ports: &'a [MeshServiceInfo], rules: Option<&'a Draft>) -> Self {
+        let mesh = ports.iter().filter(|it| it.name == service.name).collect();
+        Self { service, mesh, rules: rules.map(|draft| &draft.table) }
+    }
+
+    fn mesh_ports(&self) -> String {
+        units::list(&self.mesh.iter().map(|it| it.port).collect::<Vec<_>>())
+    }
+}
+
 pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
     match verb {
-        Service::Add(words) => define(context, *words, None),
-        Service::Set(words) => {
+        Service::Add(words) => change(context, &words, |context| define(context, &words, None).map(Some)),
+        Service::Set(words) => change(context, &words, |context| {
+            if words.mesh.are_given() && !words.are_about_definition() && !words.public.are_given() {
+                return Ok(None);
+            }
             let known = context.call(call::service::Show { name: words.name.clone() })?;
-            define(context, *words, known.into_iter().next())
-        }
-        Service::Rm { name } => {
-            let done = format!("service {name} is no more");
-            context.change(call::service::Remove { name }, &done)
-        }
+            define(context, &words, known.into_iter().next()).map(Some)
+        }),
+        Service::Rm { name } => remove(context, &name),
         Service::List => {
-            let list = context.call(call::service::List)?;
+            let (list, ports) = (context.call(call::service::List)?, mesh::ports(context));
+            let list: Vec<Shown<'_>> = list.iter().map(|service| Shown::new(service, &ports, None)).collect();
             if context.output.json {
                 context.output.object("service-list", &serde_json::json!({ "services": list }))?;
             } else {
@@ -33,10 +64,15 @@ pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
         }
         Service::Show { name } => {
             for service in context.call(call::service::Show { name })? {
+                let (ports, rules) = (mesh::ports(context), mesh::rules(context, &service.name));
+                let shown = Shown::new(&service, &ports, rules.as_ref());
                 if context.output.json {
-                    context.output.object("service", &service)?;
-                } else {
-                    show(context, &service)?;
+                    context.output.object("service", &shown)?;
+                    continue;
+                }
+                show(context, &shown)?;
+                if let Some(rules) = rules.as_ref().filter(|draft| !draft.table.is_empty()) {
+                    context.output.text(&format!("\n{}", rules.to_toml()))?;
                 }
             }
             Ok(exit::OK)
@@ -60,18 +96,86 @@ pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
     }
 }
 
-fn define(context: &mut Context<'_>, words: ServiceWords, before: Option<ServiceInfo>) -> Outcome {
+/// Changes a service's rules for requests, and then lets `define` change the rest: both or neither.
+fn change(
+    context: &mut Context<'_>,
+    words: &ServiceWords,
+    define: impl FnOnce(&mut Context<'_>) -> Result<Option<(Done, String)>, Failure>,
+) -> Outcome {
+    let name = &words.name;
+    if words.mesh.confirm.is_some() && (words.are_about_definition() || words.public.are_given()) {
+        let why = "--confirm takes back only the rules for requests";
+        return Err(ApiError::new(
+            Code::Usage,
+            "nothing was changed",
+            why,
+            "give the other options in a command of their own",
+        )
+        .into());
+    }
+    if !words.mesh.are_given() {
+        return define(context)?.map_or(Ok(exit::OK), |(answer, done)| context.print_change(answer, &done));
+    }
+    let rules = RulesChange::prepare(context, name, &words.mesh)?;
+    let mut answer = rules.apply(context)?;
+    let defined = define(context).map_err(|failure| context.roll_back("service", name, rules.undo(), failure))?;
+    let is_defined = defined.is_some();
+    if let Some((Done { changed: true, notes }, done)) = defined {
+        answer.changed = true;
+        answer.notes.splice(..0, if notes.is_empty() { vec![done] } else { notes });
+    }
+    // A new definition takes a moment to show.
+    let service = find(context, name)?;
+    if let Some(caveat) = rules.caveat(service.as_ref()).filter(|_| service.is_some() || !is_defined) {
+        context.output.remark(&caveat);
+        answer.notes.extend(context.output.json.then_some(caveat));
+    }
+    context.print_change(answer, "")
+}
+
+/// Removes a service's definition, and its rules for requests.
+fn remove(context: &mut Context<'_>, name: &str) -> Outcome {
+    let (request, done) = (call::service::Remove { name: name.to_owned() }, format!("service {name} is no more"));
+    let Some(rules) = mesh::rules(context, name) else { return context.change(request, &done) };
+    let (before, gone) = (rules.definition(), format!("the rules of service {name} are removed"));
+    let removal = SiteDefinition { text: None, ..before.clone() };
+    let mut answer = definition::send(context, vec![removal], None, &gone)?;
+    match context.call(request) {
+        Ok(_) => answer.notes.insert(0, done),
+        Err(Failure::Api(error)) if error.code == Code::NotFound.name() => {}
+        Err(failure) => {
+            let undo = SiteRequest::Write { changes: vec![before], trial_ms: None };
+            return Err(context.roll_back("service", name, vec![Request::Site(undo)], failure));
+        }
+    }
+    context.print_change(answer, &gone)
+}
+
+fn find(context: &mut Context<'_>, name: &str) -> Result<Option<ServiceInfo>, Failure> {
+    match context.call(call::service::Show { name: name.to_owned() }) {
+        Ok(known) => Ok(known.into_iter().next()),
+        Err(Failure::Api(error)) if error.code == Code::NotFound.name() => Ok(None),
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Changes a service's definition and its public address. Returns the daemon's answer, and the words for an answer without notes.
+fn define(
+    context: &mut Context<'_>,
+    words: &ServiceWords,
+    before: Option<ServiceInfo>,
+) -> Result<(Done, String), Failure> {
     let (before, public) = before.map_or((None, None), |service| (Some(service.definition), service.public));
     let public = words.public.are_given().then(|| words.public.request(&words.name, public)).transpose()?;
     let mut definition = before.clone().unwrap_or_default();
     if !words.ports.is_empty() {
-        definition.ports = words.ports;
+        definition.ports.clone_from(&words.ports);
     }
     if words.headless {
         (definition.mode, definition.vip) = (ServiceMode::Headless, Vec::new());
     }
     if !words.vip.is_empty() {
-        (definition.mode, definition.vip) = (ServiceMode::Vip, words.vip);
+        (definition.mode, definition.vip) = (ServiceMode::Vip, words.vip.clone());
     }
     definition.lb = words.lb.unwrap_or(definition.lb);
     definition.affinity.timeout = words.affinity.unwrap_or(definition.affinity.timeout);
@@ -82,32 +186,28 @@ fn define(context: &mut Context<'_>, words: ServiceWords, before: Option<Service
     let limits = &mut definition.limits;
     limits.max_connections = words.max_connections.unwrap_or(limits.max_connections);
     limits.connects_per_sec = words.connects_per_sec.unwrap_or(limits.connects_per_sec);
-    let name = words.name;
+    let name = &words.name;
     let done = format!("service {name} is defined; `overlayctl service show {name}` shows its address");
     let is_same = before.as_ref() == Some(&definition);
     let define = call::service::Define { name: name.clone(), definition: Box::new(definition) };
-    let Some(public) = public else { return context.change(define, &done) };
+    let Some(public) = public else { return Ok((context.call(define)?, done)) };
     let done = format!("service {name} has no public address any more");
     let set_public = |context: &mut Context<'_>| match public {
-        Some(define) => context.change(define, &done),
-        None => context.change(call::edge::Remove { purpose: Purpose::Public, name: name.clone() }, &done),
+        Some(define) => context.call(define),
+        None => context.call(call::edge::Remove { purpose: Purpose::Public, name: name.clone() }),
     };
     // A service that has only instances stays undefined, so that it keeps following their ports.
     if is_same {
-        return set_public(context);
+        return Ok((set_public(context)?, done));
     }
-    let undo = requests_to_restore(context, &name)?;
+    let undo = requests_to_restore(context, name)?;
     context.call(define)?;
-    set_public(context).map_err(|failure| context.roll_back("service", &name, undo, failure))
+    Ok((set_public(context).map_err(|failure| context.roll_back("service", name, undo, failure))?, done))
 }
 
 /// Returns the requests that bring a service back to its present state after a new definition.
 fn requests_to_restore(context: &mut Context<'_>, name: &str) -> Result<Vec<Request>, Failure> {
-    let present = match context.call(call::service::Show { name: name.to_owned() }) {
-        Ok(known) => known.into_iter().next(),
-        Err(Failure::Api(error)) if error.code == Code::NotFound.name() => None,
-        Err(failure) => return Err(failure),
-    };
+    let present = find(context, name)?;
     let name = name.to_owned();
     let public = match present {
         Some(ServiceInfo { defined_by: Some(_), definition, .. }) => {
@@ -124,9 +224,9 @@ fn requests_to_restore(context: &mut Context<'_>, name: &str) -> Result<Vec<Requ
     Ok(requests)
 }
 
-fn table(services: &[ServiceInfo]) -> Table {
-    let mut table = Table::new(&["SERVICE", "ADDRESS", "PORTS", "BALANCING", "HEALTHY", "CONNECTIONS"]);
-    for service in services {
+fn table(services: &[Shown<'_>]) -> Table {
+    let mut table = Table::new(&["SERVICE", "ADDRESS", "PORTS", "BALANCING", "HEALTHY", "CONNECTIONS", "MESH"]);
+    for shown @ Shown { service, .. } in services {
         let healthy = service.instances.iter().filter(|instance| is_healthy(instance)).count();
         table.row(vec![
             service.name.clone(),
@@ -137,7 +237,11 @@ fn table(services: &[ServiceInfo]) -> Table {
             if service.vips.is_empty() { String::new() } else { service.definition.lb.to_string() },
             format!("{healthy}/{}", service.instances.len()),
             service.active.to_string(),
+            shown.mesh_ports(),
         ]);
+    }
+    if services.iter().all(|it| it.mesh.is_empty()) {
+        table.remove_column("MESH");
     }
     table
 }
@@ -146,7 +250,8 @@ fn is_healthy(instance: &InstanceInfo) -> bool {
     instance.reachable && instance.instance.health != overlay_wire::service::Health::Critical
 }
 
-fn show(context: &mut Context<'_>, service: &ServiceInfo) -> Result<(), Failure> {
+fn show(context: &mut Context<'_>, shown: &Shown<'_>) -> Result<(), Failure> {
+    let service = shown.service;
     let mut text = format!("service {}\n", service.name);
     let mut line = |name: &str, value: String| text.push_str(&format!("  {name:<12} {value}\n"));
     line(
@@ -164,6 +269,15 @@ fn show(context: &mut Context<'_>, service: &ServiceInfo) -> Result<(), Failure>
     if !service.vips.is_empty() {
         line("balancing", service.definition.lb.to_string());
     }
+    match shown.mesh.first() {
+        Some(first) => line("mesh", format!("HTTP at {}, by {}", shown.mesh_ports(), first.source)),
+        None if shown.rules.is_some() => {
+            line("mesh", "asked for, but no port is in it; `overlayctl status` says why".into())
+        }
+        None => {}
+    }
+    let notes: std::collections::BTreeSet<&String> = shown.mesh.iter().flat_map(|it| &it.notes).collect();
+    notes.into_iter().for_each(|note| line("note", note.clone()));
     line(
         "defined by",
         service.defined_by.as_ref().map_or("nobody: it has instances only".into(), |said| said.host.clone()),

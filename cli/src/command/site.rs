@@ -32,7 +32,11 @@ pub(super) fn run(context: &mut Context<'_>, verb: Site) -> Outcome {
             draft.write(context, &settings, &done)
         }
         Site::Disallow { name, trial } => Draft::new(Subject::Delegation, &name)?.remove(context, &trial),
-        Site::Apply { file, prune, trial } => apply(context, read_file(&file)?, prune.then_some(Subject::Site), &trial),
+        Site::Apply { file, prune, trial } => {
+            let wanted = read_file(&file)?;
+            let pruned = if prune { kinds_to_prune(&wanted) } else { Vec::new() };
+            apply(context, wanted, &pruned, &trial)
+        }
         Site::Check { file } => {
             let count = read_file(&file)?.len();
             if context.output.json {
@@ -111,11 +115,19 @@ fn read_file(path: &Path) -> Result<Definitions, ApiError> {
     Ok(read)
 }
 
-/// Applies a file, and removes the definitions of the `pruned` kind that it lacks.
-fn apply(context: &mut Context<'_>, wanted: Definitions, pruned: Option<Subject>, trial: &TrialWords) -> Outcome {
+/// Sites and the rules of services may be kept in separate files, and one must not remove the contents of the other.
+fn kinds_to_prune(wanted: &Definitions) -> Vec<Subject> {
+    let has_edge = wanted.keys().any(|(subject, _)| !matches!(subject, Subject::Service | Subject::Mesh));
+    let has_services = wanted.keys().any(|(subject, _)| *subject == Subject::Service);
+    has_edge.then_some(Subject::Site).into_iter().chain(has_services.then_some(Subject::Service)).collect()
+}
+
+/// Applies a file, and removes the definitions of the `pruned` kinds that it lacks.
+fn apply(context: &mut Context<'_>, wanted: Definitions, pruned: &[Subject], trial: &TrialWords) -> Outcome {
     let known = context.call(call::site::Read { only: None })?.into_iter();
     let known: Definitions = known.filter_map(|it| Some(((it.subject, it.name), it.text?))).collect();
-    let removed = known.keys().filter(|key| Some(key.0) == pruned && !wanted.contains_key(*key)).map(|key| (key, None));
+    let removed =
+        known.keys().filter(|key| pruned.contains(&key.0) && !wanted.contains_key(*key)).map(|key| (key, None));
     // Of a large file only what differs is sent, so that it fits a request. What is equal may still be on trial.
     let is_small = wanted.iter().map(|((_, name), text)| name.len() + 2 * text.len() + 64).sum::<usize>() < 900_000;
     let differing = wanted

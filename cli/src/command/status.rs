@@ -91,6 +91,9 @@ fn overview(output: &mut Output, status: &Status) -> Result<(), Failure> {
     if let Some(list) = &status.sites {
         field(output, "sites", &super::site::summary(list))?;
     }
+    if let Some(mesh) = &status.mesh {
+        field(output, "mesh", &super::mesh::summary(mesh))?;
+    }
     output.line("")?;
     let mut table = peer_table(&status.peers);
     DETAILS.iter().for_each(|column| table.remove_column(column));

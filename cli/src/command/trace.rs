@@ -1,16 +1,19 @@
 //! `overlayctl trace`.
 
 mod gateway;
+mod mesh;
 mod request;
 mod way;
 
 use std::time::Instant;
 
-use overlay_control::api::{ApiError, CaptureRequest, Trace, TraceOutcome, TraceRequest, TraceStep, call};
+use overlay_control::api::{
+    ApiError, CaptureRequest, REQUESTS_STEP, Trace, TraceOutcome, TraceRequest, TraceStep, call,
+};
 use overlay_control::codes::{Code, exit};
 use overlay_control::{Client, ControlError};
 
-use super::{Context, capture, flow};
+use super::{Context, capture, flow, policy};
 use crate::args::Trace as Words;
 use crate::output::{Failure, Outcome, Output};
 
@@ -113,6 +116,9 @@ fn show(output: &mut Output, trace: &Trace, words: &Words) -> Result<(), Failure
                 output.line(&format!("on {host}"))?;
             }
             show_step(output, step)?;
+            for check in trace.checks.iter().filter(|_| step.step == REQUESTS_STEP) {
+                output.line(&format!("        {:<14} {}", "", policy::describe_check(check)))?;
+            }
         }
         let ends = match (last, &trace.missing) {
             (Some(step), _) => format!("{}: by {} on {}", verdict(step.outcome), step.step, step.host),

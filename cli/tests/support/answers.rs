@@ -170,6 +170,7 @@ fn status() -> Status {
         service_traffic: Some(service_traffic()),
         edge: edge().addresses,
         sites: None,
+        mesh: None,
     }
 }
 
@@ -341,6 +342,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
             from_owner: text("h1"),
             to_owner: text("h2"),
             steps: vec!["source is owned by h1".into(), "rule 1 does not match: port".into()],
+            checks: Vec::new(),
         }),
         Request::FlowList { .. } => Response::Flows {
             flows: vec![Flow {
@@ -628,6 +630,7 @@ fn trace(denied: bool) -> Trace {
         missing: (!denied).then(|| "h3 was not asked".to_owned()),
         sent: None,
         filter: None,
+        checks: Vec::new(),
         names: Default::default(),
     }
 }

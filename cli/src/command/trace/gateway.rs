@@ -3,11 +3,14 @@
 use std::net::SocketAddr;
 
 use overlay_control::api::{GatewayWay, TraceOutcome};
-use overlay_routes::Reason;
 use overlay_routes::gateway::{self, SitePlan};
 use overlay_routes::normalise::Checked;
+use overlay_routes::{Reason, Site};
 
 use super::way::{Asked, Way, choose_rule, serve};
+
+/// The advice for a Service without endpoints.
+pub(super) const SHOW_ENDPOINTS: &str = "see the Service's endpoints with `kubectl get endpointslices`";
 
 /// Follows a request through the best of the Gateways that listen for it. Returns the instance, if it gets that far.
 pub(super) fn follow(
@@ -52,9 +55,19 @@ pub(super) fn follow(
     }
     let sites = is_up.then(|| parse(chosen))?;
     let found = gateway::find(&sites, |(_, (plan, site))| (site, plan.falls_through), &asked.head);
-    let ((name, (plan, site)), found) = found.or_else(|| way.refuse("site", Reason::NoSite, "", None))?;
+    let ((name, (plan, site)), _) = found.or_else(|| way.refuse("site", Reason::NoSite, "", None))?;
     way.pass("site", name.clone());
-    let (rule, entry) = (choose_rule(way, site, &asked.head)?, &plan.entries[found.ok()?]);
+    let to = through_plan(way, (asked, checked), (plan, site))?;
+    way.instance(chosen.pools.get(&to), "", SHOW_ENDPOINTS.to_owned())
+}
+
+/// Follows a request through the rules that routes have made. Returns the key of its pool.
+pub(super) fn through_plan(
+    way: &mut Way,
+    (asked, checked): (&mut Asked, &Checked),
+    (plan, site): (&SitePlan, &Site),
+) -> Option<String> {
+    let (rule, entry) = (choose_rule(way, site, &asked.head)?, &plan.entries[site.find(&asked.head).ok()?]);
     if let Some(reason) = entry.refusal() {
         return way.refuse("rule", reason, "", None);
     }
@@ -62,6 +75,5 @@ pub(super) fn follow(
     if to.service.is_empty() {
         return way.refuse("service", Reason::NoBackend, "", None);
     }
-    let show = "see the Service's endpoints with `kubectl get endpointslices`".to_owned();
-    way.instance(chosen.pools.get(&to.service), "", show)
+    Some(to.service.clone())
 }

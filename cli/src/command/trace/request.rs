@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use http::request::Parts;
 use overlay_control::api::{
-    ApiError, GATEWAY_CONTROLLER, GatewayWay, ProxyHost, ProxyRun, SiteDetail, Trace, TraceOutcome, TraceRequest, call,
+    ApiError, GATEWAY_CONTROLLER, GatewayWay, ProxyHost, ProxyRun, SiteDetail, Trace, TraceOutcome, call,
 };
 use overlay_control::codes::Code;
 use overlay_routes::normalise::{self, Checked};
@@ -14,8 +14,8 @@ use overlay_routes::rewrite::Scheme;
 use overlay_routes::site::Plain;
 use overlay_routes::{Reason, Rule, Site, forwarded};
 
-use super::gateway;
-use super::way::{Asked, Way, choose_rule, serve};
+use super::way::{Asked, Way, begin, choose_rule, packet, serve};
+use super::{gateway, mesh};
 use crate::args::Trace as Words;
 use crate::command::Context;
 use crate::output::Failure;
@@ -24,30 +24,30 @@ pub(super) fn trace(context: &mut Context<'_>, words: &Words) -> Result<Trace, F
     let (head, scheme) = parse(words)?;
     let (host, port) =
         (head.uri.host().unwrap_or_default().to_ascii_lowercase(), head.uri.port_u16().unwrap_or(scheme.port()));
-    if let Ok(Some(ways)) = context.call(call::site::Gateways { host, port, is_secure: scheme == Scheme::Https }) {
+    if let Ok(Some(ways)) =
+        context.call(call::site::Gateways { host: host.clone(), port, is_secure: scheme == Scheme::Https })
+    {
         return through_gateways(words, (head, scheme), ways);
     }
     let (status, proxies) = (context.call(call::Status)?, context.call(call::site::List)?.proxies);
-    let packet = |from: &str, to: IpAddr, port| {
-        let (from, to) = (from.to_owned(), to.to_string());
-        call::Trace(TraceRequest {
-            from,
-            to,
-            protocol: Some(6),
-            source_port: words.sport,
-            port,
-            size: 0,
-            may_fragment: false,
-            send: false,
-        })
-    };
     let own = status.host.addresses.first().copied().unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-    let client = words
-        .from
-        .parse()
-        .or_else(|_| context.call(packet(&words.from, own, scheme.port())).map(|trace| trace.from))?;
-    let mut prefixes = status.host.prefixes.iter().chain(status.peers.iter().flat_map(|peer| &peer.subnets));
-    let mut asked = Asked { head, scheme, client, is_inside: prefixes.any(|prefix| prefix.contains(client)) };
+    let prefixes = || status.host.prefixes.iter().chain(status.peers.iter().flat_map(|peer| &peer.subnets));
+    let is_inside = |address: IpAddr| prefixes().any(|prefix| prefix.contains(address));
+    let is_for_sites = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(address) => proxies
+            .iter()
+            .any(|it| it.public.contains(&address) || it.hosts.iter().any(|it| it.addresses.contains(&address))),
+        Err(_) => context.call(call::site::Show { name: host.trim_end_matches('.').to_owned() }).is_ok(),
+    };
+    if scheme == Scheme::Http
+        && !is_for_sites
+        && let Some(connection) = mesh::connect(context, words, (&host, port), is_inside)?
+    {
+        return mesh::follow(context, words, head, connection);
+    }
+    let to_own = packet(words, &words.from, (&own.to_string(), scheme.port()));
+    let client = words.from.parse().or_else(|_| context.call(to_own).map(|trace| trace.from))?;
+    let mut asked = Asked { head, scheme, client, is_inside: is_inside(client) };
     let (mut way, checked) =
         (Way { host: status.host.name.clone(), steps: Vec::new() }, normalise::request(&mut asked.head));
     let detail = match checked.as_ref().map(|it| context.call(call::site::Show { name: it.host().to_owned() })) {
@@ -63,7 +63,7 @@ pub(super) fn trace(context: &mut Context<'_>, words: &Words) -> Result<Trace, F
         status.edge.iter().any(|it| public.contains(&it.address) && it.announcer.as_deref() == Some(host))
     };
     let chosen = hosts.min_by_key(|(proxy, host)| (host.name != way.host, !announces(&proxy.public, &host.name)));
-    let mut trace = begin(words, &asked, own);
+    let trace = begin(words, &asked, own);
     let instance = match chosen {
         None => {
             let next = "`overlayctl proxy list` shows the proxies, and `overlayctl proxy add` adds one";
@@ -85,38 +85,9 @@ pub(super) fn trace(context: &mut Context<'_>, words: &Words) -> Result<Trace, F
             follow(&mut way, &mut asked, (checked, detail.as_deref()), host)
         }
     };
-    if let Some((from, to)) = instance {
-        (trace.to, trace.port) = (to.ip(), to.port());
-        match context.call(packet(&from.to_string(), to.ip(), to.port())) {
-            Ok(packets) => {
-                way.steps.extend(packets.steps);
-                trace.missing = packets.missing;
-            }
-            // Only the hosts at the two ends can trace the packets.
-            Err(Failure::Api(error)) if error.code == Code::Invalid.name() => {
-                trace.missing = Some(format!("the packets' way, because {}; {}", error.what, error.next));
-            }
-            Err(other) => return Err(other),
-        }
-    }
-    Ok(Trace { outcome: way.steps.last().map_or(TraceOutcome::Pass, |step| step.outcome), steps: way.steps, ..trace })
-}
-
-/// A trace without steps.
-fn begin(words: &Words, asked: &Asked, to: IpAddr) -> Trace {
-    Trace {
-        packet: format!("{} {} from {}", asked.head.method, words.to, asked.client),
-        from: asked.client,
-        to,
-        protocol: 6,
-        source_port: words.sport,
-        port: asked.scheme.port(),
-        steps: Vec::new(),
-        outcome: TraceOutcome::Pass,
-        missing: None,
-        sent: None,
-        filter: None,
-        names: Default::default(),
+    match instance {
+        Some(ends) => way.reach(context, (words, &mut asked), ends, trace),
+        None => Ok(way.end(trace)),
     }
 }
 
@@ -141,7 +112,7 @@ fn through_gateways(words: &Words, (head, scheme): (Parts, Scheme), ways: Vec<Ga
         let next = format!("overlayctl trace NAMESPACE/PROXY-POD {} --dport {}", to.ip(), to.port());
         trace.missing = Some(format!("the packets' way to the instance, which `{next}` shows"));
     }
-    Ok(Trace { outcome: way.steps.last().map_or(TraceOutcome::Pass, |step| step.outcome), steps: way.steps, ..trace })
+    Ok(way.end(trace))
 }
 
 fn parse(words: &Words) -> Result<(Parts, Scheme), ApiError> {

@@ -1,15 +1,21 @@
-//! The steps of a request inside a proxy, which are the same on plain hosts and in Kubernetes.
+//! The steps of a request inside a proxy, which are the same on plain hosts, in Kubernetes and in the mesh.
 
 use std::net::{IpAddr, SocketAddr};
 
 use http::request::Parts;
-use overlay_control::api::{PoolInstance, TraceOutcome, TraceStep};
+use overlay_control::api::{PoolInstance, Trace, TraceOutcome, TraceRequest, TraceStep, call};
+use overlay_control::codes::Code;
+use overlay_routes::access::{self, Access};
 use overlay_routes::matching::{describe, why_not};
-use overlay_routes::normalise::Checked;
+use overlay_routes::normalise::{self, Checked};
 use overlay_routes::rewrite::Scheme;
 use overlay_routes::values::Target;
 use overlay_routes::{Reason, Rule, Site, cors};
+use overlay_wire::policy::RequestCheck;
 
+use crate::args::Trace as Words;
+use crate::command::Context;
+use crate::output::Failure;
 use crate::units;
 
 /// The most rules that are shown beside the winner.
@@ -33,7 +39,7 @@ impl Way {
     /// Ends the way with an answer of the proxy's own.
     pub(super) fn refuse<T>(&mut self, step: &str, reason: Reason, more: &str, permit: Option<String>) -> Option<T> {
         let outcome = match reason {
-            Reason::SourceDenied => TraceOutcome::Denied,
+            Reason::SourceDenied | Reason::RequestDenied => TraceOutcome::Denied,
             Reason::NoSite | Reason::NoRule => TraceOutcome::NoRoute,
             Reason::NoInstance => TraceOutcome::PathDown,
             _ if reason.status().as_u16() < 400 => TraceOutcome::Pass,
@@ -59,6 +65,97 @@ impl Way {
         self.pass("instance", format!("{} on {} at {}{others}", instance.id, instance.host, instance.address));
         Some(instance.address)
     }
+
+    /// Goes on with the packets from an address to an instance, and ends the trace.
+    pub(super) fn reach(
+        self,
+        context: &mut Context<'_>,
+        (words, asked): (&Words, &mut Asked),
+        (from, to): (IpAddr, SocketAddr),
+        trace: Trace,
+    ) -> Result<Trace, Failure> {
+        let trace = Trace { to: to.ip(), port: to.port(), ..trace };
+        match context.call(packet(words, &from.to_string(), (&to.ip().to_string(), to.port()))) {
+            Ok(packets) => Ok(self.carry(asked, *packets, trace)),
+            // Only the hosts at the two ends can trace the packets.
+            Err(Failure::Api(error)) if error.code == Code::Invalid.name() => {
+                let missing = Some(format!("the packets' way, because {}; {}", error.what, error.next));
+                Ok(self.end(Trace { missing, ..trace }))
+            }
+            Err(other) => Err(other),
+        }
+    }
+
+    /// Goes on with traced packets, and ends the trace. The instance's host judges the request before the last step delivers it.
+    pub(super) fn carry(mut self, asked: &mut Asked, mut packets: Trace, trace: Trace) -> Trace {
+        let delivery = packets.steps.pop_if(|_| !packets.checks.is_empty() && packets.outcome == TraceOutcome::Pass);
+        self.steps.extend(packets.steps);
+        if let Some(delivery) = delivery {
+            self.host.clone_from(&delivery.host);
+            if self.judge(&packets.checks, &mut asked.head).is_some() {
+                self.steps.push(delivery);
+            }
+        }
+        self.end(Trace { missing: packets.missing, checks: packets.checks, ..trace })
+    }
+
+    fn judge(&mut self, checks: &[RequestCheck], head: &mut Parts) -> Option<()> {
+        normalise::request(head).map_or_else(|reason| self.refuse("request", reason, "", None), Some)?;
+        let request = format!("{} {}", head.method, head.uri.path());
+        let text = match access::judge(checks, head) {
+            Access::Allowed(Some(rule)) => format!("{request} is allowed by {rule}"),
+            Access::Allowed(None) => format!("no rule refuses {request}"),
+            Access::Audited(rule) => format!("{request} passes on audit; it would be refused by {rule}"),
+            Access::Refused(rule, reason) => {
+                let permit = match reason {
+                    Reason::RequestDenied => format!("a rule with `http {request}` in front"),
+                    _ => "a path that every server reads the same way".to_owned(),
+                };
+                return self.refuse("request", reason, &format!("{request} is refused by {rule}."), Some(permit));
+            }
+        };
+        self.pass("request", text);
+        Some(())
+    }
+
+    /// The trace with these steps.
+    pub(super) fn end(self, trace: Trace) -> Trace {
+        Trace { outcome: self.steps.last().map_or(TraceOutcome::Pass, |step| step.outcome), steps: self.steps, ..trace }
+    }
+}
+
+/// The question about the first packet of a connection.
+pub(super) fn packet(words: &Words, from: &str, (to, port): (&str, u16)) -> call::Trace {
+    let (from, to, source_port) = (from.to_owned(), to.to_owned(), words.sport);
+    call::Trace(TraceRequest {
+        from,
+        to,
+        protocol: Some(6),
+        source_port,
+        port,
+        size: 0,
+        may_fragment: false,
+        send: false,
+    })
+}
+
+/// A trace without steps.
+pub(super) fn begin(words: &Words, asked: &Asked, to: IpAddr) -> Trace {
+    Trace {
+        packet: format!("{} {} from {}", asked.head.method, words.to, asked.client),
+        from: asked.client,
+        to,
+        protocol: 6,
+        source_port: words.sport,
+        port: asked.scheme.port(),
+        steps: Vec::new(),
+        outcome: TraceOutcome::Pass,
+        missing: None,
+        sent: None,
+        filter: None,
+        checks: Vec::new(),
+        names: Default::default(),
+    }
 }
 
 pub(super) struct Asked {
@@ -69,10 +166,10 @@ pub(super) struct Asked {
     pub(super) is_inside: bool,
 }
 
-/// Follows a request from its rule to the service that gets most such requests.
+/// Follows a request from its rule to the service that gets most such requests, and rewrites it as the rule does.
 pub(super) fn serve<'a>(
     way: &mut Way,
-    (asked, checked): (&Asked, &Checked),
+    (asked, checked): (&mut Asked, &Checked),
     (site, rule): (&Site, &'a Rule),
 ) -> Option<&'a Target> {
     if !rule.admits(asked.client) {
@@ -110,7 +207,25 @@ pub(super) fn serve<'a>(
     let (to, _) = rule.to.0.iter().rev().max_by_key(|(_, weight)| *weight)?;
     let service = if shares.len() > 1 { format!("{}; following {to}", shares.join(", ")) } else { to.to_string() };
     way.pass("service", if site.settings.passthrough { service } else { format!("{service}, which gets {target}") });
-    Some(to)
+    asked.head.uri = target;
+    inject(way, rule).map(|()| to)
+}
+
+/// Shows a rule's fault. The way ends if no request gets past it.
+fn inject(way: &mut Way, rule: &Rule) -> Option<()> {
+    let Some(fault) = &rule.fault else { return Some(()) };
+    let percent = fault.percent.unwrap_or(100.0);
+    let is_late = fault.delay.is_some_and(|delay| delay.duration() >= rule.timeout());
+    let status = if is_late { Some(Reason::Timeout.status().as_u16()) } else { fault.status };
+    let effects = [fault.delay.map(|delay| format!("a delay of {delay}")), status.map(|it| format!("the answer {it}"))];
+    let effects: Vec<String> = effects.into_iter().flatten().collect();
+    let text = format!("{} of these requests get {}", units::percent(percent), effects.join(" and "));
+    if status.is_some() && percent >= 100.0 {
+        way.add("fault", TraceOutcome::Dropped, text, Some("a rule without `fault`".to_owned()));
+        return None;
+    }
+    way.pass("fault", text);
+    Some(())
 }
 
 pub(super) fn choose_rule<'a>(way: &mut Way, site: &'a Site, head: &Parts) -> Option<&'a Rule> {

@@ -1,0 +1,181 @@
+//! `overlayctl mesh`, and the part of `overlayctl service` that concerns the mesh.
+
+use std::path::Path;
+
+use overlay_control::api::{
+    ApiError, Done, MESH_NAME, MeshRun, MeshServiceInfo, MeshStatus, Request, ServiceInfo, SiteDefinition, SiteRequest,
+    call,
+};
+use overlay_control::codes::{Code, exit};
+use overlay_routes::mesh::{self, ServiceRules};
+use overlay_routes::site::Table as Keys;
+use overlay_routes::{Invalid, file};
+use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::sites::Subject;
+use overlay_wire::service::MESH_META;
+use serde_json::json;
+
+use super::Context;
+use super::definition::{self, Draft};
+use super::proxy::{self, Home, REUSE_PORTS};
+use crate::args::{HttpWords, Mesh};
+use crate::output::{Failure, Outcome};
+use crate::table::Table;
+use crate::units;
+
+pub(super) fn run(context: &mut Context<'_>, verb: Mesh) -> Outcome {
+    match verb {
+        Mesh::Status => status(context)?,
+        Mesh::Set { set, unset, trial } => {
+            let known = Draft::find(context, Subject::Mesh, mesh::NAME)?;
+            let mut draft = known.map_or_else(|| Draft::new(Subject::Mesh, mesh::NAME), Ok)?;
+            draft.edit("--set", &set, &unset)?;
+            return definition::write(context, vec![draft.definition()], &trial, "the mesh's settings are in force");
+        }
+        Mesh::Attach { netns } => {
+            proxy::attach(
+                context,
+                Home { endpoint: MESH_NAME, netns: &netns, labels: Labels::new(), settings: &[REUSE_PORTS] },
+            )?;
+        }
+        Mesh::Detach { netns } => proxy::detach(context, MESH_NAME, &netns)?,
+    }
+    Ok(exit::OK)
+}
+
+fn status(context: &mut Context<'_>) -> Result<(), Failure> {
+    let status = context.call(call::mesh::Status)?;
+    let settings = Draft::find(context, Subject::Mesh, mesh::NAME)?.filter(|draft| !draft.table.is_empty());
+    let output = &mut *context.output;
+    if output.json {
+        let settings = settings.map(|draft| draft.table).unwrap_or_default();
+        return output.object("mesh-status", &json!({ "mesh": status, "settings": settings }));
+    }
+    let rules = if status.has_request_rules { "has rules about requests" } else { "has no rule about requests" };
+    let fields = [
+        ("address", units::list(&status.addresses)),
+        ("connections", status.connections.to_string()),
+        ("policy", rules.to_owned()),
+    ];
+    output.fields(&format!("mesh proxy of this host: {}", status.proxy.name()), &fields)?;
+    output.line("")?;
+    let mut table = Table::new(&["SERVICE", "PORT", "FROM", "TO", "INSTANCES", "NOTE"]);
+    for MeshServiceInfo { name, port, source, to, instances, notes } in status.services {
+        table.row(vec![name, port.to_string(), source, units::list(&to), instances.to_string(), notes.join("; ")]);
+    }
+    output.table(&table, "no service is in the mesh; `overlayctl service set NAME --http` adds one")?;
+    settings.map_or(Ok(()), |draft| output.text(&format!("\n{}", draft.to_toml())))
+}
+
+/// The mesh in one line, for `status`.
+pub(super) fn summary(status: &MeshStatus) -> String {
+    let names: std::collections::BTreeSet<&String> = status.services.iter().map(|it| &it.name).collect();
+    let services = format!("{} {}", names.len(), if names.len() == 1 { "service" } else { "services" });
+    let rules = if status.has_request_rules { ", and rules about requests" } else { "" };
+    let connections = match (status.proxy, status.connections) {
+        (MeshRun::Running, 1) => ", 1 connection".to_owned(),
+        (MeshRun::Running, count) => format!(", {count} connections"),
+        _ => String::new(),
+    };
+    format!("{services}{rules}; proxy {}{connections}", status.proxy.name())
+}
+
+/// The answer to a question about the mesh. A daemon of an older release does not understand it, and has no mesh.
+fn or_nothing<T: Default>(context: &mut Context<'_>, answer: Result<T, Failure>) -> T {
+    answer.inspect_err(|_| context.disconnect()).unwrap_or_default()
+}
+
+/// The ports that are in the mesh.
+pub(super) fn ports(context: &mut Context<'_>) -> Vec<MeshServiceInfo> {
+    let answer = context.call(call::mesh::Status);
+    or_nothing(context, answer).services
+}
+
+/// A service's rules for requests, if it has any.
+pub(super) fn rules(context: &mut Context<'_>, service: &str) -> Option<Draft> {
+    let answer = Draft::find(context, Subject::Service, service);
+    or_nothing(context, answer)
+}
+
+/// A checked change of a service's rules.
+pub(super) struct RulesChange<'a> {
+    words: &'a HttpWords,
+    before: Option<String>,
+    after: SiteDefinition,
+}
+
+impl<'a> RulesChange<'a> {
+    /// Applies the options to the rules in force, and checks the result.
+    pub(super) fn prepare(context: &mut Context<'_>, name: &str, words: &'a HttpWords) -> Result<Self, Failure> {
+        let known = Draft::find(context, Subject::Service, name)?;
+        let before = known.as_ref().and_then(|draft| draft.definition().text);
+        let mut draft = known.map_or_else(|| Draft::new(Subject::Service, name), Ok)?;
+        if let Some(path) = &words.rules {
+            draft.table = read_rules(path)?;
+        }
+        draft.edit("--http-set", &words.http_set, &words.http_unset)?;
+        let mut after = draft.definition();
+        after.text.take_if(|_| words.no_http || before.is_none() && !words.turns_on());
+        if let Some(text) = &after.text {
+            ServiceRules::parse(name, text).map_err(|fault| definition::usage(Subject::Service, fault))?;
+        }
+        Ok(Self { words, before, after })
+    }
+
+    pub(super) fn apply(&self, context: &mut Context<'_>) -> Result<Done, Failure> {
+        let name = &self.after.name;
+        let done = match (&self.before, &self.after.text) {
+            (None, None) => return Ok(Done { changed: false, notes: Vec::new() }),
+            (None, Some(_)) => format!("service {name} is in the mesh"),
+            (Some(_), Some(_)) => format!("the rules of service {name} are in force"),
+            (Some(_), None) => format!("the rules of service {name} are removed"),
+        };
+        definition::send(context, vec![self.after.clone()], self.words.confirm, &done)
+    }
+
+    /// The requests that take it back.
+    pub(super) fn undo(&self) -> Vec<Request> {
+        let changes = vec![SiteDefinition { text: self.before.clone(), ..self.after.clone() }];
+        let is_changed = self.before != self.after.text;
+        is_changed.then_some(Request::Site(SiteRequest::Write { changes, trial_ms: None })).into_iter().collect()
+    }
+
+    /// The reason why the service is not where the options have asked for, if there is one.
+    pub(super) fn caveat(&self, service: Option<&ServiceInfo>) -> Option<String> {
+        let name = &self.after.name;
+        match service {
+            Some(service) if self.words.no_http && is_labelled(service) => Some(format!(
+                "{name} stays in the mesh, because all its instances have the label overlay.service.http=true"
+            )),
+            _ if self.after.text.is_none() => None,
+            None => {
+                Some(format!("there is no service {name} yet; this counts from its first instance or `service add` on"))
+            }
+            Some(service) if service.vips.is_empty() => {
+                Some(format!("requests for {name} do not pass the mesh while it has no virtual address"))
+            }
+            Some(_) => None,
+        }
+    }
+}
+
+fn is_labelled(service: &ServiceInfo) -> bool {
+    let mut declared = service.instances.iter().map(|it| it.instance.meta.get(MESH_META.0));
+    !service.instances.is_empty() && declared.all(|it| it.is_some_and(|it| it == MESH_META.1))
+}
+
+fn read_rules(path: &Path) -> Result<Keys, ApiError> {
+    let refused = |fault: Invalid| ApiError {
+        what: format!("{} was refused", path.display()),
+        ..definition::usage(Subject::Service, fault)
+    };
+    let table = file::parse_table(&definition::read_text(path)?).map_err(refused)?;
+    if table.get("service").is_some_and(serde_json::Value::is_object) {
+        let (why, next) = (
+            "it has a table [service.NAME]",
+            "use `overlayctl site apply` for such a file, or write bare keys and [[rule]]",
+        );
+        return Err(ApiError::new(Code::Invalid, format!("{} was refused", path.display()), why, next));
+    }
+    Ok(table)
+}

@@ -1,0 +1,128 @@
+//! The way of a request between services: the proxy of the client's host, its rule and an instance, the packets from the real client to
+//! that instance, and the verdict of the instance's host.
+
+use std::net::{IpAddr, SocketAddr};
+
+use http::request::Parts;
+use overlay_control::api::{MESH_STEP, MeshRules, MeshService, MeshTables, Trace, TraceOutcome, call, pool_key};
+use overlay_control::codes::Code;
+use overlay_routes::gateway::SitePlan;
+use overlay_routes::rewrite::Scheme;
+use overlay_routes::{Invalid, Reason, Rule, Site, forwarded, normalise};
+
+use super::gateway::{SHOW_ENDPOINTS, through_plan};
+use super::way::{Asked, Way, begin, choose_rule, packet, serve};
+use crate::args::Trace as Words;
+use crate::command::Context;
+use crate::output::Failure;
+
+/// Traces the connection for a URL's host and port. `None` if they are those of no service and no container.
+pub(super) fn connect(
+    context: &mut Context<'_>,
+    words: &Words,
+    (host, port): (&str, u16),
+    is_inside: impl Fn(IpAddr) -> bool,
+) -> Result<Option<Trace>, Failure> {
+    let host = host.trim_matches(['[', ']']).trim_end_matches('.');
+    let mut refusal = None;
+    for to in meanings(context, &words.from, host) {
+        match context.call(packet(words, &words.from, (&to, port))) {
+            Ok(trace) => {
+                let is_service = trace.steps.first().is_some_and(|it| [MESH_STEP, "service"].contains(&&*it.step));
+                return Ok((is_service || is_inside(trace.to)).then_some(*trace));
+            }
+            Err(Failure::Api(error)) if error.code == Code::NotFound.name() => {}
+            Err(Failure::Api(error)) if error.code == Code::Invalid.name() => refusal = Some(error),
+            Err(other) => return Err(other),
+        }
+    }
+    refusal.map_or(Ok(None), |error| Err(error.into()))
+}
+
+/// The daemon's words for what a host name may mean, the likeliest first.
+fn meanings(context: &mut Context<'_>, client: &str, host: &str) -> Vec<String> {
+    if host.parse::<IpAddr>().is_ok() {
+        return vec![host.to_owned()];
+    }
+    let domain = context.call(call::dns::Status).map(|status| status.domain).unwrap_or_default();
+    let own = Some(host.strip_suffix(&format!(".svc.{domain}")).unwrap_or(host)).filter(|name| !name.contains('.'));
+    let in_cluster = match host.split('.').collect::<Vec<_>>()[..] {
+        [name] => client.rsplit('/').nth(1).map(|namespace| format!("svc/{namespace}/{name}")),
+        [name, namespace] | [name, namespace, "svc", ..] => Some(format!("svc/{namespace}/{name}")),
+        _ => None,
+    };
+    // By its address, because a container may have the service's name too.
+    let services = own.and_then(|name| context.call(call::service::Show { name: name.to_owned() }).ok());
+    let addresses = services.into_iter().flatten().flat_map(|service| service.vips).map(|address| address.to_string());
+    addresses.chain(in_cluster).chain([host.to_owned()]).collect()
+}
+
+/// Follows a request on a traced connection.
+pub(super) fn follow(
+    context: &mut Context<'_>,
+    words: &Words,
+    head: Parts,
+    mut connection: Trace,
+) -> Result<Trace, Failure> {
+    let mut asked = Asked { head, scheme: Scheme::Http, client: connection.from, is_inside: true };
+    let mut trace =
+        Trace { port: connection.port, names: connection.names.clone(), ..begin(words, &asked, connection.to) };
+    let host = connection.steps.first().map(|step| step.host.clone()).unwrap_or_default();
+    let mut way = Way { host, steps: Vec::new() };
+    // A connection reaches the proxy only if an instance would admit it.
+    if connection.outcome != TraceOutcome::Pass || connection.steps.first().is_none_or(|step| step.step != MESH_STEP) {
+        return Ok(way.carry(&mut asked, connection, trace));
+    }
+    way.steps.push(connection.steps.swap_remove(0));
+    let tables = context.call(call::mesh::Tables)?;
+    let service = tables.services.iter().find(|it| it.port == connection.port && it.addresses.contains(&connection.to));
+    let namespace = connection.names.source_pod.as_deref().and_then(|pod| Some(pod.split_once('/')?.0));
+    let instance = match service {
+        Some(service) => route(&mut way, &mut asked, (&tables, service), namespace),
+        None => way.refuse("rule", Reason::NotInMesh, "", None),
+    };
+    // The rule may lead to another pod than the connection did.
+    trace.names.destination_pod = None;
+    match instance {
+        Some(instance) => way.reach(context, (words, &mut asked), (connection.from, instance), trace),
+        None => Ok(way.end(trace)),
+    }
+}
+
+/// Follows a request through the client's proxy. Returns its instance, if it gets that far.
+fn route(
+    way: &mut Way,
+    asked: &mut Asked,
+    (tables, service): (&MeshTables, &MeshService),
+    namespace: Option<&str>,
+) -> Option<SocketAddr> {
+    let checked =
+        normalise::request(&mut asked.head).map_or_else(|reason| way.refuse("request", reason, "", None), Some)?;
+    let (pool, next) = match &service.rules {
+        MeshRules::Site(rules) => {
+            let site = readable(way, Site::parse(&rules.name, &rules.text))?;
+            let identity: Vec<_> = site.rules.iter().flat_map(Rule::identity_fields).cloned().collect();
+            forwarded::remove_alike(&mut asked.head.headers, &identity);
+            let rule = choose_rule(way, &site, &asked.head)?;
+            let to = serve(way, (asked, &checked), (&site, rule))?;
+            (pool_key(to, &rules.scope), format!("see `overlayctl service show {}`", to.service))
+        }
+        MeshRules::Plans(plans) => {
+            let text = namespace.and_then(|it| plans.get(it)).or_else(|| plans.get(""));
+            let text = text.or_else(|| way.refuse("rule", Reason::NoBackend, "", None))?;
+            let (plan, site) = readable(way, SitePlan::parse(text))?;
+            (through_plan(way, (asked, &checked), (&plan, &site))?, SHOW_ENDPOINTS.to_owned())
+        }
+    };
+    let mut instances = tables.pools.get(&pool).cloned().unwrap_or_default();
+    instances.retain(|it| it.address.is_ipv4() == asked.client.is_ipv4());
+    // A path to another container is more informative than a hairpin.
+    instances.sort_by_key(|it| it.address.ip() == asked.client);
+    way.instance(Some(&instances), "", next)
+}
+
+fn readable<T>(way: &mut Way, rules: Result<T, Invalid>) -> Option<T> {
+    let unread =
+        |fault| way.add("rule", TraceOutcome::Dropped, format!("this overlayctl cannot read the rules: {fault}"), None);
+    rules.map_err(unread).ok()
+}

@@ -1,0 +1,245 @@
+//! The mesh's commands: which changes they send, and what they show.
+
+#[path = "support/answers.rs"]
+mod answers;
+mod support;
+
+use std::cell::Cell;
+use std::sync::mpsc;
+
+use overlay_control::api::{
+    ApiError, MeshRequest, Request, Response, ServiceRequest, ServiceResponse, SiteDefinition, SiteRequest,
+    TraceRequest,
+};
+use overlay_control::codes::Code;
+use overlay_wire::gossip::sites::Subject;
+use overlay_wire::service::MESH_META;
+use serde_json::{Value, json};
+use support::{Answer, Daemon, code, stderr, stdout};
+
+/// The definitions that the daemon has.
+const KNOWN: [(Subject, &str, &str); 3] = [
+    (Subject::Site, "a.test", r#"{"to":"web"}"#),
+    (Subject::Service, "web", r#"{"timeout":"2s"}"#),
+    (Subject::Service, "old", "{}"),
+];
+/// The rules of `web`, as its proxy gets them.
+const RULES: &str = r#"{"to":"web","rule":[
+    {"path":"/v2","to":"next","rewrite":{"prefix":"/items"},"fault":{"delay":"2s","percent":10}},
+    {"path":"/broken","fault":{"status":418}}]}"#;
+
+fn refused(code: Code) -> Answer {
+    Err(ApiError::new(code, "nothing was changed", "it is refused", "try another"))
+}
+
+fn response(value: Value) -> Answer {
+    Ok(vec![serde_json::from_value(value).expect("a response")])
+}
+
+/// A host without sites. The service `web` is in its mesh, and all its instances have the label too.
+fn answer(request: &Request) -> Answer {
+    match request {
+        Request::Site(SiteRequest::Read { only }) => {
+            let all = KNOWN.map(|(subject, name, text)| SiteDefinition {
+                subject,
+                name: name.into(),
+                text: Some(text.into()),
+            });
+            let is_wanted =
+                |it: &SiteDefinition| only.as_ref().is_none_or(|only| *only == (it.subject, it.name.clone()));
+            Ok(vec![Response::SiteDefinitions(all.into_iter().filter(is_wanted).collect())])
+        }
+        Request::Site(SiteRequest::List) => Ok(vec![Response::Sites(Default::default())]),
+        Request::Site(SiteRequest::Gateways { .. }) => Ok(vec![Response::GatewayWays(None)]),
+        Request::Site(SiteRequest::Show { .. } | SiteRequest::Figures | SiteRequest::Tap { .. }) => {
+            refused(Code::NotFound)
+        }
+        Request::Service(ServiceRequest::Show { name }) if name != "web" => refused(Code::NotFound),
+        Request::Service(ServiceRequest::Show { .. } | ServiceRequest::List) => {
+            let mut responses = answers::answer(&Request::Service(ServiceRequest::List))?;
+            if let Some(Response::Service(answer)) = responses.first_mut()
+                && let ServiceResponse::Services(services) = &mut **answer
+            {
+                services[0].vips = vec![[10, 96, 0, 7].into()];
+                services[0]
+                    .instances
+                    .iter_mut()
+                    .for_each(|it| _ = it.instance.meta.insert(MESH_META.0.into(), MESH_META.1.into()));
+            }
+            Ok(responses)
+        }
+        Request::Mesh(MeshRequest::Status) => response(json!({ "mesh": {
+            "proxy": "running", "addresses": ["10.42.1.9"], "connections": 3,
+            "services": [{ "name": "web", "port": 80, "source": "definition", "to": ["web", "next"], "instances": 2 }],
+        }})),
+        Request::Mesh(MeshRequest::Tables) => {
+            let pool = |id, address| json!([{ "id": id, "host": "h2", "address": address, "weight": 1 }]);
+            response(json!({ "mesh_tables": {
+                "services": [{
+                    "name": "web", "addresses": ["10.96.0.7"], "port": 80, "pools": [],
+                    "rules": { "site": { "name": "web", "text": RULES, "scope": "s" } },
+                }],
+                "pools": { "web s": pool("web-1", "10.42.2.7:8080"), "next s": pool("next-1", "10.42.2.8:8080") },
+            }}))
+        }
+        Request::Mesh(MeshRequest::Figures) => Ok(vec![Response::MeshFigures(Vec::new())]),
+        Request::Trace(request) => packets(request),
+        _ => answers::answer(request),
+    }
+}
+
+/// The client `stranger` finds the proxy down. Instances allow only `GET /items`.
+fn packets(TraceRequest { from, to, port, .. }: &TraceRequest) -> Answer {
+    let step = |host, step, outcome| json!({ "host": host, "step": step, "outcome": outcome, "text": "text" });
+    let rest = [step("h1", "policy", "pass"), step("h2", "requests", "pass"), step("h2", "delivery", "pass")];
+    let steps = match (from.as_str(), to.as_str()) {
+        ("stranger", _) => vec![step("h1", "mesh", "path_down")],
+        (_, "10.96.0.7") => [&[step("h1", "mesh", "pass")], &rest[..]].concat(),
+        (_, "10.42.2.7" | "10.42.2.8") => rest.to_vec(),
+        _ => return refused(Code::NotFound),
+    };
+    response(json!({ "trace": {
+        "packet": "", "from": "10.42.1.5", "to": to, "protocol": 6, "source_port": 1, "port": port,
+        "outcome": steps[steps.len() - 1]["outcome"], "steps": steps,
+        "checks": [
+            { "by": "rule 1", "action": "allow", "requests": "GET /items", "is_audited": false },
+            { "by": "rule 2", "action": "deny", "requests": null, "is_audited": false },
+        ],
+    }}))
+}
+
+/// Runs a command, in which `FILE` stands for a file with this text. Returns the changes that it has asked for, and all its output.
+fn changes(command: &str, text: &str) -> (Vec<String>, String) {
+    let (sender, changes) = mpsc::channel();
+    let daemon = Daemon::current(move |request| {
+        let told = |change: String| sender.send(change).expect("the test listens");
+        match request {
+            Request::Site(SiteRequest::Write { changes, trial_ms }) => changes.iter().for_each(|it| {
+                let trial = trial_ms.map(|ms| format!(" for {ms}")).unwrap_or_default();
+                told(format!("{} {}{trial}", it.name, it.text.as_deref().unwrap_or("removed")));
+            }),
+            Request::Service(ServiceRequest::Define { definition, .. }) if definition.connect_retries == 9 => {
+                return refused(Code::Invalid);
+            }
+            Request::Service(ServiceRequest::Define { .. }) => told("define".to_owned()),
+            Request::Service(ServiceRequest::Remove { name }) if name != "web" => return refused(Code::NotFound),
+            Request::Service(ServiceRequest::Remove { .. }) => told("remove".to_owned()),
+            _ => return answer(request),
+        }
+        Ok(vec![Response::Done { changed: true, notes: Vec::new() }])
+    });
+    let file = daemon.socket.with_file_name("file.toml");
+    std::fs::write(&file, text).expect("a file");
+    let words = command.split(' ').map(|word| if word == "FILE" { file.to_str().expect("text") } else { word });
+    let output = daemon.ctl(&words.collect::<Vec<_>>());
+    (changes.try_iter().collect(), stdout(&output) + &stderr(&output))
+}
+
+#[test]
+fn options_of_the_mesh_change_only_the_rules() {
+    for (command, wanted, said) in [
+        ("service set web --http", &[r#"web {"timeout":"2s"}"#][..], "in force"),
+        ("service set new --http --confirm 1m", &["new {} for 60000"], "there is no service new yet"),
+        ("service set web --http-set fault.status=503 --http-unset timeout", &[r#"web {"fault":{"status":503}}"#], ""),
+        ("service set web --rules FILE", &[r#"web {"rule":[{"path":"/a","to":"b"}]}"#], ""),
+        ("service set web --no-http", &["web removed"], "stays in the mesh, because all its instances have the label"),
+        ("service set new --http-unset timeout", &[], "unchanged"),
+        ("service set web --http-set cache=true --port 81", &[], "only a site has this key"),
+        ("service set web --http --port 81 --confirm 1m", &[], "takes back only the rules"),
+        ("service add new --http --port 81", &["new {}", "define"], "service new is in the mesh"),
+        ("service set web --no-http --connect-retries 9", &["web removed", r#"web {"timeout":"2s"}"#], "it is refused"),
+        ("service set web --port 81", &["define"], "is defined"),
+        ("service rm web", &["web removed", "remove"], "the rules of service web are removed"),
+        ("service rm old", &["old removed"], "the rules of service old are removed"),
+        ("mesh set --set access_log=true", &[r#"mesh {"access_log":true}"#], "in force"),
+    ] {
+        let (changes, output) = changes(command, "[[rule]]\npath = '/a'\nto = 'b'");
+        assert_eq!(changes, wanted, "{command}: {output}");
+        assert!(output.contains(said), "{command}: {output}");
+    }
+}
+
+#[test]
+fn pruning_removes_only_the_kinds_that_the_file_is_about() {
+    let (site, service) = ("[site.'b.test']\nto = 'b'\n", "[service.web]\n");
+    for (text, wanted) in [
+        (site.to_owned(), &["a.test"][..]),
+        (service.to_owned(), &["old"]),
+        ("[mesh]\naccess_log = true".to_owned(), &[]),
+        (format!("{site}{service}"), &["a.test", "old"]),
+    ] {
+        let (changes, output) = changes("site apply --prune FILE", &text);
+        let removed: Vec<&str> = changes.iter().filter_map(|it| it.strip_suffix(" removed")).collect();
+        assert_eq!(removed, wanted, "{text}: {output}");
+        assert!(changes.len() > removed.len(), "{text}: {output}");
+    }
+}
+
+#[test]
+fn services_show_their_part_in_the_mesh_and_do_without_on_an_older_daemon() {
+    let daemon = Daemon::current(answer);
+    let shown = stdout(&daemon.ctl(&["service", "show", "web"]));
+    assert!(shown.contains("HTTP at 80, by definition") && shown.contains("timeout = \"2s\""), "{shown}");
+    let json: Value = serde_json::from_slice(&daemon.ctl(&["-j", "service", "show", "web"]).stdout).expect("JSON");
+    assert_eq!(json!([json["name"], json["mesh"][0]["port"], json["rules"]["timeout"]]), json!(["web", 80, "2s"]));
+    assert!(stdout(&daemon.ctl(&["service", "list"])).contains("MESH"));
+    let status = stdout(&daemon.ctl(&["mesh", "status"]));
+    assert!(status.contains("host: running") && status.contains("web, next"), "{status}");
+    let older = Daemon::current(|request| match request {
+        Request::Mesh(_) | Request::Site(_) => refused(Code::Invalid),
+        _ => answer(request),
+    });
+    for words in [&["service", "list"][..], &["service", "show", "web"], &["service", "rm", "web"]] {
+        let output = older.ctl(words);
+        assert!(code(&output) == 0 && !stdout(&output).to_lowercase().contains("mesh"), "{output:?}");
+    }
+}
+
+#[test]
+fn top_and_tap_show_the_mesh_on_a_host_without_sites() {
+    let readings = Cell::new(0);
+    let daemon = Daemon::current(move |request| match request {
+        Request::Mesh(MeshRequest::Figures) => {
+            let turn = readings.replace(readings.get() + 1);
+            let counts = json!({
+                "service": "api", "statuses": [0, 90 * turn, 0, 0, 10 * turn], "events": { "audited": 7 * turn },
+                "waits": [0, 95 * turn, 0, 5 * turn, 0, 0, 0, 0, 0, 0, 0, 0],
+            });
+            response(json!({ "mesh_figures": [{ "side": "server", "client": "shop/web", "counts": counts }] }))
+        }
+        Request::Mesh(MeshRequest::Tap { .. }) => {
+            let line =
+                |name| json!({ "client": "10.42.1.5", "client_name": name, "side": "server", "refused_by": "rule 2" });
+            response(json!({ "tapped": { "lines": [line("other"), line("web")], "lost": 0, "next": 2 } }))
+        }
+        _ => answer(request),
+    });
+    let table = stdout(&daemon.ctl(&["top", "-c", "1", "--interval", "1s"]));
+    let row = table.lines().nth(1).unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(row.starts_with("shop/web api server ") && row.ends_with(" 0 % 10 % < 2 ms < 10 ms 0 B - 7"), "{table}");
+    let line = stdout(&daemon.ctl(&["tap", "-c", "1", "--client", "web"]));
+    assert!(line.contains("web (10.42.1.5)") && line.contains("server's side, refused by rule 2"), "{line}");
+}
+
+#[test]
+fn trace_follows_a_request_through_both_hosts() {
+    let daemon = Daemon::current(answer);
+    for (command, exit, wanted) in [
+        ("c http://web/items", 0, &["mesh", "web-1 on h2", "on h2", "GET /items is allowed by rule 1", "delivery"][..]),
+        ("c http://web.svc.overlay.internal/items -X PUT", 20, &["403 request_denied", "refused by rule 2", "denied"]),
+        (
+            "c http://10.96.0.7/v2/7",
+            0,
+            &["10 % of these requests get a delay of 2s", "next-1", "GET /items/7 is allowed"],
+        ),
+        ("c http://web/broken", 1, &["100 % of these requests get the answer 418", "dropped: by fault"]),
+        ("c http://10.42.2.7:8080/admin", 20, &["allow GET /items (rule 1)", "GET /admin is refused by rule 2"]),
+        ("stranger http://web/items", 22, &["path down: by mesh on h1"]),
+    ] {
+        let output = daemon.ctl(&["trace"].into_iter().chain(command.split(' ')).collect::<Vec<_>>());
+        let text = stdout(&output);
+        let in_order = wanted.iter().try_fold(text.as_str(), |rest, words| Some(rest.split_once(words)?.1));
+        assert!(in_order.is_some() && code(&output) == exit, "{command}: {}\n{text}{}", code(&output), stderr(&output));
+        assert_eq!(text.contains("delivery"), exit == 0, "{text}");
+    }
+}
