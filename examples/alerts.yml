@@ -133,6 +133,14 @@ groups:
           summary: "The service {{ $labels.service }} has no healthy instance"
           next: "On any host: overlayctl service show {{ $labels.service }}; where its instances run: overlayctl check list."
 
+      - alert: OverlayMeshDown
+        expr: overlay_mesh_up == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The mesh proxy of {{ $labels.instance }} does not run, so connections that need it are refused"
+          next: "There: overlayctl status, journalctl -u overlay-mesh."
+
       - alert: OverlayCheckCritical
         expr: overlay_check_status == 2
         for: 5m

@@ -185,3 +185,19 @@ tests:
             exp_annotations:
               summary: "A check of web on h1 stays critical: service:w1"
               next: "There: overlayctl check list says why."
+
+  - interval: 15s
+    input_series:
+      # A start, which is short, and then a failure.
+      - series: 'overlay_mesh_up{job="overlay", instance="h1"}'
+        values: '0x1 1x8 0x12'
+    alert_rule_test:
+      - eval_time: 15s
+        alertname: OverlayMeshDown
+      - eval_time: 4m30s
+        alertname: OverlayMeshDown
+        exp_alerts:
+          - exp_labels: {severity: critical, job: overlay, instance: h1}
+            exp_annotations:
+              summary: "The mesh proxy of h1 does not run, so connections that need it are refused"
+              next: "There: overlayctl status, journalctl -u overlay-mesh."

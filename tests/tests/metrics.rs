@@ -307,6 +307,16 @@ fn prometheus_finds_data_for_every_example_and_an_alert_fires() {
     let alerts: Vec<String> =
         alert_expressions(&prometheus).into_iter().filter(|alert| !alert.contains("overlay_certificate_")).collect();
     let [panels, marks] = dashboard_expressions();
+    // These hosts have no mesh, so its expressions only have to be valid and to name documented metrics.
+    let is_about_mesh = |expression: &String| expression.contains("overlay_mesh_");
+    let manual = fs::read_to_string(workspace().join("docs/reference/metrics.md")).unwrap();
+    for expression in alerts.iter().chain(&panels).filter(|it| is_about_mesh(it)) {
+        prometheus.query(expression).unwrap();
+        for name in names(expression) {
+            assert!(manual.contains(&format!("| `{}` |", name.trim_end_matches("_bucket"))), "{name}");
+        }
+    }
+    let [alerts, panels] = [alerts, panels].map(|all| Vec::from_iter(all.into_iter().filter(|it| !is_about_mesh(it))));
     assert!(alerts.len() >= 10 && panels.len() >= 20 && !marks.is_empty());
     for expression in alerts.iter().chain(&panels).chain(&marks) {
         let used = names(expression);

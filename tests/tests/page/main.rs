@@ -115,6 +115,32 @@ fn sites_are_shown_with_their_faults() {
     lab.ctl_ok("h2", &["site", "rm", "shop.example.com"]).unwrap();
 }
 
+/// Draws two readings of a pair's counters that are ten seconds apart.
+const TWO_READINGS: &str = "
+    const reading = (at, statuses, waits) => {
+        state.mesh.pairs = [{ side: 'client', client: 'web', counts: { service: 'api', statuses, waits } }];
+        rememberPairs(at);
+    };
+    state.readings = [];
+    reading(0, [0, 500, 0, 0, 0], [500, 0, 0, 0]);
+    reading(10000, [0, 670, 0, 10, 20], [500, 190, 0, 10]);
+    draw();
+    return [...document.querySelectorAll('#mesh td')].map((cell) => cell.textContent).join('|');";
+
+#[test]
+fn mesh_is_shown_with_the_rates_of_its_pairs() {
+    let Some(overlay) = overlay() else { return };
+    let lab = &overlay.lab;
+    let browser = open(lab, "b10");
+    until(&browser, "#live", &["Live"]);
+    assert_eq!(browser.run("return document.getElementById('mesh-section').hidden"), true);
+    let mesh = "state.status.mesh = { proxy: 'running', connections: 1, services: [] };
+        state.mesh = { wait_bounds_ms: [1, 2, 5, 10] };";
+    let cells = "web|api|client|20.0|5\u{a0}%|10\u{a0}%|< 2 ms|< 10 ms|700";
+    assert_eq!(browser.run(&format!("{mesh}{TWO_READINGS}")), cells);
+    assert_eq!(browser.complaints(), [""; 0]);
+}
+
 /// Draws 19 copies of the real peer with long names, and 30 services, of which one has lost an instance and one all.
 const LARGE_CLUSTER: &str = "
     const many = (length, make) => Array.from({ length }, (_, index) => make(index));
