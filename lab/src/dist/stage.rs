@@ -15,7 +15,7 @@ use super::files::{copy, find, make_directory, output, write};
 const CRATES: [&str; 4] = ["overlay-daemon", "overlay-cli", "overlay-plugins", "overlay-proxy"];
 pub(super) const PROGRAMS: [&str; 6] =
     ["overlayd", "overlayctl", "overlay-cni", "overlay-docker", "overlay-podman", "overlay-proxy"];
-pub(super) const UNITS: [&str; 7] = [
+pub(super) const UNITS: [&str; 10] = [
     "overlayd.service",
     "overlay-docker.socket",
     "overlay-docker.service",
@@ -23,6 +23,9 @@ pub(super) const UNITS: [&str; 7] = [
     "overlay-proxy.socket",
     "overlay-proxy.service",
     "overlay-proxy-network.service",
+    "overlay-mesh.path",
+    "overlay-mesh.service",
+    "overlay-mesh-network.service",
 ];
 /// Files that configure the host's other programs, by their places below `dist/`, and where a package has them.
 pub(super) const SETTINGS: [(&str, &str); 4] = [

@@ -15,8 +15,8 @@ snapshot() {
     cat /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding
     getent passwd overlay || true
     getent group overlay-admin || true
-    getent group overlay-proxy || true
-    find /etc/overlay-proxy /var/lib/overlay-proxy /run/netns/overlay-proxy 2>/dev/null || true
+    getent group overlay-proxy overlay-mesh || true
+    find /etc/overlay-proxy /var/lib/overlay-proxy /run/netns/overlay-proxy /run/netns/overlay-mesh 2>/dev/null || true
     find /usr/local /etc/overlay /etc/sysctl.d /etc/sysusers.d /etc/systemd /var/lib/overlay /run/overlay 2>/dev/null | sort
 }
 

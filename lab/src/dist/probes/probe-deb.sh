@@ -91,7 +91,7 @@ test -s /etc/overlay/overlayd.toml
 test -s /var/lib/overlay/identity.key
 getent passwd overlay
 accept_ra 1
-snapshot | grep -v -e '^overlay:' -e '^overlay-admin:' -e 'overlay-proxy' -e overlay/ -e '/overlay$' >/tmp/after
+snapshot | grep -v -e '^overlay:' -e '^overlay-admin:' -e 'overlay-proxy' -e '^overlay-mesh:' -e overlay/ -e '/overlay$' >/tmp/after
 diff /tmp/before /tmp/after
 
 # Installed over what was kept, it runs at once.

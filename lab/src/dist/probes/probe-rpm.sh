@@ -51,6 +51,6 @@ ip netns del one
 fails systemctl is-active overlayd
 test -s /etc/overlay/overlayd.toml
 test -s /var/lib/overlay/identity.key
-snapshot | grep -v -e '^overlay:' -e '^overlay-admin:' -e 'overlay-proxy' -e overlay/ -e '/overlay$' | diff /tmp/before -
+snapshot | grep -v -e '^overlay:' -e '^overlay-admin:' -e 'overlay-proxy' -e '^overlay-mesh:' -e overlay/ -e '/overlay$' | diff /tmp/before -
 files | diff /tmp/files-before -
 passed

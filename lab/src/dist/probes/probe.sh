@@ -105,8 +105,8 @@ soon() {
         ! eval "$1" >/dev/null 2>&1 || return 0
         sleep 0.2
     done
-    journalctl --no-pager --lines 20 --unit 'overlay-proxy*'
-    systemctl status --no-pager 'overlay-proxy*' || true
+    journalctl --no-pager --lines 20 --unit 'overlay-proxy*' --unit 'overlay-mesh*'
+    systemctl status --no-pager 'overlay-proxy*' 'overlay-mesh*' || true
     overlayctl status
     exit 1
 }
@@ -134,6 +134,30 @@ overlayctl proxy rm edge
 soon '! test -e /run/netns/overlay-proxy && ! systemctl is-active overlay-proxy.socket'
 overlayctl proxy add edge --hosts h1
 soon 'systemctl is-active overlay-proxy'
+
+# The mesh's proxy: a service starts it, it cannot read the other proxy's keys, and an installation replaces it.
+mesh() { systemctl show --property=MainPID --value overlay-mesh; }
+fails systemctl is-active overlay-mesh
+overlayctl service add api --port 80 --http-set redirect.host=new.example.com
+soon 'overlayctl mesh status | grep running'
+api=$(overlayctl service show api | sed -n 's/^  address  *\([0-9.]*\).*/\1/p')
+redirects="ip netns exec one curl -si -m 5 http://$api/ | grep 'location: http://new.example.com/'"
+soon "$redirects"
+main=$(mesh)
+test "$(stat -c %U "/proc/$main")" = overlay-mesh
+for set in Prm Eff Bnd Amb; do grep -q "^Cap$set:.0000000000000000$" "/proc/$main/status"; done
+grep -q '^Seccomp:.2$' "/proc/$main/status"
+test "$(stat -L -c %i "/proc/$main/ns/net")" = "$(stat -c %i /run/netns/overlay-mesh)"
+test -n "$(ls /var/lib/overlay-proxy)"
+test -z "$(ls "/proc/$main/root/var/lib/overlay-proxy")"
+(setpriv --reuid=overlay-mesh --regid=overlay --clear-groups overlayctl status 2>&1 || true) | grep 'only watch its tables'
+./install
+soon "test \$(mesh) != $main && ! test -e /proc/$main"
+test "$(systemctl show --property=NRestarts --value overlay-mesh)" = 0
+soon "$redirects"
+main=$(mesh)
+kill -9 "$main"
+soon "test \$(mesh) != $main && $redirects"
 
 # Out of service is out of service, also after an upgrade.
 systemctl disable --now overlayd
