@@ -225,7 +225,9 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: { name: overlayd, namespace: overlay-system }
 rules:
-  - { apiGroups: [""], resources: [configmaps], resourceNames: [overlay-issuer], verbs: [get, list, watch] }
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [overlay-issuer], verbs: [get] }
+  # Also those with the routes of the mesh, whose names are not known beforehand.
+  - { apiGroups: [""], resources: [configmaps], verbs: [list, watch] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

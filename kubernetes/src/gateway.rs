@@ -1,5 +1,7 @@
 //! The controller of the Gateway API and of Ingresses. It runs proxies for each Gateway, and sends each its routes and keys.
 //!
+//! It also translates the routes whose parent is a Service. Those go into ConfigMaps, which the agents of all nodes watch.
+//!
 //! It is the only part of the overlay that may read Secrets. It says nothing to a proxy until it has listed every kind, so that its own
 //! restart takes no route away. `docs/adr/0030-gateways-in-kubernetes.md` has the reasons for the design.
 

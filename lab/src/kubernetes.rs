@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand, ValueEnum};
 use overlay_netns_harness::kubernetes::{
-    API_HOST, Families, GatewaySuite, KubeProxy, Kubernetes, NAMESPACE, OUTSIDE_HOST, Spec,
+    API_HOST, Families, GatewaySuite, KubeProxy, Kubernetes, NAMESPACE, OUTSIDE_HOST, Profiles, Spec,
 };
 use overlay_netns_harness::{Binaries, Profile};
 use overlay_packaging::image::build_programs;
@@ -46,6 +46,9 @@ enum Action {
     Load,
     /// Run the conformance suite of the Gateway API in a cluster from `up --gateway`. Its Gateways and backends stay for the next run.
     Conformance {
+        /// Test the mesh's profiles, in a cluster from `up --mesh`.
+        #[arg(long)]
+        mesh: bool,
         /// The names of the tests to run, such as HTTPRouteMatching; default all.
         tests: Vec<String>,
         /// Flags for the suite, after `--`.
@@ -84,6 +87,9 @@ struct UpOptions {
     /// Switch the gateway on, with the CRDs of the Gateway API and a pool of addresses that the host api reaches.
     #[arg(long, conflicts_with = "no_network")]
     gateway: bool,
+    /// Switch the mesh on, with the CRDs of the Gateway API.
+    #[arg(long, conflicts_with_all = ["no_network", "gateway"])]
+    mesh: bool,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -107,7 +113,9 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
             open()?;
             load(&Kubernetes::open(name, build_programs(Profile::Dev)?)?)?;
         }
-        Action::Conformance { tests, flags } => return conformance(&open()?, tests, flags),
+        Action::Conformance { mesh, tests, flags } => {
+            return conformance(&open()?, if *mesh { Profiles::Mesh } else { Profiles::Gateway }, tests, flags);
+        }
         Action::Crash { node } => open()?.node(node)?.crash()?,
         Action::Boot { node } => open()?.node(node)?.boot()?,
     }
@@ -131,6 +139,7 @@ fn up(name: &str, options: &UpOptions) -> Result<()> {
     let installed = match options {
         UpOptions { no_network: true, .. } => Ok(()),
         UpOptions { gateway: true, .. } => cluster.install_with_gateway(1),
+        UpOptions { mesh: true, .. } => cluster.install_with_mesh(),
         _ => install(&cluster),
     };
     let command =
@@ -159,8 +168,8 @@ fn load(cluster: &Kubernetes) -> Result<()> {
     Ok(())
 }
 
-fn conformance(cluster: &Kubernetes, tests: &[String], flags: &[String]) -> Result<ExitCode> {
-    let suite = GatewaySuite::provide()?;
+fn conformance(cluster: &Kubernetes, profiles: Profiles, tests: &[String], flags: &[String]) -> Result<ExitCode> {
+    let suite = GatewaySuite::provide(profiles)?;
     suite.load_images(cluster)?;
     let mut command = suite.command(cluster, &Vec::from_iter(tests.iter().map(String::as_str)))?;
     let status = command.arg("-cleanup-base-resources=false").args(flags).status()?;

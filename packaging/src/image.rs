@@ -43,6 +43,8 @@ const PROGRAMS: [(&str, &str); 5] = [
 const OLDER_PROGRAMS: &[(&str, &str)] = PROGRAMS.split_at(4).0;
 /// The CNI plugin that needs no library on the node.
 const STATIC_PLUGIN: &str = "overlay-cni-static";
+/// The image's users. overlayd knows the mesh's proxy by its name here, and the chart by its number.
+const USERS: &str = "root:x:0:0:root:/:/usr/sbin/nologin\noverlay-mesh:x:65480:0::/:/usr/sbin/nologin\n";
 /// Where the image has its licence texts.
 const DOCUMENTS: &str = "usr/share/doc";
 /// The code that decides what is in the image. A change to it makes earlier archives stale.
@@ -213,7 +215,7 @@ fn fill(tree: &Path, programs: &[PathBuf], system: &system::Files, architecture:
     second_nft::add(tree, system, architecture)?;
     authorities::add(tree).context("the image needs the package ca-certificates")?;
     symlink("../run", tree.join("var/run"))?;
-    fs::write(tree.join("etc/passwd"), "root:x:0:0:root:/:/usr/sbin/nologin\n")?;
+    fs::write(tree.join("etc/passwd"), USERS)?;
     fs::write(tree.join("etc/group"), "root:x:0:\n")?;
     let own = tree.join(DOCUMENTS).join("overlayd");
     for licence in ["LICENSE-APACHE", "LICENSE-MIT"] {

@@ -73,7 +73,9 @@ fn values_reach_the_manifest() {
         (json!({ "metrics": { "podMonitor": { "enabled": true }, "address": "::" } }), "[::]:9821", "PrometheusRule"),
         (json!({ "metrics": { "alerts": { "enabled": true } } }), "{{ $labels.pool }}", "PodMonitor"),
         (json!({}), "name: overlay-issuer", "app: overlay-gateway"),
-        (json!({ "gateway": { "enabled": true } }), "routepolicies.overlay.internal", "PodMonitor"),
+        (json!({ "gateway": { "enabled": true } }), "routepolicies.overlay.internal", "app: overlay-mesh"),
+        (json!({ "mesh": { "enabled": true } }), "app: overlay-gateway", "namespaces, secrets"),
+        (json!({ "mesh": { "enabled": true, "proxy": { "access_log": true } } }), "access_log", "IngressClass"),
     ] {
         let Some(manifest) = render(&values).map(Result::unwrap) else { return };
         assert!(manifest.contains(present) && !manifest.contains(absent), "{values}:\n{manifest}");
@@ -91,6 +93,7 @@ fn schema_refuses_mistakes_and_names_them() {
         (json!({ "apiServer": "192.0.2.1:6443" }), "apiServer"),
         (json!({ "metrics": { "port": ":9821" } }), "port"),
         (json!({ "gateway": { "replicas": "two" } }), "replicas"),
+        (json!({ "mesh": { "proxy": { "acme": true } } }), "acme"),
     ] {
         let Some(complaint) = render(&values).map(Result::unwrap_err) else { return };
         assert!(complaint.contains("schema") && complaint.contains(named), "{values}: {complaint}");

@@ -28,8 +28,9 @@ pub(super) fn run_on_nodes(context: &mut Context<'_>, command: Option<&Command>)
         Some(Command::Trace(words) | Command::Kubernetes(Kubernetes::Trace(words))) => {
             Cluster::meant_by(context, &words.choice)?.map(|cluster| cluster.trace(context.output, words))
         }
-        Some(Command::Tap(Tap { access, .. }) | Command::Top(Top { access, .. })) => {
-            Cluster::with_access(context, access)?.map(|cluster| cluster.run_at_gateways())
+        Some(Command::Tap(Tap { access, mesh, .. }) | Command::Top(Top { access, mesh, .. })) => {
+            let cluster = Cluster::with_access(context, access)?;
+            cluster.map(|cluster| if *mesh { Err(workstation::mesh_is_by_node()) } else { cluster.run_at_gateways() })
         }
         Some(Command::Flow(Flow::List { choice, .. })) => {
             Cluster::meant_by(context, choice)?.map(|cluster| cluster.flows(context.output))

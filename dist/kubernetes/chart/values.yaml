@@ -45,6 +45,8 @@ resources:
   # The controller of the Gateways, and each of their proxies.
   gateway: { requests: { cpu: 20m, memory: 64Mi } }
   proxy: { requests: { cpu: 20m, memory: 32Mi } }
+  # The mesh's proxy on each node.
+  mesh: { requests: { cpu: 20m, memory: 32Mi } }
 issuer:
   # Besides those for the usual taints of a control plane.
   tolerations: []
@@ -62,6 +64,12 @@ gateway:
   ingressServiceAnnotations: {}
   # The domains besides the overlay's into which a backend of the type ExternalName may lead; "*" allows all.
   externalNames: []
+
+mesh:
+  # Runs a proxy on each node, for routes whose parent is a Service and for NetworkPolicies about requests.
+  enabled: false
+  # Its settings, as in { access_log: true, max_client_connections: 4096 }.
+  proxy: {}
 
 metrics:
   # Serves them to anybody who can reach the node. A PodMonitor implies it.

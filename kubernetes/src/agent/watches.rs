@@ -5,13 +5,14 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 
 use super::state::State;
 use crate::api;
 use crate::settings::Settings;
+use crate::tables::reduce::mesh::MESH_LABEL;
 use crate::tables::reduce::{HEADLESS_LABEL, PROXY_NAME_LABEL, Parsed, Reduce};
 use crate::tables::{Store, Update};
 use crate::watch::{ABSENT_PAUSE, Collection, Event, Watcher};
@@ -33,6 +34,7 @@ pub(super) async fn run(watcher: &Watcher, settings: &Settings, state: &State) -
     let node = watcher
         .follower("watch this Node")
         .run(Collection::of::<Node>().named(&settings.node_name), into_store::<Node>(state, Store::update_node));
+    state.change(Store::await_mesh);
     state.change(|store| store.declare_node_port_ranges(&settings.node_port_ranges));
     if !service_ranges.is_empty() {
         state.change(|store| store.declare_ranges(service_ranges.clone()));
@@ -41,6 +43,7 @@ pub(super) async fn run(watcher: &Watcher, settings: &Settings, state: &State) -
         never = services => never,
         never = slices => never,
         never = node => never,
+        never = follow_mesh(watcher, &settings.namespace, state) => never,
         never = follow_cidrs(watcher, state), if service_ranges.is_empty() => never,
     }
 }
@@ -61,6 +64,20 @@ async fn follow_cidrs(watcher: &Watcher, state: &State) -> Infallible {
         } else {
             follower.recover(failure).await;
         }
+    }
+}
+
+/// The manifest of an older release does not allow this, and Services must work all the same.
+async fn follow_mesh(watcher: &Watcher, namespace: &str, state: &State) -> Infallible {
+    let mut follower = watcher.follower("watch the ConfigMaps of the mesh");
+    let mut tell = into_store::<ConfigMap>(state, Store::update_mesh);
+    let all = Collection::of::<ConfigMap>().in_namespace(namespace).with_labels(MESH_LABEL).in_pages_of(PAGE_SLICES);
+    loop {
+        let failure = follower.follow(&all, &mut tell).await;
+        if failure.as_ref().and_then(api::status_code) == Some(403) {
+            state.change(Store::do_without_mesh);
+        }
+        follower.recover(failure).await;
     }
 }
 

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
+use crate::tables::reduce::mesh::{MESH_LABEL, ROUTES_KEY, SETTINGS_KEY};
 use crate::watch::{Collection, Event, Versioned};
 
 /// The API group of the Gateway API.
@@ -193,6 +194,7 @@ impl Object {
             all
         };
         let mut labels = metadata.labels.unwrap_or_default();
+        let is_of_mesh = kind == Kind::ConfigMap && labels.contains_key(MESH_LABEL);
         labels.retain(|label, _| kind == Kind::Namespace || label == PROXY_LABEL || label == SERVICE_LABEL);
         let mut annotations = metadata.annotations.unwrap_or_default();
         annotations.retain(|name, _| {
@@ -201,6 +203,7 @@ impl Object {
                 || kind == Kind::IngressClass
         });
         match kind {
+            _ if is_of_mesh => spec = only(data, &[ROUTES_KEY, SETTINGS_KEY]),
             Kind::Secret | Kind::ConfigMap => {
                 spec = Some(only(data, &DATA_KEYS)).filter(|data| data.as_object().is_some_and(|it| !it.is_empty()))?;
             }
@@ -236,6 +239,11 @@ impl Object {
             spec,
             status,
         })
+    }
+
+    /// The translated routes, if it is a ConfigMap that has some.
+    pub(super) fn mesh_routes(&self) -> Option<&str> {
+        self.spec[ROUTES_KEY].as_str()
     }
 
     /// The order in which objects win a conflict: the older first, and then by name.
@@ -347,6 +355,11 @@ impl Objects {
         };
         let stale = match (shelf.objects.get(&key), &new) {
             (None, None) => Stale::Nothing,
+            (old, new)
+                if kind == Kind::ConfigMap && old.into_iter().chain(new).all(|it| it.mesh_routes().is_some()) =>
+            {
+                Stale::Writes
+            }
             (Some(a), Some(b))
                 if (&a.uid, a.generation, &a.spec, &a.labels, &a.annotations)
                     == (&b.uid, b.generation, &b.spec, &b.labels, &b.annotations) =>

@@ -25,7 +25,19 @@ impl Fault {
 pub(super) struct Outcome {
     /// By the name of their Deployment, Service and ServiceAccount.
     pub(super) proxies: BTreeMap<Key, Proxies>,
+    /// The routes of each Service in the mesh as JSON, by the ConfigMap that takes them to the nodes.
+    pub(super) mesh: BTreeMap<Key, String>,
     pub(super) verdicts: BTreeMap<(Kind, Key), Verdict>,
+}
+
+impl Outcome {
+    /// Adds the verdict on a route for one of its parents.
+    pub(super) fn add_parent(&mut self, route: (Kind, Key), verdict: ParentVerdict) {
+        if let Verdict::Route(parents) = self.verdicts.entry(route).or_insert(Verdict::Route(Vec::new())) {
+            parents.push(verdict);
+            parents.sort_by_key(|parent| parent.at);
+        }
+    }
 }
 
 /// The proxies of one Gateway, or of all Ingresses.
@@ -101,12 +113,14 @@ pub(super) struct ListenerVerdict {
     pub(super) is_served: bool,
 }
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct ParentVerdict {
     /// Its position in `parentRefs`.
     pub(super) at: usize,
     /// The proxies that serve the route, if any listener that has it is served.
     pub(super) proxies: Option<Key>,
+    /// The ConfigMap that has the route, if the parent is a Service.
+    pub(super) config_map: Option<Key>,
     pub(super) refusal: Option<Fault>,
     pub(super) references: Option<Fault>,
     /// The first of its rules that is not valid.

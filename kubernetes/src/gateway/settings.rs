@@ -25,6 +25,8 @@ const PROXY_KEYS: [&str; 8] = [
 pub(super) struct GatewaySettings {
     /// The overlay's own namespace.
     pub(super) namespace: String,
+    /// Whether it serves only the mesh. It then has no right to the other kinds.
+    pub(super) is_mesh_only: bool,
     pub(super) image: String,
     pub(super) image_pull_policy: String,
     pub(super) image_pull_secrets: Value,

@@ -89,6 +89,12 @@ impl State {
             .collect()
     }
 
+    /// Whether a ConfigMap of the mesh has the routes that it should.
+    pub(super) fn is_written(&self, config_map: &Key) -> bool {
+        let known = self.objects.get(Kind::ConfigMap, config_map).and_then(|it| it.mesh_routes());
+        known == self.outcome.mesh.get(config_map).map(String::as_str)
+    }
+
     /// Whether everything has been translated and looked up once.
     pub(super) fn is_whole(&self) -> bool {
         self.revision > 0 && self.names().iter().all(|name| self.resolved.contains_key(name))

@@ -206,8 +206,13 @@ impl Judge<'_> {
             let was = conditions.old("Accepted");
             // A restart of the proxies or of the controller does not rewrite every route.
             let was_accepted = was["status"] == "True" && was["observedGeneration"] == route.generation;
-            match parent.proxies.as_ref().filter(|_| parent.refusal.is_none() && !was_accepted) {
-                Some(proxies) if !self.is_in_force(proxies, since)? => {
+            let unwritten = parent.config_map.as_ref().filter(|key| !was_accepted && !self.state.is_written(key));
+            match (unwritten, parent.proxies.as_ref().filter(|_| parent.refusal.is_none() && !was_accepted)) {
+                (Some(key), _) => {
+                    let why = self.state.unwritten.get(&(key.clone(), Kind::ConfigMap))?;
+                    conditions.set(("Accepted", "Unknown"), "Pending", why);
+                }
+                (_, Some(proxies)) if !self.is_in_force(proxies, since)? => {
                     conditions.set(
                         ("Accepted", "Unknown"),
                         "Pending",

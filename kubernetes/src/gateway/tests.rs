@@ -1,6 +1,7 @@
 //! Objects go in as the API server sends them. Requests are matched by the proxy's own code, and statuses are compared as written.
 
 mod ingresses;
+mod mesh;
 
 use std::sync::Arc;
 

@@ -9,6 +9,7 @@ mod pass;
 mod policy;
 mod references;
 mod rules;
+mod services;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -75,6 +76,7 @@ pub(super) fn translate(objects: &Objects, settings: &GatewaySettings, memory: &
     for (gateway, sets, attachments) in gateways.into_values() {
         gateways::translate(&mut pass, gateway, &sets, attachments);
     }
+    services::translate(&mut pass);
     let Pass { backends, policies, outcome, .. } = &mut pass;
     let used: Vec<_> = outcome.proxies.values().map(|proxies| (&proxies.owner.1, &proxies.plan.pools)).collect();
     for policy in objects.all(Kind::BackendTlsPolicy) {

@@ -10,15 +10,27 @@ use crate::watch::{Event, Watcher};
 
 /// How often a missing CRD is looked for. Only one controller asks.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// The kinds that the mesh needs.
+const MESH_KINDS: [Kind; 6] =
+    [Kind::HttpRoute, Kind::GrpcRoute, Kind::ReferenceGrant, Kind::RoutePolicy, Kind::Service, Kind::ConfigMap];
 
 pub(super) async fn follow(controller: &Controller, watcher: &Watcher, kind: Kind) -> Infallible {
+    let settings = &controller.settings;
+    if settings.is_mesh_only && !MESH_KINDS.contains(&kind) {
+        controller.change(|state| state.objects.set_absent(kind));
+        return std::future::pending().await;
+    }
+    let collection = |version| match kind {
+        Kind::ConfigMap if settings.is_mesh_only => kind.collection(version).in_namespace(&settings.namespace),
+        _ => kind.collection(version),
+    };
     let mut follower = watcher.follower(String::leak(format!("watch {}", kind.plural())));
     loop {
         let mut is_absent = true;
         for version in kind.versions() {
             let mut tell =
                 |event: Event<Sent>| controller.change(|state| state.objects.handle_event((kind, version), event));
-            let failure = follower.follow(&kind.collection(version), &mut tell).await;
+            let failure = follower.follow(&collection(version), &mut tell).await;
             if !kind.is_custom() || failure.as_ref().and_then(api::status_code) != Some(404) {
                 follower.recover(failure).await;
                 is_absent = false;

@@ -1,4 +1,5 @@
-//! Writes to the API server whatever differs from what it should be: statuses, the objects of the proxies, and the GatewayClass.
+//! Writes to the API server whatever differs from what it should be: statuses, the objects of the proxies, the mesh's ConfigMaps, and the
+//! GatewayClass.
 //!
 //! A status is written only over the version that it was worked out from. No write is sent twice for the same version.
 
@@ -10,7 +11,7 @@ use futures_util::future::join_all;
 use kube::Client;
 use kube::api::{DeleteParams, GetParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::core::Request;
-use overlay_control::api::GATEWAY_CONTROLLER;
+use overlay_control::api::{GATEWAY_CONTROLLER, MESH_NAME};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
@@ -22,6 +23,7 @@ use super::translate::CONTROLLER;
 use super::workload::{self, APPLIED, Contact, KINDS};
 use crate::api;
 use crate::events::Events;
+use crate::tables::reduce::mesh::{MESH_LABEL, ROUTES_KEY};
 
 /// The GatewayClass that the controller makes. The chart cannot, because the CRDs may come later.
 const CLASS: &str = "overlay";
@@ -125,7 +127,8 @@ impl Writer<'_> {
             Some((kind, object.key.clone(), Action::Status(patch)))
         });
         self.tell_of_ingresses(state);
-        let due = self.own_objects(state).into_iter().chain(statuses).filter_map(|(kind, key, action)| {
+        let own = self.own_objects(state).into_iter().chain(self.config_maps(state));
+        let due = own.chain(statuses).filter_map(|(kind, key, action)| {
             let body = match &action {
                 Action::Status(body) | Action::Create(body) | Action::Apply(body, _) => {
                     workload::hash(&body.to_string())
@@ -194,6 +197,22 @@ impl Writer<'_> {
             );
         }
         all
+    }
+
+    /// The changes to the ConfigMaps of the mesh. They belong to the chart's, so Kubernetes deletes them when the mesh is turned off.
+    fn config_maps(&self, state: &State) -> Vec<(Kind, Key, Action)> {
+        let (objects, namespace) = (&state.objects, self.controller.settings.namespace.as_str());
+        let owner = objects.get(Kind::ConfigMap, &Key::new(namespace, MESH_NAME));
+        let Some(owner) = owner.filter(|_| state.stale < Stale::Routes) else { return Vec::new() };
+        let changed = state.outcome.mesh.iter().filter(|(key, _)| !state.is_written(key)).map(|(key, routes)| {
+            let owned_by = json!({ "apiVersion": "v1", "kind": "ConfigMap", "name": MESH_NAME, "uid": owner.uid });
+            let metadata = json!({ "name": key.name, "labels": { MESH_LABEL: ROUTES_KEY }, "ownerReferences": [owned_by] });
+            let object = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": { ROUTES_KEY: routes } });
+            (Kind::ConfigMap, key.clone(), Action::Apply(object, true))
+        });
+        let known = objects.in_namespace(Kind::ConfigMap, namespace).filter(|it| it.mesh_routes().is_some());
+        let left = known.filter(|it| !state.outcome.mesh.contains_key(&it.key));
+        changed.chain(left.map(|it| (Kind::ConfigMap, it.key.clone(), Action::Delete(it.uid.clone())))).collect()
     }
 
     /// An Ingress has no conditions, so events say what is wrong with it.
@@ -272,7 +291,7 @@ impl Writer<'_> {
             tracing::warn!(why, "a write has failed, and is tried again");
         }
         let State { unwritten, outcome, .. } = &mut *state;
-        unwritten.retain(|(key, _), _| outcome.proxies.contains_key(key));
+        unwritten.retain(|(key, _), _| outcome.proxies.contains_key(key) || outcome.mesh.contains_key(key));
         unwritten.insert(subject, why);
     }
 }

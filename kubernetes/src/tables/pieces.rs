@@ -13,9 +13,9 @@ pub(crate) const MAX_ENTRY_BYTES: usize = MAX_REQUEST_BYTES / 4 * 3;
 
 /// Splits changes into at least one piece.
 ///
-/// The pieces of a difference take effect one by one, so their order matters: a Service gets its range and its endpoints
-/// before it appears, and gives up its address before another one takes it.
-pub(crate) fn split(TableChanges { cluster, services, slices, .. }: TableChanges) -> Vec<TableChanges> {
+/// The pieces of a difference take effect one by one, so their order matters: a Service gets its range, its endpoints and its
+/// routes before it appears, and gives up its address before another one takes it.
+pub(crate) fn split(TableChanges { cluster, services, slices, mesh, .. }: TableChanges) -> Vec<TableChanges> {
     let mut pieces = Pieces::default();
     pieces.with_room(json_bytes(&cluster)).cluster = cluster.clone();
     let (removed, present): (Vec<_>, Vec<_>) = services.into_iter().partition(|(_, service)| service.is_none());
@@ -25,6 +25,9 @@ pub(crate) fn split(TableChanges { cluster, services, slices, .. }: TableChanges
     let (removed_slices, present_slices): (Vec<_>, Vec<_>) = slices.into_iter().partition(|(_, slice)| slice.is_none());
     for entry in present_slices.into_iter().chain(removed_slices) {
         pieces.with_room(json_bytes(&entry)).slices.extend([entry]);
+    }
+    for entry in mesh {
+        pieces.with_room(json_bytes(&entry)).mesh.extend([entry]);
     }
     for entry in present {
         pieces.with_room(json_bytes(&entry)).services.extend([entry]);

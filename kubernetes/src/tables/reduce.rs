@@ -1,6 +1,7 @@
 //! Reduces one object to what the tables need of it. Absent fields mean what the Kubernetes API reference says they mean.
 
 mod external;
+pub(crate) mod mesh;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -8,11 +8,12 @@ use std::net::IpAddr;
 
 use overlay_wire::Prefix;
 use overlay_wire::edge::AddressRange;
-use overlay_wire::kubernetes::{Cluster, EndpointSlice, EndpointState, PodEgress, Service, TableChanges};
+use overlay_wire::kubernetes::{Cluster, EndpointSlice, EndpointState, MeshRoutes, PodEgress, Service, TableChanges};
 
 use super::entrances::{Entrance, Entrances};
 use super::findings::Findings;
 use super::flaw::Flaw;
+use super::reduce::mesh::{self, ReducedMesh};
 use super::reduce::{MAX_FLAWS, Record, ReducedNode, ReducedService, ReducedSlice};
 use crate::api::outermost;
 
@@ -89,6 +90,9 @@ pub(crate) struct Store {
     services: List<ReducedService>,
     slices: List<ReducedSlice>,
     cidrs: List<Vec<Prefix>>,
+    mesh: List<ReducedMesh>,
+    /// Whether the tables wait for `mesh`. Without it, they would take all Services out of the mesh.
+    awaits_mesh: bool,
     /// This node's Node as it was last seen; `None` until it has been listed.
     node: Option<ReducedNode>,
     /// The ranges of the setting that replaces the Node's addresses.
@@ -109,6 +113,7 @@ pub(crate) struct Store {
     ranges: Vec<Prefix>,
     changed_services: BTreeSet<String>,
     changed_slices: BTreeSet<String>,
+    changed_mesh: BTreeSet<String>,
     may_ranges_differ: bool,
     has_cluster_changed: bool,
     /// Goes up whenever a record changes.
@@ -147,6 +152,24 @@ impl Store {
             self.changed_slices.insert(key);
             self.revision += 1;
         }
+    }
+
+    /// Applies news about the ConfigMaps of the mesh.
+    pub(crate) fn update_mesh(&mut self, update: Update<ReducedMesh>) {
+        for (key, _) in self.mesh.apply(update) {
+            self.has_cluster_changed |= mesh::service_of(&key).is_none();
+            self.changed_mesh.insert(key);
+            self.revision += 1;
+        }
+    }
+
+    /// Holds the tables back until those are listed, or [`Self::do_without_mesh`] is called.
+    pub(crate) fn await_mesh(&mut self) {
+        self.awaits_mesh = true;
+    }
+
+    pub(crate) fn do_without_mesh(&mut self) {
+        self.awaits_mesh = false;
     }
 
     /// Applies news about ServiceCIDRs.
@@ -271,7 +294,7 @@ impl Store {
     /// Whether everything that the tables are made from has been listed.
     pub(crate) fn is_complete(&self) -> bool {
         let are_listed = self.services.is_complete && self.slices.is_complete && self.cidrs.is_complete;
-        are_listed && self.node.is_some() && !self.awaits_unmoved
+        are_listed && self.node.is_some() && !self.awaits_unmoved && (self.mesh.is_complete || !self.awaits_mesh)
     }
 
     /// Takes the whole tables, the baseline for later differences; `None` until all lists are complete.
@@ -287,6 +310,7 @@ impl Store {
             cluster: Some(self.cluster()),
             services: services.collect(),
             slices: slices.collect(),
+            mesh: self.mesh.values().filter_map(|(key, _)| self.mesh_routes(key)).collect(),
             policy: None,
         })
     }
@@ -297,8 +321,9 @@ impl Store {
         let cluster = (have_ranges_changed || self.has_cluster_changed).then(|| self.cluster());
         let services = self.changed_services.iter().map(|key| (key.clone(), self.service(key))).collect();
         let slices = self.changed_slices.iter().map(|key| (key.clone(), self.slice(key))).collect();
+        let mesh = self.changed_mesh.iter().filter_map(|key| self.mesh_routes(key)).collect();
         self.forget_changes();
-        Some(TableChanges { cluster, services, slices, policy: None })
+        Some(TableChanges { cluster, services, slices, mesh, policy: None })
             .filter(|changes| *changes != TableChanges::default())
     }
 
@@ -306,6 +331,7 @@ impl Store {
     pub(crate) fn forget_changes(&mut self) {
         self.changed_services.clear();
         self.changed_slices.clear();
+        self.changed_mesh.clear();
         self.may_ranges_differ = false;
         self.has_cluster_changed = false;
     }
@@ -314,6 +340,9 @@ impl Store {
     pub(crate) fn add_findings(&self, findings: &mut Findings) {
         for (key, record) in &self.cidrs.records {
             findings.add_flaws(("networking.k8s.io/v1", "ServiceCIDR"), key, record, Vec::new());
+        }
+        for (key, record) in &self.mesh.records {
+            findings.add_flaws(("v1", "ConfigMap"), key, record, Vec::new());
         }
         let ranges = self.current_ranges();
         for (key, record) in &self.services.records {
@@ -415,7 +444,17 @@ impl Store {
             is_excluded: self.node.as_ref().is_some_and(|node| node.is_excluded),
             underlay: self.node.as_ref().map(|node| node.underlay.clone()).unwrap_or_default(),
             egress: self.edge.egress.clone(),
+            mesh_settings: self.mesh.values().find_map(|(_, entry)| match entry {
+                ReducedMesh::Settings(text) => Some(text.clone()),
+                ReducedMesh::Routes(_) => None,
+            }),
         }
+    }
+
+    /// The entry of the tables that a ConfigMap stands for.
+    fn mesh_routes(&self, key: &str) -> Option<(String, Option<MeshRoutes>)> {
+        let routes = if let Some(ReducedMesh::Routes(routes)) = self.mesh.value(key) { Some(routes) } else { None };
+        Some((mesh::service_of(key)?, routes.cloned()))
     }
 
     fn service(&self, key: &str) -> Option<Service> {

@@ -39,6 +39,11 @@ const MODULE: [&str; 3] = [
 /// The suite only waits for a cluster, so it is compiled without optimisation.
 const GO_FLAGS: [&str; 2] = ["-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w"];
 const SUITE: &str = "gateway.test";
+/// The features of the mesh. It has no XMesh object that would list them.
+const MESH_FEATURES: &str = "Mesh,HTTPRoute,GRPCRoute,MeshClusterIPMatching,MeshConsumerRoute,MeshHTTPRouteRewritePath,\
+    MeshHTTPRouteSchemeRedirect,MeshHTTPRouteRedirectPort,MeshHTTPRouteRedirectPath,MeshHTTPRouteQueryParamMatching,\
+    MeshHTTPRouteBackendRequestHeaderModification,MeshHTTPRouteNamedRouteRule,HTTPRouteParentRefPort,\
+    HTTPRouteResponseHeaderModification,HTTPRoute303RedirectStatusCode,HTTPRoute307RedirectStatusCode,HTTPRoute308RedirectStatusCode";
 const PROFILES: &str = "GATEWAY-HTTP,GATEWAY-GRPC,GATEWAY-TLS,GATEWAY-TCP,GATEWAY-UDP";
 
 /// Each image's program, and its name in the suite's manifests.
@@ -49,6 +54,10 @@ const IMAGES: [(&str, &str); 2] = [
 /// Further names of the first image.
 const ALIASES: [&str; 2] =
     ["registry.k8s.io/gateway-api/echo-basic:v1.6.0-dev.2", "registry.k8s.io/gateway-api/echo-basic:v1.6.0-dev.3"];
+
+/// The image of the mesh's tests, and the module that has its programs. It is Istio's test application.
+const MESH_IMAGE: (&str, &str) =
+    ("registry.k8s.io/gateway-api/echo-advanced:v1.5.1", "istio.io/istio@v0.0.0-20260827124520-eed52ebb66ad");
 
 /// Copies the source of `echo-basic`, which hides its own module files. Argument: the directory of the suite's module.
 const ECHO_SOURCE: &str = r#"
@@ -109,6 +118,21 @@ impl Kubernetes {
         self.wait_for_gateway_class()
     }
 
+    /// Installs the network from its chart with the mesh and the standard CRDs, and without the gateway.
+    pub fn install_with_mesh(&self) -> Result<()> {
+        self.load_image()?;
+        self.apply_gateway_crds(Channel::Standard)?;
+        self.install_chart(&json!({ "mesh": { "enabled": true } }))?;
+        self.wait_ready()?;
+        self.wait_for_mesh()
+    }
+
+    /// Waits until the controller and the mesh's proxy on each node are ready.
+    pub fn wait_for_mesh(&self) -> Result<()> {
+        self.wait_for_pods(NAMESPACE, "app=overlay-gateway", 1)?;
+        self.wait_for_pods(NAMESPACE, "app=overlay-mesh", self.spec().nodes).map(drop)
+    }
+
     /// Creates the CRDs of the Gateway API. They are too large for the annotation that a client-side apply keeps.
     pub fn apply_gateway_crds(&self, channel: Channel) -> Result<()> {
         self.kubectl(&["apply", "--server-side", "--validate=false", "-f", &channel.crds()?.to_string_lossy()])
@@ -150,13 +174,22 @@ impl Kubernetes {
     }
 }
 
-/// The directory with the conformance suite and the archives of its images.
+/// The profiles that a run of the suite tests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Profiles {
+    /// Those of Gateways.
+    Gateway,
+    /// Those of routes whose parent is a Service.
+    Mesh,
+}
+
+/// The directory with the conformance suite and the archives of its images, and the profiles to test.
 #[derive(Debug)]
-pub struct GatewaySuite(PathBuf);
+pub struct GatewaySuite(PathBuf, Profiles);
 
 impl GatewaySuite {
     /// Builds the suite and its images, unless this source has built them before.
-    pub fn provide() -> Result<GatewaySuite> {
+    pub fn provide(profiles: Profiles) -> Result<GatewaySuite> {
         let coredns = coredns_program()?;
         let built = cache::once("gateway-tests", (MODULE, GO_FLAGS, IMAGES, ECHO_SOURCE, COREDNS), |stage| {
             println!("building the conformance suite of the Gateway API and its images (once, for a few minutes)");
@@ -164,11 +197,15 @@ impl GatewaySuite {
                 .context("building the suite, which needs at least the release of Go that its go.mod names")?;
             make_images(stage, &coredns)
         });
-        built.map(GatewaySuite)
+        Ok(GatewaySuite(built?, profiles))
     }
 
     /// Imports the images on every node that lacks them.
     pub fn load_images(&self, cluster: &Kubernetes) -> Result<()> {
+        if self.1 == Profiles::Mesh {
+            let archive = cache::once("mesh-tests", MESH_IMAGE, make_mesh_image)?.join("echo.tar");
+            return cluster.on_all_nodes(|node| node.import(&archive));
+        }
         cluster.on_all_nodes(|node| {
             if node.host.run(&["ctr", "--namespace", "k8s.io", "images", "list", "--quiet"])?.contains(ALIASES[1]) {
                 return Ok(());
@@ -180,12 +217,19 @@ impl GatewaySuite {
     }
 
     /// The command that runs the suite on [`API_HOST`], from where nothing but the lab can be reached. The suite takes the
-    /// features from the status of the GatewayClass. `tests` are the names of those to run; without any, all run.
+    /// features of Gateways from their class's status. `tests` are the names of those to run; without any, all run.
     pub fn command(&self, cluster: &Kubernetes, tests: &[&str]) -> Result<Command> {
         let mut command = cluster.host(API_HOST).command(&[&self.0.join(SUITE).to_string_lossy()])?;
         command.args(["-test.v", "-test.timeout=60m", "-test.parallel=8", "-gateway-class=overlay"]);
-        command.args(["-conformance-profiles", PROFILES]);
-        command.args(["-usable-address", USABLE_ADDRESS, "-unusable-address", UNUSABLE_ADDRESS]);
+        match self.1 {
+            Profiles::Gateway => {
+                command.args(["-conformance-profiles", PROFILES]);
+                command.args(["-usable-address", USABLE_ADDRESS, "-unusable-address", UNUSABLE_ADDRESS])
+            }
+            Profiles::Mesh => {
+                command.args(["-conformance-profiles=MESH-HTTP,MESH-GRPC", "-supported-features", MESH_FEATURES])
+            }
+        };
         command.args((!tests.is_empty()).then(|| format!("-test.run=^TestConformance$/^({})$", tests.join("|"))));
         Ok(command)
     }
@@ -199,7 +243,11 @@ fn go_in_module(words: &[&str]) -> Result<Command> {
 
 /// The source directory of a module, in the version that `go.mod` names.
 fn download(module: &str) -> Result<PathBuf> {
-    let answer: Value = serde_json::from_str(&run(&mut go_in_module(&["mod", "download", "-json", module])?)?)?;
+    source_of(module, go_in_module(&[])?)
+}
+
+fn source_of(module: &str, mut go: Command) -> Result<PathBuf> {
+    let answer: Value = serde_json::from_str(&run(go.args(["mod", "download", "-json", module]))?)?;
     Ok(answer["Dir"].as_str().with_context(|| format!("Go did not download {module}: {answer}"))?.into())
 }
 
@@ -217,4 +265,22 @@ fn make_images(stage: &Path, coredns: &Path) -> Result<()> {
         write_archive_with_entrypoint(&work.join(program), name, &[&format!("/{program}")], &archive)?;
     }
     Ok(fs::remove_dir_all(work)?)
+}
+
+fn make_mesh_image(stage: &Path) -> Result<()> {
+    println!("building Istio's test application (once, for a few minutes)");
+    let (tree, mut outside) = (stage.join("tree"), go()?);
+    fs::create_dir_all(tree.join("usr/bin"))?;
+    // Its hundreds of modules stay out of the suite's `go.sum`.
+    outside.current_dir(stage);
+    let source = source_of(MESH_IMAGE.1, outside)?;
+    let mut build = go()?;
+    // It is optimised, because one test has five seconds for 500 requests.
+    build.current_dir(&source).args(["build", "-buildvcs=false", GO_FLAGS[1], "-o"]).arg(tree.join("usr/bin"));
+    run(build.args(["./pkg/test/echo/cmd/server", "./pkg/test/echo/cmd/client"]))?;
+    for name in ["cert.crt", "cert.key"] {
+        fs::write(tree.join(name), fs::read(source.join("tests/testdata/certs").join(name))?)?;
+    }
+    write_archive_with_entrypoint(&tree, MESH_IMAGE.0, &["/usr/bin/server"], &stage.join("echo.tar"))?;
+    Ok(fs::remove_dir_all(tree)?)
 }

@@ -36,7 +36,7 @@ use crate::state::PREFIX;
 use crate::wait::wait_slowly;
 pub use api::{Api, is_ready};
 pub use control_plane::ControlPlane;
-pub use gateway::{Channel, GATEWAY_CLIENT, GatewaySuite};
+pub use gateway::{Channel, GATEWAY_CLIENT, GatewaySuite, Profiles};
 pub use host::Host;
 pub use images::{TOOLS_IMAGE, coredns_program, who_program};
 pub use node::Node;

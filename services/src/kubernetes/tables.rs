@@ -1,18 +1,20 @@
-//! Services, their EndpointSlices and network policies, by key. Copies share their entries, so a copy is cheap enough to save in
-//! the background.
+//! Services, their EndpointSlices, their routes and network policies, by key. Copies share their entries, so a copy is cheap enough to
+//! save in the background.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::PolicyTables;
-use overlay_wire::kubernetes::{Cluster, EndpointSlice, Service, TableChanges};
+use overlay_wire::kubernetes::{Cluster, EndpointSlice, MeshRoutes, Service, TableChanges};
 
 use super::policies::{self, shared};
 
 /// The most objects, ports, endpoints, rules and labels that the tables hold together. Kubernetes is tested with 10,000 Services and
 /// 150,000 pods.
 pub const MAX_ENTRIES: usize = 1_000_000;
+/// The text of routes that counts as one entry, in bytes.
+const ENTRY_BYTES: usize = 256;
 
 /// Everything that a node knows of the cluster's Services and network policies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -22,6 +24,7 @@ pub struct Tables {
     slices: BTreeMap<String, Arc<EndpointSlice>>,
     /// The keys of the slices, by the key of their Service.
     slices_of: BTreeMap<String, BTreeSet<String>>,
+    mesh: BTreeMap<String, Arc<MeshRoutes>>,
     policy: Option<Arc<PolicyTables>>,
     entries: usize,
 }
@@ -83,6 +86,11 @@ impl Tables {
         self.slices.iter().map(|(key, slice)| (key.as_str(), slice.as_ref()))
     }
 
+    /// The routes of the Services in the mesh, with the keys of those.
+    pub fn all_mesh_routes(&self) -> impl Iterator<Item = (&str, &MeshRoutes)> {
+        self.mesh.iter().map(|(key, routes)| (key.as_str(), routes.as_ref()))
+    }
+
     /// The network policies and what they select, if this node is to enforce them.
     #[must_use]
     pub fn policy(&self) -> Option<&PolicyTables> {
@@ -102,6 +110,7 @@ impl Tables {
             cluster: Some(self.cluster.clone()),
             services: self.services.iter().map(|(key, it)| (key.clone(), Some(Service::clone(it)))).collect(),
             slices: self.slices.iter().map(|(key, it)| (key.clone(), Some(EndpointSlice::clone(it)))).collect(),
+            mesh: self.mesh.iter().map(|(key, it)| (key.clone(), Some(MeshRoutes::clone(it)))).collect(),
             policy: self.policy().map(policies::to_changes),
         }
     }
@@ -110,9 +119,11 @@ impl Tables {
     #[must_use]
     pub fn has_room_for(&self, changes: &TableChanges) -> bool {
         let added = changes.services.values().flatten().map(service_entries).sum::<usize>()
-            + changes.slices.values().flatten().map(slice_entries).sum::<usize>();
+            + changes.slices.values().flatten().map(slice_entries).sum::<usize>()
+            + changes.mesh.values().flatten().map(mesh_entries).sum::<usize>();
         let removed = changes.services.keys().filter_map(|key| self.service(key)).map(service_entries).sum::<usize>()
-            + changes.slices.keys().filter_map(|key| self.slices.get(key)).map(|it| slice_entries(it)).sum::<usize>();
+            + changes.slices.keys().filter_map(|key| self.slices.get(key)).map(|it| slice_entries(it)).sum::<usize>()
+            + changes.mesh.keys().filter_map(|key| self.mesh.get(key)).map(|it| mesh_entries(it)).sum::<usize>();
         let of_policy = changes.policy.as_ref().map(|changes| policies::growth(self.policy(), changes));
         of_policy.unwrap_or_default().applied_to(self.entries + added - removed) <= MAX_ENTRIES
     }
@@ -150,6 +161,14 @@ impl Tables {
                 self.slices.insert(key, slice);
             }
         }
+        for (key, routes) in changes.mesh {
+            self.entries -= self.mesh.remove(&key).map_or(0, |old| mesh_entries(&old));
+            if let Some(routes) = routes {
+                self.entries += mesh_entries(&routes);
+                let routes = shared(&routes, other.mesh.get(&key));
+                self.mesh.insert(key, routes);
+            }
+        }
         concerned
     }
 
@@ -173,6 +192,11 @@ fn service_entries(service: &Service) -> usize {
         it.addresses.len() + it.balancer_addresses.len() * (1 + sources) + it.node_ports.len().min(1)
     });
     1 + (service.addresses.len() + external) * service.ports.len()
+}
+
+fn mesh_entries(routes: &MeshRoutes) -> usize {
+    let bytes: usize = routes.ports.iter().flat_map(|port| port.plans.values()).map(String::len).sum();
+    1 + routes.ports.iter().map(|port| 1 + port.plans.len() + port.pools.len()).sum::<usize>() + bytes / ENTRY_BYTES
 }
 
 fn slice_entries(slice: &EndpointSlice) -> usize {

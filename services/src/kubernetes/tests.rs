@@ -38,7 +38,7 @@ fn changes(policy: TrafficPolicy, slices: Vec<EndpointSlice>) -> TableChanges {
         cluster: Some(Cluster { service_ranges: vec!["10.96.0.0/12".parse().unwrap()], ..Cluster::default() }),
         services: [(WEB.to_owned(), Some(service(policy)))].into(),
         slices: slices.into_iter().enumerate().map(|(at, slice)| (format!("shop/web-{at}"), Some(slice))).collect(),
-        policy: None,
+        ..TableChanges::default()
     }
 }
 

@@ -71,6 +71,12 @@ pub const ROWS: &[Row] = &[
         about: "the conformance suite of the Gateway API passes",
         run: upstream::gateway::run,
     },
+    Row { name: "mesh-conformance", about: "its profiles for a mesh pass too", run: upstream::gateway::run_mesh },
+    Row {
+        name: "mesh-policy",
+        about: "Kubernetes' own tests of NetworkPolicy pass with their Services in the mesh",
+        run: upstream::run_policy_in_mesh,
+    },
     Row { name: "flannel", about: "a cluster moves over from flannel by the guide, under traffic", run: flannel::run },
     Row {
         name: "other-clusters",

@@ -18,6 +18,7 @@ mod step4_policy_ways;
 mod step4_sctp;
 mod step5_edge;
 mod step5_gateway;
+mod step5_mesh;
 mod step5_outside;
 mod step5_with_kube_proxy;
 mod step6_faults;

@@ -188,7 +188,7 @@ fn clear_nodes(
 
     step(output, "stopping overlayd and the issuer")?;
     let daemon_set = format!("daemonset/{DAEMON_SET}");
-    delete(kubectl, &[&daemon_set, "deployment/overlay-issuer"])?;
+    delete(kubectl, &["daemonset/overlay-mesh", &daemon_set, "deployment/overlay-issuer"])?;
     let list = |apps: &str| kubectl.get(&["pods", "--namespace", NAMESPACE, "--selector", &format!("app in ({apps})")]);
     // A node that is too slow is named later, when its pod finds overlayd running.
     poll(timeout, || {

@@ -73,9 +73,9 @@ impl Cluster {
         }
     }
 
-    /// Traces on the node that the packet starts or arrives at.
+    /// Traces on the node that the packet starts or arrives at. A request from anything but a named pod or Service is for the Gateways.
     pub(super) fn trace(&self, output: &mut Output, trace: &Trace) -> Outcome {
-        if trace.to.contains("://") && self.node.is_none() {
+        if trace.to.contains("://") && self.node.is_none() && !trace.from.contains('/') {
             return self.run_at_gateways();
         }
         let mut node = self.node.clone();
@@ -142,6 +142,12 @@ impl Cluster {
         })?;
         Ok(self.kubectl.pass_through(&command)?)
     }
+}
+
+/// The answer to `top --mesh` and `tap --mesh` on a machine that is no node.
+pub(super) fn mesh_is_by_node() -> Failure {
+    let next = format!("run it in the overlayd pod of the client's node, with `kubectl -n {NAMESPACE} exec POD --`");
+    ApiError::new(Code::Usage, "the mesh's requests cannot be shown here", "each node counts its own", next).into()
 }
 
 /// This program's arguments, for the same program on a node.

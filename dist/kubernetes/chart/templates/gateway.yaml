@@ -1,6 +1,7 @@
-{{- if .Values.gateway.enabled }}
+{{- if or .Values.gateway.enabled .Values.mesh.enabled }}
 {{- $gateway := .Values.gateway }}
-# The controller of the Gateway API and of Ingresses. No other account of the overlay can read the cluster's Secrets.
+# The controller of the Gateway API and of Ingresses. No other account of the overlay can read the cluster's Secrets, and this one can
+# only with the gateway.
 apiVersion: v1
 kind: ServiceAccount
 metadata: { name: overlay-gateway, namespace: overlay-system }
@@ -9,21 +10,26 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: { name: overlay-gateway }
 rules:
+  {{- $kinds := list "httproutes" "grpcroutes" }}
+  {{- if $gateway.enabled }}
+  {{- $kinds = concat $kinds (list "gatewayclasses" "gateways" "listenersets" "tlsroutes" "tcproutes" "udproutes" "backendtlspolicies") }}
   - { apiGroups: [""], resources: [namespaces, secrets, configmaps], verbs: [list, watch] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
   - { apiGroups: [networking.k8s.io], resources: [ingresses, ingressclasses], verbs: [list, watch] }
   - { apiGroups: [networking.k8s.io], resources: [ingresses/status], verbs: [patch] }
-  - { apiGroups: [overlay.internal], resources: [routepolicies], verbs: [list, watch] }
-  - { apiGroups: [overlay.internal], resources: [routepolicies/status], verbs: [patch] }
-  {{- $kinds := list "gatewayclasses" "gateways" "listenersets" "httproutes" "grpcroutes" "tlsroutes" "tcproutes" "udproutes" "backendtlspolicies" }}
-  - { apiGroups: [gateway.networking.k8s.io], resources: [{{ join ", " $kinds }}, referencegrants], verbs: [list, watch] }
-  - { apiGroups: [gateway.networking.k8s.io], resources: [{{ join "/status, " $kinds }}/status], verbs: [patch] }
   - { apiGroups: [gateway.networking.k8s.io], resources: [gatewayclasses], verbs: [create] }
-  - { apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], verbs: [get] }
   # It runs the proxies of each Gateway in the Gateway's namespace.
   - { apiGroups: [""], resources: [services, serviceaccounts], verbs: [get, list, watch, create, patch, delete] }
   - { apiGroups: [apps], resources: [deployments], verbs: [get, list, watch, create, patch, delete] }
   - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
+  {{- else }}
+  - { apiGroups: [""], resources: [services], verbs: [list, watch] }
+  {{- end }}
+  - { apiGroups: [overlay.internal], resources: [routepolicies], verbs: [list, watch] }
+  - { apiGroups: [overlay.internal], resources: [routepolicies/status], verbs: [patch] }
+  - { apiGroups: [gateway.networking.k8s.io], resources: [{{ join ", " $kinds }}, referencegrants], verbs: [list, watch] }
+  - { apiGroups: [gateway.networking.k8s.io], resources: [{{ join "/status, " $kinds }}/status], verbs: [patch] }
+  - { apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], verbs: [get] }
   # After an outage, one Node's version shows whether the API server has gone back to an older state.
   - { apiGroups: [""], resources: [nodes], verbs: [list] }
   - { apiGroups: [""], resources: [events], verbs: [create] }
@@ -39,6 +45,10 @@ kind: Role
 metadata: { name: overlay-gateway, namespace: overlay-system }
 rules:
   - { apiGroups: [""], resources: [secrets], resourceNames: [overlay-gateway], verbs: [get, update] }
+  {{- if .Values.mesh.enabled }}
+  # It writes the routes of each Service in the mesh, for the agents.
+  - { apiGroups: [""], resources: [configmaps], verbs: [list, watch, create, patch, delete] }
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -97,7 +107,7 @@ spec:
             # An emptyDir would stop `kubectl drain`.
             - { name: OVERLAY_SOCKET, value: /dev/shm/gateway.sock }
             {{- $own := dict "namespace" "overlay-system" "image" (include "overlay.image" .) "imagePullPolicy" .Values.image.pullPolicy
-              "imagePullSecrets" .Values.imagePullSecrets "resources" .Values.resources.proxy
+              "imagePullSecrets" .Values.imagePullSecrets "resources" .Values.resources.proxy "isMeshOnly" (not $gateway.enabled)
               "overlayDomain" (dig "dns" "domain" "overlay.internal" (.Values.config | default dict)) }}
             - name: OVERLAY_GATEWAY
               value: {{ merge $own $gateway | toJson | quote }}
@@ -106,11 +116,13 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
+{{- if $gateway.enabled }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: IngressClass
 metadata: { name: overlay }
 spec: { controller: overlay.internal/ingress }
+{{- end }}
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -165,6 +177,23 @@ spec:
                       rate: { type: string, pattern: '^[1-9][0-9]{0,6}/[smh]$', description: "Such as 100/s, 30/m or 1000/h." }
                       burst: { type: integer, minimum: 1, maximum: 10000000 }
                       by: { type: string, pattern: '^(client|site|header:[\w-]{1,64})$', description: "client, site for all clients together, or header:NAME." }
+                maxRequests: { type: integer, minimum: 1, maximum: 1000000, description: The most requests that each proxy has under way to one backend. }
+                retry:
+                  description: It replaces the retry of the rule itself.
+                  type: object
+                  properties:
+                    attempts: { type: integer, minimum: 0, maximum: 10, description: The most retries of one request; 2 by default. }
+                    statuses: { type: array, maxItems: 32, items: { type: integer, minimum: 400, maximum: 599 } }
+                    timeout: { type: string, maxLength: 24, description: The wait for each attempt. }
+                    backoff: { type: string, maxLength: 24, description: The pause before each retry. }
+                    unsafeMethods: { type: boolean, description: Whether requests such as POST are retried too. }
+                fault:
+                  description: A delay or an error, for testing how clients cope with it.
+                  type: object
+                  properties:
+                    delay: { type: string, maxLength: 24 }
+                    status: { type: integer, minimum: 400, maximum: 599 }
+                    percent: { type: number, minimum: 0, maximum: 100, description: The share of requests; all by default. }
                 basicAuth:
                   type: object
                   required: [secretName]

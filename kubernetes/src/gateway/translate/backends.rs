@@ -36,6 +36,16 @@ fn sections(policy: &Object) -> impl Iterator<Item = Section> {
         .map(|it| (Key::new(&policy.key.namespace, text(&it["name"])), it["sectionName"].as_str().map(str::to_owned)))
 }
 
+/// Whether a Service has a ClusterIP. The nodes know nothing of the others.
+pub(super) fn has_cluster_ip(service: &Object) -> bool {
+    !matches!(text(&service.spec["clusterIP"]), "" | "None")
+}
+
+/// Lets a backend that declares no HTTP/2 be spoken to as its clients do.
+pub(super) fn for_mesh(backend: Backend) -> Backend {
+    Backend { protocol: if backend.protocol == Protocol::Http2 { Protocol::Http2 } else { Protocol::Same }, ..backend }
+}
+
 impl<'a> Backends<'a> {
     pub(super) fn new(objects: &'a Objects, settings: &'a GatewaySettings) -> Self {
         let newest_first = objects.by_age(Kind::BackendTlsPolicy).into_iter().rev();
@@ -53,6 +63,18 @@ impl<'a> Backends<'a> {
         check_grant(self.objects, from, (Kind::Service, &key))?;
         let protocol = if from.0 == Kind::UdpRoute { "UDP" } else { "TCP" };
         self.service(&key, (&reference["port"], protocol)).map_err(|why| Fault::new("BackendNotFound", why))
+    }
+
+    /// The same for a route whose parent is a Service.
+    pub(super) fn resolve_in_mesh(&self, from: Referrer<'_>, reference: &Value) -> Result<(Backend, Pool), Fault> {
+        let ((backend, pool), key) = (self.resolve(from, reference)?, Key::named_by(reference, from.1));
+        if !self.objects.get(Kind::Service, &key).is_some_and(has_cluster_ip) {
+            return Err(Fault::new(
+                "BackendNotFound",
+                format!("the Service {key} has no ClusterIP, which the mesh needs"),
+            ));
+        }
+        Ok((for_mesh(backend), pool))
     }
 
     /// One port of a Service, by its number or name and its protocol.

@@ -109,6 +109,7 @@ pub(super) fn translate<'a>(
                 .listener
                 .as_ref()
                 .is_some_and(|it| !matches!(it.mode, Mode::Passthrough | Mode::Tcp | Mode::Udp)),
+            mesh: None,
         };
         let id = inherited.id();
         (inherited, id)
@@ -127,11 +128,7 @@ pub(super) fn translate<'a>(
     assembly.keep_holders(&placed, pass.earlier_claims.get(&assembly.proxies));
     for (places, attachment) in placed {
         let (verdict, (kind, route)) = (assembly.attach(pass, attachment, places), attachment.route);
-        let known = pass.outcome.verdicts.entry((kind, route.key.clone())).or_insert(Verdict::Route(Vec::new()));
-        if let Verdict::Route(parents) = known {
-            parents.push(verdict);
-            parents.sort_by_key(|parent| parent.at);
-        }
+        pass.outcome.add_parent((kind, route.key.clone()), verdict);
     }
     assembly.refuse_intruders();
     let verdict = |kind, owner: &Object| ListenersVerdict {
@@ -178,7 +175,7 @@ impl<'a> Assembly<'a> {
         places: Result<Places<'a>, Fault>,
     ) -> ParentVerdict {
         let ((kind, route), at) = (attachment.route, attachment.at);
-        let mut verdict = ParentVerdict { at, proxies: None, refusal: None, references: None, flaw: None };
+        let mut verdict = ParentVerdict { at, ..ParentVerdict::default() };
         let places = places.and_then(|places| self.claim(route, &places).map(|()| places));
         let places = places.unwrap_or_else(|fault| {
             let rules = pass.rules((kind, route), (&Inheritance::default(), ""));

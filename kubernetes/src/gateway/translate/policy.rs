@@ -1,4 +1,4 @@
-//! RoutePolicies: rate limits, authentication, source ranges, compression and the cache.
+//! RoutePolicies: limits, retries, faults, authentication, source ranges, compression and the cache.
 //!
 //! All policies of a Gateway, its listener, a route and its rule apply together, so none can weaken another. A rule whose policies are not
 //! valid, or cannot be combined, answers 500.
@@ -125,6 +125,9 @@ fn read(backends: &Backends<'_>, policy: &Object, used: &mut Option<Arc<Pool>>) 
     let secret = spec["basicAuth"]["secretName"].as_str().map(|name| Key::new(namespace, name));
     entry.rule = table([
         ("rate_limit", spec["rateLimit"].clone()),
+        ("max_requests", spec["maxRequests"].clone()),
+        ("retry", json!(renamed(&spec["retry"], ("unsafeMethods", "unsafe_methods")))),
+        ("fault", spec["fault"].clone()),
         ("basic_auth", json!(secret.map(|secret| users(backends.objects, &secret)).transpose()?)),
         ("jwt", json!(renamed(&spec["jwt"], ("keysUrl", "keys_url")))),
         ("forward_auth", json!(forward_auth)),
@@ -182,6 +185,7 @@ pub(super) fn apply(
                 ("rate_limit" | "deny_sources", Some(known)) => [list(known), list(value)].concat().into(),
                 ("sources", Some(known)) => in_both(known, value)
                     .ok_or_else(|| format!("the {} and an earlier policy have no sources in common", policy.name))?,
+                ("max_requests", Some(known)) => json!(known.as_u64().min(value.as_u64())),
                 _ => value.clone(),
             };
             entry.rule.insert(key.clone(), joined);

@@ -3,15 +3,16 @@
 use std::sync::Arc;
 
 use overlay_routes::gateway::{Backend, Credential, Entry, starting_like};
+use overlay_routes::mesh;
 use overlay_routes::rule::Protocol;
 use overlay_routes::site::Table;
 use overlay_wire::service::Span;
 use serde_json::{Map, Value, json};
 
-use super::backends::{Backends, Used};
+use super::backends::{Backends, Used, for_mesh};
 use super::policy::{self, Carries, Policies, Policy, table};
 use crate::gateway::objects::{Key, Kind, Object, list, text};
-use crate::gateway::outcome::Fault;
+use crate::gateway::outcome::{Fault, Pool};
 
 /// The timeout of a rule that asks for none. It is the longest that a rule can have.
 const NEVER: Span = Span::from_millis(u32::MAX);
@@ -19,8 +20,19 @@ const NEVER: Span = Span::from_millis(u32::MAX);
 const GRPC_TIMEOUT: Span = Span::from_secs(3600);
 /// The most retries of one request.
 const MAX_RETRIES: u64 = 10;
+/// The keys that a rule of the mesh cannot have, with their names in a RoutePolicy. Nothing from a Secret may reach the nodes.
+const EDGE_KEYS: [(&str, &str); 2] = [("basic_auth", "basicAuth"), ("cache", "cache")];
 
-/// The settings that a listener adds to its routes.
+/// The relation of a route to the Service that is its parent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Role {
+    /// It is in the Service's namespace, and applies to all clients.
+    Producer,
+    /// It applies only to the clients in its own namespace.
+    Consumer,
+}
+
+/// The settings that a listener or a Service adds to its routes.
 #[derive(Debug, Default)]
 pub(super) struct Inheritance {
     pub(super) policies: Vec<Arc<Policy>>,
@@ -28,13 +40,15 @@ pub(super) struct Inheritance {
     pub(super) client: Option<Arc<Credential>>,
     /// Whether the proxy has plain bytes, which a BackendTLSPolicy can ask it to encrypt.
     pub(super) may_encrypt: bool,
+    /// The route's role, if its parent is a Service.
+    pub(super) mesh: Option<Role>,
 }
 
 impl Inheritance {
     /// Equal for those that give a route the same rules.
     pub(super) fn id(&self) -> String {
         let client = self.client.as_ref().map_or("", |client| &client.origin);
-        format!("{} {client} {}", self.may_encrypt, policy::names(&self.policies))
+        format!("{} {:?} {client} {}", self.may_encrypt, self.mesh, policy::names(&self.policies))
     }
 }
 
@@ -71,6 +85,9 @@ pub(super) fn translate(
         let own = policies.of((kind, &route.key), rule["name"].as_str());
         let whole = reader.action(rule).and_then(|mut entry| {
             policy::apply(&mut entry, (&inherited.policies, &own), carries, &mut reader.rules.pools)?;
+            if inherited.mesh.is_some() {
+                fit_for_mesh(&mut entry)?;
+            }
             entry.to_rule().map(|_| entry).map_err(|fault| fault.to_string())
         });
         let mut flaw = whole.as_ref().err().map(|why| format!("Dropped Rule {label}, which answers 500: {why}"));
@@ -94,6 +111,25 @@ pub(super) fn translate(
         reader.rules.flaw = reader.rules.flaw.or(flaw.map(|message| Fault::new("UnsupportedValue", message)));
     }
     Rules { entries: entries.join(","), ..reader.rules }
+}
+
+/// The rules for the clients of a Service that no route applies to.
+pub(super) fn passing_on((backend, pool): (Backend, Pool)) -> Rules {
+    let rule = table([("name", "no route".into()), ("timeout", mesh::TIMEOUT.into())]);
+    let entry = Entry { rule, backends: vec![Backend { weight: 1, ..for_mesh(backend) }], ..Entry::default() };
+    Rules { entries: json!(entry).to_string(), pools: [Arc::new(pool)].into(), ..Rules::default() }
+}
+
+fn fit_for_mesh(entry: &mut Entry) -> Result<(), String> {
+    if let Some((_, name)) = EDGE_KEYS.iter().find(|(key, _)| entry.rule.get(*key).is_some_and(|it| *it != false)) {
+        return Err(format!("a RoutePolicy has {name}, which works only at a Gateway"));
+    }
+    // The proxy would fetch it with its own address, which no NetworkPolicy of the route's namespace covers.
+    if entry.rule.get("jwt").is_some_and(|jwt| !jwt["keys_url"].is_null()) {
+        return Err("a RoutePolicy has jwt.keysUrl, which works only at a Gateway".to_owned());
+    }
+    entry.rule.entry("timeout").or_insert(mesh::TIMEOUT.into());
+    Ok(())
 }
 
 /// The keys of a rule for one match.
@@ -183,7 +219,15 @@ impl Reader<'_> {
 
     fn backend(&mut self, reference: &Value) -> Backend {
         let namespace = self.route.key.namespace.as_str();
-        let (mut backend, pool) = match self.backends.resolve((self.kind, namespace), reference) {
+        let found = match self.inherited.mesh {
+            None => self.backends.resolve((self.kind, namespace), reference),
+            // Requests keep their client's identity. A producer would lend that of others, so only a consumer needs no grant.
+            Some(Role::Producer) => self.backends.resolve_in_mesh((self.kind, namespace), reference),
+            Some(Role::Consumer) => {
+                self.backends.resolve_in_mesh((self.kind, &Key::named_by(reference, namespace).namespace), reference)
+            }
+        };
+        let (mut backend, pool) = match found {
             Ok(found) => found,
             Err(fault) => {
                 self.rules.references.get_or_insert(fault);

@@ -6,6 +6,7 @@
 mod build;
 pub(super) mod cluster_policy;
 pub(super) mod gateway;
+mod meshed;
 mod specs;
 
 use anyhow::{Context as _, Result, ensure};
@@ -76,6 +77,22 @@ pub(super) fn run_policy(run: &Run) -> Result<Vec<Figure>> {
 
     print_failures(&outcomes);
     Ok(figures("specs", &Vec::from_iter(&outcomes)).into_iter().chain([left_out]).collect())
+}
+
+/// The same specs, while their Services are in the mesh.
+pub(super) fn run_policy_in_mesh(run: &Run) -> Result<Vec<Figure>> {
+    let built = Built::provide()?;
+    let list = list_specs(&built)?;
+    let (chosen, left_out) = POLICIES.choose(&list, run)?;
+
+    let cluster = Kubernetes::create(&lab_name("kmeshpol"), THREE_NODES, run.binaries.clone())?;
+    cluster.install_with_mesh()?;
+    cluster.spec().node_names().iter().try_for_each(|node| built.load_images(&cluster, node))?;
+    let (outcomes, meshed) = meshed::during(&cluster, || POLICIES.run(&cluster, &built, "mesh-policy", &chosen))?;
+    cluster.check_logs();
+
+    print_failures(&outcomes);
+    Ok(figures("specs", &Vec::from_iter(&outcomes)).into_iter().chain([left_out]).chain(meshed).collect())
 }
 
 fn list_specs(built: &Built) -> Result<String> {

@@ -1,0 +1,49 @@
+//! The ConfigMaps by which the mesh's settings and translated routes reach the nodes. All are in the overlay's own namespace.
+//!
+//! The chart makes `overlay-mesh`, whose presence turns the mesh on. The controller makes `overlay-mesh.NAMESPACE.SERVICE`.
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use overlay_control::api::MESH_NAME;
+use overlay_wire::kubernetes::MeshRoutes;
+
+use super::{Flaw, QUOTED_BYTES, Reduce, if_small};
+use crate::problems::printable;
+
+/// The label that they all have.
+pub(crate) const MESH_LABEL: &str = "overlay.internal/mesh";
+/// The key of the settings.
+pub(crate) const SETTINGS_KEY: &str = "settings";
+/// The key of a Service's routes.
+pub(crate) const ROUTES_KEY: &str = "routes";
+
+/// The content of one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ReducedMesh {
+    Settings(String),
+    Routes(MeshRoutes),
+}
+
+/// The name of the ConfigMap of a Service. Neither part can have a dot.
+pub(crate) fn config_map_of(namespace: &str, service: &str) -> String {
+    format!("{MESH_NAME}.{namespace}.{service}")
+}
+
+/// The key of the Service whose ConfigMap has this key.
+pub(crate) fn service_of(key: &str) -> Option<String> {
+    let (namespace, service) = key.split_once('/')?.1.strip_prefix(MESH_NAME)?.strip_prefix('.')?.split_once('.')?;
+    Some(format!("{namespace}/{service}"))
+}
+
+impl Reduce for ConfigMap {
+    type Reduced = ReducedMesh;
+
+    fn reduce(self, _: &str, flaws: &mut Vec<Flaw>) -> Option<ReducedMesh> {
+        let mut data = self.data?;
+        if self.metadata.name.as_deref() == Some(MESH_NAME) {
+            return if_small(data.remove(SETTINGS_KEY)?, flaws).map(ReducedMesh::Settings);
+        }
+        let routes = serde_json::from_str(data.get(ROUTES_KEY)?);
+        let routes = routes.map_err(|error| flaws.push(Flaw::Unparsable(printable(&error.to_string(), QUOTED_BYTES))));
+        if_small(routes.ok()?, flaws).map(ReducedMesh::Routes)
+    }
+}
