@@ -46,6 +46,13 @@ pub(crate) const SITES: Set = Set {
     program: "overlay-sites-soak",
 };
 
+pub(crate) const MESH: Set = Set {
+    name: "mesh",
+    rows: &["latency", "memory", "errors", "speed", "older"],
+    open: &[],
+    program: "overlay-mesh-soak",
+};
+
 pub(crate) const MEMBERSHIP: Set = Set {
     name: "membership",
     rows: &["revocation", "token", "forged", "spoofed", "garbage", "flood", "replay", "canary", "kills", "restart"],
@@ -109,6 +116,8 @@ pub(crate) const KUBERNETES: Set = Set {
         "upstream-cluster-policy",
         "gateway",
         "gateway-conformance",
+        "mesh-conformance",
+        "mesh-policy",
         "flannel",
         "other-clusters",
     ],

@@ -68,6 +68,8 @@ enum Name {
     Services,
     /// The figures of HTTP sites on real proxies, with other projects' test suites. Each row alone with `--row`.
     Sites,
+    /// The figures of the mesh, beside a pair of Envoy sidecars. Each row alone with `--row`.
+    Mesh,
     /// The figures of Kubernetes on real clusters. Each row alone with `--row`.
     Kubernetes,
 }
@@ -91,7 +93,7 @@ pub(crate) struct Options {
     /// With `upgrade`: write what the hosts of the older release leave on disk into this new directory, and stop there.
     #[arg(long)]
     record: Option<PathBuf>,
-    /// Only this row of `restart`, `reach`, `membership`, `containers`, `services`, `sites` or `kubernetes`; or of `packages` or `arm64`,
+    /// Only this row of `restart`, `reach`, `membership`, `containers`, `services`, `sites`, `mesh` or `kubernetes`; or of `packages` or `arm64`,
     /// which then write no result.
     #[arg(long, alias = "only")]
     row: Option<String>,
@@ -116,6 +118,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         Name::Containers => Some(&rows::CONTAINERS),
         Name::Services => Some(&rows::SERVICES),
         Name::Sites => Some(&rows::SITES),
+        Name::Mesh => Some(&rows::MESH),
         Name::Kubernetes => Some(&rows::KUBERNETES),
         _ => None,
     };

@@ -1,7 +1,7 @@
-//! Starts the HTTP proxy of a lab host, as systemd would.
+//! Starts the HTTP proxies of a lab host, as systemd would.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_control::api::{ProxyRun, call};
+use overlay_control::api::{MeshRun, ProxyRun, call};
 use overlay_packaging::process::run;
 use std::fs;
 use std::path::PathBuf;
@@ -78,12 +78,7 @@ impl Lab {
 
     /// Waits until a host is named in `proxy add`, and then until its proxy runs with these further arguments.
     pub fn start_proxy(&self, host: &str, arguments: &[&str]) -> Result<Proxy> {
-        let wanted = self.host(host)?.path("/run/overlay/proxy-wanted");
-        wait_for(&format!("{host} to ask for a proxy"), MAX_WAIT, || wanted.exists().then_some(()))?;
-        let name = format!("{host}proxy");
-        let namespace = self.namespace(&name);
-        let view = if netns::list(&namespace).is_empty() { self.add_namespace(&name)? } else { View::of(&namespace) };
-        self.ctl_ok(host, &["proxy", "attach", "--netns", view.namespace()])?;
+        let view = self.attach_proxy(host, "proxy")?;
         let proxy = self.spawn_proxy(host, view, arguments)?;
         let runs = || {
             let proxies = self.control(host).ok()?.call(call::site::List).ok()?.proxies;
@@ -97,11 +92,35 @@ impl Lab {
         Ok(proxy)
     }
 
+    /// Waits until a host needs the mesh's proxy, and then until that runs.
+    pub fn start_mesh_proxy(&self, host: &str) -> Result<Proxy> {
+        let view = self.attach_proxy(host, "mesh")?;
+        let proxy = self.spawn_with_log(host, view, ("/run/overlay-mesh.log", &["--mesh"]))?;
+        let runs = || (self.control(host).ok()?.call(call::mesh::Status).ok()?.proxy == MeshRun::Running).then_some(());
+        wait_for(&format!("the mesh's proxy of {host}"), MAX_WAIT, runs).with_context(|| proxy.logged())?;
+        Ok(proxy)
+    }
+
+    /// Waits until a host asks for its `proxy` or its `mesh`, and attaches a namespace for that.
+    fn attach_proxy(&self, host: &str, noun: &str) -> Result<View> {
+        let wanted = self.host(host)?.path(&format!("/run/overlay/{noun}-wanted"));
+        wait_for(&format!("{host} to ask for its {noun}"), MAX_WAIT, || wanted.exists().then_some(()))?;
+        let name = format!("{host}{noun}");
+        let namespace = self.namespace(&name);
+        let view = if netns::list(&namespace).is_empty() { self.add_namespace(&name)? } else { View::of(&namespace) };
+        self.ctl_ok(host, &[noun, "attach", "--netns", view.namespace()]).map(|_| view)
+    }
+
     /// Starts a proxy in a namespace that is attached already, and waits until it listens.
     pub fn spawn_proxy(&self, host: &str, view: View, arguments: &[&str]) -> Result<Proxy> {
+        let arguments = [&["--certificates", CERTIFICATES], arguments].concat();
+        self.spawn_with_log(host, view, ("/run/overlay-proxy.log", &arguments))
+    }
+
+    fn spawn_with_log(&self, host: &str, view: View, (log, arguments): (&str, &[&str])) -> Result<Proxy> {
         let host = self.host(host)?;
-        let (program, log) = (self.program(host, "overlay-proxy"), host.path("/run/overlay-proxy.log"));
-        let argv = [&program, "--user", "root", "--netns", view.namespace(), "--certificates", CERTIFICATES];
+        let (program, log) = (self.program(host, "overlay-proxy"), host.path(log));
+        let argv = [&program, "--user", "root", "--netns", view.namespace()];
         let file = fs::OpenOptions::new().create(true).append(true).open(&log)?;
         let mut command = netns::command(host.view(), &[&argv[..], arguments].concat())?;
         let mut child =

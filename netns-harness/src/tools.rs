@@ -46,7 +46,7 @@ pub const DOWNLOADS: [Download; 15] = [
         fetch: || newest::unpacked().map(drop),
     },
     Download { name: "Python clients", users: &["discovery"], fetch: || py_consul().and(py_eureka()).map(drop) },
-    Download { name: "gRPC", users: &["sites"], fetch: || grpc().map(drop) },
+    Download { name: "gRPC", users: &["sites", "mesh"], fetch: || grpc().map(drop) },
     Download {
         name: "the Gateway API",
         users: &["kubernetes"],

@@ -12,6 +12,7 @@ mod impostor;
 pub mod kubernetes;
 mod lan;
 pub mod membership;
+pub mod mesh;
 mod outer;
 mod overlay;
 pub mod page;

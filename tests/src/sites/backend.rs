@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::message::{Message, Wire};
 
-/// The server. It stops when it is dropped.
+/// The server. It stops when it is dropped. The `x-client` header of its answers is the address that it sees.
 ///
 /// A request's `x-answer` headers become headers of the answer. Its `x-do` header, or else [`Backend::behave`], can be a status, `close`,
 /// `hold` (answer after [`Backend::behave`] has changed), `events` (likewise for the second of two events), `endless` or `garbage`.
@@ -31,6 +31,8 @@ struct State {
     body: Option<String>,
     requests: u64,
     last: Message,
+    /// All requests, once a test has asked for them.
+    kept: Option<Vec<Message>>,
     connections: Vec<Weak<TcpStream>>,
     changes: u64,
 }
@@ -78,6 +80,11 @@ impl Backend {
         self.state.lock().last.clone()
     }
 
+    /// The requests since the first call of this.
+    pub fn kept(&self) -> Vec<Message> {
+        self.state.lock().kept.get_or_insert_default().clone()
+    }
+
     /// Closes its port and all connections, as a killed server does.
     pub fn kill(&self) {
         let _ = SockRef::from(&*self.listener).shutdown(Shutdown::Both);
@@ -94,12 +101,13 @@ impl Drop for Backend {
 
 fn serve(stream: &TcpStream, state: &Mutex<State>, id: &str) -> Result<()> {
     stream.set_nodelay(true)?;
-    let mut wire = Wire(BufReader::new(stream.try_clone()?));
+    let (mut wire, client) = (Wire(BufReader::new(stream.try_clone()?)), stream.peer_addr()?.ip().to_canonical());
     loop {
         let request = wire.read()?;
         let (behaviour, body, changes) = {
             let mut state = state.lock();
             (state.requests, state.last) = (state.requests + 1, request.clone());
+            state.kept.iter_mut().for_each(|kept| kept.push(request.clone()));
             (state.behaviour.clone(), state.body.clone(), state.changes)
         };
         let hold = || {
@@ -133,7 +141,10 @@ fn serve(stream: &TcpStream, state: &Mutex<State>, id: &str) -> Result<()> {
         let status: u16 = behaviour.parse().unwrap_or(200);
         let body = body.map_or_else(|| [request.head.as_bytes(), &request.body].concat(), String::into_bytes);
         let more: String = request.headers("x-answer").into_iter().flat_map(|it| [it, "\r\n"]).collect();
-        let head = format!("HTTP/1.1 {status} Any\r\nx-instance: {id}\r\nContent-Length: {}\r\n{more}\r\n", body.len());
+        let head = format!(
+            "HTTP/1.1 {status} Any\r\nx-instance: {id}\r\nx-client: {client}\r\nContent-Length: {}\r\n{more}\r\n",
+            body.len()
+        );
         let has_body = !request.head.starts_with("HEAD ") && !matches!(status, 204 | 304);
         wire.write([head.as_bytes(), if has_body { &body } else { &[] }].concat())?;
     }

@@ -44,6 +44,15 @@ pub struct Edge {
 pub struct Helper(pub Child, PathBuf);
 
 impl Helper {
+    /// Starts it in a namespace, in the directory of the file that gets its output.
+    pub fn spawn(view: &View, argv: &[&str], log: PathBuf) -> Result<Helper> {
+        let file = std::fs::File::create(&log)?;
+        let mut command = netns::command(view, argv)?;
+        command.current_dir(log.parent().context("the log has no directory")?);
+        command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
+        Ok(Helper(command.spawn()?, log))
+    }
+
     /// Everything that it has written.
     pub fn logged(&self) -> String {
         std::fs::read_to_string(&self.1).unwrap_or_default()
@@ -189,11 +198,7 @@ impl Edge {
 
     /// Starts a program in a namespace, in [`Edge::directory`].
     pub fn spawn(&self, view: &View, argv: &[&str]) -> Result<Helper> {
-        let log = self.directory().join(format!("helper{}.log", self.next()));
-        let file = std::fs::File::create(&log)?;
-        let mut command = netns::command(view, argv)?;
-        command.current_dir(self.directory()).stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
-        Ok(Helper(command.spawn()?, log))
+        Helper::spawn(view, argv, self.directory().join(format!("helper{}.log", self.next())))
     }
 
     /// Starts a server in the container of a host, and registers it as a service once it listens at a port.
@@ -207,15 +212,25 @@ impl Edge {
 
     /// The sum of a host's metrics whose lines contain all these parts.
     pub fn metric(&self, host: &str, parts: &[&str]) -> Result<f64> {
-        let page = http_get(self.lab().host(host)?.view().namespace(), "127.0.0.1:9821", "/metrics")?;
-        let lines = page.lines().filter(|line| !line.starts_with('#') && parts.iter().all(|part| line.contains(part)));
-        Ok(lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum())
+        metric(self.lab(), host, parts)
     }
 
     /// Waits until a host's status has a problem with this code, and returns its words.
     pub fn await_problem(&self, host: &str, code: &str) -> Result<String> {
-        let find = || self.lab().status(host).ok()?.problems.into_iter().find(|it| it.code == code);
-        let (problem, _) = wait_for(&format!("{code} on {host}"), MAX_WAIT, find)?;
-        Ok(format!("{}: {}", problem.what, problem.why))
+        await_problem(self.lab(), host, code)
     }
+}
+
+/// The sum of a host's metrics whose lines contain all these parts.
+pub fn metric(lab: &Lab, host: &str, parts: &[&str]) -> Result<f64> {
+    let page = http_get(lab.host(host)?.view().namespace(), "127.0.0.1:9821", "/metrics")?;
+    let lines = page.lines().filter(|line| !line.starts_with('#') && parts.iter().all(|part| line.contains(part)));
+    Ok(lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum())
+}
+
+/// Waits until a host's status has a problem with this code, and returns its words.
+pub fn await_problem(lab: &Lab, host: &str, code: &str) -> Result<String> {
+    let find = || lab.status(host).ok()?.problems.into_iter().find(|it| it.code == code);
+    let (problem, _) = wait_for(&format!("{code} on {host}"), MAX_WAIT, find)?;
+    Ok(format!("{}: {}", problem.what, problem.why))
 }

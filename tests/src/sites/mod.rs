@@ -11,7 +11,7 @@ mod suites;
 use crate::figures::Row;
 pub use acme::pebble_script;
 pub use backend::Backend;
-pub use edge::{Edge, HOSTS, Helper, OUTSIDE, PUBLIC, connect};
+pub use edge::{Edge, HOSTS, Helper, OUTSIDE, PUBLIC, await_problem, connect, metric};
 pub use message::{Message, Wire};
 
 /// Every row, in the order of the soak.
