@@ -53,6 +53,12 @@ const PROXY_UNITS: &str = "
 setsid sh -c 'until [ -e /run/overlay/proxy-wanted ]; do sleep 0.1; done
     overlayctl proxy attach && setpriv --pdeathsig KILL overlay-proxy --user root; true' >/run/proxy.log 2>&1 </dev/null &";
 
+/// What the units of the mesh's proxy do, and the examples that its guide uses.
+const MESH_UNITS: &str = "
+cp -r \"$WORKSPACE\"/examples .
+setsid sh -c 'until [ -e /run/overlay/mesh-wanted ]; do sleep 0.1; done
+    overlayctl mesh attach && setpriv --pdeathsig KILL overlay-proxy --mesh --user root; true' >/run/mesh.log 2>&1 </dev/null &";
+
 /// These pages need hosts on one Ethernet segment, and the second a certificate authority too.
 const PUBLIC_ADDRESSES: &str = "docs/guide/public-addresses.md";
 const SITES: &str = "docs/guide/sites.md";
@@ -130,6 +136,16 @@ walks! {
             ("dpkg -s busybox-static", "busybox-static"),
         ],
         given: &[("h1", DOCKER), ("h2", DOCKER), ("h1", PROXY_UNITS), ("h2", PROXY_UNITS)],
+    };
+    mesh_works_as_written: "gm", Walk {
+        parts: &[(INSTALL, &["Create the cluster"]), ("docs/guide/mesh.md", &[])],
+        tools: &[
+            ("command -v dockerd", "docker.io"),
+            ("command -v docker-compose", "docker-compose"),
+            ("command -v iptables", "iptables"),
+            ("dpkg -s busybox-static", "busybox-static"),
+        ],
+        given: &[("h1", DOCKER), ("h1", MESH_UNITS)],
     };
 }
 
