@@ -67,24 +67,24 @@ fn guide_is_followed_and_the_mesh_keeps_clients_policies_and_requests() {
 
 fn follow_guide(shared: &Fixture) -> Result<()> {
     let cluster = &shared.cluster;
-    let apply = |name: &str| format!("kubectl apply -f examples/kubernetes/mesh/{name}.yaml");
     // A reader is slower than the nodes.
     let follow =
         |lines: &[Line]| lines.iter().try_for_each(|line| eventually(line.command(), || line.run(cluster)).map(drop));
-    follow(&block::<3>(MESH_GUIDE, &apply("store"))?)?;
+    follow(&block::<3>(MESH_GUIDE, "kubectl apply -f examples/kubernetes/mesh/store.yaml")?)?;
     cluster.wait_for_mesh()?;
-    follow(&block::<2>(MESH_GUIDE, &apply("canary"))?)?;
+    follow(&block::<2>(MESH_GUIDE, "kubectl apply -f examples/kubernetes/mesh/canary.yaml")?)?;
     wait_for_reason(&cluster.api(), "store", "api", "Accepted", "Accepted")?;
-    let retry = block::<2>(MESH_GUIDE, &apply("retry"))?;
+    let retry = block::<2>(MESH_GUIDE, "kubectl apply -f examples/kubernetes/mesh/retry.yaml")?;
     ensure!(retry[1].run(cluster).is_err(), "stock does not fail without retries");
     follow(&retry)?;
-    follow(&block::<3>(MESH_GUIDE, &apply("fault"))?)?;
+    follow(&block::<3>(MESH_GUIDE, "kubectl apply -f examples/kubernetes/mesh/fault.yaml")?)?;
 
     let stranger = shared.who_on("n1")?;
     let api = cluster_ips(&cluster.api().get("/api/v1/namespaces/store/services/api")?);
     let connect = || Connection::open(&stranger.network, (api[0], SERVICE_PORT));
     ensure!(connect()?.status("api", "/items")? == 200, "the stranger is not served before the policy");
-    let [limit, audited, log, enforce, refused, allowed] = block(MESH_GUIDE, &apply("requests"))?;
+    let [limit, audited, log, enforce, refused, allowed] =
+        block(MESH_GUIDE, "kubectl apply -f examples/kubernetes/mesh/requests.yaml")?;
     limit.run(cluster)?;
     eventually("the audit to report a request", || audited.run(cluster).and_then(|_| log.run(cluster)))?;
     follow(&[enforce])?;
