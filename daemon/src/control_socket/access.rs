@@ -7,7 +7,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use overlay_control::api::{MESH_NAME, PROXY_NAME};
+use overlay_control::api::{MESH_NAME, PROXY_NAME, ProxyRequest, Request};
 
 /// The group with write access.
 const ADMIN_GROUP: &str = "overlay-admin";
@@ -24,6 +24,21 @@ pub(crate) enum Right {
     Mesh,
     Read,
     Change,
+}
+
+impl Right {
+    /// The reason why a caller with this right may not make a request.
+    pub(crate) fn refusal(self, request: &Request) -> Option<&'static str> {
+        match (self, request) {
+            (Self::Proxy, Request::Proxy(_))
+            | (Self::Mesh, Request::MeshProxy(_) | Request::Proxy(ProxyRequest::Lookup { .. })) => None,
+            (Self::Proxy | Self::Mesh, _) => Some("the proxy's user may only watch its tables and report"),
+            _ if request.is_change() && self < Self::Change => {
+                Some("this changes something, and members of overlay may only look")
+            }
+            _ => None,
+        }
+    }
 }
 
 /// The peer credentials of a connection.

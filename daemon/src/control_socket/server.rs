@@ -208,18 +208,7 @@ async fn serve<B: Backend>(
                 return Err(error);
             }
         };
-        let refusal = match right {
-            Right::Proxy if matches!(request, Request::Proxy(_)) => None,
-            Right::Mesh if matches!(request, Request::MeshProxy(_) | Request::Proxy(ProxyRequest::Lookup { .. })) => {
-                None
-            }
-            Right::Proxy | Right::Mesh => Some("the proxy's user may only watch its tables and report"),
-            _ if request.is_change() && right < Right::Change => {
-                Some("this changes something, and members of overlay may only look")
-            }
-            _ => None,
-        };
-        if let Some(why) = refusal {
+        if let Some(why) = right.refusal(&request) {
             send(&mut stream, Reply::Error(forbidden(why))).await?;
             continue;
         }

@@ -195,3 +195,20 @@ fn slow_change_runs_to_its_end() {
         assert!(matches!(answer, Ok(Response::Done { changed: true, .. })), "{answer:?}");
     });
 }
+
+#[test]
+fn each_proxy_may_ask_only_for_its_own_tables() {
+    use overlay_control::api::{MeshProxyRequest, ProxyRequest};
+
+    use super::access::Right;
+    let requests = [
+        Request::Proxy(ProxyRequest::Watch { revision: 0, sites_revision: 0 }),
+        Request::MeshProxy(MeshProxyRequest::Ticket { address: [254, 64, 0, 1].into() }),
+        Request::Status,
+        Request::PeerRemove { name: "h2".into() },
+    ];
+    let may = |right: Right| requests.each_ref().map(|request| right.refusal(request).is_none());
+    assert_eq!(may(Right::Proxy), [true, false, false, false]);
+    assert_eq!(may(Right::Mesh), [false, true, false, false]);
+    assert_eq!(may(Right::Read), [false, false, true, false]);
+}

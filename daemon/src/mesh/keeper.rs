@@ -174,7 +174,9 @@ impl MeshKeeper {
             let link = self.mesh.link.lock();
             (!link.serving().is_empty(), link.connections())
         };
-        let has_services = progress.plan.as_ref().map_or(before != MeshRun::Unneeded, |plan| !plan.services.is_empty());
+        // A port that has left the mesh has connections only in a proxy that still runs.
+        let has_use = |plan: &MeshPlan| plan.services.iter().any(|it| is_serving || !it.is_ending);
+        let has_services = progress.plan.as_ref().map_or(before != MeshRun::Unneeded, has_use);
         if has_services || self.mesh.filter.borrow().1 {
             progress.needed = Some(now);
         } else {

@@ -427,9 +427,11 @@ impl CompiledPolicy {
         let DecidedBy::Rule(rule) = decision.by else { return };
         self.hits.add(rule);
         let Some(options) = self.set.rules.get(rule as usize).map(|rule| &rule.options) else { return };
-        if options.log || options.audit {
+        // The proxy reports for a rule about requests that is on audit.
+        let audit = options.audit && options.http.is_none();
+        if options.log || audit {
             let (action, tuple, list) = (decision.action, *tuple, self.hits.list);
-            log.push(RuleEvent { rule, list, tuple, action, log: options.log, audit: options.audit });
+            log.push(RuleEvent { rule, list, tuple, action, log: options.log, audit });
         }
     }
 

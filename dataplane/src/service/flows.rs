@@ -8,8 +8,8 @@ mod copy;
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -36,6 +36,12 @@ const HANDSHAKE_MS: u64 = 60_000;
 const SWEEP: usize = 512;
 /// Most clients whose backend is remembered, per shard.
 const MAX_AFFINITIES: usize = 4096;
+
+/// How long a closed connection of the mesh's proxy waits for late packets, in milliseconds. No ticket depends on it.
+const PROXY_CLOSING_MS: u64 = 10_000;
+
+/// The counters of flows that belong to no backend or service. Nobody reads them, and they are larger than a flow.
+static UNCOUNTED: LazyLock<(Arc<BackendState>, Arc<FrontendState>)> = LazyLock::new(Default::default);
 
 /// One of a flow's two keys.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -267,8 +273,8 @@ impl Flow {
             fins: 0,
             revision: 0,
             asked: 0,
-            state: Arc::default(),
-            frontend: Arc::default(),
+            state: Arc::clone(&UNCOUNTED.0),
+            frontend: Arc::clone(&UNCOUNTED.1),
             opened: now,
             volume: 0,
             bytes: [0; 2],
@@ -393,6 +399,9 @@ impl Flow {
 
     fn is_over(&self, now_ms: u64) -> bool {
         self.unacknowledged.is_some() && self.idle_ms(now_ms) > HANDSHAKE_MS
+            || self.phase == Phase::Closing
+                && matches!(self.leg, Leg::FromProxy(_))
+                && self.idle_ms(now_ms) > PROXY_CLOSING_MS
             || self.idle_ms(now_ms) > self.phase.timeout_ms(self.protocol, self.fins != 0)
     }
 }
