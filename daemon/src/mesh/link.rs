@@ -2,21 +2,20 @@
 //!
 //! A proxy is known by its endpoint. During a rollout in Kubernetes a node has two, and the newer gets the new connections.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use overlay_control::ProblemCode;
 use overlay_control::api::{Problem, ProxyReport, RequestLog};
 use overlay_plumbing::resident::Residents;
 use serde::{Deserialize, Serialize};
 
+use super::pairs::Pairs;
+
 /// The seconds without a report after which a proxy counts as stopped. They are counted, so a pause of the daemon does not add up.
 const MAX_SILENT_SECONDS: u32 = 5;
 /// The most endpoints of proxies, and the most problems of each.
 const MAX_KEPT: (usize, usize) = (4, 20);
-/// How long the counters of a pair outlast its last request. Clients come and go, and would fill the table.
-const FIGURES_LAST: Duration = Duration::from_secs(3600);
 
 /// One proxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,9 +39,9 @@ struct Process {
 pub(crate) struct MeshLink {
     /// The oldest comes first.
     processes: Vec<Process>,
+    /// The requests for a tap. The counters are in `pairs`.
     pub(crate) requests: RequestLog,
-    /// When each pair of the figures was last counted.
-    counted: BTreeMap<(String, String), Instant>,
+    pub(crate) pairs: Pairs,
 }
 
 /// The effect of a report.
@@ -94,9 +93,7 @@ impl MeshLink {
         }
         let has_news = has_state || before != (process.is_serving(), process.endpoint.clone());
         let heard = Heard { has_news, lacks_state: !process.is_reported };
-        self.requests.add_figures(&report.figures);
-        let pairs = report.figures.into_iter().map(|it| (it.site, it.service));
-        self.counted.extend(pairs.filter(|pair| self.requests.figures.contains_key(pair)).map(|pair| (pair, now)));
+        report.figures.iter().for_each(|figure| self.pairs.add(figure, now));
         self.requests.add_lines(report.lines, report.lost_lines);
         heard
     }
@@ -105,8 +102,7 @@ impl MeshLink {
     pub(super) fn handle_tick(&mut self, now: Instant) {
         self.processes.iter_mut().for_each(|it| it.silent_seconds = it.silent_seconds.saturating_add(1));
         self.requests.handle_timeout(now);
-        let figures = &mut self.requests.figures;
-        self.counted.retain(|pair, at| now < *at + FIGURES_LAST || (figures.remove(pair), false).1);
+        self.pairs.handle_timeout(now);
     }
 
     /// Forgets the proxies whose endpoints have gone. Their addresses may be given to other containers.

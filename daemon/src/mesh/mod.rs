@@ -3,6 +3,7 @@
 mod keeper;
 mod link;
 mod naming;
+mod pairs;
 mod state;
 
 pub(crate) use keeper::MeshKeeper;

@@ -25,9 +25,7 @@ impl MeshRequests {
             MeshRequest::Tables => Ok(Response::MeshTables(Box::new(MeshTables::clone(&state.tables.borrow())))),
             MeshRequest::Figures => {
                 self.check_proxy()?;
-                Ok(Response::MeshFigures(
-                    state.link.lock().requests.figures.values().cloned().map(Into::into).collect(),
-                ))
+                Ok(Response::MeshFigures(state.link.lock().pairs.figures().map(Into::into).collect()))
             }
             MeshRequest::Tap { from } => self.tap(from).await.map(Response::Tapped),
         }

@@ -53,7 +53,7 @@ pub(super) fn put_mesh(page: &mut Page, state: &MeshState) {
     // The proxy's reports wait for this lock.
     let (connections, figures) = {
         let link = state.link.lock();
-        (link.connections(), link.requests.figures.values().cloned().collect::<Vec<_>>())
+        (link.connections(), link.pairs.figures().collect::<Vec<_>>())
     };
     page.count(Metric::MeshUp, &[], (run == MeshRun::Running).into());
     page.count(Metric::MeshConnections, &[], connections.into());

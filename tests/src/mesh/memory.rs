@@ -7,6 +7,7 @@ use overlay_control::api::call;
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Container, wait_for};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use super::clients::{call, is_proxied};
 use super::cluster::Mesh;
@@ -43,11 +44,15 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         services[1..].iter().try_for_each(|service| ask(client, *service).map(drop))?;
         sample()?;
     }
+    // The proxy reports once a second, and the daemon's counters grow with the last report.
+    for _ in 0..30 {
+        std::thread::sleep(Duration::from_millis(100));
+        sample()?;
+    }
     let pairs = || Some(mesh.lab.control("h1").ok()?.call(call::mesh::Figures).ok()?.len() as u64);
     // A daemon that keeps fewer pairs shows in the figure below.
     let _ = wait_for("the daemon to count all pairs", MAX_WAIT / 6, || pairs().filter(|it| *it >= count * count));
-    sample()?;
-    let (pairs, settled) = (pairs().unwrap_or(0), mib()?[0]);
+    let (pairs, [settled, listed]) = (pairs().unwrap_or(0), mib()?);
     for (client, service) in clients.iter().flat_map(|client| services.iter().map(move |it| (client, *it))).take(KEPT) {
         kept.push(ask(client, service)?);
     }
@@ -62,6 +67,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
             "MiB",
             Bound::AtMost(40.0),
         ),
+        Figure::new("the daemon's growth after it has listed all pairs, as for `top`", listed, "MiB", Bound::None),
         Figure::new("the proxy's growth for each further kept connection", each_kib, "KiB", Bound::None),
     ])
 }

@@ -1,0 +1,104 @@
+//! The counters of each pair of client and service. Their number is a product, so each is kept small.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use overlay_control::api::{SiteFigure, WAIT_BOUNDS_MS};
+
+/// The most pairs. Further ones count under an empty client.
+const MAX_PAIRS: usize = 16_384;
+/// The most bytes of a pair's names.
+const MAX_NAME_BYTES: usize = 512;
+/// How long a pair outlasts its last request. Clients come and go, and would fill the table.
+const LASTS: Duration = Duration::from_secs(3600);
+
+#[derive(Debug, Default)]
+pub(crate) struct Pairs {
+    /// Each client's pairs, sorted by service.
+    by_client: BTreeMap<String, Vec<Pair>>,
+    count: usize,
+}
+
+#[derive(Debug)]
+struct Pair {
+    service: Box<str>,
+    counted: Instant,
+    statuses: [u64; 5],
+    waits: [u64; WAIT_BOUNDS_MS.len() + 1],
+    wait_us: u64,
+    sent_bytes: u64,
+    /// Its reasons and events. Most pairs have none.
+    words: Option<Box<[BTreeMap<String, u64>; 2]>>,
+}
+
+impl Pair {
+    fn new(figure: SiteFigure, counted: Instant) -> Self {
+        let SiteFigure { service, statuses, waits, wait_us, sent_bytes, reasons, events, .. } = figure;
+        let words = (!reasons.is_empty() || !events.is_empty()).then(|| Box::new([reasons, events]));
+        Self { service: service.into(), counted, statuses, waits, wait_us, sent_bytes, words }
+    }
+
+    fn figure(&self, client: &str) -> SiteFigure {
+        let Self { statuses, waits, wait_us, sent_bytes, .. } = *self;
+        let [reasons, events] = self.words.as_deref().cloned().unwrap_or_default();
+        let (site, service) = (client.to_owned(), self.service.to_string());
+        SiteFigure { site, service, statuses, waits, wait_us, sent_bytes, reasons, events }
+    }
+}
+
+impl Pairs {
+    /// Adds the growth of a pair's counters. The figure's site is the client.
+    pub(super) fn add(&mut self, more: &SiteFigure, now: Instant) {
+        let find = |pairs: &[Pair], service: &str| pairs.binary_search_by(|it| (*it.service).cmp(service));
+        let is_known = self.by_client.get(&more.site).is_some_and(|pairs| find(pairs, &more.service).is_ok());
+        let has_room = is_known || self.count < MAX_PAIRS && more.site.len() + more.service.len() < MAX_NAME_BYTES;
+        let (client, service) = if has_room { (&*more.site, &*more.service) } else { ("", "") };
+        let pairs = self.by_client.entry(client.to_owned()).or_default();
+        let at = find(pairs, service).unwrap_or_else(|at| {
+            pairs.reserve_exact(1);
+            pairs.insert(at, Pair::new(SiteFigure { service: service.to_owned(), ..SiteFigure::default() }, now));
+            self.count += 1;
+            at
+        });
+        let mut sum = pairs[at].figure("");
+        sum.add(more);
+        pairs[at] = Pair::new(sum, now);
+    }
+
+    /// Forgets the pairs that have had no request for long.
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
+        self.by_client.retain(|_, pairs| {
+            pairs.retain(|pair| now < pair.counted + LASTS);
+            !pairs.is_empty()
+        });
+        self.count = self.by_client.values().map(Vec::len).sum();
+    }
+
+    pub(crate) fn figures(&self) -> impl Iterator<Item = SiteFigure> {
+        self.by_client.iter().flat_map(|(client, pairs)| pairs.iter().map(|pair| pair.figure(client)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(client: usize, service: &str) -> SiteFigure {
+        let (site, service) = (format!("client c{client}"), service.to_owned());
+        let events = [("retry".to_owned(), 1)].into();
+        SiteFigure { site, service, statuses: [0, 1, 0, 0, 0], events, ..SiteFigure::default() }
+    }
+
+    #[test]
+    fn pairs_add_up_are_bounded_and_are_forgotten_when_idle() {
+        let (mut pairs, start) = (Pairs::default(), Instant::now());
+        (0..MAX_PAIRS + 5).for_each(|client| pairs.add(&request(client, "api"), start));
+        pairs.add(&request(0, "api"), start + LASTS / 2);
+        let beyond = pairs.figures().find(|it| it.site.is_empty()).map(|it| it.statuses[1]);
+        assert_eq!((pairs.count, beyond), (MAX_PAIRS + 1, Some(5)));
+        pairs.handle_timeout(start + LASTS);
+        let mut twice = request(0, "api");
+        twice.add(&request(0, "api"));
+        assert_eq!((pairs.count, pairs.figures().collect::<Vec<_>>()), (1, vec![twice]));
+    }
+}
