@@ -27,7 +27,7 @@ use overlay_wire::{HostId, Mtu, Prefix};
 use parking_lot::Mutex;
 
 use crate::elections::Outcomes;
-use crate::mesh::MeshFacts;
+use crate::mesh_facts::MeshFacts;
 use crate::{NodePolicies, PeerTable, PolicyState, PolicyTrial, ProxyFacts};
 
 /// One reading of both clocks.

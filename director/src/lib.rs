@@ -15,6 +15,7 @@ mod inputs;
 mod install;
 mod kubernetes;
 pub mod mesh;
+mod mesh_facts;
 mod node_policies;
 mod outputs;
 mod peer_table;

@@ -14,7 +14,7 @@ use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Protocol
 
 use super::gates::{Crossing, Gates, PodGroup, Residents};
 use super::selector::{Addresses, resolve};
-use super::{HostResolver, Published, Served, default};
+use super::{HostResolver, Published, Served, default, joined};
 use crate::end::End;
 
 /// Which end opened a flow between this host and one of its containers.
@@ -345,23 +345,6 @@ fn within(addresses: &Addresses, containers: &[Prefix]) -> Addresses {
             Addresses::Prefixes(prefixes.iter().copied().filter(own).collect())
         }
     }
-}
-
-/// The same ports, ascending, with ranges that touch joined.
-pub(super) fn joined(ports: &[PortRange]) -> Vec<PortRange> {
-    let mut sorted = ports.to_vec();
-    sorted.sort_unstable();
-    let mut joined: Vec<PortRange> = Vec::with_capacity(sorted.len());
-    for range in sorted {
-        match joined.last_mut() {
-            Some(last) if range.first() <= last.last().saturating_add(1) => {
-                let wider = PortRange::new(last.first(), last.last().max(range.last()));
-                *last = wider.expect("a range made wider is a range");
-            }
-            _ => joined.push(range),
-        }
-    }
-    joined
 }
 
 #[cfg(test)]

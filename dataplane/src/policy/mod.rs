@@ -568,3 +568,20 @@ fn may_match(rule: &Rule, tuple: &Tuple) -> bool {
         && may_be(&rule.from, tuple.src)
         && may_be(&rule.to, tuple.dst)
 }
+
+/// The same ports, ascending, with ranges that touch joined.
+fn joined(ports: &[PortRange]) -> Vec<PortRange> {
+    let mut sorted = ports.to_vec();
+    sorted.sort_unstable();
+    let mut joined: Vec<PortRange> = Vec::with_capacity(sorted.len());
+    for range in sorted {
+        match joined.last_mut() {
+            Some(last) if range.first() <= last.last().saturating_add(1) => {
+                let wider = PortRange::new(last.first(), last.last().max(range.last()));
+                *last = wider.expect("a range made wider is a range");
+            }
+            _ => joined.push(range),
+        }
+    }
+    joined
+}

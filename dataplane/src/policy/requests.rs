@@ -8,7 +8,7 @@ use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, PortRange, RequestCheck, Requests, Rule};
 
 use super::matcher::Matches;
-use super::{CompiledPolicy, DecidedBy, Decision, FlowEnd, LabelUse, Tuple};
+use super::{CompiledPolicy, DecidedBy, Decision, FlowEnd, LabelUse, Tuple, joined};
 use crate::end::End;
 
 /// Whether the requests of a connection have to be checked.
@@ -42,7 +42,7 @@ enum Source<'a> {
 /// The ports that rules about requests name.
 pub(super) fn guarded_ports(rules: &[Rule]) -> Vec<PortRange> {
     let guarded = rules.iter().filter(|rule| rule.options.http.is_some());
-    super::host::joined(&guarded.flat_map(|rule| &rule.ports).copied().collect::<Vec<_>>())
+    joined(&guarded.flat_map(|rule| &rule.ports).copied().collect::<Vec<_>>())
 }
 
 impl CompiledPolicy {

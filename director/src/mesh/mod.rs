@@ -3,7 +3,6 @@
 //! Like the work on sites, this is no step of the director. The daemon runs it beside the driver, and hands the director only the
 //! [`MeshFacts`].
 
-mod facts;
 mod kubernetes;
 mod switched;
 #[cfg(test)]
@@ -15,8 +14,8 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_control::ProblemCode;
 use overlay_control::api::{MeshService, MeshServiceInfo, PoolInstance, Problem};
 
-pub use self::facts::{MeshFacts, Way, Ways};
 pub use self::switched::Switched;
+pub use crate::mesh_facts::{MeshFacts, Way, Ways};
 
 /// How long a port that has left the mesh still serves its connections. The proxy closes idle ones sooner.
 const ENDING_MS: u64 = 90_000;

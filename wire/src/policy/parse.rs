@@ -5,7 +5,8 @@ use std::str::FromStr;
 
 use super::requests::{METHODS, PATHS, Requests};
 use super::{
-    Action, MAX_PORT_RANGES, MAX_RULE_BYTES, PortRange, Protocol, Rule, RuleOptions, Selector, is_label, is_name,
+    Action, MAX_PORT_RANGES, MAX_RULE_BYTES, PortRange, Protocol, Rule, RuleOptions, Selector, excerpt, is_label,
+    is_name,
 };
 use crate::Prefix;
 use crate::prefix::PrefixError;
@@ -90,11 +91,6 @@ pub enum RuleError {
     /// Source and destination are of different families, so nothing could match.
     #[error("`from` and `to` are of different address families; no packet can match")]
     Families,
-}
-
-/// Up to 64 characters of untrusted text, without control characters, for an error message.
-pub(super) fn excerpt(text: &str) -> String {
-    text.chars().take(64).flat_map(char::escape_debug).collect()
 }
 
 struct Words<'a> {

@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Action, Rule, RuleOptions};
+use super::{Action, Rule, RuleOptions, excerpt};
 
 /// The most methods of a clause, and the most paths.
 const MAX_LISTED: usize = 32;
@@ -88,7 +88,7 @@ impl FromStr for Requests {
     type Err = RequestsError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let refuse = |found, expected| RequestsError { found: super::parse::excerpt(found), expected };
+        let refuse = |found, expected| RequestsError { found: excerpt(found), expected };
         let (methods, paths) = text.trim().split_once(char::is_whitespace).unwrap_or((text.trim(), ""));
         let requests = Self::with_methods(methods).ok_or_else(|| refuse(methods, METHODS))?;
         match paths.trim_start() {
