@@ -121,7 +121,7 @@ pub(crate) const KUBERNETES: Set = Set {
         "flannel",
         "other-clusters",
     ],
-    open: &[],
+    open: &["mesh-policy"],
     program: "overlay-kubernetes-soak",
 };
 
