@@ -49,7 +49,7 @@ pub(crate) const SITES: Set = Set {
 pub(crate) const MESH: Set = Set {
     name: "mesh",
     rows: &["latency", "memory", "errors", "speed", "older"],
-    open: &[],
+    open: &["memory"],
     program: "overlay-mesh-soak",
 };
 
@@ -121,7 +121,7 @@ pub(crate) const KUBERNETES: Set = Set {
         "flannel",
         "other-clusters",
     ],
-    open: &["mesh-policy"],
+    open: &["mesh-conformance", "mesh-policy"],
     program: "overlay-kubernetes-soak",
 };
 
