@@ -470,6 +470,7 @@ fn policy_outlives_its_author_also_for_hosts_that_join_later() {
     let lab = Certified::standby(&lab_name("polheir"), Binaries::for_tests().unwrap(), 3).unwrap();
     let _logs = lab.lab.logs_on_failure();
     lab.lab.expect_error("an authority revoked this host");
+    lab.lab.expect_problems(&["ALONE"]);
     lab.init("h1").unwrap();
     let token = lab.invite("h1", &["--allow-policy"]).unwrap();
     lab.lab.ctl_ok("h2", &["join", &token, "--name", "h2", "--timeout", "20s"]).unwrap();
