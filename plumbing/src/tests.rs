@@ -100,10 +100,10 @@ fn attachment_without_interface_has_no_route_but_its_prefix_is_unreachable() {
 #[test]
 fn overlay_of_one_family_has_no_rules_of_the_other() {
     let mut config = config(Path::new("/nowhere"));
-    assert_eq!(desired::rules(&config).len(), 10);
+    assert_eq!(desired::rules(&config).len(), 12);
     config.own_prefixes.truncate(1);
     config.pool.truncate(1);
     let rules = desired::rules(&config);
-    assert_eq!(rules.len(), 5);
+    assert_eq!(rules.len(), 6);
     assert!(rules.iter().all(|rule| rule.family == desired::Family::V4));
 }
