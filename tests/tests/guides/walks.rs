@@ -53,7 +53,7 @@ const PROXY_UNITS: &str = "
 setsid sh -c 'until [ -e /run/overlay/proxy-wanted ]; do sleep 0.1; done
     overlayctl proxy attach && setpriv --pdeathsig KILL overlay-proxy --user root; true' >/run/proxy.log 2>&1 </dev/null &";
 
-/// What the units of the mesh's proxy do, and the examples that its guide uses.
+/// The work of the units of the mesh's proxy, and the examples that its guide uses.
 const MESH_UNITS: &str = "
 cp -r \"$WORKSPACE\"/examples .
 setsid sh -c 'until [ -e /run/overlay/mesh-wanted ]; do sleep 0.1; done
