@@ -1,5 +1,5 @@
 apiVersion: gateway.networking.k8s.io/v1
-date: "2026-12-29T22:12:26Z"
+date: "2026-12-30T00:46:29Z"
 gatewayAPIChannel: standard
 gatewayAPIVersion: v1.6.3
 implementation:
