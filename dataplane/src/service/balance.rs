@@ -20,6 +20,8 @@ pub(crate) struct Draw {
     pub(crate) random: u64,
     /// Now, in milliseconds of the flow table's clock.
     pub(crate) now_ms: u64,
+    /// The flow only finds out whether the client may use the mesh's proxy. Any backend will do, so no table is built for it.
+    pub(crate) is_scout: bool,
 }
 
 impl Frontend {
@@ -74,6 +76,7 @@ impl Frontend {
                     _ => Some(b),
                 }
             }
+            Algorithm::Maglev | Algorithm::SourceHash if draw.is_scout => self.weighted(draw.random),
             Algorithm::Maglev => self.maglev().map(|table| &self.backends()[table.pick(draw.flow_hash)]),
             Algorithm::SourceHash => self.maglev().map(|table| &self.backends()[table.pick(draw.client_hash)]),
         }?;
@@ -147,7 +150,7 @@ mod tests {
         (0..count)
             .map(|_| {
                 let [flow_hash, client_hash, random] = std::array::from_fn(|_| rng.next_u64());
-                let draw = Draw { flow_hash, client_hash, random, now_ms: 0 };
+                let draw = Draw { flow_hash, client_hash, random, now_ms: 0, is_scout: false };
                 let picked = frontend.pick(&draw, |_| true).expect("a backend");
                 frontend.backends().iter().position(|backend| backend.id == picked.id).expect("one of them")
             })
@@ -206,7 +209,7 @@ mod tests {
                 }
                 !ended
             });
-            let draw = Draw { flow_hash: 0, client_hash: 0, random: rng.next_u64(), now_ms: 0 };
+            let draw = Draw { flow_hash: 0, client_hash: 0, random: rng.next_u64(), now_ms: 0, is_scout: false };
             let picked = frontend.pick(&draw, |_| true).expect("a backend");
             let at = frontend.backends().iter().position(|backend| backend.id == picked.id).expect("one of them");
             picked.state.active.fetch_add(1, Ordering::Relaxed);
@@ -234,7 +237,7 @@ mod tests {
             assert_eq!(name.parse(), Ok(algorithm));
             assert_eq!(algorithm.to_string(), name);
             let frontend = frontend(algorithm, &[1, 1, 1, 0]);
-            let draw = |hash| Draw { flow_hash: hash, client_hash: hash, random: hash, now_ms: 100 };
+            let draw = |hash| Draw { flow_hash: hash, client_hash: hash, random: hash, now_ms: 100, is_scout: false };
             let eject = |at: usize| frontend.backends()[at].state.ejected_until.store(101, Ordering::Relaxed);
             let picked = |hash: u64| frontend.pick(&draw(hash), |_| true).map(|it| it.id.to_string());
             let hashes = || (0..1000u64).map(|at| at.wrapping_mul(0x9e37_79b9_7f4a_7c15));

@@ -12,6 +12,7 @@ use parking_lot::MutexGuard;
 use super::Scene;
 use super::balance::Draw;
 use super::flows::{Flow, Flows, Full, NatKey, Shard, is_connection};
+use super::mesh_table::MeshTable;
 use super::outlier::note_failure;
 use super::table::{Backend, Clients, Frontend};
 use super::tickets::Leg;
@@ -65,6 +66,12 @@ pub(super) fn admit(frontend: &Frontend, now: Now) -> Result<u64, DropReason> {
     Ok(state.counts.opened.fetch_add(1, Ordering::Relaxed))
 }
 
+/// The mesh, if a connection to a service is for the proxy. Clients outside the overlay are balanced by connection.
+pub(super) fn mesh_for<'a>(scene: Scene<'a>, frontend: &Frontend, key: &NatKey) -> Option<&'a MeshTable> {
+    let is_inside = frontend.clients == Clients::Inside && !scene.is_outside_client(key.src.ip());
+    scene.services.mesh().filter(|mesh| key.protocol == protocol::TCP && is_inside && mesh.takes(key.src.ip(), key.dst))
+}
+
 /// Chooses a backend that is not in `tried`, and builds the flow without inserting it.
 fn choose(
     flows: &Flows,
@@ -76,7 +83,7 @@ fn choose(
     now: Now,
 ) -> Result<Flow, DropReason> {
     let client = key.src.ip();
-    let draw = draw(flows, frontend, key, turn, now.ms);
+    let draw = Draw { is_scout: mesh_for(scene, frontend, key).is_some(), ..draw(flows, frontend, key, turn, now.ms) };
     let may_have = |backend: &Backend| !tried.contains(&backend.address);
     let kept = frontend.affinity.and_then(|_| flows.memory(client).affinity(client, frontend.vip, now.ms));
     let kept = kept
@@ -191,7 +198,7 @@ fn draw(flows: &Flows, frontend: &Frontend, key: &NatKey, turn: u64, now_ms: u64
         super::maglev::hash_words(&[high, low, vip_high, vip_low, ports])
     };
     let random = flows.secret_hash(&[high, low, u64::from(key.src.port()), turn, now_ms]);
-    Draw { flow_hash, client_hash, random, now_ms }
+    Draw { flow_hash, client_hash, random, now_ms, is_scout: false }
 }
 
 /// The source that the backend should see. Its reply must come back through the packet path, which would not happen for

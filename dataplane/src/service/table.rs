@@ -409,6 +409,11 @@ impl Frontend {
         self.by_address.get(first).map(|at| &self.backends[*at]).filter(|backend| backend.address == address)
     }
 
+    #[cfg(test)]
+    pub(crate) fn has_maglev(&self) -> bool {
+        self.maglev.get().is_some()
+    }
+
     /// The Maglev table, built on first use because a host may know thousands of services and use few.
     pub(crate) fn maglev(&self) -> Option<&Maglev> {
         let build = || Maglev::build(self.backends.iter().map(|backend| (&*backend.id, backend.share())));

@@ -114,6 +114,8 @@ fn instance_sees_the_client_behind_the_proxy() {
     assert_eq!(host.open((at("10.42.1.5:40001"), at("10.96.0.1:80"))).0.ip(), ticket);
     host.advance(Duration::from_secs(3));
     assert_eq!(host.call(40_002), ticket);
+    let frontend = host.services.find(at("10.96.0.1:80"), overlay_wire::packet::protocol::TCP).expect("the service");
+    assert_eq!((frontend.algorithm, frontend.has_maglev()), (Algorithm::Maglev, false), "a table takes 128 KiB");
 }
 
 #[test]

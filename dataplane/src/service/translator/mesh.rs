@@ -25,10 +25,9 @@ use overlay_wire::service::Over;
 
 use super::super::Scene;
 use super::super::flows::{Flow, NatKey, Phase};
-use super::super::mesh_table::MeshTable;
 use super::super::opening::{self, Now};
 use super::super::progress::{note_backend, note_client};
-use super::super::table::{Clients, Frontend};
+use super::super::table::Frontend;
 use super::super::tickets::{Leg, Ticket};
 use super::{Back, Translator, Way, forward_ends, opens, quoted_ends};
 use crate::policy::{Inspection, Tuple};
@@ -99,7 +98,7 @@ impl Translator {
         key: &NatKey,
         now: Now,
     ) -> Option<Result<Ends, Way>> {
-        let mesh = takes(scene, frontend, key)?;
+        let mesh = opening::mesh_for(scene, frontend, key)?;
         let Some(proxy) = mesh.proxy_for(key.src.ip()) else {
             return Some(Err(if mesh.is_starting { Way::Dropped } else { Way::Refused }(DropReason::MeshDown)));
         };
@@ -126,7 +125,7 @@ impl Translator {
         let frontend = || scene.services.find_for(key.src.ip(), key.dst, key.protocol);
         scene.services.mesh().is_some()
             && !flow.is_leg()
-            && frontend().is_some_and(|it| takes(scene, it, &key).is_some())
+            && frontend().is_some_and(|it| opening::mesh_for(scene, it, &key).is_some())
     }
 
     /// Replaces such a flow, which has left the table, by one to the proxy. The instance's program never sees the connection.
@@ -294,12 +293,6 @@ impl Translator {
         let ends = forward_ends(&flow);
         self.flows.shard(flow.client).add(flow, now.ms).map(|()| ends).map_err(|_| DropReason::ServiceFlowsFull)
     }
-}
-
-/// The mesh, if a connection to a service is for the proxy. Clients outside the overlay are balanced by connection.
-fn takes<'a>(scene: Scene<'a>, frontend: &Frontend, key: &NatKey) -> Option<&'a MeshTable> {
-    let is_inside = frontend.clients == Clients::Inside && !scene.is_outside_client(key.src.ip());
-    scene.services.mesh().filter(|mesh| key.protocol == protocol::TCP && is_inside && mesh.takes(key.src.ip(), key.dst))
 }
 
 /// Whether the proxy at the end of a flow still has its address.
