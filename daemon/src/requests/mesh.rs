@@ -9,7 +9,7 @@ use overlay_control::{ApiError, Code};
 use tokio::time::timeout;
 
 use super::done;
-use super::sites::{TAP, WATCH};
+use super::sites::{WATCH, await_lines};
 use crate::mesh::MeshKeeper;
 
 #[derive(Debug)]
@@ -48,16 +48,8 @@ impl MeshRequests {
     async fn tap(&self, from: Option<u64>) -> Result<Tapped, ApiError> {
         self.check_proxy()?;
         let state = &self.mesh_keeper.mesh;
-        let arrived = state.lines.notified();
-        let tapped = state.link.lock().requests.tap(from, Instant::now());
-        if !state.tables.borrow().is_tapped {
-            state.wake.notify_one();
-        }
-        if from != Some(tapped.next) {
-            return Ok(tapped);
-        }
-        let _ = timeout(TAP, arrived).await;
-        Ok(state.link.lock().requests.tap(from, Instant::now()))
+        let wake = (!state.tables.borrow().is_tapped).then_some(&state.wake);
+        Ok(await_lines(&state.lines, wake, from, || state.link.lock().requests.tap(from, Instant::now())).await)
     }
 
     pub(super) async fn proxy(&self, request: MeshProxyRequest) -> Response {

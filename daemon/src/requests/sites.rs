@@ -10,6 +10,7 @@ use overlay_control::{ApiError, Code};
 use overlay_director::address_user;
 use overlay_director::sites::{Decision, Verdict, Writing};
 use overlay_wire::edge::EdgeDefinition;
+use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::ask::Prober;
@@ -21,7 +22,7 @@ use crate::sites::SiteKeeper;
 
 /// How long a proxy's watch waits for new tables, and a tap for requests.
 pub(super) const WATCH: Duration = Duration::from_secs(3);
-pub(super) const TAP: Duration = Duration::from_millis(500);
+const TAP: Duration = Duration::from_millis(500);
 const UNCHANGED: &str = "nothing was changed";
 
 #[derive(Debug)]
@@ -103,16 +104,8 @@ impl SiteRequests {
     async fn tap(&self, from: Option<u64>) -> Result<Tapped, ApiError> {
         self.check_proxy()?;
         let state = &self.keeper.sites;
-        let arrived = state.lines.notified();
-        let tapped = state.link.lock().requests.tap(from, Instant::now());
-        if !state.tables.borrow().is_tapped {
-            state.wake.notify_one();
-        }
-        if from != Some(tapped.next) {
-            return Ok(tapped);
-        }
-        let _ = timeout(TAP, arrived).await;
-        Ok(state.link.lock().requests.tap(from, Instant::now()))
+        let wake = (!state.tables.borrow().is_tapped).then_some(&state.wake);
+        Ok(await_lines(&state.lines, wake, from, || state.link.lock().requests.tap(from, Instant::now())).await)
     }
 
     pub(super) async fn proxy(&self, request: ProxyRequest) -> Result<Response, ApiError> {
@@ -160,4 +153,20 @@ impl SiteRequests {
         let found = found.await.map_err(|_| ended("lookup"))?.map_err(|error| failed(error.to_string()))?;
         Ok(found.iter().map(std::net::SocketAddr::ip).collect())
     }
+}
+
+/// Reads a proxy's requests after `from`, and waits a moment if there are none. `keeper` is woken to tell a proxy about a new tap.
+pub(super) async fn await_lines(
+    arrivals: &Notify,
+    keeper: Option<&Notify>,
+    from: Option<u64>,
+    read: impl Fn() -> Tapped,
+) -> Tapped {
+    let (arrived, tapped) = (arrivals.notified(), read());
+    keeper.into_iter().for_each(Notify::notify_one);
+    if from != Some(tapped.next) {
+        return tapped;
+    }
+    let _ = timeout(TAP, arrived).await;
+    read()
 }
