@@ -63,9 +63,9 @@ const PREPARE: &str = r#"
 cd "$1"
 mkdir -p work root cgroup storage docker containerd upper/etc/systemd/system/multi-user.target.wants upper/etc/containers upper/usr/bin
 cp -r "$2/sysctl.d" "$2/sysusers.d" upper/etc
-cp "$2/overlayd.service" "$2"/overlay-docker.* upper/etc/systemd/system
+cp "$2/overlayd.service" "$2"/overlay-docker.* "$2"/overlay-mesh* upper/etc/systemd/system
 ln -s ../overlayd.service upper/etc/systemd/system/multi-user.target.wants
-ln -s /opt/overlay/overlayd /opt/overlay/overlayctl /opt/overlay/overlay-docker upper/usr/bin
+ln -s /opt/overlay/overlayd /opt/overlay/overlayctl /opt/overlay/overlay-docker /opt/overlay/overlay-proxy upper/usr/bin
 for unit in timers.target getty.target systemd-binfmt.service systemd-modules-load.service systemd-random-seed.service \
     proc-sys-fs-binfmt_misc.automount systemd-logind.service; do
     ln -s /dev/null "upper/etc/systemd/system/$unit"

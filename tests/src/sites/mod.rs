@@ -5,6 +5,7 @@ mod acme;
 mod backend;
 mod changes;
 mod edge;
+pub mod http2;
 mod message;
 mod suites;
 

@@ -2,10 +2,12 @@
 
 use anyhow::Result;
 use overlay_netns_harness::run_in;
+use overlay_tests::allocated_kib;
 use overlay_tests::mesh::{HOSTS, call};
 use overlay_tests::sites::Message;
+use overlay_tests::sites::http2::check_floods;
 
-use crate::{DENIED, PASSED, mesh};
+use crate::{DENIED, PASSED, mesh, own_mesh};
 
 const CHUNKS: &str = "\r\n1\r\nx\r\n0\r\n\r\n";
 const HIDDEN: &str = "DELETE /admin HTTP/1.1\r\nHost: a\r\n\r\n";
@@ -24,6 +26,7 @@ fn refused() -> Vec<(String, u16)> {
         (format!("POST /items HTTP/1.0\r\nHost: a\r\nTransfer-Encoding: chunked\r\n{CHUNKS}"), 400),
         (format!("{get}X-A: b\r\n c\r\n\r\n"), 400),
         (format!("{get}X-A: {}\r\n\r\n", "x".repeat(70_000)), 431),
+        (format!("PROXY TCP4 10.42.1.9 10.42.2.9 4000 80\r\n{get}\r\n"), 400),
         ("delete /items HTTP/1.1\r\nHost: a\r\n\r\n".to_owned(), 400),
         ("DELETE /items HTTP/1.1\r\nHost: A\r\n\r\n".to_owned(), 403),
         ("CONNECT a:80 HTTP/1.1\r\nHost: a:80\r\n\r\n".to_owned(), 405),
@@ -88,5 +91,29 @@ fn no_spelling_or_framing_gets_a_forbidden_request_to_the_instance() -> Result<(
     }
     let joined = curl(&format!("http://{vip}/items"), &["-H", "cookie: a=1", "-H", "cookie: b=2"])?;
     assert_eq!(joined.echoed().headers("cookie"), ["a=1; b=2"]);
+    Ok(())
+}
+
+#[test]
+fn floods_of_http2_are_cut_off_on_both_sides_and_no_header_names_the_client() -> Result<()> {
+    let Some(mut mesh) = own_mesh("mf", "gre") else { return Ok(()) };
+    mesh.start_proxies()?;
+    let [[client, flooder], [server, _]] = &mesh.containers;
+    let ([vip, _], backend) = (mesh.service("api")?, mesh.backend(server, "api")?);
+    mesh.route("api", "protocol = 'http1'")?;
+    let (port, trusted) = (backend.address.port(), client.v4);
+    let rules = format!(
+        "allow tcp/{port} from {trusted} to service:api http any\ndeny tcp/{port} from any to service:api http POST"
+    );
+    mesh.own_policy(&HOSTS, &rules)?;
+    let claims = [format!("X-Forwarded-For: {trusted}"), format!("Forwarded: for={trusted}")];
+    for (proxy, to) in mesh.proxies.iter().zip([vip, backend.address]) {
+        let memory_kib = || allocated_kib(proxy.pids()[0]).unwrap();
+        let before = memory_kib();
+        assert_eq!(call(&flooder.view, to)?.ask("POST api", &[&claims[0], &claims[1]])?.verdict(), DENIED);
+        check_floods(|| call(&flooder.view, to), "api")?;
+        assert_eq!(call(&client.view, to)?.ask("POST api", &[])?.verdict(), PASSED);
+        assert!(memory_kib() < before + 64 * 1024, "from {before} to {} KiB", memory_kib());
+    }
     Ok(())
 }

@@ -94,3 +94,21 @@ fn labels_make_instances_of_a_service_that_end_with_their_container() {
     h1.refused("podman run --rm --network front --label overlay.service.port=80 box true", "name is missing");
     h1.is_clean();
 }
+
+#[test]
+fn label_puts_a_service_into_the_mesh_and_systemd_starts_its_proxies() {
+    let Some(hosts) = start("pmmesh", 2) else { return };
+    let [h1, h2] = &hosts.machines[..] else { unreachable!() };
+    let labels = "--label overlay.service.name=shop --label overlay.service.port=80 --label overlay.service.http=true";
+    h1.run("one", &format!("--network front {labels}"));
+    h2.run("client", "--network front --label role=web");
+    h1.sh("echo 'allow tcp/80 from role=web to service:shop http GET /cgi-bin/page' >/tmp/policy
+           overlayctl policy apply /tmp/policy || [ $? = 10 ]");
+    let get = |path| format!("podman exec client timeout 5 wget -SO- http://shop.svc.overlay.internal{path} 2>&1");
+    h2.until(&format!("{} | grep ' 403 '", get("/admin")));
+    let (page, client) = (h2.until(&get("/cgi-bin/page")), &hosts.machines[1].addresses("client", "front"));
+    assert!(client.iter().any(|address| page.contains(address)), "{page}");
+    for host in [h1, h2] {
+        host.until("systemctl is-active overlay-mesh && overlayctl mesh status | grep shop");
+    }
+}

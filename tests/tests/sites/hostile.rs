@@ -4,27 +4,12 @@ use anyhow::Result;
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::wait_for;
 use overlay_tests::allocated_kib;
-use overlay_tests::sites::{Edge, HOSTS, Wire, connect};
-use std::io::Read as _;
+use overlay_tests::sites::http2::{PREFACE, check_floods, frame, get, read_frame};
+use overlay_tests::sites::{Edge, HOSTS, connect};
 
 use crate::{edge, own_edge};
 
 const CHUNKS: &str = "\r\n1\r\nx\r\n0\r\n\r\n";
-/// The start of HTTP/2, with empty settings.
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
-}
-
-/// A whole GET of HTTP/2, with its fields as literals.
-fn get(stream: u32, authority: &str, more: &[(&str, &str)]) -> Vec<u8> {
-    let fields = [&[(":method", "GET"), (":scheme", "http"), (":path", "/"), (":authority", authority)], more].concat();
-    let literal = |(name, value): &(&str, &str)| {
-        [&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
-    };
-    frame(1, 5, stream, &fields.iter().flat_map(literal).collect::<Vec<u8>>())
-}
 
 /// The first body that answers such a request; empty if the stream is reset.
 fn ask_http2(edge: &Edge, request: &[u8]) -> Result<String> {
@@ -37,15 +22,6 @@ fn ask_http2(edge: &Edge, request: &[u8]) -> Result<String> {
             _ => {}
         }
     }
-}
-
-/// The kind, the stream and the payload of the next frame.
-fn read_frame(wire: &mut Wire) -> Result<(u8, u8, Vec<u8>)> {
-    let mut head = [0; 9];
-    wire.0.read_exact(&mut head)?;
-    let mut payload = vec![0; usize::from(head[1]) << 8 | usize::from(head[2])];
-    wire.0.read_exact(&mut payload)?;
-    Ok((head[3], head[8], payload))
 }
 
 #[test]
@@ -140,7 +116,7 @@ fn backend_gets_what_was_matched_in_one_framing() -> Result<()> {
 #[test]
 fn slow_and_flooding_clients_meet_limits_in_bounded_memory_beside_other_clients() -> Result<()> {
     let Some(edge) = own_edge("sf") else { return Ok(()) };
-    let backend = edge.backend(0, "web")?;
+    let _backend = edge.backend(0, "web")?;
     edge.site("web.test", "to = 'web'\n[[rule]]\npath = '/upload'\ntimeout = '1s'\nmax_body = '1KiB'")?;
     let memory_mib = || allocated_kib(edge.proxies[0].pids()[0]).unwrap() / 1024;
     let other_is_served =
@@ -158,19 +134,7 @@ fn slow_and_flooding_clients_meet_limits_in_bounded_memory_beside_other_clients(
 
     let deaf: Vec<_> = (0..20).map(|_| edge.connect()).collect::<Result<_>>()?;
     deaf.iter().try_for_each(|wire| wire.write("GET / HTTP/1.1\r\nHost: web.test\r\nX-Do: endless\r\n\r\n"))?;
-    let mut resetting = edge.connect()?;
-    resetting.write(PREFACE)?;
-    let reset = |stream| [get(stream, "web.test", &[("x-do", "hold")]), frame(3, 0, stream, &[0, 0, 0, 8])].concat();
-    let is_cut_off = (0..200).any(|batch| {
-        resetting.write((0..1000).flat_map(|n| reset(batch * 2000 + n * 2 + 1)).collect::<Vec<u8>>()).is_err()
-    });
-    assert!(is_cut_off || resetting.ends(), "200,000 streams were opened and reset");
-    let (mut greedy, asked) = (edge.connect()?, backend.requests());
-    greedy.write(
-        [PREFACE.to_vec(), (0..150).flat_map(|n| get(n * 2 + 1, "web.test", &[("x-do", "hold")])).collect()].concat(),
-    )?;
-    let refused = std::iter::repeat_with(|| read_frame(&mut greedy).unwrap()).find(|(kind, ..)| *kind == 3);
-    assert_eq!(refused.unwrap().1, 201, "the stream after 100, with {} requests", backend.requests() - asked);
+    check_floods(|| edge.connect(), "web.test")?;
 
     let mut slow: Vec<_> = (0..300).map(|_| edge.connect()).collect::<Result<_>>()?;
     slow.iter().for_each(|wire| _ = wire.write(format!("GET / HTTP/1.1\r\nX-A: {}", "x".repeat(30_000))));
