@@ -13,6 +13,7 @@ tests:
       - {series: 'overlay_kubernetes_api_failures_total{instance="n2",program="agent"}', values: 0+5x19 95x20}
       - {series: 'overlay_kubernetes_pool_addresses{instance="n2",pool="lan",state="free"}', values: 0x19 3x20}
       - {series: 'overlay_kubernetes_waiting_services{instance="n2"}', values: 1x19 0x20}
+      - {series: 'overlay_mesh_up{instance="n2"}', values: 0x19 1x20}
     promql_expr_test:
-      - {expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))', eval_time: 19m, exp_samples: [{labels: '{}', value: 9}]}
+      - {expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))', eval_time: 19m, exp_samples: [{labels: '{}', value: 10}]}
       - {expr: ALERTS, eval_time: 35m, exp_samples: []}

@@ -34,6 +34,14 @@ groups:
           summary: "The flow table of {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
           next: "Raise the value config.limits.conntrack_entries."
 
+      - alert: OverlayMeshDown
+        expr: overlay_mesh_up == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The mesh proxy of {{ $labels.instance }} does not run, so connections that need it are refused"
+          next: "kubectl -n overlay-system logs daemonset/overlay-mesh"
+
       - alert: OverlayNodesUnavailable
         expr: max(overlay_kubernetes_unavailable_nodes) > 0
         for: 2m
