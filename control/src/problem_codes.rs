@@ -321,6 +321,9 @@ problem_codes! {
     UnauthenticatedUnderlay "UNAUTHENTICATED_UNDERLAY" Peer
         "Yes, but anyone on the underlay can read them."
         "Nothing, if intended.";
+    AesUnused "AES_UNUSED" Fallback
+        "Yes, with WireGuard's own cipher."
+        "[Set `cipher` on both hosts](../guide/encryption.md#when-a-pair-stays-with-wireguard), or remove it.";
     DnsUnguarded "DNS_UNGUARDED" Fallback
         "Yes, but while the daemon is stopped a local user could answer containers' DNS queries."
         "Use a kernel with `nft_socket`.";

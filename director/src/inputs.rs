@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use overlay_config::Config;
 use overlay_dataplane::RateTable;
 use overlay_dataplane::policy::gates::LearnedNames;
+use overlay_forwarder::aes::Own;
 use overlay_forwarder::peers::{Peer, TunnelSettings, Unread};
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::underlay::Destination;
@@ -138,6 +139,8 @@ pub trait Host {
     fn preshared_key(&self, peer: &Peer, file: Option<&Path>) -> Result<Option<[u8; 32]>, Unread>;
     /// A new tunnel to a peer.
     fn tunnel(&self, peer: &Peer, public_key: &[u8; 32], settings: &TunnelSettings) -> Tunnel;
+    /// This host's part in AES keys; `None` unless it asks for that cipher and has the instructions.
+    fn aes(&self) -> Option<Own>;
     /// An unpredictable number.
     fn random(&self) -> u32;
 }

@@ -12,7 +12,7 @@ overlay_dataplane::drop_reasons! {
     pub enum PathDrop {
         Truncated => "underlay_truncated", "A datagram longer than the receive buffer.";
         Malformed => "underlay_malformed", "Neither WireGuard nor gossip.";
-        UnknownSession => "wireguard_unknown_session", "Data for a session that this host lacks.";
+        UnknownSession => "wireguard_unknown_session", "Data for a session or AES key that this host lacks.";
         Authentication => "wireguard_authentication", "Data that failed authentication.";
         Replay => "wireguard_replay", "Data that is duplicated, too old, or has exhausted the counter.";
         Handshake => "wireguard_handshake", "A malformed, unauthenticated or rate-limited handshake.";

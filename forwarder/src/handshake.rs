@@ -1,4 +1,4 @@
-//! The handshake thread: WireGuard handshakes and timers of every peer, off the packet path.
+//! The handshake thread: WireGuard handshakes, AES keys and timers of every peer, off the packet path.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
@@ -136,6 +136,15 @@ impl HandshakeThread {
             let mtu = inner_mtu(snapshot, path.peer.index);
             self.send_pending(path, mtu, &mut state, now);
         }
+        self.send_aes(&mut state, now);
+    }
+
+    /// Runs the timers of the AES keys, and sends their messages.
+    fn send_aes(&mut self, state: &mut PeerState, now: Instant) {
+        let (way, mut out) = (state.way(), [0; HANDSHAKE_MAX]);
+        while let Some(len) = state.tunnel.as_mut().and_then(|tunnel| tunnel.poll_aes(now, &mut out)) {
+            way.iter().for_each(|way| self.send(way, &out[..len]));
+        }
     }
 
     /// Drops packets that waited too long for a session.
@@ -178,7 +187,7 @@ impl HandshakeThread {
         let (Some(way), Some(tunnel)) = (state.way(), state.tunnel.as_mut()) else { return };
         if tunnel.has_session() {
             self.send_pending(path, inner_mtu(snapshot, path.peer.index), state, now);
-            return;
+            return self.send_aes(state, now);
         }
         let mut out = [0; HANDSHAKE_MAX];
         if let Some(len) = tunnel.initiate(now, &mut out) {
@@ -215,6 +224,7 @@ impl HandshakeThread {
         let mut state = path.peer.state.lock();
         let state = &mut *state;
         self.drop_aged(state, now);
+        self.send_aes(state, now);
         let (Some(way), Some(tunnel)) = (state.way(), state.tunnel.as_mut()) else { return };
         let mut out = [0; HANDSHAKE_MAX];
         if let Some(len) = tunnel.tick(now, &mut out) {

@@ -5,6 +5,7 @@
 
 #![deny(unsafe_code)]
 
+pub mod aes;
 pub mod capture;
 pub mod clock;
 pub mod counters;

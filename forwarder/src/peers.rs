@@ -13,7 +13,7 @@ use overlay_config::{ForeignKind, secret};
 use overlay_wire::gre::ReceiveSequence;
 use overlay_wire::relay::{HEADER_BYTES, StreamId};
 use overlay_wire::{Encapsulation, HostId, PeerIndex};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::underlay::Destination;
 use crate::wireguard::order::Order;
@@ -247,6 +247,23 @@ impl PeerCounters {
     }
 }
 
+/// Time that workers spent waiting for a peer's lock.
+#[derive(Debug, Default)]
+pub struct LockWaits {
+    /// How long in all.
+    pub nanoseconds: AtomicU64,
+}
+
+impl LockWaits {
+    #[cold]
+    pub(crate) fn count<T>(&self, wait: impl FnOnce() -> T) -> T {
+        let start = Instant::now();
+        let got = wait();
+        self.nanoseconds.fetch_add(start.elapsed().as_nanos() as u64, Ordering::Relaxed);
+        got
+    }
+}
+
 /// One peer.
 #[derive(Debug)]
 pub struct Peer {
@@ -279,6 +296,12 @@ impl Peer {
             counters: PeerCounters::default(),
             probes: Mutex::default(),
         }
+    }
+
+    /// Locks its state. Time spent waiting for another thread is added to `waits`.
+    #[inline]
+    pub(crate) fn lock(&self, waits: &LockWaits) -> MutexGuard<'_, PeerState> {
+        self.state.try_lock().unwrap_or_else(|| waits.count(|| self.state.lock()))
     }
 
     /// Moves the direct path to where an authenticated, newest packet came from, unless that is a stream.

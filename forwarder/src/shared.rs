@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::time::Instant;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 
 use crate::counters::PathCounters;
 use crate::device::OffloadFaults;
+use crate::peers::LockWaits;
 use crate::sibling::Sibling;
 use crate::snapshot::Snapshot;
 
@@ -39,7 +40,7 @@ pub struct Datagram {
 pub enum HandshakeMessage {
     /// A WireGuard message of kind 1 to 3.
     Received(Datagram),
-    /// A packet waits for a session with this peer.
+    /// A packet waits for a session with this peer, or a message about AES keys waits to be sent.
     Wanted(PeerIndex),
     /// Make a new session with this peer, even if it has one.
     Renew(PeerIndex),
@@ -101,23 +102,6 @@ impl WorkerReport {
         own.sleeps += theirs.sleeps;
         own.received += theirs.received;
         own.read += theirs.read;
-    }
-}
-
-/// Time that workers spent waiting for a peer's lock.
-#[derive(Debug, Default)]
-pub struct LockWaits {
-    /// How long in all.
-    pub nanoseconds: AtomicU64,
-}
-
-impl LockWaits {
-    #[cold]
-    pub(crate) fn count<T>(&self, wait: impl FnOnce() -> T) -> T {
-        let start = Instant::now();
-        let got = wait();
-        self.nanoseconds.fetch_add(start.elapsed().as_nanos() as u64, Relaxed);
-        got
     }
 }
 

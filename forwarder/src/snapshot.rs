@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use overlay_dataplane::Tables;
 use overlay_dataplane::probing::ProbedPath;
@@ -105,6 +106,8 @@ pub struct Snapshot {
     pub by_source: HashMap<(IpAddr, Encapsulation), PeerIndex>,
     /// Relays.
     pub relaying: Relaying,
+    /// How long a busy worker looks for the next packet before it sleeps.
+    pub poll: Duration,
 }
 
 impl Snapshot {

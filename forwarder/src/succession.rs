@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::PeerIndex;
+use overlay_wire::lanes::{self, DataHeader};
 use overlay_wire::relay::HEADER_BYTES;
 
 use crate::counters::PathDrop;
@@ -98,12 +99,21 @@ pub fn open_for_successor(shared: &Shared, sibling: &Sibling) {
     while let Ok(parcel) = sibling.receive(&mut buffer, None) {
         let Some(parcel) = parcel.filter(|parcel| parcel.content == Content::Sealed) else { continue };
         let snapshot = shared.snapshot.load();
-        let index = receiver_index(parcel.bytes).and_then(|index| snapshot.by_receiver.get(&(index >> 8)));
+        let header = DataHeader::parse(parcel.bytes);
+        let index = header.map(|header| header.index).or_else(|| receiver_index(parcel.bytes));
+        let index = index.and_then(|index| snapshot.by_receiver.get(&(index >> 8)));
         let Some(path) = index.and_then(|index| snapshot.peer(*index)) else { continue };
-        let opened =
-            path.peer.state.lock().tunnel.as_mut().and_then(|tunnel| tunnel.open(parcel.bytes, &mut packet).ok());
+        let opened = path.peer.state.lock().tunnel.as_mut().and_then(|tunnel| match &header {
+            None => Some(0..tunnel.open(parcel.bytes, &mut packet).ok()?.len),
+            Some(header) => {
+                let datagram = &mut packet[..parcel.bytes.len()];
+                datagram.copy_from_slice(parcel.bytes);
+                let len = tunnel.aes.opening_keys(header.index)?.open(header, datagram).ok()?.len;
+                Some(lanes::HEADER_BYTES..lanes::HEADER_BYTES + len)
+            }
+        });
         if let Some(opened) = opened {
-            let (receiver, bytes) = (path.peer.receiver, &packet[..opened.len]);
+            let (receiver, bytes) = (path.peer.receiver, &packet[opened]);
             sibling.send(Parcel { content: Content::Opened, receiver, bytes, ..parcel });
         }
     }

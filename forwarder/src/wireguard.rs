@@ -11,7 +11,8 @@
 //! - an initiation is repeated sooner than the protocol's five seconds where that is safe ([`Pace`]);
 //! - received data is always acknowledged, by a keepalive if nothing else is sent;
 //! - handshakes bear the right time after the clock was put forward (the library reads it once for each tunnel);
-//! - a peer with a keepalive is tried for ever.
+//! - a peer with a keepalive is tried for ever;
+//! - the messages about [AES keys](crate::aes) are exchanged inside the sessions, and those keys end with them.
 //!
 //! Constants: the WireGuard paper (Donenfeld, NDSS 2017), section 6.1, and `device/constants.go` of wireguard-go.
 
@@ -29,11 +30,14 @@ use boringtun::noise::handshake::parse_handshake_anon;
 use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::noise::{Packet, Tunn, TunnResult};
 use boringtun::x25519::{PublicKey, StaticSecret};
+use overlay_wire::lanes::{KeyMessage, MESSAGE_BYTES};
+use rand_core::OsRng;
 
 pub use front::{Admission, Front};
 pub use timers::Pace;
 use timers::{Attempt, Due, Unanswered};
 
+use crate::aes::{Agreement, Handshake, Transmit};
 use crate::clock::since_boot;
 
 /// Bytes that sealing adds: message header (16) and tag (16).
@@ -46,6 +50,8 @@ const REJECT_AFTER_MESSAGES: u64 = u64::MAX - (1 << 13);
 const REKEY_AFTER_MESSAGES: u64 = 1 << 60;
 /// A session older than this is never used (`RejectAfterTime`).
 const REJECT_AFTER_TIME: Duration = Duration::from_secs(180);
+/// The sessions that the library keeps for a peer (`N_SESSIONS`).
+const SESSIONS: usize = 8;
 /// If the wall clock gains more than this on the boot clock, it was set forward. A smaller gain may be the time between
 /// two readings.
 const CLOCK_STEP: Duration = Duration::from_secs(1);
@@ -131,7 +137,7 @@ pub enum OpenError {
 /// The result of opening a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Opened {
-    /// Bytes of the inner packet; zero for a keepalive.
+    /// Bytes of the inner packet; zero for a keepalive or a message about AES keys.
     pub len: usize,
     /// No packet with a higher counter was seen: its sender's address is the peer's newest.
     pub newest: bool,
@@ -153,6 +159,8 @@ pub struct HandshakeOutcome {
 
 /// A tunnel to one peer. Every method is called under that peer's lock.
 pub struct Tunnel {
+    /// The AES keys that were agreed in its sessions.
+    pub aes: Agreement,
     tunn: Tunn,
     build: Box<dyn Fn() -> Tunn + Send + Sync>,
     /// The wall clock and the boot clock when the library's tunnel was built. From then on the library follows the boot
@@ -164,6 +172,8 @@ pub struct Tunnel {
     initiation: Option<Attempt>,
     unanswered: Unanswered,
     last_handshake: Option<Instant>,
+    /// When each session began, by its index modulo the library's number of sessions.
+    began: [Option<Instant>; SESSIONS],
     has_ticked: bool,
 }
 
@@ -188,6 +198,7 @@ impl Tunnel {
             Tunn::new(keys.secret.clone(), peer, preshared, keepalive, index, Some(unlimited))
         };
         Self {
+            aes: Agreement::new(index),
             tunn: build(),
             build: Box::new(build),
             built_at: (SystemTime::now(), since_boot()),
@@ -197,6 +208,7 @@ impl Tunnel {
             initiation: None,
             unanswered: Unanswered::Nothing,
             last_handshake: None,
+            began: [None; SESSIONS],
             has_ticked: false,
         }
     }
@@ -264,7 +276,7 @@ impl Tunnel {
         if out.len() < datagram.len() {
             return Err(OpenError::OutputTooShort);
         }
-        let len = match self.tunn.decapsulate(None, datagram, out) {
+        let mut len = match self.tunn.decapsulate(None, datagram, out) {
             TunnResult::WriteToTunnelV4(packet, _) | TunnResult::WriteToTunnelV6(packet, _) => packet.len(),
             TunnResult::Done => 0,
             TunnResult::WriteToNetwork(_) => return Err(OpenError::Malformed),
@@ -280,11 +292,39 @@ impl Tunnel {
         if len > 0 {
             self.unanswered.handle_data();
         }
+        self.aes.handle_packet(receiver, Instant::now);
+        if let Some(message) = KeyMessage::parse(&out[..len]) {
+            self.handle_key_message(&message, receiver);
+            out[..std::mem::take(&mut len)].fill(0);
+        }
         let newest = self.newest.0 != receiver || counter > self.newest.1;
         if newest {
             self.newest = (receiver, counter);
         }
         Ok(Opened { len, newest })
+    }
+
+    #[cold]
+    fn handle_key_message(&mut self, message: &KeyMessage, session: u32) {
+        if let Some(began) = self.began[session as usize % SESSIONS] {
+            self.aes.handle_message(message, (Instant::now(), began + REJECT_AFTER_TIME), &mut OsRng);
+        }
+    }
+
+    /// Writes the next datagram about AES keys into `out`, and returns its length. To be called until `None`, with every tick.
+    pub fn poll_aes(&mut self, now: Instant, out: &mut [u8; HANDSHAKE_MAX]) -> Option<usize> {
+        const { assert!(MESSAGE_BYTES + DATA_OVERHEAD <= HANDSHAKE_MAX) };
+        if !self.has_session() {
+            self.aes.handle_no_session(now);
+            return None;
+        }
+        match self.aes.poll_transmit(now, &mut OsRng)? {
+            Transmit::Message(message) => self.seal(&message.emit(), out).ok(),
+            Transmit::Check(datagram) => {
+                out[..datagram.len()].copy_from_slice(&datagram);
+                Some(datagram.len())
+            }
+        }
     }
 
     /// Writes a handshake initiation into `out` unless one is under way. Returns its length.
@@ -333,6 +373,11 @@ impl Tunnel {
         if authenticated {
             self.last_handshake = Some(now);
             self.sealed = 0;
+            let own = if is_answer { receiver_index(datagram) } else { sender_index(out) };
+            if let Some((own, theirs)) = own.zip(sender_index(datagram)) {
+                self.began[own as usize % SESSIONS] = Some(now);
+                self.aes.handle_handshake(Handshake { theirs, unconfirmed: (!is_answer).then_some(own) }, now);
+            }
             if is_answer {
                 self.initiation = None;
             }
@@ -435,6 +480,11 @@ pub fn receiver_index(datagram: &[u8]) -> Option<u32> {
         _ => return None,
     };
     datagram.get(at..at + 4)?.first_chunk().map(|bytes| u32::from_le_bytes(*bytes))
+}
+
+/// The sender's index of an initiation or response.
+fn sender_index(message: &[u8]) -> Option<u32> {
+    message.get(4..)?.first_chunk().map(|bytes| u32::from_le_bytes(*bytes))
 }
 
 #[inline]

@@ -197,7 +197,10 @@ impl Kernel {
         alias: &str,
     ) -> Result<(), PlumbingError> {
         let mut other = LinkMessage::default();
-        other.attributes = vec![LinkAttribute::IfName(peer.into()), LinkAttribute::Mtu(mtu), random_address()];
+        // A super-packet of the container then fits one UDP send, with the 32 bytes that sealing adds to each segment.
+        let segments = LinkAttribute::GsoMaxSegs((65_507 / (mtu + 32)).max(1));
+        other.attributes =
+            vec![LinkAttribute::IfName(peer.into()), LinkAttribute::Mtu(mtu), segments, random_address()];
         let mut message = LinkMessage::default();
         message.attributes = vec![
             LinkAttribute::IfName(host.into()),

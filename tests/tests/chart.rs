@@ -110,6 +110,8 @@ fn configuration_becomes_toml_and_its_change_replaces_the_pods() {
     let read = Config::parse(&value_of(&manifest, "node-a.example.toml:"), "values").unwrap();
     assert_eq!((read.limits.conntrack_entries, read.plumbing.shortcut), (2_000_000, false));
     assert_eq!(read.plumbing.trusted_interfaces, ["vpn*"]);
+    let aes = render(&json!({ "cipher": "aes-256-gcm" })).unwrap().unwrap();
+    assert_eq!(Config::parse(&value_of(&aes, "values.toml:"), "values").unwrap().overlay.cipher.name(), "aes-256-gcm");
     let plain = render(&json!({})).unwrap().unwrap();
     assert_ne!(value_of(&manifest, "overlay/configuration:"), value_of(&plain, "overlay/configuration:"));
 }

@@ -63,6 +63,48 @@ impl FromStr for Encapsulation {
     }
 }
 
+/// The cipher of the packets that WireGuard's sessions protect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Cipher {
+    /// WireGuard's own.
+    ChaCha20Poly1305,
+    /// AES-256-GCM in [lanes](crate::lanes), between members.
+    Aes256Gcm,
+}
+
+impl Cipher {
+    /// The name used in configuration and output.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::ChaCha20Poly1305 => "chacha20-poly1305",
+            Self::Aes256Gcm => "aes-256-gcm",
+        }
+    }
+}
+
+impl fmt::Display for Cipher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+/// The string is not the name of a cipher.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("`{0}` is not a cipher")]
+pub struct CipherError(String);
+
+impl FromStr for Cipher {
+    type Err = CipherError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        [Self::ChaCha20Poly1305, Self::Aes256Gcm]
+            .into_iter()
+            .find(|cipher| cipher.name() == text)
+            .ok_or_else(|| CipherError(text.chars().take(32).collect()))
+    }
+}
+
 /// The largest IP packet a link carries, in bytes: 576 to 65,535.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(try_from = "u16", into = "u16")]

@@ -79,6 +79,10 @@ fn overview(output: &mut Output, status: &Status) -> Result<(), Failure> {
     ] {
         field(output, name, &value)?;
     }
+    if let Some(peer) = status.peers.iter().find(|peer| peer.uses_aes()) {
+        let count = status.peers.iter().filter(|peer| peer.uses_aes()).count();
+        field(output, "cipher", &format!("{} to {count} of {} peers", peer.carrier(), status.peers.len()))?;
+    }
     if let Some(fast_path) = &status.fast_path {
         fast_path_lines(fast_path, output.width()).iter().try_for_each(|line| output.line(line))?;
     }
@@ -180,7 +184,7 @@ fn peer_table(peers: &[PeerStatus]) -> Table {
         table.row(vec![
             peer.name.clone(),
             subnet,
-            peer.encapsulation.to_string(),
+            peer.carrier().to_owned(),
             peer.way().unwrap_or_default(),
             control(peer.control).to_owned(),
             data(peer.data).to_owned(),

@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use overlay_wire::gossip::names::is_label;
 use overlay_wire::policy::{DefaultPolicy, PolicySet, Rule};
 use overlay_wire::service::{Definition, Registration, is_service_name};
-use overlay_wire::{Encapsulation, Mtu, Prefix};
+use overlay_wire::{Cipher, Encapsulation, Mtu, Prefix};
 
 use super::choices::{ContainerAccess, LogLevel};
 use super::format::{
@@ -145,6 +145,14 @@ section! {
             manual: "The default to request: `\"wireguard\"`, `\"gre\"` or `\"ipip\"`. The last two need \
                 `trusted_underlay`, and both ends must ask for one of them.",
         }
+        /// The cipher asked for between members.
+        cipher: Cipher {
+            format: Parsed("\"chacha20-poly1305\" or \"aes-256-gcm\""),
+            default: Cipher::ChaCha20Poly1305, // WireGuard has proofs and outside reviews
+            applies: Live,
+            manual: "`\"aes-256-gcm\"` is [faster, and less proven](../guide/encryption.md). A pair of members uses it if both \
+                ask for it.",
+        }
         /// Underlay prefixes inside which unencrypted encapsulations are acceptable.
         trusted_underlay: Vec<Prefix> {
             format: PREFIXES,
@@ -189,11 +197,20 @@ section! {
         /// Threads that carry packets, 1 to 32; `None`: one for each core, at most four.
         workers: Option<u16> {
             format: AutoOr("an integer from 1 to 32, or \"auto\"", |count| (1..=32).contains(&count).then_some(count)),
-            default: None, // one for each core, at most four; one thread handles all of a peer's packets
+            default: None, // one for each core, at most four
             range: "1–32",
             applies: Restart,
             manual: "Packet threads. `\"auto\"` is one per core, up to four; without `offload`, there is one. One \
-                thread receives all of a peer's traffic, and the first receives all unencrypted traffic.",
+                thread receives all of a peer's WireGuard traffic, and the first receives all unencrypted traffic.",
+        }
+        /// How long a worker looks for the next packet before it sleeps, in microseconds.
+        poll_us: u32 {
+            format: Integer(0..=1000),
+            default: 150, // longer than a round trip within a rack
+            range: "microseconds, 0–1,000",
+            applies: Live,
+            manual: "While packets follow each other this closely, a worker waits for the next without sleeping. That \
+                shortens round trips, and uses an otherwise idle core. 0 turns it off.",
         }
         /// File that holds the X25519 key for foreign WireGuard peers; `None`: a fresh key at every start.
         private_key_file: Option<PathBuf> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use overlay_config::PublicKey;
-use overlay_wire::{Encapsulation, HostId, Prefix};
+use overlay_wire::{Cipher, Encapsulation, HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
 use super::error::Problem;
@@ -76,6 +76,12 @@ pub struct PeerStatus {
     pub subnets: Vec<Prefix>,
     /// The encapsulation in use.
     pub encapsulation: Encapsulation,
+    /// The cipher of packets to the peer: `chacha20-poly1305` or `aes-256-gcm`. GRE and IPIP have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cipher: Option<String>,
+    /// With `aes-256-gcm`, the number of UDP ports from which packets to the peer leave at present.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_ports: Option<u8>,
     /// Whether traffic from the peer is authenticated.
     pub authenticated: bool,
     /// The underlay address in use: `ADDRESS:PORT`, or an address for a plain peer. A relayed peer has none.
@@ -127,6 +133,18 @@ pub struct PeerStatus {
 }
 
 impl PeerStatus {
+    /// Whether packets to it are sealed with AES-256-GCM.
+    #[must_use]
+    pub fn uses_aes(&self) -> bool {
+        self.cipher.as_deref() == Some(Cipher::Aes256Gcm.name())
+    }
+
+    /// The encapsulation's name, or the cipher's where that is not WireGuard's own.
+    #[must_use]
+    pub fn carrier(&self) -> &'static str {
+        if self.uses_aes() { Cipher::Aes256Gcm.name() } else { self.encapsulation.name() }
+    }
+
     /// The way to it in a few words: its endpoint, `via h1`, or `tcp 192.0.2.1:443`.
     #[must_use]
     pub fn way(&self) -> Option<String> {

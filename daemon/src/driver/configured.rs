@@ -8,12 +8,12 @@ use overlay_routing::identity::IdentityPublic;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::RouteAnnouncement;
 use overlay_wire::gossip::body::{
-    FEATURE_BYPASS, FEATURE_CLOCK, FEATURE_COPIES, FEATURE_DOCUMENTS, FEATURE_EDGE, FEATURE_LABEL_REQUESTS,
-    FEATURE_MESH, FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_PODS, FEATURE_RELAYS, FEATURE_SHARING, FEATURE_TRACE,
-    FEATURE_UNFINISHED_UDP, FEATURE_USES_RELAYS,
+    FEATURE_AES, FEATURE_BYPASS, FEATURE_CLOCK, FEATURE_COPIES, FEATURE_DOCUMENTS, FEATURE_EDGE,
+    FEATURE_LABEL_REQUESTS, FEATURE_MESH, FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_PODS, FEATURE_RELAYS,
+    FEATURE_SHARING, FEATURE_TRACE, FEATURE_UNFINISHED_UDP, FEATURE_USES_RELAYS,
 };
 
-use crate::state::host_facts::HostFacts;
+use crate::state::host_facts::{HostFacts, offers_aes};
 
 /// The members as gossip wants them; an identity that does not parse was refused with the configuration already.
 #[must_use]
@@ -72,6 +72,7 @@ pub(crate) fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[Soc
             | FEATURE_SHARING
             | FEATURE_MESH
             | FEATURE_BYPASS
+            | if offers_aes(config) { FEATURE_AES } else { 0 }
             | if config.relay.uses { FEATURE_USES_RELAYS } else { 0 }
             | if config.relay.serve { FEATURE_RELAYS } else { 0 }
             | if host_facts.tells_joined_udp { FEATURE_UNFINISHED_UDP } else { 0 },

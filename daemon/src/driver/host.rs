@@ -10,6 +10,7 @@ use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_dataplane::RateTable;
 use overlay_director::{Host, PeerTable};
+use overlay_forwarder::aes::{Own, Party};
 use overlay_forwarder::peers::{Peer, TunnelSettings, Unread};
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::underlay::Destination;
@@ -36,7 +37,7 @@ use crate::mesh::MeshState;
 use crate::sites::SiteState;
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_facts::{HostFacts, offers_aes};
 use crate::state::limits::Limits;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
@@ -141,6 +142,15 @@ impl Host for DriverParts {
 
     fn tunnel(&self, peer: &Peer, public_key: &[u8; 32], settings: &TunnelSettings) -> Tunnel {
         Tunnel::new(&self.host_facts.keys, public_key, settings.preshared, settings.keepalive, peer.receiver)
+    }
+
+    fn aes(&self) -> Option<Own> {
+        let config = self.settings.config.load();
+        offers_aes(&config).then(|| Own {
+            cluster: overlay_routing::gossip::cluster_id(&config.overlay.cluster),
+            party: Party { id: self.host_facts.id, key: self.host_facts.keys.public() },
+            lanes: self.packet_path.workers.count() as u8,
+        })
     }
 
     fn random(&self) -> u32 {

@@ -204,7 +204,8 @@ impl Driver {
 
     fn check_paths(&mut self) {
         echoes::probe_late(&self.parts, &mut self.gossip, &mut self.director);
-        let has_ipsec = self.parts.settings.config.load().may_send_plain() && self.parts.has_ipsec_policies();
+        let sends_plain = self.parts.packet_path.shared.snapshot.load().peers.iter().any(|path| path.plain.is_some());
+        let has_ipsec = sends_plain && self.parts.has_ipsec_policies();
         if std::mem::replace(&mut self.io.has_ipsec, has_ipsec) != has_ipsec {
             self.feed(Input::Host);
         }

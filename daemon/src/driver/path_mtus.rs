@@ -25,7 +25,7 @@ impl PathMtus {
     /// Queries the kernel again, and returns whether any path is new or has a different MTU.
     pub(super) fn have_moved(&mut self, parts: &DriverParts) -> bool {
         let (config, view) = (parts.settings.config.load(), parts.gossip_view.view.load());
-        let configured = config.members.iter().filter_map(|member| member.endpoint);
+        let configured = config.members.iter().filter(|it| it.name != config.node.name).filter_map(|it| it.endpoint);
         let certified = view.members.iter().filter(|member| member.authority != Authority::Static);
         let foreign = config.peers.iter().filter_map(|peer| foreign_address(&parts.peer_table, peer)).map(|mut to| {
             // A peer behind a NAT changes its port, and the route stays the same.

@@ -5,6 +5,7 @@ mod ask;
 mod bypasses;
 mod capture;
 mod change;
+mod cipher;
 mod clock_skew;
 mod cluster_policy;
 mod containers;

@@ -13,7 +13,7 @@ use overlay_forwarder::probe;
 use overlay_forwarder::snapshot::PathPeer;
 use overlay_routing::gossip::{Bypass, MemberState, MemberView};
 use overlay_routing::ownership::Owner;
-use overlay_wire::{HostId, Prefix};
+use overlay_wire::{Cipher, HostId, Prefix};
 
 use super::bypasses;
 use super::problems;
@@ -123,6 +123,10 @@ impl PeerReport {
             None => state.path.map(|path| path.to.to_string()),
         };
         let handshake = state.tunnel.as_ref().and_then(|tunnel| tunnel.last_handshake());
+        let is_encrypted = path.encapsulation.is_encrypted();
+        let source_ports =
+            state.tunnel.as_ref().filter(|_| is_encrypted).and_then(|tunnel| tunnel.aes.source_ports(now));
+        let cipher = if source_ports.is_some() { Cipher::Aes256Gcm } else { Cipher::ChaCha20Poly1305 };
         let snapshot = self.packet_path.shared.snapshot.load();
         PeerStatus {
             name: peer.name.clone(),
@@ -131,7 +135,9 @@ impl PeerReport {
             public_key: None,
             subnets: Vec::new(),
             encapsulation: path.encapsulation,
-            authenticated: path.encapsulation.is_encrypted(),
+            cipher: is_encrypted.then(|| cipher.to_string()),
+            source_ports,
+            authenticated: is_encrypted,
             endpoint,
             endpoints: Vec::new(),
             relay: None,

@@ -20,7 +20,7 @@ use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::firewall::input::INPUT_DROPPED;
 use overlay_wire::Mtu;
 
-use super::{bypasses, fallbacks, networks, no_path};
+use super::{bypasses, cipher, fallbacks, networks, no_path};
 use crate::discovery::names::NameState;
 use crate::edge::EdgeState;
 use crate::health::problem_board::ProblemBoard;
@@ -265,6 +265,7 @@ impl StatusReport {
         let is_fallback =
             |it: &Problem| ProblemCode::from_name(&it.code).is_some_and(|it| it.scope() == Scope::Fallback);
         let all = all.chain(bypasses::fallbacks(&self.gossip_view, &self.settings.config.load()));
+        let all = all.chain(cipher::fallback(&self.gossip_view, &self.packet_path, &self.settings.config.load()));
         all.chain(fallbacks::all(&self.packet_path)).partition(|problem| !is_fallback(problem))
     }
 

@@ -427,7 +427,8 @@ impl Tracer {
         let Some(peer) = self.peer_report.peers().into_iter().find(|peer| peer.name == name) else {
             return step("encapsulation", TraceOutcome::PathDown, format!("{name} is not known any more"));
         };
-        let PeerStatus { encapsulation, endpoint, control, data, relay, no_direct_path, .. } = peer;
+        let encapsulation = peer.carrier();
+        let PeerStatus { endpoint, control, data, relay, no_direct_path, .. } = peer;
         let at = match (no_direct_path, relay) {
             (Some(fallback), Some(relay)) => format!("through the relay {relay} ({})", fallback.why),
             (Some(fallback), None) => format!("over TCP ({})", fallback.why),

@@ -9,7 +9,7 @@ use overlay_director::host_addresses;
 use overlay_forwarder::wireguard::Keys;
 use overlay_plumbing::{self, Border, Masquerade, PlumbingConfig, UnderlayTracking};
 use overlay_routing::identity::IdentityPublic;
-use overlay_wire::{HostId, Mtu};
+use overlay_wire::{Cipher, HostId, Mtu};
 
 /// Length of the TUN's queue, in packets or super-packets.
 const TX_QUEUE_LEN: u32 = 1000;
@@ -53,6 +53,11 @@ pub(crate) fn plumbing_config(config: &Config, mtu: Mtu) -> PlumbingConfig {
         listen_port: config.overlay.listen_port,
         state_dir: config.paths.state_dir.clone(),
     }
+}
+
+/// Whether this host asks for AES-256-GCM, and has the instructions.
+pub(crate) fn offers_aes(config: &Config) -> bool {
+    config.overlay.cipher == Cipher::Aes256Gcm && overlay_forwarder::aes::has_instructions()
 }
 
 /// The facts that stay fixed while this host is a member.

@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use overlay_config::{Config, ForeignKind, ForeignPeer};
 use overlay_dataplane::probing::{ProbedPath, Runs};
 use overlay_dataplane::{LocalAddresses, PeerInfo, Route, Tables};
+use overlay_forwarder::aes::{Own, Parties, Party};
 use overlay_forwarder::peers::{Peer, PeerKind, PeerState, TunnelSettings, Way};
 use overlay_forwarder::probe::ProbeState;
 use overlay_forwarder::sizes;
@@ -22,7 +24,7 @@ use overlay_routing::ownership::Owner;
 use overlay_routing::peering::{KeyHolders, Negotiation, PlainRules, Underlay};
 use overlay_routing::rib::Rib;
 use overlay_wire::gossip::PlainStatus;
-use overlay_wire::gossip::body::FEATURE_UNFINISHED_UDP;
+use overlay_wire::gossip::body::{FEATURE_AES, FEATURE_UNFINISHED_UDP};
 use overlay_wire::relay::{HEADER_BYTES, StreamId};
 use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex};
 
@@ -82,6 +84,8 @@ pub(super) fn build(turn: &mut Turn<'_>, members: &[MemberInput<'_>], kubernetes
         // The kernel encrypts what leaves a raw socket, and not what a program redirects.
         may_redirect: config.overlay.offload && config.may_send_plain() && !host.has_ipsec_policies(),
         untested: sending_where_untested(host.peers(), members),
+        aes: host.aes(),
+        now: turn.now,
     };
     for member in members {
         builder.member(member);
@@ -93,6 +97,7 @@ pub(super) fn build(turn: &mut Turn<'_>, members: &[MemberInput<'_>], kubernetes
     let mut built = builder.finish(&rib, kubernetes, members);
     let limit = u64::from(config.relay.rate) * 1_000_000 / 8;
     built.snapshot.relaying = Relaying { table: turn.gossip.relay_table(), limit, sending };
+    built.snapshot.poll = Duration::from_micros(config.overlay.poll_us.into());
     built
 }
 
@@ -135,6 +140,8 @@ struct Builder<'a> {
     may_redirect: bool,
     /// How datagrams leave on paths that were not probed.
     untested: Sending,
+    aes: Option<Own>,
+    now: Instant,
 }
 
 impl Builder<'_> {
@@ -152,6 +159,9 @@ impl Builder<'_> {
                 Some(holder) => self.refuse_key(&peer, &record.wireguard_key, holder),
                 None => self.tunnel(&peer, &record.wireguard_key, endpoint, TunnelSettings::default()),
             }
+            let own = self.aes.filter(|_| record.features & FEATURE_AES != 0);
+            let parties = own.map(|own| Parties { own, peer: Party { id: view.host, key: record.wireguard_key } });
+            peer.state.lock().tunnel.iter_mut().for_each(|tunnel| tunnel.aes.set_parties(parties, self.now));
             self.hosts.extend(record.prefixes.iter().map(|prefix| (prefix.host_address(), peer.index)));
         }
         let relay_overhead = set_bypass(&peer, input, endpoint);

@@ -32,6 +32,9 @@ ranges:
   nodePorts: []
   outsidePool: []
 
+# aes-256-gcm is faster than WireGuard's own chacha20-poly1305, and less proven.
+cipher: ""
+
 # overlayd's configuration, by section and key, as in { plumbing: { trusted_sources: [192.0.2.0/24] } }.
 config: {}
 # The same for single nodes, by the Node's name, as in { worker-1: { log: { level: debug } } }.

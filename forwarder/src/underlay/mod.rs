@@ -13,7 +13,7 @@ pub mod send;
 pub mod socket;
 
 pub use encapsulator::{Encapsulator, EncapsulatorBatch};
-pub use receive::{ReceiveBatch, Received};
+pub use receive::{ReceiveBatch, Received, UdpMessage};
 pub use segment_sizes::SegmentSizes;
 pub use send::{Destination, Flushed, SendBatch};
 pub use socket::{Family, OuterFragments, Port, RawProtocol, SocketError, open_raw, open_udp};

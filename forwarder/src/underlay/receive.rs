@@ -5,6 +5,7 @@
 use std::io;
 use std::mem;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
 use std::os::fd::RawFd;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -12,9 +13,9 @@ use super::address::{CONTROL_LEN, Control, read_address, read_control};
 
 /// One received message: a datagram, or a run of equal-size datagrams joined by the kernel.
 #[derive(Clone, Copy, Debug)]
-pub struct Received<'a> {
-    /// The bytes; may hold several datagrams of [`Self::segment`] bytes, the last one shorter.
-    pub bytes: &'a [u8],
+pub struct Received<Bytes> {
+    /// The bytes, or their place; may hold several datagrams of [`Self::segment`] bytes, the last one shorter.
+    pub bytes: Bytes,
     /// Bytes per datagram; the length of all when there is one.
     pub segment: usize,
     /// The sender.
@@ -30,6 +31,9 @@ pub struct Received<'a> {
     /// The datagram was longer than the buffer and is cut.
     pub truncated: bool,
 }
+
+/// A message that was received into the caller's memory.
+pub type UdpMessage = Received<Range<usize>>;
 
 /// The size at which a batch is full, as far as that can be predicted. It is limited because later packets wait for the
 /// batch.
@@ -59,11 +63,17 @@ impl ReceiveBatch {
     /// Makes room for `messages` messages of at most `buffer_len` bytes.
     #[must_use]
     pub fn new(messages: usize, buffer_len: usize) -> Self {
+        Self { buffers: vec![0; messages * buffer_len], ..Self::without_buffers(messages, buffer_len) }
+    }
+
+    /// The same for [`Self::receive_into`].
+    #[must_use]
+    pub fn without_buffers(messages: usize, buffer_len: usize) -> Self {
         // SAFETY: all-zero bytes are valid for these plain C structures.
         let (name, vector, header) = unsafe { (mem::zeroed(), mem::zeroed::<libc::iovec>(), mem::zeroed()) };
         Self {
             wanted: messages.min(FEW),
-            buffers: vec![0; messages * buffer_len],
+            buffers: Vec::new(),
             buffer_len,
             names: vec![name; messages],
             controls: vec![Control([0; CONTROL_LEN]); messages],
@@ -80,13 +90,20 @@ impl ReceiveBatch {
     /// # Errors
     /// `WouldBlock` when nothing waits; whatever else the socket reports.
     pub fn receive(&mut self, fd: RawFd) -> io::Result<(usize, bool)> {
-        let wanted = self.wanted;
-        for i in 0..wanted {
-            self.vectors[i] = libc::iovec {
-                // SAFETY: `buffers` holds `headers.len()` times `buffer_len` bytes.
-                iov_base: unsafe { self.buffers.as_mut_ptr().add(i * self.buffer_len).cast() },
-                iov_len: self.buffer_len,
-            };
+        let mut buffers = mem::take(&mut self.buffers);
+        let received = self.receive_into(fd, &mut buffers);
+        self.buffers = buffers;
+        received
+    }
+
+    /// As [`Self::receive`], into the caller's memory. [`Self::locate`] finds the messages there.
+    ///
+    /// # Errors
+    /// As for [`Self::receive`].
+    pub fn receive_into(&mut self, fd: RawFd, buffers: &mut [u8]) -> io::Result<(usize, bool)> {
+        let wanted = self.wanted.min(buffers.len() / self.buffer_len);
+        for (i, buffer) in buffers.chunks_exact_mut(self.buffer_len).take(wanted).enumerate() {
+            self.vectors[i] = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
             let header = &mut self.headers[i].msg_hdr;
             header.msg_name = std::ptr::from_mut(&mut self.names[i]).cast();
             header.msg_namelen = mem::size_of::<libc::sockaddr_storage>() as libc::socklen_t;
@@ -96,7 +113,7 @@ impl ReceiveBatch {
             header.msg_controllen = CONTROL_LEN as _;
             header.msg_flags = 0;
         }
-        // SAFETY: every header points to live memory of this batch, exclusively borrowed for the call.
+        // SAFETY: every header points to live memory of this batch or of `buffers`, exclusively borrowed for the call.
         let count = unsafe {
             libc::recvmmsg(
                 fd,
@@ -127,11 +144,21 @@ impl ReceiveBatch {
     /// # Panics
     /// When `index` is not below the count the last call returned.
     #[must_use]
-    pub fn message(&self, index: usize) -> Option<Received<'_>> {
+    pub fn message(&self, index: usize) -> Option<Received<&[u8]>> {
+        self.describe(index, |place| &self.buffers[place])
+    }
+
+    /// As [`Self::message`], with the place of its bytes in the memory that was passed to [`Self::receive_into`].
+    #[must_use]
+    pub fn locate(&self, index: usize) -> Option<Received<Range<usize>>> {
+        self.describe(index, |place| place)
+    }
+
+    fn describe<Bytes>(&self, index: usize, bytes: impl FnOnce(Range<usize>) -> Bytes) -> Option<Received<Bytes>> {
         let header = &self.headers[index];
         let len = (header.msg_len as usize).min(self.buffer_len);
         let start = index * self.buffer_len;
-        let bytes = &self.buffers[start..start + len];
+        let bytes = bytes(start..start + len);
         let control = read_control(&header.msg_hdr);
         let segment = control.segment.map_or(len, usize::from).max(1);
         Some(Received {

@@ -61,7 +61,7 @@ struct Note {
 }
 
 impl Note {
-    fn of(message: &Received<'_>) -> Option<Self> {
+    fn of(message: &Received<&[u8]>) -> Option<Self> {
         let segment = message.bytes.len().checked_sub(HEADERS).filter(|segment| *segment > 0)?;
         let mut head = [0; COMPARED];
         let len = message.bytes.len().min(COMPARED);
@@ -69,7 +69,7 @@ impl Note {
         Some(Self { arrived: message.arrived?, segment, head })
     }
 
-    fn is_about(&self, packet: &Received<'_>) -> bool {
+    fn is_about(&self, packet: &Received<&[u8]>) -> bool {
         let head = &self.head[..(self.segment + HEADERS).min(COMPARED)];
         Some(self.arrived) == packet.arrived && packet.bytes.starts_with(head)
     }
@@ -105,18 +105,18 @@ impl SegmentSizes {
     /// The bytes of payload in each segment of a packet; `None` if it was not joined. TCP has a note only where its checksum field
     /// does not show that it was joined.
     #[inline]
-    pub fn find(&mut self, packet: &Received<'_>) -> Option<usize> {
+    pub fn find(&mut self, packet: &Received<&[u8]>) -> Option<usize> {
         if self.is_drained && self.notes.is_empty() { None } else { self.search(packet) }
     }
 
     /// Whether notes were lost at about the time of this packet.
     #[inline]
     #[must_use]
-    pub fn may_have_lost_note(&self, packet: &Received<'_>) -> bool {
+    pub fn may_have_lost_note(&self, packet: &Received<&[u8]>) -> bool {
         self.lost_at.is_some_and(|lost| packet.arrived.is_none_or(|arrived| lost.abs_diff(arrived) < RECENT))
     }
 
-    fn search(&mut self, packet: &Received<'_>) -> Option<usize> {
+    fn search(&mut self, packet: &Received<&[u8]>) -> Option<usize> {
         let arrived = packet.arrived?;
         // The socket holds a few thousand notes at most; the bound is for a flood that never lets it run empty.
         for _ in 0..MAX_READS {

@@ -6,6 +6,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
+use overlay_wire::lanes;
 use socket2::{Domain, Protocol, Socket, Type};
 
 /// The size of the send buffer. The receive buffer is four times as large, and the kernel doubles both. A TCP stream
@@ -138,12 +139,42 @@ pub fn grow_receive_buffer<S: AsRawFd + AsFd>(socket: &S, bytes: usize) {
 pub fn steer_by_source(socket: &impl AsRawFd, ipv4: bool, count: u32) -> io::Result<()> {
     // Where the address is, from the network header on (RFC 791, 3.1; RFC 8200, 3).
     let offset = if ipv4 { 12 } else { 8 + 12 };
-    let step = |code: u32, k: u32| libc::sock_filter { code: code as u16, jt: 0, jf: 0, k };
-    let mut steps = [
-        step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, (libc::SKF_NET_OFF + offset) as u32),
-        step(libc::BPF_ALU | libc::BPF_MOD | libc::BPF_K, count),
-        step(libc::BPF_RET | libc::BPF_A, 0),
-    ];
+    steer(
+        socket,
+        &mut [
+            step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, (libc::SKF_NET_OFF + offset) as u32),
+            step(libc::BPF_ALU | libc::BPF_MOD | libc::BPF_K, count),
+            step(libc::BPF_RET | libc::BPF_A, 0),
+        ],
+    )
+}
+
+/// Has the kernel choose among them by the lane of an AES packet, so that a flow has the same worker at both ends. Other datagrams,
+/// and those of a sender with one lane, are spread by address and port as usual.
+pub fn steer_by_lane(socket: &impl AsRawFd, count: u32) -> io::Result<()> {
+    let load = |at: usize| step(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, at as u32);
+    let unless = |test: u32, k: u32, jf: u8| libc::sock_filter { jf, ..step(libc::BPF_JMP | test | libc::BPF_K, k) };
+    steer(
+        socket,
+        &mut [
+            load(0),
+            unless(libc::BPF_JEQ, lanes::DATA.into(), 5),
+            load(lanes::LANES_AT),
+            unless(libc::BPF_JGT, 1, 3),
+            load(lanes::LANE_AT),
+            step(libc::BPF_ALU | libc::BPF_MOD | libc::BPF_K, count),
+            step(libc::BPF_RET | libc::BPF_A, 0),
+            // No socket has this number, so the kernel falls back on its hash.
+            step(libc::BPF_RET | libc::BPF_K, u32::MAX),
+        ],
+    )
+}
+
+fn step(code: u32, k: u32) -> libc::sock_filter {
+    libc::sock_filter { code: code as u16, jt: 0, jf: 0, k }
+}
+
+fn steer(socket: &impl AsRawFd, steps: &mut [libc::sock_filter]) -> io::Result<()> {
     let program = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_mut_ptr() };
     set(socket, libc::SOL_SOCKET, libc::SO_ATTACH_REUSEPORT_CBPF, &program)
 }
@@ -246,6 +277,19 @@ pub fn open_udp(family: Family, port: Port, mark: u32) -> Result<OwnedFd, Socket
         }
     })?;
     Ok(socket.into())
+}
+
+/// Opens a UDP socket that only sends, from a port that the kernel chooses, with the mark of `like`.
+///
+/// # Errors
+/// When no port or descriptor is left.
+pub(crate) fn open_sending(family: Family, like: &OwnedFd) -> Result<OwnedFd, SocketError> {
+    let mark = socket2::SockRef::from(like).mark().map_err(fail("read a socket's mark"))?;
+    let socket = open_udp(family, Port::Alone(0), mark)?;
+    let mut keep_nothing = [step(libc::BPF_RET | libc::BPF_K, 0)];
+    let program = libc::sock_fprog { len: 1, filter: keep_nothing.as_mut_ptr() };
+    set(&socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program).map_err(fail("filter a socket"))?;
+    Ok(socket)
 }
 
 /// Opens the raw socket of one protocol and family. Outer headers are the kernel's.

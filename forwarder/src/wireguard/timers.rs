@@ -58,8 +58,7 @@ pub(super) enum Due {
 
 impl Attempt {
     pub(super) fn new(initiation: &[u8], repeats: usize, now: Instant) -> Self {
-        let index = initiation.get(4..).and_then(<[u8]>::first_chunk).map(|bytes| u32::from_le_bytes(*bytes));
-        Self { at: now, repeats, index, is_refused: false }
+        Self { at: now, repeats, index: super::sender_index(initiation), is_refused: false }
     }
 
     /// Notes an authentic cookie reply with this receiver index.

@@ -194,12 +194,12 @@ impl Worker {
                 Target::Device => self.write_device(&vnet, &[IoSlice::new(bytes)]),
                 Target::Peer(peer, index, mtu) => {
                     if let (Some(index), Ok(headers)) = (current_index(snapshot, &peer, index), Headers::parse(bytes)) {
-                        let segmentation = Segments::new(bytes, &headers, &vnet).map_or_else(
+                        let segmentation = Segments::new(&*bytes, &headers, &vnet).map_or_else(
                             |_| Segmentation::single(&headers),
                             |cut| Segmentation { vnet, segment_len: cut.segment_len(), segments: cut.count() as u32 },
                         );
-                        let packet = SuperPacket::contiguous(Origin::Tun, bytes, &headers, segmentation);
-                        self.forward(&mut turn, &packet, index, mtu);
+                        let mut packet = SuperPacket::contiguous(Origin::Tun, bytes, &headers, segmentation);
+                        self.forward(&mut turn, &mut packet, index, mtu);
                     }
                 }
             }

@@ -25,6 +25,12 @@ impl Workers {
         Self(workers.into())
     }
 
+    /// How many there are.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
     /// Gives the first worker a command; false when its queue is full or it has ended.
     pub(crate) fn send_to_first(&self, command: WorkerCommand) -> bool {
         self.0.first().is_some_and(|worker| worker.send(command))

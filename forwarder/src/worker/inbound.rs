@@ -1,33 +1,32 @@
 //! From the peers to the TUN: receive, open or strip, join, decide once per super-packet, write.
 
+mod sealed;
+
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use overlay_dataplane::{EvenShares, QueueDelay, QueueKey, Verdict};
 use overlay_wire::checksum;
-use overlay_wire::gossip::envelope::MAX_DATAGRAM_BYTES;
 use overlay_wire::gre::{GreHeader, ReceiveSequence};
 use overlay_wire::ipip::{self, Outer};
 use overlay_wire::offload::coalesce::{Coalescer, Joining, Trust, is_damaged, joined_by_kernel};
 use overlay_wire::packet::{Headers, Transport};
-use overlay_wire::relay::{Leg, RelayHeader};
 use overlay_wire::{Encapsulation, PeerIndex, ecn};
 
 use super::packet::SuperPacket;
 use super::transmit::Transmitter;
 use super::turn::Turn;
-use super::{RawSocket, ReceiveSockets, Worker, relay};
+use super::{RawSocket, ReceiveSockets, Worker};
 use crate::counters::PathDrop;
 use crate::peers::{Peer, PeerKind};
 use crate::probe;
-use crate::shared::{Datagram, HandshakeMessage, Shared, SharedRef};
-use crate::sibling::{Content, Parcel};
+use crate::shared::SharedRef;
 use crate::snapshot::{GreOptions, Snapshot};
-use crate::underlay::{Family, RawProtocol, ReceiveBatch, Received, SegmentSizes};
-use crate::wireguard::{OpenError, message_kind, receiver_index};
+use crate::underlay::{Family, RawProtocol, ReceiveBatch, Received, SegmentSizes, UdpMessage};
+use sealed::{Packet, Unsealer};
 
 /// Messages received with one call from the UDP socket; each may hold 64 datagrams.
 const UDP_MESSAGES: usize = 16;
@@ -39,6 +38,8 @@ const BULK: usize = 512;
 const UDP_BUFFER: usize = 65_535;
 /// Room for the inner packets of one batch.
 const ARENA: usize = (RAW_MESSAGES + 1) * RAW_BUFFER;
+/// UDP is received into the end of the arena, where AES packets are opened in place. WireGuard's library opens into the front.
+const UDP_AT: usize = ARENA - UDP_MESSAGES * UDP_BUFFER;
 /// Largest message of a raw socket: the kernel's receive offload joins the TCP segments inside IPIP and GRE packets.
 const RAW_BUFFER: usize = 65_535;
 
@@ -70,7 +71,7 @@ impl Ready {
 /// How an inner packet came, and so who has verified its checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Carrier {
-    /// In WireGuard from a member, which has verified it (`Worker::check_offload`).
+    /// Sealed by a member, which has verified it (`Worker::check_offload`).
     Member,
     /// In WireGuard from a foreign peer; nobody has verified it.
     Foreign,
@@ -78,11 +79,11 @@ enum Carrier {
     Raw(Joined),
 }
 
-/// Whether a datagram's source address is that of its sender.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Came {
-    Directly,
-    Relayed,
+impl Carrier {
+    #[inline]
+    fn sealed_by(peer: &Peer) -> Self {
+        if matches!(peer.kind, PeerKind::Member(_)) { Self::Member } else { Self::Foreign }
+    }
 }
 
 /// The kernel's report on whether it joined a raw socket's packet.
@@ -134,7 +135,7 @@ impl Inbound {
             shared,
             udp: sockets.udp,
             raw: sockets.raw.into_iter().map(|raw| (raw.clone(), raw.notes.map(SegmentSizes::new))).collect(),
-            udp_batch: ReceiveBatch::new(UDP_MESSAGES, UDP_BUFFER),
+            udp_batch: ReceiveBatch::without_buffers(UDP_MESSAGES, UDP_BUFFER),
             raw_batch: ReceiveBatch::new(RAW_MESSAGES, RAW_BUFFER),
             mtu,
             arena: vec![0; ARENA].into_boxed_slice(),
@@ -158,108 +159,36 @@ impl Inbound {
         self.coalescer.clear();
     }
 
-    fn note_wait(&mut self, message: &Received<'_>, now: Instant) {
-        self.must_mark |= self.delay.should_mark(message.waited, now);
-        self.is_overloaded = self.delay.is_overloaded(message.waited, now);
+    fn note_wait(&mut self, waited: Duration, now: Instant) {
+        self.must_mark |= self.delay.should_mark(waited, now);
+        self.is_overloaded = self.delay.is_overloaded(waited, now);
     }
 
     /// Takes every datagram of a UDP message.
-    fn take_udp(&mut self, turn: &mut Turn<'_>, message: &Received<'_>, joining: Joining, out: &mut Transmitter) {
+    fn take_udp(&mut self, unsealer: &mut Unsealer<'_>, message: &UdpMessage, joining: Joining, out: &mut Transmitter) {
         if message.truncated {
             self.shared.counters.add(PathDrop::Truncated, 1);
             return;
         }
-        self.note_wait(message, turn.now);
-        for datagram in message.bytes.chunks(message.segment) {
-            match message_kind(datagram) {
-                Some(4) => self.take_data(turn, (datagram, Came::Directly), message, joining),
-                Some(_) => self.pass_handshake(copy(datagram, message)),
-                None => match RelayHeader::parse(datagram) {
-                    Ok((header, inner)) if message_kind(inner).is_some() && header.leg == Leg::ToRelay => {
-                        relay::send_on(&self.shared, turn, (&header, inner), message, out);
-                    }
-                    Ok((header, inner)) if message_kind(inner).is_some() => {
-                        self.take_relayed(turn, (&header, inner), message, joining);
-                    }
-                    _ if datagram.first().is_none_or(|kind| *kind <= 4) => {
-                        self.shared.counters.add(PathDrop::Malformed, 1);
-                    }
-                    _ if self.shared.gossip.try_send(copy(datagram, message)).is_ok() => {}
-                    _ => self.shared.counters.add(PathDrop::GossipQueue, 1),
-                },
-            }
-        }
-    }
-
-    fn pass_handshake(&self, datagram: Datagram) {
-        if self.shared.handshakes.try_send(HandshakeMessage::Received(datagram)).is_err() {
-            self.shared.counters.add(PathDrop::HandshakeQueue, 1);
-        }
-    }
-
-    /// Takes a WireGuard datagram that a relay has sent on.
-    fn take_relayed(
-        &mut self,
-        turn: &mut Turn<'_>,
-        (header, inner): (&RelayHeader, &[u8]),
-        message: &Received<'_>,
-        joining: Joining,
-    ) {
-        match turn.snapshot.relaying.table.accept(header) {
-            None => self.shared.counters.add(PathDrop::RelayRefused, 1),
-            Some(_) if message_kind(inner) == Some(4) => self.take_data(turn, (inner, Came::Relayed), message, joining),
-            Some(answer) => {
-                self.pass_handshake(Datagram { answer_header: Some(answer.emit()), ..copy(inner, message) })
-            }
-        }
-    }
-
-    fn take_data(
-        &mut self,
-        turn: &mut Turn<'_>,
-        (datagram, came): (&[u8], Came),
-        message: &Received<'_>,
-        joining: Joining,
-    ) {
-        let (snapshot, now) = (turn.snapshot, turn.now);
-        let peer = receiver_index(datagram).and_then(|index| snapshot.by_receiver.get(&(index >> 8)).copied());
-        let Some(locked) = peer.and_then(|peer| turn.lock_peer(peer, &self.shared.lock_waits)) else {
-            return pass_to_predecessor(&self.shared, datagram, message.tos);
-        };
-        let index = locked.index;
-        let Some(tunnel) = locked.state.tunnel.as_mut() else {
-            self.shared.counters.add(PathDrop::UnknownSession, 1);
-            return;
-        };
-        let start = self.used;
-        let opened = match tunnel.open(datagram, &mut self.arena[start..]) {
-            Ok(opened) => opened,
-            Err(error) => {
-                let reason = match error {
-                    OpenError::NoSession => PathDrop::UnknownSession,
-                    OpenError::Authentication => PathDrop::Authentication,
-                    OpenError::Replay | OpenError::CounterLimit => PathDrop::Replay,
-                    OpenError::Malformed | OpenError::OutputTooShort => PathDrop::Malformed,
-                };
-                self.shared.counters.add(reason, 1);
-                return;
-            }
-        };
-        // A responder's first session becomes usable with the first packet opened.
-        locked.usable = true;
-        if opened.newest && came == Came::Directly {
-            Peer::learn_path(&mut locked.state, message.from, message.local);
-        }
-        locked.path.peer.counters.received(1, opened.len as u64, self.shared.millis(now));
-        if opened.len > 0 {
-            let is_member = matches!(locked.path.peer.kind, PeerKind::Member(_));
-            let carrier = if is_member { Carrier::Member } else { Carrier::Foreign };
-            self.take_inner(start, opened.len, index, message.tos, joining, carrier);
+        self.note_wait(message.waited, unsealer.turn.now);
+        for start in message.bytes.clone().step_by(message.segment) {
+            let (front, received) = self.arena.split_at_mut(UDP_AT);
+            let datagram = &mut received[start..message.bytes.end.min(start + message.segment)];
+            let (peer, at, len) = match unsealer.take(datagram, message, &mut front[self.used..], out) {
+                Some((peer, Packet::InRoom(len))) => {
+                    self.used += len;
+                    (peer, self.used - len, len)
+                }
+                Some((peer, Packet::InPlace(place))) => (peer, UDP_AT + start + place.start, place.len()),
+                None => continue,
+            };
+            let (_, len) = self.take_inner(at, len, peer.index, message.tos, joining, Carrier::sealed_by(peer));
+            unsealer.count_bytes(len);
         }
     }
 
     /// Parses an inner packet that lies in the arena at `start` and adds it to the batch. Returns how many packets it was before
-    /// the kernel joined them.
+    /// the kernel joined them, and its length without padding.
     fn take_inner(
         &mut self,
         start: usize,
@@ -268,11 +197,11 @@ impl Inbound {
         mut outer_tos: u8,
         joining: Joining,
         carrier: Carrier,
-    ) -> u32 {
+    ) -> (u32, usize) {
         let packet = &mut self.arena[start..start + len];
         let Ok(mut headers) = Headers::parse(packet) else {
             self.shared.counters.add(PathDrop::Inner, 1);
-            return 1;
+            return (1, len);
         };
         // This host's own queue marks as any hop on the way would.
         if self.must_mark && len >= BULK && !self.shares.is_modest(QueueKey::of(&headers)) {
@@ -282,24 +211,24 @@ impl Inbound {
         // Only the ECN bits of the outer header count, and only when set (RFC 6040, section 4.2).
         if outer_tos & 3 != 0 && ecn::decapsulate_packet(outer_tos, packet, &mut headers).is_err() {
             self.shared.counters.add(PathDrop::Congestion, 1);
-            return 1;
+            return (1, len);
         }
-        self.used = start + usize::from(headers.total_len);
+        let len = usize::from(headers.total_len);
         if let Carrier::Raw(joined) = carrier
             && let Some(packets) = self.take_joined(start, &headers, peer, joined)
         {
-            return packets;
+            return (packets, len);
         }
         let trust = if carrier == Carrier::Member { Trust::Authenticated } else { Trust::Unverified };
         self.coalescer.push(&self.arena, start, &headers, peer.0, joining, trust);
-        1
+        (1, len)
     }
 
     /// Adds a packet that the kernel joined to the batch as a super-packet, and returns how many it was. `None`: it is an ordinary
     /// packet, or has just been made one.
     #[inline]
     fn take_joined(&mut self, start: usize, headers: &Headers, peer: PeerIndex, joined: Joined) -> Option<u32> {
-        let packet = &mut self.arena[start..self.used];
+        let packet = &mut self.arena[start..start + usize::from(headers.total_len)];
         let is_oversized = packet.len() > self.mtu;
         let segment = match (headers.transport, joined) {
             (Transport::Tcp(_), Joined::NoNote | Joined::Never | Joined::Unknown)
@@ -337,7 +266,7 @@ impl Inbound {
     fn take_raw(
         &mut self,
         turn: &mut Turn<'_>,
-        message: &Received<'_>,
+        message: &Received<&[u8]>,
         joined: Joined,
         kind: RawKind,
         joining: Joining,
@@ -347,7 +276,7 @@ impl Inbound {
             return;
         }
         let (snapshot, now, RawKind { family, protocol }) = (turn.snapshot, turn.now, kind);
-        self.note_wait(message, now);
+        self.note_wait(message.waited, now);
         // The sender must be a validated peer before anything is parsed. An IPv6 raw socket delivers only the payload.
         let source: IpAddr = message.from.ip();
         let kind = if protocol == RawProtocol::Gre { Encapsulation::Gre } else { Encapsulation::Ipip };
@@ -392,30 +321,12 @@ impl Inbound {
             return;
         };
         room.copy_from_slice(inner);
-        let packets = self.take_inner(start, inner.len(), index, tos, joining, Carrier::Raw(joined));
-        // A packet that was taken counts without its padding.
-        let len = if self.used > start { self.used - start } else { inner.len() };
+        let (packets, len) = self.take_inner(start, inner.len(), index, tos, joining, Carrier::Raw(joined));
+        self.used += len;
         let (counters, now_ms) = (&locked.path.peer.counters, self.shared.millis(now));
         counters.received(packets.into(), len as u64, now_ms);
         counters.last_plain_ms.store(now_ms.max(1), Ordering::Relaxed);
     }
-}
-
-/// Passes on a datagram of an unknown session if that is the predecessor's, and drops it otherwise.
-#[cold]
-fn pass_to_predecessor(shared: &Shared, datagram: &[u8], tos: u8) {
-    let (sibling, receiver) = (shared.sibling.load(), receiver_index(datagram).unwrap_or(0) >> 8);
-    let sibling = sibling.as_ref().filter(|sibling| sibling.peer(receiver).is_some());
-    if !sibling.is_some_and(|it| it.send(Parcel { content: Content::Sealed, tos, receiver, bytes: datagram })) {
-        shared.counters.add(PathDrop::UnknownSession, 1);
-    }
-}
-
-/// Copies an unauthenticated datagram for another thread. No handshake or gossip is longer than [`MAX_DATAGRAM_BYTES`], so one more
-/// byte is enough for the reader to refuse it, and a stranger cannot fill the queues with 64 KiB each.
-fn copy(datagram: &[u8], message: &Received<'_>) -> Datagram {
-    let kept = datagram.get(..=MAX_DATAGRAM_BYTES).unwrap_or(datagram);
-    Datagram { from: message.from, local: message.local, answer_header: None, bytes: kept.into() }
 }
 
 /// Checks and removes a GRE header.
@@ -454,21 +365,21 @@ impl Worker {
                 continue;
             }
             let fd = self.inbound.udp[i].as_raw_fd();
-            let mut batch = std::mem::replace(&mut self.inbound.udp_batch, ReceiveBatch::new(0, 0));
-            let (count, is_empty) = batch.receive(fd).unwrap_or((0, true));
+            let Inbound { udp_batch, arena, .. } = &mut self.inbound;
+            let (count, is_empty) = udp_batch.receive_into(fd, &mut arena[UDP_AT..]).unwrap_or((0, true));
             if count > 0 {
-                let mut turn = Turn::new(snapshot, now);
-                for message in (0..count).filter_map(|i| batch.message(i)) {
-                    self.inbound.take_udp(&mut turn, &message, joining, &mut self.transmitter);
+                let mut unsealer = Unsealer::new(&self.shared, Turn::new(snapshot, now));
+                for i in 0..count {
+                    let Some(message) = self.inbound.udp_batch.locate(i) else { continue };
+                    self.inbound.take_udp(&mut unsealer, &message, joining, &mut self.transmitter);
                 }
-                turn.unlock_peer();
+                drop(unsealer);
                 self.deliver_batch(snapshot, now);
                 total += count;
             }
             if is_empty {
                 self.inbound.ready.clear(i);
             }
-            self.inbound.udp_batch = batch;
         }
         for i in 0..self.inbound.raw.len() {
             let socket_index = self.inbound.udp.len() + i;
@@ -511,9 +422,8 @@ impl Worker {
         };
         room.copy_from_slice(packet);
         path.peer.counters.received(1, packet.len() as u64, self.shared.millis(now));
-        let carrier = if matches!(path.peer.kind, PeerKind::Member(_)) { Carrier::Member } else { Carrier::Foreign };
         self.refresh_services(now);
-        self.inbound.take_inner(0, packet.len(), peer, tos, Joining::Off, carrier);
+        self.inbound.take_inner(0, packet.len(), peer, tos, Joining::Off, Carrier::sealed_by(&path.peer));
         self.deliver_batch(&snapshot, now);
         self.blocked = self.transmitter.flush();
     }

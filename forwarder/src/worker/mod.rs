@@ -1,8 +1,8 @@
 //! A worker: one thread that owns a TUN queue, its receive buffers and its part of the flow table, in both directions.
 //!
 //! In one turn the worker receives at most a batch from every socket, reads at most a batch of super-packets, and flushes. It sleeps
-//! after the first turn that finds nothing, or after the first turn following a sleep if that left nothing to read; more empty
-//! turns gained nothing (docs/internals/performance.md).
+//! after the first turn that finds nothing, or after the first turn following a sleep if that left nothing to read. While packets
+//! follow each other closely, a sleep begins with `polling`.
 //!
 //! `outbound` and `inbound` turn bytes into packets, and `verdict` decides each packet and carries out the result. A packet may
 //! wait in one of three queues:
@@ -24,6 +24,7 @@ mod learning;
 mod outbound;
 mod packet;
 mod pending;
+mod polling;
 mod relay;
 mod succession;
 #[cfg(test)]
@@ -186,7 +187,7 @@ impl Worker {
         let now = Instant::now();
         let inbound = Inbound::new(shared.clone(), parts.receive, usize::from(parts.device.mtu.get()));
         Ok(Self {
-            transmitter: Transmitter::new(shared.clone(), &parts.send),
+            transmitter: Transmitter::new(shared.clone(), parts.queue.index(), &parts.send),
             watch: Watch::new(parts.wake.as_raw_fd(), inbound.descriptors())?,
             inbound,
             index: parts.queue.index(),
@@ -257,6 +258,7 @@ impl Worker {
     /// the thread that replaces it and not by the worker just before its next packet.
     fn turn(&mut self, now: Instant) -> usize {
         let snapshot = self.shared.snapshot.load();
+        self.watch.polling.limit = snapshot.poll;
         self.refresh_services(now);
         self.choose_joining(now);
         // Deferred packets go before those that arrive now.

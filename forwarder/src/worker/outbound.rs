@@ -68,7 +68,9 @@ impl Worker {
 
     /// Handles a packet that the daemon made as if it had been read from the device.
     pub(super) fn inject(&mut self, snapshot: &Snapshot, packet: &mut [u8], now: Instant) {
-        self.outbound(&mut Turn::new(snapshot, now), packet, VnetHeader::default());
+        let mut turn = Turn::new(snapshot, now);
+        turn.may_use_aes = false;
+        self.outbound(&mut turn, packet, VnetHeader::default());
     }
 
     /// Takes one packet or super-packet from the device through all stages.
@@ -109,7 +111,7 @@ impl Worker {
         vnet: &VnetHeader,
     ) -> Option<Segmentation> {
         if vnet.gso != GsoKind::None {
-            let Ok(segments) = Segments::new(packet, headers, vnet) else {
+            let Ok(segments) = Segments::new(&*packet, headers, vnet) else {
                 self.shared.counters.add(PathDrop::Offload, 1);
                 return None;
             };

@@ -8,13 +8,13 @@ use super::transmit::Transmitter;
 use super::turn::Turn;
 use crate::counters::PathDrop;
 use crate::shared::Shared;
-use crate::underlay::{Destination, Received};
+use crate::underlay::{Destination, UdpMessage};
 
 pub(super) fn send_on(
     shared: &Shared,
     turn: &mut Turn<'_>,
     (header, inner): (&RelayHeader, &[u8]),
-    message: &Received<'_>,
+    message: &UdpMessage,
     out: &mut Transmitter,
 ) {
     let (relaying, bytes) = (&turn.snapshot.relaying, inner.len() as u64);

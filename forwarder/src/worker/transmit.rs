@@ -1,115 +1,43 @@
 //! Encapsulating packets to peers and handing them to the underlay in batches.
 
+mod lane;
+mod outgoing;
+mod outlet;
+
+use std::ops::ControlFlow;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_wire::gre::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, GreHeader};
 use overlay_wire::ipip::{OUTER_TTL, Outer};
-use overlay_wire::offload::{GsoKind, Segments, VnetHeader};
+use overlay_wire::offload::{GsoKind, VnetHeader};
 use overlay_wire::packet::Headers;
-use overlay_wire::{Encapsulation, Mtu, PeerIndex, ecn};
+use overlay_wire::{Encapsulation, PeerIndex, ecn};
 use parking_lot::MutexGuard;
 
 use super::turn::{LockedPeer, Turn};
 use crate::counters::PathDrop;
-use crate::shared::{HandshakeMessage, SharedRef, WorkerEvent};
-use crate::sizes::PADDING;
+use crate::device::QueueIndex;
+use crate::shared::{HandshakeMessage, SharedRef};
 use crate::snapshot::{Sending, Snapshot};
-use crate::underlay::{Destination, Encapsulator, EncapsulatorBatch, Flushed, OuterFragments, RawProtocol, SendBatch};
+use crate::underlay::{Destination, Encapsulator, EncapsulatorBatch, OuterFragments, RawProtocol};
 use crate::wireguard::order::{FlushFirst, Sender};
 use crate::wireguard::{DATA_OVERHEAD, HANDSHAKE_MAX};
+use lane::Lane;
+pub use outgoing::Outgoing;
+pub(crate) use outgoing::needs_fragments;
+use outgoing::padded;
+use outlet::{Outlet, UDP_BATCH_BYTES};
 
-/// Bytes of datagrams gathered before a flush: sixteen super-packets with their overhead.
-const UDP_BATCH_BYTES: usize = 16 * (65_535 + 64 * 64);
-/// The same for raw sockets, which take packets one by one.
+/// Bytes gathered before a flush for raw sockets, which take packets one by one.
 const RAW_BATCH_BYTES: usize = 1 << 20;
 /// Largest inner packet and its padding.
 const SCRATCH: usize = 65_535 + 16;
+/// Room for the headers of a super-packet: IPv6 with 256 bytes of extensions, and TCP with options.
+const HEADERS: usize = 512;
 /// Most bytes of headers in front of a plain packet: IPv6, and GRE with a key.
 const MAX_IN_FRONT: usize = 40 + 8;
-
-/// One packet to send, or the segments of a super-packet.
-#[derive(Clone, Copy, Debug)]
-pub enum Outgoing<'a> {
-    /// One inner packet.
-    Packet(&'a [u8]),
-    /// A super-packet.
-    Segments(Segments<'a>),
-}
-
-impl Outgoing<'_> {
-    fn count(&self) -> usize {
-        match self {
-            Self::Packet(_) => 1,
-            Self::Segments(segments) => segments.count(),
-        }
-    }
-
-    fn longest(&self) -> usize {
-        match self {
-            Self::Packet(packet) => packet.len(),
-            Self::Segments(segments) => segments.segment_len(),
-        }
-    }
-
-    fn first_byte(&self) -> Option<u8> {
-        match self {
-            Self::Packet(packet) => packet.first().copied(),
-            Self::Segments(segments) => Some(segments.first_byte()),
-        }
-    }
-
-    /// Whether the outer packet may be fragmented. Beyond the peer's inner MTU, the engine passes only IPv6 up to its
-    /// minimum MTU.
-    #[inline]
-    fn fragments(&self, inner_mtu: usize) -> OuterFragments {
-        if self.longest() <= inner_mtu {
-            OuterFragments::Never
-        } else {
-            needs_fragments(self.first_byte(), self.longest())
-        }
-    }
-
-    #[inline]
-    fn emit(&self, index: usize, out: &mut [u8]) -> usize {
-        match self {
-            Self::Packet(packet) => {
-                out[..packet.len()].copy_from_slice(packet);
-                packet.len()
-            }
-            Self::Segments(segments) => segments.emit(index, out),
-        }
-    }
-}
-
-/// Whether a packet larger than its peer's inner MTU may be fragmented outside: IPv6 up to 1,280 bytes, which every
-/// link must carry (RFC 8200, section 5). Everything else can be answered with "too big".
-#[cold]
-pub(crate) fn needs_fragments(first: Option<u8>, len: usize) -> OuterFragments {
-    let ipv6 = first.is_some_and(|byte| byte >> 4 == 6);
-    if ipv6 && len <= usize::from(Mtu::IPV6_MIN.get()) { OuterFragments::Allowed } else { OuterFragments::Never }
-}
-
-/// A socket and its send batch.
-struct Outlet {
-    fd: Arc<OwnedFd>,
-    batch: SendBatch,
-}
-
-impl Outlet {
-    fn new(fd: Arc<OwnedFd>, bytes: usize, segmentation: bool) -> Self {
-        Self { fd, batch: SendBatch::new(bytes, segmentation) }
-    }
-
-    #[inline]
-    fn commit(&mut self, len: usize, destination: &Destination, fragments: OuterFragments, sending: Sending) {
-        match (fragments, sending) {
-            (OuterFragments::Never, Sending::InRuns) => self.batch.commit(len, destination),
-            _ => self.batch.commit_alone(len, destination, fragments),
-        }
-    }
-}
 
 /// The sockets a worker sends with.
 #[derive(Clone, Debug, Default)]
@@ -130,12 +58,14 @@ pub(super) struct Transmitter {
     udp: [Option<Outlet>; 2],
     raw: [[Option<Outlet>; 3]; 2],
     encapsulator: Option<EncapsulatorBatch>,
+    lane: Lane,
     scratch: Box<[u8]>,
+    headers: [u8; HEADERS],
     sender: Sender,
 }
 
 impl Transmitter {
-    pub(super) fn new(shared: SharedRef, sockets: &SendSockets) -> Self {
+    pub(super) fn new(shared: SharedRef, worker: QueueIndex, sockets: &SendSockets) -> Self {
         let udp = |fd: &Option<Arc<OwnedFd>>| fd.clone().map(|fd| Outlet::new(fd, UDP_BATCH_BYTES, true));
         let raw = |fd: &Option<Arc<OwnedFd>>| fd.clone().map(|fd| Outlet::new(fd, RAW_BATCH_BYTES, false));
         Self {
@@ -150,7 +80,9 @@ impl Transmitter {
                     })
                     .ok()
             }),
+            lane: Lane::new(worker),
             scratch: vec![0; SCRATCH].into_boxed_slice(),
+            headers: [0; HEADERS],
             sender: Sender::default(),
         }
     }
@@ -159,18 +91,25 @@ impl Transmitter {
     /// IPv6 may be fragmented outside.
     pub(super) fn send_to(
         &mut self,
-        locked: &mut LockedPeer<'_>,
-        outgoing: &Outgoing<'_>,
+        turn: &mut Turn<'_>,
+        peer: PeerIndex,
+        outgoing: Outgoing<'_>,
         tos: u8,
         inner_mtu: usize,
-        now: Instant,
     ) {
-        let (packets, bytes) = match locked.path.encapsulation {
-            Encapsulation::Wireguard => self.wireguard(locked, outgoing, tos, inner_mtu, now),
-            Encapsulation::Ipip | Encapsulation::Gre => self.plain(locked, outgoing, tos, inner_mtu),
+        let (now, may_use_aes) = (turn.now, turn.may_use_aes);
+        let Some(locked) = turn.lock_peer(peer, &self.shared.lock_waits) else { return };
+        let path = locked.path;
+        let (packets, bytes) = if path.encapsulation != Encapsulation::Wireguard {
+            self.plain(locked, &outgoing, tos, inner_mtu)
+        } else if may_use_aes && let Some(grant) = self.lane.reserve(locked, &outgoing, tos, now) {
+            turn.unlock_peer();
+            self.lane.send(&self.shared, &mut self.udp, grant, &outgoing, inner_mtu)
+        } else {
+            self.wireguard(locked, outgoing, tos, inner_mtu, now)
         };
         if packets > 0 {
-            locked.path.peer.counters.sent(packets, bytes);
+            path.peer.counters.sent(packets, bytes);
         }
     }
 
@@ -188,7 +127,7 @@ impl Transmitter {
                 let (outgoing, size) = (Outgoing::Packet(packet), packet.len());
                 let (sent, _) = match locked.path.encapsulation {
                     Encapsulation::Wireguard if !locked.usable => break,
-                    Encapsulation::Wireguard => self.wireguard(locked, &outgoing, 0, size, Instant::now()),
+                    Encapsulation::Wireguard => self.wireguard(locked, outgoing, 0, size, Instant::now()),
                     Encapsulation::Ipip | Encapsulation::Gre => self.plain(locked, &outgoing, 0, size),
                 };
                 // Padding is not counted, here as elsewhere.
@@ -202,7 +141,7 @@ impl Transmitter {
     fn wireguard(
         &mut self,
         locked: &mut LockedPeer<'_>,
-        outgoing: &Outgoing<'_>,
+        outgoing: Outgoing<'_>,
         tos: u8,
         inner_mtu: usize,
         now: Instant,
@@ -211,7 +150,7 @@ impl Transmitter {
             self.wait_for_older(locked, &flush_first);
         }
         let Some(way) = locked.state.way().filter(|_| locked.usable) else {
-            self.wait_for_session(locked, outgoing, now);
+            self.wait_for_session(locked, &outgoing, now);
             return (0, 0);
         };
         let (destination, in_front) =
@@ -221,37 +160,33 @@ impl Transmitter {
             return (0, 0);
         };
         let Some(tunnel) = locked.state.tunnel.as_mut() else { return (0, 0) };
-        let fragments = outgoing.fragments(inner_mtu);
+        let (fragments, count) = (outgoing.fragments(inner_mtu), outgoing.count() as u64);
         let (mut packets, mut bytes) = (0, 0);
-        for i in 0..outgoing.count() {
-            let len = outgoing.emit(i, &mut self.scratch);
-            let padded = len.next_multiple_of(PADDING).min(inner_mtu.max(len));
-            self.scratch[len..padded].fill(0);
-            let room = in_front + (padded + DATA_OVERHEAD).max(HANDSHAKE_MAX);
-            if outlet.batch.reserve(room).is_none() {
-                let flushed = outlet.batch.flush(outlet.fd.as_raw_fd());
-                report(&self.shared, flushed);
-            }
-            let Some(out) = outlet.batch.reserve(room) else {
-                self.shared.counters.add(PathDrop::UnderlayFull, (outgoing.count() - i) as u64);
-                break;
+        outgoing.for_each(&mut self.headers, |packet| {
+            let (len, padded) = (packet.len(), padded(packet.len(), inner_mtu));
+            let packet = if padded == len {
+                packet
+            } else {
+                self.scratch[..len].copy_from_slice(packet);
+                self.scratch[len..padded].fill(0);
+                &self.scratch[..padded]
+            };
+            let Some(out) = outlet.room(in_front + (padded + DATA_OVERHEAD).max(HANDSHAKE_MAX), &self.shared) else {
+                self.shared.counters.add(PathDrop::UnderlayFull, count - packets);
+                return ControlFlow::Break(());
             };
             if let Some(header) = &way.header {
                 out[..in_front].copy_from_slice(header);
             }
-            match tunnel.seal(&self.scratch[..padded], &mut out[in_front..]) {
-                Ok(sealed) => {
-                    outlet.commit(in_front + sealed, &destination, fragments, locked.sending);
-                    packets += 1;
-                    bytes += len as u64;
-                }
-                Err(_) => {
-                    locked.usable = false;
-                    self.shared.counters.add(PathDrop::NoSession, (outgoing.count() - i) as u64);
-                    break;
-                }
-            }
-        }
+            let Ok(sealed) = tunnel.seal(packet, &mut out[in_front..]) else {
+                locked.usable = false;
+                self.shared.counters.add(PathDrop::NoSession, count - packets);
+                return ControlFlow::Break(());
+            };
+            outlet.commit(in_front + sealed, &destination, fragments, locked.sending);
+            (packets, bytes) = (packets + 1, bytes + len as u64);
+            ControlFlow::Continue(())
+        });
         (packets, bytes)
     }
 
@@ -264,10 +199,7 @@ impl Transmitter {
     ) -> bool {
         let Some(outlet) = &mut self.udp[usize::from(destination.to.is_ipv6())] else { return false };
         let len = header.len() + inner.len();
-        if outlet.batch.reserve(len).is_none() {
-            report(&self.shared, outlet.batch.flush(outlet.fd.as_raw_fd()));
-        }
-        let Some(out) = outlet.batch.reserve(len) else { return false };
+        let Some(out) = outlet.room(len, &self.shared) else { return false };
         out[..header.len()].copy_from_slice(header);
         out[header.len()..].copy_from_slice(inner);
         outlet.commit(len, destination, OuterFragments::Never, sending);
@@ -345,12 +277,7 @@ impl Transmitter {
                 checksum: options.checksum,
             });
             let header_len = header.map_or(0, |header| header.buffer_len());
-            let room = header_len + outgoing.longest();
-            if outlet.batch.reserve(room).is_none() {
-                let flushed = outlet.batch.flush(outlet.fd.as_raw_fd());
-                report(&self.shared, flushed);
-            }
-            let Some(out) = outlet.batch.reserve(room) else {
+            let Some(out) = outlet.room(header_len + outgoing.longest(), &self.shared) else {
                 self.shared.counters.add(PathDrop::UnderlayFull, (count - i) as u64);
                 break;
             };
@@ -365,8 +292,7 @@ impl Transmitter {
         }
         if gre.is_some_and(|options| options.sequence) {
             // Flush while the peer is locked. Otherwise another worker could send later numbers first, and the peer would drop these.
-            let flushed = outlet.batch.flush(outlet.fd.as_raw_fd());
-            report(&self.shared, flushed);
+            outlet.flush(&self.shared);
         }
         (packets, bytes)
     }
@@ -425,12 +351,8 @@ impl Transmitter {
     pub(super) fn flush(&mut self) -> bool {
         let mut blocked = false;
         let raw = self.raw.iter_mut().flatten();
-        for outlet in self.udp.iter_mut().chain(raw).flatten() {
-            if !outlet.batch.is_empty() {
-                let flushed = outlet.batch.flush(outlet.fd.as_raw_fd());
-                report(&self.shared, flushed);
-                blocked |= flushed.blocked;
-            }
+        for outlet in self.udp.iter_mut().chain(&mut self.lane.ports).chain(raw).flatten() {
+            blocked |= !outlet.batch.is_empty() && outlet.flush(&self.shared);
         }
         self.sender.handle_flush();
         if let Some(batch) = self.encapsulator.as_mut().filter(|batch| !batch.is_empty()) {
@@ -452,33 +374,11 @@ impl Transmitter {
         let raw = self.raw.iter().flatten();
         self.udp
             .iter()
+            .chain(&self.lane.ports)
             .chain(raw)
             .flatten()
             .filter(|outlet| !outlet.batch.is_empty())
             .map(|outlet| outlet.fd.as_raw_fd())
             .chain(self.encapsulator.iter().filter(|batch| !batch.is_empty()).map(EncapsulatorBatch::raw_fd))
-    }
-}
-
-fn report(shared: &SharedRef, flushed: Flushed) {
-    if flushed == Flushed::default() {
-        return;
-    }
-    shared.counters.add(PathDrop::UnderlayRefused, flushed.refused);
-    shared.counters.add(PathDrop::UnderlayTooBig, flushed.too_big);
-    if let Some(source) = flushed.source_lost {
-        let snapshot = shared.snapshot.load();
-        for path in &snapshot.peers {
-            // A peer that this worker has locked has its source cleared at its next packet.
-            if let Some(mut state) = path.peer.state.try_lock()
-                && let Some(destination) = &mut state.path
-                && destination.source == Some(source)
-            {
-                destination.source = None;
-            }
-        }
-    }
-    if flushed.segmentation_lost {
-        let _ = shared.events.try_send(WorkerEvent::SegmentationLost);
     }
 }

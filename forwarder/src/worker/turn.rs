@@ -5,8 +5,7 @@ use std::time::Instant;
 use overlay_wire::PeerIndex;
 use parking_lot::MutexGuard;
 
-use crate::peers::PeerState;
-use crate::shared::LockWaits;
+use crate::peers::{LockWaits, PeerState};
 use crate::snapshot::{PathPeer, Sending, Snapshot};
 
 /// The context in which a batch of packets is handled.
@@ -16,6 +15,8 @@ use crate::snapshot::{PathPeer, Sending, Snapshot};
 pub(super) struct Turn<'s> {
     pub snapshot: &'s Snapshot,
     pub now: Instant,
+    /// Whether packets may be sealed with AES. The daemon's own may not: WireGuard renews only sessions that carry data.
+    pub may_use_aes: bool,
     locked: Option<LockedPeer<'s>>,
 }
 
@@ -33,7 +34,7 @@ pub(super) struct LockedPeer<'s> {
 impl<'s> Turn<'s> {
     #[inline]
     pub(super) fn new(snapshot: &'s Snapshot, now: Instant) -> Self {
-        Self { snapshot, now, locked: None }
+        Self { snapshot, now, may_use_aes: true, locked: None }
     }
 
     /// Locks a peer unless it is locked already, and unlocks any other. Time spent waiting for another thread is added to `waits`.
@@ -43,7 +44,7 @@ impl<'s> Turn<'s> {
         if self.locked.as_ref().is_none_or(|locked| locked.index != index) {
             self.unlock_peer();
             let path = self.snapshot.peer(index)?;
-            let state = path.peer.state.try_lock().unwrap_or_else(|| waits.count(|| path.peer.state.lock()));
+            let state = path.peer.lock(waits);
             let usable = state.tunnel.as_ref().is_some_and(|tunnel| tunnel.has_session());
             self.locked = Some(LockedPeer { index, path, state, usable, sending: path.sending });
         }

@@ -49,6 +49,7 @@ impl Worker {
     #[inline]
     pub(super) fn carry_out(&mut self, turn: &mut Turn<'_>, packet: &mut SuperPacket<'_>, verdict: Verdict) {
         packet.trim_padding();
+        self.watch.polling.handle_packet(packet.segmentation.segments);
         if let Some(hop) = self.resolve(turn, packet, verdict) {
             if self.must_defer(packet.head(), turn.now) {
                 self.defer(turn, packet, hop);
@@ -100,7 +101,7 @@ impl Worker {
     }
 
     #[inline]
-    fn send(&mut self, turn: &mut Turn<'_>, packet: &SuperPacket<'_>, hop: NextHop) {
+    fn send(&mut self, turn: &mut Turn<'_>, packet: &mut SuperPacket<'_>, hop: NextHop) {
         match hop {
             NextHop::Device => self.deliver(packet),
             NextHop::Peer(peer, mtu) => self.forward(turn, packet, peer, mtu),
@@ -118,7 +119,7 @@ impl Worker {
             let single = Segmentation::single(&headers);
             let mut packet = SuperPacket::contiguous(fragment.origin, &mut fragment.packet, &headers, single);
             if let Some(hop) = self.resolve(turn, &mut packet, fragment.verdict) {
-                self.send(turn, &packet, hop);
+                self.send(turn, &mut packet, hop);
             }
         }
         turn.unlock_peer();
@@ -132,10 +133,8 @@ impl Worker {
                 self.write_reply();
             }
             Origin::Peer(peer) => {
-                let (mtu, now) = (inner_mtu(turn.snapshot, peer), turn.now);
-                if let Some(locked) = turn.lock_peer(peer, &self.shared.lock_waits) {
-                    self.transmitter.send_to(locked, &Outgoing::Packet(self.reply.packet()), 0, mtu, now);
-                }
+                let mtu = inner_mtu(turn.snapshot, peer);
+                self.transmitter.send_to(turn, peer, Outgoing::Packet(self.reply.packet()), 0, mtu);
                 // The rest of an inbound batch goes to the device and does not need the lock.
                 turn.unlock_peer();
             }
@@ -149,35 +148,34 @@ impl Worker {
         self.reply = reply;
     }
 
-    /// Encapsulates a contiguous packet to a peer, in fragments if `fragment_to` is given.
+    /// Encapsulates a contiguous packet to a peer, in fragments if `fragment_to` is given. A super-packet's bytes are overwritten.
     #[inline]
     pub(super) fn forward(
         &mut self,
         turn: &mut Turn<'_>,
-        packet: &SuperPacket<'_>,
+        packet: &mut SuperPacket<'_>,
         peer: PeerIndex,
         fragment_to: Option<Mtu>,
     ) {
         if let Some(mtu) = fragment_to {
             return self.forward_fragmented(turn, packet, peer, mtu);
         }
-        let (bytes, vnet) = (packet.head(), &packet.segmentation.vnet);
-        let (mtu, now) = (inner_mtu(turn.snapshot, peer), turn.now);
-        let Some(locked) = turn.lock_peer(peer, &self.shared.lock_waits) else { return };
-        let outgoing = match (vnet.gso, Segments::new(bytes, packet.headers, vnet)) {
-            (GsoKind::None, _) | (_, Err(_)) => Outgoing::Packet(bytes),
-            (_, Ok(segments)) => Outgoing::Segments(segments),
+        let (headers, vnet, mtu) = (packet.headers, packet.segmentation.vnet, inner_mtu(turn.snapshot, peer));
+        let outgoing = match vnet.gso {
+            GsoKind::None => Outgoing::Packet(packet.head()),
+            _ => match Segments::new(packet.head_mut(), headers, &vnet) {
+                Ok(segments) => Outgoing::Segments(segments),
+                Err(_) => return self.shared.counters.add(PathDrop::Offload, 1),
+            },
         };
-        self.transmitter.send_to(locked, &outgoing, packet.headers.tos, mtu, now);
+        self.transmitter.send_to(turn, peer, outgoing, headers.tos, mtu);
     }
 
     /// Fragments a packet for a peer. A super-packet is first cut into its segments.
     fn forward_fragmented(&mut self, turn: &mut Turn<'_>, packet: &SuperPacket<'_>, peer: PeerIndex, mtu: Mtu) {
-        let now = turn.now;
-        let Some(locked) = turn.lock_peer(peer, &self.shared.lock_waits) else { return };
         let mut send_fragments = |bytes: &[u8], headers: &Headers| {
             let split = fragment::split(bytes, headers, mtu, &mut self.fragment_buffer, |piece| {
-                self.transmitter.send_to(locked, &Outgoing::Packet(piece), headers.tos, usize::from(mtu.get()), now);
+                self.transmitter.send_to(turn, peer, Outgoing::Packet(piece), headers.tos, usize::from(mtu.get()));
             });
             if split.is_err() {
                 self.shared.counters.add(PathDrop::Offload, 1);

@@ -3,12 +3,13 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::inbound::Ready;
+use super::polling::Polling;
 
-/// Descriptors that may wait for room at once: the UDP and raw sockets of both families, and the packet socket.
-const MAX_OUTPUTS: usize = 9;
+/// Descriptors that may wait for room at once: the UDP and raw sockets of both families, the lane's own, and the packet socket.
+const MAX_OUTPUTS: usize = 11;
 /// Descriptors watched at most: the wake-up, the device, UDP and raw sockets.
 const MAX_EVENTS: usize = 10;
 /// The tokens of epoll events.
@@ -33,6 +34,7 @@ pub(super) struct Watch {
     epoll: OwnedFd,
     /// The device's queue, while it wakes.
     device: Option<RawFd>,
+    pub(super) polling: Polling,
 }
 
 impl Watch {
@@ -49,7 +51,7 @@ impl Watch {
             }
             OwnedFd::from_raw_fd(fd)
         };
-        let watch = Self { epoll, device: None };
+        let watch = Self { epoll, device: None, polling: Polling::default() };
         watch.control(libc::EPOLL_CTL_ADD, wake, WAKE, libc::EPOLLIN)?;
         for (fd, name) in sockets.zip(FIRST_SOCKET..) {
             watch.control(libc::EPOLL_CTL_ADD, fd, name, libc::EPOLLIN)?;
@@ -108,12 +110,21 @@ impl Watch {
             milliseconds = 0;
         }
         let mut events = [libc::epoll_event { events: 0, u64: 0 }; MAX_EVENTS];
-        // SAFETY: the events live through the call, and their number is given.
-        let count = unsafe {
-            libc::epoll_wait(self.epoll.as_raw_fd(), events.as_mut_ptr(), MAX_EVENTS as libc::c_int, milliseconds)
-        };
+        let (began, mut count) = (Instant::now(), 0);
+        if milliseconds > 0 && self.polling.is_worthwhile(began) {
+            count = self.wait(&mut events, 0);
+            while count == 0 && began.elapsed() < self.polling.limit {
+                std::thread::yield_now();
+                count = self.wait(&mut events, 0);
+            }
+            self.polling.handle_poll(began.elapsed(), began);
+        }
+        if count == 0 {
+            count = self.wait(&mut events, milliseconds);
+        }
+        self.polling.handle_wait(began.elapsed());
         let mut woken = Woken { by_command: false, by_device: false, sockets: Ready::NONE };
-        for event in &events[..usize::try_from(count).unwrap_or(0)] {
+        for event in &events[..count] {
             match event.u64 {
                 WAKE => woken.by_command = true,
                 DEVICE => woken.by_device = true,
@@ -121,5 +132,14 @@ impl Watch {
             }
         }
         woken
+    }
+
+    /// Waits for events, and returns their number.
+    fn wait(&self, events: &mut [libc::epoll_event; MAX_EVENTS], milliseconds: libc::c_int) -> usize {
+        // SAFETY: the events live through the call, and their number is given.
+        let count = unsafe {
+            libc::epoll_wait(self.epoll.as_raw_fd(), events.as_mut_ptr(), MAX_EVENTS as libc::c_int, milliseconds)
+        };
+        usize::try_from(count).unwrap_or(0)
     }
 }

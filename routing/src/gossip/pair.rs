@@ -9,10 +9,8 @@ use x25519_dalek::{PublicKey, SharedSecret, StaticSecret};
 
 use crate::crypto::{Direction, Key, Sealed, diffie_hellman, seal};
 
-/// Words of the replay window's bitmap.
-const WINDOW_WORDS: usize = 16;
-/// Sequence numbers the window remembers.
-const WINDOW: u64 = WINDOW_WORDS as u64 * 64;
+/// It remembers 1,024 sequence numbers.
+type ReplayWindow = overlay_wire::replay::ReplayWindow<16>;
 
 /// The channel to one member for as long as both box keys last.
 pub(super) struct Pair {
@@ -105,7 +103,7 @@ impl Pair {
 
     /// The state to keep when the member is removed.
     pub(super) fn end(&self, newest_seen: Option<(u64, u64)>) -> Ended {
-        Ended { their_box: self.their_box, their_epoch: self.their_epoch, highest: self.window.highest, newest_seen }
+        Ended { their_box: self.their_box, their_epoch: self.their_epoch, highest: self.window.highest(), newest_seen }
     }
 
     /// Resumes from an ended channel with the same keys, so that nothing it could have accepted is accepted again.
@@ -118,12 +116,12 @@ impl Pair {
 
     /// The member's boot epoch, and the highest sequence number accepted from it.
     pub(super) fn accepted(&self) -> (u64, u64) {
-        (self.their_epoch, self.window.highest)
+        (self.their_epoch, self.window.highest())
     }
 
     /// Refuses whatever a predecessor has [accepted](Self::accepted) on this channel.
     pub(super) fn refuse_up_to(&mut self, (epoch, highest): (u64, u64)) {
-        if epoch == self.their_epoch && highest > self.window.highest {
+        if epoch == self.their_epoch && highest > self.window.highest() {
             self.window = ReplayWindow::above(highest);
         }
     }
@@ -166,88 +164,10 @@ impl Pair {
         if content.boot_epoch != self.their_epoch {
             return Err(OpenError::Unauthenticated);
         }
-        let is_newest = content.sequence > self.window.highest;
+        let is_newest = content.sequence > self.window.highest();
         if !self.window.accept(content.sequence) {
             return Err(OpenError::Replayed);
         }
         Ok(Opened { message: content.message.to_vec(), is_newest })
-    }
-}
-
-/// Which sequence numbers were seen: the highest, and a bitmap of those just below it (RFC 6479).
-#[derive(Debug, Clone, Default)]
-pub(super) struct ReplayWindow {
-    highest: u64,
-    seen: [u64; WINDOW_WORDS],
-}
-
-impl ReplayWindow {
-    /// A window that accepts only numbers above `highest`.
-    fn above(highest: u64) -> Self {
-        Self { highest, seen: [u64::MAX; WINDOW_WORDS] }
-    }
-
-    /// Marks a sequence number; false when it was seen before, is older than the window, or 0.
-    pub(super) fn accept(&mut self, sequence: u64) -> bool {
-        if sequence == 0 || self.highest.saturating_sub(sequence) >= WINDOW {
-            return false;
-        }
-        if sequence > self.highest {
-            let forget = (sequence - self.highest).min(WINDOW);
-            for step in 1..=forget {
-                self.clear(sequence - forget + step);
-            }
-            self.highest = sequence;
-        }
-        let (word, bit) = Self::word_and_bit(sequence);
-        let fresh = self.seen[word] & bit == 0;
-        self.seen[word] |= bit;
-        fresh
-    }
-
-    fn clear(&mut self, sequence: u64) {
-        let (word, bit) = Self::word_and_bit(sequence);
-        self.seen[word] &= !bit;
-    }
-
-    fn word_and_bit(sequence: u64) -> (usize, u64) {
-        let slot = sequence % WINDOW;
-        ((slot / 64) as usize, 1 << (slot % 64))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use proptest::prelude::*;
-    use std::collections::BTreeSet;
-
-    #[test]
-    fn window_takes_each_number_once_up_to_the_top() {
-        let mut window = ReplayWindow::default();
-        assert!(!window.accept(0));
-        assert!(window.accept(1));
-        assert!(!window.accept(1));
-        assert!(window.accept(u64::MAX));
-        assert!(!window.accept(u64::MAX));
-        assert!(!window.accept(2));
-        assert!(window.accept(u64::MAX - WINDOW + 1));
-        assert!(!window.accept(u64::MAX - WINDOW));
-        let mut resumed = ReplayWindow::above(5000);
-        assert!(!resumed.accept(5000) && !resumed.accept(4990) && !resumed.accept(1));
-        assert!(resumed.accept(5002) && resumed.accept(5001) && !resumed.accept(5002));
-    }
-
-    proptest! {
-        #[test]
-        fn window_equals_a_set(steps in proptest::collection::vec(1u64..3000, 1..300)) {
-            let mut window = ReplayWindow::default();
-            let mut seen = BTreeSet::new();
-            for sequence in steps {
-                let highest = seen.last().copied().unwrap_or(0);
-                let expected = sequence + WINDOW > highest && seen.insert(sequence);
-                prop_assert_eq!(window.accept(sequence), expected);
-            }
-        }
     }
 }

@@ -316,6 +316,10 @@ impl Host for Answers<'_> {
         Tunnel::new(&Keys::from_secret([7; 32]), public_key, None, None, peer.receiver)
     }
 
+    fn aes(&self) -> Option<overlay_forwarder::aes::Own> {
+        None
+    }
+
     fn random(&self) -> u32 {
         self.1.rng.lock().next_u32()
     }

@@ -56,6 +56,8 @@ pub const FEATURE_USES_RELAYS: u64 = 16_384;
 pub const FEATURE_RELAYS: u64 = 32_768;
 /// Feature bit: the host routes requests between services, and enforces rules about requests.
 pub const FEATURE_MESH: u64 = 65_536;
+/// Feature bit: the host asks for AES-256-GCM, and its processor has the instructions.
+pub const FEATURE_AES: u64 = 131_072;
 
 /// The body of a HOST record, in which a host describes itself.
 #[derive(Clone, PartialEq, Eq, Debug)]

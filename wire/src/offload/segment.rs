@@ -1,5 +1,7 @@
 //! Cutting a TCP or UDP super-packet into packets of one segment each, checksums filled in.
 
+use std::ops::{ControlFlow, Range};
+
 use super::{GsoKind, OffloadError, VnetHeader};
 use crate::checksum;
 use crate::packet::{Headers, TcpFlags, Transport};
@@ -17,8 +19,13 @@ const TCP_CWR: u8 = 0x80;
 /// Sequence numbers, IPv4 identification, lengths, flags and checksums depend on the segment's position. FIN and PSH
 /// are set only on the last segment, and CWR only on the first (RFC 3168, section 6.1.2).
 #[derive(Debug, Clone, Copy)]
-pub struct Segments<'a> {
-    packet: &'a [u8],
+pub struct Segments<Bytes> {
+    packet: Bytes,
+    layout: Layout,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Layout {
     headers: Headers,
     header_len: usize,
     gso_size: usize,
@@ -27,13 +34,14 @@ pub struct Segments<'a> {
     transport_sum: u16,
 }
 
-impl<'a> Segments<'a> {
-    /// Prepares to cut `packet`, whose headers were parsed from it.
+impl<Bytes: AsRef<[u8]>> Segments<Bytes> {
+    /// Prepares to cut a super-packet, whose headers were parsed from it.
     ///
     /// # Errors
     /// When the segment size is zero, the kind does not fit the protocol, lengths contradict each other, or there are more than
     /// [`MAX_SUPER_PACKET_SEGMENTS`].
-    pub fn new(packet: &'a [u8], headers: &Headers, vnet: &VnetHeader) -> Result<Self, OffloadError> {
+    pub fn new(bytes: Bytes, headers: &Headers, vnet: &VnetHeader) -> Result<Self, OffloadError> {
+        let packet = bytes.as_ref();
         if vnet.gso_size == 0 {
             return Err(OffloadError::ZeroSegment);
         }
@@ -47,9 +55,9 @@ impl<'a> Segments<'a> {
             return Err(OffloadError::WrongProtocol { protocol: headers.protocol });
         }
         let total = usize::from(headers.total_len);
-        let Some(packet) = packet.get(..total) else {
+        if packet.len() < total {
             return Err(OffloadError::Length { stated: total, available: packet.len() });
-        };
+        }
         let header_len = headers.payload_offset();
         let gso_size = usize::from(vnet.gso_size);
         let count = headers.payload_len().div_ceil(gso_size).max(1);
@@ -76,19 +84,22 @@ impl<'a> Segments<'a> {
             // Ports only.
             _ => checksum::add(pseudo, checksum::sum(&transport[..4])),
         };
-        Ok(Self { packet, headers: *headers, header_len, gso_size, count, ip_sum, transport_sum })
+        Ok(Self {
+            packet: bytes,
+            layout: Layout { headers: *headers, header_len, gso_size, count, ip_sum, transport_sum },
+        })
     }
 
     /// How many segments there are, at least one.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.count
+        self.layout.count
     }
 
     /// The unsegmented super-packet, with the header that the kernel needs to segment it.
     #[must_use]
-    pub fn whole(&self) -> (&'a [u8], VnetHeader) {
-        let (gso, csum_offset) = match (self.headers.transport, self.headers.is_ipv4()) {
+    pub fn whole(&self) -> (&[u8], VnetHeader) {
+        let (gso, csum_offset) = match (self.layout.headers.transport, self.layout.headers.is_ipv4()) {
             (Transport::Tcp(_), true) => (GsoKind::TcpV4, 16),
             (Transport::Tcp(_), false) => (GsoKind::TcpV6, 16),
             _ => (GsoKind::Udp, 6),
@@ -96,24 +107,24 @@ impl<'a> Segments<'a> {
         let vnet = VnetHeader {
             needs_checksum: true,
             gso,
-            header_len: self.header_len as u16,
-            gso_size: self.gso_size as u16,
-            csum_start: self.headers.l4_offset,
+            header_len: self.layout.header_len as u16,
+            gso_size: self.layout.gso_size as u16,
+            csum_start: self.layout.headers.l4_offset,
             csum_offset,
         };
-        (self.packet, vnet)
+        (&self.packet.as_ref()[..usize::from(self.layout.headers.total_len)], vnet)
     }
 
     /// The first byte, whose upper half is the IP version.
     #[must_use]
     pub fn first_byte(&self) -> u8 {
-        if self.headers.is_ipv4() { 0x45 } else { 0x60 }
+        if self.layout.headers.is_ipv4() { 0x45 } else { 0x60 }
     }
 
     /// Bytes of the largest segment, headers included.
     #[must_use]
     pub fn segment_len(&self) -> usize {
-        self.header_len + self.gso_size.min(self.headers.payload_len())
+        self.layout.header_len + self.layout.gso_size.min(self.layout.headers.payload_len())
     }
 
     /// Writes segment `index` to the front of `out` and returns its length.
@@ -122,16 +133,51 @@ impl<'a> Segments<'a> {
     /// When `index` is not below [`Self::count`] or `out` is shorter than [`Self::segment_len`].
     #[inline]
     pub fn emit(&self, index: usize, out: &mut [u8]) -> usize {
-        assert!(index < self.count, "segment {index} of {}", self.count);
-        let start = self.header_len + index * self.gso_size;
-        let end = (start + self.gso_size).min(self.packet.len());
-        let payload = &self.packet[start..end];
-        let len = self.header_len + payload.len();
-        let l4 = usize::from(self.headers.l4_offset);
-        out[..self.header_len].copy_from_slice(&self.packet[..self.header_len]);
-        out[self.header_len..len].copy_from_slice(payload);
+        let Layout { header_len, count, .. } = self.layout;
+        assert!(index < count, "segment {index} of {count}");
+        let place = self.layout.place(index);
+        let (packet, out) = (self.packet.as_ref(), &mut out[..place.len()]);
+        out[..header_len].copy_from_slice(&packet[..header_len]);
+        out[header_len..].copy_from_slice(&packet[place.start + header_len..place.end]);
+        self.layout.finish(index, out);
+        out.len()
+    }
+}
+
+impl Segments<&mut [u8]> {
+    /// Shows `each` the segments in order, without copying their payloads: the headers of one overwrite the end of the one before.
+    ///
+    /// # Panics
+    /// When `room` is shorter than the headers.
+    #[inline]
+    pub fn cut_in_place(self, room: &mut [u8], mut each: impl FnMut(&[u8]) -> ControlFlow<()>) {
+        let headers = &mut room[..self.layout.header_len];
+        headers.copy_from_slice(&self.packet[..self.layout.header_len]);
+        for index in 0..self.layout.count {
+            let segment = &mut self.packet[self.layout.place(index)];
+            segment[..headers.len()].copy_from_slice(headers);
+            self.layout.finish(index, segment);
+            if each(segment).is_break() {
+                return;
+            }
+        }
+    }
+}
+
+impl Layout {
+    /// The place of a segment's payload in the super-packet, with room for the headers in front.
+    #[inline]
+    fn place(&self, index: usize) -> Range<usize> {
+        let start = index * self.gso_size;
+        start..(start + self.header_len + self.gso_size).min(usize::from(self.headers.total_len))
+    }
+
+    /// Completes a segment that consists of the super-packet's headers and its own payload.
+    #[inline]
+    fn finish(&self, index: usize, out: &mut [u8]) {
+        let (len, l4) = (out.len(), usize::from(self.headers.l4_offset));
         if self.headers.is_ipv4() {
-            let id = u16::from_be_bytes([self.packet[4], self.packet[5]]).wrapping_add(index as u16);
+            let id = u16::from_be_bytes([out[4], out[5]]).wrapping_add(index as u16);
             let sum = checksum::add(checksum::add(self.ip_sum, len as u16), id);
             out[2..4].copy_from_slice(&(len as u16).to_be_bytes());
             out[4..6].copy_from_slice(&id.to_be_bytes());
@@ -140,12 +186,13 @@ impl<'a> Segments<'a> {
             out[4..6].copy_from_slice(&((len - 40) as u16).to_be_bytes());
         }
         let transport_len = (len - l4) as u16;
-        let sum = checksum::add(checksum::add(self.transport_sum, transport_len), checksum::sum(payload));
+        let sum =
+            checksum::add(checksum::add(self.transport_sum, transport_len), checksum::sum(&out[self.header_len..]));
         match self.headers.transport {
             Transport::Tcp(tcp) => {
                 let sequence = tcp.seq.wrapping_add((index * self.gso_size) as u32);
                 let flags = self.flags(index, tcp.flags);
-                let word = u16::from_be_bytes([self.packet[l4 + 12], flags]);
+                let word = u16::from_be_bytes([out[l4 + 12], flags]);
                 let sum = [(sequence >> 16) as u16, sequence as u16, word].into_iter().fold(sum, checksum::add);
                 out[l4 + 4..l4 + 8].copy_from_slice(&sequence.to_be_bytes());
                 out[l4 + 13] = flags;
@@ -159,7 +206,6 @@ impl<'a> Segments<'a> {
                 out[l4 + 6..l4 + 8].copy_from_slice(&field.to_be_bytes());
             }
         }
-        len
     }
 
     fn flags(&self, index: usize, flags: TcpFlags) -> u8 {

@@ -41,14 +41,21 @@ fn cut(packet: &[u8], gso: GsoKind, size: u16) -> Vec<Vec<u8>> {
     let headers = Headers::parse(packet).expect("a valid packet");
     let vnet = VnetHeader { needs_checksum: true, gso, gso_size: size, ..VnetHeader::default() };
     let segments = Segments::new(packet, &headers, &vnet).expect("segments");
-    (0..segments.count())
+    let copied: Vec<Vec<u8>> = (0..segments.count())
         .map(|i| {
             let mut out = vec![0; segments.segment_len()];
             let len = segments.emit(i, &mut out);
             out.truncate(len);
             out
         })
-        .collect()
+        .collect();
+    let (mut bytes, mut in_place) = (packet.to_vec(), Vec::new());
+    Segments::new(&mut bytes[..], &headers, &vnet).expect("segments").cut_in_place(&mut [0; 400], |segment| {
+        in_place.push(segment.to_vec());
+        std::ops::ControlFlow::Continue(())
+    });
+    assert_eq!(in_place, copied);
+    copied
 }
 
 fn join(packets: &[Vec<u8>], joining: Joining, trust: Trust) -> (Vec<u8>, Coalescer) {

@@ -299,6 +299,7 @@ function drawChosen(peers) {
     facts([
       ['Prefixes', peer.subnets.join(', ')],
       ['Way', `${ENCAPSULATIONS[peer.encapsulation] ?? peer.encapsulation} ${way}${peer.over_tcp ? ', over TCP' : ''}`],
+      ['Cipher', peer.cipher ?? 'none'],
       ['No direct path', peer.no_direct_path?.why],
       ['To get one', peer.no_direct_path?.next],
       ['Other addresses', others.join(', ')],

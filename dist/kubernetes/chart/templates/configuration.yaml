@@ -24,6 +24,9 @@ data:
   defaults.toml: |
     {{- include "overlay.defaults" . | nindent 4 }}
   {{- $config := deepCopy (.Values.config | default dict) }}
+  {{- with .Values.cipher }}
+  {{- $config = merge $config (dict "overlay" (dict "cipher" .)) }}
+  {{- end }}
   {{- with .Values.metrics }}
   {{- if or .enabled .podMonitor.enabled }}
   {{- $listen := printf (ternary "[%s]:%d" "%s:%d" (contains ":" .address)) .address (int .port) }}

@@ -2,13 +2,15 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use etherparse::PacketBuilder;
 use overlay_dataplane::service::ServiceTable;
 use overlay_wire::HostId;
+use overlay_wire::lanes::DataHeader;
 
+use super::sealed::copy;
 use super::*;
+use crate::aes::{Load, Own, Parties, Party};
 use crate::snapshot::PathPeer;
 use crate::wireguard::{HANDSHAKE_MAX, Keys, Tunnel};
 use crate::worker::pending::tests::worker;
@@ -32,18 +34,26 @@ fn snapshot(kind: PeerKind, tunnel: Option<Tunnel>) -> Snapshot {
     Snapshot { peers: vec![PathPeer::of(peer)], by_receiver, ..Snapshot::default() }
 }
 
-fn message(bytes: &[u8]) -> Received<'_> {
+fn message<Bytes>(segment: usize, bytes: Bytes) -> Received<Bytes> {
     let from = ([192, 0, 2, 2], 51820).into();
-    Received {
-        bytes,
-        segment: bytes.len(),
-        from,
-        local: None,
-        tos: 0,
-        arrived: None,
-        waited: Duration::ZERO,
-        truncated: false,
+    Received { bytes, segment, from, local: None, tos: 0, arrived: None, waited: Duration::ZERO, truncated: false }
+}
+
+/// Has a worker take datagrams as one batch, without delivering their packets.
+fn take(worker: &mut Worker, snapshot: &Snapshot, datagrams: &[Vec<u8>]) {
+    let (mut unsealer, mut at) = (Unsealer::new(&worker.shared, Turn::new(snapshot, Instant::now())), 0);
+    for datagram in datagrams {
+        worker.inbound.arena[UDP_AT + at..][..datagram.len()].copy_from_slice(datagram);
+        let message = message(datagram.len(), at..at + datagram.len());
+        worker.inbound.take_udp(&mut unsealer, &message, Joining::Tcp, &mut worker.transmitter);
+        at += datagram.len();
     }
+}
+
+fn sealed(tunnel: &mut Tunnel, packet: &[u8]) -> Vec<u8> {
+    let mut sealed = [0; 300];
+    let len = tunnel.seal(packet, &mut sealed).expect("a session");
+    sealed[..len].to_vec()
 }
 
 /// Our tunnel and the peer's, with a session.
@@ -66,14 +76,9 @@ fn damaged_packet_of_a_foreign_peer_is_not_joined() {
     let joined = |kind, second: &[u8]| {
         let (ours, mut theirs) = tunnels(now);
         let snapshot = snapshot(kind, Some(ours));
-        let Worker { mut inbound, mut transmitter, .. } = worker(ServiceTable::default(), now);
-        let mut turn = Turn::new(&snapshot, now);
-        for packet in [&segment(1, 100)[..], second] {
-            let mut sealed = [0; 300];
-            let len = theirs.seal(packet, &mut sealed).expect("a session");
-            inbound.take_udp(&mut turn, &message(&sealed[..len]), Joining::Tcp, &mut transmitter);
-        }
-        inbound.coalescer.entries().iter().map(|entry| entry.segments).collect::<Vec<_>>()
+        let mut worker = worker(ServiceTable::default(), now);
+        take(&mut worker, &snapshot, &[sealed(&mut theirs, &segment(1, 100)), sealed(&mut theirs, second)]);
+        worker.inbound.coalescer.entries().iter().map(|entry| entry.segments).collect::<Vec<_>>()
     };
     let foreign = || PeerKind::ForeignWireguard([2; 32]);
     assert_eq!(joined(foreign(), &segment(101, 100)), [2]);
@@ -99,7 +104,13 @@ fn packets_that_the_kernel_joined_are_counted_each() {
     assert_eq!(outer.emit(&mut bytes), Some(20));
     let mut inbound = worker(ServiceTable::default(), now).inbound;
     let kind = RawKind { family: Family::V4, protocol: RawProtocol::Ipv4 };
-    inbound.take_raw(&mut Turn::new(&snapshot, now), &message(&bytes), Joined::NoNote, kind, Joining::Tcp);
+    inbound.take_raw(
+        &mut Turn::new(&snapshot, now),
+        &message(bytes.len(), &bytes[..]),
+        Joined::NoNote,
+        kind,
+        Joining::Tcp,
+    );
     let counters = &snapshot.peers[0].peer.counters;
     assert_eq!(counters.rx_packets.load(Ordering::Relaxed), 3);
     assert_eq!(counters.rx_bytes.load(Ordering::Relaxed), inner.len() as u64);
@@ -107,19 +118,45 @@ fn packets_that_the_kernel_joined_are_counted_each() {
 
 #[test]
 fn oversized_datagram_is_queued_just_long_enough_to_be_refused() {
-    let queued = |length: usize| {
-        let bytes = vec![0x20; length];
-        let message = Received {
-            bytes: &bytes,
-            segment: length,
-            from: ([192, 0, 2, 99], 4444).into(),
-            local: None,
-            tos: 0,
-            arrived: None,
-            waited: Duration::ZERO,
-            truncated: false,
-        };
-        copy(&bytes, &message).bytes.len()
-    };
+    let queued = |length: usize| copy(&vec![0x20; length], &message(length, 0..length)).bytes.len();
     assert_eq!([148, 1400, 1401, 65_507].map(queued), [148, 1400, 1401, 1401]);
+}
+
+#[test]
+fn aes_packets_are_joined_with_wireguards_and_a_forged_or_revoked_one_is_only_counted() {
+    let now = Instant::now();
+    let (mut ours, mut theirs) = tunnels(now);
+    let [one, two] = [1, 2].map(|it| Party { id: HostId([it; 16]), key: [it; 32] });
+    for (tunnel, party, peer) in [(&mut ours, one, two), (&mut theirs, two, one)] {
+        tunnel.aes.set_parties(Some(Parties { own: Own { cluster: [0; 32], party, lanes: 2 }, peer }), now);
+    }
+    let (snapshot, mut worker) = (snapshot(PeerKind::Member(two.id), Some(ours)), worker(ServiceTable::default(), now));
+    let (peer, mut out) = (&snapshot.peers[0].peer, [0; HANDSHAKE_MAX]);
+    for _ in 0..3 {
+        while let Some(len) = theirs.poll_aes(Instant::now(), &mut out) {
+            take(&mut worker, &snapshot, &[out[..len].to_vec()]);
+        }
+        while let Some(len) = peer.state.lock().tunnel.as_mut().and_then(|it| it.poll_aes(Instant::now(), &mut out)) {
+            if DataHeader::parse(&out[..len]).is_none() {
+                assert_eq!(theirs.open(&out[..len], &mut [0; 200]).map(|it| it.len), Ok(0));
+            }
+        }
+    }
+    assert!(worker.inbound.coalescer.entries().is_empty(), "messages about keys are no packets");
+    let mut in_lane = |lane, sequence| {
+        let mut datagram = [&[0; 16][..], &segment(sequence, 100), &[0; 20]].concat();
+        let reserved = theirs.aes.reserve(&Load { lane, count: 1, longest: 144, direct: None }, now);
+        reserved.expect("keys").run.seal(&mut datagram);
+        datagram
+    };
+    let [first, third, mut forged, late] = [(0, 1), (1, 201), (1, 301), (0, 301)].map(|(lane, at)| in_lane(lane, at));
+    forged[30] ^= 1;
+    let before = peer.counters.rx_bytes.load(Ordering::Relaxed);
+    take(&mut worker, &snapshot, &[first.clone(), sealed(&mut theirs, &segment(101, 100)), third, forged, first]);
+    *peer.state.lock() = Default::default();
+    take(&mut worker, &snapshot, &[late]);
+    assert_eq!(worker.inbound.coalescer.entries().iter().map(|it| it.segments).collect::<Vec<_>>(), [3]);
+    assert_eq!(peer.counters.rx_bytes.load(Ordering::Relaxed) - before, 3 * 140);
+    let dropped: Vec<_> = worker.shared.counters.all().filter(|(_, count)| *count > 0).collect();
+    assert_eq!(dropped, [PathDrop::UnknownSession, PathDrop::Authentication, PathDrop::Replay].map(|it| (it, 1)));
 }

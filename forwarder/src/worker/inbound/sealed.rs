@@ -1,0 +1,227 @@
+//! Sorts the datagrams of the UDP port, and opens those that carry packets. Handshakes and gossip go to their threads.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use overlay_wire::gossip::envelope::MAX_DATAGRAM_BYTES;
+use overlay_wire::lanes::{self, DataHeader};
+use overlay_wire::relay::{self, Leg, RelayHeader};
+
+use crate::aes::{AesOpenError, OpeningKeys};
+use crate::counters::PathDrop;
+use crate::peers::Peer;
+use crate::shared::{Datagram, HandshakeMessage, Shared};
+use crate::sibling::{Content, Parcel};
+use crate::underlay::UdpMessage;
+use crate::wireguard::{OpenError, message_kind, receiver_index};
+use crate::worker::relay::send_on;
+use crate::worker::transmit::Transmitter;
+use crate::worker::turn::Turn;
+
+/// The place of an opened packet.
+#[derive(Debug)]
+pub(super) enum Packet {
+    /// At the start of the caller's room, with this length.
+    InRoom(usize),
+    /// Within its datagram.
+    InPlace(Range<usize>),
+}
+
+/// Whether a datagram's source address is that of its sender.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Came {
+    Directly,
+    Relayed,
+}
+
+/// The state of one batch. Consecutive datagrams of a peer share one lookup and one update of its counters.
+pub(super) struct Unsealer<'s> {
+    shared: &'s Shared,
+    pub(super) turn: Turn<'s>,
+    /// The sender of the last datagram, and its packets and bytes that are not counted yet.
+    sender: Option<&'s Peer>,
+    uncounted: (u64, u64),
+    /// The AES keys that were used last, with their index.
+    keys: Option<(u32, Arc<OpeningKeys>)>,
+}
+
+impl<'s> Unsealer<'s> {
+    pub(super) fn new(shared: &'s Shared, turn: Turn<'s>) -> Self {
+        Self { shared, turn, sender: None, uncounted: (0, 0), keys: None }
+    }
+
+    /// Handles one datagram of a message. Returns its packet and the sender, if it has one.
+    #[inline]
+    pub(super) fn take(
+        &mut self,
+        datagram: &mut [u8],
+        message: &UdpMessage,
+        room: &mut [u8],
+        out: &mut Transmitter,
+    ) -> Option<(&'s Peer, Packet)> {
+        let (at, came) = if is_data(datagram) { (0, Came::Directly) } else { self.sort(datagram, message, out)? };
+        let datagram = &mut datagram[at..];
+        let Some(header) = DataHeader::parse(datagram) else {
+            let (peer, len) = self.open_wireguard((datagram, came), message, room)?;
+            return Some((peer, Packet::InRoom(len)));
+        };
+        let (peer, len) = self.open_aes(&header, (datagram, came), message)?;
+        Some((peer, Packet::InPlace(at + lanes::HEADER_BYTES..at + lanes::HEADER_BYTES + len)))
+    }
+
+    /// Counts the bytes of the packet that was taken last.
+    #[inline]
+    pub(super) fn count_bytes(&mut self, len: usize) {
+        self.uncounted.1 += len as u64;
+    }
+
+    /// Passes on a datagram that is no data packet. If a relay has wrapped one for this host, returns where it begins.
+    fn sort(&mut self, datagram: &[u8], message: &UdpMessage, out: &mut Transmitter) -> Option<(usize, Came)> {
+        let is_sealed = |inner: &[u8]| message_kind(inner).is_some() || is_data(inner);
+        match RelayHeader::parse(datagram).ok().filter(|(_, inner)| is_sealed(inner)) {
+            Some((header, inner)) if header.leg == Leg::ToRelay => {
+                send_on(self.shared, &mut self.turn, (&header, inner), message, out);
+            }
+            Some((header, inner)) => match self.turn.snapshot.relaying.table.accept(&header) {
+                None => self.shared.counters.add(PathDrop::RelayRefused, 1),
+                Some(_) if is_data(inner) => return Some((relay::HEADER_BYTES, Came::Relayed)),
+                Some(answer) => {
+                    self.pass_handshake(Datagram { answer_header: Some(answer.emit()), ..copy(inner, message) });
+                }
+            },
+            None if message_kind(datagram).is_some() => self.pass_handshake(copy(datagram, message)),
+            None if datagram.first().is_none_or(|kind| *kind <= lanes::DATA) => {
+                self.shared.counters.add(PathDrop::Malformed, 1);
+            }
+            None if self.shared.gossip.try_send(copy(datagram, message)).is_ok() => {}
+            None => self.shared.counters.add(PathDrop::GossipQueue, 1),
+        }
+        None
+    }
+
+    fn pass_handshake(&self, datagram: Datagram) {
+        if self.shared.handshakes.try_send(HandshakeMessage::Received(datagram)).is_err() {
+            self.shared.counters.add(PathDrop::HandshakeQueue, 1);
+        }
+    }
+
+    /// The peer that a datagram's index names.
+    #[inline]
+    fn sender(&mut self, index: u32, datagram: &[u8], message: &UdpMessage) -> Option<&'s Peer> {
+        if self.sender.is_none_or(|peer| peer.receiver != index >> 8) {
+            self.update_counters();
+            let snapshot = self.turn.snapshot;
+            let path = snapshot.by_receiver.get(&(index >> 8)).and_then(|peer| snapshot.peer(*peer));
+            self.sender = path.map(|path| &*path.peer);
+            if path.is_none() {
+                pass_to_predecessor(self.shared, index, datagram, message.tos);
+            }
+        }
+        self.sender
+    }
+
+    fn update_counters(&mut self) {
+        if let (Some(peer), (packets @ 1.., bytes)) = (self.sender, std::mem::take(&mut self.uncounted)) {
+            peer.counters.received(packets, bytes, self.shared.millis(self.turn.now));
+        }
+    }
+
+    #[inline]
+    fn open_wireguard(
+        &mut self,
+        (datagram, came): (&[u8], Came),
+        message: &UdpMessage,
+        room: &mut [u8],
+    ) -> Option<(&'s Peer, usize)> {
+        let (shared, peer) = (self.shared, self.sender(receiver_index(datagram).unwrap_or(0), datagram, message)?);
+        let locked = self.turn.lock_peer(peer.index, &shared.lock_waits)?;
+        let opened = locked.state.tunnel.as_mut().map_or(Err(OpenError::NoSession), |it| it.open(datagram, room));
+        let reason = |error: &OpenError| match error {
+            OpenError::NoSession => PathDrop::UnknownSession,
+            OpenError::Authentication => PathDrop::Authentication,
+            OpenError::Replay | OpenError::CounterLimit => PathDrop::Replay,
+            OpenError::Malformed | OpenError::OutputTooShort => PathDrop::Malformed,
+        };
+        let opened = opened.inspect_err(|error| shared.counters.add(reason(error), 1)).ok()?;
+        // A responder's first session becomes usable with the first packet opened.
+        locked.usable = true;
+        if opened.newest && came == Came::Directly {
+            Peer::learn_path(&mut locked.state, message.from, message.local);
+        }
+        if opened.len == 0 && locked.state.tunnel.as_ref().is_some_and(|it| it.aes.is_due(std::time::Instant::now())) {
+            wake_handshakes(shared, peer);
+        }
+        self.uncounted.0 += 1;
+        (opened.len > 0).then_some((peer, opened.len))
+    }
+
+    #[inline]
+    fn open_aes(
+        &mut self,
+        header: &DataHeader,
+        (datagram, came): (&mut [u8], Came),
+        message: &UdpMessage,
+    ) -> Option<(&'s Peer, usize)> {
+        let (shared, peer) = (self.shared, self.sender(header.index, datagram, message)?);
+        self.turn.unlock_peer();
+        if self.keys.as_ref().is_none_or(|(index, _)| *index != header.index) {
+            let state = peer.lock(&shared.lock_waits);
+            let keys = state.tunnel.as_ref().and_then(|tunnel| tunnel.aes.opening_keys(header.index));
+            self.keys = keys.map(|keys| (header.index, Arc::clone(keys)));
+        }
+        let opened = self.keys.as_ref().map_or(Err(AesOpenError::NoKey), |(_, keys)| keys.open(header, datagram));
+        let reason = |error: &AesOpenError| match error {
+            AesOpenError::NoKey => PathDrop::UnknownSession,
+            AesOpenError::Authentication => PathDrop::Authentication,
+            AesOpenError::Replay => PathDrop::Replay,
+        };
+        let opened = opened.inspect_err(|error| shared.counters.add(reason(error), 1)).ok()?;
+        if opened.len == 0 {
+            peer.lock(&shared.lock_waits).tunnel.as_mut()?.aes.handle_check(header);
+            wake_handshakes(shared, peer);
+            return None;
+        }
+        if opened.newest && came == Came::Directly {
+            let mut state = peer.lock(&shared.lock_waits);
+            if state.tunnel.as_ref().is_some_and(|tunnel| tunnel.aes.is_newest(header)) {
+                Peer::learn_path(&mut state, message.from, message.local);
+            }
+        }
+        self.uncounted.0 += 1;
+        Some((peer, opened.len))
+    }
+}
+
+impl Drop for Unsealer<'_> {
+    fn drop(&mut self) {
+        self.update_counters();
+    }
+}
+
+#[inline]
+fn is_data(datagram: &[u8]) -> bool {
+    message_kind(datagram) == Some(4) || DataHeader::parse(datagram).is_some()
+}
+
+/// Has the handshake thread send a peer's messages about AES keys now. If its queue is full, they go with its next tick.
+#[cold]
+fn wake_handshakes(shared: &Shared, peer: &Peer) {
+    let _ = shared.handshakes.try_send(HandshakeMessage::Wanted(peer.index));
+}
+
+/// Passes on a datagram of an unknown session if that is the predecessor's, and drops it otherwise.
+#[cold]
+fn pass_to_predecessor(shared: &Shared, index: u32, datagram: &[u8], tos: u8) {
+    let (sibling, receiver) = (shared.sibling.load(), index >> 8);
+    let sibling = sibling.as_ref().filter(|sibling| sibling.peer(receiver).is_some());
+    if !sibling.is_some_and(|it| it.send(Parcel { content: Content::Sealed, tos, receiver, bytes: datagram })) {
+        shared.counters.add(PathDrop::UnknownSession, 1);
+    }
+}
+
+/// Copies an unauthenticated datagram for another thread. No handshake or gossip is longer than [`MAX_DATAGRAM_BYTES`], so one more
+/// byte is enough for the reader to refuse it, and a stranger cannot fill the queues with 64 KiB each.
+pub(super) fn copy(datagram: &[u8], message: &UdpMessage) -> Datagram {
+    let kept = datagram.get(..=MAX_DATAGRAM_BYTES).unwrap_or(datagram);
+    Datagram { from: message.from, local: message.local, answer_header: None, bytes: kept.into() }
+}

@@ -1,0 +1,126 @@
+//! A worker's lane: it seals packets with AES while no lock is held, and sends them from the shared port or from its own.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_wire::ecn;
+use overlay_wire::lanes::{HEADER_BYTES, SourcePort, TAG_BYTES};
+
+use super::outgoing::{Outgoing, padded};
+use super::outlet::{Outlet, UDP_BATCH_BYTES};
+use crate::aes::{Load, Reservation};
+use crate::counters::PathDrop;
+use crate::device::QueueIndex;
+use crate::peers::Way;
+use crate::shared::Shared;
+use crate::sizes::PADDING;
+use crate::snapshot::Sending;
+use crate::underlay::socket::open_sending;
+use crate::underlay::{Family, OuterFragments};
+use crate::worker::turn::LockedPeer;
+
+/// The pause after a port could not be opened.
+const REOPEN_AFTER: Duration = Duration::from_secs(60);
+
+/// Everything that sealing needs from under the peer's lock.
+pub(super) struct Grant {
+    reservation: Reservation,
+    way: Way,
+    sending: Sending,
+}
+
+pub(super) struct Lane {
+    number: u8,
+    /// Its own ports for IPv4 and IPv6, opened for their first check.
+    pub(super) ports: [Option<Outlet>; 2],
+    failed_at: Option<Instant>,
+}
+
+impl Lane {
+    pub(super) fn new(worker: QueueIndex) -> Self {
+        Self { number: u8::try_from(worker.0).unwrap_or(u8::MAX), ports: [None, None], failed_at: None }
+    }
+
+    /// Takes counters for these packets; `None` if they must go by WireGuard.
+    #[inline]
+    pub(super) fn reserve(
+        &self,
+        locked: &mut LockedPeer<'_>,
+        outgoing: &Outgoing<'_>,
+        tos: u8,
+        now: Instant,
+    ) -> Option<Grant> {
+        let state = &mut *locked.state;
+        state.tunnel.as_ref().filter(|tunnel| locked.usable && tunnel.aes.is_wanted())?;
+        let mut way = state.way()?;
+        way.destination.tos = ecn::encapsulate(tos);
+        let (count, longest) = (outgoing.count() as u32, outgoing.longest().next_multiple_of(PADDING));
+        let load =
+            Load { lane: self.number, count, longest, direct: state.bypass.is_none().then_some(way.destination.to) };
+        Some(Grant { reservation: state.tunnel.as_mut()?.aes.reserve(&load, now)?, way, sending: locked.sending })
+    }
+
+    /// Seals the packets straight into a socket's batch. Returns how many there were, and their bytes.
+    pub(super) fn send(
+        &mut self,
+        shared: &Shared,
+        listening: &mut [Option<Outlet>; 2],
+        Grant { reservation: Reservation { mut run, check }, way, sending }: Grant,
+        outgoing: &Outgoing<'_>,
+        inner_mtu: usize,
+    ) -> (u64, u64) {
+        let (family, count) = (usize::from(way.destination.to.is_ipv6()), outgoing.count());
+        if let (Some(mut check), Some(like)) = (check, &listening[family])
+            && let Some(outlet) = self.open_port(family, like)
+            && let Some(out) = outlet.room(HEADER_BYTES + inner_mtu + TAG_BYTES, shared)
+        {
+            out.fill(0);
+            check.seal(out);
+            outlet.commit(
+                HEADER_BYTES + inner_mtu + TAG_BYTES,
+                &way.destination,
+                OuterFragments::Never,
+                Sending::OneByOne,
+            );
+        }
+        let ports = if run.header().port == SourcePort::Own { &mut self.ports } else { listening };
+        let Some(outlet) = &mut ports[family] else {
+            shared.counters.add(PathDrop::NoPath, count as u64);
+            return (0, 0);
+        };
+        let (fragments, in_front) = (outgoing.fragments(inner_mtu), way.in_front().len());
+        let (at, mut bytes) = (in_front + HEADER_BYTES, 0);
+        let room = at + padded(outgoing.longest(), inner_mtu) + TAG_BYTES;
+        for i in 0..count {
+            let Some(out) = outlet.room(room, shared) else {
+                shared.counters.add(PathDrop::UnderlayFull, (count - i) as u64);
+                return (i as u64, bytes);
+            };
+            if let Some(header) = &way.header {
+                out[..in_front].copy_from_slice(header);
+            }
+            let len = outgoing.emit(i, &mut out[at..]);
+            let end = at + padded(len, inner_mtu);
+            out[at + len..end].fill(0);
+            run.seal(&mut out[in_front..end + TAG_BYTES]);
+            outlet.commit(end + TAG_BYTES, &way.destination, fragments, sending);
+            bytes += len as u64;
+        }
+        (count as u64, bytes)
+    }
+
+    /// The lane's own port. Without it no check is sent, so packets keep the shared port.
+    #[cold]
+    fn open_port(&mut self, family: usize, like: &Outlet) -> Option<&mut Outlet> {
+        if self.ports[family].is_none() && self.failed_at.is_none_or(|at| at.elapsed() >= REOPEN_AFTER) {
+            match open_sending([Family::V4, Family::V6][family], &like.fd) {
+                Ok(fd) => self.ports[family] = Some(Outlet::new(Arc::new(fd), UDP_BATCH_BYTES, true)),
+                Err(error) => {
+                    tracing::warn!(cause = %error, lane = self.number, "a lane has no source port of its own");
+                    self.failed_at = Some(Instant::now());
+                }
+            }
+        }
+        self.ports[family].as_mut()
+    }
+}
