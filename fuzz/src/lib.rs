@@ -26,6 +26,8 @@ pub const TARGETS: &[(&str, Body)] = &[
     ("gre", bodies::outer::gre),
     ("ipip", bodies::outer::ipip),
     ("envelope", bodies::outer::envelope),
+    ("lanes", bodies::lanes::formats),
+    ("lanes_machine", bodies::lanes::agreement),
     ("gossip_envelope", bodies::gossip::envelope),
     ("gossip_message", bodies::gossip::message),
     ("gossip_record", bodies::gossip::record),
@@ -56,7 +58,7 @@ pub const TARGETS: &[(&str, Body)] = &[
 pub fn cost(name: &str) -> u64 {
     match name {
         "gossip_machine" | "gossip_certified" | "issuer" => 50,
-        "sites" => 16,
+        "sites" | "lanes_machine" => 16,
         "fib" | "dataplane" | "config" | "request" => 4,
         _ => 1,
     }

@@ -58,6 +58,11 @@ pub fn all() -> Vec<Seed> {
     add(&mut seeds, "gre", gre());
     add(&mut seeds, "ipip", ipip(&packets));
     add(&mut seeds, "envelope", datagrams());
+    add(&mut seeds, "lanes", lanes());
+    // Exchange, seal, deliver, replay, forge, rekey step by step, wait, seal more, and turn off.
+    let steps =
+        [18, 0, 14, 1, 26, 0, 26, 0, 30, 0, 20, 1, 0, 1, 2, 0, 20, 0, 26, 0, 21, 0, 27, 0, 4, 60, 8, 0, 18, 0, 6, 0];
+    add(&mut seeds, "lanes_machine", vec![("life", steps.to_vec())]);
     add(&mut seeds, "gossip_envelope", envelopes());
     add(&mut seeds, "gossip_message", messages());
     add(&mut seeds, "gossip_record", records());
@@ -227,6 +232,19 @@ fn datagrams() -> Vec<(&'static str, Vec<u8>)> {
         ("cookie", message(3, 64)),
         ("data", message(4, 48)),
         ("envelope", message(0x20, 64)),
+    ]
+}
+
+fn lanes() -> Vec<(&'static str, Vec<u8>)> {
+    use overlay_wire::lanes::{DataHeader, KeyMessage, Share, SourcePort};
+    let header = DataHeader { lane: 1, lanes: 2, port: SourcePort::Own, index: 7, counter: 1, stamp: 1 };
+    let (offered, share) = (Share([1; 32]), Share([2; 32]));
+    vec![
+        ("data", [header.emit(), [0; 16], [0; 16]].concat()),
+        ("offer", KeyMessage::Offer { share, lanes: 2 }.emit().to_vec()),
+        ("accept", KeyMessage::Accept { offered, share, index: 7, lifetime_s: 180 }.emit().to_vec()),
+        ("heard", KeyMessage::Heard { index: 7, lane: 1, counter: 1 }.emit().to_vec()),
+        ("retire", KeyMessage::Retire { index: 7 }.emit().to_vec()),
     ]
 }
 

@@ -49,13 +49,27 @@ pub(crate) const SITES: Set = Set {
 pub(crate) const MESH: Set = Set {
     name: "mesh",
     rows: &["latency", "memory", "errors", "speed", "older"],
-    open: &["memory"],
+    open: &[],
     program: "overlay-mesh-soak",
 };
 
 pub(crate) const MEMBERSHIP: Set = Set {
     name: "membership",
-    rows: &["revocation", "token", "forged", "spoofed", "garbage", "flood", "replay", "canary", "kills", "restart"],
+    rows: &[
+        "revocation",
+        "token",
+        "forged",
+        "spoofed",
+        "garbage",
+        "flood",
+        "replay",
+        "canary",
+        "kills",
+        "restart",
+        "aes-flood",
+        "aes-replay",
+        "aes-canary",
+    ],
     open: &[],
     program: "overlay-membership-soak",
 };
@@ -121,7 +135,7 @@ pub(crate) const KUBERNETES: Set = Set {
         "flannel",
         "other-clusters",
     ],
-    open: &["mesh-conformance", "mesh-policy"],
+    open: &[],
     program: "overlay-kubernetes-soak",
 };
 
@@ -268,7 +282,7 @@ mod tests {
         rows.pop();
         let gaps = gaps(&MEMBERSHIP, &serde_json::json!({ "rows": rows }));
         assert_eq!(gaps.len(), 3);
-        assert!(gaps[0].contains(names[0]) && gaps[1].contains(names[1]) && gaps[2].contains(names[9]), "{gaps:?}");
+        assert!(gaps[0].contains(names[0]) && gaps[1].contains(names[1]) && gaps[2].contains(names[12]), "{gaps:?}");
         let demanded = CONTAINERS.rows.len() - CONTAINERS.open.len();
         assert_eq!(super::gaps(&CONTAINERS, &serde_json::Value::Null).len(), demanded);
         assert!(CONTAINERS.open.iter().all(|name| CONTAINERS.rows.contains(name)));

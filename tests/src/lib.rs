@@ -1,6 +1,7 @@
 //! Shared parts of the system tests.
 
 mod certified;
+pub mod cipher;
 pub mod containers;
 mod cookies;
 pub mod figures;

@@ -3,7 +3,7 @@
 use overlay_tests::membership::ROWS;
 
 overlay_tests::figure_tests! {
-    ROWS, besides [];
+    ROWS, besides ["aes-flood", "aes-canary"];
     revoked_member_is_cut_off_everywhere => "revocation",
     token_used_a_hundred_times_at_once_admits_one_host => "token",
     forged_announcements_change_no_route_and_are_shown => "forged",
@@ -14,4 +14,5 @@ overlay_tests::figure_tests! {
     no_inner_packet_is_on_the_underlay => "canary",
     daemons_killed_at_random_instants_lose_nothing => "kills",
     all_hosts_started_at_once_find_each_other => "restart",
+    aes_packets_repeated_and_out_of_order_arrive_once => "aes-replay",
 }

@@ -5,6 +5,7 @@ pub mod discovery;
 pub mod dns;
 pub mod docker;
 pub mod gossip;
+pub mod lanes;
 pub mod learned;
 pub mod membership;
 pub mod outer;

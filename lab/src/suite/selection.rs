@@ -64,6 +64,7 @@ const CLOSEST: &[(&str, &str)] = &[
     ("examples/kubernetes/", "tests/guides tests/kubernetes"),
     ("formats/", "tests/coexistence tests/policy_model"),
     ("forwarder/", "tests/connectivity tests/encapsulator tests/workers"),
+    ("forwarder/src/aes/", "tests/aes"),
     ("forwarder/src/device/", "tests/offloads"),
     ("forwarder/src/ebpf/", "tests/fast_path"),
     ("forwarder/src/fast_path/", "tests/fast_path"),

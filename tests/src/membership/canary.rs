@@ -2,12 +2,14 @@
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::{nft, wait_for};
+use overlay_wire::Cipher;
 use rand_chacha::ChaCha20Rng;
 use rand_core::{RngCore as _, SeedableRng as _};
 use std::time::{Duration, Instant};
 
 use super::{Bound, Figure, Mesh, Run, Size, Station};
-use crate::{Capture, Certified, Outer, lab_name, wireguard_kind};
+use crate::cipher::agree_on;
+use crate::{Capture, Certified, Outer, lab_name};
 
 const LIMIT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(20);
@@ -23,8 +25,8 @@ struct Rig {
     mark: [u8; 16],
 }
 
-pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
-    let certified = Certified::standby(&lab_name("canary"), run.binaries.clone(), 3)?;
+pub(super) fn run(run: &Run, cipher: Cipher) -> Result<Vec<Figure>> {
+    let certified = Certified::standby(&lab_name(&format!("canary{}", &cipher.name()[..1])), run.binaries.clone(), 3)?;
     let mut mark = [0; 16];
     ChaCha20Rng::seed_from_u64(run.seed).fill_bytes(&mut mark);
     let rig = Rig { certified, mark };
@@ -32,14 +34,15 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     // All that passes between hosts passes here.
     let contains = Capture::containing(&mark);
     let underlay = Capture::start(lab.switch().namespace(), contains)?;
-    let tunnel = Capture::start(lab.switch().namespace(), |frame| {
-        let content = Outer::parse(frame).and_then(|outer| outer.udp().map(|(.., content)| wireguard_kind(content)));
-        content == Some(Some(4))
+    let kind = if cipher == Cipher::Aes256Gcm { overlay_wire::lanes::DATA } else { 4 };
+    let tunnel = Capture::start(lab.switch().namespace(), move |frame| {
+        Outer::parse(frame).is_some_and(|outer| outer.udp().is_some_and(|(.., content)| content.first() == Some(&kind)))
     })?;
     rig.certified.init("h1")?;
     lab.add_container("h1", "c1")?;
     rig.certified.join("h2", "h1")?;
     lab.add_container("h2", "c1")?;
+    agree_on(lab, &["h1", "h2"], cipher)?;
     // The control: the same filter finds the mark where it is plain.
     let plain = Capture::start(lab.host("h1")?.view().namespace(), Capture::containing(&mark))?;
     let talk = rig.talk(&["h1", "h2"])?;
@@ -50,6 +53,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
 
     rig.certified.join("h3", "h1")?;
     lab.add_container("h3", "c1")?;
+    agree_on(lab, &["h1", "h2", "h3"], cipher)?;
     let talk = rig.talk(&["h1", "h2", "h3"])?;
     Rig::passes(&talk).context("after a join")?;
 

@@ -5,6 +5,7 @@ use blake2::digest::Mac as _;
 use blake2::{Blake2s256, Blake2sMac, Digest as _, digest::consts::U16};
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{netns, ping, wait_for};
+use overlay_wire::Cipher;
 use overlay_wire::gossip::{HostBody, RecordKind};
 use rand_chacha::ChaCha20Rng;
 use rand_core::{RngCore as _, SeedableRng as _};
@@ -15,6 +16,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::{Bound, Figure, Run};
+use crate::cipher::agree_on;
 use crate::figures::Late;
 use crate::forge::{ipv4, udp_from};
 use crate::{Certified, hold_much, lab_name, raw_sender, udp_socket};
@@ -27,15 +29,17 @@ const SOURCES: u32 = 4096;
 const FLOW: (u64, usize) = (2000, 1000);
 const LIMIT: Duration = MAX_WAIT;
 
-pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
+pub(super) fn run(run: &Run, cipher: Cipher) -> Result<Vec<Figure>> {
     let joiners = run.count(10, 1) as usize;
     // Two members, a host that only sends the flood, and hosts that join meanwhile.
-    let certified = Certified::standby(&lab_name("hsflood"), run.binaries.clone(), 3 + joiners)?;
+    let certified =
+        Certified::standby(&lab_name(&format!("hsflood{}", &cipher.name()[..1])), run.binaries.clone(), 3 + joiners)?;
     certified.init("h1")?;
     certified.join("h2", "h1")?;
     for host in ["h1", "h2"] {
         certified.lab.add_container(host, "c1")?;
     }
+    agree_on(&certified.lab, &["h1", "h2"], cipher)?;
     wait_for("traffic before", LIMIT, || certified.reaches("h2c1", "h1c1").then_some(()))?;
     let seconds = run.count(20, 2);
     let calm = flow(&certified, run.count(20, 1))?;

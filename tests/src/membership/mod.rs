@@ -13,6 +13,8 @@ mod revocation;
 mod spoofed;
 mod token;
 
+use overlay_wire::Cipher::{Aes256Gcm, ChaCha20Poly1305};
+
 use crate::figures::{Bound, Figure, Row, Run, Size};
 
 pub use mesh::{Mesh, Station};
@@ -32,9 +34,24 @@ pub const ROWS: &[Row] = &[
         run: spoofed::run,
     },
     Row { name: "garbage", about: "garbage is not answered, crashes nothing and costs no memory", run: garbage::run },
-    Row { name: "flood", about: "handshakes with a right first MAC starve neither a flow nor a join", run: flood::run },
-    Row { name: "replay", about: "packets repeated and out of order arrive once each", run: replay::run },
-    Row { name: "canary", about: "no byte of an inner packet is on the underlay, whatever happens", run: canary::run },
+    Row {
+        name: "flood",
+        about: "handshakes with a right first MAC starve neither a flow nor a join",
+        run: |run| flood::run(run, ChaCha20Poly1305),
+    },
+    Row {
+        name: "replay",
+        about: "packets repeated and out of order arrive once each",
+        run: |run| replay::run(run, ChaCha20Poly1305),
+    },
+    Row {
+        name: "canary",
+        about: "no byte of an inner packet is on the underlay, whatever happens",
+        run: |run| canary::run(run, ChaCha20Poly1305),
+    },
     Row { name: "kills", about: "daemons killed at random instants lose nothing and forward again", run: kills::run },
     Row { name: "restart", about: "all hosts killed and started at once find each other", run: restart::run },
+    Row { name: "aes-flood", about: "the flood, beside a flow with AES", run: |run| flood::run(run, Aes256Gcm) },
+    Row { name: "aes-replay", about: "the repeated packets, with AES", run: |run| replay::run(run, Aes256Gcm) },
+    Row { name: "aes-canary", about: "the search for inner bytes, with AES", run: |run| canary::run(run, Aes256Gcm) },
 ];

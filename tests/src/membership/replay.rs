@@ -4,6 +4,7 @@ use anyhow::{Result, anyhow, bail, ensure};
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::wire::WireSpec;
 use overlay_netns_harness::{HostSpec, netns, run_in, wait_for};
+use overlay_wire::Cipher;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use super::flood::paced;
 use super::{Bound, Figure, Run, Size};
+use crate::cipher::agree_on;
 use crate::{Overlay, hold_much, lab_name, udp_socket};
 
 /// The window of the reordering, in packets.
@@ -30,11 +32,19 @@ struct Arrived {
     stop: AtomicBool,
 }
 
-pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
+pub(super) fn run(run: &Run, cipher: Cipher) -> Result<Vec<Figure>> {
     let count = run.count(1_000_000, 20_000);
     let wire = WireSpec { seed: run.seed, shuffle_depth: DEPTH, ..WireSpec::default() };
     let hosts = [HostSpec::named("h1").with_wire(wire), HostSpec::named("h2")];
-    let overlay = Overlay::start(&lab_name("replay"), run.binaries.clone(), &hosts, 1, "wireguard", |_| {})?;
+    let overlay = Overlay::start(
+        &lab_name(&format!("replay{}", &cipher.name()[..1])),
+        run.binaries.clone(),
+        &hosts,
+        1,
+        "wireguard",
+        |_| {},
+    )?;
+    agree_on(&overlay.lab, &["h1", "h2"], cipher)?;
     // The wire reads nothing while it hands a block over, so its queue must hold all that is under way.
     run_in(&overlay.lab.view("h1")?, &["ip", "link", "set", "eth0", "txqueuelen", &(2 * UNDER_WAY).to_string()])?;
     let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
