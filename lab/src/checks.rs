@@ -190,7 +190,7 @@ pub(crate) fn figures_on_record() -> Result<()> {
             ));
         }
     }
-    let benches = ["bench", "scaling", "workers", "fast-path", "proxy"];
+    let benches = ["bench", "scaling", "workers", "fast-path", "proxy", "ciphers"];
     for name in SOAKS.into_iter().chain(benches).chain(simulated().map(|part| part.name)) {
         if !read(name)["machine"]["commit"].is_string() {
             missing.push(format!("docs/results/{name}.json names no commit"));

@@ -110,8 +110,13 @@ fn apt(arguments: &[&str]) -> Result<()> {
 
 /// A program from crates.io at a fixed version, installed into the cache once.
 pub(crate) fn cargo_program(name: &str, version: &str) -> Result<PathBuf> {
+    cargo_program_of(name, version, name)
+}
+
+/// Installs a crate whose program has another name.
+pub fn cargo_program_of(name: &str, version: &str, program: &str) -> Result<PathBuf> {
     let root = cache::directory()?.join(format!("{name}-{version}"));
-    let program = root.join("bin").join(name);
+    let program = root.join("bin").join(program);
     let _lock = cache::lock(&format!("{name}-{version}"))?;
     if !program.is_file() {
         println!("installing {name} {version} (once)");
@@ -146,7 +151,8 @@ pub fn go_program(package: &str, version: &str) -> Result<PathBuf> {
     if !root.join(name).is_file() {
         let mut command = go()?;
         println!("building {package} {version} (once)");
-        command.env("GOBIN", &root);
+        // A module that needs a newer Go gets it from the module proxy.
+        command.env("GOBIN", &root).env("GOTOOLCHAIN", "auto");
         run(command.args(["install", &format!("{package}@{version}")]))?;
     }
     Ok(root.join(name))

@@ -12,7 +12,7 @@ use crate::packages::{cargo_program, conda_packages, conda_program, go_program, 
 use crate::{cache, kubernetes, machine, newest, qemu, run, workspace};
 
 /// The release of boringtun's own program.
-const BORINGTUN_CLI: &str = "0.7.1";
+pub const BORINGTUN_CLI: &str = "0.7.1";
 
 /// A download, and the system tests that need it.
 #[derive(Debug, Clone, Copy)]

@@ -2,7 +2,9 @@
 
 use anyhow::{Context as _, Result, bail};
 use ed25519_dalek::SigningKey;
-use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, Lab, Topology, ip, packages, ping, wait_for};
+use overlay_netns_harness::{
+    Binaries, Cluster, Container, HostSpec, Lab, Topology, ip, packages, ping, tools, wait_for,
+};
 use rand_core::OsRng;
 use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
@@ -12,7 +14,6 @@ use std::time::Duration;
 
 use super::programs::{self, both};
 use super::underlay::Underlay;
-use crate::packages::Need;
 
 /// The inner MTU of every tunnel that is compared.
 const TUNNEL_MTU: u32 = 1420;
@@ -22,30 +23,37 @@ const WIREGUARD_PORT: u16 = 51820;
 /// The Go module of wireguard-go and the version that is measured. Debian 12's is from 2022 and lacks the segmentation offloads.
 const WIREGUARD_GO: (&str, &str) = ("golang.zx2c4.com/wireguard", "v0.0.0-20261024220952-b3bc704ef0ee");
 
+/// The release of GotaTun's program.
+const GOTATUN: &str = "0.10.2";
+
 /// One way to join two containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Contender {
     /// Kernel routing over the veth, no tunnel.
     Veth,
-    /// Our daemon with an encapsulation.
+    /// Our daemon with an encapsulation, or with `aes`.
     Ours(&'static str),
     /// wireguard-go, built from its Go module.
     WireguardGo,
     /// boringtun-cli from crates.io.
     Boringtun,
-    /// Debian's nebula.
+    /// GotaTun from crates.io.
+    Gotatun,
+    /// Nebula, built from its Go module.
     Nebula,
     /// The kernel's VXLAN, without encryption.
     Vxlan,
 }
 
 impl Contender {
-    pub(crate) const ALL: [Contender; 8] = [
+    pub(crate) const ALL: [Contender; 10] = [
         Contender::Ours("wireguard"),
+        Contender::Ours("aes"),
         Contender::Ours("gre"),
         Contender::Ours("ipip"),
         Contender::WireguardGo,
         Contender::Boringtun,
+        Contender::Gotatun,
         Contender::Nebula,
         Contender::Vxlan,
         Contender::Veth,
@@ -57,6 +65,7 @@ impl Contender {
             Contender::Ours(encapsulation) => encapsulation,
             Contender::WireguardGo => "wireguard-go",
             Contender::Boringtun => "boringtun-cli",
+            Contender::Gotatun => "gotatun",
             Contender::Nebula => "nebula",
             Contender::Vxlan => "kernel vxlan",
         }
@@ -68,22 +77,27 @@ impl Contender {
 
     /// Whether its programs carry a stream themselves. Over GRE and IPIP our daemon hands it to the kernel.
     pub(crate) fn is_in_user_space(self) -> bool {
-        self == Contender::Ours("wireguard") || self.is_peer()
+        matches!(self, Contender::Ours("wireguard" | "aes")) || self.is_peer()
     }
 
     pub(super) fn is_measured_over(self, underlay: Underlay) -> bool {
-        use Contender::{Boringtun, Nebula, Ours, Veth, WireguardGo};
-        underlay.is_full() || matches!(self, Ours("wireguard") | Boringtun | WireguardGo | Nebula | Veth)
+        underlay.is_full() || self.is_in_user_space() || self == Contender::Veth
     }
 
-    /// Its program and the Debian package that has it, if it comes from Debian.
-    pub(crate) fn package(self) -> Option<Need> {
-        (self == Contender::Nebula).then_some(("nebula", "nebula"))
+    /// Its release, if it is another program.
+    pub(crate) fn version(self) -> Option<&'static str> {
+        match self {
+            Contender::WireguardGo => Some(WIREGUARD_GO.1),
+            Contender::Boringtun => Some(tools::BORINGTUN_CLI),
+            Contender::Gotatun => Some(GOTATUN),
+            Contender::Nebula => Some(programs::NEBULA),
+            Contender::Veth | Contender::Ours(_) | Contender::Vxlan => None,
+        }
     }
 
     /// Whether it is another program that encrypts in user space, as ours does over WireGuard.
     pub(crate) fn is_peer(self) -> bool {
-        matches!(self, Contender::WireguardGo | Contender::Boringtun | Contender::Nebula)
+        self.version().is_some()
     }
 }
 
@@ -106,11 +120,17 @@ impl Rig {
         let mut children = Vec::new();
         let (from, to) = match contender {
             Contender::Ours(encapsulation) => {
-                let mut cluster = Cluster::new(2, encapsulation);
+                let is_aes = encapsulation == "aes";
+                let mut cluster = Cluster::new(2, if is_aes { "wireguard" } else { encapsulation });
+                cluster.overlay += if is_aes { "cipher = \"aes-256-gcm\"\n" } else { "" };
                 // For the measurement between the hosts themselves.
                 let [h1, h2] = [0, 1].map(|at| lab.hosts()[at].overlay_v4());
                 cluster.rules = vec![format!("allow any from {h1} to {h2}"), format!("allow any from {h2} to {h1}")];
-                start(&lab, &cluster, "h2")?
+                let containers = start(&lab, &cluster, "h2")?;
+                let has_keys =
+                    |host| lab.status(host).is_ok_and(|it| it.peers.iter().all(|peer| peer.uses_aes() == is_aes));
+                wait_for("the cipher", Duration::from_secs(20), || (has_keys("h1") && has_keys("h2")).then_some(()))?;
+                containers
             }
             Contender::Veth => {
                 let containers = plain(&lab, 1500)?;
@@ -127,16 +147,19 @@ impl Rig {
                 children = wireguard(&lab, &[&program.to_string_lossy(), "--foreground", "wg0"])?;
                 containers
             }
-            Contender::Boringtun => {
+            Contender::Boringtun | Contender::Gotatun => {
                 let containers = plain(&lab, TUNNEL_MTU)?;
-                let program = overlay_netns_harness::tools::boringtun_cli()?;
+                let program = match contender {
+                    Contender::Boringtun => tools::boringtun_cli()?,
+                    _ => packages::cargo_program_of("gotatun-cli", GOTATUN, "gotatun")?,
+                };
                 let program = program.to_string_lossy();
                 children = wireguard(&lab, &[&program, "--foreground", "--disable-drop-privileges", "wg0"])?;
                 containers
             }
             Contender::Nebula => {
-                let containers = plain(&lab, 1300)?;
-                children = programs::nebula(&lab)?;
+                let containers = plain(&lab, TUNNEL_MTU)?;
+                children = programs::nebula(&lab, TUNNEL_MTU)?;
                 containers
             }
             Contender::Vxlan => {

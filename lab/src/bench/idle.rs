@@ -1,7 +1,7 @@
 //! The processor time and memory that a program uses, and what one of our daemons uses when idle.
 
 use anyhow::{Context as _, Result};
-use overlay_netns_harness::{ping, wait_at_most, wait_for};
+use overlay_netns_harness::{ping, wait_for};
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
@@ -22,12 +22,14 @@ pub(super) fn measure(rig: &Rig, seconds: u64) -> Result<Idle> {
         rig.lab.start_daemon(host)?;
     }
     rig.lab.wait_ready(Duration::from_secs(20))?;
-    // The first seconds are busier than those that follow.
-    wait_at_most(Duration::from_secs(seconds / 2), || false);
+    // At first a daemon probes ten times a second, and waits for its members' records.
+    std::thread::sleep(Duration::from_secs(seconds));
     let pid = rig.lab.daemon_pid("h1")?;
-    let (start, before) = (Instant::now(), cpu_seconds(pid)?);
-    wait_at_most(Duration::from_secs(seconds), || false);
-    let percent_of_one_core = (cpu_seconds(pid)? - before) / start.elapsed().as_secs_f64() * 100.0;
+    // The ticks of `cpu_seconds` are too coarse here.
+    let spent = || anyhow::Ok(thread_seconds(pid, "")?.iter().sum::<f64>());
+    let (start, before) = (Instant::now(), spent()?);
+    std::thread::sleep(Duration::from_secs(seconds));
+    let percent_of_one_core = (spent()? - before) / start.elapsed().as_secs_f64() * 100.0;
     let resident_mib = memory_mib(pid, "VmRSS:")?;
     for host in ["h1", "h2"] {
         rig.lab.stop_daemon(host)?;
@@ -49,6 +51,17 @@ pub(super) fn cpu_seconds(pid: i32) -> Result<f64> {
     let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace().collect();
     let ticks = |index: usize| fields.get(index).and_then(|word| word.parse::<f64>().ok()).unwrap_or(0.0);
     Ok((ticks(11) + ticks(12)) / ticks_per_second())
+}
+
+/// Processor time so far of each thread whose name begins so, in the order of their ids (`schedstat`, first field).
+pub(super) fn thread_seconds(pid: i32, prefix: &str) -> Result<Vec<f64>> {
+    let mut threads = std::collections::BTreeMap::new();
+    for task in std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
+        let read = |name| std::fs::read_to_string(task.path().join(name)).unwrap_or_default();
+        let nanoseconds = read("schedstat").split(' ').next().and_then(|word| word.parse::<f64>().ok());
+        threads.extend(nanoseconds.filter(|_| read("comm").starts_with(prefix)).map(|it| (task.file_name(), it / 1e9)));
+    }
+    Ok(threads.into_values().collect())
 }
 
 /// Processor time so far of the whole machine: all programs, the kernel and its interrupts.

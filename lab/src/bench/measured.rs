@@ -40,6 +40,9 @@ impl Latency {
 #[derive(Debug, Serialize)]
 pub(super) struct Measured {
     pub(super) name: &'static str,
+    /// The release of another program.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) version: Option<&'static str>,
     pub(super) underlay: Underlay,
     pub(super) mbit_per_s: BTreeMap<&'static str, Spread>,
     /// The rate at which datagrams of 64 bytes arrive with at most 1% loss.
@@ -66,6 +69,7 @@ impl Measured {
     pub(super) fn new(contender: Contender, underlay: Underlay) -> Self {
         Self {
             name: contender.name(),
+            version: contender.version(),
             underlay,
             mbit_per_s: BTreeMap::new(),
             packets_per_s: Spread::default(),

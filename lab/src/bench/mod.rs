@@ -4,6 +4,7 @@
 //! All contenders run at the same time and are measured in turns, so that a change in the machine's speed affects all alike.
 
 mod absent;
+mod ciphers;
 mod contenders;
 mod fast_path;
 mod idle;
@@ -58,6 +59,9 @@ pub(crate) struct Options {
     /// Measure the HTTP proxy against nginx, HAProxy, Envoy, Traefik and Caddy.
     #[arg(long, conflicts_with_all = ["scaling", "workers", "fast_path", "seconds"])]
     proxy: bool,
+    /// Measure both ciphers against wireguard-go and the kernel's VXLAN, turn by turn.
+    #[arg(long, conflicts_with_all = ["peers", "scaling", "workers", "fast_path", "proxy"])]
+    ciphers: bool,
     /// Only these rows of `--fast-path`, separated by commas.
     #[arg(long, value_delimiter = ',', value_name = "ROW", requires = "fast_path")]
     only: Vec<fast_path::Row>,
@@ -81,6 +85,9 @@ pub(crate) fn run_bench(options: &Options) -> Result<ExitCode> {
     }
     if options.workers {
         return workers::run(options);
+    }
+    if options.ciphers {
+        return ciphers::run(options);
     }
     if options.proxy {
         return proxy::run(options);
@@ -128,7 +135,7 @@ pub(crate) fn run_bench(options: &Options) -> Result<ExitCode> {
     let ours = rigs.iter().find(|rig| rig.contender == Contender::Ours("wireguard"));
     let (mut by_hosts, mut idle) = (None, None);
     if let Some(rig) = ours {
-        let seconds = if options.quick { 2 } else { 10 };
+        let seconds = if options.quick { 2 } else { 20 };
         by_hosts = absent.note(rig.contender, "hosts", stream::containers_by_hosts(rig, options.seconds));
         idle = absent.note(rig.contender, "idle", idle::measure(rig, seconds));
     }
@@ -145,7 +152,6 @@ pub(crate) fn run_bench(options: &Options) -> Result<ExitCode> {
 }
 
 fn set_up(contender: Contender, index: usize, binaries: &Binaries) -> Result<Rig> {
-    packages::provide(contender.package().as_slice())?;
     let rig = Rig::build(contender, &format!("x{index}"), binaries)?;
     rig.wait_for_ping()?;
     Ok(rig)

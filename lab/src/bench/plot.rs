@@ -38,7 +38,7 @@ pub(super) fn bars(report: &Report) -> String {
     );
     for (place, name) in names.iter().enumerate() {
         let top = HEAD + row * place as f64;
-        let is_ours = ["wireguard", "gre", "ipip"].contains(name);
+        let is_ours = ["wireguard", "aes", "gre", "ipip"].contains(name);
         let shown = if is_ours { format!("overlayd, {name}") } else { (*name).to_owned() };
         let _ =
             writeln!(text, "<text x=\"{}\" y=\"{}\" text-anchor=\"end\">{shown}</text>", LEFT - 6.0, top + BAR + 4.0);

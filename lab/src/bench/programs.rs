@@ -1,12 +1,14 @@
 //! The overlays that do not speak WireGuard, set up as their own documentation recommends: nebula and the kernel's VXLAN.
 
 use anyhow::{Context as _, Result, bail};
-use overlay_netns_harness::{Host, Lab, ip, wait_for};
+use overlay_netns_harness::{Host, Lab, ip, packages, wait_for};
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+/// The release of Nebula.
+pub(super) const NEBULA: &str = "v1.11.1";
 /// How long a program may take until its interface is there.
 const LIMIT: Duration = Duration::from_secs(10);
 
@@ -58,34 +60,37 @@ fn add_route(host: &Host, other: &Host, device: &str, via: Option<&str>) -> Resu
 }
 
 /// Certificates that name the containers' subnets, `unsafe_routes` to them, no lighthouse: both hosts are in the static map.
-pub(super) fn nebula(lab: &Lab) -> Result<Vec<Child>> {
+pub(super) fn nebula(lab: &Lab, mtu: u32) -> Result<Vec<Child>> {
+    let build = |name| packages::go_program(&format!("github.com/slackhq/nebula/cmd/{name}"), NEBULA);
+    let (nebula, nebula_cert) = (build("nebula")?, build("nebula-cert")?);
     let hosts = lab.hosts();
     let (_, home) = directory(&hosts[0], "nebula-ca")?;
-    let tool = |words: &[&str]| run(Command::new("nebula-cert").current_dir(&home).args(words));
+    let tool = |words: &[&str]| run(Command::new(&nebula_cert).current_dir(&home).args(words));
     tool(&["ca", "-name", "bench"])?;
     let mut children = Vec::new();
     for (host, other) in both(lab) {
         let (name, address) = (host.name(), format!("{}/24", inside(host)));
         let [v4, _] = host.prefixes();
-        tool(&["sign", "-name", name, "-ip", &address, "-subnets", &v4])?;
+        tool(&["sign", "-name", name, "-networks", &address, "-unsafe-networks", &v4])?;
         let (at, path) = directory(host, "nebula")?;
         for file in ["ca.crt", &format!("{name}.crt"), &format!("{name}.key")] {
             fs::copy(home.join(file), path.join(file))?;
         }
         let [far, _] = other.prefixes();
         let (peer, underlay) = (inside(other), other.underlay_v4());
+        let all = "{port: any, proto: any, host: any, local_cidr: any}";
         let config = format!(
             "pki: {{ca: {at}/ca.crt, cert: {at}/{name}.crt, key: {at}/{name}.key}}\n\
              static_host_map: {{\"{peer}\": [\"{underlay}:4242\"]}}\n\
              lighthouse: {{am_lighthouse: false, hosts: []}}\n\
              listen: {{host: 0.0.0.0, port: 4242}}\n\
              punchy: {{punch: true}}\n\
-             tun: {{dev: nebula1, mtu: 1300, tx_queue: 500, unsafe_routes: [{{route: {far}, via: {peer}}}]}}\n\
+             tun: {{dev: nebula1, mtu: {mtu}, tx_queue: 500, unsafe_routes: [{{route: {far}, via: {peer}}}]}}\n\
              logging: {{level: warning}}\n\
-             firewall: {{outbound: [{{port: any, proto: any, host: any}}], inbound: [{{port: any, proto: any, host: any}}]}}\n"
+             firewall: {{outbound: [{all}], inbound: [{all}]}}\n"
         );
         fs::write(path.join("config.yml"), config)?;
-        children.push(start(lab, host, &["nebula", "-config", &format!("{at}/config.yml")])?);
+        children.push(start(lab, host, &[&nebula.to_string_lossy(), "-config", &format!("{at}/config.yml")])?);
     }
     for (host, other) in both(lab) {
         add_route(host, other, "nebula1", None)?;

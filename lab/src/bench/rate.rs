@@ -20,8 +20,8 @@ const FIRST: f64 = 20_000.0;
 const STEP: f64 = 1.5;
 /// Halvings between the last rate that passed and the first that did not.
 const HALVINGS: u32 = 4;
-/// Fractions of the rate found, which are tried until one holds.
-const PARTS: [f64; 3] = [1.0, 0.95, 0.85];
+/// Fractions of the rate found, which are tried until one holds. The search is laxer, and the machine's speed drifts by a third.
+const PARTS: [f64; 9] = [1.0, 0.95, 0.85, 0.75, 0.65, 0.55, 0.4, 0.25, 0.1];
 /// The part of an offer that fills the queues on the way, and does not count.
 const WARM_UP: f64 = 0.2;
 /// Datagrams of one call.
@@ -197,27 +197,34 @@ fn count(socket: &UdpSocket, offer: &Offer, is_sent: &AtomicBool) -> Result<u64>
 /// rate passes.
 pub(super) fn delivered(from: (&str, IpAddr), to: (&str, IpAddr)) -> Result<f64> {
     let pair = Pair::new(from, to)?;
-    let (mut good, mut bad, mut mark) = (0.0, FIRST, 0);
-    while pair.passes(bad, &mut mark, &SEARCH)? {
-        (good, bad) = (bad, bad * STEP);
+    let mut mark = 0;
+    find_rate(|rate, trial| pair.passes(rate, &mut mark, trial))
+}
+
+/// Searches for the highest rate that passes, and confirms how much of it can be sustained. Only a lost path gives 0.
+fn find_rate(mut passes: impl FnMut(f64, &Trial) -> Result<bool>) -> Result<f64> {
+    let (mut good, mut bad) = (0.0, FIRST);
+    // A stall can fail one rate far below the limit, so the search ends only when the next fails too.
+    loop {
+        if passes(bad, &SEARCH)? {
+            (good, bad) = (bad, bad * STEP);
+        } else if passes(bad * STEP, &SEARCH)? {
+            (good, bad) = (bad * STEP, bad * STEP * STEP);
+        } else {
+            break;
+        }
     }
     for _ in 0..HALVINGS {
         let middle = f64::midpoint(good, bad);
-        if pair.passes(middle, &mut mark, &SEARCH)? {
+        if passes(middle, &SEARCH)? {
             good = middle;
         } else {
             bad = middle;
         }
     }
-    confirm(&pair, good, &mut mark, &CONFIRM)
-}
-
-/// Confirms how much of a rate can be sustained. If it is much less, the path was lost or the machine stalled, and the
-/// result is 0.
-fn confirm(pair: &Pair, found: f64, mark: &mut u32, trial: &Trial) -> Result<f64> {
-    for part in PARTS {
-        if pair.passes(found * part, mark, trial)? {
-            return Ok(found * part);
+    for rate in PARTS.map(|part| good * part).into_iter().filter(|rate| *rate > 0.0) {
+        if passes(rate, &CONFIRM)? {
+            return Ok(rate);
         }
     }
     Ok(0.0)
@@ -321,15 +328,14 @@ mod tests {
     }
 
     #[test]
-    fn rate_over_a_way_that_was_lost_is_none() {
-        let (pair, lost) = (Pair { near: bind(), far: bind() }, bind());
-        let trial = Trial { time: Duration::from_millis(100), least: 0.5, tries: 2 };
-        pair.near.connect(pair.far.local_addr().expect("bound")).expect("a way");
-        if confirm(&pair, 2000.0, &mut 0, &trial).expect("a rate") == 0.0 {
-            late("no rate was confirmed over loopback");
-        }
-        pair.near.connect(lost.local_addr().expect("bound")).expect("a way");
-        assert_eq!(confirm(&pair, 2000.0, &mut 0, &trial).expect("an end"), 0.0);
+    fn rate_is_found_despite_a_stall_and_a_slower_machine_and_only_a_lost_way_has_none() {
+        let found = |searched: f64, sustained: f64| {
+            let limit = |trial: &Trial| if trial.time == SEARCH.time { searched } else { sustained };
+            find_rate(|rate, trial| Ok(rate != FIRST * STEP && rate <= limit(trial))).expect("a rate")
+        };
+        assert!((95_000.0..=100_000.0).contains(&found(100_000.0, 100_000.0)));
+        assert!((50_000.0..=60_000.0).contains(&found(100_000.0, 60_000.0)));
+        assert_eq!([found(100_000.0, 0.0), found(0.0, 0.0)], [0.0; 2]);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use overlay_netns_harness::figure::{Bound, Figure};
 use serde::{Serialize, Serializer};
+use std::collections::BTreeSet;
 use std::fmt;
 
 use super::absent::Absent;
@@ -35,7 +36,7 @@ pub(crate) const FIGURES: &[&str] = &[
 ];
 
 /// How many times as fast as wireguard-go one stream over our WireGuard must be.
-pub(super) const WIREGUARD_GO_LEAD: f64 = 2.0;
+pub(super) const WIREGUARD_GO_LEAD: f64 = 2.15;
 
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
@@ -147,7 +148,9 @@ impl Field<'_> {
         let mut found = vec![
             figure("wireguard / boringtun-cli, 1 stream", self.against("boringtun-cli", one), AtLeast(5.0)),
             figure("wireguard / wireguard-go, 1 stream", self.against("wireguard-go", one), lead),
+            figure("wireguard / gotatun, 1 stream", self.against("gotatun", one), Bound::None),
             figure("wireguard / nebula, 1 stream", self.against("nebula", one), AtLeast(3.0)),
+            figure("aes / nebula, 1 stream", self.of("aes", one) / self.of("nebula", one), Bound::None),
             figure("wireguard, 4 streams / 1", four / ours, AtLeast(1.0)),
             figure("wireguard, 4 back / 1 back", four_back / back, Bound::None),
             figure("ipip / wireguard, 1 stream", self.of("ipip", one) / ours, AtLeast(1.0)),
@@ -233,6 +236,8 @@ impl fmt::Display for Report {
             table.row(cells(figure));
         }
         write!(f, "{table}{}", self.absent)?;
+        let versions = self.measured.iter().filter_map(|one| Some(format!("{} {}", one.name, one.version?)));
+        writeln!(f, "{}", versions.collect::<BTreeSet<_>>().into_iter().collect::<Vec<_>>().join(", "))?;
         let Machine { processor, processors, kernel, commit, .. } = &self.machine;
         write!(f, "{processor}, {processors} processors, kernel {kernel}, commit {commit}")
     }

@@ -24,6 +24,8 @@ pub(super) enum Load {
     OneBack,
     Four,
     FourBack,
+    /// Only for the spread over workers.
+    Sixteen,
 }
 
 impl Load {
@@ -35,6 +37,7 @@ impl Load {
             Load::OneBack => "1 back",
             Load::Four => "4 streams",
             Load::FourBack => "4 back",
+            Load::Sixteen => "16 streams",
         }
     }
 
@@ -44,6 +47,7 @@ impl Load {
             Load::OneBack => &["--reverse"],
             Load::Four => &["--parallel", "4"],
             Load::FourBack => &["--parallel", "4", "--reverse"],
+            Load::Sixteen => &["--parallel", "16"],
         }
     }
 }
