@@ -36,7 +36,7 @@ pub struct WireSpec {
     pub loss_percent: f64,
     /// Frames sent twice, in percent.
     pub duplicate_percent: f64,
-    /// The window within which WireGuard data messages over IPv4 are reordered, from left to right. Each is also repeated later. 0
+    /// The window within which encrypted data messages over IPv4 are reordered, from left to right. Each is also repeated later. 0
     /// leaves them alone.
     pub shuffle_depth: usize,
 }

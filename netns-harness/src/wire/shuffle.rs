@@ -65,13 +65,13 @@ impl Shuffle {
     }
 }
 
-/// Whether an Ethernet frame holds a data message of WireGuard over IPv4, whole.
+/// Whether an Ethernet frame holds a data message of WireGuard or of the AES lanes over IPv4, whole.
 fn is_data(frame: &[u8]) -> bool {
     let header = 4 * usize::from(frame.get(14).copied().unwrap_or(0) & 15);
     frame.get(12..14) == Some(&[8, 0])
         && frame.get(23) == Some(&17)
         && frame.get(20).is_some_and(|flags| flags & 0x3f == 0)
-        && frame.get(14 + header + 8..14 + header + 12) == Some(&[4, 0, 0, 0])
+        && matches!(frame.get(14 + header + 8..14 + header + 12), Some([4, 0, 0, 0] | [5, ..]))
 }
 
 #[cfg(test)]
