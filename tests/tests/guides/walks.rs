@@ -108,7 +108,7 @@ walks! {
         given: &[("h1", GATEWAY_ON_LINK)],
     };
     operations_work_as_written: "go", Walk {
-        parts: &[FIRST_SERVICE, ("docs/guide/operations.md", &[])],
+        parts: &[FIRST_SERVICE, ("docs/guide/encryption.md", &[]), ("docs/guide/operations.md", &[])],
         tools: &[],
         given: &[("h2", LAN_AND_PASSPHRASE)],
     };
