@@ -209,6 +209,17 @@ pub(crate) enum Command {
         #[arg(long, value_name = "NAME")]
         peer: Option<String>,
     },
+    /// Prove with real packets that this host works (needs root).
+    ///
+    /// Two scratch containers try names, a service, the fast path, every member at the full MTU, and a refusal by the policy. They
+    /// are removed afterwards, also if the command is interrupted. It exits with 1 if a check fails.
+    Selftest,
+    /// Write an archive for a bug report, without keys or tokens.
+    Report {
+        /// The file to create.
+        #[arg(default_value = "overlay-report.tar.gz")]
+        file: PathBuf,
+    },
     /// Changes of state: the last 1,000 since the daemon started, oldest first.
     Events {
         /// Print new events instead, as they happen, until interrupted.

@@ -28,7 +28,9 @@ mod plugin;
 mod plumbing;
 mod policy;
 mod proxy;
+mod report;
 mod route;
+mod selftest;
 mod service;
 mod site;
 mod status;
@@ -169,6 +171,8 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
         Some(Command::Doctor { fix, undo, peer }) => doctor::run(context, doctor::mode(fix, undo), peer),
         Some(Command::Events { follow: true, count }) => events::follow(context, count),
         Some(Command::Events { follow: false, count }) => events::past(context, count),
+        Some(Command::Selftest) => selftest::run(context),
+        Some(Command::Report { file }) => report::run(context, &file),
         Some(Command::Upgrade) => upgrade::run(context),
         Some(Command::Version) => version::run(context),
         Some(Command::Key(verb)) => key::run(context, verb),

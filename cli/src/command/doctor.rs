@@ -23,13 +23,21 @@ pub(super) fn mode(fix: bool, undo: bool) -> DoctorMode {
 pub(super) fn run(context: &mut Context<'_>, mode: DoctorMode, peer: Option<String>) -> Outcome {
     context.client()?.set_timeout(TIMEOUT)?;
     let findings = context.call(call::Doctor { mode, peer })?;
-    if context.output.json {
-        context.output.object("doctor", &serde_json::json!({ "findings": findings }))?;
+    print(context.output, "doctor", &findings, "`overlayctl doctor --fix` puts right what it can")
+}
+
+/// Prints findings under a JSON schema, or as text that ends with the advice if any is bad.
+pub(super) fn print(output: &mut Output, schema: &str, findings: &[Finding], advice: &str) -> Outcome {
+    let bad = findings.iter().filter(|finding| finding.status == FindingStatus::Bad).count();
+    if output.json {
+        output.object(schema, &serde_json::json!({ "findings": findings }))?;
     } else {
-        show(context.output, &findings)?;
+        show(output, findings)?;
     }
-    let bad = findings.iter().any(|finding| finding.status == FindingStatus::Bad);
-    Ok(if bad { exit::FAILED } else { exit::OK })
+    match bad {
+        0 => output.note("nothing is wrong").map(|()| exit::OK),
+        _ => output.note(&format!("{bad} of {} checks are bad; {advice}", findings.len())).map(|()| exit::FAILED),
+    }
 }
 
 fn show(output: &mut Output, findings: &[Finding]) -> Result<(), Failure> {
@@ -54,12 +62,5 @@ fn show(output: &mut Output, findings: &[Finding]) -> Result<(), Failure> {
             output.line(&format!("{:<width$}  undo:    {undo}", ""))?;
         }
     }
-    let bad = findings.iter().filter(|finding| finding.status == FindingStatus::Bad).count();
-    match bad {
-        0 => output.note("nothing is wrong"),
-        _ => output.note(&format!(
-            "{bad} of {} checks are bad; `overlayctl doctor --fix` puts right what it can",
-            findings.len()
-        )),
-    }
+    Ok(())
 }

@@ -19,6 +19,8 @@ const CLOSEST: &[(&str, &str)] = &[
     ("CONTRIBUTING.md", "tests/guides"),
     ("README.md", "tests/guides"),
     ("cli/", "tests/startup tests/trace"),
+    ("cli/src/command/report", "tests/selftest"),
+    ("cli/src/command/selftest/", "tests/selftest"),
     ("commit/", "tests/startup"),
     ("config/", "tests/startup"),
     ("control/", "tests/startup tests/upgrade"),
