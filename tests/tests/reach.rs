@@ -97,7 +97,7 @@ fn plain_pair_is_encrypted_through_a_relay_and_plain_again_afterwards() {
     let (from, to) = (overlay.container("h2c1"), overlay.container("h3c1"));
     await_words(lab, "h2", "peer show h3", "ipip (unauthenticated");
     lab.cut_between("h2", "h3").unwrap();
-    await_words(lab, "h2", "peer show h3", "encapsulation wireguard endpoint via h1");
+    await_words(lab, "h2", "peer show h3", "encapsulation wireguard cipher chacha20-poly1305 endpoint via h1");
     let capture = Capture::start(lab.view("h1").unwrap().namespace(), Capture::containing(b"in clear")).unwrap();
     let (sender, receiver) = [from, to].map(|it| udp_socket(it.view.namespace(), (it.v4, 0).into()).unwrap()).into();
     let arrives = || {
