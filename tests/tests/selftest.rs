@@ -56,8 +56,12 @@ fn selftest_passes_names_the_cause_of_each_fault_and_cleans_up_when_killed() -> 
     let why = await_findings(lab, &[("peers", Bad)]);
     assert!(why[0].contains("h2 does not answer packets of"), "{why:?}");
 
-    // The unanswered queries keep it busy.
     let program = lab.program(lab.host("h1")?, "overlayctl");
+    let weak = ["env", "LC_ALL=C", "setpriv", "--bounding-set", "-sys_admin", &program, "selftest"];
+    let said = String::from_utf8(lab.command("h1", &weak)?.output()?.stderr)?;
+    assert!(said.contains("Operation not permitted"), "{said}");
+
+    // The unanswered queries keep it busy.
     let mut killed = lab.command("h1", &[&program, "selftest"])?.stdout(Stdio::null()).spawn()?;
     wait_for("the scratch containers", MAX_WAIT, || (scratch_count(lab) == 2).then_some(()))?;
     killed.kill()?;

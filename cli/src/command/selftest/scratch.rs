@@ -42,7 +42,7 @@ impl Drop for Holder {
 impl Scratch {
     pub(super) fn attach(context: &mut Context<'_>, name: String) -> Result<Self, Failure> {
         let holder = hold(context, &name).map_err(|error| {
-            let next = "run this as root, on a host that has the program `unshare`";
+            let next = "run this as root with CAP_SYS_ADMIN, on a host that has the program `unshare`";
             ApiError::new(Code::Namespace, "cannot make a scratch container", error.to_string(), next)
         })?;
         let namespace = Namespace::of_process(holder.0.id());
@@ -140,11 +140,14 @@ fn hold(context: &Context<'_>, name: &str) -> io::Result<Holder> {
         .arg(std::env::current_exe()?)
         .arg("--socket")
         .arg(&context.socket);
-    command.args(["endpoint", "rm", name]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+    command.args(["endpoint", "rm", name]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut holder = Holder(command.process_group(0).spawn()?);
     match holder.0.stdout.take().map(|mut said| said.read_exact(&mut [0])) {
         Some(Ok(())) => Ok(holder),
-        _ => Err(io::Error::other("`unshare --net` failed")),
+        _ => {
+            let said = holder.0.stderr.take().and_then(|said| io::read_to_string(said).ok()).unwrap_or_default();
+            Err(io::Error::other(format!("`unshare --net` failed: {}", said.trim())))
+        }
     }
 }
 
