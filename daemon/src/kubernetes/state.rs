@@ -11,7 +11,8 @@ use overlay_wire::kubernetes::policy::{Policy, Tier};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::Restored;
+use super::{Restored, TableFile};
+use crate::storage::StateError;
 use super::figures::NodeFigures;
 use super::kube_proxy::Process;
 
@@ -29,6 +30,8 @@ pub(crate) struct KubernetesState {
     pub(crate) policies: watch::Sender<NodePolicies>,
     /// Held while `policies` is brought up to date, so that an older state never replaces a newer one.
     compiling: Mutex<()>,
+    /// Held while the tables are saved, for the same reason.
+    saving: Mutex<()>,
     /// The director's count of pods.
     pub(crate) census: Mutex<Census>,
     /// When the tables last changed in this run.
@@ -54,6 +57,7 @@ impl KubernetesState {
         Self {
             policies: watch::Sender::new(policies.with_tables(tables.shared_policy())),
             compiling: Mutex::new(()),
+            saving: Mutex::new(()),
             census: Mutex::default(),
             receiver: Mutex::new(Receiver::restored(tables)),
             changed: watch::Sender::new(None),
@@ -67,6 +71,19 @@ impl KubernetesState {
     pub(crate) fn are_policies_behind(&self) -> bool {
         let (sent, known) = (self.receiver.lock().tables().shared_policy(), self.policies.borrow());
         !known.is_current || sent.as_ref().map(Arc::as_ptr) != known.tables.as_ref().map(Arc::as_ptr)
+    }
+
+    /// Whether the agent has sent policies or labels that may forbid more than those in force.
+    pub(crate) fn may_tighten(&self) -> bool {
+        let (sent, known) = (self.receiver.lock().tables().shared_policy(), self.policies.borrow().tables.clone());
+        sent.is_some_and(|sent| known.is_none_or(|known| sent.may_tighten(&known)))
+    }
+
+    /// Writes the tables to their file. It blocks.
+    pub(crate) fn save(&self, file: &TableFile) -> Result<(), StateError> {
+        let _turn = self.saving.lock();
+        let tables = self.receiver.lock().tables().clone();
+        file.save(&tables)
     }
 
     /// Brings `policies` up to date with the tables that the agent has sent. It blocks while it compiles.

@@ -18,7 +18,7 @@ use crate::membership::MembershipState;
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 /// A pause is at least this many times as long as the save before it, so that large tables that change all the time cost little.
 const PAUSE_FACTOR: u32 = 50;
-/// The same after a change of policies or pods. It is saved at once if it can be, since a crash would bring back the old policies.
+/// The same after a change of pods. It is saved at once if it can be, since a crash would cut off the pods that the file lacks.
 const POLICY_PAUSE_FACTOR: u32 = 10;
 
 /// Why the task wakes.
@@ -91,8 +91,8 @@ impl KubernetesTask {
 
     /// Saves the tables in force, and returns whether that succeeded.
     async fn save(&self) -> bool {
-        let (file, tables) = (self.file.clone(), self.state.receiver.lock().tables().clone());
-        let Ok(outcome) = tokio::task::spawn_blocking(move || file.save(&tables)).await else { return false };
+        let (file, state) = (self.file.clone(), Arc::clone(&self.state));
+        let Ok(outcome) = tokio::task::spawn_blocking(move || state.save(&file)).await else { return false };
         let problem = outcome.as_ref().err().map(|error| {
             let error = error.to_api();
             Problem {

@@ -1,7 +1,7 @@
 //! Requests of `overlay-kubernetes`: tables and reports.
 
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use overlay_control::api::{KubernetesRequest, KubernetesStatus, Problem, Response};
 use overlay_control::{ApiError, Code, ProblemCode};
@@ -14,7 +14,7 @@ use super::done;
 use super::in_force::InForce;
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::health::problem_board::{ProblemBoard, Reporter};
-use crate::kubernetes::{HistoryKeeper, KubernetesState};
+use crate::kubernetes::{HistoryKeeper, KubernetesState, TableFile};
 use crate::process::errors::ended;
 use crate::state::gossip_view::GossipView;
 use crate::state::settings::Settings;
@@ -24,10 +24,13 @@ use crate::state::settings::Settings;
 const MAX_RANGES: usize = 4096;
 /// The most unusable ranges that `status` names.
 const MAX_SHOWN: usize = 8;
+/// How long a stricter policy waits for the disk before it comes into force anyway.
+const SAVE_WAIT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub(crate) struct KubernetesRequests {
     pub(super) director: Arc<DirectorHandle>,
+    pub(super) file: TableFile,
     pub(super) gossip_view: Arc<GossipView>,
     pub(super) in_force: Arc<InForce>,
     /// Keeps the flows that policies are tried on.
@@ -88,8 +91,14 @@ impl KubernetesRequests {
         self.state.changed.send_replace(Some(SystemTime::now()));
         // A separate task keeps running if the request times out.
         let policies = self.state.are_policies_behind().then(|| {
-            let (state, in_force) = (Arc::clone(&self.state), Arc::clone(&self.in_force));
+            let (state, in_force, file) = (Arc::clone(&self.state), Arc::clone(&self.in_force), self.file.clone());
             tokio::spawn(async move {
+                // A daemon that crashes starts from the file, and would open what a policy has closed since. The task that
+                // saves the tables reports failures.
+                if state.may_tighten() {
+                    let state = Arc::clone(&state);
+                    let _ = tokio::time::timeout(SAVE_WAIT, tokio::task::spawn_blocking(move || state.save(&file))).await;
+                }
                 tokio::task::spawn_blocking(move || state.compile_policies())
                     .await
                     .map_err(|_| ended("compiler of policies"))?;

@@ -14,7 +14,7 @@ use crate::edge::EdgeState;
 use crate::health::events::EventLog;
 use crate::health::metrics::HttpFigures;
 use crate::health::problem_board::ProblemBoard;
-use crate::kubernetes::{FlowHistory, HistoryKeeper, KubernetesState};
+use crate::kubernetes::{FlowHistory, HistoryKeeper, KubernetesState, TableFile};
 use crate::membership::MembershipState;
 use crate::mesh::{MeshKeeper, MeshState};
 use crate::process::upgrades::Upgrades;
@@ -196,6 +196,7 @@ impl Api {
             flows,
             kubernetes: KubernetesRequests {
                 in_force,
+                file: TableFile::new(member_state.store.directory(), host_facts.id),
                 director: director.clone(),
                 gossip_view: gossip_view.clone(),
                 problem_board: problem_board.clone(),

@@ -370,6 +370,15 @@ pub struct PolicyTables {
 }
 
 impl PolicyTables {
+    /// Whether these tables may forbid something that `older` ones allow. New and removed pods do not count, because an unknown pod
+    /// is cut off.
+    #[must_use]
+    pub fn may_tighten(&self, older: &Self) -> bool {
+        let is_changed = |(key, pod)| older.pods.get(key).is_some_and(|old| old != pod);
+        (&self.policies, &self.namespaces, &self.nodes) != (&older.policies, &older.namespaces, &older.nodes)
+            || self.pods.iter().any(is_changed)
+    }
+
     /// Applies changes. An entry that is equal to the one it replaces keeps its allocation.
     pub fn apply(&mut self, changes: PolicyChanges) {
         apply(&mut self.policies, changes.policies);
