@@ -14,8 +14,8 @@ use overlay_wire::gossip::pod_message::{Occasion, Piece, PodMessage};
 use overlay_wire::gossip::reach::{Half, ReachBody, ReachMessage};
 use overlay_wire::gossip::record::{Record, RecordKey, RecordKind};
 use overlay_wire::gossip::{
-    HostBody, Labels, NetworkEntry, NetworkMode, NetworkOptions, NetworksBody, RouteAnnouncement, RoutesBody,
-    TraceAnswer, TraceOutcome, TraceStep, TracedPacket, envelope,
+    HostBody, Labels, NetworkEntry, NetworkMode, NetworkOptions, NetworksBody, QueryMessage, QueryPart,
+    RouteAnnouncement, RoutesBody, TraceAnswer, TraceOutcome, TraceStep, TracedPacket, envelope,
 };
 use overlay_wire::gre::GreHeader;
 use overlay_wire::ipip::Outer;
@@ -321,6 +321,14 @@ fn messages() -> Vec<(&'static str, Vec<u8>)> {
         ("clock", Message::Clock { nonce: 1, unix_ms: 1_800_000_000_000 }),
         ("trace-request", Message::TraceRequest { nonce: 1, packet: traced() }),
         ("trace", Message::Trace { nonce: 1, answer: trace_answer() }),
+        (
+            "query",
+            Message::Query(QueryMessage {
+                nonce: 1,
+                part: QueryPart::Piece { index: 1, count: 2 },
+                bytes: vec![7; 40],
+            }),
+        ),
         ("pod-request", Message::Pods(PodMessage::Request([V4.0, V6.0].into()))),
         ("pod-update", Message::Pods(PodMessage::Records { occasion: Occasion::Update, version: 7, pieces })),
         ("piece-request", Message::Pieces(PieceMessage::Request(document, vec![[7; 32]; 2]))),

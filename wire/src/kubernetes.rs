@@ -270,6 +270,12 @@ pub const POD_NAMESPACE_LABEL: &str = "K8S_POD_NAMESPACE";
 /// The label of a pod's endpoint that holds [`pod_name_label`] of the pod's name.
 pub const POD_NAME_LABEL: &str = "K8S_POD_NAME";
 
+/// The pod that an endpoint's labels name, as `NAMESPACE/POD`.
+#[must_use]
+pub fn pod_of(labels: &BTreeMap<String, String>) -> Option<String> {
+    Some(format!("{}/{}", labels.get(POD_NAMESPACE_LABEL)?, labels.get(POD_NAME_LABEL)?))
+}
+
 /// The label value for a pod's name. A name may have 253 characters and a label 63, so the middle of a longer name is
 /// replaced by `_HASH_`. No pod has `_` in its name, so the result is never another pod's name.
 #[must_use]

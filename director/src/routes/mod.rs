@@ -185,6 +185,7 @@ fn matters(event: &GossipEvent) -> bool {
         | GossipEvent::CheckAnswered { .. }
         | GossipEvent::ClockAsked { .. }
         | GossipEvent::ClockAnswered { .. }
+        | GossipEvent::Query { .. }
         | GossipEvent::TraceAsked { .. }
         | GossipEvent::TraceAnswered { .. }
         | GossipEvent::ReflexiveAddress { .. }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::{HostBody, PlainStatus, RecordKey, TraceAnswer, TracedPacket};
+use overlay_wire::gossip::{HostBody, PlainStatus, QueryMessage, RecordKey, TraceAnswer, TracedPacket};
 use overlay_wire::membership::{Regrant, Rights, SignedCertificate};
 use serde::{Deserialize, Serialize};
 
@@ -338,6 +338,13 @@ pub enum GossipEvent {
         nonce: u64,
         /// The packet.
         packet: TracedPacket,
+    },
+    /// A member sent a question or a piece of an answer with [`super::Gossip::send_query`].
+    Query {
+        /// The member.
+        host: HostId,
+        /// Its message.
+        message: QueryMessage,
     },
     /// A member answered [`super::Gossip::ask_trace`].
     TraceAnswered {

@@ -58,6 +58,8 @@ pub const FEATURE_RELAYS: u64 = 32_768;
 pub const FEATURE_MESH: u64 = 65_536;
 /// Feature bit: the host asks for AES-256-GCM, and its processor has the instructions.
 pub const FEATURE_AES: u64 = 131_072;
+/// Feature bit: the host answers queries about its flows and checks.
+pub const FEATURE_QUERIES: u64 = 262_144;
 
 /// The body of a HOST record, in which a host describes itself.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -6,6 +6,7 @@ use crate::codec::{DecodeError, Reader, put_optional_socket_addr, put_prefix};
 use crate::gossip::document::PieceMessage;
 use crate::gossip::label_message::LabelMessage;
 use crate::gossip::pod_message::PodMessage;
+use crate::gossip::query::QueryMessage;
 use crate::gossip::reach::ReachMessage;
 use crate::gossip::record::{Record, RecordKey};
 use crate::gossip::trace::{TraceAnswer, TracedPacket};
@@ -198,6 +199,8 @@ pub enum Message {
     Pieces(PieceMessage),
     /// About punching, or a host that joins through the sender. Sent only to hosts with the feature.
     Reach(ReachMessage),
+    /// A question about flows or checks, or a piece of its answer. Sent only to hosts with the feature.
+    Query(QueryMessage),
 }
 
 impl Message {
@@ -245,6 +248,7 @@ impl Message {
             Self::Pieces(message) => message.encode(out),
             Self::Labels(message) => message.encode(out),
             Self::Reach(message) => message.encode(out),
+            Self::Query(message) => message.encode(out),
             Self::VerdictRequest { version } => out.extend_from_slice(&version.to_be_bytes()),
             Self::Verdicts { version, entries } => {
                 out.extend_from_slice(&version.to_be_bytes());
@@ -351,6 +355,7 @@ impl Message {
             23 => Self::Pods(PodMessage::decode(&mut reader)?),
             24 => Self::Pieces(PieceMessage::decode(&mut reader)?),
             25 => Self::Reach(ReachMessage::decode(&mut reader)?),
+            26 => Self::Query(QueryMessage::decode(&mut reader)?),
             kind => return Err(DecodeError::UnknownMessage(kind)),
         };
         reader.finish()?;
@@ -386,6 +391,7 @@ impl Message {
             Self::Pods(_) => "pods",
             Self::Pieces(_) => "pieces",
             Self::Reach(_) => "reach",
+            Self::Query(_) => "query",
         }
     }
 
@@ -416,6 +422,7 @@ impl Message {
             Self::Pods(_) => 23,
             Self::Pieces(_) => 24,
             Self::Reach(_) => 25,
+            Self::Query(_) => 26,
         }
     }
 

@@ -115,6 +115,7 @@ impl Gossip {
             Message::Trace { nonce, answer } => {
                 self.questions.handle_trace(&mut transport.outbox, host, nonce, answer, now)
             }
+            Message::Query(message) => transport.outbox.emit(GossipEvent::Query { host, message }),
             Message::CertificateRequest { nonce } => {
                 let (sources, outbox) = sources::split(transport, &self.store, &self.publisher, &self.trust);
                 self.issuer.handle_certificate_request(sources, outbox, host, nonce, now);

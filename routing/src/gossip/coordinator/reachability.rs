@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use overlay_wire::gossip::{Message, PlainStatus, TraceAnswer, TracedPacket};
+use overlay_wire::gossip::{Message, PlainStatus, QueryMessage, TraceAnswer, TracedPacket};
 use overlay_wire::{HostId, Prefix};
 
 use crate::gossip::bypass_state::Aim;
@@ -68,6 +68,11 @@ impl Gossip {
     /// [`GossipEvent::TraceAnswered`]: crate::gossip::GossipEvent::TraceAnswered
     pub fn ask_trace(&mut self, member: HostId, packet: TracedPacket, now: Instant) -> Option<u64> {
         self.questions.ask_trace(&mut self.transport, member, packet, now)
+    }
+
+    /// Sends a member a question or a piece of an answer, once. The caller matches them, and repeats what is lost.
+    pub fn send_query(&mut self, member: HostId, message: QueryMessage) {
+        self.transport.send(member, &Message::Query(message));
     }
 
     /// Answers [`GossipEvent::TraceAsked`].

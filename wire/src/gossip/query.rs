@@ -1,0 +1,81 @@
+//! Queries: one member's daemon asks another's about what it has seen. Gossip carries the bytes and does not read them.
+
+use crate::codec::{DecodeError, Reader};
+
+/// The longest question, and the longest piece of an answer.
+pub const MAX_PIECE_BYTES: usize = 1024;
+/// The most pieces of an answer. They are sent at once, so a few answers must fit the receiver's queue.
+pub const MAX_PIECES: usize = 16;
+
+/// A question, or one piece of its answer.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct QueryMessage {
+    /// Chosen by the asker, and echoed by the answer.
+    pub nonce: u64,
+    /// Which of the two it is.
+    pub part: QueryPart,
+    /// At most [`MAX_PIECE_BYTES`].
+    pub bytes: Vec<u8>,
+}
+
+/// The place of a message in a query.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum QueryPart {
+    /// The whole question.
+    Question,
+    /// A piece of the answer.
+    Piece {
+        /// Its place, from 0.
+        index: u8,
+        /// The number of pieces, 1 to [`MAX_PIECES`].
+        count: u8,
+    },
+}
+
+impl QueryMessage {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.nonce.to_be_bytes());
+        out.extend(match self.part {
+            QueryPart::Question => [0, 0],
+            QueryPart::Piece { index, count } => [index, count],
+        });
+        out.extend_from_slice(&(self.bytes.len() as u16).to_be_bytes());
+        out.extend_from_slice(&self.bytes);
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let nonce = reader.u64("nonce")?;
+        let part = match reader.array("query piece")? {
+            [0, 0] => QueryPart::Question,
+            [index, count] if index < count && usize::from(count) <= MAX_PIECES => QueryPart::Piece { index, count },
+            _ => return Err(DecodeError::Value { field: "query piece" }),
+        };
+        let len = usize::from(reader.u16("query length")?);
+        if len > MAX_PIECE_BYTES {
+            return Err(DecodeError::Value { field: "query length" });
+        }
+        Ok(Self { nonce, part, bytes: reader.bytes("query", len)?.to_vec() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::gossip::Message;
+    use crate::gossip::envelope::MAX_MESSAGE_BYTES;
+
+    #[test]
+    fn longest_message_fits_a_datagram_and_impossible_ones_are_refused() {
+        let comes_back = |part, len| {
+            let (message, mut bytes) =
+                (Message::Query(QueryMessage { nonce: 7, part, bytes: vec![1; len] }), Vec::new());
+            message.encode(&mut bytes);
+            assert!(bytes.len() <= MAX_MESSAGE_BYTES);
+            Message::decode(&bytes) == Ok(message)
+        };
+        let piece = |index, count| QueryPart::Piece { index, count };
+        assert!(comes_back(QueryPart::Question, 0) && comes_back(piece(15, 16), MAX_PIECE_BYTES));
+        assert!(!comes_back(piece(0, 1), MAX_PIECE_BYTES + 1));
+        assert!(!comes_back(piece(1, 1), 0) && !comes_back(piece(0, 17), 0) && !comes_back(piece(1, 0), 0));
+    }
+}
