@@ -432,7 +432,15 @@ impl Engine {
         self.log.offers.drain(..)
     }
 
-    /// Takes the new flows that a node with gates has seen, once they are due.
+    /// Notes a dropped packet among the sightings.
+    #[cold]
+    pub fn note_drop(&mut self, headers: &Headers, reason: DropReason, now: Instant) {
+        let (src_port, dst_port) = headers.ports().unwrap_or_default();
+        let tuple = Tuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port };
+        self.log.sightings.note_drop(&tuple, reason, now);
+    }
+
+    /// Takes the new flows and the drops, once they are due.
     #[inline]
     pub fn take_sightings(&mut self, now: Instant) -> Option<SightingBatch> {
         self.log.sightings.take(now)

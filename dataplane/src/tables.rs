@@ -101,7 +101,8 @@ impl Tables {
     }
 
     /// Whether an address belongs to the overlay. Outside the spare ranges it need not have an owner.
-    pub(crate) fn in_pool(&self, address: IpAddr) -> bool {
+    #[must_use]
+    pub fn in_pool(&self, address: IpAddr) -> bool {
         let is_owned_in = |range: &Prefix| {
             range.contains(address) && self.owners.lookup_entry(address).is_some_and(|(prefix, _)| range.covers(prefix))
         };

@@ -180,9 +180,9 @@ pub struct Shared {
     pub lock_waits: LockWaits,
     /// The traffic of other pairs.
     pub relayed: Relayed,
-    /// The new flows of a Kubernetes node.
+    /// New flows and dropped packets.
     pub sightings: crate::sightings::SightingQueue,
-    /// The drops of its pods.
+    /// The drops of a Kubernetes node's pods.
     pub pod_drops: crate::pod_drops::PodDrops,
     /// Flows for the kernel's fast path.
     pub offers: crate::offers::Offers,

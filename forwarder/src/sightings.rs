@@ -4,7 +4,7 @@ use overlay_dataplane::policy::SightingBatch;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Batches that may wait: over six seconds of one worker's, and 3 MiB at most. The flows of further ones are only counted.
+/// Batches that may wait: over six seconds of one worker's, and 7 MiB at most. The flows of further ones are only counted.
 const MAX_BATCHES: usize = 64;
 
 /// The batches that nobody has taken yet.
@@ -48,7 +48,7 @@ mod tests {
     fn batches_that_find_no_room_are_counted() {
         let queue = SightingQueue::default();
         for _ in 0..MAX_BATCHES + 2 {
-            queue.push(SightingBatch { gates: Default::default(), sightings: Vec::new(), missed: 5 });
+            queue.push(SightingBatch { missed: 5, ..Default::default() });
         }
         let (batches, lost) = queue.take();
         assert_eq!((batches.len(), lost, queue.take().1), (MAX_BATCHES, 10, 0));

@@ -72,13 +72,14 @@ impl Observer {
 
     /// Records a worker's sightings. `gates` are those in force.
     pub fn handle_sightings(&mut self, batch: &SightingBatch, gates: &Gates, now: Instant) {
+        let Some(earlier) = &batch.gates else { return };
         self.store.count_missed(batch.missed, now);
         for sighting in &batch.sightings {
             let tuple = &sighting.tuple;
-            self.store.insert([gates, &batch.gates], tuple, sighting.decider, Count::Opened(sighting.count), now);
-            if sighting.decider == Decider::Gates {
-                let has_ended = |address| gates.pod(address).is_none() && batch.gates.pod(address).is_some();
-                let gates = if has_ended(tuple.src) || has_ended(tuple.dst) { &batch.gates } else { gates };
+            self.store.insert([gates, earlier], tuple, sighting.fate.decider, Count::Opened(sighting.count), now);
+            if sighting.fate.decider == Decider::Gates {
+                let has_ended = |address| gates.pod(address).is_none() && earlier.pod(address).is_some();
+                let gates = if has_ended(tuple.src) || has_ended(tuple.dst) { earlier } else { gates };
                 self.audit.handle_new_flows(gates, tuple, sighting.count, now);
             }
         }

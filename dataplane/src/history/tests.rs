@@ -162,10 +162,18 @@ impl Node {
 }
 
 #[test]
-fn host_without_gates_notes_nothing() {
-    let mut world = World::new("default members");
-    world.out(&mut udp(WEB, 40_000, DB, 53, 1));
-    assert_eq!(world.engine.sightings_due_at(), None);
+fn denied_flow_is_noted_with_its_rule_and_not_again_as_a_drop() {
+    let mut world = World::new("deny udp/53 from any to any");
+    let mut packet = udp(WEB, 40_000, DB, 53, 1);
+    let reason = world.out(&mut packet).drop_reason().unwrap();
+    let headers = overlay_wire::packet::Headers::parse(&packet).unwrap();
+    world.engine.note_drop(&headers, reason, world.now);
+    world.engine.note_drop(&headers, crate::DropReason::RateLimit, world.now);
+    let batch = world.engine.take_sightings(world.now + SIGHTING_DELAY).unwrap();
+    let rules: Vec<_> = batch.sightings.iter().map(|it| it.fate.decision.by).collect();
+    let reasons: Vec<_> = batch.drops.iter().map(|it| it.fate).collect();
+    assert_eq!((rules, reasons), (vec![crate::policy::DecidedBy::Rule(0)], vec![crate::DropReason::RateLimit]));
+    assert!(batch.gates.is_none());
 }
 
 #[test]

@@ -43,7 +43,7 @@ pub use published::{Opening, Published};
 pub use requests::Inspection;
 pub use selector::Addresses;
 pub use served::Served;
-pub use sightings::{Decider, SIGHTING_DELAY, Sighting, SightingBatch};
+pub use sightings::{Decider, Ruled, SIGHTING_DELAY, Sighting, SightingBatch};
 
 use crate::end::End;
 use crate::reason::DropReason;

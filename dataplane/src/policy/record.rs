@@ -76,7 +76,7 @@ impl RuleLog {
             events: Vec::with_capacity(MAX_EVENTS),
             suppressed: 0,
             introductions: Introductions::new(),
-            sightings: Sightings::default(),
+            sightings: Sightings::new(),
             offers: Vec::with_capacity(MAX_OFFERS),
         }
     }

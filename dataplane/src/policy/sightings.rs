@@ -1,7 +1,7 @@
-//! Notes the new flows of a Kubernetes node, for the [`history`](crate::history).
+//! Notes new flows and dropped packets, for `flow watch` and for the [`history`](crate::history) of a Kubernetes node.
 //!
-//! Each worker has a table of fixed size, which it hands over a moment after its first entry. The table is allocated
-//! for the first flow, so a host without gates has none. Flows that do not fit are counted.
+//! Each worker has two tables of fixed size, which it hands over a moment after their first entry. Drops have their own, so that a
+//! flood of them hides no flow. What does not fit is counted.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 
 use super::gates::Gates;
 use super::{CompiledPolicy, DecidedBy, Decision, Grounds, Tuple};
+use crate::DropReason;
 use crate::end::End;
 
 /// How long sightings are collected before they are handed over.
 pub const SIGHTING_DELAY: Duration = Duration::from_millis(100);
-/// Different flows in one batch: 10,000 a second for each worker, in 48 KiB.
+/// Different flows in one batch: 10,000 a second for each worker.
 const CAPACITY: usize = 1024;
 /// The index is at most half full, so a search takes few steps.
 const SLOTS: usize = 2 * CAPACITY;
@@ -33,26 +34,41 @@ pub enum Decider {
     Rules,
 }
 
-/// Flows that differ only in their source ports.
+/// The filter's decision on a new flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Sighting {
+pub struct Ruled {
+    /// The decision.
+    pub decision: Decision,
+    /// The id of the list in which its rule stands: [`CompiledPolicy::list`].
+    pub list: u64,
+    /// The kind of policy that made it.
+    pub decider: Decider,
+}
+
+/// Flows or packets that differ only in their source ports, and had the same fate.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Sighting<Fate> {
     /// The first of them.
     pub tuple: Tuple,
-    /// The source of the decision.
-    pub decider: Decider,
+    /// The decision, or the reason for the drop.
+    pub fate: Fate,
     /// How many there were. A denied flow counts with each attempt.
     pub count: u32,
 }
 
-/// The flows that one worker saw within [`SIGHTING_DELAY`].
-#[derive(Debug)]
+/// The flows and drops that one worker saw within [`SIGHTING_DELAY`].
+#[derive(Debug, Default)]
 pub struct SightingBatch {
-    /// The gates at the first sighting, which still include pods that have since ended.
-    pub gates: Arc<Gates>,
-    /// The flows.
-    pub sightings: Vec<Sighting>,
+    /// A node's gates at the first flow, which still include pods that have since ended.
+    pub gates: Option<Arc<Gates>>,
+    /// The new flows, allowed or not.
+    pub sightings: Vec<Sighting<Ruled>>,
     /// How many more flows did not fit.
     pub missed: u64,
+    /// The other packets that were dropped.
+    pub drops: Vec<Sighting<DropReason>>,
+    /// How many more of those did not fit.
+    pub missed_drops: u64,
 }
 
 impl SightingBatch {
@@ -64,33 +80,53 @@ impl SightingBatch {
 }
 
 /// One worker's sightings.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Sightings {
-    /// Set by the first sighting of a batch: the gates then, and when the batch is due.
-    open: Option<(Arc<Gates>, Instant)>,
-    table: Option<Box<Table>>,
+    /// Set by the first sighting of a batch.
+    due_at: Option<Instant>,
+    gates: Option<Arc<Gates>>,
+    flows: Box<Table<Ruled>>,
+    drops: Box<Table<DropReason>>,
+    /// The reason for which the flow that was noted last is about to be dropped. That drop is not noted again.
+    denied: Option<DropReason>,
 }
 
 impl Sightings {
-    /// Notes a new flow, unless there are no gates or the flow waits for labels.
+    pub(crate) fn new() -> Self {
+        Self { due_at: None, gates: None, flows: Table::new(), drops: Table::new(), denied: None }
+    }
+
+    /// Notes a new flow, unless it waits for labels.
     #[inline]
     pub(crate) fn note(&mut self, policy: &CompiledPolicy, tuple: &Tuple, ruled: (Decision, (End, End)), now: Instant) {
-        let Some(gates) = &policy.gates else { return };
-        let Some(decider) = policy.decider(tuple, ruled.0, ruled.1) else { return };
-        self.open.get_or_insert_with(|| (Arc::clone(gates), now + SIGHTING_DELAY));
-        self.table.get_or_insert_with(Table::new).insert(tuple, decider);
+        let (decision, ends) = ruled;
+        let Some(decider) = policy.decider(tuple, decision, ends) else { return };
+        if self.gates.is_none() {
+            self.gates.clone_from(&policy.gates);
+        }
+        self.denied = (!decision.allows()).then(|| decision.drop_reason());
+        self.due_at.get_or_insert_with(|| now + SIGHTING_DELAY);
+        self.flows.insert(tuple, Ruled { decision, list: policy.list(), decider });
+    }
+
+    pub(crate) fn note_drop(&mut self, tuple: &Tuple, reason: DropReason, now: Instant) {
+        if self.denied.take() != Some(reason) {
+            self.due_at.get_or_insert_with(|| now + SIGHTING_DELAY);
+            self.drops.insert(tuple, reason);
+        }
     }
 
     #[inline]
     pub(crate) fn due_at(&self) -> Option<Instant> {
-        self.open.as_ref().map(|(_, due)| *due)
+        self.due_at
     }
 
     /// Takes the batch if it is due.
     #[inline]
     pub(crate) fn take(&mut self, now: Instant) -> Option<SightingBatch> {
-        let (gates, _) = self.open.take_if(|(_, due)| *due <= now)?;
-        Some(self.table.as_mut()?.take(gates))
+        self.due_at.take_if(|due| *due <= now)?;
+        let ((sightings, missed), (drops, missed_drops)) = (self.flows.take(), self.drops.take());
+        Some(SightingBatch { gates: self.gates.take(), sightings, missed, drops, missed_drops })
     }
 }
 
@@ -108,28 +144,27 @@ impl CompiledPolicy {
 }
 
 #[derive(Debug)]
-struct Table {
-    entries: Vec<Sighting>,
+struct Table<Fate> {
+    entries: Vec<Sighting<Fate>>,
     /// The place of an entry plus one; zero in a free slot.
     index: [u16; SLOTS],
     by_source: [u16; SOURCES],
     missed: u64,
 }
 
-impl Table {
-    #[cold]
+impl<Fate: Copy + Eq> Table<Fate> {
     fn new() -> Box<Self> {
         Box::new(Self { entries: Vec::with_capacity(CAPACITY), index: [0; SLOTS], by_source: [0; SOURCES], missed: 0 })
     }
 
-    fn insert(&mut self, tuple: &Tuple, decider: Decider) {
+    fn insert(&mut self, tuple: &Tuple, fate: Fate) {
         let source = mix(fold(tuple.src));
         let traffic = u64::from(tuple.protocol) << 16 | u64::from(tuple.dst_port);
         let hash = mix(mix(source ^ fold(tuple.dst)) ^ traffic) as usize;
         for step in 0..MAX_STEPS {
             let slot = &mut self.index[hash.wrapping_add(step) % SLOTS];
             match slot.checked_sub(1).and_then(|place| self.entries.get_mut(usize::from(place))) {
-                Some(entry) if entry.decider == decider && are_alike(&entry.tuple, tuple) => {
+                Some(entry) if entry.fate == fate && are_alike(&entry.tuple, tuple) => {
                     entry.count = entry.count.saturating_add(1);
                     return;
                 }
@@ -139,7 +174,7 @@ impl Table {
                     if used == CAPACITY || used >= CAPACITY / 2 && *own >= SOURCE_SHARE {
                         break;
                     }
-                    self.entries.push(Sighting { tuple: *tuple, decider, count: 1 });
+                    self.entries.push(Sighting { tuple: *tuple, fate, count: 1 });
                     (*slot, *own) = (used as u16 + 1, *own + 1);
                     return;
                 }
@@ -148,11 +183,11 @@ impl Table {
         self.missed += 1;
     }
 
-    fn take(&mut self, gates: Arc<Gates>) -> SightingBatch {
+    fn take(&mut self) -> (Vec<Sighting<Fate>>, u64) {
         let sightings = self.entries.clone();
         self.entries.clear();
         (self.index, self.by_source) = ([0; SLOTS], [0; SOURCES]);
-        SightingBatch { gates, sightings, missed: std::mem::take(&mut self.missed) }
+        (sightings, std::mem::take(&mut self.missed))
     }
 }
 

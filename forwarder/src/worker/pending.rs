@@ -140,6 +140,7 @@ impl Worker {
     /// Drops a packet that cannot wait any longer for its labels.
     fn deny(&mut self, turn: &Turn<'_>, packet: &mut SuperPacket<'_>) {
         self.engine.count_unknown_labels(packet.segmentation.segments);
+        self.engine.note_drop(packet.headers, DropReason::IdentityUnknown, turn.now);
         self.report_drop_to_services(turn, packet, DropReason::IdentityUnknown);
         self.capture_drop(turn, packet, DropReason::IdentityUnknown);
     }

@@ -92,6 +92,7 @@ impl Worker {
             }
         };
         self.shared.pod_drops.count(tables, headers, reason, segments);
+        self.engine.note_drop(headers, reason, now);
         self.capture_drop(turn, packet, reason);
         None
     }
@@ -143,6 +144,7 @@ impl Worker {
             Back::Pending => false,
             Back::Dropped(reason) => {
                 self.engine.count_drop(reason, vnet.segments(headers.total_len.into()) as u32);
+                self.engine.note_drop(headers, reason, turn.now);
                 false
             }
             Back::Retry(syn) => {

@@ -67,6 +67,7 @@ impl Worker {
     fn resolve(&mut self, turn: &mut Turn<'_>, packet: &mut SuperPacket<'_>, verdict: Verdict) -> Option<NextHop> {
         if let Verdict::Drop(reason) | Verdict::DropWithReply(reason) = verdict {
             self.shared.pod_drops.count(&turn.snapshot.tables, packet.headers, reason, packet.segmentation.segments);
+            self.engine.note_drop(packet.headers, reason, turn.now);
         }
         match verdict {
             // A host never relays between peers. The engine does not ask for it either.
