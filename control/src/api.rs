@@ -31,6 +31,7 @@ mod status;
 mod trace;
 mod trial;
 mod upgrade;
+mod watch;
 
 pub use address::{AddressBook, AddressHold, HeldAddress};
 pub use answer::{Done, Flows, Killed, PingStarted, Ready};
@@ -96,3 +97,6 @@ pub use status::{
 pub use trace::{MESH_STEP, REQUESTS_STEP, Trace, TraceOutcome, TraceRequest, TraceStep};
 pub use trial::{PolicyTrial, TrialEffect, TrialRequest, TriedFlow};
 pub use upgrade::{TakeOver, UpgradeStatus};
+pub use watch::{
+    EndKind, FlowGap, FlowLine, FlowVerdict, WatchCursor, WatchFilter, WatchRequest, Watched, WatchedEnd, WatchedHosts,
+};

@@ -7,6 +7,7 @@ mod control_socket;
 pub mod discovery;
 mod driver;
 mod edge;
+mod flow_watch;
 pub mod health;
 pub mod http;
 mod kubernetes;

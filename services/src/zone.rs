@@ -32,6 +32,9 @@ pub(crate) type Wire = Name<Vec<u8>>;
 
 type Label = Arc<[u8]>;
 
+/// The length to which engines shorten the id of a container.
+const SHORT_ID_DIGITS: usize = 12;
+
 /// Why a zone cannot be made.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ZoneError {
@@ -55,12 +58,41 @@ pub struct Zone {
     sites: BTreeMap<Label, Addresses>,
     networks: Networks,
     own: Addresses,
-    /// The first two labels of each address's name.
-    names: BTreeMap<IpAddr, (Label, &'static str)>,
+    names: BTreeMap<IpAddr, Holder>,
     prefixes: Vec<(Prefix, Wire)>,
     /// Addresses of instances outside the overlay.
     outside: BTreeSet<IpAddr>,
     services: ServiceNames,
+}
+
+/// The host, container or service that has an address.
+#[derive(Clone, Debug)]
+struct Holder {
+    /// The first label of its reverse name.
+    label: Label,
+    /// The second.
+    kind: &'static str,
+    /// The name to show to people.
+    shown: Label,
+}
+
+impl Holder {
+    fn new(label: Label, kind: &'static str) -> Self {
+        Self { shown: Arc::clone(&label), label, kind }
+    }
+
+    /// Gossip does not say which name is a container's own. An id is the last choice. Otherwise the longest name wins, because
+    /// Compose builds a container's name from the alias that its replicas share.
+    fn offer(&mut self, label: &Label) {
+        let rank = |name: &[u8]| (name.len() < SHORT_ID_DIGITS || !name.iter().all(u8::is_ascii_hexdigit), name.len());
+        if rank(label) > rank(&self.shown) {
+            self.shown = Arc::clone(label);
+        }
+    }
+
+    fn shown_as(&self, kind: &str) -> Option<&str> {
+        std::str::from_utf8(&self.shown).ok().filter(|_| self.kind == kind)
+    }
 }
 
 /// The result of looking up a name.
@@ -151,7 +183,7 @@ impl Zone {
 
     fn add(
         to: &mut BTreeMap<Label, Addresses>,
-        names: &mut BTreeMap<IpAddr, (Label, &'static str)>,
+        names: &mut BTreeMap<IpAddr, Holder>,
         kind: &'static str,
         name: &str,
         addresses: &[IpAddr],
@@ -162,7 +194,7 @@ impl Zone {
         }
         let label = Label::from(label.as_bytes());
         for ip in addresses {
-            names.entry(*ip).or_insert_with(|| (Arc::clone(&label), kind));
+            names.entry(*ip).or_insert_with(|| Holder::new(Arc::clone(&label), kind)).offer(&label);
         }
         let entry = to.entry(label).or_default();
         addresses.iter().for_each(|ip| entry.add(*ip));
@@ -172,7 +204,8 @@ impl Zone {
     /// names below `consul` are not answered here.
     pub fn set_services(&mut self, catalogue: Arc<Catalogue>, own: &str, datacenter: Option<String>) {
         for service in catalogue.services.values() {
-            self.names.extend(service.vips.iter().map(|vip| (*vip, (service.name.as_bytes().into(), "svc"))));
+            self.names
+                .extend(service.vips.iter().map(|vip| (*vip, Holder::new(service.name.as_bytes().into(), "svc"))));
         }
         let members = catalogue.services.values().flat_map(|service| &service.members);
         let addresses = members.map(|member| member.instance.address);
@@ -209,10 +242,21 @@ impl Zone {
         }
     }
 
-    /// Lists every name of a container with its addresses.
-    pub fn containers(&self) -> impl Iterator<Item = (&str, Vec<IpAddr>)> {
-        let all = self.containers.iter();
-        all.filter_map(|(name, addresses)| Some((std::str::from_utf8(name).ok()?, listed(addresses))))
+    /// Lists every address of a container, with the name to show for it.
+    pub fn containers(&self) -> impl Iterator<Item = (IpAddr, &str)> {
+        self.names.iter().filter_map(|(address, holder)| Some((*address, holder.shown_as("ctr")?)))
+    }
+
+    /// Returns the name to show for the container that has an address.
+    #[must_use]
+    pub fn container_at(&self, address: IpAddr) -> Option<&str> {
+        self.names.get(&address)?.shown_as("ctr")
+    }
+
+    /// Returns the name of the host that has an address.
+    #[must_use]
+    pub fn host_at(&self, address: IpAddr) -> Option<&str> {
+        self.names.get(&address)?.shown_as("node")
     }
 
     /// Returns the network that an address inside the overlay belongs to.
@@ -303,7 +347,7 @@ impl Zone {
         if usize::from(asked.len()) < if ipv4 { 32 } else { 128 } {
             return Found::Empty;
         }
-        let Some((label, kind)) = self.names.get(&asked.addr()) else { return Found::Nothing };
+        let Some(Holder { label, kind, .. }) = self.names.get(&asked.addr()) else { return Found::Nothing };
         let name = format!("{}.{kind}.{}.", String::from_utf8_lossy(label), self.apex);
         Wire::from_str(&name).map_or(Found::Nothing, Found::Pointer)
     }

@@ -1,5 +1,7 @@
 //! `overlayctl flow`.
 
+mod watch;
+
 use overlay_control::api::{ApiError, ContainerEnds, Flow, FlowSelector, Flows, KubernetesNames, call};
 use overlay_control::codes::{Code, exit};
 
@@ -25,6 +27,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Flow) -> Outcome {
             }
             Ok(exit::OK)
         }
+        args::Flow::Watch(words) => watch::run(context, *words),
         args::Flow::Kill { select, all } => {
             let selector = selector(select)?;
             if selector == FlowSelector::default() && !all {

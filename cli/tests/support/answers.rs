@@ -57,6 +57,7 @@ fn published(host_port: u16, endpoint: Option<&str>) -> PublishedPort {
 
 fn peers() -> Vec<PeerStatus> {
     let h2 = PeerStatus {
+        silent_ms: None,
         relay: None,
         over_tcp: false,
         no_direct_path: None,

@@ -37,6 +37,7 @@ use super::status::{PeerStatus, Status, VersionInfo};
 use super::trace::{Trace, TraceRequest};
 use super::trial::PolicyTrial;
 use super::upgrade::UpgradeStatus;
+use super::watch::{WatchRequest, Watched, WatchedHosts};
 
 /// An encapsulation, or the one the configuration file asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -145,6 +146,8 @@ requests! {
             /// At most this many.
             limit: u32,
         } => changes: false; answer: Flows,
+        /// The flows and drops since the last round. Only administrators may ask other hosts.
+        FlowWatch(request: Box<WatchRequest>) => changes: request.hosts != WatchedHosts::Local; answer: Watched as Watched,
         /// Cuts flows.
         FlowKill {
             /// The selection.

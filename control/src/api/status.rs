@@ -110,6 +110,9 @@ pub struct PeerStatus {
     pub rtt_us: Option<u64>,
     /// The loss rate of recent probes, in percent.
     pub loss_percent: Option<f64>,
+    /// The time since a member that is down was last heard, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silent_ms: Option<u64>,
     /// The time since the last WireGuard handshake, in milliseconds.
     pub handshake_age_ms: Option<u64>,
     /// Bytes sent to the peer, inner packets.

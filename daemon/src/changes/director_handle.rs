@@ -10,7 +10,7 @@ use overlay_director::{Input, PolicyChange, Revision};
 use overlay_routing::gossip::{Introduction, MemberView};
 use overlay_wire::HostId;
 use overlay_wire::gossip::sites::Parts;
-use overlay_wire::gossip::{Labels, Record, TraceAnswer, TracedPacket};
+use overlay_wire::gossip::{Labels, QueryMessage, Record, TraceAnswer, TracedPacket};
 use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
 use tokio::sync::{Notify, mpsc, oneshot};
 
@@ -33,6 +33,10 @@ pub enum Change {
     AskTrace(HostId, Box<TracedPacket>, oneshot::Sender<Option<TraceAnswer>>),
     /// Send the answer to a member's trace request.
     AnswerTrace(HostId, u64, TraceAnswer),
+    /// Send a member's daemon a question, once. Changes nothing.
+    AskQuery(HostId, Vec<u8>, oneshot::Sender<Vec<u8>>),
+    /// Send the pieces of the answer to a member's question.
+    AnswerQuery(HostId, Vec<QueryMessage>),
     /// Rebuild the packet path's snapshot from the limits and from what the plumbing has reported.
     Rebuild(oneshot::Sender<()>),
     /// A request about membership.

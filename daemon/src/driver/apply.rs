@@ -84,6 +84,9 @@ impl Driver {
             _ => {}
         }
         self.links.traces.handle_event(event, &self.parts.director);
+        if let Some((host, refusal)) = self.links.queries.handle_event(event, &self.parts.director) {
+            self.gossip.send_query(host, refusal);
+        }
         self.io.listeners.notify(event);
         let name = |host| self.gossip.member(host).map_or_else(|| host.to_string(), |member| member.name);
         // What a successor learns from its predecessor is no news.

@@ -93,6 +93,12 @@ impl Driver {
             Change::Member(host, answer) => _ = answer.send(self.gossip.member(host)),
             Change::AskTrace(host, packet, answer) => self.links.traces.ask(&mut self.gossip, host, *packet, answer),
             Change::AnswerTrace(host, nonce, answer) => self.gossip.tell_trace(host, nonce, answer),
+            Change::AskQuery(host, question, done) => {
+                if let Some(message) = self.links.queries.ask(host, question, done) {
+                    self.gossip.send_query(host, message);
+                }
+            }
+            Change::AnswerQuery(host, pieces) => pieces.into_iter().for_each(|it| self.gossip.send_query(host, it)),
             Change::AskPods(addresses) => self.director.ask_pods(&addresses, &mut self.gossip, now),
             Change::AskLabels(addresses, done) => {
                 let missing = self.gossip.labels_to_ask_for(&addresses);

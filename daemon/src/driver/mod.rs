@@ -15,6 +15,7 @@ mod instances;
 mod membership;
 mod path_mtus;
 mod path_probes;
+mod queries;
 mod relays;
 pub(crate) mod shortfalls;
 mod sources;
@@ -33,6 +34,7 @@ pub(crate) use self::configured::{announcements, foreign_prefixes, own_host, sta
 pub(crate) use self::endpoints::{ANYWHERE, own_endpoints};
 pub(crate) use self::host::DriverParts;
 pub(crate) use self::membership::{MembershipLink, enter, publish};
+pub(crate) use self::queries::Queries;
 pub(crate) use self::succession::tenures;
 pub(crate) use self::traces::Traces;
 use crate::changes::asking::Listeners;
@@ -51,6 +53,7 @@ pub(crate) struct Links {
     pub(crate) worker_events: mpsc::Receiver<WorkerEvent>,
     pub(crate) changes: mpsc::Receiver<Change>,
     pub(crate) membership: MembershipLink,
+    pub(crate) queries: Queries,
     pub(crate) traces: Traces,
 }
 

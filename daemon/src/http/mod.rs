@@ -15,6 +15,7 @@ mod guest;
 mod machine;
 mod memory;
 mod native;
+mod overview;
 mod page;
 mod policies;
 mod refusal;
@@ -47,6 +48,7 @@ use crate::changes::director_handle::DirectorHandle;
 use crate::control_socket::Access;
 use crate::control_socket::socket_file;
 use crate::discovery::consul_agent::leave_to_agent;
+use crate::discovery::names::NameState;
 use crate::discovery::names::is_warmed_up;
 use crate::discovery::services::ServiceState;
 use crate::health::metrics::HttpFigures;
@@ -79,6 +81,7 @@ pub(crate) struct HttpParts {
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) host_facts: Arc<HostFacts>,
     pub(crate) http_figures: Arc<HttpFigures>,
+    pub(crate) name_state: Arc<NameState>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) plumbing: PlumbingHandle,
     pub(crate) service_state: Arc<ServiceState>,
@@ -270,6 +273,7 @@ async fn serve(
     let router = Router::new()
         .merge(consul::routes())
         .merge(native::routes())
+        .merge(overview::routes())
         .merge(policies::routes())
         .merge(page::routes())
         .merge(eureka::routes())

@@ -1,4 +1,4 @@
-//! The status page: three embedded files for a browser on this host. It reads its data from [`super::native`].
+//! The status page: four embedded files for a browser on this host. It reads its data from [`super::native`] and [`super::overview`].
 //!
 //! Names, tags and notes on the page come from other hosts. The page inserts them only as text, and its content
 //! security policy allows only its own script, only requests to this server, and no framing.
@@ -20,10 +20,11 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
                       frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
 /// Path, type and text of each file.
-const FILES: [(&str, &str, &str); 3] = [
+const FILES: [(&str, &str, &str); 4] = [
     ("/ui/", "text/html; charset=utf-8", include_str!("page/index.html")),
     ("/ui/page.css", "text/css; charset=utf-8", include_str!("page/page.css")),
     ("/ui/page.js", "text/javascript; charset=utf-8", include_str!("page/page.js")),
+    ("/ui/traffic.js", "text/javascript; charset=utf-8", include_str!("page/traffic.js")),
 ];
 
 pub(super) fn routes() -> Router<Arc<HttpState>> {
@@ -58,7 +59,7 @@ mod tests {
     use super::*;
 
     /// The largest the files may be together.
-    const MAX_BYTES: usize = 60_000;
+    const MAX_BYTES: usize = 80_000;
 
     fn script() -> &'static str {
         FILES[2].2
@@ -78,7 +79,7 @@ mod tests {
     fn text_from_elsewhere_never_becomes_markup() {
         for way in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "DOMParser", "eval(", "Function("]
         {
-            assert!(!script().contains(way), "{way}");
+            assert!(FILES.iter().all(|(.., text)| !text.contains(way)), "{way}");
         }
         assert!(script().contains("textContent") || script().contains("createTextNode"));
     }

@@ -1,6 +1,6 @@
-//! Feeds the history of flows, writes its audit log, and asks for the pods that it lacks.
+//! Passes the workers' sightings to `flow watch` and to a node's history, writes its audit log, and asks for the pods that it lacks.
 //!
-//! The work is done on a blocking thread, because the director shares its thread with every task. A host without gates does none.
+//! The work is done on a blocking thread, because the director shares its thread with every task.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -14,6 +14,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::flow_watch::FlowWatch;
 use crate::health::events::EventLog;
 use crate::state::packet_path::PacketPath;
 
@@ -50,6 +51,7 @@ pub(crate) struct HistoryKeeper {
     pub(crate) director: Arc<DirectorHandle>,
     /// The log for audit events.
     pub(crate) events: EventLog,
+    pub(crate) flow_watch: Arc<FlowWatch>,
     pub(crate) history: Arc<FlowHistory>,
     pub(crate) packet_path: Arc<PacketPath>,
 }
@@ -64,18 +66,18 @@ enum Scan {
 impl HistoryKeeper {
     /// Runs until `stop` is set.
     pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
-        let mut had_gates = false;
+        let (mut had_gates, mut has_sightings) = (false, false);
         loop {
             let has_gates = self.packet_path.shared.snapshot.load().tables.policy.gates().is_some();
-            if has_gates || had_gates {
+            if has_gates || had_gates || has_sightings {
                 self.step(Scan::WhenDue).await;
             }
             had_gates = has_gates;
-            tokio::select! {
+            has_sightings = tokio::select! {
                 _ = stop.changed() => return,
-                () = self.packet_path.shared.sightings.arrival() => {}
-                () = sleep(TICK) => {}
-            }
+                () = self.packet_path.shared.sightings.arrival() => true,
+                () = sleep(TICK) => false,
+            };
         }
     }
 
@@ -104,6 +106,7 @@ impl HistoryKeeper {
         let PacketPath { shared, conntrack, .. } = &*self.packet_path;
         let mut observer = self.history.observer.lock();
         let ((batches, lost), snapshot, now) = (shared.sightings.take(), shared.snapshot.load_full(), Instant::now());
+        self.flow_watch.record(&batches, lost, &snapshot.tables);
         let Some(gates) = snapshot.tables.policy.gates() else {
             *observer = None;
             return false;

@@ -11,10 +11,10 @@ use overlay_wire::kubernetes::policy::{Policy, Tier};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{Restored, TableFile};
-use crate::storage::StateError;
 use super::figures::NodeFigures;
 use super::kube_proxy::Process;
+use super::{Restored, TableFile};
+use crate::storage::StateError;
 
 /// `overlay-kubernetes` reports every few seconds; after this long it counts as gone.
 const SILENT_AFTER: Duration = Duration::from_secs(30);

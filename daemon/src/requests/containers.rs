@@ -10,6 +10,7 @@ use overlay_control::api::{ContainerEnds, ContainerMatch, EndpointInfo, Kubernet
 use overlay_dataplane::Tuple;
 use overlay_plumbing::lease::Lease;
 use overlay_plumbing::{PlumbingError, PlumbingHandle};
+use overlay_services::Zone;
 
 use crate::discovery::names::NameState;
 use crate::state::settings::Settings;
@@ -25,8 +26,8 @@ pub(crate) struct ContainerLookup {
 /// The name to show for each address of a container.
 #[derive(Debug)]
 pub(super) struct ContainerIndex {
-    /// The serial of the zone that it was built from.
-    serial: u32,
+    zone: Arc<Zone>,
+    /// The containers of this host, whose own names are known.
     names: HashMap<IpAddr, String>,
 }
 
@@ -68,23 +69,23 @@ impl ContainerLookup {
         pairs.min_by_key(|(from, to)| zone.network_of(*from) != zone.network_of(*to))
     }
 
-    /// Indexes the names by address. It takes a pass over all containers of the cluster.
+    /// Indexes the names by address.
     pub(super) async fn index(&self) -> ContainerIndex {
         let zone = self.name_state.zone.load_full();
         let local = endpoints(&self.plumbing).await.unwrap_or_default();
-        let mut names = best_names(zone.containers().collect());
+        let mut names = HashMap::new();
         for link in &local {
             if let Some(name) = link.container().or(link.owner.is_none().then_some(link.name.as_str())) {
                 names.extend(link.addresses.iter().map(|address| (*address, name.to_owned())));
             }
         }
-        ContainerIndex { serial: zone.serial(), names }
+        ContainerIndex { zone, names }
     }
 
     /// Indexes again if the zone has changed.
     pub(super) async fn refresh(&self, index: &mut ContainerIndex) {
         let serial = self.name_state.zone.load().serial();
-        if serial != index.serial {
+        if serial != index.zone.serial() {
             *index = self.index().await;
         }
     }
@@ -93,25 +94,15 @@ impl ContainerLookup {
 impl ContainerIndex {
     /// Names the ends of a packet or a flow, except for those that are pods.
     pub(super) fn ends(&self, tuple: &Tuple, pods: &KubernetesNames) -> ContainerEnds {
-        let name = |address: IpAddr, is_pod: bool| self.names.get(&address).filter(|_| !is_pod).cloned();
+        let name = |address: IpAddr, is_pod: bool| {
+            let own = self.names.get(&address).map(String::as_str);
+            own.or_else(|| self.zone.container_at(address)).filter(|_| !is_pod).map(str::to_owned)
+        };
         ContainerEnds {
             source_container: name(tuple.src, pods.source_pod.is_some()),
             destination_container: name(tuple.dst, pods.destination_pod.is_some()),
         }
     }
-}
-
-/// Picks one name for each address.
-///
-/// Gossip does not say which name is the container's own. An id is the last choice. Otherwise the longest name wins, because
-/// Compose builds a container's name from the alias that its replicas share.
-fn best_names(mut containers: Vec<(&str, Vec<IpAddr>)>) -> HashMap<IpAddr, String> {
-    containers.sort_by_key(|(name, _)| (short_id(name).is_none(), name.len()));
-    let mut names = HashMap::new();
-    for (name, addresses) in containers {
-        names.extend(addresses.into_iter().map(|address| (address, name.to_owned())));
-    }
-    names
 }
 
 #[cfg(test)]
@@ -121,7 +112,10 @@ mod tests {
     #[test]
     fn container_of_another_host_is_shown_by_its_name_and_not_its_alias_or_id() {
         let (one, two) = (IpAddr::from([10, 42, 2, 2]), IpAddr::from([10, 42, 2, 3]));
-        let names = best_names(vec![("0123456789ab", vec![one]), ("shop-db-1", vec![one]), ("db", vec![one, two])]);
-        assert_eq!((names[&one].as_str(), names[&two].as_str()), ("shop-db-1", "db"));
+        let mut zone = Zone::new("overlay.internal", &[], &[], 1).unwrap();
+        zone.add_container("0123456789ab", &[one]);
+        zone.add_container("shop-db-1", &[one]);
+        zone.add_container("db", &[one, two]);
+        assert_eq!([one, two].map(|address| zone.container_at(address)), [Some("shop-db-1"), Some("db")]);
     }
 }

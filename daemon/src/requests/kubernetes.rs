@@ -97,7 +97,8 @@ impl KubernetesRequests {
                 // saves the tables reports failures.
                 if state.may_tighten() {
                     let state = Arc::clone(&state);
-                    let _ = tokio::time::timeout(SAVE_WAIT, tokio::task::spawn_blocking(move || state.save(&file))).await;
+                    let _ =
+                        tokio::time::timeout(SAVE_WAIT, tokio::task::spawn_blocking(move || state.save(&file))).await;
                 }
                 tokio::task::spawn_blocking(move || state.compile_policies())
                     .await

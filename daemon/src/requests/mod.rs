@@ -37,12 +37,14 @@ mod policy;
 mod ports;
 mod problems;
 mod proxy_metrics;
+mod queries;
 mod routes;
 mod services;
 mod sites;
 mod status;
 mod trace;
 mod trial;
+mod watch;
 mod wiring;
 
 use std::sync::Arc;
@@ -76,6 +78,7 @@ use crate::requests::peers::PeerReport;
 use crate::requests::pings::PingRequests;
 use crate::requests::policy::PolicyRequests;
 use crate::requests::ports::PortRequests;
+use crate::requests::queries::MemberQueries;
 use crate::requests::routes::RouteRequests;
 use crate::requests::sites::SiteRequests;
 use crate::requests::status::StatusReport;
@@ -102,6 +105,7 @@ pub(crate) struct Api {
     pub(crate) flows: Arc<FlowRequests>,
     pub(crate) kubernetes: KubernetesRequests,
     pub(crate) layer_editor: Arc<LayerEditor>,
+    pub(crate) member_queries: Arc<MemberQueries>,
     pub(crate) member_requests: Arc<MembershipRequests>,
     pub(crate) metrics_page: Arc<MetricsPage>,
     pub(crate) name_requests: Arc<DnsRequests>,
@@ -124,12 +128,13 @@ impl Backend for Api {
     type Batches = Reading;
 
     async fn handle(&self, caller: Caller, request: Request) -> Result<Response, ApiError> {
-        // A proxy and a tap ask all the time, and change nothing.
+        // A proxy, a tap and a watcher ask all the time, and change nothing.
         if request.is_change()
             && !matches!(
                 request,
                 Request::Proxy(_)
                     | Request::MeshProxy(_)
+                    | Request::FlowWatch(_)
                     | Request::Site(SiteRequest::Tap { from: Some(_) })
                     | Request::Mesh(MeshRequest::Tap { from: Some(_) })
             )
@@ -169,6 +174,10 @@ impl Backend for Api {
             Request::Limit(request) => self.rates.limit(request).await,
             Request::Trace(request) => self.tracer.trace(&request).await,
             Request::FlowList { selector, limit } => self.flows.flow_list(&selector, limit).await,
+            Request::FlowWatch(request) => {
+                let own = self.settings.config.load().node.name.clone();
+                watch::round(&self.member_queries, &own, *request).await.map(Response::Watched)
+            }
             Request::FlowKill { selector } => self.flows.flow_kill(&selector),
             Request::EndpointPrepare(request) => self.endpoint_requests.endpoint_prepare(request).await,
             Request::EndpointCommit { lease } => self.endpoint_requests.endpoint_commit(lease).await,

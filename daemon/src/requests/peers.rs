@@ -71,6 +71,8 @@ impl PeerReport {
                 (status.version, status.commit) = (Some(version.to_owned()), commit.map(str::to_owned));
             }
             status.control = control_state(member.state);
+            let last_heard = member.last_heard.filter(|_| !member.state.is_reachable());
+            status.silent_ms = last_heard.map(|at| at.elapsed().as_millis() as u64);
             self.add_probes(&mut status, &peer, now);
             status.arriving = match (self.data_heard(Some(member.host)), status.data) {
                 (true, _) => DataState::Up,
@@ -148,6 +150,7 @@ impl PeerReport {
             arriving: DataState::Idle,
             rtt_us: None,
             loss_percent: None,
+            silent_ms: None,
             handshake_age_ms: handshake.map(|at| now.saturating_duration_since(at).as_millis() as u64),
             tx_bytes: peer.counters.tx_bytes.load(Relaxed),
             rx_bytes: peer.counters.rx_bytes.load(Relaxed),

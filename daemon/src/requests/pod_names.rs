@@ -16,7 +16,7 @@ use overlay_forwarder::shared::Shared;
 use overlay_routing::identities::Identities;
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::identities::{check_labels, fits_record};
-use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, pod_name_label};
+use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, pod_name_label, pod_of};
 
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
@@ -27,11 +27,6 @@ const INDEX_PAUSE_FACTOR: u32 = 20;
 /// Whether a name in the packet path's table is one of Kubernetes. The overlay's own services have no `/` in theirs.
 pub(super) fn is_kubernetes(name: &str) -> bool {
     name.contains('/')
-}
-
-/// The pod that an endpoint's labels name, as `NAMESPACE/POD`.
-pub(super) fn pod_of(labels: &Labels) -> Option<String> {
-    Some(format!("{}/{}", labels.get(POD_NAMESPACE_LABEL)?, labels.get(POD_NAME_LABEL)?))
 }
 
 /// The object that a name refers to.

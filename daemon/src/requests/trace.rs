@@ -31,7 +31,7 @@ use overlay_wire::policy::Protocol;
 use overlay_wire::{HostId, PeerIndex, Prefix, gossip};
 
 use super::containers::ContainerLookup;
-use super::pod_names::{Directory, Named, pod_of};
+use super::pod_names::{Directory, Named};
 use super::{label_lookup, not_found};
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::edge::EdgeState;
@@ -459,7 +459,7 @@ impl Tracer {
         }
         let lease = leases.iter().find(|lease| lease.addresses.contains(&dst) && lease.state == LeaseState::Committed);
         if let Some(lease) = lease {
-            let text = match pod_of(&lease.labels) {
+            let text = match overlay_wire::kubernetes::pod_of(&lease.labels) {
                 Some(pod) => format!("to the pod {pod} through {}", lease.host_ifname),
                 None => {
                     let residents = self.plumbing.residents().borrow().clone();

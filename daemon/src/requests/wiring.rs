@@ -11,6 +11,7 @@ use crate::changes::layer_editor::LayerEditor;
 use crate::discovery::names::NameState;
 use crate::discovery::services::ServiceState;
 use crate::edge::EdgeState;
+use crate::flow_watch::FlowWatch;
 use crate::health::events::EventLog;
 use crate::health::metrics::HttpFigures;
 use crate::health::problem_board::ProblemBoard;
@@ -39,6 +40,7 @@ use crate::requests::pings::PingRequests;
 use crate::requests::pod_admission::PodAdmission;
 use crate::requests::policy::PolicyRequests;
 use crate::requests::ports::PortRequests;
+use crate::requests::queries::MemberQueries;
 use crate::requests::routes::RouteRequests;
 use crate::requests::sites::SiteRequests;
 use crate::requests::status::StatusReport;
@@ -125,6 +127,10 @@ impl Api {
         let containers = handler! { ContainerLookup: name_state, plumbing, settings };
         let captures = handler! { CaptureRequests: containers, director, gossip_view, packet_path, plumbing };
         let flows = handler! { FlowRequests: containers, director, gossip_view, packet_path };
+        let flow_watch = Arc::new(FlowWatch::new(gossip_view.clone(), name_state.clone(), packet_path.clone()));
+        let member_queries = handler! { MemberQueries:
+            director, flow_watch, gossip_view, member_state, service_state; pace: Default::default()
+        };
         let rates = handler! { LimitRequests: containers, director, limits, packet_path, plumbing };
         let network_requests = handler! { NetworkRequests: director, events, gossip_view, plumbing, settings };
         let in_force = handler! { InForce: director, packet_path, plumbing; confirmed: Default::default() };
@@ -194,6 +200,7 @@ impl Api {
             engine_requests,
             examiner,
             flows,
+            member_queries,
             kubernetes: KubernetesRequests {
                 in_force,
                 file: TableFile::new(member_state.store.directory(), host_facts.id),
@@ -205,6 +212,7 @@ impl Api {
                 history: HistoryKeeper {
                     director: director.clone(),
                     events: events.clone(),
+                    flow_watch,
                     history: flow_history.clone(),
                     packet_path: packet_path.clone(),
                 },

@@ -42,7 +42,7 @@ use crate::changes::director_handle::Change;
 use crate::changes::saved_driver::SavedDriver;
 use crate::discovery::services::{Registry, ServiceFlowFile};
 use crate::driver::{
-    ANYWHERE, Driver, DriverParts, Links, MembershipLink, Traces, announcements, enter, foreign_prefixes,
+    ANYWHERE, Driver, DriverParts, Links, MembershipLink, Queries, Traces, announcements, enter, foreign_prefixes,
     own_endpoints, own_host, publish, static_members,
 };
 use crate::edge::EdgeState;
@@ -534,7 +534,14 @@ fn driver(
         let tracer = Arc::clone(&tracer);
         Box::pin(async move { tracer.answer_trace(host, &packet).await })
     }));
+    let members = Arc::clone(&api.member_queries);
+    let queries = Queries::new(Box::new(move |host, question| members.answer(host, question)));
     let DirectorInputs { datagrams, worker_events, changes, work, keeper, .. } = inputs;
     let (sockets, membership) = (sockets.gossip()?, MembershipLink::new(work, keeper));
-    Ok(Driver::new(parts, gossip, Links { sockets, datagrams, worker_events, changes, membership, traces }, director))
+    Ok(Driver::new(
+        parts,
+        gossip,
+        Links { sockets, datagrams, worker_events, changes, membership, queries, traces },
+        director,
+    ))
 }

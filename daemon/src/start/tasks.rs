@@ -336,6 +336,7 @@ fn serve_http(
         gossip_view: parts.gossip_view.clone(),
         host_facts: parts.host_facts.clone(),
         http_figures: parts.http_figures.clone(),
+        name_state: parts.name_state.clone(),
         packet_path: parts.packet_path.clone(),
         plumbing: parts.plumbing.clone(),
         service_state: parts.service_state.clone(),

@@ -16,9 +16,11 @@ const IN_KERNEL: [(&str, Option<&str>); 4] =
 /// The tests closest to each part of the tree, besides unit tests. The longest path that a file starts with counts.
 const CLOSEST: &[(&str, &str)] = &[
     (".ci/", ""),
+    (".github/", ""),
     ("CONTRIBUTING.md", "tests/guides"),
     ("README.md", "tests/guides"),
     ("cli/", "tests/startup tests/trace"),
+    ("cli/src/command/flow", "tests/flow_watch"),
     ("cli/src/command/report", "tests/selftest"),
     ("cli/src/command/selftest/", "tests/selftest"),
     ("commit/", "tests/startup"),
@@ -32,6 +34,7 @@ const CLOSEST: &[(&str, &str)] = &[
     ("daemon/src/driver/traces", "tests/trace"),
     ("daemon/src/discovery/", "tests/names tests/services tests/discovery"),
     ("daemon/src/edge/", "tests/edge"),
+    ("daemon/src/flow_watch/", "tests/flow_watch tests/page"),
     ("daemon/src/state/fast_path", "tests/fast_path"),
     ("daemon/src/health/", "tests/doctor tests/metrics"),
     ("daemon/src/http/", "tests/page tests/discovery"),

@@ -4,8 +4,9 @@
 
 mod browser;
 
+use overlay_control::api::Request;
 use overlay_netns_harness::{HostSpec, Lab, netns, wait_slowly};
-use overlay_tests::{Overlay, SharedLab, can_use};
+use overlay_tests::{Overlay, SharedLab, can_use, udp_socket};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::MutexGuard;
 use std::time::Duration;
@@ -71,7 +72,7 @@ fn peer_that_is_cut_off_turns_down_on_the_open_page_and_comes_back() {
         until(&browser, "#flows", &[shown]);
     }
     lab.cut("h2").unwrap();
-    until(&browser, "[data-peer=h2]", &["control down"]);
+    until(&browser, "[data-peer=h2]", &["control down", "seen ", " ago"]);
     until(&browser, "#problems", &["h2", "Next:"]);
     lab.heal("h2").unwrap();
     until(&browser, "[data-peer=h2]", &["control up, data up"]);
@@ -94,6 +95,8 @@ fn services_of_both_hosts_are_shown_and_text_from_another_host_stays_text() {
     until(&browser, "[data-service=shop] summary", &["10.96.", "1 of 2 healthy"]);
     until(&browser, "[data-key='h1/well']", &["passing", "10.42.1.1:80"]);
     until(&browser, "[data-key='h2/ill']", &["critical", "10.42.2.1:81", HOSTILE, &format!("note={HOSTILE}")]);
+    // Only h2 has the check's output.
+    until(&browser, "[data-key='h2/ill']", &["refused"]);
     assert_eq!(browser.run("return document.querySelectorAll('img, main script').length"), 0);
     assert_eq!(browser.complaints(), [""; 0]);
     // The same as markup: the policy stops it, and the browser says so.
@@ -102,6 +105,45 @@ fn services_of_both_hosts_are_shown_and_text_from_another_host_stays_text() {
         browser.complaints().iter().any(|line| line.contains("Content Security Policy")).then_some(())
     })
     .unwrap();
+}
+
+#[test]
+fn containers_are_listed_and_a_denied_one_is_on_the_map_with_its_rule_and_its_trace() {
+    let Some(overlay) = overlay() else { return };
+    let lab = &overlay.lab;
+    let _logs = lab.logs_on_failure();
+    let [client, server] = ["h1", "h2"].map(|host| lab.add_container(host, "c1").unwrap());
+    let (from, to, rule) = (client.view.namespace(), server.view.namespace(), "deny udp/6000 from any to any");
+    let apply = |policy| overlay.ask("h1", Request::PolicyApply { policy }).unwrap();
+    apply(Some(serde_json::from_value(serde_json::json!({ "default": "members", "rules": [rule] })).unwrap()));
+    let browser = open(lab, "b6");
+    until(&browser, "#containers", &[from, to, &server.v4.to_string()]);
+    until(&browser, "#networks", &["default", "2 containers"]);
+    let socket = udp_socket(from, (Ipv4Addr::UNSPECIFIED, 0).into()).unwrap();
+    for port in [5000, 6000] {
+        socket.send_to(b"x", (server.v4, port)).unwrap();
+    }
+    until(&browser, "#refusals", &[from, to, "udp/6000", rule]);
+    until(&browser, "#map", &[from, to, "udp/5000", "udp/6000"]);
+    assert_eq!(
+        browser.run("return ['good', 'bad'].map((it) => document.querySelectorAll(`.map path.${it}`).length)"),
+        serde_json::json!([1, 1])
+    );
+    until(&browser, "#flows tbody tr", &[from, to]);
+    let trace = |to: &str| {
+        let fields = serde_json::json!({ "from": from, "to": to, "port": 6000, "protocol": 17 });
+        browser.run(&format!(
+            "const form = document.forms[0];
+            for (const [name, value] of Object.entries({fields})) form.elements[name].value = value;
+            form.requestSubmit();"
+        ));
+    };
+    trace(to);
+    until(&browser, "#trace", &["Does not arrive (denied)", rule]);
+    assert_eq!(browser.complaints(), [""; 0]);
+    trace(HOSTILE);
+    until(&browser, "#trace", &[HOSTILE]);
+    apply(None);
 }
 
 #[test]
@@ -153,10 +195,17 @@ const LARGE_CLUSTER: &str = "
         name: `s${n}`, vips: ['10.96.0.1', 'fd96:6f76:6c00::1'], ports: [], conflicts: [], active: 0,
         instances: many(3, (id) => instance(id, n !== 29 && !(n === 20 && id === 0))),
     }));
+    state.status.problems = [{ code: 'NO_BACKUP', what: 'no backup' }];
+    state.status.peers[5] = { ...state.status.peers[5], control: 'down', problems: [{ code: 'PEER_DOWN', what: 'is down' }] };
+    const end = (n) => ({ address: '10.42.2.4', port: 80, kind: 'container', name: `a-long-name-of-a-project-and-service${n % 60}-${n}` });
+    const line = (n) => ({ time: new Date().toISOString(), count: 1, protocol: 6, why: 'rule 1', verdict: n % 9 ? 'allowed' : 'denied' });
+    rememberLines({ gaps: [], cursors: [], lines: many(300, (n) => ({ ...line(n), first: n, source: end(n), destination: end(7 * n) })) });
     draw();
     const all = (selector) => [...document.querySelectorAll(selector)];
     return {
         first: all('.service').slice(0, 3).map((one) => [one.dataset.service, one.open]),
+        worst: all('#problems > .problem > code')[0].textContent,
+        drawn: all('.map path').length,
         cut: all('.peer b').filter((name) => name.scrollWidth > name.clientWidth).length,
         tall: all('.service:not([open])').filter((one) => one.offsetHeight > 50).length,
         sideways: document.documentElement.scrollWidth > innerWidth,
@@ -169,7 +218,7 @@ fn large_cluster_shows_trouble_first_and_fits_a_narrow_window() {
     let browser = open(&overlay.lab, "b4");
     until(&browser, "[data-peer=h2]", &["WireGuard"]);
     let first = serde_json::json!([["s29", true], ["s20", false], ["s0", false]]);
-    let wanted = serde_json::json!({ "first": first, "cut": 0, "tall": 0, "sideways": false, "links": 4 });
+    let wanted = serde_json::json!({ "first": first, "worst": "PEER_DOWN", "drawn": 40, "cut": 0, "tall": 0, "sideways": false, "links": 7 });
     for (width, is_narrow) in [(1280, false), (375, true)] {
         browser.resize(width);
         wait_slowly("the new width", LIMIT, || (browser.run("return innerWidth <= 560") == is_narrow).then_some(()))

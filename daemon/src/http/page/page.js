@@ -11,6 +11,10 @@ const MAX_TILES = 300;
 const MAX_INSTANCES = 50;
 const MAX_NAMES = 8;
 const MAX_PAIRS = 50;
+// The other hosts that are asked for the output of their failing checks.
+const MAX_ASKED = 4;
+// Problems that harm no traffic yet.
+const ADVICE = new Set(['NO_BACKUP']);
 // The time that the rates of the mesh cover.
 const WINDOW_MS = 30000;
 // A connection is felt to be slow from about here.
@@ -34,6 +38,7 @@ const state = {
   opened: null, drops: null, started: null,
   before: null, rates: new Map(),
   mesh: null, readings: [],
+  containers: null, networks: null, recent: null, outputs: new Map(),
   chosen: null, paused: false,
 };
 
@@ -41,7 +46,7 @@ const byId = (id) => document.getElementById(id);
 
 // -- Making and updating elements ---------------------------------------------------------------------------------
 
-const DRAWN = new Set(['svg', 'path', 'rect']);
+const DRAWN = new Set(['svg', 'path', 'rect', 'title']);
 
 /** An element: `name.class.class`, attributes, children. Text becomes a text node. */
 function make(kind, attributes, ...children) {
@@ -180,7 +185,7 @@ function drawProblems() {
   }
   if (status) {
     const level = status.health === 'unhealthy' ? 'bad' : 'warn';
-    told.push(...status.problems.map((one) => problem(level, one)));
+    told.push(...status.problems.filter(({ code }) => !ADVICE.has(code)).map((one) => problem(level, one)));
     // Many peers often have one and the same problem: it is told once, with their names.
     const kinds = new Map();
     for (const peer of status.peers) {
@@ -192,8 +197,10 @@ function drawProblems() {
       const more = rest > 0 ? ` and ${count(rest)} more` : '';
       told.push(problem(levelOfPeer(peer), one, peer.name, names && `The same with ${names}${more}.`));
     }
-    told.push(...status.fallbacks.map((one) => problem('warn', one)));
+    const advice = status.problems.filter(({ code }) => ADVICE.has(code));
+    told.push(...[...status.fallbacks, ...advice].map((one) => problem('warn', one)));
   }
+  told.sort((one, other) => other.classList.contains('bad') - one.classList.contains('bad'));
   show('problems', told);
   document.body.classList.toggle('stale', Boolean(silent));
 }
@@ -218,9 +225,13 @@ function stateOfPeer({ control, data }) {
   return control === 'none' ? `data ${data}` : `control ${control}, data ${data}`;
 }
 
+/** @param {{ silent_ms?: number }} peer */
+const lastHeard = ({ silent_ms: ms }) => (ms === undefined ? '–' : `seen ${span(ms)} ago`);
+
 /** One peer as a card, or as a tile, which says in fewer words that all is well. */
 function drawPeer(peer, level, shape) {
-  const rate = state.rates.get(peer.name) ?? 0;
+  const isDown = peer.control === 'down';
+  const rate = isDown ? 0 : state.rates.get(peer.name) ?? 0;
   const way = ENCAPSULATIONS[peer.encapsulation] ?? peer.encapsulation;
   const plain = peer.control === peer.data || (peer.control === 'up' && peer.data === 'idle');
   const words = shape === 'tile' && plain ? peer.data : stateOfPeer(peer);
@@ -228,7 +239,7 @@ function drawPeer(peer, level, shape) {
     make(`button.peer.${level}.data-${peer.data}`,
       { type: 'button', 'data-peer': peer.name, 'aria-expanded': String(state.chosen === peer.name), title: peer.name },
       make('span.name', null, mark(level), make('b', null, peer.name)),
-      make('span.number', null, trip(peer.rtt_us)),
+      make('span.number', null, isDown ? lastHeard(peer) : trip(peer.rtt_us)),
       shape === 'tile'
         ? make('span.state', null, [words, loss(peer.loss_percent), way].filter(Boolean).join(', '))
         : [
@@ -281,12 +292,14 @@ function drawPeers({ host, peers }) {
       rest > 0 && make('p.quiet', null, `and ${count(rest)} more; see overlayctl status`));
   }
   const kinds = [['up', 'good', 'packets pass'], ['idle', 'idle', 'nothing sent lately'], ['down', 'bad', 'packets are lost']];
-  const legend = make('p.legend', { 'data-key': 'legend' }, kinds.map(([data, level, words]) =>
-    make('span', null,
-      make('svg', { viewBox: '0 0 28 4', 'aria-hidden': 'true' }, make(`path.data-${data}.${level}`, { d: 'M0 2H28' })),
-      words)));
-  show('peers', map, all.length <= MAX_SPOKES && chosen, legend);
+  show('peers', map, all.length <= MAX_SPOKES && chosen, legendOf(kinds));
 }
+
+/** @param {[string, string, string][]} kinds The dashes, the colour and the meaning of each kind of line. */
+const legendOf = (kinds) => make('p.legend', { 'data-key': 'legend' }, kinds.map(([data, level, words]) =>
+  make('span', null,
+    make('svg', { viewBox: '0 0 28 4', 'aria-hidden': 'true' }, make(`path.data-${data}.${level}`, { d: 'M0 2H28' })),
+    words)));
 
 function drawChosen(peers) {
   const peer = peers.find(({ name }) => name === state.chosen);
@@ -330,12 +343,34 @@ function stateOfInstance(instance) {
   ].filter(Boolean).join(', ');
 }
 
-/** What the failed checks say: in full on the host that makes them, by name elsewhere. */
-function reasonsOf(instance) {
-  return instance.checks.filter(({ health }) => health !== 'passing').map((check) => {
-    const own = instance.host === state.status?.host.name && state.checks?.find(({ id }) => id === check.id);
-    return (own && own.output) || check.name || check.id;
+/** The failed checks, with their output if their host has told it. */
+function reasonsOf({ host, checks }) {
+  const told = state.outputs.get(host);
+  return checks.filter(({ health }) => health !== 'passing').map(({ id, name }) => {
+    const own = host === state.status?.host.name && state.checks?.find((check) => check.id === id)?.output;
+    const output = own || told?.outputs?.[id] || (told?.unanswered && `${host} was asked for the output, but ${told.unanswered}`);
+    return output ? `${name || id}: ${output}` : name || id;
   });
+}
+
+let askingOutputs = false;
+
+/** Asks other hosts why their checks fail. A slow one must not hold up the page, so the answers show in the next turn. */
+async function askOutputs() {
+  if (askingOutputs) return;
+  const fails = ({ host, reachable, checks }) => reachable && host !== state.status.host.name && checks.some(({ health }) => health !== 'passing');
+  const hosts = new Set((state.services ?? []).flatMap(({ instances }) => instances.filter(fails).map(({ host }) => host)));
+  for (const host of state.outputs.keys()) if (!hosts.has(host)) state.outputs.delete(host);
+  // Those that were asked longest ago come first.
+  const order = [...state.outputs.keys()];
+  const next = [...hosts].sort((one, other) => order.indexOf(one) - order.indexOf(other)).slice(0, MAX_ASKED);
+  askingOutputs = true;
+  await Promise.allSettled(next.map(async (host) => {
+    const told = await ask(`nodes/${encodeURIComponent(host)}/checks`);
+    state.outputs.delete(host);
+    state.outputs.set(host, told);
+  }));
+  askingOutputs = false;
 }
 
 function drawInstance(instance, service) {
@@ -529,15 +564,24 @@ function flowsPath() {
   return `flows?${asked}`;
 }
 
+/**
+ * @param {{ source_pod?: string, source_container?: string, destination_pod?: string, destination_container?: string }} flow
+ * @returns {(string | undefined)[]}
+ */
+const namesOf = (flow) => [flow.source_pod ?? flow.source_container, flow.destination_pod ?? flow.destination_container];
+
 function drawFlows() {
   const { flows, failed, status } = state;
   if (!flows) return show('flows', make('p.quiet', null, failed.flows ?? ''));
   const asked = words();
   const fits = (flow) => {
-    const text = [flow.protocol, flow.source, flow.destination, flow.peer ?? 'this host', flow.state].join(' ').toLowerCase();
+    const text = [flow.protocol, flow.source, flow.destination, ...namesOf(flow), flow.peer ?? 'this host', flow.state].join(' ').toLowerCase();
     return asked.every((word) => text.includes(word));
   };
-  const rows = flows.flows.filter(fits);
+  // Flows without a name are mostly the daemons' own probes.
+  const isNamed = (flow) => namesOf(flow).some(Boolean);
+  const rows = flows.flows.filter(fits).sort((one, other) => isNamed(other) - isNamed(one));
+  const end = (name, address) => make('td', null, name ?? address, name && make('span.notes', null, address));
   show('flows-sum', flows.more ? `${count(rows.length)} shown of ${count(status.flows.count)}` : count(rows.length));
   if (!rows.length) {
     return show('flows', make('p.quiet', null, asked.length ? 'No flow fits the filter.' : 'No packets flow now.'));
@@ -547,7 +591,8 @@ function drawFlows() {
   return show('flows', make('div.scroll', null, make('table', null,
     make('thead', null, make('tr', null, head, numbers)),
     make('tbody', null, rows.map((flow) => make('tr', null,
-      [flow.protocol, flow.source, flow.destination, flow.peer ?? 'this host', flow.state].map((text) => make('td', null, text)),
+      make('td', null, flow.protocol), end(namesOf(flow)[0], flow.source), end(namesOf(flow)[1], flow.destination),
+      [flow.peer ?? 'this host', flow.state].map((text) => make('td', null, text)),
       [bytes(flow.bytes), bytes(flow.reply_bytes), span(flow.idle_ms)].map((text) => make('td.number', null, text))))))));
 }
 
@@ -586,10 +631,11 @@ function remember(status) {
 }
 
 async function refresh() {
-  const parts = ['status', 'services', 'nodes', 'flows', 'checks'];
+  const parts = ['status', 'services', 'nodes', 'flows', 'checks', 'containers', 'networks', 'recent'];
+  const paths = { flows: flowsPath(), containers: containersPath(), recent: recentPath() };
   if (state.status?.mesh) parts.push('mesh');
   else state.mesh = null;
-  const told = await Promise.allSettled(parts.map((part) => ask(part === 'flows' ? flowsPath() : part)));
+  const told = await Promise.allSettled(parts.map((part) => ask(paths[part] ?? part)));
   state.failed = {};
   told.forEach(({ status: outcome, value, reason }, index) => {
     if (outcome === 'fulfilled') state[parts[index]] = value;
@@ -601,6 +647,8 @@ async function refresh() {
     for (const part of Object.keys(state.failed)) state[part] = null;
     state.answered = new Date();
     remember(state.status);
+    if (state.recent) rememberLines(state.recent);
+    askOutputs();
   }
   draw();
 }
@@ -611,6 +659,8 @@ function draw() {
   if (!state.status) return;
   drawHost(state.status);
   drawPeers(state.status);
+  drawContainers();
+  drawTraffic();
   drawServices();
   drawSites(state.status);
   drawMesh(state.status);
@@ -631,7 +681,7 @@ async function turn() {
     await refresh();
   } finally {
     asking = false;
-    timer = setTimeout(turn, EVERY_MS);
+    timer = setTimeout(turn, !state.silent && state.recent?.has_more ? EVERY_MS / 10 : EVERY_MS);
   }
 }
 
@@ -652,5 +702,6 @@ byId('filter').addEventListener('input', () => {
   drawFlows();
   turn();
 });
+listenToTraffic();
 document.addEventListener('visibilitychange', turn);
 turn();

@@ -1,0 +1,142 @@
+//! `overlayctl flow watch`: asks the daemon round after round, and prints what is new.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use overlay_control::ControlError;
+use overlay_control::api::{
+    FlowGap, FlowLine, FlowVerdict, WatchFilter, WatchRequest, Watched, WatchedEnd, WatchedHosts, call,
+};
+use overlay_control::codes::exit;
+use overlay_wire::packet::protocol;
+
+use crate::args::{FlowWatch, VerdictWord};
+use crate::command::Context;
+use crate::output::{Failure, Outcome, Output};
+use crate::terminal::Style;
+
+/// The pause between two rounds.
+const PAUSE: Duration = Duration::from_millis(400);
+/// The past that `--once` shows by default.
+const USUAL_PAST: Duration = Duration::from_secs(300);
+/// The past is gathered and sorted before it is printed, unless that takes longer or has more lines. On busy hosts it has no end.
+const GATHER_FOR: Duration = Duration::from_secs(20);
+const GATHER_LINES: usize = 100_000;
+/// The hosts that a note names before it counts the rest.
+const MAX_NAMES: usize = 5;
+
+pub(super) fn run(context: &mut Context<'_>, words: FlowWatch) -> Outcome {
+    let (mut left, is_once) = (words.count.unwrap_or(u64::MAX), words.once);
+    let (mut request, mut known) = (request(words)?, BTreeSet::new());
+    let (began, first_back_ms) = (Instant::now(), request.back_ms);
+    let (mut gathered, mut is_gathering) = (Watched::default(), true);
+    while left > 0 {
+        let round = match context.client()?.call(call::FlowWatch(Box::new(request.clone()))) {
+            // A take-over closes the connection.
+            Err(ControlError::Closed) if !request.cursors.is_empty() => {
+                context.disconnect();
+                continue;
+            }
+            round => round?,
+        };
+        // A host that answers late must begin at the same moment as the others.
+        (request.cursors, request.back_ms) = (round.cursors, first_back_ms + began.elapsed().as_millis() as u64);
+        gathered.lines.extend(round.lines);
+        gathered.gaps.extend(round.gaps);
+        is_gathering &= round.has_more && began.elapsed() < GATHER_FOR && gathered.lines.len() < GATHER_LINES;
+        if is_gathering {
+            continue;
+        }
+        let Watched { mut lines, mut gaps, .. } = std::mem::take(&mut gathered);
+        if is_once && round.has_more {
+            let why = "there are more lines than one command gathers; give a filter or a shorter time".to_owned();
+            gaps.push(FlowGap { host: "the cluster".to_owned(), why });
+        }
+        let gaps: BTreeSet<FlowGap> = gaps.into_iter().collect();
+        print_gaps(context.output, gaps.difference(&known))?;
+        lines.sort_by_key(|line| line.time.unix_ms());
+        for line in lines.iter().take(usize::try_from(left).unwrap_or(usize::MAX)) {
+            left -= 1;
+            print(context.output, line)?;
+        }
+        if is_once {
+            if lines.is_empty() {
+                context.output.note("no flows")?;
+            }
+            return Ok(if gaps.is_empty() { exit::OK } else { exit::DEGRADED });
+        }
+        context.output.flush()?;
+        known = gaps;
+        if !round.has_more && left > 0 {
+            std::thread::sleep(PAUSE);
+        }
+    }
+    Ok(exit::OK)
+}
+
+fn request(words: FlowWatch) -> Result<WatchRequest, Failure> {
+    let FlowWatch { names, from, to, namespace, network, port, host, .. } = words;
+    let verdict = |word: &VerdictWord| match word {
+        VerdictWord::Allowed => FlowVerdict::Allowed,
+        VerdictWord::Denied => FlowVerdict::Denied,
+        VerdictWord::Dropped => FlowVerdict::Dropped,
+    };
+    let protocol = words.protocol.as_deref().map(super::protocol).transpose()?;
+    let verdicts = words.verdict.iter().map(verdict).collect();
+    let hosts = match (words.local, host.is_empty()) {
+        (true, _) => WatchedHosts::Local,
+        (false, true) => WatchedHosts::All,
+        (false, false) => WatchedHosts::Named(host),
+    };
+    let back = words.since.or(words.once.then_some(USUAL_PAST)).unwrap_or_default();
+    let filter = WatchFilter { names, from, to, namespace, network, protocol, port, verdicts };
+    Ok(WatchRequest { filter, hosts, back_ms: back.as_millis() as u64, cursors: Vec::new() })
+}
+
+/// Prints gaps among the lines, where they belong in time. Hosts with the same reason share a note.
+fn print_gaps<'a>(output: &mut Output, mut gaps: impl Iterator<Item = &'a FlowGap>) -> Result<(), Failure> {
+    if output.json {
+        return gaps.try_for_each(|gap| output.stream("flow-gap", gap));
+    }
+    let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    gaps.for_each(|gap| by_reason.entry(&gap.why).or_default().push(&gap.host));
+    by_reason.into_iter().try_for_each(|(why, hosts)| {
+        let (named, rest) = hosts.split_at(hosts.len().min(MAX_NAMES));
+        let rest = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
+        output.styled(&[(Style::Warning, "note: "), (Style::Plain, &format!("{}{rest}: {why}", named.join(", ")))])
+    })
+}
+
+fn print(output: &mut Output, line: &FlowLine) -> Result<(), Failure> {
+    if output.json {
+        return output.stream("flow", line);
+    }
+    let clock = |time: overlay_control::Timestamp| time.to_string().get(11..19).unwrap_or_default().to_owned();
+    let verdict = match line.verdict {
+        FlowVerdict::Allowed => (Style::Good, "allowed"),
+        FlowVerdict::Denied => (Style::Bad, "denied "),
+        FlowVerdict::Dropped => (Style::Warning, "dropped"),
+    };
+    let protocol = match line.protocol {
+        protocol::TCP => "tcp".to_owned(),
+        protocol::UDP => "udp".to_owned(),
+        protocol::SCTP => "sctp".to_owned(),
+        protocol::ICMP | protocol::ICMPV6 => "icmp".to_owned(),
+        number => format!("protocol {number}"),
+    };
+    let service = line.service.as_ref().map_or(String::new(), |(name, port)| format!("service {name}:{port} -> "));
+    let repeats =
+        if line.count > 1 { format!("  ({} times since {})", line.count, clock(line.first)) } else { String::new() };
+    let (from, to) = (end(&WatchedEnd { port: None, ..line.source.clone() }), end(&line.destination));
+    let (start, rest) = (
+        format!("{} {} ", clock(line.time), line.host),
+        format!(" {protocol} {from} -> {service}{to}  {}{repeats}", line.why),
+    );
+    output.styled(&[(Style::Plain, &start), verdict, (Style::Plain, &rest)])
+}
+
+fn end(end: &WatchedEnd) -> String {
+    let address = end.port.map_or(end.address.to_string(), |port| SocketAddr::new(end.address, port).to_string());
+    end.name.as_ref().map_or(address.clone(), |name| format!("{name} ({address})"))
+}

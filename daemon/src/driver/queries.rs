@@ -1,0 +1,129 @@
+//! Queries between daemons: matches the pieces of answers to this host's questions, and has members' questions answered by tasks.
+
+use std::collections::HashMap;
+use std::time::Instant;
+
+use futures_util::future::BoxFuture;
+use overlay_routing::gossip::GossipEvent;
+use overlay_wire::HostId;
+use overlay_wire::bucket::{Rate, TokenBucket};
+use overlay_wire::gossip::query::{MAX_PIECE_BYTES, MAX_PIECES};
+use overlay_wire::gossip::{QueryMessage, QueryPart};
+use tokio::sync::oneshot;
+
+use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::net::quota::Quota;
+use crate::process::clock::unix_ms;
+
+/// Concurrent questions from all members, and from one. A question that finds no room gets no answer.
+const AT_ONCE: usize = 8;
+const AT_ONCE_OF_ONE: usize = 4;
+/// The questions that are answered: at most 3.2 MB a second, which leaves gossip its time.
+const QUESTIONS: Rate = Rate { per_second: 200, burst: 200 };
+/// Own questions under way, at most. Their answers fit the queue of gossip's datagrams.
+const ASKED: usize = 64;
+
+/// Works out the answer to a member's question. An `Err` is a refusal, which is ready at once and takes nothing from the limits.
+pub(crate) type AnswerQuery = Box<dyn Fn(HostId, &[u8]) -> Result<BoxFuture<'static, Vec<u8>>, Vec<u8>> + Send + Sync>;
+
+struct Asked {
+    host: HostId,
+    pieces: Vec<Option<Vec<u8>>>,
+    done: oneshot::Sender<Vec<u8>>,
+}
+
+pub(crate) struct Queries {
+    asked: HashMap<u64, Asked>,
+    last_nonce: u64,
+    quota: Quota<HostId>,
+    budget: TokenBucket,
+    answer: AnswerQuery,
+}
+
+impl Queries {
+    pub(crate) fn new(answer: AnswerQuery) -> Self {
+        let (quota, budget) = (Quota::new(AT_ONCE, AT_ONCE_OF_ONE), TokenBucket::full(QUESTIONS, Instant::now()));
+        // A late answer to the previous run must match nothing.
+        Self { asked: HashMap::new(), last_nonce: unix_ms() << 16, quota, budget, answer }
+    }
+
+    /// Notes a question, and returns the message to send. Without room, `done` is dropped.
+    pub(super) fn ask(&mut self, host: HostId, bytes: Vec<u8>, done: oneshot::Sender<Vec<u8>>) -> Option<QueryMessage> {
+        self.asked.retain(|_, asked| !asked.done.is_closed());
+        (self.asked.len() < ASKED).then(|| {
+            self.last_nonce += 1;
+            self.asked.insert(self.last_nonce, Asked { host, pieces: Vec::new(), done });
+            QueryMessage { nonce: self.last_nonce, part: QueryPart::Question, bytes }
+        })
+    }
+
+    /// Begins to answer a question, or collects a piece. Returns a refusal that is to be sent.
+    pub(super) fn handle_event(
+        &mut self,
+        event: &GossipEvent,
+        director: &DirectorHandle,
+    ) -> Option<(HostId, QueryMessage)> {
+        let GossipEvent::Query { host, message } = event else { return None };
+        let (host, nonce) = (*host, message.nonce);
+        if message.part != QueryPart::Question {
+            self.handle_piece(host, message);
+            return None;
+        }
+        let answer = match (self.answer)(host, &message.bytes) {
+            Ok(answer) => answer,
+            Err(refusal) => return Some((host, pieces(nonce, &refusal).pop()?)),
+        };
+        let slot = self.quota.take(host).filter(|_| self.budget.take(QUESTIONS, 1, Instant::now()))?;
+        let changes = director.changes.clone();
+        tokio::spawn(async move {
+            let _ = changes.send(Change::AnswerQuery(host, pieces(nonce, &answer.await))).await;
+            drop(slot);
+        });
+        None
+    }
+
+    fn handle_piece(&mut self, host: HostId, message: &QueryMessage) {
+        let QueryPart::Piece { index, count } = message.part else { return };
+        let Some(asked) = self.asked.get_mut(&message.nonce).filter(|asked| asked.host == host) else { return };
+        asked.pieces.resize(count.into(), None);
+        if let Some(piece) = asked.pieces.get_mut(usize::from(index)) {
+            *piece = Some(message.bytes.clone());
+        }
+        if asked.pieces.iter().all(Option::is_some)
+            && let Some(Asked { pieces, done, .. }) = self.asked.remove(&message.nonce)
+        {
+            // The caller may have given up.
+            let _ = done.send(pieces.into_iter().flatten().flatten().collect());
+        }
+    }
+}
+
+fn pieces(nonce: u64, answer: &[u8]) -> Vec<QueryMessage> {
+    let chunks = answer.chunks(MAX_PIECE_BYTES).take(MAX_PIECES);
+    let count = chunks.len() as u8;
+    let piece = |(bytes, index): (&[u8], u8)| QueryMessage {
+        nonce,
+        part: QueryPart::Piece { index, count },
+        bytes: bytes.to_vec(),
+    };
+    chunks.zip(0..).map(piece).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn answer_is_joined_in_any_order_and_only_from_the_host_that_was_asked() {
+        let (asked, other) = (HostId([1; 16]), HostId([2; 16]));
+        let (mut queries, (done, mut answer)) = (Queries::new(Box::new(|_, _| Err(Vec::new()))), oneshot::channel());
+        let nonce = queries.ask(asked, Vec::new(), done).unwrap().nonce;
+        let text: Vec<u8> = (0..3000).map(|number| (number % 251) as u8).collect();
+        let parts = pieces(nonce, &text);
+        parts.iter().for_each(|piece| queries.handle_piece(other, piece));
+        [2, 0, 0].into_iter().for_each(|index| queries.handle_piece(asked, &parts[index]));
+        assert!(answer.try_recv().is_err());
+        queries.handle_piece(asked, &parts[1]);
+        assert_eq!((answer.try_recv().unwrap(), queries.asked.len()), (text, 0));
+    }
+}

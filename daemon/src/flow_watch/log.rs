@@ -1,0 +1,199 @@
+//! The remembered lines. A flow that comes again moves its line to the end, so a busy client takes one line, not the whole log.
+//!
+//! A line's number is the time of its last change in microseconds, raised where needed to make it unique. A cursor therefore also
+//! fits the next run of the daemon.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+
+use overlay_control::api::{EndKind, FlowVerdict, WatchCursor};
+use overlay_dataplane::Tuple;
+use overlay_wire::packet::protocol::has_ports;
+
+/// Each verdict has its own lines, so that a port scan does not displace the flows. Together they take about 1.5 MiB.
+const SHELVES: [(FlowVerdict, usize); 3] =
+    [(FlowVerdict::Allowed, 4096), (FlowVerdict::Denied, 1024), (FlowVerdict::Dropped, 512)];
+/// The longest rule or name that is kept, in characters.
+const MAX_TEXT: usize = 512;
+
+/// A sighting with its names.
+#[derive(Debug, Clone)]
+pub(super) struct Seen {
+    pub(super) tuple: Tuple,
+    pub(super) verdict: FlowVerdict,
+    pub(super) why: String,
+    pub(super) count: u64,
+    /// Of the source and the destination.
+    pub(super) names: [Option<(EndKind, String)>; 2],
+    pub(super) service: Option<(Arc<str>, u16)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Record {
+    pub(super) tuple: Tuple,
+    pub(super) verdict: FlowVerdict,
+    pub(super) why: Arc<str>,
+    pub(super) count: u64,
+    pub(super) names: [Option<(EndKind, Arc<str>)>; 2],
+    pub(super) service: Option<(Arc<str>, u16)>,
+    pub(super) first_ms: u64,
+    pub(super) last_ms: u64,
+}
+
+impl Record {
+    fn key(&self) -> (Tuple, Arc<str>) {
+        let dst_port = if has_ports(self.tuple.protocol) { self.tuple.dst_port } else { 0 };
+        (Tuple { src_port: 0, dst_port, ..self.tuple }, Arc::clone(&self.why))
+    }
+
+    /// Whether both are about the same containers. An address may have gone to another one, and a name may be learned late.
+    fn has_ends_of(&self, other: &Self) -> bool {
+        self.names.iter().zip(&other.names).all(|(own, other)| own.is_none() || other.is_none() || own == other)
+    }
+}
+
+/// The lines of one verdict.
+#[derive(Debug, Default)]
+struct Shelf {
+    lines: BTreeMap<u64, Box<Record>>,
+    numbers: HashMap<(Tuple, Arc<str>), u64>,
+    /// The number of the last line that was removed for lack of room.
+    forgotten: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Log {
+    /// In the order of [`SHELVES`].
+    shelves: [Shelf; 3],
+    /// Names and rules, each stored once.
+    texts: HashSet<Arc<str>>,
+    /// The number of texts at which unused ones are removed.
+    sweep_at: usize,
+    last: u64,
+    /// Flows and packets that never got a line.
+    pub(super) missed: u64,
+}
+
+impl Log {
+    pub(super) fn new(now_ms: u64) -> Self {
+        Self { shelves: Default::default(), texts: HashSet::new(), sweep_at: 0, last: now_ms * 1000, missed: 0 }
+    }
+
+    pub(super) fn insert(&mut self, seen: Seen, now_ms: u64) {
+        let Seen { tuple, verdict, why, count, names, service } = seen;
+        let (why, names) = (self.text(&why), names.map(|name| name.map(|(kind, name)| (kind, self.text(&name)))));
+        let mut record =
+            Box::new(Record { tuple, verdict, why, count, names, service, first_ms: now_ms, last_ms: now_ms });
+        self.last = (self.last + 1).max(now_ms * 1000);
+        let Some((shelf, (_, room))) = self.shelves.iter_mut().zip(SHELVES).find(|(_, (its, _))| *its == verdict)
+        else {
+            return;
+        };
+        let earlier = shelf.numbers.insert(record.key(), self.last);
+        let earlier = earlier.filter(|number| shelf.lines.get(number).is_some_and(|old| old.has_ends_of(&record)));
+        if let Some(old) = earlier.and_then(|number| shelf.lines.remove(&number)) {
+            (record.first_ms, record.count) = (old.first_ms, old.count + count);
+            record.names.iter_mut().zip(old.names).for_each(|(name, old)| *name = name.take().or(old));
+            record.service = record.service.take().or(old.service);
+        }
+        shelf.lines.insert(self.last, record);
+        if shelf.lines.len() > room
+            && let Some((number, oldest)) = shelf.lines.pop_first()
+        {
+            shelf.forgotten = number;
+            if shelf.numbers.get(&oldest.key()) == Some(&number) {
+                shelf.numbers.remove(&oldest.key());
+            }
+        }
+    }
+
+    fn text(&mut self, text: &str) -> Arc<str> {
+        let text = text.char_indices().nth(MAX_TEXT).map_or(text, |(end, _)| &text[..end]);
+        if let Some(known) = self.texts.get(text) {
+            return Arc::clone(known);
+        }
+        if self.texts.len() >= self.sweep_at {
+            self.texts.retain(|text| Arc::strong_count(text) > 1);
+            self.sweep_at = 2 * self.texts.len() + 64;
+        }
+        let text = Arc::from(text);
+        self.texts.insert(Arc::clone(&text));
+        text
+    }
+
+    /// The cursor after the last line.
+    pub(super) fn end(&self) -> WatchCursor {
+        WatchCursor { after: self.last, missed: self.missed, has_more: false }
+    }
+
+    /// The cursor of a watcher that begins `back_ms` ago.
+    pub(super) fn cursor_at(&self, now_ms: u64, back_ms: u64) -> WatchCursor {
+        let after = if back_ms == 0 { self.last } else { now_ms.saturating_sub(back_ms) * 1000 };
+        WatchCursor { after, missed: self.missed, has_more: false }
+    }
+
+    /// A watcher's cursor. One from the future is from an earlier run, before the clock was set back.
+    pub(super) fn resume(&self, cursor: WatchCursor) -> WatchCursor {
+        if cursor.after > self.last { WatchCursor::default() } else { cursor }
+    }
+
+    /// The time of the last wanted line after this number that is no longer remembered.
+    pub(super) fn forgotten_after(&self, after: u64, is_wanted: impl Fn(FlowVerdict) -> bool) -> Option<u64> {
+        let wanted = self.shelves.iter().zip(SHELVES).filter(|(_, (verdict, _))| is_wanted(*verdict));
+        wanted.map(|(shelf, _)| shelf.forgotten).max().filter(|number| *number > after).map(|number| number / 1000)
+    }
+
+    /// The lines after a number, oldest first.
+    pub(super) fn after(&self, after: u64) -> Vec<(u64, &Record)> {
+        let all = self.shelves.iter().flat_map(|shelf| shelf.lines.range(after.saturating_add(1)..));
+        let mut lines: Vec<_> = all.map(|(number, record)| (*number, &**record)).collect();
+        lines.sort_by_key(|(number, _)| *number);
+        lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn seen(verdict: FlowVerdict, (src_port, dst_port): (u16, u16), client: Option<&str>) -> Seen {
+        let (src, dst) = ([10, 42, 1, 4].into(), [10, 42, 2, 4].into());
+        let names = [client.map(|name| (EndKind::Container, name.to_owned())), None];
+        let tuple = Tuple { src, dst, protocol: 6, src_port, dst_port };
+        Seen { tuple, verdict, why: "rule 1".to_owned(), count: 1, names, service: None }
+    }
+
+    #[test]
+    fn repeated_flow_is_one_line_until_its_address_goes_to_another_container() {
+        let mut log = Log::new(1);
+        for (port, client) in [None, Some("web"), None, Some("job")].into_iter().enumerate() {
+            log.insert(seen(FlowVerdict::Allowed, (port as u16, 80), client), 10 + port as u64);
+        }
+        let shown = |(_, it): (u64, &Record)| (it.names[0].clone().unwrap().1, it.count, it.first_ms, it.last_ms);
+        let lines: Vec<_> = log.after(0).into_iter().map(shown).collect();
+        assert_eq!(lines, [("web".into(), 3, 10, 12), ("job".into(), 1, 13, 13)]);
+        assert_eq!([0, 1, 2].map(|back| log.after(log.cursor_at(13, back).after).len()), [0, 1, 2]);
+    }
+
+    #[test]
+    fn port_scan_takes_bounded_memory_displaces_no_flow_and_is_reported() {
+        let mut log = Log::new(1);
+        log.insert(seen(FlowVerdict::Allowed, (1, 80), None), 2);
+        let before = log.end().after;
+        (1..=u16::MAX).for_each(|port| log.insert(seen(FlowVerdict::Denied, (1, port), Some(&port.to_string())), 3));
+        assert_eq!((log.after(0).len(), log.shelves[1].numbers.len()), (1025, 1024));
+        assert!(log.texts.len() < 2200, "{}", log.texts.len());
+        assert!(log.forgotten_after(before, |_| true).is_some());
+        assert_eq!(log.forgotten_after(before, |verdict| verdict == FlowVerdict::Allowed), None);
+        assert_eq!(log.forgotten_after(log.end().after, |_| true), None);
+    }
+
+    #[test]
+    fn cursor_of_an_earlier_run_misses_no_line_even_if_the_clock_was_set_back() {
+        for start_ms in [50, 200] {
+            let (cursor, mut log) = (Log::new(100).end(), Log::new(start_ms));
+            log.insert(seen(FlowVerdict::Dropped, (1, 80), None), start_ms);
+            assert_eq!(log.after(log.resume(cursor).after).len(), 1);
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! The flows and drops that this host remembers for `flow watch` and the status page.
+//!
+//! Workers only fill their tables of sightings. Names and the words of rules are added here, on a blocking thread.
+
+mod log;
+mod naming;
+
+use std::sync::Arc;
+
+use overlay_control::Timestamp;
+use overlay_control::api::{FlowLine, FlowVerdict, WatchCursor, WatchFilter};
+use overlay_dataplane::policy::{DecidedBy, Grounds, Ruled, SightingBatch};
+use overlay_dataplane::{Tables, Tuple, trace};
+use overlay_wire::packet::protocol::ICMPV6;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use self::log::{Log, Record, Seen};
+use self::naming::Naming;
+use crate::discovery::names::NameState;
+use crate::process::clock::unix_ms;
+use crate::state::gossip_view::GossipView;
+use crate::state::packet_path::PacketPath;
+
+/// A name that was unknown is looked up again for this long. Later the address may be another container's.
+const LATE_NAME_MS: u64 = 30_000;
+
+/// A watcher's question to one host.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PageRequest {
+    pub(crate) filter: WatchFilter,
+    pub(crate) cursor: Option<WatchCursor>,
+    /// How far to look back without a cursor.
+    pub(crate) back_ms: u64,
+}
+
+/// One host's answer.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Page {
+    /// Their field `host` is empty: the asker knows whom it has asked.
+    pub(crate) lines: Vec<FlowLine>,
+    pub(crate) cursor: WatchCursor,
+    /// The reasons why lines are missing.
+    pub(crate) gaps: Vec<String>,
+}
+
+#[derive(Debug)]
+pub(crate) struct FlowWatch {
+    gossip_view: Arc<GossipView>,
+    name_state: Arc<NameState>,
+    packet_path: Arc<PacketPath>,
+    /// Only blocking threads lock it.
+    log: Mutex<Log>,
+}
+
+impl FlowWatch {
+    pub(crate) fn new(gossip_view: Arc<GossipView>, name_state: Arc<NameState>, packet_path: Arc<PacketPath>) -> Self {
+        Self { gossip_view, name_state, packet_path, log: Mutex::new(Log::new(unix_ms())) }
+    }
+
+    fn naming(&self) -> Naming<'_> {
+        let (shared, identities) = (&*self.packet_path.shared, Arc::clone(&self.gossip_view.view.load().identities));
+        Naming { zone: self.name_state.zone.load_full(), identities, services: shared.services.load_full(), shared }
+    }
+
+    /// Remembers the workers' sightings, and counts `lost` flows that found no room on their way here.
+    pub(crate) fn record(&self, batches: &[SightingBatch], lost: u64, tables: &Tables) {
+        let (naming, now_ms, mut log) = (self.naming(), unix_ms(), self.log.lock());
+        let seen = |tuple: &Tuple, verdict, why, count: u32| Seen {
+            tuple: *tuple,
+            verdict,
+            why,
+            count: count.into(),
+            names: [tuple.src, tuple.dst].map(|address| naming.name(address)),
+            service: naming.service(tuple),
+        };
+        log.missed += lost;
+        for batch in batches {
+            log.missed += batch.missed + batch.missed_drops;
+            // Those are mostly the daemons' own probes.
+            for flow in batch.sightings.iter().filter(|it| it.fate.decision.by != DecidedBy::Default(Grounds::Hosts)) {
+                let verdict = if flow.fate.decision.allows() { FlowVerdict::Allowed } else { FlowVerdict::Denied };
+                log.insert(seen(&flow.tuple, verdict, rule_words(tables, &flow.tuple, flow.fate), flow.count), now_ms);
+            }
+            // Every new link announces itself to such groups.
+            let is_announcement = |tuple: &Tuple| tuple.protocol == ICMPV6 && tuple.dst.is_multicast();
+            for drop in batch.drops.iter().filter(|it| !is_announcement(&it.tuple)) {
+                log.insert(seen(&drop.tuple, FlowVerdict::Dropped, drop.fate.name().to_owned(), drop.count), now_ms);
+            }
+        }
+    }
+
+    /// The lines after a cursor, as far as their JSON fits into `max_bytes`. It blocks.
+    pub(crate) fn page(&self, request: &PageRequest, max_bytes: usize) -> Page {
+        let (naming, now_ms, log) = (self.naming(), unix_ms(), self.log.lock());
+        let cursor = request.cursor.map_or_else(|| log.cursor_at(now_ms, request.back_ms), |it| log.resume(it));
+        let mut gaps = Vec::new();
+        if log.missed > cursor.missed {
+            gaps.push(format!("{} flows and packets came too fast to be noted", log.missed - cursor.missed));
+        }
+        let is_wanted = |verdict| request.filter.verdicts.is_empty() || request.filter.verdicts.contains(&verdict);
+        if let Some(until) = log.forgotten_after(cursor.after, is_wanted) {
+            gaps.push(format!("lines up to {} are no longer remembered", Timestamp::from_unix_ms(until)));
+        }
+        let mut page = Page { lines: Vec::new(), cursor: log.end(), gaps };
+        let mut bytes = 0;
+        for (number, record) in log.after(cursor.after) {
+            let line = line(record, &naming, now_ms);
+            if request.filter.matches(&line, |word| naming.zone.addresses_of(word)) {
+                bytes += serde_json::to_vec(&line).map_or(0, |text| text.len() + 1);
+                if bytes > max_bytes && !page.lines.is_empty() {
+                    (page.cursor.after, page.cursor.has_more) = (number - 1, true);
+                    break;
+                }
+                page.lines.push(line);
+            }
+        }
+        page
+    }
+}
+
+fn rule_words(tables: &Tables, tuple: &Tuple, Ruled { decision, list, .. }: Ruled) -> String {
+    match decision.by {
+        DecidedBy::Rule(place) if list != tables.policy.list() => format!("rule {} of the previous policy", place + 1),
+        by => trace::policy_words(tables, tuple, by),
+    }
+}
+
+fn line(record: &Record, naming: &Naming<'_>, now_ms: u64) -> FlowLine {
+    let (tuple, is_recent) = (&record.tuple, now_ms.saturating_sub(record.last_ms) < LATE_NAME_MS);
+    let end = |address, port, name: &Option<_>| {
+        let name = name.as_ref().map(|(kind, name): &(_, Arc<str>)| (*kind, name.to_string()));
+        naming.end(address, (tuple.protocol, port), name.or_else(|| naming.name(address).filter(|_| is_recent)))
+    };
+    FlowLine {
+        time: Timestamp::from_unix_ms(record.last_ms),
+        first: Timestamp::from_unix_ms(record.first_ms),
+        count: record.count,
+        host: String::new(),
+        verdict: record.verdict,
+        why: record.why.to_string(),
+        protocol: tuple.protocol,
+        source: end(tuple.src, tuple.src_port, &record.names[0]),
+        destination: end(tuple.dst, tuple.dst_port, &record.names[1]),
+        service: record.service.as_ref().map(|(name, port)| (name.to_string(), *port)),
+    }
+}

@@ -1,0 +1,52 @@
+//! The names of a flow's ends and of its service. Each takes one look-up, however large the cluster is.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Instant;
+
+use overlay_control::api::{EndKind, WatchedEnd};
+use overlay_dataplane::Tuple;
+use overlay_dataplane::service::ServiceTable;
+use overlay_forwarder::shared::Shared;
+use overlay_routing::identities::Identities;
+use overlay_services::Zone;
+use overlay_wire::kubernetes::pod_of;
+use overlay_wire::packet::protocol::has_ports;
+
+/// The names that this host knows at one moment.
+pub(super) struct Naming<'a> {
+    pub(super) zone: Arc<Zone>,
+    pub(super) identities: Arc<Identities>,
+    pub(super) services: Arc<ServiceTable>,
+    pub(super) shared: &'a Shared,
+}
+
+impl Naming<'_> {
+    pub(super) fn name(&self, address: IpAddr) -> Option<(EndKind, String)> {
+        let pod = self.identities.labels(address).and_then(|labels| pod_of(&labels));
+        pod.map(|name| (EndKind::Pod, name))
+            .or_else(|| Some((EndKind::Container, self.zone.container_at(address)?.to_owned())))
+            .or_else(|| Some((EndKind::Host, self.zone.host_at(address)?.to_owned())))
+    }
+
+    /// The service that a client of this host has called, with its port. A packet that no instance got still has its address.
+    pub(super) fn service(&self, tuple: &Tuple) -> Option<(Arc<str>, u16)> {
+        if self.services.is_empty() {
+            return None;
+        }
+        let (client, to) = (SocketAddr::new(tuple.src, tuple.src_port), SocketAddr::new(tuple.dst, tuple.dst_port));
+        let vip = self.shared.translator.vip_of(tuple.protocol, client, to, Instant::now()).unwrap_or(to);
+        Some((Arc::clone(&self.services.find_for(tuple.src, vip, tuple.protocol)?.service), vip.port()))
+    }
+
+    pub(super) fn end(
+        &self,
+        address: IpAddr,
+        (protocol, port): (u8, u16),
+        name: Option<(EndKind, String)>,
+    ) -> WatchedEnd {
+        let (kind, name) = name.unzip();
+        let network = (kind == Some(EndKind::Container)).then(|| self.zone.network_of(address).to_owned());
+        WatchedEnd { address, port: has_ports(protocol).then_some(port), name, kind, network }
+    }
+}

@@ -1,0 +1,122 @@
+//! The parts of the native API for an overview: containers, recent flows, other hosts' checks, and `trace`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::routing::get;
+use overlay_control::api::{NetworkRequest, Request, Response, TraceRequest, WatchCursor, WatchRequest};
+use overlay_dataplane::Route;
+use overlay_wire::kubernetes::pod_of;
+use serde::Serialize;
+use serde_json::json;
+
+use super::HttpState;
+use super::asked::Pairs;
+use super::native::{Answer, unexpected, value};
+use super::refusal::{Refusal, json as answer};
+
+/// The most containers of one answer.
+const MAX_CONTAINERS: usize = 1000;
+/// How far `/flows/recent` looks back without a cursor.
+const RECENT_MS: u64 = 15 * 60_000;
+
+pub(super) fn routes() -> Router<Arc<HttpState>> {
+    Router::new()
+        .route("/v1/overlay/containers", get(containers))
+        .route("/v1/overlay/networks", get(networks))
+        .route("/v1/overlay/flows/recent", get(recent_flows))
+        .route("/v1/overlay/nodes/{name}/checks", get(failing_checks))
+        .route("/v1/overlay/trace", get(trace))
+}
+
+#[derive(Serialize, PartialEq, Eq, PartialOrd, Ord)]
+struct Container<'a> {
+    host: String,
+    name: &'a str,
+    network: &'a str,
+}
+
+/// The containers and pods of all hosts, this host's first. Each word of `filter` must occur in a name or an address.
+async fn containers(State(http): State<Arc<HttpState>>, pairs: Pairs) -> Answer {
+    let parts = &http.parts;
+    let (zone, view) = (parts.name_state.zone.load_full(), parts.gossip_view.view.load_full());
+    let (snapshot, config) = (parts.packet_path.shared.snapshot.load_full(), parts.settings.config.load_full());
+    let pods: BTreeMap<IpAddr, String> =
+        view.identities.known().filter_map(|(address, labels)| Some((address, pod_of(labels)?))).collect();
+    let others = zone.containers().filter(|(address, _)| !pods.contains_key(address));
+    let mut all: BTreeMap<(bool, Container<'_>), BTreeSet<IpAddr>> = BTreeMap::new();
+    for (address, name) in pods.iter().map(|(address, name)| (*address, name.as_str())).chain(others) {
+        let Some(route) = snapshot.tables.owner(address) else { continue };
+        let host = if route == Route::Local { config.node.name.clone() } else { snapshot.tables.peer_name(route) };
+        let container = Container { host, name, network: zone.network_of(address) };
+        all.entry((route != Route::Local, container)).or_default().insert(address);
+    }
+    let mut by_network: BTreeMap<&str, usize> = BTreeMap::new();
+    all.keys().for_each(|(_, container)| *by_network.entry(container.network).or_default() += 1);
+    let filter = pairs.get("filter").unwrap_or_default().to_lowercase();
+    let fits = |((_, Container { host, name, network }), addresses): &(&(bool, Container<'_>), &BTreeSet<IpAddr>)| {
+        let text = || format!("{name} {host} {network} {addresses:?}").to_lowercase();
+        filter.split_whitespace().all(|word| text().contains(word))
+    };
+    let found: Vec<_> = all.iter().filter(fits).collect();
+    let limit = value(&pairs, "limit")?.unwrap_or(MAX_CONTAINERS).min(MAX_CONTAINERS);
+    let shown = found.iter().take(limit).map(|((_, Container { host, name, network }), addresses)| {
+        json!({ "name": name, "host": host, "network": network, "addresses": addresses })
+    });
+    let containers: Vec<_> = shown.collect();
+    Ok(answer(StatusCode::OK, &json!({ "containers": containers, "matching": found.len(), "by_network": by_network })))
+}
+
+async fn networks(State(http): State<Arc<HttpState>>) -> Answer {
+    match http.ask(Request::Network(NetworkRequest::List)).await? {
+        Response::Networks(networks) => Ok(answer(StatusCode::OK, &networks)),
+        _ => Err(unexpected().into()),
+    }
+}
+
+/// This host's lines of `flow watch`. Every local user may read them, so those of other hosts are not offered here.
+async fn recent_flows(State(http): State<Arc<HttpState>>, pairs: Pairs) -> Answer {
+    let missed = value(&pairs, "missed")?.unwrap_or_default();
+    let own = http.parts.settings.config.load().node.name.clone();
+    let cursors =
+        Vec::from_iter(value(&pairs, "after")?.map(|after| (own, WatchCursor { after, missed, has_more: false })));
+    let request = WatchRequest { back_ms: RECENT_MS, cursors, ..WatchRequest::default() };
+    match http.ask(Request::FlowWatch(Box::new(request))).await? {
+        Response::Watched(watched) => Ok(answer(StatusCode::OK, &watched)),
+        _ => Err(unexpected().into()),
+    }
+}
+
+async fn failing_checks(State(http): State<Arc<HttpState>>, Path(name): Path<String>) -> Answer {
+    let _slot = http.wait_slot()?;
+    let body = match http.parts.api.member_queries.failing_checks(&name).await {
+        Ok(outputs) => json!({ "outputs": outputs }),
+        Err(why) => json!({ "unanswered": why }),
+    };
+    Ok(answer(StatusCode::OK, &body))
+}
+
+async fn trace(State(http): State<Arc<HttpState>>, pairs: Pairs) -> Answer {
+    let _slot = http.wait_slot()?;
+    let end =
+        |name| pairs.get(name).map(str::to_owned).ok_or_else(|| Refusal::field(name, "give a name or an address"));
+    let port: Option<u16> = value(&pairs, "port")?;
+    let request = TraceRequest {
+        from: end("from")?,
+        to: end("to")?,
+        protocol: value(&pairs, "protocol")?.or(port.map(|_| overlay_wire::packet::protocol::TCP)),
+        source_port: 49_152,
+        port: port.unwrap_or(0),
+        size: 0,
+        may_fragment: false,
+        send: false,
+    };
+    match http.ask(Request::Trace(request)).await? {
+        Response::Trace(trace) => Ok(answer(StatusCode::OK, &trace)),
+        _ => Err(unexpected().into()),
+    }
+}
