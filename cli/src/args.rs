@@ -4,6 +4,7 @@ mod capture;
 mod cluster_access;
 mod dns;
 mod edge;
+mod flow;
 mod kubernetes;
 mod limit;
 mod membership;
@@ -32,6 +33,7 @@ pub(crate) use plugin::{Cni, CniOptions, Docker, DockerParts, Plugin, Podman, Po
 
 pub(crate) use capture::{Capture, CaptureVerdictWord, Trace};
 pub(crate) use cluster_access::{ClusterAccess, NodeChoice};
+pub(crate) use flow::{FlowWatch, VerdictWord};
 pub(crate) use kubernetes::{Kubernetes, KubernetesPolicy, PolicyTry, Removal};
 pub(crate) use limit::{Limit, LimitDirection};
 pub(crate) use membership::{Ca, Cert, Init, Invite, Join, Node, Token};
@@ -351,6 +353,8 @@ pub(crate) enum Flow {
         #[command(flatten)]
         choice: NodeChoice,
     },
+    /// Follow new flows and drops on all hosts, with their names and the rule that decided.
+    Watch(Box<FlowWatch>),
     /// Cut flows.
     Kill {
         #[command(flatten)]

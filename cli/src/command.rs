@@ -4,6 +4,7 @@ mod authority;
 mod capture;
 mod cluster_policy;
 mod config;
+mod deferred;
 mod definition;
 mod dns;
 mod doctor;

@@ -15,7 +15,7 @@ pub(crate) struct NodeChoice {
 }
 
 /// Which cluster `kubectl` talks to.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(crate) struct ClusterAccess {
     /// The kubeconfig file, if not the one that `kubectl` finds by itself.
     #[arg(long, value_name = "FILE")]

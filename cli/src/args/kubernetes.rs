@@ -16,6 +16,23 @@ pub(crate) enum Kubernetes {
     Status(NodeChoice),
     /// The same as `overlayctl trace`.
     Trace(super::Trace),
+    /// Prove with real packets that pods on all nodes work. Runs `kubectl`.
+    ///
+    /// A scratch pod on each node tries a name, a Service, every other node at the full MTU, and a refusal by a NetworkPolicy. They
+    /// are removed afterwards, also if the command is interrupted. It exits with 1 if a check fails.
+    Selftest {
+        #[command(flatten)]
+        access: ClusterAccess,
+        /// How long to wait for the pods to start.
+        #[arg(long, default_value = "1m", value_parser = super::duration)]
+        timeout: Duration,
+    },
+    /// Be a scratch pod of `selftest`.
+    #[command(hide = true)]
+    SelftestPod,
+    /// Send the packets of one scratch pod. `selftest` runs this in each, with the targets on standard input.
+    #[command(hide = true)]
+    SelftestHere,
     /// Take the overlay off every node and out of the cluster. Runs `kubectl`.
     Remove(Removal),
     /// NetworkPolicies and ClusterNetworkPolicies.

@@ -6,6 +6,7 @@ mod nodes;
 mod objects;
 mod policy;
 mod remove;
+mod selftest;
 mod workstation;
 
 use overlay_control::api::{NetworkPolicyStatus, call};
@@ -35,6 +36,9 @@ pub(super) fn run_on_nodes(context: &mut Context<'_>, command: Option<&Command>)
         Some(Command::Flow(Flow::List { choice, .. })) => {
             Cluster::meant_by(context, choice)?.map(|cluster| cluster.flows(context.output))
         }
+        Some(Command::Flow(Flow::Watch(words))) => {
+            Cluster::meant_by(context, &words.choice)?.map(|cluster| cluster.watch(words))
+        }
         _ => None,
     }
     .transpose()
@@ -45,6 +49,9 @@ pub(super) fn run(context: &mut Context<'_>, verb: Kubernetes) -> Outcome {
         Kubernetes::Check(access) => check::run(context.output, &Kubectl::new(&access)),
         Kubernetes::Status(_) => status(context),
         Kubernetes::Trace(words) => trace::run(context, &words),
+        Kubernetes::Selftest { access, timeout } => selftest::run(context.output, &access, timeout),
+        Kubernetes::SelftestPod => selftest::pod::serve(),
+        Kubernetes::SelftestHere => selftest::pod::probe(context.output),
         Kubernetes::Remove(removal) => remove::run(context.output, &removal),
         Kubernetes::Policy(KubernetesPolicy::Try(words)) => policy::run(context.output, &words),
         Kubernetes::Policy(KubernetesPolicy::TryHere) => policy::run_here(context),

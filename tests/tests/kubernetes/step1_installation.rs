@@ -2,8 +2,9 @@
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::kubernetes::{API_HOST, POD_RANGES, SERVICE_RANGES};
+use overlay_netns_harness::nft;
 use overlay_tests::kubernetes::fixture::Fixture;
-use overlay_tests::kubernetes::guide::{KUBERNETES, block};
+use overlay_tests::kubernetes::guide::{KUBERNETES, TROUBLESHOOTING, block};
 use overlay_tests::kubernetes::objects::{pod_template, workload};
 use overlay_tests::kubernetes::site::{eventually, status, wait_healthy};
 
@@ -42,6 +43,42 @@ fn check_names_another_network_plugin() {
         shared.cluster.api().delete(&format!("{flannel}/kube-flannel-ds"))?;
         ensure!(!output.status.success() && String::from_utf8_lossy(&output.stdout).contains("flannel"), "{output:?}");
         Ok(())
+    });
+}
+
+#[test]
+fn selftest_passes_names_a_node_that_loses_large_packets_and_leaves_nothing() {
+    in_turn(|shared| {
+        let [line] = block(TROUBLESHOOTING, "overlayctl kubernetes selftest")?;
+        let selftest = || shared.cluster.host(API_HOST).command(&Vec::from_iter(line.command().split(' ')));
+        let await_lines = |wanted: &[&str]| {
+            eventually("the selftest's findings", || {
+                let output = selftest()?.output()?;
+                let printed = Vec::from_iter(String::from_utf8_lossy(&output.stdout).split_whitespace()).join(" ");
+                ensure!(wanted.iter().all(|words| printed.contains(words)), "{output:?}");
+                Ok(output.status.code())
+            })
+        };
+        let objects = || shared.kubectl("-n overlay-system get daemonsets,services,networkpolicies,pods -o name");
+        let is_gone = || objects().and_then(|names| (!names.contains("selftest")).then_some(()).context(names));
+        ensure!(await_lines(&["pods ok", "peers ok", "service ok", "names ok", "policy ok"])? == Some(0));
+        eventually("the scratch objects to go", is_gone)?;
+
+        let chain =
+            "chain f { type filter hook egress device overlay0 priority 0; udp sport 7007 meta length > 1000 drop; }";
+        nft(shared.network("n3")?, &format!("table netdev narrow {{ {chain}; }}"))?;
+        let code = await_lines(&["peers bad on n1, packets of", "from n3, but small ones do", "service ok"]);
+        nft(shared.network("n3")?, "delete table netdev narrow")?;
+        ensure!(code? == Some(1));
+        eventually("the scratch objects to go", is_gone)?;
+
+        let mut killed = selftest()?.stdout(std::process::Stdio::null()).spawn()?;
+        let made = eventually("the scratch pods", || {
+            objects()?.contains("pod/overlay-selftest").then_some(()).context("none")
+        });
+        killed.kill()?;
+        killed.wait()?;
+        made.and_then(|()| eventually("the scratch objects to go after a kill", is_gone))
     });
 }
 

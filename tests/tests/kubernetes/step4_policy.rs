@@ -196,6 +196,16 @@ fn trace_names_the_policy_and_its_rule() {
             let from = format!("default/{}", client.name);
             let output = shared.cluster.lab().ctl("n2", &["trace", &from, "pod/default/one", "--dport", "8080"])?;
             ensure!(String::from_utf8_lossy(&output.stdout).contains(&format!("NetworkPolicy {words}")), "{output:?}");
+            let watch = format!("overlayctl flow watch --once --host n2 --namespace default --from {from} --to one");
+            eventually("the flow to be watched", || {
+                let output = shared.cluster.host(API_HOST).command(&Vec::from_iter(watch.split(' ')))?.output()?;
+                let lines = String::from_utf8_lossy(&output.stdout);
+                ensure!(
+                    lines.contains("-> default/one (") && lines.contains(&format!("NetworkPolicy {words}")),
+                    "{output:?}"
+                );
+                Ok(())
+            })?;
         }
         Ok(())
     });

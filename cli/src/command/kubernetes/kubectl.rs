@@ -11,6 +11,7 @@ use overlay_control::codes::{Code, exit};
 use serde_json::Value;
 
 use crate::args::ClusterAccess;
+use crate::command::deferred::Deferred;
 use crate::output::printable_lines;
 
 /// The most that [`Kubectl::attempt`] reads from one stream.
@@ -87,6 +88,17 @@ impl Kubectl {
         input: &Arc<[u8]>,
         limit: Duration,
     ) -> Result<Result<Vec<u8>, String>, ApiError> {
+        let (printed, failure) = self.output_within(words, input, limit)?;
+        Ok(failure.map_or(Ok(printed), Err))
+    }
+
+    /// Like [`Self::attempt`], but also returns the output of a command that failed.
+    pub(super) fn output_within(
+        &self,
+        words: &[&str],
+        input: &Arc<[u8]>,
+        limit: Duration,
+    ) -> Result<(Vec<u8>, Option<String>), ApiError> {
         let (mut child, deadline) = (self.spawn(words)?, Instant::now() + limit);
         let (pipe, input) = (child.stdin.take(), Arc::clone(input));
         std::thread::spawn(move || pipe.map(|mut pipe| pipe.write_all(&input)));
@@ -95,15 +107,18 @@ impl Kubectl {
         let [Ok(printed), Ok(said)] = read else {
             // It may have ended this very moment.
             let _ = (child.kill(), child.wait());
-            return Ok(Err(format!("there was no answer within {} s", limit.as_secs())));
+            return Ok((Vec::new(), Some(format!("there was no answer within {} s", limit.as_secs()))));
         };
         let status = child.wait().map_err(not_run)?;
         let said = String::from_utf8_lossy(&said).trim().to_owned();
-        Ok(match (status.success(), said.is_empty()) {
-            (true, _) => Ok(printed),
-            (false, true) => Err(format!("kubectl ended with {status}")),
-            (false, false) => Err(said),
-        })
+        let failure = || if said.is_empty() { format!("kubectl ended with {status}") } else { said };
+        Ok((printed, (!status.success()).then(failure)))
+    }
+
+    /// Runs a command when the returned value is dropped, or when this process dies.
+    pub(super) fn defer(&self, words: &[&str]) -> Result<Deferred, ApiError> {
+        Deferred::start(Command::new("sh").args(Deferred::SCRIPT).arg("kubectl").args(&self.0).args(words))
+            .map_err(not_run)
     }
 
     /// Runs `kubectl exec` with this program's standard output, and returns the exit code of the command.

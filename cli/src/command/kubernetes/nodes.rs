@@ -32,13 +32,17 @@ pub(super) struct Pods {
 
 impl Pods {
     pub(super) fn find(kubectl: &Kubectl) -> Result<Self, ApiError> {
-        let pods = kubectl.get(&["pods", "--namespace", NAMESPACE, &format!("--selector=app={DAEMON_SET}")])?;
+        Ok(Self::of(&kubectl.get(&["pods", "--namespace", NAMESPACE, &format!("--selector=app={DAEMON_SET}")])?))
+    }
+
+    /// Reads a list of pods, whose container has the name of the daemon's.
+    pub(super) fn of(pods: &Value) -> Self {
         let mut found: Vec<_> =
-            items(&pods).iter().map(|pod| (text(&pod["spec"]["nodeName"]).to_owned(), usable(pod))).collect();
+            items(pods).iter().map(|pod| (text(&pod["spec"]["nodeName"]).to_owned(), usable(pod))).collect();
         // A node has two during a rollout, and the later entry counts.
         found.sort_by_key(|(_, pod)| pod.is_ok());
         let stuck = found.iter().filter_map(|(node, pod)| Some((node.clone(), pod.clone().err()?))).collect();
-        Ok(Self { by_node: found.into_iter().collect(), stuck })
+        Self { by_node: found.into_iter().collect(), stuck }
     }
 
     /// A node that has a pod, if possible one that can be asked.

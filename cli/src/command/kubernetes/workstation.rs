@@ -14,8 +14,8 @@ use serde_json::{Map, json};
 
 use super::kubectl::Kubectl;
 use super::nodes::{self, Pods};
-use super::objects::NAMESPACE;
-use crate::args::{ClusterAccess, NodeChoice, Trace};
+use super::objects::{NAMESPACE, items, text};
+use crate::args::{ClusterAccess, FlowWatch, NodeChoice, Trace};
 use crate::command::{Context, flow};
 use crate::output::{Failure, Outcome, Output};
 
@@ -120,6 +120,19 @@ impl Cluster {
             }
         }
         Ok(code)
+    }
+
+    /// Watches the chosen node, or all of them from the issuer's node, which has the right to.
+    pub(super) fn watch(&self, watch: &FlowWatch) -> Outcome {
+        let mut words = own_words();
+        if let Some(node) = &self.node {
+            words.extend((watch.host.is_empty() && !watch.local).then(|| "--local".to_owned()));
+            return self.run_on(node, &words);
+        }
+        let selectors = ["--selector=app=overlay-issuer", "--field-selector=status.phase=Running"];
+        let issuers = self.kubectl.get(&[&["pods", "--namespace", NAMESPACE], &selectors[..]].concat())?;
+        let node = items(&issuers).first().map(|pod| text(&pod["spec"]["nodeName"]));
+        self.run_on(node.or(self.pods.first_node()).unwrap_or_default(), &words)
     }
 
     /// Runs the command in the pod of the controller of the Gateways.

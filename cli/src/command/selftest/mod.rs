@@ -12,7 +12,8 @@ use overlay_control::api::{
 use overlay_wire::packet::protocol;
 use overlay_wire::service::Registration;
 
-use self::scratch::{ANSWER_WITHIN, Scratch, echo, exchange};
+use self::scratch::Scratch;
+pub(super) use self::scratch::{ANSWER_WITHIN, echo, exchange};
 use super::{Context, doctor};
 use crate::output::{Failure, Outcome};
 
@@ -246,7 +247,7 @@ impl Selftest<'_, '_> {
 }
 
 /// Repeats an attempt until it succeeds or the time is up.
-fn repeat<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+pub(super) fn repeat<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let deadline = Instant::now() + TRY_FOR;
     loop {
         match attempt() {

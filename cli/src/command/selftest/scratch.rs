@@ -5,8 +5,7 @@
 use std::collections::BTreeSet;
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::os::unix::process::CommandExt as _;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::{ApiError, EndpointRequest};
@@ -14,29 +13,19 @@ use overlay_control::codes::Code;
 use overlay_plugins::attach::Namespace;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
 
+use crate::command::deferred::Deferred;
 use crate::command::{Context, endpoint};
 use crate::output::Failure;
 
 /// How long one attempt waits for its answer.
-pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-/// The holder's script. It says when the namespace exists, and runs its arguments when its input ends.
-const HOLDER: &str = "trap '' INT TERM HUP; echo; read -r _; exec \"$@\" >/dev/null 2>&1";
+pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 pub(super) struct Scratch {
     pub(super) name: String,
     /// Its first address, which is IPv4 if the host has that.
     pub(super) address: IpAddr,
     namespace: Namespace,
-    _holder: Holder,
-}
-
-struct Holder(Child);
-
-impl Drop for Holder {
-    fn drop(&mut self) {
-        // Waiting closes its input first.
-        let _ = self.0.wait();
-    }
+    _holder: Deferred,
 }
 
 impl Scratch {
@@ -45,7 +34,7 @@ impl Scratch {
             let next = "run this as root with CAP_SYS_ADMIN, on a host that has the program `unshare`";
             ApiError::new(Code::Namespace, "cannot make a scratch container", error.to_string(), next)
         })?;
-        let namespace = Namespace::of_process(holder.0.id());
+        let namespace = Namespace::of_process(holder.process_id());
         let (interface, netns) = ("eth0".to_owned(), namespace.path().display().to_string());
         let request = EndpointRequest { name: name.clone(), interface, netns, ..EndpointRequest::default() };
         let address = endpoint::link(context, &namespace, request)?.addresses.into_iter().min();
@@ -133,26 +122,14 @@ impl Scratch {
     }
 }
 
-fn hold(context: &Context<'_>, name: &str) -> io::Result<Holder> {
+fn hold(context: &Context<'_>, name: &str) -> io::Result<Deferred> {
     let mut command = Command::new("unshare");
-    command
-        .args(["--net", "sh", "-c", HOLDER, "sh"])
-        .arg(std::env::current_exe()?)
-        .arg("--socket")
-        .arg(&context.socket);
-    command.args(["endpoint", "rm", name]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut holder = Holder(command.process_group(0).spawn()?);
-    match holder.0.stdout.take().map(|mut said| said.read_exact(&mut [0])) {
-        Some(Ok(())) => Ok(holder),
-        _ => {
-            let said = holder.0.stderr.take().and_then(|said| io::read_to_string(said).ok()).unwrap_or_default();
-            Err(io::Error::other(format!("`unshare --net` failed: {}", said.trim())))
-        }
-    }
+    command.args(["--net", "sh"]).args(Deferred::SCRIPT).arg(std::env::current_exe()?);
+    Deferred::start(command.arg("--socket").arg(&context.socket).args(["endpoint", "rm", name]))
 }
 
 /// Echoes on every connection until this process ends.
-pub(super) fn echo(listener: TcpListener) {
+pub(crate) fn echo(listener: TcpListener) {
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
             std::thread::spawn(move || io::copy(&mut &stream, &mut &stream));
@@ -161,7 +138,7 @@ pub(super) fn echo(listener: TcpListener) {
 }
 
 /// Has one byte echoed.
-pub(super) fn exchange(stream: &mut TcpStream) -> io::Result<()> {
+pub(crate) fn exchange(stream: &mut TcpStream) -> io::Result<()> {
     stream.write_all(&[1])?;
     stream.read_exact(&mut [0])
 }
