@@ -4,11 +4,13 @@
 //! `overlayctl`, documentation, examples and licences. The same sources give the same bytes: names sorted, owners and
 //! times fixed.
 
+mod bill;
 mod deb;
 mod files;
 pub(crate) mod guests;
 mod layout;
 mod machine;
+pub(crate) mod release;
 mod rpm;
 pub(crate) mod soak;
 mod stage;

@@ -13,7 +13,7 @@ use crate::packages::{self, Need};
 use crate::static_build::build_static;
 
 /// The sources of the image's files, and the tools that make it.
-const NEEDS: &[Need] = &[
+pub(crate) const NEEDS: &[Need] = &[
     ("nft", "nftables"),
     ("ip", "iproute2"),
     ("iptables", "iptables"),

@@ -75,6 +75,8 @@ enum Action {
     Dist(dist::Options),
     /// Write the container image for Kubernetes, and a manifest that runs it.
     Image(image::Options),
+    /// Write everything that a user downloads: packages, image, chart, manifest, checksums and a bill of materials.
+    Release(dist::release::Options),
     /// Simulate a cluster of up to 1,024 hosts under virtual time.
     Sim(sim::Options),
     /// Run the full form of one measurement and write its result.
@@ -150,6 +152,7 @@ fn run(action: Action) -> Result<ExitCode> {
         Action::Programs(options) => instructions::run(&options).map(success),
         Action::Bench(options) => bench::run_bench(&options),
         Action::Dist(options) => dist::run(&options).map(success),
+        Action::Release(options) => dist::release::run(&options).map(success),
         Action::Image(options) => image::run(&options).map(success),
         Action::Sim(options) => sim::run(&options),
         Action::Soak(options) => soak::run(&options),

@@ -18,7 +18,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 
-pub use self::licences::licences_of_crates;
+pub use self::licences::{licences_of_crates, linked_crates};
 use crate::binaries::{Binaries, Profile, workspace};
 use crate::platform::{Architecture, needed_libraries};
 use crate::process::run;
@@ -27,7 +27,8 @@ use crate::process::run;
 pub const OVERLAYD_IMAGE: &str = concat!("localhost/overlayd:", env!("CARGO_PKG_VERSION"));
 
 /// The crates whose programs are in the image.
-const CRATES: [&str; 5] = ["overlay-daemon", "overlay-cli", "overlay-kubernetes", "overlay-plugins", "overlay-proxy"];
+pub const CRATES: [&str; 5] =
+    ["overlay-daemon", "overlay-cli", "overlay-kubernetes", "overlay-plugins", "overlay-proxy"];
 
 /// The time of every file, and of the image itself.
 const CREATED: &str = "2024-01-01T00:00:00Z";

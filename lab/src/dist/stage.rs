@@ -41,7 +41,7 @@ const COMPLETIONS: [(&str, &str); 3] =
     [("bash", "overlayctl.bash"), ("zsh", "_overlayctl"), ("fish", "overlayctl.fish")];
 
 /// gzip's default.
-const USUAL_COMPRESSION: u8 = 6;
+pub(super) const USUAL_COMPRESSION: u8 = 6;
 
 /// A directory with the content of the tarball.
 #[derive(Debug)]

@@ -12,16 +12,25 @@ fn sh(directory: &Path, command: &str) -> Result<String> {
     Ok(String::from_utf8(output(Command::new("sh").args(["-c", command]).current_dir(directory))?)?)
 }
 
-/// Writes the packages whose names have one of these endings. They are built once for all tests, and kept in memory.
+/// Writes the files of a release whose names have one of these endings. They are built once for all tests, and kept in memory.
 fn pack(endings: &[&str], out: &Path) -> Result<Vec<PathBuf>> {
     static PACKAGES: Mutex<Vec<(PathBuf, Vec<u8>)>> = Mutex::new(Vec::new());
     let mut packages = PACKAGES.lock().unwrap_or_else(PoisonError::into_inner);
     if packages.is_empty() {
         let work = tempfile::tempdir()?;
-        let formats = [Format::Tar, Format::Deb, Format::Rpm];
-        let built = build(&Binaries::for_tests()?, Profile::Dev, Architecture::OWN, &formats, work.path())?;
-        let load = |path: PathBuf| Ok((path.file_name().context("a name")?.into(), fs::read(&path)?));
-        *packages = built.into_iter().map(load).collect::<Result<_>>()?;
+        release::assemble(
+            (&Binaries::for_tests()?, Profile::Dev),
+            "0123abc",
+            "registry.example/net/overlayd",
+            work.path(),
+        )?;
+        sh(
+            work.path(),
+            "sha256sum --check SHA256SUMS && tar -xOf *-image.tar manifest.json >image.json && rm *-image.tar",
+        )?;
+        let load =
+            |file: std::io::Result<fs::DirEntry>| file.and_then(|it| Ok((it.file_name().into(), fs::read(it.path())?)));
+        *packages = fs::read_dir(work.path())?.map(load).collect::<Result<_, _>>()?;
     }
     let wanted = packages.iter().filter(|(name, _)| endings.iter().any(|end| name.to_string_lossy().ends_with(end)));
     wanted.map(|(name, bytes)| files::write(&out.join(name), bytes).map(|()| out.join(name))).collect()
@@ -45,6 +54,25 @@ fn manual_and_examples_name_the_packages_and_image_of_this_release() -> Result<(
     let is_current = |line: &&str| line.rsplit(['-', '_', ':']).next() == Some(env!("CARGO_PKG_VERSION"));
     let others: Vec<&str> = found.lines().filter(|line| !is_current(line)).collect();
     assert!(others.is_empty(), "these name another release: {others:#?}");
+    Ok(())
+}
+
+#[test]
+fn release_names_one_image_everywhere_and_lists_its_materials() -> Result<()> {
+    let out = tempfile::tempdir()?;
+    pack(&[".tgz", ".yaml", ".json", "SHA256SUMS"], out.path())?;
+    let read = |command: &str| sh(out.path(), command);
+    assert_eq!(read("cat SHA256SUMS")?.lines().count(), 7);
+    let name = concat!("registry.example/net/overlayd:", env!("CARGO_PKG_VERSION"));
+    assert!(read("cat image.json")?.contains(name) && read("cat overlayd.yaml")?.contains(name));
+    assert!(read("tar -xOf *.tgz overlay/values.yaml")?.contains("repository: registry.example/net/overlayd\n"));
+    assert!(!read("tar -xOf *.tgz && cat overlayd.yaml")?.contains("localhost/overlayd"));
+    let bill: serde_json::Value = serde_json::from_str(&read("cat *.cdx.json")?)?;
+    let components = bill["components"].as_array().context("a list")?;
+    let named = |name: &str| components.iter().filter(|it| it["name"] == name).collect::<Vec<_>>();
+    assert_eq!(named("boringtun")[0]["hashes"][0]["content"].as_str().map(str::len), Some(64));
+    // The image has two releases of nft, and no program has the tests' crates.
+    assert_eq!(["nftables", "proptest"].map(|name| named(name).len()), [2, 0]);
     Ok(())
 }
 

@@ -80,13 +80,11 @@ fn packages_of(files: &Files) -> Result<BTreeSet<String>> {
 /// # Errors
 /// When cargo cannot fetch the sources of the crates.
 pub fn licences_of_crates(roots: &[&str], architecture: Architecture) -> Result<String> {
-    let platform = architecture.target();
-    let printed = run(cargo().args(["metadata", "--quiet", "--format-version=1", "--filter-platform", &platform]))?;
-    let metadata: Value = serde_json::from_str(&printed)?;
+    let crates = linked_crates(roots, architecture)?;
     let mut listing =
         "Our programs contain the Rust standard library (MIT OR Apache-2.0) and these crates.\n\n".to_owned();
     let mut texts: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
-    for package in dependencies(&metadata, roots)? {
+    for package in &crates {
         let [name, version, licence, manifest] =
             ["name", "version", "license", "manifest_path"].map(|key| package[key].as_str().unwrap_or_default());
         let authors: Vec<&str> = list(&package["authors"]).filter_map(Value::as_str).collect();
@@ -104,6 +102,16 @@ pub fn licences_of_crates(roots: &[&str], architecture: Architecture) -> Result<
         write!(listing, "\n======== {}\n\n{text}", Vec::from_iter(names).join(", "))?;
     }
     Ok(listing)
+}
+
+/// The other projects' crates that the programs of `roots` are built from, as `cargo metadata` describes them.
+///
+/// # Errors
+/// When cargo cannot fetch their sources.
+pub fn linked_crates(roots: &[&str], architecture: Architecture) -> Result<Vec<Value>> {
+    let platform = architecture.target();
+    let printed = run(cargo().args(["metadata", "--quiet", "--format-version=1", "--filter-platform", &platform]))?;
+    Ok(dependencies(&serde_json::from_str(&printed)?, roots)?.into_iter().cloned().collect())
 }
 
 /// The packages from outside the workspace that `wanted` depend on at run time, ordered by their ids.

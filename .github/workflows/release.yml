@@ -1,0 +1,51 @@
+# Publishes the files of `cargo lab release` for a tag.
+#
+# With the variable IMAGE_REPOSITORY it also pushes the image. The registry must accept the workflow's token.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  build:
+    runs-on: ubuntu-latest
+    # The image takes nft and its libraries from Debian.
+    container: rust:1-bookworm
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - env:
+          REPOSITORY: ${{ vars.IMAGE_REPOSITORY || 'localhost/overlayd' }}
+        run: |
+          git config --global --add safe.directory "$PWD"
+          cargo lab release --tag "$GITHUB_REF_NAME" --repository "$REPOSITORY" --out target/files
+      - uses: actions/upload-artifact@v4
+        with:
+          name: files
+          path: target/files
+
+  publish:
+    needs: build
+    runs-on: ubuntu-latest
+    permissions:
+      contents: write
+      packages: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+      GH_REPO: ${{ github.repository }}
+      REPOSITORY: ${{ vars.IMAGE_REPOSITORY }}
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: files
+      - if: vars.IMAGE_REPOSITORY != ''
+        run: |
+          docker login "${REPOSITORY%%/*}" --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          docker load --input ./*-image.tar
+          docker push "$REPOSITORY:${GITHUB_REF_NAME#v}"
+      - run: gh release create "$GITHUB_REF_NAME" ./* --verify-tag --notes "CHANGELOG.md lists the upgrade steps and the changes."
