@@ -103,7 +103,7 @@ walks! {
         given: &[("office", WHO)],
     };
     troubleshooting_and_firewalls_work_as_written: "gt", Walk {
-        parts: &[FIRST_SERVICE, ("docs/guide/troubleshooting.md", &[]), ("docs/guide/firewalls.md", &[])],
+        parts: &[FIRST_SERVICE, ("docs/guide/flows.md", &[]), ("docs/guide/troubleshooting.md", &[]), ("docs/guide/firewalls.md", &[])],
         tools: &[],
         given: &[("h1", GATEWAY_ON_LINK)],
     };
