@@ -48,7 +48,7 @@ pub(crate) struct FlowWatch {
     /// Ask only these hosts.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub(crate) host: Vec<String>,
-    /// Ask only this host. It is all that users may do who are no administrators.
+    /// Ask only this host. Only administrators may ask others.
     #[arg(long, conflicts_with = "host")]
     pub(crate) local: bool,
     /// Begin this long ago.

@@ -18,8 +18,8 @@ pub(crate) enum Kubernetes {
     Trace(super::Trace),
     /// Prove with real packets that pods on all nodes work. Runs `kubectl`.
     ///
-    /// A scratch pod on each node tries a name, a Service, every other node at the full MTU, and a refusal by a NetworkPolicy. They
-    /// are removed afterwards, also if the command is interrupted. It exits with 1 if a check fails.
+    /// A scratch pod on each node tries a name, a Service, every other node at the full MTU, and a refusal by a NetworkPolicy. The
+    /// pods are removed afterwards, also if the command is interrupted. It exits with 1 if a check fails.
     Selftest {
         #[command(flatten)]
         access: ClusterAccess,

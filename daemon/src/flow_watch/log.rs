@@ -71,12 +71,21 @@ pub(super) struct Log {
     sweep_at: usize,
     last: u64,
     /// Flows and packets that never got a line.
-    pub(super) missed: u64,
+    missed: u64,
+    /// The number that was taken when that last happened.
+    missed_at: u64,
 }
 
 impl Log {
     pub(super) fn new(now_ms: u64) -> Self {
-        Self { shelves: Default::default(), texts: HashSet::new(), sweep_at: 0, last: now_ms * 1000, missed: 0 }
+        Self {
+            shelves: Default::default(),
+            texts: HashSet::new(),
+            sweep_at: 0,
+            last: now_ms * 1000,
+            missed: 0,
+            missed_at: 0,
+        }
     }
 
     pub(super) fn insert(&mut self, seen: Seen, now_ms: u64) {
@@ -107,6 +116,18 @@ impl Log {
         }
     }
 
+    pub(super) fn count_missed(&mut self, count: u64, now_ms: u64) {
+        if count > 0 {
+            self.last = (self.last + 1).max(now_ms * 1000);
+            (self.missed, self.missed_at) = (self.missed + count, self.last);
+        }
+    }
+
+    /// The time at which flows were last missed, if a watcher has not been told of them.
+    pub(super) fn missed_after(&self, cursor: WatchCursor) -> Option<u64> {
+        (self.missed > cursor.missed).then_some(self.missed_at / 1000)
+    }
+
     fn text(&mut self, text: &str) -> Arc<str> {
         let text = text.char_indices().nth(MAX_TEXT).map_or(text, |(end, _)| &text[..end]);
         if let Some(known) = self.texts.get(text) {
@@ -129,7 +150,7 @@ impl Log {
     /// The cursor of a watcher that begins `back_ms` ago.
     pub(super) fn cursor_at(&self, now_ms: u64, back_ms: u64) -> WatchCursor {
         let after = if back_ms == 0 { self.last } else { now_ms.saturating_sub(back_ms) * 1000 };
-        WatchCursor { after, missed: self.missed, has_more: false }
+        WatchCursor { after, missed: if self.missed_at > after { 0 } else { self.missed }, has_more: false }
     }
 
     /// A watcher's cursor. One from the future is from an earlier run, before the clock was set back.
@@ -195,5 +216,13 @@ mod tests {
             log.insert(seen(FlowVerdict::Dropped, (1, 80), None), start_ms);
             assert_eq!(log.after(log.resume(cursor).after).len(), 1);
         }
+    }
+
+    #[test]
+    fn missed_flows_are_reported_once_and_only_within_the_time_asked_for() {
+        let mut log = Log::new(1);
+        log.count_missed(7, 100);
+        let cursors = [log.cursor_at(200, 150), log.cursor_at(200, 50), log.cursor_at(100, 0), log.end()];
+        assert_eq!(cursors.map(|cursor| log.missed_after(cursor)), [Some(100), None, None, None]);
     }
 }

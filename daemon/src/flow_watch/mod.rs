@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use overlay_control::Timestamp;
 use overlay_control::api::{FlowLine, FlowVerdict, WatchCursor, WatchFilter};
-use overlay_dataplane::policy::{DecidedBy, Grounds, Ruled, SightingBatch};
+use overlay_dataplane::policy::gates::{FlowAge, Gates};
+use overlay_dataplane::policy::{DecidedBy, Grounds, Ruled, Sighting, SightingBatch};
 use overlay_dataplane::{Tables, Tuple, trace};
 use overlay_wire::packet::protocol::ICMPV6;
 use parking_lot::Mutex;
@@ -74,13 +75,16 @@ impl FlowWatch {
             names: [tuple.src, tuple.dst].map(|address| naming.name(address)),
             service: naming.service(tuple),
         };
-        log.missed += lost;
+        log.count_missed(lost, now_ms);
         for batch in batches {
-            log.missed += batch.missed + batch.missed_drops;
+            log.count_missed(batch.missed + batch.missed_drops, now_ms);
             // Those are mostly the daemons' own probes.
             for flow in batch.sightings.iter().filter(|it| it.fate.decision.by != DecidedBy::Default(Grounds::Hosts)) {
                 let verdict = if flow.fate.decision.allows() { FlowVerdict::Allowed } else { FlowVerdict::Denied };
-                log.insert(seen(&flow.tuple, verdict, rule_words(tables, &flow.tuple, flow.fate), flow.count), now_ms);
+                log.insert(
+                    seen(&flow.tuple, verdict, rule_words(tables, batch.gates.as_deref(), flow), flow.count),
+                    now_ms,
+                );
             }
             // Every new link announces itself to such groups.
             let is_announcement = |tuple: &Tuple| tuple.protocol == ICMPV6 && tuple.dst.is_multicast();
@@ -95,8 +99,8 @@ impl FlowWatch {
         let (naming, now_ms, log) = (self.naming(), unix_ms(), self.log.lock());
         let cursor = request.cursor.map_or_else(|| log.cursor_at(now_ms, request.back_ms), |it| log.resume(it));
         let mut gaps = Vec::new();
-        if log.missed > cursor.missed {
-            gaps.push(format!("{} flows and packets came too fast to be noted", log.missed - cursor.missed));
+        if let Some(until) = log.missed_after(cursor) {
+            gaps.push(format!("some flows up to {} came too fast to be noted", Timestamp::from_unix_ms(until)));
         }
         let is_wanted = |verdict| request.filter.verdicts.is_empty() || request.filter.verdicts.contains(&verdict);
         if let Some(until) = log.forgotten_after(cursor.after, is_wanted) {
@@ -119,11 +123,23 @@ impl FlowWatch {
     }
 }
 
-fn rule_words(tables: &Tables, tuple: &Tuple, Ruled { decision, list, .. }: Ruled) -> String {
-    match decision.by {
-        DecidedBy::Rule(place) if list != tables.policy.list() => format!("rule {} of the previous policy", place + 1),
-        by => trace::policy_words(tables, tuple, by),
-    }
+/// Describes a decision. `gates` are those at the start of its batch: policies may have changed since, or a pod may have ended.
+fn rule_words(tables: &Tables, gates: Option<&Gates>, flow: &Sighting<Ruled>) -> String {
+    let (tuple, Ruled { decision, list, .. }) = (&flow.tuple, flow.fate);
+    let earlier = |is_closed: bool| {
+        let passage = gates?.judge(tuple, FlowAge::New);
+        (passage.obstacle().is_some() == is_closed).then_some(gates?.passage_words(tuple, &passage))
+    };
+    let words = match decision.by {
+        DecidedBy::Rule(place) if list != tables.policy.list() => {
+            Some(vec![format!("rule {} of the previous policy", place + 1)])
+        }
+        DecidedBy::Gate(_) => earlier(true),
+        DecidedBy::Default(Grounds::Hosts | Grounds::Node | Grounds::Internal) => None,
+        DecidedBy::Default(grounds) => earlier(false).map(|words| [words, vec![grounds.to_string()]].concat()),
+        _ => None,
+    };
+    words.map_or_else(|| trace::policy_words(tables, tuple, decision.by), |words| words.join("; "))
 }
 
 fn line(record: &Record, naming: &Naming<'_>, now_ms: u64) -> FlowLine {

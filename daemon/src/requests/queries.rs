@@ -46,6 +46,7 @@ const ANSWER: Duration = Duration::from_secs(1);
 const TRIES: usize = 2;
 /// The characters of a check's output that other hosts get.
 const MAX_OUTPUT: usize = 200;
+const OUTPUTS_KEPT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -64,7 +65,12 @@ pub(crate) struct MemberQueries {
     pub(super) member_state: Arc<MembershipState>,
     pub(super) service_state: Arc<ServiceState>,
     pub(super) pace: Pace,
+    /// The latest answers about failing checks. Every local user can ask for them, so one question is under way at most.
+    pub(super) outputs: tokio::sync::Mutex<HashMap<HostId, (Instant, Outputs)>>,
 }
+
+/// The output of a member's failing checks by their ids, or why it is not known.
+type Outputs = Result<BTreeMap<String, String>, String>;
 
 /// By member, the time until which the queries so far have used up its rate.
 #[derive(Debug, Default)]
@@ -108,9 +114,6 @@ impl MemberQueries {
             return Err("it runs an older release".to_owned());
         }
         let question = json(question);
-        if question.len() > MAX_PIECE_BYTES {
-            return Err("the filter is too long to be sent; give fewer names".to_owned());
-        }
         for _ in 0..TRIES {
             tokio::time::sleep(self.pace.charge(member.host, question.len() + OVERHEAD, Instant::now())).await;
             let (done, answer) = oneshot::channel();
@@ -126,11 +129,18 @@ impl MemberQueries {
         Err("it did not answer".to_owned())
     }
 
-    /// The output of a member's failing checks, by their ids.
-    pub(crate) async fn failing_checks(&self, host: &str) -> Result<BTreeMap<String, String>, String> {
+    /// Asks a member why its checks fail, unless that was done a moment ago.
+    pub(crate) async fn failing_checks(&self, host: &str) -> Outputs {
         let view = self.gossip_view.view.load_full();
         let member = view.members.iter().find(|member| member.name == host).ok_or("no member has this name")?;
-        self.ask(member, &Question::FailingChecks).await
+        let mut known = self.outputs.lock().await;
+        known.retain(|_, (asked, _)| asked.elapsed() < OUTPUTS_KEPT);
+        if let Some((_, outputs)) = known.get(&member.host) {
+            return outputs.clone();
+        }
+        let outputs: Outputs = self.ask(member, &Question::FailingChecks).await;
+        known.insert(member.host, (Instant::now(), outputs.clone()));
+        outputs
     }
 
     /// Answers a member's question, or refuses it.
@@ -156,7 +166,7 @@ impl MemberQueries {
                     deflated(&this.own_page(request, SURE_ROOM).await, Compression::none())
                 }
                 Question::FailingChecks => {
-                    deflated(&Ok::<_, ()>(failing(this.service_state.registry.checks())), Compression::none())
+                    deflated(&Ok::<_, ()>(failing(this.service_state.registry.checks())), Compression::fast())
                 }
             }
         }))

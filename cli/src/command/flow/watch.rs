@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use overlay_control::ControlError;
 use overlay_control::api::{
     FlowGap, FlowLine, FlowVerdict, WatchFilter, WatchRequest, Watched, WatchedEnd, WatchedHosts, call,
 };
@@ -23,25 +22,31 @@ const USUAL_PAST: Duration = Duration::from_secs(300);
 /// The past is gathered and sorted before it is printed, unless that takes longer or has more lines. On busy hosts it has no end.
 const GATHER_FOR: Duration = Duration::from_secs(20);
 const GATHER_LINES: usize = 100_000;
+/// How long a daemon that restarts is waited for.
+const RETRY_FOR: Duration = Duration::from_secs(15);
+/// A gap is noted again once it has not been reported for this long. In a large cluster, a round leaves hosts out.
+const NOTED_FOR: Duration = Duration::from_secs(30);
 /// The hosts that a note names before it counts the rest.
 const MAX_NAMES: usize = 5;
 
 pub(super) fn run(context: &mut Context<'_>, words: FlowWatch) -> Outcome {
     let (mut left, is_once) = (words.count.unwrap_or(u64::MAX), words.once);
-    let (mut request, mut known) = (request(words)?, BTreeSet::new());
+    let (mut request, mut known) = (request(words)?, BTreeMap::<FlowGap, Instant>::new());
+    let mut answered: Option<Instant> = None;
     let (began, first_back_ms) = (Instant::now(), request.back_ms);
     let (mut gathered, mut is_gathering) = (Watched::default(), true);
     while left > 0 {
-        let round = match context.client()?.call(call::FlowWatch(Box::new(request.clone()))) {
-            // A take-over closes the connection.
-            Err(ControlError::Closed) if !request.cursors.is_empty() => {
+        let round = match context.call(call::FlowWatch(Box::new(request.clone()))) {
+            Err(_) if answered.is_some_and(|at| at.elapsed() < RETRY_FOR) => {
                 context.disconnect();
+                std::thread::sleep(PAUSE);
                 continue;
             }
             round => round?,
         };
         // A host that answers late must begin at the same moment as the others.
         (request.cursors, request.back_ms) = (round.cursors, first_back_ms + began.elapsed().as_millis() as u64);
+        answered = Some(Instant::now());
         gathered.lines.extend(round.lines);
         gathered.gaps.extend(round.gaps);
         is_gathering &= round.has_more && began.elapsed() < GATHER_FOR && gathered.lines.len() < GATHER_LINES;
@@ -54,7 +59,8 @@ pub(super) fn run(context: &mut Context<'_>, words: FlowWatch) -> Outcome {
             gaps.push(FlowGap { host: "the cluster".to_owned(), why });
         }
         let gaps: BTreeSet<FlowGap> = gaps.into_iter().collect();
-        print_gaps(context.output, gaps.difference(&known))?;
+        known.retain(|_, reported| reported.elapsed() < NOTED_FOR);
+        print_gaps(context.output, gaps.iter().filter(|gap| known.insert((*gap).clone(), Instant::now()).is_none()))?;
         lines.sort_by_key(|line| line.time.unix_ms());
         for line in lines.iter().take(usize::try_from(left).unwrap_or(usize::MAX)) {
             left -= 1;
@@ -67,7 +73,6 @@ pub(super) fn run(context: &mut Context<'_>, words: FlowWatch) -> Outcome {
             return Ok(if gaps.is_empty() { exit::OK } else { exit::DEGRADED });
         }
         context.output.flush()?;
-        known = gaps;
         if !round.has_more && left > 0 {
             std::thread::sleep(PAUSE);
         }

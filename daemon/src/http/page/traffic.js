@@ -15,8 +15,8 @@ const MAX_REFUSALS = 20;
 const RECENT_MS = 15 * 60000;
 const MAX_LINES = 6000;
 
-/** @type {{ lines: Map<string, Line>, cursor: ?{ after: number, missed: number }, gap: string, chosen: ?string }} */
-const recent = { lines: new Map(), cursor: null, gap: '', chosen: null };
+/** @type {{ lines: Map<string, Line & { arrived: number }>, cursor: ?{ after: number, missed: number }, gap: string, gapAt: number, chosen: ?string }} */
+const recent = { lines: new Map(), cursor: null, gap: '', gapAt: 0, chosen: null };
 
 /**
  * @param {string[]} head
@@ -57,16 +57,17 @@ const recentPath = () => `flows/recent?${new URLSearchParams(recent.cursor ? { a
 /** @param {{ lines: Line[], gaps: { why: string }[], cursors: [string, { after: number, missed: number }][] }} round */
 function rememberLines({ lines, gaps, cursors }) {
   recent.cursor = cursors[0]?.[1] ?? recent.cursor;
-  recent.gap = gaps[0]?.why ?? recent.gap;
+  // Lines age by the browser's clock, which may differ from the host's.
+  const arrived = performance.now();
+  if (gaps.length) Object.assign(recent, { gap: gaps[0].why, gapAt: arrived });
+  if (arrived - recent.gapAt > RECENT_MS) recent.gap = '';
   for (const line of lines) {
     const key = [line.first, line.verdict, line.why, line.protocol, line.source.address, line.destination.address, line.destination.port].join(' ');
     recent.lines.delete(key);
-    recent.lines.set(key, line);
+    recent.lines.set(key, { ...line, arrived });
   }
-  // The newest line is the clock, because the browser's may differ from the host's.
-  const oldest = Date.parse(lines.at(-1)?.time) - RECENT_MS;
   for (const [key, line] of recent.lines) {
-    if (recent.lines.size <= MAX_LINES && !(Date.parse(line.time) < oldest)) break;
+    if (recent.lines.size <= MAX_LINES && arrived - line.arrived < RECENT_MS) break;
     recent.lines.delete(key);
   }
 }
