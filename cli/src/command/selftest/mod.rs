@@ -6,8 +6,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
+use overlay_control::ProblemCode;
 use overlay_control::api::{
-    EndpointServices, EngineKind, Finding, FindingStatus, PeerKind, Status, TraceOutcome, TraceRequest, TraceStep, call,
+    EndpointServices, EngineKind, Finding, FindingStatus, PeerKind, Problem, Status, TraceOutcome, TraceRequest,
+    TraceStep, call,
 };
 use overlay_wire::packet::protocol;
 use overlay_wire::service::Registration;
@@ -75,15 +77,13 @@ impl Selftest<'_, '_> {
     fn fail(&mut self, check: &str, what: &str, packet: Option<Packet>) -> Result<(), Failure> {
         let obstacle = packet.map_or(Ok(None), |packet| self.obstacle(packet))?;
         let problems = self.context.call(call::Status)?.problems;
-        let (status, cause, fix) = match (obstacle, problems.into_iter().next()) {
+        let (status, cause, fix) = match (obstacle, suspect(problems)) {
             (Some(step), _) => {
                 let status =
                     if step.outcome == TraceOutcome::Denied { FindingStatus::Skipped } else { FindingStatus::Bad };
                 (status, format!("on {}, {}", step.host, step.text), step.permit)
             }
-            (None, Some(problem)) => {
-                (FindingStatus::Bad, format!("{}: {}", problem.what, problem.why), Some(problem.next))
-            }
+            (None, Some((cause, fix))) => (FindingStatus::Bad, cause, Some(fix)),
             (None, None) => {
                 let cause = "the daemons would let it pass, so a firewall or the underlay loses it".to_owned();
                 (FindingStatus::Bad, cause, Some("overlayctl doctor, with --peer NAME for another host".to_owned()))
@@ -244,6 +244,12 @@ impl Selftest<'_, '_> {
         self.note("policy", status, why);
         Ok(())
     }
+}
+
+/// The first of a host's problems that may be why a packet is lost, and its fix.
+pub(super) fn suspect(problems: Vec<Problem>) -> Option<(String, String)> {
+    let problem = problems.into_iter().find(|problem| problem.code != ProblemCode::NoBackup.name())?;
+    Some((format!("the host reports that {}: {}", problem.what, problem.why), problem.next))
 }
 
 /// Repeats an attempt until it succeeds or the time is up.

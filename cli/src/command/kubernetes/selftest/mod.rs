@@ -20,6 +20,7 @@ use super::nodes::{self, Pods};
 use super::objects::{DAEMON_SET, NAMESPACE, is_linux, items, list, name, some_of, text};
 use crate::args::ClusterAccess;
 use crate::command::doctor;
+use crate::command::selftest::suspect;
 use crate::output::{Outcome, Output};
 
 /// The failures whose cause is looked for. Each takes a few seconds.
@@ -146,10 +147,10 @@ impl Selftest {
             return Some((format!("on {}, {}", step.host, step.text), step.permit.clone()));
         }
         let problem = match self.ask::<Status>(node, &["status"]) {
-            Ok(status) => status.problems.into_iter().next(),
+            Ok(status) => suspect(status.problems),
             Err(why) => return Some((why, Some(format!("kubectl -n {NAMESPACE} get pods -o wide")))),
         };
-        problem.map(|problem| (format!("{}: {}", problem.what, problem.why), Some(problem.next))).or_else(|| {
+        problem.map(|(cause, fix)| (cause, Some(fix))).or_else(|| {
             let cause = "the daemons would let it pass, so a firewall or the underlay loses it".to_owned();
             trace.map(|_| (cause, Some("run `overlayctl doctor` in the overlayd pods of both nodes".to_owned())))
         })
