@@ -2,6 +2,7 @@
 
 mod cycles;
 mod directions;
+mod provenance;
 
 use anyhow::{Result, bail};
 use overlay_netns_harness::workspace;
@@ -133,7 +134,7 @@ pub(crate) fn import_cycles() -> Result<()> {
 
 /// Every figure that was promised has a row in a committed result that names its commit and machine.
 pub(crate) fn figures_on_record() -> Result<()> {
-    let mut missing = Vec::new();
+    let mut missing = provenance::faults()?;
     let read = |name: &str| -> serde_json::Value {
         let text = std::fs::read_to_string(workspace().join(format!("docs/results/{name}.json"))).unwrap_or_default();
         serde_json::from_str(&text).unwrap_or_default()

@@ -24,7 +24,7 @@ impl Machine {
         };
         let memory = field(&read("/proc/meminfo"), "MemTotal");
         Machine {
-            commit: output_of("git", &["describe", "--always", "--dirty"]),
+            commit: commit(),
             kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
             processor: field(&read("/proc/cpuinfo"), "model name"),
             processors: std::thread::available_parallelism().map_or(1, usize::from),
@@ -32,6 +32,12 @@ impl Machine {
             date: output_of("date", &["-u", "+%Y-%m-%dT%H:%M:%SZ"]),
         }
     }
+}
+
+/// The commit of the source, with `-dirty` after uncommitted changes. The manual does not count, because each result changes it.
+fn commit() -> String {
+    let changes = output_of("git", &["status", "--porcelain", "--", ":/", ":(top,exclude)docs", ":(top,exclude)*.md"]);
+    output_of("git", &["rev-parse", "--short=8", "HEAD"]) + if changes.is_empty() { "" } else { "-dirty" }
 }
 
 fn output_of(program: &str, arguments: &[&str]) -> String {

@@ -1,0 +1,89 @@
+//! A result counts only if it was measured on a clean commit of this history, no earlier than the last release.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use anyhow::Result;
+use overlay_netns_harness::workspace;
+use serde_json::Value;
+
+/// The last release.
+const RELEASE: &str = "3690fae";
+/// Results that break the rule and have yet to be measured again. One that no longer does must leave the list.
+const OUTDATED: [&str; 20] = [
+    "containers",
+    "fast-path",
+    "faults",
+    "kubernetes",
+    "membership",
+    "mesh",
+    "mtu",
+    "restart",
+    "saving",
+    "scaling",
+    "services",
+    "sim-deaths",
+    "sim-false-deaths",
+    "sim-idle",
+    "sim-partition",
+    "sim-pods",
+    "sim-revocation",
+    "sim-services",
+    "sim-spread",
+    "workers",
+];
+
+/// The faults of the results on record.
+pub(super) fn faults() -> Result<Vec<String>> {
+    let mut faults = Vec::new();
+    for file in super::tracked("docs/results/*.json")? {
+        let mut found = BTreeSet::new();
+        commits(&serde_json::from_slice(&std::fs::read(workspace().join(&file))?)?, &mut found);
+        let is_listed = OUTDATED.iter().any(|name| file == format!("docs/results/{name}.json"));
+        match found.iter().find_map(|commit| Some((commit, fault(commit)?))) {
+            Some((commit, why)) if !is_listed => {
+                faults.push(format!("{file} is from {commit}, {why}; commit, and measure again"))
+            }
+            None if is_listed => faults.push(format!("{file} is up to date; take it out of OUTDATED in {}", file!())),
+            _ => {}
+        }
+    }
+    Ok(faults)
+}
+
+/// Collects every `commit` of a result. One with rows has one for each.
+fn commits(result: &Value, found: &mut BTreeSet<String>) {
+    found.extend(result["commit"].as_str().map(str::to_owned));
+    let fields = result.as_object().into_iter().flat_map(|object| object.values());
+    fields.chain(result.as_array().into_iter().flatten()).for_each(|part| commits(part, found));
+}
+
+fn fault(commit: &str) -> Option<&'static str> {
+    let precedes = |older: &str, newer: &str| {
+        let git =
+            Command::new("git").args(["merge-base", "--is-ancestor", older, newer]).current_dir(workspace()).output();
+        git.is_ok_and(|git| git.status.success())
+    };
+    if commit.ends_with("-dirty") {
+        Some("which had uncommitted changes")
+    } else if !commit.bytes().all(|byte| byte.is_ascii_hexdigit()) || !precedes(commit, "HEAD") {
+        Some("which is not in the history")
+    } else {
+        (!precedes(RELEASE, commit)).then_some("which is older than the last release")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dirty_unknown_and_old_commits_are_refused_in_any_row() {
+        let rows = ["772f268", "0000000", "HEAD", "3690fae-dirty"]
+            .map(|commit| serde_json::json!({ "machine": { "commit": commit } }));
+        let mut found = BTreeSet::new();
+        commits(&serde_json::json!({ "rows": rows }), &mut found);
+        let faults = BTreeSet::from_iter(found.iter().map(|commit| fault(commit)));
+        assert_eq!((found.len(), faults.len(), faults.contains(&None), fault(RELEASE)), (4, 3, false, None));
+    }
+}
