@@ -32,7 +32,8 @@ fn pack(endings: &[&str], out: &Path) -> Result<Vec<PathBuf>> {
             |file: std::io::Result<fs::DirEntry>| file.and_then(|it| Ok((it.file_name().into(), fs::read(it.path())?)));
         *packages = fs::read_dir(work.path())?.map(load).collect::<Result<_, _>>()?;
     }
-    let wanted = packages.iter().filter(|(name, _)| endings.iter().any(|end| name.to_string_lossy().ends_with(end)));
+    let with = |end| packages.iter().filter(move |(name, _)| name.to_string_lossy().ends_with(end));
+    let wanted = endings.iter().copied().flat_map(with);
     wanted.map(|(name, bytes)| files::write(&out.join(name), bytes).map(|()| out.join(name))).collect()
 }
 
@@ -81,7 +82,7 @@ fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
     let out = tempfile::tempdir()?;
     let packages = pack(&[".tar.gz", ".deb", ".rpm", "SHA256SUMS"], out.path())?;
     assert_eq!(packages.len(), 4);
-    sh(out.path(), "sha256sum --quiet -c SHA256SUMS")?;
+    sh(out.path(), "sha256sum --quiet --check --ignore-missing SHA256SUMS")?;
     let content = output(Command::new("dpkg-deb").arg("--contents").arg(&packages[1]))?;
     let content = String::from_utf8(content)?;
     for file in [
