@@ -10,7 +10,7 @@ use serde_json::Value;
 /// The last release.
 const RELEASE: &str = "3690fae";
 /// Results that break the rule and have yet to be measured again. One that no longer does must leave the list.
-const OUTDATED: [&str; 20] = [
+const OUTDATED: [&str; 18] = [
     "containers",
     "fast-path",
     "faults",
@@ -24,11 +24,9 @@ const OUTDATED: [&str; 20] = [
     "services",
     "sim-deaths",
     "sim-false-deaths",
-    "sim-idle",
     "sim-partition",
     "sim-pods",
     "sim-revocation",
-    "sim-services",
     "sim-spread",
     "workers",
 ];
