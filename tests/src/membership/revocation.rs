@@ -17,6 +17,7 @@ const WATCHED: u64 = 60;
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let certified = Certified::cluster(&lab_name("revoked"), run.binaries.clone(), HOSTS)?;
     certified.lab.expect_error("an authority revoked this host");
+    certified.lab.expect_problems(&["ALONE"]);
     let containers =
         (1..=HOSTS).map(|number| certified.lab.container(&format!("h{number}c1"))).collect::<Result<Vec<_>>>()?;
     let stations: Vec<Station> = containers.iter().map(Station::of).collect();
