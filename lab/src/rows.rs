@@ -135,7 +135,7 @@ pub(crate) const KUBERNETES: Set = Set {
         "flannel",
         "other-clusters",
     ],
-    open: &[],
+    open: &["speed"],
     program: "overlay-kubernetes-soak",
 };
 

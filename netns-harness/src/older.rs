@@ -10,6 +10,8 @@ use std::process::{Command, Stdio};
 
 /// The commit of each release. Every `revision` below is one of these numbers, or anything that Git knows.
 const RELEASES: [(&str, &str); 2] = [("0.1.0", "772f268d"), ("0.2.0", "3690faeb")];
+/// The commit of the last release.
+pub const LAST_RELEASE: &str = RELEASES[RELEASES.len() - 1].1;
 
 /// Builds `overlayd`, `overlayctl` and the plugins of a revision, unless that was done before.
 pub fn build(revision: &str) -> Result<Binaries> {

@@ -1,39 +1,22 @@
-//! A result counts only if it was measured on a clean commit of this history, no earlier than the last release.
+//! A result counts only if it was measured on a clean commit of this history, no earlier than the last release,
+//! and a page of the manual uses it.
 
 use std::collections::BTreeSet;
 use std::process::Command;
 
 use anyhow::Result;
+use overlay_netns_harness::older::LAST_RELEASE;
 use overlay_netns_harness::workspace;
 use serde_json::Value;
 
-/// The last release.
-const RELEASE: &str = "3690fae";
 /// Results that break the rule and have yet to be measured again. One that no longer does must leave the list.
-const OUTDATED: [&str; 18] = [
-    "containers",
-    "fast-path",
-    "faults",
-    "kubernetes",
-    "membership",
-    "mesh",
-    "mtu",
-    "restart",
-    "saving",
-    "scaling",
-    "services",
-    "sim-deaths",
-    "sim-false-deaths",
-    "sim-partition",
-    "sim-pods",
-    "sim-revocation",
-    "sim-spread",
-    "workers",
-];
+const OUTDATED: [&str; 7] =
+    ["kubernetes", "sim-deaths", "sim-false-deaths", "sim-partition", "sim-pods", "sim-revocation", "sim-spread"];
 
 /// The faults of the results on record.
 pub(super) fn faults() -> Result<Vec<String>> {
-    let mut faults = Vec::new();
+    let pages = super::tracked("docs/*.md")?.into_iter().map(|page| std::fs::read_to_string(workspace().join(page)));
+    let mut faults = unused(&super::tracked("docs/results/*")?, &pages.collect::<Result<String, _>>()?);
     for file in super::tracked("docs/results/*.json")? {
         let mut found = BTreeSet::new();
         commits(&serde_json::from_slice(&std::fs::read(workspace().join(&file))?)?, &mut found);
@@ -47,6 +30,12 @@ pub(super) fn faults() -> Result<Vec<String>> {
         }
     }
     Ok(faults)
+}
+
+/// A fault for each of these files that the manual does not name.
+fn unused(files: &[String], manual: &str) -> Vec<String> {
+    let unnamed = files.iter().filter(|file| !manual.contains(file.trim_start_matches("docs")));
+    unnamed.map(|file| format!("no page uses {file}; link to it, or delete it")).collect()
 }
 
 /// Collects every `commit` of a result. One with rows has one for each.
@@ -67,7 +56,7 @@ fn fault(commit: &str) -> Option<&'static str> {
     } else if !commit.bytes().all(|byte| byte.is_ascii_hexdigit()) || !precedes(commit, "HEAD") {
         Some("which is not in the history")
     } else {
-        (!precedes(RELEASE, commit)).then_some("which is older than the last release")
+        (!precedes(LAST_RELEASE, commit)).then_some("which is older than the last release")
     }
 }
 
@@ -76,12 +65,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn result_that_no_page_names_is_refused() {
+        let files = ["docs/results/services.json", "docs/results/sim-services.json"].map(str::to_owned);
+        let faults = unused(&files, "See [the simulation](../results/sim-services.json) of services.json.");
+        assert_eq!(faults, ["no page uses docs/results/services.json; link to it, or delete it"]);
+    }
+
+    #[test]
     fn dirty_unknown_and_old_commits_are_refused_in_any_row() {
         let rows = ["772f268", "0000000", "HEAD", "3690fae-dirty"]
             .map(|commit| serde_json::json!({ "machine": { "commit": commit } }));
         let mut found = BTreeSet::new();
         commits(&serde_json::json!({ "rows": rows }), &mut found);
         let faults = BTreeSet::from_iter(found.iter().map(|commit| fault(commit)));
-        assert_eq!((found.len(), faults.len(), faults.contains(&None), fault(RELEASE)), (4, 3, false, None));
+        assert_eq!((found.len(), faults.len(), faults.contains(&None), fault(LAST_RELEASE)), (4, 3, false, None));
     }
 }
