@@ -744,6 +744,12 @@ impl Plumber {
         self.publisher.openings()
     }
 
+    /// The daemon's own servers that containers' queries are redirected to.
+    #[must_use]
+    pub fn servers(&self) -> &[OwnServer] {
+        self.publisher.servers()
+    }
+
     /// Redirects containers' queries for this host to the daemon's own servers.
     pub async fn set_servers(&mut self, servers: Vec<OwnServer>) {
         self.publisher.set_servers(servers);

@@ -156,6 +156,10 @@ fn program_ends_with_the_code_of_the_refusal_and_says_what_would_permit_it() {
         (vec![from.as_str(), to.as_str()], 0),
         (vec![overlay.container("h1c1").view.namespace(), "h2"], 0),
         (vec![&from, &to, "--dport", "7710"], 20),
+        // A host answers the DNS queries of its own containers only.
+        (vec![&from, "h1", "-p", "udp", "--dport", "53"], 0),
+        (vec![&from, "h1", "-p", "udp", "--dport", "54"], 20),
+        (vec![&from, "h2", "-p", "udp", "--dport", "53"], 20),
         (vec![&from, "10.42.77.1"], 21),
         (vec![&from, "10.42.2.200"], 21),
         (vec![&from, &to, "--size", "9000"], 23),
@@ -210,6 +214,11 @@ fn live_trace_towards_a_service_shows_the_packets_to_its_instance() {
     });
     let met = asking.finish().unwrap();
     assert!(met.errors.is_empty(), "{met:?}");
+    // As a source, a service stands for an instance.
+    let back = in_time(|| {
+        trace(&overlay, "h1", TraceRequest { from: "web".to_owned(), ..udp(client.v4.into(), &from, 7720, 0) })
+    });
+    assert_eq!((back.from, back.outcome), (instance.v4.into(), TraceOutcome::Pass));
     overlay.lab.ctl_ok("h2", &["instance", "rm", "h2c1"]).unwrap();
     overlay.lab.ctl_ok("h1", &["service", "rm", "web"]).unwrap();
 }

@@ -5,6 +5,7 @@ mod answer;
 mod edge;
 mod gates;
 mod mesh;
+mod own_server;
 mod service;
 
 use std::net::IpAddr;
@@ -234,7 +235,10 @@ impl Tracer {
         let mut addresses: Vec<IpAddr> =
             named.iter().flat_map(|record| &record.prefixes).map(Prefix::host_address).collect();
         if addresses.is_empty() {
-            addresses = self.service_addresses(word);
+            addresses = match end {
+                End::Source => self.instance_addresses(word),
+                End::Destination => self.service_addresses(word),
+            };
         }
         Ok((!addresses.is_empty()).then_some(addresses))
     }
@@ -260,6 +264,9 @@ impl Tracer {
         packet: &gossip::TracedPacket,
         leases: &[Lease],
     ) -> Result<(Vec<TraceStep>, Option<String>), ApiError> {
+        if let Some(step) = self.own_server_step(packet, leases).await {
+            return Ok((vec![step], None));
+        }
         let (source, target) = (self.owner(packet.src), self.owner(packet.dst));
         match (source, target) {
             (Some(Owner::Member(host)), Some(Owner::Local)) => {

@@ -29,6 +29,15 @@ impl Tracer {
         found
     }
 
+    /// The addresses of a service's instances, this host's first. No packet has the service's own address as its source.
+    pub(super) fn instance_addresses(&self, name: &str) -> Vec<IpAddr> {
+        let table = self.packet_path.shared.services.load();
+        let backends = table.frontends().filter(|it| *it.service == *name).flat_map(|it| it.backends());
+        let mut found = Vec::from_iter(BTreeSet::from_iter(backends.map(|backend| backend.address.ip())));
+        found.sort_by_cached_key(|address| !self.is_local(*address));
+        found
+    }
+
     /// Refuses a packet from another node's pod to a Kubernetes Service, unless it may come to an endpoint on this node.
     pub(super) fn check_translated_here(&self, packet: &TracedPacket) -> Result<(), ApiError> {
         let table = self.packet_path.shared.services.load();

@@ -1,0 +1,29 @@
+//! The step of a container's query to this host's DNS server or service API. The kernel lets those pass ahead of the policy.
+
+use overlay_control::api::{TraceOutcome, TraceStep};
+use overlay_plumbing::lease::{Lease, LeaseState};
+use overlay_plumbing::ports::table::NAMES_PORT;
+use overlay_wire::gossip::TracedPacket;
+
+use super::Tracer;
+
+impl Tracer {
+    /// `None` for any other packet, and for those of pods, to which network policies still apply.
+    pub(super) async fn own_server_step(&self, packet: &TracedPacket, leases: &[Lease]) -> Option<TraceStep> {
+        let is_sender = |lease: &Lease| lease.state == LeaseState::Committed && lease.addresses.contains(&packet.src);
+        if !leases.iter().any(is_sender) || self.directory().pod_at(packet.src).is_some() {
+            return None;
+        }
+        let servers = self.plumbing.read(|plumber| plumber.servers().to_vec()).await.ok()?;
+        let asked = (packet.dst, packet.dst_port, packet.protocol);
+        let server = servers.iter().find(|it| (it.address.ip(), it.asked, it.protocol.number()) == asked)?;
+        let name = if server.asked == NAMES_PORT { "DNS server" } else { "service API" };
+        Some(TraceStep {
+            host: self.settings.config.load().node.name.clone(),
+            step: "delivery".to_owned(),
+            outcome: TraceOutcome::Pass,
+            text: format!("to this host's {name}, which its containers reach whatever the policy says"),
+            permit: None,
+        })
+    }
+}
