@@ -10,6 +10,7 @@ use overlay_services::kubernetes::Receiver;
 use overlay_wire::kubernetes::policy::{Policy, Tier};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::task::JoinError;
 
 use super::figures::NodeFigures;
 use super::kube_proxy::Process;
@@ -29,7 +30,7 @@ pub(crate) struct KubernetesState {
     /// The compiled network policies. They lag the tables by the compile time.
     pub(crate) policies: watch::Sender<NodePolicies>,
     /// Held while `policies` is brought up to date, so that an older state never replaces a newer one.
-    compiling: Mutex<()>,
+    compiling: tokio::sync::Mutex<()>,
     /// Held while the tables are saved, for the same reason.
     saving: Mutex<()>,
     /// The director's count of pods.
@@ -56,7 +57,7 @@ impl KubernetesState {
         let policies = NodePolicies { is_current: is_policy_off, is_upgrade, ..NodePolicies::default() };
         Self {
             policies: watch::Sender::new(policies.with_tables(tables.shared_policy())),
-            compiling: Mutex::new(()),
+            compiling: tokio::sync::Mutex::new(()),
             saving: Mutex::new(()),
             census: Mutex::default(),
             receiver: Mutex::new(Receiver::restored(tables)),
@@ -73,12 +74,6 @@ impl KubernetesState {
         !known.is_current || sent.as_ref().map(Arc::as_ptr) != known.tables.as_ref().map(Arc::as_ptr)
     }
 
-    /// Whether the agent has sent policies or labels that may forbid more than those in force.
-    pub(crate) fn may_tighten(&self) -> bool {
-        let (sent, known) = (self.receiver.lock().tables().shared_policy(), self.policies.borrow().tables.clone());
-        sent.is_some_and(|sent| known.is_none_or(|known| sent.may_tighten(&known)))
-    }
-
     /// Writes the tables to their file. It blocks.
     pub(crate) fn save(&self, file: &TableFile) -> Result<(), StateError> {
         let _turn = self.saving.lock();
@@ -86,12 +81,20 @@ impl KubernetesState {
         file.save(&tables)
     }
 
-    /// Brings `policies` up to date with the tables that the agent has sent. It blocks while it compiles.
-    pub(crate) fn compile_policies(&self) {
-        let _turn = self.compiling.lock();
+    /// Brings `policies` up to date with the tables that the agent has sent.
+    ///
+    /// If they may forbid more than those in force, `save` is awaited first: a daemon that crashes starts from the file, and would
+    /// open what a policy has closed since. Tables that arrive meanwhile wait for the next call.
+    pub(crate) async fn update_policies(&self, save: impl Future<Output = ()>) -> Result<(), JoinError> {
+        let _turn = self.compiling.lock().await;
         let sent = self.receiver.lock().tables().shared_policy();
         let known = self.policies.borrow().clone();
-        self.policies.send_replace(NodePolicies { is_current: true, ..known.with_tables(sent) });
+        if sent.as_ref().is_some_and(|sent| known.tables.as_ref().is_none_or(|known| sent.may_tighten(known))) {
+            save.await;
+        }
+        let compiled = tokio::task::spawn_blocking(move || known.with_tables(sent)).await?;
+        self.policies.send_replace(NodePolicies { is_current: true, ..compiled });
+        Ok(())
     }
 
     /// The addresses of this node that tunnels should use.
@@ -146,7 +149,27 @@ pub(super) fn silent() -> Problem {
 
 #[cfg(test)]
 mod tests {
+    use overlay_wire::kubernetes::Position;
+
     use super::*;
+
+    #[tokio::test]
+    async fn tables_that_arrive_during_a_save_wait_for_their_own() {
+        let state = KubernetesState::new(Restored::default(), Instant::now());
+        let send = |session, namespace: &str| {
+            let tables = serde_json::json!({ "policy": { "namespaces": { namespace: {} } } });
+            let tables = serde_json::from_value(tables).unwrap();
+            state.receiver.lock().handle_last_piece(Position { session, number: 0 }, tables).unwrap();
+        };
+        let in_force = || Vec::from_iter(state.policies.borrow().tables.as_ref().unwrap().namespaces.keys().cloned());
+        send(1, "saved");
+        state.update_policies(async { send(2, "late") }).await.unwrap();
+        assert_eq!(in_force(), ["saved"]);
+        let mut during_save = Vec::new();
+        state.update_policies(async { during_save = in_force() }).await.unwrap();
+        assert_eq!([during_save, in_force()], [["saved"], ["late"]]);
+        state.update_policies(async { panic!("nothing has changed") }).await.unwrap();
+    }
 
     #[test]
     fn report_counts_until_its_sender_falls_silent() {

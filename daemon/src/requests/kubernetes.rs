@@ -93,16 +93,13 @@ impl KubernetesRequests {
         let policies = self.state.are_policies_behind().then(|| {
             let (state, in_force, file) = (Arc::clone(&self.state), Arc::clone(&self.in_force), self.file.clone());
             tokio::spawn(async move {
-                // A daemon that crashes starts from the file, and would open what a policy has closed since. The task that
-                // saves the tables reports failures.
-                if state.may_tighten() {
+                let save = async {
                     let state = Arc::clone(&state);
+                    // The task that saves the tables reports failures.
                     let _ =
                         tokio::time::timeout(SAVE_WAIT, tokio::task::spawn_blocking(move || state.save(&file))).await;
-                }
-                tokio::task::spawn_blocking(move || state.compile_policies())
-                    .await
-                    .map_err(|_| ended("compiler of policies"))?;
+                };
+                state.update_policies(save).await.map_err(|_| ended("compiler of policies"))?;
                 in_force.apply(Change::Gates).await
             })
         });

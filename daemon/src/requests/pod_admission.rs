@@ -81,11 +81,11 @@ mod tests {
         EndpointRequest { pod_uid: Some("1".to_owned()), pod_wait_ms: Some(wait_ms), ..EndpointRequest::default() }
     }
 
-    fn send(state: &KubernetesState, tables: &str) {
+    async fn send(state: &KubernetesState, tables: &str) {
         let tables = serde_json::from_str(tables).unwrap();
         state.receiver.lock().handle_last_piece(Position { session: 1, number: 0 }, tables).unwrap();
         assert!(state.are_policies_behind());
-        state.compile_policies();
+        state.update_policies(async {}).await.unwrap();
         assert!(!state.are_policies_behind());
     }
 
@@ -96,10 +96,10 @@ mod tests {
         let mut waiting = Box::pin(admission.wait(&request));
         assert!(waiting.as_mut().now_or_never().is_none());
         assert!(admission.wait(&pod(1)).await.unwrap_err().why.contains("has sent nothing"));
-        send(&admission.state, r#"{"policy":{}}"#);
+        send(&admission.state, r#"{"policy":{}}"#).await;
         assert!(waiting.as_mut().now_or_never().is_none());
         assert!(admission.wait(&pod(1)).await.unwrap_err().why.contains("within 0.001 s"));
-        send(&admission.state, r#"{"policy":{"pods":{"1":{"namespace":"a","name":"b"}}}}"#);
+        send(&admission.state, r#"{"policy":{"pods":{"1":{"namespace":"a","name":"b"}}}}"#).await;
         waiting.await.unwrap();
     }
 
