@@ -33,6 +33,18 @@ async def until(what, condition):
     raise AssertionError(what)
 
 
+async def end_heartbeats(client):
+    """The library keeps sending them while it leaves. One that comes just after would register it again."""
+    ended = []
+
+    async def wait_for_ever():
+        ended.append(True)
+        await asyncio.Event().wait()
+
+    client.send_heartbeat = wait_for_ever
+    await until("its heartbeats end", lambda: ended)
+
+
 async def main():
     logging.getLogger().addHandler(Complaints(logging.WARNING))
     client = await eureka.init_async(eureka_server="http://127.0.0.1:8500/eureka", app_name="pets", instance_ip=HERE,
@@ -53,6 +65,7 @@ async def main():
     # Longer than its lease: it lives by its heartbeats.
     await asyncio.sleep(LEASE_S + 2)
     assert len(ids("pets?passing")) == 1
+    await end_heartbeats(client)
     await eureka.stop_async()
     assert ids("pets") == []
     assert not Complaints.said, Complaints.said
