@@ -9,10 +9,6 @@ use overlay_netns_harness::older::LAST_RELEASE;
 use overlay_netns_harness::workspace;
 use serde_json::Value;
 
-/// Results that break the rule and have yet to be measured again. One that no longer does must leave the list.
-const OUTDATED: [&str; 7] =
-    ["kubernetes", "sim-deaths", "sim-false-deaths", "sim-partition", "sim-pods", "sim-revocation", "sim-spread"];
-
 /// The faults of the results on record.
 pub(super) fn faults() -> Result<Vec<String>> {
     let pages = super::tracked("docs/*.md")?.into_iter().map(|page| std::fs::read_to_string(workspace().join(page)));
@@ -20,13 +16,8 @@ pub(super) fn faults() -> Result<Vec<String>> {
     for file in super::tracked("docs/results/*.json")? {
         let mut found = BTreeSet::new();
         commits(&serde_json::from_slice(&std::fs::read(workspace().join(&file))?)?, &mut found);
-        let is_listed = OUTDATED.iter().any(|name| file == format!("docs/results/{name}.json"));
-        match found.iter().find_map(|commit| Some((commit, fault(commit)?))) {
-            Some((commit, why)) if !is_listed => {
-                faults.push(format!("{file} is from {commit}, {why}; commit, and measure again"))
-            }
-            None if is_listed => faults.push(format!("{file} is up to date; take it out of OUTDATED in {}", file!())),
-            _ => {}
+        if let Some((commit, why)) = found.iter().find_map(|commit| Some((commit, fault(commit)?))) {
+            faults.push(format!("{file} is from {commit}, {why}; commit, and measure again"));
         }
     }
     Ok(faults)
