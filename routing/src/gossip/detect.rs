@@ -3,7 +3,7 @@
 //! Only a reply to this host's own probe or INTRODUCE proves that a member is reachable from here. A rumour only
 //! prompts this host to check for itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -39,8 +39,7 @@ const ERRAND_LIFE: Duration = Duration::from_secs(2);
 /// Runs the probe rounds, and probes for other members.
 pub(super) struct Detector {
     last_probed: Option<HostId>,
-    /// Probes made for others, by their nonce.
-    errands: BTreeMap<u64, Errand>,
+    errands: Errands,
     /// Loss of round trips to members that are alive.
     loss: Outcomes,
 }
@@ -52,6 +51,44 @@ struct Errand {
     nonce: u64,
     target: HostId,
     sent: Instant,
+}
+
+/// The probes made for others. In a partition every member asks for help at once, so no request may cost a pass over all of them.
+#[derive(Default)]
+struct Errands {
+    by_nonce: BTreeMap<u64, Errand>,
+    /// The same nonces, the oldest first.
+    by_age: BTreeSet<(Instant, u64)>,
+}
+
+impl Errands {
+    /// Forgets those that have expired, and tells whether one more fits.
+    fn make_room(&mut self, now: Instant) -> bool {
+        while let Some(&(sent, nonce)) = self.by_age.first()
+            && now.saturating_duration_since(sent) >= ERRAND_LIFE
+        {
+            self.by_age.pop_first();
+            self.by_nonce.remove(&nonce);
+        }
+        self.by_age.len() < MAX_ERRANDS
+    }
+
+    fn insert(&mut self, nonce: u64, errand: Errand) {
+        self.by_nonce.insert(nonce, errand);
+        self.by_age.insert((errand.sent, nonce));
+    }
+
+    /// Ends the errand that `target` has answered.
+    fn take(&mut self, nonce: u64, target: HostId) -> Option<Errand> {
+        let errand = *self.by_nonce.get(&nonce).filter(|errand| errand.target == target)?;
+        self.by_age.remove(&(errand.sent, nonce));
+        self.by_nonce.remove(&nonce)
+    }
+
+    fn forget(&mut self, host: HostId) {
+        self.by_nonce.retain(|_, errand| errand.requester != host && errand.target != host);
+        self.by_age.retain(|(_, nonce)| self.by_nonce.contains_key(nonce));
+    }
 }
 
 /// A round that was answered. [`Self::finish`] must follow once the member is marked as up.
@@ -69,7 +106,7 @@ pub(super) struct AnsweredRound {
 impl Detector {
     pub(super) fn new(own: HostId) -> Self {
         // Each host starts at a different member. Otherwise hosts that started together would probe in lockstep.
-        Self { last_probed: Some(own), errands: BTreeMap::new(), loss: Outcomes::default() }
+        Self { last_probed: Some(own), errands: Errands::default(), loss: Outcomes::default() }
     }
 
     /// Starts one tick's probes: every member in a small cluster, or the next few in a large one.
@@ -191,8 +228,7 @@ impl Detector {
         nonce: u64,
         now: Instant,
     ) -> Option<AnsweredRound> {
-        if let Some(errand) = self.errands.get(&nonce).filter(|errand| errand.target == host).copied() {
-            self.errands.remove(&nonce);
+        if let Some(errand) = self.errands.take(nonce, host) {
             transport.send(errand.requester, &Message::IndirectAck { nonce: errand.nonce, target: host });
             return None;
         }
@@ -237,8 +273,7 @@ impl Detector {
             transport.outbox.counters.rate_limited += 1;
             return;
         }
-        self.errands.retain(|_, errand| now.saturating_duration_since(errand.sent) < ERRAND_LIFE);
-        if self.errands.len() >= MAX_ERRANDS {
+        if !self.errands.make_room(now) {
             return;
         }
         let own_nonce = transport.rng.next_u64();
@@ -249,7 +284,7 @@ impl Detector {
 
     /// Forgets the probes made for or to a removed member.
     pub(super) fn forget(&mut self, host: HostId) {
-        self.errands.retain(|_, errand| errand.requester != host && errand.target != host);
+        self.errands.forget(host);
     }
 }
 
@@ -365,5 +400,34 @@ pub(super) fn probe_now(transport: &mut Transport, now: Instant) {
         } else {
             peer.seek(now);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errand_frees_its_place_when_answered_forgotten_or_expired() {
+        let (start, mut errands) = (Instant::now(), Errands::default());
+        let [requester, silent, answering, removed] = [1, 2, 3, 4].map(|byte| HostId([byte; 16]));
+        let mut nonces = 0..;
+        let mut admitted = |errands: &mut Errands, target, wanted: usize, sent| {
+            let admit = |nonce: &u64| {
+                let errand = Errand { requester, nonce: *nonce, target, sent };
+                errands.make_room(sent).then(|| errands.insert(*nonce, errand)).is_some()
+            };
+            nonces.by_ref().take(wanted).filter(admit).count()
+        };
+        let later = start + ERRAND_LIFE / 2;
+        assert_eq!(admitted(&mut errands, answering, 1, start), 1);
+        assert_eq!(admitted(&mut errands, removed, 2, start), 2);
+        assert_eq!(admitted(&mut errands, silent, 2 * MAX_ERRANDS, start), MAX_ERRANDS - 3);
+        assert!(errands.take(0, silent).is_none() && errands.take(0, answering).is_some());
+        assert_eq!(admitted(&mut errands, silent, 9, later), 1);
+        errands.forget(removed);
+        assert_eq!(admitted(&mut errands, silent, 9, later), 2);
+        assert_eq!(admitted(&mut errands, silent, MAX_ERRANDS, start + ERRAND_LIFE), MAX_ERRANDS - 3);
+        assert!(errands.take(3, silent).is_none());
     }
 }
