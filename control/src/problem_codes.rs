@@ -380,6 +380,22 @@ impl ProblemCode {
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|code| code.name() == name)
     }
+
+    /// Whether it can be why a new container gets no answer from a name, a service or another host.
+    #[must_use]
+    pub fn may_stop_traffic(self) -> bool {
+        // With these packets flow, but not to what is new or to every place.
+        let is_partial = matches!(
+            self,
+            Self::CertificateExpired
+                | Self::Dns
+                | Self::KubernetesApi
+                | Self::KubernetesPlugin
+                | Self::KubernetesPolicy
+                | Self::KubernetesSilent
+        );
+        is_partial || !self.effect().starts_with("Yes")
+    }
 }
 
 impl From<ProblemCode> for String {

@@ -248,7 +248,8 @@ impl Selftest<'_, '_> {
 
 /// The first of a host's problems that may be why a packet is lost, and its fix.
 pub(super) fn suspect(problems: Vec<Problem>) -> Option<(String, String)> {
-    let problem = problems.into_iter().find(|problem| problem.code != ProblemCode::NoBackup.name())?;
+    let fits = |problem: &Problem| ProblemCode::from_name(&problem.code).is_none_or(ProblemCode::may_stop_traffic);
+    let problem = problems.into_iter().find(fits)?;
     Some((format!("the host reports that {}: {}", problem.what, problem.why), problem.next))
 }
 
@@ -260,6 +261,26 @@ pub(super) fn repeat<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Resul
             Err(_) if Instant::now() < deadline => std::thread::sleep(ANSWER_WITHIN / 10),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(io::Error::other("no answer")),
             outcome => return outcome,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn problem_that_leaves_traffic_alone_is_not_blamed() {
+        let problem = |code: &&str| Problem {
+            code: (*code).to_owned(),
+            what: String::new(),
+            why: String::new(),
+            next: (*code).to_owned(),
+        };
+        let blamed = |codes: &[&str]| suspect(codes.iter().map(problem).collect()).map(|(_, next)| next);
+        assert_eq!(blamed(&["METRICS_LISTEN", "NO_BACKUP", "PROXY_DOWN"]), None);
+        for cause in ["DNS", "SYSCTL", "OF_A_NEWER_DAEMON"] {
+            assert_eq!(blamed(&["CLOCK", cause]).as_deref(), Some(cause));
         }
     }
 }
