@@ -74,8 +74,7 @@ pub(crate) const PARTS: [Part; 10] = [
     Part {
         name: "sim-partition",
         is_demanded: true,
-        // With 1,000 hosts this would be by far the longest part.
-        cases: &[Case { scenario: "partition-heal", nodes: 300, loss: 10.0, size: Size::Runs(1) }],
+        cases: &[Case { scenario: "partition-heal", nodes: 1000, loss: 10.0, size: Size::Runs(1) }],
     },
     Part {
         name: "sim-idle",
