@@ -99,8 +99,32 @@ fn flows_of_other_hosts_are_shown_with_names_and_rules_to_hosts_with_the_right()
         "{printed}"
     );
 
+    // A watcher goes on after a crash of the watched daemon, and of its own.
+    let shown = tempfile::NamedTempFile::new()?;
+    let live = [&program, "flow", "watch", "--host", "h2", "--to", "10.42.201.0/24"];
+    let mut watcher = lab.command("h1", &live)?.stdout(shown.reopen()?).spawn()?;
+    let survived = [(None, 7001), (Some("h2"), 7002), (Some("h1"), 7003)].into_iter().try_for_each(|(host, port)| {
+        if let Some(host) = host {
+            lab.kill_daemon(host)?;
+            lab.start_daemon(host)?;
+        }
+        let is_shown = || {
+            send([10, 42, 201, 9].into(), port);
+            std::fs::read_to_string(shown.path()).ok()?.contains(&format!("10.42.201.9:{port}")).then_some(())
+        };
+        wait_for(&format!("a line for port {port}"), MAX_WAIT, is_shown)?;
+        anyhow::Ok(())
+    });
+    watcher.kill()?;
+    watcher.wait()?;
+    survived?;
+    lab.wait_ready(MAX_WAIT)?;
+
     // h3 has the label, and h2 has nothing.
-    wait_for("h2's lines on h3", MAX_WAIT, || past(lab, "h3", "--host h2 --port 6000").0.pop())?;
+    wait_for("h2's lines on h3", MAX_WAIT, || {
+        to_server(6000);
+        past(lab, "h3", "--host h2 --port 6000").0.pop()
+    })?;
     let (lines, gaps) = past(lab, "h2", "");
     assert!(!lines.is_empty() && lines.iter().all(|line| line.host == "h2") && gaps.contains("watch=flows"), "{gaps}");
     assert_eq!(cluster.refused("h2", &["flow", "watch", "--once", "--host", "h3"])?.0, 6);
