@@ -3,13 +3,14 @@
 mod cycles;
 mod directions;
 mod provenance;
+pub(crate) mod sources;
 
 use anyhow::{Result, bail};
 use overlay_netns_harness::workspace;
 use std::path::Path;
-use std::process::Command;
 
 pub(crate) use self::directions::{Crate, TESTING, Target, crates};
+pub(crate) use self::provenance::earlier_results;
 
 /// No file may be longer.
 const MAX_LINES: usize = 800;
@@ -85,18 +86,10 @@ const PURE: &[(&str, &[&str])] = &[
 /// The full forms whose results are on record, one file each.
 const SOAKS: [&str; 3] = ["mtu", "faults", "saving"];
 
-/// The source files under version control or about to be.
-fn tracked(pattern: &str) -> Result<Vec<String>> {
-    let mut command = Command::new("git");
-    command.current_dir(workspace()).args(["ls-files", "--cached", "--others", "--exclude-standard", "--", pattern]);
-    let text = overlay_netns_harness::run(&mut command)?;
-    Ok(text.lines().filter(|line| workspace().join(line).is_file()).map(str::to_owned).collect())
-}
-
 /// Every source file is within the limit.
 pub(crate) fn file_sizes() -> Result<()> {
     let mut long = Vec::new();
-    for file in tracked("*.rs")? {
+    for file in sources::files("", ".rs")? {
         let lines = std::fs::read_to_string(workspace().join(&file))?.lines().count();
         if lines > MAX_LINES {
             long.push(format!("{file} has {lines} lines; split it, {MAX_LINES} is the limit"));
@@ -107,7 +100,7 @@ pub(crate) fn file_sizes() -> Result<()> {
 
 /// Whether a doc comment has an example that `cargo test --doc` would run. Without one, that command only costs time.
 pub(crate) fn has_rust_examples() -> Result<bool> {
-    let texts = tracked("*.rs")?.into_iter().map(|file| std::fs::read_to_string(workspace().join(file)));
+    let texts = sources::files("", ".rs")?.into_iter().map(|file| std::fs::read_to_string(workspace().join(file)));
     Ok(texts.collect::<Result<Vec<_>, _>>()?.iter().any(|text| has_rust_example(text)))
 }
 

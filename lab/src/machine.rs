@@ -7,6 +7,8 @@ use std::process::Command;
 /// The machine, the source and the time of a result.
 #[derive(Debug, Serialize)]
 pub(crate) struct Machine {
+    /// The release that the result describes: the version of the workspace at that commit.
+    pub(crate) release: &'static str,
     pub(crate) commit: String,
     pub(crate) kernel: String,
     pub(crate) processor: String,
@@ -24,6 +26,7 @@ impl Machine {
         };
         let memory = field(&read("/proc/meminfo"), "MemTotal");
         Machine {
+            release: env!("CARGO_PKG_VERSION"),
             commit: commit(),
             kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
             processor: field(&read("/proc/cpuinfo"), "model name"),

@@ -1,59 +1,157 @@
-//! A result counts only if it was measured on a clean commit of this history, no earlier than the last release,
-//! and a page of the manual uses it.
+//! The origin of the results on record.
+//!
+//! A result counts if it was measured on a clean commit of this history, says which release it describes, and is used by a page of
+//! the manual. Its age does not matter.
 
 use std::collections::BTreeSet;
-use std::process::Command;
+use std::fs;
 
-use anyhow::Result;
-use overlay_netns_harness::older::LAST_RELEASE;
+use anyhow::{Context as _, Result};
 use overlay_netns_harness::workspace;
 use serde_json::Value;
 
+use super::sources::{self, git};
+
+/// The page on which each section names the releases of its results.
+const FIGURES_PAGE: &str = "docs/internals/performance.md";
+/// The times by which tests are scheduled. They claim nothing about the product.
+const SCHEDULE: &str = "docs/results/suite.json";
+
+/// The source that a result, or one of its rows, was measured on.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Origin {
+    commit: String,
+    release: Option<String>,
+}
+
+/// One file of results.
+struct Record {
+    file: String,
+    origins: BTreeSet<Origin>,
+}
+
 /// The faults of the results on record.
 pub(super) fn faults() -> Result<Vec<String>> {
-    let pages = super::tracked("docs/*.md")?.into_iter().map(|page| std::fs::read_to_string(workspace().join(page)));
-    let mut faults = unused(&super::tracked("docs/results/*")?, &pages.collect::<Result<String, _>>()?);
-    for file in super::tracked("docs/results/*.json")? {
-        let mut found = BTreeSet::new();
-        commits(&serde_json::from_slice(&std::fs::read(workspace().join(&file))?)?, &mut found);
-        if let Some((commit, why)) = found.iter().find_map(|commit| Some((commit, fault(commit)?))) {
-            faults.push(format!("{file} is from {commit}, {why}; commit, and measure again"));
+    let pages = sources::files("docs/", ".md")?.into_iter().map(|page| fs::read_to_string(workspace().join(page)));
+    let mut faults = unused(&sources::files("docs/results/", "")?, &pages.collect::<Result<String, _>>()?);
+
+    let has_history = sources::has_history();
+    if !has_history {
+        println!("note: the commits of the results are not looked up, because this tree lacks the Git history");
+    }
+    let is_known = |commit: &str| !has_history || git(&["merge-base", "--is-ancestor", commit, "HEAD"]).is_ok();
+
+    let records = Record::all()?;
+    faults.extend(records.iter().filter_map(|record| record.fault(is_known)));
+    faults.extend(unlabelled(&fs::read_to_string(workspace().join(FIGURES_PAGE))?, &records));
+    Ok(faults)
+}
+
+/// The files with results of an earlier release than this one, each with its releases.
+pub(crate) fn earlier_results() -> Result<Vec<String>> {
+    let mut lines = Vec::new();
+    for record in Record::all()? {
+        if record.releases().any(|release| release != env!("CARGO_PKG_VERSION")) {
+            lines.push(format!("{}: {}", record.file, label(record.releases().collect())));
         }
     }
-    Ok(faults)
+    Ok(lines)
+}
+
+impl Record {
+    fn all() -> Result<Vec<Record>> {
+        let mut records = Vec::new();
+        for file in sources::files("docs/results/", ".json")?.into_iter().filter(|file| file != SCHEDULE) {
+            let result = serde_json::from_slice(&fs::read(workspace().join(&file))?).context(file.clone())?;
+            records.push(Record::new(file, &result));
+        }
+        Ok(records)
+    }
+
+    fn new(file: String, result: &Value) -> Record {
+        let mut origins = BTreeSet::new();
+        collect_origins(result, &mut origins);
+        Record { file, origins }
+    }
+
+    fn releases(&self) -> impl Iterator<Item = &str> {
+        self.origins.iter().filter_map(|origin| origin.release.as_deref())
+    }
+
+    fn fault(&self, is_known: impl Fn(&str) -> bool) -> Option<String> {
+        for Origin { commit, release } in &self.origins {
+            let is_hash = !commit.is_empty() && commit.bytes().all(|byte| byte.is_ascii_hexdigit());
+            let why = if commit.ends_with("-dirty") {
+                "which had uncommitted changes"
+            } else if !is_hash || !is_known(commit) {
+                "which is not in the history"
+            } else if release.is_none() {
+                "but names no release"
+            } else {
+                continue;
+            };
+            return Some(format!("{} is from {commit}, {why}; commit, and measure again", self.file));
+        }
+        None
+    }
+}
+
+/// Collects every `commit` of a result. One with rows has one for each.
+fn collect_origins(result: &Value, found: &mut BTreeSet<Origin>) {
+    if let Some(commit) = result["commit"].as_str() {
+        found.insert(Origin { commit: commit.to_owned(), release: result["release"].as_str().map(str::to_owned) });
+    }
+    let fields = result.as_object().into_iter().flat_map(|object| object.values());
+    for part in fields.chain(result.as_array().into_iter().flatten()) {
+        collect_origins(part, found);
+    }
 }
 
 /// A fault for each of these files that the manual does not name.
 fn unused(files: &[String], manual: &str) -> Vec<String> {
-    let unnamed = files.iter().filter(|file| !manual.contains(file.trim_start_matches("docs")));
+    let unnamed = files.iter().filter(|file| !names(manual, file));
     unnamed.map(|file| format!("no page uses {file}; link to it, or delete it")).collect()
 }
 
-/// Collects every `commit` of a result. One with rows has one for each.
-fn commits(result: &Value, found: &mut BTreeSet<String>) {
-    found.extend(result["commit"].as_str().map(str::to_owned));
-    let fields = result.as_object().into_iter().flat_map(|object| object.values());
-    fields.chain(result.as_array().into_iter().flatten()).for_each(|part| commits(part, found));
+/// A fault for each section that does not name the releases of the results it uses.
+fn unlabelled(page: &str, records: &[Record]) -> Vec<String> {
+    let mut faults = Vec::new();
+    for section in page.split("\n## ") {
+        let used = records.iter().filter(|record| names(section, &record.file));
+        let releases: BTreeSet<&str> = used.flat_map(Record::releases).collect();
+        if releases.is_empty() {
+            continue;
+        }
+        let label = label(releases);
+        if !section.contains(&label) {
+            let title = section.lines().next().unwrap_or_default();
+            faults.push(format!("{FIGURES_PAGE}: check the figures under `{title}`, and write `{label}` above them"));
+        }
+    }
+    faults
 }
 
-fn fault(commit: &str) -> Option<&'static str> {
-    let precedes = |older: &str, newer: &str| {
-        let git =
-            Command::new("git").args(["merge-base", "--is-ancestor", older, newer]).current_dir(workspace()).output();
-        git.is_ok_and(|git| git.status.success())
-    };
-    if commit.ends_with("-dirty") {
-        Some("which had uncommitted changes")
-    } else if !commit.bytes().all(|byte| byte.is_ascii_hexdigit()) || !precedes(commit, "HEAD") {
-        Some("which is not in the history")
-    } else {
-        (!precedes(LAST_RELEASE, commit)).then_some("which is older than the last release")
-    }
+fn names(text: &str, file: &str) -> bool {
+    text.contains(file.trim_start_matches("docs"))
+}
+
+fn label(releases: BTreeSet<&str>) -> String {
+    format!("Measured on {}.", Vec::from_iter(releases).join(" and "))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    /// A result with a row of the first release, and this one.
+    fn record(commit: &str, release: Option<&str>) -> Record {
+        let machines =
+            [json!({ "commit": "772f268", "release": "0.1.0" }), json!({ "commit": commit, "release": release })];
+        let rows = machines.map(|machine| json!({ "machine": machine }));
+        Record::new("docs/results/mesh.json".to_owned(), &json!({ "rows": rows }))
+    }
 
     #[test]
     fn result_that_no_page_names_is_refused() {
@@ -63,12 +161,21 @@ mod tests {
     }
 
     #[test]
-    fn dirty_unknown_and_old_commits_are_refused_in_any_row() {
-        let rows = ["772f268", "0000000", "HEAD", "3690fae-dirty"]
-            .map(|commit| serde_json::json!({ "machine": { "commit": commit } }));
-        let mut found = BTreeSet::new();
-        commits(&serde_json::json!({ "rows": rows }), &mut found);
-        let faults = BTreeSet::from_iter(found.iter().map(|commit| fault(commit)));
-        assert_eq!((found.len(), faults.len(), faults.contains(&None), fault(LAST_RELEASE)), (4, 3, false, None));
+    fn dirty_and_unknown_commits_are_refused_in_any_row_and_old_ones_are_not() {
+        let fault = |commit, release| record(commit, release).fault(|commit| commit != "0000000");
+        assert_eq!(fault("3690fae", Some("0.2.0")), None);
+        assert!(fault("3690fae", None).unwrap().contains("names no release"));
+        assert!(fault("3690fae-dirty", Some("0.2.0")).unwrap().contains("uncommitted"));
+        for unknown in ["0000000", "HEAD", ""] {
+            assert!(fault(unknown, Some("0.2.0")).unwrap().contains("not in the history"), "{unknown}");
+        }
+    }
+
+    #[test]
+    fn section_must_name_every_release_of_its_results() {
+        let records = [record("3690fae", Some("0.2.0"))];
+        let faults = |label| unlabelled(&format!("# A\n## Mesh\n{label} ../results/mesh.json\n## B\n"), &records);
+        assert!(faults("Measured on 0.1.0 and 0.2.0.").is_empty());
+        assert_eq!(["", "Measured on 0.2.0."].map(|label| faults(label).len()), [1, 1]);
     }
 }

@@ -48,6 +48,9 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
     let is_empty = fs::read_dir(&out).map_or(true, |mut files| files.next().is_none());
     ensure!(is_empty, "{} is not empty, and its files would be published too; name another directory", out.display());
+    for result in crate::checks::earlier_results()? {
+        println!("note: {result}");
+    }
     // Before the long build.
     packages::provide(image::NEEDS)?;
     provide_tools(&FORMATS)?;
