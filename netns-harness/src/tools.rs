@@ -92,7 +92,7 @@ pub fn py_eureka() -> Result<PathBuf> {
 
 /// Spring Boot with Spring Cloud's clients of Consul and Eureka.
 pub fn spring_libraries() -> Result<Vec<PathBuf>> {
-    maven_libraries("spring", &fs::read_to_string(workspace().join("tests/tests/discovery/spring/pom.xml"))?)
+    maven_libraries("spring", &fs::read_to_string(workspace().join("tests/tests/services/discovery/spring/pom.xml"))?)
 }
 
 /// Pebble, the ACME authority for tests.

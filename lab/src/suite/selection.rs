@@ -238,7 +238,7 @@ mod tests {
             "daemon/lib daemon/overlayd director/lib plumbing/lib tests/ports"
         );
         assert_eq!(
-            affected("tests/tests/docker/chaos.rs tests/tests/policy_model.rs"),
+            affected("tests/tests/engines/docker/chaos.rs tests/tests/kubernetes/policy_model.rs"),
             "tests/docker tests/policy_model"
         );
         assert!(affected("wire/src/lib.rs").contains("kubernetes/overlay-kubernetes"));

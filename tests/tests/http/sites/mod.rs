@@ -1,0 +1,46 @@
+//! HTTP sites on real daemons and proxies, called from a machine outside.
+
+mod certificates;
+mod explaining;
+mod hostile;
+mod hosts;
+mod protection;
+mod protocols;
+mod resilience;
+mod routing;
+
+use overlay_tests::sites::{Edge, ROWS};
+use overlay_tests::{SharedLab, can_use};
+use std::sync::MutexGuard;
+
+static LAB: SharedLab<Edge> = SharedLab::new();
+const TOOLS: [(&str, &str); 4] = [
+    ("command -v dig", "bind9-dnsutils"),
+    ("command -v curl", "curl"),
+    ("command -v openssl", "openssl"),
+    ("command -v nginx", "nginx-light"),
+];
+/// Tests leave their sites behind, without instances.
+const LEFT_BEHIND: [&str; 1] = ["SITE_UNSERVED"];
+
+/// The shared lab, with proxies on h1 and h2.
+fn edge() -> Option<MutexGuard<'static, Edge>> {
+    let edge = can_use("sites", &TOOLS)
+        .then(|| LAB.lease("si", |name, binaries| Edge::start(name, binaries, 2), Edge::lab))??;
+    edge.lab().expect_problems(&LEFT_BEHIND);
+    Some(edge)
+}
+
+/// Such a lab for one test.
+fn own_edge(subject: &str) -> Option<Edge> {
+    let start = || Edge::start(&overlay_tests::lab_name(subject), overlay_netns_harness::Binaries::for_tests()?, 2);
+    can_use("sites", &TOOLS).then(|| start().unwrap())
+}
+
+overlay_tests::figure_tests! {
+    // These two need Python 2 and Node.js, and take minutes.
+    ROWS, besides ["autobahn", "cache"];
+    changes_and_upgrades_fail_no_request => "changes",
+    names_are_ordered_once_and_renewed_with_a_host_down => "acme",
+    http2_conforms => "h2spec",
+}

@@ -1,0 +1,16 @@
+//! A host's life in its cluster: starting, joining, gossip, relays, crashes and upgrades.
+
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
+
+mod authority;
+mod cluster_policy;
+mod crash;
+mod gossip;
+mod join;
+mod membership;
+mod membership_figures;
+mod reach;
+mod sim;
+mod startup;
+mod take_over;
+mod upgrade;
