@@ -18,19 +18,14 @@ struct Namespaces {
 }
 
 impl Namespaces {
-    /// Prints a notice and returns `None` if namespaces cannot be created.
-    fn new(test: &str) -> Option<Self> {
+    fn new(test: &str) -> Self {
         let name = |role: &str| format!("ovt-cli-{test}-{role}-{}", std::process::id());
         let namespaces = Self { host: name("h"), container: name("c") };
         for namespace in [&namespaces.host, &namespaces.container] {
             let made = Command::new("ip").args(["netns", "add", namespace]).output();
-            if !made.is_ok_and(|output| output.status.success()) {
-                assert!(std::env::var_os("CI").is_none(), "network namespaces are needed in CI");
-                eprintln!("SKIPPED: network namespaces need root and iproute2");
-                return None;
-            }
+            assert!(made.is_ok_and(|output| output.status.success()), "no network namespace can be made");
         }
-        Some(namespaces)
+        namespaces
     }
 
     fn ip(&self, namespace: &str, arguments: &str) -> Output {
@@ -107,8 +102,9 @@ fn daemon(host: &str, log: &Arc<Mutex<Vec<String>>>) -> Daemon {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn namespace_is_configured_and_the_lease_committed() {
-    let Some(namespaces) = Namespaces::new("add") else { return };
+    let namespaces = Namespaces::new("add");
     let log = Arc::new(Mutex::new(Vec::new()));
     let daemon = daemon(&namespaces.host, &log);
     let output = namespaces.ctl(&daemon, &["endpoint", "add", "--netns", &namespaces.container]);
@@ -130,8 +126,9 @@ fn namespace_is_configured_and_the_lease_committed() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn failure_in_the_namespace_is_undone_and_said() {
-    let Some(namespaces) = Namespaces::new("fail") else { return };
+    let namespaces = Namespaces::new("fail");
     let container = namespaces.container.as_str();
     namespaces.ip_ok(container, "link add eth0 type veth peer name other");
     let before = namespaces.ip_ok(container, "-o link show");

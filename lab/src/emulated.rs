@@ -101,7 +101,7 @@ fn build() -> Result<Vec<(PathBuf, PathBuf)>> {
 /// Runs one test program as `cargo test` would, and returns how many tests passed.
 fn passed(home: &Path, program: &Path, arguments: &[&str]) -> Result<u32> {
     let mut command = ARCHITECTURE.command(program);
-    command.arg("--quiet").args(arguments).current_dir(home).env("CARGO_MANIFEST_DIR", home);
+    command.args(["--quiet", "--include-ignored"]).args(arguments).current_dir(home).env("CARGO_MANIFEST_DIR", home);
     let printed = overlay_netns_harness::run(&mut command)?;
     let [passed, ..] = printed.lines().rev().find_map(result_line).context("the tests print no result")?;
     Ok(passed)

@@ -355,13 +355,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn containers_resolve_names_and_the_suggested_commands_work() -> Result<()> {
-        // SAFETY: geteuid has no preconditions.
-        if unsafe { libc::geteuid() } != 0 {
-            assert!(std::env::var_os("CI").is_none(), "this test needs root");
-            eprintln!("SKIPPED: network namespaces need root");
-            return Ok(());
-        }
         let action = |line: &str| Arguments::try_parse_from(line.split(' ')).map(|arguments| arguments.action);
         let up = format!("lab up --name tup{} --hosts 2 --containers 1", std::process::id());
         let Action::Up(options) = action(&up)? else { bail!("{up} is another command") };

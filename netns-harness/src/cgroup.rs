@@ -149,6 +149,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn cleaning_a_lab_removes_its_groups_and_no_others() {
         let mounts = mounts();
         let lab = format!("tcgroup{}", std::process::id());

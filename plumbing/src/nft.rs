@@ -381,6 +381,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn tables_are_listed_again_only_after_a_rule_has_changed() {
         crate::tests::host::on_host(|_| async {
             let script = "table inet mine\ndelete table inet mine\ntable inet mine {\n  chain one {\n  }\n}\n";

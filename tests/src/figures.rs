@@ -129,6 +129,7 @@ fn judge(figures: &[Figure]) -> Vec<&Figure> {
 macro_rules! figure_tests {
     ($rows:expr, besides $besides:expr; $($test:ident => $name:literal $(quiet $why:literal)?,)*) => {
         $(#[test]
+        #[ignore = "needs the lab: cargo lab test"]
         fn $test() {
             $(if !overlay_netns_harness::timing::is_quiet($why) {
                 return;

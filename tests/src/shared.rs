@@ -3,12 +3,17 @@
 use anyhow::Result;
 use overlay_netns_harness::timing::{PHASE, SKIPPED_MARK};
 use overlay_netns_harness::{Binaries, Lab, packages};
-use std::io::Write as _;
 use std::process::Command;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// Whether this process may make namespaces. Without that right the test is skipped.
+///
+/// # Panics
+/// In a test that lacks `#[ignore]`, because plain `cargo test` must need no rights and install nothing.
 pub fn can_make_namespaces(test: &str) -> bool {
+    let was_asked_for = std::env::args().any(|word| word == "--ignored" || word == "--include-ignored");
+    assert!(was_asked_for, "mark this test with #[ignore = \"needs the lab: cargo lab test\"]");
+
     // SAFETY: geteuid has no preconditions.
     let is_root = unsafe { libc::geteuid() } == 0;
     if !is_root {
@@ -39,15 +44,10 @@ pub fn tool<T>(provide: fn() -> Result<T>) -> Option<T> {
     can_make_namespaces(&test).then(|| can_have(&test, provide())).flatten()
 }
 
-/// Reports that the running test is skipped. `cargo lab test` counts it. Plain `cargo test` cannot, so there the line goes past
-/// the runner's capture, and the test fails if `CI=true`.
+/// Reports that the running test is skipped. `cargo lab test` counts it. Plain `cargo test` cannot, so there the test fails.
 fn skip(test: &str, reason: &str) {
-    let line = format!("\n{SKIPPED_MARK}: {}", reason.split_whitespace().collect::<Vec<_>>().join(" "));
-    if std::env::var_os(PHASE).is_some() {
-        return eprintln!("{line}");
-    }
-    assert!(std::env::var("CI").as_deref() != Ok("true"), "{test} may not be skipped where CI=true: {reason}");
-    let _ = writeln!(std::io::stderr(), "{line} ({test})");
+    assert!(std::env::var_os(PHASE).is_some(), "{test} cannot run here: {reason}");
+    eprintln!("\n{SKIPPED_MARK}: {}", reason.split_whitespace().collect::<Vec<_>>().join(" "));
 }
 
 /// A name for a lab that no other process uses: `t`, the subject, the process number.

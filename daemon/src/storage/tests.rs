@@ -179,7 +179,7 @@ fn directory_that_others_may_write_is_refused() {
 }
 
 #[test]
-fn link_to_the_directory_is_followed_unless_it_is_another_users() {
+fn link_to_the_directory_is_followed() {
     let directory = tempfile::tempdir().expect("a directory");
     let [inner, link] = ["state", "link"].map(|name| directory.path().join(name));
     fs::create_dir(&inner).expect("a directory");
@@ -189,10 +189,16 @@ fn link_to_the_directory_is_followed_unless_it_is_another_users() {
     fs::set_permissions(&inner, Permissions::from_mode(0o700)).expect("chmod");
     stored(&link, &[b"mine"]);
     assert_eq!(payload(&inner).as_deref(), Some(&b"mine"[..]));
-    if is_root("link of another user") {
-        std::os::unix::fs::lchown(&link, Some(65534), None).expect("chown");
-        assert!(matches!(StateDir::open(&link), Err(StateError::Foreign { owner: 65534, .. })));
-    }
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn link_of_another_user_is_refused() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let link = directory.path().join("link");
+    symlink(directory.path(), &link).expect("a link");
+    std::os::unix::fs::lchown(&link, Some(65534), None).expect("chown");
+    assert!(matches!(StateDir::open(&link), Err(StateError::Foreign { owner: 65534, .. })));
 }
 
 #[test]
@@ -226,16 +232,6 @@ fn leftover_link_of_another_hand_is_not_written_through() {
     assert_eq!(payload(directory.path()).as_deref(), Some(&b"mine"[..]));
 }
 
-/// Runs a test as root, and skips it loudly otherwise.
-fn is_root(test: &str) -> bool {
-    let root = rustix::process::geteuid().is_root();
-    if !root {
-        assert!(std::env::var_os("CI").is_none(), "{test} needs root");
-        eprintln!("SKIPPED {test}: it needs root");
-    }
-    root
-}
-
 /// A mount that is removed on drop.
 struct Mount(PathBuf);
 
@@ -254,10 +250,8 @@ impl Drop for Mount {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn files_of_another_user_are_refused() {
-    if !is_root("files_of_another_user_are_refused") {
-        return;
-    }
     let directory = tempfile::tempdir().expect("a directory");
     stored(directory.path(), &[b"mine"]);
     let path = slot(directory.path(), "b");
@@ -271,10 +265,8 @@ fn files_of_another_user_are_refused() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn full_disk_refuses_the_change_keeps_the_old_state_and_takes_it_once_there_is_room() {
-    if !is_root("full_disk_refuses_the_change_keeps_the_old_state_and_takes_it_once_there_is_room") {
-        return;
-    }
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("disk");
     fs::create_dir(&path).expect("a directory");
@@ -295,10 +287,8 @@ fn full_disk_refuses_the_change_keeps_the_old_state_and_takes_it_once_there_is_r
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn read_only_disk_can_be_read_and_refuses_changes() {
-    if !is_root("read_only_disk_can_be_read_and_refuses_changes") {
-        return;
-    }
     let directory = tempfile::tempdir().expect("a directory");
     stored(directory.path(), &[b"old"]);
     fs::write(slot(directory.path(), "b"), b"damaged").expect("writable");

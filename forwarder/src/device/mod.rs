@@ -250,11 +250,8 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn device_left_with_another_number_of_queues_is_recreated() {
-        if own_uid() != 0 {
-            assert!(std::env::var_os("CI").is_none(), "this test needs root");
-            return eprintln!("SKIPPED: this test needs root");
-        }
         let test = || {
             #[expect(unsafe_code, reason = "a namespace of one thread has no safe interface")]
             // SAFETY: unshare takes no pointers; it changes the namespace of the calling thread only.

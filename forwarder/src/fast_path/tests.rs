@@ -29,9 +29,9 @@ impl Twins {
     fn test(seed: u64, test: impl FnOnce(&mut Self) + Send + 'static) {
         let thread = std::thread::spawn(move || {
             let now = Instant::now();
-            let Some(slow) = Host::new(None, now) else { return };
+            let slow = Host::new(None, now);
             let programs = Programs::load(1024).expect("the kernel takes the programs");
-            let fast = Host::new(Some(programs), now).expect("a second namespace");
+            let fast = Host::new(Some(programs), now);
             test(&mut Self { slow, fast, now, dice: Dice::new(seed) });
         });
         thread.join().expect("the test ends");
@@ -91,6 +91,7 @@ fn kinds() -> Vec<Kind> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn random_packets_leave_as_the_daemon_would_send_them() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
     let (seed, packets) = (number("OVERLAY_SEED", 1), number("OVERLAY_PACKETS", 10_000));
@@ -141,6 +142,7 @@ fn random_packets_leave_as_the_daemon_would_send_them() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn changed_policy_stops_the_forbidden_and_keeps_the_allowed_at_any_size() {
     Twins::test(2, |twins| {
         let mut kept = twins.established(0, 1000);
@@ -160,6 +162,7 @@ fn changed_policy_stops_the_forbidden_and_keeps_the_allowed_at_any_size() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn killed_flow_passes_the_kernel_no_more() {
     Twins::test(3, |twins| {
         let mut conversation = twins.established(0, 1000);
@@ -169,6 +172,7 @@ fn killed_flow_passes_the_kernel_no_more() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn without_word_from_the_daemon_the_programs_carry_nothing() {
     Twins::test(4, |twins| {
         let mut conversation = twins.established(0, 1000);
@@ -181,6 +185,7 @@ fn without_word_from_the_daemon_the_programs_carry_nothing() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn window_never_moves_back_while_another_processor_moves_it_on() {
     Twins::test(5, |twins| {
         let conversation = twins.established(0, 1000);
@@ -215,6 +220,7 @@ fn window_never_moves_back_while_another_processor_moves_it_on() {
 
 /// The packet socket stands for a container with `CAP_NET_ADMIN`, which can give any packet an ordinary socket.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn checksum_request_changes_no_source_and_no_header_of_a_datagram() {
     Twins::test(7, |twins| {
         // IPIP in IPv4, whose device has no offloads: the request is carried out before the test sees the packet.
@@ -240,6 +246,7 @@ fn checksum_request_changes_no_source_and_no_header_of_a_datagram() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn packet_of_another_vlan_is_not_taken() {
     Twins::test(6, |twins| {
         let mut conversation = twins.established(0, 1000);

@@ -162,12 +162,8 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn wireguard_go_is_built_and_carries_packets() -> Result<()> {
-        if let Err(error) = packages::ensure(packages::DEMO) {
-            assert!(!crate::machine::in_ci(), "{error:#}");
-            eprintln!("SKIPPED: {error:#}");
-            return Ok(());
-        }
         // The set-up ends with a ping between the containers.
         let rig = set_up(Contender::WireguardGo, 0, &Binaries::built())?;
         assert_eq!(rig.processes().len(), 2);

@@ -222,13 +222,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn container_of_each_engine_is_reached_by_name() -> Result<()> {
-        // SAFETY: geteuid has no preconditions.
-        if unsafe { libc::geteuid() } != 0 {
-            assert!(std::env::var_os("CI").is_none(), "this test needs root");
-            eprintln!("SKIPPED: network namespaces need root");
-            return Ok(());
-        }
         let words = ["podman", "crun", "runc", "docker.io", "iptables"];
         let missing: Vec<&str> = words.into_iter().filter(|word| !packages::installed(word)).collect();
         if !missing.is_empty() {

@@ -59,6 +59,7 @@ fn manual_and_examples_name_the_packages_and_image_of_this_release() -> Result<(
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn release_names_one_image_everywhere_and_lists_its_materials() -> Result<()> {
     let out = tempfile::tempdir()?;
     pack(&[".tgz", ".yaml", ".json", "SHA256SUMS"], out.path())?;
@@ -78,6 +79,7 @@ fn release_names_one_image_everywhere_and_lists_its_materials() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
     let out = tempfile::tempdir()?;
     let packages = pack(&[".tar.gz", ".deb", ".rpm", "SHA256SUMS"], out.path())?;
@@ -149,6 +151,7 @@ fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn damaged_archive_is_refused_before_anything_changes() -> Result<()> {
     let stage = tempfile::tempdir()?;
     fill(stage.path())?;
@@ -161,6 +164,7 @@ fn damaged_archive_is_refused_before_anything_changes() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn unit_is_confined_to_an_exposure_of_at_most_two_and_a_half() -> Result<()> {
     let unit = workspace().join("dist/overlayd.service");
     let mut command = Command::new("systemd-analyze");

@@ -80,6 +80,7 @@ mod tests {
     use std::process::Command;
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn new_session_stays_in_the_group_and_only_abandoned_groups_are_swept() {
         let share = match ProcessorShare::new(2.0) {
             Ok(share) => share,

@@ -103,6 +103,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn table_changed_in_parts_equals_one_loaded_whole_and_what_stays_is_not_touched() {
         const STAYS: &str = "chain stays {\ntcp dport 9 drop\n}";
         let one = script(&[

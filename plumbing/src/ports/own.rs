@@ -86,6 +86,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn port_that_the_daemon_has_left_is_no_place_for_others_to_answer() {
         on_host(|config| async move {
             for ip in ["127.0.0.1", "::1"] {

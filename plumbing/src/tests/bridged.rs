@@ -10,6 +10,7 @@ use crate::nft;
 use crate::tables::edge::{EdgeRules, script};
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn machine_behind_a_bridge_reaches_an_edge_address_that_another_host_announces() {
     on_host(|config| async move {
         sh(

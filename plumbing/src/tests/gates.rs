@@ -198,6 +198,7 @@ impl Node {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn egress_gate_holds_towards_the_own_node_and_cuts_live_flows() {
     on_host(|config| async move {
         let _bounce = Bounce::start();
@@ -230,6 +231,7 @@ fn egress_gate_holds_towards_the_own_node_and_cuts_live_flows() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn egress_gate_reads_the_ports_of_sctp() {
     on_host(|config| async move {
         let mut node = Node::new(config).await;
@@ -253,6 +255,7 @@ fn egress_gate_reads_the_ports_of_sctp() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn egress_gate_sees_the_port_at_which_a_pod_asks_for_names() {
     on_host(|config| async move {
         let mut node = Node::new(config).await;
@@ -271,6 +274,7 @@ fn egress_gate_sees_the_port_at_which_a_pod_asks_for_names() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_port_of_the_own_node_passes_both_gates_with_the_real_client() {
     on_host(|config| async move {
         let _bounce = Bounce::start();
@@ -303,6 +307,7 @@ fn host_port_of_the_own_node_passes_both_gates_with_the_real_client() {
 /// The pod `other` plays a client elsewhere: what it sends to an outside address comes out of the TUN, and is then translated as
 /// kube-proxy would.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn flow_that_is_translated_behind_the_tun_meets_the_ingress_gate_as_the_gateway_address() {
     on_host(|config| async move {
         let _bounce = Bounce::start();
@@ -322,6 +327,7 @@ fn flow_that_is_translated_behind_the_tun_meets_the_ingress_gate_as_the_gateway_
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn external_address_with_the_number_of_a_host_port_does_not_make_clients_look_like_the_node() {
     on_host(|config| async move {
         let mut node = Node::new(config).await;
@@ -341,6 +347,7 @@ fn external_address_with_the_number_of_a_host_port_does_not_make_clients_look_li
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn table_with_gates_is_stable_loads_from_a_saved_ruleset_and_follows_new_addresses() {
     on_host(|config| async move {
         let _bounce = Bounce::start();

@@ -49,11 +49,6 @@ pub(crate) fn sh(command: &str) -> String {
 
 /// Runs a test as a host: on a thread in a fresh network namespace with an `overlay0` TUN device.
 pub(crate) fn on_host<F: Future<Output = ()>>(test: impl FnOnce(PlumbingConfig) -> F + Send + 'static) {
-    if !is_root() {
-        assert!(std::env::var_os("CI").is_none(), "the plumbing tests need root");
-        eprintln!("SKIPPED: the plumbing tests need root");
-        return;
-    }
     let thread = std::thread::spawn(move || {
         leave_network_namespace();
         sh("ip link set lo up");
@@ -72,10 +67,4 @@ fn leave_network_namespace() {
     // SAFETY: unshare takes no pointers; it changes the namespace of the calling thread only.
     let result = unsafe { libc::unshare(libc::CLONE_NEWNET) };
     assert_eq!(result, 0, "unshare: {}", std::io::Error::last_os_error());
-}
-
-#[expect(unsafe_code, reason = "the user id has no safe interface in std")]
-fn is_root() -> bool {
-    // SAFETY: geteuid has no arguments and cannot fail.
-    unsafe { libc::geteuid() == 0 }
 }

@@ -149,6 +149,7 @@ async fn attach_as(plumber: &mut Plumber, namespace: &Namespace, request: &Endpo
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn reconcile_installs_everything_once_and_removal_leaves_nothing() {
     on_host(|config| async move {
         let before: Vec<String> =
@@ -190,6 +191,7 @@ fn reconcile_installs_everything_once_and_removal_leaves_nothing() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn attachments_replace_no_table_and_leave_nothing_for_a_full_reconcile() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config).unwrap();
@@ -211,6 +213,7 @@ fn attachments_replace_no_table_and_leave_nothing_for_a_full_reconcile() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn links_that_are_missing_from_one_listing_keep_their_leases_and_routes() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config).unwrap();
@@ -231,6 +234,7 @@ fn links_that_are_missing_from_one_listing_keep_their_leases_and_routes() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn removal_that_cannot_see_the_links_keeps_the_tables_that_filter_them() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config.clone()).unwrap();
@@ -256,6 +260,7 @@ fn removal_that_cannot_see_the_links_keeps_the_tables_that_filter_them() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn what_another_configuration_has_left_goes_with_the_next_start() {
     on_host(|config| async move {
         sh("ip link set overlay0 name overlay7");
@@ -299,6 +304,7 @@ fn what_another_configuration_has_left_goes_with_the_next_start() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn every_kind_of_damage_is_repaired_and_foreign_state_is_left_alone() {
     on_host(|config| async move {
         sh(
@@ -353,6 +359,7 @@ fn every_kind_of_damage_is_repaired_and_foreign_state_is_left_alone() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn flushed_nft_table_is_back_within_seconds() {
     on_host(|config| async move {
         let deadline = Instant::now() + REPAIR;
@@ -379,6 +386,7 @@ fn flushed_nft_table_is_back_within_seconds() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn container_packets_cross_the_tun_and_host_packets_do_not() {
     on_host(|config| async move {
         let outside = Namespace::new("out");
@@ -409,6 +417,7 @@ fn container_packets_cross_the_tun_and_host_packets_do_not() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn containers_packets_skip_the_stack_where_they_need_nothing_of_it() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config).unwrap();
@@ -473,6 +482,7 @@ fn containers_packets_skip_the_stack_where_they_need_nothing_of_it() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn container_cannot_spoof_encapsulate_advertise_or_reach_host_ports() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config).unwrap();
@@ -521,6 +531,7 @@ fn container_cannot_spoof_encapsulate_advertise_or_reach_host_ports() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn overlay_address_from_the_nic_is_dropped_unless_an_announced_network_sent_it() {
     on_host(|config| async move {
         let outside = Namespace::new("out");
@@ -547,6 +558,7 @@ fn overlay_address_from_the_nic_is_dropped_unless_an_announced_network_sent_it()
 
 /// docker0 has a container of another engine, br0 the network around the host.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn containers_on_other_bridges_ask_for_names_and_a_bridged_network_does_not() {
     on_host(|config| async move {
         let (container, lan) = (Namespace::new("other"), Namespace::new("lan"));
@@ -600,6 +612,7 @@ fn containers_on_other_bridges_ask_for_names_and_a_bridged_network_does_not() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn lease_whose_container_is_gone_is_ended_and_its_address_cools_down() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config.clone()).unwrap();
@@ -623,6 +636,7 @@ fn lease_whose_container_is_gone_is_ended_and_its_address_cools_down() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn link_of_a_container_comes_up_only_behind_its_tables() {
     on_host(|config| async move {
         // No table can have such a name, so `nft` refuses all of them.
@@ -647,6 +661,7 @@ fn link_of_a_container_comes_up_only_behind_its_tables() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn link_of_a_container_comes_up_soon_after_its_tables_can_be_made() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config.clone()).unwrap();
@@ -683,6 +698,7 @@ fn link_of_a_container_comes_up_soon_after_its_tables_can_be_made() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn aborted_endpoint_leaves_nothing_and_frees_its_address() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config).unwrap();
@@ -698,6 +714,7 @@ fn aborted_endpoint_leaves_nothing_and_frees_its_address() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ports_of_one_request_are_published_together_or_not_at_all() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config).unwrap();
@@ -726,6 +743,7 @@ fn ports_of_one_request_are_published_together_or_not_at_all() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn missing_tun_is_a_problem_that_ends_when_it_is_back() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config).unwrap();
@@ -740,6 +758,7 @@ fn missing_tun_is_a_problem_that_ends_when_it_is_back() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn network_of_the_host_in_a_range_is_reported_and_virtual_addresses_give_way_to_it() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config).unwrap();

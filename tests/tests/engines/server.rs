@@ -68,6 +68,7 @@ fn assert_guest_is_denied(machine: &Machine) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn twelve_projects_and_bridge_containers_work_and_come_back_after_a_slow_boot() {
     if !can_make_namespaces("server") {
         return;

@@ -178,6 +178,7 @@ fn inner_pairs(foreign: &Foreign) -> [[IpAddr; 2]; 2] {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn emitted_packets_equal_those_of_scapy() {
     let Some(foreign) = foreign("emitted packets") else { return };
     let _logs = foreign.lab.logs_on_failure();
@@ -241,6 +242,7 @@ fn received_until(socket: &UdpSocket, last: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn packets_of_scapy_are_accepted_and_what_differs_is_dropped() {
     let Some(foreign) = foreign("accepted packets") else { return };
     let _logs = foreign.lab.logs_on_failure();
@@ -298,6 +300,7 @@ fn packets_of_scapy_are_accepted_and_what_differs_is_dropped() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn outer_ecn_is_combined_with_the_inner_and_outer_dscp_forgotten() {
     let Some(foreign) = foreign("ecn") else { return };
     let _logs = foreign.lab.logs_on_failure();
@@ -351,6 +354,7 @@ fn outer_ecn_is_combined_with_the_inner_and_outer_dscp_forgotten() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn unknown_outer_source_is_neither_delivered_nor_answered() {
     let Some(foreign) = foreign("unknown source") else { return };
     let _logs = foreign.lab.logs_on_failure();

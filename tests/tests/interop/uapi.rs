@@ -75,6 +75,7 @@ fn foreign_names(overlay: &Overlay) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn wg_shows_members_and_changes_foreign_peers_only() {
     let Some(overlay) = overlay("uapi") else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -136,6 +137,7 @@ fn wg_shows_members_and_changes_foreign_peers_only() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn wg_set_by_several_at_once_loses_no_preshared_key() {
     let Some(overlay) = overlay("psk") else { return };
     let _logs = overlay.lab.logs_on_failure();

@@ -23,6 +23,7 @@ fn render(values: &Value) -> Option<Result<String, String>> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn plain_manifest_is_generated_from_the_chart() {
     let Some(rendered) = render(&json!({ "plainManifest": true })) else { return };
     let lines: String = rendered
@@ -41,6 +42,7 @@ fn plain_manifest_is_generated_from_the_chart() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn values_reach_the_manifest() {
     let digest = format!("sha256:{}", "0".repeat(64));
     for (values, present, absent) in [
@@ -81,6 +83,7 @@ fn values_reach_the_manifest() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn schema_refuses_mistakes_and_names_them() {
     for (values, named) in [
         (json!({ "preset": "k8s" }), "preset"),
@@ -99,6 +102,7 @@ fn schema_refuses_mistakes_and_names_them() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn configuration_becomes_toml_and_its_change_replaces_the_pods() {
     let config = json!({ "limits": { "conntrack_entries": 2_000_000 }, "plumbing": { "shortcut": false, "trusted_interfaces": ["vpn*"] } });
     let Some(manifest) = render(&json!({ "nodes": { "a.example": config } })).map(Result::unwrap) else { return };

@@ -129,6 +129,7 @@ fn figure(lab: &Certified, host: &str, name: &str) -> f64 {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn applied_policy_reaches_all_in_time_and_cuts_and_opens() {
     let Some(lab) = cluster("polall", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -197,6 +198,7 @@ fn applied_policy_reaches_all_in_time_and_cuts_and_opens() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn unconfirmed_policy_goes_back_by_itself_without_its_writer() {
     let Some(lab) = cluster("poltrial", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -268,6 +270,7 @@ fn unconfirmed_policy_goes_back_by_itself_without_its_writer() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rollback_and_restart_keep_what_was_in_force() {
     let Some(lab) = cluster("polback", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -314,6 +317,7 @@ fn rollback_and_restart_keep_what_was_in_force() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn member_without_the_right_is_refused_and_forged_records_change_nothing() {
     let Some(lab) = cluster("polforge", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -362,6 +366,7 @@ fn member_without_the_right_is_refused_and_forged_records_change_nothing() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_that_cannot_read_a_policy_keeps_the_old_one_and_is_named() {
     let Some(lab) = cluster("polnewer", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -414,6 +419,7 @@ fn host_that_cannot_read_a_policy_keeps_the_old_one_and_is_named() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_whose_kernel_rules_cannot_be_loaded_is_named_and_takes_them_later() {
     let Some(lab) = cluster("polnft", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -461,6 +467,7 @@ fn host_whose_kernel_rules_cannot_be_loaded_is_named_and_takes_them_later() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn policy_outlives_its_author_also_for_hosts_that_join_later() {
     if !can_make_namespaces("polheir") {
         return;
@@ -490,6 +497,7 @@ fn policy_outlives_its_author_also_for_hosts_that_join_later() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn two_writers_at_once_end_in_one_policy() {
     if !can_make_namespaces("poltwo") {
         return;

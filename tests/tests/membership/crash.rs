@@ -51,6 +51,7 @@ fn kill_and_restart(overlay: &Overlay, host: &str) -> Duration {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn traffic_is_back_within_two_seconds_after_a_kill() {
     for encapsulation in ["wireguard", "ipip"] {
         let Some(overlay) = overlay(&format!("kill{}", &encapsulation[..1]), encapsulation) else { return };
@@ -62,6 +63,7 @@ fn traffic_is_back_within_two_seconds_after_a_kill() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn both_daemons_killed_at_once_come_back() {
     let Some(overlay) = overlay("killboth", "wireguard") else { return };
     let to = IpAddr::V4(overlay.container("h2c1").v4);
@@ -90,6 +92,7 @@ fn plumbing_of(view: &View) -> Snapshot {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn stopped_daemons_leave_containers_up_and_filtered_and_their_connections_wait() {
     let Some(overlay) = one_way("stop") else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -123,6 +126,7 @@ fn stopped_daemons_leave_containers_up_and_filtered_and_their_connections_wait()
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn plumbing_remove_clears_a_stopped_host_and_the_next_start_takes_its_containers_up() {
     let Some(overlay) = overlay("clear", "wireguard") else { return };
     let words = ["plumbing", "remove", "--config", "/run/overlay/overlayd.toml"];
@@ -143,6 +147,7 @@ fn plumbing_remove_clears_a_stopped_host_and_the_next_start_takes_its_containers
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn container_keeps_its_address_over_a_clean_restart() {
     let Some(overlay) = overlay("restart", "wireguard") else { return };
     let to = overlay.container("h2c1").clone();
@@ -154,6 +159,7 @@ fn container_keeps_its_address_over_a_clean_restart() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn daemon_that_starts_again_knows_its_containers_and_routes_from_the_first_packet_on() {
     if !can_use("restart", &[("command -v wg", "wireguard-tools")]) {
         return;
@@ -315,6 +321,7 @@ fn flows(overlay: &Overlay, host: &str, protocol: u8, port: u16) -> Vec<Flow> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn flows_go_on_over_a_kill_and_a_clean_restart() {
     let Some(overlay) = one_way("flows") else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -337,6 +344,7 @@ fn flows_go_on_over_a_kill_and_a_clean_restart() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn unusable_flows_are_told_and_forgotten() {
     let Some(overlay) = one_way("noflows") else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -356,6 +364,7 @@ fn unusable_flows_are_told_and_forgotten() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn flow_that_the_new_policy_forbids_ends_with_the_restart() {
     let Some(mut overlay) = one_way("newpolicy") else { return };
     let allowed = Asked::open(&overlay, 9000);

@@ -34,6 +34,7 @@ fn withdraw(overlay: &Overlay, host: &str, prefix: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn subnets_of_all_members_are_learned() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -50,6 +51,7 @@ fn subnets_of_all_members_are_learned() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn release_of_a_member_is_shown_by_others() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -60,6 +62,7 @@ fn release_of_a_member_is_shown_by_others() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn announced_prefix_is_learned_and_forgotten_when_withdrawn() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -110,6 +113,7 @@ impl Drop for Lan {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn machine_behind_a_host_answers_containers_of_all_hosts_without_a_way_back() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -129,6 +133,7 @@ fn machine_behind_a_host_answers_containers_of_all_hosts_without_a_way_back() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn claims_beyond_the_grant_change_nothing_and_are_shown() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -158,6 +163,7 @@ fn claims_beyond_the_grant_change_nothing_and_are_shown() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn member_cut_off_is_shown_down_and_comes_back() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -200,6 +206,7 @@ impl Drop for OneWay {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn data_that_fails_in_one_direction_is_shown_so_at_both_ends_and_nowhere_else() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

@@ -39,6 +39,7 @@ fn admitted(event: &JoinEvent) -> Option<&Admission> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn one_string_makes_a_standby_host_a_member_and_leaving_makes_it_standby_again() {
     if !can_make_namespaces("one_string") {
         return;
@@ -97,6 +98,7 @@ fn one_string_makes_a_standby_host_a_member_and_leaving_makes_it_standby_again()
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_whose_answer_was_lost_asks_again_and_gets_the_same_certificate() {
     let Some(lab) = founded() else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -118,6 +120,7 @@ fn host_whose_answer_was_lost_asks_again_and_gets_the_same_certificate() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn expired_withdrawn_and_damaged_tokens_and_foreign_authorities_are_refused() {
     let Some(lab) = founded() else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -149,6 +152,7 @@ fn expired_withdrawn_and_damaged_tokens_and_foreign_authorities_are_refused() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn issuer_killed_around_redemptions_gives_nothing_twice() {
     let Some(lab) = founded() else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -179,6 +183,7 @@ fn issuer_killed_around_redemptions_gives_nothing_twice() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn unencrypted_cluster_is_unencrypted_only_between_hosts_that_trust_the_underlay() {
     if !can_make_namespaces("unencrypted_cluster") {
         return;
@@ -215,6 +220,7 @@ fn unencrypted_cluster_is_unencrypted_only_between_hosts_that_trust_the_underlay
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn pool_in_which_the_host_has_a_network_of_its_own_is_refused() {
     if !can_make_namespaces("pool_in_which") {
         return;
@@ -239,6 +245,7 @@ fn pool_in_which_the_host_has_a_network_of_its_own_is_refused() {
 
 /// The first token of all cannot name the outside address, which nobody has told the issuer yet; a person adds it there.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn token_of_an_issuer_behind_a_nat_names_its_outside_address_once_a_member_sees_it() {
     if !can_make_namespaces("outside") {
         return;
@@ -271,6 +278,7 @@ fn token_of_an_issuer_behind_a_nat_names_its_outside_address_once_a_member_sees_
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn authority_that_cannot_be_removed_stops_leave_and_is_not_taken_into_another_cluster() {
     if !can_make_namespaces("authority_that") {
         return;
@@ -295,6 +303,7 @@ fn authority_that_cannot_be_removed_stops_leave_and_is_not_taken_into_another_cl
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn reinstalled_host_is_told_how_to_get_its_name_back() {
     if !can_make_namespaces("reinstalled") {
         return;
@@ -312,6 +321,7 @@ fn reinstalled_host_is_told_how_to_get_its_name_back() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn founder_uses_jumbo_frames_like_a_host_that_joins() {
     if !can_make_namespaces("jumbo") {
         return;

@@ -38,6 +38,7 @@ fn has_kept(lab: &Certified, host: &str, member: HostId) -> bool {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn authority_outlives_the_first_host() {
     let Some(lab) = cluster("ca", 2) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -77,6 +78,7 @@ fn authority_outlives_the_first_host() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn revocation_cuts_traffic_and_outlives_restarts() {
     let Some(lab) = cluster("revoke", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -125,6 +127,7 @@ fn revocation_cuts_traffic_and_outlives_restarts() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn all_hosts_started_at_once_find_each_other_without_the_issuer() {
     let Some(lab) = cluster("atonce", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -149,6 +152,7 @@ fn all_hosts_started_at_once_find_each_other_without_the_issuer() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn hosts_that_all_have_new_addresses_meet_again_when_told_of_one() {
     let Some(lab) = cluster("moved", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -183,6 +187,7 @@ fn hosts_that_all_have_new_addresses_meet_again_when_told_of_one() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn certificate_renewed_by_hand_has_a_higher_number_and_cuts_nothing() {
     let Some(lab) = cluster("renew", 2) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -220,6 +225,7 @@ impl Drop for Disk {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn issuer_with_a_full_disk_admits_nobody_and_forwards_as_before() {
     if !can_make_namespaces("full_disk") {
         return;
@@ -266,6 +272,7 @@ fn issuer_with_a_full_disk_admits_nobody_and_forwards_as_before() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_with_another_identity_waits_in_standby_until_it_leaves() {
     if !can_make_namespaces("identity") {
         return;
@@ -289,6 +296,7 @@ fn host_with_another_identity_waits_in_standby_until_it_leaves() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn damaged_copy_is_put_right_and_two_of_them_are_refused() {
     if !can_make_namespaces("damaged") {
         return;

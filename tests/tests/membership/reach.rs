@@ -39,6 +39,7 @@ fn drops(lab: &Lab, host: &str, reason: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn relay_is_named_limited_deaf_to_strangers_and_can_be_switched_off() {
     let Some(sites) = standby("rsay", &[None, Some(Symmetric), Some(Symmetric)], "rate = 2") else { return };
     let sites = sites.gather().unwrap();
@@ -85,6 +86,7 @@ fn relay_is_named_limited_deaf_to_strangers_and_can_be_switched_off() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn plain_pair_is_encrypted_through_a_relay_and_plain_again_afterwards() {
     if !can_make_namespaces("rplain") {
         return;
@@ -110,6 +112,7 @@ fn plain_pair_is_encrypted_through_a_relay_and_plain_again_afterwards() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_without_udp_joins_beside_strangers_and_finds_its_listener_after_restarts() {
     let Some(sites) = standby("rtcp", &[None, Some(OnlyHttps)], LISTEN) else { return };
     sites.cluster.init("h1").unwrap();

@@ -62,6 +62,7 @@ fn refuse(overlay: &Overlay, program: &[&str], config: &str, code: Code, words: 
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn second_daemon_is_told_what_it_shares_with_the_first() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -82,6 +83,7 @@ fn second_daemon_is_told_what_it_shares_with_the_first() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn missing_capability_is_named() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -94,6 +96,7 @@ fn missing_capability_is_named() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn missing_tun_driver_is_named() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -104,6 +107,7 @@ fn missing_tun_driver_is_named() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn clock_before_the_first_release_is_refused_without_state() {
     let Some(overlay) = overlay() else { return };
     if !can_use("startup", &[("command -v faketime", "faketime")]) {
@@ -116,6 +120,7 @@ fn clock_before_the_first_release_is_refused_without_state() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn missing_identity_and_broken_configuration_are_named() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -128,6 +133,7 @@ fn missing_identity_and_broken_configuration_are_named() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn caller_without_permission_on_the_socket_is_told_which_groups_have_it() {
     let Some(overlay) = overlay() else { return };
     let view = overlay.lab.host("h1").unwrap().view();
@@ -148,6 +154,7 @@ fn caller_without_permission_on_the_socket_is_told_which_groups_have_it() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn daemon_that_does_not_run_is_said_by_every_kind_of_command() {
     let Some(overlay) = overlay() else { return };
     let none = "/run/none.sock";
@@ -165,6 +172,7 @@ fn daemon_that_does_not_run_is_said_by_every_kind_of_command() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn program_and_daemon_of_different_releases_tell_each_other() {
     let Some(overlay) = overlay() else { return };
     let host = overlay.lab.host("h1").unwrap();
@@ -201,6 +209,7 @@ fn program_and_daemon_of_different_releases_tell_each_other() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn killed_daemon_leaves_a_socket_that_says_nobody_listens() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -216,6 +225,7 @@ fn killed_daemon_leaves_a_socket_that_says_nobody_listens() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn failed_start_is_named_by_status_and_doctor_until_one_succeeds() {
     let Some(overlay) = overlay() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -235,6 +245,7 @@ fn failed_start_is_named_by_status_and_doctor_until_one_succeeds() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn file_that_would_stop_the_next_start_is_reported_by_status_and_doctor() {
     let Some(overlay) = overlay() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -256,6 +267,7 @@ fn file_that_would_stop_the_next_start_is_reported_by_status_and_doctor() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn reload_of_the_unit_fails_on_a_bad_file() {
     let Some(overlay) = overlay() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());

@@ -61,6 +61,7 @@ fn assert_upgrade_fails(lab: &Lab, host: &str, cause: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn upgrade_refuses_bad_releases_and_applies_settings_that_need_a_restart() {
     let Some(site) = site("tupg") else { return };
     let (lab, _logs) = (site.lab(), site.lab().logs_on_failure());
@@ -96,6 +97,7 @@ fn upgrade_refuses_bad_releases_and_applies_settings_that_need_a_restart() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn damaged_hand_over_is_refused_and_loses_nothing() {
     let Some(site) = site("tdam") else { return };
     let (lab, _logs) = (site.lab(), site.lab().logs_on_failure());
@@ -117,6 +119,7 @@ fn damaged_hand_over_is_refused_and_loses_nothing() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn successor_that_hangs_or_reaches_fewer_peers_leaves_the_host_to_the_old_daemon() {
     let Some(overlay) = overlay("thang") else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -134,6 +137,7 @@ fn successor_that_hangs_or_reaches_fewer_peers_leaves_the_host_to_the_old_daemon
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn daemons_that_cannot_run_side_by_side_follow_each_other() {
     let Some(overlay) = overlay("tstop") else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -158,6 +162,7 @@ fn daemons_that_cannot_run_side_by_side_follow_each_other() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn stop_during_a_trial_is_announced_to_the_members() {
     let Some(overlay) = overlay("tterm") else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -179,6 +184,7 @@ fn stop_during_a_trial_is_announced_to_the_members() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn successor_with_newer_formats_writes_nothing_before_it_is_committed() {
     let Some(overlay) = overlay("tfmt") else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -208,6 +214,7 @@ fn successor_with_newer_formats_writes_nothing_before_it_is_committed() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn requests_under_way_are_finished_and_the_public_address_stays() {
     let Some(site) = site("treq") else { return };
     let (lab, _logs) = (site.lab(), site.lab().logs_on_failure());
@@ -247,6 +254,7 @@ fn requests_under_way_are_finished_and_the_public_address_stays() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn members_by_certificate_are_taken_over_all_at_once_and_a_lingering_daemon_takes_its_host_back() {
     if !can_make_namespaces("tall") {
         return;
@@ -280,6 +288,7 @@ fn members_by_certificate_are_taken_over_all_at_once_and_a_lingering_daemon_take
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn caller_that_waits_while_the_daemon_starts_is_heard() {
     let Some(overlay) = overlay("tearly") else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -298,6 +307,7 @@ fn caller_that_waits_while_the_daemon_starts_is_heard() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn other_users_get_nothing() {
     let Some(overlay) = overlay("tuser") else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());

@@ -71,6 +71,7 @@ fn assert_holds(now: &Value, before: &Value, line: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn state_of_the_release_before_is_opened_whole() {
     if !can_use("state", &[("command -v faketime", "faketime")]) {
         return;

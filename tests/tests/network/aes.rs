@@ -50,6 +50,7 @@ fn stream(overlay: &Overlay) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn switching_and_take_overs_lose_no_packet_and_the_commands_name_the_cipher() -> Result<()> {
     let Some(overlay) = start("aessw") else { return Ok(()) };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -91,6 +92,7 @@ fn switching_and_take_overs_lose_no_packet_and_the_commands_name_the_cipher() ->
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn lanes_get_ports_of_their_own_and_give_way_to_firewalls() -> Result<()> {
     let Some(overlay) = start("aesln") else { return Ok(()) };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -134,6 +136,7 @@ fn lanes_get_ports_of_their_own_and_give_way_to_firewalls() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn aes_passes_routers_and_a_relay_that_does_not_ask_for_it_and_ends_on_revocation() -> Result<()> {
     if !can_make_namespaces("aesrl") {
         return Ok(());

@@ -89,6 +89,7 @@ fn send(overlay: &Overlay, port: u16, count: usize) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn dropped_packets_are_written_with_verdict_rule_and_peer() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -113,6 +114,7 @@ fn dropped_packets_are_written_with_verdict_rule_and_peer() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rule_is_named_although_routes_have_changed_since() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -131,6 +133,7 @@ fn rule_is_named_although_routes_have_changed_since() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn passing_packets_are_seen_on_both_hosts_and_only_those_chosen() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -159,6 +162,7 @@ fn passing_packets_are_seen_on_both_hosts_and_only_those_chosen() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn super_packets_are_cut_to_the_length_asked_for_and_keep_theirs() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -184,6 +188,7 @@ fn super_packets_are_cut_to_the_length_asked_for_and_keep_theirs() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn what_was_kept_is_found_after_the_fact() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -201,6 +206,7 @@ fn what_was_kept_is_found_after_the_fact() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn captures_are_few_and_a_wrong_filter_is_refused_with_its_place() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

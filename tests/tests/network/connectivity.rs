@@ -83,6 +83,7 @@ fn canary_frames(overlay: &Overlay) -> u64 {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn wireguard_carries_both_families_and_shows_no_plaintext() {
     let Some(overlay) = overlay("wg", "wireguard", Family::V4) else { return };
     everything_passes(&overlay, "wireguard");
@@ -90,18 +91,21 @@ fn wireguard_carries_both_families_and_shows_no_plaintext() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn wireguard_over_ipv6_underlay_carries_both_families() {
     let Some(overlay) = overlay("wgsix", "wireguard", Family::V6) else { return };
     everything_passes(&overlay, "wireguard");
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn gre_carries_both_families() {
     let Some(overlay) = overlay("gre", "gre", Family::V4) else { return };
     everything_passes(&overlay, "gre");
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ipip_carries_both_families_and_its_plaintext_is_seen() {
     let Some(overlay) = overlay("ipip", "ipip", Family::V4) else { return };
     everything_passes(&overlay, "ipip");
@@ -110,6 +114,7 @@ fn ipip_carries_both_families_and_its_plaintext_is_seen() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn change_to_a_plain_encapsulation_while_packets_flow_loses_none() {
     let Some(overlay) = overlay("live", "wireguard", Family::V4) else { return };
     let change_both = |encapsulation: &str| {
@@ -139,6 +144,7 @@ fn change_to_a_plain_encapsulation_while_packets_flow_loses_none() {
 
 /// The end that knows first that both asked must wait until the other knows it too.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn plain_packets_are_not_sent_to_one_that_has_not_heard_of_them() {
     let Some(overlay) = overlay("deaf", "wireguard", Family::V4) else { return };
     let rules = "add table inet deaf { chain in { type filter hook prerouting priority raw; \

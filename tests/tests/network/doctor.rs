@@ -82,6 +82,7 @@ fn open_input(overlay: &Overlay, host: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn closed_udp_port_of_the_peer_is_named() {
     let Some(overlay) = start("docudp", "wireguard") else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -109,6 +110,7 @@ fn closed_udp_port_of_the_peer_is_named() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_without_daemon_is_told_from_a_closed_port() {
     let Some(overlay) = start("docoff", "wireguard") else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -123,11 +125,13 @@ fn host_without_daemon_is_told_from_a_closed_port() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn filtered_gre_is_named() {
     filtered("docgre", "gre", &[47]);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn filtered_ipip_is_named_by_the_protocol_that_is_filtered() {
     filtered("docipip", "ipip", &[4, 41]);
 }
@@ -161,11 +165,13 @@ fn filtered(subject: &str, encapsulation: &str, protocols: &[u8]) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn path_that_swallows_large_packets_is_measured_in_wireguard() {
     swallowing("docmtuw", "wireguard", 1340);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn path_that_swallows_large_packets_is_measured_in_ipip() {
     swallowing("docmtui", "ipip", 1380);
 }
@@ -216,6 +222,7 @@ fn faketime_library() -> String {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn clock_of_the_peer_is_compared() {
     let subject = "docclock";
     if !can_make_namespaces(subject) || !can_use(subject, &[("command -v faketime", "faketime")]) {
@@ -244,6 +251,7 @@ fn clock_of_the_peer_is_compared() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn unknown_peer_is_refused_with_its_exit_code() {
     let Some(overlay) = start("docwho", "wireguard") else { return };
     let output = overlay.lab.ctl("h1", &["doctor", "--peer", "nobody"]).unwrap();

@@ -133,11 +133,13 @@ fn whole_over_both_families(encapsulation: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn gre_leaves_whole_by_the_interface_that_the_route_names() {
     whole_over_both_families("gre");
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ipip_leaves_whole_by_the_interface_that_the_route_names() {
     whole_over_both_families("ipip");
 }

@@ -119,17 +119,20 @@ fn two_addresses(name: &str, encapsulation: Encapsulation) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn wireguard_goes_on_over_the_other_family() {
     two_addresses("pathswg", Encapsulation::Wireguard);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn gre_goes_on_over_the_other_family() {
     two_addresses("pathsgre", Encapsulation::Gre);
 }
 
 /// UDP passes and with it gossip, so only the data path tells that the address in use is no good.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn gre_that_is_dropped_in_one_family_takes_the_other() {
     let Some(overlay) = start("filtered", &HostSpec::numbered(2), "gre") else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -161,6 +164,7 @@ fn gre_that_is_dropped_in_one_family_takes_the_other() {
 
 /// The kernel sends from the first address of the host. Members that reach it at the second alone know it by that.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn gre_leaves_from_the_address_at_which_members_reach_the_host() {
     let Some(overlay) = start("second", &HostSpec::numbered(2), "gre") else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -194,6 +198,7 @@ fn gre_leaves_from_the_address_at_which_members_reach_the_host() {
 
 /// The second uplink has an address of its own network and, as is needed anywhere, a route by source address.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn second_uplink_of_the_same_family_takes_over() {
     let Some(overlay) = start("uplinks", &HostSpec::numbered(2), "wireguard") else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -232,6 +237,7 @@ fn second_uplink_of_the_same_family_takes_over() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_that_changes_its_address_is_followed_and_sessions_go_on() {
     let Some(overlay) = start("moving", &HostSpec::numbered(3), "wireguard") else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -290,6 +296,7 @@ fn behind(kinds: &[Option<Nat>]) -> Vec<HostSpec> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_behind_a_nat_publishes_where_members_see_it() {
     let hosts = behind(&[Some(Nat::KeepsPort), None, None]);
     let Some(overlay) = start("onenat", &hosts, "wireguard") else { return };
@@ -312,6 +319,7 @@ fn host_behind_a_nat_publishes_where_members_see_it() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn two_nats_that_keep_ports_are_passed() {
     let hosts = behind(&[Some(Nat::KeepsPort), Some(Nat::KeepsPort), None]);
     let Some(overlay) = start("punch", &hosts, "wireguard") else { return };
@@ -331,6 +339,7 @@ fn two_nats_that_keep_ports_are_passed() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn hosts_behind_two_symmetric_nats_without_a_relay_are_named_with_the_reason() {
     let hosts = behind(&[Some(Nat::Symmetric), Some(Nat::Symmetric), None]);
     let Some(overlay) = start("apart", &hosts, "wireguard") else { return };

@@ -28,6 +28,7 @@ fn seen(lab: &Lab, filter: &str, send: impl Fn()) -> Result<FlowLine> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn flows_of_other_hosts_are_shown_with_names_and_rules_to_hosts_with_the_right() -> Result<()> {
     if !can_make_namespaces("watch") {
         return Ok(());

@@ -27,6 +27,7 @@ fn lab() -> Option<MutexGuard<'static, Lab>> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn hosts_reach_each_other_over_both_families() {
     let Some(lab) = lab() else { return };
     for (from, to) in [("h1", "h2"), ("h2", "h3"), ("h3", "h1")] {
@@ -39,6 +40,7 @@ fn hosts_reach_each_other_over_both_families() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn smaller_link_answers_with_its_mtu() {
     let Some(lab) = lab() else { return };
     let view = lab.host("h1").unwrap().view();
@@ -48,6 +50,7 @@ fn smaller_link_answers_with_its_mtu() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn each_host_has_its_own_run_directory() {
     let Some(lab) = lab() else { return };
     lab.exec("h1", &["touch", "/run/overlay/mark", "/var/lib/overlay/mark"]).unwrap();
@@ -81,6 +84,7 @@ fn carried(from: &UdpSocket, to: &UdpSocket, count: usize) -> usize {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn loss_of_half_the_packets_is_seen_and_goes_away() {
     let Some(lab) = lab() else { return };
     let [one, other] = ["h1", "h2"].map(|name| {
@@ -102,6 +106,7 @@ fn loss_of_half_the_packets_is_seen_and_goes_away() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn duplication_delivers_copies() {
     let Some(lab) = lab() else { return };
     lab.impair("h2", Impairment { duplicate_percent: 100.0, ..Impairment::default() }).unwrap();
@@ -113,6 +118,7 @@ fn duplication_delivers_copies() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn cut_stops_packets_and_heal_lets_them_pass() {
     let Some(lab) = lab() else { return };
     let echoes = |from: &str, to: &str, words: &str| {
@@ -131,6 +137,7 @@ fn cut_stops_packets_and_heal_lets_them_pass() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn verified_stream_passes_the_wire() {
     let Some(lab) = lab() else { return };
     let (from, to) = (lab.host("h1").unwrap(), lab.host("h3").unwrap());
@@ -142,6 +149,7 @@ fn verified_stream_passes_the_wire() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn capture_finds_plaintext_on_the_underlay() {
     let Some(lab) = lab() else { return };
     let capture = Capture::start(lab.switch().namespace(), Capture::containing(b"\xca\xfe\xf0\x0d")).unwrap();
@@ -151,6 +159,7 @@ fn capture_finds_plaintext_on_the_underlay() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn corrupting_and_delaying_wire_is_seen() {
     if !can_make_namespaces("corrupting_and_delaying_wire_is_seen") {
         return;
@@ -175,6 +184,7 @@ fn corrupting_and_delaying_wire_is_seen() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn dropped_lab_leaves_nothing() {
     if !can_make_namespaces("dropped_lab_leaves_nothing") {
         return;
@@ -191,6 +201,7 @@ fn dropped_lab_leaves_nothing() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn lab_of_a_killed_process_is_cleaned_up() {
     if !can_make_namespaces("lab_of_a_killed_process_is_cleaned_up") {
         return;
@@ -209,6 +220,7 @@ fn lab_of_a_killed_process_is_cleaned_up() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn generated_configuration_is_accepted() {
     let Some(lab) = lab() else { return };
     for encapsulation in ["wireguard", "gre", "ipip"] {
@@ -246,6 +258,7 @@ fn panic_of(work: impl FnOnce()) -> Option<String> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn error_in_a_log_fails_the_test_unless_it_is_expected() {
     if !can_make_namespaces("error_in_a_log") {
         return;
@@ -277,6 +290,7 @@ fn error_in_a_log_fails_the_test_unless_it_is_expected() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn error_that_no_test_of_a_shared_lab_reported_fails_the_program() {
     const TEST: &str = "harness::error_that_no_test_of_a_shared_lab_reported_fails_the_program";
     static SHARED: SharedLab<Lab> = SharedLab::new();
@@ -284,7 +298,7 @@ fn error_that_no_test_of_a_shared_lab_reported_fails_the_program() {
         drop(SHARED.lease("exit", lab_with_error, |lab| lab));
     } else if can_make_namespaces(TEST) {
         let mut child = Command::new(std::env::current_exe().unwrap());
-        let output = child.args(["--exact", TEST]).env("OVERLAY_TEST_CHILD", "1").output().unwrap();
+        let output = child.args(["--ignored", "--exact", TEST]).env("OVERLAY_TEST_CHILD", "1").output().unwrap();
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.code() == Some(101) && errors.contains("in the shared lab"), "{output:?}");
     }

@@ -111,6 +111,7 @@ fn datagram(from: &UdpSocket, to: &UdpSocket) -> io::Result<SocketAddr> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn by_default_the_host_is_closed_but_for_ping_and_reaches_its_containers() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -130,6 +131,7 @@ fn by_default_the_host_is_closed_but_for_ping_and_reaches_its_containers() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn allow_rule_opens_what_it_names_and_nothing_else() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -156,6 +158,7 @@ fn allow_rule_opens_what_it_names_and_nothing_else() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rules_keep_the_host_from_its_containers() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -174,6 +177,7 @@ fn rules_keep_the_host_from_its_containers() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn default_deny_closes_both_ways_and_rules_open_them() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -193,6 +197,7 @@ fn default_deny_closes_both_ways_and_rules_open_them() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn changed_policy_cuts_live_connections_both_ways_and_leaves_others_alone() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -218,6 +223,7 @@ fn changed_policy_cuts_live_connections_both_ways_and_leaves_others_alone() {
 
 /// The other direction of a flow is no loophole: what answers is cut with what asked.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn answers_end_with_the_permission_to_ask() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -260,6 +266,7 @@ fn counted_in(listing: &str, number: u32) -> u64 {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn policy_test_names_the_rule_that_the_kernel_applies() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -310,6 +317,7 @@ fn policy_test_names_the_rule_that_the_kernel_applies() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rules_of_the_file_hold_after_a_reload_and_come_back_when_flushed() {
     let Some(mut overlay) = overlay() else { return };
     reset(&overlay);
@@ -340,6 +348,7 @@ fn rules_of_the_file_hold_after_a_reload_and_come_back_when_flushed() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rules_and_connections_outlive_a_kill() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -359,6 +368,7 @@ fn rules_and_connections_outlive_a_kill() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ten_thousand_rules_load_and_the_last_decides() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

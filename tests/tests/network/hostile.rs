@@ -25,6 +25,7 @@ fn assert_only_true_arrives(socket: &UdpSocket) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn container_cannot_use_a_source_that_is_not_its_own() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -49,6 +50,7 @@ fn container_cannot_use_a_source_that_is_not_its_own() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn peer_cannot_use_a_source_of_another_owner() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -80,6 +82,7 @@ fn peer_cannot_use_a_source_of_another_owner() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn second_daemon_is_refused_with_its_exit_code_and_the_first_goes_on() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -103,6 +106,7 @@ fn second_daemon_is_refused_with_its_exit_code_and_the_first_goes_on() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn broken_configuration_ends_the_start_before_anything_changes() {
     let Some(overlay) = overlay() else { return };
     let host = overlay.lab.host("h1").unwrap();

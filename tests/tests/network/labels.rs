@@ -116,6 +116,7 @@ fn endpoint(overlay: &Overlay, host: &str, name: &str) -> EndpointInfo {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn roles_decide_across_hosts_and_on_one_host() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -153,6 +154,7 @@ fn roles_decide_across_hosts_and_on_one_host() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn changed_labels_cut_what_is_open_and_open_what_was_closed() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -211,6 +213,7 @@ fn unknown(lab: &Lab) -> Denial<'_> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn first_packet_of_a_new_container_is_not_lost() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -247,6 +250,7 @@ fn heal(lab: &Lab, host: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn packets_wait_for_labels_that_are_late_and_are_denied_when_they_do_not_come() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -308,6 +312,7 @@ fn packets_wait_for_labels_that_are_late_and_are_denied_when_they_do_not_come() 
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn restarts_keep_labels_and_addresses_that_move_do_not() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -340,6 +345,7 @@ fn restarts_keep_labels_and_addresses_that_move_do_not() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn container_and_its_own_host_go_by_the_same_labels() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -366,6 +372,7 @@ fn container_and_its_own_host_go_by_the_same_labels() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn underlay_without_authentication_matches_no_label() {
     if !can_make_namespaces("labelsplain") {
         return;
@@ -397,6 +404,7 @@ fn underlay_without_authentication_matches_no_label() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn forged_identities_are_refused_and_hosts_carry_what_their_certificate_says() {
     if !can_make_namespaces("labelsforge") {
         return;

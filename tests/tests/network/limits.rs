@@ -98,6 +98,7 @@ fn in_packets(bits: u64) -> (f64, f64) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rates_are_not_exceeded_in_either_direction_and_drops_are_counted() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -126,6 +127,7 @@ fn rates_are_not_exceeded_in_either_direction_and_drops_are_counted() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn limit_outlives_a_restart_and_goes_with_its_container() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -150,6 +152,7 @@ fn limit_outlives_a_restart_and_goes_with_its_container() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn what_cannot_be_limited_is_refused() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

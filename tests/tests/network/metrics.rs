@@ -55,6 +55,7 @@ fn reload(overlay: &Overlay, host: &str) -> bool {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn page_has_every_metric_and_its_figures_are_true() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -126,6 +127,7 @@ fn page_has_every_metric_and_its_figures_are_true() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn page_on_loopback_is_reached_inside_its_namespace_only() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -283,6 +285,7 @@ fn sides(expression: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn prometheus_finds_data_for_every_example_and_an_alert_fires() {
     if !has_prometheus() {
         return;
@@ -340,6 +343,7 @@ fn prometheus_finds_data_for_every_example_and_an_alert_fires() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn alerts_are_sound_and_fire_when_they_should() {
     if !has_prometheus() {
         return;

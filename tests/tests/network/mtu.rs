@@ -83,26 +83,31 @@ fn matrix(encapsulation: &str, underlay: u32) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn wireguard_over_1500_fits() {
     matrix("wireguard", 1500);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn wireguard_over_1400_tells_1340() {
     matrix("wireguard", 1400);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn gre_over_1400_tells_1372() {
     matrix("gre", 1400);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ipip_over_1400_tells_1380() {
     matrix("ipip", 1400);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn smaller_tun_of_the_peer_limits_the_path() {
     let subject = "smaller_tun_of_the_peer_limits_the_path";
     if !can_make_namespaces(subject) {
@@ -213,41 +218,49 @@ fn small(encapsulation: &str, underlay: u32, family: Family) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn wireguard_over_1300_carries_1280_bytes_of_ipv6() {
     small("wireguard", 1300, Family::V4);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn wireguard_over_1280_carries_1280_bytes_of_ipv6() {
     small("wireguard", 1280, Family::V4);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn gre_over_1300_carries_1280_bytes_of_ipv6() {
     small("gre", 1300, Family::V4);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn gre_over_1280_carries_1280_bytes_of_ipv6() {
     small("gre", 1280, Family::V4);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ipip_over_1280_carries_1280_bytes_of_ipv6() {
     small("ipip", 1280, Family::V4);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ipv6_underlay_of_1300_carries_1280_bytes_of_ipv6_in_wireguard() {
     small("wireguard", 1300, Family::V6);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ipv6_underlay_of_1280_carries_1280_bytes_of_ipv6_in_gre() {
     small("gre", 1280, Family::V6);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ipv6_underlay_of_1280_carries_1280_bytes_of_ipv6_in_ipip() {
     small("ipip", 1280, Family::V6);
 }

@@ -83,6 +83,7 @@ fn knows(lab: &Lab, host: &str, network: &str) -> Value {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn networks_are_one_by_name_and_apart_from_each_other() {
     if !can_make_namespaces("netsname") {
         return;
@@ -170,6 +171,7 @@ fn local_rules(lab: &Lab, host: &str, rules: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn both_hosts_of_a_flow_keep_networks_apart() {
     let Some(overlay) = static_hosts("netsstat") else { return };
     let lab = &overlay.lab;
@@ -195,6 +197,7 @@ fn both_hosts_of_a_flow_keep_networks_apart() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn internal_network_has_no_way_out_whatever_the_rules_say() {
     let Some(overlay) = static_hosts("netsstat") else { return };
     let lab = &overlay.lab;
@@ -227,6 +230,7 @@ fn internal_network_has_no_way_out_whatever_the_rules_say() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn hosts_that_disagree_are_listed_and_all_follow_the_stricter() {
     let Some(overlay) = static_hosts("netsstat") else { return };
     let lab = &overlay.lab;
@@ -264,6 +268,7 @@ fn within(view: &View, words: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn bridge_joins_neighbours_unfiltered_and_binds_them_all_the_same() {
     let Some(overlay) = static_hosts("netsstat") else { return };
     let lab = &overlay.lab;
@@ -352,6 +357,7 @@ fn bridge_joins_neighbours_unfiltered_and_binds_them_all_the_same() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn second_link_leads_to_its_network_and_leaves_the_first_its_routes() {
     let Some(overlay) = static_hosts("netsstat") else { return };
     let lab = &overlay.lab;
@@ -388,6 +394,7 @@ fn held(lab: &Lab, host: &str, address: IpAddr) -> Option<String> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn addresses_have_holders_rest_after_use_and_are_put_right() {
     let Some(overlay) = static_hosts("netsstat") else { return };
     let lab = &overlay.lab;

@@ -64,6 +64,7 @@ fn addresses(overlay: &Overlay) -> [IpAddr; 2] {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn members_policy_lets_containers_talk_and_closes_the_host() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -81,6 +82,7 @@ fn members_policy_lets_containers_talk_and_closes_the_host() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn reject_answers_and_deny_is_silent_and_other_ports_pass() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -99,6 +101,7 @@ fn reject_answers_and_deny_is_silent_and_other_ports_pass() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn default_deny_passes_what_a_rule_allows_and_replies() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -112,6 +115,7 @@ fn default_deny_passes_what_a_rule_allows_and_replies() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn revoked_permission_cuts_a_live_connection() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -131,6 +135,7 @@ fn revoked_permission_cuts_a_live_connection() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn policy_test_names_the_rule_that_decides() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -153,6 +158,7 @@ fn policy_test_names_the_rule_that_decides() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn changed_file_is_applied_by_reload_and_a_broken_one_is_not() {
     let Some(mut overlay) = overlay() else { return };
     reset(&overlay);
@@ -182,6 +188,7 @@ fn changed_file_is_applied_by_reload_and_a_broken_one_is_not() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn cluster_of_files_has_no_policy_for_all_and_says_what_to_do() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

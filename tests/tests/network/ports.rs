@@ -250,6 +250,7 @@ fn reached_from_everywhere(overlay: &Overlay, ipv4: bool) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ipv4_port_leads_to_containers_here_and_on_another_host_from_everywhere() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -258,6 +259,7 @@ fn ipv4_port_leads_to_containers_here_and_on_another_host_from_everywhere() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ipv6_port_leads_to_containers_here_and_on_another_host_from_everywhere() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -266,6 +268,7 @@ fn ipv6_port_leads_to_containers_here_and_on_another_host_from_everywhere() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn port_opens_to_the_outside_under_any_default_and_a_rule_closes_it() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -302,6 +305,7 @@ fn port_opens_to_the_outside_under_any_default_and_a_rule_closes_it() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn port_that_somebody_holds_is_refused_with_the_name() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -344,6 +348,7 @@ fn port_that_somebody_holds_is_refused_with_the_name() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn port_on_the_loopback_address_is_open_to_the_host_alone() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -389,6 +394,7 @@ fn port_on_the_loopback_address_is_open_to_the_host_alone() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn flushed_table_is_back_within_a_second() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -413,6 +419,7 @@ fn flushed_table_is_back_within_a_second() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn port_ends_with_its_container_and_outlives_the_daemon() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -443,6 +450,7 @@ fn port_ends_with_its_container_and_outlives_the_daemon() {
 
 /// A client that goes on sending from one port reaches what is published now, not what was there before.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn datagrams_of_one_flow_follow_the_port() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

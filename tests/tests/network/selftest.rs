@@ -36,6 +36,7 @@ fn scratch_count(lab: &Lab) -> usize {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn selftest_passes_names_the_cause_of_each_fault_and_cleans_up_when_killed() -> Result<()> {
     use FindingStatus::{Bad, Ok as Good, Skipped};
     let Some(cluster) = cluster("self") else { return Ok(()) };
@@ -78,6 +79,7 @@ fn selftest_passes_names_the_cause_of_each_fault_and_cleans_up_when_killed() -> 
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn report_has_the_state_of_the_host_and_none_of_its_secrets() -> Result<()> {
     let Some(cluster) = cluster("report") else { return Ok(()) };
     let (lab, directory) = (&cluster.lab, tempfile::tempdir()?);

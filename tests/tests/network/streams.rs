@@ -35,6 +35,7 @@ fn stream(namespace: &str, to: SocketAddr, seed: usize) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn streams_of_odd_writes_lose_nothing_to_connection_tracking() {
     if !can_use("streams", &[("command -v ethtool", "ethtool")]) {
         return;

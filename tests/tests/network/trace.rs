@@ -103,6 +103,7 @@ fn assert_shown_live(overlay: &Overlay, words: &[&str], is_shown: impl Fn(&str) 
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn both_hosts_tell_every_decision_and_the_refusal_of_either_is_found() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -144,6 +145,7 @@ fn both_hosts_tell_every_decision_and_the_refusal_of_either_is_found() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn program_ends_with_the_code_of_the_refusal_and_says_what_would_permit_it() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -179,6 +181,7 @@ fn program_ends_with_the_code_of_the_refusal_and_says_what_would_permit_it() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn live_trace_shows_what_is_decided_about_real_packets() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -192,6 +195,7 @@ fn live_trace_shows_what_is_decided_about_real_packets() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn live_trace_towards_a_service_shows_the_packets_to_its_instance() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -222,6 +226,7 @@ fn live_trace_towards_a_service_shows_the_packets_to_its_instance() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_that_does_not_answer_is_named_and_the_own_half_still_told() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

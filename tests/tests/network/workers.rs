@@ -64,6 +64,7 @@ fn segmenting_socket(namespace: &str) -> UdpSocket {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn workers_that_send_to_one_peer_stay_within_its_replay_window() {
     if !can_make_namespaces("replay window") {
         return;
@@ -97,6 +98,7 @@ fn workers_that_send_to_one_peer_stay_within_its_replay_window() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn flows_are_spread_over_all_workers_also_after_the_device_was_deleted() {
     if !can_make_namespaces("workers") {
         return;
@@ -119,6 +121,7 @@ fn flows_are_spread_over_all_workers_also_after_the_device_was_deleted() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn status_says_so_when_a_worker_does_not_answer() {
     if !can_make_namespaces("late worker") {
         return;

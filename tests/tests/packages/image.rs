@@ -10,6 +10,7 @@ static LAB: SharedLab<Lab> = SharedLab::new();
 const LIMIT: Duration = Duration::from_secs(60);
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ctr_podman_and_docker_load_the_image_and_its_programs_run() {
     let engines =
         [("command -v ctr", "containerd"), ("command -v podman", "podman"), ("command -v dockerd", "docker.io")];

@@ -84,6 +84,7 @@ backend web
 ";
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn haproxy_follows_the_instances_by_srv_records() {
     if !can_use("service_clients", &[("command -v haproxy || test -x /usr/sbin/haproxy", "haproxy")]) {
         return;
@@ -151,6 +152,7 @@ fn page(namespace: &str, to: SocketAddr) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn nginx_passes_on_to_nginx_by_the_name_of_a_service() {
     if !can_use("service_clients", &[("command -v nginx || test -x /usr/sbin/nginx", "nginx-light")]) {
         return;

@@ -55,6 +55,7 @@ fn add(overlay: &Overlay, host: &str, words: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn address_is_reached_in_both_families_from_neighbours_hosts_and_the_instance_itself() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -86,6 +87,7 @@ fn address_is_reached_in_both_families_from_neighbours_hosts_and_the_instance_it
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn path_to_a_service_is_told_through_to_the_instance() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -119,6 +121,7 @@ fn path_to_a_service_is_told_through_to_the_instance() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn datagrams_and_large_streams_pass_whole() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -150,6 +153,7 @@ fn datagrams_and_large_streams_pass_whole() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn connection_to_an_instance_that_is_taken_away_is_reset_at_once() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -182,6 +186,7 @@ fn connection_to_an_instance_that_is_taken_away_is_reset_at_once() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn two_words_about_one_service_have_one_winner_and_the_loser_is_named() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -206,6 +211,7 @@ fn two_words_about_one_service_have_one_winner_and_the_loser_is_named() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn connection_waits_while_the_host_of_the_only_instance_restarts() {
     if !can_make_namespaces("restart") {
         return;
@@ -232,6 +238,7 @@ fn connection_waits_while_the_host_of_the_only_instance_restarts() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ninth_port_of_a_service_without_a_definition_is_reported_until_it_is_gone() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -248,6 +255,7 @@ fn ninth_port_of_a_service_without_a_definition_is_reported_until_it_is_gone() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn requests_that_cannot_be_are_refused_with_the_field_and_change_nothing() {
     let Some(overlay) = overlay() else { return };
     for (words, says) in [
@@ -267,6 +275,7 @@ fn requests_that_cannot_be_are_refused_with_the_field_and_change_nothing() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn connections_and_registrations_outlive_a_killed_daemon() {
     if !can_make_namespaces("connections_and_registrations_outlive_a_killed_daemon") {
         return;
@@ -304,6 +313,7 @@ fn connections_and_registrations_outlive_a_killed_daemon() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rule_about_a_service_lets_its_clients_in_and_nobody_else() {
     if !can_make_namespaces("rule_about_a_service_lets_its_clients_in_and_nobody_else") {
         return;

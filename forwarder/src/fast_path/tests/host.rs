@@ -79,14 +79,11 @@ pub(super) struct Host {
 }
 
 impl Host {
-    /// Moves this thread to a new namespace and makes the host there; `None` without the right to do so.
-    pub(super) fn new(programs: Option<Programs>, start: Instant) -> Option<Self> {
+    /// Moves this thread to a new namespace and makes the host there.
+    pub(super) fn new(programs: Option<Programs>, start: Instant) -> Self {
         // SAFETY: takes its argument by value, and only this thread is moved.
-        if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
-            assert!(std::env::var_os("CI").is_none(), "no network namespace can be made");
-            eprintln!("SKIPPED: this test needs root");
-            return None;
-        }
+        let unshared = unsafe { libc::unshare(libc::CLONE_NEWNET) };
+        assert_eq!(unshared, 0, "no network namespace can be made");
         let mtu = Mtu::new(TUN_MTU).expect("an MTU");
         let device = DeviceConfig { name: "tun0".to_owned(), offload: true, mtu, credits: None };
         let queue = Queue::open(&device, QueueIndex(0)).expect("a TUN");
@@ -134,7 +131,7 @@ impl Host {
         };
         host.shared.services.store(Arc::new(services()));
         host.set_policy("default open");
-        Some(host)
+        host
     }
 
     pub(super) fn set_policy(&self, rules: &str) {

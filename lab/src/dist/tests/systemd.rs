@@ -20,6 +20,7 @@ fn can_boot(more: &[(&str, &str)]) -> Result<bool> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn service_under_systemd_is_confined_survives_and_uninstalls_without_a_trace() -> Result<()> {
     if !can_boot(&[("/usr/bin/curl", "curl")])? {
         return Ok(());
@@ -28,6 +29,7 @@ fn service_under_systemd_is_confined_survives_and_uninstalls_without_a_trace() -
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn debian_package_installs_upgrades_and_purges_without_a_trace() -> Result<()> {
     if !can_boot(&[("/usr/bin/dpkg", "dpkg")])? {
         return Ok(());
@@ -36,6 +38,7 @@ fn debian_package_installs_upgrades_and_purges_without_a_trace() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rpm_package_installs_upgrades_and_is_erased() -> Result<()> {
     if !can_boot(&[])? {
         return Ok(());
@@ -44,6 +47,7 @@ fn rpm_package_installs_upgrades_and_is_erased() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn guides_install_upgrade_and_remove_every_package_as_written() -> Result<()> {
     if !can_boot(&[("/usr/bin/dpkg", "dpkg")])? {
         return Ok(());
@@ -55,6 +59,7 @@ fn guides_install_upgrade_and_remove_every_package_as_written() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn service_lives_with_systemd_resolved_podman_and_firewalld() -> Result<()> {
     if !can_boot(&[("/usr/bin/dpkg", "dpkg"), ("/usr/bin/dbus-daemon", "dbus")])? {
         return Ok(());

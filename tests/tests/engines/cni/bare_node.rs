@@ -9,6 +9,7 @@ use super::*;
 const ENTER: &str = r#"mount --rbind /proc "$1/proc" && mount --rbind /run "$1/run" && exec chroot "$1" "$2""#;
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn pod_lives_from_add_to_del_in_a_root_that_holds_only_the_plugin() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

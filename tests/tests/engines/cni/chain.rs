@@ -113,6 +113,7 @@ fn traces(overlay: &Overlay, view: &View) -> String {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn portmap_firewall_and_tuning_work_behind_ours_and_go_without_a_trace() {
     let Some(overlay) = overlay() else { return };
     if !with_reference_plugins() {
@@ -190,6 +191,7 @@ impl Drop for Dropping<'_> {
 
 /// The reference plugin admits a container by the kernel's connection tracking, which does not see the overlay's packets.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn firewall_of_the_reference_plugin_alone_opens_no_dropping_chain_and_the_doctor_does() {
     let Some(overlay) = overlay() else { return };
     if !with_reference_plugins() {
@@ -215,6 +217,7 @@ fn firewall_of_the_reference_plugin_alone_opens_no_dropping_chain_and_the_doctor
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn bandwidth_of_the_reference_plugin_and_of_ours_both_shape() {
     let Some(overlay) = overlay() else { return };
     if !with_reference_plugins() {
@@ -257,6 +260,7 @@ fn bandwidth_of_the_reference_plugin_and_of_ours_both_shape() {
 
 /// A second interface on the wire of the host, made by the reference plugin, beside the overlay's.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn macvlan_of_the_reference_plugin_stands_beside_ours() {
     let Some(overlay) = overlay() else { return };
     if !with_reference_plugins() {

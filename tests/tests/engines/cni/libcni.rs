@@ -9,6 +9,7 @@ use serde_json::Value;
 use super::overlay;
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn libcni_asks_for_status_and_collects_no_container_of_another_engine() {
     let Some(overlay) = overlay() else { return };
     let Some(cnitool) = can_have("cnitool", cnitool()) else { return };

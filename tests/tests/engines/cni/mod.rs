@@ -44,6 +44,7 @@ fn address(result: &Value, at: usize) -> String {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn container_lives_from_add_to_del_in_every_version() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -78,6 +79,7 @@ fn container_lives_from_add_to_del_in_every_version() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn wanted_address_and_hardware_address_are_given_or_refused_with_the_reason() {
     let Some(overlay) = overlay() else { return };
     let view = overlay.lab.add_namespace("want").unwrap();
@@ -116,6 +118,7 @@ fn wanted_address_and_hardware_address_are_given_or_refused_with_the_reason() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn endpoint_that_is_added_again_gets_its_fixed_addresses_at_once() {
     let Some(overlay) = overlay() else { return };
     let view = overlay.lab.add_namespace("fixed").unwrap();
@@ -127,6 +130,7 @@ fn endpoint_that_is_added_again_gets_its_fixed_addresses_at_once() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn container_never_draws_the_daemons_port_as_its_source() {
     let Some(overlay) = overlay() else { return };
     let view = overlay.lab.add_namespace("drawing").unwrap();
@@ -146,6 +150,7 @@ fn container_never_draws_the_daemons_port_as_its_source() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn default_route_of_another_engine_stays_while_a_link_of_ours_comes_and_goes() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -189,6 +194,7 @@ fn default_route_of_another_engine_stays_while_a_link_of_ours_comes_and_goes() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn labels_come_from_the_list_the_engine_and_the_caller() {
     let Some(overlay) = overlay() else { return };
     let view = overlay.lab.add_namespace("labelled").unwrap();
@@ -209,6 +215,7 @@ fn labels_come_from_the_list_the_engine_and_the_caller() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn mapped_ports_come_and_go_with_the_container() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -256,6 +263,7 @@ fn mapped_ports_come_and_go_with_the_container() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn changes_inside_the_container_are_found_by_check() {
     let Some(overlay) = overlay() else { return };
     let view = overlay.lab.add_namespace("check").unwrap();
@@ -283,6 +291,7 @@ fn changes_inside_the_container_are_found_by_check() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn stale_attachment_is_replaced_and_one_in_use_is_not() {
     let Some(overlay) = overlay() else { return };
     let view = overlay.lab.add_namespace("stale").unwrap();
@@ -300,6 +309,7 @@ fn stale_attachment_is_replaced_and_one_in_use_is_not() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn link_that_replaces_a_leftover_gets_the_same_routes() {
     let Some(overlay) = overlay() else { return };
     let view = overlay.lab.add_namespace("again").unwrap();
@@ -318,6 +328,7 @@ fn link_that_replaces_a_leftover_gets_the_same_routes() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn interface_of_somebody_else_is_neither_taken_nor_removed() {
     let Some(overlay) = overlay() else { return };
     let view = overlay.lab.add_namespace("theirs").unwrap();
@@ -336,6 +347,7 @@ fn interface_of_somebody_else_is_neither_taken_nor_removed() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn garbage_is_collected_by_list_only() {
     let Some(overlay) = overlay() else { return };
     let calls: Vec<(Cni, netns::View)> = ["gc1", "gc2"]
@@ -363,6 +375,7 @@ fn garbage_is_collected_by_list_only() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ten_at_once_all_get_their_own_address() {
     let Some(overlay) = overlay() else { return };
     let names: Vec<String> = (0..10).map(|number| format!("p{number}")).collect();
@@ -387,6 +400,7 @@ fn ten_at_once_all_get_their_own_address() {
 
 /// A daemon that is stopped and one that is killed: an error in time, and nothing that stays.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn daemon_that_hangs_or_is_gone_is_an_error_in_time_and_leaves_nothing() {
     let Some(overlay) = overlay() else { return };
     let view = overlay.lab.add_namespace("down").unwrap();

@@ -26,6 +26,7 @@ impl Drop for Rules<'_> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_is_the_host_to_the_overlay_and_container_shares_anothers_address() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

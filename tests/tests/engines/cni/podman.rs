@@ -133,6 +133,7 @@ pub(super) fn hosts(overlay: &Overlay) -> Option<[Podman; 2]> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn podman_containers_on_two_hosts_reach_each_other_and_leave_nothing() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

@@ -23,6 +23,7 @@ pub(super) fn instances(overlay: &Overlay, host: &str, service: &str) -> Vec<Ins
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn service_comes_with_add_and_ends_with_del_gc_or_the_namespace() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

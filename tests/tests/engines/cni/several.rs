@@ -109,6 +109,7 @@ fn port() -> (&'static str, Value) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn same_network_leads_in_any_order_and_at_once_and_the_next_takes_over() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -136,6 +137,7 @@ fn same_network_leads_in_any_order_and_at_once_and_the_next_takes_over() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn links_that_come_and_go_beside_a_default_route_of_another_engine_keep_their_order() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -169,6 +171,7 @@ fn links_that_come_and_go_beside_a_default_route_of_another_engine_keep_their_or
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn port_stays_reachable_when_a_link_is_refused_leaves_or_does_not_ask_for_it() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -217,6 +220,7 @@ fn port_stays_reachable_when_a_link_is_refused_leaves_or_does_not_ask_for_it() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn link_from_before_an_upgrade_keeps_its_port_and_service_and_gets_them_back() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -245,6 +249,7 @@ fn link_from_before_an_upgrade_keeps_its_port_and_service_and_gets_them_back() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn port_of_a_family_that_the_container_lacks_does_not_fail_check() {
     let Some(overlay) = overlay() else { return };
     let view = overlay.lab.add_namespace("four").unwrap();

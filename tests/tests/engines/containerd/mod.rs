@@ -92,6 +92,7 @@ fn client_pod(name: &str) -> Value {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn pods_of_two_hosts_reach_each_other_by_address_and_name_and_leave_nothing() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -153,6 +154,7 @@ fn pods_of_two_hosts_reach_each_other_by_address_and_name_and_leave_nothing() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn pod_without_the_daemon_is_refused_in_time_and_one_that_runs_can_be_ended() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -190,6 +192,7 @@ fn pod_without_the_daemon_is_refused_in_time_and_one_that_runs_can_be_ended() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn guide_works_as_written() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -211,6 +214,7 @@ fn guide_works_as_written() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn containers_of_ctr_reach_the_other_host_and_are_cleared_without_del() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

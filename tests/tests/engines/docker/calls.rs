@@ -16,6 +16,7 @@ fn ok(socket: &Path, path: &str, body: &Value) -> Value {
 /// The way of one container as dockerd 20.10 tells it, in both families, with every field it sends, and each call repeated that
 /// dockerd may repeat.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn recorded_life_of_a_container_is_answered_and_repeating_what_gives_back_is_fine() {
     let Some(overlay) = overlay() else { return };
     let mut docker = Docker::new(&overlay.lab, "h1");
@@ -92,6 +93,7 @@ fn recorded_life_of_a_container_is_answered_and_repeating_what_gives_back_is_fin
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn hostile_calls_are_refused_in_words_and_leave_nothing() {
     let Some(overlay) = overlay() else { return };
     let mut docker = Docker::new(&overlay.lab, "h1");

@@ -55,6 +55,7 @@ fn nothing_twice(overlay: &Overlay, docker: &Docker<'_>, seed: u64) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn plugin_and_daemon_killed_at_any_instant_leak_nothing_and_give_nothing_twice() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -158,6 +159,7 @@ impl Drop for Small {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn full_disk_of_plugin_or_daemon_refuses_in_time_and_leaves_nothing() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

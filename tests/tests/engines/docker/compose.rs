@@ -34,6 +34,7 @@ impl Docker<'_> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn services_of_one_compose_file_on_two_hosts_find_each_other_by_name() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

@@ -10,6 +10,7 @@ use super::LIMIT;
 use super::engine::{DRIVER, Docker};
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn containers_are_reached_at_a_public_address_and_leave_with_an_egress_address() {
     // That installs Docker. The segment stays with its lab, so this test has one of its own.
     let Some(_turn) = super::overlay() else { return };

@@ -13,6 +13,7 @@ const ANSWER: Duration = Duration::from_secs(3);
 const HELD_UP: Duration = Duration::from_secs(4);
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn engine_and_plugin_killed_and_restarted_keep_containers_and_forget_none() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -58,6 +59,7 @@ fn engine_and_plugin_killed_and_restarted_keep_containers_and_forget_none() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn daemon_down_or_hung_is_an_error_in_time_and_its_return_repairs_everything() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -118,6 +120,7 @@ fn daemon_down_or_hung_is_an_error_in_time_and_its_return_repairs_everything() {
 
 /// What dockerd removes while the plugin cannot be told is found later.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn orphans_of_a_time_without_plugin_are_given_back() {
     let Some(overlay) = overlay() else { return };
     let mut docker = Docker::started(&overlay.lab, "h1");

@@ -43,6 +43,7 @@ pub(crate) fn labels(overlay: &Overlay, host: &str, address: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn labels_of_docker_run_decide_from_the_first_packet_on() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -95,6 +96,7 @@ fn labels_of_docker_run_decide_from_the_first_packet_on() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn labels_that_dockerd_did_not_tell_yet_are_unknown_and_not_none() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

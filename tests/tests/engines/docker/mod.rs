@@ -123,6 +123,7 @@ pub(crate) fn nothing_left(overlay: &Overlay, host: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn addresses_ranges_and_networks_are_as_asked_for_or_refused_with_the_reason() {
     let Some(overlay) = overlay() else { return };
     let docker = Docker::started(&overlay.lab, "h1");
@@ -165,6 +166,7 @@ fn addresses_ranges_and_networks_are_as_asked_for_or_refused_with_the_reason() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn network_is_made_on_a_host_that_asks_the_overlay_for_names() {
     let Some(overlay) = overlay() else { return };
     let docker = Docker::started(&overlay.lab, "h1");
@@ -192,6 +194,7 @@ fn network_is_made_on_a_host_that_asks_the_overlay_for_names() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn container_in_several_networks_answers_and_asks_in_each_and_an_internal_one_has_no_way_out() {
     let Some(overlay) = overlay() else { return };
     let docker = Docker::started(&overlay.lab, "h1");

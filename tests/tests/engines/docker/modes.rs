@@ -8,6 +8,7 @@ use super::engine::{DEFAULT, DRIVER, Docker};
 use super::{endpoints, nothing_left, overlay};
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_is_the_host_to_the_overlay_and_container_shares_anothers_address() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

@@ -6,6 +6,7 @@ use super::engine::{DRIVER, Docker};
 use super::{LIMIT, endpoints, nothing_left, overlay, wait_for_block};
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn commands_take_a_containers_name_id_and_dns_name_and_lists_show_it() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

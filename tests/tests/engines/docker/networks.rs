@@ -17,6 +17,7 @@ fn look_up(docker: &Docker<'_>, container: &str, name: &str) -> Option<String> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn docker_network_of_one_name_on_two_hosts_is_one_network_apart_from_others() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -125,6 +126,7 @@ fn docker_network_of_one_name_on_two_hosts_is_one_network_apart_from_others() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn docker_network_that_is_a_bridge_in_the_cluster_joins_neighbours_and_other_hosts() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

@@ -93,6 +93,7 @@ impl Drop for Echo {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn published_ports_are_reached_from_everywhere_and_end_with_their_container() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

@@ -38,6 +38,7 @@ fn usable(overlay: &Overlay, host: &str, count: usize) -> Vec<InstanceInfo> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn service_of_labels_is_reached_on_all_hosts_drained_by_stop_and_ended_by_kill() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

@@ -44,6 +44,7 @@ fn assert_leads(overlay: &Overlay, docker: &Docker<'_>, network: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn first_network_by_name_leads_in_any_order_and_the_next_takes_over() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

@@ -13,6 +13,7 @@ use super::{LIMIT, nothing_left, overlay};
 const SERVER: &str = "trap 'kill $!; sleep 1; exit' TERM; httpd -f -p 8080 -h / & wait";
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn labels_claim_a_delegated_name_and_a_rolling_stop_fails_no_request() -> Result<()> {
     let Some(overlay) = overlay() else { return Ok(()) };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());

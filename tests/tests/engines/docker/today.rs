@@ -31,6 +31,7 @@ fn wait_over(overlay: &Overlay, host: &str, code: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn daemon_frozen_while_dockerd_starts_is_waited_for_and_an_absent_one_is_reported() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -66,6 +67,7 @@ fn daemon_frozen_while_dockerd_starts_is_waited_for_and_an_absent_one_is_reporte
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn labels_outlast_their_image_and_those_never_seen_are_unknown() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -96,6 +98,7 @@ fn labels_outlast_their_image_and_those_never_seen_are_unknown() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn labels_names_and_services_that_are_left_out_are_reported_across_a_restart() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -125,6 +128,7 @@ fn labels_names_and_services_that_are_left_out_are_reported_across_a_restart() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn unhealthy_or_paused_container_is_critical_and_its_udp_port_is_the_services() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

@@ -245,6 +245,7 @@ fn gives_back(path: &str) -> bool {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn everything_recorded_from_dockerd_is_answered_in_time_and_in_its_form() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

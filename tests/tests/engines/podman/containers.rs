@@ -4,6 +4,7 @@ use super::*;
 use overlay_tests::page::Block;
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn containers_on_two_hosts_reach_each_other_and_leave_nothing() {
     let Some(hosts) = start("pmtwo", 2) else { return };
     let [h1, h2] = &hosts.machines[..] else { unreachable!() };
@@ -48,6 +49,7 @@ fn containers_on_two_hosts_reach_each_other_and_leave_nothing() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn chosen_addresses_are_kept_over_restart_and_reload() {
     let Some(hosts) = start("pmaddr", 2) else { return };
     let [h1, h2] = &hosts.machines[..] else { unreachable!() };
@@ -80,6 +82,7 @@ fn chosen_addresses_are_kept_over_restart_and_reload() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn remove_undoes_install_and_names_the_networks_that_are_left() {
     let Some(hosts) = start("pminst", 1) else { return };
     let h1 = &hosts.machines[0];
@@ -107,6 +110,7 @@ fn remove_undoes_install_and_names_the_networks_that_are_left() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rootless_podman_is_told_why_not() {
     let Some(hosts) = start("pmuser", 1) else { return };
     let h1 = &hosts.machines[0];

@@ -38,6 +38,7 @@ fn starts() -> [String; 3] {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn daemon_that_is_down_or_hung_fails_a_start_in_time() {
     if !is_quiet("the plugin waits 2.5 of the 3 s, and podman needs most of the rest") {
         return;
@@ -52,6 +53,7 @@ fn daemon_that_is_down_or_hung_fails_a_start_in_time() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn daemon_that_is_down_or_hung_fails_a_start_and_holds_up_no_end() {
     let Some(hosts) = start("pmdown", 1) else { return };
     let h1 = &hosts.machines[0];
@@ -78,6 +80,7 @@ fn daemon_that_is_down_or_hung_fails_a_start_and_holds_up_no_end() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn second_container_that_asks_for_an_address_is_told_who_has_it() {
     let Some(hosts) = start("pmtwice", 1) else { return };
     let h1 = &hosts.machines[0];
@@ -96,6 +99,7 @@ fn second_container_that_asks_for_an_address_is_told_who_has_it() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn namespace_that_has_vanished_is_named_and_leaves_nothing() {
     let Some(hosts) = start("pmgone", 1) else { return };
     let h1 = &hosts.machines[0];

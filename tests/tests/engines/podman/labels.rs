@@ -16,6 +16,7 @@ END"
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn labels_decide_from_the_first_packet_and_those_of_the_image_do_not_count() {
     let Some(hosts) = start("pmlabel", 2) else { return };
     let [h1, h2] = &hosts.machines[..] else { unreachable!() };
@@ -65,6 +66,7 @@ fn labels_decide_from_the_first_packet_and_those_of_the_image_do_not_count() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn labels_of_containers_in_a_pod_count_for_the_pod() {
     let Some(hosts) = start("pmpod", 1) else { return };
     let h1 = &hosts.machines[0];
@@ -79,6 +81,7 @@ fn labels_of_containers_in_a_pod_count_for_the_pod() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn labels_make_instances_of_a_service_that_end_with_their_container() {
     let Some(hosts) = start("pmsvc", 2) else { return };
     let [h1, h2] = &hosts.machines[..] else { unreachable!() };
@@ -96,6 +99,7 @@ fn labels_make_instances_of_a_service_that_end_with_their_container() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn label_puts_a_service_into_the_mesh_and_systemd_starts_its_proxies() {
     let Some(hosts) = start("pmmesh", 2) else { return };
     let [h1, h2] = &hosts.machines[..] else { unreachable!() };

@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn container_in_a_bridge_and_the_overlay_finds_names_and_ways_of_both_at_every_start() {
     let Some(hosts) = start("pmdns", 2) else { return };
     let [h1, h2] = &hosts.machines[..] else { unreachable!() };
@@ -42,6 +43,7 @@ fn container_in_a_bridge_and_the_overlay_finds_names_and_ways_of_both_at_every_s
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn servers_that_the_user_names_replace_ours() {
     let Some(hosts) = start("pmserv", 1) else { return };
     let h1 = &hosts.machines[0];

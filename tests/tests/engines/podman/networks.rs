@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn networks_are_apart_and_a_container_in_two_keeps_its_ports_and_names_as_they_change() {
     let Some(hosts) = start("pmnets", 2) else { return };
     let [h1, h2] = &hosts.machines[..] else { unreachable!() };
@@ -54,6 +55,7 @@ fn networks_are_apart_and_a_container_in_two_keeps_its_ports_and_names_as_they_c
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn internal_network_has_no_way_out_and_no_ports() {
     let Some(hosts) = start("pmint", 2) else { return };
     let [h1, h2] = &hosts.machines[..] else { unreachable!() };
@@ -80,6 +82,7 @@ fn internal_network_has_no_way_out_and_no_ports() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn options_are_honoured_or_refused_and_removed_networks_are_left() {
     let Some(hosts) = start("pmopts", 1) else { return };
     let h1 = &hosts.machines[0];

@@ -5,6 +5,7 @@ use overlay_netns_harness::netns::within;
 use std::net::TcpListener;
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ports_open_where_they_are_asked_for_in_both_families() {
     let Some(hosts) = start("pmport", 2) else { return };
     let [h1, h2] = &hosts.machines[..] else { unreachable!() };

@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn quadlet_unit_has_its_address_and_port_after_every_restart_reboot_and_crash() {
     let Some(mut hosts) = start("pmunit", 2) else { return };
     let [h1, h2] = &mut hosts.machines[..] else { unreachable!() };

@@ -15,6 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 use crate::mesh::{PASSED, mesh, spread};
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn client_that_either_host_denies_is_refused_and_ejects_nothing() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     let [[client, neighbour], [server, _]] = &mesh.containers;
@@ -53,6 +54,7 @@ fn client_that_either_host_denies_is_refused_and_ejects_nothing() -> Result<()> 
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn route_does_not_lead_a_client_to_a_canary_that_denies_it() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     let [[client, neighbour], [server, stable]] = &mesh.containers;
@@ -86,6 +88,7 @@ fn tickets(proxy: &View) -> Result<BTreeSet<IpAddr>> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn compromised_proxy_acts_only_for_a_client_towards_what_that_has_called() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     let ([[_, thief], [server, far_thief]], proxy) = (&mesh.containers, &mesh.proxies[0].view);

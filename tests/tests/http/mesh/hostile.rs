@@ -42,6 +42,7 @@ fn refused() -> Vec<(String, u16)> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn no_spelling_or_framing_gets_a_forbidden_request_to_the_instance() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     let [[client, _], [server, _]] = &mesh.containers;
@@ -95,6 +96,7 @@ fn no_spelling_or_framing_gets_a_forbidden_request_to_the_instance() -> Result<(
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn floods_of_http2_are_cut_off_on_both_sides_and_no_header_names_the_client() -> Result<()> {
     let Some(mut mesh) = own_mesh("mf", "gre") else { return Ok(()) };
     mesh.start_proxies()?;

@@ -23,6 +23,7 @@ fn await_kernel(mesh: &Mesh, host: &str, wire: &mut Wire) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn routes_clients_and_rules_hold_while_the_kernel_carries_flows() -> Result<()> {
     let Some(mut mesh) = own_mesh("mk", "ipip") else { return Ok(()) };
     mesh.start_proxies()?;

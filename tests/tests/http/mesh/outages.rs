@@ -15,6 +15,7 @@ use crate::mesh::{DENIED, PASSED, check_items_only, own_mesh};
 const START_TIME: Duration = Duration::from_secs(10);
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn first_start_take_overs_and_upgrades_lose_no_request() -> Result<()> {
     if !can_make_namespaces("mesh") {
         return Ok(());
@@ -56,6 +57,7 @@ fn first_start_take_overs_and_upgrades_lose_no_request() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn greedy_client_leaves_room_for_another_and_a_dead_proxy_means_refusal() -> Result<()> {
     const MOST: usize = 32;
     let Some(mut mesh) = own_mesh("md", "wireguard") else { return Ok(()) };

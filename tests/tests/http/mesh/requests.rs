@@ -13,6 +13,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use crate::mesh::{DENIED, PASSED, await_verdict, check_items_only, mesh};
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rule_holds_on_every_way_in_and_the_instance_sees_the_same_clients() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     let ([[remote, _], [server, local]], outside) = (&mesh.containers, mesh.lab.switch());
@@ -67,6 +68,7 @@ fn rule_holds_on_every_way_in_and_the_instance_sees_the_same_clients() -> Result
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rule_about_a_service_also_holds_at_the_other_address_of_its_container() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     let [[remote, _], [server, local]] = &mesh.containers;
@@ -84,6 +86,7 @@ fn rule_about_a_service_also_holds_at_the_other_address_of_its_container() -> Re
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn neighbour_on_a_bridge_cannot_get_around_a_rule() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     mesh.ctl("h2", "network create wide --mode bridge")?;
@@ -105,6 +108,7 @@ fn neighbour_on_a_bridge_cannot_get_around_a_rule() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rule_is_audited_then_enforced_and_changed_under_open_connections() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     let [[web, stranger], [server, local]] = &mesh.containers;
@@ -153,6 +157,7 @@ fn rule_is_audited_then_enforced_and_changed_under_open_connections() -> Result<
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn health_checks_pass_a_rule_that_does_not_name_them() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     let [[client, _], [server, _]] = &mesh.containers;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use crate::mesh::{PASSED, await_verdict, mesh, spread};
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn timeouts_retries_limits_and_faults_follow_the_rules() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     let [[client, neighbour], [server, _]] = &mesh.containers;
@@ -64,6 +65,7 @@ fn timeouts_retries_limits_and_faults_follow_the_rules() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn killed_instance_fails_no_request_and_a_failing_one_is_ejected() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     let [[client, near], [far, _]] = &mesh.containers;

@@ -15,6 +15,7 @@ use crate::mesh::{mesh, spread};
 const GRPC: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/http/mesh/orders.py");
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn kept_connection_is_balanced_by_request_and_instances_see_the_real_client() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     let [[client, near], [far, _]] = &mesh.containers;
@@ -50,6 +51,7 @@ fn kept_connection_is_balanced_by_request_and_instances_see_the_real_client() ->
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn paths_headers_and_weights_choose_the_service() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     let [[client, near], [far, _]] = &mesh.containers;
@@ -81,6 +83,7 @@ fn paths_headers_and_weights_choose_the_service() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn websockets_and_large_bodies_pass_both_proxies() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     let [[client, _], [server, _]] = &mesh.containers;
@@ -104,6 +107,7 @@ fn websockets_and_large_bodies_pass_both_proxies() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn grpc_calls_on_one_channel_are_balanced_and_keep_their_trailers() -> Result<()> {
     let Some(python) = tool(tools::grpc) else { return Ok(()) };
     let (Some(mesh), python) = (mesh(), python.display().to_string()) else { return Ok(()) };
@@ -132,6 +136,7 @@ fn grpc_calls_on_one_channel_are_balanced_and_keep_their_trailers() -> Result<()
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn internal_network_uses_the_mesh_and_stays_closed_to_others() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     for host in HOSTS {

@@ -10,6 +10,7 @@ use serde_json::Value;
 use crate::mesh::{DENIED, PASSED, mesh};
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn each_pair_shows_in_tap_top_and_the_metrics_of_both_hosts() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     let [[client, _], [server, _]] = &mesh.containers;
@@ -52,6 +53,7 @@ fn each_pair_shows_in_tap_top_and_the_metrics_of_both_hosts() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn spans_of_both_hosts_continue_the_trace_of_the_caller() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     let [[client, _], [server, other]] = &mesh.containers;
@@ -81,6 +83,7 @@ fn spans_of_both_hosts_continue_the_trace_of_the_caller() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn trace_follows_a_request_through_both_hosts() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     mesh.service("traced").and(mesh.service("traced-next"))?;

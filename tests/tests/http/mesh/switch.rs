@@ -11,6 +11,7 @@ use overlay_wire::service::{MESH_META, Registration};
 use crate::mesh::mesh;
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn command_switches_one_service_on_and_off_without_a_lost_request() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     let [[client, _], [server, _]] = &mesh.containers;
@@ -49,6 +50,7 @@ fn command_switches_one_service_on_and_off_without_a_lost_request() -> Result<()
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn label_switches_a_service_once_all_its_instances_have_it() -> Result<()> {
     let Some(mesh) = mesh() else { return Ok(()) };
     let [[client, _], [server, _]] = &mesh.containers;

@@ -56,6 +56,7 @@ fn until(browser: &Browser, selector: &str, words: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn peer_that_is_cut_off_turns_down_on_the_open_page_and_comes_back() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -79,6 +80,7 @@ fn peer_that_is_cut_off_turns_down_on_the_open_page_and_comes_back() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn services_of_both_hosts_are_shown_and_text_from_another_host_stays_text() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -106,6 +108,7 @@ fn services_of_both_hosts_are_shown_and_text_from_another_host_stays_text() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn containers_are_listed_and_a_denied_one_is_on_the_map_with_its_rule_and_its_trace() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -145,6 +148,7 @@ fn containers_are_listed_and_a_denied_one_is_on_the_map_with_its_rule_and_its_tr
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn sites_are_shown_with_their_faults() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -168,6 +172,7 @@ const TWO_READINGS: &str = "
     return [...document.querySelectorAll('#mesh td')].map((cell) => cell.textContent).join('|');";
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn mesh_is_shown_with_the_rates_of_its_pairs() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -211,6 +216,7 @@ const LARGE_CLUSTER: &str = "
     };";
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn large_cluster_shows_trouble_first_and_fits_a_narrow_window() {
     let Some(overlay) = overlay() else { return };
     let browser = open(&overlay.lab, "b4");
@@ -226,6 +232,7 @@ fn large_cluster_shows_trouble_first_and_fits_a_narrow_window() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn edge_addresses_are_shown_only_while_there_are_some() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -243,6 +250,7 @@ fn edge_addresses_are_shown_only_while_there_are_some() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn daemon_that_stops_is_named_and_the_page_goes_on_with_the_next_one() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -259,6 +267,7 @@ fn daemon_that_stops_is_named_and_the_page_goes_on_with_the_next_one() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn page_is_for_this_host_alone_and_begins_at_the_root() {
     let Some(overlay) = overlay() else { return };
     let namespace = overlay.lab.host("h1").unwrap().view().namespace();

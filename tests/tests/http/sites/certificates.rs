@@ -9,6 +9,7 @@ use std::fs;
 use crate::sites::edge;
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn file_is_reloaded_and_a_bad_pair_keeps_the_old_one() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let _backend = edge.backend(0, "filed")?;
@@ -34,6 +35,7 @@ fn file_is_reloaded_and_a_bad_pair_keeps_the_old_one() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn client_needs_a_certificate_and_cannot_borrow_another_sites_connection() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let backend = edge.backend(0, "staff")?;
@@ -62,6 +64,7 @@ fn client_needs_a_certificate_and_cannot_borrow_another_sites_connection() -> Re
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn inner_name_resolves_and_every_proxy_has_the_same_authority() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let (_backend, name) = (edge.backend(1, "wiki")?, "wiki.site.overlay.internal");

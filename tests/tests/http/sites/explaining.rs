@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::sites::{edge, own_edge};
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn trace_shows_the_certificate_the_rules_the_instance_and_the_packets() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let backend = edge.backend(2, "traced")?;
@@ -39,6 +40,7 @@ fn trace_shows_the_certificate_the_rules_the_instance_and_the_packets() -> Resul
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn requests_show_in_tap_top_the_log_the_metrics_and_spans_without_their_secrets() -> Result<()> {
     let Some(edge) = own_edge("se") else { return Ok(()) };
     let (backend, collector) = (edge.backend(1, "web")?, edge.backend(2, "collector")?);

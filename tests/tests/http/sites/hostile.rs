@@ -25,6 +25,7 @@ fn ask_http2(edge: &Edge, request: &[u8]) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ambiguous_request_is_refused_and_reaches_no_backend() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let backend = edge.backend(0, "strict")?;
@@ -74,6 +75,7 @@ fn ambiguous_request_is_refused_and_reaches_no_backend() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn backend_gets_what_was_matched_in_one_framing() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let _backend = edge.backend(0, "plain")?;
@@ -114,6 +116,7 @@ fn backend_gets_what_was_matched_in_one_framing() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn slow_and_flooding_clients_meet_limits_in_bounded_memory_beside_other_clients() -> Result<()> {
     let Some(edge) = own_edge("sf") else { return Ok(()) };
     let _backend = edge.backend(0, "web")?;
@@ -149,6 +152,7 @@ fn slow_and_flooding_clients_meet_limits_in_bounded_memory_beside_other_clients(
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn answers_that_a_client_leaves_queued_count_against_its_limit() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let backend = edge.backend(0, "queued")?;

@@ -9,6 +9,7 @@ use overlay_tests::sites::{Backend, Edge, HOSTS, PUBLIC, connect};
 use crate::sites::own_edge;
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn site_survives_the_host_that_defined_it_and_held_its_address() -> Result<()> {
     let Some(edge) = own_edge("sl") else { return Ok(()) };
     let (lab, _backends) = (edge.lab(), [edge.backend(0, "web")?, edge.backend(1, "web")?, edge.backend(2, "web")?]);
@@ -38,6 +39,7 @@ fn site_survives_the_host_that_defined_it_and_held_its_address() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn proxy_has_no_rights_outlives_its_daemon_and_ends_when_it_is_removed() -> Result<()> {
     let Some(edge) = own_edge("sd") else { return Ok(()) };
     let (lab, _backend) = (edge.lab(), edge.backend(2, "web")?);
@@ -67,6 +69,7 @@ fn proxy_has_no_rights_outlives_its_daemon_and_ends_when_it_is_removed() -> Resu
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn proxy_reaches_only_its_instances_in_another_network_and_a_rule_can_stop_it() -> Result<()> {
     let Some(edge) = own_edge("sn") else { return Ok(()) };
     let lab = edge.lab();
@@ -107,6 +110,7 @@ fn proxy_reaches_only_its_instances_in_another_network_and_a_rule_can_stop_it() 
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn streams_of_relays_pass_the_proxy_at_port_443() -> Result<()> {
     let Some(mut edge) = own_edge("sr") else { return Ok(()) };
     let handshake = |edge: &Edge| {

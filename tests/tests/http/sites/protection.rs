@@ -15,6 +15,7 @@ use crate::sites::edge;
 const ANN: &str = "ann:$2y$04$abcdefghijklmnopqrstuu/LVz6MZlItEy42I2juLihZ66HnQx/cy";
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rates_are_limited_by_client_header_or_site_and_sources_by_range() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let _backend = edge.backend(0, "limited")?;
@@ -39,6 +40,7 @@ fn rates_are_limited_by_client_header_or_site_and_sources_by_range() -> Result<(
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn password_is_checked_and_the_user_cannot_be_claimed() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let backend = edge.backend(0, "locked")?;
@@ -63,6 +65,7 @@ fn password_is_checked_and_the_user_cannot_be_claimed() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn token_is_checked_against_the_issuers_keys() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let (_backend, issuer) = (edge.backend(0, "tokens")?, edge.backend(1, "issuer")?);
@@ -105,6 +108,7 @@ fn token_is_checked_against_the_issuers_keys() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn authentication_service_decides_and_its_absence_closes_the_site() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let (backend, judge) = (edge.backend(0, "guarded")?, edge.backend(1, "judge")?);
@@ -131,6 +135,7 @@ fn authentication_service_decides_and_its_absence_closes_the_site() -> Result<()
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn instance_on_a_host_that_the_site_does_not_name_gets_nothing_and_is_shown() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let _own = edge.backend(1, "bank")?;

@@ -11,6 +11,7 @@ use crate::sites::{edge, own_edge};
 const GRPC: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/http/sites/echo_grpc.py");
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn websockets_and_event_streams_flow_at_once() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let backend = edge.backend(1, "live")?;
@@ -30,6 +31,7 @@ fn websockets_and_event_streams_flow_at_once() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn large_bodies_pass_whole_in_both_versions() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let _backend = edge.backend(1, "bulk")?;
@@ -48,6 +50,7 @@ fn large_bodies_pass_whole_in_both_versions() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn grpc_streams_both_ways_and_keeps_its_status() -> Result<()> {
     let Some(python) = tool(tools::grpc) else { return Ok(()) };
     let (Some(edge), python) = (edge(), python.display().to_string()) else { return Ok(()) };
@@ -59,6 +62,7 @@ fn grpc_streams_both_ways_and_keeps_its_status() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn instances_can_speak_tls_end_it_themselves_and_expect_a_proxy_header() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let certificate = edge.lab().add_certificate("h3", "vault", "vault.test")?;
@@ -97,6 +101,7 @@ fn instances_can_speak_tls_end_it_themselves_and_expect_a_proxy_header() -> Resu
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn only_listed_balancers_and_proxies_may_name_the_client() -> Result<()> {
     let Some(edge) = own_edge("sp") else { return Ok(()) };
     let _backend = edge.backend(0, "web")?;

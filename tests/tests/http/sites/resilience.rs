@@ -13,6 +13,7 @@ fn await_request(backend: &Backend, count: u64) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn killed_instance_fails_no_request_and_a_failing_one_is_ejected() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let backends: Vec<Backend> =
@@ -39,6 +40,7 @@ fn killed_instance_fails_no_request_and_a_failing_one_is_ejected() -> Result<()>
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn only_safe_requests_are_repeated_and_within_a_budget() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let backends = [edge.backend(0, "shaky")?, edge.backend(0, "shaky")?];
@@ -64,6 +66,7 @@ fn only_safe_requests_are_repeated_and_within_a_budget() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn hanging_instance_meets_the_timeout_and_the_most_requests() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let backend = edge.backend(0, "slow")?;
@@ -85,6 +88,7 @@ fn hanging_instance_meets_the_timeout_and_the_most_requests() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn draining_instance_finishes_its_requests_and_gets_no_more() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let leaving = edge.backend(1, "drained")?;

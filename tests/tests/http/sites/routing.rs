@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use crate::sites::{edge, own_edge};
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn request_reaches_a_container_on_another_host_which_learns_the_client() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let backend = edge.backend(2, "far")?;
@@ -33,6 +34,7 @@ fn request_reaches_a_container_on_another_host_which_learns_the_client() -> Resu
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn most_specific_rule_wins() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let _backend = edge.backend(0, "ruled")?;
@@ -68,6 +70,7 @@ fn most_specific_rule_wins() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn weights_split_the_requests_and_a_cookie_keeps_its_instance_on_every_proxy() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let (stable, canary) = ([edge.backend(0, "stable")?, edge.backend(1, "stable")?], edge.backend(0, "canary")?);
@@ -89,6 +92,7 @@ fn weights_split_the_requests_and_a_cookie_keeps_its_instance_on_every_proxy() -
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn filters_redirect_rewrite_change_headers_mirror_and_answer_preflights() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let (backend, mirror) = (edge.backend(0, "filtered")?, edge.backend(1, "shadow")?);
@@ -133,6 +137,7 @@ fn filters_redirect_rewrite_change_headers_mirror_and_answer_preflights() -> Res
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn text_is_compressed_and_event_streams_are_not() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let (backend, page) = (edge.backend(0, "wordy")?, "all work and no play\n".repeat(20_000));
@@ -153,6 +158,7 @@ fn text_is_compressed_and_event_streams_are_not() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn cache_keeps_only_what_may_be_shared_and_each_site_its_own() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let backend = edge.backend(0, "cached")?;
@@ -189,6 +195,7 @@ fn cache_keeps_only_what_may_be_shared_and_each_site_its_own() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn bad_site_is_refused_with_its_cause_and_a_trial_ends_unless_confirmed() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let _backend = edge.backend(0, "tried")?;
@@ -221,6 +228,7 @@ fn bad_site_is_refused_with_its_cause_and_a_trial_ends_unless_confirmed() -> Res
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn example_file_is_applied_and_exported_alike() -> Result<()> {
     let Some(edge) = own_edge("sx") else { return Ok(()) };
     edge.lab().expect_problems(&crate::sites::LEFT_BEHIND);

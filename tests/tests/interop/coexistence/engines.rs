@@ -18,6 +18,7 @@ const ENCLOSURES: [&str; 6] = [
 ];
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn internal_network_gets_no_names_whichever_firewall_keeps_it_in() {
     if !can_use("cxshut", &[("command -v dig", "bind9-dnsutils"), ("command -v iptables-legacy", "iptables")]) {
         return;

@@ -12,6 +12,7 @@ const UFW: &str = "table inet filter {
 ";
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_that_admits_answers_only_joins_and_names_its_firewall_when_a_member_is_silent() {
     if !can_make_namespaces("cxufw") {
         return;
@@ -42,6 +43,7 @@ const RULES: [&str; 5] = [
 ];
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn saved_ruleset_loads_without_our_devices_and_a_daemon_starts_over_it() {
     let Some(overlay) = start("cxsave", |cluster| cluster.rules = RULES.map(str::to_owned).to_vec()) else { return };
     let (lab, h1) = (&overlay.lab, overlay.lab.view("h1").unwrap());

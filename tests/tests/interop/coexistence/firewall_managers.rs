@@ -130,6 +130,7 @@ fn connects(from: &View, to: SocketAddr, limit: Duration) -> bool {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn shortcut_carries_packets_with_the_newer_nft_and_status_says_what_rules_it_out() {
     let Some(overlay) = start("cxshort", |_| {}) else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -163,6 +164,7 @@ fn shortcut_carries_packets_with_the_newer_nft_and_status_says_what_rules_it_out
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn firewalld_lets_everything_pass_after_the_commands_in_status_and_no_table_of_ours_is_replaced() {
     let Some(mut scene) = Scene::new("cxfwd") else { return };
     // A table that is replaced gets another handle.
@@ -207,6 +209,7 @@ fn firewalld_lets_everything_pass_after_the_commands_in_status_and_no_table_of_o
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ufw_lets_everything_pass_after_the_commands_in_status_also_when_it_is_reloaded() {
     let Some(scene) = Scene::new("cxrufw") else { return };
     scene.newest.sh("ufw --force enable").unwrap();
@@ -225,6 +228,7 @@ fn ufw_lets_everything_pass_after_the_commands_in_status_also_when_it_is_reloade
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn old_iptables_that_drops_forwarded_packets_is_named_fixed_and_put_back() {
     if !can_use("cxlegacy", &[("command -v iptables-legacy", "iptables")]) {
         return;

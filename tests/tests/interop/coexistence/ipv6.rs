@@ -6,6 +6,7 @@ use overlay_tests::can_use;
 const OFF: &str = "echo 1 >/proc/sys/net/ipv6/conf/all/disable_ipv6";
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn links_of_containers_get_ipv6_back() {
     let Some(overlay) = start("cxsix", |_| {}) else { return };
     let h2 = overlay.lab.view("h2").unwrap();
@@ -18,6 +19,7 @@ fn links_of_containers_get_ipv6_back() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn confined_daemon_gives_out_no_dead_addresses_and_names_the_command() {
     if !can_use("cxsixro", &[("command -v dig", "bind9-dnsutils"), ("command -v sysctl", "procps")]) {
         return;

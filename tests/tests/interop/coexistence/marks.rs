@@ -7,6 +7,7 @@ use overlay_netns_harness::nft;
 const MARKS: [u32; 10] = [0x1bd00, 0x100, 0x200, 0xca6c, 0x80000, 0x900, 0xb00, 0x4b07_0300, 0x4b07_0d00, 0x4b07_0f00];
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn marked_packets_keep_their_route_and_their_tracking_also_after_an_upgrade() {
     let old = "[plumbing]\nmark_container = 0x100\nmark_socket = 0x200\n";
     let Some(overlay) = start("cxmark", |cluster| drop(cluster.extra.insert("h1".into(), old.into()))) else { return };
@@ -55,6 +56,7 @@ fn advice_for(overlay: &Overlay, priority: u32) -> String {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rules_of_others_that_take_our_packets_are_named_with_a_setting_that_helps() {
     // Packets that take the short way are not routed, and it opens a moment after each start.
     let mut settings = "[plumbing]\nshortcut = false\n".to_owned();

@@ -23,6 +23,7 @@ fn wait_overlap(overlay: &Overlay, prefix: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn connected_network_wins_over_the_same_prefix_a_part_and_a_range_around_it() {
     let Some(overlay) = start("cxlan", grant) else { return };
     plug(&overlay, "h2");
@@ -43,6 +44,7 @@ fn connected_network_wins_over_the_same_prefix_a_part_and_a_range_around_it() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn route_of_the_host_wins_from_when_it_comes_until_it_goes() {
     let Some(overlay) = start("cxlate", grant) else { return };
     plug(&overlay, "h1");
@@ -66,6 +68,7 @@ fn route_of_the_host_wins_from_when_it_comes_until_it_goes() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn allowed_ips_of_a_foreign_peer_give_way_too() {
     let peer = "[[peer]]\nname = \"office\"\nencapsulation = \"ipip\"\nendpoint = \"192.0.2.99\"\n\
                 allowed_ips = [\"192.168.0.0/16\", \"fd07::/64\"]\n";
@@ -79,6 +82,7 @@ fn allowed_ips_of_a_foreign_peer_give_way_too() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn gateway_and_peers_stay_reachable_when_the_underlay_is_announced() {
     let Some(mut overlay) = start("cxunder", |it| it.finds_addresses = true) else { return };
     // A file may not have an endpoint inside a grant, so h2 learns where h1 is from its calls.
@@ -105,6 +109,7 @@ fn gateway_and_peers_stay_reachable_when_the_underlay_is_announced() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn machine_behind_a_host_needs_a_route_back_when_translation_is_off() {
     let edit = |cluster: &mut Cluster| {
         grant(cluster);

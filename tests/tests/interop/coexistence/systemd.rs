@@ -13,6 +13,7 @@ const CATCH_ALL: &str = "[Match]\nName=!eth0 lo\n[Network]\nLinkLocalAddressing=
                          Address=192.168.9.1/24\n";
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn networkd_leaves_rules_routes_and_links_alone_while_the_daemon_is_down() {
     let Some(overlay) = start("cxnetd", |_| {}) else { return };
     let Some(mut newest) = can_have("cxnetd", Newest::on(overlay.lab.host("h1").unwrap())) else { return };
@@ -47,6 +48,7 @@ fn networkd_leaves_rules_routes_and_links_alone_while_the_daemon_is_down() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn udev_leaves_the_hardware_addresses_of_containers_links_alone() {
     let Some(overlay) = start("cxudev", |_| {}) else { return };
     let Some(mut newest) = can_have("cxudev", Newest::on(overlay.lab.host("h1").unwrap())) else { return };

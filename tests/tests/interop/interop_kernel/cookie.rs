@@ -13,6 +13,7 @@ fn ends() -> [SocketAddr; 2] {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn kernel_completes_its_handshake_by_our_cookie() {
     let Some(kernel) = kernel("our cookie") else { return };
     let _logs = kernel.foreign.lab.logs_on_failure();
@@ -27,6 +28,7 @@ fn kernel_completes_its_handshake_by_our_cookie() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn we_complete_our_handshake_by_the_cookie_of_the_kernel() {
     let Some(kernel) = kernel("their cookie") else { return };
     let _logs = kernel.foreign.lab.logs_on_failure();

@@ -56,6 +56,7 @@ impl Drop for Daemon<'_> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn older_kernel_loads_the_programs_and_carries_a_flow() {
     let Some(kernel) = kernel("fast path") else { return };
     let _logs = kernel.foreign.lab.logs_on_failure();

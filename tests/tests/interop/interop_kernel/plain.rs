@@ -18,6 +18,7 @@ fn link(kernel: &Kernel, device: &str, kind: &str, options: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ipip_and_sit_reach_us_and_are_reached() {
     let Some(kernel) = kernel("ipip and sit") else { return };
     let _logs = kernel.foreign.lab.logs_on_failure();
@@ -36,6 +37,7 @@ fn ipip_and_sit_reach_us_and_are_reached() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn gre_with_every_option_reaches_us_and_is_reached() {
     let Some(kernel) = kernel("gre") else { return };
     let _logs = kernel.foreign.lab.logs_on_failure();
@@ -62,6 +64,7 @@ fn gre_with_every_option_reaches_us_and_is_reached() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn gre_device_of_the_guide_reaches_us() {
     let Some(kernel) = kernel("gre by the guide") else { return };
     let _logs = kernel.foreign.lab.logs_on_failure();

@@ -15,6 +15,7 @@ use crate::interop_kernel::{Kernel, LIMIT, kernel};
 const DELAY_MS: f64 = 600.0;
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn first_packets_to_a_far_peer_all_arrive() {
     let test = "far peer";
     if !can_use(test, &[("command -v wg", "wireguard-tools"), ("command -v wireguard-go", "wireguard-go")]) {
@@ -45,6 +46,7 @@ fn first_packets_to_a_far_peer_all_arrive() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn quick_answer_is_acknowledged_before_the_kernel_starts_a_new_handshake() {
     let Some(kernel) = kernel("passive keepalive") else { return };
     let _logs = kernel.foreign.lab.logs_on_failure();

@@ -54,6 +54,7 @@ impl Drop for Device<'_> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn both_sides_can_start() {
     let Some(kernel) = kernel("wireguard") else { return };
     let _logs = kernel.foreign.lab.logs_on_failure();
@@ -72,6 +73,7 @@ fn both_sides_can_start() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn preshared_key_must_be_the_same_on_both_sides() {
     let Some(kernel) = kernel("preshared key") else { return };
     let _logs = kernel.foreign.lab.logs_on_failure();
@@ -100,6 +102,7 @@ fn preshared_key_must_be_the_same_on_both_sides() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn persistent_keepalive_goes_both_ways_without_traffic() {
     let Some(kernel) = kernel("keepalive") else { return };
     let _logs = kernel.foreign.lab.logs_on_failure();
@@ -137,6 +140,7 @@ fn persistent_keepalive_goes_both_ways_without_traffic() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn kernel_that_moves_is_followed() {
     let Some(kernel) = kernel("roaming") else { return };
     kernel.route_to_guest("192.0.2.51");

@@ -11,6 +11,7 @@ fn ends(device: &WireguardDevice) -> [SocketAddr; 2] {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn peer_completes_its_handshake_by_our_cookie() {
     against_each("our cookie", |foreign, program| {
         let device = WireguardDevice::start(&foreign.lab, "h2", program, 0).unwrap();
@@ -28,6 +29,7 @@ fn peer_completes_its_handshake_by_our_cookie() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn we_complete_our_handshake_by_the_cookie_of_a_peer() {
     against_each("their cookie", |foreign, program| {
         let device = WireguardDevice::start(&foreign.lab, "h2", program, 0).unwrap();

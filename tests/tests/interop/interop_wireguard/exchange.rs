@@ -50,16 +50,19 @@ fn exchange(foreign: &Foreign, program: Program, we_start: bool) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn peer_is_reached_when_we_start() {
     against_each("we start", |foreign, program| exchange(foreign, program, true));
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn peer_reaches_us_when_it_starts() {
     against_each("they start", |foreign, program| exchange(foreign, program, false));
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn peer_that_roams_loses_nothing_at_a_take_over() {
     against_each("take-over", |foreign, program| {
         let device = WireguardDevice::start(&foreign.lab, "h2", program, 0).unwrap();
@@ -76,6 +79,7 @@ fn peer_that_roams_loses_nothing_at_a_take_over() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn preshared_key_must_be_the_same_on_both_sides() {
     against_each("preshared key", |foreign, program| {
         let device = WireguardDevice::start(&foreign.lab, "h2", program, 0).unwrap();
@@ -116,6 +120,7 @@ fn keepalives(foreign: &Foreign, from: &str) -> (Capture, Arc<AtomicU64>) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn persistent_keepalive_is_sent_without_traffic_and_counted() {
     against_each("keepalive", |foreign, program| {
         let device = WireguardDevice::start(&foreign.lab, "h2", program, 0).unwrap();

@@ -30,6 +30,7 @@ struct Seen {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn outer_header_has_ecn_alone_and_is_never_fragmented() {
     let Some(foreign) = foreign("outer header") else { return };
     let _logs = foreign.lab.logs_on_failure();
@@ -103,6 +104,7 @@ impl Drop for Marked<'_> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn congestion_marked_on_the_underlay_reaches_the_receiver() {
     let Some(foreign) = foreign("congestion") else { return };
     let _logs = foreign.lab.logs_on_failure();

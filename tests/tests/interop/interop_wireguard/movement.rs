@@ -39,6 +39,7 @@ impl Drop for Moved {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn peer_that_moves_is_followed() {
     against_each("roaming", |foreign, program| {
         let device = WireguardDevice::start(&foreign.lab, "h2", program, 0).unwrap();
@@ -60,6 +61,7 @@ fn peer_that_moves_is_followed() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn peer_follows_when_we_move() {
     against_each("our own move", |foreign, program| {
         let device = WireguardDevice::start(&foreign.lab, "h2", program, 0).unwrap();
@@ -79,6 +81,7 @@ fn peer_follows_when_we_move() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn killed_daemon_and_forgetful_peer_resume() {
     against_each("restart", |foreign, program| {
         let device = WireguardDevice::start(&foreign.lab, "h2", program, 0).unwrap();

@@ -133,6 +133,7 @@ fn devices(foreign: &Foreign) -> Result<Vec<Planned>> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn sessions_outlive_their_rekey_without_a_lost_packet() {
     let Some(mut running) = running() else { return };
     let Rekey { sessions, initiations, started, foreign, .. } = running.as_mut().unwrap();
@@ -165,6 +166,7 @@ fn sessions_outlive_their_rekey_without_a_lost_packet() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn silent_peer_with_keepalive_is_tried_for_ever() {
     let Some(running) = running() else { return };
     let Rekey { silent, started, foreign, .. } = running.as_ref().unwrap();

@@ -92,6 +92,7 @@ fn inner((_, _, network): (&str, u16, u8)) -> String {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn kernel_sessions_outlive_their_rekey_without_a_lost_packet() {
     let Some(mut running) = running() else { return };
     let Rekey { kernel, initiations, started, foreign, .. } = running.as_mut().unwrap();

@@ -27,6 +27,7 @@ fn saved_file_is_accepted(foreign: &Foreign, endpoint: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn saved_configuration_with_learned_endpoints_is_accepted_and_ends_no_session() {
     let Some(foreign) = foreign("saved configuration") else { return };
     let _logs = foreign.lab.logs_on_failure();

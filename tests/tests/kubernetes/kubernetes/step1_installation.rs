@@ -24,6 +24,7 @@ pub(crate) fn deploy_web(shared: &Fixture) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn check_accepts_a_fresh_cluster_and_names_its_ranges() {
     in_turn(|_| {
         let printed = FIRST_CHECK.get().context("the check was not made")?;
@@ -33,6 +34,7 @@ fn check_accepts_a_fresh_cluster_and_names_its_ranges() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn check_names_another_network_plugin() {
     in_turn(|shared| {
         let flannel = "/apis/apps/v1/namespaces/kube-system/daemonsets";
@@ -47,6 +49,7 @@ fn check_names_another_network_plugin() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn selftest_passes_names_a_node_that_loses_large_packets_and_leaves_nothing() {
     in_turn(|shared| {
         let [line] = block(TROUBLESHOOTING, "overlayctl kubernetes selftest")?;
@@ -83,6 +86,7 @@ fn selftest_passes_names_a_node_that_loses_large_packets_and_leaves_nothing() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn each_node_is_a_member_with_its_own_name_and_pod_cidrs() {
     in_turn(|shared| {
         for node in shared.cluster.spec().node_names() {
@@ -96,6 +100,7 @@ fn each_node_is_a_member_with_its_own_name_and_pod_cidrs() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn example_answers_by_the_name_of_its_service() {
     in_turn(|shared| {
         deploy_web(shared)?;
@@ -104,6 +109,7 @@ fn example_answers_by_the_name_of_its_service() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn plugin_on_the_node_needs_no_c_library() {
     in_turn(|shared| {
         let output = shared.cluster.host("n1").command(&["ldd", "/opt/cni/bin/overlay-cni"])?.output()?;

@@ -13,6 +13,7 @@ use crate::kubernetes::shared::in_turn;
 
 /// A busy machine only lowers the rates. The soak has the lower bounds.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn bandwidth_annotations_limit_both_directions() {
     in_turn(|shared| {
         let [ingress, egress] = limited_rates(&shared.cluster, &shared.who_on("n1")?)?;
@@ -24,21 +25,25 @@ fn bandwidth_annotations_limit_both_directions() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_port_is_reached_from_outside_from_pods_and_from_its_node() {
     in_turn(|shared| ensure_passed(shared, checks::HOST_PORTS));
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn kubectl_exec_logs_and_port_forward_work() {
     in_turn(|shared| ensure_passed(shared, checks::KUBECTL));
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn pods_nodes_and_the_outside_reach_each_other() {
     in_turn(|shared| ensure_passed(shared, checks::ADDRESSES));
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn probes_work_under_every_policy_default_and_own_node_ports_unless_it_is_deny() {
     in_turn(|shared| {
         shared.pods::<3>("app=host")?;

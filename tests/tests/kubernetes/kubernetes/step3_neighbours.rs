@@ -47,6 +47,7 @@ fn ensure_cache_answers(network: &str, server: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn dns_cache_on_the_node_answers_pods_that_their_policies_allow() {
     in_turn(|shared| {
         let (cluster, [one], other) = (&shared.cluster, shared.pods("app=one")?, shared.who_on("n2")?);
@@ -81,6 +82,7 @@ fn dns_cache_on_the_node_answers_pods_that_their_policies_allow() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn node_gets_replies_from_its_pods_whatever_source_it_gives_its_connections() {
     in_turn(|shared| {
         let (cluster, pod) = (&shared.cluster, shared.who_on("n2")?);
@@ -93,6 +95,7 @@ fn node_gets_replies_from_its_pods_whatever_source_it_gives_its_connections() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn chained_plugin_stays_in_the_list_while_our_entry_is_repaired() {
     in_turn(|shared| {
         let (cluster, host) = (&shared.cluster, shared.cluster.host("n3"));
@@ -117,6 +120,7 @@ fn chained_plugin_stays_in_the_list_while_our_entry_is_repaired() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn machines_at_unused_addresses_of_our_ranges_reach_the_nodes() {
     in_turn(|shared| {
         let ([n1, _], pod) = (shared.underlay("n1")?, shared.who_on("n2")?);
@@ -139,6 +143,7 @@ fn machines_at_unused_addresses_of_our_ranges_reach_the_nodes() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn strict_arp_settings_and_a_closed_forward_chain_need_no_repair() {
     in_turn(|shared| {
         let (cluster, host, [first, _, old]) = (&shared.cluster, shared.cluster.host("n3"), shared.who()?);

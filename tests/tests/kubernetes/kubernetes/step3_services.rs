@@ -35,6 +35,7 @@ fn wait_refused(network: &str, addresses: &[IpAddr]) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn cluster_ip_leads_pods_and_nodes_to_all_endpoints() {
     in_turn(|shared| {
         let ([one, ..], [_, on_node, _]) = (shared.who()?, shared.pods("app=host")?);
@@ -51,16 +52,19 @@ fn cluster_ip_leads_pods_and_nodes_to_all_endpoints() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn cluster_ips_work_with_affinity_for_the_client_itself_and_for_the_api_server() {
     in_turn(|shared| ensure_passed(shared, checks::CLUSTER_IPS));
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn coredns_answers_for_services_and_headless_ones() {
     in_turn(|shared| ensure_passed(shared, checks::DNS));
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn internal_traffic_policy_local_stays_on_the_node() {
     in_turn(|shared| {
         let ([one, two, three], api) = (shared.who()?, shared.cluster.api());
@@ -90,6 +94,7 @@ fn internal_traffic_policy_local_stays_on_the_node() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn one_way_udp_follows_the_endpoints() {
     in_turn(|shared| {
         let ([one, two, three], api) = (shared.who()?, shared.cluster.api());
@@ -124,11 +129,13 @@ fn one_way_udp_follows_the_endpoints() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rollout_under_load_fails_no_request() {
     in_turn(|shared| ensure_passed(shared, checks::UPDATE));
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn service_without_selector_keeps_the_client_address_and_leads_a_pod_to_itself() {
     in_turn(|shared| {
         let ([one, two, _], api) = (shared.who()?, shared.cluster.api());
@@ -145,6 +152,7 @@ fn service_without_selector_keeps_the_client_address_and_leads_a_pod_to_itself()
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn traffic_distribution_prefers_the_node_or_the_zone_and_falls_back() {
     in_turn(|shared| {
         let ([one, _, three], api) = (shared.who()?, shared.cluster.api());
@@ -166,6 +174,7 @@ fn traffic_distribution_prefers_the_node_or_the_zone_and_falls_back() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn terminating_endpoint_keeps_its_connections_and_gets_new_ones_only_as_the_last() {
     in_turn(|shared| {
         let ([one, two, three], api) = (shared.who()?, shared.cluster.api());

@@ -92,6 +92,7 @@ pub(crate) fn wait_for_health_ports(shared: &Fixture) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn external_ips_and_balancer_addresses_lead_pods_nodes_and_the_outside_to_the_service() {
     in_turn(|shared| {
         let ([first, second, _], [one]) = (shared.who()?, shared.pods("app=one")?);
@@ -115,6 +116,7 @@ fn external_ips_and_balancer_addresses_lead_pods_nodes_and_the_outside_to_the_se
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn health_check_port_follows_the_endpoints_of_the_node() {
     in_turn(|shared| {
         wait_for_health_ports(shared)?;
@@ -131,6 +133,7 @@ fn health_check_port_follows_the_endpoints_of_the_node() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn internal_traffic_policy_does_not_hold_for_node_ports() {
     in_turn(|shared| {
         wait_for_answers(shared.network(API_HOST)?, &shared.underlay("n1")?, NEAR_PORT, is_on("n2"))?;
@@ -139,6 +142,7 @@ fn internal_traffic_policy_does_not_hold_for_node_ports() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn local_policy_keeps_the_address_of_an_outside_client_and_spares_clients_inside() {
     in_turn(|shared| {
         let ([first, ..], outside, client) = (shared.who()?, shared.network(API_HOST)?, shared.underlay(API_HOST)?);
@@ -158,6 +162,7 @@ fn local_policy_keeps_the_address_of_an_outside_client_and_spares_clients_inside
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn local_policy_stays_on_the_asked_node_also_with_host_network_endpoints() {
     in_turn(|shared| {
         let (outside, client) = (shared.network(API_HOST)?, shared.underlay(API_HOST)?);
@@ -178,6 +183,7 @@ fn local_policy_stays_on_the_asked_node_also_with_host_network_endpoints() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn many_node_ports_add_no_rules() {
     in_turn(|shared| {
         shared.working_ways("n1")?;
@@ -205,6 +211,7 @@ fn many_node_ports_add_no_rules() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn node_port_is_reached_on_every_node_from_everywhere_and_on_its_own_ipv4_loopback() {
     in_turn(|shared| {
         shared.working_ways("n1")?;
@@ -228,6 +235,7 @@ fn node_port_is_reached_on_every_node_from_everywhere_and_on_its_own_ipv4_loopba
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn source_ranges_keep_other_clients_from_the_balancer_address_only() {
     in_turn(|shared| {
         let ([first, second, _], [v4, v6]) = (shared.who()?, shared.underlay(API_HOST)?);
@@ -251,6 +259,7 @@ fn source_ranges_keep_other_clients_from_the_balancer_address_only() {
 
 /// The kernel decides once per flow whether it is translated, and a client that keeps sending keeps its flow.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn udp_client_that_keeps_its_port_follows_a_node_port_from_creation_to_deletion() {
     in_turn(|shared| {
         let ([_, second, third], api) = (shared.who()?, shared.cluster.api());

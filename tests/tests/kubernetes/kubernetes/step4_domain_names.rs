@@ -33,6 +33,7 @@ const AFTER_TTL: Duration = Duration::from_secs(6);
 const FIRST_SYN: Duration = Duration::from_millis(950);
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn domain_names_allow_what_the_clusters_dns_told_the_pod() {
     in_turn(|shared| {
         let (api, server) = (shared.cluster.api(), shared.underlay(API_HOST)?);

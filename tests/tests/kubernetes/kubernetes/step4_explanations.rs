@@ -8,6 +8,7 @@ use overlay_tests::kubernetes::site::{eventually, service_addresses};
 use crate::kubernetes::shared::in_turn;
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn capture_names_the_pod_and_the_service() {
     in_turn(|shared| {
         let [one, ..] = shared.who()?;
@@ -31,6 +32,7 @@ fn capture_names_the_pod_and_the_service() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn flow_list_names_the_pod_and_the_service() {
     in_turn(|shared| {
         let [one, ..] = shared.who()?;
@@ -45,6 +47,7 @@ fn flow_list_names_the_pod_and_the_service() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn trace_takes_pods_and_services() {
     in_turn(|shared| {
         let [one, two, _] = shared.who()?;

@@ -19,6 +19,7 @@ const SHOP_PODS: &str = "/api/v1/namespaces/shop/pods";
 const DB_PORT: u16 = 5432;
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn example_policy_is_tried_enforced_traced_and_audited() {
     in_shop(|shared| {
         let (cluster, visitor) = (&shared.cluster, start(shared, "shop", &pod("visitor", "n3"))?);
@@ -71,6 +72,7 @@ fn example_policy_is_tried_enforced_traced_and_audited() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn tools_follow_a_connection_and_an_own_rule_parts_two_namespaces() {
     in_shop(|shared| {
         let mut db = pod("db", "n2");

@@ -24,6 +24,7 @@ use crate::kubernetes::shared::in_turn;
 const DEFAULT_NAMESPACE: &str = "/api/v1/namespaces/default";
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn changed_label_or_policy_cuts_one_connection_and_leaves_the_others() {
     with_policies(|shared, scene| {
         let [first, second, third] = &scene.who;
@@ -61,6 +62,7 @@ fn changed_label_or_policy_cuts_one_connection_and_leaves_the_others() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn container_outside_with_the_labels_of_a_pod_matches_only_by_its_address() {
     with_policies(|shared, scene| {
         let (container, api) = (join_outside(&shared.cluster)?, shared.cluster.api());
@@ -78,6 +80,7 @@ fn container_outside_with_the_labels_of_a_pod_matches_only_by_its_address() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn isolated_pods_pass_their_probes() {
     with_policies(|shared, scene| {
         let closed = json!({ "podSelector": selector("app", "who"), "policyTypes": ["Ingress", "Egress"] });
@@ -90,6 +93,7 @@ fn isolated_pods_pass_their_probes() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn new_pods_pass_no_packet_before_their_policies_even_if_the_agents_lag() {
     with_policies(|shared, scene| {
         let mut starts = Starts::new(&shared.cluster, scene.who.to_vec())?;
@@ -101,6 +105,7 @@ fn new_pods_pass_no_packet_before_their_policies_even_if_the_agents_lag() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn random_clusters_are_enforced_as_the_model_says() {
     with_policies(|shared, scene| {
         let seed = std::env::var("OVERLAY_SEED").map_or(Ok(1), |text| text.parse())?;
@@ -113,6 +118,7 @@ fn random_clusters_are_enforced_as_the_model_says() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn restart_of_overlayd_opens_nothing_and_keeps_allowed_connections() {
     with_policies(|shared, scene| {
         let ([first, second, third], one) = (&scene.who, &scene.one);
@@ -157,6 +163,7 @@ fn restart_of_overlayd_opens_nothing_and_keeps_allowed_connections() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn services_and_node_ports_lead_only_admitted_clients_to_the_pod() {
     with_policies(|shared, scene| {
         let (api, [first, second, third]) = (shared.cluster.api(), &scene.who);
@@ -184,6 +191,7 @@ fn services_and_node_ports_lead_only_admitted_clients_to_the_pod() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn trace_names_the_policy_and_its_rule() {
     with_policies(|shared, scene| {
         let [first, second, _] = &scene.who;

@@ -27,6 +27,7 @@ spec:
 const ISOLATED: &str = "NetworkPolicy default/tried isolates the pod, and no ingress rule allows it";
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn policy_is_tried_then_audited_then_enforced() {
     in_turn(|shared| {
         let api = shared.cluster.api();

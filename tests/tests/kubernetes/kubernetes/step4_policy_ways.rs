@@ -78,6 +78,7 @@ fn create_detour(shared: &Fixture) -> Result<Vec<IpAddr>> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn isolated_pod_is_reached_by_its_node_and_by_nobody_who_only_looks_like_it() {
     in_turn(|shared| {
         let ([far, target, _], [near], api) = (shared.who()?, shared.pods("app=one")?, shared.cluster.api());
@@ -131,6 +132,7 @@ fn isolated_pod_is_reached_by_its_node_and_by_nobody_who_only_looks_like_it() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn restricted_pod_reaches_only_the_allowed_ports_of_its_own_node() {
     in_turn(|shared| {
         let ([client], api, underlay) = (shared.pods("app=one")?, shared.cluster.api(), shared.underlay("n2")?);

@@ -77,6 +77,7 @@ fn wait_for_open_ports(all: &[Vec<Way>; 3], expected: &[u16]) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn sctp_reaches_a_pod_in_every_way_and_a_policy_decides_by_its_port() {
     in_turn(|shared| {
         let api = shared.cluster.api();

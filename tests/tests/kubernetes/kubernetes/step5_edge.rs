@@ -136,6 +136,7 @@ fn example(name: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn example_of_a_load_balancer_is_reached_by_a_client_in_both_families() {
     on_segment(|shared, segment| {
         let (api, service) = (shared.cluster.api(), "/api/v1/namespaces/shop/services/web-public");
@@ -166,6 +167,7 @@ fn example_of_a_load_balancer_is_reached_by_a_client_in_both_families() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn six_services_are_spread_over_the_nodes_that_are_not_excluded() {
     on_segment(|shared, segment| {
         create_pool(shared, 10, 15)?;
@@ -206,6 +208,7 @@ fn six_services_are_spread_over_the_nodes_that_are_not_excluded() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn local_service_is_announced_where_its_pod_is_and_sees_the_client() {
     on_segment(|shared, segment| {
         create_pool(shared, 20, 20)?;
@@ -292,6 +295,7 @@ fn ensure_no_rival(shared: &Fixture, segment: &Segment, address: IpAddr, node: &
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn node_that_fails_is_replaced_within_three_seconds_and_comes_back_as_no_rival() {
     on_segment(|shared, segment| {
         create_pool(shared, 30, 30)?;
@@ -325,6 +329,7 @@ fn node_that_fails_is_replaced_within_three_seconds_and_comes_back_as_no_rival()
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn address_of_another_machine_is_reported_and_announced_only_once_that_has_gone() {
     on_segment(|shared, segment| {
         addresses(40).into_iter().try_for_each(|address| segment.occupy(address))?;
@@ -347,6 +352,7 @@ fn address_of_another_machine_is_reported_and_announced_only_once_that_has_gone(
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn service_that_finds_the_pool_exhausted_says_so_and_gets_the_next_free_address() {
     on_segment(|shared, segment| {
         let api = shared.cluster.api();
@@ -372,6 +378,7 @@ fn service_that_finds_the_pool_exhausted_says_so_and_gets_the_next_free_address(
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn tcp_and_udp_services_share_the_address_that_both_ask_for() {
     on_segment(|shared, segment| {
         let (api, [address, _]) = (shared.cluster.api(), addresses(65));
@@ -392,6 +399,7 @@ fn tcp_and_udp_services_share_the_address_that_both_ask_for() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn malformed_objects_are_refused_or_get_an_event() {
     in_turn(|shared| {
         let api = shared.cluster.api();
@@ -421,6 +429,7 @@ fn malformed_objects_are_refused_or_get_an_event() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn example_of_an_egress_address_holds_from_the_first_packet_and_through_a_gateways_failure() {
     on_segment(|shared, segment| {
         const GREETING_PORT: u16 = 7070;

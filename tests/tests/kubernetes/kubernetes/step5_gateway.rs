@@ -30,6 +30,7 @@ const ROUTE_POLICIES: &str = "/apis/overlay.internal/v1/namespaces/default/route
 const ANN: &str = "ann:$2y$04$abcdefghijklmnopqrstuu/LVz6MZlItEy42I2juLihZ66HnQx/cy";
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn before_the_crds_exist_ingresses_are_served_or_refused() {
     on_stage(|_, stage| {
         let api = &stage.api;
@@ -97,6 +98,7 @@ fn wait_refused(stage: &Stage, name: &str, words: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn crds_arrive_and_a_gateway_serves_http_https_tcp_and_udp() {
     on_stage(|shared, stage| {
         let (address, [client, _]) = (stage.gateway(shared)?, stage.segment.addresses_of(CLIENT)?);
@@ -114,6 +116,7 @@ fn crds_arrive_and_a_gateway_serves_http_https_tcp_and_udp() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn guides_serve_the_example_and_move_an_ingress_from_another_class() {
     on_stage(|shared, stage| {
         stage.gateway(shared)?;
@@ -166,6 +169,7 @@ fn move_ingress(shared: &Fixture, stage: &Stage) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn external_name_leads_to_a_container_outside_the_cluster() {
     on_stage(|shared, stage| {
         let (address, container, lab) = (stage.gateway(shared)?, join_outside(&shared.cluster)?, shared.cluster.lab());
@@ -191,6 +195,7 @@ fn external_name_leads_to_a_container_outside_the_cluster() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn missing_secret_affects_only_its_listener_and_is_named() {
     on_stage(|shared, stage| {
         let address = stage.gateway(shared)?;
@@ -210,6 +215,7 @@ fn missing_secret_affects_only_its_listener_and_is_named() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn network_policy_admits_the_proxies_by_their_label_and_nobody_else() {
     on_stage(|shared, stage| {
         let (address, other, [server]) = (stage.gateway(shared)?, shared.who_on("n3")?, shared.pods("app=one")?);
@@ -229,6 +235,7 @@ fn network_policy_admits_the_proxies_by_their_label_and_nobody_else() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn nodes_and_issuer_gain_no_right_to_secrets() {
     on_stage(|_, stage| {
         let may = |account: &str, verb: &str| -> Result<bool> {
@@ -251,6 +258,7 @@ fn nodes_and_issuer_gain_no_right_to_secrets() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn other_namespace_cannot_take_a_host_name_or_a_backend() {
     on_stage(|shared, stage| {
         let (address, api) = (stage.gateway(shared)?, &stage.api);
@@ -275,6 +283,7 @@ fn other_namespace_cannot_take_a_host_name_or_a_backend() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn replaced_secret_is_served_without_a_restart() {
     on_stage(|shared, stage| {
         let (address, labels) = (stage.gateway(shared)?, format!("{GATEWAY_LABEL}={GATEWAY}"));
@@ -295,6 +304,7 @@ fn replaced_secret_is_served_without_a_restart() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn route_policy_limits_and_authenticates_and_a_broken_one_closes_its_route() {
     on_stage(|shared, stage| {
         let (address, api) = (stage.gateway(shared)?, &stage.api);
@@ -323,6 +333,7 @@ fn route_policy_limits_and_authenticates_and_a_broken_one_closes_its_route() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn trace_names_the_route_and_tap_and_top_name_the_pod() {
     on_stage(|shared, stage| {
         let (address, [client, _]) = (stage.gateway(shared)?, stage.segment.addresses_of(CLIENT)?);
@@ -362,6 +373,7 @@ fn watch(shared: &Fixture, stage: &Stage, line: &str, request: impl Fn() -> Resu
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn when_a_gateway_is_deleted_its_proxies_and_service_go() {
     on_stage_for_the_last_time(|shared, stage| {
         stage.gateway(shared)?;

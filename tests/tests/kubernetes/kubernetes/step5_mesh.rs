@@ -29,6 +29,7 @@ fn yaml_of_the_guide_is_that_of_the_examples() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn guide_is_followed_and_the_mesh_keeps_clients_policies_and_requests() {
     in_turn(|shared| {
         let (cluster, host) = (&shared.cluster, shared.cluster.host(API_HOST));

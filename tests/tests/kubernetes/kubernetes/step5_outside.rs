@@ -17,6 +17,7 @@ use crate::kubernetes::step1_installation::{WEB, deploy_web};
 use crate::kubernetes::step3_services::wait_answered_by;
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn machine_and_its_container_reach_pods_and_services() {
     in_turn(|shared| {
         let (container, [_, two, _]) = (join_outside(&shared.cluster)?, shared.who()?);
@@ -33,6 +34,7 @@ fn machine_and_its_container_reach_pods_and_services() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn machine_calls_the_example_by_name() {
     in_turn(|shared| {
         let cluster = &shared.cluster;
@@ -52,6 +54,7 @@ fn machine_calls_the_example_by_name() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn machine_is_reached_by_pods_directly_and_through_a_service() {
     in_turn(|shared| {
         let (container, [one, ..], api) = (join_outside(&shared.cluster)?, shared.who()?, shared.cluster.api());
@@ -76,6 +79,7 @@ fn machine_is_reached_by_pods_directly_and_through_a_service() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn machine_resolves_the_names_of_the_cluster() {
     in_turn(|shared| {
         let container = join_outside(&shared.cluster)?;
@@ -94,6 +98,7 @@ fn machine_resolves_the_names_of_the_cluster() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn other_gateway_takes_over_from_one_that_fails() {
     in_turn(|shared| {
         let (container, pods, api) = (join_outside(&shared.cluster)?, shared.who()?, shared.cluster.api());
@@ -113,6 +118,7 @@ fn other_gateway_takes_over_from_one_that_fails() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn second_service_cidr_is_served_to_pods_nodes_and_the_machine() {
     in_turn(|shared| {
         let (container, [one, ..], api) = (join_outside(&shared.cluster)?, shared.who()?, shared.cluster.api());

@@ -19,6 +19,7 @@ use crate::kubernetes::shared::in_turn;
 use crate::kubernetes::step3_ways_in::{masks, wait_for_health_ports};
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn kube_proxy_comes_and_goes_in_both_modes_and_no_connection_is_lost() {
     in_turn(|shared| {
         let container = join_outside(&shared.cluster)?;
@@ -48,6 +49,7 @@ fn kube_proxy_comes_and_goes_in_both_modes_and_no_connection_is_lost() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rules_of_kube_proxy_are_deleted_by_hand_in_both_modes() {
     in_turn(|shared| {
         let (cluster, all) = (&shared.cluster, shared.working_ways("n1")?);

@@ -25,6 +25,7 @@ use crate::kubernetes::step6_with_the_chart::use_chart;
 const ALL: [&str; 3] = ["n1", "n2", "n3"];
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn dead_daemon_is_avoided_and_its_node_is_marked_until_it_is_back() {
     in_turn(|shared| {
         let (cluster, [one, two, _], address) = (&shared.cluster, shared.who()?, shared.service("who")?[0]);
@@ -50,6 +51,7 @@ fn dead_daemon_is_avoided_and_its_node_is_marked_until_it_is_back() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn mistake_in_the_settings_is_reported_and_a_new_pod_starts_with_the_last_good_ones() {
     in_turn(|shared| {
         let (cluster, api, ours) = (&shared.cluster, shared.cluster.api(), format!("/api/v1/namespaces/{NAMESPACE}"));
@@ -75,6 +77,7 @@ fn mistake_in_the_settings_is_reported_and_a_new_pod_starts_with_the_last_good_o
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn endpoint_that_is_a_cluster_ip_is_reported_and_left_out() {
     in_turn(|shared| {
         let ([one, two, _], api) = (shared.who()?, shared.cluster.api());
@@ -90,6 +93,7 @@ fn endpoint_that_is_a_cluster_ip_is_reported_and_left_out() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn permissions_that_are_missing_are_named_and_saved_tables_go_on() {
     in_turn(|shared| {
         let ([_, two, _], api) = (shared.who()?, shared.cluster.api());
@@ -118,6 +122,7 @@ fn permissions_that_are_missing_are_named_and_saved_tables_go_on() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rollout_fails_no_request_when_the_chart_adopts_and_a_bad_one_stops_at_its_first_node() {
     in_turn(|shared| {
         let (cluster, [one, ..]) = (&shared.cluster, shared.who()?);
@@ -135,6 +140,7 @@ fn rollout_fails_no_request_when_the_chart_adopts_and_a_bad_one_stops_at_its_fir
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn services_outlast_the_api_server_and_a_restart_of_overlayd_meanwhile() {
     in_turn(|shared| {
         let (cluster, [one, two, _]) = (&shared.cluster, shared.who()?);

@@ -39,6 +39,7 @@ fn with_chart(test: impl FnOnce(&Fixture) -> Result<()>) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn trusted_sources_and_interfaces_reach_pods_and_services_through_a_node() {
     with_chart(|shared| {
         let (cluster, [first, second, _], trusted) =
@@ -67,6 +68,7 @@ fn trusted_sources_and_interfaces_reach_pods_and_services_through_a_node() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn exempt_destination_sees_the_pod_unless_it_is_a_node_and_cannot_call_it() {
     with_chart(|shared| {
         let (pod, unmasked) = (shared.who_on("n2")?, add_outside_address(shared, UNMASKED)?);
@@ -82,6 +84,7 @@ fn exempt_destination_sees_the_pod_unless_it_is_a_node_and_cannot_call_it() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn settings_of_one_node_open_one_link_local_address_there() {
     with_chart(|shared| {
         let ([_, second, third], cluster) = (shared.who()?, &shared.cluster);
@@ -96,6 +99,7 @@ fn settings_of_one_node_open_one_link_local_address_there() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn metrics_cover_the_agent_the_issuer_and_drops_by_namespace() {
     with_chart(|shared| {
         let (api, client, [one]) = (shared.cluster.api(), shared.who_on("n1")?, shared.pods("app=one")?);
@@ -120,6 +124,7 @@ fn metrics_cover_the_agent_the_issuer_and_drops_by_namespace() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn issuer_neither_stops_a_drain_nor_waits_for_its_end() {
     with_chart(|shared| {
         let issuer =

@@ -28,6 +28,7 @@ print(answer.read(int.from_bytes(answer.read(4), 'big')).decode())
 ";
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn account_of_the_nodes_cannot_reach_the_authority() {
     in_turn(|shared| {
         let api = shared.cluster.api();
@@ -63,6 +64,7 @@ fn account_of_the_nodes_cannot_reach_the_authority() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn deleted_node_is_revoked_and_gets_its_subnets_again_at_once() {
     in_turn(|shared| {
         let (cluster, [one, two, _]) = (&shared.cluster, shared.who()?);
@@ -84,6 +86,7 @@ fn deleted_node_is_revoked_and_gets_its_subnets_again_at_once() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn issuer_goes_on_when_its_node_is_lost() {
     in_turn(|shared| {
         let cluster = &shared.cluster;
@@ -105,6 +108,7 @@ fn issuer_goes_on_when_its_node_is_lost() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn node_with_the_pod_cidrs_of_another_is_refused() {
     in_turn(|shared| {
         let (api, ranges) = (shared.cluster.api(), shared.cluster.wait_registered("n2")?);
@@ -123,6 +127,7 @@ fn node_with_the_pod_cidrs_of_another_is_refused() {
 
 /// The machine outside plays a node that has been taken over and asks for the name of another.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn token_of_a_node_gets_only_its_name_and_subnets() {
     in_turn(|shared| {
         let (cluster, lab) = (&shared.cluster, shared.cluster.lab());
@@ -151,6 +156,7 @@ fn token_of_a_node_gets_only_its_name_and_subnets() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn tunnels_move_to_the_card_that_an_annotation_names() {
     in_turn(|shared| {
         let (cluster, segment) = (&shared.cluster, Segment::attach(&shared.cluster)?);
@@ -174,6 +180,7 @@ fn tunnels_move_to_the_card_that_an_annotation_names() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn wiped_secret_moves_all_nodes_to_a_new_authority_and_pods_keep_their_addresses() {
     in_turn(|shared| {
         let cluster = &shared.cluster;

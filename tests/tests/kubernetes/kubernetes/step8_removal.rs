@@ -11,6 +11,7 @@ use crate::kubernetes::shared::in_turn;
 use crate::kubernetes::step5_edge::{create_balancer, create_pool, wait_assigned};
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn removal_leaves_nothing_on_any_node_and_the_chart_installs_afterwards() {
     in_turn(|shared| {
         let cluster = &shared.cluster;

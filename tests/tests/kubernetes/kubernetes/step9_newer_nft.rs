@@ -9,6 +9,7 @@ use overlay_tests::kubernetes::site::eventually;
 use crate::kubernetes::shared::in_turn;
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn node_lists_our_sets_and_pods_start_beside_those_of_a_newer_nft() {
     in_turn(|shared| {
         let cluster = &shared.cluster;

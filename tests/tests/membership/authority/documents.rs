@@ -62,6 +62,7 @@ fn resolves(socket: &UdpSocket, name: &str, address: Ipv4Addr) -> bool {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn two_thousand_rules_on_trial_are_confirmed_and_enforced_on_the_other_host() {
     let Some(lab) = cluster("docpol", 2) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -84,6 +85,7 @@ fn two_thousand_rules_on_trial_are_confirmed_and_enforced_on_the_other_host() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn two_thousand_services_have_their_ports_on_the_other_host() {
     let Some(lab) = cluster("docdef", 2) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -98,6 +100,7 @@ fn two_thousand_services_have_their_ports_on_the_other_host() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn instance_has_two_dozen_long_tags_on_the_other_host() {
     let Some(lab) = cluster("doctag", 2) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -115,6 +118,7 @@ fn instance_has_two_dozen_long_tags_on_the_other_host() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rule_on_the_other_host_denies_by_the_last_of_forty_labels() {
     let Some(lab) = cluster("doclab", 2) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -129,6 +133,7 @@ fn rule_on_the_other_host_denies_by_the_last_of_forty_labels() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn sixteen_long_names_of_sixty_endpoints_all_resolve_on_the_other_host() {
     let Some(lab) = cluster("docnam", 2) else { return };
     let _logs = lab.lab.logs_on_failure();

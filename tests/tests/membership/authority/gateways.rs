@@ -71,6 +71,7 @@ fn wait_healthy(lab: &Certified, host: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn second_gateway_takes_over_when_the_first_is_killed() {
     let Some(lab) = cluster("gwtwo", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -93,6 +94,7 @@ fn second_gateway_takes_over_when_the_first_is_killed() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn member_on_a_granted_lan_keeps_its_own_route_and_stays_healthy() {
     let Some(lab) = cluster("gwnear", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -107,6 +109,7 @@ fn member_on_a_granted_lan_keeps_its_own_route_and_stays_healthy() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn source_outside_the_overlay_is_masqueraded_into_a_granted_network() {
     let Some(lab) = cluster("gwmasq", 3) else { return };
     let _logs = lab.lab.logs_on_failure();

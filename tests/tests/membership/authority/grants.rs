@@ -14,6 +14,7 @@ fn wait_routed(lab: &Certified, host: &str, machine: &str, is_routed: bool) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn network_behind_a_member_is_granted_and_revoked_with_one_command() {
     if !can_make_namespaces("grant") {
         return;
@@ -71,6 +72,7 @@ fn network_behind_a_member_is_granted_and_revoked_with_one_command() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn entry_in_the_file_that_hides_a_certificate_is_reported() {
     let Some(lab) = cluster("hidden", 2) else { return };
     let _logs = lab.lab.logs_on_failure();

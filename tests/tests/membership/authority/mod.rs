@@ -81,6 +81,7 @@ fn signed_by(lab: &Certified, host: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn key_of_the_authority_is_replaced_while_traffic_passes() {
     let Some(lab) = cluster("rotate", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -125,6 +126,7 @@ fn key_of_the_authority_is_replaced_while_traffic_passes() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn issuer_with_the_old_key_certifies_nobody_until_it_imports_the_new_one() {
     let Some(lab) = cluster("oldkey", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -148,6 +150,7 @@ fn issuer_with_the_old_key_certifies_nobody_until_it_imports_the_new_one() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_that_joins_again_with_its_identity_gets_a_new_name_and_keeps_its_subnets() {
     let Some(lab) = cluster("rename", 2) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -165,6 +168,7 @@ fn host_that_joins_again_with_its_identity_gets_a_new_name_and_keeps_its_subnets
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn forgotten_host_is_cut_off_and_its_name_is_free() {
     let Some(lab) = cluster("forget", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -208,6 +212,7 @@ fn faketime_library() -> String {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn certificate_renews_itself_when_two_thirds_of_its_time_are_over() {
     if !can_use("renewal", &[("command -v faketime", "faketime"), ("command -v curl", "curl")]) {
         return;
@@ -251,6 +256,7 @@ fn certificate_renews_itself_when_two_thirds_of_its_time_are_over() {
 
 /// As after a month switched off: joiners would meet with silence.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn issuer_whose_certificate_has_ended_invites_after_its_renewal() {
     if !can_use("ended", &[("command -v faketime", "faketime")]) {
         return;
@@ -273,6 +279,7 @@ fn issuer_whose_certificate_has_ended_invites_after_its_renewal() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn two_issuers_apart_give_different_subnets() {
     if !can_make_namespaces("issuers") {
         return;
@@ -317,6 +324,7 @@ fn two_issuers_apart_give_different_subnets() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn encapsulation_with_a_certified_member_is_set_by_its_name() {
     if !can_make_namespaces("peerset") {
         return;

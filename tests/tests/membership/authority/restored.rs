@@ -23,6 +23,7 @@ fn assert_nothing_shared(certificates: &[serde_json::Value]) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn issuer_restored_from_a_snapshot_gives_nothing_twice_and_revokes_for_good() {
     let Some(lab) = pair_among("restored", 4) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -52,6 +53,7 @@ fn issuer_restored_from_a_snapshot_gives_nothing_twice_and_revokes_for_good() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn backup_is_imported_again_only_when_its_first_importer_is_gone() {
     let Some(lab) = pair_among("twice", 4) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -71,6 +73,7 @@ fn backup_is_imported_again_only_when_its_first_importer_is_gone() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn issuer_left_behind_by_a_rotation_says_so_and_loses_no_revocation() {
     let Some(lab) = pair_among("behind", 3) else { return };
     let _logs = lab.lab.logs_on_failure();

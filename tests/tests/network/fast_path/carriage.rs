@@ -35,6 +35,7 @@ fn assert_all_kinds_carried(site: &Site, hosts: &[&str], from: &str, to: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn flows_over_ipip_and_gre_run_in_the_kernel_also_if_the_underlay_has_no_offloads() {
     for lease in [site::ipip, site::gre] {
         let Some(site) = lease() else { return };
@@ -46,6 +47,7 @@ fn flows_over_ipip_and_gre_run_in_the_kernel_also_if_the_underlay_has_no_offload
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn flows_over_an_ipv6_underlay_run_in_the_kernel() {
     let Some(site) = site::own("fastsix", "ipip", Family::V6) else { return };
     assert_all_kinds_carried(&site, BOTH, "h1c1", "h2c1");
@@ -55,6 +57,7 @@ fn flows_over_an_ipv6_underlay_run_in_the_kernel() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn wireguard_cluster_leaves_flows_within_a_host_to_the_kernel_and_others_work() {
     let Some(site) = site::own("fastwg", "wireguard", Family::V4) else { return };
     let (client, switch) = (site.container("h1c1"), site.namespace("sw"));
@@ -72,6 +75,7 @@ fn wireguard_cluster_leaves_flows_within_a_host_to_the_kernel_and_others_work() 
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_without_the_fast_path_talks_to_one_with_it() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -89,6 +93,7 @@ fn host_without_the_fast_path_talks_to_one_with_it() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn flow_in_the_kernel_follows_the_route_to_another_interface() {
     let Some(site) = site::own("fastmove", "ipip", Family::V4) else { return };
     let pair = site.carried_pair(Protocol::Tcp);

@@ -14,6 +14,7 @@ const SENT: [u64; 2] = [300, 100];
 const PACKET: u64 = 28 + MESSAGE as u64;
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn packets_in_the_kernel_count_for_their_flow_their_peer_and_the_host() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();

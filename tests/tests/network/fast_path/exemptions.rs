@@ -9,6 +9,7 @@ use crate::fast_path::site;
 use crate::fast_path::{BOTH, LIMIT, MOMENT, assert_if_in_time};
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn limit_on_a_container_or_a_peer_holds_for_a_flow_that_was_in_the_kernel() {
     const SENT: u64 = 200;
     let Some(site) = site::ipip() else { return };
@@ -32,6 +33,7 @@ fn limit_on_a_container_or_a_peer_holds_for_a_flow_that_was_in_the_kernel() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rule_that_logs_or_audits_keeps_its_flows_with_the_daemon() {
     let Some(site) = site::gre() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -46,6 +48,7 @@ fn rule_that_logs_or_audits_keeps_its_flows_with_the_daemon() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn capture_sees_every_packet_of_a_flow_that_was_in_the_kernel() {
     let Some(site) = site::gre() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -73,6 +76,7 @@ fn capture_sees_every_packet_of_a_flow_that_was_in_the_kernel() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn live_trace_shows_the_packets_of_a_flow_that_was_in_the_kernel() {
     let Some(site) = site::gre() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -97,6 +101,7 @@ fn live_trace_shows_the_packets_of_a_flow_that_was_in_the_kernel() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ipsec_policy_keeps_flows_to_peers_with_the_daemon() {
     let Some(site) = site::gre() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -111,6 +116,7 @@ fn ipsec_policy_keeps_flows_to_peers_with_the_daemon() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn flow_that_hears_nothing_leaves_the_kernel_and_stays_out() {
     /// Longer than a flow waits to be offered again after any other reason.
     const STAYS_OUT: Duration = Duration::from_millis(1500);

@@ -45,6 +45,7 @@ fn assert_neighbour_is_refused(site: &Site, pair: &Pair, neighbour: &Container) 
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn neighbour_cannot_send_into_the_flow_of_another_container() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -56,6 +57,7 @@ fn neighbour_cannot_send_into_the_flow_of_another_container() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn flow_between_bridges_arrives_through_the_kernel_and_its_source_stays_bound() {
     let Some(site) = site::gre() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -98,6 +100,7 @@ fn assert_tunnels_are_refused(site: &Site, forge: impl Fn(&Tunnel) -> Vec<(Tunne
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn outer_source_or_encapsulation_that_is_not_the_peers_is_dropped() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -113,6 +116,7 @@ fn outer_source_or_encapsulation_that_is_not_the_peers_is_dropped() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn wrong_or_missing_gre_key_is_dropped() {
     let Some(site) = site::gre() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -153,6 +157,7 @@ fn send_unfinished(from: &Container, frame: &[u8], offset: u16) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn checksum_that_a_container_has_written_over_its_port_opens_no_other_port() {
     let Some(site) = site::gre() else { return };
     let _logs = site.lab.logs_on_failure();

@@ -20,6 +20,7 @@ fn foreign_filter(result: u32) -> String {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn drop_rule_that_is_added_to_the_firewall_stops_a_flow_in_the_kernel() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -64,6 +65,7 @@ fn drop_rule_that_is_added_to_the_firewall_stops_a_flow_in_the_kernel() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn removed_filters_are_put_back_and_the_flow_goes_on_meanwhile() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -81,6 +83,7 @@ fn removed_filters_are_put_back_and_the_flow_goes_on_meanwhile() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn filter_of_somebody_else_in_front_has_the_first_word() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -97,6 +100,7 @@ fn filter_of_somebody_else_in_front_has_the_first_word() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn leaving_and_removing_the_plumbing_leave_only_the_filters_of_others() {
     let Some(site) = site::certified("fastleave") else { return };
     let remove = "plumbing remove --config /run/overlay/overlayd.toml";

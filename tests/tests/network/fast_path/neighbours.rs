@@ -70,6 +70,7 @@ impl Hook {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn what_xdp_and_tcx_drop_stays_dropped_and_the_rest_is_carried() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();

@@ -22,6 +22,7 @@ fn start(site: &Site, wrapper: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn flows_outlive_a_killed_or_stopped_daemon_by_ten_seconds_at_most() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -56,6 +57,7 @@ fn flows_outlive_a_killed_or_stopped_daemon_by_ten_seconds_at_most() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn restart_with_a_stricter_policy_ends_the_flows_of_the_last_run() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -71,6 +73,7 @@ fn restart_with_a_stricter_policy_ends_the_flows_of_the_last_run() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn policy_that_changes_right_after_a_restart_ends_the_flows_of_the_last_run() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -89,6 +92,7 @@ fn policy_that_changes_right_after_a_restart_ends_the_flows_of_the_last_run() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn stream_goes_on_while_the_daemon_is_killed_and_started_three_seconds_later() {
     const DOWN: Duration = Duration::from_secs(3);
     let Some(site) = site::ipip() else { return };
@@ -132,6 +136,7 @@ fn stream_goes_on_while_the_daemon_is_killed_and_started_three_seconds_later() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn three_capabilities_suffice_and_status_names_the_one_that_is_missing() {
     let Some(site) = site::gre() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -154,6 +159,7 @@ fn three_capabilities_suffice_and_status_names_the_one_that_is_missing() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn settings_that_rule_the_fast_path_out_are_named_and_remove_its_filters() {
     let Some(site) = site::gre() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -175,6 +181,7 @@ fn settings_that_rule_the_fast_path_out_are_named_and_remove_its_filters() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn full_table_leaves_new_flows_to_the_daemon_and_evicts_none() {
     let Some(site) = site::gre() else { return };
     let _logs = site.lab.logs_on_failure();

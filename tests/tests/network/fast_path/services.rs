@@ -55,6 +55,7 @@ impl<'a> Service<'a> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn flows_to_a_service_run_in_the_kernel_and_end_with_their_instance() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -75,6 +76,7 @@ fn flows_to_a_service_run_in_the_kernel_and_end_with_their_instance() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn bytes_in_the_kernel_count_for_the_service_and_in_the_flow_log() {
     const STREAM: u64 = 1 << 20;
     let Some(site) = site::ipip() else { return };
@@ -124,6 +126,7 @@ fn bytes_in_the_kernel_count_for_the_service_and_in_the_flow_log() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn service_that_gets_a_byte_limit_takes_its_flows_out_of_the_kernel() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();

@@ -28,6 +28,7 @@ fn refusals(site: &Site) -> Vec<[u64; 3]> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn closed_connection_returns_to_the_daemon_and_ends_in_order() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -49,6 +50,7 @@ fn closed_connection_returns_to_the_daemon_and_ends_in_order() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn reset_reaches_the_other_end_and_ends_the_flow() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -71,6 +73,7 @@ fn reset_reaches_the_other_end_and_ends_the_flow() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn segment_outside_the_windows_is_dropped_on_either_host() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();

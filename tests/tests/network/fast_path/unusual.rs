@@ -61,6 +61,7 @@ fn send_marked(site: &Site, pair: &Pair) -> Seen {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn marks_and_hops_come_out_as_they_do_from_the_daemon() {
     let Some(site) = site::gre() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -84,6 +85,7 @@ fn marks_and_hops_come_out_as_they_do_from_the_daemon() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn congestion_mark_of_the_underlay_is_merged_into_the_packet() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -120,6 +122,7 @@ fn set_option(pair: &Pair, level: libc::c_int, option: libc::c_int, value: libc:
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn fragments_and_udp_super_packets_take_the_way_through_the_daemon() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -143,6 +146,7 @@ fn fragments_and_udp_super_packets_take_the_way_through_the_daemon() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ip_options_in_a_flow_of_the_kernel_are_dropped() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -157,6 +161,7 @@ fn ip_options_in_a_flow_of_the_kernel_are_dropped() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn narrower_path_is_told_to_a_sender_whose_flow_is_in_the_kernel() {
     /// An underlay of 1,400 bytes, less IPv4 and GRE with a key.
     const INNER: usize = 1372;

@@ -17,6 +17,7 @@ use crate::fast_path::{BOTH, GRACE, LIMIT, MOMENT};
 const MANY: u64 = 600;
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn changed_policy_ends_the_flows_that_it_forbids_and_no_others() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -31,6 +32,7 @@ fn changed_policy_ends_the_flows_that_it_forbids_and_no_others() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn changed_policy_ends_hundreds_of_flows_at_once_and_the_others_return() {
     let Some(site) = site::gre() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -83,6 +85,7 @@ fn changed_policy_ends_hundreds_of_flows_at_once_and_the_others_return() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn killed_flow_leaves_the_kernel_at_once() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
@@ -113,6 +116,7 @@ fn killed_flow_leaves_the_kernel_at_once() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn revoked_host_is_cut_off_before_the_command_answers() {
     let Some(site) = site::certified("fastrevoke") else { return };
     site.lab.expect_error("an authority revoked this host");
@@ -130,6 +134,7 @@ fn revoked_host_is_cut_off_before_the_command_answers() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn peer_that_is_moved_to_wireguard_gets_nothing_more_in_clear() {
     let Some(site) = site::gre() else { return };
     let _logs = site.lab.logs_on_failure();

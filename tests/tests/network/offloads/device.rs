@@ -26,6 +26,7 @@ fn send_run(from: &Container, to: &Container) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn refused_super_packets_are_cut_and_joining_is_tried_again() {
     let Some(overlay) = start("refuse", "wireguard", |_| {}) else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -46,6 +47,7 @@ fn refused_super_packets_are_cut_and_joining_is_tried_again() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn udp_is_not_joined_where_tunnels_would_lose_it() {
     let Some(overlay) = start("vxlan", "wireguard", |_| {}) else { return };
     let _logs = overlay.lab.logs_on_failure();

@@ -56,26 +56,31 @@ fn everything_arrives(subject: &str, encapsulation: &str, underlay: Family) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn datagrams_joined_in_ipip_arrive_as_they_were_sent() {
     everything_arrives("joini4", "ipip", Family::V4);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn datagrams_joined_in_ipip_over_ipv6_arrive_as_they_were_sent() {
     everything_arrives("joini6", "ipip", Family::V6);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn datagrams_joined_in_gre_arrive_as_they_were_sent() {
     everything_arrives("joing4", "gre", Family::V4);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn datagrams_joined_in_gre_over_ipv6_arrive_as_they_were_sent() {
     everything_arrives("joing6", "gre", Family::V6);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn without_ebpf_joined_datagrams_are_counted_and_the_setting_is_named() {
     let Some(overlay) = start_joining("joinno", "ipip", Family::V4) else { return };
     let _logs = overlay.lab.logs_on_failure();

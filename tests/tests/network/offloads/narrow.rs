@@ -47,6 +47,7 @@ fn found(subject: &str, encapsulation: &str, underlay: Family, inner: u16) -> Op
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn silent_narrow_link_is_found_in_wireguard_and_forgotten_when_it_is_wide_again() {
     let Some(overlay) = found("narroww", "wireguard", Family::V4, 1343) else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -56,6 +57,7 @@ fn silent_narrow_link_is_found_in_wireguard_and_forgotten_when_it_is_wide_again(
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn silent_narrow_link_is_found_in_gre_over_ipv6() {
     let Some(overlay) = found("narrowg", "gre", Family::V6, 1355) else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -72,6 +74,7 @@ fn silent_narrow_link_is_found_in_gre_over_ipv6() {
 
 /// A foreign peer answers no probes, and pads its packets as if the path were as wide as its own link.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn tcp_from_a_foreign_peer_fits_a_link_that_is_narrow_at_our_end() {
     let subject = "narrowf";
     if !can_use(subject, &[("command -v wg", "wireguard-tools"), ("command -v wireguard-go", "wireguard-go")]) {

@@ -45,6 +45,7 @@ fn spoiled(subject: &str, underlay: Family) -> Option<Overlay> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn spoiled_runs_are_given_up_and_used_again_once_they_arrive() {
     let Some(overlay) = spoiled("runs4", Family::V4) else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -56,11 +57,13 @@ fn spoiled_runs_are_given_up_and_used_again_once_they_arrive() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn spoiled_runs_are_given_up_over_ipv6() {
     spoiled("runs6", Family::V6);
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn setting_turns_runs_off_at_a_reload() {
     let Some(mut overlay) = start("runsoff", "wireguard", |_| {}) else { return };
     assert!(sends_runs(&overlay, "h1", "h2"), "the control");

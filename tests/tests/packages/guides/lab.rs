@@ -45,6 +45,7 @@ fn steady(lines: impl Iterator<Item = impl AsRef<str>>) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn lab_works_as_written_and_traces_as_shown() -> Result<()> {
     if !can_use("guides", &[]) {
         return Ok(());

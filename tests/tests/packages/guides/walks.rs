@@ -82,6 +82,7 @@ macro_rules! walks {
         pub(crate) const WALKS: &[Walk] = &[$($walk),*];
         $(
             #[test]
+            #[ignore = "needs the lab: cargo lab test"]
             fn $test() -> Result<()> {
                 const WALK: Walk = $walk;
                 WALK.follow($lab)
@@ -192,6 +193,7 @@ impl Walk {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn command_that_ends_otherwise_than_the_page_says_fails() -> Result<()> {
     if !can_use("guides", &[]) {
         return Ok(());

@@ -21,12 +21,14 @@ fn run(python: &Path, script: &str, expected: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn unmodified_library_does_everything_it_does_with_consul() {
     let Some(python) = tool(tools::py_consul) else { return };
     run(&python, "client.py", "all is as with Consul");
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn older_library_of_debian_does_too() {
     if can_use("discovery", &[("/usr/bin/python3 -c 'import consul'", "python3-consul")]) {
         run(Path::new("/usr/bin/python3"), "client.py", "all is as with Consul");
@@ -34,12 +36,14 @@ fn older_library_of_debian_does_too() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn unmodified_library_does_everything_it_does_with_eureka() {
     let Some(python) = tool(tools::py_eureka) else { return };
     run(&python, "eureka.py", "all is as with Eureka");
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn registration_is_seen_by_name_on_the_other_host_and_ends_there() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -63,6 +67,7 @@ fn registration_is_seen_by_name_on_the_other_host_and_ends_there() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn own_words_define_a_service_and_say_who_is_chosen() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -89,6 +94,7 @@ fn own_words_define_a_service_and_say_who_is_chosen() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn events_come_as_they_happen() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -107,6 +113,7 @@ fn events_come_as_they_happen() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn client_of_eureka_registers_renews_and_leaves() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;

@@ -37,6 +37,7 @@ fn gateway(overlay: &Overlay, host: &str) -> SocketAddr {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn containers_find_services_and_register_themselves_where_they_may() {
     let Some(overlay) = overlay() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -112,6 +113,7 @@ fn containers_find_services_and_register_themselves_where_they_may() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn instance_ends_with_its_container_and_comes_back_at_another_address() {
     let Some(overlay) = overlay() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -136,6 +138,7 @@ fn instance_ends_with_its_container_and_comes_back_at_another_address() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn socket_file_serves_the_users_of_the_host() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -162,6 +165,7 @@ fn socket_file_serves_the_users_of_the_host() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn policy_is_read_tried_and_published() {
     let Some(overlay) = overlay() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -178,6 +182,7 @@ fn policy_is_read_tried_and_published() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn container_learns_neither_url_nor_notes_of_the_hosts_checks() {
     let Some(overlay) = overlay() else { return };
     let (lab, h1) = (&overlay.lab, gateway(&overlay, "h1"));

@@ -13,6 +13,7 @@ fn eureka(lab: &Lab, host: &str, path: &str) -> Value {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn instance_without_a_port_is_registered_and_found_by_each_of_consuls_names() {
     if !can_use("discovery", &[("dig -v", "bind9-dnsutils")]) {
         return;
@@ -37,6 +38,7 @@ fn instance_without_a_port_is_registered_and_found_by_each_of_consuls_names() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn named_ports_reach_other_hosts_and_near_sorts_the_answer() {
     let Some(overlay) = overlay() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -54,6 +56,7 @@ fn named_ports_reach_other_hosts_and_near_sorts_the_answer() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn eureka_says_not_found_without_a_body() {
     let Some(overlay) = overlay() else { return };
     for (method, path) in [
@@ -71,6 +74,7 @@ fn eureka_says_not_found_without_a_body() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn secure_instance_of_eureka_is_told_to_other_hosts_as_it_was_registered() {
     let Some(overlay) = overlay() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());

@@ -78,6 +78,7 @@ fn say(lab: &Lab, program: &str, words: &str) -> anyhow::Result<String> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn nomad_deploys_a_job_with_a_service_and_a_check() {
     if !can_use("discovery", &[("/bin/busybox --list | grep -qx httpd", "busybox-static")]) {
         return;
@@ -112,6 +113,7 @@ fn nomad_deploys_a_job_with_a_service_and_a_check() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn consuls_command_line_registers_and_shows_the_reason_for_maintenance() {
     let Some(consul) = tool(tools::consul) else { return };
     let Some(overlay) = site() else { return };

@@ -60,6 +60,7 @@ fn has_problem(overlay: &Overlay, why: &str) -> Option<()> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn program_is_reached_over_the_overlay_however_it_names_its_host() {
     let Some(overlay) = site() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -89,6 +90,7 @@ fn program_is_reached_over_the_overlay_however_it_names_its_host() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn instance_follows_where_its_program_listens() {
     let Some(overlay) = site() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -106,6 +108,7 @@ fn instance_follows_where_its_program_listens() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rule_that_names_the_port_keeps_it_closed_to_everybody_else() {
     let Some(overlay) = site() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -127,6 +130,7 @@ fn rule_that_names_the_port_keeps_it_closed_to_everybody_else() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn check_without_an_instance_counts_for_all_of_the_host() {
     let Some(overlay) = site() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -156,6 +160,7 @@ fn check_without_an_instance_counts_for_all_of_the_host() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn instances_of_the_host_move_with_its_prefixes_and_others_are_stranded() {
     static ALONE: SharedLab<Overlay> = SharedLab::new();
     let start = |name: &str, binaries| Overlay::start(name, binaries, &HostSpec::numbered(1), 0, "wireguard", |_| {});
@@ -183,6 +188,7 @@ fn instances_of_the_host_move_with_its_prefixes_and_others_are_stranded() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn another_user_at_the_overlay_address_gets_no_clients() {
     let Some(overlay) = site() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -204,6 +210,7 @@ fn another_user_at_the_overlay_address_gets_no_clients() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn name_like_the_hosts_is_refused_while_the_name_server_is_silent() {
     let Some(overlay) = site() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -215,6 +222,7 @@ fn name_like_the_hosts_is_refused_while_the_name_server_is_silent() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn registered_port_is_closed_to_internal_networks() {
     let Some(overlay) = site() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -245,6 +253,7 @@ fn registered_port_is_closed_to_internal_networks() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn connection_of_a_local_container_outlives_a_new_policy_and_a_restart() {
     if !can_make_namespaces("lasting") {
         return;

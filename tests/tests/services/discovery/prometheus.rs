@@ -78,6 +78,7 @@ fn targets(lab: &Lab) -> Option<BTreeSet<(String, String, bool)>> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn figures_are_clean_for_the_checker_of_prometheus() {
     if !can_use("discovery", &[("command -v promtool", "prometheus")]) {
         return;
@@ -97,6 +98,7 @@ fn figures_are_clean_for_the_checker_of_prometheus() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn prometheus_finds_exactly_what_is_registered() {
     if !can_use("discovery", &[("command -v prometheus", "prometheus")]) {
         return;

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use crate::discovery::{Answer, LIMIT, SERVER, ask, by_file, connect, get, overlay, send};
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn wrong_registrations_name_their_field_and_register_nothing() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -65,6 +66,7 @@ fn wrong_registrations_name_their_field_and_register_nothing() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn only_this_host_is_served_under_its_own_name() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -98,6 +100,7 @@ fn only_this_host_is_served_under_its_own_name() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn only_who_may_change_by_the_control_socket_may_by_http() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -121,6 +124,7 @@ fn only_who_may_change_by_the_control_socket_may_by_http() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn daemon_whose_address_is_taken_works_on_and_says_so() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -149,6 +153,7 @@ fn daemon_whose_address_is_taken_works_on_and_says_so() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn slow_clients_delay_nobody() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -184,6 +189,7 @@ fn slow_clients_delay_nobody() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn metadata_that_xml_forbids_is_refused() {
     let Some(overlay) = overlay() else { return };
     let refused =

@@ -67,6 +67,7 @@ fn twice(lab: &Lab, path: &str) -> Answer {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn prometheus_and_traefik_read_what_they_expect() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -97,6 +98,7 @@ fn prometheus_and_traefik_read_what_they_expect() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn fabio_registers_itself_renews_and_waits_for_keys_in_peace() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;

@@ -37,6 +37,7 @@ fn stop(lab: &Lab, application: &mut Running, service: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn application_with_consuls_client_starts_and_is_reached() {
     let Some(libraries) = tool(tools::spring_libraries) else { return };
     let Some(overlay) = site() else { return };
@@ -50,6 +51,7 @@ fn application_with_consuls_client_starts_and_is_reached() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn application_with_eurekas_client_is_reached_and_registers_again_when_it_was_forgotten() {
     let Some(libraries) = tool(tools::spring_libraries) else { return };
     let Some(overlay) = site() else { return };

@@ -17,6 +17,7 @@ fn weigh(lab: &Lab, id: &str, weight: usize) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn one_number_never_stands_for_two_answers_and_no_end_state_is_missed() {
     const CHANGES: usize = 1000;
     let Some(overlay) = overlay() else { return };
@@ -83,6 +84,7 @@ fn restart(lab: &Lab, way: fn(&Lab, &str) -> anyhow::Result<std::process::ExitSt
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn numbers_grow_over_restarts_and_registrations_stay() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;
@@ -106,6 +108,7 @@ fn numbers_grow_over_restarts_and_registrations_stay() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn one_more_than_may_wait_is_refused_and_others_are_served() {
     const MAX_COUNT: usize = 16_384;
     // Both ends are on this machine.
@@ -140,6 +143,7 @@ fn one_more_than_may_wait_is_refused_and_others_are_served() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn daemon_that_starts_anew_never_says_that_others_have_nothing() {
     /// How long a new daemon holds back its answers: `LISTENING_TIME` in `director/src/director.rs`.
     const LISTENING_TIME: Duration = Duration::from_secs(5);

@@ -18,6 +18,7 @@ fn wait_described(site: &Site, host: &str, address: IpAddr, is_meant: impl Fn(&E
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_that_cannot_forward_gives_its_address_to_a_standby() {
     let Some(site) = Site::start("efwd", "wireguard") else { return };
     let _logs = site.lab().logs_on_failure();
@@ -40,6 +41,7 @@ fn host_that_cannot_forward_gives_its_address_to_a_standby() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn own_address_of_a_member_is_not_taken_while_its_link_is_down() {
     let Some(site) = Site::start("eown", "wireguard") else { return };
     let _logs = site.lab().logs_on_failure();

@@ -22,6 +22,7 @@ fn seen_as(view: &View, server: IpAddr) -> Option<IpAddr> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn chosen_containers_have_the_address_from_their_first_packet_and_never_another() {
     let Some(site) = Site::start("eout", "wireguard") else { return };
     let _logs = site.lab().logs_on_failure();
@@ -81,6 +82,7 @@ fn chosen_containers_have_the_address_from_their_first_packet_and_never_another(
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn gateway_corrects_open_flows_shields_its_own_ports_and_tells_of_a_split_network() {
     let Some(site) = Site::start("efix", "wireguard") else { return };
     let _logs = site.lab().logs_on_failure();
@@ -136,6 +138,7 @@ fn is_syn(frame: &[u8]) -> bool {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn connections_outlive_their_gateway_also_if_only_the_server_sends() {
     let Some(site) = Site::start("egw", "ipip") else { return };
     let _logs = site.lab().logs_on_failure();
@@ -181,6 +184,7 @@ fn connections_outlive_their_gateway_also_if_only_the_server_sends() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn connection_outlives_the_return_of_a_gateway_that_never_knew_it_was_replaced() {
     let Some(site) = Site::start("eback", "wireguard") else { return };
     let _logs = site.lab().logs_on_failure();

@@ -30,6 +30,7 @@ fn start(site: &Site, host: &str) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn standby_takes_over_within_three_seconds_and_two_never_answer_for_a_second() {
     let Some(site) = Site::start("efail", "wireguard") else { return };
     let _logs = site.lab().logs_on_failure();
@@ -74,6 +75,7 @@ fn standby_takes_over_within_three_seconds_and_two_never_answer_for_a_second() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn hosts_that_each_believe_they_are_alone_have_one_announcer_wherever_a_client_is() {
     let Some(site) = Site::start("ealone", "wireguard") else { return };
     let _logs = site.lab().logs_on_failure();

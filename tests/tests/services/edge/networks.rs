@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use crate::edge::site::{Client, PORT, Server, Site};
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn container_of_another_network_reaches_a_public_address_like_a_client_from_outside() {
     let Some(site) = Site::start("enet", "wireguard") else { return };
     let _logs = site.lab().logs_on_failure();

@@ -15,6 +15,7 @@ use crate::edge::witness::Witness;
 const HANDOVER: Duration = Duration::from_secs(5 + 30);
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn service_is_reached_at_its_public_address_from_everywhere_until_it_is_taken_away() {
     let Some(site) = Site::start("epub", "wireguard") else { return };
     let _logs = site.lab().logs_on_failure();
@@ -79,6 +80,7 @@ fn service_is_reached_at_its_public_address_from_everywhere_until_it_is_taken_aw
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn addresses_are_spread_and_only_idle_ones_move_to_a_host_that_comes() {
     let Some(site) = Site::start("espr", "ipip") else { return };
     let _logs = site.lab().logs_on_failure();
@@ -118,6 +120,7 @@ fn addresses_are_spread_and_only_idle_ones_move_to_a_host_that_comes() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn address_of_another_machine_is_left_to_it_and_wrong_addresses_are_explained() {
     let Some(site) = Site::start("eoth", "wireguard") else { return };
     let _logs = site.lab().logs_on_failure();

@@ -26,6 +26,7 @@ fn check_both_services(site: &Site, address: IpAddr) {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn two_services_and_an_egress_rule_share_an_address_but_not_a_port() {
     let Some(site) = Site::start("eshr", "wireguard") else { return };
     let _logs = site.lab().logs_on_failure();

@@ -5,7 +5,7 @@ mod restarts;
 use overlay_control::api::{DnsRequest, DnsStatus, Request, Response};
 use overlay_netns_harness::netns::View;
 use overlay_netns_harness::timing::{self, MAX_WAIT};
-use overlay_netns_harness::{HostSpec, Lab, ip, netns, packages, run_in, wait_for};
+use overlay_netns_harness::{HostSpec, Lab, ip, netns, run_in, wait_for};
 use overlay_tests::refusal::{Denial, POLICY_DROPS, has_arrived};
 use overlay_tests::{Capture, Overlay, SharedLab, hold_much, udp_socket};
 use std::collections::BTreeSet;
@@ -25,12 +25,10 @@ const DENIAL_DELAY: Duration = Duration::from_secs(5);
 const SERVFAIL: u8 = 2;
 
 fn overlay() -> Option<MutexGuard<'static, Overlay>> {
+    overlay_tests::can_use("names", &[("command -v dig", "bind9-dnsutils")]).then_some(())?;
     LAB.lease(
         "names",
         |name, binaries| {
-            if !packages::exists("dig") {
-                packages::install(&["bind9-dnsutils"])?;
-            }
             Overlay::start(name, binaries, &HostSpec::numbered(2), 2, "wireguard", |cluster| {
                 // The switch plays a server of the outside; the first that is named does not exist.
                 for host in ["h1", "h2"] {
@@ -101,6 +99,7 @@ fn askers<'a>(overlay: &'a Overlay, host: &str, container: &str) -> [(&'a View, 
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn hosts_and_containers_are_found_from_every_host_by_both_families_and_protocols() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -146,6 +145,7 @@ fn hosts_and_containers_are_found_from_every_host_by_both_families_and_protocols
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn codes_flags_and_sections_are_those_of_the_standards() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -197,6 +197,7 @@ fn codes_flags_and_sections_are_those_of_the_standards() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn names_are_answered_to_the_own_host_and_its_containers_alone() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -284,6 +285,7 @@ impl Drop for Outside {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn other_names_are_passed_on_and_names_of_ours_never_are() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -347,6 +349,7 @@ fn other_names_are_passed_on_and_names_of_ours_never_are() {
 
 /// As a crawler does; with both families each name is two questions.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn container_that_looks_up_hundreds_of_names_at_once_is_answered() {
     const COUNT: u16 = 400;
     let Some(overlay) = overlay() else { return };
@@ -445,6 +448,7 @@ fn refuse(view: &View, stop: Arc<AtomicBool>) -> JoinHandle<usize> {
 
 /// As for the host itself: its C library goes on to the next server, too.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn server_that_refuses_is_passed_over() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -470,6 +474,7 @@ fn server_that_refuses_is_passed_over() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn of_one_question_one_is_under_way_and_who_cannot_spell_it_forges_nothing() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -525,6 +530,7 @@ fn of_one_question_one_is_under_way_and_who_cannot_spell_it_forges_nothing() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn container_of_an_internal_network_gets_names_of_ours_alone() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -547,6 +553,7 @@ fn container_of_an_internal_network_gets_names_of_ours_alone() {
 
 /// As with two projects of compose, each with its `db`.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn containers_of_one_name_are_found_by_those_in_their_own_network() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -600,6 +607,7 @@ fn containers_of_one_name_are_found_by_those_in_their_own_network() {
 
 /// As on Docker's own networks: dockerd hands out one server to all of its containers.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn container_on_a_bridge_of_another_engine_gets_names_of_ours_and_others() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -629,6 +637,7 @@ fn container_on_a_bridge_of_another_engine_gets_names_of_ours_and_others() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn names_outlive_the_daemon_and_end_with_the_container() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -661,6 +670,7 @@ fn names_outlive_the_daemon_and_end_with_the_container() {
 
 /// Resolvers believe a denial at once, so it must not come before the daemon has heard of the other hosts.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn daemon_that_starts_anew_denies_no_name_of_another_host() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
@@ -687,6 +697,7 @@ fn daemon_that_starts_anew_denies_no_name_of_another_host() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn endpoint_with_a_dot_is_told_how_to_get_a_name() {
     let Some(overlay) = overlay() else { return };
     let view = overlay.lab.add_namespace("dotted").unwrap();
@@ -701,6 +712,7 @@ fn endpoint_with_a_dot_is_told_how_to_get_a_name() {
 
 /// Every question of a client that asks 64 at a time is answered; how fast is printed, for the machine may be busy.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn questions_without_pause_are_all_answered() {
     const COUNT: usize = 30_000;
     const WINDOW: usize = 64;
@@ -742,6 +754,7 @@ fn questions_without_pause_are_all_answered() {
 
 /// The host's own resolver: without systemd-resolved the lines are shown, and nothing is written.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn host_is_told_what_to_add_and_nothing_is_written() {
     let Some(overlay) = overlay() else { return };
     let before = std::fs::read("/etc/resolv.conf").ok();

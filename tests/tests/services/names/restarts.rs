@@ -13,6 +13,7 @@ fn question(id: u8) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn client_that_keeps_its_port_is_answered_after_a_restart() {
     let Some(overlay) = overlay() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -44,6 +45,7 @@ fn client_that_keeps_its_port_is_answered_after_a_restart() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn containers_of_a_restarting_host_keep_their_names_on_other_hosts() {
     let Some(overlay) = overlay() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
@@ -62,6 +64,7 @@ fn containers_of_a_restarting_host_keep_their_names_on_other_hosts() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn queries_wait_while_the_daemon_starts_and_are_not_refused() {
     let Some(overlay) = overlay() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());

@@ -169,6 +169,7 @@ fn processor_time() -> Duration {
 
 /// Each of 110 pods has 90 policies of its own, and 100 more apply to all of them. Every policy opens another port.
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn ten_thousand_policies_give_the_same_table_every_time_and_the_kernel_takes_it_quickly() {
     on_host(|config| async move {
         let names: Vec<String> = (0..110).map(|number| format!("app{number}")).collect();
