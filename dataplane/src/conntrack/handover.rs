@@ -77,6 +77,16 @@ impl Entry {
         }
     }
 
+    fn count_carried(&mut self, carried: [Traffic; 2], now: Tick) {
+        for (total, carried) in self.traffic.iter_mut().zip(carried) {
+            total.merge(carried);
+        }
+        if carried.iter().any(|carried| carried.packets > 0) {
+            self.lasts |= now.wrapping_sub(self.created) > MOMENT;
+            self.refresh(now);
+        }
+    }
+
     /// Loads the TCP windows from the kernel's slot.
     pub(super) fn load_windows(&mut self, slot: &Slot) {
         if let Track::Tcp(track) = &mut self.track {
@@ -146,13 +156,7 @@ impl Conntrack {
     pub fn renew(&self, tuple: &Tuple, renewal: &Renewal, now: Instant) -> Option<[u64; 2]> {
         self.with_entry(tuple, now, |entry, now| {
             let slot = self.slot_of(entry).filter(|_| entry.slot == renewal.slot)?;
-            for (total, carried) in entry.traffic.iter_mut().zip(renewal.carried) {
-                total.merge(carried);
-            }
-            if renewal.carried.iter().any(|carried| carried.packets > 0) {
-                entry.lasts |= now.wrapping_sub(entry.created) > MOMENT;
-                entry.refresh(now);
-            }
+            entry.count_carried(renewal.carried, now);
             entry.is_steady().then(|| {
                 for (side, generation) in slot.0.iter().zip(renewal.generations) {
                     side.generation.store(generation, Release);
@@ -160,6 +164,11 @@ impl Conntrack {
                 entry.traffic.map(|traffic| traffic.packets)
             })
         })
+    }
+
+    /// Counts what the kernel has carried, and leaves the slot as it is.
+    pub fn count_carried(&self, tuple: &Tuple, number: u32, carried: [Traffic; 2], now: Instant) {
+        self.with_entry(tuple, now, |entry, now| (entry.slot == number).then(|| entry.count_carried(carried, now)));
     }
 
     /// Separates a flow from its stopped slot. The flow is not offered again before `offer_at`.

@@ -241,11 +241,13 @@ impl FastPath {
     }
 
     /// Brings the counters of flows, peers and services up to date, and says what the fast path does. With many flows the counters
-    /// are those of the last review.
+    /// of services are those of the last review.
     pub fn refresh(&self) -> Figures {
         let table = &mut self.state.lock().table;
         if table.len() <= REVIEWED_AT_ONCE {
             table.review(Instant::now());
+        } else {
+            table.count_all(Instant::now());
         }
         Figures {
             flows: table.running() as u64,

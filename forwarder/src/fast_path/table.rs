@@ -215,6 +215,19 @@ impl Table {
         self.confirm();
     }
 
+    /// Counts what the kernel has carried. Unlike a review it decides nothing, and only reads the slot of an idle flow.
+    pub(super) fn count_all(&mut self, now: Instant) {
+        let basis = self.basis(now);
+        let mut flows = std::mem::take(&mut self.flows);
+        for flow in &mut flows {
+            if self.programs.slots.get(flow.slot).is_some_and(|slot| slot.traffic() != flow.counted) {
+                let carried = self.count(flow, &basis);
+                self.conntrack.count_carried(&flow.tuple, flow.slot, carried, now);
+            }
+        }
+        self.flows = flows;
+    }
+
     fn review_one(&mut self, flow: &mut Carried, basis: &Basis) {
         let now = basis.now;
         let allowed = flow.stopped.is_none().then(|| self.allowed(&flow.tuple, flow.slot, basis)).flatten();

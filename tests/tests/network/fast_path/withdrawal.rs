@@ -10,11 +10,21 @@ use std::time::Instant;
 
 use crate::fast_path::packets::Tap;
 use crate::fast_path::pair::{KINDS, Pair, Protocol, assert_all_cut, fresh_port, hears, receive};
-use crate::fast_path::site;
+use crate::fast_path::site::{self, Site};
 use crate::fast_path::{BOTH, GRACE, LIMIT, MOMENT};
 
 /// More flows than a command reviews by itself.
 const MANY: u64 = 600;
+
+/// Checks that both hosts count each packet of a flow before they list it, however many flows their kernels carry.
+fn assert_counted_at_once(site: &Site, pair: &Pair) {
+    for host in BOTH.repeat(5) {
+        let packets = || site.flow(host, pair).map(|flow| flow.packets + flow.reply_packets).unwrap();
+        let before = packets();
+        pair.exchange();
+        assert_eq!(packets() - before, 2, "{host} shows stale counters of {pair}: {:?}", site.flow(host, pair));
+    }
+}
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
@@ -45,7 +55,6 @@ fn changed_policy_ends_hundreds_of_flows_at_once_and_the_others_return() {
         server.set_read_timeout(Some(LIMIT)).unwrap();
         let bind = || (0..MANY).map(|_| Ok(UdpSocket::bind((from.v4, fresh_port()))?)).collect();
         let clients: Vec<UdpSocket> = netns::within(from.view.namespace(), bind).unwrap();
-        // With so many flows the count of packets is a moment old, so it is not compared round by round.
         let before = site.carried(host);
         wait_for("the kernel to carry all flows", LIMIT, || {
             for client in &clients {
@@ -63,6 +72,7 @@ fn changed_policy_ends_hundreds_of_flows_at_once_and_the_others_return() {
             (now.flows >= MANY && now.packets - before >= 4 * MANY).then_some(())
         })
         .unwrap();
+        assert_counted_at_once(&site, &kept);
 
         let rules = [format!("deny udp/{} from any to any", target.port()), format!("deny udp from {} to any", to.v4)];
         site.apply(host, &rules);
