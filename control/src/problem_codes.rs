@@ -432,6 +432,7 @@ mod tests {
             ("| code | exit |", Code::ALL.iter().map(error).collect()),
             ("| problem | do packets flow? |", problems(Scope::Host)),
             ("| problem | do packets flow to it? |", problems(Scope::Peer)),
+            ("| fallback |", problems(Scope::Fallback)),
         ];
         crate::manual::check_tables("errors.md", tables.map(|(marker, rows)| (marker.to_owned(), rows)));
     }

@@ -128,9 +128,12 @@ mod tests {
         let inner: Vec<_> =
             command.get_subcommands().filter(|it| !it.is_hide_set() && it.get_name() != "help").collect();
         let about = command.get_long_about().or(command.get_about()).map(ToString::to_string).unwrap_or_default();
-        let name = command.get_bin_name().unwrap_or_default().trim_start_matches("overlayctl ");
+        let name = command.get_bin_name().unwrap_or(command.get_name()).trim_start_matches("overlayctl ");
         let depth = if name.contains(' ') { "###" } else { "##" };
         *page += &format!("\n{depth} {name}\n\n{}.\n", about.trim_end_matches('.'));
+        let usage = command.clone().render_usage().to_string();
+        let forms: Vec<&str> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
+        *page += &format!("\n```text\n{}\n```\n", forms.join("\n"));
         let is_own = |arg: &&clap::Arg| !arg.is_hide_set() && (!arg.is_global_set() || name == "overlayctl");
         let row = |arg: &clap::Arg| {
             let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();

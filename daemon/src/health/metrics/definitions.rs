@@ -108,7 +108,7 @@ metrics! {
             manual: "Problems in `status`, without those of peers.";
         DaemonFallbacks = Gauge "overlay_daemon_fallbacks" "" []
             "Faults that the daemon works around, and things that it leaves out; overlayctl status names them."
-            manual: "Active [fallbacks](doctor-checks.md#fallbacks).";
+            manual: "Active [fallbacks](errors.md#fallbacks).";
         DaemonReloads = Counter "overlay_daemon_reloads" "" ["outcome"]
             "Reloads of the configuration, applied or refused."
             manual: "`applied` or `refused`.";
