@@ -36,9 +36,14 @@ pub(super) fn become_user(name: &str, state: Option<&Path>, socket: &Path) -> Re
     let groups: Vec<Gid> =
         fs::metadata(socket).iter().map(|file| file.gid()).filter(|gid| *gid != 0).map(Gid::from_raw).collect();
     let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
-    thread::set_thread_groups(&groups)?;
-    thread::set_thread_res_gid(gid, gid, gid)?;
-    Ok(thread::set_thread_res_uid(uid, uid, uid)?)
+    // A user namespace that was made without privileges fixes the groups (user_namespaces(7)).
+    let are_groups_fixed = fs::read_to_string("/proc/self/setgroups").is_ok_and(|text| text.trim() == "deny");
+    let refused = || format!("cannot become the user {name}; that needs CAP_SETUID and CAP_SETGID");
+    if !are_groups_fixed {
+        thread::set_thread_groups(&groups).with_context(refused)?;
+    }
+    thread::set_thread_res_gid(gid, gid, gid).with_context(refused)?;
+    thread::set_thread_res_uid(uid, uid, uid).with_context(refused)
 }
 
 pub(super) fn give_up_rights() -> Result<()> {
