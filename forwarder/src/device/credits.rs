@@ -109,12 +109,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn source_puts_no_more_into_the_device_than_it_was_granted() {
-        let credits = match Credits::new() {
-            Ok(credits) => credits,
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return,
-            Err(error) => panic!("{error}"),
-        };
+        let credits = Credits::new().expect("eBPF is permitted");
         for (loud, other) in [("10.42.1.5", "10.42.1.6"), ("fd42:0:0:1::5", "fd42:0:0:1::6")] {
             let [loud, other] = [loud, other].map(|ip| packet(ip.parse().unwrap()));
             let passes = |packet: &[u8]| run(&credits.program, packet) as usize;

@@ -130,10 +130,9 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn programs_also_load_without_the_exchange() {
-        let Ok(settings) = SharedArray::<Settings>::new(1) else {
-            return assert!(std::env::var_os("CI").is_none(), "eBPF is not permitted");
-        };
+        let settings = SharedArray::<Settings>::new(1).expect("eBPF is permitted");
         let (ways, slots) = (HashTable::<KEY_BYTES, WAY_BYTES>::new(2).unwrap(), SharedArray::<Slot>::new(1).unwrap());
         for program in [OUTBOUND, INBOUND] {
             let program = with_maps(program, &[settings.as_fd(), ways.as_fd(), slots.as_fd()]);

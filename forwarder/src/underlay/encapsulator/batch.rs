@@ -171,18 +171,19 @@ mod tests {
     use crate::underlay::Encapsulator;
     use overlay_wire::ipip::OUTER_TTL;
 
-    /// In a network namespace of its own; nothing without the right to make one.
+    /// In a network namespace of its own.
     fn apart(test: impl FnOnce() + Send + 'static) {
         let thread = std::thread::spawn(|| {
             // SAFETY: takes its argument by value, and only this thread is moved.
-            if unsafe { libc::unshare(libc::CLONE_NEWNET) } == 0 {
-                test();
-            }
+            let unshared = unsafe { libc::unshare(libc::CLONE_NEWNET) };
+            assert_eq!(unshared, 0, "no network namespace can be made");
+            test();
         });
         thread.join().expect("the test ends");
     }
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn what_the_kernel_drops_does_not_hold_up_the_rest() {
         apart(|| {
             let encapsulator = Encapsulator::new("overlay0-out", 0).expect("a device");
@@ -212,6 +213,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn full_batch_refuses_more() {
         apart(|| {
             let encapsulator = Encapsulator::new("overlay0-out", 0).expect("a device");
