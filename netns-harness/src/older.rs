@@ -13,9 +13,14 @@ const RELEASES: [(&str, &str); 3] = [("0.1.0", "772f268d"), ("0.2.0", "3690faeb"
 /// The commit of the last release.
 pub const LAST_RELEASE: &str = RELEASES[RELEASES.len() - 1].1;
 
-/// Builds `overlayd`, `overlayctl` and the plugins of a revision, unless that was done before.
+/// Builds `overlayd`, `overlayctl`, the plugins and any proxy of a revision, unless that was done before.
 pub fn build(revision: &str) -> Result<Binaries> {
-    build_targets(revision, &["-p", "overlay-daemon", "-p", "overlay-cli", "-p", "overlay-plugins"], "overlay-docker")
+    let targets = ["-p", "overlay-daemon", "-p", "overlay-cli", "-p", "overlay-plugins"];
+    if file(revision, "proxy/Cargo.toml").is_ok() {
+        build_targets(revision, &[&targets[..], &["-p", "overlay-proxy"]].concat(), "overlay-proxy")
+    } else {
+        build_targets(revision, &targets, "overlay-docker")
+    }
 }
 
 /// Builds the programs of a revision's image, unless that was done before. `OVERLAY_OLDER_BIN_DIR` names ready ones instead.

@@ -1,7 +1,7 @@
 //! What the release before wrote is opened whole, and what its programs say is understood.
 
 use overlay_control::frame::{self, ReplyFrame, RequestFrame};
-use overlay_netns_harness::{Binaries, wait_for};
+use overlay_netns_harness::{Binaries, Lab, run, wait_for};
 use overlay_tests::{Certified, can_use, lab_name};
 use overlay_wire::gossip::Message;
 use serde_json::Value;
@@ -11,14 +11,13 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-const RECORDED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/772f268");
-/// When it was recorded: certificates count for a month only.
-const THEN: &str = "FAKETIME=@2026-12-23 10:20:00";
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures");
+const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 const PASSPHRASE: &str = "a passphrase for a fixture\n";
 const LIMIT: Duration = Duration::from_secs(30);
 
 fn recorded(name: &str) -> String {
-    fs::read_to_string(Path::new(RECORDED).join(name)).unwrap()
+    fs::read_to_string(Path::new(FIXTURES).join("772f268").join(name)).unwrap()
 }
 
 #[test]
@@ -73,29 +72,73 @@ fn assert_holds(now: &Value, before: &Value, line: &str) {
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn state_of_the_release_before_is_opened_whole() {
-    if !can_use("state", &[("command -v faketime", "faketime")]) {
-        return;
+    restore("772f268", "2026-12-23 10:20:00");
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn state_of_0_3_is_opened_with_its_sites_mesh_and_proxy() {
+    let Some(Certified { lab, .. }) = &restore("31fcc442", "2026-12-31 04:00:00") else { return };
+    // No web server stands behind the recorded instance.
+    lab.expect_problems(&["SITE_UNSERVED"]);
+    for host in HOSTS {
+        assert_says(lab, host, &["site", "show", "shop.example.com"], "compress");
+        assert_says(lab, host, &["site", "list"], "*.apps.example.com");
+        assert_says(lab, host, &["service", "show", "web"], "503");
+        lab.start_mesh_proxy(host).unwrap();
     }
-    let lab = Certified::standby(&lab_name("state"), Binaries::for_tests().unwrap(), 3).unwrap();
-    let _logs = lab.lab.logs_on_failure();
-    let library = Command::new("sh").args(["-c", "ls /usr/lib/*/faketime/libfaketimeMT.so.1"]).output().unwrap();
-    let preload = format!("LD_PRELOAD={}", String::from_utf8(library.stdout).unwrap().trim());
-    let hosts = ["h1", "h2", "h3"];
-    for host in hosts {
+    assert_says(lab, "h3", &["cert", "show"], "192.168.7.0/24");
+
+    let fixture = Path::new(FIXTURES).join("31fcc442");
+    let state = lab.host("h1").unwrap().path("/var/lib/overlay-proxy");
+    copy_state(&fixture.join("h1-proxy"), &state);
+    lab.start_proxy("h1", &[]).unwrap();
+    let (authority, _) = wait_for("the inner authority", LIMIT, || lab.ctl_ok("h1", &["proxy", "ca"]).ok()).unwrap();
+    assert_eq!(authority, fs::read_to_string(fixture.join("inner-authority.crt")).unwrap());
+    assert_eq!(run(Command::new("find").arg(state).args(["-name", "*.unread"])).unwrap(), "");
+}
+
+fn copy_state(from: &Path, to: &Path) {
+    run(Command::new("cp").arg("-rT").args([from, to])).unwrap();
+    // Git keeps no modes.
+    run(Command::new("chmod").args(["-R", "go="]).arg(to)).unwrap();
+}
+
+fn assert_says(lab: &Lab, host: &str, words: &[&str], what: &str) {
+    let text = lab.ctl_ok(host, words).unwrap();
+    assert!(text.contains(what), "{host}: overlayctl {} without {what}:\n{text}", words.join(" "));
+}
+
+/// Writes wrappers that start today's programs at an earlier time, because certificates count for a month only.
+fn programs_at(time: &str, directory: &Path) -> Binaries {
+    let library = run(Command::new("sh").args(["-c", "ls /usr/lib/*/faketime/libfaketimeMT.so.1"])).unwrap();
+    let clock = format!("TZ=UTC LD_PRELOAD={} FAKETIME='@{time}' DONT_FAKE_MONOTONIC=1", library.trim());
+    for name in ["overlayd", "overlayctl", "overlay-proxy"] {
+        let program = Binaries::for_tests().unwrap().path(name);
+        fs::write(directory.join(name), format!("#!/bin/sh\nexec env {clock} '{program}' \"$@\"\n")).unwrap();
+        fs::set_permissions(directory.join(name), fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    Binaries::at(directory.to_owned())
+}
+
+/// Starts three hosts on a release's state, soon after it was recorded, and checks the settings that every release has.
+fn restore(commit: &str, time: &str) -> Option<Certified> {
+    can_use("state", &[("command -v faketime", "faketime")]).then_some(())?;
+    let lab = Certified::standby(&lab_name(commit), Binaries::for_tests().unwrap(), 3).unwrap();
+    let fixture = Path::new(FIXTURES).join(commit);
+
+    // A directory with this name is removed with its lab.
+    let wrappers = tempfile::TempDir::with_prefix(format!("ovl-{}-", lab.lab.name())).unwrap().keep();
+    let programs = programs_at(time, &wrappers);
+    for host in HOSTS {
         lab.lab.stop_daemon(host).unwrap();
         let state = lab.lab.host(host).unwrap().path("/var/lib/overlay");
         fs::remove_dir_all(&state).unwrap();
-        fs::create_dir(&state).unwrap();
-        for entry in fs::read_dir(Path::new(RECORDED).join(host)).unwrap() {
-            let from = entry.unwrap().path();
-            let to = state.join(from.file_name().unwrap());
-            fs::copy(&from, &to).unwrap();
-            // Git keeps no modes.
-            fs::set_permissions(&to, fs::Permissions::from_mode(0o600)).unwrap();
-        }
-        lab.lab.start_daemon_under(host, &["env", "TZ=UTC", &preload, THEN, "DONT_FAKE_MONOTONIC=1"]).unwrap();
+        copy_state(&fixture.join(host), &state);
+        lab.lab.install(host, programs.clone()).unwrap();
+        lab.lab.start_daemon(host).unwrap();
     }
-    for host in hosts {
+    for host in HOSTS {
         lab.lab.add_container(host, "c1").unwrap();
     }
     lab.lab.wait_ready(LIMIT).unwrap();
@@ -103,11 +146,8 @@ fn state_of_the_release_before_is_opened_whole() {
         wait_for(&format!("{from} to reach {to}"), LIMIT, || lab.reaches(from, to).then_some(())).unwrap();
     }
     // Each piece of state shows in what the host says now.
-    let says = |host: &str, words: &[&str], what: &str| {
-        let text = lab.lab.ctl_ok(host, words).unwrap();
-        assert!(text.contains(what), "{host}: overlayctl {} without {what}:\n{text}", words.join(" "));
-    };
-    lab.wait_in_force(&hosts, 1).unwrap();
+    let says = |host, words: &[&str], what| assert_says(&lab.lab, host, words, what);
+    lab.wait_in_force(&HOSTS, 1).unwrap();
     says("h3", &["policy", "show"], "tcp/5002");
     says("h2", &["network", "list"], "front");
     says("h3", &["service", "list"], "web");
@@ -119,6 +159,7 @@ fn state_of_the_release_before_is_opened_whole() {
     fs::write(&place, PASSPHRASE).unwrap();
     fs::set_permissions(&place, fs::Permissions::from_mode(0o600)).unwrap();
     let backup = lab.lab.host("h2").unwrap().path("/run/overlay-ca.backup");
-    fs::copy(Path::new(RECORDED).join("overlay-ca.backup"), backup).unwrap();
+    fs::copy(fixture.join("overlay-ca.backup"), backup).unwrap();
     lab.lab.ctl_ok("h2", &["ca", "import", "/run/overlay-ca.backup", "--passphrase-file", "/run/passphrase"]).unwrap();
+    Some(lab)
 }
