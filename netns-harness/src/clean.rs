@@ -3,6 +3,7 @@
 use anyhow::{Result, bail};
 use std::path::PathBuf;
 
+use crate::interrupt::Watch;
 use crate::state::{Directory, PREFIX};
 use crate::timing::MAX_WAIT;
 use crate::{cgroup, journal, netns, state, wait_for};
@@ -76,31 +77,21 @@ pub(crate) fn namespace_with_processes(namespace: &str) -> Result<()> {
     netns::remove(namespace)
 }
 
-/// From now on SIGINT, SIGTERM and SIGHUP remove every lab of this process and end it.
+/// From now on SIGINT, SIGTERM and SIGHUP end the programs that this process has started, remove its labs, and end it.
 pub fn on_interrupt() {
-    // SAFETY: the set is made by sigemptyset before use; blocking signals has no memory effects. Threads made
-    // later inherit the mask; children in namespaces are given an empty one.
-    let signals = unsafe {
-        let mut signals: libc::sigset_t = std::mem::zeroed();
-        libc::sigemptyset(&mut signals);
-        for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
-            libc::sigaddset(&mut signals, signal);
-        }
-        libc::pthread_sigmask(libc::SIG_BLOCK, &signals, std::ptr::null_mut());
-        signals
-    };
-    std::thread::spawn(move || {
-        let mut signal = 0;
-        // SAFETY: both pointers are to live values of this thread.
-        unsafe { libc::sigwait(&signals, &mut signal) };
-        eprintln!("\ninterrupted, removing what was made");
-        for name in own_labs() {
+    std::mem::forget(on_interrupt_remove(own_labs));
+}
+
+/// Like [`on_interrupt`] for the labs that a function names, and only while the result lives.
+pub fn on_interrupt_remove(labs: impl FnOnce() -> Vec<String> + Send + 'static) -> Watch {
+    Watch::start(|| {
+        for name in labs() {
             if let Err(error) = lab(&name) {
                 eprintln!("{error:#}");
             }
         }
-        std::process::exit(128 + signal);
-    });
+        cgroup::share::ProcessorShare::remove_own();
+    })
 }
 
 #[cfg(test)]

@@ -36,9 +36,13 @@ impl ProcessId {
 
     /// Ends the process at once, if it is still the one that was recorded.
     pub(crate) fn kill(&self) {
+        self.signal(libc::SIGKILL);
+    }
+
+    pub(crate) fn signal(&self, signal: libc::c_int) {
         if self.is_alive() {
             // SAFETY: kill has no memory effects; the process was checked to be ours.
-            unsafe { libc::kill(self.pid, libc::SIGKILL) };
+            unsafe { libc::kill(self.pid, signal) };
         }
     }
 }

@@ -291,6 +291,21 @@ impl Lab {
         self.command(name, argv)?.stdin(Stdio::null()).output().with_context(|| format!("running {argv:?}"))
     }
 
+    /// Starts a command of `overlay-lab` on a host or in a container. It runs until the lab is removed.
+    pub fn spawn_helper(&self, place: &str, arguments: &[&str], input: Stdio) -> Result<()> {
+        let program = self.binaries.path("overlay-lab");
+        let mut command = self.command(place, &[&[program.as_str()], arguments].concat())?;
+        self.spawn_in_background(command.stdin(input))
+    }
+
+    pub(crate) fn spawn_in_background(&self, command: &mut std::process::Command) -> Result<()> {
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        let child = command.spawn().with_context(|| format!("starting {command:?}"))?;
+        self.record(&child, "helper")?;
+        self.children.lock().unwrap_or_else(PoisonError::into_inner).push(child);
+        Ok(())
+    }
+
     /// The path of one of the project's programs, if it is one.
     pub fn binary(&self, program: &str) -> Option<String> {
         ["overlayd", "overlayctl", "overlay-cni", "overlay-docker", "overlay-podman", "overlay-proxy", "overlay-lab"]

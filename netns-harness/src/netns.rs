@@ -136,7 +136,6 @@ pub fn command(view: &View, argv: &[&str]) -> Result<Command> {
     unsafe {
         command.pre_exec(move || {
             libc::setsid();
-            unblock_signals()?;
             check(libc::setns(handle.as_raw_fd(), libc::CLONE_NEWNET))?;
             check(libc::unshare(libc::CLONE_NEWNS))?;
             let none = std::ptr::null();
@@ -144,6 +143,9 @@ pub fn command(view: &View, argv: &[&str]) -> Result<Command> {
             // The devices shown under /sys are those of the namespace in which it was mounted.
             if libc::umount2(c"/sys".as_ptr(), libc::MNT_DETACH) == 0 {
                 check(libc::mount(c"sysfs".as_ptr(), c"/sys".as_ptr(), c"sysfs".as_ptr(), 0, none.cast()))?;
+            } else {
+                // A user namespace may only cover the old one, and not even that where a container masks parts of it.
+                libc::mount(c"sysfs".as_ptr(), c"/sys".as_ptr(), c"sysfs".as_ptr(), libc::MS_RDONLY, none.cast());
             }
             if let Some(mounts) = &mounts {
                 mounts.apply()?;
@@ -152,17 +154,6 @@ pub fn command(view: &View, argv: &[&str]) -> Result<Command> {
         });
     }
     Ok(command)
-}
-
-/// Clears the signal mask of a child before it starts its program. A mask with SIGTERM in it, as `overlay-lab` has while it
-/// may be interrupted, would be inherited.
-pub(crate) fn unblock_signals() -> io::Result<()> {
-    // SAFETY: the set is made by sigemptyset before use.
-    unsafe {
-        let mut none_blocked: libc::sigset_t = std::mem::zeroed();
-        libc::sigemptyset(&mut none_blocked);
-        check(libc::pthread_sigmask(libc::SIG_SETMASK, &none_blocked, std::ptr::null_mut()))
-    }
 }
 
 fn open(name: &str) -> Result<File> {
@@ -202,6 +193,6 @@ fn bind(from: &CStr, to: &CStr) -> io::Result<()> {
     check(unsafe { libc::mount(from.as_ptr(), to.as_ptr(), none, libc::MS_BIND | libc::MS_REC, none.cast()) })
 }
 
-fn check(result: libc::c_int) -> io::Result<()> {
+pub(crate) fn check(result: libc::c_int) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

@@ -21,7 +21,7 @@ pub fn installed(package: &str) -> bool {
 
 /// Installs packages through `apt-get` for their programs alone; `words` are packages and further options.
 pub fn install(words: &[&str]) -> Result<()> {
-    if !exists("apt-get") {
+    if !exists("apt-get") || crate::rootless::has_only_root() {
         bail!("these Debian packages are missing: {}", words.join(" "));
     }
     let install = [&["-y", "--no-install-recommends", "install"], words].concat();

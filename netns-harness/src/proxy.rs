@@ -1,6 +1,8 @@
 //! Starts the HTTP proxies of a lab host, as systemd would.
 
-use anyhow::{Context as _, Result, ensure};
+mod units;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
 use overlay_control::api::{MeshRun, ProxyRun, call};
 use overlay_packaging::process::run;
 use std::fs;
@@ -95,7 +97,7 @@ impl Lab {
     /// Waits until a host needs the mesh's proxy, and then until that runs.
     pub fn start_mesh_proxy(&self, host: &str) -> Result<Proxy> {
         let view = self.attach_proxy(host, "mesh")?;
-        let proxy = self.spawn_with_log(host, view, ("/run/overlay-mesh.log", &["--mesh"]))?;
+        let proxy = self.spawn_mesh_proxy(host, view)?;
         let runs = || (self.control(host).ok()?.call(call::mesh::Status).ok()?.proxy == MeshRun::Running).then_some(());
         wait_for(&format!("the mesh's proxy of {host}"), MAX_WAIT, runs).with_context(|| proxy.logged())?;
         Ok(proxy)
@@ -117,6 +119,10 @@ impl Lab {
         self.spawn_with_log(host, view, ("/run/overlay-proxy.log", &arguments))
     }
 
+    fn spawn_mesh_proxy(&self, host: &str, view: View) -> Result<Proxy> {
+        self.spawn_with_log(host, view, ("/run/overlay-mesh.log", &["--mesh"]))
+    }
+
     fn spawn_with_log(&self, host: &str, view: View, (log, arguments): (&str, &[&str])) -> Result<Proxy> {
         let host = self.host(host)?;
         let (program, log) = (self.program(host, "overlay-proxy"), host.path(log));
@@ -129,8 +135,12 @@ impl Lab {
         let (pid, proxy) = (child.id(), Proxy { view, log });
         std::thread::spawn(move || child.wait());
         // It starts its threads once it has all its sockets.
-        let has_threads = || fs::read_dir(format!("/proc/{pid}/task")).ok()?.nth(1).map(drop);
-        wait_for("the proxy to listen", MAX_WAIT, has_threads).with_context(|| proxy.logged())?;
+        let has_threads = || match fs::read_dir(format!("/proc/{pid}/task")) {
+            Ok(mut threads) => threads.nth(1).map(|_| Ok(())),
+            Err(_) => Some(Err(anyhow!("the proxy has ended at its start"))),
+        };
+        let (started, _) = wait_for("the proxy to listen", MAX_WAIT, has_threads).with_context(|| proxy.logged())?;
+        started.with_context(|| proxy.logged())?;
         Ok(proxy)
     }
 }

@@ -7,7 +7,6 @@ use anyhow::{Context as _, Result};
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::process::Stdio;
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
@@ -26,12 +25,7 @@ impl Lab {
     /// Forwards connections from `listener` to `to` inside a host, until the lab is removed. Returns the address to use.
     pub fn way_in(&self, listener: TcpListener, host: &str, to: SocketAddr) -> Result<SocketAddr> {
         let address = listener.local_addr()?;
-        let program = self.binaries.path("overlay-lab");
-        let mut command = self.command(host, &[&program, "way-in", "--to", &to.to_string()])?;
-        command.stdin(Stdio::from(OwnedFd::from(listener))).stdout(Stdio::null()).stderr(Stdio::null());
-        let child = command.spawn().with_context(|| format!("starting the way into {host}"))?;
-        self.record(&child, &format!("way into {host}"))?;
-        self.children.lock().unwrap_or_else(PoisonError::into_inner).push(child);
+        self.spawn_helper(host, &["way-in", "--to", &to.to_string()], OwnedFd::from(listener).into())?;
         Ok(address)
     }
 }

@@ -5,7 +5,7 @@
 
 use anyhow::{Context as _, Result, bail};
 use clap::Parser;
-use overlay_netns_harness::{Binaries, Profile, clean, timing};
+use overlay_netns_harness::{Binaries, Profile, clean, interrupt, timing};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -175,7 +175,9 @@ pub fn program(rows: &[Row]) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     clean::on_interrupt();
-    match measure(rows, &arguments) {
+    let outcome = measure(rows, &arguments);
+    interrupt::hold_if_interrupted();
+    match outcome {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {

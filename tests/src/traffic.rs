@@ -123,8 +123,10 @@ pub fn udp_socket(namespace: &str, address: SocketAddr) -> Result<UdpSocket> {
 pub fn hold_much(receiver: &impl AsRawFd) -> Result<()> {
     let bytes: libc::c_int = 16 << 20;
     let (value, length) = ((&raw const bytes).cast(), size_of_val(&bytes) as libc::socklen_t);
+    // In a user namespace, `net.core.rmem_max` is the most that can be had.
+    let option = if overlay_netns_harness::rootless::is_inside() { libc::SO_RCVBUF } else { libc::SO_RCVBUFFORCE };
     // SAFETY: the option reads one integer, which lives across the call.
-    let done = unsafe { libc::setsockopt(receiver.as_raw_fd(), libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, value, length) };
+    let done = unsafe { libc::setsockopt(receiver.as_raw_fd(), libc::SOL_SOCKET, option, value, length) };
     ensure!(done == 0, "no room for packets: {}", std::io::Error::last_os_error());
     Ok(())
 }

@@ -41,6 +41,16 @@ impl ProcessorShare {
         ["sh".into(), "-c".into(), r#"echo $$ >"$0/cgroup.procs" && exec "$@""#.into(), self.0.clone().into()]
     }
 
+    /// Removes the empty groups of this process, which is about to exit.
+    pub(crate) fn remove_own() {
+        let start = format!("{PREFIX}{}-", std::process::id());
+        for group in parent().iter().flat_map(|parent| children(parent)) {
+            if group.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&start)) {
+                drop(ProcessorShare(group));
+            }
+        }
+    }
+
     /// Removes the empty groups of runs that were killed.
     pub fn remove_abandoned() {
         let maker = |group: &Path| {

@@ -7,7 +7,6 @@
 use anyhow::{Context as _, Result, bail};
 use overlay_packaging::process::run;
 use std::fs::{self, File};
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -17,7 +16,7 @@ use crate::engine::LAZY_GO;
 use crate::journal::{self, ProcessId};
 use crate::lab::{Lab, tail};
 use crate::state::PREFIX;
-use crate::{netns, wait_for};
+use crate::wait_for;
 
 /// How long the namespaces may take to be made, or a program to end.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -248,8 +247,6 @@ impl<'a> Host<'a> {
         command.args(["-c", JOIN]).arg(self.on_disk("/cgroups")).env_clear();
         command.env("PATH", self.search_path).env("HOME", "/var/lib").env("LANG", "C.UTF-8");
         command.env("KUBECONFIG", "/etc/kubernetes/admin.conf").envs([LAZY_GO]);
-        // SAFETY: the function makes system calls only and allocates nothing.
-        unsafe { command.pre_exec(netns::unblock_signals) };
         command
     }
 
