@@ -42,7 +42,11 @@ fn selftest_passes_names_the_cause_of_each_fault_and_cleans_up_when_killed() -> 
     let Some(cluster) = cluster("self") else { return Ok(()) };
     let (lab, _logs) = (&cluster.lab, cluster.lab.logs_on_failure());
     let h1 = lab.view("h1")?;
-    await_findings(lab, &["container", "names", "service", "fast-path", "peers", "policy"].map(|it| (it, Good)));
+    let mut healthy = ["container", "names", "service", "peers", "policy"].map(|it| (it, Good)).to_vec();
+    // A user namespace has no eBPF.
+    healthy.push(("fast-path", if overlay_netns_harness::rootless::is_inside() { Skipped } else { Good }));
+    let why = await_findings(lab, &healthy);
+    assert!(!why.concat().contains("turned off"), "{why:?}");
     assert_eq!(scratch_count(lab), 0);
 
     nft(

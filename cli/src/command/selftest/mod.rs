@@ -150,7 +150,7 @@ impl Selftest<'_, '_> {
     }
 
     fn fast_path(&mut self, connection: Option<TcpStream>) -> Result<(), Failure> {
-        let fast_path = self.status.fast_path.clone().filter(|it| it.enabled);
+        let fast_path = self.status.fast_path.clone().filter(|it| it.enabled || it.reason.is_some());
         let (status, why) = match (fast_path.map(|it| it.reason), connection) {
             (None, _) => (FindingStatus::Skipped, "it is turned off".to_owned()),
             (Some(Some(reason)), _) => (FindingStatus::Skipped, reason),
