@@ -11,9 +11,11 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use crate::bench::median;
-use crate::{packages, signals};
+use crate::rights::Rights;
+use crate::signals;
 
 mod engine;
+mod simulation;
 mod site;
 
 const ENCAPSULATIONS: [&str; 3] = ["wireguard", "gre", "ipip"];
@@ -32,6 +34,7 @@ Three hosts with two containers each start once per encapsulation. One host
 announces a new route, containers talk across hosts over IPv4 and IPv6, and
 a rule closes one port.
 ";
+const ROOTLESS: &str = "This ran in a user namespace. Docker, podman and the fast path need real root.";
 const UNOPTIMISED: &str = "\
 These rates come from an unoptimised build. The installed programs are several
 times faster; `cargo lab demo --release` builds and measures those.";
@@ -54,10 +57,16 @@ fn parse_seconds(text: &str) -> Result<Duration> {
 }
 
 pub(crate) fn run(options: &Options) -> Result<ExitCode> {
-    packages::ensure(packages::DEMO)?;
-    signals::clean_on_interrupt();
+    let profile = if options.release { Profile::Release } else { Profile::Dev };
+    let rights = match Rights::find()? {
+        Ok(rights) => rights,
+        Err(obstacle) => return signals::interruptibly(|| simulation::show(&obstacle, profile)),
+    };
     println!("Building the programs. The first build takes a few minutes.");
-    let binaries = Binaries::build(if options.release { Profile::Release } else { Profile::Dev })?;
+    let binaries = signals::interruptibly(|| Binaries::build(profile))?;
+    rights.take()?;
+    signals::clean_on_interrupt();
+
     let start = Instant::now();
     println!("{INTRODUCTION}");
     print_row(["over", "ready in", "new route", "pings", "round trip", "TCP", "closed port"].map(str::to_owned));
@@ -71,7 +80,8 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
             binaries.clone(),
         )?;
         let shown = show(&lab, over, options.seconds).and_then(|()| {
-            let once = || anyhow::Ok([engine::show(&lab)?, vec![site::show(&lab)?]].concat());
+            let engine = || if rights.are_full() { engine::show(&lab) } else { Ok(vec![ROOTLESS.to_owned()]) };
+            let once = || anyhow::Ok([engine()?, vec![site::show(&lab)?]].concat());
             closing = Some(closing.take().map_or_else(once, Ok)?);
             Ok(())
         });

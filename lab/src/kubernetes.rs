@@ -10,7 +10,7 @@ use overlay_packaging::image::build_programs;
 use std::process::{Command, ExitCode};
 use std::time::Instant;
 
-use crate::{manage, packages, signals};
+use crate::{manage, packages, rights, signals};
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -123,7 +123,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
 }
 
 fn up(name: &str, options: &UpOptions) -> Result<()> {
-    packages::ensure(packages::DEMO)?;
+    rights::demand_root(packages::DEMO)?;
     signals::clean_on_interrupt();
     let binaries = if options.no_network { Binaries::built() } else { build_programs(Profile::Dev)? };
     let families = if options.dual_stack { Families::DualStack } else { Families::Ipv4 };

@@ -14,6 +14,7 @@ mod measurement;
 mod newest;
 mod packages;
 mod record;
+mod rights;
 mod rows;
 mod saving;
 mod signals;
@@ -24,11 +25,12 @@ mod static_build;
 mod suite;
 mod table;
 mod upgrade;
+mod web;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 use overlay_netns_harness::load::{self, Amount, Content};
-use overlay_netns_harness::{way_in, wire};
+use overlay_netns_harness::{Binaries, Lab, interrupt, rootless, way_in, wire};
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -51,6 +53,8 @@ enum Action {
     Status(manage::Named),
     /// Run a command on a host or in a container.
     Exec(manage::ExecOptions),
+    /// Start a small web server in a container, to try sites and the mesh.
+    Serve(manage::ServeOptions),
     /// Cut a host off, or two hosts off from each other.
     Cut(manage::LinkOptions),
     /// Undo the cuts of a host.
@@ -61,9 +65,9 @@ enum Action {
     Clean(manage::CleanOptions),
     /// Make, use and remove a real Kubernetes cluster with this network.
     Kubernetes(kubernetes::Options),
-    /// Run every check and test, or some of them.
+    /// Run the unit tests and a tour of every feature, or more tests, or single ones.
     Test(suite::Options),
-    /// The checks of `test` that need no cluster.
+    /// Check the source: format, lints, documentation and the results on record.
     Check,
     /// Count the instructions of each packet stage and compare them with those on record.
     Stages(stages::Options),
@@ -97,6 +101,18 @@ enum Action {
         #[arg(long)]
         to: SocketAddr,
     },
+    /// Print the first need of a cluster that these rights do not meet.
+    #[command(hide = true)]
+    Probe { rights: rights::Rights },
+    /// Keep the user namespace for labs without root.
+    #[command(hide = true)]
+    Hold,
+    /// Run the proxies that the hosts of a lab ask for; started by that lab.
+    #[command(hide = true)]
+    Proxies { lab: String },
+    /// Answer HTTP requests on the listening socket at standard input; started by `serve`.
+    #[command(hide = true)]
+    Greet,
     /// The load generator, run in the current namespace.
     #[command(subcommand)]
     Load(LoadAction),
@@ -125,8 +141,13 @@ enum LoadAction {
 }
 
 fn main() -> ExitCode {
+    // SAFETY: no other thread has been started.
+    unsafe { std::env::set_var("PATH", rights::search_path()) };
     overlay_netns_harness::only_print_logged_errors();
-    match run(Arguments::parse().action) {
+
+    let outcome = run(Arguments::parse().action);
+    interrupt::hold_if_interrupted();
+    match outcome {
         Ok(code) => code,
         Err(error) => {
             eprintln!("error: {error:#}");
@@ -136,11 +157,22 @@ fn main() -> ExitCode {
 }
 
 fn run(action: Action) -> Result<ExitCode> {
+    if let Action::Status(_)
+    | Action::Exec(_)
+    | Action::Serve(_)
+    | Action::Cut(_)
+    | Action::Heal(_)
+    | Action::Down(_)
+    | Action::Clean(_) = action
+    {
+        rights::join_labs()?;
+    }
     match action {
         Action::Demo(options) => demo::run(&options),
         Action::Up(options) => manage::up(&options).map(success),
         Action::Status(options) => manage::status(&options).map(success),
         Action::Exec(options) => manage::exec(&options),
+        Action::Serve(options) => manage::serve(&options).map(success),
         Action::Cut(options) => manage::cut(&options).map(success),
         Action::Heal(options) => manage::heal(&options).map(success),
         Action::Down(options) => manage::down(&options).map(success),
@@ -160,6 +192,10 @@ fn run(action: Action) -> Result<ExitCode> {
             wire::carry(&left, &right, &serde_json::from_str(&faults)?).map(success)
         }
         Action::WayIn { to } => way_in::carry(to).map(success),
+        Action::Probe { rights } => rights::probe(rights).map(success),
+        Action::Hold => rootless::hold().map(success),
+        Action::Proxies { lab } => Lab::open(&lab, Binaries::built())?.run_proxy_units().map(success),
+        Action::Greet => web::greet_all().map(success),
         Action::Load(LoadAction::Server { listen }) => {
             let listener = load::listen(listen)?;
             println!("listening on {}", listener.local_addr()?);

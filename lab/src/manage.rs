@@ -1,4 +1,4 @@
-//! Persistent labs: up, status, exec, cut, heal, down, clean.
+//! Persistent labs: up, status, exec, serve, cut, heal, down, clean.
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
@@ -10,8 +10,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use crate::rights::Rights;
 use crate::table::Table;
-use crate::{packages, signals};
+use crate::{packages, signals, web};
 
 /// The name of a lab for which none was given.
 const DEFAULT: &str = "lab";
@@ -92,6 +93,18 @@ pub(crate) struct ExecOptions {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct ServeOptions {
+    /// The lab.
+    #[arg(long, default_value = DEFAULT)]
+    name: String,
+    /// The container, such as h3c1.
+    container: String,
+    /// The TCP port.
+    #[arg(long, default_value_t = 80, value_parser = clap::value_parser!(u16).range(1..))]
+    port: u16,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct LinkOptions {
     /// The lab.
     #[arg(long, default_value = DEFAULT)]
@@ -112,18 +125,21 @@ pub(crate) struct CleanOptions {
 }
 
 pub(crate) fn up(options: &UpOptions) -> Result<()> {
-    packages::ensure(packages::DEMO)?;
+    let rights = Rights::find()??;
     if options.router.iter().any(|(_, kind)| *kind == Nat::OnlyProxy) {
-        packages::ensure(&[packages::PROXY])?;
+        packages::provide(&[packages::PROXY])?;
     }
-    signals::clean_on_interrupt();
     let page = options.page.map(|port| {
         TcpListener::bind((Ipv4Addr::LOCALHOST, port))
             .with_context(|| format!("port {port} of 127.0.0.1 cannot be had"))
     });
     let page = page.transpose()?;
     println!("building overlayd and overlayctl");
-    let binaries = Binaries::build(if options.release { Profile::Release } else { Profile::Dev })?;
+    let profile = if options.release { Profile::Release } else { Profile::Dev };
+    let binaries = signals::interruptibly(|| Binaries::build(profile))?;
+    rights.take()?;
+    signals::clean_on_interrupt();
+
     let lab = start(options, binaries)?;
     if let Some(listener) = page {
         println!("status page of h1: http://{}/", lab.way_in(listener, "h1", PAGE)?);
@@ -152,6 +168,7 @@ fn start(options: &UpOptions, binaries: Binaries) -> Result<Lab> {
     allow_streams(&lab)?;
     println!("starting {} daemons", options.hosts);
     lab.start_daemons()?;
+    lab.enable_proxy_units()?;
     for host in lab.hosts() {
         for number in 1..=options.containers {
             let container = lab.add_container(host.name(), &format!("c{number}"))?;
@@ -276,9 +293,24 @@ pub(crate) fn exec(options: &ExecOptions) -> Result<ExitCode> {
     if let Some(program) = &program {
         argv[0] = program;
     }
-    let status =
-        lab.command(&options.place, &argv)?.status().with_context(|| format!("{} could not be started", argv[0]))?;
+    let mut command = lab.command(&options.place, &argv)?;
+    // The lab cannot reach this machine's HTTP proxy.
+    for variable in ["http_proxy", "https_proxy", "all_proxy"] {
+        command.env_remove(variable).env_remove(variable.to_uppercase());
+    }
+    let status = command.status().with_context(|| format!("{} could not be started", argv[0]))?;
     Ok(ExitCode::from(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1)))
+}
+
+pub(crate) fn serve(options: &ServeOptions) -> Result<()> {
+    let ServeOptions { name, container, port } = options;
+    let lab = Lab::open(name, Binaries::built())?;
+    if !lab.containers().iter().any(|(_, known)| known == container) {
+        bail!("there is no container {container}; `cargo lab status {name}` lists them");
+    }
+    web::start(&lab, container, *port)?;
+    println!("{container} serves http://{}:{port}/ until the lab is removed", lab.container(container)?.v4);
+    Ok(())
 }
 
 pub(crate) fn cut(options: &LinkOptions) -> Result<()> {

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, bail};
 use overlay_netns_harness::packages::{exists, install, installed};
+use overlay_netns_harness::rootless;
 use overlay_packaging::platform::Architecture;
 
 /// A program and the package that has it. A package is named twice where it has no program, or others have the same one.
@@ -18,44 +19,49 @@ pub(crate) const SITES: &[Need] = &[("curl", "curl"), ("openssl", "openssl"), ("
 /// Further packages for the benchmark of the proxy.
 pub(crate) const PROXY_BENCH: &[Need] =
     &[("h2load", "nghttp2-client"), ("haproxy", "haproxy"), ("taskset", "util-linux")];
-/// Packages for the whole suite. They are installed before the tests, some of which compare files of this machine.
-pub(crate) const TEST: &[Need] = &[
-    ("ip", "iproute2"),
-    ("nft", "nftables"),
-    ("ping", "iputils-ping"),
-    ("wireguard-go", "wireguard-go"),
-    ("wg", "wireguard-tools"),
-    ("prometheus", "prometheus"),
-    ("promtool", "prometheus"),
-    ("faketime", "faketime"),
-    ("chromium", "chromium"),
-    ("chromedriver", "chromium-driver"),
-    ("valgrind", "valgrind"),
-    ("clang-14", "clang-14"),
+/// Further packages for the tour of `cargo lab test`. They are small clients.
+pub(crate) const TOUR: &[Need] = &[
     ("curl", "curl"),
+    ("openssl", "openssl"),
+    ("dig", "bind9-dnsutils"),
+    ("ethtool", "ethtool"),
+    ("wg", "wireguard-tools"),
+];
+/// Further packages for the gate. They are installed before the tests, some of which compare files of this machine.
+pub(crate) const GATE: &[Need] = &[
+    ("wireguard-go", "wireguard-go"),
+    ("faketime", "faketime"),
+    ("clang-14", "clang-14"),
     ("dockerd", "docker.io"),
     ("docker-compose", "docker-compose"),
     ("iptables", "iptables"),
     ("busybox-static", "busybox-static"),
     ("containerd", "containerd"),
     ("runc", "runc"),
+    ("containernetworking-plugins", "containernetworking-plugins"),
+    PROXY,
+    ("python3-scapy", "python3-scapy"),
+    ("kmod", "kmod"),
+    ("systemd-analyze", "systemd"),
+    ("dpkg-shlibdeps", "dpkg-dev"),
+    ("rpmbuild", "rpm"),
+    ("valgrind", "valgrind"),
+];
+/// Further packages for the areas.
+pub(crate) const AREAS: &[Need] = &[
+    ("prometheus", "prometheus"),
+    ("promtool", "prometheus"),
+    ("chromium", "chromium"),
+    ("chromedriver", "chromium-driver"),
     ("podman", "podman"),
     ("crun", "crun"),
-    ("containernetworking-plugins", "containernetworking-plugins"),
     ("tshark", "tshark"),
     ("haproxy", "haproxy"),
     ("nginx", "nginx-light"),
-    ("openssl", "openssl"),
-    PROXY,
-    ("ethtool", "ethtool"),
-    ("dig", "bind9-dnsutils"),
     ("python3-consul", "python3-consul"),
-    ("python3-scapy", "python3-scapy"),
     ("python3-venv", "python3-venv"),
-    ("kmod", "kmod"),
     ("debootstrap", "debootstrap"),
-    ("dpkg-shlibdeps", "dpkg-dev"),
-    ("rpmbuild", "rpm"),
+    ("dbus-daemon", "dbus"),
 ];
 /// Tools that build the Debian package.
 pub(crate) const DEB: &[Need] = &[("dpkg-shlibdeps", "dpkg-dev")];
@@ -73,13 +79,8 @@ pub(crate) const BENCH: &[Need] = &[
     ("ethtool", "ethtool"),
 ];
 
-/// Installs what is missing for clusters, or says what to install; they need root anyway.
-pub(crate) fn ensure(needs: &[Need]) -> Result<()> {
-    provide(needs)?;
-    if !is_root() {
-        bail!("network namespaces need root\nnext: run the same command as root, for example through sudo");
-    }
-    Ok(())
+pub(crate) fn can_install() -> bool {
+    is_root() && exists("apt-get") && !rootless::has_only_root()
 }
 
 pub(crate) fn is_root() -> bool {
@@ -101,7 +102,7 @@ pub(crate) fn provide_for(architecture: Architecture) -> Result<()> {
 fn provide_missing(missing: &[&str]) -> Result<()> {
     if !missing.is_empty() {
         let list = missing.join(" ");
-        if !is_root() || !exists("apt-get") {
+        if !can_install() {
             bail!("these Debian packages are missing: {list}\nnext: apt-get install {list}");
         }
         println!("installing {list}");

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
 use crate::machine::Machine;
-use crate::packages;
+use crate::{packages, rights};
 
 /// Rows that are on record together.
 #[derive(Debug)]
@@ -163,12 +163,12 @@ pub(crate) fn run(set: &Set, only: Option<&str>, seed: u64, size: u64, json: Opt
     if let Some(name) = only.filter(|name| !set.rows.contains(name)) {
         bail!("no row {name}; there are {}", set.rows.join(", "));
     }
-    packages::ensure(packages::DEMO)?;
+    rights::demand_root(packages::DEMO)?;
     if set.name == REACH.name {
-        packages::ensure(packages::REACH)?;
+        packages::provide(packages::REACH)?;
     }
     if set.name == SITES.name {
-        packages::ensure(packages::SITES)?;
+        packages::provide(packages::SITES)?;
     }
     println!("building the daemons and the scenarios (release)");
     let build_programs = if set.name == KUBERNETES.name { image::build_programs } else { Binaries::build };

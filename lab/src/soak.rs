@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use crate::machine::Machine;
 use crate::measurement::measured;
-use crate::{dist, emulated, newest, packages, rows, saving, signals, sim, upgrade};
+use crate::{dist, emulated, newest, packages, rights, rows, saving, signals, sim, upgrade};
 
 const ENCAPSULATIONS: [&str; 3] = ["wireguard", "gre", "ipip"];
 
@@ -145,7 +145,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         (None, Name::Mtu) => mtu(&with_daemons()?, options)?,
         (None, Name::Faults) => faults(&with_daemons()?, options)?,
         (None, Name::Upgrade) => {
-            packages::ensure(packages::DEMO)?;
+            rights::demand_root(packages::DEMO)?;
             signals::clean_on_interrupt();
             if let Some(directory) = &options.record {
                 return upgrade::record(&options.from, directory).map(|()| ExitCode::SUCCESS);
@@ -153,7 +153,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
             upgrade::run(&options.from)?
         }
         (None, Name::Packages) => {
-            packages::ensure(packages::DEMO)?;
+            rights::demand_root(packages::DEMO)?;
             signals::clean_on_interrupt();
             dist::soak::run(options.row.as_deref())?
         }
@@ -202,7 +202,7 @@ fn is_current(path: &Path, options: &Options) -> bool {
 }
 
 fn with_daemons() -> Result<Binaries> {
-    packages::ensure(packages::DEMO)?;
+    rights::demand_root(packages::DEMO)?;
     signals::clean_on_interrupt();
     println!("building overlayd and overlayctl (release)");
     Binaries::build(Profile::Release)

@@ -7,9 +7,12 @@ mod crowd;
 mod downloads;
 mod job;
 mod lints;
+mod options;
+mod plan;
 mod programs;
 mod report;
 mod selection;
+mod sizes;
 mod tally;
 #[cfg(test)]
 mod tests;
@@ -17,101 +20,61 @@ mod times;
 mod usage;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clap::Args;
-use overlay_netns_harness::{ProcessorShare, clean, target_directory, workspace};
+use overlay_netns_harness::{ProcessorShare, clean, interrupt, target_directory, workspace};
 use std::collections::VecDeque;
 use std::fs::{File, TryLockError};
+use std::io::{ErrorKind, Write as _};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use self::crowd::Crowd;
-use self::job::{Job, Priority, Tests};
-use self::programs::{Built, Kind, Program};
+use self::job::{Job, Priority, Setting};
+pub(crate) use self::options::Options;
+use self::plan::{Case, Plan, Reach};
+use self::programs::{Built, Kind};
 pub(crate) use self::report::result_line;
-use self::tally::{Postponed, Skips, Tally};
+use self::selection::Choice;
+use self::sizes::{Size, Sizes};
+use self::tally::{Postponed, Skips, Tally, TimeLimits};
 use self::times::{Cost, RECORD, Times};
 use crate::machine::in_ci;
-use crate::{checks, packages};
-
-#[derive(Debug, Args)]
-#[command(group = clap::ArgGroup::new("some").args(["names", "changed"]).multiple(true))]
-pub(crate) struct Options {
-    /// Run only these: a system test (`policy`), a crate (`daemon`) or one program (`cli/golden`). Add `::WORD` for the tests whose
-    /// name contains it.
-    #[arg(value_name = "NAME")]
-    names: Vec<String>,
-    /// Run the quick checks and the tests closest to the files changed since this commit. The default is what is not pushed yet.
-    #[arg(long, value_name = "COMMIT", num_args = 0..=1, require_equals = true)]
-    changed: Option<Option<String>>,
-    /// Run the chosen tests this many times.
-    #[arg(long, value_name = "N", default_value_t = 1, requires = "some", value_parser = clap::value_parser!(u16).range(1..))]
-    repeat: u16,
-    /// Keep every processor busy while the chosen tests run.
-    #[arg(long, requires = "some")]
-    load: bool,
-    /// Leave out the tests that make clusters.
-    #[arg(long)]
-    no_clusters: bool,
-    /// Print the test programs that would run, with their times on record.
-    #[arg(long)]
-    list: bool,
-    /// If the whole suite passes, make its times the record by which later runs are scheduled.
-    #[arg(long, conflicts_with_all = ["some", "no_clusters", "list"])]
-    write: bool,
-}
-
-impl Options {
-    fn is_whole(&self) -> bool {
-        self.names.is_empty() && self.changed.is_none()
-    }
-
-    fn choose(&self) -> Result<Vec<Tests>> {
-        let crates = checks::crates()?;
-        let programs = Program::all(&crates);
-        let mut names = self.names.clone();
-        if let Some(since) = &self.changed {
-            names.extend(selection::affected(&crates, &selection::changed_files(since.as_deref())?));
-        }
-        let mut chosen =
-            if self.is_whole() { selection::everything(&programs) } else { selection::named(&programs, &names)? };
-        chosen.retain(|tests| !(self.no_clusters && tests.program.kind() == Kind::Cluster));
-        Ok(chosen)
-    }
-}
+use crate::rights::Rights;
+use crate::{packages, signals};
 
 /// Runs the suite, or a part of it.
 pub(crate) fn run(options: &Options) -> Result<ExitCode> {
-    let (chosen, record) = (options.choose()?, Times::on_record()?);
+    let request = Request { options, chosen: options.choose()?, sizes: Sizes::load()? };
     if options.list {
-        print!("{}", record.table_of(chosen.iter().map(Tests::name)));
-        return Ok(ExitCode::SUCCESS);
+        return request.list();
     }
     let _alone = lock_logs()?;
-    let (mut suite, labs_before) = (Suite::new(record)?, clean::labs());
-    let mut jobs = if options.is_whole() { lints::compiling(lints::are_in_the_build())? } else { Vec::new() };
-    if let Some(built) = suite.phase("build", |suite| suite.build(options, &chosen)) {
-        for tests in chosen.iter().cycle().take(chosen.len() * usize::from(options.repeat)) {
-            let is_background = options.is_whole() && tests.program.kind() == Kind::Computing;
-            let priority = if is_background { Priority::Idle } else { Priority::Normal };
-            jobs.push(Job::tests(tests.clone(), &built, priority)?);
-        }
-        let spinners = if options.load { processors() } else { 0 };
-        let postponed = suite.phase("crowd", |suite| beside_spinners(spinners, || suite.crowd(jobs)))?;
-        suite.phase("quiet", |suite| suite.quiet(postponed, &built))?;
-    }
+    let mut suite = Suite::new(options.time_limits())?;
+    let (rights, reach) = suite.find_rights(options)?;
+
+    let built = signals::interruptibly(|| suite.phase("build", |suite| suite.build(&request, reach)));
+    let Some(built) = built else { return Ok(suite.finish()) };
+    let jobs = suite.plan(&request, &built, reach)?;
+
+    rights.take()?;
+    let labs_before = clean::labs();
+    let _watch = clean::on_interrupt_remove({
+        let labs_before = labs_before.clone();
+        move || abandoned_labs(&labs_before)
+    });
+    let spinners = if options.load { processors() } else { 0 };
+    let postponed = suite.phase("crowd", |suite| beside_spinners(spinners, || suite.crowd(jobs)))?;
+    suite.phase("quiet", |suite| suite.quiet(postponed, &built))?;
+
     ensure!(!suite.tally.is_empty(), "no test has such a name\nnext: `cargo lab help test` explains the names");
-    // Tests name their labs `t…`. A lab with a living owner belongs to another run.
-    let is_left =
-        |lab: &(String, bool)| lab.0.starts_with('t') && !lab.1 && !labs_before.iter().any(|it| it.0 == lab.0);
-    let left: Vec<String> = clean::labs().into_iter().filter(is_left).map(|(name, _)| name).collect();
+    let left = abandoned_labs(&labs_before);
     if !left.is_empty() {
         let error = anyhow::anyhow!("these labs were left: {}\nnext: cargo lab clean", left.join(" "));
         suite.tally.check("nothing left behind", Err(error));
     }
+    suite.times.write(&suite.crowd.logs().join("times.json"))?;
     if options.is_whole() {
         println!("\n{}", suite.times.tables());
-        suite.times.write(&suite.crowd.logs().join("times.json"))?;
     }
     if options.write && suite.tally.has_passed(Skips::Fail) {
         suite.times.write(&workspace().join(RECORD))?;
@@ -119,10 +82,58 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     Ok(suite.finish())
 }
 
+/// The labs that tests have left since an earlier look. Tests name theirs `t…`, and one with a living owner belongs to another run.
+fn abandoned_labs(before: &[(String, bool)]) -> Vec<String> {
+    let unowned = clean::labs().into_iter().filter(|(_, is_owned)| !is_owned).map(|(name, _)| name);
+    unowned.filter(|name| name.starts_with('t') && !before.iter().any(|(known, _)| known == name)).collect()
+}
+
+/// The tests that the command line asks for.
+struct Request<'a> {
+    options: &'a Options,
+    chosen: Vec<Choice>,
+    sizes: Sizes,
+}
+
+impl Request<'_> {
+    fn compile(&self) -> Result<Built> {
+        if self.options.has_lints() {
+            Built::everything()
+        } else if self.options.is_whole() {
+            Built::all_tests()
+        } else {
+            Built::only(&self.chosen.iter().map(|choice| &choice.program).collect::<Vec<_>>())
+        }
+    }
+
+    fn cases(&self, built: &Built) -> Result<Vec<Case<'_>>> {
+        let mut cases = Case::list(&self.chosen, built, &self.sizes)?;
+        if self.options.is_whole() {
+            self.sizes.check(&cases.iter().map(Case::name).collect::<Vec<_>>())?;
+        }
+        if self.options.no_clusters {
+            cases.retain(|case| case.setting == Setting::Plain);
+        }
+        Ok(cases)
+    }
+
+    fn list(&self) -> Result<ExitCode> {
+        let built = signals::interruptibly(|| self.compile())?;
+        for case in self.cases(&built)?.iter().filter(|case| case.size <= self.options.size()) {
+            match writeln!(std::io::stdout(), "{}", case.name()) {
+                Err(error) if error.kind() == ErrorKind::BrokenPipe => break,
+                written => written?,
+            }
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
 /// Runs the checks that read and compile the source, without tests.
 pub(crate) fn check() -> Result<ExitCode> {
     let _alone = lock_logs()?;
-    let mut suite = Suite::new(Times::on_record()?)?;
+    signals::clean_on_interrupt();
+    let mut suite = Suite::new(TimeLimits::Judged)?;
     suite.quick_checks();
     suite.crowd(lints::compiling(false)?)?;
     Ok(suite.finish())
@@ -148,7 +159,7 @@ struct Suite {
 }
 
 impl Suite {
-    fn new(record: Times) -> Result<Suite> {
+    fn new(time_limits: TimeLimits) -> Result<Suite> {
         let logs = target_directory()?.join("test-logs");
         if logs.exists() {
             std::fs::remove_dir_all(&logs).with_context(|| format!("removing {}", logs.display()))?;
@@ -160,7 +171,8 @@ impl Suite {
         {
             println!("note: a busy test can starve the others, because they get no cgroups of their own: {error:#}");
         }
-        Ok(Suite { crowd: Crowd::new(record, processors(), logs), tally: Tally::default(), times: Times::default() })
+        let crowd = Crowd::new(Times::on_record()?, processors(), logs);
+        Ok(Suite { crowd, tally: Tally::new(time_limits), times: Times::default() })
     }
 
     fn phase<T>(&mut self, name: &str, work: impl FnOnce(&mut Suite) -> T) -> T {
@@ -170,28 +182,70 @@ impl Suite {
         outcome
     }
 
-    /// Compiles the tests, and meanwhile fetches what they need and makes the quick checks.
-    fn build(&mut self, options: &Options, chosen: &[Tests]) -> Option<Built> {
-        println!("-- building {} test programs", chosen.iter().filter(|tests| !tests.is_in_kernel).count());
-        let programs: Vec<&Program> = chosen.iter().map(|tests| &tests.program).collect();
-        let built = std::thread::scope(|scope| {
-            let build = scope.spawn(|| if options.is_whole() { Built::everything() } else { Built::only(&programs) });
-            // Without root the cluster tests skip themselves.
-            let can_install = packages::is_root() && programs.iter().any(|one| one.kind() == Kind::Cluster);
-            if can_install {
-                // A single test installs the further packages that it needs.
-                let needs = if options.is_whole() { packages::TEST } else { packages::DEMO };
-                downloads::show_failure("Debian packages", packages::provide(needs));
+    /// Looks at the machine, and says at once if it rules tests out.
+    fn find_rights(&mut self, options: &Options) -> Result<(Rights, Reach)> {
+        if options.no_clusters {
+            return Ok((Rights::Own, Reach::NoLab("--no-clusters")));
+        }
+        match Rights::find()? {
+            Ok(rights) if rights.are_full() => Ok((rights, Reach::Everything)),
+            Ok(rights) => {
+                println!("note: the tests run in a user namespace, and those that need real root are skipped");
+                Ok((rights, Reach::UserNamespace(options.size_without_root())))
             }
-            if options.names.is_empty() {
+            Err(obstacle) => {
+                println!("note: tests with real daemons are skipped, because {obstacle}");
+                self.tally.obstacle = Some(obstacle.to_string());
+                Ok((Rights::Own, Reach::NoLab(obstacle.summary())))
+            }
+        }
+    }
+
+    /// Compiles the tests, and meanwhile fetches what they need and makes the quick checks.
+    fn build(&mut self, request: &Request<'_>, reach: Reach) -> Option<Built> {
+        println!("-- building the tests; the first build is the longest part of a run");
+        let Request { options, chosen, sizes } = request;
+        let has_clusters = chosen.iter().any(|choice| choice.program.kind() == Kind::Cluster);
+        let provided_size = match reach {
+            Reach::Everything if has_clusters => Some(options.size()),
+            Reach::UserNamespace(_) if has_clusters => Some(Size::Tour),
+            _ => None,
+        };
+
+        let built = std::thread::scope(|scope| {
+            let build = scope.spawn(|| request.compile());
+            if let Some(size) = provided_size {
+                downloads::show_failure("Debian packages", packages::provide(&options.packages(size)));
+            }
+            if options.has_quick_checks() {
                 self.quick_checks();
             }
-            if can_install {
-                downloads::fetch(chosen);
+            if let Some(size) = provided_size {
+                downloads::fetch(chosen, sizes, size);
             }
             build.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         });
+        interrupt::hold_if_interrupted();
         built.map_err(|error| self.tally.check("build", Err(error))).ok()
+    }
+
+    /// Returns the jobs of the crowd, and notes the tests that will not run.
+    fn plan(&mut self, request: &Request<'_>, built: &Built, reach: Reach) -> Result<Vec<Job>> {
+        let options = request.options;
+        let plan = Plan::new(request.cases(built)?, options.size(), reach);
+        self.tally.left_out = [plan.left_out(), options.left_out()].concat();
+        for (name, reason) in plan.skipped {
+            self.tally.skip(name, reason);
+        }
+
+        let mut jobs = if options.has_lints() { lints::compiling(lints::are_in_the_build())? } else { Vec::new() };
+        // In a shorter run, tests that wait for idle time would end long after all others.
+        let is_long = options.is_whole() && options.size() == Size::All;
+        for tests in plan.runs.iter().cycle().take(plan.runs.len() * usize::from(options.repeat)) {
+            let is_background = is_long && tests.program.kind() == Kind::Computing;
+            jobs.push(Job::tests(tests.clone(), built, if is_background { Priority::Idle } else { Priority::Normal })?);
+        }
+        Ok(jobs)
     }
 
     fn quick_checks(&mut self) {

@@ -19,7 +19,7 @@ pub const BORINGTUN_CLI: &str = "0.7.1";
 pub struct Download {
     /// Its name in messages.
     pub name: &'static str,
-    /// The test programs that use it.
+    /// The test programs that use it. For a download of the gate, one names a test as `tests/sizes.txt` does.
     pub users: &'static [&'static str],
     /// Fetches it, unless the cache has it.
     pub fetch: fn() -> Result<()>,
@@ -35,7 +35,7 @@ pub const DOWNLOADS: [Download; 15] = [
     Download { name: "Spring Cloud", users: &["discovery"], fetch: || spring_libraries().map(drop) },
     Download {
         name: "Kubernetes",
-        users: &["kubernetes"],
+        users: &["kubernetes::step1_installation::example_answers"],
         fetch: || kubernetes::provide(kubernetes::KUBEADM).and_then(|_| kubernetes::who_program()).map(drop),
     },
     Download { name: "a Debian host with podman", users: &["podman"], fetch: || machine::tree().map(drop) },
@@ -54,7 +54,7 @@ pub const DOWNLOADS: [Download; 15] = [
     },
     Download { name: "Nomad", users: &["discovery"], fetch: || nomad().map(drop) },
     Download { name: "Consul", users: &["discovery"], fetch: || consul().map(drop) },
-    Download { name: "Pebble", users: &["sites", "guides"], fetch: || pebble().map(drop) },
+    Download { name: "Pebble", users: &["sites", "guides::walks::sites_work"], fetch: || pebble().map(drop) },
     Download { name: "h2spec", users: &["sites"], fetch: || h2spec().map(drop) },
     Download { name: "cnitool", users: &["cni"], fetch: || cnitool().map(drop) },
     Download { name: "boringtun-cli", users: &["interop_wireguard"], fetch: || boringtun_cli().map(drop) },

@@ -15,7 +15,7 @@ use super::stream::{self, Load};
 use super::{Options, idle, rate, set_up};
 use crate::machine::Machine;
 use crate::table::Table;
-use crate::{packages, record, signals};
+use crate::{packages, record, rights, signals};
 
 const CONTENDERS: [Contender; 4] =
     [Contender::WireguardGo, Contender::Ours("wireguard"), Contender::Ours("aes"), Contender::Vxlan];
@@ -41,7 +41,7 @@ struct Row {
 }
 
 pub(super) fn run(options: &Options) -> Result<ExitCode> {
-    packages::ensure(packages::BENCH)?;
+    rights::demand_root(packages::BENCH)?;
     signals::clean_on_interrupt();
     println!("building overlayd and overlayctl (release)");
     let binaries = Binaries::build(Profile::Release)?;

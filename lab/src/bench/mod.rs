@@ -29,7 +29,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use crate::machine::Machine;
-use crate::{packages, record, signals};
+use crate::{packages, record, rights, signals};
 use absent::Absent;
 use contenders::{Contender, Rig};
 use report::Report;
@@ -95,7 +95,7 @@ pub(crate) fn run_bench(options: &Options) -> Result<ExitCode> {
     if options.fast_path {
         return fast_path::run(options);
     }
-    packages::ensure(packages::BENCH)?;
+    rights::demand_root(packages::BENCH)?;
     signals::clean_on_interrupt();
     println!("building overlayd and overlayctl (release)");
     let binaries = Binaries::build(Profile::Release)?;

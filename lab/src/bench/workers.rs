@@ -16,7 +16,7 @@ use super::spread::median;
 use super::stream::{Ends, Load};
 use crate::machine::Machine;
 use crate::table::Table;
-use crate::{packages, record, signals};
+use crate::{packages, record, rights, signals};
 
 /// Workers of each daemon, and hosts that the first one sends to.
 const CASES: [(u32, usize); 4] = [(1, 1), (2, 1), (1, 4), (2, 4)];
@@ -66,7 +66,7 @@ struct Report {
 }
 
 pub(super) fn run(options: &Options) -> Result<ExitCode> {
-    packages::ensure(packages::BENCH)?;
+    rights::demand_root(packages::BENCH)?;
     signals::clean_on_interrupt();
     println!("building overlayd and overlayctl (release)");
     let binaries = Binaries::build(Profile::Release)?;

@@ -3,16 +3,15 @@
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Lab, netns, wait_for};
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 
 const SITE: &str = "shop.example.com";
 
 /// Runs a proxy on h1 and a web server in a container of h3, and sends a request from h2. Returns the line that says so.
 pub(super) fn show(lab: &Lab) -> Result<String> {
     let shop = lab.add_container("h3", "shop")?;
-    let listener = netns::within(shop.view.namespace(), || Ok(TcpListener::bind((shop.v4, 8080))?))?;
-    std::thread::spawn(move || listener.incoming().flatten().for_each(greet));
+    crate::web::start(lab, &shop.name, 8080)?;
     lab.ctl_ok("h3", &["instance", "add", "shop", &format!("{}:8080", shop.v4)])?;
     lab.ctl_ok("h1", &["proxy", "add", "edge", "--hosts", "h1"])?;
     lab.ctl_ok("h1", &["site", "add", SITE, "--to", "shop", "--hosts", "h3"])?;
@@ -25,17 +24,9 @@ pub(super) fn show(lab: &Lab) -> Result<String> {
         Ok(answer
             .split_once("\r\n\r\n")
             .filter(|(head, _)| head.starts_with("HTTP/1.1 200"))
-            .map(|(_, body)| body.to_owned()))
+            .map(|(_, body)| body.trim_end().to_owned()))
     };
     let (page, _) =
         wait_for("the site", MAX_WAIT, || netns::within(client, get).ok()?).with_context(|| proxy.logged())?;
     Ok(format!("The site {SITE} on h1 answered from h3: \"{page}\""))
-}
-
-/// Answers a request with its client's address, as the proxy has told it.
-fn greet(stream: TcpStream) {
-    let head = BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
-    let client = head.filter_map(|line| Some(line.strip_prefix("x-forwarded-for: ")?.to_owned())).last();
-    let page = format!("Hello, {}", client.unwrap_or_default());
-    let _ = write!(&stream, "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{page}", page.len());
 }

@@ -12,7 +12,7 @@ pub(super) const DNF: [&str; 1] = ["dnf"];
 /// Both sets of packages.
 pub(crate) const DOWNLOAD: Download = Download {
     name: "packages for booted hosts",
-    users: &["overlay-lab"],
+    users: &["lab/overlay-lab"],
     fetch: || {
         fetched(&DNF)?;
         fetched(&neighbours()?.split(' ').collect::<Vec<_>>()).map(drop)

@@ -4,6 +4,7 @@
 //! recorded loads fits the processors. Jobs that only compute fill the gaps at idle priority.
 
 use anyhow::Result;
+use overlay_netns_harness::interrupt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -61,6 +62,7 @@ impl Crowd {
                 next_start = Instant::now() + START_PAUSE;
             }
             std::thread::sleep(POLL);
+            interrupt::hold_if_interrupted();
             self.sample(&mut running);
             for at in (0..running.len()).rev() {
                 if let Some(finished) = running[at].poll()? {

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::timing::{CROWD, PHASE, QUIET};
-use overlay_netns_harness::{ProcessorShare, workspace};
+use overlay_netns_harness::{ProcessorShare, rootless, workspace};
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -44,20 +44,37 @@ impl Priority {
     }
 }
 
-/// Some or all tests of one program.
+/// The circumstances in which a test runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Setting {
+    /// As under plain `cargo test`.
+    Plain,
+    /// With the lab's rights and programs.
+    Lab,
+    /// The same, and every flow goes to the kernel at its first answer.
+    Kernel,
+}
+
+/// Tests of one program that run in one process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Tests {
     pub(super) program: Program,
-    /// Parts of the names of the tests to run; whole names in the quiet phase. Without any, all tests run.
-    pub(super) filters: Vec<String>,
-    /// Whether every flow goes to the kernel at its first answer.
-    pub(super) is_in_kernel: bool,
+    /// Their whole names, as the program lists them.
+    pub(super) names: Vec<String>,
+    pub(super) setting: Setting,
 }
 
 impl Tests {
-    /// The name in reports and in the record of times.
+    /// The name in reports and in the record of times. It leaves out the setting that is usual for the program.
     pub(super) fn name(&self) -> String {
-        self.program.name() + if self.is_in_kernel { " in the kernel" } else { "" }
+        let is_cluster = self.program.kind() == Kind::Cluster;
+        let setting = match self.setting {
+            Setting::Plain if is_cluster => " without the lab",
+            Setting::Lab if !is_cluster => " in the lab",
+            Setting::Kernel => " in the kernel",
+            Setting::Plain | Setting::Lab => "",
+        };
+        self.program.name() + setting
     }
 }
 
@@ -88,13 +105,16 @@ impl Job {
         if is_quiet || program.kind() == Kind::Computing || program.krate() == SYSTEM {
             words.push("--test-threads=1".into());
         }
-        words.extend(is_quiet.then(|| "--exact".into()));
-        words.extend(tests.filters.iter().map(OsString::from));
+        if tests.setting != Setting::Plain {
+            words.push("--ignored".into());
+        }
+        words.push("--exact".into());
+        words.extend(tests.names.iter().map(OsString::from));
         let phase = if is_quiet { QUIET } else { CROWD };
         let mut variables = vec![("CARGO_MANIFEST_DIR", program.home.clone().into()), (PHASE, phase.into())];
         // Otherwise each program would ask cargo for the product again.
         variables.extend(built.directory.clone().map(|directory| ("OVERLAY_BIN_DIR", directory.into())));
-        variables.extend(tests.is_in_kernel.then(|| ("OVERLAY_FAST_PATH_AFTER", "0".into())));
+        variables.extend((tests.setting == Setting::Kernel).then(|| ("OVERLAY_FAST_PATH_AFTER", "0".into())));
         Ok(Job { name: tests.name(), priority, tests: Some(tests), words, variables })
     }
 
@@ -104,7 +124,7 @@ impl Job {
         let share = ProcessorShare::new(self.priority.weight(recorded.load())).ok();
         let wrapper: &[&str] = match self.priority {
             Priority::Idle => &["chrt", "--idle", "0"],
-            Priority::Quiet if is_root() => &["nice", "-n", QUIET_NICENESS],
+            Priority::Quiet if is_root() && !rootless::is_inside() => &["nice", "-n", QUIET_NICENESS],
             Priority::Quiet | Priority::Normal => &[],
         };
         let wrappers = share.iter().flat_map(ProcessorShare::wrapper).chain(wrapper.iter().map(OsString::from));

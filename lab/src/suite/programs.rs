@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::cargo;
 use serde::Deserialize;
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, IsTerminal as _};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
@@ -15,8 +15,9 @@ use crate::checks::{Crate, Target};
 
 /// The directory of the crate whose tests make clusters.
 pub(super) const SYSTEM: &str = "tests";
-/// The crate whose own tests install packages and boot whole hosts.
+/// The crate whose own tests install packages and boot whole hosts, and the area that they belong to.
 const LAB: &str = "lab";
+const AREA_OF_LAB: &str = "packages";
 /// Crates and programs whose tests only compute, and never wait for anything.
 const COMPUTING: [&str; 7] = ["dataplane", "fuzz", "routing", "services", "wire", "tests/sim", "tests/policy_model"];
 
@@ -31,23 +32,59 @@ pub(super) enum Kind {
     Computing,
 }
 
+/// Tests that share a process. The system tests of an area are linked together, but each of its modules runs by itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Program {
     /// The directory of its crate.
     pub(super) home: PathBuf,
     pub(super) target: Target,
+    /// Its module in an area of the system tests.
+    pub(super) module: Option<String>,
 }
 
 impl Program {
     /// All test programs of these crates.
-    pub(super) fn all(crates: &[Crate]) -> Vec<Program> {
-        let of = |one: &Crate| {
-            let tested = one.targets.iter().filter(|target| target.test);
-            tested
-                .map(|target| Program { home: one.directory().to_owned(), target: target.clone() })
-                .collect::<Vec<_>>()
-        };
-        crates.iter().flat_map(of).collect()
+    pub(super) fn all(crates: &[Crate]) -> Result<Vec<Program>> {
+        let mut programs = Vec::new();
+        for krate in crates {
+            for target in krate.targets.iter().filter(|target| target.test) {
+                let whole = Program { home: krate.directory().to_owned(), target: target.clone(), module: None };
+                if krate.name() == SYSTEM && whole.is_a("test") {
+                    let modules = modules_of_area(&target.src_path)?;
+                    programs
+                        .extend(modules.into_iter().map(|module| Program { module: Some(module), ..whole.clone() }));
+                } else {
+                    programs.push(whole);
+                }
+            }
+        }
+        Ok(programs)
+    }
+
+    /// Its area. The unit tests of the product have none.
+    pub(super) fn area(&self) -> Option<&str> {
+        match &self.module {
+            Some(_) => Some(&self.target.name),
+            None => (self.krate() == LAB).then_some(AREA_OF_LAB),
+        }
+    }
+
+    /// The name of one of its tests without the module, or `None` for a test of another module.
+    pub(super) fn own_test<'a>(&self, test: &'a str) -> Option<&'a str> {
+        match &self.module {
+            Some(module) => test.strip_prefix(module)?.strip_prefix("::"),
+            None => Some(test),
+        }
+    }
+
+    /// The start that the full names of all its tests share.
+    pub(super) fn full_name_start(&self) -> String {
+        self.module.clone().unwrap_or_else(|| self.name()) + "::"
+    }
+
+    /// The full name of one of its tests, as the command line and the table of sizes write it.
+    pub(super) fn full_name(&self, test: &str) -> String {
+        if self.module.is_some() { test.to_owned() } else { self.full_name_start() + test }
     }
 
     /// The name of its crate's directory.
@@ -57,13 +94,14 @@ impl Program {
 
     /// Its name in reports, such as `tests/join` or `daemon/lib`.
     pub(super) fn name(&self) -> String {
-        format!("{}/{}", self.krate(), if self.is_library() { "lib" } else { &self.target.name })
+        let own = self.module.as_ref().unwrap_or(&self.target.name);
+        format!("{}/{}", self.krate(), if self.is_library() { "lib" } else { own })
     }
 
     pub(super) fn kind(&self) -> Kind {
         if COMPUTING.iter().any(|name| *name == self.krate() || *name == self.name()) {
             Kind::Computing
-        } else if self.krate() == LAB || (self.krate() == SYSTEM && self.is_a("test")) {
+        } else if self.area().is_some() {
             Kind::Cluster
         } else {
             Kind::Unit
@@ -85,6 +123,16 @@ impl Program {
             false => vec![if self.is_a("bin") { "--bin" } else { "--test" }, &self.target.name],
         }
     }
+}
+
+/// The modules that the root of an area declares. It may hold nothing else, or its tests would never run.
+fn modules_of_area(root: &Path) -> Result<Vec<String>> {
+    let source = std::fs::read_to_string(root).with_context(|| format!("reading {}", root.display()))?;
+    let items = source.lines().filter(|line| !line.is_empty() && !line.starts_with("//") && !line.starts_with("#!"));
+    let modules = items.map(|line| Some(line.strip_prefix("mod ")?.strip_suffix(';')?.to_owned()));
+    modules.collect::<Option<_>>().with_context(|| {
+        format!("{} has more than `mod NAME;` lines\nnext: put its tests into a module of an area", root.display())
+    })
 }
 
 /// The files that a build has made.
@@ -117,6 +165,13 @@ impl Built {
         Ok(built)
     }
 
+    /// Builds every program and test.
+    pub(super) fn all_tests() -> Result<Built> {
+        let mut built = Built::default();
+        built.add(&["build", "--bins", "--tests"])?;
+        Ok(built)
+    }
+
     /// Builds these test programs, and the product if one of them makes clusters.
     pub(super) fn only(programs: &[&Program]) -> Result<Built> {
         let mut built = Built::default();
@@ -125,7 +180,7 @@ impl Built {
         words.extend(integration.iter().flat_map(|one| one.selector()));
         if programs.iter().any(|one| one.kind() == Kind::Cluster) {
             // Without a test target, cargo would leave out the features that tests ask for.
-            words.extend(if integration.is_empty() { &["--bins", "--test", "harness"][..] } else { &["--bins"] });
+            words.extend(if integration.is_empty() { &["--bins", "--test", AREA_OF_LAB][..] } else { &["--bins"] });
         }
         if words.len() > 1 {
             built.add(&words)?;
@@ -147,7 +202,10 @@ impl Built {
 
     fn add(&mut self, words: &[&str]) -> Result<()> {
         let mut command = cargo();
-        command.args(words).args(["--quiet", "--workspace", "--message-format=json-render-diagnostics"]);
+        command.args(words).args(["--workspace", "--message-format=json-render-diagnostics"]);
+        if !std::io::stderr().is_terminal() {
+            command.arg("--quiet");
+        }
         let mut child =
             command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().context("cargo could not be started")?;
         for line in BufReader::new(child.stdout.take().context("cargo has no output")?).lines() {

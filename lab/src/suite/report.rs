@@ -46,7 +46,7 @@ enum Part {
 impl Report {
     pub(super) fn parse(output: &str) -> Report {
         let (mut report, mut part, mut test) = (Report::default(), Part::Progress, None);
-        let (mut passed, mut ignored) = (0, Vec::new());
+        let mut passed = 0;
         for line in output.lines() {
             if let Some([count, ..]) = result_line(line) {
                 (passed, part) = (count as usize, Part::Progress);
@@ -56,7 +56,6 @@ impl Report {
                 test = Some(name);
             } else {
                 match (part, test) {
-                    (Part::Progress, _) => ignored.extend(ignored_test(line)),
                     (Part::Successes, Some(test)) => report.marked.extend(marked(test, line)),
                     (Part::Failures, None) => report.failed.extend(line.strip_prefix("    ").map(str::to_owned)),
                     _ => {}
@@ -69,7 +68,6 @@ impl Report {
         report.marked.sort();
         report.marked.dedup_by(|later, first| later.test == first.test);
         report.passed = passed.saturating_sub(report.marked.len());
-        report.marked.append(&mut ignored);
         report
     }
 
@@ -86,13 +84,6 @@ fn marked(test: &str, line: &str) -> Option<Marked> {
     let marks = [(LATE_MARK, Mark::Late), (DEFERRED_MARK, Mark::Deferred), (SKIPPED_MARK, Mark::Skipped)];
     let (rest, mark) = marks.into_iter().find_map(|(start, mark)| Some((line.strip_prefix(start)?, mark)))?;
     Some(Marked { test: test.to_owned(), mark, reason: rest.trim_start_matches([':', ' ']).to_owned() })
-}
-
-/// The test of a line such as `test a::b ... ignored, the reason`.
-fn ignored_test(line: &str) -> Option<Marked> {
-    let (test, reason) = line.strip_prefix("test ")?.split_once(" ... ignored")?;
-    let reason = reason.strip_prefix(", ").unwrap_or("it is marked #[ignore]").to_owned();
-    Some(Marked { test: test.to_owned(), mark: Mark::Skipped, reason })
 }
 
 /// Passed, failed and ignored of a line such as `test result: ok. 3 passed; 0 failed; 1 ignored; …`.

@@ -1,17 +1,11 @@
-//! The tests that a run consists of: all, those named, or those that a change can affect.
+//! The tests that a run consists of: all, those of an area, those named, or those that a change can affect.
 
 use anyhow::{Context as _, Result, bail};
-use overlay_netns_harness::{run, workspace};
 use std::collections::BTreeSet;
-use std::process::Command;
 
-use super::job::Tests;
 use super::programs::{Kind, Program, SYSTEM};
+use crate::checks::sources::git;
 use crate::checks::{Crate, TESTING};
-
-/// System tests that run a second time with every flow in the kernel from its first answer on, each with a filter on its tests.
-const IN_KERNEL: [(&str, Option<&str>); 4] =
-    [("hostile", None), ("policy", None), ("connectivity", None), ("mtu", Some("ipip_over_1400"))];
 
 /// The tests closest to each part of the tree, besides unit tests. The longest path that a file starts with counts.
 const CLOSEST: &[(&str, &str)] = &[
@@ -81,6 +75,7 @@ const CLOSEST: &[(&str, &str)] = &[
     ("lab/src/checks", "lab::checks"),
     ("lab/src/demo", "lab::demo tests/guides::lab"),
     ("lab/src/dist", "lab::dist"),
+    ("lab/src/rights", "tests/lab_commands"),
     ("lab/src/suite", "lab::suite"),
     ("netlink/", "tests/cni tests/ports tests/fast_path"),
     ("netns-harness/", "tests/harness"),
@@ -103,6 +98,7 @@ const CLOSEST: &[(&str, &str)] = &[
     ("services/src/edge", "tests/edge"),
     ("services/src/eureka", "tests/discovery"),
     ("tests/", "tests/harness tests/connectivity"),
+    ("tests/sizes.txt", "lab::suite"),
     ("tests/fixtures/", "tests/upgrade"),
     ("tests/src/containers/", "tests/containers_figures"),
     ("tests/add-ons/", "tests/kubernetes"),
@@ -117,14 +113,33 @@ const CLOSEST: &[(&str, &str)] = &[
     ("wire/", "tests/connectivity tests/bit_exact tests/upgrade"),
 ];
 
-pub(super) fn everything(programs: &[Program]) -> Vec<Tests> {
-    with_second_runs(programs.iter().map(|program| whole(program.clone())).collect())
+/// Some or all tests of one program.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Choice {
+    pub(super) program: Program,
+    /// Parts of the names of the tests. Without any, all are chosen.
+    pub(super) filters: Vec<String>,
+}
+
+pub(super) fn everything(programs: &[Program]) -> Vec<Choice> {
+    programs.iter().map(|program| Choice { program: program.clone(), filters: Vec::new() }).collect()
+}
+
+/// The names of the programs of an area.
+pub(super) fn area(programs: &[Program], area: &str) -> Result<Vec<String>> {
+    let names: Vec<String> =
+        programs.iter().filter(|program| program.area() == Some(area)).map(Program::name).collect();
+    if names.is_empty() {
+        let areas: BTreeSet<&str> = programs.iter().filter_map(Program::area).collect();
+        bail!("there is no area `{area}`\nnext: choose one of {}", Vec::from_iter(areas).join(", "));
+    }
+    Ok(names)
 }
 
 /// The tests that these names stand for. A name is a system test, a crate or `CRATE/PROGRAM`, optionally followed by `::FILTER`.
 /// A filter alone applies to all programs.
-pub(super) fn named(programs: &[Program], names: &[String]) -> Result<Vec<Tests>> {
-    let mut chosen: Vec<Tests> = Vec::new();
+pub(super) fn named(programs: &[Program], names: &[String]) -> Result<Vec<Choice>> {
+    let mut chosen: Vec<Choice> = Vec::new();
     for name in names {
         let (place, filter) = name.split_once("::").map_or((name.as_str(), None), |(place, rest)| (place, Some(rest)));
         let is_meant = |one: &&Program| match place.strip_suffix('/') {
@@ -132,24 +147,25 @@ pub(super) fn named(programs: &[Program], names: &[String]) -> Result<Vec<Tests>
             None => ["", one.krate(), &one.name()].contains(&place) || one.name() == format!("{SYSTEM}/{place}"),
         };
         if !programs.iter().any(|one| is_meant(&one)) {
-            bail!("no test program or crate is called `{place}`\nnext: `cargo lab test --list` shows their names");
+            bail!(
+                "no test program or crate is called `{place}`\nnext: `cargo lab test --all --list` shows their names"
+            );
         }
         for program in programs.iter().filter(is_meant) {
             let filters = filter.map(str::to_owned).into_iter().collect();
             match chosen.iter_mut().find(|tests| tests.program == *program) {
                 Some(tests) if filter.is_none() || tests.filters.is_empty() => tests.filters.clear(),
                 Some(tests) => tests.filters.extend(filters),
-                None => chosen.push(Tests { filters, ..whole(program.clone()) }),
+                None => chosen.push(Choice { program: program.clone(), filters }),
             }
         }
     }
-    Ok(with_second_runs(chosen))
+    Ok(chosen)
 }
 
 /// The files that differ from a commit, with those that git does not know yet. The default is the last commit that the upstream
 /// branch has too, or `HEAD` without one.
 pub(super) fn changed_files(since: Option<&str>) -> Result<Vec<String>> {
-    let git = |words: &[&str]| run(Command::new("git").current_dir(workspace()).args(words));
     let shared = || git(&["merge-base", "HEAD", "@{upstream}"]).unwrap_or_else(|_| "HEAD".to_owned());
     let since = since.map_or_else(shared, str::to_owned);
     let changed = git(&["diff", "-z", "--name-only", "--no-renames", "--end-of-options", since.trim(), "--"])
@@ -160,8 +176,9 @@ pub(super) fn changed_files(since: Option<&str>) -> Result<Vec<String>> {
 
 /// The names of the tests for a change to these files: the tests of their crates and of the product's crates above those, and the
 /// closest system tests.
-pub(super) fn affected(crates: &[Crate], files: &[String]) -> Vec<String> {
-    let (programs, mut names, mut changed) = (Program::all(crates), BTreeSet::new(), BTreeSet::new());
+pub(super) fn affected(crates: &[Crate], programs: &[Program], files: &[String]) -> Vec<String> {
+    let mut names = BTreeSet::new();
+    let mut changed = BTreeSet::new();
     for file in files {
         if let Some(program) = programs.iter().find(|program| is_part_of(program, file)) {
             names.insert(program.name());
@@ -184,25 +201,11 @@ pub(super) fn affected(crates: &[Crate], files: &[String]) -> Vec<String> {
     names.into_iter().collect()
 }
 
-/// Whether a file belongs to a program under `tests` alone: `tests/NAME.*` or `tests/NAME/…` in its crate.
+/// Whether a file belongs to a program under `tests` alone: `tests/NAME.*` or `tests/NAME/…` in its crate. A system test's NAME begins with its area.
 fn is_part_of(program: &Program, file: &str) -> bool {
-    let rest = file.strip_prefix(&format!("{}/tests/{}", program.krate(), program.target.name));
+    let module = program.module.as_ref().map(|module| format!("/{module}")).unwrap_or_default();
+    let rest = file.strip_prefix(&format!("{}/tests/{}{module}", program.krate(), program.target.name));
     rest.is_some_and(|rest| rest.starts_with(['.', '/']))
-}
-
-fn whole(program: Program) -> Tests {
-    Tests { program, filters: Vec::new(), is_in_kernel: false }
-}
-
-/// Adds the runs in the kernel for programs that run whole.
-fn with_second_runs(mut chosen: Vec<Tests>) -> Vec<Tests> {
-    for (name, filter) in IN_KERNEL {
-        let is_meant = |tests: &&Tests| tests.program.name() == format!("{SYSTEM}/{name}") && tests.filters.is_empty();
-        let filters = filter.map(str::to_owned).into_iter().collect();
-        let program = chosen.iter().find(is_meant).map(|tests| tests.program.clone());
-        chosen.extend(program.map(|program| Tests { program, filters, is_in_kernel: true }));
-    }
-    chosen
 }
 
 #[cfg(test)]
@@ -215,13 +218,13 @@ mod tests {
     }
 
     fn chosen(names: &str) -> Result<Vec<String>> {
-        let chosen = named(&Program::all(&crates()?), &words(names))?;
-        Ok(chosen.iter().map(|tests| [vec![tests.name()], tests.filters.clone()].concat().join(" ")).collect())
+        let chosen = named(&Program::all(&crates()?)?, &words(names))?;
+        Ok(chosen.iter().map(|tests| [vec![tests.program.name()], tests.filters.clone()].concat().join(" ")).collect())
     }
 
     #[test]
     fn name_stands_for_a_system_test_a_crate_or_some_tests_of_them() {
-        assert_eq!(chosen("policy").unwrap(), ["tests/policy", "tests/policy in the kernel"]);
+        assert_eq!(chosen("policy").unwrap(), ["tests/policy"]);
         assert_eq!(chosen("daemon/").unwrap(), ["daemon/lib", "daemon/overlayd"]);
         assert_eq!(chosen("cli/golden docker::a::b docker::c").unwrap(), ["cli/golden", "tests/docker a::b c"]);
         assert_eq!(chosen("join::a join join::b").unwrap(), ["tests/join"]);
@@ -231,8 +234,17 @@ mod tests {
     }
 
     #[test]
+    fn area_stands_for_its_modules_and_a_wrong_one_names_the_others() {
+        let programs = Program::all(&crates().unwrap()).unwrap();
+        assert_eq!(area(&programs, "http").unwrap(), ["tests/mesh", "tests/page", "tests/sites"]);
+        assert!(area(&programs, "htp").unwrap_err().to_string().contains("engines, http, "));
+    }
+
+    #[test]
     fn change_selects_its_crate_those_above_and_the_closest_system_tests() {
-        let affected = |files: &str| affected(&crates().unwrap(), &words(files)).join(" ");
+        let crates = crates().unwrap();
+        let programs = Program::all(&crates).unwrap();
+        let affected = |files: &str| affected(&crates, &programs, &words(files)).join(" ");
         assert_eq!(
             affected("plumbing/src/ports.rs"),
             "daemon/lib daemon/overlayd director/lib plumbing/lib tests/ports"
@@ -248,17 +260,14 @@ mod tests {
 
     #[test]
     fn tables_name_only_what_exists_and_every_crate() {
-        let mut listing = Command::new("git");
-        let files = run(listing.current_dir(workspace()).arg("ls-files")).unwrap();
+        let files = crate::checks::sources::files("", "").unwrap();
         for (path, tests) in CLOSEST {
-            assert!(files.lines().any(|file| file.starts_with(path)), "no file starts with {path}");
+            assert!(files.iter().any(|file| file.starts_with(path)), "no file starts with {path}");
             chosen(tests).unwrap();
         }
         for one in crates().unwrap() {
             assert!(CLOSEST.iter().any(|(path, _)| *path == format!("{}/", one.name())), "{} has no row", one.name());
         }
-        let all = everything(&Program::all(&crates().unwrap()));
-        assert_eq!(all.iter().filter(|tests| tests.is_in_kernel).count(), IN_KERNEL.len());
         for download in overlay_netns_harness::tools::DOWNLOADS {
             chosen(&download.users.join(" ")).unwrap();
         }

@@ -18,6 +18,16 @@ pub(super) enum Skips {
     Fail,
 }
 
+/// The treatment of a missed time limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum TimeLimits {
+    /// The test runs again alone, and a second miss fails it.
+    #[default]
+    Judged,
+    /// The miss is only shown.
+    Shown,
+}
+
 /// Tests of one program that wait for the quiet phase.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Postponed {
@@ -29,17 +39,26 @@ pub(super) struct Postponed {
 /// The verdicts so far.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
+    time_limits: TimeLimits,
     passed: usize,
     failures: Vec<String>,
     /// The skipped tests, by reason.
     skipped: BTreeMap<String, Vec<String>>,
-    /// Time limits that were missed once, and measured again.
+    /// Time limits that were missed once.
     misses: Vec<String>,
     /// The first panic of each program that failed.
     panics: Vec<String>,
+    /// The parts of the suite that the run leaves out, each with its command.
+    pub(super) left_out: Vec<String>,
+    /// The reason why the lab cannot run here, with the remedy.
+    pub(super) obstacle: Option<String>,
 }
 
 impl Tally {
+    pub(super) fn new(time_limits: TimeLimits) -> Tally {
+        Tally { time_limits, ..Tally::default() }
+    }
+
     /// Counts a check.
     pub(super) fn check(&mut self, name: &str, outcome: Result<()>) {
         match outcome {
@@ -54,7 +73,7 @@ impl Tally {
         }
     }
 
-    fn skip(&mut self, name: String, reason: &str) {
+    pub(super) fn skip(&mut self, name: String, reason: &str) {
         self.skipped.entry(reason.to_owned()).or_default().push(name);
     }
 
@@ -73,30 +92,31 @@ impl Tally {
         if !has_succeeded && report.failed.is_empty() {
             self.failures.push(format!("{} did not run to its end", job.name));
         }
-        if job.priority == Priority::Quiet
-            && *has_succeeded
-            && report.passed + report.marked.len() < tests.filters.len()
-        {
-            self.failures.push(format!("{} did not run all of {}", job.name, tests.filters.join(", ")));
+        if *has_succeeded && report.passed + report.marked.len() < tests.names.len() {
+            self.failures.push(format!("{} did not run all of {}", job.name, tests.names.join(", ")));
         }
-        let mut postponed = Postponed { tests: Tests { filters: Vec::new(), ..tests.clone() }, missed: Vec::new() };
+        let mut postponed = Postponed { tests: Tests { names: Vec::new(), ..tests.clone() }, missed: Vec::new() };
         let mut counts = format!("{} passed", report.passed);
         for Marked { test, mark, reason } in &report.marked {
             let name = format!("{}: {test}", job.name);
             match mark {
                 Mark::Skipped => self.skip(name, reason),
+                Mark::Late if self.time_limits == TimeLimits::Shown => {
+                    self.passed += 1;
+                    self.misses.push(format!("{name}: {reason}"));
+                }
                 Mark::Late if missed.contains(test) => self.failures.push(format!("{name}: {reason}")),
                 Mark::Late => {
                     self.misses.push(format!("{name}: {reason}"));
                     postponed.missed.push(test.clone());
-                    postponed.tests.filters.push(test.clone());
+                    postponed.tests.names.push(test.clone());
                 }
                 Mark::Deferred if job.priority == Priority::Quiet => self.failures.push(format!("{name} did not run")),
-                Mark::Deferred => postponed.tests.filters.push(test.clone()),
+                Mark::Deferred => postponed.tests.names.push(test.clone()),
             }
         }
         let skipped = report.marked.iter().filter(|one| one.mark == Mark::Skipped).count();
-        for (count, what) in [(skipped, "skipped"), (postponed.tests.filters.len(), "left for the quiet phase")] {
+        for (count, what) in [(skipped, "skipped"), (postponed.tests.names.len(), "left for the quiet phase")] {
             counts += &if count > 0 { format!(", {count} {what}") } else { String::new() };
         }
         if self.failures.len() == failures {
@@ -105,7 +125,7 @@ impl Tally {
             println!("FAILED  {} ({counts}; {took})\n{}", job.name, report.shown);
             self.panics.extend(report.first_panic());
         }
-        Some(postponed).filter(|postponed| !postponed.tests.filters.is_empty())
+        Some(postponed).filter(|postponed| !postponed.tests.names.is_empty())
     }
 
     /// Whether no test or check has had a verdict.
@@ -121,13 +141,19 @@ impl Tally {
     pub(super) fn summary(&self, skips: Skips) -> String {
         let mut text = String::new();
         let mut line = |line: String| writeln!(text, "{line}").expect("a string takes any text");
-        self.misses.iter().for_each(|miss| line(format!("measured again: {miss}")));
+        let treatment = match self.time_limits {
+            TimeLimits::Judged => "measured again",
+            TimeLimits::Shown => "late, not judged",
+        };
+        self.misses.iter().for_each(|miss| line(format!("{treatment}: {miss}")));
         self.panics.iter().for_each(|panic| line(panic.clone()));
         self.failures.iter().for_each(|failure| line(format!("failed: {failure}")));
         for (reason, names) in &self.skipped {
             let more = if names.len() > 1 { format!(" and {} more", names.len() - 1) } else { String::new() };
             line(format!("skipped: {}{more}: {reason}", names[0]));
         }
+        self.obstacle.iter().for_each(|obstacle| line(format!("note: {obstacle}")));
+        self.left_out.iter().for_each(|part| line(format!("left out: {part}")));
         let skipped: usize = self.skipped.values().map(Vec::len).sum();
         let (passed, failed) = (self.passed, self.failures.len());
         match skips {

@@ -64,12 +64,6 @@ impl Times {
         crate::record::write(path, &Record { machine: Machine::here(), times: self })
     }
 
-    /// The times of these jobs.
-    pub(super) fn table_of(&self, jobs: impl Iterator<Item = String>) -> Table {
-        let rows: BTreeMap<String, Cost> = jobs.map(|name| (name.clone(), self.of(&name))).collect();
-        table("program", rows.iter())
-    }
-
     /// The slowest jobs, and then the phases.
     pub(super) fn tables(&self) -> String {
         let mut jobs: Vec<(&String, &Cost)> = self.jobs.iter().collect();

@@ -18,6 +18,10 @@ fn overlay() -> Option<MutexGuard<'static, Overlay>> {
     if !can_use("capture", &[("command -v tshark", "tshark")]) {
         return None;
     }
+    overlay_without_tshark()
+}
+
+fn overlay_without_tshark() -> Option<MutexGuard<'static, Overlay>> {
     LAB.lease(
         "capture",
         |name, binaries| {
@@ -208,7 +212,7 @@ fn what_was_kept_is_found_after_the_fact() {
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn captures_are_few_and_a_wrong_filter_is_refused_with_its_place() {
-    let Some(overlay) = overlay() else { return };
+    let Some(overlay) = overlay_without_tshark() else { return };
     let _logs = overlay.lab.logs_on_failure();
     let request = |filter: &str| {
         let filter = filter.to_owned();

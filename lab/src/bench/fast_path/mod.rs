@@ -17,7 +17,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use super::Options;
-use crate::{packages, record, signals};
+use crate::{packages, record, rights, signals};
 use report::{Form, Outcome, Report};
 use rows::Bench;
 
@@ -25,7 +25,7 @@ pub(super) use report::Row;
 pub(crate) use report::gaps;
 
 pub(super) fn run(options: &Options) -> Result<ExitCode> {
-    packages::ensure(packages::BENCH)?;
+    rights::demand_root(packages::BENCH)?;
     signals::clean_on_interrupt();
     println!("building overlayd and overlayctl (release)");
     let form = if options.quick { Form::Quick } else { Form::Full };

@@ -22,7 +22,7 @@ use super::placement::{FAR, NEAR};
 use super::spread::median;
 use crate::machine::Machine;
 use crate::table::Table;
-use crate::{packages, record, signals};
+use crate::{packages, record, rights, signals};
 
 const OURS: &str = "overlay-proxy";
 /// Ours again, with [`MANY_SITES`] sites.
@@ -74,7 +74,7 @@ struct Report {
 }
 
 pub(super) fn run(options: &Options) -> Result<ExitCode> {
-    packages::ensure(&[packages::DEMO, packages::SITES, packages::PROXY_BENCH].concat())?;
+    rights::demand_root(&[packages::DEMO, packages::SITES, packages::PROXY_BENCH].concat())?;
     signals::clean_on_interrupt();
     println!("building the programs (release)");
     let name = format!("bp{}", std::process::id());

@@ -15,7 +15,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use super::Options;
-use crate::{packages, record, signals};
+use crate::{packages, record, rights, signals};
 use cost::{CpuTime, per_packet};
 use dimension::{Dimension, KEY_FILE};
 use report::{Curve, Report, Turns};
@@ -44,7 +44,7 @@ struct Site {
 }
 
 pub(super) fn run(options: &Options) -> Result<ExitCode> {
-    packages::ensure(packages::DEMO)?;
+    rights::demand_root(packages::DEMO)?;
     signals::clean_on_interrupt();
     println!("building overlayd and overlayctl (release)");
     let binaries = Binaries::build(Profile::Release)?;

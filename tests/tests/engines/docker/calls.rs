@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use std::path::Path;
 
 use super::engine::{Docker, call, exchange};
-use super::{book, endpoints, nothing_left, overlay};
+use super::{book, endpoints, nothing_left, overlay_without_docker};
 
 /// A call that must succeed.
 fn ok(socket: &Path, path: &str, body: &Value) -> Value {
@@ -18,7 +18,7 @@ fn ok(socket: &Path, path: &str, body: &Value) -> Value {
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn recorded_life_of_a_container_is_answered_and_repeating_what_gives_back_is_fine() {
-    let Some(overlay) = overlay() else { return };
+    let Some(overlay) = overlay_without_docker() else { return };
     let mut docker = Docker::new(&overlay.lab, "h1");
     docker.start_plugin();
     let socket = docker.plugin_socket();
@@ -95,7 +95,7 @@ fn recorded_life_of_a_container_is_answered_and_repeating_what_gives_back_is_fin
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn hostile_calls_are_refused_in_words_and_leave_nothing() {
-    let Some(overlay) = overlay() else { return };
+    let Some(overlay) = overlay_without_docker() else { return };
     let mut docker = Docker::new(&overlay.lab, "h1");
     docker.start_plugin();
     let socket = docker.plugin_socket();

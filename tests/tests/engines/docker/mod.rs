@@ -35,13 +35,18 @@ const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// How long a leftover of a lost call may last. One comparison may be skipped because a release is pending.
 const COMPARED: Duration = GRACE_PERIOD.saturating_add(COMPARISON_INTERVAL.saturating_mul(2)).saturating_add(MAX_WAIT);
 
-/// Two hosts with daemons, and Docker installed.
-pub(crate) fn overlay() -> Option<MutexGuard<'static, Overlay>> {
-    let overlay = LAB.lease(
+/// Two hosts with daemons.
+pub(crate) fn overlay_without_docker() -> Option<MutexGuard<'static, Overlay>> {
+    LAB.lease(
         "docker",
         |name, binaries| Overlay::start(name, binaries, &HostSpec::numbered(2), 1, "wireguard", |_| {}),
         |overlay| &overlay.lab,
-    )?;
+    )
+}
+
+/// The same hosts, with Docker installed.
+pub(crate) fn overlay() -> Option<MutexGuard<'static, Overlay>> {
+    let overlay = overlay_without_docker()?;
     let words = ["docker.io", "docker-compose", "iptables", "busybox-static"];
     let missing: Vec<&str> = words.into_iter().filter(|word| !packages::installed(word)).collect();
     if !missing.is_empty() {

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::engine::{Docker, call};
-use super::{nothing_left, overlay};
+use super::{nothing_left, overlay_without_docker};
 
 /// Every call is answered within this time, by the promise of the plugin.
 const ANSWER: Duration = Duration::from_secs(3);
@@ -247,7 +247,7 @@ fn gives_back(path: &str) -> bool {
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn everything_recorded_from_dockerd_is_answered_in_time_and_in_its_form() {
-    let Some(overlay) = overlay() else { return };
+    let Some(overlay) = overlay_without_docker() else { return };
     let _logs = overlay.lab.logs_on_failure();
     let _names = Names::serve(overlay.lab.host("h1").unwrap().path("/run/docker.sock"));
     let mut docker = Docker::new(&overlay.lab, "h1");

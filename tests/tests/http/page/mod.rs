@@ -24,6 +24,10 @@ fn overlay() -> Option<MutexGuard<'static, Overlay>> {
     if !can_use("page", &needed) {
         return None;
     }
+    overlay_without_browser()
+}
+
+fn overlay_without_browser() -> Option<MutexGuard<'static, Overlay>> {
     let start = |name: &str, binaries| Overlay::start(name, binaries, &HostSpec::numbered(2), 0, "wireguard", |_| ());
     LAB.lease("page", start, |overlay| &overlay.lab)
 }
@@ -269,7 +273,7 @@ fn daemon_that_stops_is_named_and_the_page_goes_on_with_the_next_one() {
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn page_is_for_this_host_alone_and_begins_at_the_root() {
-    let Some(overlay) = overlay() else { return };
+    let Some(overlay) = overlay_without_browser() else { return };
     let namespace = overlay.lab.host("h1").unwrap().view().namespace();
     let root = http(namespace, SERVER, "GET", "/", "").unwrap().head.to_lowercase();
     assert!(root.contains(" 307 ") && root.contains("location: /ui/\r\n"), "{root}");

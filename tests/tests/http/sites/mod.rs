@@ -14,12 +14,8 @@ use overlay_tests::{SharedLab, can_use};
 use std::sync::MutexGuard;
 
 static LAB: SharedLab<Edge> = SharedLab::new();
-const TOOLS: [(&str, &str); 4] = [
-    ("command -v dig", "bind9-dnsutils"),
-    ("command -v curl", "curl"),
-    ("command -v openssl", "openssl"),
-    ("command -v nginx", "nginx-light"),
-];
+const TOOLS: [(&str, &str); 3] =
+    [("command -v dig", "bind9-dnsutils"), ("command -v curl", "curl"), ("command -v openssl", "openssl")];
 /// Tests leave their sites behind, without instances.
 const LEFT_BEHIND: [&str; 1] = ["SITE_UNSERVED"];
 

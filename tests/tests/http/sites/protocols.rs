@@ -64,6 +64,9 @@ fn grpc_streams_both_ways_and_keeps_its_status() -> Result<()> {
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn instances_can_speak_tls_end_it_themselves_and_expect_a_proxy_header() -> Result<()> {
+    if !overlay_tests::can_use("sites", &[("command -v nginx", "nginx-light")]) {
+        return Ok(());
+    }
     let Some(edge) = edge() else { return Ok(()) };
     let certificate = edge.lab().add_certificate("h3", "vault", "vault.test")?;
     let (ca, key) = (certificate.display().to_string(), certificate.with_extension("key"));

@@ -47,23 +47,35 @@ fn steady(lines: impl Iterator<Item = impl AsRef<str>>) -> Vec<String> {
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn lab_works_as_written_and_traces_as_shown() -> Result<()> {
-    if !can_use("guides", &[]) {
+    if !can_use("guides", &[("command -v curl", "curl")]) {
         return Ok(());
     }
     let shell = Shell { binaries: Binaries::for_tests()?, lab: lab_name("gl") };
     let shown = Block::find("README.md", "$ overlayctl trace")?.lines;
     let mut traced = String::new();
-    for step in Block::find("README.md", "cargo lab demo")?.steps()? {
+    let mut page = String::new();
+    let mut steps = Vec::new();
+    for start in ["cargo lab demo", "cargo lab up", "cargo lab serve"] {
+        steps.extend(Block::find("README.md", start)?.steps()?);
+    }
+    for step in steps {
         let Step::Run { command, .. } = step else { continue };
+        // That is the command which runs this test.
+        if command.starts_with("cargo lab test") {
+            continue;
+        }
         let said = shell.run(&command)?;
         if command.ends_with(shown[0].trim_start_matches("$ ")) {
             traced = said;
+        } else if command.contains("curl") {
+            page = said;
         } else if command.starts_with("cargo lab demo") {
             let fits = said.lines().count() < 24 && said.lines().all(|line| line.chars().count() <= 80);
             assert!(fits && said.contains("unoptimised") && said.ends_with("cargo lab up --page\n"), "{said}");
             assert!(said.contains("on h1 answered from h3: \"Hello, 192.0.2.2\""), "{said}");
         }
     }
+    assert_eq!(page, "Hello, 192.0.2.2\n");
     assert_eq!(steady(traced.lines()), steady(shown[1..].iter()));
     Ok(())
 }
