@@ -1,0 +1,36 @@
+# Runs the gate for each push and pull request, and every test each night.
+name: Test
+
+on:
+  push:
+    branches: ["**"]
+  pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    # The tests install Debian 12's packages. Their engines need cgroups, and a /tmp that is not an overlay file system.
+    container:
+      image: rust:1-bookworm
+      options: --privileged --init --cgroupns host --volume /tmp --volume /var/cache/overlay-lab
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The commits of the results on record are looked up.
+          fetch-depth: 0
+          persist-credentials: false
+      - run: |
+          git config --global --add safe.directory "$PWD"
+          rustup component add clippy rustfmt
+          .ci/run ${{ github.event_name == 'schedule' && '--all' || '--gate' }}
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: test-logs
+          path: target/test-logs
