@@ -79,8 +79,8 @@ fn state_of_the_release_before_is_opened_whole() {
 #[ignore = "needs the lab: cargo lab test"]
 fn state_of_0_3_is_opened_with_its_sites_mesh_and_proxy() {
     let Some(Certified { lab, .. }) = &restore("31fcc442", "2026-12-31 04:00:00") else { return };
-    // No web server stands behind the recorded instance.
-    lab.expect_problems(&["SITE_UNSERVED"]);
+    // The container of the recorded instance went with its lab.
+    lab.expect_problems(&["INSTANCE_WITHOUT_CONTAINER", "SITE_UNSERVED"]);
     for host in HOSTS {
         assert_says(lab, host, &["site", "show", "shop.example.com"], "compress");
         assert_says(lab, host, &["site", "list"], "*.apps.example.com");
