@@ -58,7 +58,7 @@ fn parse_seconds(text: &str) -> Result<Duration> {
 
 pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     let profile = if options.release { Profile::Release } else { Profile::Dev };
-    let rights = match Rights::find()? {
+    let rights = match signals::interruptibly(Rights::find)? {
         Ok(rights) => rights,
         Err(obstacle) => return signals::interruptibly(|| simulation::show(&obstacle, profile)),
     };

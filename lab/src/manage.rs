@@ -125,7 +125,7 @@ pub(crate) struct CleanOptions {
 }
 
 pub(crate) fn up(options: &UpOptions) -> Result<()> {
-    let rights = Rights::find()??;
+    let rights = signals::interruptibly(Rights::find)??;
     if options.router.iter().any(|(_, kind)| *kind == Nat::OnlyProxy) {
         packages::provide(&[packages::PROXY])?;
     }

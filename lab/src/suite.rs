@@ -82,10 +82,11 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     Ok(suite.finish())
 }
 
-/// The labs that tests have left since an earlier look. Tests name theirs `t…`, and one with a living owner belongs to another run.
+/// The labs that tests have left since an earlier look. Tests name theirs `t…PID`, and one with a living owner belongs to another run.
 fn abandoned_labs(before: &[(String, bool)]) -> Vec<String> {
     let unowned = clean::labs().into_iter().filter(|(_, is_owned)| !is_owned).map(|(name, _)| name);
-    unowned.filter(|name| name.starts_with('t') && !before.iter().any(|(known, _)| known == name)).collect()
+    let is_of_a_test = |name: &str| name.starts_with('t') && name.ends_with(|last: char| last.is_ascii_digit());
+    unowned.filter(|name| is_of_a_test(name) && !before.iter().any(|(known, _)| known == name)).collect()
 }
 
 /// The tests that the command line asks for.
@@ -187,7 +188,7 @@ impl Suite {
         if options.no_clusters {
             return Ok((Rights::Own, Reach::NoLab("--no-clusters")));
         }
-        match Rights::find()? {
+        match signals::interruptibly(Rights::find)? {
             Ok(rights) if rights.are_full() => Ok((rights, Reach::Everything)),
             Ok(rights) => {
                 println!("note: the tests run in a user namespace, and those that need real root are skipped");
