@@ -127,6 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn socket_is_found_by_its_ends_and_no_other_in_its_place() {
         for listen in ["127.0.0.1:0", "[::1]:0"] {
             let listener = TcpListener::bind(listen).expect("a free port");

@@ -221,6 +221,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn verified_stream_is_confirmed_whole() {
         let (stream, receiver) = pair();
         let bytes = 3 * CHUNK as u64 + 17;
@@ -230,6 +231,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn altered_byte_is_noticed() {
         let (mut stream, receiver) = pair();
         let mut bytes = pattern();

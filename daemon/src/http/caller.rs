@@ -238,6 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn user_is_found_in_both_families_while_the_socket_is_open() {
         for (listen, connect) in [("127.0.0.1:0", None), ("[::1]:0", None), ("127.0.0.1:0", Some("::ffff:127.0.0.1"))] {
             let listener = TcpListener::bind(listen).expect("a free port");

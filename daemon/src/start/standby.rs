@@ -547,6 +547,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn pool_that_overlaps_a_network_of_the_host_is_taken_by_force_alone() {
         on_host(|_| async {
             sh("ip link add nic type veth peer name wan; ip link set nic up; ip addr add 10.42.9.5/24 dev nic");

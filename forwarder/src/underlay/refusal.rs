@@ -49,6 +49,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "needs the lab: cargo lab test"]
     async fn closed_port_of_this_host_is_refused_and_an_open_one_is_not() {
         let open = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
         let to = open.local_addr().expect("bound");

@@ -5,6 +5,7 @@ use overlay_netns_harness::timing::{CROWD, PHASE, QUIET};
 use overlay_netns_harness::{ProcessorShare, rootless, workspace};
 use std::ffi::OsString;
 use std::fs::{self, File};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -20,6 +21,8 @@ const HUNG_AFTER: Duration = Duration::from_secs(40 * 60);
 const QUIET_NICENESS: &str = "-10";
 /// The processors that a typical cluster test keeps busy.
 const ORDINARY_LOAD: f64 = 0.25;
+/// `CAP_NET_ADMIN`, `CAP_NET_RAW`, `CAP_SYS_ADMIN` and `CAP_BPF`, by their numbers in `linux/capability.h`.
+const LAB_CAPABILITIES: [libc::c_ulong; 4] = [12, 13, 21, 39];
 
 /// The claim that a job has on the processors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,6 +139,9 @@ impl Job {
         command.args(&words[1..]).envs(self.variables.iter().cloned());
         command.current_dir(self.tests.as_ref().map_or(workspace(), |tests| &tests.program.home));
         command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
+        if self.tests.as_ref().is_some_and(|tests| tests.setting == Setting::Plain) {
+            withhold_capabilities(&mut command);
+        }
         let child = command.spawn().with_context(|| format!("{} could not be started", words[0].display()))?;
         Ok(Running {
             job: self,
@@ -146,6 +152,19 @@ impl Job {
             seen: Duration::ZERO,
             used: Duration::ZERO,
         })
+    }
+}
+
+/// Makes a test that needs rights but lacks `#[ignore]` fail for root as it would for other users.
+fn withhold_capabilities(command: &mut Command) {
+    // SAFETY: the closure only makes system calls without pointers. They fail for a user who has nothing to give up.
+    unsafe {
+        command.pre_exec(|| {
+            for capability in LAB_CAPABILITIES {
+                libc::prctl(libc::PR_CAPBSET_DROP, capability, 0, 0, 0);
+            }
+            Ok(())
+        });
     }
 }
 

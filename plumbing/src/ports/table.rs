@@ -279,6 +279,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn kernel_takes_the_table() {
         let many: Vec<_> = (1..200)
             .map(|number| publication(None, number, &format!("10.42.1.{number}:80"), Some("web")).port)

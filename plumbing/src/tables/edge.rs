@@ -163,6 +163,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn kernel_takes_the_table() {
         for text in [text(&[]), text(&["10.42.1.5"]), script(&config(Path::new("/nowhere")), &EdgeRules::default())] {
             let output = nft::run(&["-c", "-f", "-"], &text).unwrap();

@@ -297,6 +297,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn kernel_takes_the_table() {
         for text in [text(0), text(3), script(&config(Path::new("/nowhere")), &ExternalPorts::default())] {
             let output = nft::run(&["-c", "-f", "-"], &text).unwrap();

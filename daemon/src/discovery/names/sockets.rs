@@ -147,6 +147,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs the lab: cargo lab test"]
     fn all_sockets_of_an_address_share_a_port() {
         for ip in ["127.0.0.1", "::1"] {
             let sockets = Sockets::bind(&[ip.parse().unwrap()], &Descriptors::default()).unwrap();

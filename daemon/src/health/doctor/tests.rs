@@ -257,6 +257,7 @@ async fn what_doctor_waits_for_holds_up_nothing_else_of_the_runtime() {
 }
 
 #[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn fixes_are_applied_once_and_undone_exactly() {
     on_host(|config| async move {
         let before = "table inet theirs {\n\tchain forward {\n\t\ttype filter hook forward priority filter; policy drop;\n\t\ttcp dport 22 accept\n\t}\n}\n";
