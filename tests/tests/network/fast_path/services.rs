@@ -4,12 +4,15 @@ use overlay_netns_harness::{Family, wait_for, wait_slowly};
 use overlay_tests::services::{service, usable};
 use serde_json::Value;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::fast_path::carriage::assert_carried;
 use crate::fast_path::pair::{KINDS, MESSAGE, Pair, Protocol, address, assert_all_cut, fresh_port};
 use crate::fast_path::site::{self, FLOW_LOG, Site};
 use crate::fast_path::{BOTH, LAPSE, LIMIT, assert_if_in_time};
+
+/// How long a new daemon keeps connections to instances that it does not know: `LISTENING_TIME` in `director/src/director.rs`.
+const LISTENING_TIME: Duration = Duration::from_secs(5);
 
 /// A service with one container behind it, for TCP and UDP in both families.
 struct Service<'a> {
@@ -59,6 +62,11 @@ impl<'a> Service<'a> {
 fn flows_to_a_service_run_in_the_kernel_and_end_with_their_instance() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
+    // The daemons may have just started, for this test or in the one before.
+    let began = Instant::now();
+    wait_slowly("the daemons to hear of all instances", LIMIT, || (began.elapsed() > LISTENING_TIME).then_some(()))
+        .unwrap();
+
     for (name, backend) in [("near", "h1c2"), ("far", "h2c1")] {
         let service = Service::add(&site, name, backend);
         let pairs = KINDS.map(|(protocol, family)| service.open(protocol, family));
