@@ -366,6 +366,10 @@ impl TcpTrack {
         if self.liberal || sender.max_window == 0 {
             return true;
         }
+        if receiver.max_window == 0 {
+            // It never answered the SYN, so it has sent nothing that could be acknowledged.
+            return false;
+        }
         let end = segment_end(tcp, payload_len);
         let ack = acknowledged(tcp, receiver);
         before(tcp.seq, sender.max_end.wrapping_add(1))

@@ -278,6 +278,20 @@ fn around_the_edges(rng: &mut ChaCha20Rng, reference: &Reference) -> Absolute {
     Absolute { dir, flags, seq, ack: ack.max(1), len, window: pick(rng, &[0, 1, 100, 8192, 65_535]), scale }
 }
 
+#[test]
+fn refused_connection_passes_no_data_whatever_it_acknowledges() {
+    // The server's numbers are unknown, and must not count as 0.
+    let bases = [0, u32::MAX - 1000];
+    let syn = Absolute { dir: 0, flags: SYN, seq: 0, ack: 0, len: 0, window: 8192, scale: None };
+    let reset = Absolute { dir: 1, flags: RST | ACK, ack: 1, ..syn };
+    let data = Absolute { flags: ACK, seq: 1, ack: 1, len: 100, ..syn };
+
+    let mut track = TcpTrack::open(&syn.on_the_wire(bases), 0);
+    assert_eq!(track.segment(&reset.on_the_wire(bases), 0, Direction::Reply), TcpVerdict::Pass);
+    let verdict = track.segment(&data.on_the_wire(bases), 100, Direction::Original);
+    assert_eq!(verdict, TcpVerdict::Drop(DropReason::TcpWindow));
+}
+
 proptest! {
     #[test]
     fn tracker_equals_reference(seed in any::<u64>(), bases in any::<[u32; 2]>()) {
