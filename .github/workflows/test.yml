@@ -25,7 +25,9 @@ jobs:
           # The commits of the results on record are looked up.
           fetch-depth: 0
           persist-credentials: false
-      - run: |
+      - env:
+          PROPTEST_RNG_SEED: ${{ github.event_name == 'schedule' && github.run_number || 1 }}
+        run: |
           git config --global --add safe.directory "$PWD"
           rustup component add clippy rustfmt
           .ci/run ${{ github.event_name == 'schedule' && '--all' || '--gate' }}
