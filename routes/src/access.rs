@@ -12,9 +12,10 @@ use crate::normalise::other_readings;
 
 /// The escapes that servers turn into separators or dot segments, in one round of decoding or in two.
 const SEPARATORS: [&str; 5] = ["%2F", "%5C", "%252F", "%255C", "%252E"];
-/// The headers from which some servers take the method or the path.
-const OVERRIDES: [&str; 5] =
-    ["x-http-method-override", "x-http-method", "x-method-override", "x-original-url", "x-rewrite-url"];
+/// The headers from which some servers take the method.
+pub(crate) const METHOD_OVERRIDES: [&str; 3] = ["x-http-method-override", "x-http-method", "x-method-override"];
+/// The headers from which some take the path.
+const PATH_OVERRIDES: [&str; 2] = ["x-original-url", "x-rewrite-url"];
 
 /// The policy's verdict on a request, from the mildest to the strictest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,7 +67,8 @@ fn first_match<'a>(checks: &'a [RequestCheck], method: &str, path: &str) -> Acce
 /// Removes the headers by which a request could become another one after it was judged, unless all rules are on audit.
 pub fn remove_overrides(checks: &[RequestCheck], headers: &mut HeaderMap) {
     if checks.iter().any(|it| it.requests.is_some() && !it.is_audited) {
-        remove_alike(headers, &OVERRIDES);
+        remove_alike(headers, &METHOD_OVERRIDES);
+        remove_alike(headers, &PATH_OVERRIDES);
     }
 }
 

@@ -63,10 +63,14 @@ fn begins_like(name: &str, start: &str) -> bool {
     name.len() >= start.len() && name.bytes().zip(start.bytes()).all(is_same)
 }
 
+/// Whether such a server takes two names for one.
+pub(crate) fn is_alike(name: &str, other: &str) -> bool {
+    name.len() == other.len() && begins_like(name, other)
+}
+
 /// Removes these headers and their look-alikes.
 pub fn remove_alike(headers: &mut HeaderMap, names: &[impl AsRef<str>]) {
-    let is_like = |name: &str, other: &str| name.len() == other.len() && begins_like(name, other);
-    let is_listed = |name: &&HeaderName| names.iter().any(|other| is_like(name.as_str(), other.as_ref()));
+    let is_listed = |name: &&HeaderName| names.iter().any(|other| is_alike(name.as_str(), other.as_ref()));
     for name in headers.keys().filter(is_listed).cloned().collect::<Vec<_>>() {
         headers.remove(name);
     }
@@ -76,7 +80,7 @@ pub fn remove_alike(headers: &mut HeaderMap, names: &[impl AsRef<str>]) {
 pub fn remove_claims(headers: &mut HeaderMap, protected: &[HeaderName]) {
     let is_claim = |name: &&HeaderName| {
         let name = name.as_str();
-        let is_like = |other: &str| name.len() == other.len() && begins_like(name, other);
+        let is_like = |other: &str| is_alike(name, other);
         let is_known = match name.as_bytes() {
             [b'x', ..] => begins_like(name, "x-forwarded-") || OTHER_CLAIMS.into_iter().any(is_like),
             [b'c', b'l', ..] => begins_like(name, "client-cert"),

@@ -264,7 +264,10 @@ pub fn find<T>(
     let mut last = None;
     for candidate in sites {
         let (site, falls_through) = parts(&candidate);
-        let found = site.find(head);
+        let found = match site.find(head) {
+            Err(Reason::NoRule) if falls_through && site.is_evaded_by(head) => Err(Reason::BadPath),
+            found => found,
+        };
         last = Some((candidate, found));
         if found != Err(Reason::NoRule) || !falls_through {
             break;

@@ -14,6 +14,7 @@ pub mod cors;
 pub mod file;
 pub mod forwarded;
 pub mod gateway;
+pub mod guards;
 pub mod ingress;
 pub mod jwt;
 pub mod limit;

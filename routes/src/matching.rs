@@ -3,6 +3,9 @@
 //! An exact path beats a regular expression, which beats the longest prefix. Then a method counts, then the number of headers, then that
 //! of query parameters, and last the order in which the rules were written. Prefixes are looked up, so their number hardly matters.
 
+mod evasion;
+mod guard_set;
+
 use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,7 +13,8 @@ use std::collections::BTreeMap;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::normalise::{escaped, other_readings};
+use self::evasion::Evasion;
+use crate::normalise::{decoded, other_readings};
 use crate::reason::Reason;
 use crate::rule::Rule;
 
@@ -27,6 +31,7 @@ pub struct Index {
     longest_prefix: usize,
     /// The rules without a path.
     rest: Vec<usize>,
+    evasion: Evasion,
 }
 
 /// The precedence among the rules of a site that have a regular expression.
@@ -62,6 +67,7 @@ impl Index {
         if regex_order == RegexOrder::Written {
             index.regex.sort_unstable();
         }
+        index.evasion = Evasion::new(rules);
         index
     }
 
@@ -70,7 +76,13 @@ impl Index {
         let found = self.find_for(rules, head, head.uri.path());
         let is_ambiguous =
             other_readings(head.uri.path())?.iter().any(|path| self.find_for(rules, head, path) != found);
-        found.ok_or(Reason::NoRule).and_then(|found| if is_ambiguous { Err(Reason::BadPath) } else { Ok(found) })
+        let at = found.ok_or(Reason::NoRule)?;
+        if is_ambiguous || self.evades(rules, head, found) { Err(Reason::BadPath) } else { Ok(at) }
+    }
+
+    /// Whether a server could take a request for one of a rule with more guards than `found`.
+    pub(crate) fn evades(&self, rules: &[Rule], head: &Parts, found: Option<usize>) -> bool {
+        self.evasion.evades(self, rules, head, found)
     }
 
     fn find_for(&self, rules: &[Rule], head: &Parts, path: &str) -> Option<usize> {
@@ -120,21 +132,7 @@ pub fn field<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<Cow<'a, [u
 
 /// The first value of a query parameter, decoded.
 fn parameter(query: &str, name: &str) -> Option<Vec<u8>> {
-    let decode = |text: &str| {
-        let (mut decoded, mut bytes) = (Vec::new(), text.bytes());
-        while let Some(byte) = bytes.next() {
-            let mut ahead = bytes.clone();
-            match (byte, escaped(ahead.next(), ahead.next())) {
-                (b'%', Some(byte)) => {
-                    decoded.push(byte);
-                    bytes = ahead;
-                }
-                (b'+', _) => decoded.push(b' '),
-                _ => decoded.push(byte),
-            }
-        }
-        decoded
-    };
+    let decode = |text: &str| decoded(text.replace('+', " ").as_bytes());
     let mut pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.find(|(key, _)| decode(key) == name.as_bytes()).map(|(_, value)| decode(value))
 }

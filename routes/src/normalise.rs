@@ -216,6 +216,23 @@ pub(crate) fn escaped(high: Option<u8>, low: Option<u8>) -> Option<u8> {
     Some((digit(high)? * 16 + digit(low)?) as u8)
 }
 
+/// Decodes all escapes. Broken ones stay.
+pub(crate) fn decoded(text: &[u8]) -> Vec<u8> {
+    let mut decoded = Vec::with_capacity(text.len());
+    let mut bytes = text.iter().copied();
+    while let Some(byte) = bytes.next() {
+        let mut ahead = bytes.clone();
+        match (byte, escaped(ahead.next(), ahead.next())) {
+            (b'%', Some(byte)) => {
+                decoded.push(byte);
+                bytes = ahead;
+            }
+            _ => decoded.push(byte),
+        }
+    }
+    decoded
+}
+
 /// The normal form of a path: one spelling of every byte, single slashes, and no dot segments.
 ///
 /// # Errors

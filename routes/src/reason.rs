@@ -51,7 +51,7 @@ reasons! {
     BadHost "bad_host" 400 "http_request_error" "The request has no host, an invalid one, or two.";
     BadMethod "bad_method" 400 "http_request_error" "The method has lower-case letters.";
     BadFraming "bad_framing" 400 "http_request_error" "The only transfer coding allowed is one `chunked`.";
-    BadPath "bad_path" 400 "http_request_error" "The path is invalid, or servers could read it in ways that lead to different rules.";
+    BadPath "bad_path" 400 "http_request_error" "The path is invalid, or servers could read the request in ways that lead to different rules.";
     Unauthenticated "unauthenticated" 401 "http_request_denied" "The password or token is missing, wrong or expired.";
     AuthRefused "auth_refused" 403 "http_request_denied" "The authentication service has refused the request. The client gets its answer.";
     SourceDenied "source_denied" 403 "http_request_denied" "The site does not allow the client's address.";

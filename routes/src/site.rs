@@ -225,6 +225,11 @@ impl Site {
         self.index.find(&self.rules, head)
     }
 
+    /// Whether a server could take a request that no rule matches for one of a guarded rule.
+    pub(crate) fn is_evaded_by(&self, head: &Parts) -> bool {
+        self.index.evades(&self.rules, head, None)
+    }
+
     /// The name or the number of a rule.
     #[must_use]
     pub fn rule_name(&self, at: usize) -> String {

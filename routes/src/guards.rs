@@ -1,0 +1,96 @@
+//! Compares the guards of two versions of a site.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use http::Request;
+
+use crate::matching::describe;
+use crate::site::{Plain, Source};
+use crate::values::Range;
+use crate::{Rule, Site};
+
+/// The protections that are removed or loosened when one site takes the place of another, in words.
+#[must_use]
+pub fn lost(before: &Site, after: &Site) -> BTreeSet<String> {
+    let mut lost = BTreeSet::new();
+    let allows_plain =
+        |site: &Site| site.settings.http == Plain::Serve || site.settings.certificate == Some(Source::None);
+    if before.settings.client_ca.is_some() && after.settings.client_ca.is_none() {
+        lost.insert("`client_ca`".to_owned());
+    }
+    if !before.settings.rate_limit.is_empty() && after.settings.rate_limit.is_empty() {
+        lost.insert("`rate_limit`".to_owned());
+    }
+    if allows_plain(after) && !allows_plain(before) {
+        lost.insert("the redirect to HTTPS".to_owned());
+    }
+
+    let mut compare = |old: &Rule, new: &Rule, narrower: &Rule| {
+        lost.extend(lost_keys(old, new).map(|key| format!("`{key}` ({})", describe(narrower))));
+    };
+    for (old, new) in counterparts(before, after) {
+        compare(old, new, old);
+    }
+    for (new, old) in counterparts(after, before) {
+        compare(old, new, new);
+    }
+    lost
+}
+
+/// Each rule of a site, with the rule of another site that takes its requests.
+fn counterparts<'a>(site: &'a Site, other: &'a Site) -> impl Iterator<Item = (&'a Rule, &'a Rule)> {
+    let conditions = |rule: &Rule| format!("{} {:?} {:?}", describe(rule), rule.header, rule.query);
+    let alike: BTreeMap<String, &Rule> = other.rules.iter().rev().map(|rule| (conditions(rule), rule)).collect();
+    let wider = |rule: &Rule| {
+        let path = rule.exact.as_ref().or(rule.path.as_ref()).map_or("/", |path| &path.0);
+        let method = rule.method.first().map(|method| method.0.clone()).unwrap_or_default();
+        let (head, ()) = Request::builder().method(method).uri(path).body(()).ok()?.into_parts();
+        other.rules.get(other.find(&head).ok()?)
+    };
+    site.rules
+        .iter()
+        .filter_map(move |rule| Some((rule, alike.get(&conditions(rule)).copied().or_else(|| wider(rule))?)))
+}
+
+fn lost_keys(old: &Rule, new: &Rule) -> impl Iterator<Item = &'static str> {
+    let admits_more = !old.sources.is_empty() && (new.sources.is_empty() || !cover(&old.sources, &new.sources));
+    let keys = [
+        ("sources", admits_more),
+        ("deny_sources", !cover(&new.deny_sources, &old.deny_sources)),
+        ("basic_auth", !old.basic_auth.is_empty() && new.basic_auth.is_empty()),
+        ("jwt", old.jwt.is_some() && new.jwt.is_none()),
+        ("forward_auth", old.forward_auth.is_some() && new.forward_auth.is_none()),
+        ("rate_limit", !old.rate_limit.is_empty() && new.rate_limit.is_empty()),
+        ("tls", old.tls.is_some() && new.tls.is_none() && new.redirect.is_none()),
+    ];
+    keys.into_iter().filter(|(_, is_lost)| *is_lost).map(|(key, _)| key)
+}
+
+fn cover(wide: &[Range], narrow: &[Range]) -> bool {
+    narrow.iter().all(|inner| wide.iter().any(|outer| outer.0.covers(&inner.0)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_removed_and_loosened_protections_are_named() {
+        let sources = r#","sources":"10.0.0.0/16""#;
+        let admin = r#","rule":[{"path":"/admin","deny_sources":"10.0.0.1"}]"#;
+        let exception = format!(r#"{sources},"rule":[{{"path":"/open","sources":false}}]"#);
+        for (before, after, words) in [
+            (sources, "", "`sources` (any path)"),
+            (sources, r#","sources":"10.0.0.0/8""#, "`sources` (any path)"),
+            (sources, r#","sources":"10.0.1.0/24""#, ""),
+            (sources, &exception, "`sources` (path /open)"),
+            (&exception, &exception, ""),
+            (admin, "", "`deny_sources` (path /admin)"),
+            ("", admin, ""),
+            ("", r#","http":"serve""#, "the redirect to HTTPS"),
+        ] {
+            let site = |keys: &str| Site::parse("a.test", &format!(r#"{{"to":"a"{keys}}}"#)).unwrap();
+            assert_eq!(String::from_iter(lost(&site(before), &site(after))), words, "{before} to {after}");
+        }
+    }
+}
