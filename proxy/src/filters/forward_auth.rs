@@ -13,7 +13,7 @@ use overlay_wire::service::Span;
 
 use crate::reply::{Answer, Source, own, own_with, with_reason};
 use crate::tables::Backend;
-use crate::upstream::{Behalf, Call, Content, Ends, Trail};
+use crate::upstream::{Behalf, Call, Content, Ends, Session, Trail};
 
 /// The settings of the question.
 static RULE: LazyLock<Rule> = LazyLock::new(|| Rule { timeout: Some(Span::from_secs(10)), ..Rule::default() });
@@ -34,7 +34,9 @@ pub(crate) async fn ask(
     (auth, backend): (&ForwardAuth, &Backend),
     request: &Parts,
     about: HeaderMap,
-    (ends, behalf): (Ends, Option<&Behalf>),
+    ends: Ends,
+    behalf: Option<&Behalf>,
+    session: Session<'_>,
 ) -> Result<Permission, Box<Answer>> {
     let (mut head, ()) = Request::new(()).into_parts();
     (head.uri, head.headers) = (auth.path.0.clone(), request.headers.clone());
@@ -67,6 +69,7 @@ pub(crate) async fn ask(
         content,
         ends,
         behalf,
+        session,
         is_websocket: false,
         started: Instant::now(),
     };

@@ -9,7 +9,7 @@ use overlay_routes::names::covers;
 use crate::clients::Seat;
 use crate::held::Held;
 use crate::tickets::Ticket;
-use crate::upstream::Ends;
+use crate::upstream::{Ends, Logins};
 
 #[derive(Debug)]
 pub(crate) struct Caller {
@@ -24,6 +24,7 @@ pub(crate) struct Caller {
     /// Its ticket, in the mesh. The ends are then the client and what it has called.
     pub(crate) ticket: Option<Arc<Ticket>>,
     pub(crate) seat: Arc<Seat>,
+    pub(crate) logins: Logins,
 }
 
 /// The outcome of a TLS handshake.

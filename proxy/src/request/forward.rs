@@ -21,7 +21,7 @@ use crate::reply::{Answer, Source, own};
 use crate::shared::Shared;
 use crate::tables::Backend;
 use crate::tickets::Visit;
-use crate::upstream::{Call, Content, Ends, Instance, Trail, Upload};
+use crate::upstream::{Call, Content, Ends, Instance, Logins, Session, Trail, Upload};
 
 /// The copies that may be under way to mirrors. A slow mirror loses the further ones.
 static MIRRORED: Semaphore = Semaphore::const_new(256);
@@ -33,7 +33,8 @@ pub(super) async fn forward(
     record: &mut Record,
 ) -> Answer {
     let (rule, plan, served, started) = (routed.rule(), routed.plan(), &routed.served, record.started);
-    let (backend, sticky) = choose(routed, &head.headers, ms_at(started));
+    let session = routed.session(caller);
+    let (backend, sticky) = choose(routed, session, &head.headers, ms_at(started));
     match &routed.visit {
         Some(visit) if *backend.name != *served.name => {
             record.count_under(&visit.series(&backend.name, &shared.observers))
@@ -67,7 +68,7 @@ pub(super) async fn forward(
         .then(|| format!("{}{}", String::from_utf8_lossy(routed.checked.authority.as_bytes()), head.uri));
     let is_user =
         || rule.authenticates() || served.client_auth.is_some() || head.headers.contains_key(header::AUTHORIZATION);
-    let audience = if rule.cache && is_user() { Audience::User } else { Audience::Anybody };
+    let audience = if rule.cache && (is_user() || session.has_login()) { Audience::User } else { Audience::Anybody };
     let Permission { identity, mut cookies } = permission.map(|it| *it).unwrap_or_default();
     if let Err(reason) = prepare(routed, caller, head, identity) {
         return own(reason);
@@ -90,6 +91,7 @@ pub(super) async fn forward(
                 content: &content,
                 ends: caller.ends,
                 behalf: routed.behalf(),
+                session,
                 is_websocket,
                 started,
             };
@@ -151,8 +153,18 @@ async fn inject(fault: &Fault, timeout: Duration, record: &Record) -> Option<Ans
 }
 
 /// The service, and the instance if the client's cookie names one. A client stays with its service also between canaries.
-fn choose<'a>(routed: &'a Routed, headers: &HeaderMap, now_ms: u64) -> (&'a Backend, Option<Arc<Instance>>) {
+fn choose<'a>(
+    routed: &'a Routed,
+    session: Session<'_>,
+    headers: &HeaderMap,
+    now_ms: u64,
+) -> (&'a Backend, Option<Arc<Instance>>) {
     let (rule, backends) = (routed.rule(), &routed.plan().backends);
+    if backends.len() > 1
+        && let Some(backend) = backends.iter().find(|backend| session.instance(&backend.pool, now_ms).is_some())
+    {
+        return (backend, None);
+    }
     let sticky = rule.affinity.as_ref().and_then(|name| {
         let mut cookies = headers.get(header::COOKIE)?.as_bytes().split(|byte| *byte == b';');
         let token =
@@ -229,6 +241,7 @@ fn mirror((routed, which): (&Routed, usize), (head, content): (&Parts, &Content)
             content,
             ends,
             behalf,
+            session: Session { logins: &Logins::default(), client: ends.client.ip() },
             is_websocket: false,
             started: Instant::now(),
         };

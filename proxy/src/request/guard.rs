@@ -108,7 +108,7 @@ async fn authenticate(
     if let Some(auth) = rule.forward_auth.as_deref().zip(routed.plan().forward_auth.as_deref()) {
         let mut about = caller.tls.as_ref().map(|tls| tls.identity.clone()).unwrap_or_default();
         routed.introduce(&mut about);
-        permission = ask_forward_auth(auth, head, about, (caller.ends, routed.behalf())).await?;
+        permission = ask_forward_auth(auth, head, about, caller.ends, routed.behalf(), routed.session(caller)).await?;
     }
     permission.identity.extend(identity);
     Ok(permission)

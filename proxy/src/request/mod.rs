@@ -31,7 +31,7 @@ use crate::reply::{Answer, Reply, Source, own, own_with};
 use crate::shared::{Shared, Stage};
 use crate::tables::{Listeners, PortKey, RulePlan, Served, Tables};
 use crate::tickets::Visit;
-use crate::upstream::Behalf;
+use crate::upstream::{Behalf, Session};
 
 /// The start of the path of the challenge HTTP-01.
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
@@ -63,6 +63,10 @@ impl Routed {
 
     fn behalf(&self) -> Option<&Behalf> {
         self.visit.as_ref().map(|visit| &visit.ticket.behalf)
+    }
+
+    fn session<'a>(&self, caller: &'a Caller) -> Session<'a> {
+        Session { logins: &caller.logins, client: self.client }
     }
 
     /// Whether a trusted proxy in front has ended TLS, so that the client has called another port.

@@ -31,7 +31,7 @@ use crate::shared::{Shared, Stage};
 use crate::stream::Stream;
 use crate::tables::PortKey;
 use crate::tickets::Ticket;
-use crate::upstream::Ends;
+use crate::upstream::{Ends, Logins};
 
 /// The time for the PROXY header and the TLS handshake, or for the first bytes.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -150,7 +150,7 @@ impl Opening {
         connection::spawn(
             shared,
             (stream, protocol),
-            Caller { ends, address, is_inner, listeners, tls, ticket, seat: Arc::new(seat) },
+            Caller { ends, address, is_inner, listeners, tls, ticket, seat: Arc::new(seat), logins: Logins::default() },
         );
         Ok(())
     }

@@ -25,6 +25,7 @@ use tokio::time::{sleep, sleep_until};
 
 use super::connect::{self, Ends, Transport};
 use super::download::Download;
+use super::logins::{self, Session};
 use super::pool::{Behalf, Instance, Lease, Pool};
 use super::upload::{Content, Payload};
 use crate::clock::{ms_at, now_ms};
@@ -51,6 +52,7 @@ pub(crate) struct Call<'a> {
     pub(crate) ends: Ends,
     /// In the mesh, the client for which it is made.
     pub(crate) behalf: Option<&'a Behalf>,
+    pub(crate) session: Session<'a>,
     pub(crate) is_websocket: bool,
     pub(crate) started: Instant,
 }
@@ -112,11 +114,13 @@ impl Call<'_> {
             return Err(Reason::BackendBusy);
         }
         self.pool.budget.earn();
-        let mut instance = trail.instance.take().map_or_else(|| self.choose(&[], ms_at(self.started)), Ok)?;
+        let preferred = self.session.instance(self.pool, ms_at(self.started)).or(trail.instance.take());
+        let mut instance = preferred.map_or_else(|| self.choose(&[], ms_at(self.started)), Ok)?;
         let (mut tried, mut unsent, mut began) = (Vec::new(), 0, self.started);
         loop {
             (trail.attempts, trail.instance) = (trail.attempts + 1, Some(Arc::clone(&instance)));
             let (address, mut lease) = (instance.address, Lease::new(self.pool, instance, self.behalf));
+            lease.private = self.session.connections(&lease.instance, &self.head.headers);
             let ended = self.attempt(&mut lease, began).await;
             let outcome = match &ended {
                 Ok(answer) if matches!(answer.status().as_u16(), 502..=504) => Some(Outcome::Failed),
@@ -244,6 +248,9 @@ impl Call<'_> {
             lease.connection = (!transport.names_client && !self.is_websocket).then_some((transport.id, sender));
             answer
         };
+        if logins::are_bound(answer.headers()) {
+            lease.note_bound_logins();
+        }
         let (is_switching, headers) = (answer.status() == StatusCode::SWITCHING_PROTOCOLS, answer.headers_mut());
         let is_websocket =
             || headers.get(header::UPGRADE).is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"websocket"));

@@ -4,6 +4,7 @@ mod connect;
 mod download;
 mod exchange;
 mod fetch;
+mod logins;
 mod pool;
 mod upload;
 
@@ -11,6 +12,7 @@ pub(crate) use connect::{Ends, Transport, Transports, dial, secure};
 pub(crate) use download::Download;
 pub(crate) use exchange::{Call, Trail};
 pub(crate) use fetch::Fetcher;
+pub(crate) use logins::{Logins, Session};
 pub(crate) use pool::{Behalf, Instance, Member, Pool};
 pub(crate) use upload::{Content, Upload};
 

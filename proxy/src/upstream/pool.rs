@@ -33,6 +33,8 @@ pub(crate) struct Instance {
     pub(crate) health: Health,
     /// Whether it has failed or ended, so that requests stop waiting for it.
     pub(crate) is_gone: AtomicBool,
+    /// Whether it has shown that a login holds for a whole connection.
+    pub(super) binds_logins: AtomicBool,
     /// In the mesh, the port of a ticket that leads to it.
     pub(crate) number: AtomicU16,
     /// The connections that all clients of a site share.
@@ -47,6 +49,8 @@ pub(crate) struct Connections {
     multiplexed: Mutex<Vec<Multiplexed>>,
     /// Held while a connection of HTTP/2 is opened, so that a burst of requests opens one.
     pub(super) opening: tokio::sync::Mutex<()>,
+    /// Whether they carry one client's login, and so stay for as long as the server lets them.
+    is_private: bool,
 }
 
 /// The proxy's connections for one client of the mesh. They bear that client's address, so no other may use them.
@@ -103,6 +107,7 @@ impl Instance {
             token: format!("{:016x}", digest::short(&[&told.host, &told.id])),
             health: Health::default(),
             is_gone: AtomicBool::new(false),
+            binds_logins: AtomicBool::new(false),
             number: AtomicU16::new(told.address.port()),
             connections: Connections::default(),
         }
@@ -110,14 +115,21 @@ impl Instance {
 }
 
 impl Connections {
+    pub(super) fn private() -> Self {
+        Self { is_private: true, ..Self::default() }
+    }
+
     fn is_empty(&self) -> bool {
         self.idle.lock().is_empty() && self.multiplexed.lock().is_empty()
     }
 
     pub(super) fn take_idle(&self, transport: u64, now_ms: u64) -> Option<http1::SendRequest<Payload>> {
         let mut idle = self.idle.lock();
+        if self.is_private {
+            idle.retain(|connection| !connection.sender.is_closed());
+        }
         let at = idle.iter().rposition(|it| it.transport == transport && !it.sender.is_closed())?;
-        Some(idle.remove(at)).filter(|it| now_ms < it.since_ms + IDLE_MS).map(|it| it.sender)
+        Some(idle.remove(at)).filter(|it| self.is_private || now_ms < it.since_ms + IDLE_MS).map(|it| it.sender)
     }
 
     /// A connection of HTTP/2 with room for a request, and the request's hold on it.
@@ -231,6 +243,8 @@ pub(crate) struct Lease {
     pub(super) instance: Arc<Instance>,
     /// In the mesh, the client's ticket and its own connections.
     own: Option<(IpAddr, Arc<Line>)>,
+    /// The connections that carry the client's login.
+    pub(super) private: Option<Arc<Connections>>,
     /// Its connection of HTTP/1.1, with the transport's id, if that may serve another request.
     pub(super) connection: Option<(u64, http1::SendRequest<Payload>)>,
     /// Its hold on a connection of HTTP/2.
@@ -242,7 +256,7 @@ impl Lease {
         pool.in_flight.fetch_add(1, Relaxed);
         instance.health.in_flight.fetch_add(1, Relaxed);
         let own = behalf.map(|it| (it.ticket, Arc::clone(it.lines.lock().entry(instance.address).or_default())));
-        Self { pool: Arc::clone(pool), instance, own, connection: None, stream: None }
+        Self { pool: Arc::clone(pool), instance, own, private: None, connection: None, stream: None }
     }
 
     /// The address at which a new connection is opened.
@@ -253,7 +267,19 @@ impl Lease {
     }
 
     pub(super) fn connections(&self) -> &Connections {
-        self.own.as_ref().map_or(&self.instance.connections, |(_, line)| &line.connections)
+        let shared = self.own.as_ref().map_or(&self.instance.connections, |(_, line)| &line.connections);
+        self.private.as_deref().unwrap_or(shared)
+    }
+
+    /// Notes that the instance binds logins to connections. A shared connection may have one now, so it is not used again.
+    pub(super) fn note_bound_logins(&mut self) {
+        self.instance.binds_logins.store(true, Relaxed);
+        if self.private.is_none() {
+            self.connection = None;
+            if let Some(stream) = &self.stream {
+                self.connections().retire(stream);
+            }
+        }
     }
 
     /// The record of the attempts to connect.
