@@ -87,6 +87,17 @@ impl Stored {
         pairs.filter_map(|(condition, validator)| Some((condition, self.headers.get(validator)?.clone())))
     }
 
+    /// Whether a 304 is about this response, and not about another version (section 4.3.4).
+    #[must_use]
+    pub fn is_validated_by(&self, response: &HeaderMap) -> bool {
+        let Some(tag) = response.get(header::ETAG) else {
+            let dates = response.get(header::LAST_MODIFIED).zip(self.headers.get(header::LAST_MODIFIED));
+            return dates.is_none_or(|(told, own)| told == own);
+        };
+        let weak = tag.as_bytes().strip_prefix(b"W/");
+        self.headers.get(header::ETAG).is_some_and(|own| own == tag || weak == Some(own.as_bytes()))
+    }
+
     /// Its headers, brought up to date by a 304 (section 3.2).
     #[must_use]
     pub fn updated(&self, answer: &HeaderMap) -> HeaderMap {
@@ -199,6 +210,25 @@ impl Cache {
         self.bytes -= variants.bytes;
         variants.answers
     }
+}
+
+/// Forbids shared caches to store a response. The client's own cache may go on as before.
+pub fn make_private(response: &mut HeaderMap) {
+    let is_kept = |directive: &&str| {
+        let name = directive.split('=').next().unwrap_or_default().to_ascii_lowercase();
+        !directive.contains('"')
+            && matches!(
+                name.as_str(),
+                "max-age" | "no-cache" | "no-store" | "no-transform" | "must-revalidate" | "immutable"
+            )
+    };
+    let kept = crate::normalise::tokens(response, header::CACHE_CONTROL).filter(is_kept);
+    let line = ["private"].into_iter().chain(kept).collect::<Vec<_>>().join(", ");
+    response.insert(header::CACHE_CONTROL, line.try_into().expect("the directives come from a header"));
+
+    // These overrule Cache-Control at content delivery networks (RFC 9213).
+    response.remove("cdn-cache-control");
+    response.remove("surrogate-control");
 }
 
 #[cfg(test)]

@@ -102,6 +102,18 @@ impl Lookup {
         None
     }
 
+    /// Gives the validation up if a 304 is about another version, and returns whether the request has to be sent again.
+    pub(crate) fn must_ask_again(&mut self, request: &mut HeaderMap, status: StatusCode, response: &HeaderMap) -> bool {
+        if self.stored.take_if(|old| status == StatusCode::NOT_MODIFIED && !old.is_validated_by(response)).is_none() {
+            return false;
+        }
+        self.cache.stored.lock().remove(&self.url);
+        for condition in CONDITIONS {
+            request.remove(condition);
+        }
+        true
+    }
+
     /// Takes the instance's answer, and returns the client's with the word for logs.
     pub(crate) fn finish(mut self, request: &HeaderMap, mut answer: Answer) -> (Answer, &'static str) {
         let asked_ms = self.asked_ms..unix_ms();

@@ -77,7 +77,11 @@ pub(crate) async fn ask(
     let answer = answer.ok_or_else(|| own(Reason::AuthUnavailable))?;
     if let Some(place) = auth.sign_in.as_ref().filter(|_| answer.status() == StatusCode::UNAUTHORIZED) {
         let back: String = form_urlencoded::byte_serialize(url.as_bytes()).collect();
-        return Err(own_with(Reason::SignIn, header::LOCATION, value(&format!("{}{back}", place.0))?).into());
+        let mut redirect = own_with(Reason::SignIn, header::LOCATION, value(&format!("{}{back}", place.0))?);
+        for cookie in answer.headers().get_all(header::SET_COOKIE) {
+            redirect.headers_mut().append(header::SET_COOKIE, cookie.clone());
+        }
+        return Err(redirect.into());
     }
     if !answer.status().is_success() {
         return Err(with_reason(answer.map(Source::Backend), Reason::AuthRefused).into());

@@ -83,19 +83,25 @@ pub(super) async fn forward(
         Some(answer) => (answer, Some("hit")),
         None => {
             let mut trail = Trail { instance: sticky.clone(), ..Trail::default() };
-            let call = Call {
-                pool: routed.visit.as_ref().and_then(Visit::own_pool).unwrap_or(&backend.pool),
-                transport: &backend.transport,
-                rule,
-                head,
-                content: &content,
-                ends: caller.ends,
-                behalf: routed.behalf(),
-                session,
-                is_websocket,
-                started,
+            let answer = loop {
+                let call = Call {
+                    pool: routed.visit.as_ref().and_then(Visit::own_pool).unwrap_or(&backend.pool),
+                    transport: &backend.transport,
+                    rule,
+                    head,
+                    content: &content,
+                    ends: caller.ends,
+                    behalf: routed.behalf(),
+                    session,
+                    is_websocket,
+                    started,
+                };
+                let answer = call.exchange(&mut trail).await;
+                let (Ok(response), Some(lookup)) = (&answer, &mut lookup) else { break answer };
+                if !lookup.must_ask_again(&mut head.headers, response.status(), response.headers()) {
+                    break answer;
+                }
             };
-            let answer = call.exchange(&mut trail).await;
             if let Some(instance) = trail.instance.as_ref().filter(|_| caller.listeners.is_some())
                 && shared.tables.load().is_counted
             {

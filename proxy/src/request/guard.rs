@@ -45,6 +45,9 @@ pub(super) async fn check(
     let location = redirect.location(rule.matched(), (routed.scheme, &routed.checked), &head.uri).map_err(own)?;
     let mut answer = own_with(Reason::Redirect, header::LOCATION, location);
     *answer.status_mut() = redirect.status();
+    for cookie in permission.into_iter().flat_map(|permission| permission.cookies) {
+        answer.headers_mut().append(header::SET_COOKIE, cookie);
+    }
     Err(answer.into())
 }
 

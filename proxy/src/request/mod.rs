@@ -20,7 +20,7 @@ use overlay_routes::normalise::{self, Checked};
 use overlay_routes::rewrite::{Matched, Redirect, Scheme};
 use overlay_routes::site::{Plain, Source as CertificateSource};
 use overlay_routes::values::is_in;
-use overlay_routes::{Reason, Rule, cors, forwarded};
+use overlay_routes::{Reason, Rule, cache, cors, forwarded};
 
 pub(crate) use self::caller::{Caller, Secured};
 pub(crate) use self::tunnel::join;
@@ -295,6 +295,10 @@ fn check_connection(
 fn finish(rule: &Rule, (head, origin): (&Parts, Option<HeaderValue>), answer: &mut Answer) {
     if let Some(changes) = &rule.response_headers {
         changes.apply(answer.headers_mut());
+    }
+    // A cache further on must not hand one user's session to the next.
+    if rule.forward_auth.is_some() && answer.headers().contains_key(header::SET_COOKIE) {
+        cache::make_private(answer.headers_mut());
     }
     if let Some(rules) = &rule.cors {
         if cors::is_preflight(head) {
