@@ -1,5 +1,6 @@
 //! The TLS settings towards clients and towards servers.
 
+pub(crate) mod subject;
 mod verifiers;
 
 use std::sync::{Arc, LazyLock};
@@ -10,9 +11,7 @@ use overlay_routes::values::Certificates;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::server::{
-    NoServerSessionStorage, ResolvesServerCertUsingSni, WantsServerCert, WebPkiClientVerifier,
-};
+use tokio_rustls::rustls::server::{NoServerSessionStorage, ResolvesServerCertUsingSni, WantsServerCert};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{ClientConfig, ConfigBuilder, RootCertStore, ServerConfig, WantsVerifier};
 
@@ -48,14 +47,19 @@ fn roots(given: &Certificates) -> Result<Arc<RootCertStore>> {
     Ok(Arc::new(roots))
 }
 
+/// Whether a certificate is valid at a time, in Unix seconds.
+pub(crate) fn is_current(der: &[u8], unix_seconds: u64) -> bool {
+    x509_parser::parse_x509_certificate(der).is_ok_and(|(_, parsed)| {
+        let validity = parsed.validity();
+        (validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&(unix_seconds as i64))
+    })
+}
+
 /// The settings for clients, still without a certificate. If clients must show one, no session is resumed, so that it is always verified.
 pub(crate) fn for_clients(client_ca: Option<&Certificates>) -> Result<ServerConfig> {
     let builder = match client_ca {
         None => server_builder().with_no_client_auth(),
-        Some(ca) => {
-            let verifier = WebPkiClientVerifier::builder_with_provider(roots(ca)?, Arc::clone(&PROVIDER)).build()?;
-            server_builder().with_client_cert_verifier(verifier)
-        }
+        Some(ca) => server_builder().with_client_cert_verifier(Arc::new(verifiers::CurrentAuthorities::new(ca)?)),
     };
     let mut config = finish(builder);
     if client_ca.is_none() {

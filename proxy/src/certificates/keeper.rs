@@ -21,11 +21,11 @@ use super::store::Store;
 use super::{acme, ranking};
 use crate::board::{Board, problem};
 use crate::clock::unix_ms;
-use crate::digest;
 use crate::held::{AUTHORITY, Bundle, Held};
 use crate::tables::Tables;
 use crate::upstream::Fetcher;
 use crate::vault::Vault;
+use crate::{digest, tls};
 
 const TURN_EVERY: Duration = Duration::from_millis(500);
 /// The most orders and questions at a time.
@@ -162,6 +162,14 @@ impl Keeper {
         for served in tables.sites.values().filter(|served| !served.site.settings.passthrough) {
             let (name, place) = (&served.name, self.directory.display());
             let missing = || format!("{name} has no certificate on this host");
+            let mut authorities = served.site.settings.client_ca.iter().flat_map(|given| &given.0);
+            if authorities.any(|der| !tls::is_current(der, now_ms / 1000)) {
+                report(
+                    format!("an authority in the `client_ca` of {name} has expired, or is not valid yet"),
+                    "clients with its certificates are refused",
+                    "replace it in the site's `client_ca`, or take it out".into(),
+                );
+            }
             match store.source(served, name, tables) {
                 Source::Inner if served.is_inner => _ = wanted.insert(AUTHORITY.to_owned(), 0),
                 Source::Inner => report(

@@ -147,7 +147,7 @@ async fn read_hello(opening: &mut Opening) -> Result<Accepted> {
 
 /// The headers that tell a backend about a client's certificate.
 fn describe(der: &[u8]) -> HeaderMap {
-    let subject = x509_parser::parse_x509_certificate(der).map(|(_, parsed)| parsed.subject().to_string());
+    let subject = x509_parser::parse_x509_certificate(der).map(|(_, parsed)| tls::subject::text(parsed.subject()));
     let texts =
         [(forwarded::CERTIFICATE, Some(format!(":{}:", STANDARD.encode(der)))), (forwarded::SUBJECT, subject.ok())];
     texts.into_iter().filter_map(|(name, text)| Some((name, HeaderValue::from_bytes(text?.as_bytes()).ok()?))).collect()

@@ -1,19 +1,20 @@
-//! The checks of certificates that Kubernetes objects can ask for, and that rustls does not have.
+//! The checks of certificates that rustls does not have.
 
 use std::sync::Arc;
 
+use overlay_routes::values::Certificates;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use tokio_rustls::rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
 };
 use x509_parser::extensions::GeneralName;
 
-use super::PROVIDER;
+use super::{PROVIDER, is_current, roots};
 
 /// The methods that check that the peer has the key of its certificate.
 macro_rules! signatures {
@@ -93,6 +94,52 @@ impl ClientCertVerifier for AnyClient {
         _: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         Ok(ClientCertVerified::assertion())
+    }
+
+    signatures!();
+}
+
+/// Demands a client's certificate from an authority that is valid itself. webpki ignores the dates of trust anchors.
+#[derive(Debug)]
+pub(super) struct CurrentAuthorities {
+    subjects: Vec<DistinguishedName>,
+    /// Each authority in DER, with a verifier that trusts it alone.
+    authorities: Vec<(Vec<u8>, Arc<dyn ClientCertVerifier>)>,
+}
+
+impl CurrentAuthorities {
+    pub(super) fn new(given: &Certificates) -> anyhow::Result<Self> {
+        let mut authorities = Vec::new();
+        for der in &given.0 {
+            let root = roots(&Certificates(vec![der.clone()]))?;
+            authorities
+                .push((der.clone(), WebPkiClientVerifier::builder_with_provider(root, Arc::clone(&PROVIDER)).build()?));
+        }
+        Ok(Self { subjects: roots(given)?.subjects(), authorities })
+    }
+}
+
+impl ClientCertVerifier for CurrentAuthorities {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &self.subjects
+    }
+
+    fn verify_client_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        let mut refusal = CertificateError::UnknownIssuer.into();
+        for (authority, verifier) in &self.authorities {
+            match verifier.verify_client_cert(own, intermediates, now) {
+                Ok(verified) if is_current(authority, now.as_secs()) => return Ok(verified),
+                Ok(_) => refusal = CertificateError::Expired.into(),
+                Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {}
+                Err(other) => refusal = other,
+            }
+        }
+        Err(refusal)
     }
 
     signatures!();
