@@ -117,6 +117,15 @@ impl Source {
         })
     }
 
+    /// The source for a site whose file has expired, is gone or cannot be used. Another source may step in, but plain HTTP may not.
+    #[must_use]
+    pub fn after_file(name: &str, settings: &Settings, supply: Supply) -> Self {
+        match Self::of(name, settings, supply) {
+            Self::None if settings.certificate.is_none() => Self::Files,
+            source => source,
+        }
+    }
+
     /// Its name in definitions and reports.
     #[must_use]
     pub fn name(self) -> &'static str {

@@ -106,6 +106,8 @@ pub struct ProxyTables {
     pub pools: BTreeMap<String, Vec<PoolInstance>>,
     /// All hosts of the proxy, this one included.
     pub peers: Vec<ProxyPeer>,
+    /// The sites for which another of its hosts has a certificate file.
+    pub certified_elsewhere: BTreeSet<String>,
     /// The ids of revoked hosts.
     pub revoked: BTreeSet<String>,
     /// The daemon's listener for streams.

@@ -127,7 +127,12 @@ impl Plan {
                 trial_until: definitions.trials.get(name).copied().map(Timestamp::from_unix_ms),
                 ..SiteInfo::default()
             };
-            describe_certificate(&mut info, &mut detail, &serving, &held);
+            describe_certificate(&mut info, &mut detail, &serving, &held, here.now_ms);
+            let mut others = own.iter().flat_map(|own| &own.hosts).filter(|other| other.name != *host);
+            let has_file = |state: &CertificateState| state.source == Source::Files.name() && state.expires.is_some();
+            if others.any(|other| detail.certificates.get(&other.name).is_some_and(has_file)) {
+                plan.tables.certified_elsewhere.insert(name.clone());
+            }
             plan.add_site(info, detail, &serving, own.is_some_and(|own| own.serves(&outline.settings)));
         }
         plan.add_rules(ways.rules(proxies, host));
@@ -336,7 +341,7 @@ impl Plan {
     }
 }
 
-fn describe_certificate(info: &mut SiteInfo, detail: &mut Detail, serving: &[&Proxy], held: &Held<'_>) {
+fn describe_certificate(info: &mut SiteInfo, detail: &mut Detail, serving: &[&Proxy], held: &Held<'_>, now_ms: u64) {
     let (name, settings) = (info.name.as_str(), &detail.outline.settings);
     if settings.passthrough {
         return info.certificate = "passthrough".to_owned();
@@ -345,10 +350,20 @@ fn describe_certificate(info: &mut SiteInfo, detail: &mut Detail, serving: &[&Pr
     for (proxy, host) in serving.iter().flat_map(|proxy| proxy.hosts.iter().map(move |host| (proxy, host))) {
         let find =
             |source: Source, name: &str| held.get(&(host.name.as_str(), source.name(), name)).map(|it| (*it).clone());
-        let file = certificate_names(name).find_map(|name| find(Source::Files, &name));
-        let supply =
-            Supply { has_file: file.is_some(), is_inner: detail.is_inner, has_acme: proxy.definition.acme.is_some() };
-        let source = Source::of(name, settings, supply);
+        // A proxy also reports a file that it misses, without a date.
+        let is_valid = |state: &CertificateState| state.expires.is_some_and(|end| now_ms < end.unix_ms());
+        let file =
+            certificate_names(name).filter_map(|name| find(Source::Files, &name)).min_by_key(|state| !is_valid(state));
+        let supply = Supply {
+            has_file: file.as_ref().is_some_and(is_valid),
+            is_inner: detail.is_inner,
+            has_acme: proxy.definition.acme.is_some(),
+        };
+        let source = if file.is_some() {
+            Source::after_file(name, settings, supply)
+        } else {
+            Source::of(name, settings, supply)
+        };
         let state = match source {
             Source::Files => file,
             Source::Acme => find(source, name),

@@ -1,6 +1,6 @@
 //! Certificates in a directory. Each is read again when it changes, and a bad one leaves the last good one in force, also after a restart.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
@@ -8,9 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_control::ProblemCode;
 use overlay_control::api::{PROXY_NAME, Problem};
+use overlay_control::{ProblemCode, first_names};
 
+use super::expected::Expected;
+use super::layout::Layout;
 use super::store::DEFAULT;
 use crate::board::problem;
 use crate::clock::unix_ms;
@@ -19,8 +21,10 @@ use crate::vault::Vault;
 
 /// The largest file that is read.
 const MAX_BYTES: u64 = 256 * 1024;
-/// The names of certificate and key in a subdirectory, as certbot and Kubernetes write them.
-const IN_DIRECTORY: [(&str, &str); 2] = [("fullchain.pem", "privkey.pem"), ("tls.crt", "tls.key")];
+/// The state file with the names that files have covered.
+const COVERED: &str = "covered";
+/// The most such names.
+const MAX_COVERED: usize = 65_536;
 
 /// The facts that change whenever a file does.
 type Stamp = Option<(u64, u64, i64, i64)>;
@@ -32,6 +36,12 @@ pub(super) struct Files {
     /// By the name of the certificate's file.
     entries: BTreeMap<String, Entry>,
     unlisted: Option<String>,
+    /// The entries that are no certificate in a known layout.
+    unknown: BTreeSet<String>,
+    vault: Vault,
+    covered: BTreeSet<String>,
+    /// The reason why `covered` is not saved.
+    unsaved: Option<String>,
 }
 
 #[derive(Debug, Default)]
@@ -39,23 +49,62 @@ struct Entry {
     stamps: Option<[Stamp; 2]>,
     held: Option<Arc<Held>>,
     fault: Option<String>,
+    is_unreadable: bool,
 }
 
 impl Files {
-    pub(super) fn new(directory: PathBuf, copies: Vault) -> Self {
+    pub(super) fn new(directory: PathBuf, vault: Vault) -> Self {
+        let copies = vault.below("files");
         let held = copies.load_all::<Bundle>().into_iter().filter_map(|bundle| Held::new(bundle).ok());
         let entries = held
             .map(|held| (held.bundle.name.clone(), Entry { held: Some(Arc::new(held)), ..Entry::default() }))
             .collect();
-        Self { directory, copies, entries, unlisted: None }
+        let covered = vault.load(COVERED).unwrap_or_default();
+        let mut files = Self {
+            directory,
+            copies,
+            entries,
+            unlisted: None,
+            unknown: BTreeSet::new(),
+            vault,
+            covered,
+            unsaved: None,
+        };
+        files.note_covered();
+        files
+    }
+
+    /// Remembers the names of the certificates in force.
+    fn note_covered(&mut self) {
+        let known = self.covered.len();
+        for name in self.entries.values().flat_map(|entry| &entry.held).flat_map(|held| &held.names) {
+            if self.covered.len() < MAX_COVERED {
+                self.covered.insert(name.clone());
+            }
+        }
+        if self.covered.len() > known || self.unsaved.is_some() {
+            self.unsaved = self.vault.save(COVERED, &self.covered).err().map(|error| error.to_string());
+        }
+    }
+
+    pub(super) fn expected(&self) -> Expected {
+        let refused = || self.entries.iter().filter(|(_, entry)| entry.held.is_none());
+        Expected {
+            covered: self.covered.clone(),
+            unused: refused().map(|(name, _)| name).chain(&self.unknown).map(|name| name.to_lowercase()).collect(),
+            has_unreadable: self.unlisted.is_some() || refused().any(|(_, entry)| entry.is_unreadable),
+        }
     }
 
     /// Reads what has changed. If anything has, returns the certificates by the names that they cover.
     pub(super) fn reload(&mut self) -> Option<BTreeMap<String, Arc<Held>>> {
-        let pairs = self.list();
-        let was_listed = std::mem::replace(&mut self.unlisted, pairs.as_ref().err().map(ToString::to_string)).is_none();
+        let layout = Layout::read(&self.directory);
+        let was_listed =
+            std::mem::replace(&mut self.unlisted, layout.as_ref().err().map(ToString::to_string)).is_none();
         let mut has_changed = was_listed != self.unlisted.is_none();
-        if let Ok(pairs) = pairs {
+        if let Ok(Layout { pairs, unknown }) = layout {
+            has_changed |= unknown != self.unknown;
+            self.unknown = unknown;
             self.entries.retain(|name, _| {
                 let is_there = pairs.contains_key(name);
                 if !is_there {
@@ -65,6 +114,9 @@ impl Files {
                 is_there
             });
             pairs.into_iter().for_each(|(name, paths)| has_changed |= self.read(name, paths));
+        }
+        if has_changed || self.unsaved.is_some() {
+            self.note_covered();
         }
         has_changed.then(|| {
             let mut all: Vec<&Arc<Held>> = self.entries.values().flat_map(|entry| &entry.held).collect();
@@ -79,31 +131,6 @@ impl Files {
             };
             all.into_iter().flat_map(|held| names(held).into_iter().map(|name| (name, Arc::clone(held)))).collect()
         })
-    }
-
-    /// The files of each certificate and its key.
-    fn list(&self) -> io::Result<BTreeMap<String, [PathBuf; 2]>> {
-        let mut pairs = BTreeMap::new();
-        let entries = match fs::read_dir(&self.directory) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(pairs),
-            entries => entries?,
-        };
-        for entry in entries {
-            let (name, path) = entry.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()))?;
-            let is_certificate =
-                [".crt", ".pem"].iter().any(|end| name.ends_with(end)) && !name.ends_with(".issuer.crt");
-            // An unreadable subdirectory is listed, so that its fault is shown.
-            let inside = IN_DIRECTORY
-                .into_iter()
-                .find(|(file, _)| path.is_dir() && path.join(file).try_exists().unwrap_or(true));
-            let key = Some(path.with_extension("key"))
-                .filter(|key| key.exists() || name.ends_with(".crt"))
-                .unwrap_or_else(|| path.clone());
-            let pair =
-                inside.map(|(file, key)| [path.join(file), path.join(key)]).or(is_certificate.then_some([path, key]));
-            pairs.extend(pair.filter(|_| !name.starts_with('.')).map(|pair| (name, pair)));
-        }
-        Ok(pairs)
     }
 
     fn read(&mut self, name: String, paths: [PathBuf; 2]) -> bool {
@@ -130,9 +157,11 @@ impl Files {
             Ok(held)
         };
         let read = read();
-        let was_faulty =
-            std::mem::replace(&mut entry.fault, read.as_ref().err().map(|why| format!("{why:#}"))).is_some();
-        let Ok(held) = read else { return !was_faulty };
+        let fault_before = std::mem::replace(&mut entry.fault, read.as_ref().err().map(|why| format!("{why:#}")));
+        let cause = read.as_ref().err().and_then(|why: &anyhow::Error| why.downcast_ref::<io::Error>());
+        // A certificate that merely has no key beside it is usually an authority's.
+        entry.is_unreadable = cause.is_some_and(|cause| cause.kind() != io::ErrorKind::NotFound || stamps[0].is_none());
+        let Ok(held) = read else { return fault_before != entry.fault };
         if entry.held.as_ref().is_none_or(|old| old.bundle != held.bundle) {
             tracing::info!(file = name, names = ?held.names, "a certificate is in force");
             let _ = self.copies.save(&Bundle::file(&name), &held.bundle);
@@ -147,15 +176,29 @@ impl Files {
         let unlisted = self.unlisted.as_ref().map(|why| {
             problem(ProblemCode::SiteCertificate, "the directory of certificates cannot be read", why, &next)
         });
-        unlisted.into_iter().chain(self.entries.iter().filter_map(move |(name, entry)| {
-            let kept = if entry.held.is_some() { ", and the one before stays in force" } else { "" };
-            Some(problem(
-                ProblemCode::SiteCertificate,
-                format!("the certificate {name} is refused{kept}"),
-                entry.fault.as_ref()?,
-                &next,
-            ))
-        }))
+        let unknown = (!self.unknown.is_empty()).then(|| problem(ProblemCode::SiteCertificate,
+format!("{} in {} is not used", first_names(&self.unknown), self.directory.display()),
+"the proxy reads PEM from NAME.crt or NAME.pem with NAME.key, or NAME/fullchain.pem with NAME/privkey.pem",
+"convert, rename or remove it"));
+        let unsaved = self.unsaved.as_ref().map(|why| {
+            problem(
+                ProblemCode::ProxyFault,
+                "the names of the certificate files are not saved",
+                why,
+                format!("make room in {}", self.vault.0.display()),
+            )
+        });
+        [unlisted, unknown, unsaved].into_iter().flatten().chain(self.entries.iter().filter_map(
+            move |(name, entry)| {
+                let kept = if entry.held.is_some() { ", and the one before stays in force" } else { "" };
+                Some(problem(
+                    ProblemCode::SiteCertificate,
+                    format!("the certificate {name} is refused{kept}"),
+                    entry.fault.as_ref()?,
+                    &next,
+                ))
+            },
+        ))
     }
 }
 

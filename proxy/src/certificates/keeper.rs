@@ -107,11 +107,12 @@ impl Keeper {
         let held = vault.below("shared").load_all::<Bundle>().into_iter().filter_map(|bundle| Held::new(bundle).ok());
         *parts.store.shared.write() = held.map(|held| (held.bundle.name.clone(), Arc::new(held))).collect();
         let (files, failures) =
-            (Files::new(directory.clone(), vault.below("files")), vault.load("failures").unwrap_or_default());
+            (Files::new(directory.clone(), vault.clone()), vault.load("failures").unwrap_or_default());
         let (wants, links, jobs) = Default::default();
         let mut keeper =
             Self { parts, vault, directory, files, identity, acme: None, wants, failures, links, jobs, unsaved: None };
         parts.board.change_state(|state| state.key.clone_from(&keeper.identity.fingerprint));
+        parts.store.expected.store(Arc::new(keeper.files.expected()));
         keeper.survey(&parts.tables.load());
         Ok(keeper)
     }
@@ -148,7 +149,10 @@ impl Keeper {
     /// Reads the files and reports. Returns the names that need a shared certificate, each with the hash of its definitions.
     fn survey(&mut self, tables: &Tables) -> BTreeMap<String, u64> {
         let (store, now_ms) = (self.parts.store, unix_ms());
-        self.files.reload().into_iter().for_each(|files| store.files.store(Arc::new(files)));
+        if let Some(files) = self.files.reload() {
+            store.expected.store(Arc::new(self.files.expected()));
+            store.files.store(Arc::new(files));
+        }
         if self.acme.as_ref().map(|client| &client.settings) != tables.settings.acme.as_ref() {
             let client = |settings| Arc::new(acme::Client::new(settings, self.parts.fetcher, self.vault.clone()));
             self.acme = tables.settings.acme.clone().map(client);
@@ -159,6 +163,7 @@ impl Keeper {
         let mut report = |what: String, why: &str, next: String| {
             problems.extend((problems.len() < 20).then(|| problem(ProblemCode::SiteCertificate, what, why, next)))
         };
+        let mut states: Vec<CertificateState> = Vec::new();
         for served in tables.sites.values().filter(|served| !served.site.settings.passthrough) {
             let (name, place) = (&served.name, self.directory.display());
             let missing = || format!("{name} has no certificate on this host");
@@ -189,11 +194,16 @@ impl Keeper {
                 ),
                 Source::Acme => _ = wanted.insert(name.clone(), served.id ^ authority),
                 Source::Files => match store.file(name).map(|held| held.expiry_words(now_ms)) {
-                    None => report(
-                        missing(),
-                        "no file covers the name",
-                        format!("put its certificate and key into {place}"),
-                    ),
+                    None => {
+                        let mut next = format!("put its certificate and key into {place}");
+                        let reason = store.expected.load().reason(served, name, tables);
+                        if reason.is_some() {
+                            next += "; it serves plain HTTP only if you set its `certificate` to `none`";
+                            let source = Source::Files.name().to_owned();
+                            states.push(CertificateState { name: name.clone(), source, ..CertificateState::default() });
+                        }
+                        report(missing(), reason.unwrap_or("no file covers the name"), next);
+                    }
                     Some(Some(expiry)) => report(
                         format!("the certificate of {name} {expiry}"),
                         "it comes from a file",
@@ -212,7 +222,7 @@ impl Keeper {
             }
             wanted.contains_key(name) || now_ms < failure.until_ms
         });
-        let mut states: Vec<CertificateState> = Vec::new();
+
         for name in wanted.keys() {
             self.wants.entry(name.clone()).or_default();
             let (held, source) = (store.get(name), if name == AUTHORITY { Source::Inner } else { Source::Acme });

@@ -4,9 +4,11 @@
 //! pinned to keys that the hosts have signed.
 
 mod acme;
+mod expected;
 mod files;
 mod inner;
 mod keeper;
+mod layout;
 mod order;
 mod peers;
 mod ranking;

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::sign::CertifiedKey;
 
+use super::expected::Expected;
 use super::inner;
 use crate::clock::{now_ms, unix_ms};
 use crate::held::{AUTHORITY, Held};
@@ -37,6 +38,7 @@ pub(super) struct Proof {
 pub(crate) struct Store {
     /// By each name that they cover.
     pub(super) files: ArcSwap<BTreeMap<String, Arc<Held>>>,
+    pub(super) expected: ArcSwap<Expected>,
     /// Those that the proxies share: by site, and the inner authority.
     pub(super) shared: RwLock<BTreeMap<String, Arc<Held>>>,
     /// The names for which this proxy is about to order, or has.
@@ -50,7 +52,11 @@ pub(crate) struct Store {
 impl Store {
     pub(super) fn file(&self, host: &str) -> Option<Arc<Held>> {
         let files = self.files.load();
-        if files.is_empty() { None } else { certificate_names(host).find_map(|name| files.get(&name).cloned()) }
+        if files.is_empty() {
+            return None;
+        }
+        let covering = certificate_names(host).filter_map(|name| files.get(&name));
+        covering.min_by_key(|held| !held.valid_ms.contains(&unix_ms())).cloned()
     }
 
     pub(super) fn get(&self, name: &str) -> Option<Arc<Held>> {
@@ -59,12 +65,15 @@ impl Store {
 
     /// The source of a site's certificate for one of its hosts.
     pub(crate) fn source(&self, served: &Served, host: &str, tables: &Tables) -> Source {
-        let has_file = self.file(host).or_else(|| self.file(&served.name)).is_some();
-        Source::of(
-            &served.name,
-            &served.site.settings,
-            Supply { has_file, is_inner: served.is_inner, has_acme: tables.settings.acme.is_some() },
-        )
+        let file = self.file(host).or_else(|| self.file(&served.name));
+        let has_file = file.as_ref().is_some_and(|held| unix_ms() < held.valid_ms.end);
+        let supply = Supply { has_file, is_inner: served.is_inner, has_acme: tables.settings.acme.is_some() };
+
+        if file.is_some() || self.expected.load().reason(served, host, tables).is_some() {
+            Source::after_file(&served.name, &served.site.settings, supply)
+        } else {
+            Source::of(&served.name, &served.site.settings, supply)
+        }
     }
 
     /// The certificate for a server name, which is empty if the client has sent none.

@@ -54,7 +54,7 @@ impl Compiler {
             .sites
             .map_or_else(|| Arc::clone(&before.sites), |sites| self.compile_sites(&sites, &told.domain, before));
         self.fill_pools(&told.pools, now_ms);
-        let ProxyTables { host, domain, peers, revoked, streams, is_tapped, .. } = told;
+        let ProxyTables { host, domain, peers, certified_elsewhere, revoked, streams, is_tapped, .. } = told;
         Tables {
             name,
             settings: settings.unwrap_or_else(|_| before.settings.clone()),
@@ -62,6 +62,7 @@ impl Compiler {
             domain,
             sites,
             peers,
+            certified_elsewhere,
             revoked,
             streams,
             is_tapped,

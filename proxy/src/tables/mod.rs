@@ -31,6 +31,8 @@ pub(crate) struct Tables {
     pub(crate) sites: Arc<Names<Arc<Served>>>,
     /// All hosts of the proxy, this one included.
     pub(crate) peers: Vec<ProxyPeer>,
+    /// The sites for which another of them has a certificate file.
+    pub(crate) certified_elsewhere: BTreeSet<String>,
     pub(crate) revoked: BTreeSet<String>,
     pub(crate) streams: Option<SocketAddr>,
     pub(crate) is_tapped: bool,

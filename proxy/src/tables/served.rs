@@ -28,6 +28,8 @@ pub(crate) struct Served {
     /// Whether its name lies in the overlay's domain.
     pub(crate) is_inner: bool,
     pub(crate) has_cache: bool,
+    /// Whether any of its rules asks for credentials.
+    pub(crate) authenticates: bool,
     /// Whether a request that no rule matches goes on to the next wider name.
     pub(crate) falls_through: bool,
     /// The headers that any of its rules fills after authentication. Another rule may lead to a backend that trusts them.
@@ -159,6 +161,7 @@ impl Served {
             identity: identity.into(),
             is_inner: false,
             has_cache: site.rules.iter().any(|rule| rule.cache),
+            authenticates: site.rules.iter().any(Rule::authenticates),
             falls_through: false,
             client_auth: None,
             series: OnceLock::new(),
