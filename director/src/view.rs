@@ -1,6 +1,6 @@
 //! The state of gossip from which the routes in force were built.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -43,6 +43,8 @@ pub struct View {
     pub unaware: Vec<HostId>,
     /// Members whose entry in the file hides their certificate.
     pub shadowed: Vec<HostId>,
+    /// The names of the hosts, this one perhaps among them, that get no rights by their name.
+    pub withheld: BTreeSet<String>,
     /// Whether this host is a Kubernetes node.
     pub kind: HostKind,
     /// The gateways of a Kubernetes cluster.

@@ -10,12 +10,18 @@ use http::{HeaderName, HeaderValue};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::values::{Field, Url};
+use crate::values::{Certificates, Field, Url};
 
 /// How far the issuer's clock may be from the proxy's.
 const LEEWAY_SECONDS: f64 = 60.0;
 /// The most keys of a set that are tried for one token.
 const MAX_KEYS: usize = 32;
+/// The event that marks a logout token of OpenID Connect, which need not have a `typ`.
+const LOGOUT_EVENT: &str = "http://schemas.openid.net/event/backchannel-logout";
+/// The age from which fetched keys are renewed in the background.
+const RENEW_AFTER_MS: u64 = 240_000;
+/// The age from which they admit nobody before the issuer has been asked.
+const STALE_AFTER_MS: u64 = 300_000;
 
 /// The tokens that a rule accepts.
 #[derive(Debug, Clone, Deserialize)]
@@ -29,6 +35,8 @@ pub struct Jwt {
     pub keys: Option<Keys>,
     /// The place from which the proxy fetches them.
     pub keys_url: Option<Url>,
+    /// The authorities of that server's certificate; those of the system if absent.
+    pub ca: Option<Certificates>,
     /// The claims that the backend gets, each with its header.
     #[serde(default)]
     pub claims: BTreeMap<String, Field>,
@@ -43,6 +51,8 @@ pub enum Key {
     Ec(Vec<u8>),
     /// An Ed25519 key.
     Ed(Vec<u8>),
+    /// A key that its issuer has published for one algorithm (RFC 8725, section 3.1).
+    Only(String, Box<Key>),
 }
 
 /// A set of keys, each with its id. Keys of other kinds, and for other uses, are left out.
@@ -67,6 +77,11 @@ impl TryFrom<String> for Keys {
                 ("EC", Some("P-256" | "P-384")) => Key::Ec([vec![4], part("x")?, part("y")?].concat()),
                 ("OKP", Some("Ed25519")) => Key::Ed(part("x")?),
                 _ => return None,
+            };
+            // The curve of any other key leaves no choice.
+            let public = match (key["alg"].as_str(), &public) {
+                (Some(algorithm), Key::Rsa(..)) => Key::Only(algorithm.to_owned(), Box::new(public)),
+                _ => public,
             };
             key.get("use").is_none_or(|it| it == "sig").then(|| (key["kid"].as_str().map(str::to_owned), public))
         };
@@ -99,7 +114,7 @@ impl<'a> Token<'a> {
         let (signed, signature) = text.rsplit_once('.')?;
         let json = |part: &str| serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(part).ok()?).ok();
         let (header, claims) = signed.split_once('.')?;
-        let header = json(header).filter(|header| header.get("crit").is_none())?;
+        let header = json(header).filter(|header| header.get("crit").is_none() && may_grant_access(&header["typ"]))?;
         Some(Self {
             algorithm: header["alg"].as_str()?.to_owned(),
             key_id: header["kid"].as_str().map(str::to_owned),
@@ -111,7 +126,11 @@ impl<'a> Token<'a> {
 
     /// The keys that may have signed it.
     pub fn candidates<'k>(&self, keys: &'k Keys) -> impl Iterator<Item = &'k Key> {
-        keys.0.iter().filter(|(id, _)| id.is_none() || self.key_id.is_none() || *id == self.key_id).map(|(_, key)| key)
+        let named = keys.0.iter().filter(|(id, _)| id.is_none() || self.key_id.is_none() || *id == self.key_id);
+        named.filter_map(|(_, key)| match key {
+            Key::Only(algorithm, key) => (*algorithm == self.algorithm).then_some(&**key),
+            key => Some(key),
+        })
     }
 }
 
@@ -122,6 +141,7 @@ impl Jwt {
         let (claims, now) = (&token.claims, unix_seconds as f64);
         let audiences = claims["aud"].as_array().map_or(std::slice::from_ref(&claims["aud"]), Vec::as_slice);
         claims["iss"] == *self.issuer
+            && claims["events"].get(LOGOUT_EVENT).is_none()
             && audiences.iter().any(|audience| *audience == *self.audience)
             && claims["exp"].as_f64().is_some_and(|end| now < end + LEEWAY_SECONDS)
             && claims.get("nbf").is_none_or(|start| start.as_f64().is_some_and(|start| now + LEEWAY_SECONDS >= start))
@@ -130,10 +150,47 @@ impl Jwt {
     /// The headers that tell the backend a token's claims.
     pub fn headers(&self, token: &Token<'_>) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
         self.claims.iter().filter_map(|(claim, Field(name))| {
-            let value = token.claims.get(claim)?;
+            let value = token.claims.get(claim).or_else(|| nested(&token.claims, claim))?;
             let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             Some((name.clone(), HeaderValue::from_bytes(text.as_bytes()).ok()?))
         })
+    }
+}
+
+/// The claim with a name such as `realm_access.roles`.
+fn nested<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
+    name.split('.').try_fold(claims, |outer, part| outer.get(part))
+}
+
+/// Whether a `typ` leaves room for an access token or an ID token. Issuers sign other kinds with the same keys (RFC 8725, section 3.11).
+fn may_grant_access(kind: &Value) -> bool {
+    let kind = kind.as_str().unwrap_or_default().to_ascii_lowercase();
+    let purpose = kind.strip_suffix("+jwt").and_then(|name| name.rsplit(['/', '-', '.']).next());
+    purpose.is_none_or(|purpose| matches!(purpose, "at" | "id" | "id_token" | "access" | "access_token"))
+}
+
+/// The state of fetched keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeyAge {
+    /// They are used as they are.
+    Fresh,
+    /// They are used, and fetched again meanwhile.
+    Due,
+    /// A request waits until they have been fetched again, or that has failed.
+    Stale,
+}
+
+impl KeyAge {
+    /// The state by the milliseconds since the last fetch that worked, and since the last attempt.
+    #[must_use]
+    pub fn of(since_fetch_ms: u64, since_attempt_ms: u64) -> Self {
+        if since_attempt_ms >= STALE_AFTER_MS {
+            Self::Stale
+        } else if since_fetch_ms >= RENEW_AFTER_MS {
+            Self::Due
+        } else {
+            Self::Fresh
+        }
     }
 }
 
@@ -169,5 +226,13 @@ mod tests {
         assert!(keys(json!({ "kty": "OKP", "crv": "Ed25519", "x": "AA" })).is_ok());
         assert!(keys(json!({ "kty": "OKP", "crv": "Ed25519", "x": "AA", "d": "AA" })).is_err());
         assert!(keys(json!({ "kty": "oct", "k": "AA" })).is_err());
+    }
+
+    #[test]
+    fn idle_keys_are_not_used_before_the_issuer_has_been_asked() {
+        assert_eq!(KeyAge::of(1000, 1000), KeyAge::Fresh);
+        assert_eq!(KeyAge::of(250_000, 250_000), KeyAge::Due);
+        assert_eq!(KeyAge::of(330_000, 330_000), KeyAge::Stale);
+        assert_eq!(KeyAge::of(330_000, 1000), KeyAge::Due, "an issuer that is down holds up one request only");
     }
 }

@@ -35,6 +35,8 @@ pub struct ProxyDefinition {
     pub access_log: bool,
     /// The collector of spans.
     pub otlp: Option<Url>,
+    /// The hosts whose instances may be that collector; its own and those with the right `policy` if empty.
+    pub otlp_hosts: Vec<String>,
     /// The share of requests without a sampled trace that begin one.
     pub sample_percent: f64,
     /// The memory of the cache.
@@ -57,6 +59,7 @@ impl Default for ProxyDefinition {
             https_port: 443,
             access_log: false,
             otlp: None,
+            otlp_hosts: Vec::new(),
             sample_percent: 1.0,
             cache_size: Size(64 << 20),
             max_connections: 8192,
@@ -107,7 +110,7 @@ impl ProxyDefinition {
     /// The first fault, with its key.
     pub fn parse(text: &str) -> Result<Self, Invalid> {
         let mut table = table(text)?;
-        make_lists(&mut table, &["hosts", "public", "trusted", "proxy_protocol"])?;
+        make_lists(&mut table, &["hosts", "otlp_hosts", "public", "trusted", "proxy_protocol"])?;
         if let Some(acme @ Value::Bool(_)) = table.get_mut("acme") {
             *acme = if *acme == true { serde_json::json!({}) } else { Value::Null };
         }

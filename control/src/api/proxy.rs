@@ -39,6 +39,15 @@ requests! {
             /// The name.
             host: String,
         } => changes: true; answer: Vec<IpAddr>,
+        /// The same for a server that shows no certificate. Where members can answer for the name, only trusted ones count.
+        Locate {
+            /// The name or address.
+            host: String,
+            /// The port.
+            port: u16,
+            /// The trusted hosts; those with the right `policy` if empty.
+            trusted: Vec<String>,
+        } => changes: true; answer: Vec<SocketAddr>,
     }
 }
 
@@ -108,6 +117,8 @@ pub struct ProxyTables {
     pub peers: Vec<ProxyPeer>,
     /// The sites for which another of its hosts has a certificate file.
     pub certified_elsewhere: BTreeSet<String>,
+    /// The hosts whose instances may be its collector of spans.
+    pub collector_hosts: Option<Vec<String>>,
     /// The ids of revoked hosts.
     pub revoked: BTreeSet<String>,
     /// The daemon's listener for streams.

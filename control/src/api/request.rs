@@ -314,6 +314,8 @@ requests! {
         Ticket(Option<Box<TicketInfo>>),
         /// The addresses of a name.
         Resolved(Vec<IpAddr>),
+        /// The addresses and ports of a server.
+        Located(Vec<std::net::SocketAddr>),
         /// The Kubernetes tables in force.
         Kubernetes(KubernetesStatus),
         /// The effect of changed policies on the flows of this node.

@@ -1,6 +1,6 @@
 //! Requests about sites, and those of this host's proxy.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use overlay_control::api::{ProxyRequest, ProxyTables, Response, SiteRequest, Tapped};
 use overlay_control::{ApiError, Code};
 use overlay_director::address_user;
-use overlay_director::sites::{Decision, Verdict, Writing};
+use overlay_director::sites::{Decision, Verdict, Writing, trusted_servers};
 use overlay_wire::edge::EdgeDefinition;
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -132,10 +132,46 @@ impl SiteRequests {
                 Ok(done(link.lacks_state(), Vec::new()))
             }
             ProxyRequest::Lookup { host } => self.lookup(host).await.map(Response::Resolved),
+            ProxyRequest::Locate { host, port, trusted } => {
+                self.locate(host, port, trusted).await.map(Response::Located)
+            }
         }
     }
 
+    async fn locate(&self, host: String, port: u16, trusted: Vec<String>) -> Result<Vec<SocketAddr>, ApiError> {
+        if let Some(proxies) = self.inner_site(&host) {
+            return Ok(proxies.into_iter().map(|address| SocketAddr::new(address, port)).collect());
+        }
+        let resolved = match host.parse() {
+            Ok(address) => Ok(vec![address]),
+            Err(_) => self.lookup(host.clone()).await,
+        };
+        let addresses = resolved.clone().unwrap_or_default();
+        let servers = self.keeper.survey(move |here| trusted_servers(&host, port, &addresses, &trusted, here)).await?;
+        if !servers.is_empty() {
+            return Ok(servers);
+        }
+
+        resolved?;
+        Err(ApiError::new(
+            Code::NotFound,
+            "no server may answer",
+            "no trusted host has a healthy instance with that name and port",
+            "name its host in the site's `hosts`, or in the proxy's `otlp_hosts`",
+        ))
+    }
+
+    /// The proxies that serve an inner name.
+    fn inner_site(&self, host: &str) -> Option<Vec<IpAddr>> {
+        let state = &self.keeper.sites;
+        let label = host.strip_suffix(&format!(".site.{}", state.tables.borrow().domain))?;
+        state.facts.borrow().names.get(label).cloned()
+    }
+
     async fn lookup(&self, host: String) -> Result<Vec<IpAddr>, ApiError> {
+        if let Some(proxies) = self.inner_site(&host) {
+            return Ok(proxies);
+        }
         let domain = self.keeper.sites.tables.borrow().domain.clone();
         let catalogue = &self.keeper.service_state.catalogue.load().catalogue;
         if let Some(service) =

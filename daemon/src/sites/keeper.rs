@@ -299,6 +299,14 @@ impl SiteKeeper {
         self.work((self.inputs(), BTreeSet::new()), |kept, here| decide(Writing { book: &kept.book, here })).await?
     }
 
+    /// Answers a question about the state of the cluster.
+    pub(crate) async fn survey<T: Send + 'static>(
+        &self,
+        question: impl FnOnce(&Surroundings<'_>) -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        self.work((self.inputs(), BTreeSet::new()), |_, here| question(here)).await
+    }
+
     /// Saves these versions and puts them in force. If saving fails, nothing has changed.
     pub(crate) async fn write(&self, decision: Decision) -> Result<(), ApiError> {
         let state = Arc::clone(&self.sites);

@@ -111,6 +111,7 @@ impl Routes {
             identities,
             unaware: gossip.unaware_members(),
             shadowed: gossip.shadowed_members(),
+            withheld: BTreeSet::new(),
             kind,
             gateways: kubernetes.gateways.clone(),
         });

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_control::api::SiteDefinition;
 use overlay_control::{ApiError, Code, Timestamp, first_names};
 use overlay_routes::site::{self, ALL_HOSTS};
-use overlay_routes::{Invalid, ProxyDefinition, Site, file};
+use overlay_routes::{Invalid, ProxyDefinition, file};
 use overlay_wire::edge::Public;
 use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use overlay_wire::gossip::sites::{EntryKey, Subject, Trial, Version};
 
+use super::definitions::Outline;
 use super::{SiteBook, Surroundings};
 
 /// The most bytes of all definitions together. Three hosts publish them all, and every host stores those copies.
@@ -157,7 +158,7 @@ impl Writing<'_> {
             match before {
                 Some(mut before) => table.extend(before.remove_entry("hosts")),
                 None => {
-                    let targets = Site::parse(name, text)?.targets();
+                    let targets = Outline::parse(name, text)?.services(self.here);
                     let services =
                         targets.iter().filter_map(|it| self.here.catalogue.services.get(it.service.as_str()));
                     let hosts: BTreeSet<&str> = services

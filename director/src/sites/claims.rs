@@ -78,8 +78,8 @@ pub(super) fn names_of(member: &Member) -> impl Iterator<Item = &str> {
 }
 
 /// Whether a list of hosts allows one.
-pub(super) fn is_listed(hosts: &[String], host: &str) -> bool {
-    hosts.iter().any(|listed| listed == host || listed == ALL_HOSTS)
+pub(super) fn is_listed(hosts: &[String], host: &str, withheld: &BTreeSet<String>) -> bool {
+    hosts.iter().any(|listed| listed == host && !withheld.contains(host) || listed == ALL_HOSTS)
 }
 
 impl Holders {
@@ -103,7 +103,7 @@ impl Holders {
                     ("it is not a host name in lower case".to_owned(), "correct the label".to_owned())
                 }
                 None => ("labels may claim only names that `site allow` has delegated".to_owned(), allow()),
-                Some((pattern, outline)) if !is_listed(&outline.settings.hosts, host) => {
+                Some((pattern, outline)) if !is_listed(&outline.settings.hosts, host, &here.view.withheld) => {
                     (format!("the delegation {pattern} does not name {host}"), allow())
                 }
                 Some((pattern, _)) => match rival_site(name, pattern) {

@@ -10,7 +10,7 @@ use overlay_routes::values::Target;
 use overlay_routes::{Invalid, ProxyDefinition, Site, file};
 use overlay_wire::gossip::sites::{EntryKey, Subject};
 
-use super::SiteBook;
+use super::{SiteBook, Surroundings, servers};
 
 /// The parts of a site that concern the daemon.
 #[derive(Debug)]
@@ -18,12 +18,30 @@ pub(super) struct Outline {
     pub(super) text: String,
     pub(super) settings: Settings,
     pub(super) targets: BTreeSet<Target>,
+    /// The host and port of each server that supplies keys for tokens without TLS.
+    key_servers: BTreeSet<(String, u16)>,
+    /// Whether any rule goes by the client's address.
+    pub(super) checks_sources: bool,
 }
 
 impl Outline {
     pub(super) fn parse(name: &str, text: &str) -> Result<Self, Invalid> {
         let site = Site::parse(name, text)?;
-        Ok(Self { text: text.to_owned(), targets: site.targets(), settings: site.settings })
+        let urls = site.rules.iter().filter_map(|rule| Some(&rule.jwt.as_ref()?.keys_url.as_ref()?.0));
+        let plain = urls.filter(|url| url.scheme_str() == Some("http"));
+        Ok(Self {
+            text: text.to_owned(),
+            targets: site.targets(),
+            key_servers: plain.filter_map(|url| Some((url.host()?.to_owned(), url.port_u16().unwrap_or(80)))).collect(),
+            checks_sources: site.rules.iter().any(|rule| !rule.sources.is_empty() || !rule.deny_sources.is_empty()),
+            settings: site.settings,
+        })
+    }
+
+    /// Every service that the site has to trust: its targets, and those that supply its keys.
+    pub(super) fn services(&self, here: &Surroundings<'_>) -> BTreeSet<Target> {
+        let keys = self.key_servers.iter().filter_map(|(host, port)| servers::service_at(host, *port, here));
+        self.targets.iter().cloned().chain(keys).collect()
     }
 }
 

@@ -10,6 +10,7 @@ mod exchange;
 mod plan;
 mod pools;
 mod proxies;
+mod servers;
 #[cfg(test)]
 mod tests;
 mod ways;
@@ -31,6 +32,7 @@ pub use self::definitions::{MeshDefinitions, ServiceOutline};
 use self::exchange::Exchange;
 pub use self::plan::Plan;
 pub(crate) use self::pools::instances_of;
+pub use self::servers::trusted_servers;
 use crate::View;
 
 /// The definitions of sites, proxies and delegations.

@@ -10,6 +10,7 @@ use overlay_control::api::{
 use overlay_control::{ProblemCode, Timestamp, first_names};
 use overlay_routes::names::{Names, certificate_names, is_below};
 use overlay_routes::site::{self, Source, Supply};
+use overlay_routes::values::Target;
 use overlay_wire::HostId;
 use overlay_wire::edge::Public;
 use overlay_wire::gossip::sites::Parts;
@@ -55,6 +56,7 @@ struct Detail {
     /// Its position in the list.
     at: usize,
     outline: Arc<Outline>,
+    targets: BTreeSet<Target>,
     scope: String,
     is_inner: bool,
     certificates: BTreeMap<String, CertificateState>,
@@ -98,10 +100,16 @@ impl Plan {
         let all: BTreeMap<_, _> = definitions.claimed.iter().chain(&definitions.sites).collect();
         for (name, outline) in all {
             let claim = claims.held.get(name).or(claims.starting.get(name));
-            let scope =
-                Scope { hosts: &outline.settings.hosts, definers: &definers, claim: claim.map(|_| name.as_str()) };
+            let scope = Scope {
+                hosts: &outline.settings.hosts,
+                definers: &definers,
+                withheld: &here.view.withheld,
+                claim: claim.map(|_| name.as_str()),
+            };
             let serving: Vec<&Proxy> = proxies.iter().filter(|proxy| proxy.serves(&outline.settings)).collect();
-            for target in &outline.targets {
+            // The instances that supply keys claim no name.
+            let targets = if claim.is_some() { outline.targets.clone() } else { outline.services(here) };
+            for target in &targets {
                 let key = pool_key(target, &scope.words());
                 let pool = plan.pools.entry(key.clone()).or_insert_with(|| Pool::new(here.catalogue, target, scope));
                 for proxy in serving.iter().filter(|proxy| opened.insert((key.clone(), &proxy.name))) {
@@ -115,6 +123,7 @@ impl Plan {
             let mut detail = Detail {
                 at: plan.list.sites.len(),
                 outline: Arc::clone(outline),
+                targets,
                 scope: scope.words(),
                 is_inner,
                 certificates: BTreeMap::new(),
@@ -186,6 +195,12 @@ impl Plan {
                 format!("`overlayctl proxy set {name} --set 'ports=[{http}, {https}]'`"),
             );
         }
+        let mut collector_hosts = own.definition.otlp_hosts.clone();
+        if collector_hosts.is_empty() {
+            collector_hosts.extend(here.definer_names().into_iter().map(str::to_owned));
+            collector_hosts.extend_from_slice(&own.definition.hosts);
+        }
+        self.tables.collector_hosts = Some(collector_hosts);
         self.tables.peers = own.hosts.iter().map(|host| host.peer()).collect();
         self.tables.revoked = here.revoked.iter().map(ToString::to_string).collect();
         // The proxy passes streams on if the daemon listens for them at another port.
@@ -210,10 +225,12 @@ impl Plan {
         if serving.is_empty() {
             info.notes.push("no proxy serves it".to_owned());
         }
-        for target in &detail.outline.targets {
+        for target in &detail.targets {
             let key = pool_key(target, &detail.scope);
             let Some(pool) = self.pools.get(&key) else { continue };
-            info.instances += pool.instances.iter().filter(|it| it.weight > 0).count() as u32;
+            if detail.outline.targets.contains(target) {
+                info.instances += pool.instances.iter().filter(|it| it.weight > 0).count() as u32;
+            }
             if is_served_here {
                 self.tables.pools.entry(key).or_insert_with(|| pool.instances.clone());
             }

@@ -21,6 +21,8 @@ pub(super) struct Scope<'a> {
     /// Their hosts; `definers` if empty.
     pub(super) hosts: &'a [String],
     pub(super) definers: &'a BTreeSet<&'a str>,
+    /// The hosts that do not count as named.
+    pub(super) withheld: &'a BTreeSet<String>,
     /// The name that they must claim.
     pub(super) claim: Option<&'a str>,
 }
@@ -30,8 +32,8 @@ impl Scope<'_> {
         format!("{}/{}", self.hosts.join(","), self.claim.unwrap_or_default())
     }
 
-    fn trusts(&self, host: &str) -> bool {
-        if self.hosts.is_empty() { self.definers.contains(host) } else { is_listed(self.hosts, host) }
+    pub(super) fn trusts(&self, host: &str) -> bool {
+        if self.hosts.is_empty() { self.definers.contains(host) } else { is_listed(self.hosts, host, self.withheld) }
     }
 }
 
@@ -90,7 +92,12 @@ impl Pool {
 
 /// The instances of a service on all hosts, and the reason if none gets requests.
 pub(crate) fn instances_of(catalogue: &Catalogue, target: &Target) -> (Vec<PoolInstance>, Option<String>) {
-    let scope = Scope { hosts: &[overlay_routes::site::ALL_HOSTS.to_owned()], definers: &BTreeSet::new(), claim: None };
+    let scope = Scope {
+        hosts: &[overlay_routes::site::ALL_HOSTS.to_owned()],
+        definers: &BTreeSet::new(),
+        withheld: &BTreeSet::new(),
+        claim: None,
+    };
     let Pool { instances, fault, .. } = Pool::new(catalogue, target, scope);
     (instances, fault)
 }

@@ -18,7 +18,7 @@ use tokio::sync::Mutex;
 
 use super::store::Proof;
 use crate::held::{Bundle, Held, pem};
-use crate::upstream::Fetcher;
+use crate::upstream::{Fetcher, Trust};
 use crate::vault::Vault;
 
 /// The waits for the authority's verdict.
@@ -45,7 +45,7 @@ impl HttpClient for Http {
         let (fetcher, ca, (head, body)) = (self.0, self.1.clone(), request.into_parts());
         Box::pin(async move {
             let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-            let answer = fetcher.fetch(Request::from_parts(head, body), ca.as_ref()).await;
+            let answer = fetcher.fetch(Request::from_parts(head, body), &Trust::new(ca.as_ref(), None)).await;
             answer.map(|answer| answer.map(Full::new).into()).map_err(|error| Error::Other(error.into()))
         })
     }
@@ -141,7 +141,7 @@ impl Client {
         Ok(Bundle {
             name: name.to_owned(),
             chain,
-            key,
+            key: key.into(),
             origin: self.directory(),
             account: account.id().to_owned(),
             ..Bundle::default()

@@ -3,31 +3,28 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use anyhow::{anyhow, ensure};
-use bytes::Bytes;
-use hyper::{HeaderMap, Request};
+use anyhow::anyhow;
+use hyper::HeaderMap;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_routes::Reason;
-use overlay_routes::jwt::{Jwt, Key, Keys, Token};
+use overlay_routes::jwt::{Jwt, Key, KeyAge, Keys, Token};
 use overlay_routes::values::Url;
 use parking_lot::Mutex;
 use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 
 use crate::board::problem;
 use crate::clock::{now_ms, unix_ms};
-use crate::upstream::Fetcher;
+use crate::upstream::{Fetcher, Trust};
 
-/// How long fetched keys are used before they are fetched again. They stay in use while that fails.
-const FRESH_MS: u64 = 300_000;
 /// The shortest time between two fetches, however many tokens name unknown keys.
 const FETCH_EVERY_MS: u64 = 5000;
 /// How long an issuer that no request has needed is remembered, and its failure shown.
 const UNUSED_MS: (u64, u64) = (3_600_000, 60_000);
 
-/// The issuers' keys, by URL.
+/// The issuers' keys, by URL and by the servers that may supply them.
 #[derive(Debug, Default)]
-pub(crate) struct Issuers(Mutex<BTreeMap<String, Arc<Issuer>>>);
+pub(crate) struct Issuers(Mutex<BTreeMap<(String, Trust), Arc<Issuer>>>);
 
 #[derive(Debug, Default)]
 struct Issuer {
@@ -44,17 +41,18 @@ struct Known {
 }
 
 impl Issuers {
-    /// The headers for the backend, if the request has a valid token.
+    /// The headers for the backend, if the request has a valid token. `hosts` may supply the keys.
     pub(crate) async fn check(
         &self,
         jwt: &Jwt,
+        hosts: Option<&[String]>,
         headers: &HeaderMap,
         fetcher: &'static Fetcher,
     ) -> Result<HeaderMap, Reason> {
         let token = super::credentials(headers, "Bearer").and_then(Token::parse);
         let token = token.filter(|token| jwt.accepts(token, unix_ms() / 1000)).ok_or(Reason::Unauthenticated)?;
         let fetched = match &jwt.keys_url {
-            Some(url) => self.keys(url, &token, fetcher).await,
+            Some(url) => self.keys(url, Trust::new(jwt.ca.as_ref(), hosts), &token, fetcher).await,
             None => None,
         };
         let keys = jwt.keys.as_ref().or(fetched.as_deref()).ok_or(Reason::AuthUnavailable)?;
@@ -62,17 +60,18 @@ impl Issuers {
         is_signed.then(|| jwt.headers(&token).collect()).ok_or(Reason::Unauthenticated)
     }
 
-    async fn keys(&self, url: &Url, token: &Token<'_>, fetcher: &'static Fetcher) -> Option<Arc<Keys>> {
-        let issuer = Arc::clone(self.0.lock().entry(url.0.to_string()).or_default());
+    async fn keys(&self, url: &Url, trust: Trust, token: &Token<'_>, fetcher: &'static Fetcher) -> Option<Arc<Keys>> {
+        let issuer = Arc::clone(self.0.lock().entry((url.0.to_string(), trust.clone())).or_default());
         let Known { keys, fetched_ms, tried_ms, .. } = issuer.known.lock().clone();
         let has_key = keys.as_ref().is_some_and(|keys| token.candidates(keys).next().is_some());
-        let is_due = now_ms() >= tried_ms + FETCH_EVERY_MS && (!has_key || now_ms() >= fetched_ms + FRESH_MS);
+        let age = KeyAge::of(now_ms().saturating_sub(fetched_ms), now_ms().saturating_sub(tried_ms));
+        let is_due = now_ms() >= tried_ms + FETCH_EVERY_MS && (!has_key || age != KeyAge::Fresh);
         // A task of its own, so that a client that leaves does not end the fetch.
         if let Some(turn) = is_due.then(|| Arc::clone(&issuer.fetching).try_lock_owned().ok()).flatten() {
             let (issuer, url) = (Arc::clone(&issuer), url.clone());
-            tokio::spawn(async move { (issuer.fetch(url, fetcher).await, turn) });
+            tokio::spawn(async move { (issuer.fetch(url, &trust, fetcher).await, turn) });
         }
-        if has_key {
+        if has_key && age != KeyAge::Stale {
             return keys;
         }
         drop(issuer.fetching.lock().await);
@@ -83,14 +82,14 @@ impl Issuers {
     pub(crate) fn problems(&self) -> Vec<Problem> {
         let mut all = self.0.lock();
         all.retain(|_, issuer| Arc::strong_count(issuer) > 1 || now_ms() < issuer.known.lock().tried_ms + UNUSED_MS.0);
-        let failed = all.iter().filter_map(|(url, issuer)| {
+        let failed = all.iter().filter_map(|((url, _), issuer)| {
             let known = issuer.known.lock();
             let why = known.failure.as_ref().filter(|_| now_ms() < known.tried_ms + UNUSED_MS.1)?;
             Some(problem(
                 ProblemCode::ProxyFault,
                 format!("the keys at {url} cannot be fetched"),
                 why,
-                "check the site's `jwt.keys_url`",
+                "check the site's `jwt.keys_url`, and that its `hosts` name the host of that server",
             ))
         });
         failed.collect()
@@ -98,11 +97,10 @@ impl Issuers {
 }
 
 impl Issuer {
-    async fn fetch(&self, url: Url, fetcher: &Fetcher) {
+    async fn fetch(&self, url: Url, trust: &Trust, fetcher: &Fetcher) {
         let fetched = async {
-            let answer = fetcher.fetch(Request::get(url.0).body(Bytes::new())?, None).await?;
-            ensure!(answer.status().is_success(), "the server has answered {}", answer.status());
-            Keys::try_from(String::from_utf8_lossy(answer.body()).into_owned()).map_err(|why| anyhow!(why))
+            let body = fetcher.get(url.0, trust).await?;
+            Keys::try_from(String::from_utf8_lossy(&body).into_owned()).map_err(|why| anyhow!(why))
         };
         let (fetched, mut known) = (fetched.await, self.known.lock());
         (known.tried_ms, known.failure) = (now_ms(), fetched.as_ref().err().map(ToString::to_string));

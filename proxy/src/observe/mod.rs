@@ -8,4 +8,4 @@ mod spans;
 pub(crate) use figures::Series;
 pub(crate) use record::Record;
 pub(crate) use sinks::{Observers, Wanted};
-pub(crate) use spans::{Exporter, SpanIds};
+pub(crate) use spans::{Collector, Exporter, SpanIds};

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use crate::board::{Board, problem};
-use crate::upstream::Fetcher;
+use crate::upstream::{Fetcher, Trust};
 
 const PARENT: &str = "traceparent";
 /// The most spans that wait, and that one request to the collector carries.
@@ -65,12 +65,12 @@ pub(crate) struct Exporter(pub(super) mpsc::Receiver<(SpanIds, Box<RequestLine>)
 
 impl Exporter {
     /// Sends spans to the collector that `target` names, together with this host's name.
-    pub(crate) async fn run(mut self, fetcher: &Fetcher, board: &Board, target: impl Fn() -> Option<(Uri, String)>) {
+    pub(crate) async fn run(mut self, fetcher: &Fetcher, board: &Board, target: impl Fn() -> Option<Collector>) {
         let mut batch = Vec::new();
         loop {
             let _ = tokio::time::timeout(GATHER * 10, self.0.recv_many(&mut batch, MAX_SPANS)).await;
             let spans: Vec<Value> = batch.drain(..).map(|(ids, line)| span(ids, &line)).collect();
-            let Some((url, host)) = target() else {
+            let Some(Collector { url, host, trust }) = target() else {
                 board.set_problems("spans", None);
                 continue;
             };
@@ -83,11 +83,11 @@ impl Exporter {
                 let request = Request::post(url)
                     .header(header::CONTENT_TYPE, "application/json")
                     .body(body.to_string().into())?;
-                let status = fetcher.fetch(request, None).await?.status();
+                let status = fetcher.fetch(request, &trust).await?.status();
                 ensure!(status.is_success(), "the collector has answered {status}");
                 Ok(())
             };
-            let next = "check the proxy's `otlp`, which usually ends in :4318/v1/traces";
+            let next = "check the proxy's `otlp`, which usually ends in :4318/v1/traces, and its `otlp_hosts`";
             board.set_problems(
                 "spans",
                 sent.await.err().map(|why| problem(ProblemCode::ProxyFault, "spans are lost", why, next)),
@@ -95,6 +95,15 @@ impl Exporter {
             tokio::time::sleep(GATHER).await;
         }
     }
+}
+
+/// The receiver of spans.
+#[derive(Debug)]
+pub(crate) struct Collector {
+    pub(crate) url: Uri,
+    /// This host's name.
+    pub(crate) host: String,
+    pub(crate) trust: Trust,
 }
 
 fn text(key: &str, value: &str) -> Value {

@@ -104,7 +104,8 @@ async fn authenticate(
         );
     }
     if let Some(jwt) = &rule.jwt {
-        let claims = shared.issuers.check(jwt, &head.headers, &shared.fetcher).await;
+        let hosts = shared.tables.load().limits_servers().then_some(&routed.served.site.settings.hosts[..]);
+        let claims = shared.issuers.check(jwt, hosts, &head.headers, &shared.fetcher).await;
         identity.extend(claims.map_err(refuse(format!("Bearer realm=\"{}\"", routed.served.name)))?);
     }
     let mut permission = Permission::default();

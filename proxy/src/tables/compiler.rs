@@ -54,7 +54,9 @@ impl Compiler {
             .sites
             .map_or_else(|| Arc::clone(&before.sites), |sites| self.compile_sites(&sites, &told.domain, before));
         self.fill_pools(&told.pools, now_ms);
-        let ProxyTables { host, domain, peers, certified_elsewhere, revoked, streams, is_tapped, .. } = told;
+        let ProxyTables {
+            host, domain, peers, certified_elsewhere, collector_hosts, revoked, streams, is_tapped, ..
+        } = told;
         Tables {
             name,
             settings: settings.unwrap_or_else(|_| before.settings.clone()),
@@ -63,6 +65,7 @@ impl Compiler {
             sites,
             peers,
             certified_elsewhere,
+            collector_hosts,
             revoked,
             streams,
             is_tapped,

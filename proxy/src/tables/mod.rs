@@ -14,6 +14,9 @@ use overlay_control::api::ProxyPeer;
 use overlay_routes::ProxyDefinition;
 use overlay_routes::names::Names;
 
+use crate::observe::Collector;
+use crate::upstream::Trust;
+
 pub(crate) use compiler::Compiler;
 pub(crate) use gateway::GatewayCompiler;
 pub(crate) use listeners::{Listeners, Listening, PortKey, UNVERIFIED};
@@ -33,6 +36,8 @@ pub(crate) struct Tables {
     pub(crate) peers: Vec<ProxyPeer>,
     /// The sites for which another of them has a certificate file.
     pub(crate) certified_elsewhere: BTreeSet<String>,
+    /// The hosts whose instances may receive spans.
+    pub(crate) collector_hosts: Option<Vec<String>>,
     pub(crate) revoked: BTreeSet<String>,
     pub(crate) streams: Option<SocketAddr>,
     pub(crate) is_tapped: bool,
@@ -45,9 +50,14 @@ pub(crate) struct Tables {
 }
 
 impl Tables {
-    /// The collector of spans, and this host's name for it.
-    pub(crate) fn collector(&self) -> Option<(hyper::Uri, String)> {
-        Some((self.settings.otlp.clone()?.0, self.host.clone()))
+    pub(crate) fn collector(&self) -> Option<Collector> {
+        let trust = Trust::new(None, self.collector_hosts.as_deref());
+        Some(Collector { url: self.settings.otlp.clone()?.0, host: self.host.clone(), trust })
+    }
+
+    /// Whether the daemon can say which servers are on trusted hosts. That of 0.3.0 cannot, and the mesh and Gateways name no hosts.
+    pub(crate) fn limits_servers(&self) -> bool {
+        self.collector_hosts.is_some()
     }
 
     /// The other hosts of the proxy.

@@ -1,10 +1,10 @@
 //! The proxy's own requests to servers outside: ACME authorities, issuers of tokens, and collectors of spans.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::header::{self, HeaderValue};
@@ -21,38 +21,70 @@ use crate::tls;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_BODY_BYTES: usize = 1 << 20;
+const MAX_REDIRECTS: usize = 3;
 const USER_AGENT: &str = concat!("overlay-proxy/", env!("CARGO_PKG_VERSION"));
 
 /// A client that has the daemon at this socket look names up. Without one it uses the system's resolver.
 #[derive(Debug)]
 pub(crate) struct Fetcher(pub(crate) Option<PathBuf>);
 
+/// The servers that may answer a request.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Trust {
+    /// With TLS, the authorities in DER; those of the system if absent.
+    authorities: Option<Vec<Vec<u8>>>,
+    /// Without it, the hosts whose containers count; any if absent.
+    hosts: Option<Vec<String>>,
+}
+
+impl Trust {
+    pub(crate) fn new(ca: Option<&Certificates>, hosts: Option<&[String]>) -> Self {
+        Self { authorities: ca.map(|ca| ca.0.clone()), hosts: hosts.map(<[_]>::to_vec) }
+    }
+}
+
 impl Fetcher {
+    /// Gets a document. Redirects are followed, but never from HTTPS to plain HTTP.
+    pub(crate) async fn get(&self, mut url: Uri, trust: &Trust) -> Result<Bytes> {
+        for _ in 0..=MAX_REDIRECTS {
+            let response = self.fetch(Request::get(&url).body(Bytes::new())?, trust).await?;
+            let Some(location) =
+                response.headers().get(header::LOCATION).filter(|_| response.status().is_redirection())
+            else {
+                ensure!(response.status().is_success(), "the server has answered {}", response.status());
+                return Ok(response.into_body());
+            };
+            url = redirected(&url, location.to_str()?)?;
+        }
+        bail!("the server has redirected more than {MAX_REDIRECTS} times")
+    }
+
     /// Sends one request on a connection of its own.
-    pub(crate) async fn fetch(&self, request: Request<Bytes>, ca: Option<&Certificates>) -> Result<Response<Bytes>> {
+    pub(crate) async fn fetch(&self, request: Request<Bytes>, trust: &Trust) -> Result<Response<Bytes>> {
         let authority = request.uri().authority().context("the URL has no host")?.clone();
-        let answer = timeout(TIMEOUT, self.exchange(request, ca))
+        let answer = timeout(TIMEOUT, self.exchange(request, trust))
             .await
             .unwrap_or_else(|_| Err(anyhow!("no answer within {TIMEOUT:?}")));
         answer.map_err(|error| anyhow!("{authority}: {error:#}"))
     }
 
-    async fn exchange(&self, mut request: Request<Bytes>, ca: Option<&Certificates>) -> Result<Response<Bytes>> {
+    async fn exchange(&self, mut request: Request<Bytes>, trust: &Trust) -> Result<Response<Bytes>> {
         let uri = std::mem::take(request.uri_mut());
         let (host, is_secure) =
             (uri.host().unwrap_or_default().trim_matches(['[', ']']), uri.scheme_str() == Some("https"));
         let mut connected = Err(anyhow!("the name has no address"));
-        for address in self.lookup(host).await? {
-            connected = connect::dial((address, uri.port_u16().unwrap_or(if is_secure { 443 } else { 80 })).into())
-                .await
-                .map_err(Into::into);
+        let port = uri.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
+        for address in self.locate(host, port, trust.hosts.clone().filter(|_| !is_secure)).await? {
+            connected = connect::dial(address).await.map_err(Into::into);
             if connected.is_ok() {
                 break;
             }
         }
         let stream = match is_secure {
             true => {
-                connect::secure(connected?, &tls::for_servers(ca, tls::HTTP1)?, host.to_owned().try_into()?).await?
+                let ca = trust.authorities.clone().map(Certificates);
+                connect::secure(connected?, &tls::for_servers(ca.as_ref(), tls::HTTP1)?, host.to_owned().try_into()?)
+                    .await?
             }
             false => Stream::Plain(connected?, Bytes::new()),
         };
@@ -63,6 +95,15 @@ impl Fetcher {
         let (head, body) = sender.send_request(request.map(Payload::Whole)).await?.into_parts();
         let body = Limited::new(body, MAX_BODY_BYTES).collect().await.map_err(|error| anyhow!("{error}"))?;
         Ok(Response::from_parts(head, body.to_bytes()))
+    }
+
+    async fn locate(&self, host: &str, port: u16, trusted: Option<Vec<String>>) -> Result<Vec<SocketAddr>> {
+        let Some((socket, trusted)) = self.0.clone().zip(trusted) else {
+            return Ok(self.lookup(host).await?.into_iter().map(|address| SocketAddr::new(address, port)).collect());
+        };
+        let question = call::proxy::Locate { host: host.to_owned(), port, trusted };
+        let found = tokio::task::spawn_blocking(move || Client::connect(&socket)?.call(question)).await?;
+        found.map_err(|error| anyhow!("{error}: {}", error.to_api().why))
     }
 
     async fn lookup(&self, host: &str) -> Result<Vec<IpAddr>> {
@@ -77,4 +118,21 @@ impl Fetcher {
             tokio::task::spawn_blocking(move || Client::connect(&socket)?.call(call::proxy::Lookup { host })).await?;
         found.map_err(|error| anyhow!("{error}: {}", error.to_api().why))
     }
+}
+
+/// The URL that a `Location` stands for (RFC 3986, section 5.2).
+fn redirected(from: &Uri, location: &str) -> Result<Uri> {
+    let scheme = from.scheme_str().unwrap_or_default();
+    let authority = from.authority().context("the URL has no host")?;
+    let directory = from.path().rsplit_once('/').unwrap_or_default().0;
+    let text = match location.as_bytes() {
+        [b'/', b'/', ..] => format!("{scheme}:{location}"),
+        [b'/', ..] => format!("{scheme}://{authority}{location}"),
+        _ if location.contains("://") => location.to_owned(),
+        _ => format!("{scheme}://{authority}{directory}/{location}"),
+    };
+
+    let to: Uri = text.parse()?;
+    ensure!([Some(scheme), Some("https")].contains(&to.scheme_str()), "the server has redirected to a URL without TLS");
+    Ok(to)
 }

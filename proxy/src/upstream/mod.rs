@@ -11,7 +11,7 @@ mod upload;
 pub(crate) use connect::{Ends, Transport, Transports, dial, secure};
 pub(crate) use download::Download;
 pub(crate) use exchange::{Call, Trail};
-pub(crate) use fetch::Fetcher;
+pub(crate) use fetch::{Fetcher, Trust};
 pub(crate) use logins::{Logins, Session};
 pub(crate) use pool::{Behalf, Instance, Member, Pool};
 pub(crate) use upload::{Content, Upload};

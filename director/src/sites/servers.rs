@@ -1,0 +1,44 @@
+//! The servers that a proxy calls for itself, such as the issuer of a site's tokens.
+//!
+//! Any member can join a service or share a container's name. Without TLS, only those on trusted hosts may answer.
+
+use std::net::{IpAddr, SocketAddr};
+
+use overlay_routing::ownership::Owner;
+
+use super::Surroundings;
+use super::definitions::service_at;
+use super::pools::{Pool, Scope};
+
+/// The servers among those at a host name and port that `trusted` hosts or nobody in the cluster stand for.
+///
+/// `resolved` has the name's addresses. An address that the user wrote counts as it is, unless it is a service's.
+#[must_use]
+pub fn trusted_servers(
+    host: &str,
+    port: u16,
+    resolved: &[IpAddr],
+    trusted: &[String],
+    here: &Surroundings<'_>,
+) -> Vec<SocketAddr> {
+    let definers = here.definer_names();
+    let scope = Scope { hosts: trusted, definers: &definers, withheld: &here.view.withheld, claim: None };
+
+    let mut names = [host.to_owned()].into_iter().chain(resolved.iter().map(ToString::to_string));
+    if let Some(target) = names.find_map(|name| service_at(&name, port, here)) {
+        let instances = Pool::new(here.catalogue, &target, scope).instances;
+        return instances.iter().filter(|instance| instance.weight > 0).map(|instance| instance.address).collect();
+    }
+
+    let is_trusted = |address: &&IpAddr| match here.view.rib.owner(**address) {
+        _ if host.parse::<IpAddr>().is_ok()
+            || !here.config.overlay.pool.iter().any(|pool| pool.contains(**address)) =>
+        {
+            true
+        }
+        Some(Owner::Local) => scope.trusts(&here.config.node.name),
+        Some(Owner::Member(id)) => here.view.member(id).is_some_and(|member| scope.trusts(&member.name)),
+        Some(Owner::Foreign(_)) | None => true,
+    };
+    resolved.iter().filter(is_trusted).map(|address| SocketAddr::new(*address, port)).collect()
+}
