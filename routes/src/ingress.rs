@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-pub use self::annotations::{AuthService, Canary, Settings, UpstreamTls};
+pub use self::annotations::{AuthService, Canary, Settings, UpstreamTls, foreign_protections};
 use crate::claims::{self, Claims};
 use crate::gateway::{ANY_HOST, Entry, starting_like};
 use crate::site::Table;
@@ -161,6 +161,20 @@ impl Ingress {
             _ => Matching::Plain,
         }
     }
+}
+
+/// The class that an Ingress names.
+#[must_use]
+pub fn class_of<'a>(annotations: &'a Value, spec: &'a Value) -> Option<&'a str> {
+    spec["ingressClassName"].as_str().or(annotations["kubernetes.io/ingress.class"].as_str())
+}
+
+/// The warning for Ingresses of several classes, which people use to keep private hosts apart.
+#[must_use]
+pub fn mixed_classes(classes: &BTreeSet<&str>) -> Option<String> {
+    let names = Vec::from_iter(classes.iter().copied()).join(", ");
+    (classes.len() > 1)
+        .then(|| format!("the classes {names} get the same address, so none of them keeps an Ingress private"))
 }
 
 /// The host that `from-to-www-redirect` sends to this one.

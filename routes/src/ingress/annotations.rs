@@ -18,6 +18,46 @@ const PREFIX: &str = "nginx.ingress.kubernetes.io/";
 const OTHER_PREFIXES: [&str; 3] = ["ingress.kubernetes.io/", "nginx.org/", "nginx.com/"];
 /// Parts of the names of annotations that may protect a backend.
 const PROTECTIONS: [&str; 7] = ["snippet", "auth-", "-auth", "jwt", "modsecurity", "owasp", "source-range"];
+/// Parts of the prefixes of further controllers, whose Ingresses are served with a warning.
+const FOREIGN_CONTROLLERS: [&str; 12] = [
+    "ingress",
+    "traefik",
+    "haproxy",
+    "konghq",
+    "projectcontour",
+    "apisix",
+    "zalando",
+    "higress",
+    "gke.io",
+    "openshift",
+    "ngrok",
+    "bunkerweb",
+];
+/// Parts of the names by which those protect a backend, beside [`PROTECTIONS`].
+const FOREIGN_PROTECTIONS: [&str; 22] = [
+    "auth",
+    "middleware",
+    "plugin",
+    "filter",
+    "allow",
+    "deny",
+    "whitelist",
+    "blacklist",
+    "block",
+    "cidr",
+    "waf",
+    "security",
+    "policy",
+    "oidc",
+    "client-ca",
+    "tls.options",
+    "entrypoints",
+    "scheme",
+    "private",
+    "limit",
+    "config",
+    "subnet",
+];
 /// The defaults of ingress-nginx.
 const MAX_BODY: &str = "1m";
 const BURST_MULTIPLIER: u32 = 5;
@@ -112,6 +152,23 @@ pub(super) fn guard_of_hosts(annotations: &Value) -> Option<String> {
     ["auth-tls-secret", "server-snippet"].into_iter().find(|name| given.text(name).is_some()).map(str::to_owned)
 }
 
+/// A warning for each annotation by which another controller may protect the backend. The Ingress is served without it.
+#[must_use]
+pub fn foreign_protections(annotations: &Value) -> Vec<String> {
+    let may_protect = |annotation: &&String| {
+        let Some((prefix, name)) = annotation.split_once('/') else { return false };
+        !annotation.starts_with(PREFIX)
+            && FOREIGN_CONTROLLERS.iter().any(|word| prefix.contains(word))
+            && PROTECTIONS.iter().chain(&FOREIGN_PROTECTIONS).any(|word| name.contains(word))
+    };
+    let found = annotations.as_object().into_iter().flatten().map(|(name, _)| name).filter(may_protect);
+    found
+        .map(|name| {
+            format!("the annotation {name} is another controller's, so any protection that it gives is missing")
+        })
+        .collect()
+}
+
 /// The settings or the reason for a refusal, and the annotations that have no effect.
 pub(super) fn read(annotations: &Value) -> (Result<Settings, String>, Vec<String>) {
     let mut given = unread(annotations);
@@ -185,7 +242,7 @@ impl<'a> Unread<'a> {
                 }
             })?
             .unwrap_or_default();
-        let settings = Settings {
+        let mut settings = Settings {
             rule: self.rule()?,
             rewrite_target: self.parsed("rewrite-target", "a path in which only $1 to $9 are variables", template)?,
             app_root: self.parsed("app-root", "a path", |value| template(value).filter(|it| it == value))?,
@@ -199,6 +256,12 @@ impl<'a> Unread<'a> {
             auth: self.auth()?,
             canary: self.is_on("canary")?.then(|| self.canary()).transpose()?,
         };
+        // ingress-nginx keeps the password from the backend, unless the authentication service replaces it.
+        let mut copied =
+            settings.auth.iter().filter_map(|auth| auth.rule["copy"].as_array()).flatten().filter_map(Value::as_str);
+        if settings.users.is_some() && !copied.any(|name| name.eq_ignore_ascii_case("authorization")) {
+            settings.rule.entry("request_headers").or_insert(json!({}))["remove"] = json!(["authorization"]);
+        }
         if settings.is_passthrough && (settings.users.is_some() || settings.auth.is_some()) {
             return Err("with ssl-passthrough the proxy sees no requests, so it cannot authenticate them".to_owned());
         }

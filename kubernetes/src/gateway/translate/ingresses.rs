@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use overlay_routes::claims::{Claims, SHARE_ANNOTATION};
 use overlay_routes::gateway::{ANY_HOST, Credential, Entry, Listener, Mode};
-use overlay_routes::ingress::{Ingress, refuse_guarded, twin};
+use overlay_routes::ingress::{Ingress, class_of, foreign_protections, mixed_classes, refuse_guarded, twin};
 use overlay_routes::names::certificate_names;
 use serde_json::json;
 
@@ -40,8 +40,7 @@ pub(super) fn translate(pass: &mut Pass<'_>) {
         objects.by_age(Kind::IngressClass).into_iter().filter(|it| it.spec["controller"] == CONTROLLER).collect();
     let Some(class) = classes.first() else { return };
     let is_ours = |object: &&Object| {
-        let named =
-            object.spec["ingressClassName"].as_str().or(object.annotations["kubernetes.io/ingress.class"].as_str());
+        let named = class_of(&object.annotations, &object.spec);
         let is_default = |class: &Object| class.annotations["ingressclass.kubernetes.io/is-default-class"] == "true";
         classes.iter().any(|class| named.map_or(is_default(class), |name| name == class.key.name))
     };
@@ -65,8 +64,11 @@ pub(super) fn translate(pass: &mut Pass<'_>) {
         ingress.claim(&mut claims, (&object.key.namespace, text(&object.annotations[SHARE_ANNOTATION])));
     }
     refuse_guarded(all.iter_mut().map(|(object, ingress)| (object.key.to_string(), ingress)));
+    let mixed = mixed_classes(&classes.iter().map(|class| class.key.name.as_str()).collect());
     let verdict = |(object, ingress): &(&Object, Ingress)| {
-        let warnings = ingress.ignored.iter().map(|name| format!("the annotation {name} has no effect")).collect();
+        let ignored = ingress.ignored.iter().map(|name| format!("the annotation {name} has no effect"));
+        let warnings =
+            foreign_protections(&object.annotations).into_iter().chain(mixed.clone()).chain(ignored).collect();
         (
             object.key.clone(),
             IngressVerdict { proxies: proxies.clone(), refusal: ingress.settings.as_ref().err().cloned(), warnings },

@@ -1,7 +1,7 @@
 //! Says which of a cluster's Ingresses the overlay's gateway would serve, whatever their class is now. It reads no Secret.
 
 use overlay_routes::claims::{Claims, SHARE_ANNOTATION};
-use overlay_routes::ingress::{Ingress, refuse_guarded};
+use overlay_routes::ingress::{Ingress, class_of, foreign_protections, mixed_classes, refuse_guarded};
 use serde_json::Value;
 
 use super::facts::{Facts, Finding, Status};
@@ -25,10 +25,18 @@ pub(super) fn check(facts: &Facts) -> Vec<Finding> {
         ingress.claim(&mut claims, (namespace, text(&annotations[SHARE_ANNOTATION])));
     }
     refuse_guarded(named.iter_mut().map(|(name, ingress)| (name.clone(), ingress)));
-    for (name, ingress) in named {
+    let classes =
+        all.iter().map(|object| class_of(&object["metadata"]["annotations"], &object["spec"]).unwrap_or("(default)"));
+    if let Some(why) = mixed_classes(&classes.collect()) {
+        let next =
+            "leave private Ingresses with their controller, or give them allowlist-source-range before you move them";
+        findings.push(Status::Warning.because(CHECK, format!("after a move, {why}"), next));
+    }
+    for (object, (name, ingress)) in all.iter().zip(named) {
         let mut notes = Vec::from_iter(
             (!ingress.ignored.is_empty()).then(|| format!("these have no effect: {}", ingress.ignored.join(", "))),
         );
+        notes.extend(foreign_protections(&object["metadata"]["annotations"]));
         let users = ingress.settings.as_ref().ok().and_then(|settings| settings.users.as_ref());
         notes.extend(
             users.map(|secret| format!("the Secret {secret} must be in its namespace, and have only bcrypt hashes")),

@@ -271,6 +271,16 @@ fn ingresses_that_would_not_work_as_they_are_are_named_with_the_cause() {
     assert_eq!(after(annotated("limit-rps")), [""; 0]);
     finds("ingresses warning: a/web would be refused", "server-snippet", annotated("server-snippet"));
     finds("ingresses warning: a/web would be served", "limit-connections", annotated("limit-connections"));
+    for name in [
+        "traefik.ingress.kubernetes.io/router.middlewares",
+        "haproxy.org/auth-type",
+        "alb.ingress.kubernetes.io/auth-type",
+        "konghq.com/plugins",
+    ] {
+        finds("ingresses warning: a/web would be served", name, with(json!([ingress("a", json!({ name: "x" }))])));
+    }
+    let classes = ["internal", "nginx"].map(|class| ingress("a", json!({ "kubernetes.io/ingress.class": class })));
+    finds("ingresses warning: after a move", "internal, nginx", with(json!(classes)));
     let rivals = with(json!([ingress("a", Value::Null), ingress("b", Value::Null)]));
     finds("ingresses warning: b/web would be refused", "belongs to the namespace a", rivals);
 }
