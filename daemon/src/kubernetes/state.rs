@@ -6,7 +6,8 @@ use std::time::{Duration, Instant, SystemTime};
 use overlay_control::ProblemCode;
 use overlay_control::api::{KubeProxyMode, NetworkPolicyStatus, Problem, ServiceTraffic};
 use overlay_director::{Census, NodePolicies};
-use overlay_services::kubernetes::Receiver;
+use overlay_services::kubernetes::{Receiver, Tables};
+use overlay_wire::kubernetes::policy::PolicyTables;
 use overlay_wire::kubernetes::policy::{Policy, Tier};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -33,6 +34,8 @@ pub(crate) struct KubernetesState {
     compiling: tokio::sync::Mutex<()>,
     /// Held while the tables are saved, for the same reason.
     saving: Mutex<()>,
+    /// The policies of the save that began last. They can be newer than those in force.
+    written: Mutex<Option<Arc<PolicyTables>>>,
     /// The director's count of pods.
     pub(crate) census: Mutex<Census>,
     /// When the tables last changed in this run.
@@ -59,6 +62,7 @@ impl KubernetesState {
             policies: watch::Sender::new(policies.with_tables(tables.shared_policy())),
             compiling: tokio::sync::Mutex::new(()),
             saving: Mutex::new(()),
+            written: Mutex::new(tables.shared_policy()),
             census: Mutex::default(),
             receiver: Mutex::new(Receiver::restored(tables)),
             changed: watch::Sender::new(None),
@@ -77,8 +81,13 @@ impl KubernetesState {
     /// Writes the tables to their file. It blocks.
     pub(crate) fn save(&self, file: &TableFile) -> Result<(), StateError> {
         let _turn = self.saving.lock();
-        let tables = self.receiver.lock().tables().clone();
-        file.save(&tables)
+        file.save(&self.tables_to_write())
+    }
+
+    fn tables_to_write(&self) -> Tables {
+        let receiver = self.receiver.lock();
+        *self.written.lock() = receiver.tables().shared_policy();
+        receiver.tables().clone()
     }
 
     /// Brings `policies` up to date with the tables that the agent has sent.
@@ -89,7 +98,11 @@ impl KubernetesState {
         let _turn = self.compiling.lock().await;
         let sent = self.receiver.lock().tables().shared_policy();
         let known = self.policies.borrow().clone();
-        if sent.as_ref().is_some_and(|sent| known.tables.as_ref().is_none_or(|known| sent.may_tighten(known))) {
+        let written = self.written.lock().clone();
+        let tightens = |other: &Option<Arc<PolicyTables>>| {
+            sent.as_ref().is_some_and(|sent| other.as_ref().is_none_or(|other| sent.may_tighten(other)))
+        };
+        if tightens(&known.tables) || tightens(&written) {
             save.await;
         }
         let compiled = tokio::task::spawn_blocking(move || known.with_tables(sent)).await?;
@@ -166,9 +179,23 @@ mod tests {
         state.update_policies(async { send(2, "late") }).await.unwrap();
         assert_eq!(in_force(), ["saved"]);
         let mut during_save = Vec::new();
-        state.update_policies(async { during_save = in_force() }).await.unwrap();
+        state
+            .update_policies(async {
+                state.tables_to_write();
+                during_save = in_force();
+            })
+            .await
+            .unwrap();
         assert_eq!([during_save, in_force()], [["saved"], ["late"]]);
         state.update_policies(async { panic!("nothing has changed") }).await.unwrap();
+
+        // The file gets tables that never come into force, because the next request takes them back.
+        send(3, "passing");
+        state.tables_to_write();
+        send(4, "late");
+        let mut is_saved = false;
+        state.update_policies(async { is_saved = true }).await.unwrap();
+        assert!(is_saved);
     }
 
     #[test]
