@@ -3,15 +3,15 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures_util::stream::{SplitSink, SplitStream};
 use futures_util::{SinkExt as _, StreamExt as _};
 use overlay_forwarder::underlay::socket::grow_receive_buffer;
 use overlay_wire::HostId;
-use overlay_wire::gossip::envelope::{MAX_DATAGRAM_BYTES, SEALED};
+use overlay_wire::gossip::envelope::{Envelope, MAX_DATAGRAM_BYTES};
 use overlay_wire::relay::{HELLO, STREAM_HOST, StreamId, hello};
+use parking_lot::Mutex;
 use tokio::net::UdpSocket;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
@@ -56,14 +56,26 @@ pub(super) enum Side {
 /// The state of a stream that its owner watches.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    has_sealed: AtomicBool,
+    sealed: Mutex<Option<Sealed>>,
     pub(super) asked_to_move: Notify,
 }
 
+/// The last sealed datagram that went out on a stream.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Sealed {
+    /// The same for all datagrams to one run of one member.
+    pub(super) tag: [u8; 8],
+    pub(super) at: Instant,
+}
+
 impl Progress {
+    pub(super) fn sealed(&self) -> Option<Sealed> {
+        *self.sealed.lock()
+    }
+
     /// Whether the other end is a member. Gossip seals datagrams for nobody else.
     pub(super) fn is_known(&self) -> bool {
-        self.has_sealed.load(Relaxed)
+        self.sealed().is_some()
     }
 }
 
@@ -126,8 +138,10 @@ async fn send<T>(
         };
         let waiting = std::iter::from_fn(|| udp.try_recv(&mut buffer).ok().map(|len| buffer[..len].to_vec()));
         for message in [first].into_iter().chain(waiting.take(BATCH).map(Message::binary)) {
-            if matches!(&message, Message::Binary(bytes) if bytes.first() == Some(&SEALED)) {
-                progress.has_sealed.store(true, Relaxed);
+            if let Message::Binary(bytes) = &message
+                && let Ok(Envelope::Sealed { tag, .. }) = Envelope::parse(bytes)
+            {
+                *progress.sealed.lock() = Some(Sealed { tag, at: Instant::now() });
             }
             sink.feed(message).await.map_err(io::Error::other)?;
         }

@@ -1,5 +1,6 @@
 //! Accepts the streams of hosts without UDP.
 
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,13 +8,15 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use super::carry::{Local, Progress, Side, carry};
+use super::carry::{Local, Progress, Sealed, Side, carry};
 use super::socket;
 use crate::process::halt::halted;
 use crate::state::streams::StreamEnd;
 
 /// The most streams: two for each member of the largest cluster, as while a successor takes over.
 const MAX_STREAMS: usize = 2048;
+/// The share of one member, which has room for streams that broke unnoticed.
+const MAX_PER_MEMBER: usize = 8;
 /// The most callers that are not known yet. The oldest of the address with the most makes room for a new one.
 const MAX_STRANGERS: usize = 128;
 /// The pause after `accept` has failed, as it does when no descriptor is left.
@@ -44,8 +47,8 @@ pub(super) async fn accept(listener: std::net::TcpListener, local: Arc<Local>) {
         };
         callers.retain(|caller| !caller.task.is_finished());
         make_room(&mut callers);
-        if callers.len() >= MAX_STREAMS {
-            continue;
+        while let Some(at) = surplus(&Vec::from_iter(callers.iter().map(|caller| caller.progress.sealed()))) {
+            callers.remove(at).task.abort();
         }
         let (acceptor, local, progress) = (acceptor.clone(), Arc::clone(&local), Arc::<Progress>::default());
         let (address, watched) = (from.ip().to_canonical(), Arc::clone(&progress));
@@ -68,5 +71,37 @@ fn make_room(callers: &mut Vec<Caller>) {
         && let Some(at) = strangers.iter().rev().max_by_key(from_there).copied()
     {
         callers.remove(at).task.abort();
+    }
+}
+
+/// The stream that has to end: the least recently used of a member beyond its share, or of the largest users if there is no room.
+fn surplus(streams: &[Option<Sealed>]) -> Option<usize> {
+    let mut counts: HashMap<[u8; 8], usize> = HashMap::new();
+    for sealed in streams.iter().flatten() {
+        *counts.entry(sealed.tag).or_default() += 1;
+    }
+    let most = counts.values().copied().max().filter(|most| *most > MAX_PER_MEMBER || streams.len() >= MAX_STREAMS)?;
+
+    let known = streams.iter().enumerate().filter_map(|(at, sealed)| Some((at, (*sealed)?)));
+    known.filter(|(_, sealed)| counts[&sealed.tag] == most).min_by_key(|(_, sealed)| sealed.at).map(|(at, _)| at)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[test]
+    fn member_with_too_many_streams_loses_its_own() {
+        let stream = |member: usize| Some(Sealed { tag: (member as u64).to_be_bytes(), at: Instant::now() });
+        let mut streams = vec![stream(1), None];
+        streams.extend([stream(2); MAX_PER_MEMBER]);
+        assert_eq!(surplus(&streams), None);
+        streams.push(stream(2));
+        assert_eq!(surplus(&streams), Some(2));
+
+        let full = Vec::from_iter((1..MAX_STREAMS).chain([7]).map(stream));
+        assert_eq!(surplus(&full), Some(6));
     }
 }
