@@ -16,6 +16,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, Der, PrivateKeyDer};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
+use zeroize::Zeroizing;
 
 use crate::{digest, tls};
 
@@ -30,7 +31,7 @@ pub(crate) struct Bundle {
     /// The site that it is for, or the file that it came from.
     pub(crate) name: String,
     pub(crate) chain: String,
-    pub(crate) key: String,
+    pub(crate) key: Zeroizing<String>,
     /// The directory of its ACME authority, or the domain of the inner one.
     #[serde(default)]
     pub(crate) origin: String,
@@ -78,7 +79,7 @@ pub(crate) struct Held {
 impl Held {
     /// Checks a chain and its key.
     pub(crate) fn of_pem(chain: &str, key: &str) -> Result<Self> {
-        Self::new(Bundle { chain: chain.to_owned(), key: key.to_owned(), ..Bundle::default() })
+        Self::new(Bundle { chain: chain.to_owned(), key: key.to_owned().into(), ..Bundle::default() })
     }
 
     pub(crate) fn new(bundle: Bundle) -> Result<Self> {

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use overlay_config::durable;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
 
 const VERSION: u32 = 1;
 
@@ -28,7 +29,8 @@ impl Vault {
     /// Loads a file. Everything here can be made or fetched again, so one that cannot be read is only set aside.
     pub(crate) fn load<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
         let path = self.0.join(format!("{name}.json"));
-        let why = match fs::read(&path).map(|bytes| serde_json::from_slice::<Versioned<T>>(&bytes)) {
+        let why = match fs::read(&path).map(Zeroizing::new).map(|bytes| serde_json::from_slice::<Versioned<T>>(&bytes))
+        {
             Ok(Ok(Versioned { version: VERSION, contents })) => return Some(contents),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
             Ok(Ok(Versioned { version, .. })) => format!("a later release has written it, in format {version}"),
@@ -48,7 +50,7 @@ impl Vault {
 
     pub(crate) fn save(&self, name: &str, contents: &impl Serialize) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
-        let bytes = serde_json::to_vec(&Versioned { version: VERSION, contents })?;
+        let bytes = Zeroizing::new(serde_json::to_vec(&Versioned { version: VERSION, contents })?);
         // Two processes overlap during an upgrade.
         let temporary = format!("new-{}", std::process::id());
         durable::replace(&self.0.join(format!("{name}.json")), &temporary, 0o600, |file| file.write_all(&bytes))

@@ -13,6 +13,7 @@ use overlay_wire::replay::ReplayWindow;
 use parking_lot::Mutex;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
+use zeroize::Zeroize as _;
 
 const LABEL: &[u8] = b"overlay data keys v1";
 const CIPHER: &[u8] = b"aes-256-gcm\0";
@@ -249,4 +250,13 @@ pub(super) fn random_share(rng: &mut impl rand_core::RngCore) -> Share {
     let mut share = Share([0; 32]);
     rng.fill_bytes(&mut share.0);
     share
+}
+
+/// A share that is kept for a while, and wiped afterwards.
+pub(super) struct KeptShare(pub(super) Share);
+
+impl Drop for KeptShare {
+    fn drop(&mut self) {
+        self.0.0.zeroize();
+    }
 }

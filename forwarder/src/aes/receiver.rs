@@ -8,7 +8,7 @@ use overlay_wire::bucket::{Rate, TokenBucket};
 use overlay_wire::lanes::{DataHeader, KeyMessage, MAX_LANES, Share};
 use rand_core::RngCore;
 
-use super::keys::{OpeningKeys, Parties, Schedule, random_share};
+use super::keys::{KeptShare, OpeningKeys, Parties, Schedule, random_share};
 
 /// The sets of keys that are kept. The newest that has carried packets is always among them.
 const KEPT: usize = 4;
@@ -21,7 +21,7 @@ const RETIRE_EVERY: Duration = Duration::from_secs(1);
 struct Accepted {
     keys: Arc<OpeningKeys>,
     /// The shares, to answer a repeated offer with the same keys.
-    shares: [Share; 2],
+    shares: [KeptShare; 2],
     expires_at: Instant,
 }
 
@@ -53,7 +53,7 @@ impl Receiver {
         (now, session_ends): (Instant, Instant),
         rng: &mut impl RngCore,
     ) {
-        let known = self.accepted.iter().position(|it| it.shares[0] == offered);
+        let known = self.accepted.iter().position(|it| it.shares[0].0 == offered);
         if known.is_none() && !self.offers.get_or_insert_with(|| TokenBucket::full(OFFERS, now)).take(OFFERS, 1, now) {
             return;
         }
@@ -67,12 +67,16 @@ impl Receiver {
                 let in_use = self.accepted.iter().rposition(|it| it.keys.has_carried());
                 self.accepted.remove(usize::from(in_use == Some(0)));
             }
-            self.accepted.push_back(Accepted { keys, shares: [offered, share], expires_at: session_ends });
+            self.accepted.push_back(Accepted {
+                keys,
+                shares: [offered, share].map(KeptShare),
+                expires_at: session_ends,
+            });
             self.accepted.len() - 1
         });
         let Accepted { keys, shares: [_, share], expires_at } = &self.accepted[at];
         let lifetime_s = expires_at.saturating_duration_since(now).as_secs().try_into().unwrap_or(u16::MAX);
-        self.answer(KeyMessage::Accept { offered, share: *share, index: keys.index, lifetime_s });
+        self.answer(KeyMessage::Accept { offered, share: share.0, index: keys.index, lifetime_s });
     }
 
     pub(super) fn handle_check(&mut self, &DataHeader { index, lane, counter, .. }: &DataHeader) {

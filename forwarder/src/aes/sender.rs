@@ -6,10 +6,10 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use overlay_wire::lanes::{KeyMessage, Share, SourcePort};
+use overlay_wire::lanes::{KeyMessage, SourcePort};
 use rand_core::RngCore;
 
-use super::keys::{MAX_PACKETS, Parties, Run, Schedule, SealingKey, random_share};
+use super::keys::{KeptShare, MAX_PACKETS, Parties, Run, Schedule, SealingKey, random_share};
 
 /// How long the keys in use outlast an unanswered offer or check.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
@@ -83,7 +83,7 @@ impl Keys {
 /// The step that waits for the receiver's answer.
 enum Awaited {
     Offer {
-        share: Share,
+        share: KeptShare,
         made_at: Instant,
     },
     /// The check of new keys.
@@ -131,10 +131,10 @@ impl Sender {
             (
                 KeyMessage::Accept { offered, share, index, lifetime_s },
                 Some(Awaited::Offer { share: own, made_at }),
-            ) if offered == own => {
+            ) if offered == own.0 => {
                 let (cluster, lanes) = (&parties.own.cluster, parties.own.lanes);
                 let ends = [&parties.own.party, &parties.peer];
-                let lanes = Schedule { cluster, ends, shares: [&own, &share], index, lanes }.into_sealing();
+                let lanes = Schedule { cluster, ends, shares: [&own.0, &share], index, lanes }.into_sealing();
                 let dropped_at = ends_at.min(made_at + Duration::from_secs(lifetime_s.into()));
                 let expires_at = dropped_at.checked_sub(MARGIN).unwrap_or(now);
                 self.ports.resize_with(lanes.len(), Port::default);
@@ -182,7 +182,7 @@ impl Sender {
         if self.offer_at.take_if(|at| *at <= now).is_some()
             || self.awaited.is_none() && self.current.as_ref().is_some_and(is_worn)
         {
-            self.await_answer(Awaited::Offer { share: random_share(rng), made_at: now }, now);
+            self.await_answer(Awaited::Offer { share: KeptShare(random_share(rng)), made_at: now }, now);
         }
         let is_unproven = |keys: &Keys| keys.heard.1 >= RECHECK_PACKETS && now >= keys.heard.0 + RECHECK_EVERY;
         if self.awaited.is_none() && self.current.as_ref().is_some_and(is_unproven) {
@@ -201,7 +201,7 @@ impl Sender {
         self.waiting = Some((since, now + REPEAT_AFTER[usize::from(is_late)]));
         let keys = match (&mut self.awaited, &mut self.current) {
             (Some(Awaited::Offer { share, .. }), _) => {
-                return Some(Request::Offer(KeyMessage::Offer { share: *share, lanes }));
+                return Some(Request::Offer(KeyMessage::Offer { share: share.0, lanes }));
             }
             (Some(Awaited::Check(keys)), _) | (Some(Awaited::Recheck), Some(keys)) => keys,
             _ => {

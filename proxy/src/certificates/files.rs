@@ -145,7 +145,7 @@ impl Files {
             let held = Held::new(Bundle {
                 name: name.clone(),
                 chain: text(&paths[0])?,
-                key: text(&paths[1])?,
+                key: text(&paths[1])?.into(),
                 ..Bundle::default()
             })?;
             ensure!(
