@@ -11,6 +11,7 @@ use overlay_control::{ApiError, Code};
 use overlay_plumbing::PlumbingHandle;
 use overlay_wire::policy::PolicySet;
 
+use super::policy_notes::lost_protection;
 use super::{done, not_found};
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::changes::layer_editor::{LayerEditor, config_error};
@@ -167,6 +168,7 @@ impl ConfigRequests {
     }
 
     pub(super) async fn policy_apply(&self, policy: Option<PolicySet>) -> Result<Response, ApiError> {
+        let before = self.policy_state.in_force(&self.settings);
         let changed = self
             .layer_editor
             .change_layer(|layer, _| {
@@ -179,6 +181,7 @@ impl ConfigRequests {
             overlay_director::policy_warnings(&self.packet_path.shared.snapshot.load().tables.policy)
                 .map(ToString::to_string)
                 .collect();
+        notes.extend(lost_protection(&before, &self.policy_state.in_force(&self.settings)));
         if let Some(cluster) = self.policy_state.state.load().tracker.in_force().filter(|rules| rules.text.is_some()) {
             let note =
                 format!("it is kept and not in force: revision {} of the cluster's policy counts", cluster.revision);

@@ -14,11 +14,13 @@ use overlay_control::{ApiError, Code};
 use overlay_director::{PeerTable, PolicyChange, describe_origin};
 use overlay_routing::gossip::MemberState;
 use overlay_routing::policy::PastPolicy;
+use overlay_routing::policy::read_rules;
 use overlay_wire::HostId;
 use overlay_wire::membership::PolicyOutcome;
 use overlay_wire::membership::document::MAX_TRIAL_SECS;
 use overlay_wire::policy::{DefaultPolicy, PolicyFile, PolicyFileError, PolicySet, published_text, written_text};
 
+use super::policy_notes::lost_protection;
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::membership::MembershipState;
 use crate::requests::policy::PolicyRequests;
@@ -94,13 +96,14 @@ impl ClusterPolicyRequests {
                 })?;
                 let mut notes = self.policy_requests.policy_warnings(&policy);
                 notes.extend(widened(self.policy_state.in_force(&self.settings).default).filter(|_| !has_default));
+                notes.extend(lost_protection(&self.policy_state.in_force(&self.settings), &policy));
                 self.write_policy(notes, PolicyChange::Apply(published_text(&text), confirm_s)).await
             }
             PolicyRequest::Confirm => self.write_policy(Vec::new(), PolicyChange::Confirm).await,
             PolicyRequest::Rollback { revision, confirm_s } => {
                 check_trial(confirm_s)?;
                 let change = PolicyChange::Rollback(revision, confirm_s);
-                self.write_policy(Vec::new(), change).await
+                self.write_policy(self.rollback_notes(revision), change).await
             }
             PolicyRequest::Status => Ok(Response::ClusterPolicy(Box::new(self.policy_status()))),
             PolicyRequest::Texts => {
@@ -117,6 +120,19 @@ impl ClusterPolicyRequests {
     async fn write_policy(&self, notes: Vec<String>, change: PolicyChange) -> Result<Response, ApiError> {
         let (revision, hash) = self.director.call(|done| Change::Policy(change, done)).await??;
         Ok(Response::PolicyWritten(PolicyWritten { revision, hash: hex(&hash), notes }))
+    }
+
+    fn rollback_notes(&self, revision: u64) -> Vec<String> {
+        let state = self.policy_state.state.load();
+        let history = state.tracker.history();
+        let text = history.iter().find(|past| past.revision == revision).and_then(|past| past.rules.as_deref());
+        let policy = text
+            .and_then(|text| read_rules(text).ok())
+            .map_or_else(|| self.settings.config.load().policy.clone(), Arc::new);
+
+        let mut notes = self.policy_requests.policy_warnings(&policy);
+        notes.extend(lost_protection(&self.policy_state.in_force(&self.settings), &policy));
+        notes
     }
 
     /// The newest revision and its state on each host.

@@ -34,6 +34,7 @@ mod pings;
 mod pod_admission;
 mod pod_names;
 mod policy;
+mod policy_notes;
 mod ports;
 mod problems;
 mod proxy_metrics;

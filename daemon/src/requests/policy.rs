@@ -9,6 +9,7 @@ use overlay_director::rules::{Known, Names};
 use overlay_forwarder::underlay::route::route_to;
 use overlay_wire::policy::PolicySet;
 
+use super::policy_notes::older_hosts;
 use super::{done, label_lookup};
 use crate::changes::director_handle::DirectorHandle;
 use crate::discovery::services::ServiceState;
@@ -66,7 +67,8 @@ impl PolicyRequests {
         let names = Names::new(&config, known);
         let compiled = CompiledPolicy::compile(policy, &names);
         let doubts = policy.doubts();
-        compiled.warnings().iter().map(ToString::to_string).chain(doubts.iter().map(ToString::to_string)).collect()
+        let warnings = compiled.warnings().iter().map(ToString::to_string);
+        warnings.chain(doubts.iter().map(ToString::to_string)).chain(older_hosts(policy, &view.members)).collect()
     }
 
     pub(super) async fn policy_test(&self, test: &PolicyTest) -> Response {

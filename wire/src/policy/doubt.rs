@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use super::{PolicySet, Protocol, Rule, Selector};
+use super::{Action, PolicySet, Protocol, Rule, Selector};
 
 /// IP protocols that people filter by number: ICMP, IGMP, IP-in-IP, TCP, UDP, DCCP, IPv6, GRE, ESP, AH, ICMPv6, OSPF,
 /// PIM, VRRP, L2TP, SCTP and UDP-Lite.
@@ -29,6 +29,7 @@ enum Kind {
     PortAsProtocol(u8),
     PortAsSelector { word: String, read_as: &'static str },
     ReservedLabel(&'static str),
+    AuditRefuses,
 }
 
 impl PolicySet {
@@ -50,6 +51,9 @@ impl fmt::Display for Doubt {
             Kind::PortAsSelector { word, read_as } => {
                 write!(f, "`{word}` is read as {read_as}; a port follows the protocol, as in tcp/443")
             }
+            Kind::AuditRefuses => f.write_str(
+                "without `http`, `audit` only logs, and the rule still refuses; to try it, write `allow` with `audit`",
+            ),
             Kind::ReservedLabel(prefix) => write!(
                 f,
                 "the plugins do not pass on container labels that begin with `{prefix}`; use a label of your own"
@@ -67,7 +71,8 @@ fn kinds(rule: &Rule) -> impl Iterator<Item = Kind> {
     };
     let from = in_selector(rule, &rule.from);
     let to = in_selector(rule, &rule.to).filter(|to| Some(to) != from.as_ref());
-    [protocol, from, to].into_iter().flatten()
+    let refuses_on_audit = rule.action != Action::Allow && rule.options.audit && rule.options.http.is_none();
+    [protocol, from, to, refuses_on_audit.then_some(Kind::AuditRefuses)].into_iter().flatten()
 }
 
 fn in_selector(rule: &Rule, selector: &Selector) -> Option<Kind> {
@@ -136,5 +141,15 @@ mod tests {
         ] {
             assert_eq!(doubts(rule), [""; 0], "{rule}");
         }
+    }
+
+    #[test]
+    fn audit_that_still_refuses_is_doubted() {
+        let count = |rule: &str| rule.parse::<PolicySet>().unwrap().doubts().len();
+        assert_eq!(
+            ["deny", "reject", "allow"].map(|action| count(&format!("{action} tcp/80 from any to any audit"))),
+            [1, 1, 0]
+        );
+        assert_eq!(count("deny tcp/80 from any to any http any /a audit"), 0);
     }
 }
