@@ -200,6 +200,9 @@ problem_codes! {
     MtuIpv6 "MTU_IPV6" Host
         "IPv4 only."
         "Set `overlay.mtu` to 1,280 or more.";
+    NameNotGranted "NAME_NOT_GRANTED" Host
+        "Yes, but a host lacks the rights that definitions or rules give to the name that it chose."
+        "If it is the machine that you mean, run `overlayctl node grant NAME` on an issuer.";
     NetworkConflict "NETWORK_CONFLICT" Host
         "Yes."
         "Define the network identically on all hosts.";
@@ -272,6 +275,9 @@ problem_codes! {
     SiteUnserved "SITE_UNSERVED" Host
         "Yes, but requests for the site get an error."
         "Run `overlayctl trace` with the site's URL.";
+    SourcesUnsure "SOURCES_UNSURE" Host
+        "Yes, and `status --check` exits with 0. Containers can get around a site's `sources` and `deny_sources`."
+        "List only load balancers in the proxy's `trusted`, and let it listen on all addresses at its `ports`.";
     StartRefused "START_REFUSED" Host
         "Yes, but Docker has given up on starting the named containers."
         "Start or remove them.";

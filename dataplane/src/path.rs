@@ -121,6 +121,12 @@ impl Tables {
         self.policy.decide_aged(tuple, ends, labels, FlowAge::Established)
     }
 
+    /// The filter's decision about a new connection.
+    pub(crate) fn decide_new(&self, tuple: &Tuple) -> Decision {
+        let (ends, labels) = self.ends_of(tuple);
+        self.policy.decide_aged(tuple, ends, labels, FlowAge::New)
+    }
+
     fn ends_of(&self, tuple: &Tuple) -> ((End, End), LabelUse) {
         let (source, target) = (self.owner(tuple.src), self.owner(tuple.dst));
         ((end(self, source, tuple.src), end(self, target, tuple.dst)), label_use(self, [source, target]))

@@ -8,14 +8,16 @@ use std::time::{Duration, Instant};
 use overlay_control::ApiError;
 use overlay_routing::gossip::{Gossip, GossipEvent};
 use overlay_wire::HostId;
+use overlay_wire::policy::Selector;
 use serde::{Deserialize, Serialize};
 
 use crate::agenda::Agenda;
 use crate::edge::{Edge, SavedEdge};
 use crate::gates::{PodGates, Roster, SavedRoster};
-use crate::inputs::{Facts, Inputs};
+use crate::inputs::{Facts, Inputs, LISTENING_TIME};
 use crate::install::{Installer, Revisions};
 use crate::kubernetes::{Kubernetes, SavedGateway};
+use crate::memory::Memory;
 use crate::policy::Policy;
 use crate::proxy_facts::Extended;
 use crate::routes::Routes;
@@ -24,8 +26,6 @@ use crate::turn::Turn;
 use crate::zone::ZoneBuilder;
 use crate::{Chore, Host, Input, Now, Outputs, PolicyChange, Revision, Start, Step, host_addresses};
 
-/// How long a host needs after its start to hear from the members.
-const LISTENING_TIME: Duration = Duration::from_secs(5);
 /// The most steps of one recomputation. Each rarely runs more than twice, and the rest would stay due.
 const MAX_STEPS: usize = 100;
 
@@ -92,7 +92,7 @@ impl Parts {
             Step::ServiceTable => installer.service_table(turn, services, kubernetes, edge),
             Step::Snapshot => installer.snapshot(turn, routes, gates, edge),
             Step::Plumbing => installer.plumbing(turn, routes, gates, edge),
-            Step::Policy => policy.advance(turn, services, gates),
+            Step::Policy => policy.advance(turn, services, gates, &routes.view),
         }
     }
 
@@ -144,11 +144,18 @@ impl Director {
                 agenda.mark_at(Step::Catalogue, now + services::GATHER);
                 &[Step::Instances]
             }
+            Input::Remembered(saved) => {
+                parts.routes.memory = Memory::load(saved);
+                &[Step::Routes]
+            }
             Input::Labels(labels) => store(&mut inputs.labels, labels, &[Step::Labels, Step::Gates]),
             Input::Names(names) => store(&mut inputs.names, names, &[Step::Names, Step::Zone]),
             Input::Proxies(proxies) => {
                 let (before, now) = (replace(&mut inputs.proxies, proxies), &inputs.proxies);
                 agenda.mark_if(before.rules != now.rules || before.addresses != now.addresses, Step::Routes);
+                if before.listeners != now.listeners || before.public != now.public {
+                    agenda.mark(&[Step::Routes, Step::ServiceTable]);
+                }
                 agenda.mark_if(before.names != now.names, Step::Zone);
                 return agenda.mark_if(before.public != now.public, Step::Edge);
             }
@@ -171,7 +178,8 @@ impl Director {
             Input::Containers(containers) => {
                 let stale = store(&mut inputs.containers, containers, &[Step::Routes]);
                 let rules = parts.routes.snapshot.tables.policy.rules();
-                return agenda.mark(if rules.iter().any(|rule| rule.options.http.is_some()) { stale } else { &[] });
+                let mut ends = rules.iter().flat_map(|rule| [&rule.from, &rule.to]);
+                return agenda.mark(if ends.any(|end| matches!(end, Selector::Service(_))) { stale } else { &[] });
             }
             Input::Endpoints(endpoints) => return agenda.mark(store(&mut inputs.endpoints, endpoints, &[Step::Edge])),
             Input::EdgeRules(rules) => return agenda.mark(store(&mut inputs.edge_rules, rules, &[Step::Edge])),

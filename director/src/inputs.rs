@@ -29,7 +29,10 @@ use parking_lot::Mutex;
 
 use crate::elections::Outcomes;
 use crate::mesh_facts::MeshFacts;
-use crate::{NodePolicies, PeerTable, PolicyState, PolicyTrial, ProxyFacts};
+use crate::{NameMemory, NodePolicies, PeerTable, PolicyState, PolicyTrial, ProxyFacts};
+
+/// How long a host needs after its start to hear from the members.
+pub(crate) const LISTENING_TIME: Duration = Duration::from_secs(5);
 
 /// One reading of both clocks.
 #[derive(Debug, Clone, Copy)]
@@ -80,6 +83,8 @@ pub enum Input {
     EdgeRules(Arc<EdgeRules>),
     /// The outcomes of the elections on its links.
     Elections(Outcomes),
+    /// The meaning that the names in rules had in its last run.
+    Remembered(Arc<NameMemory>),
     /// The compiled network policies.
     NodePolicies(NodePolicies),
     /// The facts about the cluster's proxies.

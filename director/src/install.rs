@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::edge::Edge;
 use crate::gates::PodGates;
 use crate::kubernetes::Kubernetes;
+use crate::proxy_frontends::ProxyFrontends;
 use crate::routes::Routes;
 use crate::services::Services;
 use crate::turn::Turn;
@@ -24,6 +25,7 @@ pub(crate) struct Installer {
     own_ranges: Vec<Prefix>,
     node_ports: Arc<ExternalPorts>,
     desired: Option<Desired>,
+    proxies: ProxyFrontends,
 }
 
 /// Live flows are checked again when the revision of a table moves.
@@ -43,8 +45,13 @@ impl Installer {
     ) {
         let frontends = &kubernetes.frontends;
         self.revisions.services += 1;
-        let further = frontends.all().chain(edge.public.frontends());
-        let table = services.table.joined(frontends.ranges(), further, self.revisions.services);
+        self.proxies.update(&turn.inputs.proxies, &turn.facts.config.node.name, &edge.public.of_proxies);
+        // A service at the same address and port comes later, and wins as it does in the kernel.
+        let further = self.proxies.all().chain(frontends.all()).chain(edge.public.frontends());
+        let table = services
+            .table
+            .joined(frontends.ranges(), further, self.revisions.services)
+            .awaiting(edge.public.awaited.clone());
         let has_outside_clients = !frontends.ranges().is_empty() || edge.public.entrances.is_some();
         let addresses = has_outside_clients.then(|| node_addresses(&turn.facts.config));
         let mesh = turn.inputs.mesh.table(&services.bridged, &turn.inputs.openings.addresses);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_control::{ApiError, Code};
+use overlay_dataplane::Served;
 use overlay_routing::gossip::{Gossip, GossipError, GossipEvent};
 use overlay_routing::policy::{HISTORY, PolicyRefusal, PolicyTracker, read_rules};
 use overlay_wire::gossip::RecordKind;
@@ -14,7 +15,7 @@ use overlay_wire::policy::PolicySet;
 use crate::agenda::Agenda;
 use crate::gates::PodGates;
 use crate::inputs::Facts;
-use crate::rules::{Known, host_policy};
+use crate::rules::{Known, Names, host_policy};
 use crate::services::Services;
 use crate::turn::Turn;
 use crate::{HostKind, Now, Outputs, PolicyState, PolicyStatuses, PolicyTrial, Step, View};
@@ -95,12 +96,12 @@ impl Policy {
     }
 
     /// Begins to put the wanted revision in force, and publishes this host's progress.
-    pub(crate) fn advance(&mut self, turn: &mut Turn<'_>, services: &Services, gates: &PodGates) {
+    pub(crate) fn advance(&mut self, turn: &mut Turn<'_>, services: &Services, gates: &PodGates, view: &View) {
         // A trial may have arrived in this turn, after its end.
         self.handle_timeout(turn.agenda, turn.out, Now { instant: turn.now, unix_ms: turn.unix_ms });
         self.adopt(turn);
         if !self.is_trying {
-            self.try_in_kernel(turn, services, gates);
+            self.try_in_kernel(turn, services, gates, view);
         }
         if let Some(status) = self.tracker.status() {
             turn.gossip.publish_policy_status(status, turn.now);
@@ -130,7 +131,7 @@ impl Policy {
     }
 
     /// The kernel comes first, because only it can refuse. The packet path follows with one swap.
-    fn try_in_kernel(&mut self, turn: &mut Turn<'_>, services: &Services, gates: &PodGates) {
+    fn try_in_kernel(&mut self, turn: &mut Turn<'_>, services: &Services, gates: &PodGates, view: &View) {
         let Some(rules) = self.tracker.poll_rules() else { return };
         let parsed = match rules.text.as_deref().map(read_rules).transpose() {
             Ok(parsed) => parsed.map(Arc::new),
@@ -140,7 +141,11 @@ impl Policy {
         let (rib, networks, identities) = (&gossip.rib(), &gossip.networks(), &gossip.identities());
         let kind = HostKind::in_gossip(gossip);
         let known = Known { rib, networks, identities, services: &services.watched.catalogue, kind };
-        let policy = host_policy(config, parsed.as_ref().unwrap_or(&config.policy), known, services.served.clone());
+        let set = parsed.as_ref().unwrap_or(&config.policy);
+        let names =
+            Names::new(config, known).with_containers(set, &turn.inputs.containers).withholding(view.withheld.clone());
+        let policy =
+            host_policy(config, set, &names, &Served::new(services.served.clone(), set, &names), &turn.inputs.proxies);
         self.is_trying = true;
         turn.out.trial = Some(PolicyTrial { host_policy: Arc::new(gates.added_to(turn, policy)), rules, parsed });
     }

@@ -1,10 +1,11 @@
 //! The things that proxies need from the packet path: public addresses, names, and a way to the instances of their sites.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use overlay_dataplane::policy::{CompiledPolicy, Warning};
+use overlay_config::Config;
+use overlay_dataplane::policy::{CompiledPolicy, ProxyPort, ProxyPorts, Warning};
 use overlay_wire::edge::Public;
 use overlay_wire::policy::{DefaultPolicy, PolicySet, Rule};
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,66 @@ pub struct ProxyFacts {
     pub rules: Vec<Rule>,
     /// The addresses for each name below `site`.
     pub names: BTreeMap<String, Vec<IpAddr>>,
+    /// The hosts whose proxies take the connections of containers through the overlay.
+    pub listeners: Vec<ProxyListener>,
+}
+
+/// A proxy's ports on one of its hosts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProxyListener {
+    /// The proxy's name.
+    pub proxy: String,
+    /// The host's name.
+    pub host: String,
+    /// The host's overlay addresses, in the families in which the proxy listens.
+    pub overlay: Vec<IpAddr>,
+    /// Its other addresses, as far as they lead there from this host.
+    pub addresses: Vec<IpAddr>,
+    /// The ports for HTTP and HTTPS.
+    pub ports: [u16; 2],
+    /// Whether the proxy runs.
+    pub is_running: bool,
+}
+
+/// The ports for HTTP and HTTPS at a public address.
+pub(crate) const PUBLIC_PORTS: [u16; 2] = [80, 443];
+
+impl ProxyFacts {
+    /// The ports of a listener, each with the addresses that lead to it.
+    #[must_use]
+    pub fn ports_of(&self, listener: &ProxyListener) -> Vec<ProxyPort> {
+        let public = self
+            .public
+            .iter()
+            .find(|proxy| proxy.name == listener.proxy)
+            .map_or(&[][..], |proxy| &proxy.public.addresses);
+        let mut ports = Vec::new();
+        for own in &listener.overlay {
+            let has_family = |address: &&IpAddr| address.is_ipv4() == own.is_ipv4();
+            ports.extend(listener.ports.into_iter().zip(PUBLIC_PORTS).map(|(port, public_port)| {
+                ProxyPort {
+                    at: SocketAddr::new(*own, port),
+                    on_host: listener
+                        .addresses
+                        .iter()
+                        .filter(has_family)
+                        .map(|address| SocketAddr::new(*address, port))
+                        .collect(),
+                    public: public.iter().find(has_family).map(|address| SocketAddr::new(*address, public_port)),
+                }
+            }));
+        }
+        ports
+    }
+
+    /// The ports that the filter opens. Another program may have those of a proxy that does not run here.
+    pub(crate) fn ports(&self, config: &Config) -> ProxyPorts {
+        let open = self.listeners.iter().filter(|listener| listener.is_running || listener.host != config.node.name);
+        ProxyPorts {
+            ports: open.flat_map(|listener| self.ports_of(listener)).collect(),
+            own_prefixes: config.node.prefixes.clone(),
+        }
+    }
 }
 
 /// A proxy with public addresses.

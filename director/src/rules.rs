@@ -15,9 +15,9 @@ use overlay_routing::rib::{LocalClaims, Rib, RibInput};
 use overlay_services::Catalogue;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::NetworkEntry;
-use overlay_wire::policy::{Action, PolicySet, Protocol, Selector};
+use overlay_wire::policy::{Action, PolicySet, Rule, Selector};
 
-use crate::HostKind;
+use crate::{HostKind, NameMemory, ProxyFacts};
 
 /// The facts about the overlay's addresses.
 #[derive(Debug, Clone, Copy)]
@@ -42,8 +42,10 @@ pub struct Names<'a> {
     identities: &'a Identities,
     services: &'a Catalogue,
     kind: HostKind,
-    /// The further addresses of this host's instances, for the services that rules about requests name.
+    /// The further addresses of this host's instances, by service.
     further: HashMap<String, Vec<Prefix>>,
+    memory: Arc<NameMemory>,
+    withheld: BTreeSet<String>,
 }
 
 impl<'a> Names<'a> {
@@ -59,21 +61,44 @@ impl<'a> Names<'a> {
         for member in &config.members {
             members.entry(member.name.clone()).or_default();
         }
-        Self { members, networks, identities, services, kind, further: HashMap::new() }
+        Self {
+            members,
+            networks,
+            identities,
+            services,
+            kind,
+            further: HashMap::new(),
+            memory: Arc::default(),
+            withheld: BTreeSet::new(),
+        }
     }
 
-    /// Lets a service that a rule about requests names stand for all addresses of its containers here. An instance has one, and the
-    /// container's others would be ways around the rule.
+    /// Lets services stand for all addresses of their containers here, where those would be ways around a rule.
     pub(crate) fn with_containers(mut self, policy: &PolicySet, containers: &[Vec<IpAddr>]) -> Self {
-        for rule in policy.rules.iter().filter(|rule| rule.options.http.is_some()) {
-            let Selector::Service(name) = &rule.to else { continue };
-            let members = self.services.services.get(name.as_str()).map_or(&[][..], |it| &it.members);
-            let instances: BTreeSet<IpAddr> = members.iter().map(|it| it.instance.address).collect();
-            let own = containers.iter().filter(|addresses| addresses.iter().any(|it| instances.contains(it)));
-            let further: BTreeSet<&IpAddr> = own.flatten().filter(|it| !instances.contains(it)).collect();
-            self.further.insert(name.clone(), further.into_iter().copied().map(Prefix::host).collect());
+        for name in whole_container_services(policy) {
+            let members = self.services.services.get(name).map_or(&[][..], |service| &service.members);
+            let instances = members.iter().map(|member| Prefix::host(member.instance.address)).collect();
+            self.further.insert(name.to_owned(), further_addresses(&instances, containers));
         }
         self
+    }
+
+    /// Adds the last known prefixes on other hosts.
+    pub(crate) fn remembering(self, memory: Arc<NameMemory>) -> Self {
+        Self { memory, ..self }
+    }
+
+    /// Gives these hosts no rights by their names.
+    pub(crate) fn withholding(self, withheld: BTreeSet<String>) -> Self {
+        Self { withheld, ..self }
+    }
+
+    /// The prefixes that a selector has now, and those that are remembered.
+    fn with_remembered(&self, selector: &Selector, mut prefixes: Option<Vec<Prefix>>) -> Option<Vec<Prefix>> {
+        for prefix in self.memory.prefixes(selector) {
+            prefixes.get_or_insert_default().push(prefix);
+        }
+        prefixes.map(|prefixes| Vec::from_iter(BTreeSet::from_iter(prefixes)))
     }
 
     /// Takes this host's own networks out of the prefixes of peers: a rule about a peer says nothing about machines here.
@@ -94,14 +119,20 @@ impl HostResolver for Names<'_> {
         self.members.get(name).cloned()
     }
 
+    fn is_withheld(&self, name: &str) -> bool {
+        self.withheld.contains(name)
+    }
+
     fn network(&self, name: &str) -> Option<Vec<Prefix>> {
-        self.networks.prefixes(name)
+        self.with_remembered(&Selector::Network(name.to_owned()), self.networks.prefixes(name))
     }
 
     fn service(&self, name: &str) -> Option<Vec<Prefix>> {
-        let service = self.services.services.get(name)?;
-        let instances = service.members.iter().map(|member| Prefix::host(member.instance.address));
-        Some(instances.chain(self.further.get(name).into_iter().flatten().copied()).collect())
+        let known = self.services.services.get(name).map(|service| {
+            let instances = service.members.iter().map(|member| Prefix::host(member.instance.address));
+            instances.chain(self.further.get(name).into_iter().flatten().copied()).collect()
+        });
+        self.with_remembered(&Selector::Service(name.to_owned()), known)
     }
 
     fn identities(&self) -> Option<&Identities> {
@@ -109,25 +140,43 @@ impl HostResolver for Names<'_> {
     }
 }
 
+/// The services that stand for all addresses of their instances' containers: those that a rule restricts, and then also all sources,
+/// so that their exceptions reach as far as the restrictions.
+pub(crate) fn whole_container_services(policy: &PolicySet) -> BTreeSet<&str> {
+    fn service(end: &Selector) -> Option<&str> {
+        if let Selector::Service(name) = end { Some(name) } else { None }
+    }
+
+    let restricts = |rule: &&Rule| rule.action != Action::Allow || rule.options.http.is_some();
+    let ends = policy.rules.iter().filter(restricts).flat_map(|rule| [&rule.from, &rule.to]);
+    let mut names: BTreeSet<&str> = ends.filter_map(service).collect();
+    if !names.is_empty() {
+        names.extend(policy.rules.iter().filter_map(|rule| service(&rule.from)));
+    }
+    names
+}
+
+/// The other addresses of the containers that have these instances.
+pub(crate) fn further_addresses(instances: &BTreeSet<Prefix>, containers: &[Vec<IpAddr>]) -> Vec<Prefix> {
+    let is_instance = |address: &IpAddr| instances.contains(&Prefix::host(*address));
+    let addresses = containers.iter().filter(|addresses| addresses.iter().any(is_instance)).flatten();
+    addresses.filter(|address| !is_instance(address)).copied().map(Prefix::host).collect()
+}
+
 /// The kernel's part of a policy.
 pub(crate) fn host_policy(
     config: &Config,
     policy: &PolicySet,
-    known: Known<'_>,
-    served: BTreeSet<SocketAddr>,
+    names: &Names<'_>,
+    served: &Served,
+    proxies: &ProxyFacts,
 ) -> HostPolicy {
-    let names = Names::new(config, known);
-    let served = Served::new(served, policy, &names);
-    host_policy_of(config, policy, &names, &served)
-}
-
-pub(crate) fn host_policy_of(config: &Config, policy: &PolicySet, names: &Names<'_>, served: &Served) -> HostPolicy {
     let policy = if names.kind == HostKind::Node {
         HostPolicy::of_node(policy, names, &config.node.prefixes, names.networks)
     } else {
         HostPolicy::new(policy, names, &config.node.prefixes)
     };
-    policy.with_served(served, names.networks)
+    policy.with_served(served, names.networks).with_proxy(&proxies.ports(config), names.networks)
 }
 
 /// The state that this host saved in its last run.
@@ -145,16 +194,27 @@ pub struct Remembered {
     pub kind: HostKind,
 }
 
+/// The rest of that state, on which some rules depend.
+#[derive(Debug, Default)]
+pub struct Circumstances {
+    /// The addresses of each container.
+    pub containers: Vec<Vec<IpAddr>>,
+    /// The facts about proxies.
+    pub proxies: Arc<ProxyFacts>,
+    /// Its own name, if it gets no rights by it.
+    pub withheld: Option<String>,
+}
+
 /// The kernel's part of a policy before anything is learned of other members.
 #[must_use]
 pub fn first_host_policy(config: &Config, policy: &PolicySet, own: Remembered) -> HostPolicy {
-    let Remembered { networks, labels, services, mut served, kind } = own;
-    // Not all instances in containers are known yet, so a port that is closed to those of a service waits for them.
-    for rule in policy.rules.iter().filter(|rule| rule.action != Action::Allow) {
-        if matches!(rule.from, Selector::Service(_)) && [Protocol::Any, Protocol::TCP].contains(&rule.protocol) {
-            served.retain(|at| !rule.ports.is_empty() && !rule.ports.iter().any(|range| range.contains(at.port())));
-        }
-    }
+    first_host_policy_in(config, policy, own, Circumstances::default())
+}
+
+/// The same with all that this host has saved, which makes it the policy that the last run left in the kernel.
+#[must_use]
+pub fn first_host_policy_in(config: &Config, policy: &PolicySet, own: Remembered, more: Circumstances) -> HostPolicy {
+    let Remembered { networks, labels, services, served, kind } = own;
     let announcement = Announcement { host: None, name: config.node.name.clone(), decides: true, networks };
     let local =
         LocalClaims { name: config.node.name.clone(), prefixes: config.node.prefixes.clone(), announced: Vec::new() };
@@ -163,10 +223,10 @@ pub fn first_host_policy(config: &Config, policy: &PolicySet, own: Remembered) -
     let addresses = labels.known.into_iter().collect();
     let hosts = BTreeMap::from([(None, Arc::new(HostLabels { addresses }))]);
     let identities = Identities::new(hosts, labels.awaited.into_iter().map(Prefix::host).collect());
-    host_policy(
-        config,
-        policy,
-        Known { rib: &rib, networks: &networks, identities: &identities, services: &services, kind },
-        served,
-    )
+
+    let known = Known { rib: &rib, networks: &networks, identities: &identities, services: &services, kind };
+    let names = Names::new(config, known)
+        .with_containers(policy, &more.containers)
+        .withholding(more.withheld.into_iter().collect());
+    host_policy(config, policy, &names, &Served::new(served, policy, &names), &more.proxies)
 }

@@ -1,5 +1,6 @@
 //! The state of gossip from which the routes in force were built.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::Certificate;
 use overlay_wire::{HostId, Prefix};
 
-use crate::PeerTable;
+use crate::{NameMemory, PeerTable};
 
 /// The state of gossip at the last rebuild.
 #[derive(Debug, Default)]
@@ -45,6 +46,8 @@ pub struct View {
     pub shadowed: Vec<HostId>,
     /// The names of the hosts, this one perhaps among them, that get no rights by their name.
     pub withheld: BTreeSet<String>,
+    /// The meaning of the names in rules. It has to be saved.
+    pub memory: Arc<NameMemory>,
     /// Whether this host is a Kubernetes node.
     pub kind: HostKind,
     /// The gateways of a Kubernetes cluster.
@@ -99,6 +102,22 @@ impl View {
     pub fn name_of(&self, host: HostId, peers: &PeerTable) -> String {
         let peer = || peers.member(host).map(|peer| peer.name.clone());
         self.member(host).map(|member| member.name.clone()).or_else(peer).unwrap_or_else(|| host.to_string())
+    }
+
+    /// The name under which lists of hosts find a host. No list has that of a host which gets no rights by its own.
+    pub(crate) fn listed_name(&self, name: &str) -> String {
+        if self.withheld.contains(name) { format!("{name} (not granted)") } else { name.to_owned() }
+    }
+
+    /// The members under those names.
+    pub(crate) fn listed_members(&self) -> Cow<'_, [MemberView]> {
+        if self.withheld.is_empty() {
+            return Cow::Borrowed(&self.members);
+        }
+        self.members
+            .iter()
+            .map(|member| MemberView { name: self.listed_name(&member.name), ..member.clone() })
+            .collect()
     }
 
     /// A member by host id.

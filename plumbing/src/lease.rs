@@ -305,6 +305,14 @@ impl LeaseStore {
         self.live.values()
     }
 
+    /// The addresses of each container, by link and over all its links.
+    #[must_use]
+    pub fn containers(&self) -> Vec<Vec<IpAddr>> {
+        let links = self.all_live().map(|lease| (lease.netns.as_str(), &lease.addresses[..]));
+        let whole = crate::resident::shared_namespaces(links).into_values().map(|links| links.concat());
+        self.all_live().map(|lease| lease.addresses.clone()).chain(whole).collect()
+    }
+
     /// The labels of this host's containers.
     #[must_use]
     pub fn labels(&self) -> Arc<OwnLabels> {

@@ -13,6 +13,7 @@ pub use recent::{Ended, Recent};
 pub(crate) use tracked::forget_of_any_protocol;
 pub use tracked::{Flow, forget, visit_flows};
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -225,7 +226,8 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Vec<Publication>, PlumbingError> {
 }
 
 fn published<'a>(ports: impl Iterator<Item = &'a PublishedPort>, config: &PlumbingConfig) -> Published {
-    let (mut targets, mut host): (Vec<(Opening, bool)>, Vec<Opening>) = (Vec::new(), Vec::new());
+    let mut targets: Vec<(Opening, bool)> = Vec::new();
+    let mut leads = BTreeMap::new();
     for port in ports {
         if port.endpoint.is_none() {
             continue;
@@ -236,9 +238,9 @@ fn published<'a>(ports: impl Iterator<Item = &'a PublishedPort>, config: &Plumbi
             .host_addresses
             .iter()
             .filter(|own| own.is_ipv4() == port.target.is_ipv4() && port.host_ip.is_none_or(|ip| ip == **own));
-        host.extend(reached.map(|own| (port.protocol.number(), *own, port.host_port)));
+        leads.extend(reached.map(|own| ((port.protocol.number(), *own, port.host_port), port.target)));
     }
-    Published::new(targets, host, service_addresses(config))
+    Published::new(targets, leads.keys().copied().collect(), service_addresses(config)).with_leads(leads)
 }
 
 /// The host address of a request, checked: `None` for every address of the family.
@@ -343,7 +345,7 @@ mod tests {
             vec![(6, ip("10.42.1.1"), 8080)],
             vec![ip("10.42.1.2"), ip("fd42:0:0:1::2")],
         );
-        assert_eq!(found, wanted);
+        assert_eq!(found, wanted.with_leads([((6, ip("10.42.1.1"), 8080), local.port.target)].into()));
         let elsewhere = publication(Some("192.0.2.1"), 8080, "10.42.1.4:80", Some("web"));
         let found = published([&elsewhere.port].into_iter(), &config);
         let sources = vec![ip("10.42.1.2"), ip("fd42:0:0:1::2")];

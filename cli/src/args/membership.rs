@@ -133,6 +133,11 @@ pub(crate) enum Node {
         /// Its name or host id; default: this host.
         member: Option<String>,
     },
+    /// Give a member the rights that sites, proxies, addresses and rules give to its name; run it on an issuer.
+    Grant {
+        /// The member's name or host id.
+        member: String,
+    },
     /// Cut a member off for good, and free its subnets after 31 days if this issuer admitted it.
     Forget {
         /// The member's name or host id.

@@ -37,6 +37,10 @@ pub(super) fn run(context: &mut Context<'_>, verb: Node) -> Outcome {
     match verb {
         Node::List => list(context),
         Node::Show { member } => show(context, member.as_deref()),
+        Node::Grant { member } => {
+            let done = format!("{member} has the rights that go by its name");
+            context.change_membership(call::membership::NodeGrant { member }, &done)
+        }
         Node::Forget { member } => {
             let done = format!("{member} is cut off for good");
             context.change_membership(call::membership::NodeForget { member }, &done)

@@ -105,6 +105,11 @@ requests! {
             /// Its name or host id.
             member: String,
         } => changes: true; answer: Done,
+        /// Gives a member the rights that go by its name.
+        NodeGrant {
+            /// Its name or host id.
+            member: String,
+        } => changes: true; answer: Done,
         /// Lets a member announce a network behind it.
         RouteGrant {
             /// The network.

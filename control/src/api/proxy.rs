@@ -186,6 +186,8 @@ pub struct ProxyState {
     pub is_serving: bool,
     /// The host's ports for HTTP and HTTPS.
     pub ports: [u16; 2],
+    /// The address at which it listens on both; absent if they differ, and from releases before 0.4.0.
+    pub listens_at: Option<IpAddr>,
     /// The fingerprint by which it proves itself to its peers.
     pub key: String,
     /// Its certificates.

@@ -123,6 +123,7 @@ impl Driver {
             self.try_policy(trial);
         }
         if let Some(view) = out.view.take() {
+            parts.policy_state.names.save(&view.memory);
             parts.gossip_view.view.store(view);
         }
         if let Some(statuses) = out.policy_statuses.take() {

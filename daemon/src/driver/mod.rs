@@ -100,10 +100,11 @@ impl Driver {
             catalogue: Watched::clone(&parts.service_state.catalogue.load()),
             learned_names: Some(parts.packet_path.shared.learned.clone()),
         };
-        let director = match saved {
+        let mut director = match saved {
             Some(saved) => Director::load(start, saved, &parts),
             None => Director::new(start),
         };
+        director.handle_input(Input::Remembered(parts.policy_state.names.loaded.clone()), Instant::now());
         Self { director, gossip, feeds: feeds::Feeds::new(&parts), parts, links, io: IoState::default() }
     }
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 use overlay_control::api::{
     CustodyRequest, Invitation, InviteRequest, MembershipResponse, Response, SecretText, TokenInfo,
 };
-use overlay_control::{ApiError, Code, Timestamp};
+use overlay_control::{ApiError, Code, Timestamp, first_names};
 use overlay_director::PeerTable;
 use overlay_routing::gossip::{Authority, JoinOrigin};
 use overlay_routing::identity::{IdentityKey, IdentityPublic};
@@ -39,7 +39,7 @@ use super::store::Store;
 use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange};
 use crate::health::events::EventLog;
 use crate::health::problem_board::{ProblemBoard, Reporter};
-use crate::membership::MembershipState;
+use crate::membership::{MembershipState, NamedHosts};
 use crate::process::clock::unix_now;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
@@ -56,6 +56,7 @@ pub(crate) struct IssuerTask {
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) host_facts: Arc<HostFacts>,
     pub(crate) member_state: Arc<MembershipState>,
+    pub(crate) named_hosts: NamedHosts,
     pub(crate) peer_table: Arc<PeerTable>,
     pub(crate) problem_board: Arc<ProblemBoard>,
     pub(crate) settings: Arc<Settings>,
@@ -283,7 +284,9 @@ impl IssuerTask {
         };
         let Ok(issuer) = self.issuer() else { return };
         let revoked_before = issuer.revoked().len();
-        match issuer.handle_join(datagram, &context) {
+        // Anybody can send a JOIN, so the names are gathered only for a known token.
+        let named = if issuer.may_allocate(datagram) { self.named_hosts.all() } else { BTreeMap::new() };
+        match issuer.handle_join_among(datagram, &context, &named.into_keys().collect()) {
             JoinDecision::Silent(why) => tracing::debug!(%from, ?why, "a request to join is met with silence"),
             JoinDecision::Answer { datagram, refusal, certificate } => {
                 if let Some(refusal) = refusal {
@@ -371,9 +374,35 @@ impl IssuerTask {
         Ok(())
     }
 
+    async fn grant_name(&mut self, host: HostId) -> Result<Response, ApiError> {
+        let held =
+            self.member_state.certificate_of(host, &self.gossip_view).ok_or_else(|| refused(&IssuerError::Unknown))?;
+        if held.certificate.is_name_granted() {
+            return Ok(Response::Done { changed: false, notes: Vec::new() });
+        }
+        self.clock_is_believed()?;
+        let pending =
+            self.signer()?.renew_with(&held, Rights::NAME_GRANTED, unix_now()).map_err(|error| refused(&error))?;
+        let certificate = self.commit(pending).await?;
+        self.send_to_director(MembershipChange::Reissued(Box::new(certificate))).await;
+        self.listen().await;
+
+        let name = &held.certificate.name;
+        self.events.info("name-granted", Some(name), format!("{host} has the rights that go by this name"));
+        Ok(done(format!("{name} ({host}) has the rights that go by its name")))
+    }
+
     /// Publishes a revocation, and reports success only if gossip has accepted it.
     async fn cut_off(&mut self, host: HostId, records: Vec<Record>) -> Result<Vec<String>, ApiError> {
-        let name = match self.member_state.certificate_of(host, &self.gossip_view) {
+        let held = self.member_state.certificate_of(host, &self.gossip_view);
+        let places = held.as_ref().and_then(|held| self.named_hosts.all().remove(&held.certificate.name));
+        let still_named = places.map(|places| {
+            format!(
+                "its name stays in {}; invite a replacement with --name to give it those rights",
+                first_names(places)
+            )
+        });
+        let name = match held {
             Some(held) => format!("{} ({host})", held.certificate.name),
             None => host.to_string(),
         };
@@ -389,7 +418,7 @@ impl IssuerTask {
         }
         let unheard =
             self.is_alone().then(|| "no member answers: they will hear of it when they reach this host".to_owned());
-        Ok([format!("{name} is cut off for good")].into_iter().chain(unheard).collect())
+        Ok([format!("{name} is cut off for good")].into_iter().chain(still_named).chain(unheard).collect())
     }
 
     /// Whether there are other members and none of them answers.
@@ -434,6 +463,7 @@ impl IssuerTask {
             }
             IssuerRequest::Export(passphrase) => self.export(passphrase).await,
             IssuerRequest::Import(file, passphrase) => self.import(file, passphrase).await,
+            IssuerRequest::GrantName(host) => self.grant_name(host).await,
             IssuerRequest::Rotate => self.rotate().await,
             IssuerRequest::FinishRotation(unrenewed) => self.finish_rotation(unrenewed).await,
             IssuerRequest::Regrant(request) => {

@@ -53,6 +53,8 @@ pub(crate) enum IssuerRequest {
     FinishRotation(Unrenewed),
     /// Change a member's grants.
     Regrant(Regrant),
+    /// Give a member the rights that go by its name.
+    GrantName(HostId),
     /// A request of the issuer's pod.
     Custody(CustodyRequest),
 }

@@ -28,7 +28,7 @@ use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
 /// Problems in `status` that `doctor` has checks of its own for, or that are intended.
-const ASKED_FOR: [&str; 10] = [
+const ASKED_FOR: [&str; 11] = [
     ProblemCode::Alone.name(),
     ProblemCode::BridgeUnfiltered.name(),
     ProblemCode::Clock.name(),
@@ -38,6 +38,7 @@ const ASKED_FOR: [&str; 10] = [
     ProblemCode::Sysctl.name(),
     ProblemCode::MtuIpv6.name(),
     ProblemCode::NoBackup.name(),
+    ProblemCode::SourcesUnsure.name(),
     ProblemCode::NoOffload.name(),
 ];
 

@@ -66,7 +66,7 @@ impl MembershipRequests {
         }
     }
 
-    /// Announcements of this host that lack a grant, and entries in the file that hide a certificate.
+    /// Announcements and names that lack a grant, and entries in the file that hide a certificate.
     pub(super) fn grant_problems(&self) -> Vec<Problem> {
         let (config, view) = (self.settings.config.load(), self.gossip_view.view.load());
         let ungranted = config.node.announce.iter().filter_map(|prefix| {
@@ -90,7 +90,7 @@ impl MembershipRequests {
             next: "remove the entry and reload; use `overlayctl route grant` for networks and `overlayctl peer set` for an address"
                 .to_owned(),
         });
-        ungranted.chain(shadowed).collect()
+        ungranted.chain(shadowed).chain(self.named_hosts.problems(&view)).collect()
     }
 
     /// The members other than `member` that hold a grant of this very prefix.

@@ -18,6 +18,7 @@ use tokio::sync::oneshot;
 
 use super::{done, not_found};
 use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange};
+use crate::membership::NamedHosts;
 use crate::membership::{IssuerRequest, MembershipState, Unrenewed, Work, custody};
 use crate::process::clock::unix_now;
 use crate::process::errors::ended;
@@ -37,6 +38,7 @@ pub(crate) struct MembershipRequests {
     pub(super) gossip_view: Arc<GossipView>,
     pub(super) host_facts: Arc<HostFacts>,
     pub(super) member_state: Arc<MembershipState>,
+    pub(super) named_hosts: Arc<NamedHosts>,
     pub(super) peer_table: Arc<PeerTable>,
     pub(super) settings: Arc<Settings>,
 }
@@ -59,6 +61,11 @@ impl MembershipRequests {
             MembershipRequest::CertRevoke { member } => {
                 let host = self.host_to_cut_off(&member)?;
                 self.ask_issuer(IssuerRequest::Revoke(host)).await
+            }
+            MembershipRequest::NodeGrant { member } => {
+                let unknown = || not_found("member", &member, "overlayctl node list");
+                let host = CertificateInfo::find(&self.certificates(), &member)?.ok_or_else(unknown)?.id;
+                self.ask_issuer(IssuerRequest::GrantName(host)).await
             }
             MembershipRequest::NodeForget { member } => {
                 let host = self.host_to_cut_off(&member)?;

@@ -206,7 +206,7 @@ impl StatusReport {
         let health = if !peers.is_empty() && down == peers.len() {
             Health::Unhealthy
         } else if down > 0
-            || problems.iter().any(|problem| problem.code != NO_BACKUP)
+            || problems.iter().any(|problem| ![NO_BACKUP, ProblemCode::SourcesUnsure.name()].contains(&&*problem.code))
             || peers.iter().any(|peer| !peer.problems.is_empty())
         {
             Health::Degraded

@@ -17,6 +17,7 @@ use crate::health::metrics::HttpFigures;
 use crate::health::problem_board::ProblemBoard;
 use crate::kubernetes::{FlowHistory, HistoryKeeper, KubernetesState, TableFile};
 use crate::membership::MembershipState;
+use crate::membership::NamedHosts;
 use crate::mesh::{MeshKeeper, MeshState};
 use crate::process::upgrades::Upgrades;
 use crate::requests::ask::Prober;
@@ -147,8 +148,9 @@ impl Api {
             director, gossip_view, host_facts, member_state, peer_table, policy_state, settings, policy_requests
         };
         let name_requests = handler! { DnsRequests: host_facts, name_state, plumbing, problem_board, settings };
+        let named_hosts = handler! { NamedHosts: edge, policy_state, settings, sites };
         let member_requests = handler! { MembershipRequests:
-            director, gossip_view, host_facts, member_state, peer_table, settings
+            director, gossip_view, host_facts, member_state, named_hosts, peer_table, settings
         };
         let pings = handler! { PingRequests: gossip_view, host_facts, packet_path, settings, peer_report };
         let ports = handler! { PortRequests: director, events, plumbing };

@@ -63,6 +63,7 @@ struct Inputs {
     catalogue: Arc<Watched>,
     proxy: ProxyState,
     endpoint: Vec<IpAddr>,
+    own_addresses: Vec<IpAddr>,
     has_heard_members: bool,
 }
 
@@ -71,6 +72,7 @@ impl PartialEq for Inputs {
         Arc::ptr_eq(&self.config, &other.config)
             && Arc::ptr_eq(&self.view, &other.view)
             && Arc::ptr_eq(&self.catalogue, &other.catalogue)
+            && self.own_addresses == other.own_addresses
             && (&self.proxy, &self.endpoint, self.has_heard_members)
                 == (&other.proxy, &other.endpoint, other.has_heard_members)
     }
@@ -126,6 +128,7 @@ impl SiteKeeper {
             view: self.gossip_view.view.load_full(),
             catalogue: self.service_state.catalogue.load(),
             proxy: self.sites.link.lock().state(),
+            own_addresses: self.plumbing.openings().borrow().addresses.clone(),
             endpoint: self
                 .plumbing
                 .residents()
@@ -145,7 +148,7 @@ impl SiteKeeper {
         let SiteNews { parts, definers, revoked } = self.director.call(|done| Change::ReadSites(stale, done)).await?;
         let (state, own) = (Arc::clone(&self.sites), self.host_facts.id);
         let worked = tokio::task::spawn_blocking(move || {
-            let Inputs { config, view, catalogue, proxy, endpoint, has_heard_members } = &inputs;
+            let Inputs { config, view, catalogue, proxy, endpoint, own_addresses, has_heard_members } = &inputs;
             let (catalogue, has_heard_members, now_ms) = (&*catalogue.catalogue, *has_heard_members, unix_ms());
             let (definers, revoked) = (&definers, &revoked);
             let here = Surroundings {
@@ -162,6 +165,7 @@ impl SiteKeeper {
             };
             let kept = &mut *state.kept.lock();
             parts.iter().for_each(|(host, parts)| kept.planner.handle_parts(*host, parts));
+            kept.planner.own_addresses.clone_from(own_addresses);
             work(kept, &here)
         });
         worked.await.map_err(|_| ended("planner of sites"))

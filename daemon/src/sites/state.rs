@@ -84,6 +84,7 @@ impl SiteState {
         });
         let mut planner = Planner::default();
         planner.holders = beside.holders.clone();
+        planner.listeners.clone_from(&beside.facts.listeners);
         Ok(Self {
             plan: ArcSwap::default(),
             facts: watch::Sender::new(Arc::new(beside.facts.clone())),

@@ -48,6 +48,7 @@ use crate::driver::{
 use crate::edge::EdgeState;
 use crate::health::events::EventLog;
 use crate::kubernetes::{KubernetesState, LearnedFile, Restored, TableFile};
+use crate::membership::NamedHosts;
 use crate::membership::{IssuerTask, SavedMembership, Work};
 use crate::mesh::MeshState;
 use crate::process::clock::unix_ms;
@@ -59,6 +60,7 @@ use crate::state::fast_path::Offloader;
 use crate::state::host_facts::plumbing_config;
 use crate::state::limits::Limits;
 use crate::state::packet_path::PacketPath;
+use crate::state::rule_names::RuleNames;
 use crate::state::settings::check_identities;
 use crate::storage::{self, BootEpoch};
 use crate::take_over::{Footing, Inheritance, Run};
@@ -175,9 +177,10 @@ pub(super) async fn assemble_member(
     let policy = restore_policy(saved_policy, Instant::now());
     let events = process.events.clone();
     let kubernetes = restored_kubernetes(process, identity.public().host_id(), &events);
+    let sites = SiteState::open(process.store.directory()).map_err(|error| error.to_api())?;
     let beginning = match run {
         Some(run) => Beginning::Held(run.edge_addresses.clone()),
-        None => Beginning::Reconcile(Box::new(remembered_host_policy(process, &config, &policy, &kubernetes)?)),
+        None => Beginning::Reconcile(Box::new(remembered_host_policy(process, &config, &policy, &kubernetes, &sites)?)),
     };
     let (plumbing, plumbing_thread) = start_plumbing(&config, mtu, beginning, queue, found).await?;
     let kernel_tunnels = check_kernel_tunnels(&config, &plumbing, queue, found).await?;
@@ -209,7 +212,8 @@ pub(super) async fn assemble_member(
         changes: change,
         limits,
         mesh: MeshState::open(process.store.directory()).map_err(|error| error.to_api())?,
-        sites: SiteState::open(process.store.directory()).map_err(|error| error.to_api())?,
+        sites,
+        rule_names: RuleNames::open(process.store.directory()).map_err(|error| error.to_api())?,
         edge: EdgeState::open(process.store.directory()).map_err(|error| error.to_api())?,
         events,
         plumbing: plumbing.clone(),
@@ -431,6 +435,12 @@ fn refuse_kernel_tunnels(config: &Config, tunnels: &BTreeMap<String, String>) ->
 /// Creates the issuer's task, even if this host is not an issuer yet.
 fn issuer(parts: &Parts, identity: &IdentityKey, work: mpsc::Receiver<Work>) -> Result<IssuerTask, ApiError> {
     Ok(IssuerTask {
+        named_hosts: NamedHosts {
+            edge: parts.edge.clone(),
+            policy_state: parts.policy_state.clone(),
+            settings: parts.settings.clone(),
+            sites: parts.sites.clone(),
+        },
         director: parts.director.clone(),
         events: parts.events.clone(),
         gossip_view: parts.gossip_view.clone(),

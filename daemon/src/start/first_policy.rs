@@ -8,7 +8,7 @@ use std::time::Instant;
 use overlay_config::Config;
 use overlay_control::ApiError;
 use overlay_dataplane::HostPolicy;
-use overlay_director::rules::{Remembered, first_host_policy};
+use overlay_director::rules::{Circumstances, Remembered, first_host_policy_in};
 use overlay_director::{HostKind, PolicyState, host_addresses, with_first_gates};
 use overlay_plumbing::lease::LeaseStore;
 use overlay_plumbing::ledger::Ledger;
@@ -21,16 +21,18 @@ use crate::discovery::services::Registry;
 use crate::health::events::EventLog;
 use crate::kubernetes::KubernetesState;
 use crate::process::errors::plumbing_error;
+use crate::sites::SiteState;
 
 pub(super) fn remembered_host_policy(
     process: &Process,
     config: &Config,
     policy: &PolicyState,
     kubernetes: &KubernetesState,
+    sites: &SiteState,
 ) -> Result<HostPolicy, ApiError> {
     let ledger = Ledger::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
-    let labels = LeaseStore::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?.labels();
-    let mut labels = Arc::unwrap_or_clone(labels);
+    let leases = LeaseStore::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
+    let mut labels = Arc::unwrap_or_clone(leases.labels());
     let own = process.store.saved_membership().and_then(|saved| saved.certificate()).map(|signed| signed.certificate);
     if let Some(own) = &own {
         labels
@@ -39,7 +41,12 @@ pub(super) fn remembered_host_policy(
     }
     let ((services, served), kind) = (saved_services(process, config, own.as_ref()), HostKind::of(own.as_ref()));
     let remembered = Remembered { networks: ledger.networks(), labels: labels.clone(), services, served, kind };
-    let rules = first_host_policy(config, policy.rules.as_deref().unwrap_or(&config.policy), remembered);
+    let more = Circumstances {
+        containers: leases.containers(),
+        proxies: Arc::clone(&sites.facts.borrow()),
+        withheld: own.filter(Certificate::is_name_withheld).map(|own| own.name),
+    };
+    let rules = first_host_policy_in(config, policy.rules.as_deref().unwrap_or(&config.policy), remembered, more);
     Ok(match kind {
         HostKind::Node => with_first_gates(rules, config, &labels, &kubernetes.policies.borrow()),
         HostKind::Plain => rules,
@@ -62,6 +69,7 @@ fn saved_services(process: &Process, config: &Config, own: Option<&Certificate>)
 
 #[cfg(test)]
 mod tests {
+    use overlay_director::rules::first_host_policy;
     use std::collections::BTreeMap;
 
     use overlay_plumbing::lease::OwnLabels;
@@ -82,8 +90,7 @@ mod tests {
         for (policy, is_open) in [
             ("default members", true),
             ("allow tcp/4646 from role=admin to service:nomad", false),
-            ("deny tcp/4646 from service:web to any", false),
-            ("deny tcp/22 from service:web to any", true),
+            ("deny tcp/4646 from service:web to any", true),
         ] {
             let services = registry.first_catalogue("h1", None);
             let served = registry.served(&services, "h1");

@@ -143,6 +143,7 @@ async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<(
     if has_left {
         parts.edge.erase();
         parts.sites.erase();
+        parts.policy_state.names.erase();
         parts.mesh.erase();
         let _ = std::fs::remove_file(
             parts.settings.config.load().paths.socket.with_file_name(overlay_control::api::PROXY_WANTED_FILE),

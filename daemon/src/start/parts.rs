@@ -33,6 +33,7 @@ use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::limits::Limits;
 use crate::state::packet_path::PacketPath;
+use crate::state::rule_names::RuleNames;
 use crate::state::settings::Settings;
 
 /// The files and threads that exist before the parts are made.
@@ -52,6 +53,7 @@ pub(super) struct Ingredients {
     pub(super) limits: Limits,
     pub(super) edge: EdgeState,
     pub(super) sites: SiteState,
+    pub(super) rule_names: RuleNames,
     pub(super) mesh: MeshState,
     pub(super) events: EventLog,
     pub(super) plumbing: PlumbingHandle,
@@ -76,6 +78,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
         limits,
         edge,
         sites,
+        rule_names,
         mesh,
         events,
         plumbing,
@@ -119,7 +122,11 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
             leave,
             host: identity.host_id(),
         }),
-        policy_state: Arc::new(ClusterPolicy { state: ArcSwap::from_pointee(policy), heard: Default::default() }),
+        policy_state: Arc::new(ClusterPolicy {
+            state: ArcSwap::from_pointee(policy),
+            heard: Default::default(),
+            names: Arc::new(rule_names),
+        }),
         service_state: Arc::new(ServiceState {
             catalogue: services::View::new(Watched::new(registry.index(), unix_now())),
             registry,

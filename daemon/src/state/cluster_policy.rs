@@ -9,6 +9,7 @@ use overlay_routing::policy::{PolicyTracker, SavedPolicy, read_rules};
 use overlay_wire::policy::PolicySet;
 
 use crate::process::clock::unix_now;
+use crate::state::rule_names::RuleNames;
 use crate::state::settings::Settings;
 
 /// Loads the saved policy, so that it is in force before the first packet.
@@ -30,6 +31,7 @@ pub(crate) fn restore_policy(saved: SavedPolicy, now: Instant) -> PolicyState {
 pub(crate) struct ClusterPolicy {
     pub(crate) state: ArcSwap<PolicyState>,
     pub(crate) heard: ArcSwap<PolicyStatuses>,
+    pub(crate) names: Arc<RuleNames>,
 }
 
 impl ClusterPolicy {

@@ -6,5 +6,6 @@ pub mod gossip_view;
 pub mod host_facts;
 pub mod limits;
 pub mod packet_path;
+pub(crate) mod rule_names;
 pub mod settings;
 pub(crate) mod streams;

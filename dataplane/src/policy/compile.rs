@@ -9,7 +9,7 @@ use overlay_wire::policy::{Protocol, Rule, Selector};
 use super::bits::RuleBits;
 use super::labels::LabelIndex;
 use super::matcher::{AddressIndex, Matcher, PortIndex, TrafficIndex};
-use super::selector::{Addresses, resolve};
+use super::selector::{Addresses, is_suspended, resolve};
 use super::{HostResolver, Warning};
 
 /// The most rules that are checked for shadowing; a longer list skips the check.
@@ -58,6 +58,9 @@ pub(super) fn compile(rules: &[Rule], hosts: &impl HostResolver) -> (Matcher, Ve
     let mut warnings = Vec::new();
     let mut live: Vec<Resolved<'_>> = Vec::with_capacity(rules.len());
     for (number, (place, rule)) in (0u32..).zip(rules.iter().enumerate()) {
+        if is_suspended(rule, hosts) {
+            continue;
+        }
         let mut end = |selector: &Selector| match selector {
             Selector::Label { .. } => Some(None),
             other => resolve(other, place, hosts, &mut warnings).map(Some),

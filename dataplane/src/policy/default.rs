@@ -44,6 +44,8 @@ pub enum Grounds {
     Exposed,
     /// The mesh's proxy talks to a ticket. The filter judges the client and the instance in another flow.
     Mesh,
+    /// An HTTP proxy serves sites at the port, and no rule says otherwise.
+    Proxy,
 }
 
 impl fmt::Display for Grounds {
@@ -60,6 +62,7 @@ impl fmt::Display for Grounds {
             Self::Deny => "default deny: no rule allows it",
             Self::Published => "the port is published on this host",
             Self::Served => "a program of this host has registered an instance at the port",
+            Self::Proxy => "a proxy serves sites at the port",
             Self::Apart => "the two ends are in different networks, and no rule lets them talk",
             Self::Internal => "an internal network has no way to the outside, whatever the rules say",
             Self::Node => "a Kubernetes node always reaches its own pods, and endpoints outside the overlay",

@@ -6,15 +6,15 @@
 
 use std::cell::LazyCell;
 use std::collections::HashMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use overlay_routing::networks::Networks;
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Protocol, Rule, RuleOptions, Selector};
 
 use super::gates::{Crossing, Gates, PodGroup, Residents};
-use super::selector::{Addresses, resolve};
-use super::{HostResolver, Published, Served, default, joined};
+use super::selector::{Addresses, is_suspended, resolve};
+use super::{HostResolver, ProxyPorts, Published, Served, default, joined};
 use crate::end::End;
 
 /// Which end opened a flow between this host and one of its containers.
@@ -74,6 +74,9 @@ pub struct HostPolicy {
     /// For each [`Crossing`].
     groups: [Vec<PodGroup>; 3],
     guarded: Vec<Guarded>,
+    public_ports: Vec<SocketAddr>,
+    /// The containers to which those are closed by default.
+    confined: Vec<Prefix>,
 }
 
 impl HostPolicy {
@@ -119,6 +122,9 @@ impl HostPolicy {
             _ => true,
         };
         for (number, (place, rule)) in (0u32..).zip(set.rules.iter().enumerate()) {
+            if is_suspended(rule, hosts) {
+                continue;
+            }
             let (from_host, to_host) = (may_be_host(&rule.from), may_be_host(&rule.to));
             if !from_host && !to_host && rule.options.http.is_none() {
                 continue;
@@ -207,29 +213,67 @@ impl HostPolicy {
     /// internal networks.
     #[must_use]
     pub fn with_served(mut self, served: &Served, networks: &Networks) -> Self {
-        if !default::admits(self.default, End::Member) {
-            return self;
-        }
-        let internal = own_internal_blocks(networks);
         for ports in served.open().chunk_by(|a, b| a.ip() == b.ip()) {
-            let ranges: Vec<PortRange> = ports.iter().filter_map(|at| PortRange::new(at.port(), at.port())).collect();
-            // A rule without ports would match all of them.
-            let Some(first) = ports.first().filter(|_| !ranges.is_empty()) else { continue };
-            let opening = HostRule {
-                number: self.next_number,
-                action: Action::Allow,
-                protocol: Protocol::TCP,
-                ports: joined(&ranges),
-                from: Addresses::Any,
-                to: Addresses::Prefixes(vec![Prefix::host(first.ip())]),
-                options: RuleOptions { name: Some("registered-instances".to_owned()), ..RuleOptions::default() },
-            };
-            if internal.has_family(first.is_ipv4()) {
-                self.to_host.push(HostRule { action: Action::Reject, from: internal.clone(), ..opening.clone() });
-            }
-            self.to_host.push(opening);
+            self.open("registered-instances", Prefix::host(ports[0].ip()), ports, networks);
         }
         self
+    }
+
+    /// Opens the ports of this host's HTTP proxy in the same way, on all its addresses.
+    #[must_use]
+    pub fn with_proxy(mut self, proxies: &ProxyPorts, networks: &Networks) -> Self {
+        for port in proxies.own() {
+            let family = Prefix::truncating(port.at.ip(), 0).expect("length 0 fits every family");
+            self.open("proxy", family, &[port.at], networks);
+            self.public_ports.extend(port.public);
+        }
+        if let Addresses::Prefixes(blocks) = own_internal_blocks(networks)
+            && !self.public_ports.is_empty()
+        {
+            self.confined = blocks;
+        }
+        self
+    }
+
+    fn open(&mut self, name: &str, to: Prefix, ports: &[SocketAddr], networks: &Networks) {
+        let ranges: Vec<PortRange> = ports.iter().filter_map(|at| PortRange::new(at.port(), at.port())).collect();
+        // A rule without ports would match all of them.
+        if ranges.is_empty() || !default::admits(self.default, End::Member) {
+            return;
+        }
+        let opening = HostRule {
+            number: self.next_number,
+            action: Action::Allow,
+            protocol: Protocol::TCP,
+            ports: joined(&ranges),
+            from: Addresses::Any,
+            to: Addresses::Prefixes(vec![to]),
+            options: RuleOptions { name: Some(name.to_owned()), ..RuleOptions::default() },
+        };
+
+        let internal = own_internal_blocks(networks);
+        if internal.has_family(to.is_ipv4()) {
+            self.to_host.push(HostRule { action: Action::Reject, from: internal, ..opening.clone() });
+        }
+        self.to_host.push(opening);
+    }
+
+    /// The ports of public addresses that lead to this host's proxy. Rules see them as they were called.
+    #[must_use]
+    pub fn public_ports(&self) -> &[SocketAddr] {
+        &self.public_ports
+    }
+
+    /// The blocks of internal networks, to which those are closed unless a rule opens them.
+    #[must_use]
+    pub fn confined(&self) -> &[Prefix] {
+        &self.confined
+    }
+
+    /// The action for another container's flow to one of those that no rule matches.
+    #[must_use]
+    pub fn public_action(&self) -> Action {
+        default::decide(self.default, 6, End::Member, End::Outside).0
     }
 
     /// The policy with Kubernetes' network policies. `own_addresses` are all addresses of this node: a pod with an egress gate reaches

@@ -13,6 +13,7 @@ mod labels;
 mod matcher;
 mod networks;
 mod node;
+mod proxies;
 mod published;
 mod record;
 mod requests;
@@ -39,6 +40,7 @@ pub use default::Grounds;
 pub use host::{Guarded, HostPolicy, HostRule, HostWay};
 pub use labels::LabelUse;
 pub use node::Node;
+pub use proxies::{ProxyPort, ProxyPorts};
 pub use published::{Opening, Published};
 pub use requests::Inspection;
 pub use selector::Addresses;
@@ -109,6 +111,18 @@ pub enum DecidedBy {
     Gate(Gate),
     /// Nothing yet: Kubernetes' network policies need the labels of the pod at this end.
     PodLabels(FlowEnd),
+}
+
+impl DecidedBy {
+    /// Whether this is a rule, and comes before the other rule or the default.
+    fn precedes(self, other: Self) -> bool {
+        let (Self::Rule(rule) | Self::Labels { rule, .. }) = self else { return false };
+        match other {
+            Self::Rule(later) => rule < later,
+            Self::Default(_) => true,
+            Self::Labels { .. } | Self::Gate(_) | Self::PodLabels(_) => false,
+        }
+    }
 }
 
 /// One end of a flow.
@@ -217,6 +231,12 @@ pub trait HostResolver {
     /// The prefixes of the member named `name`; `None` when there is no such member.
     fn prefixes(&self, name: &str) -> Option<Vec<Prefix>>;
 
+    /// Whether the member named `name` gets no rights by that name. Rules that refuse still match it.
+    fn is_withheld(&self, name: &str) -> bool {
+        let _ = name;
+        false
+    }
+
     /// The prefixes of the network `name`; `None` when there is no such network.
     fn network(&self, name: &str) -> Option<Vec<Prefix>> {
         let _ = name;
@@ -253,6 +273,7 @@ pub struct CompiledPolicy {
     hits: record::Hits,
     published: Published,
     served: Served,
+    proxies: ProxyPorts,
     hosts: HashSet<IpAddr>,
     node: Option<Node>,
     gates: Option<Arc<Gates>>,
@@ -362,6 +383,12 @@ impl CompiledPolicy {
         Self { served, ..self }
     }
 
+    /// The policy with the ports of the cluster's HTTP proxies.
+    #[must_use]
+    pub fn with_proxies(self, proxies: ProxyPorts) -> Self {
+        Self { proxies, ..self }
+    }
+
     /// Adds Kubernetes' connectivity guarantees, if this host is a node.
     #[must_use]
     pub fn with_node(self, node: Option<Node>) -> Self {
@@ -450,11 +477,35 @@ impl CompiledPolicy {
     /// The same for a flow that may have been allowed before.
     #[must_use]
     pub fn decide_aged(&self, tuple: &Tuple, ends: (End, End), labels: LabelUse, age: FlowAge) -> Decision {
-        let decision = self.decide_connection(tuple, ends, labels, age);
+        let mut decision = self.decide_connection(tuple, ends, labels, age);
+        if !decision.allows() && !self.proxies.ports.is_empty() {
+            decision = self.proxies.overrule(self, tuple, ends, labels, decision.by).unwrap_or(decision);
+        }
+        if ends.1 == End::Host && decision.allows() {
+            decision = self.refusal_behind_port(tuple, ends.0, labels, decision.by).unwrap_or(decision);
+        }
         if self.has_request_rules() && decision.allows() {
             return self.unchecked(tuple, ends, labels).unwrap_or(decision);
         }
         decision
+    }
+
+    /// The refusal of a flow to a published port by a rule about its target. From the TUN the kernel leads it straight there, past the
+    /// filter and the mesh's proxy.
+    #[cold]
+    fn refusal_behind_port(
+        &self,
+        tuple: &Tuple,
+        from: End,
+        labels: LabelUse,
+        allowed_by: DecidedBy,
+    ) -> Option<Decision> {
+        let target = self.published.target_of(tuple)?;
+        let led = Tuple { dst: target.ip(), dst_port: target.port(), ..*tuple };
+        let decision = self.decide_connection(&led, (from, End::Member), labels, FlowAge::New);
+        let refusal =
+            Some(decision).filter(|decision| !decision.allows()).filter(|decision| decision.by.precedes(allowed_by));
+        refusal.or_else(|| self.unchecked(&led, (from, End::Host), labels))
     }
 
     #[inline]

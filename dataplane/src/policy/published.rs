@@ -6,7 +6,8 @@
 //! so a port published for the host alone stays closed to them. Containers are not let in by this at the target's own
 //! address: between them the policy decides.
 
-use std::net::IpAddr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 
 use super::Tuple;
 use crate::end::End;
@@ -21,6 +22,8 @@ pub struct Published {
     behind: Vec<Opening>,
     host: Vec<Opening>,
     stand_ins: Vec<IpAddr>,
+    /// The target of each of `host`.
+    leads: BTreeMap<Opening, SocketAddr>,
 }
 
 impl Published {
@@ -32,7 +35,24 @@ impl Published {
         targets.sort_unstable();
         host.sort_unstable();
         let behind = targets.iter().filter(|(_, is_reached)| *is_reached).map(|(target, _)| *target).collect();
-        Self { targets: targets.into_iter().map(|(target, _)| target).collect(), behind, host, stand_ins }
+        Self {
+            targets: targets.into_iter().map(|(target, _)| target).collect(),
+            behind,
+            host,
+            stand_ins,
+            leads: BTreeMap::new(),
+        }
+    }
+
+    /// The same with the target of each port on the host's overlay addresses.
+    #[must_use]
+    pub fn with_leads(self, leads: BTreeMap<Opening, SocketAddr>) -> Self {
+        Self { leads, ..self }
+    }
+
+    /// The container to which the kernel leads a flow to one of those.
+    pub(super) fn target_of(&self, tuple: &Tuple) -> Option<SocketAddr> {
+        self.leads.get(&(tuple.protocol, tuple.dst, tuple.dst_port)).copied()
     }
 
     /// The same with further destinations, to which a public address leads clients.

@@ -1,9 +1,9 @@
 //! From a rule's selectors to the addresses they stand for.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use overlay_wire::Prefix;
-use overlay_wire::policy::{Rule, Selector};
+use overlay_wire::policy::{Action, Rule, Selector};
 
 use super::{HostResolver, Warning};
 
@@ -52,23 +52,38 @@ impl Addresses {
 
 /// The prefixes of the hosts, networks and services that some rules name; `None` for an unknown name.
 #[derive(Debug)]
-pub(super) struct ResolvedNames(HashMap<Selector, Option<Vec<Prefix>>>);
+pub(super) struct ResolvedNames {
+    prefixes: HashMap<Selector, Option<Vec<Prefix>>>,
+    withheld: HashSet<Selector>,
+}
 
 impl ResolvedNames {
     pub(super) fn of(rules: &[Rule], hosts: &impl HostResolver) -> Self {
         let names = rules.iter().flat_map(|rule| [&rule.from, &rule.to]).filter(|end| is_name(end));
-        Self(names.map(|name| (name.clone(), look_up(name, hosts))).collect())
+        let withheld = names.clone().filter(|name| is_withheld(name, hosts)).cloned().collect();
+        Self { prefixes: names.map(|name| (name.clone(), look_up(name, hosts))).collect(), withheld }
     }
 
     /// Whether every name still stands for the same prefixes.
     pub(super) fn are_current(&self, hosts: &impl HostResolver) -> bool {
-        self.0.iter().all(|(name, prefixes)| look_up(name, hosts) == *prefixes)
+        self.prefixes.iter().all(|(name, prefixes)| {
+            look_up(name, hosts) == *prefixes && is_withheld(name, hosts) == self.withheld.contains(name)
+        })
     }
 }
 
 /// Whether a selector names a host, a network or a service.
 pub(super) fn is_name(selector: &Selector) -> bool {
     matches!(selector, Selector::Host(_) | Selector::Network(_) | Selector::Service(_))
+}
+
+/// Whether a rule would allow something to a host that has not been granted its name. It matches nothing then.
+pub(super) fn is_suspended(rule: &Rule, hosts: &impl HostResolver) -> bool {
+    rule.action == Action::Allow && (is_withheld(&rule.from, hosts) || is_withheld(&rule.to, hosts))
+}
+
+fn is_withheld(selector: &Selector, hosts: &impl HostResolver) -> bool {
+    matches!(selector, Selector::Host(name) if hosts.is_withheld(name))
 }
 
 fn look_up(selector: &Selector, hosts: &impl HostResolver) -> Option<Vec<Prefix>> {

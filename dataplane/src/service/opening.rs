@@ -249,9 +249,18 @@ impl Scene<'_> {
                 let tuple = Tuple { src, dst, protocol, src_port: client.port(), dst_port: backend.port() };
                 self.tables.policy.only_separates(&tuple)
             }
-            Clients::Inside | Clients::Gateway | Clients::Outside => false,
+            Clients::Inside | Clients::InsideAtProxy | Clients::Gateway | Clients::Outside => false,
         };
         is_masked.then(|| self.services.gateway_address(src))?
+    }
+
+    /// The policy's refusal of a connection to a proxy, by the address that is called. `None` for any other destination.
+    #[must_use]
+    pub fn refusal_at_proxy(&self, protocol: u8, client: SocketAddr, called: SocketAddr) -> Option<Decision> {
+        self.services.find(called, protocol).filter(|frontend| frontend.clients == Clients::InsideAtProxy)?;
+        let tuple =
+            Tuple { src: client.ip(), dst: called.ip(), protocol, src_port: client.port(), dst_port: called.port() };
+        Some(self.tables.decide_new(&tuple)).filter(|decision| !decision.allows())
     }
 
     /// Whether the backend must see this host as the client, because its reply would otherwise bypass the packet path.
@@ -310,6 +319,9 @@ pub(super) fn recheck(scene: Scene<'_>, flow: &mut Flow) -> Option<DropReason> {
         if !decision.allows() {
             return Some(DropReason::PolicyRevoked);
         }
+    }
+    if let Some(refusal) = scene.refusal_at_proxy(flow.protocol, flow.client, flow.vip) {
+        return Some(if refusal.missing().is_some() { DropReason::IdentityUnknown } else { DropReason::PolicyRevoked });
     }
     flow.asked = scene.tables.revision;
     None

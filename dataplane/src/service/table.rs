@@ -239,6 +239,8 @@ pub enum Clients {
     Outside,
     /// The same, but the backend sees the gateway address.
     OutsideMasked,
+    /// Inside clients at an address of an HTTP proxy. The policy also judges the address that they call.
+    InsideAtProxy,
 }
 
 impl Clients {
@@ -440,6 +442,8 @@ pub struct ServiceTable {
     for_outside: HashMap<(SocketAddr, u8), Arc<Frontend>>,
     /// The addresses of frontends outside the ranges, sorted.
     external_addresses: Vec<IpAddr>,
+    /// Those of them whose ports are not known yet.
+    awaited: Vec<IpAddr>,
     node: NodeAddresses,
     mesh: Option<Arc<MeshTable>>,
     /// The virtual addresses that have an instance; built when first asked for.
@@ -460,11 +464,11 @@ impl ServiceTable {
         Self { ranges, masks, frontends, revision, has_heard_members: true, ..Self::default() }
     }
 
-    /// Whether there are no virtual addresses at all.
+    /// Whether there are no virtual or external addresses at all.
     #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.ranges.is_empty()
+        self.ranges.is_empty() && self.external_addresses.is_empty()
     }
 
     /// The ranges of the virtual addresses.
@@ -486,18 +490,31 @@ impl ServiceTable {
         table.frontends.reserve(frontends.size_hint().0);
         for frontend in frontends {
             let map = match frontend.clients {
-                Clients::Inside | Clients::InsideAtExternalAddress => &mut table.frontends,
+                Clients::Inside | Clients::InsideAtExternalAddress | Clients::InsideAtProxy => &mut table.frontends,
                 Clients::Gateway => &mut table.for_gateway,
                 Clients::Outside | Clients::OutsideMasked => &mut table.for_outside,
             };
             map.insert((frontend.vip, frontend.protocol), Arc::clone(frontend));
-            if frontend.clients == Clients::InsideAtExternalAddress {
+            if matches!(frontend.clients, Clients::InsideAtExternalAddress | Clients::InsideAtProxy) {
                 table.external_addresses.push(frontend.vip.ip());
             }
         }
         table.external_addresses.sort_unstable();
         table.external_addresses.dedup();
         table
+    }
+
+    /// This table with public addresses whose services are not known yet. New flows to them wait, because they would otherwise leave the
+    /// overlay, and come back under this host's address.
+    #[must_use]
+    pub fn awaiting(mut self, awaited: Vec<IpAddr>) -> Self {
+        self.external_addresses.extend(&awaited);
+        self.external_addresses.sort_unstable();
+        Self { awaited, ..self }
+    }
+
+    pub(super) fn awaits(&self, address: IpAddr) -> bool {
+        self.awaited.contains(&address)
     }
 
     /// This table on a Kubernetes node, or on a host with public addresses.

@@ -189,7 +189,7 @@ impl Translator {
         }
         let Some((src_port, dst_port)) = headers.ports() else { return false };
         let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
-        opens(headers) && scene.services.find(dst, headers.protocol).is_some()
+        opens(headers) && (scene.services.find(dst, headers.protocol).is_some() || scene.services.awaits(headers.dst))
             || has_flow(NatKey { protocol: headers.protocol, src, dst })
     }
 
@@ -329,6 +329,16 @@ impl Translator {
         let frontend = frontend.ok_or_else(|| refuse(DropReason::NoService))?;
         if !frontend.clients.are_outside() && scene.is_outside_client(key.src.ip()) {
             return Err(Way::Dropped(DropReason::SpoofedSource));
+        }
+        if frontend.clients == Clients::InsideAtProxy
+            && let Some(refusal) = scene.refusal_at_proxy(key.protocol, key.src, key.dst)
+        {
+            // The filter refuses it untranslated, and counts that. One that waits there for labels might leave as it is.
+            return Err(if refusal.missing().is_some() {
+                Way::Dropped(DropReason::IdentityUnknown)
+            } else {
+                Way::Direct
+            });
         }
         if let Some(opened) = self.open_to_proxy(scene, frontend, key, now) {
             return opened;

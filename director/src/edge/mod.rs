@@ -163,7 +163,10 @@ impl Edge {
 
     /// Brings everything about edge addresses up to date. It costs next to nothing in a cluster without any.
     pub(crate) fn refresh(&mut self, turn: &mut Turn<'_>, view: &View, services: &Services, pods: Option<&OwnPods>) {
-        let (config, inputs, members) = (&turn.facts.config, turn.inputs, &view.members[..]);
+        let config = &turn.facts.config;
+        let inputs = turn.inputs;
+        let members = &*view.listed_members();
+        let own_name = view.listed_name(&config.node.name);
         self.read_records(turn.gossip, members, turn.now);
         if let Some(at) = self.sources_due.filter(|_| !self.changed_sources.is_empty()) {
             turn.agenda.mark_at(Step::Edge, at);
@@ -174,7 +177,7 @@ impl Edge {
             let receiver = turn.host.kubernetes().lock();
             let tables = receiver.tables();
             let overlay = [&config.overlay.pool, &config.node.prefixes, &config.services.cidr, tables.service_ranges()];
-            let here = Surroundings { name: &config.node.name, overlay: &overlay.concat() };
+            let here = Surroundings { name: &own_name, overlay: &overlay.concat() };
             let mut wanted =
                 WantedAddresses { blocked: self.blocked.clone(), ..WantedAddresses::new(tables, &definitions, here) };
             inputs.proxies.public.iter().for_each(|proxy| wanted.insert_proxy(proxy, here));
@@ -206,7 +209,7 @@ impl Edge {
         }
         let stances = self.own_stances(&wanted, &inputs.elections, members);
         self.rivals = rivals(&inputs.elections);
-        let placements = self.placements(turn, &wanted, &stances, members);
+        let placements = self.placements(turn.gossip.host_id(), &own_name, &wanted, &stances, members);
         let blocked = placements.iter().filter(|(_, it)| it.blocked_by.is_some() && it.announcer.is_none());
         self.blocked = blocked.map(|(address, _)| *address).collect();
         if self.blocked != wanted.blocked {
@@ -341,12 +344,12 @@ impl Edge {
 
     fn placements(
         &self,
-        turn: &Turn<'_>,
+        host: HostId,
+        name: &str,
         wanted: &WantedAddresses,
         stances: &BTreeMap<IpAddr, Stance>,
         members: &[MemberView],
     ) -> BTreeMap<IpAddr, Placement> {
-        let (host, name) = (turn.gossip.host_id(), &turn.facts.config.node.name);
         let mut candidates = vec![Candidate { host, name, is_reachable: true, stances }];
         for member in members {
             let (host, name, is_reachable) = (member.host, member.name.as_str(), member.state.is_reachable());
@@ -359,10 +362,11 @@ impl Edge {
 
     fn choose_containers(&self, turn: &Turn<'_>, rules: &[Rule], view: &View, pods: Option<&OwnPods>) -> Choice {
         let mut choice = Choice::new(rules, &turn.inputs.labels, pods.zip(turn.inputs.policies.tables.as_deref()));
+        let own_name = view.listed_name(&turn.facts.config.node.name);
         for (host, records) in &self.members {
             for (container, uses) in &records.sources {
                 if view.rib.owner(*container) == Some(Owner::Member(*host)) {
-                    choice.add_other(rules, &turn.facts.config.node.name, *container, uses);
+                    choice.add_other(rules, &own_name, *container, uses);
                 }
             }
         }
@@ -437,7 +441,8 @@ impl Plan {
     }
 
     fn kernel_rules(&self, turn: &Turn<'_>, view: &View) -> EdgeRules {
-        let translations = egress::kernel_rules(&self.rules, &self.choice, &turn.facts.config.node.name);
+        let translations =
+            egress::kernel_rules(&self.rules, &self.choice, &view.listed_name(&turn.facts.config.node.name));
         let is_elsewhere = |address: &IpAddr| self.announcer(*address).is_some_and(|it| it != turn.gossip.host_id());
         let behind = announced_in_use(&view.rib).into_iter().chain(view.gateways.translated.iter().copied());
         let direct = self.direct.iter().copied().map(Prefix::host).chain(behind.filter(|it| !it.is_default_route()));

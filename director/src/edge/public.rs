@@ -11,6 +11,7 @@ use overlay_wire::edge::{EdgeDefinition, Public, Purpose, TrafficPolicy};
 use overlay_wire::kubernetes::ServiceProtocol;
 
 use super::WantedAddresses;
+use crate::proxy_facts::PUBLIC_PORTS;
 use crate::{PublicProxy, address_user};
 
 type Key = (SocketAddr, u8, Clients);
@@ -24,6 +25,10 @@ pub(crate) struct PublicPorts {
     pub(crate) entrances: Option<BTreeMap<(ServiceProtocol, Entrance), Destination>>,
     /// The instances on this host that see the addresses of their clients.
     pub(crate) exposed: Vec<Opening>,
+    /// The addresses that belong to proxies.
+    pub(crate) of_proxies: Vec<IpAddr>,
+    /// The addresses whose services this host may not have heard of yet.
+    pub(crate) awaited: Vec<IpAddr>,
 }
 
 impl PublicPorts {
@@ -38,6 +43,8 @@ impl PublicPorts {
             other.frontends.get(key).is_some_and(|(_, theirs)| Arc::ptr_eq(it, theirs))
         };
         self.entrances.is_some() == other.entrances.is_some()
+            && self.of_proxies == other.of_proxies
+            && self.awaited == other.awaited
             && self.frontends.len() == other.frontends.len()
             && self.frontends.iter().all(is_there)
     }
@@ -49,6 +56,9 @@ impl PublicPorts {
                 wanted.belongs_to(*address, Purpose::Public, &address_user(&proxy.name)),
                 wanted.blocked.contains(address),
             );
+            if is_its && !is_blocked {
+                self.of_proxies.push(*address);
+            }
             let Some(wanted) = wanted.usable.get_mut(address).filter(|it| is_its && it.obstacle.is_none()) else {
                 continue;
             };
@@ -60,7 +70,7 @@ impl PublicPorts {
                 wanted.obstacle = Some("the proxy does not run on this host");
                 continue;
             };
-            for (public, port) in [80, 443].into_iter().zip(ports).filter(|_| !is_blocked) {
+            for (public, port) in PUBLIC_PORTS.into_iter().zip(ports).filter(|_| !is_blocked) {
                 let entrance = (ServiceProtocol::Tcp, Entrance::Address((*address, public).into()));
                 let destination = Destination { address: (*host, port).into(), sources: None };
                 self.entrances.get_or_insert_default().insert(entrance, destination);
@@ -96,6 +106,9 @@ impl PublicPorts {
                 let Some(wanted) = wanted.usable.get_mut(address).filter(|_| is_its) else { continue };
                 let ports = by_service.get(name.as_str()).into_iter().flatten();
                 let ports: Vec<_> = ports.filter(|port| port.vip.is_ipv4() == address.is_ipv4()).collect();
+                if ports.is_empty() && !is_blocked && !services.has_heard_members {
+                    next.awaited.push(*address);
+                }
                 for port in ports.iter().filter(|_| !is_blocked) {
                     let at = SocketAddr::new(*address, port.vip.port());
                     let first = *taken.entry((at, port.protocol)).or_insert(name);

@@ -26,7 +26,8 @@ use overlay_wire::relay::RelayHeader;
 pub use self::builder::foreign_address;
 use self::builder::{Built, MemberInput};
 use crate::kubernetes::Kubernetes;
-use crate::rules::{Known, Names, host_policy_of};
+use crate::memory::Memory;
+use crate::rules::{Known, Names, host_policy};
 use crate::services::Services;
 use crate::turn::Turn;
 use crate::{HostKind, PeerTable, Step, View};
@@ -40,6 +41,7 @@ pub(crate) struct Routes {
     /// The kernel's part of the policy, without the gates.
     pub(crate) host_policy: HostPolicy,
     pub(crate) view: Arc<View>,
+    pub(crate) memory: Memory,
     /// The new endpoints of members that have moved.
     moved: BTreeMap<HostId, SocketAddr>,
 }
@@ -52,6 +54,11 @@ impl Routes {
         match event {
             GossipEvent::EndpointChanged { host, endpoint } => _ = self.moved.insert(*host, *endpoint),
             GossipEvent::MemberRevoked { .. } => turn.agenda.hurry(),
+            GossipEvent::RecordChanged { key }
+                if key.kind == RecordKind::NAMES && self.memory.depends_on(key.owner) =>
+            {
+                turn.agenda.defer(Step::Routes)
+            }
             _ => {}
         }
     }
@@ -66,19 +73,28 @@ impl Routes {
         let (config, members) = (&turn.facts.config, turn.gossip.members());
         let Built { mut snapshot, plain, learned, hosts } =
             builder::build(turn, &member_inputs(turn, &members), kubernetes);
+        self.memory.update(turn, &members, policy, &services.watched.catalogue);
+        let withheld = self.memory.withheld(turn, &members);
         let gossip = &mut *turn.gossip;
         let (rib, networks, identities) = (gossip.rib(), gossip.networks(), gossip.identities());
         let (kind, catalogue) = (HostKind::in_gossip(gossip), &services.watched.catalogue);
         let known = Known { rib: &rib, networks: &networks, identities: &identities, services: catalogue, kind };
         let Openings { published, protected, addresses } = turn.inputs.openings.clone();
-        let names =
-            Names::new(config, known).without(&protected, config).with_containers(policy, &turn.inputs.containers);
+        let names = Names::new(config, known)
+            .without(&protected, config)
+            .with_containers(policy, &turn.inputs.containers)
+            .remembering(Arc::clone(&self.memory.current))
+            .withholding(withheld.clone());
         let served = Served::new(services.served.clone(), policy, &names);
-        self.host_policy = host_policy_of(config, policy, &names, &served);
+        self.host_policy = host_policy(config, policy, &names, &served, &turn.inputs.proxies);
         let node = (kind == HostKind::Node).then(|| Node { pods: config.node.prefixes.clone(), addresses });
         let before = &self.snapshot.tables.policy;
         let filter = before.recompile(policy, &names).with_published(published).with_served(served);
-        snapshot.tables.policy = filter.with_node(node).with_networks(&networks).with_hosts(hosts);
+        snapshot.tables.policy = filter
+            .with_node(node)
+            .with_networks(&networks)
+            .with_hosts(hosts)
+            .with_proxies(turn.inputs.proxies.ports(config));
         snapshot.tables.proxies = [&turn.inputs.proxies.addresses[..], &turn.inputs.mesh.proxies].concat();
         // A peer's default route must not lead to that peer's metadata service.
         let link_local = config.plumbing.link_local.iter().copied().map(overlay_wire::Prefix::host);
@@ -111,7 +127,8 @@ impl Routes {
             identities,
             unaware: gossip.unaware_members(),
             shadowed: gossip.shadowed_members(),
-            withheld: BTreeSet::new(),
+            withheld,
+            memory: Arc::clone(&self.memory.current),
             kind,
             gateways: kubernetes.gateways.clone(),
         });
@@ -176,6 +193,7 @@ fn matters(event: &GossipEvent) -> bool {
         | GossipEvent::MemberAdded { .. }
         | GossipEvent::MemberRevoked { .. }
         | GossipEvent::StandingChanged { .. }
+        | GossipEvent::CertificateRenewed { .. }
         | GossipEvent::TrustChanged => true,
         GossipEvent::Equivocation { .. }
         | GossipEvent::LabelsRefused { .. }
@@ -194,7 +212,6 @@ fn matters(event: &GossipEvent) -> bool {
         | GossipEvent::JoinReceived { .. }
         | GossipEvent::CertificateRequested { .. }
         | GossipEvent::RegrantRequested { .. }
-        | GossipEvent::CertificateRenewed { .. }
         | GossipEvent::PolicyChanged(_)
         | GossipEvent::ClockSuspected { .. } => false,
     }

@@ -79,7 +79,7 @@ fn ports_left_out(catalogue: &Catalogue) -> Option<Problem> {
         code: ProblemCode::PortsLeftOut.into(),
         what: format!("some ports of the instances of {names} are closed at the virtual address"),
         why: format!("a service that defines no ports takes the lowest {MAX_PORTS} of its instances"),
-        next: "define one port for all instances with `overlayctl service add NAME -p PORT`".to_owned(),
+        next: "define one port for all instances with `overlayctl service set NAME -p PORT`".to_owned(),
     })
 }
 

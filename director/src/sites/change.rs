@@ -11,7 +11,7 @@ use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use overlay_wire::gossip::sites::{EntryKey, Subject, Trial, Version};
 
 use super::definitions::Outline;
-use super::{SiteBook, Surroundings};
+use super::{SiteBook, Surroundings, exposure};
 
 /// The most bytes of all definitions together. Three hosts publish them all, and every host stores those copies.
 const MAX_BYTES: usize = 4 << 20;
@@ -112,6 +112,7 @@ impl Writing<'_> {
             }
         }
         self.check_whole(&mut decision)?;
+        decision.notes.extend(exposure::notes(self.book, &decision.versions, self.here));
         if let Some(ms) = trial_ms.filter(|_| !decision.versions.is_empty()) {
             let until = Timestamp::from_unix_ms(now_ms + ms).to_short_string();
             decision.notes.push(format!("this is taken back at {until} unless you run `overlayctl site confirm`"));
@@ -141,6 +142,7 @@ impl Writing<'_> {
         }
         let done = if verdict == Verdict::Confirm { "confirmed" } else { "taken back" };
         decision.notes.push(format!("{done}: {}", first_names(decision.versions.keys().map(|(_, name)| name))));
+        decision.notes.extend(exposure::notes(self.book, &decision.versions, self.here));
         Ok(decision)
     }
 
@@ -184,6 +186,11 @@ impl Writing<'_> {
             // A host that has left the cluster must not block other changes.
             let known = before.as_ref().map(listed).unwrap_or_default();
             let hosts = listed(&table);
+            for host in
+                hosts.iter().filter_map(|host| host.as_str()).filter(|host| self.here.view.withheld.contains(*host))
+            {
+                decision.notes.push(format!("{host} counts for {name} only after `overlayctl node grant {host}`"));
+            }
             let mut new = hosts.iter().filter(|host| !known.contains(host)).filter_map(|host| host.as_str());
             new.try_for_each(|host| self.check_host(*subject, host))?;
         }

@@ -14,7 +14,7 @@ use overlay_wire::service::{HOSTS_META, HTTP2_META};
 use serde::{Deserialize, Serialize};
 
 use super::Surroundings;
-use super::definitions::Definitions;
+use super::definitions::{Definitions, Outline};
 use super::proxies::Proxy;
 
 /// How long a name stays with its holder after the last claim, so that a restart does not lose it.
@@ -94,7 +94,14 @@ impl Holders {
         for (member, (at, name)) in members.flat_map(|member| names_of(member).enumerate().map(move |it| (member, it)))
         {
             let (service, host) = (member.instance.service.as_str(), &*member.node);
-            let allow = || format!("if it may have the name: `overlayctl site allow {name} --hosts {host}`");
+            let allow = |pattern: &str, hosts: &[String]| {
+                format!(
+                    "if it may have the name: `overlayctl site allow '{pattern}' --hosts {}`",
+                    [hosts, &[host.to_owned()]].concat().join(",")
+                )
+            };
+            let is_defined =
+                |site: &String| (format!("the site {site} is defined"), "remove the label, or that site".to_owned());
             let (why, next) = match delegated.find(name) {
                 _ if at == MAX_NAMES => {
                     (format!("an instance can claim {MAX_NAMES} names"), "define a wildcard site".to_owned())
@@ -102,12 +109,26 @@ impl Holders {
                 _ if !is_host_name(name) => {
                     ("it is not a host name in lower case".to_owned(), "correct the label".to_owned())
                 }
-                None => ("labels may claim only names that `site allow` has delegated".to_owned(), allow()),
-                Some((pattern, outline)) if !is_listed(&outline.settings.hosts, host, &here.view.withheld) => {
-                    (format!("the delegation {pattern} does not name {host}"), allow())
-                }
-                Some((pattern, _)) => match rival_site(name, pattern) {
-                    Some(site) => (format!("the site {site} is defined"), "remove the label, or that site".to_owned()),
+                // A new delegation would take the name from a wildcard site, and from its guards.
+                None => match defined.find(name) {
+                    Some(site) if *site == name => is_defined(site),
+                    Some(site) => (
+                        format!("the site {site} has it, and no delegation does"),
+                        "delegate the name with `site allow`, and repeat the guards of that site there".to_owned(),
+                    ),
+                    None => {
+                        ("labels may claim only names that `site allow` has delegated".to_owned(), allow(name, &[]))
+                    }
+                },
+                Some((pattern, Outline { settings, .. })) => match rival_site(name, pattern) {
+                    Some(site) => is_defined(site),
+                    None if !is_listed(&settings.hosts, host, &BTreeSet::new()) => {
+                        (format!("the delegation {pattern} does not name {host}"), allow(pattern, &settings.hosts))
+                    }
+                    None if !is_listed(&settings.hosts, host, &here.view.withheld) => (
+                        format!("{host} has not been granted its name"),
+                        format!("if it is the machine that you mean: `overlayctl node grant {host}`"),
+                    ),
                     None => {
                         valid.entry(name).or_default().entry(service).or_default().push(member);
                         continue;

@@ -1,6 +1,7 @@
 //! The definitions in force, each parsed once. If this release cannot read one, its previous version stays.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_routes::mesh::{self, ServiceRules};
@@ -10,7 +11,7 @@ use overlay_routes::values::Target;
 use overlay_routes::{Invalid, ProxyDefinition, Site, file};
 use overlay_wire::gossip::sites::{EntryKey, Subject};
 
-use super::{SiteBook, Surroundings, servers};
+use super::{SiteBook, Surroundings};
 
 /// The parts of a site that concern the daemon.
 #[derive(Debug)]
@@ -40,7 +41,7 @@ impl Outline {
 
     /// Every service that the site has to trust: its targets, and those that supply its keys.
     pub(super) fn services(&self, here: &Surroundings<'_>) -> BTreeSet<Target> {
-        let keys = self.key_servers.iter().filter_map(|(host, port)| servers::service_at(host, *port, here));
+        let keys = self.key_servers.iter().filter_map(|(host, port)| service_at(host, *port, here));
         self.targets.iter().cloned().chain(keys).collect()
     }
 }
@@ -126,6 +127,25 @@ impl Definitions {
         }
     }
 
+    /// The host names in definitions, each with the definitions that have it.
+    pub(super) fn named_hosts(&self) -> BTreeMap<String, BTreeSet<String>> {
+        let proxies = self
+            .proxies
+            .iter()
+            .flat_map(|(name, proxy)| [&proxy.1.hosts, &proxy.1.otlp_hosts].map(|hosts| (Subject::Proxy, name, hosts)));
+        let delegations =
+            self.delegations.iter().map(|(name, outline)| (Subject::Delegation, name, &outline.settings.hosts));
+        let sites = self.sites.iter().map(|(name, outline)| (Subject::Site, name, &outline.settings.hosts));
+
+        let mut named: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for (subject, name, hosts) in proxies.chain(delegations).chain(sites) {
+            for host in hosts {
+                named.entry(host.clone()).or_default().insert(format!("the {} {name}", subject.noun()));
+            }
+        }
+        named
+    }
+
     /// The delegations by the names that they cover.
     pub(super) fn delegated(&self) -> Names<(&String, &Outline)> {
         let mut names = Names::default();
@@ -148,4 +168,20 @@ pub(super) fn carry<T>(
         next.insert(name.to_owned(), Arc::new(parse()?));
     }
     Ok(())
+}
+
+/// The service that has a name or a virtual address.
+pub(super) fn service_at(host: &str, port: u16, here: &Surroundings<'_>) -> Option<Target> {
+    let service = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(address) => {
+            here.catalogue.services.values().find(|service| service.vips.contains(&address))?.name.to_string()
+        }
+        Err(_) => {
+            let name = host.trim_end_matches('.').to_ascii_lowercase();
+            let domain = here.config.dns.domain.trim_end_matches('.').to_ascii_lowercase();
+            let ends = [format!(".svc.{domain}"), format!(".ep.{domain}"), ".service.consul".to_owned()];
+            ends.iter().find_map(|end| name.strip_suffix(end))?.rsplit('.').next()?.to_owned()
+        }
+    };
+    Some(Target { service, port: Some(port.to_string()) })
 }

@@ -27,6 +27,8 @@ pub(super) struct Presence {
     pub(super) state: ProxyState,
     /// The addresses of its endpoint.
     pub(super) addresses: Vec<IpAddr>,
+    /// The host's addresses outside the overlay; absent from releases that keep the proxy's ports closed to containers.
+    pub(super) host_addresses: Option<Vec<IpAddr>>,
     /// The service that had each contested name first, as this host has seen it.
     pub(super) holders: BTreeMap<String, String>,
 }

@@ -7,6 +7,8 @@ mod change;
 mod claims;
 mod definitions;
 mod exchange;
+mod exposure;
+mod listeners;
 mod plan;
 mod pools;
 mod proxies;
@@ -33,7 +35,7 @@ use self::exchange::Exchange;
 pub use self::plan::Plan;
 pub(crate) use self::pools::instances_of;
 pub use self::servers::trusted_servers;
-use crate::View;
+use crate::{ProxyListener, View};
 
 /// The definitions of sites, proxies and delegations.
 pub type SiteBook = Book<EntryKey, Version>;
@@ -77,6 +79,10 @@ impl Surroundings<'_> {
 pub struct Planner {
     /// The holders of claimed names. They have to be saved.
     pub holders: Holders,
+    /// The listeners of the last plan, which stand in for hosts that are not heard.
+    pub listeners: Vec<ProxyListener>,
+    /// This host's addresses outside the overlay.
+    pub own_addresses: Vec<IpAddr>,
     definitions: Definitions,
     exchange: Exchange,
     ways: ways::Ways,
@@ -96,11 +102,14 @@ impl Planner {
     /// Works out everything that follows from the definitions.
     pub fn plan(&mut self, book: &SiteBook, here: &Surroundings<'_>) -> Plan {
         self.definitions.read(book, here.now_ms);
-        let proxies = proxies::assemble(&self.definitions, &self.exchange, here);
+        let proxies = proxies::assemble(&self.definitions, &self.exchange, &self.own_addresses, here);
         let claims = self.holders.settle(&self.definitions, &proxies, here);
         let mut plan = Plan::new((&mut self.definitions, &mut self.ways), &proxies, claims, here);
-        let own = proxies.iter().flat_map(|proxy| &proxy.hosts).find(|host| host.name == here.config.node.name);
+        let own = proxies.iter().flat_map(|proxy| &proxy.hosts).find(|host| host.id == Some(here.own));
         let presence = own.map(|own| exchange::Presence { holders: self.holders.contested(), ..own.presence.clone() });
+        self.listeners = listeners::assemble(&proxies, &self.listeners, &self.own_addresses, here);
+        plan.facts.listeners.clone_from(&self.listeners);
+        plan.problems.extend(exposure::problems(&self.definitions, &proxies, here));
         plan.mesh = self.definitions.mesh.clone();
         plan.published = exchange::published(book, presence.as_ref(), here);
         let due =

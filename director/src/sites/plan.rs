@@ -47,6 +47,8 @@ pub struct Plan {
     pub due_ms: Option<u64>,
     /// The sites in brief, with the proxies and delegations.
     pub list: SiteList,
+    /// The host names in definitions, each with the definitions that have it.
+    pub named_hosts: BTreeMap<String, BTreeSet<String>>,
     details: Names<Detail>,
     pools: BTreeMap<String, Pool>,
 }
@@ -73,7 +75,7 @@ impl Plan {
         here: &Surroundings<'_>,
     ) -> Self {
         let (host, mut plan) = (&here.config.node.name, Self::default());
-        let own = proxies.iter().find(|proxy| proxy.hosts.iter().any(|it| it.name == *host));
+        let own = proxies.iter().find(|proxy| proxy.hosts.iter().any(|it| it.id == Some(here.own)));
         plan.add_proxies(proxies, own, here);
         let (mut before, definers) = (std::mem::take(&mut definitions.claimed), here.definer_names());
         for (name, claim) in claims.held.iter().chain(&claims.starting) {
@@ -146,6 +148,7 @@ impl Plan {
         }
         plan.add_rules(ways.rules(proxies, host));
         plan.add_faults(definitions, claims);
+        plan.named_hosts = definitions.named_hosts();
         plan.list.delegations =
             definitions.delegations.iter().map(|(name, it)| (name.clone(), it.settings.hosts.clone())).collect();
         plan
@@ -235,6 +238,7 @@ impl Plan {
                 self.tables.pools.entry(key).or_insert_with(|| pool.instances.clone());
             }
             let (fault, ignored) = (pool.fault.clone(), pool.ignored.clone());
+            let wider_hosts = Vec::from_iter(pool.wider_hosts.iter().cloned()).join(",");
             // A container that has been stopped for good is no fault, and its name goes soon.
             if let Some(why) =
                 fault.clone().filter(|_| is_served_here && (info.claimed_under.is_none() || pool.has_trusted))
@@ -255,10 +259,8 @@ impl Plan {
                     first_names(&ignored),
                     target.service
                 ));
-                if is_served_here || ignored.contains(self.tables.host.as_str()) {
-                    let next = format!(
-                        "if they are yours, name all hosts that may serve it: `overlayctl site set {name} --hosts HOST,…`"
-                    );
+                if !wider_hosts.is_empty() && (is_served_here || ignored.contains(self.tables.host.as_str())) {
+                    let next = format!("if they are yours: `overlayctl site set '{name}' --hosts {wider_hosts}`");
                     self.report(
                         ProblemCode::SiteInstanceIgnored,
                         what,

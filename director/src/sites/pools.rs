@@ -45,6 +45,8 @@ pub(super) struct Pool {
     pub(super) has_trusted: bool,
     /// The hosts whose instances are not trusted.
     pub(super) ignored: BTreeSet<Arc<str>>,
+    /// The list of hosts that would trust those too; empty if it has all their names already.
+    pub(super) wider_hosts: BTreeSet<String>,
     /// The reason why no instance gets requests.
     pub(super) fault: Option<String>,
 }
@@ -73,6 +75,13 @@ impl Pool {
                     (member.node.to_string(), instance.id.clone(), if is_usable { instance.weight } else { 0 });
                 pool.instances.push(PoolInstance { address, host, id, weight });
             }
+        }
+        if pool.ignored.iter().any(|host| !scope.hosts.iter().any(|listed| **listed == **host)) {
+            let implied = scope.definers.iter().filter(|_| scope.hosts.is_empty()).map(ToString::to_string);
+            pool.wider_hosts = implied
+                .chain(scope.hosts.iter().cloned())
+                .chain(pool.ignored.iter().map(ToString::to_string))
+                .collect();
         }
         pool.fault = pool.instances.iter().all(|it| it.weight == 0).then(|| {
             match (!pool.has_trusted, !pool.destinations.is_empty()) {

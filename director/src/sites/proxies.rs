@@ -1,6 +1,7 @@
 //! The proxies, each with the state of its hosts.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use overlay_control::api::{ProxyHost, ProxyInfo, ProxyPeer, ProxyRun};
 use overlay_routes::ProxyDefinition;
@@ -29,13 +30,25 @@ pub(super) struct Host {
 }
 
 /// All proxies. A host that two of them name runs the first.
-pub(super) fn assemble(definitions: &Definitions, heard: &Exchange, here: &Surroundings<'_>) -> Vec<Proxy> {
+pub(super) fn assemble(
+    definitions: &Definitions,
+    heard: &Exchange,
+    own_addresses: &[IpAddr],
+    here: &Surroundings<'_>,
+) -> Vec<Proxy> {
     let host = |name: &String| {
-        let (id, is_reachable, mut presence) = if *name == here.config.node.name {
+        let (id, is_reachable, mut presence) = if here.view.withheld.contains(name) {
+            (None, false, Presence::default())
+        } else if *name == here.config.node.name {
             (
                 Some(here.own),
                 true,
-                Presence { state: here.proxy.clone(), addresses: here.endpoint.to_vec(), ..Presence::default() },
+                Presence {
+                    state: here.proxy.clone(),
+                    addresses: here.endpoint.to_vec(),
+                    host_addresses: Some(own_addresses.to_vec()),
+                    ..Presence::default()
+                },
             )
         } else {
             let member = here.view.members.iter().find(|member| member.name == *name);

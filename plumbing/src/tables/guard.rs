@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use overlay_wire::Prefix;
 
 use super::border::BorderRules;
+use super::external_ports::Entrance;
 use crate::desired::{Attachment, Family, Mark, gateway_address, service_addresses};
 use crate::flannel::GuardRules;
 use crate::nft::{FROM_OTHERS, bindings, dns_bridge_sets, line, list_of, prefix_set};
@@ -42,7 +43,8 @@ pub fn script(
     let bridges = other_bridges::GuardRules::new(config);
     let border = BorderRules::new(config, learned);
     text.push_str(&border.sets);
-    let kept: Vec<String> = flannel.from_container.into_iter().chain(border.from_container).collect();
+    let kept: Vec<String> =
+        flannel.from_container.into_iter().chain(border.from_container).chain(to_own_proxy(config, learned)).collect();
     let from_outside = [flannel.raw, bridges.raw, border.raw].concat();
     raw_chains(&mut text, config, &yielded, &from_outside, &kept);
     let exceptions = [returning(config, &learned.translated), flannel.forward, bridges.forward].concat();
@@ -69,6 +71,20 @@ fn sets(text: &mut String, config: &PlumbingConfig, learned: &LearnedRoutes, att
     let internal =
         attachments.iter().filter(|a| a.internal).map(|a| format!("\"{}\"", a.host_ifname)).collect::<Vec<_>>();
     line(text, 1, format_args!("set internal {{ type ifname;{} }}", list_of(&internal)));
+}
+
+/// Keeps a container's packets in the host's stack if a public address leads them to this host's proxy, which then sees their source.
+fn to_own_proxy(config: &PlumbingConfig, learned: &LearnedRoutes) -> Vec<String> {
+    let mut rules = Vec::new();
+    for ((protocol, entrance), target) in learned.external_ports.iter().flat_map(|ports| &ports.entrances) {
+        if let Entrance::Address(at) = entrance
+            && config.host_addresses.contains(&target.address.ip())
+        {
+            let family = family_of(&Prefix::host(at.ip()));
+            rules.push(format!("  {family} daddr {} {} dport {} accept", at.ip(), protocol.name(), at.port()));
+        }
+    }
+    rules
 }
 
 /// Answers to the host itself are tracked, because some of them were translated on their way out.

@@ -16,6 +16,7 @@
 //! kernel many seconds.
 
 mod gates;
+mod translated;
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -116,6 +117,8 @@ pub fn script(config: &PlumbingConfig, policy: &HostPolicy) -> String {
         untracked_chain(&mut chains, &mut sets, policy);
     }
     bridge_chains(&mut chains, &mut sets, config, policy);
+    translated::public_chain(&mut chains, &mut sets, policy);
+    translated::published_chains(&mut chains, &mut sets, config, policy);
     let mut text = String::with_capacity(4096 + chains.len());
     // Adding first makes the deletion succeed on a host that has no such table.
     line(&mut text, 0, format_args!("table inet {name}"));
@@ -217,10 +220,11 @@ fn entrances(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy) {
     };
     let mut contents = vec!["chain from_container {".to_owned(), neighbours.to_owned()];
     contents.extend(ERRORS.iter().map(|errors| format!("  ct state related {errors} accept")));
-    // A flow to a published port. If this host opened it, it was not checked on its way out.
+    // A flow to a published port. If this host opened it, it was checked on its way out.
     contents.push("  ct status & dnat == dnat ct direction reply accept".to_owned());
     contents.extend(questions(config, question_verdict));
     contents.extend(untracked("goto untracked_to_host").into_iter().chain(ways.clone()));
+    contents.extend(translated::to_public(policy, "original"));
     contents.extend(directions(HostWay::ToHost, HostWay::ToContainer));
     contents.extend(["chain to_container {".to_owned(), neighbours.to_owned()]);
     // Errors are made by this host's kernel, also about packets that are not tracked; so are resets for refused segments.
@@ -228,6 +232,7 @@ fn entrances(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy) {
     contents.push("  ct state related tcp flags & rst == rst accept".to_owned());
     contents.extend(questions(config, question_verdict));
     contents.extend(untracked("accept").into_iter().chain(ways));
+    contents.extend(translated::to_public(policy, "reply"));
     contents.extend(directions(HostWay::ToContainer, HostWay::ToHost));
     for (hook, side, target) in [("input", "iifgroup", "from_container"), ("output", "oifgroup", "to_container")] {
         contents.push(format!("chain {hook} {{"));

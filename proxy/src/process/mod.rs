@@ -291,7 +291,11 @@ impl Process<'_> {
             tokio::spawn(serve::accept(shared, TcpListener::from_std(listener.try_clone()?)?, door));
         }
         shared.enter(Stage::Serving);
-        shared.board.change_state(|state| (state.is_serving, state.ports) = (true, ports));
+        shared.board.change_state(|state| {
+            state.is_serving = true;
+            state.ports = ports;
+            state.listens_at = self.sockets.address();
+        });
         Ok(())
     }
 

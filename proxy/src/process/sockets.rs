@@ -61,4 +61,10 @@ impl Sockets {
     pub(super) fn ports(&self) -> std::io::Result<[u16; 2]> {
         Ok([self.0[0].local_addr()?.port(), self.0[1].local_addr()?.port()])
     }
+
+    /// The address at which both of those listen.
+    pub(super) fn address(&self) -> Option<std::net::IpAddr> {
+        let [http, https] = [0, 1].map(|at| Some(self.0.get(at)?.local_addr().ok()?.ip()));
+        http.filter(|_| http == https)
+    }
 }

@@ -1,6 +1,7 @@
 //! Container names: published by the container's host, and accepted only if that host owns the address.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::names::{ContainerNames, MAX_NAME_ADDRESSES};
@@ -52,4 +53,14 @@ pub(super) fn collect(
 fn networks_by_block(networks: &Networks) -> Fib<&str> {
     let blocks = networks.iter().flat_map(|(name, network)| network.blocks().map(move |block| (block, name)));
     Fib::build(blocks.collect())
+}
+
+/// The IPv4 and the IPv6 address of each of a member's containers, as far as a name has just those two.
+pub(super) fn pairs(store: &Store, rib: &Rib, host: HostId) -> Vec<Vec<IpAddr>> {
+    let bodies = store.of_kind(host, RecordKind::NAMES).filter_map(|record| NamesBody::decode(&record.body).ok());
+    let is_pair = |addresses: &Vec<IpAddr>| {
+        matches!(addresses[..], [one, other] if one.is_ipv4() != other.is_ipv4())
+            && addresses.iter().all(|address| rib.owner(*address) == Some(Owner::Member(host)))
+    };
+    bodies.flat_map(|body| body.names).map(|(_, addresses)| addresses).filter(is_pair).collect()
 }

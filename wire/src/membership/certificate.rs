@@ -119,6 +119,10 @@ impl Rights {
     pub const ISSUER: Self = Self(1);
     /// It may publish the policy of the whole cluster.
     pub const POLICY: Self = Self(2);
+    /// An administrator has given it its name, and with that all rights that go by the name.
+    pub const NAME_GRANTED: Self = Self(4);
+    /// It chose a name to which the cluster had given rights. It gets none of them unless it also has [`Self::NAME_GRANTED`].
+    pub const NAME_CLAIMED: Self = Self(8);
 
     /// Whether every bit of `other` is set.
     #[must_use]
@@ -185,6 +189,18 @@ impl Certificate {
     #[must_use]
     pub fn is_valid_at(&self, unix_now: u64) -> bool {
         (self.not_before..self.not_after).contains(&unix_now)
+    }
+
+    /// Whether an administrator or Kubernetes has given the member its name.
+    #[must_use]
+    pub fn is_name_granted(&self) -> bool {
+        self.rights.contains(Rights::NAME_GRANTED) || self.labels.contains_key(crate::kubernetes::NODE_LABEL)
+    }
+
+    /// Whether the member gets none of the rights that go by its name.
+    #[must_use]
+    pub fn is_name_withheld(&self) -> bool {
+        self.rights.contains(Rights::NAME_CLAIMED) && !self.is_name_granted()
     }
 
     /// Whether `unix_now` lies in the first third of the validity.

@@ -121,6 +121,12 @@ impl Gossip {
         names::collect(&self.transport.peers, &self.store, self.tables.rib(), self.tables.networks.get())
     }
 
+    /// The IPv4 and the IPv6 address of each of a member's containers that has both.
+    #[must_use]
+    pub fn address_pairs(&self, host: HostId) -> Vec<Vec<IpAddr>> {
+        names::pairs(&self.store, self.tables.rib(), host)
+    }
+
     /// How other members learn about this host's containers.
     #[must_use]
     pub fn sharing(&self) -> Sharing {

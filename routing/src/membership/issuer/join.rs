@@ -6,7 +6,9 @@ use std::net::SocketAddr;
 use overlay_wire::HostId;
 use overlay_wire::gossip::envelope::Envelope;
 use overlay_wire::membership::join::MAX_ISSUER_ENDPOINTS;
-use overlay_wire::membership::{Admission, CaId, JoinAnswer, JoinContent, JoinRefusal, SignedCertificate, TokenId};
+use overlay_wire::membership::{
+    Admission, CaId, JoinAnswer, JoinContent, JoinRefusal, Rights, SignedCertificate, TokenId,
+};
 use subtle::ConstantTimeEq as _;
 use x25519_dalek::PublicKey;
 
@@ -16,7 +18,7 @@ use crate::crypto::Sealed;
 use crate::identity::{IdentityKey, IdentityPublic};
 use crate::membership::ca::ca_id;
 use crate::membership::join_keys::{JoinKeys, JoinTranscript, join_signed_bytes};
-use crate::membership::state::Entry;
+use crate::membership::state::{Entry, TokenRequest};
 use crate::membership::token::secret_digest;
 
 /// The inputs to [`Issuer::handle_join`] apart from the datagram.
@@ -94,6 +96,16 @@ impl Issuer {
 
     /// Decides how to respond to a JOIN datagram.
     pub fn handle_join(&self, datagram: &[u8], context: &JoinContext<'_>) -> JoinDecision {
+        self.handle_join_among(datagram, context, &BTreeSet::new())
+    }
+
+    /// The same in a cluster whose definitions give rights to these host names. A joiner that picks one does not inherit them.
+    pub fn handle_join_among(
+        &self,
+        datagram: &[u8],
+        context: &JoinContext<'_>,
+        privileged: &BTreeSet<String>,
+    ) -> JoinDecision {
         let Ok(Envelope::Join { header, ephemeral, token, nonce, ciphertext }) = Envelope::parse(datagram) else {
             return JoinDecision::Silent(JoinSilence::Malformed);
         };
@@ -141,8 +153,10 @@ impl Issuer {
         if context.names.len() >= MAX_MEMBERS && !context.names.values().any(is_own) {
             return refuse(JoinRefusal::Full);
         }
+        let mut request = entry.request.clone();
+        request.rights = request.rights | self.name_rights(&request, host, &name, privileged);
         let mut next = self.next(context.unix_now);
-        let certificate = match self.certify(&mut next, &opened.identity, &name, &entry.request, context.unix_now) {
+        let certificate = match self.certify(&mut next, &opened.identity, &name, &request, context.unix_now) {
             Ok(certificate) => certificate,
             Err(
                 IssuerError::NoSubnet | IssuerError::OutsidePool(_) | IssuerError::Grant(_) | IssuerError::Request(_),
@@ -166,6 +180,19 @@ impl Issuer {
                 certificate: Box::new(certificate),
             },
             _ => refuse(JoinRefusal::Unavailable),
+        }
+    }
+
+    /// The marks that say how a joiner has come by its name. One that joins again under the same name keeps its own.
+    fn name_rights(&self, request: &TokenRequest, host: HostId, name: &str, privileged: &BTreeSet<String>) -> Rights {
+        let in_force = self.heard.certificates.iter().find(|(member, _)| *member == host).map(|(_, held)| held);
+        let earlier = in_force.or(self.state().issued.get(&host)).map(|held| &held.certificate);
+        match earlier.filter(|held| held.name == name) {
+            _ if request.is_for_node() => Rights::NONE,
+            _ if request.name.is_some() => Rights::NAME_GRANTED,
+            Some(held) => Rights(held.rights.0 & (Rights::NAME_GRANTED | Rights::NAME_CLAIMED).0),
+            None if privileged.contains(name) => Rights::NAME_CLAIMED,
+            None => Rights::NONE,
         }
     }
 

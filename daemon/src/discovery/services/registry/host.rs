@@ -89,15 +89,11 @@ impl Registry {
         all
     }
 
-    /// A catalogue of this host alone, for the time before the director runs. It leaves out instances that may be waiting for their
-    /// container, and those that the certificate does not grant.
+    /// A catalogue of this host alone, for the time before the director runs. It has the instances that were published last.
     pub(crate) fn first_catalogue(&self, own: &str, granted: Option<&str>) -> Catalogue {
         let mut instances = self.published();
         let state = self.state.lock();
-        instances.retain(|id, instance| {
-            state.entries.get(id).is_some_and(|entry| entry.home.is_none())
-                && ungranted_name(granted, &instance.service, &instance.meta).is_none()
-        });
+        instances.retain(|_, instance| ungranted_name(granted, &instance.service, &instance.meta).is_none());
         let voice = HostReport {
             name: own.into(),
             id: own.into(),

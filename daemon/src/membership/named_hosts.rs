@@ -1,0 +1,60 @@
+//! The host names to which definitions and rules give rights. A joiner does not get those by picking such a name.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use overlay_control::api::Problem;
+use overlay_control::{ProblemCode, first_names};
+use overlay_director::{View, privileged_hosts};
+
+use crate::edge::EdgeState;
+use crate::sites::SiteState;
+use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::settings::Settings;
+
+#[derive(Debug)]
+pub(crate) struct NamedHosts {
+    pub(crate) edge: Arc<EdgeState>,
+    pub(crate) policy_state: Arc<ClusterPolicy>,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) sites: Arc<SiteState>,
+}
+
+impl NamedHosts {
+    /// Each name, with the definitions that have it.
+    pub(crate) fn all(&self) -> BTreeMap<String, BTreeSet<String>> {
+        let mut named = self.sites.plan.load().named_hosts.clone();
+        let mut insert = |host: &str, place: String| named.entry(host.to_owned()).or_default().insert(place);
+
+        for (name, definition) in self.edge.book.lock().in_force() {
+            for host in definition.hosts() {
+                insert(host, format!("the {} address of {name}", definition.purpose()));
+            }
+        }
+        // This also has the rules from Kubernetes.
+        for rule in &self.edge.report.load().egress {
+            for host in &rule.exit.gateways {
+                insert(host, format!("the egress address of {}", rule.name));
+            }
+        }
+        for host in privileged_hosts(&self.policy_state.in_force(&self.settings)) {
+            insert(host, "the policy".to_owned());
+        }
+        named
+    }
+
+    /// The members that lack rights which go by their name.
+    pub(crate) fn problems(&self, view: &View) -> Vec<Problem> {
+        if view.withheld.is_empty() {
+            return Vec::new();
+        }
+        let lacking = self.all().into_iter().filter(|(name, _)| view.withheld.contains(name));
+        let problem = |(name, places)| Problem {
+            code: ProblemCode::NameNotGranted.into(),
+            what: format!("{name} does not count as the host that is named in {}", first_names(places)),
+            why: "it chose that name itself when it joined, and rights do not come with a name".to_owned(),
+            next: format!("if it is the machine that you mean, run `overlayctl node grant {name}` on an issuer"),
+        };
+        lacking.map(problem).collect()
+    }
+}

@@ -1,0 +1,86 @@
+//! The ports of HTTP proxies at their hosts' overlay addresses.
+//!
+//! A container that calls a site at any address is led there, and so keeps its own. The port is therefore open to whoever may call
+//! one of the addresses that lead to it.
+
+use std::net::{IpAddr, SocketAddr};
+
+use overlay_wire::Prefix;
+use overlay_wire::packet::protocol;
+use overlay_wire::policy::Action;
+
+use super::gates::FlowAge;
+use super::{CompiledPolicy, DecidedBy, Decision, Grounds, LabelUse, Tuple, default};
+use crate::end::End;
+
+/// One port of a running proxy.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ProxyPort {
+    /// The port at its host's overlay address.
+    pub at: SocketAddr,
+    /// The same port at that host's other addresses.
+    pub on_host: Vec<SocketAddr>,
+    /// The port of the public address that leads to it.
+    pub public: Option<SocketAddr>,
+}
+
+/// The ports of all proxies.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ProxyPorts {
+    /// The ports.
+    pub ports: Vec<ProxyPort>,
+    /// This host's prefixes.
+    pub own_prefixes: Vec<Prefix>,
+}
+
+impl ProxyPorts {
+    fn is_local(&self, address: IpAddr) -> bool {
+        self.own_prefixes.iter().any(|prefix| prefix.contains(address))
+    }
+
+    /// Those of this host.
+    pub(super) fn own(&self) -> impl Iterator<Item = &ProxyPort> {
+        self.ports.iter().filter(|port| self.is_local(port.at.ip()))
+    }
+
+    /// The decision that takes the place of a refusal, if the flow is one to a proxy and may pass.
+    #[cold]
+    pub(super) fn overrule(
+        &self,
+        policy: &CompiledPolicy,
+        tuple: &Tuple,
+        ends: (End, End),
+        labels: LabelUse,
+        refusal: DecidedBy,
+    ) -> Option<Decision> {
+        let (from, to) = ends;
+        if tuple.protocol != protocol::TCP || from != End::Member || policy.networks.is_from_internal(tuple, from) {
+            return None;
+        }
+        let called = SocketAddr::new(tuple.dst, tuple.dst_port);
+        let is_from_here = self.is_local(tuple.src);
+        let is_by_default = matches!(refusal, DecidedBy::Default(_));
+        let open = Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Proxy) };
+
+        // Between this host and its own containers, the rules have seen the address that was called.
+        if is_from_here && to == End::Host {
+            let is_called = |port: &ProxyPort| {
+                port.public == Some(called) || port.at.port() == called.port() && port.at.is_ipv4() == called.is_ipv4()
+            };
+            return (is_by_default && self.own().any(is_called) && default::admits(policy.set.default, from))
+                .then_some(open);
+        }
+        let port = self.ports.iter().find(|port| port.at == called)?;
+        // The container's own host has applied its default, and the port is open to the world.
+        if is_by_default && to == End::Host {
+            return Some(open);
+        }
+
+        let labels = if is_from_here { LabelUse::Count } else { labels };
+        let mut decisions = port.on_host.iter().chain(&port.public).map(|other| {
+            let tuple = Tuple { dst: other.ip(), dst_port: other.port(), ..*tuple };
+            policy.decide_connection(&tuple, (from, End::Outside), labels, FlowAge::New)
+        });
+        decisions.find(|decision| (decision.allows() || decision.missing().is_some()) && decision.by.precedes(refusal))
+    }
+}

@@ -1,0 +1,157 @@
+//! Updates the memory of the names in rules from what the members announce.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_routing::gossip::MemberView;
+use overlay_routing::ownership::Owner;
+use overlay_services::Catalogue;
+use overlay_wire::policy::{Action, PolicySet, Selector};
+use overlay_wire::{HostId, Prefix};
+
+use crate::Step;
+use crate::inputs::LISTENING_TIME;
+use crate::name_memory::{ByHost, NameMemory};
+use crate::rules::{further_addresses, whole_container_services};
+use crate::turn::Turn;
+
+/// Keeps the memory up to date.
+#[derive(Debug, Default)]
+pub(crate) struct Memory {
+    pub(crate) current: Arc<NameMemory>,
+    /// The memory of the last run. All of it counts until this host has heard from the members.
+    loaded: Arc<NameMemory>,
+    /// The selectors with the hosts that were reachable and had prefixes for them at the last update.
+    confirmed: BTreeSet<(String, HostId)>,
+}
+
+impl Memory {
+    pub(crate) fn load(saved: Arc<NameMemory>) -> Self {
+        Self { current: Arc::clone(&saved), loaded: saved, confirmed: BTreeSet::new() }
+    }
+
+    /// Whether rules depend on the containers of a host.
+    pub(crate) fn depends_on(&self, host: HostId) -> bool {
+        self.current.selectors.values().any(|hosts| hosts.contains_key(&host))
+    }
+
+    pub(crate) fn update(
+        &mut self,
+        turn: &mut Turn<'_>,
+        members: &[MemberView],
+        policy: &PolicySet,
+        catalogue: &Catalogue,
+    ) {
+        if turn.has_heard_members() {
+            self.loaded = Arc::default();
+        }
+        let by_id: HashMap<HostId, &MemberView> = members.iter().map(|member| (member.host, member)).collect();
+        let is_reachable = |host: &HostId| by_id.get(host).is_some_and(|member| member.state.is_reachable());
+        let confirmed_before = std::mem::take(&mut self.confirmed);
+
+        let mut selectors = announced(turn, members, policy, catalogue);
+        for (selector, hosts) in &mut selectors {
+            self.confirmed.extend(hosts.keys().copied().filter(is_reachable).map(|host| (selector.clone(), host)));
+            for (host, prefixes) in self.current.selectors.get(selector).into_iter().flatten() {
+                let Some(member) = by_id.get(host).filter(|_| !hosts.contains_key(host)) else { continue };
+                if is_reachable(host) {
+                    // The records of a host that has just come back may still be on their way.
+                    let heard_at = member.since + LISTENING_TIME;
+                    if heard_at <= turn.now || confirmed_before.contains(&(selector.clone(), *host)) {
+                        continue;
+                    }
+                    turn.agenda.mark_at(Step::Routes, heard_at);
+                }
+                hosts.insert(*host, prefixes.clone());
+            }
+            for (host, prefixes) in self.loaded.selectors.get(selector).into_iter().flatten() {
+                hosts.entry(*host).or_default().extend(prefixes);
+                turn.agenda.mark_at(Step::Routes, turn.facts.listening_until);
+            }
+        }
+        selectors.retain(|_, hosts| !hosts.is_empty());
+
+        let names = privileged_hosts(policy).chain(privileged_hosts(&turn.facts.config.policy));
+        let next = NameMemory { hosts: self.identities(names.collect(), members), selectors };
+        if next != *self.current {
+            self.current = Arc::new(next);
+        }
+    }
+
+    /// A name stays with its first holder until another is granted it. An issuer does not know this host's own rules.
+    fn identities(&self, names: BTreeSet<&str>, members: &[MemberView]) -> BTreeMap<String, HostId> {
+        let mut hosts = self.current.hosts.clone();
+        hosts.retain(|name, _| names.contains(name.as_str()));
+        for member in members.iter().filter(|member| names.contains(member.name.as_str())) {
+            let is_granted = member.authority.certificate().is_none_or(|held| held.certificate.is_name_granted());
+            if is_granted || !hosts.contains_key(&member.name) {
+                hosts.insert(member.name.clone(), member.host);
+            }
+        }
+        hosts
+    }
+
+    /// The names of the hosts that get no rights by them.
+    pub(crate) fn withheld(&self, turn: &Turn<'_>, members: &[MemberView]) -> BTreeSet<String> {
+        let is_withheld = |member: &&MemberView| {
+            member.authority.certificate().is_some_and(|held| held.certificate.is_name_withheld())
+                || self.current.hosts.get(&member.name).is_some_and(|holder| *holder != member.host)
+        };
+        let own = turn.gossip.certificate().map(|own| &own.certificate).filter(|own| own.is_name_withheld());
+        members.iter().filter(is_withheld).map(|member| &member.name).chain(own.map(|own| &own.name)).cloned().collect()
+    }
+}
+
+/// The host names to which a policy allows something.
+pub fn privileged_hosts(policy: &PolicySet) -> impl Iterator<Item = &str> {
+    let ends = policy.rules.iter().filter(|rule| rule.action == Action::Allow).flat_map(|rule| [&rule.from, &rule.to]);
+    ends.filter_map(|end| if let Selector::Host(name) = end { Some(name.as_str()) } else { None })
+}
+
+/// The prefixes that other hosts announce now for each service and network in the rules.
+fn announced(
+    turn: &Turn<'_>,
+    members: &[MemberView],
+    policy: &PolicySet,
+    catalogue: &Catalogue,
+) -> BTreeMap<String, ByHost> {
+    let ids: HashMap<&str, HostId> = members.iter().map(|member| (member.name.as_str(), member.host)).collect();
+    let whole = whole_container_services(policy);
+    let mut containers: HashMap<HostId, Vec<Vec<IpAddr>>> = HashMap::new();
+    let mut of_service = |name: &str| {
+        let mut hosts = ByHost::new();
+        for member in catalogue.services.get(name).iter().flat_map(|service| &service.members) {
+            if let Some(host) = ids.get(&*member.node) {
+                hosts.entry(*host).or_default().insert(Prefix::host(member.instance.address));
+            }
+        }
+        for (host, instances) in hosts.iter_mut().filter(|_| whole.contains(name)) {
+            let containers = containers.entry(*host).or_insert_with(|| turn.gossip.address_pairs(*host));
+            instances.extend(further_addresses(instances, containers));
+        }
+        hosts
+    };
+
+    let rib = turn.gossip.rib();
+    let networks = turn.gossip.networks();
+    let of_network = |name: &str| {
+        let mut hosts = ByHost::new();
+        for block in networks.get(name).into_iter().flat_map(|network| network.blocks()) {
+            if let Some(Owner::Member(host)) = rib.owner(block.addr()) {
+                hosts.entry(host).or_default().insert(block);
+            }
+        }
+        hosts
+    };
+
+    let mut selectors = BTreeMap::new();
+    for end in policy.rules.iter().flat_map(|rule| [&rule.from, &rule.to]) {
+        match end {
+            Selector::Service(name) => selectors.entry(end.to_string()).or_insert_with(|| of_service(name)),
+            Selector::Network(name) => selectors.entry(end.to_string()).or_insert_with(|| of_network(name)),
+            _ => continue,
+        };
+    }
+    selectors
+}

@@ -1,0 +1,27 @@
+//! The last known meaning of the names in rules. It is saved, so that neither a start nor an absent host turns a rule off.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use overlay_wire::policy::Selector;
+use overlay_wire::{HostId, Prefix};
+use serde::{Deserialize, Serialize};
+
+/// The prefixes of one service or network, by the other host that has them.
+pub(crate) type ByHost = BTreeMap<HostId, BTreeSet<Prefix>>;
+
+/// The meaning of the names in the policy.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NameMemory {
+    /// The identity for which each host name in an `allow` rule stands.
+    pub(crate) hosts: BTreeMap<String, HostId>,
+    /// By the text of the selector.
+    pub(crate) selectors: BTreeMap<String, ByHost>,
+}
+
+impl NameMemory {
+    /// The prefixes on other hosts that a selector stands for, if any.
+    pub(crate) fn prefixes(&self, selector: &Selector) -> impl Iterator<Item = Prefix> + use<'_> {
+        self.selectors.get(&selector.to_string()).into_iter().flat_map(BTreeMap::values).flatten().copied()
+    }
+}

@@ -1,0 +1,153 @@
+//! Warnings about definitions that protect less than they seem to, and about changes that remove a protection.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use overlay_control::api::{Problem, ProxyRun};
+use overlay_control::{ProblemCode, first_names};
+use overlay_routes::mesh::ServiceRules;
+use overlay_routes::site::{self, ALL_HOSTS};
+use overlay_routes::values::Range;
+use overlay_routes::{ProxyDefinition, Site, guards};
+use overlay_wire::gossip::sites::{EntryKey, Subject, Version};
+
+use super::definitions::Definitions;
+use super::listeners::takes_containers;
+use super::proxies::Proxy;
+use super::{SiteBook, Surroundings};
+
+const NAME_BALANCERS: &str = "list only the addresses of your load balancers";
+
+/// The ways around `sources` and `deny_sources` at this host's proxy.
+pub(super) fn problems(definitions: &Definitions, proxies: &[Proxy], here: &Surroundings<'_>) -> Vec<Problem> {
+    let mut hosts = proxies.iter().flat_map(|proxy| proxy.hosts.iter().map(move |host| (proxy, host)));
+    let Some((proxy, host)) = hosts.find(|(_, host)| host.id == Some(here.own)) else { return Vec::new() };
+    let name = &proxy.name;
+    let problem = |why: String, next: String| Problem {
+        code: ProblemCode::SourcesUnsure.into(),
+        what: format!("containers can hide their address from the proxy {name}"),
+        why,
+        next,
+    };
+    let wide = wide_trust(&proxy.definition, here).into_iter();
+    let mut problems: Vec<Problem> = wide.map(|why| problem(why, NAME_BALANCERS.to_owned())).collect();
+
+    let mut sites = definitions.sites.values().chain(definitions.claimed.values());
+    if host.run == ProxyRun::Running
+        && !takes_containers(proxy, host)
+        && sites.any(|site| site.checks_sources && proxy.serves(&site.settings))
+    {
+        let [http, https] = here.proxy.ports;
+        problems.push(if here.proxy.ports == proxy.definition.ports {
+            problem(
+                "it does not listen on all addresses of this host, or is older than overlayd".to_owned(),
+                "let it listen at [::], and restart it".to_owned(),
+            )
+        } else {
+            problem(
+                format!("it listens at {http} and {https}, which are not its `ports`"),
+                format!("`overlayctl proxy set {name} --set 'ports=[{http}, {https}]'`"),
+            )
+        });
+    }
+    problems
+}
+
+/// Describes the ranges of load balancers that also cover containers or members.
+fn wide_trust(proxy: &ProxyDefinition, here: &Surroundings<'_>) -> Vec<String> {
+    let others = here.view.members.iter().flat_map(|member| member.candidates.iter().map(|at| (at.ip(), &member.name)));
+    let own = here.view.observed.iter().map(|at| (at.ip(), &here.config.node.name));
+    let members: Vec<(IpAddr, &String)> = others.chain(own).filter(|(address, _)| !address.is_loopback()).collect();
+    let covered = |Range(range): &Range| {
+        // A single container is named on purpose.
+        let is_one = *range == overlay_wire::Prefix::host(range.addr());
+        if !is_one && here.config.overlay.pool.iter().any(|pool| pool.overlaps(range)) {
+            return Some(format!("{range} covers containers of the pool"));
+        }
+        members
+            .iter()
+            .find(|(address, _)| range.contains(*address))
+            .map(|(_, name)| format!("{range} covers the member {name}"))
+    };
+
+    let keys = [("trusted", &proxy.trusted), ("proxy_protocol", &proxy.proxy_protocol)];
+    let warning = |(key, ranges): (&str, &Vec<Range>)| {
+        Some(format!("in `{key}`, {}, which can then claim any client's address", ranges.iter().find_map(covered)?))
+    };
+    keys.into_iter().filter_map(warning).collect()
+}
+
+/// The warnings for the author of these versions.
+pub(super) fn notes(
+    book: &SiteBook,
+    versions: &BTreeMap<EntryKey, Option<Version>>,
+    here: &Surroundings<'_>,
+) -> Vec<String> {
+    let before = |key: &EntryKey| book.definition(key)?.text_at(here.now_ms);
+    let after = |key: &EntryKey| {
+        versions.get(key).map_or_else(|| before(key), |version| version.as_ref()?.text_at(here.now_ms))
+    };
+
+    let mut notes = Vec::new();
+    for key @ (subject, name) in versions.keys() {
+        if *subject == Subject::Proxy {
+            let [old, new] = [before(key), after(key)].map(|text| ProxyDefinition::parse(text?).ok());
+            let Some(new) = new else { continue };
+            notes.extend(wide_trust(&new, here).into_iter().map(|why| format!("warning: {why}; {NAME_BALANCERS}")));
+            if old.is_some_and(|old| old.acme.is_some()) && new.acme.is_none() {
+                notes.push(
+                    "warning: this removes protection: without `acme`, sites that have no file speak plain HTTP"
+                        .to_owned(),
+                );
+            }
+            continue;
+        }
+
+        let Some((old_key, old)) = in_charge(key, before) else { continue };
+        let Some((new_key, new)) = in_charge(key, after) else { continue };
+        let cause = if old_key == new_key {
+            String::new()
+        } else {
+            format!(
+                ", because the {} {} takes the place of the {} {}",
+                new_key.0.noun(),
+                new_key.1,
+                old_key.0.noun(),
+                old_key.1
+            )
+        };
+        let lost = guards::lost(&old, &new);
+        if !lost.is_empty() {
+            notes.push(format!("warning: this removes protection from {name}{cause}: {}", first_names(lost)));
+        }
+        let is_kept = |host: &String| new.settings.hosts.iter().any(|kept| kept == host || kept == ALL_HOSTS);
+        let dropped = first_names(old.settings.hosts.iter().filter(|host| !is_kept(host)));
+        if !dropped.is_empty() && old_key.0 == Subject::Delegation && new_key.0 == Subject::Delegation {
+            notes.push(format!("warning: {dropped} may no longer serve {name}{cause}"));
+        }
+    }
+    notes
+}
+
+/// The definition that has the requests for a name: its own, or else the narrowest that covers it.
+fn in_charge<'a>(key: &EntryKey, text_of: impl Fn(&EntryKey) -> Option<&'a str>) -> Option<(EntryKey, Site)> {
+    let (subject, name) = key;
+    match subject {
+        Subject::Service => {
+            return Some((key.clone(), ServiceRules::parse(name, text_of(key).unwrap_or("{}")).ok()?.site));
+        }
+        Subject::Site | Subject::Delegation => {}
+        _ => return None,
+    }
+
+    let wider = name.match_indices('.').map(|(at, _)| format!("*{}", &name[at..]));
+    let patterns = [name.clone()].into_iter().chain(wider).chain(["*".to_owned()]);
+    let other = if *subject == Subject::Site { Subject::Delegation } else { Subject::Site };
+    let mut keys = patterns.flat_map(|pattern| [(*subject, pattern.clone()), (other, pattern)]);
+    let (text, key) = keys.find_map(|key| Some((text_of(&key)?, key)))?;
+    let site = match key.0 {
+        Subject::Delegation => Site::parse("claimed", &site::claimed(text, "claimant", None).ok()?),
+        _ => Site::parse(&key.1, text),
+    };
+    Some((key, site.ok()?))
+}
