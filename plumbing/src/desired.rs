@@ -7,7 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use overlay_dataplane::policy::Guarded;
 use overlay_wire::Prefix;
+use overlay_wire::policy::PortRange;
 
 use crate::protected::ProtectedNetworks;
 use crate::{LearnedRoutes, PlumbingConfig};
@@ -88,7 +90,19 @@ pub enum Selector {
     Marked(Mark),
     /// Packets without a mark.
     NotMarked(Mark),
+    /// TCP packets that are made on this host, and lack some bits in their mark.
+    Calls {
+        /// Their destination.
+        to: Prefix,
+        /// Their destination ports.
+        ports: PortRange,
+        /// The bits.
+        without: u32,
+    },
 }
+
+/// The last port below Linux's ephemeral ones, to which the host's replies go.
+const LAST_SERVER_PORT: u16 = 32_767;
 
 /// One policy routing rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -181,6 +195,26 @@ pub fn rules(config: &PlumbingConfig) -> BTreeSet<RuleSpec> {
             entries.clone().map(|(priority, selector, table)| RuleSpec { family, priority, selector, table })
         })
         .collect()
+}
+
+/// The rules that lead the host's own calls to ports under rules about requests through the daemon. They outlast a flushed nft ruleset.
+pub(crate) fn guarding_rules(config: &PlumbingConfig, guarded: &[Guarded]) -> BTreeSet<RuleSpec> {
+    let mut rules = BTreeSet::new();
+    for rule in guarded.iter().filter(|rule| !rule.is_audited && !config.is_node) {
+        for ports in rule
+            .ports
+            .iter()
+            .filter_map(|range| PortRange::new(range.first().max(1), range.last().min(LAST_SERVER_PORT)))
+        {
+            rules.extend(rule.to.iter().map(|to| RuleSpec {
+                family: Family::of(to.addr()),
+                priority: config.rule_priority,
+                selector: Selector::Calls { to: *to, ports, without: config.mark_socket },
+                table: config.tables.overlay,
+            }));
+        }
+    }
+    rules
 }
 
 /// The routes of one host; `interface` is the index of the TUN device.

@@ -9,9 +9,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use overlay_wire::Prefix;
+use overlay_wire::policy::PortRange;
 use rand_core::{OsRng, RngCore as _};
 use rtnetlink::Handle;
 use rtnetlink::packet_core::NLM_F_ACK;
+use rtnetlink::packet_route::IpProtocol;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{
     AfSpecInet, AfSpecUnspec, InetDevConf, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo,
@@ -20,7 +22,7 @@ use rtnetlink::packet_route::link::{
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
-use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use crate::desired::{Family, Mark, RouteKey, RouteSpec, RuleSpec, Selector, Target};
@@ -354,6 +356,16 @@ impl Kernel {
         message.attributes.push(RuleAttribute::Protocol(RouteProtocol::from(protocol)));
         match &rule.selector {
             Selector::Arrived(name) => message.attributes.push(RuleAttribute::Iifname(name.clone())),
+            Selector::Calls { to, ports, without } => {
+                message.header.dst_len = to.len();
+                message.attributes.extend([
+                    RuleAttribute::Iifname("lo".to_owned()),
+                    RuleAttribute::Destination(to.addr()),
+                    RuleAttribute::IpProtocol(IpProtocol::Tcp),
+                    RuleAttribute::DestinationPortRange(RulePortRange { start: ports.first(), end: ports.last() }),
+                    RuleAttribute::FwMask(*without),
+                ]);
+            }
             Selector::Marked(Mark { value, mask }) | Selector::NotMarked(Mark { value, mask }) => {
                 message.attributes.extend([RuleAttribute::FwMark(*value), RuleAttribute::FwMask(*mask)]);
             }
@@ -580,8 +592,16 @@ fn is_for_all(rule: &RuleMessage) -> bool {
 fn parse_rule(family: Family, message: RuleMessage) -> KernelRule {
     let (mut priority, mut mark, mut mask, mut arrived, mut protocol, mut other) = (0, None, None, None, 0, false);
     let mut table = u32::from(message.header.table);
+    let mut destination = None;
+    let mut ports = None;
     for attribute in &message.attributes {
         match attribute {
+            RuleAttribute::Destination(address) => {
+                destination = Prefix::truncating(*address, message.header.dst_len).ok()
+            }
+            RuleAttribute::DestinationPortRange(range) => ports = PortRange::new(range.start, range.end),
+            // Newer kernels add a mask to the ports.
+            RuleAttribute::IpProtocol(IpProtocol::Tcp) | RuleAttribute::Other(_) if message.header.dst_len > 0 => {}
             RuleAttribute::Priority(value) => priority = *value,
             RuleAttribute::FwMark(value) => mark = Some(*value),
             RuleAttribute::FwMask(value) => mask = Some(*value),
@@ -594,6 +614,10 @@ fn parse_rule(family: Family, message: RuleMessage) -> KernelRule {
     }
     let invert = message.header.flags.contains(RuleFlags::Invert);
     let selector = match (arrived, mark) {
+        (Some(name), None) if name == "lo" && !invert && destination.is_some() => {
+            destination.zip(ports).zip(mask).map(|((to, ports), without)| Selector::Calls { to, ports, without })
+        }
+        _ if destination.is_some() || ports.is_some() => None,
         (Some(name), None) if !invert => Some(Selector::Arrived(name)),
         (None, Some(value)) if !invert => mask.map(|mask| Selector::Marked(Mark { value, mask })),
         (None, Some(value)) => mask.map(|mask| Selector::NotMarked(Mark { value, mask })),

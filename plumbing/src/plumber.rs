@@ -270,9 +270,7 @@ impl Plumber {
             }
             None => outcome.report(&PlumbingError::InterfaceMissing(self.config.interface.clone())),
         }
-        if scope != Scope::Changes {
-            self.routing.reconcile_rules(outcome).await;
-        }
+        self.routing.reconcile_rules(scope, self.guards.guarded(), outcome).await;
         let script =
             self.shortcut.script(scope, self.routing.learned(), attachments, leases, tun.map(|tun| tun.index)).await;
         self.shortcut.note_devices(attachments, tun.map(|tun| tun.index));

@@ -75,6 +75,11 @@ impl Guards {
         self.names_host_addresses = !policy.groups(Crossing::ToNode).is_empty();
     }
 
+    /// Returns the ports that rules about requests cover.
+    pub(super) fn guarded(&self) -> &[Guarded] {
+        &self.guarded
+    }
+
     /// Says whether the host policy lists the host's addresses. Some pods then cannot reach a new one until it has been noticed.
     pub(super) fn depends_on_host_addresses(&self) -> bool {
         self.names_host_addresses

@@ -173,6 +173,13 @@ impl Links {
                     format!("set rp_filter of {} to loose", link.name)
                 });
             }
+            // The way back to a port under rules about requests is the TUN too, which would drop the replies to health checks.
+            let bridge = veth.lease.bridge.as_ref().filter(|bridge| settings.sysctl().rp_filter_is_strict(bridge));
+            if let Some(bridge) = bridge.and_then(|name| links.iter().find(|link| link.name == *name)) {
+                outcome.note(self.kernel.loosen_rp_filter(bridge.index).await, || {
+                    format!("set rp_filter of {} to loose", bridge.name)
+                });
+            }
             // A link that is up was guarded when it came up, and the tables outlive a daemon that was killed.
             if link.up || veth.is_guarded {
                 self.reconcile_veth(veth, link, links, outcome).await;

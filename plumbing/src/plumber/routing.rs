@@ -10,10 +10,11 @@ use std::sync::Arc;
 
 use futures_util::stream::{self, StreamExt as _};
 use overlay_control::api::Problem;
+use overlay_dataplane::policy::Guarded;
 use overlay_wire::Prefix;
 
 use super::outcome::{Reconciled, Scope};
-use crate::desired::{self, Attachment, Family, RouteKey, RouteSpec, Target};
+use crate::desired::{self, Attachment, Family, RouteKey, RouteSpec, RuleSpec, Target};
 use crate::error::problem;
 use crate::host_networks::HostNetworks;
 use crate::netlink::Kernel;
@@ -41,6 +42,8 @@ pub(super) struct Routing {
     protected: ProtectedNetworks,
     /// The routes that our tables were last given.
     installed: BTreeMap<RouteKey, RouteSpec>,
+    /// The rules for guarded ports that the kernel was last given.
+    guarding: BTreeSet<RuleSpec>,
 }
 
 impl Routing {
@@ -53,6 +56,7 @@ impl Routing {
             host_networks: HostNetworks::default(),
             protected: ProtectedNetworks::default(),
             installed: BTreeMap::new(),
+            guarding: BTreeSet::new(),
         }
     }
 
@@ -185,8 +189,15 @@ impl Routing {
     }
 
     /// Adds our missing policy rules and removes stale ones.
-    pub(super) async fn reconcile_rules(&self, outcome: &mut Reconciled) {
-        let (mut missing, mut stale) = (desired::rules(&self.config), Vec::new());
+    pub(super) async fn reconcile_rules(&mut self, scope: Scope, guarded: &[Guarded], outcome: &mut Reconciled) {
+        let guarding = desired::guarding_rules(&self.config, guarded);
+        if scope == Scope::Changes && guarding == self.guarding {
+            return;
+        }
+        self.guarding = guarding;
+
+        let mut missing = &desired::rules(&self.config) | &self.guarding;
+        let mut stale = Vec::new();
         for family in Family::ALL {
             let present = match self.kernel.rules(family).await {
                 Ok(present) => present,
