@@ -93,7 +93,7 @@ fn packets(TraceRequest { from, to, port, .. }: &TraceRequest) -> Answer {
     let step = |host, step, outcome| json!({ "host": host, "step": step, "outcome": outcome, "text": "text" });
     let rest = [step("h1", "policy", "pass"), step("h2", "requests", "pass"), step("h2", "delivery", "pass")];
     let steps = match (from.as_str(), to.as_str()) {
-        ("stranger", _) => vec![step("h1", "mesh", "path_down")],
+        ("stranger", "10.96.0.7") => vec![step("h1", "mesh", "path_down")],
         (_, "10.96.0.7") => [&[step("h1", "mesh", "pass")], &rest[..]].concat(),
         (_, "10.42.2.7" | "10.42.2.8") => rest.to_vec(),
         _ => return refused(Code::NotFound),

@@ -94,7 +94,7 @@ pub use site::{ProxyInfo, SiteDefinition, SiteDetail, SiteInfo, SiteList, SiteRe
 pub use status::{
     ControlState, DataState, FastPathStatus, FlowUse, Health, HostInfo, PeerKind, PeerStatus, Status, VersionInfo,
 };
-pub use trace::{MESH_STEP, REQUESTS_STEP, Trace, TraceOutcome, TraceRequest, TraceStep};
+pub use trace::{MESH_STEP, REQUESTS_STEP, Trace, TraceOutcome, TraceReceiver, TraceRequest, TraceStep};
 pub use trial::{PolicyTrial, TrialEffect, TrialRequest, TriedFlow};
 pub use upgrade::{TakeOver, UpgradeStatus};
 pub use watch::{

@@ -1,18 +1,19 @@
 //! `overlayctl trace`.
 
+mod entrance;
 mod gateway;
 mod mesh;
 mod request;
+mod source;
 mod way;
 
 use std::time::Instant;
 
-use overlay_control::api::{
-    ApiError, CaptureRequest, REQUESTS_STEP, Trace, TraceOutcome, TraceRequest, TraceStep, call,
-};
+use overlay_control::api::{ApiError, CaptureRequest, REQUESTS_STEP, Trace, TraceOutcome, TraceRequest, TraceStep};
 use overlay_control::codes::{Code, exit};
 use overlay_control::{Client, ControlError};
 
+use self::source::ask;
 use super::{Context, capture, flow, policy};
 use crate::args::Trace as Words;
 use crate::output::{Failure, Outcome, Output};
@@ -54,17 +55,17 @@ pub(super) fn run(context: &mut Context<'_>, words: &Words) -> Outcome {
         // Start capturing before the packet is sent, so that it is not missed.
         let mut watched = capture::begin(context, flow_of(&trace))?;
         let is_echo = matches!(trace.protocol, 1 | 58);
-        let sent = if is_echo { ask(context, TraceRequest { send: true, ..request })?.sent } else { None };
+        let sent = if is_echo {
+            ask(context, TraceRequest { send: true, from: trace.from.to_string(), ..request })?.sent
+        } else {
+            None
+        };
         show(context.output, &Trace { sent, ..trace.clone() }, words)?;
         watch(context.output, &mut watched, words)?;
         return Ok(code);
     }
     show(context.output, &trace, words)?;
     Ok(code)
-}
-
-fn ask(context: &mut Context<'_>, request: TraceRequest) -> Result<Trace, Failure> {
-    Ok(*context.call(call::Trace(request))?)
 }
 
 fn exit_code(outcome: TraceOutcome) -> u8 {

@@ -623,6 +623,8 @@ fn trace(denied: bool) -> Trace {
         false => step("h2", "delivery", pass, "to the container web\u{1b}[2J through ov12", None),
     });
     Trace {
+        receiver: None,
+        source_namespace: None,
         packet: "tcp 10.42.1.5:49152 -> 10.42.2.7:22, 40 bytes".into(),
         from: "10.42.1.5".parse().expect("an address"),
         to: "10.42.2.7".parse().expect("an address"),

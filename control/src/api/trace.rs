@@ -100,7 +100,24 @@ pub struct Trace {
     /// The rules by which the destination's host judges the requests of this connection.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub checks: Vec<RequestCheck>,
+    /// The host that receives it, if it passes and its destination is a host's own address or a public one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub receiver: Option<TraceReceiver>,
+    /// The namespace of the source, if it is a container with several links. Its routes may choose another address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_namespace: Option<String>,
     /// The pods and the Service at its ends.
     #[serde(flatten)]
     pub names: KubernetesNames,
+}
+
+/// A host that receives a packet itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TraceReceiver {
+    /// Its name.
+    pub host: String,
+    /// The source that it sees.
+    pub source: IpAddr,
+    /// Whether the port is that of its HTTP proxy.
+    pub is_proxy: bool,
 }

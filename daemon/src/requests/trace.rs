@@ -4,8 +4,11 @@
 mod answer;
 mod edge;
 mod gates;
+mod kernel;
 mod mesh;
 mod own_server;
+mod receiver;
+mod selectors;
 mod service;
 
 use std::net::IpAddr;
@@ -23,7 +26,6 @@ use overlay_dataplane::{
 };
 use overlay_director::PeerTable;
 use overlay_forwarder::peers::PeerKind;
-use overlay_forwarder::underlay::route::route_to;
 use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::lease::{Lease, LeaseState};
 use overlay_routing::ownership::Owner;
@@ -39,6 +41,7 @@ use crate::edge::EdgeState;
 use crate::kubernetes::KubernetesState;
 use crate::requests::ServiceRequests;
 use crate::requests::peers::PeerReport;
+use crate::sites::SiteState;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;
@@ -76,6 +79,7 @@ pub(crate) struct Tracer {
     pub(super) peer_table: Arc<PeerTable>,
     pub(super) plumbing: PlumbingHandle,
     pub(super) settings: Arc<Settings>,
+    pub(super) sites: Arc<SiteState>,
     pub(super) peer_report: Arc<PeerReport>,
     pub(super) service_requests: Arc<ServiceRequests>,
 }
@@ -102,16 +106,24 @@ impl Tracer {
         let may_fragment = request.may_fragment;
         let packet = gossip::TracedPacket { protocol, src: from, dst: to, src_port, dst_port, size, may_fragment };
         self.check_translated_here(&packet)?;
-        let lead = self.lead(&packet);
+        let arrival = match self.arrival(&packet) {
+            Some(arrival) => Some(arrival),
+            None => self.in_kernel(&packet, &leases).await,
+        };
+        // A service's address is translated on its client's host, and a foreign peer is none.
+        let is_translated = !matches!(self.owner(from), Some(Owner::Foreign(_)));
+        let lead = self.lead(&packet).filter(|_| is_translated);
         let backend = lead.as_ref().and_then(|(_, backend)| *backend);
-        let addresses: Vec<IpAddr> = [from, to].into_iter().chain(backend.map(|backend| backend.ip())).collect();
+        let led = arrival.as_ref().and_then(|arrival| arrival.led).map(|led| led.dst);
+        let addresses: Vec<IpAddr> =
+            [from, to].into_iter().chain(backend.map(|backend| backend.ip())).chain(led).collect();
         tokio::join!(
             label_lookup::fetch(&self.director, &self.gossip_view, addresses.clone()),
             label_lookup::fetch_pods(&self.director, &self.packet_path, &addresses),
         );
         let filter = backend.and_then(|backend| self.service_filter(&packet, backend));
-        let (arrival, mut last) = (self.arrival(&packet), packet);
-        let entrance = self.mesh_step(&packet).filter(|_| arrival.is_none());
+        let mut last = packet;
+        let entrance = self.mesh_step(&packet).filter(|_| arrival.is_none() && is_translated);
         let (mut steps, mut missing) = match (arrival, lead) {
             _ if entrance.as_ref().is_some_and(|step| step.outcome != TraceOutcome::Pass) => (Vec::new(), None),
             // The rules of a service without instances may lead to others.
@@ -150,6 +162,8 @@ impl Tracer {
             Vec::new()
         });
         let outcome = steps.last().map_or(TraceOutcome::Pass, |step| step.outcome);
+        let receiver = self.receiver(&last).filter(|_| outcome == TraceOutcome::Pass);
+        let missing = missing.or_else(|| self.rest_elsewhere(&last, receiver.as_ref()?));
         let sent = if request.send { self.send_traced(&packet) } else { None };
         let packet = format!("{tuple}, {size} bytes");
         let (source_port, port) = (src_port, dst_port);
@@ -168,9 +182,18 @@ impl Tracer {
             sent,
             filter,
             checks,
+            receiver,
+            source_namespace: self.shared_namespace(from),
             names,
         };
         Ok(Response::Trace(Box::new(trace)))
+    }
+
+    /// The namespace of a local address, if it has further links.
+    fn shared_namespace(&self, address: IpAddr) -> Option<String> {
+        let residents = self.plumbing.residents().borrow().clone();
+        let own = residents.values().find(|link| link.addresses.contains(&address) && !link.netns.is_empty())?;
+        residents.values().any(|link| link.netns == own.netns && link.lease != own.lease).then(|| own.netns.clone())
     }
 
     /// The two addresses: of one family, and in one network if the ends share one.
@@ -178,7 +201,9 @@ impl Tracer {
         let sources = self.candidates(&request.from, End::Source, leases).await?;
         let destinations = self.candidates(&request.to, End::Destination, leases).await?;
         let pairs = sources.iter().flat_map(|from| destinations.iter().map(move |to| (*from, *to)));
-        let pair = self.containers.best_pair(pairs.filter(|(from, to)| from.is_ipv4() == to.is_ipv4() && from != to));
+        let pair = self.containers.best_pair(pairs.filter(|(from, to)| {
+            from.is_ipv4() == to.is_ipv4() && (from != to || request.port != 0 && self.is_own(*to))
+        }));
         pair.ok_or_else(|| {
             ApiError::new(
                 Code::Invalid,
@@ -194,7 +219,12 @@ impl Tracer {
         if let Some(addresses) = self.addresses(word, end, leases)? {
             return Ok(addresses);
         }
-        let mut addresses = self.containers.local_addresses(word).await;
+        let domain = format!(".{}", self.settings.config.load().dns.domain.trim_end_matches('.'));
+        let (word, mut addresses) = match word.strip_suffix(&domain).and_then(|name| name.rsplit_once('.')) {
+            Some((container, "ctr")) => (container, self.containers.local_addresses(container).await),
+            Some((service, "ep")) => (word, self.instance_addresses(service)),
+            _ => (word, self.containers.local_addresses(word).await),
+        };
         if addresses.is_empty() || end == End::Destination {
             addresses.extend(self.containers.cluster_addresses(word));
         }
@@ -277,10 +307,11 @@ impl Tracer {
                         .find_peer(&PeerKind::Member(host))
                         .map_or(PeerIndex(u32::MAX), |peer| peer.index);
                     path.extend(self.part(packet, Part::Destination(peer), leases));
+                    self.stop_stranger(packet, &mut path).await;
                 }
                 Ok((path, missing))
             }
-            (Some(Owner::Foreign(_)), Some(Owner::Local)) => {
+            (Some(Owner::Foreign(_)), _) => {
                 let snapshot = self.packet_path.shared.snapshot.load();
                 let Some(Route::Peer(peer)) = snapshot.tables.owner(packet.src) else {
                     return Ok((self.part(packet, Part::Source, leases), None));
@@ -288,7 +319,9 @@ impl Tracer {
                 let name = snapshot.tables.peer_name(Route::Peer(peer));
                 let missing =
                     format!("{name} is a foreign peer and cannot be asked: the part before this host is not known");
-                Ok((self.part(packet, Part::Destination(peer), leases), Some(missing)))
+                let mut path = self.part(packet, Part::Destination(peer), leases);
+                self.stop_stranger(packet, &mut path).await;
+                Ok((path, Some(missing)))
             }
             (Some(Owner::Member(host)), _) => Err(ApiError::new(
                 Code::Invalid,
@@ -340,10 +373,10 @@ impl Tracer {
             text,
             permit: None,
         };
-        let mark = self.settings.config.load().plumbing.mark_socket;
-        let is_own = |address| route_to((address, 9).into(), mark).is_ok_and(|route| route.source == address);
+        let is_own = |address| self.is_own(address) || address == dst && self.is_for_own_proxy(packet);
+        let is_direct = direct(tables, &tuple, is_own).is_some();
         let mut path = Vec::new();
-        let found = if direct(tables, &tuple, is_own).is_some() {
+        let found = if is_direct {
             explain(tables, &tuple, is_own)
         } else {
             let Some(mut bytes) = sample(&tuple, packet.size, packet.may_fragment) else { return path };
@@ -364,7 +397,7 @@ impl Tracer {
             let is_path = found.stage == Stage::Path;
             let passes = outcome == TraceOutcome::Pass;
             path.push(shown);
-            if is_path && passes && part == Part::Source {
+            if is_path && passes && part == Part::Source && !(is_direct && tables.is_outside(dst)) {
                 goes_to = self.route_steps(src, dst, tables, &mut path, &step);
             }
         }
@@ -374,6 +407,9 @@ impl Tracer {
         if path.last().is_some_and(|step| step.outcome == TraceOutcome::Pass) {
             path.push(match goes_to {
                 Some(peer) => self.path_step(&peer, &step),
+                None if is_own(dst) => {
+                    step("delivery", TraceOutcome::Pass, "to this host itself; what listens there answers".to_owned())
+                }
                 None => self.delivery_step(tuple.src, dst, tables, leases, &step),
             });
         }
@@ -461,9 +497,6 @@ impl Tracer {
         step: &impl Fn(&str, TraceOutcome, String) -> TraceStep,
     ) -> TraceStep {
         let name = "delivery";
-        if tables.local.host.contains(&dst) {
-            return step(name, TraceOutcome::Pass, "to this host itself; what listens there answers".to_owned());
-        }
         let lease = leases.iter().find(|lease| lease.addresses.contains(&dst) && lease.state == LeaseState::Committed);
         if let Some(lease) = lease {
             let text = match overlay_wire::kubernetes::pod_of(&lease.labels) {
@@ -520,7 +553,11 @@ impl Tracer {
             (Stage::Policy, _) => {
                 let kind = Protocol::Number(protocol);
                 let service = if kind.has_ports() { format!("{kind}/{dst_port}") } else { kind.to_string() };
-                let rule = format!("allow {service} from {src} to {dst}");
+                let rule = format!(
+                    "allow {service} from {} to {}",
+                    self.selector(tables, src, dst),
+                    self.selector(tables, dst, src)
+                );
                 match by {
                     Some(DecidedBy::Labels { of, .. }) => {
                         let address = if of == FlowEnd::Source { src } else { dst };
@@ -636,7 +673,9 @@ impl Tracer {
         // An answer that says "unknown" is better than none.
         let _ =
             tokio::time::timeout(ANSWER / 2, label_lookup::fetch_pods(&self.director, &self.packet_path, &ends)).await;
-        answer::emit(&self.part(packet, part, &leases))
+        let mut path = self.part(packet, part, &leases);
+        self.stop_stranger(packet, &mut path).await;
+        answer::emit(&path)
     }
 
     /// Injects an echo request on behalf of its local source, and returns a note if it was sent.

@@ -176,7 +176,7 @@ impl Api {
         };
         let tracer = handler! { Tracer:
             containers, edge, director, gossip_view, host_facts, kubernetes, packet_path, peer_table, plumbing,
-            settings, peer_report, service_requests
+            settings, sites, peer_report, service_requests
         };
         let status_report = handler! { StatusReport:
             edge, gossip_view, host_facts, kubernetes, member_state, name_state, packet_path, peer_table, plumbing,

@@ -11,6 +11,7 @@ use overlay_routes::rewrite::Scheme;
 use overlay_routes::{Invalid, Reason, Rule, Site, forwarded, normalise};
 
 use super::gateway::{SHOW_ENDPOINTS, through_plan};
+use super::source;
 use super::way::{Asked, Way, begin, choose_rule, packet, serve};
 use crate::args::Trace as Words;
 use crate::command::Context;
@@ -26,10 +27,13 @@ pub(super) fn connect(
     let host = host.trim_matches(['[', ']']).trim_end_matches('.');
     let mut refusal = None;
     for to in meanings(context, &words.from, host) {
-        match context.call(packet(words, &words.from, (&to, port))) {
-            Ok(trace) => {
+        match source::ask(context, packet(words, &words.from, (&to, port)).0) {
+            Ok(mut trace) => {
                 let is_service = trace.steps.first().is_some_and(|it| [MESH_STEP, "service"].contains(&&*it.step));
-                return Ok((is_service || is_inside(trace.to)).then_some(*trace));
+                if is_service && !host.contains('.') && trace.names.source_pod.is_none() && !words.from.contains('/') {
+                    trace.missing.get_or_insert(format!("whether the client resolves `{host}`: no container has that name, and the service's is below `svc`"));
+                }
+                return Ok((is_service || is_inside(trace.to)).then_some(trace));
             }
             Err(Failure::Api(error)) if error.code == Code::NotFound.name() => {}
             Err(Failure::Api(error)) if error.code == Code::Invalid.name() => refusal = Some(error),
@@ -54,7 +58,9 @@ fn meanings(context: &mut Context<'_>, client: &str, host: &str) -> Vec<String> 
     // By its address, because a container may have the service's name too.
     let services = own.and_then(|name| context.call(call::service::Show { name: name.to_owned() }).ok());
     let addresses = services.into_iter().flatten().flat_map(|service| service.vips).map(|address| address.to_string());
-    addresses.chain(in_cluster).chain([host.to_owned()]).collect()
+    // A client's resolver looks a bare name up among the containers.
+    let container = (own == Some(host) && in_cluster.is_none()).then(|| format!("{host}.ctr.{domain}"));
+    container.into_iter().chain(addresses).chain(in_cluster).chain([host.to_owned()]).collect()
 }
 
 /// Follows a request on a traced connection.
@@ -65,8 +71,12 @@ pub(super) fn follow(
     mut connection: Trace,
 ) -> Result<Trace, Failure> {
     let mut asked = Asked { head, scheme: Scheme::Http, client: connection.from, is_inside: true };
-    let mut trace =
-        Trace { port: connection.port, names: connection.names.clone(), ..begin(words, &asked, connection.to) };
+    let mut trace = Trace {
+        port: connection.port,
+        names: connection.names.clone(),
+        missing: connection.missing.clone().filter(|_| connection.steps.len() > 1),
+        ..begin(words, &asked, connection.to)
+    };
     let host = connection.steps.first().map(|step| step.host.clone()).unwrap_or_default();
     let mut way = Way { host, steps: Vec::new() };
     // A connection reaches the proxy only if an instance would admit it.

@@ -2,18 +2,22 @@
 //!
 //! It runs the proxy's own normalisation and matching on the site's definition, and sends nothing.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use http::request::Parts;
 use overlay_control::api::{
-    ApiError, GATEWAY_CONTROLLER, GatewayWay, ProxyHost, ProxyRun, SiteDetail, Trace, TraceOutcome, call,
+    ApiError, GATEWAY_CONTROLLER, GatewayWay, ProxyHost, ProxyInfo, ProxyRun, SiteDetail, Status, Trace, TraceOutcome,
+    call,
 };
 use overlay_control::codes::Code;
 use overlay_routes::normalise::{self, Checked};
 use overlay_routes::rewrite::Scheme;
-use overlay_routes::site::Plain;
-use overlay_routes::{Reason, Rule, Site, forwarded};
+use overlay_routes::site::{Plain, Source};
+use overlay_routes::values::is_in;
+use overlay_routes::{ProxyDefinition, Reason, Rule, Site, forwarded};
+use overlay_wire::gossip::sites::Subject;
 
+use super::entrance::{self, Connection};
 use super::way::{Asked, Way, begin, choose_rule, packet, serve};
 use super::{gateway, mesh};
 use crate::args::Trace as Words;
@@ -21,74 +25,175 @@ use crate::command::Context;
 use crate::output::Failure;
 
 pub(super) fn trace(context: &mut Context<'_>, words: &Words) -> Result<Trace, Failure> {
-    let (head, scheme) = parse(words)?;
+    let (mut head, scheme) = parse(words)?;
     let (host, port) =
         (head.uri.host().unwrap_or_default().to_ascii_lowercase(), head.uri.port_u16().unwrap_or(scheme.port()));
+    // As with curl, the URL says where to connect, and a `Host` header may name another site.
+    let names_site = head.uri.authority().is_some_and(|own| head.headers["host"] != own.as_str());
+    head.uri = normalise::with_path(&head.uri, head.uri.path()).unwrap_or_default();
     if let Ok(Some(ways)) =
         context.call(call::site::Gateways { host: host.clone(), port, is_secure: scheme == Scheme::Https })
     {
         return through_gateways(words, (head, scheme), ways);
     }
-    let (status, proxies) = (context.call(call::Status)?, context.call(call::site::List)?.proxies);
-    let own = status.host.addresses.first().copied().unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-    let prefixes = || status.host.prefixes.iter().chain(status.peers.iter().flat_map(|peer| &peer.subnets));
-    let is_inside = |address: IpAddr| prefixes().any(|prefix| prefix.contains(address));
-    let is_for_sites = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
-        Ok(address) => proxies
-            .iter()
-            .any(|it| it.public.contains(&address) || it.hosts.iter().any(|it| it.addresses.contains(&address))),
-        Err(_) => context.call(call::site::Show { name: host.trim_end_matches('.').to_owned() }).is_ok(),
+    let status = context.call(call::Status)?;
+    let proxies = context.call(call::site::List)?.proxies;
+    let cluster = Cluster { status: &status, proxies: &proxies };
+
+    let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() else {
+        let is_site = context.call(call::site::Show { name: host.trim_end_matches('.').to_owned() }).is_ok();
+        if scheme == Scheme::Http
+            && !is_site
+            && let Some(connection) = mesh::connect(context, words, (&host, port), |address| cluster.has(address))?
+        {
+            return mesh::follow(context, words, head, connection);
+        }
+        return through_site(context, words, cluster, head, scheme, port, None);
     };
-    if scheme == Scheme::Http
-        && !is_for_sites
-        && let Some(connection) = mesh::connect(context, words, (&host, port), is_inside)?
-    {
-        return mesh::follow(context, words, head, connection);
+
+    match entrance::connect(context, words, &[address], port)? {
+        // Neither end is ours, so a router in front may lead the address to a proxy.
+        Connection::Traced(connection)
+            if connection.outcome == TraceOutcome::AntiSpoof && !cluster.has(address) && !proxies.is_empty() =>
+        {
+            through_site(context, words, cluster, head, scheme, port, None)
+        }
+        Connection::Traced(connection) if entrance::find(&connection, &proxies).is_none() => {
+            mesh::follow(context, words, head, *connection)
+        }
+        Connection::Unknown(_) if !cluster.has_proxy_at(address) && !names_site => {
+            let connection = context.call(packet(words, &words.from, (&address.to_string(), port)))?;
+            mesh::follow(context, words, head, *connection)
+        }
+        connection => through_site(context, words, cluster, head, scheme, port, Some(connection)),
     }
-    let to_own = packet(words, &words.from, (&own.to_string(), scheme.port()));
-    let client = words.from.parse().or_else(|_| context.call(to_own).map(|trace| trace.from))?;
-    let mut asked = Asked { head, scheme, client, is_inside: is_inside(client) };
-    let (mut way, checked) =
-        (Way { host: status.host.name.clone(), steps: Vec::new() }, normalise::request(&mut asked.head));
+}
+
+#[derive(Clone, Copy)]
+struct Cluster<'a> {
+    status: &'a Status,
+    proxies: &'a [ProxyInfo],
+}
+
+impl<'a> Cluster<'a> {
+    /// Whether an address lies in the overlay.
+    fn has(self, address: IpAddr) -> bool {
+        let of_peers = self.status.peers.iter().flat_map(|peer| &peer.subnets);
+        self.status.host.prefixes.iter().chain(of_peers).any(|prefix| prefix.contains(address))
+    }
+
+    fn has_proxy_at(self, address: IpAddr) -> bool {
+        self.proxies.iter().any(|proxy| {
+            proxy.public.contains(&address) || proxy.hosts.iter().any(|host| host.addresses.contains(&address))
+        })
+    }
+
+    /// The hosts on which a site is served: this one first, and then the announcer of a public address.
+    fn serving(self, site: Option<&SiteDetail>) -> Vec<(&'a ProxyInfo, &'a ProxyHost)> {
+        let proxies =
+            self.proxies.iter().filter(|proxy| site.is_none_or(|site| site.info.proxies.contains(&proxy.name)));
+        let hosts = proxies.flat_map(|proxy| proxy.hosts.iter().map(move |host| (proxy, host)));
+        let announces = |public: &[IpAddr], host: &str| {
+            self.status
+                .edge
+                .iter()
+                .any(|edge| public.contains(&edge.address) && edge.announcer.as_deref() == Some(host))
+        };
+
+        let mut running: Vec<_> = hosts.filter(|(_, host)| host.state == ProxyRun::Running).collect();
+        running
+            .sort_by_key(|(proxy, host)| (host.name != self.status.host.name, !announces(&proxy.public, &host.name)));
+        running
+    }
+
+    fn describe(self, proxy: &ProxyInfo) -> String {
+        let public = self.status.edge.iter().filter(|edge| proxy.public.contains(&edge.address));
+        let public: String = public
+            .map(|edge| format!("; {} announces {}", edge.announcer.as_deref().unwrap_or("no host"), edge.address))
+            .collect();
+        format!("{} runs here{public}", proxy.name)
+    }
+}
+
+/// Follows a request to a site. Without a connection, a client in the overlay is taken to call the site's likeliest address.
+fn through_site(
+    context: &mut Context<'_>,
+    words: &Words,
+    cluster: Cluster<'_>,
+    mut head: Parts,
+    scheme: Scheme,
+    port: u16,
+    mut connection: Option<Connection>,
+) -> Result<Trace, Failure> {
+    let checked = normalise::request(&mut head);
     let detail = match checked.as_ref().map(|it| context.call(call::site::Show { name: it.host().to_owned() })) {
         Ok(Err(Failure::Api(error))) if error.code == Code::NotFound.name() => None,
         found => found.ok().transpose()?,
     };
-    let serving =
-        proxies.iter().filter(|proxy| detail.as_ref().is_none_or(|site| site.info.proxies.contains(&proxy.name)));
-    let hosts = serving
-        .flat_map(|proxy| proxy.hosts.iter().map(move |host| (proxy, host)))
-        .filter(|(_, it)| it.state == ProxyRun::Running);
-    let announces = |public: &[IpAddr], host: &str| {
-        status.edge.iter().any(|it| public.contains(&it.address) && it.announcer.as_deref() == Some(host))
+    let mut serving = cluster.serving(detail.as_deref());
+
+    let given = words.from.parse::<IpAddr>().ok();
+    if let Some((proxy, host)) =
+        serving.first().filter(|_| connection.is_none() && given.is_none_or(|client| cluster.has(client)))
+    {
+        let is_inner = detail.as_ref().is_some_and(|site| site.is_inner);
+        let addresses =
+            if is_inner { host.addresses.clone() } else { entrance::likely_addresses(proxy, host, cluster.status) };
+        connection = Some(entrance::connect(context, words, &addresses, port)?);
+    }
+    let own = cluster.status.host.addresses.first().copied().unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+    let client = match (&connection, given) {
+        (Some(Connection::Traced(connection)), _) => connection.from,
+        (_, Some(client)) => client,
+        (_, None) => context.call(packet(words, &words.from, (&own.to_string(), port)))?.from,
     };
-    let chosen = hosts.min_by_key(|(proxy, host)| (host.name != way.host, !announces(&proxy.public, &host.name)));
-    let trace = begin(words, &asked, own);
-    let instance = match chosen {
-        None => {
-            let next = "`overlayctl proxy list` shows the proxies, and `overlayctl proxy add` adds one";
-            way.add(
-                "proxy",
-                TraceOutcome::PathDown,
-                "no proxy for this name runs on any host".to_owned(),
-                Some(next.to_owned()),
+
+    let mut asked = Asked { head, scheme, client, is_inside: cluster.has(client) };
+    let mut way = Way { host: cluster.status.host.name.clone(), steps: Vec::new() };
+    let mut trace = begin(words, &asked, own);
+    match connection {
+        Some(Connection::Traced(connection)) if connection.outcome != TraceOutcome::Pass => {
+            return Ok(way.carry(&mut asked, *connection, trace));
+        }
+        Some(Connection::Traced(connection)) => {
+            if let Some(entrance) = entrance::find(&connection, cluster.proxies) {
+                serving.retain(|(_, host)| host.name == entrance.host);
+                asked.client = entrance.client;
+                asked.is_inside = entrance.is_inner;
+            }
+            way.pass(
+                "connection",
+                format!("to {}, where the proxy sees {}", SocketAddr::new(connection.to, port), asked.client),
             );
-            None
         }
-        Some((proxy, host)) => {
-            way.host.clone_from(&host.name);
-            let public = status.edge.iter().filter(|it| proxy.public.contains(&it.address));
-            let public: String = public
-                .map(|it| format!("; {} announces {}", it.announcer.as_deref().unwrap_or("no host"), it.address))
-                .collect();
-            way.pass("proxy", format!("{} runs here{public}", proxy.name));
-            follow(&mut way, &mut asked, (checked, detail.as_deref()), host)
-        }
+        Some(Connection::Unknown(why)) => trace.missing = Some(format!("the way to the proxy, because {why}")),
+        None => {}
+    }
+
+    let Some((proxy, host)) = serving.first() else {
+        let next = "`overlayctl proxy list` shows the proxies, and `overlayctl proxy add` adds one";
+        let place = if way.steps.is_empty() { "on any host" } else { "at that address" };
+        way.add("proxy", TraceOutcome::PathDown, format!("no proxy for this name runs {place}"), Some(next.to_owned()));
+        return Ok(way.end(trace));
     };
-    match instance {
+    way.host.clone_from(&host.name);
+    way.pass("proxy", cluster.describe(proxy));
+    if let Some(client) = forwarded_client(context, proxy, &asked) {
+        way.pass("client", format!("{} is trusted, and speaks for {client}", asked.client));
+        asked.client = client;
+    }
+    match follow(&mut way, &mut asked, (checked, detail.as_deref()), host) {
         Some(ends) => way.reach(context, (words, &mut asked), ends, trace),
         None => Ok(way.end(trace)),
     }
+}
+
+/// The client that a trusted load balancer names.
+fn forwarded_client(context: &mut Context<'_>, proxy: &ProxyInfo, asked: &Asked) -> Option<IpAddr> {
+    asked.head.headers.get(forwarded::FOR)?;
+    let definition = context.call(call::site::Read { only: Some((Subject::Proxy, proxy.name.clone())) }).ok()?.pop()?;
+    let trusted = ProxyDefinition::parse(&definition.text?).ok()?.trusted;
+    is_in(&trusted, asked.client).then(|| forwarded::origin(&asked.head.headers, asked.client, &trusted).client)
 }
 
 /// The trace that the controller of a cluster's Gateways allows. It knows no packets.
@@ -127,7 +232,10 @@ fn parse(words: &Words) -> Result<(Parts, Scheme), ApiError> {
     let uri: http::Uri = words.to.parse().map_err(|error| usage(format!("{error}")))?;
     let scheme = [Scheme::Http, Scheme::Https].into_iter().find(|it| uri.scheme_str() == Some(it.name()));
     let mut request = http::Request::builder().method(words.method.as_deref().unwrap_or("GET"));
-    request = request.header("host", uri.authority().map_or("", |it| it.as_str())).uri(&uri);
+    request = request.uri(&uri);
+    if !words.header.iter().any(|header| header.to_ascii_lowercase().starts_with("host:")) {
+        request = request.header("host", uri.authority().map_or("", |it| it.as_str()));
+    }
     for header in &words.header {
         let (name, value) =
             header.split_once(':').ok_or_else(|| usage(format!("the header `{header}` has no colon")))?;
@@ -143,7 +251,7 @@ fn follow(
     asked: &mut Asked,
     (checked, detail): (Result<Checked, Reason>, Option<&SiteDetail>),
     proxy: &ProxyHost,
-) -> Option<(IpAddr, std::net::SocketAddr)> {
+) -> Option<(IpAddr, SocketAddr)> {
     let checked = checked.map_or_else(|reason| way.refuse("request", reason, "", None), Some)?;
     let add = format!("overlayctl site add {} --to SERVICE", checked.host());
     let detail = detail.or_else(|| way.refuse("site", Reason::NoSite, "", Some(add)))?;
@@ -178,7 +286,10 @@ fn follow(
 fn certificate(way: &mut Way, scheme: Scheme, site: &Site, detail: &SiteDetail) -> Option<()> {
     let (source, state) = (detail.info.certificate.as_str(), detail.certificates.get(&way.host));
     match (scheme, state.and_then(|state| Some((state, state.expires?)))) {
-        (Scheme::Http, _) if source != "none" && site.settings.http == Plain::Redirect => {
+        (Scheme::Http, _)
+            if (state.is_some() || !source.split(", ").any(|source| source == Source::None.name()))
+                && site.settings.http == Plain::Redirect =>
+        {
             return way.refuse("https", Reason::HttpsOnly, "", None);
         }
         (Scheme::Http, _) => {}

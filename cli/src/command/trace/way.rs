@@ -96,7 +96,12 @@ impl Way {
                 self.steps.push(delivery);
             }
         }
-        self.end(Trace { missing: packets.missing, checks: packets.checks, ..trace })
+        self.end(Trace {
+            missing: packets.missing.or(trace.missing),
+            checks: packets.checks,
+            receiver: packets.receiver,
+            ..trace
+        })
     }
 
     fn judge(&mut self, checks: &[RequestCheck], head: &mut Parts) -> Option<()> {
@@ -154,6 +159,8 @@ pub(super) fn begin(words: &Words, asked: &Asked, to: IpAddr) -> Trace {
         sent: None,
         filter: None,
         checks: Vec::new(),
+        receiver: None,
+        source_namespace: None,
         names: Default::default(),
     }
 }

@@ -14,13 +14,19 @@ use overlay_wire::gossip::TracedPacket;
 use super::Tracer;
 use crate::requests::pod_names::takes_connections;
 
-/// How a packet from outside comes in by a public address.
+/// The steps of a packet before the packet path, as at a public address.
 pub(super) struct Arrival {
     pub(super) steps: Vec<TraceStep>,
     /// The packet as it goes on from this host.
     pub(super) led: Option<TracedPacket>,
     /// Why the rest of its path is not known here.
     pub(super) missing: Option<String>,
+}
+
+impl Arrival {
+    pub(super) fn of(step: TraceStep, led: Option<TracedPacket>) -> Self {
+        Self { steps: vec![step], led, missing: None }
+    }
 }
 
 impl Tracer {
@@ -32,7 +38,7 @@ impl Tracer {
         let users = report.addresses.iter().filter(|it| it.address == packet.dst && it.purpose == Purpose::Public);
         let found = users.min_by_key(|user| at_port.is_none_or(|frontend| *frontend.service != user.name));
         let EdgeAddress { address, name, announcer, here, note, .. } =
-            found.filter(|_| self.owner(packet.src).is_none())?;
+            found.filter(|_| self.owner(packet.src).is_none() && !self.is_own(packet.src))?;
         let host = self.settings.config.load().node.name.clone();
         let step = |step: &str, outcome, text, permit: Option<&str>| TraceStep {
             host: host.clone(),

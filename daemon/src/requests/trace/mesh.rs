@@ -118,7 +118,7 @@ impl Tracer {
         TraceStep { permit, ..self.own_step(step, TraceOutcome::PathDown, text) }
     }
 
-    fn own_step(&self, step: &str, outcome: TraceOutcome, text: String) -> TraceStep {
+    pub(super) fn own_step(&self, step: &str, outcome: TraceOutcome, text: String) -> TraceStep {
         TraceStep {
             host: self.settings.config.load().node.name.clone(),
             step: step.to_owned(),
@@ -129,7 +129,7 @@ impl Tracer {
     }
 }
 
-fn tuple_of(&TracedPacket { src, dst, protocol, src_port, dst_port, .. }: &TracedPacket) -> Tuple {
+pub(super) fn tuple_of(&TracedPacket { src, dst, protocol, src_port, dst_port, .. }: &TracedPacket) -> Tuple {
     Tuple { src, dst, protocol, src_port, dst_port }
 }
 

@@ -2,12 +2,38 @@
 
 use overlay_control::api::{TraceOutcome, TraceStep};
 use overlay_plumbing::lease::{Lease, LeaseState};
+use overlay_plumbing::ports::listeners;
 use overlay_plumbing::ports::table::NAMES_PORT;
 use overlay_wire::gossip::TracedPacket;
 
 use super::Tracer;
 
 impl Tracer {
+    /// Ends the path of a peer's packet to one of those servers, which the kernel does not lead there.
+    pub(super) async fn stop_stranger(&self, packet: &TracedPacket, steps: &mut [TraceStep]) {
+        let is_to_host = self.host_facts.addresses.contains(&packet.dst);
+        let Some(last) = steps.last_mut().filter(|step| is_to_host && step.outcome == TraceOutcome::Pass) else {
+            return;
+        };
+        let TracedPacket { dst, dst_port, protocol, .. } = *packet;
+        let is_closed = self.plumbing.read(move |plumber| {
+            let server = plumber
+                .servers()
+                .iter()
+                .find(|server| server.asked == dst_port && server.protocol.number() == protocol);
+            server.is_some_and(|server| {
+                plumber.published().iter().all(|port| port.host_port != dst_port)
+                    && listeners::find(&listeners::listeners(server.protocol), Some(dst), dst.is_ipv4(), dst_port)
+                        .is_none()
+            })
+        });
+        if is_closed.await.unwrap_or_default() {
+            last.outcome = TraceOutcome::Dropped;
+            last.text =
+                "nothing listens there: at this port the daemon answers only this host and its containers".to_owned();
+        }
+    }
+
     /// `None` for any other packet, and for those of pods, to which network policies still apply.
     pub(super) async fn own_server_step(&self, packet: &TracedPacket, leases: &[Lease]) -> Option<TraceStep> {
         let is_sender = |lease: &Lease| lease.state == LeaseState::Committed && lease.addresses.contains(&packet.src);

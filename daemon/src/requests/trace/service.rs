@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use overlay_control::api::{Candidate, TraceOutcome, TraceStep};
 use overlay_control::{ApiError, Code};
-use overlay_dataplane::service::{Backend, Frontend, Scene};
+use overlay_dataplane::service::{Backend, Clients, Frontend, Scene};
 use overlay_routing::ownership::Owner;
 use overlay_wire::gossip::TracedPacket;
 use overlay_wire::kubernetes::TrafficPolicy;
@@ -16,6 +16,9 @@ use crate::requests::pod_names::{is_kubernetes, takes_connections};
 
 /// The most flow ends that fit in a capture filter.
 const MAX_ENDS: usize = 24;
+
+/// A step that chooses a backend, and the backend if there is one.
+pub(super) type Lead = (TraceStep, Option<SocketAddr>);
 
 impl Tracer {
     /// The addresses of a service.
@@ -64,7 +67,7 @@ impl Tracer {
 
     /// The target of a packet to a service's address: a description, and an address if it has one. `None` for other
     /// destinations.
-    pub(super) fn lead(&self, packet: &TracedPacket) -> Option<(TraceStep, Option<SocketAddr>)> {
+    pub(super) fn lead(&self, packet: &TracedPacket) -> Option<Lead> {
         let table = self.packet_path.shared.services.load();
         let vip = SocketAddr::new(packet.dst, packet.dst_port);
         if !table.is_virtual(vip.ip()) && table.find(vip, packet.protocol).is_none() {
@@ -100,6 +103,9 @@ impl Tracer {
             };
             return Some((step(TraceOutcome::NoRoute, text, Some(permit)), None));
         };
+        if frontend.clients == Clients::InsideAtProxy {
+            return self.lead_to_proxy(packet, frontend);
+        }
         let service = &frontend.service;
         if is_kubernetes(service) {
             let translator = &self.packet_path.shared.translator;

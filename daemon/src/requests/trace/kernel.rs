@@ -1,0 +1,156 @@
+//! The steps that the kernel takes before the packet path, or in its place: the guard, published ports, and the host's own routes.
+
+use std::net::{IpAddr, SocketAddr};
+
+use overlay_control::api::{TraceOutcome, TraceStep};
+use overlay_dataplane::{DecidedBy, End, Route};
+use overlay_forwarder::underlay::route::route_to;
+use overlay_plumbing::lease::Lease;
+use overlay_wire::gossip::TracedPacket;
+
+use super::Tracer;
+use super::edge::Arrival;
+
+/// The kind of machine that sends a packet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sender {
+    /// This host itself.
+    Host,
+    /// One of its containers.
+    Container,
+    /// A machine in a network that it announces.
+    Behind,
+    /// A member or a foreign peer.
+    Peer,
+    /// Any other machine.
+    Outside,
+}
+
+impl Tracer {
+    pub(super) fn sender(&self, source: IpAddr) -> Sender {
+        let tables = &self.packet_path.shared.snapshot.load().tables;
+        match tables.owner(source) {
+            _ if self.is_own(source) => Sender::Host,
+            Some(Route::Local) if tables.local.prefixes.iter().any(|own| own.contains(source)) => Sender::Container,
+            Some(Route::Local) => Sender::Behind,
+            Some(Route::Peer(_)) => Sender::Peer,
+            None if tables.is_outside(source) => Sender::Outside,
+            None => Sender::Peer,
+        }
+    }
+
+    /// Whether an interface of this host has an address.
+    pub(super) fn is_own(&self, address: IpAddr) -> bool {
+        self.host_facts.addresses.contains(&address)
+            || self.plumbing.openings().borrow().addresses.contains(&address)
+            || self.source_towards(address) == Some(address)
+    }
+
+    /// The source that this host's own routes choose.
+    pub(super) fn source_towards(&self, address: IpAddr) -> Option<IpAddr> {
+        let mark = self.settings.config.load().plumbing.mark_socket;
+        route_to((address, 9).into(), mark).ok().map(|route| route.source)
+    }
+
+    /// The address of this host's prefix with a number, in the family of another.
+    fn numbered(&self, number: u8, like: IpAddr) -> Option<IpAddr> {
+        let config = self.settings.config.load();
+        config.node.prefixes.iter().find(|prefix| prefix.is_ipv4() == like.is_ipv4())?.nth(number.into())
+    }
+
+    /// The first steps of a packet that the kernel translates, drops or keeps out of the overlay. A node leaves that to its Services.
+    pub(super) async fn in_kernel(&self, packet: &TracedPacket, leases: &[Lease]) -> Option<Arrival> {
+        let snapshot = self.packet_path.shared.snapshot.load_full();
+        let tables = &snapshot.tables;
+        let sender = self.sender(packet.src);
+        if tables.is_node || sender == Sender::Peer {
+            return None;
+        }
+        let is_to_host = self.is_own(packet.dst);
+        let is_virtual = self.packet_path.shared.services.load().is_virtual(packet.dst);
+        let is_inward = is_virtual || tables.local.prefixes.iter().any(|own| own.contains(packet.dst));
+        let end =
+            |step: &str, outcome, text: &str| Some(Arrival::of(self.own_step(step, outcome, text.to_owned()), None));
+
+        if sender == Sender::Outside && is_inward && !self.may_enter(packet.src).await {
+            let text = "this host drops packets from outside that are addressed to the overlay".to_owned();
+            let permit = Some("a published port or a public address, called at that address".to_owned());
+            return Some(Arrival::of(TraceStep { permit, ..self.own_step("guard", TraceOutcome::Denied, text) }, None));
+        }
+        let is_internal = || leases.iter().any(|lease| lease.internal && lease.addresses.contains(&packet.src));
+        if !is_inward && (is_to_host || self.is_public(packet.dst)) && is_internal() {
+            return end(
+                "guard",
+                TraceOutcome::Denied,
+                "an internal network has no way to the outside, whatever the rules say",
+            );
+        }
+        if is_to_host && let Some(target) = self.published_target(packet).await {
+            return self.through_port(packet, sender, target);
+        }
+
+        let is_beside_overlay = !is_virtual && tables.is_outside(packet.dst);
+        match sender {
+            Sender::Host if is_beside_overlay || is_to_host => self.through_entrance(packet).or_else(|| {
+                end("route", TraceOutcome::Pass, "by the host's own routes, on which the policy has no say")
+            }),
+            Sender::Outside if is_beside_overlay && self.host_at(packet.dst).is_some() => {
+                end("route", TraceOutcome::Pass, "to a host's own address, where its firewall decides")
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether the configuration may let a machine outside call overlay addresses.
+    async fn may_enter(&self, source: IpAddr) -> bool {
+        let border = self.plumbing.read(|plumber| plumber.config().border.clone()).await;
+        border.is_ok_and(|border| {
+            !border.trusted_interfaces.is_empty() || border.trusted_sources.iter().any(|range| range.contains(source))
+        })
+    }
+
+    async fn published_target(&self, packet: &TracedPacket) -> Option<SocketAddr> {
+        let ports = self.plumbing.read(|plumber| plumber.published()).await.ok()?;
+        let mut alike = ports
+            .into_iter()
+            .filter(|port| port.protocol.number() == packet.protocol && port.host_port == packet.dst_port);
+        let found = alike.find(|port| {
+            port.target.is_ipv4() == packet.dst.is_ipv4() && port.host_ip.is_none_or(|own| own == packet.dst)
+        });
+        found.map(|port| port.target)
+    }
+
+    fn through_port(&self, packet: &TracedPacket, sender: Sender, target: SocketAddr) -> Option<Arrival> {
+        let tables = &self.packet_path.shared.snapshot.load().tables;
+        let is_local = tables.is_own_container(target.ip());
+        let src = match sender {
+            _ if !is_local || packet.dst.is_loopback() => self.numbered(1, packet.dst)?,
+            Sender::Container => self.numbered(2, packet.dst)?,
+            Sender::Host => packet.dst,
+            Sender::Behind | Sender::Peer | Sender::Outside => packet.src,
+        };
+        let text = format!("the port is published, and leads to {target}, which sees {src}");
+        let step = self.own_step("published", TraceOutcome::Pass, text);
+
+        // No default closes a published port to the host itself.
+        let led = TracedPacket { src, dst: target.ip(), dst_port: target.port(), ..*packet };
+        let tuple = super::mesh::tuple_of(&led);
+        let decision = tables.policy.decide(&tuple, End::Host, End::Member);
+        let is_exempt =
+            sender == Sender::Host && is_local && !decision.allows() && matches!(decision.by, DecidedBy::Default(_));
+        Some(Arrival::of(step, Some(led).filter(|_| !is_exempt)))
+    }
+
+    /// The host's own packet to a service's public address, where this host could announce that.
+    fn through_entrance(&self, packet: &TracedPacket) -> Option<Arrival> {
+        let table = self.packet_path.shared.services.load();
+        let public = table.find((packet.dst, packet.dst_port).into(), packet.protocol)?;
+        if !table.all_frontends().any(|other| other.service == public.service && other.clients.are_outside()) {
+            return None;
+        }
+        let src = table.gateway_address(packet.dst)?;
+        let (step, backend) = self.lead(&TracedPacket { src, ..*packet })?;
+        let led = backend.map(|backend| TracedPacket { src, dst: backend.ip(), dst_port: backend.port(), ..*packet });
+        Some(Arrival::of(step, led))
+    }
+}

@@ -1,0 +1,34 @@
+//! The words by which a suggested rule names an end. A container's address changes at its next start, so it comes last.
+
+use std::net::IpAddr;
+
+use overlay_dataplane::{Route, Tables};
+use overlay_wire::policy::{Rule, Selector};
+
+use super::Tracer;
+
+/// The labels that usually say what a container is. Images bring many others, which unrelated containers share.
+const USUAL_KEYS: [&str; 5] = ["proxy", "role", "app", "service", "tier"];
+
+impl Tracer {
+    /// The selector for one end of a flow between these two.
+    pub(super) fn selector(&self, tables: &Tables, end: IpAddr, other: IpAddr) -> String {
+        let view = self.gossip_view.view.load();
+        let is_plain = |address| matches!(tables.owner(address), Some(Route::Peer(peer)) if tables.peer(peer).is_none_or(|peer| !peer.authenticated));
+        // Labels do not count over GRE or IPIP, and those of a pod say nothing without its namespace.
+        let labels_count = !is_plain(end) && !is_plain(other) && self.directory().pod_at(end).is_none();
+        let label = view.identities.labels(end).filter(|_| labels_count).and_then(|labels| {
+            let mut keys = tables.policy.rules().iter().flat_map(label_keys).chain(USUAL_KEYS);
+            keys.find_map(|key| Some(format!("{key}={}", labels.get(key)?)))
+        });
+
+        let network = || view.networks.iter().find(|(_, network)| network.blocks().any(|block| block.contains(end)));
+        label.or_else(|| network().map(|(name, _)| format!("net:{name}"))).unwrap_or_else(|| end.to_string())
+    }
+}
+
+fn label_keys(rule: &Rule) -> impl Iterator<Item = &str> {
+    [&rule.from, &rule.to]
+        .into_iter()
+        .filter_map(|end| if let Selector::Label { key, .. } = end { Some(key.as_str()) } else { None })
+}
