@@ -327,6 +327,10 @@ fn labels_of<'a>(
         Authority::Certificate(certificate) => Arc::new(certificate.certificate.labels.clone()),
     };
     found.extend(hosts.iter().map(|address| (*address, (0, Arc::clone(&of_host)))));
+    // The clients of public addresses appear as `.3`, whose labels nobody publishes.
+    for gateway in prefixes.iter().filter_map(|prefix| prefix.nth(3)).filter(|address| rib.owner(*address) == owner) {
+        found.entry(gateway).or_default();
+    }
     let addresses = found.into_iter().filter_map(whole).collect();
     (HostLabels { addresses }, refused)
 }
