@@ -50,7 +50,7 @@ const CLOSEST: &[(&str, &str)] = &[
     ("director/src/mesh/", "tests/mesh"),
     ("director/src/policy", "tests/sim tests/cluster_policy"),
     ("director/src/services/", "tests/sim tests/services"),
-    ("director/src/sites/", "tests/sites"),
+    ("director/src/sites/", "tests/sites tests/ways"),
     ("director/src/zone", "tests/sim tests/names"),
     ("dist/", "lab::dist"),
     ("dist/kubernetes/", "tests/chart tests/kubernetes tests/metrics"),
@@ -236,7 +236,7 @@ mod tests {
     #[test]
     fn area_stands_for_its_modules_and_a_wrong_one_names_the_others() {
         let programs = Program::all(&crates().unwrap()).unwrap();
-        assert_eq!(area(&programs, "http").unwrap(), ["tests/mesh", "tests/page", "tests/sites"]);
+        assert_eq!(area(&programs, "http").unwrap(), ["tests/mesh", "tests/page", "tests/sites", "tests/ways"]);
         assert!(area(&programs, "htp").unwrap_err().to_string().contains("engines, http, "));
     }
 

@@ -37,7 +37,7 @@ fn authority_params(domain: &str) -> CertificateParams {
 
 pub(super) fn bundle(name: &str, certificate: &rcgen::Certificate, key: &KeyPair) -> Bundle {
     let (chain, key) = (pem("CERTIFICATE", certificate.der()), pem("PRIVATE KEY", &key.serialize_der()));
-    Bundle { name: name.to_owned(), chain, key, ..Bundle::default() }
+    Bundle { name: name.to_owned(), chain, key: key.into(), ..Bundle::default() }
 }
 
 /// Makes an authority with a key on P-256.

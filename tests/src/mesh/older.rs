@@ -31,6 +31,11 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     };
     ensure!(count("POST api/items", 200) == ways.len(), "a way is closed without any rule");
 
+    for words in ["policy check", "policy apply"] {
+        let said =
+            mesh.ctl("h1", &format!("{words} {}", mesh.write("rules", "deny tcp/9 from any to any http any audit")?))?;
+        ensure!(said.contains("h2 will refuse"), "{words}: {said}");
+    }
     mesh.cluster_policy(&format!("allow tcp/{} from any to service:api http GET /items\n", backend.address.port()))?;
     let unchecked = count("POST api/items", 200) + count("GET api/items", 200);
     let is_named = || {

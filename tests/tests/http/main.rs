@@ -5,3 +5,4 @@
 mod mesh;
 mod page;
 mod sites;
+mod ways;

@@ -123,3 +123,35 @@ fn protection_of_a_whole_host_refuses_all_its_ingresses_but_a_stranger_refuses_n
     );
     assert_eq!(cluster.get("/api", &[]).unwrap_err(), Reason::IngressRefused);
 }
+
+#[test]
+fn password_stays_with_the_proxy_and_no_other_spelling_avoids_it() {
+    let mut cluster = Cluster::new();
+    cluster.secret("a/users", &[("auth", ANN)]);
+    cluster.ingress("a/all", ("/", "web"), &[]);
+    cluster.ingress("a/admin", ("/admin", "web"), &[("auth-type", "basic"), ("auth-secret", "users")]);
+    assert_eq!(cluster.get("/admin", &[]).unwrap().rule["request_headers"]["remove"], json!(["authorization"]));
+    assert_eq!(cluster.get("/ADMIN", &[]).unwrap_err(), Reason::BadPath);
+}
+
+#[test]
+fn protection_by_another_controller_or_class_gets_a_warning() {
+    let mut cluster = Cluster::new();
+    cluster.put_whole(
+        Kind::IngressClass,
+        "/internal",
+        json!({ "metadata": {}, "spec": { "controller": "overlay.internal/ingress" } }),
+    );
+    let metadata = json!({ "annotations": { "haproxy.org/auth-type": "basic-auth" } });
+    cluster.put_whole(
+        Kind::Ingress,
+        "a/private",
+        json!({ "metadata": metadata, "spec": { "ingressClassName": "internal" } }),
+    );
+
+    let Verdict::Ingress(verdict) = &cluster.state.outcome.verdicts[&(Kind::Ingress, key("a/private"))] else {
+        panic!()
+    };
+    let warnings = verdict.warnings.join("; ");
+    assert!(warnings.contains("haproxy.org/auth-type") && warnings.contains("internal, overlay"), "{warnings}");
+}

@@ -1,9 +1,12 @@
 //! HTTP sites on real daemons and proxies, called from a machine outside.
 
+mod advice;
 mod certificates;
 mod explaining;
+mod guards;
 mod hostile;
 mod hosts;
+mod identities;
 mod protection;
 mod protocols;
 mod resilience;

@@ -12,7 +12,7 @@ use std::process::Command;
 use crate::sites::edge;
 
 /// The user `ann` with the password `open sesame`.
-const ANN: &str = "ann:$2y$04$abcdefghijklmnopqrstuu/LVz6MZlItEy42I2juLihZ66HnQx/cy";
+pub(super) const ANN: &str = "ann:$2y$04$abcdefghijklmnopqrstuu/LVz6MZlItEy42I2juLihZ66HnQx/cy";
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
