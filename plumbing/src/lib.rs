@@ -52,7 +52,7 @@ use overlay_wire::gossip::NetworkOptions;
 
 pub use error::{PlumbingError, TeardownErrors};
 pub use plumber::{Plumber, Reconciled};
-pub use service::{Beginning, Desired, Openings, PlumbingHandle, start};
+pub use service::{Beginning, Desired, Openings, PlumbingHandle, start, start_with_services};
 
 /// The routing tables that belong to the daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

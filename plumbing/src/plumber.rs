@@ -30,6 +30,7 @@ use overlay_control::api::{
     PortSelector, Problem, PublishRequest, PublishedPort,
 };
 use overlay_dataplane::{HostPolicy, Published};
+use overlay_wire::Prefix;
 use overlay_wire::gossip::NetworkOptions;
 use overlay_wire::gossip::names::ContainerNames;
 
@@ -382,6 +383,11 @@ impl Plumber {
         if !self.routing.learned().remote.is_empty() {
             self.shortcut.adopt();
         }
+    }
+
+    /// Guards the adopted routes that lead to these ranges of virtual addresses.
+    pub(crate) fn adopt_virtuals(&mut self, ranges: &[Prefix]) {
+        self.routing.adopt_virtuals(ranges);
     }
 
     /// Sets the learned routes. They take effect with the next reconcile.

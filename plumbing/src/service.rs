@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use overlay_control::api::{EndpointRequest, Problem};
 use overlay_dataplane::{HostPolicy, Published};
+use overlay_wire::Prefix;
 use overlay_wire::gossip::NetworkEntry;
 use overlay_wire::gossip::names::ContainerNames;
 use tokio::sync::{mpsc, oneshot, watch as watched};
@@ -138,6 +139,18 @@ pub async fn start(
     config: PlumbingConfig,
     beginning: Beginning,
 ) -> Result<(PlumbingHandle, Reconciled, JoinHandle<()>), PlumbingError> {
+    start_with_services(config, beginning, Vec::new()).await
+}
+
+/// Like [`start`]. Those of `service_ranges` that an earlier run has routed stay guarded from the first reconcile on.
+///
+/// # Errors
+/// Those of [`start`].
+pub async fn start_with_services(
+    config: PlumbingConfig,
+    beginning: Beginning,
+    service_ranges: Vec<Prefix>,
+) -> Result<(PlumbingHandle, Reconciled, JoinHandle<()>), PlumbingError> {
     let (commands, inbox) = mpsc::channel(QUEUE);
     let (ready, opened) = oneshot::channel();
     let problems = Arc::new(Mutex::new(Vec::new()));
@@ -164,7 +177,7 @@ pub async fn start(
     let body = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         match runtime {
-            Ok(runtime) => runtime.block_on(serve(config, beginning, inbox, ready, &outputs)),
+            Ok(runtime) => runtime.block_on(serve(config, beginning, &service_ranges, inbox, ready, &outputs)),
             Err(error) => drop(ready.send(Err(PlumbingError::NetlinkSocket(error)))),
         }
     };
@@ -363,6 +376,7 @@ impl PlumbingHandle {
 async fn serve(
     config: PlumbingConfig,
     beginning: Beginning,
+    service_ranges: &[Prefix],
     mut inbox: mpsc::Receiver<Command>,
     ready: Reply<Result<(Reconciled, OwnNetworks), PlumbingError>>,
     outputs: &Outputs,
@@ -376,6 +390,7 @@ async fn serve(
         Err(error) => return drop(ready.send(Err(error))),
     };
     plumber.adopt_routes().await;
+    plumber.adopt_virtuals(service_ranges);
     let first = match &beginning {
         Beginning::Reconcile(policy) => {
             plumber.set_host_policy(policy);

@@ -4,6 +4,7 @@ mod bridged;
 pub(crate) mod gates;
 pub(crate) mod host;
 mod namespaces;
+mod restart;
 
 use std::collections::BTreeSet;
 use std::path::Path;

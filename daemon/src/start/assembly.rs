@@ -182,7 +182,7 @@ pub(super) async fn assemble_member(
         Some(run) => Beginning::Held(run.edge_addresses.clone()),
         None => Beginning::Reconcile(Box::new(remembered_host_policy(process, &config, &policy, &kubernetes, &sites)?)),
     };
-    let (plumbing, plumbing_thread) = start_plumbing(&config, mtu, beginning, queue, found).await?;
+    let (plumbing, plumbing_thread) = start_plumbing(&config, mtu, beginning, &kubernetes, queue, found).await?;
     let kernel_tunnels = check_kernel_tunnels(&config, &plumbing, queue, found).await?;
 
     let (change, changes) = mpsc::channel(64);
@@ -264,10 +264,15 @@ async fn start_plumbing(
     config: &Config,
     mtu: Mtu,
     beginning: Beginning,
+    kubernetes: &KubernetesState,
     queue: &Queue,
     found: Found,
 ) -> Result<(PlumbingHandle, JoinHandle<()>), ApiError> {
-    let started = overlay_plumbing::start(plumbing_config(config, mtu), beginning).await;
+    let mut ranges = [&config.services.cidr[..], kubernetes.receiver.lock().tables().service_ranges()].concat();
+    ranges.extend(overlay_wire::mesh::ticket_ranges());
+    ranges.sort_unstable();
+    ranges.dedup();
+    let started = overlay_plumbing::start_with_services(plumbing_config(config, mtu), beginning, ranges).await;
     let (plumbing, first, thread) = started.map_err(|error| {
         remove_device(queue, found);
         plumbing_error(&error)

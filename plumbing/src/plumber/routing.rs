@@ -98,6 +98,12 @@ impl Routing {
         }
     }
 
+    pub(super) fn adopt_virtuals(&mut self, ranges: &[Prefix]) {
+        self.virtuals = ranges.iter().filter(|range| self.learned.remote.contains(range)).copied().collect();
+        self.learned.remote.retain(|prefix| !ranges.contains(prefix));
+        self.learned.virtuals.clone_from(&self.virtuals);
+    }
+
     pub(super) fn set(&mut self, learned: LearnedRoutes) {
         self.virtuals.clone_from(&learned.virtuals);
         let before = std::mem::replace(&mut self.learned, learned);
