@@ -12,7 +12,7 @@ use overlay_wire::{HostId, Prefix};
 
 use crate::Step;
 use crate::inputs::LISTENING_TIME;
-use crate::name_memory::{ByHost, NameMemory};
+use crate::name_memory::{ByHost, INTERNAL_NETWORKS, NameMemory};
 use crate::rules::{further_addresses, whole_container_services};
 use crate::turn::Turn;
 
@@ -152,6 +152,13 @@ fn announced(
             Selector::Network(name) => selectors.entry(end.to_string()).or_insert_with(|| of_network(name)),
             _ => continue,
         };
+    }
+    if turn.inputs.proxies.listeners.iter().any(|listener| listener.host == turn.facts.config.node.name) {
+        let hosts = selectors.entry(INTERNAL_NETWORKS.to_owned()).or_default();
+        let internal = networks.iter().filter(|(_, network)| network.options.internal);
+        for (host, blocks) in internal.flat_map(|(name, _)| of_network(name)) {
+            hosts.entry(host).or_default().extend(blocks);
+        }
     }
     selectors
 }

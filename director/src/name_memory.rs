@@ -6,6 +6,9 @@ use overlay_wire::policy::Selector;
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
+/// The key for all internal networks. No selector has this text.
+pub(crate) const INTERNAL_NETWORKS: &str = "internal networks";
+
 /// The prefixes of one service or network, by the other host that has them.
 pub(crate) type ByHost = BTreeMap<HostId, BTreeSet<Prefix>>;
 
@@ -22,6 +25,15 @@ pub struct NameMemory {
 impl NameMemory {
     /// The prefixes on other hosts that a selector stands for, if any.
     pub(crate) fn prefixes(&self, selector: &Selector) -> impl Iterator<Item = Prefix> + use<'_> {
-        self.selectors.get(&selector.to_string()).into_iter().flat_map(BTreeMap::values).flatten().copied()
+        self.under(&selector.to_string())
+    }
+
+    /// The blocks of internal networks on other hosts. Only the host of a proxy keeps them.
+    pub(crate) fn internal_blocks(&self) -> impl Iterator<Item = Prefix> + use<'_> {
+        self.under(INTERNAL_NETWORKS)
+    }
+
+    fn under(&self, key: &str) -> impl Iterator<Item = Prefix> + use<'_> {
+        self.selectors.get(key).into_iter().flat_map(BTreeMap::values).flatten().copied()
     }
 }

@@ -10,6 +10,8 @@ use overlay_wire::edge::Public;
 use overlay_wire::policy::{DefaultPolicy, PolicySet, Rule};
 use serde::{Deserialize, Serialize};
 
+use crate::NameMemory;
+
 /// The facts about the cluster's proxies.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -75,11 +77,12 @@ impl ProxyFacts {
     }
 
     /// The ports that the filter opens. Another program may have those of a proxy that does not run here.
-    pub(crate) fn ports(&self, config: &Config) -> ProxyPorts {
+    pub(crate) fn ports(&self, config: &Config, memory: &NameMemory) -> ProxyPorts {
         let open = self.listeners.iter().filter(|listener| listener.is_running || listener.host != config.node.name);
         ProxyPorts {
             ports: open.flat_map(|listener| self.ports_of(listener)).collect(),
             own_prefixes: config.node.prefixes.clone(),
+            internal: memory.internal_blocks().collect(),
         }
     }
 }

@@ -176,7 +176,7 @@ pub(crate) fn host_policy(
     } else {
         HostPolicy::new(policy, names, &config.node.prefixes)
     };
-    policy.with_served(served, names.networks).with_proxy(&proxies.ports(config), names.networks)
+    policy.with_served(served, names.networks).with_proxy(&proxies.ports(config, &names.memory), names.networks)
 }
 
 /// The state that this host saved in its last run.

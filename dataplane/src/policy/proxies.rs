@@ -31,6 +31,8 @@ pub struct ProxyPorts {
     pub ports: Vec<ProxyPort>,
     /// This host's prefixes.
     pub own_prefixes: Vec<Prefix>,
+    /// The last known blocks of internal networks on other hosts. After a start, their packets can arrive before their records.
+    pub internal: Vec<Prefix>,
 }
 
 impl ProxyPorts {
@@ -71,6 +73,9 @@ impl ProxyPorts {
                 .then_some(open);
         }
         let port = self.ports.iter().find(|port| port.at == called)?;
+        if self.internal.iter().any(|block| block.contains(tuple.src)) {
+            return None;
+        }
         // The container's own host has applied its default, and the port is open to the world.
         if is_by_default && to == End::Host {
             return Some(open);

@@ -94,7 +94,7 @@ impl Routes {
             .with_node(node)
             .with_networks(&networks)
             .with_hosts(hosts)
-            .with_proxies(turn.inputs.proxies.ports(config));
+            .with_proxies(turn.inputs.proxies.ports(config, &self.memory.current));
         snapshot.tables.proxies = [&turn.inputs.proxies.addresses[..], &turn.inputs.mesh.proxies].concat();
         // A peer's default route must not lead to that peer's metadata service.
         let link_local = config.plumbing.link_local.iter().copied().map(overlay_wire::Prefix::host);
