@@ -25,8 +25,15 @@ pub(crate) struct Clients {
     requests: AtomicU32,
     /// Each client's connections, and its requests.
     each: Mutex<HashMap<IpAddr, (u32, Arc<AtomicU32>)>>,
-    /// The client of the mesh that last had too many connections, and when.
-    crowded: Mutex<Option<(String, u64)>>,
+    crowded: Mutex<Option<Crowded>>,
+}
+
+/// The client of the mesh that last had too many connections.
+#[derive(Debug, Clone)]
+struct Crowded {
+    name: String,
+    at_ms: u64,
+    limit: u32,
 }
 
 /// One connection's place within the limits.
@@ -53,9 +60,13 @@ impl Clients {
         Some(Seat { clients: self, client: None, requests, unread, active_ms, is_ending }).filter(|_| !is_full)
     }
 
-    /// The client of the mesh that has had too many connections in the last minute.
-    pub(crate) fn crowded(&self, now_ms: u64) -> Option<String> {
-        self.crowded.lock().clone().filter(|(_, at_ms)| now_ms < at_ms + 60_000).map(|(name, _)| name)
+    /// The client of the mesh that has reached this limit of connections in the last minute.
+    pub(crate) fn crowded(&self, limit: u32, now_ms: u64) -> Option<String> {
+        self.crowded
+            .lock()
+            .clone()
+            .filter(|last| last.limit == limit && now_ms < last.at_ms + 60_000)
+            .map(|last| last.name)
     }
 }
 
@@ -74,7 +85,8 @@ impl Seat {
         }
         let has_room = self.count_under(address, limits);
         if !has_room {
-            *self.clients.crowded.lock() = Some((name.to_owned(), now_ms()));
+            *self.clients.crowded.lock() =
+                Some(Crowded { name: name.to_owned(), at_ms: now_ms(), limit: limits.max_client_connections });
         }
         has_room
     }

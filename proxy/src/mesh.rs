@@ -104,8 +104,8 @@ fn sweep(shared: &Shared, compiler: &mut MeshCompiler, now_ms: u64) {
     compiler.sweep(now_ms);
     shared.tickets.sweep(now_ms);
     shared.board.set_problems("issuers", shared.issuers.problems());
-    let crowded = shared.clients.crowded(now_ms).map(|client| {
-        let most = shared.tables.load().settings.max_client_connections;
+    let most = shared.tables.load().settings.max_client_connections;
+    let crowded = shared.clients.crowded(most, now_ms).map(|client| {
         let (what, why) =
             (format!("connections of {client} are refused"), format!("a client may have {most} at a time"));
         problem(

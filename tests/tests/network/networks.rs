@@ -255,6 +255,19 @@ fn hosts_that_disagree_are_listed_and_all_follow_the_stricter() {
     // A later host is told instead of adding to it.
     let (code, said) = refused(lab, "h2", &["network", "create", "split", "--mode", "bridge"]);
     assert!(code == 5 && said.contains("h1 wants it routed"), "{code} {said}");
+
+    // The advice ends the conflict, and the network stays internal.
+    let conflict =
+        |host| lab.status(host).unwrap().problems.into_iter().find(|problem| problem.code == "NETWORK_CONFLICT");
+    for command in conflict("h1").unwrap().next.split('`').filter_map(|part| part.strip_prefix("overlayctl ")) {
+        lab.ctl_ok("h1", &Vec::from_iter(command.split(' '))).unwrap();
+    }
+    let is_settled = |host| {
+        conflict(host).is_none()
+            && show(lab, host, "split").is_some_and(|shown| shown["internal"] == true && shown["hosts"][1].is_object())
+    };
+    wait_for("the conflict to end", MAX_WAIT, || ["h1", "h2"].into_iter().all(is_settled).then_some(())).unwrap();
+
     lab.ctl_ok("h1", &["network", "rm", "split"]).unwrap();
     lab.ctl_ok("h2", &["network", "rm", "split"]).unwrap();
     wait_for("the network to end", MAX_WAIT, || show(lab, "h1", "split").is_none().then_some(())).unwrap();

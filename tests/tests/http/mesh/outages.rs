@@ -10,6 +10,7 @@ use overlay_tests::{Certified, allocated_kib, can_make_namespaces, lab_name};
 use std::time::{Duration, Instant};
 
 use crate::mesh::{DENIED, PASSED, check_items_only, own_mesh};
+use crate::sites::advice;
 
 /// How long new connections wait for a proxy that was just asked for: the daemon's `START_TIME`.
 const START_TIME: Duration = Duration::from_secs(10);
@@ -90,6 +91,9 @@ fn greedy_client_leaves_room_for_another_and_a_dead_proxy_means_refusal() -> Res
         drop(deaf);
         wait_for("the client to be served again", MAX_WAIT, || is_proxied(&mut call(&greedy.view, to).ok()?).ok())?;
     }
+
+    let changed = advice::follow(&mesh.lab, "h2", "MESH_UNSERVED", &[("=N", "=1000")])?;
+    assert!(matches!(&changed[..], [only] if only.ends_with(".max_client_connections=1000")), "{changed:?}");
 
     mesh.proxies.iter().try_for_each(|proxy| proxy.replace_or_end(libc::SIGKILL))?;
     let received = || [&backends[0], &backends[1]].map(|it| it.requests());

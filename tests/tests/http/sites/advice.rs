@@ -26,7 +26,7 @@ fn definitions(lab: &Lab) -> Result<Map<String, Value>> {
 }
 
 /// Runs on h1 the first command that a host advises for a problem, and waits until that is gone. Returns the keys that have changed.
-pub(super) fn follow(lab: &Lab, host: &str, code: &str, blanks: &[(&str, &str)]) -> Result<Vec<String>> {
+pub(crate) fn follow(lab: &Lab, host: &str, code: &str, blanks: &[(&str, &str)]) -> Result<Vec<String>> {
     let shown = || lab.status(host).ok().map(|status| [status.problems, status.fallbacks].concat());
     let find = || shown()?.into_iter().find(|problem| problem.code == code);
     let (problem, _) = wait_for(code, MAX_WAIT, find)?;
@@ -36,7 +36,7 @@ pub(super) fn follow(lab: &Lab, host: &str, code: &str, blanks: &[(&str, &str)])
     let before = definitions(lab)?;
     let output = lab.exec("h1", &["sh", "-c", &format!("{} {command}", lab.program(lab.host("h1")?, "overlayctl"))])?;
     assert!(output.status.success() && !String::from_utf8_lossy(&output.stdout).contains("warning"), "{output:?}");
-    let is_gone = || shown().filter(|problems| !problems.contains(&problem));
+    let is_gone = || shown().filter(|problems| problems.iter().all(|other| other.what != problem.what));
     wait_for(&format!("`{command}` to end {code}"), MAX_WAIT, is_gone)?;
 
     let after = definitions(lab)?;

@@ -1,6 +1,6 @@
 //! HTTP sites on real daemons and proxies, called from a machine outside.
 
-mod advice;
+pub(crate) mod advice;
 mod certificates;
 mod explaining;
 mod guards;
