@@ -2,6 +2,7 @@
 
 use overlay_control::frame::{self, ReplyFrame, RequestFrame};
 use overlay_netns_harness::{Binaries, Lab, run, wait_for};
+use overlay_tests::sites::await_problem;
 use overlay_tests::{Certified, can_use, lab_name};
 use overlay_wire::gossip::Message;
 use serde_json::Value;
@@ -79,8 +80,8 @@ fn state_of_the_release_before_is_opened_whole() {
 #[ignore = "needs the lab: cargo lab test"]
 fn state_of_0_3_is_opened_with_its_sites_mesh_and_proxy() {
     let Some(Certified { lab, .. }) = &restore("31fcc442", "2026-12-31 04:00:00") else { return };
-    // The container of the recorded instance went with its lab.
-    lab.expect_problems(&["INSTANCE_WITHOUT_CONTAINER", "SITE_UNSERVED"]);
+    // The container of the recorded instance and the site's certificate file went with their lab.
+    lab.expect_problems(&["INSTANCE_WITHOUT_CONTAINER", "SITE_UNSERVED", "SITE_CERTIFICATE"]);
     for host in HOSTS {
         assert_says(lab, host, &["site", "show", "shop.example.com"], "compress");
         assert_says(lab, host, &["site", "list"], "*.apps.example.com");
@@ -96,6 +97,7 @@ fn state_of_0_3_is_opened_with_its_sites_mesh_and_proxy() {
     let (authority, _) = wait_for("the inner authority", LIMIT, || lab.ctl_ok("h1", &["proxy", "ca"]).ok()).unwrap();
     assert_eq!(authority, fs::read_to_string(fixture.join("inner-authority.crt")).unwrap());
     assert_eq!(run(Command::new("find").arg(state).args(["-name", "*.unread"])).unwrap(), "");
+    assert!(await_problem(lab, "h1", "SITE_CERTIFICATE").unwrap().contains("the file that covered the name is gone"));
 }
 
 fn copy_state(from: &Path, to: &Path) {

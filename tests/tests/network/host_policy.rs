@@ -54,7 +54,7 @@ fn apply(overlay: &Overlay, default: &str, rules: &[String]) {
     let began = Instant::now();
     let notes = overlay.change("h1", &Request::PolicyApply { policy: Some(policy) }).unwrap();
     timing::within("loading the rules", LOADED_WITHIN, began.elapsed());
-    assert_eq!(notes, Vec::<String>::new());
+    assert!(notes.iter().all(|note| note.starts_with("this removes protection")), "{notes:?}");
 }
 
 fn rules(texts: &[&str]) -> Vec<String> {
