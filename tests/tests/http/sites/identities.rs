@@ -44,7 +44,11 @@ impl Cluster {
         let token = self.0.invite("h1", invitation)?;
         wait_for("h2 to join", MAX_WAIT, || self.ctl("h2", &format!("join {token} --name h2")).ok())?;
         self.0.lab.wait_ready(MAX_WAIT)?;
+        Ok(())
+    }
 
+    /// Gives h2 an instance that claims a delegated name.
+    fn add_shop_on_h2(&self) -> Result<()> {
         let mut instance = Registration::new("shop", self.0.status("h2")?.host.addresses[0], 8080);
         instance.meta.insert(HOSTS_META.to_owned(), "a.apps.test".to_owned());
         Ok(self.0.lab.control("h2")?.call(call::service::Register(Box::new(instance))).map(drop)?)
@@ -105,6 +109,7 @@ fn joiner_gets_the_rights_of_a_name_only_by_invitation_or_grant() -> Result<()> 
     )?;
 
     cluster.replace_h2(&[])?;
+    cluster.add_shop_on_h2()?;
     assert!(!wait_at_most(SETTLING_TIME, || !cluster.rights().is_empty()), "h2 has {:?}", cluster.rights());
     assert!(!cluster.admits_h2("h1", 23), "a rule that refuses still applies");
     let wanted = lab.host("h2")?.path(&format!("/run/overlay/{PROXY_WANTED_FILE}"));
@@ -113,6 +118,7 @@ fn joiner_gets_the_rights_of_a_name_only_by_invitation_or_grant() -> Result<()> 
     cluster.await_all_rights();
 
     cluster.replace_h2(&["--name", "h2"])?;
+    cluster.add_shop_on_h2()?;
     cluster.await_all_rights();
     Ok(())
 }
