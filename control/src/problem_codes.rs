@@ -78,6 +78,9 @@ problem_codes! {
     CertificateExpired "CERTIFICATE_EXPIRED" Host
         "Yes, but the host cannot announce anything new."
         "Start or [replace](../guide/operations.md#the-issuer-is-lost) an issuer, then run `overlayctl cert renew`.";
+    CertificateExpiring "CERTIFICATE_EXPIRING" Host
+        "Yes, but no issuer has renewed this host's certificate in time."
+        "Start or [replace](../guide/operations.md#the-issuer-is-lost) an issuer before the date shown.";
     CertificateHidden "CERTIFICATE_HIDDEN" Host
         "Only to that member's `allow` prefixes."
         "Replace its `[[member]]` entry with [grants](../guide/operations.md#a-network-behind-a-host).";
@@ -96,6 +99,18 @@ problem_codes! {
     DnsForward "DNS_FORWARD" Host
         "Yes, but outside names do not resolve."
         "Give the host a name server, or set `dns.forward`.";
+    DockerDetached "DOCKER_DETACHED" Host
+        "Yes, but not for the named containers, whose links are gone."
+        "Restart them.";
+    DockerDns "DOCKER_DNS" Host
+        "Yes, but Docker's containers do not resolve some names."
+        "Run the command shown.";
+    DockerNetworkStale "DOCKER_NETWORK_STALE" Host
+        "Yes, but the named Docker networks have the addresses of an earlier membership."
+        "Remove them and create them again.";
+    DockerRestart "DOCKER_RESTART" Host
+        "Yes, but dockerd has not read its new DNS settings."
+        "Restart Docker.";
     EgressIgnored "EGRESS_IGNORED" Host
         "Yes, but older hosts ignore egress rules."
         "Upgrade them.";
@@ -179,6 +194,9 @@ problem_codes! {
     KubernetesSilent "KUBERNETES_SILENT" Host
         "Yes, but new pods cannot start."
         "Read the agent's log.";
+    LabelsIgnored "LABELS_IGNORED" Host
+        "Yes, but Docker containers with `overlay.*` labels are outside the overlay."
+        "[Move their project](../guide/containers.md#compose), or remove the labels.";
     LabelsLeftOut "LABELS_LEFT_OUT" Host
         "Yes, but rules do not see some labels of the named containers."
         "Create them again with fewer labels.";
@@ -333,18 +351,24 @@ problem_codes! {
     DnsUnguarded "DNS_UNGUARDED" Fallback
         "Yes, but while the daemon is stopped a local user could answer containers' DNS queries."
         "Use a kernel with `nft_socket`.";
+    DockerSearch "DOCKER_SEARCH" Fallback
+        "Yes, but a fixed search list in `daemon.json` lets containers hide LAN names."
+        "[Remove the setting](../guide/containers.md#docker-and-dns).";
     FlowLogFailed "FLOW_LOG_FAILED" Fallback
         "Yes, but finished connections are not logged."
         "Check the disk and `services.flow_log`.";
     HostNetworkKept "HOST_NETWORK_KEPT" Fallback
         "Yes, by this host's own route instead of through the peer."
         "Nothing, if both are the same network. Otherwise renumber one.";
+    IdentityCloned "IDENTITY_CLONED" Fallback
+        "Yes, but a copy of this host is running."
+        "Run `overlayctl leave` [on the copy](../guide/operations.md#copy-or-move-a-host).";
     JoiningRefused "JOINING_REFUSED" Fallback
         "Yes, more slowly."
         "Update the kernel.";
     NamesLeftOut "NAMES_LEFT_OUT" Fallback
         "Yes, but other hosts do not find the named containers by some of their names."
-        "Add an alias without dots.";
+        "Use fewer aliases, of letters, digits, dots and dashes.";
     OverTcp "OVER_TCP" Fallback
         "Yes, more slowly."
         "Nothing, or let the UDP port through.";
@@ -355,8 +379,8 @@ problem_codes! {
         "Yes, but the virtual addresses of the named services lack some ports of their instances."
         "Define the service's ports.";
     RoutesLeftOut "ROUTES_LEFT_OUT" Fallback
-        "Yes, but a Docker container in several large networks may use the wrong one of its addresses."
-        "Keep it in one network.";
+        "Yes. Only an older Docker plugin reports it."
+        "Restart the container.";
     Relayed "RELAYED" Fallback
         "Yes, through another member."
         "Nothing, or [open a direct path](../guide/relays.md#getting-a-direct-path).";
