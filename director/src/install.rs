@@ -55,7 +55,8 @@ impl Installer {
         let has_outside_clients = !frontends.ranges().is_empty() || edge.public.entrances.is_some();
         let addresses = has_outside_clients.then(|| node_addresses(&turn.facts.config));
         let mesh = turn.inputs.mesh.table(&services.bridged, &turn.inputs.openings.addresses);
-        turn.out.services = Some(table.on_node(addresses.unwrap_or_default()).with_mesh(mesh));
+        turn.out.services =
+            Some(table.on_node(addresses.unwrap_or_default()).with_mesh(mesh).with_linked(&turn.inputs.linked));
         if self.own_ranges != services.table.ranges() || !Arc::ptr_eq(&self.node_ports, frontends.external_ports()) {
             (self.own_ranges, self.node_ports) = (services.table.ranges().to_vec(), frontends.external_ports().clone());
             turn.agenda.mark(&[Step::Plumbing]);

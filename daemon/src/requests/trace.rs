@@ -105,6 +105,9 @@ impl Tracer {
         let size = request.size.max(smallest(&tuple));
         let may_fragment = request.may_fragment;
         let packet = gossip::TracedPacket { protocol, src: from, dst: to, src_port, dst_port, size, may_fragment };
+        let packet = self.with_sibling(packet);
+        let from = packet.src;
+        let tuple = Tuple { src: from, ..tuple };
         self.check_translated_here(&packet)?;
         let arrival = match self.arrival(&packet) {
             Some(arrival) => Some(arrival),
@@ -149,7 +152,12 @@ impl Tracer {
                 let seen =
                     if src == from { String::new() } else { format!("; it sees {src}, as for a client from outside") };
                 let step = TraceStep { text: step.text + &seen, ..step };
-                let led = gossip::TracedPacket { src, dst: backend.ip(), dst_port: backend.port(), ..packet };
+                let led = self.with_sibling(gossip::TracedPacket {
+                    src,
+                    dst: backend.ip(),
+                    dst_port: backend.port(),
+                    ..packet
+                });
                 let (mut steps, missing) = self.both_parts(&led, &leases).await?;
                 steps.insert(0, step);
                 last = led;

@@ -92,6 +92,12 @@ impl Matches<'_> {
         lowest_common(&self.sets, from)
     }
 
+    /// The same for any protocol and port.
+    pub(super) fn first_between_ends(&self, from: u32) -> Option<u32> {
+        let [sources, destinations, _] = self.sets;
+        lowest_common(&[sources, destinations, destinations], from)
+    }
+
     /// If a rule is only a possible match, returns the end whose unknown labels it depends on.
     #[inline]
     pub(super) fn unknown(&self, rule: u32) -> Option<FlowEnd> {

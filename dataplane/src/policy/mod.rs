@@ -25,7 +25,7 @@ mod tests;
 
 use std::collections::HashSet;
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_routing::identities::Identities;
@@ -75,6 +75,10 @@ pub struct Tuple {
 }
 
 impl Tuple {
+    pub(crate) fn between(protocol: u8, src: SocketAddr, dst: SocketAddr) -> Self {
+        Self { src: src.ip(), dst: dst.ip(), protocol, src_port: src.port(), dst_port: dst.port() }
+    }
+
     /// The tuple of the opposite direction.
     #[must_use]
     pub fn reversed(&self) -> Self {
@@ -85,7 +89,7 @@ impl Tuple {
 impl fmt::Display for Tuple {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(protocol) = overlay_wire::packet::protocol::name(self.protocol) {
-            let end = |ip: IpAddr, port| std::net::SocketAddr::new(ip, port);
+            let end = |ip: IpAddr, port| SocketAddr::new(ip, port);
             write!(f, "{protocol} {} -> {}", end(self.src, self.src_port), end(self.dst, self.dst_port))
         } else {
             write!(f, "{} {} -> {}", overlay_wire::policy::Protocol::Number(self.protocol), self.src, self.dst)
@@ -415,7 +419,7 @@ impl CompiledPolicy {
 
     /// Whether a backend is a program of this host: a registered instance, or on a node anything at its addresses. The address may be
     /// that of a network card.
-    pub(crate) fn is_served_here(&self, at: std::net::SocketAddr) -> bool {
+    pub(crate) fn is_served_here(&self, at: SocketAddr) -> bool {
         self.served.is_registered(at) || self.node.as_ref().is_some_and(|node| node.addresses.contains(&at.ip()))
     }
 
@@ -431,6 +435,20 @@ impl CompiledPolicy {
     pub(crate) fn only_separates(&self, tuple: &Tuple) -> bool {
         self.decide(tuple, End::Member, End::Member).by == DecidedBy::Default(Grounds::Apart)
             && !self.networks.is_from_internal(tuple, End::Member)
+    }
+
+    /// Whether two addresses inside the overlay belong to containers of different networks.
+    pub(crate) fn are_apart(&self, tuple: &Tuple) -> bool {
+        self.networks.are_apart(tuple, End::Member, End::Member)
+    }
+
+    /// Whether any rule allows some traffic from one address to another. An earlier rule may still refuse it.
+    #[must_use]
+    pub fn has_rule_allowing(&self, src: IpAddr, dst: IpAddr) -> bool {
+        let matches = self.matcher.lookup(&Tuple { src, dst, protocol: 0, src_port: 0, dst_port: 0 }, LabelUse::Count);
+        let mut rules =
+            std::iter::successors(matches.first_between_ends(0), |rule| matches.first_between_ends(rule + 1));
+        rules.any(|rule| self.action(rule) == Action::Allow)
     }
 
     /// Whether the refusal of a flow depends on what other hosts announce: which networks, services and prefixes exist.

@@ -45,7 +45,7 @@ impl Translator {
             return None;
         }
         let mut found = self.hand_over_inward(scene, tuple, (slots, slot), now_ms)?;
-        if services.is_empty() {
+        if !services.may_translate() {
             return Some(found);
         }
         for (end, key) in answers(tuple).iter().enumerate() {

@@ -84,18 +84,19 @@ fn choose(
 ) -> Result<Flow, DropReason> {
     let client = key.src.ip();
     let draw = Draw { is_scout: mesh_for(scene, frontend, key).is_some(), ..draw(flows, frontend, key, turn, now.ms) };
-    let may_have = |backend: &Backend| !tried.contains(&backend.address);
-    let kept = frontend.affinity.and_then(|_| flows.memory(client).affinity(client, frontend.vip, now.ms));
-    let kept = kept
-        .and_then(|address| frontend.backend(address))
-        .filter(|backend| may_have(backend) && backend.share() > 0 && !backend.state.is_ejected_for(client, now.ms));
-    let is_open = |backend: &Backend| may_have(backend) && !backend.state.is_avoided_by(client, now.ms);
-    let Some(backend) = kept.or_else(|| frontend.pick(&draw, is_open)).or_else(|| frontend.pick(&draw, may_have))
-    else {
+    let is_untried = |backend: &Backend| !tried.contains(&backend.address);
+    let may_reach = |backend: &Backend| scene.may_reach(frontend, key.src, backend.address);
+    let mut picked = pick(flows, frontend, client, &draw, is_untried);
+    // If the client may reach none, the first choice stands, and the filter refuses it with the reason.
+    if picked.is_some_and(|backend| !may_reach(backend)) && frontend.backends().iter().any(may_reach) {
+        picked = pick(flows, frontend, client, &draw, |backend| is_untried(backend) && may_reach(backend));
+    }
+    let Some(backend) = picked else {
         frontend.state.counts.empty.fetch_add(1, Ordering::Relaxed);
         return Err(DropReason::NoBackend);
     };
-    let stand_in = scene.stand_in(frontend, key.src, backend.address);
+    let sibling = scene.sibling_towards(key.protocol, key.src, backend.address);
+    let stand_in = sibling.or_else(|| scene.stand_in(frontend, key.src, backend.address));
     let mask = mask(flows, scene, backend, key, stand_in, now)?;
     if let Some(timeout) = frontend.affinity {
         let until = now.ms.saturating_add(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX));
@@ -106,6 +107,23 @@ fn choose(
     flow.revision = scene.services.revision;
     flow.asked = scene.tables.revision;
     Ok(flow)
+}
+
+/// Picks among some backends: the one that the client had before, or else preferably one that has not failed it.
+fn pick<'a>(
+    flows: &Flows,
+    frontend: &'a Frontend,
+    client: IpAddr,
+    draw: &Draw,
+    may_have: impl Fn(&Backend) -> bool,
+) -> Option<&'a Backend> {
+    let now_ms = draw.now_ms;
+    let kept = frontend.affinity.and_then(|_| flows.memory(client).affinity(client, frontend.vip, now_ms));
+    let kept = kept
+        .and_then(|address| frontend.backend(address))
+        .filter(|backend| may_have(backend) && backend.share() > 0 && !backend.state.is_ejected_for(client, now_ms));
+    let is_open = |backend: &Backend| may_have(backend) && !backend.state.is_avoided_by(client, now_ms);
+    kept.or_else(|| frontend.pick(draw, is_open)).or_else(|| frontend.pick(draw, &may_have))
 }
 
 /// Inserts a flow. If its backend already has a flow with the same ends, another backend is chosen.
@@ -204,7 +222,7 @@ fn draw(flows: &Flows, frontend: &Frontend, key: &NatKey, turn: u64, now_ms: u64
 /// The source that the backend should see. Its reply must come back through the packet path, which would not happen for
 /// a neighbour on a bridge, a client talking to itself or to its own host, or the host talking to its containers. The
 /// reply must also be distinguishable from replies to the client's other connections, which may use the same port
-/// because the kernel chose it for another destination. `stand_in` replaces a client from outside in any case.
+/// because the kernel chose it for another destination. `stand_in` replaces the client's address in any case.
 fn mask(
     flows: &Flows,
     scene: Scene<'_>,
@@ -254,12 +272,41 @@ impl Scene<'_> {
         is_masked.then(|| self.services.gateway_address(src))?
     }
 
+    /// The address that a local container has in a server's network, if it calls from another network and would be refused.
+    ///
+    /// A container has routes only to the blocks that existed when it was attached, and none to the instances behind a virtual address.
+    #[inline]
+    #[must_use]
+    pub fn sibling_towards(&self, protocol: u8, client: SocketAddr, server: SocketAddr) -> Option<IpAddr> {
+        let addresses = self.services.linked_with(client.ip())?;
+        let sent = Tuple::between(protocol, client, server);
+        if !self.tables.policy.are_apart(&sent) || !self.tables.in_pool(sent.dst) {
+            return None;
+        }
+        let is_near = |src: &IpAddr| {
+            src.is_ipv4() == client.is_ipv4() && !self.tables.policy.are_apart(&Tuple { src: *src, ..sent })
+        };
+        addresses.iter().copied().find(is_near).filter(|_| !self.tables.decide_new(&sent).allows())
+    }
+
+    /// Whether the balancer should consider a backend for a client: this host's filter does not refuse the pair for certain.
+    /// Kubernetes balances without regard to policies.
+    #[must_use]
+    pub fn may_reach(&self, frontend: &Frontend, client: SocketAddr, backend: SocketAddr) -> bool {
+        if frontend.clients != Clients::Inside || frontend.backends().len() < 2 || self.tables.is_node {
+            return true;
+        }
+        let src = self.sibling_towards(frontend.protocol, client, backend).unwrap_or(client.ip());
+        let decision = self.tables.decide_new(&Tuple { src, ..Tuple::between(frontend.protocol, client, backend) });
+        // The host, and a client that calls itself, are judged under the service address.
+        decision.allows() || decision.missing().is_some() || self.hides_from(frontend.protocol, client, backend, None)
+    }
+
     /// The policy's refusal of a connection to a proxy, by the address that is called. `None` for any other destination.
     #[must_use]
     pub fn refusal_at_proxy(&self, protocol: u8, client: SocketAddr, called: SocketAddr) -> Option<Decision> {
         self.services.find(called, protocol).filter(|frontend| frontend.clients == Clients::InsideAtProxy)?;
-        let tuple =
-            Tuple { src: client.ip(), dst: called.ip(), protocol, src_port: client.port(), dst_port: called.port() };
+        let tuple = Tuple::between(protocol, client, called);
         Some(self.tables.decide_new(&tuple)).filter(|decision| !decision.allows())
     }
 
@@ -296,9 +343,7 @@ impl Scene<'_> {
 
 /// The filter's verdict on a client, by its real address, that connects to a backend on this host itself.
 fn ask(scene: Scene<'_>, protocol: u8, client: SocketAddr, backend: SocketAddr) -> Decision {
-    let (src, dst) = (client.ip(), backend.ip());
-    let tuple = Tuple { src, dst, protocol, src_port: client.port(), dst_port: backend.port() };
-    scene.tables.policy.decide(&tuple, End::Member, End::Host)
+    scene.tables.policy.decide(&Tuple::between(protocol, client, backend), End::Member, End::Host)
 }
 
 /// Rechecks a flow that was admitted under other tables, and returns the reason if it must end. Only this code knows

@@ -1,6 +1,6 @@
 //! The services that the packet path knows: which virtual address and port leads to which backends.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -446,6 +446,8 @@ pub struct ServiceTable {
     awaited: Vec<IpAddr>,
     node: NodeAddresses,
     mesh: Option<Arc<MeshTable>>,
+    /// The addresses of each local container that has several links, by each of them.
+    linked: BTreeMap<IpAddr, Arc<[IpAddr]>>,
     /// The virtual addresses that have an instance; built when first asked for.
     answering: OnceLock<HashSet<IpAddr>>,
     /// Changes whenever the services do, so that each flow checks that its backend still exists.
@@ -469,6 +471,29 @@ impl ServiceTable {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty() && self.external_addresses.is_empty()
+    }
+
+    /// Whether any packet may need a translation: there are services, or containers with several links.
+    #[inline]
+    #[must_use]
+    pub fn may_translate(&self) -> bool {
+        !self.is_empty() || !self.linked.is_empty()
+    }
+
+    /// This table with the addresses of each local container that has several links.
+    #[must_use]
+    pub fn with_linked(mut self, containers: &[Vec<IpAddr>]) -> Self {
+        for addresses in containers {
+            let shared: Arc<[IpAddr]> = addresses.as_slice().into();
+            self.linked.extend(addresses.iter().map(|address| (*address, Arc::clone(&shared))));
+        }
+        self
+    }
+
+    /// All addresses of the container that has this one, if it has several links.
+    #[inline]
+    pub(super) fn linked_with(&self, address: IpAddr) -> Option<&[IpAddr]> {
+        self.linked.get(&address).map(|addresses| &**addresses)
     }
 
     /// The ranges of the virtual addresses.

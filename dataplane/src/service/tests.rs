@@ -4,6 +4,7 @@ mod copy;
 mod kubernetes;
 mod limits;
 mod mesh;
+mod networks;
 mod outliers;
 mod sctp;
 mod unsaved;

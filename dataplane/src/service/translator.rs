@@ -1,5 +1,6 @@
 //! Translates packets to virtual addresses, and their replies.
 
+mod detour;
 mod mesh;
 
 use std::net::{IpAddr, SocketAddr};
@@ -15,6 +16,7 @@ use overlay_wire::service::Over;
 use parking_lot::Mutex;
 
 use super::Scene;
+use super::echoes::Echoes;
 use super::flows::{Flow, Flows, NatKey, Phase, is_connection};
 use super::fragmented::Fragmented;
 use super::opening::{self, Now};
@@ -80,8 +82,9 @@ pub enum Back {
 pub struct Translator {
     pub(super) flows: Flows,
     fragmented: Mutex<Fragmented>,
-    /// How many flows that go to no virtual address were given another port, since the start.
+    /// How many flows that go to no virtual address were given another source, since the start.
     detours: AtomicU64,
+    echoes: Mutex<Echoes>,
     recent: Option<RecentFlows>,
     start: Instant,
 }
@@ -91,7 +94,14 @@ impl Translator {
     #[must_use]
     pub fn new(capacity: usize, seed: [u8; 16], start: Instant) -> Self {
         let flows = Flows::new(capacity, seed);
-        Self { flows, fragmented: Mutex::default(), detours: AtomicU64::new(0), recent: None, start }
+        Self {
+            flows,
+            fragmented: Mutex::default(),
+            detours: AtomicU64::new(0),
+            echoes: Mutex::default(),
+            recent: None,
+            start,
+        }
     }
 
     /// Makes it write each open connection to this table, where the next run finds those that were not saved.
@@ -195,8 +205,7 @@ impl Translator {
 
     /// Checks a packet that is not for a virtual address. It may be for a service's external address, and is then translated.
     ///
-    /// The client's kernel may also have given it the same port as a connection that reaches the same instance through a virtual
-    /// address. It then gets another source port, so that the replies differ.
+    /// Otherwise it may need another source: a free port, or the address that its container has in the destination's network.
     pub fn direct(&self, scene: Scene<'_>, headers: &Headers, packet: &mut [u8], sums: Sums, now: Instant) -> Way {
         if self.flows.tickets.has_servers()
             && let Some(way) = self.inward_reply(headers, packet, sums, now)
@@ -206,55 +215,7 @@ impl Translator {
         if scene.services.is_external(headers.dst) && self.is_for_service(scene, headers, packet, self.now_ms(now)) {
             return self.translate(scene, headers, packet, sums, now);
         }
-        let may_clash = opens(headers) || self.detours.load(Ordering::Relaxed) > 0;
-        let Some((src_port, dst_port)) = headers.ports().filter(|_| may_clash && !self.is_empty()) else {
-            return Way::Direct;
-        };
-        let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
-        let (key, answers) = (
-            NatKey { protocol: headers.protocol, src, dst },
-            NatKey { protocol: headers.protocol, src: dst, dst: src },
-        );
-        let (now_ms, now) = self.both(now);
-        let ends = {
-            let mut shard = self.flows.shard(src);
-            let is_taken = shard.is_in_use(&answers);
-            match shard.find(&key, now_ms) {
-                // The answers of a backend to a client are its own flow's.
-                Some((_, flow)) if !flow.is_detour() || flow.client != src => return Way::Direct,
-                Some((_, flow)) => {
-                    note_client(flow, headers);
-                    flow.touch(now_ms);
-                    Some(forward_ends(flow))
-                }
-                None if !is_taken => {
-                    // Replies now belong to this connection, not to the finished flow.
-                    shard.forget(&answers);
-                    return Way::Direct;
-                }
-                None => None,
-            }
-        };
-        let ends = match ends {
-            Some(ends) => ends,
-            None => {
-                let opened = opening::free_port(&self.flows, scene, &key, dst, src.ip(), now).and_then(|mask| {
-                    let mut flow = Flow::unlisted(&key, dst, mask, now.at);
-                    flow.revision = scene.services.revision;
-                    let ends = forward_ends(&flow);
-                    let added = self.flows.shard(src).add(flow, now_ms);
-                    added.map(|()| ends).map_err(|_| DropReason::ServiceFlowsFull)
-                });
-                match opened {
-                    Ok(ends) => {
-                        self.detours.fetch_add(1, Ordering::Relaxed);
-                        ends
-                    }
-                    Err(reason) => return Way::Dropped(reason),
-                }
-            }
-        };
-        self.change(headers, packet, &ends, sums, now_ms)
+        self.detour(scene, headers, packet, sums, now)
     }
 
     /// The translation for a packet to a virtual address, from its existing flow or a new one.
@@ -416,7 +377,7 @@ impl Translator {
         is_answer: bool,
         now: Instant,
     ) -> Back {
-        if scene.services.is_empty() {
+        if scene.services.is_empty() && self.detours.load(Ordering::Relaxed) == 0 {
             return Back::Direct;
         }
         let (now_ms, now) = self.both(now);
@@ -432,7 +393,9 @@ impl Translator {
             }
             return self.backward_error(scene, headers, packet, is_answer, now);
         }
-        let Some((src_port, dst_port)) = headers.ports() else { return Back::Direct };
+        let Some((src_port, dst_port)) = headers.ports() else {
+            return self.echo_reply(scene, headers, packet, now_ms);
+        };
         let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
         let key = NatKey { protocol: headers.protocol, src, dst };
         let mut shard = self.flows.shard(dst);
@@ -621,6 +584,9 @@ fn keeps_backend(services: &ServiceTable, flow: &Flow, now_ms: u64) -> bool {
 
 /// Whether a flow may go on using its backend.
 pub(super) fn has_valid_backend(services: &ServiceTable, flow: &Flow, now_ms: u64) -> bool {
+    if has_lost_link(services, flow) {
+        return false;
+    }
     if flow.is_detour() || flow.is_leg() {
         // The proxy ends its own connections, and an inward flow is checked at its client's next packet.
         return !matches!(flow.leg, Leg::ToProxy(_)) || flow.is_inward() || mesh::has_proxy(services, flow);
@@ -633,6 +599,18 @@ pub(super) fn has_valid_backend(services: &ServiceTable, flow: &Flow, now_ms: u6
         // Right after the start we have not heard from the other hosts yet.
         None => !services.has_heard_members,
     }
+}
+
+/// Whether a flow is shown under another address of its container, which has left that network since.
+fn has_lost_link(services: &ServiceTable, flow: &Flow) -> bool {
+    let client = flow.holder();
+    let Some(shown) = flow.mask.map(|mask| mask.ip()).filter(|shown| *shown != client) else { return false };
+    let is_of_host =
+        is_ticket(shown) || [services.mask(client), services.gateway_address(client)].contains(&Some(shown));
+    services.has_heard_members
+        && !is_of_host
+        && !flow.is_outside
+        && !services.linked_with(client).is_some_and(|own| own.contains(&shown))
 }
 
 /// Whether a flow's backend still gets new flows.

@@ -90,7 +90,7 @@ impl Worker {
         let Some(segmentation) = self.check_offload(bytes, &headers, &vnet) else { return };
         let translated;
         let mut packet = SuperPacket::contiguous(Origin::Tun, bytes, &headers, segmentation);
-        if !self.services.is_empty() {
+        if self.services.may_translate() {
             let Some(headers) = self.translate_outbound(turn, &mut packet) else { return };
             translated = headers;
             packet.headers = &translated;

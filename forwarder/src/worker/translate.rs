@@ -124,7 +124,7 @@ impl Worker {
     #[inline]
     pub(super) fn translate_reply(&mut self, turn: &mut Turn<'_>, packet: &mut SuperPacket<'_>) -> bool {
         let has_mesh = self.services.mesh().is_some() || turn.snapshot.tables.policy.has_request_rules();
-        if self.services.is_empty() && !has_mesh {
+        if !self.services.may_translate() && !has_mesh {
             return true;
         }
         let (headers, vnet) = (packet.headers, packet.segmentation.vnet);
@@ -180,7 +180,7 @@ impl Worker {
 
     /// Gives the virtual address to the engine's reply to a packet that was translated and then dropped.
     pub(super) fn translate_own_reply(&mut self, turn: &Turn<'_>) {
-        if self.services.is_empty() {
+        if !self.services.may_translate() {
             return;
         }
         let scene =
@@ -194,7 +194,7 @@ impl Worker {
     /// Tells the translator that this host dropped an outbound packet, so that the missing answer is not blamed on the instance.
     #[inline]
     pub(super) fn report_drop_to_services(&self, turn: &Turn<'_>, packet: &SuperPacket<'_>, reason: DropReason) {
-        if packet.origin == Origin::Tun && !self.services.is_empty() {
+        if packet.origin == Origin::Tun && self.services.may_translate() {
             self.shared.translator.note_dropped(packet.headers, reason, turn.now);
         }
     }

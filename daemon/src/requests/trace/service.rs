@@ -128,7 +128,11 @@ impl Tracer {
         let choice = choices.into_iter().find(|choice| is_alike(choice.vip));
         let usable = |candidate: &&Candidate| candidate.share > 0 && candidate.note.is_empty();
         let found = choice.as_ref().and_then(|choice| {
-            let all = || choice.candidates.iter();
+            let client = SocketAddr::new(packet.src, packet.src_port);
+            let may_reach =
+                |candidate: &&Candidate| self.with_scene(|scene| scene.may_reach(frontend, client, candidate.address));
+            let reaches_any = choice.candidates.iter().any(|candidate| may_reach(&candidate));
+            let all = || choice.candidates.iter().filter(|candidate| !reaches_any || may_reach(candidate));
             let chosen = choice.chosen.as_ref().and_then(|id| all().find(|candidate| candidate.id == *id));
             chosen
                 .or_else(|| all().filter(usable).find(|it| it.address.ip() != packet.src))
@@ -150,11 +154,34 @@ impl Tracer {
 
     /// The address that a backend sees instead of the source, where a public address treats it as a client from outside.
     pub(super) fn stand_in(&self, packet: &TracedPacket, backend: SocketAddr) -> Option<IpAddr> {
+        self.with_scene(|scene| {
+            let frontend = scene.services.find(SocketAddr::new(packet.dst, packet.dst_port), packet.protocol)?;
+            let client = SocketAddr::new(packet.src, packet.src_port);
+            scene
+                .stand_in(frontend, client, backend)
+                .filter(|_| scene.sibling_towards(packet.protocol, client, backend).is_none())
+        })
+    }
+
+    /// The packet as the filter sees it: from the address that its container has in the destination's network, if that is needed.
+    pub(super) fn with_sibling(&self, packet: TracedPacket) -> TracedPacket {
+        let client = SocketAddr::new(packet.src, packet.src_port);
+        let server = SocketAddr::new(packet.dst, packet.dst_port);
+        let is_translatable =
+            overlay_wire::packet::protocol::has_ports(packet.protocol) || matches!(packet.protocol, 1 | 58);
+        let sibling =
+            self.with_scene(|scene| scene.sibling_towards(packet.protocol, client, server)).filter(|_| is_translatable);
+        TracedPacket { src: sibling.unwrap_or(packet.src), ..packet }
+    }
+
+    fn with_scene<T>(&self, ask: impl FnOnce(Scene<'_>) -> T) -> T {
         let shared = &self.packet_path.shared;
-        let (services, snapshot) = (shared.services.load(), shared.snapshot.load());
-        let scene = Scene { tables: &snapshot.tables, services: &services, conntrack: &self.packet_path.conntrack };
-        let frontend = services.find(SocketAddr::new(packet.dst, packet.dst_port), packet.protocol)?;
-        scene.stand_in(frontend, SocketAddr::new(packet.src, packet.src_port), backend)
+        let services = shared.services.load();
+        ask(Scene {
+            tables: &shared.snapshot.load().tables,
+            services: &services,
+            conntrack: &self.packet_path.conntrack,
+        })
     }
 
     /// The capture filter for traffic between a client and a service. Packets are captured after translation, with any instance's

@@ -80,9 +80,10 @@ impl Translator {
             opening::check_admitted(scene, client, instance)?;
         }
         let bridged = mesh.bridged.iter().copied().find(|block| block.contains(instance.ip()));
-        let is_hidden = scene.hides_from(protocol::TCP, SocketAddr::new(client, key.src.port()), instance, bridged)
+        let source = scene.sibling_towards(protocol::TCP, SocketAddr::new(client, 0), instance).unwrap_or(client);
+        let is_hidden = scene.hides_from(protocol::TCP, SocketAddr::new(source, key.src.port()), instance, bridged)
             || Side::of(ticket.address) == Some(Side::Server) && mesh.host_addresses.contains(&client);
-        let shown = if is_hidden { scene.services.mask(client).ok_or(DropReason::NoBackend)? } else { client };
+        let shown = if is_hidden { scene.services.mask(client).ok_or(DropReason::NoBackend)? } else { source };
         let mask = opening::free_port(&self.flows, scene, key, instance, shown, now)?;
         self.add_leg(scene, Flow::unlisted(key, instance, mask, now.at), Leg::FromProxy(client), now)
     }

@@ -190,7 +190,9 @@ impl Case {
     fn is_way_open(self) -> bool {
         let Self { caller, way, guard, .. } = self;
         let is_internal = caller.network() == Some("closed");
-        let is_in = |network| caller.network().is_none_or(|own| own == network);
+        let is_in = |network| {
+            caller.network().is_none_or(|own| own == network) || caller == Caller::TwoNetworks && network == "back"
+        };
         match way {
             _ if caller == Caller::Outside => !way.is_in_overlay(),
             // The caller's own host translates it before any rule.

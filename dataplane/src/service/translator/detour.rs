@@ -1,0 +1,151 @@
+//! Flows that keep their destination and get another source. There are two reasons for that:
+//!
+//! - The client's kernel has chosen the port of a connection that reaches the same instance through a virtual address.
+//! - A container with several links calls one of its networks from its address in another.
+
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use overlay_wire::packet::{Headers, Icmp, Transport, protocol};
+use overlay_wire::rewrite::{Ends, Sums};
+
+use super::super::Scene;
+use super::super::echoes::EchoKey;
+use super::super::flows::{Flow, NatKey, Phase};
+use super::super::opening::{self, Now};
+use super::super::progress::note_client;
+use super::{Back, Translator, Way, forward_ends, opens};
+use crate::reason::DropReason;
+
+/// The protocol and type of echo requests and replies (RFC 792, RFC 4443).
+const ECHO_REQUESTS: [(u8, u8); 2] = [(protocol::ICMP, 8), (protocol::ICMPV6, 128)];
+const ECHO_REPLIES: [(u8, u8); 2] = [(protocol::ICMP, 0), (protocol::ICMPV6, 129)];
+
+impl Translator {
+    /// Gives a packet another source if its flow has one, or needs one.
+    #[inline]
+    pub(super) fn detour(
+        &self,
+        scene: Scene<'_>,
+        headers: &Headers,
+        packet: &mut [u8],
+        sums: Sums,
+        now: Instant,
+    ) -> Way {
+        if !opens(headers) && self.detours.load(Ordering::Relaxed) == 0 {
+            return Way::Direct;
+        }
+        let is_linked = || scene.services.linked_with(headers.src).is_some();
+        let Some((src_port, dst_port)) = headers.ports() else {
+            return if is_linked() {
+                self.detour_without_ports(scene, headers, packet, self.now_ms(now))
+            } else {
+                Way::Direct
+            };
+        };
+        if self.is_empty() && !is_linked() {
+            return Way::Direct;
+        }
+
+        let key = NatKey {
+            protocol: headers.protocol,
+            src: (headers.src, src_port).into(),
+            dst: (headers.dst, dst_port).into(),
+        };
+        let (now_ms, now) = self.both(now);
+        match self.detour_ends(scene, headers, &key, now) {
+            Ok(Some(ends)) => self.change(headers, packet, &ends, sums, now_ms),
+            Ok(None) => Way::Direct,
+            Err(reason) => Way::Dropped(reason),
+        }
+    }
+
+    fn detour_ends(
+        &self,
+        scene: Scene<'_>,
+        headers: &Headers,
+        key: &NatKey,
+        now: Now,
+    ) -> Result<Option<Ends>, DropReason> {
+        let answers = NatKey { protocol: key.protocol, src: key.dst, dst: key.src };
+        let mut shard = self.flows.shard(key.src);
+        match shard.find(key, now.ms) {
+            // The answers of a backend to a client are its own flow's.
+            Some((_, flow)) if !flow.is_detour() || flow.client != key.src => return Ok(None),
+            Some((at, flow)) if flow.phase == Phase::Closing && opens(headers) => drop(shard.remove(at)),
+            Some((_, flow)) => {
+                note_client(flow, headers);
+                flow.touch(now.ms);
+                return Ok(Some(forward_ends(flow)));
+            }
+            None => {}
+        }
+        let is_taken = shard.is_in_use(&answers);
+        if !is_taken {
+            // Replies now belong to this connection, not to the finished flow.
+            shard.forget(&answers);
+        }
+        drop(shard);
+
+        // A datagram may be the reply in a flow that a rule has let in.
+        let sibling = opens(headers)
+            .then(|| scene.sibling_towards(key.protocol, key.src, key.dst))
+            .flatten()
+            .filter(|_| !scene.conntrack.is_live(key.protocol, key.src, key.dst, now.at));
+        let Some(shown) = sibling.or(is_taken.then(|| key.src.ip())) else { return Ok(None) };
+
+        let mask = opening::free_port(&self.flows, scene, key, key.dst, shown, now)?;
+        let mut flow = Flow::unlisted(key, key.dst, mask, now.at);
+        flow.revision = scene.services.revision;
+        let ends = forward_ends(&flow);
+        self.flows.shard(key.src).add(flow, now.ms).map_err(|_| DropReason::ServiceFlowsFull)?;
+        self.detours.fetch_add(1, Ordering::Relaxed);
+        Ok(Some(ends))
+    }
+
+    /// Translates a later fragment, an ICMP error or a ping from a container with several links.
+    #[cold]
+    fn detour_without_ports(&self, scene: Scene<'_>, headers: &Headers, packet: &mut [u8], now_ms: u64) -> Way {
+        let sibling = scene.sibling_towards(headers.protocol, (headers.src, 0).into(), (headers.dst, 0).into());
+        let is_translated = match (headers.transport, sibling) {
+            _ if headers.is_later_fragment() => self.later_fragment(headers, packet, now_ms),
+            (Transport::Icmp(icmp), Some(_)) if icmp.is_error => {
+                self.forward_error(headers, packet, now_ms) == Way::Translated
+            }
+            (Transport::Icmp(Icmp { kind, id: Some(id), .. }), Some(shown))
+                if ECHO_REQUESTS.contains(&(headers.protocol, kind)) =>
+            {
+                let key = EchoKey { shown, server: headers.dst, id };
+                self.echoes.lock().insert(key, self.flows.secret_hash_of(key), headers.src, now_ms);
+                self.detours.fetch_add(1, Ordering::Relaxed);
+                let ends = Ends { src: Some(SocketAddr::new(shown, 0)), dst: None };
+                return self.change(headers, packet, &ends, Sums::Complete, now_ms);
+            }
+            _ => false,
+        };
+        if is_translated { Way::Translated } else { Way::Direct }
+    }
+
+    /// Gives the reply to such a ping the address that the container has sent it from.
+    #[cold]
+    pub(super) fn echo_reply(&self, scene: Scene<'_>, headers: &Headers, packet: &mut [u8], now_ms: u64) -> Back {
+        let Transport::Icmp(Icmp { kind, id: Some(id), .. }) = headers.transport else { return Back::Direct };
+        let Some(own) =
+            scene.services.linked_with(headers.dst).filter(|_| ECHO_REPLIES.contains(&(headers.protocol, kind)))
+        else {
+            return Back::Direct;
+        };
+        let key = EchoKey { shown: headers.dst, server: headers.src, id };
+        let client = self.echoes.lock().client_of(key, self.flows.secret_hash_of(key), now_ms);
+        let Some(client) = client.filter(|client| own.contains(client)) else { return Back::Direct };
+        self.change(
+            headers,
+            packet,
+            &Ends { src: None, dst: Some(SocketAddr::new(client, 0)) },
+            Sums::Complete,
+            now_ms,
+        );
+        Back::Translated
+    }
+}
