@@ -174,7 +174,9 @@ impl Director {
                 &[Step::Policy]
             }
             // Members or a busy cluster can cause the rest at any rate, so it leaves the budget in force.
-            Input::Linked(linked) => return agenda.mark(store(&mut inputs.linked, linked, &[Step::Zone])),
+            Input::Linked(linked) => {
+                return agenda.mark(store(&mut inputs.linked, linked, &[Step::Zone, Step::ServiceTable]));
+            }
             Input::Containers(containers) => {
                 let stale = store(&mut inputs.containers, containers, &[Step::Routes]);
                 let rules = parts.routes.snapshot.tables.policy.rules();

@@ -14,7 +14,9 @@ use crate::{Step, host_addresses};
 /// Whether an event may change the zone.
 fn concerns(event: &GossipEvent) -> bool {
     match event {
-        GossipEvent::RecordChanged { key } => matches!(key.kind, RecordKind::NAMES | RecordKind::HOST),
+        GossipEvent::RecordChanged { key } => {
+            matches!(key.kind, RecordKind::NAMES | RecordKind::DOTTED_NAMES | RecordKind::HOST)
+        }
         GossipEvent::MemberUp { .. }
         | GossipEvent::MemberDown { .. }
         | GossipEvent::MemberAdded { .. }
@@ -73,7 +75,8 @@ impl ZoneBuilder {
                 }
             }
         }
-        own.iter().for_each(|(name, addresses)| zone.add_container(name, addresses));
+        own.iter().for_each(|(name, addresses)| zone.add_local_container(name, addresses));
+        zone.add_outsiders(&turn.inputs.proxies.addresses);
         turn.inputs.proxies.names.iter().for_each(|(name, addresses)| zone.add_site(name, addresses));
         let datacenter = config.services.consul_dns.map(|_| config.services.datacenter.clone());
         zone.set_services(Arc::clone(&services.watched.catalogue), &config.node.name, datacenter);

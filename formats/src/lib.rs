@@ -6,4 +6,5 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod objects;
+pub mod resolv_conf;
 pub mod ruleset;

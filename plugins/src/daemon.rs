@@ -122,14 +122,33 @@ impl Daemon {
 
     /// Gives an endpoint those of the names that DNS can carry, and reports the others. They are removed with the endpoint.
     pub(crate) fn name(&mut self, endpoint: &str, wanted: &[String]) -> Result<Vec<String>, ControlError> {
-        let (names, left_out) = dns_names::sort_out(wanted.iter().map(String::as_str));
-        self.call(call::dns::SetNames { endpoint: endpoint.to_owned(), names: names.clone() })?;
+        let (mut names, mut left_out) = dns_names::sort_out(wanted.iter().map(String::as_str));
+        let request = |names: &[String]| call::dns::SetNames { endpoint: endpoint.to_owned(), names: names.to_vec() };
+        match self.call(request(&names)) {
+            // A daemon from before an upgrade takes no dots.
+            Err(ControlError::Api(error)) if error.code == Code::Invalid.name() => {
+                let dotted = names.extract_if(.., |name| name.contains('.'));
+                left_out.extend(dotted.map(|name| format!("{name:?} has dots, which needs a newer overlayd")));
+                self.call(request(&names))?
+            }
+            answer => answer?,
+        };
         self.omit(endpoint, Omission::Names, &left_out).map(|()| names)
     }
 
     /// The status of the DNS server.
     pub(crate) fn dns(&mut self) -> Result<DnsStatus, ControlError> {
         self.call(call::dns::Status)
+    }
+
+    /// The same from a daemon that answers on behalf of containers. An older one closes the connection.
+    pub(crate) fn relay_status(&mut self) -> Result<DnsStatus, ControlError> {
+        self.call(call::dns::RelayStatus)
+    }
+
+    /// Has an endpoint's queries for outside names forwarded to these servers.
+    pub(crate) fn set_dns_servers(&mut self, endpoint: &str, servers: Vec<IpAddr>) -> Result<(), ControlError> {
+        self.call(call::dns::SetServers { endpoint: endpoint.to_owned(), servers }).map(drop)
     }
 
     /// Creates or joins a cluster network. Returns whether it is new to this host.

@@ -289,7 +289,7 @@ impl PlumbingError {
             Self::EndpointUnknown(_) => "see `overlayctl endpoint list`".into(),
             Self::Labels(_) => "give fewer or shorter labels, as in role=web".into(),
             Self::BadName { .. } => "use letters, digits, `-`, `_` and `.`".into(),
-            Self::BadDnsName { .. } => "give up to 16 names without dots, as in `web-front`".into(),
+            Self::BadDnsName { .. } => "give up to 16 names such as `web-front` or `api.example.com`".into(),
             Self::Stopped => "restart overlayd".into(),
         }
     }

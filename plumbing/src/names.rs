@@ -1,10 +1,11 @@
-//! Names that callers gave to endpoints, kept on disk with the number of the endpoint's lease.
+//! Names and DNS servers that callers gave to endpoints, kept on disk with the number of the endpoint's lease.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use overlay_wire::gossip::names::is_label;
+use overlay_wire::gossip::names::{is_domain_name, is_label};
 use serde::{Deserialize, Serialize};
 
 use crate::PlumbingError;
@@ -15,17 +16,23 @@ const VERSION: u32 = 1;
 /// The most names of one endpoint.
 const MAX_NAMES: usize = 16;
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct File {
     version: u32,
+    /// The names without dots, which all releases can publish.
     names: BTreeMap<u64, Vec<String>>,
+    /// All names of the leases that have some with dots.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    with_dots: BTreeMap<u64, Vec<String>>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    servers: BTreeMap<u64, Vec<IpAddr>>,
 }
 
 /// The names by lease.
 #[derive(Debug)]
 pub struct GivenNames {
     path: PathBuf,
-    names: BTreeMap<u64, Vec<String>>,
+    file: File,
 }
 
 impl GivenNames {
@@ -35,31 +42,48 @@ impl GivenNames {
     /// When the file cannot be read, is damaged or of a newer release.
     pub fn open(state_dir: &Path) -> Result<Self, PlumbingError> {
         let path = state_dir.join("names.json");
-        let names = match std::fs::read(&path) {
+        let file = match std::fs::read(&path) {
             Ok(bytes) => parse(&path, &bytes)?,
-            Err(error) if error.kind() == ErrorKind::NotFound => BTreeMap::new(),
+            Err(error) if error.kind() == ErrorKind::NotFound => File::default(),
             Err(error) => return Err(PlumbingError::file("read", &path)(error)),
         };
-        Ok(Self { path, names })
+        Ok(Self { path, file })
     }
 
     /// The names of a lease, in the order in which they were given. The first is the one to show.
     #[must_use]
     pub fn of(&self, lease: u64) -> &[String] {
-        self.names.get(&lease).map_or(&[], Vec::as_slice)
+        self.file.with_dots.get(&lease).or(self.file.names.get(&lease)).map_or(&[], Vec::as_slice)
+    }
+
+    pub(crate) fn servers_of(&self, lease: u64) -> &[IpAddr] {
+        self.file.servers.get(&lease).map_or(&[], Vec::as_slice)
+    }
+
+    /// Sets and saves the DNS servers of a lease. Returns whether they changed.
+    pub(crate) fn set_servers(&mut self, lease: u64, servers: &[IpAddr]) -> Result<bool, PlumbingError> {
+        if self.servers_of(lease) == servers {
+            return Ok(false);
+        }
+        let mut next = self.file.clone();
+        next.servers.insert(lease, servers.to_vec());
+        self.replace(next).map(|()| true)
     }
 
     /// Sets and saves the names of a lease. Returns whether they changed.
     ///
     /// # Errors
-    /// When a name is no label, there are too many, or the file cannot be written; then nothing has changed.
+    /// When a name is not valid, there are too many, or the file cannot be written; then nothing has changed.
     pub fn set(&mut self, lease: u64, names: &[String]) -> Result<bool, PlumbingError> {
         let bad = |name: &str, why| PlumbingError::BadDnsName { name: name.chars().take(80).collect(), why };
         let mut labels = Vec::with_capacity(names.len());
         for name in names {
             let label = name.to_ascii_lowercase();
-            if !is_label(&label) {
-                return Err(bad(name, "a name is a label: letters, digits, `-` and `_` inside, at most 63 of them"));
+            if !is_domain_name(&label) {
+                return Err(bad(
+                    name,
+                    "each part of a name is a label: letters, digits, `-` and `_` inside, at most 63 of them",
+                ));
             }
             if !labels.contains(&label) {
                 labels.push(label);
@@ -71,8 +95,12 @@ impl GivenNames {
         if self.of(lease) == labels {
             return Ok(false);
         }
-        let mut next = self.names.clone();
-        next.insert(lease, labels);
+        let mut next = self.file.clone();
+        next.names.insert(lease, labels.iter().filter(|name| is_label(name)).cloned().collect());
+        next.with_dots.remove(&lease);
+        if next.names[&lease] != labels {
+            next.with_dots.insert(lease, labels);
+        }
         self.replace(next)?;
         Ok(true)
     }
@@ -82,30 +110,32 @@ impl GivenNames {
     /// # Errors
     /// When the file cannot be written.
     pub fn retain(&mut self, is_live: impl Fn(u64) -> bool) -> Result<(), PlumbingError> {
-        if self.names.keys().all(|lease| is_live(*lease)) {
+        if self.file.names.keys().chain(self.file.servers.keys()).all(|lease| is_live(*lease)) {
             return Ok(());
         }
-        let live = self.names.iter().filter(|(lease, _)| is_live(**lease));
-        let live = live.map(|(lease, names)| (*lease, names.clone())).collect();
-        self.replace(live)
+        let mut next = self.file.clone();
+        next.names.retain(|lease, _| is_live(*lease));
+        next.with_dots.retain(|lease, _| is_live(*lease));
+        next.servers.retain(|lease, _| is_live(*lease));
+        self.replace(next)
     }
 
-    fn replace(&mut self, names: BTreeMap<u64, Vec<String>>) -> Result<(), PlumbingError> {
-        let file = File { version: VERSION, names };
+    fn replace(&mut self, next: File) -> Result<(), PlumbingError> {
+        let file = File { version: VERSION, ..next };
         let bytes = serde_json::to_vec_pretty(&file).expect("a list of names serialises");
         write_durably(&self.path, &bytes)?;
-        self.names = file.names;
+        self.file = file;
         Ok(())
     }
 }
 
-fn parse(path: &Path, bytes: &[u8]) -> Result<BTreeMap<u64, Vec<String>>, PlumbingError> {
+fn parse(path: &Path, bytes: &[u8]) -> Result<File, PlumbingError> {
     let format = |why: String| PlumbingError::StateFormat { path: path.to_owned(), why };
     let file: File = serde_json::from_slice(bytes).map_err(|error| format(error.to_string()))?;
     if file.version > VERSION {
         return Err(format(format!("version {} is newer than {VERSION}", file.version)));
     }
-    Ok(file.names)
+    Ok(file)
 }
 
 #[cfg(test)]
@@ -133,7 +163,7 @@ mod tests {
     fn names_that_are_no_labels_change_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let mut names = GivenNames::open(dir.path()).unwrap();
-        for bad in ["", "a.b", "-a", "a/../b", &"x".repeat(64)] {
+        for bad in ["", "a..b", "-a", "a/../b", &"x".repeat(64)] {
             assert!(names.set(7, &list(&["good", bad])).is_err(), "{bad}");
         }
         let many: Vec<String> = (0..17).map(|number| format!("n{number}")).collect();

@@ -599,6 +599,14 @@ impl Plumber {
     pub fn set_names(&mut self, endpoint: &str, names: &[String]) -> Result<bool, PlumbingError> {
         self.endpoints.set_names(endpoint, names)
     }
+
+    /// Sets the servers for an endpoint's outside names. Returns whether they changed.
+    ///
+    /// # Errors
+    /// When there is no such endpoint, or the change cannot be saved.
+    pub fn set_dns_servers(&mut self, endpoint: &str, servers: &[IpAddr]) -> Result<bool, PlumbingError> {
+        self.endpoints.set_dns_servers(endpoint, servers)
+    }
 }
 
 // Networks and addresses.
@@ -715,7 +723,8 @@ impl Plumber {
         beside: &[u64],
     ) -> Result<Vec<(PublishedPort, bool)>, PlumbingError> {
         let restrictions = self.restrictions();
-        let targets = Targets { leases: self.endpoints.leases(), learned: self.routing.learned() };
+        let targets =
+            Targets { leases: self.endpoints.leases(), names: self.endpoints.names(), learned: self.routing.learned() };
         let ports = self.publisher.publish(requests, beside, targets, &restrictions).await?;
         if ports.iter().any(|(_, is_new)| *is_new) {
             self.reconcile(Scope::Changes).await;

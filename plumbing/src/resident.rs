@@ -17,6 +17,8 @@ pub struct Resident {
     pub netns: String,
     /// The names of the container, that of the endpoint first.
     pub names: Vec<String>,
+    /// The servers for its outside names; empty for the host's.
+    pub dns_servers: Vec<IpAddr>,
 }
 
 impl Resident {

@@ -3,11 +3,15 @@
 //! RFC 1035, 2308 (negative answers), 6891 (EDNS), 8020 (empty non-terminals), 8482 (ANY). An answer that does not fit
 //! is cut at a record boundary and marked as truncated.
 
+use std::net::IpAddr;
+
 use domain::base::iana::{Class, Opcode, OptRcode, Rcode, Rtype};
 use domain::base::message_builder::StaticCompressor;
 use domain::base::name::{ParsedName, ToLabelIter};
+use domain::base::opt::UnknownOptData;
 use domain::base::{CharStr, Message, MessageBuilder, Question, Serial, ToName, Ttl};
 use domain::rdata::{A, Aaaa, Hinfo, Ns, Ptr, Soa, Srv};
+use overlay_wire::dns_relay::{OPTION_CODE, RelayedLink};
 
 use crate::addresses::Addresses;
 use crate::service_names::{Record, Target};
@@ -43,7 +47,7 @@ pub enum Transport {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Asker {
     /// The address that the query comes from: names of containers are looked for in its networks first.
-    pub address: std::net::IpAddr,
+    pub address: IpAddr,
     /// The query's transport.
     pub transport: Transport,
 }
@@ -85,6 +89,44 @@ struct Draft<'a> {
 /// Answers one query. `turn` rotates the order of addresses.
 #[must_use]
 pub fn answer(zone: &Zone, query: &[u8], asker: Asker, turn: usize) -> Answered {
+    answer_within(zone, query, asker, turn, None)
+}
+
+/// Answers a query for which [`answer`] has no container, from those of other networks that the client may reach.
+#[must_use]
+pub fn answer_from_other_networks(
+    zone: &Zone,
+    query: &[u8],
+    asker: Asker,
+    turn: usize,
+    may_reach: &dyn Fn(IpAddr, IpAddr) -> bool,
+) -> Answered {
+    answer_within(zone, query, asker, turn, Some(may_reach))
+}
+
+/// Returns the container on whose behalf this host asks, by the address of its best link.
+#[must_use]
+pub fn relayed_for(zone: &Zone, query: &[u8], client: IpAddr) -> Option<IpAddr> {
+    Some(relayed_links(zone, Message::from_slice(query).ok()?, client)?.first()?.address)
+}
+
+fn relayed_links<'a>(zone: &Zone, message: &'a Message<[u8]>, client: IpAddr) -> Option<Vec<RelayedLink<'a>>> {
+    let opt = zone.may_relay(client).then(|| message.opt())??;
+    let option = opt
+        .opt()
+        .iter::<UnknownOptData<_>>()
+        .flatten()
+        .last()
+        .filter(|option| option.code().to_int() == OPTION_CODE)?;
+    // The option ends the message.
+    let bytes = message.as_slice();
+    RelayedLink::parse_all(bytes.get(bytes.len().checked_sub(option.as_slice().len())?..)?).ok()
+}
+
+/// The test of which containers in other networks a client may reach, if those count.
+type OtherNetworks<'a> = Option<&'a dyn Fn(IpAddr, IpAddr) -> bool>;
+
+fn answer_within(zone: &Zone, query: &[u8], asker: Asker, turn: usize, others: OtherNetworks<'_>) -> Answered {
     let Ok(message) = Message::from_slice(query) else { return Answered::Nothing };
     let header = message.header();
     if header.qr() {
@@ -113,7 +155,7 @@ pub fn answer(zone: &Zone, query: &[u8], asker: Asker, turn: usize) -> Answered 
         return refuse(&mut draft, OptRcode::REFUSED);
     }
     draft.is_ours = true;
-    draft.found(zone, &question, asker.address, turn)
+    draft.found(zone, &question, asker.address, turn, others)
 }
 
 /// An answer with only a response code, for a query that could not be answered.
@@ -147,8 +189,9 @@ impl Draft<'_> {
         mut self,
         zone: &Zone,
         question: &Question<ParsedName<&[u8]>>,
-        asker: std::net::IpAddr,
+        asker: IpAddr,
         turn: usize,
+        others: OtherNetworks<'_>,
     ) -> Answered {
         let mut labels: [&[u8]; 128] = [&[]; 128];
         let mut count = 0;
@@ -159,6 +202,8 @@ impl Draft<'_> {
         }
         let labels = &labels[..count];
         let (name, kind) = (question.qname(), question.qtype());
+        let links = relayed_links(zone, self.message, asker).unwrap_or_default();
+        let asker = links.first().map_or(asker, |link| link.address);
         let found = zone.find(labels, asker);
         if kind == Rtype::ANY && !matches!(found, Found::Empty | Found::Nothing | Found::Elsewhere) {
             return self.write(|answers| push_any(answers, name), |_| true);
@@ -170,6 +215,20 @@ impl Draft<'_> {
                 (self.rcode, self.is_ours) = (OptRcode::REFUSED, false);
                 self.write(|_| true, |_| true)
             }
+            // Other types belong to the outside, where an alias such as `example.com` has them. Docker's resolver does the same.
+            Found::Elsewhere if matches!(kind, Rtype::A | Rtype::AAAA | Rtype::MX) => {
+                let short = match others {
+                    Some(may_reach) => zone.find_reachable(labels, asker, may_reach),
+                    None if links.is_empty() => zone.find_short(labels, asker),
+                    None => zone.find_relayed(labels, &links),
+                };
+                let Some(addresses) = short else { return Answered::Elsewhere };
+                self.is_ours = false;
+                self.write(
+                    |answers| !addresses.has(kind) || push(answers, name, kind, MOVING_TTL, &addresses, turn),
+                    |_| true,
+                )
+            }
             Found::Elsewhere => Answered::Elsewhere,
             Found::Addresses(addresses) if addresses.has(kind) => {
                 self.write(|answers| push(answers, name, kind, TTL, &addresses, turn), |_| true)
@@ -179,10 +238,10 @@ impl Draft<'_> {
                 self.write(|answers| push(answers, name, kind, MOVING_TTL, addresses, turn), |_| true).into_denial()
             }
             Found::Far(_) if matches!(kind, Rtype::A | Rtype::AAAA) => self.nothing(zone, labels).into_denial(),
-            Found::Address(std::net::IpAddr::V4(v4)) if kind == Rtype::A => {
+            Found::Address(IpAddr::V4(v4)) if kind == Rtype::A => {
                 self.write(|answers| answers.push((name, Class::IN, TTL, A::new(v4))).is_ok(), |_| true)
             }
-            Found::Address(std::net::IpAddr::V6(v6)) if kind == Rtype::AAAA => {
+            Found::Address(IpAddr::V6(v6)) if kind == Rtype::AAAA => {
                 self.write(|answers| answers.push((name, Class::IN, TTL, Aaaa::new(v6))).is_ok(), |_| true)
             }
             Found::Service(record) => self.service(zone, labels, name, kind, &record, turn),
@@ -244,8 +303,8 @@ impl Draft<'_> {
         };
         let beside = |additional: &mut Additionals| {
             targets.iter().zip(&hosts).all(|(target, host)| match target.address {
-                std::net::IpAddr::V4(ip) => additional.push((host, Class::IN, MOVING_TTL, A::new(ip))).is_ok(),
-                std::net::IpAddr::V6(ip) => additional.push((host, Class::IN, MOVING_TTL, Aaaa::new(ip))).is_ok(),
+                IpAddr::V4(ip) => additional.push((host, Class::IN, MOVING_TTL, A::new(ip))).is_ok(),
+                IpAddr::V6(ip) => additional.push((host, Class::IN, MOVING_TTL, Aaaa::new(ip))).is_ok(),
             })
         };
         match self.write_all(push, |_| true, beside) {

@@ -242,3 +242,55 @@ fn question_that_points_into_the_header_is_not_passed_on() {
     assert_eq!(question(&pointing), None, "another id would make it another name");
     assert_eq!(question(&plain[..20]), None);
 }
+
+/// The network `Shop` has the addresses from `.64` on two hosts, and each runs a `db`.
+fn shop() -> Zone {
+    let mut zone = zone();
+    for block in ["10.42.1.64/27", "10.42.2.64/27"] {
+        zone.add_block(&"Shop".into(), block.parse().unwrap());
+    }
+    for name in ["db", "api.example.com", "localhost"] {
+        zone.add_container(name, &["10.42.2.70".parse().unwrap()]);
+    }
+    zone.add_local_container("db", &["10.42.1.70".parse().unwrap()]);
+    zone
+}
+
+/// The addresses in the shop's answer; `None` if the query is for another server.
+fn addresses(query: &[u8], client: &str) -> Option<String> {
+    let asker = Asker { address: client.parse().unwrap(), ..UDP };
+    let (Answered::Reply(bytes) | Answered::Denial(bytes)) = answer(&shop(), query, asker, 0) else { return None };
+    let message = Message::from_octets(bytes).unwrap();
+    let records = message.answer().unwrap().limit_to::<A>();
+    Some(records.map(|record| record.unwrap().data().to_string()).collect::<Vec<_>>().join(" "))
+}
+
+#[test]
+fn short_names_exist_only_in_the_networks_of_the_asker() {
+    let both = "10.42.2.70 10.42.1.70";
+    for (name, expected) in
+        [("db", both), ("DB.shop", both), ("api.example.com", "10.42.2.70"), ("api.example.com.shop", "10.42.2.70")]
+    {
+        let near = query(&format!("{name}.near.overlay.internal"), Rtype::A, None);
+        assert_eq!(addresses(&near, "10.42.1.71").as_deref(), Some(expected));
+        assert_eq!(addresses(&query(name, Rtype::A, None), "10.42.1.71").as_deref(), Some(expected));
+        assert_eq!(addresses(&query(name, Rtype::AAAA, None), "10.42.1.71").as_deref(), Some(""));
+        assert_eq!(addresses(&query(name, Rtype::TXT, None), "10.42.1.71"), None);
+        for other in ["10.42.1.4", "10.42.1.1", "172.17.0.2"] {
+            assert_eq!(addresses(&query(name, Rtype::A, None), other), None);
+            assert_eq!(addresses(&near, other).as_deref(), Some(""));
+        }
+    }
+    assert_eq!(addresses(&query("localhost", Rtype::A, None), "10.42.1.71"), None);
+}
+
+#[test]
+fn only_the_host_asks_for_a_container_and_gets_its_local_neighbours_first() {
+    let mut links = Vec::new();
+    RelayedLink { address: "10.42.1.71".parse().unwrap(), network: b"store" }.emit(&mut links);
+    for (name, expected) in [("db", "10.42.1.70"), ("api.example.com.store", "10.42.2.70")] {
+        let relayed = overlay_wire::dns_relay::PlainQuery::parse(&query(name, Rtype::A, None)).unwrap().relayed(&links);
+        assert_eq!(addresses(&relayed, "10.42.1.1").as_deref(), Some(expected));
+        assert_eq!(addresses(&relayed, "10.42.1.4"), None);
+    }
+}

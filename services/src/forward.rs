@@ -8,6 +8,26 @@ use domain::base::name::ToLabelIter as _;
 pub struct Question(Vec<u8>);
 
 impl Question {
+    /// Whether the name is a single label.
+    #[must_use]
+    pub fn is_bare(&self) -> bool {
+        self.0.first().is_some_and(|length| *length > 0 && self.0.get(usize::from(*length) + 1) == Some(&0))
+    }
+
+    /// Returns a query for the IPv4 address of the name's first label in a domain, which may be empty.
+    #[must_use]
+    pub fn searched_in(&self, domain: &str) -> Option<Vec<u8>> {
+        const HEADER: [u8; HEADER_BYTES] = [0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+        const ROOT_A_IN: [u8; 5] = [0, 0, 1, 0, 1];
+        let mut query = [&HEADER[..], self.0.get(..=usize::from(*self.0.first()?))?].concat();
+        for label in domain.split('.').filter(|label| !label.is_empty()) {
+            query.push(u8::try_from(label.len()).ok()?);
+            query.extend(label.bytes());
+        }
+        query.extend(ROOT_A_IN);
+        Some(query)
+    }
+
     /// Whether the name is a domain, or lies below it.
     #[must_use]
     pub fn is_within(&self, domain: &str) -> bool {

@@ -31,7 +31,7 @@ mod watch;
 mod zone;
 
 pub use addresses::Addresses;
-pub use answer::{Answered, Asker, MAX_TCP_BYTES, Transport, answer, failure};
+pub use answer::{Answered, Asker, MAX_TCP_BYTES, Transport, answer, answer_from_other_networks, failure, relayed_for};
 pub use catalogue::Catalogue;
 pub use forward::{
     NAME_BITS_BYTES, Question, as_asked, essence, is_answer, is_spelled_alike, question, with_case, with_id,

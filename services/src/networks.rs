@@ -34,10 +34,14 @@ impl Networks {
         before.filter(|(_, (block, _))| block.contains(address)).map_or(DEFAULT_NETWORK, |(_, (_, name))| name)
     }
 
+    /// All addresses of the container that has this one, if it has several links.
+    pub(crate) fn links_of<'a>(&'a self, address: &'a IpAddr) -> &'a [IpAddr] {
+        self.linked.get(address).map_or(std::slice::from_ref(address), |all| all)
+    }
+
     /// The addresses that share a network with the container that sent the query; `None` if there are none.
     pub(crate) fn near(&self, asker: IpAddr, addresses: &Addresses) -> Option<Addresses> {
-        let linked = self.linked.get(&asker).map_or(std::slice::from_ref(&asker), |all| all);
-        let own: BTreeSet<&str> = linked.iter().map(|ip| self.of(*ip)).collect();
+        let own: BTreeSet<&str> = self.links_of(&asker).iter().map(|ip| self.of(*ip)).collect();
         Some(addresses.only(|ip| own.contains(self.of(ip)))).filter(|near| !near.is_empty())
     }
 }

@@ -5,11 +5,14 @@
 //! | `NODE.node.DOMAIN` | a host |
 //! | `CONTAINER.ctr.DOMAIN` | a container, in the asker's own networks if there is one of the name |
 //! | `CONTAINER.NETWORK.net.DOMAIN` | a container of that network |
+//! | `CONTAINER`, `CONTAINER.NETWORK`, and both below `near.DOMAIN` | a container in the asker's own networks, and no other |
 //! | `HEX.addr.DOMAIN` | the address itself, 8 or 32 hexadecimal digits, inside the overlay or of an instance |
 //! | `…svc.DOMAIN`, `…ep.DOMAIN`, `…consul` | services and instances: [`crate::service_names`] |
 //! | `NAME.site.DOMAIN` | the proxies of a site with this name |
 //! | `ns.dns.DOMAIN` | this host |
 //! | reverse names inside the overlay | a container or a host |
+
+mod short_names;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +22,7 @@ use std::sync::Arc;
 
 use domain::base::Name;
 use overlay_wire::Prefix;
-use overlay_wire::gossip::names::is_label;
+use overlay_wire::gossip::names::{is_domain_name, is_label};
 
 use crate::addresses::Addresses;
 use crate::catalogue::Catalogue;
@@ -55,6 +58,10 @@ pub struct Zone {
     pub(crate) serial: u32,
     hosts: BTreeMap<Label, Addresses>,
     containers: BTreeMap<Label, Addresses>,
+    /// Those of the containers that run on this host.
+    local: BTreeMap<Label, Addresses>,
+    /// Addresses inside the overlay whose short names are those of the host.
+    outsiders: Vec<IpAddr>,
     sites: BTreeMap<Label, Addresses>,
     networks: Networks,
     own: Addresses,
@@ -138,6 +145,8 @@ impl Zone {
             serial,
             hosts: BTreeMap::new(),
             containers: BTreeMap::new(),
+            local: BTreeMap::new(),
+            outsiders: Vec::new(),
             sites: BTreeMap::new(),
             networks: Networks::default(),
             own: Addresses::default(),
@@ -166,6 +175,17 @@ impl Zone {
         Self::add(&mut self.containers, &mut self.names, "ctr", name, addresses);
     }
 
+    /// Adds addresses of a container that runs on this host.
+    pub fn add_local_container(&mut self, name: &str, addresses: &[IpAddr]) {
+        self.add_container(name, addresses);
+        Self::add(&mut self.local, &mut BTreeMap::new(), "ctr", name, addresses);
+    }
+
+    /// Adds clients that get no short names, such as proxies: no container should stand in for the servers that they call.
+    pub fn add_outsiders(&mut self, addresses: &[IpAddr]) {
+        self.outsiders.extend(addresses);
+    }
+
     /// Adds a site's name below `site`, with the addresses of its proxies.
     pub fn add_site(&mut self, name: &str, addresses: &[IpAddr]) {
         Self::add(&mut self.sites, &mut BTreeMap::new(), "site", name, addresses);
@@ -189,11 +209,13 @@ impl Zone {
         addresses: &[IpAddr],
     ) {
         let label = name.to_ascii_lowercase();
-        if !is_label(&label) {
+        let has_dots = label.contains('.');
+        if !is_domain_name(&label) || has_dots && kind != "ctr" {
             return;
         }
         let label = Label::from(label.as_bytes());
-        for ip in addresses {
+        // A name with dots has no full name that a reverse name could point to.
+        for ip in addresses.iter().filter(|_| !has_dots) {
             names.entry(*ip).or_insert_with(|| Holder::new(Arc::clone(&label), kind)).offer(&label);
         }
         let entry = to.entry(label).or_default();
@@ -225,14 +247,14 @@ impl Zone {
         (self.hosts.len(), self.containers.len())
     }
 
-    /// Returns the addresses of a host or container on any network. A single label is the name of a container.
+    /// Returns the addresses of a host or container on any network. A name outside the domain is a container's.
     #[must_use]
     pub fn addresses_of(&self, name: &str) -> Vec<IpAddr> {
         let name = name.strip_suffix('.').unwrap_or(name);
         let labels: Vec<&[u8]> = name.split('.').map(str::as_bytes).collect();
-        let found = match labels[..] {
-            [label] => self.containers.get(&*label.to_ascii_lowercase()).map_or(Found::Nothing, whole),
-            _ => self.find(&labels, IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
+        let found = match self.find(&labels, IpAddr::V4(Ipv4Addr::UNSPECIFIED)) {
+            found if labels.len() > 1 && found != Found::Elsewhere => found,
+            _ => self.containers.get(name.to_ascii_lowercase().as_bytes()).map_or(Found::Nothing, whole),
         };
         match found {
             Found::Addresses(addresses) => listed(&addresses),
@@ -297,6 +319,7 @@ impl Zone {
             Some(Kind::Service) => return self.found(self.services.under_svc(rest)),
             Some(Kind::Instance) => return self.found(self.services.under_ep(rest)),
             Some(Kind::Network) => return self.find_in_network(rest),
+            Some(Kind::Near) if !rest.is_empty() => return self.find_short(rest, asker).map_or(Found::Nothing, moving),
             _ => {}
         }
         let (kind, label) = match (kind, rest) {
@@ -311,7 +334,7 @@ impl Zone {
             Kind::Site => self.sites.get(&*label).map(whole),
             Kind::Server => (label == b"ns").then(|| whole(&self.own)),
             // Dealt with above.
-            Kind::Service | Kind::Instance | Kind::Network => None,
+            Kind::Service | Kind::Instance | Kind::Network | Kind::Near => None,
             Kind::Address => self.find_address(&label).map(Found::Address),
         };
         found.unwrap_or(Found::Nothing)
@@ -397,11 +420,12 @@ enum Kind {
     Service,
     Instance,
     Network,
+    Near,
     Site,
 }
 
 impl Kind {
-    const ALL: [(&'static [u8], Self); 8] = [
+    const ALL: [(&'static [u8], Self); 9] = [
         (b"node", Self::Node),
         (b"ctr", Self::Container),
         (b"addr", Self::Address),
@@ -409,12 +433,18 @@ impl Kind {
         (b"svc", Self::Service),
         (b"ep", Self::Instance),
         (b"net", Self::Network),
+        (b"near", Self::Near),
         (b"site", Self::Site),
     ];
 }
 
 fn listed(addresses: &Addresses) -> Vec<IpAddr> {
     addresses.v4.iter().copied().map(IpAddr::V4).chain(addresses.v6.iter().copied().map(IpAddr::V6)).collect()
+}
+
+/// Addresses that clients should not keep, because a container gets another at each start.
+fn moving(addresses: Addresses) -> Found<'static> {
+    Found::Service(Record { addresses, is_moving: true, targets: Vec::new() })
 }
 
 fn whole(addresses: &Addresses) -> Found<'_> {

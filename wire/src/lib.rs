@@ -12,6 +12,7 @@ pub mod codec;
 pub mod crc32c;
 mod datagram;
 mod dns_label;
+pub mod dns_relay;
 pub mod ecn;
 pub mod edge;
 pub mod encapsulation;

@@ -104,11 +104,12 @@ impl Query {
     /// Reads `NAME`, `NAME.ctr.DOMAIN`, `NAME.NETWORK.net.DOMAIN` or `HEX.addr.DOMAIN`.
     fn parse(word: &str, domain: &str) -> Option<Self> {
         let word = word.strip_suffix('.').unwrap_or(word).to_ascii_lowercase();
-        let Some((label, rest)) = word.split_once('.') else {
+        let domain = format!(".{}", domain.trim_end_matches('.').to_ascii_lowercase());
+        let Some(within) = word.strip_suffix(&domain) else {
             return Some(Self::Name { label: word, network: None });
         };
-        let domain = domain.trim_end_matches('.').to_ascii_lowercase();
-        let network = match rest.strip_suffix(domain.as_str())?.strip_suffix('.')? {
+        let (label, rest) = within.split_once('.')?;
+        let network = match rest {
             "ctr" => None,
             "addr" => return address(label).map(Self::Address),
             other => Some(other.strip_suffix(".net")?.to_owned()),

@@ -18,9 +18,18 @@ requests! {
         SetNames {
             /// The endpoint.
             endpoint: String,
-            /// Its names: labels, in any case.
+            /// Its names, in any case.
             names: Vec<String>,
         } => changes: true; answer: Done,
+        /// Forwards an endpoint's queries for outside names to these servers instead of the host's.
+        SetServers {
+            /// The endpoint.
+            endpoint: String,
+            /// The servers.
+            servers: Vec<IpAddr>,
+        } => changes: true; answer: Done,
+        /// The status, from a daemon that answers queries on behalf of containers. Older ones refuse this request.
+        RelayStatus => changes: false; answer: DnsStatus,
     }
 }
 
@@ -48,4 +57,12 @@ pub struct DnsStatus {
     pub forwarded: u64,
     /// Queries refused since the start, because of their rate, their sender, or too many concurrent queries.
     pub refused: u64,
+}
+
+impl DnsStatus {
+    /// Returns the search domain for containers, which has the names of the asker's own networks.
+    #[must_use]
+    pub fn search_domain(&self) -> String {
+        format!("near.{}", self.domain)
+    }
 }

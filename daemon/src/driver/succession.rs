@@ -115,6 +115,11 @@ impl Driver {
         self.transmit();
     }
 
+    /// The boot epoch of this run, which a take-over keeps.
+    pub(crate) fn boot_epoch(&self) -> u64 {
+        self.gossip.boot_epoch()
+    }
+
     /// Ends without telling anybody, because another daemon goes on. Edge addresses are announced until the result is dropped.
     pub(crate) fn step_aside(mut self) -> Option<Neighbours> {
         self.io.neighbours.take().inspect(Neighbours::leave_to_heir)

@@ -27,7 +27,12 @@ pub(crate) struct DnsRequests {
 impl DnsRequests {
     pub(super) async fn dns(&self, request: DnsRequest) -> Result<Response, ApiError> {
         match request {
-            DnsRequest::Status => Ok(Response::Dns(self.dns_status())),
+            DnsRequest::Status | DnsRequest::RelayStatus => Ok(Response::Dns(self.dns_status())),
+            DnsRequest::SetServers { endpoint, servers } => {
+                let changed =
+                    self.plumbing.change(async move |plumber| plumber.set_dns_servers(&endpoint, &servers)).await?;
+                Ok(done(changed, Vec::new()))
+            }
             DnsRequest::SetNames { endpoint, names } => {
                 let changed = self
                     .plumbing

@@ -41,7 +41,7 @@ pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Vec<Strin
     let sorted: BTreeSet<String> = own.chain(aliases).chain([id]).map(str::to_lowercase).collect();
     if config.kubernetes {
         // The cluster's own DNS names its pods, so nobody misses a name that does not fit.
-        return dns_names::sort_out(sorted.iter().map(String::as_str)).0;
+        return dns_names::sort_out(sorted.iter().map(String::as_str).filter(|name| !name.contains('.'))).0;
     }
     sorted.into_iter().collect()
 }
@@ -57,7 +57,7 @@ pub(super) fn dns(config: &NetworkConfig, status: &DnsStatus) -> Map<String, Val
     if !status.enabled || status.servers.is_empty() {
         return Map::new();
     }
-    let settings = json!({ "nameservers": status.servers, "search": [format!("ctr.{}", status.domain)] });
+    let settings = json!({ "nameservers": status.servers, "search": [status.search_domain()] });
     settings.as_object().cloned().unwrap_or_default()
 }
 
@@ -133,7 +133,7 @@ mod tests {
         let settings = dns(&config(""), &status);
         assert_eq!(
             (&settings["nameservers"], &settings["search"]),
-            (&json!(["10.42.1.1"]), &json!(["ctr.overlay.internal"]))
+            (&json!(["10.42.1.1"]), &json!(["near.overlay.internal"]))
         );
         assert_eq!(dns(&config(r#","dns":{}"#), &status), settings);
         let own = dns(&config(r#","dns":{"nameservers":["192.0.2.53"]}"#), &status);

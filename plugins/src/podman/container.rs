@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -134,6 +135,16 @@ impl Container {
     /// Whether `podman run` or `podman create` was given this option. The rest of the configuration does not show those for DNS.
     pub(super) fn was_made_with(&self, option: &str) -> bool {
         self.options().iter().any(|word| word.split('=').next() == Some(option))
+    }
+
+    /// The servers that `--dns` names; none if one of them is no address, as in `--dns none`.
+    pub(super) fn dns_servers(&self) -> Vec<IpAddr> {
+        let words = self.options();
+        let values = words.iter().enumerate().filter_map(|(at, word)| match word.as_str() {
+            "--dns" => words.get(at + 1).map(String::as_str),
+            word => word.strip_prefix("--dns="),
+        });
+        values.flat_map(|value| value.split(',')).map(str::parse).collect::<Result<_, _>>().unwrap_or_default()
     }
 
     /// Leaves out podman's labels and the image's. One that the command line names counts even if the image has it too, or an image

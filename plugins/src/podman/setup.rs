@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use overlay_control::ControlError;
 use overlay_control::api::{EndpointRequest, EngineNetwork, PODMAN_OWNER, link_alias};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
@@ -66,7 +67,7 @@ pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
     if let Some(keys) = unnameable(&container.labels) {
         eprintln!("note: rules of the overlay cannot name these labels: {keys}");
     }
-    let names = names(call, &container, &made);
+    let names = names(call, &container, &made, &options);
     if let (Some(server), [domain, ..]) = (names.servers.first(), names.search.as_slice())
         && let Some(file) = ResolvConf::of(&caller, &call.container_id)
         && (container.may_have_several_networks() || file.is_written())
@@ -105,9 +106,9 @@ pub(super) fn teardown(netns: &str, call: &Call) -> Result<(), LinkError> {
     let budget = if own.is_empty() { NO_LINK_TIMEOUT } else { daemon::BUDGET };
     let control = Control { socket: &network::socket(&call.network), engine_sockets: &sockets(&caller, call), budget };
     link::remove(control, &endpoint, &call.link.interface_name, Some(&Namespace::named(netns)))?;
-    let is_ours_told = call.network.dns_enabled && call.network.network_dns_servers.is_empty();
+
     let links: Vec<String> = others.into_iter().map(|link| link.name).collect();
-    if is_ours_told
+    if call.network.dns_enabled
         && !links.is_empty()
         && let Some(file) = ResolvConf::of(&caller, &call.container_id)
         && let Some(server) = file.first_server()
@@ -170,22 +171,47 @@ fn sockets(caller: &Caller, call: &Call) -> Vec<u64> {
     if has_ports { caller.sockets(&call.container_id) } else { Vec::new() }
 }
 
-/// The container's DNS settings. podman ignores `--dns` if a network names a server, so none is named when `--dns` was
-/// given.
-fn names(call: &Call, container: &Container, made: &AttachedLink) -> Names {
+/// The container's DNS settings. As on podman's own bridge, the servers of `--dns` get only the queries for outside names.
+fn names(call: &Call, container: &Container, made: &AttachedLink, options: &Options) -> Names {
     let only = |servers| Names { servers, search: Vec::new() };
-    if !call.network.dns_enabled || container.was_made_with("--dns") {
+    if !call.network.dns_enabled {
         return only(Vec::new());
     }
-    if !call.network.network_dns_servers.is_empty() {
-        return only(call.network.network_dns_servers.clone());
-    }
+    let has_own = container.was_made_with("--dns");
+    let chosen = if has_own { container.dns_servers() } else { call.network.network_dns_servers.clone() };
+    // podman ignores the container's `--dns` if a network names a server.
+    let without_overlay = only(if has_own { Vec::new() } else { chosen.clone() });
+
     // Resolvers read three servers, and the container's other networks need room too.
     let is_reached = |server: &IpAddr| made.lease.addresses.iter().any(|own| own.is_ipv4() == server.is_ipv4());
     let server = made.dns.servers.iter().copied().filter(is_reached).min_by_key(IpAddr::is_ipv6);
-    let Some(server) = server.filter(|_| made.dns.enabled) else { return only(Vec::new()) };
+    let Some(server) = server.filter(|_| made.dns.enabled) else { return without_overlay };
+    if has_own && chosen.is_empty() || chosen.iter().any(|chosen| made.dns.servers.contains(chosen)) {
+        return without_overlay;
+    }
+    if !chosen.is_empty() && !forward_to(&chosen, made, options).unwrap_or(false) {
+        eprintln!(
+            "note: the container asks {} itself; to find the overlay's names, that server must forward them to {server}",
+            chosen[0]
+        );
+        return without_overlay;
+    }
     let of_host = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    Names::new(vec![server], format!("ctr.{}", made.dns.domain), &of_host)
+    Names::new(vec![server], made.dns.search_domain(), &of_host)
+}
+
+/// Has the daemon forward a link's queries to these servers. Returns false if one of them is the container itself or inside the overlay,
+/// where the host cannot ask in its place.
+fn forward_to(servers: &[IpAddr], made: &AttachedLink, options: &Options) -> Result<bool, ControlError> {
+    let mut daemon = Daemon::connect(&options.socket)?;
+    let book = daemon.addresses()?;
+    let is_inside = |server: &IpAddr| {
+        server.is_loopback() || book.pool.iter().chain(&book.services).any(|range| range.contains(*server))
+    };
+    if servers.iter().any(is_inside) {
+        return Ok(false);
+    }
+    daemon.set_dns_servers(&made.lease.name, servers.to_vec()).map(|()| true)
 }
 
 fn status(made: &AttachedLink, names: &Names) -> Value {

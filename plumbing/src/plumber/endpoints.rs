@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use overlay_control::api::{EndpointRequest, LabelChange, link_alias};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::identities::check_labels;
-use overlay_wire::gossip::names::{ContainerNames, is_label};
+use overlay_wire::gossip::names::{ContainerNames, is_domain_name};
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
 use super::outcome::Reconciled;
@@ -61,6 +61,10 @@ impl Endpoints {
 
     pub(super) fn leases(&self) -> &LeaseStore {
         &self.leases
+    }
+
+    pub(super) fn names(&self) -> &GivenNames {
+        &self.names
     }
 
     /// Returns the prepared lease that a repeated request refers to, with its labels updated; `None` if the name is free.
@@ -233,9 +237,19 @@ impl Endpoints {
 
     /// Sets and saves the names of an endpoint. Returns whether anything changed.
     pub(super) fn set_names(&mut self, endpoint: &str, names: &[String]) -> Result<bool, PlumbingError> {
-        let unknown = || PlumbingError::EndpointUnknown(endpoint.to_owned());
-        let lease = self.leases.live(endpoint).ok_or_else(unknown)?.id;
-        self.names.set(lease, names)
+        self.names.set(self.id_of(endpoint)?, names)
+    }
+
+    /// Sets and saves the upstream DNS servers of an endpoint. Returns whether anything changed.
+    pub(super) fn set_dns_servers(&mut self, endpoint: &str, servers: &[IpAddr]) -> Result<bool, PlumbingError> {
+        self.names.set_servers(self.id_of(endpoint)?, servers)
+    }
+
+    fn id_of(&self, endpoint: &str) -> Result<u64, PlumbingError> {
+        self.leases
+            .live(endpoint)
+            .map(|lease| lease.id)
+            .ok_or_else(|| PlumbingError::EndpointUnknown(endpoint.to_owned()))
     }
 
     /// Removes the names of endpoints that have ended.
@@ -267,6 +281,7 @@ impl Endpoints {
             (known.lease, &known.addresses, &known.netns) == (lease.id, &lease.addresses, &lease.netns)
                 && known.network == lease.network_name()
                 && known.given_names() == self.names.of(lease.id)
+                && known.dns_servers == self.names.servers_of(lease.id)
         };
         let resident = |lease: &Lease| Resident {
             lease: lease.id,
@@ -274,6 +289,7 @@ impl Endpoints {
             network: lease.network_name().to_owned(),
             netns: lease.netns.clone(),
             names: std::iter::once(&lease.name).chain(self.names.of(lease.id)).cloned().collect(),
+            dns_servers: self.names.servers_of(lease.id).to_vec(),
         };
         let wanted = self.leases.all_live().map(|lease| (lease.name.as_str(), lease));
         let changes = MapChanges::find(residents, wanted, describes);
@@ -324,8 +340,8 @@ impl Endpoints {
 /// Returns the endpoint's name as a DNS name if a person chose it. Engines generate theirs.
 fn own_name(lease: &Lease) -> Option<Cow<'_, str>> {
     let name = lease.owner.is_none().then_some(&lease.name)?;
-    if is_label(name) {
+    if is_domain_name(name) {
         return Some(name.into());
     }
-    Some(name.to_ascii_lowercase()).filter(|name| is_label(name)).map(Cow::from)
+    Some(name.to_ascii_lowercase()).filter(|name| is_domain_name(name)).map(Cow::from)
 }

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use overlay_control::api::display_name;
 use overlay_control::api::{
     CNI_OWNER, PODMAN_OWNER, PortProtocol, PortSelector, PublishRequest, PublishedPort, cni_container,
 };
@@ -18,6 +19,7 @@ use crate::desired::{self, Attachment};
 use crate::endpoint::check_owner;
 use crate::error::problem;
 use crate::lease::{Lease, LeaseState, LeaseStore};
+use crate::names::GivenNames;
 use crate::netlink::{Kernel, KernelAddress, Link};
 use crate::nft::{Installation, Verification};
 use crate::ports::listeners::{Listener, conflicting, find, listeners};
@@ -44,6 +46,7 @@ pub(super) struct Publisher {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Targets<'a> {
     pub(super) leases: &'a LeaseStore,
+    pub(super) names: &'a GivenNames,
     pub(super) learned: &'a LearnedRoutes,
 }
 
@@ -259,7 +262,11 @@ impl Publisher {
             all.withdraw(|port| is_this(port) && namespace_of(port.endpoint.as_deref()) == Some(netns))
         });
         if let Some(holder) = all.holder(host_ip, ipv4, request.protocol, host_port) {
-            return Err(in_use(format!("{} publishes {holder}", holder.owner)));
+            let lease = holder.endpoint.as_deref().and_then(|endpoint| targets.leases.live(endpoint));
+            let container =
+                lease.filter(|_| holder.owner.contains('/')).and_then(|lease| display_name(targets.names.of(lease.id)));
+            let who = container.map_or_else(|| holder.owner.clone(), |name| format!("the container {name}"));
+            return Err(in_use(format!("{who} publishes {holder}")));
         }
         // podman with CNI opens a socket on each port once it is published, to keep others away.
         let container = endpoint.as_deref().and_then(|name| container_of(targets.leases.live(name)?));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::names::{ContainerNames, MAX_NAME_ADDRESSES};
+use overlay_wire::gossip::names::{ContainerNames, NAME_KINDS};
 use overlay_wire::gossip::{NamesBody, RecordKind};
 
 use super::peers::Peers;
@@ -14,8 +14,11 @@ use crate::networks::Networks;
 use crate::ownership::Owner;
 use crate::rib::Rib;
 
+/// The most addresses of one family that a member gives a name in one network.
+const MAX_REPLICAS: usize = 64;
+
 /// The container names that members have published, limited to addresses that the publisher owns. Several members may
-/// use the same name, so each contributes only a few addresses per name and network.
+/// use the same name, so each contributes at most [`MAX_REPLICAS`] addresses.
 pub(super) fn collect(
     peers: &Peers,
     store: &Store,
@@ -24,8 +27,8 @@ pub(super) fn collect(
 ) -> BTreeMap<HostId, ContainerNames> {
     let mut found: BTreeMap<HostId, ContainerNames> = BTreeMap::new();
     for peer in peers.values() {
-        let records = store.of_kind(peer.host, RecordKind::NAMES);
-        for body in records.filter_map(|record| NamesBody::decode(&record.body).ok()) {
+        let records = NAME_KINDS.into_iter().flat_map(|kind| store.of_kind(peer.host, kind));
+        for body in records.filter_map(|record| NamesBody::decode_as(record.key.kind, &record.body).ok()) {
             for (name, addresses) in body.names {
                 let owned = addresses.into_iter().filter(|ip| rib.owner(*ip) == Some(Owner::Member(peer.host)));
                 let owned: Vec<_> = owned.collect();
@@ -38,13 +41,13 @@ pub(super) fn collect(
     // Few names have this many addresses, so the table is rarely built.
     let mut blocks = None;
     let names = found.values_mut().flat_map(BTreeMap::values_mut);
-    for addresses in names.filter(|addresses| addresses.len() > MAX_NAME_ADDRESSES) {
+    for addresses in names.filter(|addresses| addresses.len() > MAX_REPLICAS) {
         let blocks = blocks.get_or_insert_with(|| networks_by_block(networks));
-        let mut counts: BTreeMap<Option<&str>, usize> = BTreeMap::new();
+        let mut counts: BTreeMap<(Option<&str>, bool), usize> = BTreeMap::new();
         addresses.retain(|ip| {
-            let count = counts.entry(blocks.lookup(*ip).copied()).or_default();
+            let count = counts.entry((blocks.lookup(*ip).copied(), ip.is_ipv4())).or_default();
             *count += 1;
-            *count <= MAX_NAME_ADDRESSES
+            *count <= MAX_REPLICAS
         });
     }
     found

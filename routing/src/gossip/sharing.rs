@@ -1,5 +1,7 @@
 //! Decides whether this host publishes the labels and names of its containers in records, or shares labels only on request.
 
+use std::collections::BTreeMap;
+
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::FEATURE_LABEL_REQUESTS;
 use overlay_wire::gossip::names::ContainerNames;
@@ -27,7 +29,7 @@ pub(super) struct Sharer {
     /// The names of this host's containers, as the driver gave them.
     pub(super) names: ContainerNames,
     /// The published shards of names and labels. They change with every container, so they are kept decoded.
-    pub(super) name_pieces: Vec<NamesBody>,
+    pub(super) name_pieces: BTreeMap<RecordKind, Vec<NamesBody>>,
     pub(super) label_pieces: Vec<IdentitiesBody>,
 }
 

@@ -32,6 +32,7 @@ impl Shards {
         let (in_records, in_all) = match kind {
             RecordKind::POLICY => (32, 2200),
             RecordKind::NAMES => (16, 512),
+            RecordKind::DOTTED_NAMES => (0, 512),
             RecordKind::IDENTITIES => (32, 1024),
             RecordKind::SERVICES => (96, 4096),
             RecordKind::DEFINITIONS => (64, 1024),
@@ -180,6 +181,7 @@ mod tests {
     fn room_of_each_kind_is_that_of_the_manual() {
         for (kind, all_kib, older_kib) in [
             (RecordKind::NAMES, 512, 16),
+            (RecordKind::DOTTED_NAMES, 512, 0),
             (RecordKind::IDENTITIES, 1024, 32),
             (RecordKind::MORE_LABELS, 2048, 0),
             (RecordKind::SERVICES, 4096, 96),

@@ -1,14 +1,14 @@
 //! The body of the NAMES record: names of containers on the owner's host, with their addresses.
 //!
-//! A name is a single lower-case DNS label. The reader must check that the record's signer owns an address before
-//! accepting it.
+//! A name is a single lower-case DNS label. Names of several labels have the same layout under the kind DOTTED_NAMES, which older
+//! releases ignore. The reader must check that the record's signer owns an address before accepting it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::codec::{DecodeError, Reader, put_ip, put_name};
-pub use crate::dns_label::{MAX_LABEL_BYTES, is_label};
+use crate::codec::{DecodeError, Reader, put_ip};
+pub use crate::dns_label::{MAX_DOMAIN_NAME_BYTES, MAX_LABEL_BYTES, is_domain_name, is_label};
 use crate::gossip::body::BodyError;
 use crate::gossip::document::Shards;
 use crate::gossip::pieces::{self, Placed, Room};
@@ -17,6 +17,8 @@ use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
 const VERSION: u8 = 1;
 /// The maximum number of addresses per name in one record. A name with more is spread over several records.
 pub const MAX_NAME_ADDRESSES: usize = 8;
+/// The kinds of records that carry names. Both have the same room.
+pub const NAME_KINDS: [RecordKind; 2] = [RecordKind::NAMES, RecordKind::DOTTED_NAMES];
 const SHARDS: Shards = Shards::known(RecordKind::NAMES);
 /// The most names in one record: what fits with the shortest entries.
 const MAX_NAMES: usize = 200;
@@ -37,16 +39,25 @@ impl NamesBody {
     /// # Errors
     /// When it is too long, or a name or its addresses are not acceptable.
     pub fn encode(&self) -> Result<Vec<u8>, BodyError> {
+        self.encode_as(RecordKind::NAMES)
+    }
+
+    /// The same for one of [`NAME_KINDS`].
+    ///
+    /// # Errors
+    /// As [`Self::encode`].
+    pub fn encode_as(&self, kind: RecordKind) -> Result<Vec<u8>, BodyError> {
         let mut out = vec![VERSION, self.names.len().min(255) as u8];
         for (name, addresses) in &self.names {
-            put_name(&mut out, name);
+            out.push(name.len().min(255) as u8);
+            out.extend(name.bytes());
             out.push(addresses.len().min(255) as u8);
             addresses.iter().for_each(|address| put_ip(&mut out, *address));
         }
         if out.len() > MAX_BODY_BYTES {
             return Err(BodyError::TooLarge { bytes: out.len(), max: MAX_BODY_BYTES });
         }
-        self.names.iter().try_for_each(|(name, addresses)| check_entry(name, addresses))?;
+        self.names.iter().try_for_each(|(name, addresses)| check_entry(kind, name, addresses))?;
         Ok(out)
     }
 
@@ -55,6 +66,14 @@ impl NamesBody {
     /// # Errors
     /// When the bytes are not exactly what [`Self::encode`] emits.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        Self::decode_as(RecordKind::NAMES, bytes)
+    }
+
+    /// The same for one of [`NAME_KINDS`].
+    ///
+    /// # Errors
+    /// As [`Self::decode`].
+    pub fn decode_as(kind: RecordKind, bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let version = reader.u8("names format")?;
         if version != VERSION {
@@ -63,11 +82,12 @@ impl NamesBody {
         let count = reader.count("names", MAX_NAMES)?;
         let mut names = ContainerNames::new();
         for _ in 0..count {
-            let name = reader.name("container name", MAX_LABEL_BYTES)?;
+            let length = reader.count("container name", MAX_DOMAIN_NAME_BYTES)?;
+            let name = String::from_utf8_lossy(reader.bytes("container name", length)?).into_owned();
             let addresses = reader.count("addresses of a name", MAX_NAME_ADDRESSES)?;
             let addresses: Vec<IpAddr> =
                 (0..addresses).map(|_| reader.ip("address of a name")).collect::<Result<_, _>>()?;
-            check_entry(&name, &addresses)?;
+            check_entry(kind, &name, &addresses)?;
             if names.last_key_value().is_some_and(|(last, _)| *last >= name) {
                 return Err(DecodeError::Value { field: "container name" });
             }
@@ -78,9 +98,17 @@ impl NamesBody {
     }
 }
 
-fn check_entry(name: &str, addresses: &[IpAddr]) -> Result<(), DecodeError> {
+/// Returns the kind of record that carries a name.
+#[must_use]
+pub fn kind_of(name: &str) -> RecordKind {
+    if name.contains('.') { RecordKind::DOTTED_NAMES } else { RecordKind::NAMES }
+}
+
+fn check_entry(kind: RecordKind, name: &str, addresses: &[IpAddr]) -> Result<(), DecodeError> {
     let are_valid = (1..=MAX_NAME_ADDRESSES).contains(&addresses.len()) && addresses.is_sorted_by(|a, b| a < b);
-    (is_label(name) && are_valid).then_some(()).ok_or(DecodeError::Value { field: "container name" })
+    (is_domain_name(name) && kind_of(name) == kind && are_valid)
+        .then_some(())
+        .ok_or(DecodeError::Value { field: "container name" })
 }
 
 fn entry_len(name: &str, addresses: &[IpAddr]) -> usize {
@@ -210,5 +238,15 @@ mod tests {
                 prop_assert!(NamesBody::decode(&bytes[..cut]).is_err());
             }
         }
+    }
+
+    #[test]
+    fn name_with_dots_travels_only_under_its_own_kind() {
+        let longest = [63, 63, 63, 61].map(|length| "a".repeat(length)).join(".");
+        let body = NamesBody { names: [(longest, vec![IpAddr::from([10, 42, 1, 4])])].into() };
+        let bytes = body.encode_as(RecordKind::DOTTED_NAMES).unwrap();
+
+        assert!(body.encode().is_err() && NamesBody::decode(&bytes).is_err());
+        assert_eq!(NamesBody::decode_as(RecordKind::DOTTED_NAMES, &bytes), Ok(body));
     }
 }

@@ -64,6 +64,8 @@ impl RecordKind {
     pub const REACH: Self = Self(20);
     /// Sites and their proxies: see [`super::sites`]. They are only ever in a document.
     pub const SITES: Self = Self(21);
+    /// The names of containers that have dots, which a NAMES record cannot hold. They are only ever in a document.
+    pub const DOTTED_NAMES: Self = Self(22);
 }
 
 /// Identifies a record. Versions with the same key replace each other.

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use overlay_services::{
     NAME_BITS_BYTES, Question, as_asked, essence, failure, is_answer, is_spelled_alike, question, with_case, with_id,
 };
+use overlay_wire::codec::put_ip;
 use rand_core::{OsRng, RngCore as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
@@ -26,6 +27,8 @@ use crate::net::quota::Quota;
 const SERVER_TIMEOUT: Duration = Duration::from_millis(1200);
 /// Timeout per query, including the wait for its turn.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for finding out whether the outside has a container's name too. The Docker plugin waits a second.
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(700);
 /// Time for which case randomisation stays off for a server that folds case.
 const FOLDING: Duration = Duration::from_secs(24 * 3600);
 /// Consecutive queries answered only in the wrong case, after which a server counts as folding.
@@ -39,7 +42,7 @@ pub(super) const MAX_FORWARDED: usize = 1000;
 /// DNS response code: the server refuses (RFC 1035).
 pub(super) const REFUSED: u8 = 5;
 /// DNS response code: the server failed (RFC 1035).
-const SERVFAIL: u8 = 2;
+pub(super) const SERVFAIL: u8 = 2;
 /// The truncation bit, in the third byte of a message.
 const TRUNCATED: u8 = 2;
 
@@ -79,7 +82,10 @@ struct Folds {
 pub(super) async fn ask(state: &Forwarding, query: &[u8], client: IpAddr, way: Way) -> Option<Vec<u8>> {
     let counters = &state.parts.counters;
     let (_, asked) = question(query)?;
-    let essence = [&essence(query)[..], &[u8::from(way == Way::Connection)]].concat();
+    let servers = state.parts.upstreams.servers_for(&asked, &state.parts.internal_clients.own_servers(client));
+    // Clients with different servers must not get each other's responses.
+    let mut essence = [&essence(query)[..], &[u8::from(way == Way::Connection)]].concat();
+    servers.iter().for_each(|server| put_ip(&mut essence, server.ip()));
     let slot = state.slots.take(client);
     let seat = slot.as_ref().and_then(|_| state.flights.board(asked.clone(), essence, client));
     let may_ask = |seat: &Seat<'_>| !seat.is_first || state.limiter.borrow_mut().take(client, Instant::now());
@@ -90,7 +96,7 @@ pub(super) async fn ask(state: &Forwarding, query: &[u8], client: IpAddr, way: W
     counters.forwarded.fetch_add(1, Ordering::Relaxed);
     let work = seat.answer.get_or_init(|| async {
         let _turn = seat.turn.lock().await;
-        ask_all(state, &asked, query, way).await
+        ask_all(state, &servers, &asked, query, way).await
     });
     let answer = timeout(QUERY_TIMEOUT, work).await.ok().and_then(|answer| Some(as_asked(answer.as_deref()?, query)));
     answer.or_else(|| {
@@ -99,9 +105,35 @@ pub(super) async fn ask(state: &Forwarding, query: &[u8], client: IpAddr, way: W
     })
 }
 
-async fn ask_all(state: &Forwarding, asked: &Question, query: &[u8], way: Way) -> Option<Vec<u8>> {
+/// Whether the upstream servers know a single label, in one of the host's search domains or by itself.
+pub(super) async fn exists_outside(state: &Forwarding, asked: &Question, client: IpAddr) -> bool {
+    let search = async {
+        let domains = state.parts.upstreams.search_domains();
+        for query in domains.iter().map(String::as_str).chain([""]).filter_map(|domain| asked.searched_in(domain)) {
+            let response = ask(state, &query, client, Way::Datagram).await.unwrap_or_default();
+            if is_success(&response) && response.get(6..8) != Some(&[0, 0]) {
+                return true;
+            }
+        }
+        false
+    };
+    timeout(SEARCH_TIMEOUT, search).await.unwrap_or(false)
+}
+
+/// Whether the response code is NOERROR.
+pub(super) fn is_success(response: &[u8]) -> bool {
+    response.get(3).is_some_and(|flags| flags & 15 == 0)
+}
+
+async fn ask_all(
+    state: &Forwarding,
+    servers: &[SocketAddr],
+    asked: &Question,
+    query: &[u8],
+    way: Way,
+) -> Option<Vec<u8>> {
     let mut refusal = None;
-    for server in state.parts.upstreams.servers_for(asked) {
+    for &server in servers {
         // Like the C library, skip a server that is unreachable, times out or refuses.
         let Some(answer) = ask_one(state, server, asked, query, way).await else { continue };
         if !refuses(&answer) {

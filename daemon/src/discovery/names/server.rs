@@ -8,13 +8,15 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use overlay_services::{Answered, Asker, Transport, answer, failure};
+use overlay_services::{
+    Answered, Asker, Transport, answer, answer_from_other_networks, failure, question, relayed_for,
+};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::forward::{Forwarding, REFUSED, Way};
+use super::forward::{Forwarding, REFUSED, SERVFAIL, Way, is_success};
 use super::sockets::Sockets;
 use super::warm_up::{WarmUp, is_warmed_up};
 use super::{NameParts, forward};
@@ -100,7 +102,8 @@ fn count(counter: &AtomicU64) {
 /// The next step for a query.
 enum Disposition {
     Reply(Vec<u8>),
-    Forward,
+    /// The name is not one of the zone.
+    Outside,
     /// The answer would be negative, which is not reliable yet.
     Later,
     Nothing,
@@ -123,15 +126,7 @@ impl State {
                 count(&counters.malformed);
                 Disposition::Nothing
             }
-            Answered::Elsewhere => {
-                // Forwarding a query from one of our upstream servers would make a loop.
-                let circle = self.parts.upstreams.servers().iter().any(|server| server.ip() == client);
-                if !circle && !self.parts.internal_clients.contains(client) {
-                    return Disposition::Forward;
-                }
-                count(&counters.refused);
-                failure(query, REFUSED).map_or(Disposition::Nothing, Disposition::Reply)
-            }
+            Answered::Elsewhere => Disposition::Outside,
         }
     }
 
@@ -143,18 +138,80 @@ impl State {
         client: IpAddr,
         transport: Transport,
     ) -> Option<Vec<u8>> {
+        let asker = Asker { address: client, transport };
+        let mut of_outside = None;
+        if !self.warm_up.is_over() && matches!(disposition, Disposition::Later | Disposition::Outside) {
+            let zone = self.parts.zone.load_full();
+            // The Docker plugin repeats its query, and asks Docker's resolver meanwhile.
+            if relayed_for(&zone, query, client).is_some() {
+                return failure(query, SERVFAIL);
+            }
+            // A container's query may be for a short name that has not arrived yet. Only a name that the outside knows does not wait.
+            if let Disposition::Outside = disposition {
+                if !zone.has_short_names(client) {
+                    return self.outside(query, asker).await;
+                }
+                if !question(query)?.1.is_bare() {
+                    of_outside = self.outside(query, asker).await;
+                }
+                if of_outside.as_deref().is_some_and(is_success) {
+                    return of_outside;
+                }
+            }
+            disposition = Disposition::Later;
+        }
         if let Disposition::Later = disposition {
-            let again = || {
-                Some(self.judge(query, client, transport))
-                    .filter(|disposition| !matches!(disposition, Disposition::Later))
+            let again = || match self.judge(query, client, transport) {
+                Disposition::Later | Disposition::Outside if !self.warm_up.is_over() => None,
+                disposition => Some(disposition),
             };
             disposition = self.warm_up.until(again).await?;
         }
-        let way = if transport == Transport::Tcp { Way::Connection } else { Way::Datagram };
         match disposition {
             Disposition::Reply(bytes) => Some(bytes),
-            Disposition::Forward => forward::ask(&self.forwarding, query, client, way).await,
+            Disposition::Outside if of_outside.is_some() => of_outside,
+            Disposition::Outside => self.outside(query, asker).await,
             Disposition::Later | Disposition::Nothing => None,
+        }
+    }
+
+    /// Answers a query for a name that is neither in the domain nor in the client's networks.
+    async fn outside(&self, query: &[u8], asker: Asker) -> Option<Vec<u8>> {
+        let NameParts { zone, upstreams, internal_clients, counters, .. } = &self.parts;
+        let (_, asked) = question(query)?;
+        let relayed = relayed_for(&zone.load(), query, asker.address);
+        let client = relayed.unwrap_or(asker.address);
+        // Forwarding a query from one of our upstream servers would make a loop.
+        let is_loop = upstreams.servers().iter().any(|server| server.ip() == client);
+        let may_forward = !is_loop && !internal_clients.contains(client);
+
+        if asked.is_bare()
+            && let Some(response) = self.in_other_networks(query, asker, client)
+            && !(may_forward && forward::exists_outside(&self.forwarding, &asked, client).await)
+        {
+            count(&counters.answered);
+            return Some(response);
+        }
+        // Docker's resolver has the container's own servers for these.
+        if relayed.is_some() && upstreams.cluster_server(&asked).is_none() {
+            return failure(query, REFUSED);
+        }
+        if !may_forward {
+            count(&counters.refused);
+            return failure(query, REFUSED);
+        }
+        let way = if asker.transport == Transport::Tcp { Way::Connection } else { Way::Datagram };
+        forward::ask(&self.forwarding, query, client, way).await
+    }
+
+    /// The response with the containers of other networks that a rule lets the client reach.
+    fn in_other_networks(&self, query: &[u8], asker: Asker, client: IpAddr) -> Option<Vec<u8>> {
+        let zone = Some(self.parts.zone.load()).filter(|zone| zone.has_short_names(client))?;
+        let snapshot = self.parts.internal_clients.shared().snapshot.load();
+        let may_reach = |from, to| snapshot.tables.policy.has_rule_allowing(from, to);
+        match answer_from_other_networks(&zone, query, asker, self.beginnings.draw(), &may_reach) {
+            Answered::Reply(response) => Some(response),
+            Answered::Denial(_) | Answered::Elsewhere | Answered::Nothing => None,
         }
     }
 }
@@ -175,7 +232,7 @@ async fn datagrams(state: Rc<State>, socket: Rc<UdpSocket>) {
                 // A client whose buffer is full asks again.
                 Disposition::Reply(bytes) => drop(socket.try_send_to(&bytes, client)),
                 Disposition::Nothing => {}
-                disposition @ (Disposition::Forward | Disposition::Later) => {
+                disposition @ (Disposition::Outside | Disposition::Later) => {
                     let (state, socket, query) = (Rc::clone(&state), Rc::clone(&socket), buffer[..length].to_vec());
                     tokio::task::spawn_local(async move {
                         if let Some(bytes) = state.finish(disposition, &query, client.ip(), transport).await {

@@ -15,6 +15,7 @@ const MAX_WRITTEN: usize = 16;
 /// Interval between checks of the file.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 const PORT: u16 = 53;
+const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The largest file read, in bytes.
 const MAX_BYTES: u64 = 64 * 1024;
 
@@ -55,17 +56,29 @@ struct Read {
 impl Upstreams {
     /// The configured servers, or those of the host's file.
     pub(crate) fn new(configured: Option<Vec<IpAddr>>, own: &[IpAddr]) -> Self {
-        let source = configured.map_or_else(|| Source::File("/etc/resolv.conf".into()), Source::Configured);
+        let source = configured.map_or_else(|| Source::File(RESOLV_CONF.into()), Source::Configured);
         Self { source, own: own.to_vec(), read: Mutex::default(), cluster: ArcSwapOption::empty() }
     }
 
     /// The servers for one question. Names of a Kubernetes cluster go to its DNS and nowhere else.
-    pub(crate) fn servers_for(&self, question: &Question) -> Vec<SocketAddr> {
-        match self.cluster.load().as_ref().filter(|cluster| question.is_within(&cluster.domain)) {
+    /// `chosen` are the servers that the client's engine has named for it, if any.
+    pub(crate) fn servers_for(&self, question: &Question, chosen: &[IpAddr]) -> Vec<SocketAddr> {
+        match self.cluster_server(question) {
             // Twice: an answer may be lost while a gateway or a pod is replaced.
-            Some(cluster) => vec![SocketAddr::new(cluster.server, PORT); 2],
-            None => self.servers(),
+            Some(server) => vec![SocketAddr::new(server, PORT); 2],
+            None if chosen.is_empty() => self.servers(),
+            None => self.usable(chosen.iter().map(|ip| SocketAddr::new(*ip, PORT))),
         }
+    }
+
+    /// The DNS of the Kubernetes cluster, if the question is for one of its names.
+    pub(super) fn cluster_server(&self, question: &Question) -> Option<IpAddr> {
+        self.cluster.load().as_ref().filter(|cluster| question.is_within(&cluster.domain)).map(|cluster| cluster.server)
+    }
+
+    /// The host's search domains. Few queries need them, so the file is read each time.
+    pub(super) fn search_domains(&self) -> Vec<String> {
+        overlay_formats::resolv_conf::search_domains(&std::fs::read_to_string(RESOLV_CONF).unwrap_or_default())
     }
 
     /// The servers now, without those that would lead back to us.
@@ -161,7 +174,7 @@ mod tests {
             let mut query = vec![0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
             query.extend(labels.iter().flat_map(|label| [&[label.len() as u8], label.as_bytes()].concat()));
             query.extend([0, 0, 1, 0, 1]);
-            upstreams.servers_for(&overlay_services::question(&query).unwrap().1)[0].ip()
+            upstreams.servers_for(&overlay_services::question(&query).unwrap().1, &[])[0].ip()
                 == IpAddr::from([10, 96, 0, 10])
         };
         assert!(is_for_cluster(&["web", "shop", "svc", "Cluster", "local"]) && is_for_cluster(&["cluster", "local"]));

@@ -33,8 +33,9 @@ impl Gossip {
         let own = self.store.of_kind(self.local.host, RecordKind::DOCUMENT).filter(|record| !record.is_withdrawal());
         let mut in_documents: Vec<RecordKind> = own.map(|record| RecordKind(record.key.shard)).collect();
         let is_author = self.policy.get().is_some_and(|policy| policy.author == self.local.host);
-        // Only proxies need the sites, and older releases run none.
-        in_documents.retain(|kind| *kind != RecordKind::SITES && (*kind != RecordKind::POLICY || is_author));
+        // Older releases have no use for these: they run no proxy, and answer no name with dots.
+        in_documents.retain(|kind| !matches!(*kind, RecordKind::SITES | RecordKind::DOTTED_NAMES));
+        in_documents.retain(|kind| *kind != RecordKind::POLICY || is_author);
         let is_old =
             |host: &HostId| !in_documents.is_empty() && documents::reads_documents(&self.store, *host) == Some(false);
         let too_old = self.transport.peers.keys().copied().filter(is_old).collect();
@@ -47,7 +48,7 @@ impl Gossip {
     }
 
     /// The decoded shards of one kind that this host has published; a withdrawn shard is empty.
-    pub(super) fn own_shards<B: Default, E>(&self, kind: RecordKind, decode: fn(&[u8]) -> Result<B, E>) -> Vec<B> {
+    pub(super) fn own_shards<B: Default, E>(&self, kind: RecordKind, decode: impl Fn(&[u8]) -> Result<B, E>) -> Vec<B> {
         let bodies = self.shards.get(&kind).into_iter().flat_map(|placed| &placed.pieces);
         bodies.map(|body| decode(body).unwrap_or_default()).collect()
     }

@@ -8,7 +8,7 @@ use std::time::Instant;
 use overlay_wire::HostId;
 use overlay_wire::gossip::identities::Identities as Published;
 use overlay_wire::gossip::label_message::MAX_ADDRESSES;
-use overlay_wire::gossip::names::ContainerNames;
+use overlay_wire::gossip::names::{ContainerNames, NAME_KINDS, kind_of};
 use overlay_wire::gossip::{LabelMessage, Labels, Message, RecordKind};
 
 use crate::gossip::remainders::MoreLabels;
@@ -204,14 +204,18 @@ impl Gossip {
     }
 
     fn publish_name_records(&mut self, names: &ContainerNames, now: Instant) {
-        let published = std::mem::take(&mut self.sharer.name_pieces);
-        let placed = overlay_wire::gossip::names::place(published, names);
-        // Encoding cannot fail: the names are valid and the piece is within its size limit.
-        let bodies = placed
-            .each_ref()
-            .map(|piece| if piece.names.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
-        self.sharer.name_pieces = placed.pieces;
-        self.publish_shards(RecordKind::NAMES, bodies, now);
+        for kind in NAME_KINDS {
+            let of_kind = names.iter().filter(|(name, _)| kind_of(name) == kind);
+            let of_kind = of_kind.map(|(name, addresses)| (name.clone(), addresses.clone())).collect();
+            let published = self.sharer.name_pieces.remove(&kind).unwrap_or_default();
+            let placed = overlay_wire::gossip::names::place(published, &of_kind);
+            // Encoding cannot fail: the names are valid and the piece is within its size limit.
+            let bodies = placed.each_ref().map(|piece| {
+                if piece.names.is_empty() { Vec::new() } else { piece.encode_as(kind).unwrap_or_default() }
+            });
+            self.sharer.name_pieces.insert(kind, placed.pieces);
+            self.publish_shards(kind, bodies, now);
+        }
     }
 
     fn shares_on_request(&self, host: HostId) -> bool {

@@ -28,6 +28,12 @@ impl Gossip {
         self.local.host
     }
 
+    /// The boot epoch of this run.
+    #[must_use]
+    pub fn boot_epoch(&self) -> u64 {
+        self.local.boot_epoch
+    }
+
     /// This host's description of itself.
     #[must_use]
     pub fn own_host(&self) -> &OwnHost {

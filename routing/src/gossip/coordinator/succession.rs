@@ -132,7 +132,10 @@ impl Gossip {
             self.shards.insert(kind, Placed { pieces, left_out: 0 });
             match kind {
                 RecordKind::IDENTITIES => self.sharer.label_pieces = self.own_shards(kind, IdentitiesBody::decode),
-                RecordKind::NAMES => self.sharer.name_pieces = self.own_shards(kind, NamesBody::decode),
+                RecordKind::NAMES | RecordKind::DOTTED_NAMES => {
+                    let pieces = self.own_shards(kind, |body| NamesBody::decode_as(kind, body));
+                    self.sharer.name_pieces.insert(kind, pieces);
+                }
                 _ => {}
             }
         }

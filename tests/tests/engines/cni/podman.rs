@@ -191,7 +191,7 @@ fn podman_containers_on_two_hosts_reach_each_other_and_leave_nothing() {
     drop(networks);
     // Names: the container is told the server, and finds a container of the other host by the name podman gave it.
     let told = one.run("exec web cat /etc/resolv.conf");
-    assert!(told.contains("nameserver 10.42.1.1") && told.contains("ctr.overlay.internal"), "{told}");
+    assert!(told.contains("nameserver 10.42.1.1") && told.contains("near.overlay.internal"), "{told}");
     wait_for("the name to come to the other host", LIMIT, || {
         let look = format!("run --rm {CONTAINER} box nslookup web.ctr.overlay.internal");
         let found = two.output(&look);

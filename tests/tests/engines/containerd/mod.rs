@@ -121,7 +121,7 @@ fn pods_of_two_hosts_reach_each_other_by_address_and_name_and_leave_nothing() {
     }
     // The name is the pod's, by CNI_ARGS; the server that knows it comes from the pod's own configuration.
     let (told, _) = two.exec(&asker, &["cat", "/etc/resolv.conf"]);
-    assert!(told.contains("nameserver 10.42.2.1") && told.contains("search ctr.overlay.internal"), "{told}");
+    assert!(told.contains("nameserver 10.42.2.1") && told.contains("search near.overlay.internal"), "{told}");
     wait_for("the name to come to the other host", LIMIT, || {
         two.exec(&asker, &["nslookup", "web.ctr.overlay.internal"]).0.contains(&addresses[0]).then_some(())
     })

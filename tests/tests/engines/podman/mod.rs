@@ -94,8 +94,7 @@ impl Host {
     /// Repeats a script until it succeeds; what it printed then.
     #[track_caller]
     fn until(&self, script: &str) -> String {
-        wait_for(script, LIMIT, || self.0.sh(script).ok())
-            .map_or_else(|_| self.sh(script), |(said, _)| said.trim().to_owned())
+        self.0.until(script, LIMIT).unwrap()
     }
 
     /// Starts a container of the image, whose host name is its name, and waits until it listens.

@@ -1,5 +1,7 @@
 //! Names, beside podman's own bridges and their aardvark-dns.
 
+use overlay_tests::page::Block;
+
 use super::*;
 
 #[test]
@@ -22,7 +24,7 @@ fn container_in_a_bridge_and_the_overlay_finds_names_and_ways_of_both_at_every_s
     for _ in 0..12 {
         let said = h1.sh(&format!("podman run --rm --network front --network local box sh -c '{script}'"));
         assert!(
-            said.starts_with("search dns.podman ctr.overlay.internal lan.example\nnameserver 10.42.0.1\n"),
+            said.starts_with("search dns.podman near.overlay.internal lan.example\nnameserver 10.42.0.1\n"),
             "{said}"
         );
         assert!(said.ends_with("\nfar\nnear\nfar\nfar\n10.89.0.1"), "{said}");
@@ -44,20 +46,53 @@ fn container_in_a_bridge_and_the_overlay_finds_names_and_ways_of_both_at_every_s
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
-fn servers_that_the_user_names_replace_ours() {
-    let Some(hosts) = start("pmserv", 1) else { return };
-    let h1 = &hosts.machines[0];
-    h1.sh("echo 'nameserver 192.0.2.53' >/etc/resolv.conf
-           podman network create --driver overlayd --dns 192.0.2.54 own
+fn servers_that_the_user_names_get_the_outside_names() {
+    let Some(hosts) = start("pmserv", 2) else { return };
+    if !overlay_tests::can_use("pmserv", &[("command -v dnsmasq", "dnsmasq-base")]) {
+        return;
+    }
+    let [h1, h2] = &hosts.machines[..] else { unreachable!() };
+    let server = "dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --no-hosts --local=/#/ --host-record=nas.lan.example,192.0.2.77";
+    hosts.lab.spawn_helper("h2", &server.split(' ').collect::<Vec<_>>(), std::process::Stdio::null()).unwrap();
+    h1.sh("printf 'nameserver 192.0.2.53\\nsearch lan.example\\n' >/etc/resolv.conf
+           podman network create --driver overlayd --dns 192.0.2.2 own
            podman network create --driver overlayd --disable-dns off");
-    for (options, server) in [
-        ("--network front", "10.42.0.1"),
-        ("--network front --dns 192.0.2.55", "192.0.2.55"),
-        ("--network front --network own --dns=192.0.2.55", "192.0.2.55"),
-        ("--network own", "192.0.2.54"),
-        ("--network off", "192.0.2.53"),
-    ] {
+    h2.run("nas", "--network front:alias=files.example");
+
+    h1.run("inside", "--network front --dns 192.0.2.2");
+    for name in ["nas", "nas.front", "files.example"] {
+        assert_eq!(h1.answers("inside", name), "nas");
+    }
+    h1.run("outside", "--network own");
+    h1.sh("systemctl restart overlayd");
+    h1.until("podman exec inside nslookup nas.lan.example | grep 192.0.2.77");
+    h1.until("podman exec outside sh -c 'timeout 2 wget nas & wait' 2>&1 | grep 192.0.2.77");
+
+    for (options, server) in
+        [("--network front --network own --dns=10.42.1.9", "10.42.1.9"), ("--network off", "192.0.2.53")]
+    {
         let said = h1.sh(&format!("podman run --rm {options} box grep nameserver /etc/resolv.conf"));
         assert_eq!(said, format!("nameserver {server}"), "{options}");
     }
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn one_command_attaches_a_rootless_container() {
+    let Some(hosts) = start("pmless", 2) else { return };
+    let [h1, h2] = &hosts.machines[..] else { unreachable!() };
+    h2.run("far", "--network front");
+    let podman = "setpriv --reuid app --regid app --init-groups --reset-env podman --storage-driver vfs --cgroup-manager cgroupfs";
+    h1.sh(&format!(
+        "useradd -m app; echo 'nameserver 10.42.0.1' >/srv/resolv.conf; podman save box | {podman} load
+         {podman} run -d --name blog --hostname blog --network none -v /srv/resolv.conf:/etc/resolv.conf:ro box"
+    ));
+
+    let attach = Block::find("docs/guide/containers.md", "sudo overlayctl endpoint add blog").unwrap().as_root();
+    h1.sh(&attach.replace("podman", podman));
+    assert_eq!(h2.answers("far", "blog"), "blog");
+    assert_eq!(first_word(&h1.until(&format!("{podman} exec blog fetch far 3"))), "far");
+
+    h1.sh(&format!("{podman} rm -f blog"));
+    h1.until("! overlayctl endpoint show blog");
 }

@@ -1,6 +1,7 @@
 //! Names of hosts and containers, asked for with `dig` from everywhere; other names passed on; clients told by their engine.
 
 mod restarts;
+mod short_names;
 
 use overlay_control::api::{DnsRequest, DnsStatus, Request, Response};
 use overlay_netns_harness::netns::View;
@@ -704,8 +705,8 @@ fn endpoint_with_a_dot_is_told_how_to_get_a_name() {
     let said = |words: &[&str]| String::from_utf8(overlay.lab.ctl("h1", words).unwrap().stderr).unwrap();
     let added = said(&["endpoint", "add", "web.front", "--netns", view.namespace()]);
     assert!(added.contains("no DNS name") && added.contains("overlayctl dns name web.front NAME"), "{added}");
-    let refused = said(&["dns", "name", "web.front", "web.front"]);
-    assert!(refused.contains("without dots") && !refused.contains("`.`"), "{refused}");
+    let refused = said(&["dns", "name", "web.front", "web..front"]);
+    assert!(refused.contains("such as `web-front`") && !refused.contains("`.`"), "{refused}");
     overlay.lab.ctl_ok("h1", &["dns", "name", "web.front", "web-front"]).unwrap();
     overlay.lab.ctl_ok("h1", &["endpoint", "rm", "web.front"]).unwrap();
 }

@@ -155,6 +155,7 @@ mod tests {
     /// Containers by name and number.
     fn residents(there: &[(&str, u64)]) -> BTreeMap<String, Resident> {
         let resident = |name: &str, lease| Resident {
+            dns_servers: Vec::new(),
             lease,
             addresses: Vec::new(),
             network: "default".into(),

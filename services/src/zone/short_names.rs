@@ -1,0 +1,100 @@
+//! Short names: those that a container finds on its engine's own bridge, without a domain.
+//!
+//! They are looked up in the asker's networks alone, so a container hides no outside name from anybody else.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use overlay_wire::dns_relay::RelayedLink;
+
+use super::{Label, Zone, listed};
+use crate::addresses::Addresses;
+
+impl Zone {
+    /// Whether a client gets short names: it is a container of the overlay.
+    #[must_use]
+    pub fn has_short_names(&self, client: IpAddr) -> bool {
+        self.is_inside(client) && !self.own.contains(client) && !self.outsiders.contains(&client)
+    }
+
+    /// Whether a client may ask on behalf of a container. Only the host may, which can look up all names anyway.
+    pub(crate) fn may_relay(&self, client: IpAddr) -> bool {
+        self.own.contains(client)
+    }
+
+    /// Finds all containers of a name in a client's networks.
+    pub(crate) fn find_short(&self, labels: &[&[u8]], client: IpAddr) -> Option<Addresses> {
+        if !self.has_short_names(client) {
+            return None;
+        }
+        let name = joined(labels)?;
+        let near = self.containers.get(&*name).and_then(|all| self.networks.near(client, all));
+        near.or_else(|| {
+            let mut links = self.networks.links_of(&client).iter();
+            links.find_map(|link| {
+                self.beside(&self.containers, without_network(&name, self.networks.of(*link).as_bytes())?, *link)
+            })
+        })
+    }
+
+    /// Finds containers as Docker's resolver does: those of this host come first, and the first network that has the name decides.
+    pub(crate) fn find_relayed(&self, labels: &[&[u8]], links: &[RelayedLink<'_>]) -> Option<Addresses> {
+        let name = joined(labels)?;
+        [&self.local, &self.containers].into_iter().find_map(|containers| {
+            let plain = links.iter().map(|link| (&name[..], link));
+            let qualified = links.iter().filter_map(|link| Some((without_network(&name, link.network)?, link)));
+            plain.chain(qualified).find_map(|(name, link)| self.beside(containers, name, link.address))
+        })
+    }
+
+    /// Finds the containers of a name, in any network, that one of a client's addresses may reach.
+    pub(crate) fn find_reachable(
+        &self,
+        labels: &[&[u8]],
+        client: IpAddr,
+        may_reach: &dyn Fn(IpAddr, IpAddr) -> bool,
+    ) -> Option<Addresses> {
+        let all = self.containers.get(&*joined(labels)?)?;
+        let links = self.networks.links_of(&client);
+        Some(all.only(|address| links.iter().any(|link| may_reach(*link, address)))).filter(|found| !found.is_empty())
+    }
+
+    /// Lists the names that led to this host in an earlier zone, and now lead only to another in the same network.
+    #[must_use]
+    pub fn moved_since(&self, earlier: &Self) -> BTreeMap<String, Vec<IpAddr>> {
+        let mut moved = BTreeMap::new();
+        for (name, before) in earlier.local.iter().filter(|(name, before)| self.local.get(*name) != Some(*before)) {
+            for network in listed(before).into_iter().map(|address| earlier.networks.of(address)) {
+                if self.in_network(&self.local, name, network).is_none()
+                    && let Some(now) = self.in_network(&self.containers, name, network)
+                {
+                    moved.insert(format!("{}.{network}", String::from_utf8_lossy(name)), listed(&now));
+                }
+            }
+        }
+        moved
+    }
+
+    /// The containers of a name in the network of a link.
+    fn beside(&self, containers: &BTreeMap<Label, Addresses>, name: &[u8], link: IpAddr) -> Option<Addresses> {
+        self.in_network(containers, name, self.networks.of(link))
+    }
+
+    fn in_network(&self, containers: &BTreeMap<Label, Addresses>, name: &[u8], network: &str) -> Option<Addresses> {
+        Some(containers.get(name)?.only(|address| self.networks.of(address) == network))
+            .filter(|found| !found.is_empty())
+    }
+}
+
+/// The name in lower case. No container may stand for `localhost` (RFC 6761, section 6.3).
+fn joined(labels: &[&[u8]]) -> Option<Vec<u8>> {
+    let mut name = labels.join(&b'.');
+    name.make_ascii_lowercase();
+    (name != b"localhost").then_some(name)
+}
+
+/// The first part of `NAME.NETWORK`.
+fn without_network<'a>(name: &'a [u8], network: &[u8]) -> Option<&'a [u8]> {
+    let (start, end) = name.split_at(name.len().checked_sub(network.len())?);
+    start.strip_suffix(b".").filter(|_| end.eq_ignore_ascii_case(network))
+}
