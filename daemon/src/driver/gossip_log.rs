@@ -66,7 +66,7 @@ impl GossipLog {
             }
             GossipEvent::OwnIdentityElsewhere { .. } => {
                 let cause =
-                    "another machine uses this host's identity; make a new one there with overlayctl key generate";
+                    "another machine uses this host's identity; `overlayctl status` there says how to give it its own";
                 (Error, "identity-cloned", NOBODY, cause.to_owned())
             }
             GossipEvent::IdentityInUseTwice { host, .. } => {

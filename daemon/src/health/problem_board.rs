@@ -1,12 +1,16 @@
 //! The board on which tasks record their current problems for `status` and `doctor`.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use overlay_control::ApiError;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_wire::gossip::RecordKind;
 use parking_lot::Mutex;
+
+/// How long a copy of this host is shown. One that waits is reported about every 20 seconds.
+const COPY_MEMORY: Duration = Duration::from_secs(35);
 
 /// The source of a problem. `status` shows problems in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,8 +57,8 @@ pub(crate) enum Reporter {
 #[derive(Debug, Default)]
 pub(crate) struct ProblemBoard {
     problems: Mutex<BTreeMap<Reporter, Vec<Problem>>>,
-    /// The location of another machine with this host's identity. It has no problem code: only `doctor` reports it.
-    duplicate_identity: Mutex<Option<String>>,
+    /// The location of another machine with this host's identity, and when it was last seen.
+    duplicate_identity: Mutex<Option<(String, Instant)>>,
     /// The number of this host's entries that no member gets, by kind.
     unpublished: Mutex<BTreeMap<RecordKind, usize>>,
 }
@@ -85,12 +89,12 @@ impl ProblemBoard {
 
     /// Records where another machine was seen using this host's identity.
     pub(crate) fn set_duplicate_identity(&self, place: &str) {
-        *self.duplicate_identity.lock() = Some(place.to_owned());
+        *self.duplicate_identity.lock() = Some((place.to_owned(), Instant::now()));
     }
 
-    /// The location of another machine with this host's identity, if one was seen.
+    /// The location of another machine with this host's identity, if one was seen lately.
     pub(crate) fn duplicate_identity(&self) -> Option<String> {
-        self.duplicate_identity.lock().clone()
+        self.duplicate_identity.lock().clone().filter(|(_, seen)| seen.elapsed() < COPY_MEMORY).map(|(place, _)| place)
     }
 
     /// Records how many of this host's entries no member gets.

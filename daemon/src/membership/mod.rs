@@ -1,6 +1,7 @@
 //! Certificate-based membership: the saved state, founding and joining a cluster, and the issuer, which makes every
 //! change durable before announcing it.
 
+pub(crate) mod copies;
 pub(crate) mod custody;
 mod found;
 mod issuer;

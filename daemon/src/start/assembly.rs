@@ -158,7 +158,8 @@ pub(super) async fn assemble_member(
     let (identity, aftermath) = (identity(&config)?, std::mem::take(&mut process.aftermath));
     let run = inheritance.as_ref().map(|inheritance| &inheritance.run);
     let keys = run.map_or_else(|| wireguard_keys(&config), |run| Ok(Keys::from_secret(*run.wireguard_secret)))?;
-    let new_epoch = || storage::next_boot_epoch(&config.paths.state_dir, unix_ms().max(aftermath.least_epoch));
+    let least_epoch = process.rivals.least_epoch(unix_ms()).max(aftermath.least_epoch);
+    let new_epoch = || storage::next_boot_epoch(&config.paths.state_dir, least_epoch);
     let boot_epoch = run.is_none().then(new_epoch).transpose()?;
     let membership = process.store.saved_membership();
     let seen =

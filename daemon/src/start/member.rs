@@ -1,5 +1,6 @@
 //! Runs the daemon as a member. Parts start in dependency order and stop in reverse.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use overlay_config::Config;
 use overlay_control::ApiError;
 use overlay_control::api::TakeOver;
+use overlay_routing::gossip::Presence;
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 
@@ -35,6 +37,11 @@ const COMMITTED_WITHIN: Duration = Duration::from_secs(2);
 /// When an essential resource is missing; the host is as it was then.
 pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next, ApiError> {
     let mut inheritance = process.inheritance.take();
+    if let Err(refusal) = process.rivals.check_start(&config, &process.store).await
+        && inheritance.is_none()
+    {
+        return Ok(give_way(process, refusal));
+    }
     let Assembled { parts, footing, mut driver, ports, threads, writers, plumbing_thread, left } =
         assemble_member(process, config, inheritance.as_mut()).await?;
     let (threads, took_over) = match &mut inheritance {
@@ -50,6 +57,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     let trial = process.begin_trial(took_over)?;
     parts.packet_path.offloader.get().inspect(|fast_path| fast_path.begin());
     let first_version = writers.boot_epoch.as_ref().map(|epoch| epoch.value).filter(|_| inheritance.is_some());
+    let mut displaced = pin!(process.rivals.displaced(Arc::clone(&parts.gossip_view), driver.boot_epoch()));
     let mut running = Running::start(process, (Arc::clone(&parts), footing), (driver, threads), writers);
     if inheritance.is_none() {
         start_writers(process, &mut running).await;
@@ -73,7 +81,10 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     let end = loop {
         let next = match end.take() {
             Some(end) => end,
-            None => supervise(process, &running, left.clone()).await,
+            None => tokio::select! {
+                end = supervise(process, &running, left.clone()) => end,
+                presence = &mut displaced => End::Displaced(presence),
+            },
         };
         let End::Asked(caller) = next else { break next };
         let Some(successor) = Successor::greet(caller, &process.upgrades, &process.events).await else { continue };
@@ -103,6 +114,10 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     Ok(match end {
         End::Signal | End::Asked(_) => Next::Stop,
         End::Left => Next::Standby(None),
+        End::Displaced(presence) => match process.rivals.reclaim(presence) {
+            Ok(()) => Next::TakeBack,
+            Err(refusal) => give_way(process, refusal),
+        },
         End::Failed(error) => Next::Failed(error),
         End::Replaced(successor, why) => {
             // The parts hold the device and the ports, which the successor is about to open.
@@ -112,8 +127,14 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     })
 }
 
+fn give_way(process: &Process, refusal: ApiError) -> Next {
+    process.events.warn("identity-cloned", None, format!("{}; {}", refusal.what, refusal.next));
+    Next::Standby(Some(refusal))
+}
+
 async fn start_writers(process: &Process, running: &mut Running) {
     running.start_writers(process).await;
+    process.rivals.note_started();
     crate::process::last_good::save(&running.parts.settings.file_text.lock());
     running.parts.events.info("started", None, format!("overlayd {} is up", crate::process::release::software()));
     notify(&[NotifyState::Ready]);
@@ -127,7 +148,7 @@ async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<(
     if matches!(end, End::Signal | End::Failed(_)) {
         notify(&[NotifyState::Stopping]);
     }
-    let how = if matches!(end, End::Replaced(..)) { Halt::Gently } else { Halt::AtOnce };
+    let how = if matches!(end, End::Replaced(..) | End::Displaced(_)) { Halt::Gently } else { Halt::AtOnce };
     // The predecessor of a daemon on trial takes the host back.
     let farewell = |driver: Driver| {
         if process.on_trial().is_some() && !has_left { drop(driver.step_aside()) } else { driver.leave() }
@@ -174,6 +195,8 @@ enum End {
     Left,
     /// A part of the daemon ended on its own, or the daemon failed its trial.
     Failed(ApiError),
+    /// Members follow a newer run of this identity.
+    Displaced(Presence),
     /// A process wants to take over.
     Asked(Caller),
     /// A successor needs this daemon to stop first, for this reason.
@@ -186,6 +209,7 @@ impl End {
             Self::Signal => "asked to stop",
             Self::Left => "this host leaves the cluster",
             Self::Failed(error) => &error.why,
+            Self::Displaced(_) => "members follow a newer run of this identity, from a copy of this host",
             Self::Asked(_) | Self::Replaced(..) => "a successor takes over",
         }
     }

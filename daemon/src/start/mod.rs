@@ -10,6 +10,7 @@ mod member;
 mod parts;
 mod ports;
 mod removal;
+mod rivals;
 mod sockets;
 pub(crate) mod standby;
 mod tasks;
@@ -80,6 +81,7 @@ pub(crate) struct Process {
     is_tried: bool,
     /// Set when the host has been taken back from a successor.
     aftermath: Aftermath,
+    rivals: rivals::Rivals,
 }
 
 impl Process {
@@ -131,7 +133,7 @@ pub(crate) enum Next {
     Failed(ApiError),
     /// A successor has the host for good.
     HandedOver,
-    /// Start again from the state files, because a successor has failed.
+    /// Start again from the state files, because a successor has failed or a copy of this host has displaced it.
     TakeBack,
 }
 
@@ -210,6 +212,7 @@ fn load_and_serve(
                 trial,
                 is_tried: false,
                 aftermath: Aftermath::default(),
+                rivals: rivals::Rivals::default(),
             };
             let outcome = serve(&mut process).await;
             predecessor.take_if(|_| process.on_trial().is_none());

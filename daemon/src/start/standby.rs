@@ -95,8 +95,10 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
     standby.events.info("standby", None, "this host is not a member of a cluster");
     notify(&[sd_notify::NotifyState::Ready]);
     let mut watchdog = tokio::time::interval(WATCHDOG_EVERY);
+    let mut may_start = std::pin::pin!(process.rivals.may_start(|| standby.failure.lock().is_some()));
     let next = loop {
         tokio::select! {
+            () = &mut may_start => break Next::Member,
             asked = process.signals.next() => match asked {
                 SignalAction::Stop => break Next::Stop,
                 SignalAction::Reload => {
@@ -311,7 +313,7 @@ impl Standby {
             let next = format!(
                 "give that network of this host other addresses, or take it down where nothing needs it, and join again with the \
                  same token; or add --force, where nobody there needs to reach this host; the issuer keeps this host's subnet: if it \
-                 is not to join, `overlayctl node forget {}` there frees it",
+                 is not to join, `overlayctl node forget {}` there frees it in 31 days",
                 config.node.name
             );
             leaves_host_networks(&config, &next).await?;

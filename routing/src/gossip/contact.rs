@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::envelope::{IntroduceAckContent, IntroduceContent, introduce_ack_header, introduce_header};
+use overlay_wire::gossip::presence::PresenceQuestion;
 use overlay_wire::gossip::{RecordKey, RecordKind};
 use overlay_wire::relay::StreamId;
 use rand_core::RngCore as _;
@@ -16,6 +17,7 @@ use super::limiter::{ContactLimiter, SourceKind};
 use super::local::LocalHost;
 use super::peer::{MAX_PENDING_CONTACTS, Peer, PendingContact};
 use super::peers::Peers;
+use super::presence::{OpenedQuestion, PresenceResponder};
 use super::reunion;
 use super::reunion::Reunion;
 use super::store::Store;
@@ -41,6 +43,13 @@ pub(super) struct Contacts {
     /// The number of members awaiting first contact, counted once a second.
     crowd: u32,
     reunion: Reunion,
+    pub(super) presence: PresenceResponder,
+}
+
+/// The content of a datagram that is sealed to this host's identity.
+pub(super) enum FirstContact {
+    Introduce(Box<(Introducer, IntroduceContent)>),
+    Question(Box<OpenedQuestion>),
 }
 
 /// An INTRODUCE whose signature was verified.
@@ -64,6 +73,7 @@ impl Contacts {
             tags: BTreeMap::new(),
             crowd: 0,
             reunion,
+            presence: PresenceResponder::default(),
         }
     }
 
@@ -171,10 +181,18 @@ impl Contacts {
         from: SocketAddr,
         ephemeral: &[u8; 32],
         sealed: &Sealed<'_>,
-    ) -> Option<(Introducer, IntroduceContent)> {
+    ) -> Option<FirstContact> {
         let keys = IntroduceKeys::new(&self.local.identity.to_x25519(), &PublicKey::from(*ephemeral))?;
         let key = keys.introduce_key(&self.local.cluster, self.local.host, ephemeral);
         let bytes = sealed.open(&key)?;
+        if let Ok(question) = PresenceQuestion::decode(&bytes) {
+            return Some(FirstContact::Question(Box::new(OpenedQuestion {
+                question,
+                from,
+                ephemeral: *ephemeral,
+                key,
+            })));
+        }
         let content = IntroduceContent::decode(&bytes).ok()?;
         let identity = IdentityPublic::from_bytes(&content.identity).ok()?;
         let host = identity.host_id();
@@ -187,8 +205,8 @@ impl Contacts {
         let has_own_records = content.record.key == record_key(host)
             && content.certificate.as_ref().is_none_or(|record| record.key == certificate_key(host));
         let stamp = (content.boot_epoch, content.counter);
-        has_own_records
-            .then_some((Introducer { host, from, ephemeral: *ephemeral, nonce: content.nonce, keys, stamp }, content))
+        let introducer = Introducer { host, from, ephemeral: *ephemeral, nonce: content.nonce, keys, stamp };
+        has_own_records.then(|| FirstContact::Introduce(Box::new((introducer, content))))
     }
 
     /// Sends the answer to an INTRODUCE.

@@ -12,6 +12,7 @@ mod large;
 mod own_addresses;
 mod paths;
 mod pods;
+mod presence;
 mod probing;
 mod relays;
 mod services;

@@ -232,7 +232,7 @@ pub enum GossipEvent {
         /// The version.
         version: u64,
     },
-    /// A record signed with this host's identity comes from a run that is not older than this one: a cloned machine.
+    /// A cloned machine has this host's identity. It has asked whether this host runs, or has signed a record in a run that is not older.
     OwnIdentityElsewhere {
         /// The boot epoch of the other run.
         boot_epoch: u64,

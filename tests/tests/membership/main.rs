@@ -4,6 +4,7 @@
 
 mod authority;
 mod cluster_policy;
+mod copies;
 mod crash;
 mod gossip;
 mod join;

@@ -14,6 +14,7 @@ pub mod networks;
 pub mod pieces;
 pub mod pod_message;
 pub mod pods;
+pub mod presence;
 pub mod query;
 pub mod reach;
 pub mod record;

@@ -11,6 +11,7 @@ use overlay_wire::relay::{FROM_RELAY, HELLO, TO_RELAY};
 
 use crate::crypto::Sealed;
 use crate::gossip::bypass_state::{Aim, Bypass, Path};
+use crate::gossip::contact::FirstContact;
 use crate::gossip::join_origin::{JoinOrigin, Way};
 use crate::gossip::spread::VersionList;
 use crate::gossip::view::{DownReason, GossipEvent, MemberState};
@@ -40,7 +41,9 @@ impl Gossip {
                 self.handle_sealed(Path::of(from), tag, &Sealed { header, nonce, ciphertext }, now);
             }
             Ok(Envelope::Introduce { header, ephemeral, nonce, ciphertext }) => {
-                self.handle_introduce(from, &ephemeral, &Sealed { header, nonce, ciphertext }, now);
+                if !self.contacts.presence.pass_back(&mut self.transport, from, ephemeral, bytes) {
+                    self.handle_introduce(from, &ephemeral, &Sealed { header, nonce, ciphertext }, now);
+                }
             }
             Ok(Envelope::Join { token, .. }) => {
                 self.handle_join(JoinOrigin { address: from, way: Way::Here(own) }, &token, bytes, now);
@@ -182,9 +185,18 @@ impl Gossip {
             return;
         }
         let opened = self.contacts.open_introduce(&self.transport.peers, self.trust.revoked(), from, ephemeral, sealed);
-        let Some((introducer, content)) = opened else {
-            self.transport.outbox.counters.unauthenticated += 1;
-            return;
+        let (introducer, content) = match opened {
+            Some(FirstContact::Introduce(introduce)) => *introduce,
+            Some(FirstContact::Question(question)) => {
+                let answered =
+                    self.contacts.presence.answer(&mut self.transport, &self.store, &self.local, *question, now);
+                self.transport.outbox.counters.unauthenticated += u64::from(answered.is_none());
+                return;
+            }
+            None => {
+                self.transport.outbox.counters.unauthenticated += 1;
+                return;
+            }
         };
         // The certificate comes first, because it makes an unknown host a member.
         if let Some(certificate) = content.certificate {

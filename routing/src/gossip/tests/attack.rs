@@ -441,22 +441,22 @@ fn member_that_withdraws_its_host_record_goes_down() {
 }
 
 #[test]
-fn member_gives_a_name_no_more_addresses_than_one_record_holds() {
+fn member_gives_a_name_a_limited_number_of_addresses() {
     let mut sim = Sim::new(2, 34);
     sim.run_until(SECOND, |sim| sim.all_up() && sim.converged());
     let (owner, now) = (sim.id(0), sim.now);
-    for shard in 0..4u8 {
+    for shard in 0..12u8 {
         let addresses: Vec<IpAddr> = (1..=8).map(|at| IpAddr::from([10, 42, 1, 16 * shard + at])).collect();
         let body = NamesBody { names: BTreeMap::from([("web".to_owned(), addresses)]) }.encode().expect("fits");
         let key = RecordKey { owner, kind: RecordKind::NAMES, shard: shard.into() };
         sim.nodes[0].gossip.publish(key, body, now);
     }
     sim.run_until(SECOND * 5, Sim::converged);
-    assert_eq!(sim.nodes[1].gossip.names()[&owner]["web"].len(), 8);
+    assert_eq!(sim.nodes[1].gossip.names()[&owner]["web"].len(), 64);
     // Another project's containers of the same name have their own share.
     let shop = NetworkEntry { options: Default::default(), blocks: vec![prefix("10.42.1.32/27")] };
     sim.nodes[0].gossip.publish_networks(&BTreeMap::from([("shop".to_owned(), shop)]), sim.now).expect("fits");
-    sim.run_until(SECOND * 5, |sim| sim.nodes[1].gossip.names()[&owner]["web"].len() == 16);
+    sim.run_until(SECOND * 5, |sim| sim.nodes[1].gossip.names()[&owner]["web"].len() == 80);
 }
 
 #[test]

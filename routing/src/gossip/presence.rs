@@ -1,0 +1,226 @@
+//! Finds out whether this host's identity runs on another machine, without disturbing that machine.
+//!
+//! The asker sends a question to its own identity: directly, and enclosed in questions to members, which pass it on. Only a holder of the
+//! identity key can answer it, so no member can keep a host from starting.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use overlay_wire::gossip::envelope::{Envelope, introduce_header};
+use overlay_wire::gossip::presence::{PresenceAnswer, PresenceQuestion};
+use overlay_wire::gossip::{HostBody, Record, RecordKey, RecordKind};
+use rand_chacha::ChaCha20Rng;
+use rand_core::{RngCore as _, SeedableRng as _};
+use x25519_dalek::{PublicKey, StaticSecret};
+
+use super::local::LocalHost;
+use super::store::Store;
+use super::transport::Transport;
+use super::view::GossipEvent;
+use crate::crypto::{IntroduceKeys, Key, Sealed, introduce_signed_bytes, seal};
+use crate::identity::{IdentityKey, IdentityPublic};
+
+/// The most questions whose answers a member waits for.
+const MAX_PASSED_ON: usize = 64;
+/// The minimum interval between two reports of a copy.
+const REPORT_GAP: Duration = Duration::from_secs(20);
+
+/// A host to ask. With the asker's own identity, it is the machine that ran it last.
+#[derive(Debug, Clone)]
+pub struct Witness {
+    /// Its identity.
+    pub identity: IdentityPublic,
+    /// The addresses to try.
+    pub endpoints: Vec<SocketAddr>,
+}
+
+/// The answers to a [`PresenceCheck`] so far.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Presence {
+    /// The address of another machine that has proved to run the identity.
+    pub running_at: Option<IpAddr>,
+    /// Whether any member has answered.
+    pub is_answered: bool,
+    /// Whether any member takes the identity to be up.
+    pub is_believed_up: bool,
+    /// The newest boot epoch that members know of the identity.
+    pub newest_epoch: u64,
+}
+
+/// The asker's side. Its datagrams may be sent any number of times.
+pub struct PresenceCheck {
+    identity: IdentityPublic,
+    cluster: [u8; 32],
+    datagrams: Vec<(SocketAddr, Vec<u8>)>,
+    /// The key of each question and its recipient, by its ephemeral key.
+    keys: BTreeMap<[u8; 32], (Key, IdentityPublic)>,
+    presence: Presence,
+}
+
+impl std::fmt::Debug for PresenceCheck {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PresenceCheck").field("presence", &self.presence).finish_non_exhaustive()
+    }
+}
+
+impl PresenceCheck {
+    /// Writes the questions. `boot_epoch` is that of the asking run, or 0 before a start.
+    #[must_use]
+    pub fn new(
+        identity: &IdentityKey,
+        cluster: [u8; 32],
+        boot_epoch: u64,
+        witnesses: &[Witness],
+        seed: [u8; 32],
+    ) -> Self {
+        let mut rng = ChaCha20Rng::from_seed(seed);
+        let mut keys = BTreeMap::new();
+        let own = identity.public();
+        let mut ask = |recipient: IdentityPublic, enclosed: Vec<u8>| {
+            let secret = StaticSecret::random_from_rng(&mut rng);
+            let ephemeral = PublicKey::from(&secret).to_bytes();
+            let host = recipient.host_id();
+            let key = IntroduceKeys::new(&secret, &recipient.to_x25519())?.introduce_key(&cluster, host, &ephemeral);
+            let mut question = PresenceQuestion { identity: *own.as_bytes(), boot_epoch, enclosed, signature: [0; 64] };
+            question.signature =
+                identity.sign(&introduce_signed_bytes(&cluster, host, &ephemeral, &question.unsigned_bytes()));
+            let datagram = seal_with(&key, &ephemeral, &question.encode(), &mut rng);
+            keys.insert(ephemeral, (key, recipient));
+            Some(datagram)
+        };
+
+        let direct = ask(own, Vec::new()).unwrap_or_default();
+        let mut datagrams = Vec::new();
+        for witness in witnesses {
+            let datagram =
+                if witness.identity == own { Some(direct.clone()) } else { ask(witness.identity, direct.clone()) };
+            datagrams.extend(witness.endpoints.iter().filter_map(|to| Some((*to, datagram.clone()?))));
+        }
+        Self { identity: own, cluster, datagrams, keys, presence: Presence::default() }
+    }
+
+    /// Returns the datagrams to send, each with its destination.
+    #[must_use]
+    pub fn datagrams(&self) -> &[(SocketAddr, Vec<u8>)] {
+        &self.datagrams
+    }
+
+    /// Returns what the answers have shown.
+    #[must_use]
+    pub fn presence(&self) -> Presence {
+        self.presence
+    }
+
+    /// Takes an answer. Anything else is ignored.
+    pub fn handle_datagram(&mut self, from: SocketAddr, bytes: &[u8]) {
+        let Ok(Envelope::Introduce { header, ephemeral, nonce, ciphertext }) = Envelope::parse(bytes) else { return };
+        let Some((key, sender)) = self.keys.get(&ephemeral) else { return };
+        let Some(content) = (Sealed { header, nonce, ciphertext }).open(key) else { return };
+        match PresenceAnswer::decode(&content) {
+            Ok(PresenceAnswer::Running(address)) if *sender == self.identity => {
+                self.presence.running_at = Some(address.unwrap_or(from).ip());
+            }
+            Ok(PresenceAnswer::Known { is_up, record }) => {
+                let epoch = record.and_then(|record| self.epoch_in(&record)).unwrap_or(0);
+                self.presence.is_answered = true;
+                self.presence.is_believed_up |= is_up;
+                self.presence.newest_epoch = self.presence.newest_epoch.max(epoch);
+            }
+            Ok(PresenceAnswer::Running(_)) | Err(_) => {}
+        }
+    }
+
+    /// The boot epoch in a HOST record that this identity has signed.
+    fn epoch_in(&self, record: &Record) -> Option<u64> {
+        self.identity.verify(&record.signed_bytes(&self.cluster), &record.signature).ok()?;
+        let body = HostBody::decode(&record.body).ok().filter(|_| record.key.kind == RecordKind::HOST)?;
+        Some(body.boot_epoch)
+    }
+}
+
+/// A question that has been decrypted, and not verified yet.
+pub(super) struct OpenedQuestion {
+    pub(super) question: PresenceQuestion,
+    pub(super) from: SocketAddr,
+    pub(super) ephemeral: [u8; 32],
+    pub(super) key: Key,
+}
+
+/// The side of members and of the running host.
+#[derive(Debug, Default)]
+pub(super) struct PresenceResponder {
+    /// The asker of each question that was passed on, by its ephemeral key and the address that it went to.
+    askers: BTreeMap<([u8; 32], SocketAddr), SocketAddr>,
+    reported_at: Option<Instant>,
+}
+
+impl PresenceResponder {
+    /// Passes a running host's answer back to the asker. Returns whether the datagram is one.
+    pub(super) fn pass_back(
+        &mut self,
+        transport: &mut Transport,
+        from: SocketAddr,
+        ephemeral: [u8; 32],
+        datagram: &[u8],
+    ) -> bool {
+        let Some(asker) = self.askers.remove(&(ephemeral, from)) else { return false };
+        transport.outbox.transmit(None, asker, datagram.to_vec());
+        true
+    }
+
+    /// Answers a question of a member, or of a copy of this host. Returns `None` if it is neither.
+    pub(super) fn answer(
+        &mut self,
+        transport: &mut Transport,
+        store: &Store,
+        local: &LocalHost,
+        opened: OpenedQuestion,
+        now: Instant,
+    ) -> Option<()> {
+        let OpenedQuestion { question, from, ephemeral, key } = opened;
+        let identity = IdentityPublic::from_bytes(&question.identity).ok()?;
+        let host = identity.host_id();
+        let peer = transport.peers.get(&host);
+        if peer.is_none() && host != local.host {
+            return None;
+        }
+        let signed = introduce_signed_bytes(&local.cluster, local.host, &ephemeral, &question.unsigned_bytes());
+        identity.verify(&signed, &question.signature).ok()?;
+
+        let answer = match peer {
+            Some(peer) => {
+                let is_up = peer.state.is_reachable();
+                if let Some(endpoint) = peer.endpoint.filter(|_| is_up)
+                    && let Ok(Envelope::Introduce { ephemeral, .. }) = Envelope::parse(&question.enclosed)
+                {
+                    if self.askers.len() >= MAX_PASSED_ON {
+                        self.askers.clear();
+                    }
+                    self.askers.insert((ephemeral, endpoint), from);
+                    transport.send_raw(host, endpoint, question.enclosed);
+                }
+                let record = store.get(&RecordKey { owner: host, kind: RecordKind::HOST, shard: 0 }).cloned();
+                PresenceAnswer::Known { is_up, record }
+            }
+            // This run's own question has come back.
+            None if question.boot_epoch == local.boot_epoch => return Some(()),
+            None => {
+                if self.reported_at.is_none_or(|at| now.saturating_duration_since(at) >= REPORT_GAP) {
+                    self.reported_at = Some(now);
+                    transport.outbox.emit(GossipEvent::OwnIdentityElsewhere { boot_epoch: question.boot_epoch });
+                }
+                PresenceAnswer::Running(store.host_body(host).and_then(|body| body.endpoints.first().copied()))
+            }
+        };
+        let datagram = seal_with(&key, &ephemeral, &answer.encode(), &mut transport.rng);
+        transport.answer_raw(from, datagram);
+        Some(())
+    }
+}
+
+fn seal_with(key: &Key, ephemeral: &[u8; 32], content: &[u8], rng: &mut ChaCha20Rng) -> Vec<u8> {
+    let mut nonce = [0; 24];
+    rng.fill_bytes(&mut nonce);
+    seal(key, &nonce, introduce_header(ephemeral, &nonce), content)
+}
