@@ -1,6 +1,7 @@
 //! Sends one request at a time, reads its reply to the end, and repeats interrupted dumps.
 
 use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
 
 use netlink_sys::{Socket, SocketAddr};
 
@@ -52,11 +53,30 @@ impl Client {
         read_reply(|| self.receive(), each)
     }
 
+    /// Sends the messages of one transaction of nf_tables, and returns the first refusal.
+    ///
+    /// # Errors
+    /// As [`Self::ask`].
+    pub fn transact(&self, requests: &[Request]) -> io::Result<()> {
+        let header = [0, 0, 0, libc::NFNL_SUBSYS_NFTABLES as u8];
+        let [begin, end] = [libc::NFNL_MSG_BATCH_BEGIN, libc::NFNL_MSG_BATCH_END]
+            .map(|kind| Request::new(kind as u16, 0, &header).unacknowledged());
+        let batch: Vec<u8> = [&begin].into_iter().chain(requests).chain([&end]).flat_map(Request::emit).collect();
+        self.0.send(&batch, 0)?;
+        requests.iter().try_for_each(|_| read_reply(|| self.receive(), &mut |_| ()).map(drop))
+    }
+
     fn receive(&self) -> io::Result<Vec<u8>> {
         let length = self.0.recv(&mut Vec::new(), libc::MSG_PEEK | libc::MSG_TRUNC)?;
         let mut datagram = Vec::with_capacity(length.max(DATAGRAM_BYTES));
         self.0.recv(&mut datagram, 0)?;
         Ok(datagram)
+    }
+}
+
+impl AsFd for Client {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
     }
 }
 

@@ -24,6 +24,10 @@ impl Request {
         Self { kind, flags: (flags | libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u16, body: header.to_vec() }
     }
 
+    pub(crate) fn unacknowledged(self) -> Self {
+        Self { flags: self.flags & !(libc::NLM_F_ACK as u16), ..self }
+    }
+
     /// Adds an attribute, whose value is a name or shorter.
     pub fn put(mut self, kind: u16, value: &[u8]) -> Self {
         put(&mut self.body, kind, value);

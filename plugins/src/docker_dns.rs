@@ -11,12 +11,17 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 use overlay_config::durable;
-use overlay_control::{ApiError, Code};
+use overlay_control::api::{DnsStatus, Problem};
+use overlay_control::{ApiError, Code, ProblemCode};
+use overlay_formats::resolv_conf::search_domains;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 /// Where dockerd reads its configuration.
 pub const DAEMON_JSON: &str = "/etc/docker/daemon.json";
+/// The file that dockerd writes when it starts, and the one that says when its DNS settings were last changed here.
+const PID_FILE: &str = "/run/docker.pid";
+const CHANGED_FILE: &str = "/run/docker/overlayd-dns-changed";
 /// The largest file accepted, in bytes.
 const MAX_BYTES: u64 = 1 << 20;
 /// The usual mode of dockerd's configuration.
@@ -38,14 +43,7 @@ impl Names {
     /// given none.
     #[must_use]
     pub fn new(servers: Vec<IpAddr>, domain: String, resolv_conf: &str) -> Self {
-        let mut of_host: Vec<String> = Vec::new();
-        for line in resolv_conf.lines() {
-            let mut words = line.split_whitespace();
-            if words.next() == Some("search") {
-                // The last line counts, and a dot alone says that there are none.
-                of_host = words.filter(|word| *word != ".").map(str::to_owned).collect();
-            }
-        }
+        let mut of_host = search_domains(resolv_conf);
         of_host.retain(|other| *other != domain);
         // Old C libraries search the first six.
         Self { servers, search: [vec![domain], of_host].concat() }
@@ -89,6 +87,11 @@ impl DockerDns {
         let mut put = Map::new();
         for (key, value) in [("dns", json!(names.servers)), ("dns-search", json!(names.search))] {
             let ours = backup.as_ref().and_then(|backup| backup.put.get(key));
+            // An earlier release has written a search list, which is no longer wanted.
+            if key == "dns-search" && names.search.is_empty() {
+                object.retain(|known, value| known != key || Some(&*value) != ours);
+                continue;
+            }
             match object.get(key) {
                 Some(other) if *other != value && Some(other) != ours => {
                     let why = format!("it has \"{key}\": {other}");
@@ -118,6 +121,7 @@ impl DockerDns {
         let backup = serde_json::to_string_pretty(&backup).unwrap_or_default();
         replace(&self.backup(), &backup, BACKUP_MODE)?;
         replace(&self.file, &text(&object), CONFIG_MODE)?;
+        self.mark_changed();
         Ok(shown)
     }
 
@@ -144,11 +148,66 @@ impl DockerDns {
             Some(_) => {}
         }
         remove(&self.backup())?;
+        self.mark_changed();
         if let Some(directory) = self.file.parent().filter(|_| backup.made) {
             // The directory stays if someone has put something in it.
             let _ = fs::remove_dir(directory);
         }
         Ok(shown)
+    }
+
+    /// Whether [`Self::install`] has changed the file, and that is not undone.
+    #[must_use]
+    pub fn is_installed(&self) -> bool {
+        self.backup().exists()
+    }
+
+    /// Compares the settings that were written here with this host's DNS server, and with the running dockerd.
+    pub(crate) fn problem(&self, dns: &DnsStatus) -> Option<Problem> {
+        let file = self.file.display();
+        let current = self.read().and_then(|text| self.parse(&text.unwrap_or_default())).unwrap_or_default();
+        let put = self.read_backup().ok().flatten().map(|backup| backup.put).unwrap_or_default();
+        let is_kept = |key: &str, item: &Value| {
+            current.get(key).and_then(Value::as_array).is_some_and(|list| list.contains(item))
+        };
+        let first_of = |key: &str| put.get(key)?.get(0).filter(|item| is_kept(key, item))?.as_str();
+        let modified = |path| fs::metadata(path).and_then(|file| file.modified()).ok();
+        let next = "run `overlayctl plugin docker remove --no-units`, and restart Docker: overlay containers do not need the setting";
+
+        let problem = if let Some(server) =
+            first_of("dns").filter(|server| !server.parse().is_ok_and(|server| dns.servers.contains(&server)))
+        {
+            Problem {
+                code: ProblemCode::DockerDns.into(),
+                what: "Docker's containers resolve no outside names, also on its own bridges".to_owned(),
+                why: format!("{file} names the DNS server {server}, where this host no longer answers"),
+                next: next.to_owned(),
+            }
+        } else if modified(CHANGED_FILE).zip(modified(PID_FILE)).is_some_and(|(changed, started)| changed > started) {
+            Problem {
+                code: ProblemCode::DockerRestart.into(),
+                what: "dockerd still gives containers its earlier DNS settings".to_owned(),
+                why: format!("it was started before `overlayctl plugin docker` changed {file}"),
+                next: "run `systemctl restart docker`".to_owned(),
+            }
+        } else if let Some(domain) = first_of("dns-search") {
+            Problem {
+                code: ProblemCode::DockerSearch.into(),
+                what: "a container of any network can hide a LAN name from Docker's containers, and they miss the host's new search domains".to_owned(),
+                why: format!("{file} has a fixed search list that begins with {domain}"),
+                next: next.to_owned(),
+            }
+        } else {
+            return None;
+        };
+        Some(problem)
+    }
+
+    fn mark_changed(&self) {
+        if self.file == Path::new(DAEMON_JSON) {
+            // Without the directory no dockerd is running.
+            let _ = fs::write(CHANGED_FILE, "\n");
+        }
     }
 
     fn read_backup(&self) -> Result<Option<Backup>, ApiError> {

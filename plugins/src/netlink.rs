@@ -87,6 +87,20 @@ impl Kernel {
         self.0.ask(&request.text(libc::IFLA_IFNAME, new_name)).map(drop)
     }
 
+    /// Sets a link's `rp_filter` to loose mode, which overrides a strict one for all links.
+    pub(crate) fn loosen_reverse_path_filter(&self, index: u32) -> io::Result<()> {
+        const IFLA_INET_CONF: u16 = 1;
+        const IPV4_DEVCONF_RP_FILTER: u16 = 8;
+        const LOOSE: u32 = 2;
+        let mut value = LOOSE.to_ne_bytes().to_vec();
+        for kind in [IPV4_DEVCONF_RP_FILTER, IFLA_INET_CONF, libc::AF_INET as u16] {
+            let inner = std::mem::take(&mut value);
+            overlay_netlink::put(&mut value, kind, &inner);
+        }
+        let header = [0, index, 0, 0].map(u32::to_ne_bytes).concat();
+        self.0.ask(&Request::new(libc::RTM_NEWLINK, 0, &header).put(libc::IFLA_AF_SPEC, &value)).map(drop)
+    }
+
     /// Removes a link. A missing one is fine.
     pub(crate) fn remove_link(&self, name: &str) -> io::Result<()> {
         match self.0.ask(&Request::new(libc::RTM_DELLINK, 0, &[0; LINK_HEADER]).text(libc::IFLA_IFNAME, name)) {

@@ -35,10 +35,16 @@ pub(crate) struct PodmanOptions {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Docker {
-    /// Have systemd hold the plugin's socket from now on, and dockerd hand this host's server of names to all of its containers:
-    /// edits daemon.json and shows the difference. dockerd reads the file at its next start.
-    Install(DockerParts),
-    /// Take both back; daemon.json becomes what it was.
+    /// Start the plugin, now and at every boot. Docker needs no restart.
+    Install {
+        /// Also name this host's DNS server in daemon.json, for all of Docker's containers. Docker must then be restarted. It is implied by
+        /// --no-units, by an earlier installation that did so, and before Linux 5.12.
+        #[arg(long, conflicts_with = "no_dns")]
+        dns: bool,
+        #[command(flatten)]
+        parts: DockerParts,
+    },
+    /// Stop the plugin, and undo any change to daemon.json.
     Remove(DockerParts),
 }
 

@@ -15,7 +15,7 @@ use crate::args::{Cni, CniOptions, Docker, DockerParts, Plugin, Podman, PodmanOp
 use crate::output::{Failure, Outcome};
 
 const RESTART_AFTER_INSTALL: &str =
-    "next: `systemctl restart docker`; until then, Docker's containers cannot resolve the overlay's names";
+    "next: `systemctl restart docker`; until then, dockerd gives containers its earlier DNS settings";
 const RESTART_AFTER_REMOVAL: &str =
     "next: `systemctl restart docker`; until then, all of Docker's containers still ask the overlay's DNS server";
 const NETWORKS_FIRST: &str = "remove Docker's overlay networks before dockerd restarts, or it waits minutes for the \
@@ -32,7 +32,11 @@ pub(super) fn run(context: &mut Context<'_>, verb: Plugin) -> Outcome {
             changes
         }
         Plugin::Cni(Cni::Remove(options)) => plan(context, options)?.remove()?,
-        Plugin::Docker(Docker::Install(parts)) => docker_install(context, parts)?,
+        Plugin::Docker(Docker::Install { dns, mut parts }) => {
+            let has_edited = DockerDns { file: parts.file.clone() }.is_installed();
+            parts.no_dns |= !(dns || parts.no_units || has_edited || is_kernel_too_old());
+            docker_install(context, parts)?
+        }
         Plugin::Docker(Docker::Remove(parts)) => docker_remove(parts)?,
         Plugin::Podman(Podman::Install(options)) => {
             let changes = podman_plan(options)?.install()?;
@@ -131,9 +135,15 @@ fn names_for_docker(context: &mut Context<'_>) -> Result<(Names, Option<String>)
         return Err(ApiError::new(Code::Unsupported, "there is no server to tell dockerd of", why, next).into());
     };
     let doubt = host_firewall::check(*first)?;
-    let resolv_conf = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    // Addresses of the host; dockerd takes either family.
-    Ok((Names::new(status.servers, format!("ctr.{}", status.domain), &resolv_conf), doubt))
+    // Addresses of the host; dockerd takes either family. Without a search list of its own it passes on the host's.
+    Ok((Names { servers: status.servers, search: Vec::new() }, doubt))
+}
+
+/// Whether the kernel lacks the nft tables with an owner, by which the plugin takes a container's queries.
+fn is_kernel_too_old() -> bool {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let version: Vec<u32> = release.split(['.', '-']).take(2).map_while(|number| number.parse().ok()).collect();
+    version < vec![5, 12]
 }
 
 fn plan(context: &Context<'_>, options: CniOptions) -> Result<CniInstall, ApiError> {

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Problem;
+
 /// A report of a container engine's plugin. `status` shows it for as long as it holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -17,6 +19,8 @@ pub enum EngineReport {
     },
     /// The containers that Docker should keep running and could not start. The list replaces the earlier one.
     Stopped(Vec<StoppedContainer>),
+    /// The problems that Docker's plugin sees on Docker's side. It repeats the list every few seconds.
+    Docker(Vec<Problem>),
 }
 
 /// The parts of a container's configuration that a plugin can omit.

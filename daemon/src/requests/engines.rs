@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
-use overlay_control::api::{EngineReport, Omission, Problem, Response, StoppedContainer};
+use overlay_control::api::{EngineReport, Omission, Problem, Response, StoppedContainer, short_id};
 use overlay_control::{ApiError, ProblemCode, first_names};
 use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::lease::write_durably;
+use overlay_plumbing::resident::Residents;
 use parking_lot::Mutex;
 
 use super::{done, not_found};
@@ -19,6 +21,11 @@ const MAX_TEXT_CHARS: usize = 400;
 /// The most stopped containers kept.
 const MAX_STOPPED: usize = 1024;
 
+/// The most problems kept of Docker's side.
+const MAX_DOCKER_PROBLEMS: usize = 16;
+/// How long Docker's plugin may be silent. It reports every three seconds, unless dockerd keeps it waiting.
+const DOCKER_SILENCE: Duration = Duration::from_secs(45);
+
 /// The reasons for omissions, by the number of the endpoint's lease.
 type Omissions = BTreeMap<u64, BTreeMap<Omission, String>>;
 
@@ -29,8 +36,16 @@ pub(crate) struct EngineRequests {
     path: PathBuf,
     omissions: Mutex<Omissions>,
     stopped: Mutex<Vec<StoppedContainer>>,
+    docker: Mutex<DockerReport>,
     /// Held while the file is written, so that the newest content is written last.
     saving: tokio::sync::Mutex<()>,
+}
+
+/// The last report of Docker's plugin, or an empty one from this daemon's start.
+#[derive(Debug)]
+struct DockerReport {
+    problems: Vec<Problem>,
+    at: Instant,
 }
 
 impl EngineRequests {
@@ -42,12 +57,24 @@ impl EngineRequests {
             tracing::warn!(cause = %error, path = %path.display(), "what plugins left out of containers is forgotten");
             Omissions::new()
         });
-        Self { plumbing, path, omissions: Mutex::new(omissions), stopped: Mutex::default(), saving: Default::default() }
+        let docker = Mutex::new(DockerReport { problems: Vec::new(), at: Instant::now() });
+        Self {
+            plumbing,
+            path,
+            docker,
+            omissions: Mutex::new(omissions),
+            stopped: Mutex::default(),
+            saving: Default::default(),
+        }
     }
 
     pub(super) async fn report(&self, report: EngineReport) -> Result<Response, ApiError> {
         match report {
             EngineReport::Omitted { endpoint, omission, why } => self.omit(&endpoint, omission, &why).await?,
+            EngineReport::Docker(mut problems) => {
+                problems.truncate(MAX_DOCKER_PROBLEMS);
+                *self.docker.lock() = DockerReport { problems, at: Instant::now() };
+            }
             EngineReport::Stopped(stopped) => {
                 let bounded = |it: &StoppedContainer| StoppedContainer { name: cut(&it.name), why: cut(&it.why) };
                 *self.stopped.lock() = stopped.iter().take(MAX_STOPPED).map(bounded).collect();
@@ -90,7 +117,21 @@ impl EngineRequests {
             }
         }
         let omitted = by_kind.into_iter().filter_map(|(omission, containers)| omitted(omission, &containers));
-        omitted.chain(stopped(&self.stopped.lock())).collect()
+        omitted.chain(stopped(&self.stopped.lock())).chain(self.docker_problems(&residents)).collect()
+    }
+
+    fn docker_problems(&self, residents: &Residents) -> Vec<Problem> {
+        let report = self.docker.lock();
+        if report.at.elapsed() < DOCKER_SILENCE {
+            return report.problems.clone();
+        }
+        let is_of_docker = |endpoint: &String| endpoint.strip_prefix("docker-").and_then(short_id).is_some();
+        Vec::from_iter(residents.keys().any(is_of_docker).then(|| Problem {
+            code: ProblemCode::DockerDns.into(),
+            what: "Docker's containers may find no names of other hosts".to_owned(),
+            why: "the Docker plugin, which takes their queries, is not running or is of an older release".to_owned(),
+            next: "run `systemctl restart overlay-docker`".to_owned(),
+        }))
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use overlay_config::{PublicKey, Role};
 use overlay_control::ProblemCode;
+use overlay_control::Timestamp;
 use overlay_control::api::{DataState, FlowUse, Health, HostInfo, Problem, Response, Status, VersionInfo};
 use overlay_control::frame::PROTOCOL_VERSION;
 use overlay_control::problem_codes::Scope;
@@ -27,6 +28,7 @@ use crate::health::problem_board::ProblemBoard;
 use crate::kubernetes::{KubernetesState, blanket_rule, pod_problems};
 use crate::membership::MembershipState;
 use crate::mesh::MeshState;
+
 use crate::process::clock::{EARLIEST_UNIX, unix_ms};
 use crate::process::upgrades::Upgrades;
 use crate::requests::cluster_policy::ClusterPolicyRequests;
@@ -135,12 +137,17 @@ impl StatusReport {
                     .to_owned(),
             });
         }
-        if self
-            .member_requests
-            .certificates()
-            .iter()
-            .any(|certificate| certificate.own && certificate.state == "expired")
-        {
+        if self.problem_board.duplicate_identity().is_some() {
+            problems.push(Problem {
+                code: ProblemCode::IdentityCloned.into(),
+                what: "a copy of this host is running".to_owned(),
+                why: "another machine has used this host's identity key within the last minute".to_owned(),
+                next: "switch the copy off, or run `overlayctl leave` there and join it with a new token".to_owned(),
+            });
+        }
+        let own = self.member_requests.certificates().into_iter().find(|certificate| certificate.own);
+        problems.extend(own.as_ref().and_then(|own| expiring(own.from, own.expires, unix_ms())));
+        if own.is_some_and(|own| own.state == "expired") {
             problems.push(Problem {
                 code: ProblemCode::CertificateExpired.into(),
                 what: "this host's certificate has expired".to_owned(),
@@ -329,5 +336,29 @@ impl StatusReport {
             });
         }
         problems
+    }
+}
+
+/// The problem of a certificate in the last quarter of its validity. Its renewal has been due since the last third began.
+fn expiring(from: Timestamp, expires: Timestamp, now_ms: u64) -> Option<Problem> {
+    let left_ms = expires.unix_ms().checked_sub(now_ms)?;
+    (left_ms < expires.unix_ms().saturating_sub(from.unix_ms()) / 4).then(|| Problem {
+        code: ProblemCode::CertificateExpiring.into(),
+        what: format!("this host's certificate expires at {}", expires.to_short_string()),
+        why: "no issuer has renewed it; after that time the host can announce nothing new".to_owned(),
+        next: "bring an issuer up, or run `overlayctl ca import FILE` on a member".to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificate_is_reported_once_its_renewal_is_overdue_and_until_it_expires() {
+        const DAY_MS: u64 = 86_400_000;
+        let is_reported =
+            |day| expiring(Timestamp::from_unix_ms(0), Timestamp::from_unix_ms(30 * DAY_MS), day * DAY_MS).is_some();
+        assert_eq!([21, 25, 31].map(is_reported), [false, true, false]);
     }
 }

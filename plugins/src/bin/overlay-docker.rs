@@ -9,7 +9,7 @@ use overlay_plugins::docker::{self, Paths};
 const HELP: &str = "\
 overlay-docker: network and IPAM driver `overlayd` for Docker
 
-Started by systemd (overlay-docker.socket) at dockerd's first call; see `overlayctl plugin docker install`.
+Started by systemd (overlay-docker.socket); see `overlayctl plugin docker install`.
 
   --listen PATH   the socket to make where systemd gives none
   --socket PATH   the control socket of overlayd

@@ -74,7 +74,7 @@ pub(super) type ImageLabels = BTreeMap<String, String>;
 /// A running container as dockerd reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Running {
-    /// The aliases of one of its endpoints.
+    /// The aliases of one of its endpoints, and its host name.
     pub(super) aliases: Vec<String>,
     /// The number of its stop signal, if it has a custom one.
     pub(super) stop_signal: Option<String>,
@@ -210,7 +210,7 @@ pub(super) fn read_running(answer: &[u8], endpoint: &str) -> io::Result<Option<R
     let networks = body["NetworkSettings"]["Networks"].as_object().ok_or_else(|| bad("no networks"))?;
     let Some(place) = networks.values().find(|place| place["EndpointID"] == endpoint) else { return Ok(None) };
     let aliases = place["Aliases"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let aliases = aliases.take(MAX_ALIASES).map(str::to_owned).collect();
+    let aliases = aliases.take(MAX_ALIASES).chain(body["Config"]["Hostname"].as_str()).map(str::to_owned).collect();
     let fault = match (body["State"]["Paused"] == true, body["State"]["Health"]["Status"] == "unhealthy") {
         (true, _) => Some("paused"),
         (_, is_unhealthy) => is_unhealthy.then_some("unhealthy"),

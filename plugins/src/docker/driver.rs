@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use super::call::Call;
 use super::dockerd::Dockerd;
 use super::refusal::Refusal;
+use super::sandboxes::Sandboxes;
 use super::state::State;
 use crate::daemon::timeouts::Timeouts;
 use crate::daemon::{BUDGET, Daemon};
@@ -56,6 +57,9 @@ pub struct Driver {
     /// Held while releases from dockerd are passed to the daemon, so that nothing is released twice.
     pub(super) flushing: Mutex<()>,
     pub(super) dockerd: Arc<Dockerd>,
+    pub(super) sandboxes: Sandboxes,
+    /// Whether a container has started or ended since their labels were last inspected.
+    pub(super) has_other_containers: AtomicBool,
     /// The time at which calls of a starting dockerd began to wait for a silent daemon.
     boot_wait_began: Arc<Mutex<Option<Instant>>>,
     /// The endpoints whose container may have become fit or unfit since the last report to the daemon.
@@ -80,6 +84,8 @@ impl Driver {
             state: Mutex::new(State::open(state_dir)?),
             flushing: Mutex::new(()),
             dockerd: Arc::new(dockerd),
+            sandboxes: Sandboxes::default(),
+            has_other_containers: AtomicBool::new(true),
             boot_wait_began: Arc::default(),
             stale_fitness: Mutex::default(),
             has_refused: AtomicBool::new(true),

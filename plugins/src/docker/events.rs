@@ -1,7 +1,8 @@
-//! Follows dockerd's events: containers that are created, told to stop, paused or found unhealthy. Everything else follows
+//! Follows dockerd's events: containers that are created, renamed, told to stop, paused or found unhealthy. Everything else follows
 //! from the endpoint, which dockerd creates and removes through the driver. After each gap the state is read again.
 
 use std::io::{self, BufRead as _, BufReader, Read as _};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -20,8 +21,9 @@ const TERMINATING_SIGNALS: [&str; 2] = ["9", DEFAULT_STOP_SIGNAL];
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// The longest event read, in bytes.
 const MAX_EVENT_BYTES: u64 = 1 << 20;
-/// {"type":["container"],"event":["create","kill","pause","unpause","health_status"]}
-const EVENTS_PATH: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22create%22%2C%22kill%22%2C\
+/// {"type":["container"],"event":["create","start","die","rename","kill","pause","unpause","health_status"]}
+const EVENTS_PATH: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22create%22%2C\
+    %22start%22%2C%22die%22%2C%22rename%22%2C%22kill%22%2C\
                            %22pause%22%2C%22unpause%22%2C%22health_status%22%5D%7D";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -29,6 +31,8 @@ pub(super) enum Event {
     /// The stream has begun, and earlier events are lost.
     Connected,
     Created(String),
+    StartedOrEnded,
+    Renamed(String),
     /// A container got the signal of this number.
     Signalled(String, String),
     /// A container was paused or resumed, or its health has changed.
@@ -67,6 +71,8 @@ pub(super) fn parse(event: &[u8]) -> Option<Event> {
     let container = event["Actor"]["ID"].as_str().filter(|id| is_id(id))?.to_owned();
     match event["Action"].as_str()?.split(':').next()? {
         "create" => Some(Event::Created(container)),
+        "start" | "die" => Some(Event::StartedOrEnded),
+        "rename" => Some(Event::Renamed(container)),
         "kill" => Some(Event::Signalled(container, event["Actor"]["Attributes"]["signal"].as_str()?.to_owned())),
         "pause" | "unpause" | "health_status" => Some(Event::Fitness(container)),
         _ => None,
@@ -94,7 +100,19 @@ impl Driver {
 
     fn act_on(&self, event: Event) -> io::Result<()> {
         match event {
+            Event::StartedOrEnded => self.has_other_containers.store(true, Relaxed),
+            Event::Renamed(container) => {
+                let mut state = self.state.lock();
+                let its =
+                    state.endpoints.iter().filter(|(_, endpoint)| endpoint.container.as_ref() == Some(&container));
+                for id in its.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+                    state.endpoints.change(&id, |endpoint| endpoint.named = false)?;
+                }
+                drop(state);
+                self.request_name_lookup();
+            }
             Event::Connected => {
+                self.has_other_containers.store(true, Relaxed);
                 self.refresh_fitness(|_| true);
                 self.remember_images()?;
             }
@@ -147,7 +165,7 @@ mod tests {
         };
         assert_eq!(parse(event("kill", "15").as_bytes()), Some(Event::Signalled("c1".to_owned(), "15".to_owned())));
         assert_eq!(parse(event("health_status: unhealthy", "").as_bytes()), Some(Event::Fitness("c1".to_owned())));
-        for other in [event("die", "15"), "{}".to_owned(), "x".to_owned()] {
+        for other in [event("attach", "15"), "{}".to_owned(), "x".to_owned()] {
             assert_eq!(parse(other.as_bytes()), None, "{other}");
         }
     }

@@ -130,7 +130,9 @@ impl Driver {
         // An address requested before the network exists belongs to the network itself, and to this host.
         let held = match network {
             None => self.daemon(deadline)?.hold(hold)?.address,
-            Some(network) => self.reserve_for_container(&network, hold, deadline)?,
+            Some(network) => self
+                .reserve_for_container(&network, hold, deadline)
+                .map_err(|refusal| self.refusal_as_stale(&network, deadline).unwrap_or(refusal))?,
         };
         let given = Given { since: now_unix(), fixed: false };
         let written = self.state.lock().pools.change(&request.pool, |pool| {

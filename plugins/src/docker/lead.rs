@@ -30,7 +30,7 @@ impl Network {
     }
 
     /// Its rank in dockerd's choice of gateway, which does not treat the `default` network specially.
-    fn sort_key(&self, priority: i64) -> impl Ord + use<> {
+    pub(super) fn sort_key(&self, priority: i64) -> impl Ord + use<> {
         LinkRank { default: false, ..self.rank(priority) }.sort_key()
     }
 

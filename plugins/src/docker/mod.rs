@@ -7,12 +7,14 @@
 mod call;
 mod cluster;
 mod container;
+mod dns;
 mod dockerd;
 mod driver;
 mod events;
 pub(crate) mod firewall;
 mod hostile;
 mod images;
+mod inspection;
 mod ipam;
 mod lead;
 mod message;
@@ -21,6 +23,7 @@ mod network;
 mod ports;
 mod reconcile;
 mod refusal;
+mod sandboxes;
 mod server;
 mod state;
 mod stopped;
@@ -30,6 +33,9 @@ use std::io;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use listenfd::ListenFd;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 pub use dockerd::Dockerd;
 pub use driver::Driver;
@@ -60,13 +66,28 @@ pub struct Paths {
 /// # Errors
 /// When the state cannot be loaded or the socket cannot be obtained.
 pub fn serve(paths: &Paths) -> io::Result<std::convert::Infallible> {
-    let listener = listener(&paths.listen).map_err(|error| at(&paths.listen, &error))?;
+    // Each container needs seven descriptors. The unit sets the limit itself, and forbids this call.
+    let most = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most });
+    let mut passed = ListenFd::from_env();
+    let listener = listener(&mut passed, &paths.listen).map_err(|error| at(&paths.listen, &error))?;
     let driver = Driver::open(&paths.state, &paths.control, Dockerd::at(&paths.docker));
     let driver = Arc::new(driver.map_err(|error| at(&paths.state, &error))?);
-    let (keeper, namer, follower) = (Arc::clone(&driver), Arc::clone(&driver), Arc::clone(&driver));
-    std::thread::Builder::new().name("reconcile".into()).spawn(move || keeper.run_reconciler())?;
-    std::thread::Builder::new().name("names".into()).spawn(move || namer.run_name_lookups())?;
-    std::thread::Builder::new().name("events".into()).spawn(move || follower.follow_events())?;
+
+    // A flood of queries must not delay dockerd's calls.
+    let relays = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    driver.sandboxes.start(relays.handle().clone(), &driver.state, dns::Listeners::stored(&mut passed));
+    std::thread::Builder::new().name("dns".into()).spawn(move || relays.block_on(std::future::pending::<()>()))?;
+
+    let spawn = |name: &str, work: fn(&Driver)| {
+        let driver = Arc::clone(&driver);
+        std::thread::Builder::new().name(name.into()).spawn(move || work(&driver))
+    };
+    spawn("reconcile", Driver::run_reconciler)?;
+    spawn("names", Driver::run_name_lookups)?;
+    spawn("events", Driver::follow_events)?;
+    spawn("inspection", Driver::run_inspections)?;
+    spawn("sandboxes", |driver| driver.sandboxes.run(&driver.state))?;
     std::thread::Builder::new().name("firewall".into()).spawn(firewall::start_rule_checks)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(server::run(listener, driver))
@@ -77,8 +98,8 @@ fn at(path: &Path, error: &io::Error) -> io::Error {
 }
 
 /// Returns the socket passed by systemd, or else creates one, replacing a stale socket file.
-fn listener(path: &Path) -> io::Result<UnixListener> {
-    if let Some(given) = listenfd::ListenFd::from_env().take_unix_listener(0)? {
+fn listener(passed: &mut ListenFd, path: &Path) -> io::Result<UnixListener> {
+    if let Some(given) = passed.take_unix_listener(0)? {
         return Ok(given);
     }
     if let Some(directory) = path.parent() {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use overlay_control::ControlError;
 use overlay_control::api::{EndpointServices, EngineKind, Omission};
 use overlay_wire::gossip::Labels;
-use overlay_wire::gossip::names::is_label;
+use overlay_wire::gossip::names::is_domain_name;
 
 use super::dockerd::{DockerContainer, DockerNetwork};
 use super::driver::{Deadline, Driver, endpoint_name};
@@ -115,6 +115,7 @@ impl Driver {
         self.state.lock().endpoints.change(id, |endpoint| {
             (endpoint.named, endpoint.stop_signal) = (true, Some(stop_signal));
         })?;
+        self.sandboxes.sync(&self.state);
         Ok(true)
     }
 
@@ -228,7 +229,7 @@ impl State {
     pub(super) fn name_renamed(&mut self, network: &DockerNetwork) -> io::Result<()> {
         for (id, known) in &network.endpoints {
             let name = known.name.to_ascii_lowercase();
-            let is_other = |one: &Endpoint| one.named && is_label(&name) && !one.names.contains(&name);
+            let is_other = |one: &Endpoint| one.named && is_domain_name(&name) && !one.names.contains(&name);
             if self.endpoints.get(id).is_some_and(is_other) {
                 self.endpoints.change(id, |endpoint| endpoint.named = false)?;
             }

@@ -36,7 +36,8 @@ const MTU: &str = "com.docker.network.driver.mtu";
 const PORTS: &str = "com.docker.network.portmap";
 /// The maximum number of ports per container.
 const MAX_PORTS: usize = 4096;
-/// The maximum number of routes to a network's blocks that a container gets. Its own host's come first.
+/// The maximum number of routes to a network's blocks that a container gets. Its own host's come first. Towards further and newer
+/// blocks, the daemon corrects the source address.
 const MAX_BLOCK_ROUTES: usize = 256;
 
 pub(super) fn check_ids(ids: &[&str]) -> Result<(), Refusal> {
@@ -273,6 +274,11 @@ impl Driver {
         firewall::set_device(&book.interface);
         let lease = prepare(&mut daemon, &request)?;
         let answer = routes_of(&mut daemon, &request, &book, splits)
+            .inspect(|routes| {
+                let own: Vec<Prefix> =
+                    routes.iter().copied().filter(|to| book.own.iter().any(|own| own.covers(to))).collect();
+                self.sandboxes.route_blocks(&call.network, &own);
+            })
             .map(|overlay| join_answer(&lease, &gateways, &overlay))
             .and_then(|answer| found.iter().try_for_each(|it| it.report(&mut daemon, &call.endpoint)).map(|()| answer))
             .and_then(|answer| daemon.commit(lease.lease).map(|()| answer));
@@ -283,6 +289,8 @@ impl Driver {
         if let Some(container) = reported {
             self.state.lock().set_container(&call.endpoint, container)?;
         }
+        self.ensure_dns_server(&book);
+        self.sandboxes.sync(&self.state);
         self.request_name_lookup();
         serde_json::to_value(answer).map_err(Refusal::unreadable)
     }
@@ -294,6 +302,7 @@ impl Driver {
             endpoint.sandbox = None;
             (endpoint.leads, endpoint.serves) = (false, false);
         })?;
+        self.sandboxes.sync(&self.state);
         // Another endpoint of the container may lead now.
         self.request_name_lookup();
         Ok(json!({}))
@@ -357,12 +366,6 @@ fn routes_of(
     blocks.retain(|block| !others.contains(block));
     blocks.sort_by_key(|block| (!is_own(block), *block));
     blocks.dedup();
-    // The link with the routes to all other hosts needs no more.
-    if blocks.len() > MAX_BLOCK_ROUTES && splits.is_none() {
-        let why =
-            format!("network {name} has {} blocks, and a container gets routes to {MAX_BLOCK_ROUTES}", blocks.len());
-        daemon.omit(&request.name, Omission::Routes, &[why])?;
-    }
     blocks.truncate(MAX_BLOCK_ROUTES);
     Ok([others, blocks].concat())
 }

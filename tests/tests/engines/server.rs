@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use overlay_netns_harness::machine::Machine;
 use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, wait_for};
+use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology};
 use overlay_tests::{can_make_namespaces, lab_name};
 
 const LIMIT: Duration = MAX_WAIT.saturating_mul(4);
@@ -48,8 +48,7 @@ systemctl enable slow
 /// Repeats a script until it succeeds; what it printed then.
 #[track_caller]
 fn until(machine: &Machine, script: &str) -> String {
-    let said = wait_for(script, LIMIT, || machine.sh(script).ok());
-    said.map_or_else(|_| machine.sh(script).unwrap(), |(said, _)| said).trim().to_owned()
+    machine.until(script, LIMIT).unwrap()
 }
 
 /// Checks the ways between the overlay and Docker's bridge, by the ports that each side publishes on the host.
@@ -77,7 +76,7 @@ fn twelve_projects_and_bridge_containers_work_and_come_back_after_a_slow_boot() 
     let lab = Lab::create(&lab_name("server"), Topology::Routed, &specs, Binaries::for_tests().unwrap()).unwrap();
     let mut machine = Machine::boot_with_docker(&lab, "h1").unwrap();
     let host = lab.host("h1").unwrap().underlay_v4().to_string();
-    machine.sh("overlayctl init prod --name h1 --pool 10.42.0.0/16; overlayctl plugin docker install; systemctl restart docker").unwrap();
+    machine.sh("overlayctl init prod --name h1 --pool 10.42.0.0/16; overlayctl plugin docker install").unwrap();
     let version = machine.sh("docker info --format '{{.ServerVersion}} {{.DriverStatus}}'").unwrap();
     let major: u32 = version.split('.').next().unwrap().parse().unwrap();
     assert!(major >= 28 && version.contains("containerd"), "{version}");

@@ -44,6 +44,7 @@ pub(super) fn run(context: &mut Context<'_>) -> Outcome {
     test.fast_path(connection)?;
     test.peers()?;
     test.policy()?;
+    test.docker();
     let Selftest { findings, client, .. } = test;
     drop((client, server));
     doctor::print(context.output, "selftest", &findings, "`overlayctl doctor` checks the host around the daemon")
@@ -62,6 +63,26 @@ type Packet = (SocketAddr, u8, u16);
 impl Selftest<'_, '_> {
     fn note(&mut self, check: &str, status: FindingStatus, why: String) {
         self.findings.push(Finding { check: check.to_owned(), status, why, fix: None, undo: None });
+    }
+
+    /// Adds the problems of Docker's side, which the test's own containers do not meet.
+    fn docker(&mut self) {
+        use ProblemCode::{DockerDetached, DockerDns, DockerNetworkStale, DockerRestart, LabelsIgnored};
+        for problem in &self.status.problems {
+            if let Some(DockerDetached | DockerDns | DockerNetworkStale | DockerRestart | LabelsIgnored) =
+                ProblemCode::from_name(&problem.code)
+            {
+                let why = format!("{}: {}", problem.what, problem.why);
+                let fix = Some(problem.next.clone());
+                self.findings.push(Finding {
+                    check: "docker".to_owned(),
+                    status: FindingStatus::Bad,
+                    why,
+                    fix,
+                    undo: None,
+                });
+            }
+        }
     }
 
     /// The step at which the daemons would stop a packet.

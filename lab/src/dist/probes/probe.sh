@@ -78,7 +78,7 @@ systemctl start overlayd
 wait_active
 ip netns exec one ping -c 1 -W 2 10.42.1.5
 
-# The Docker plugin: systemd holds its socket, the first call starts it, and it reaches the daemon.
+# The Docker plugin: systemd holds its socket and starts it, and it reaches the daemon.
 plugin() {
     curl -s --max-time 5 --unix-socket /run/docker/plugins/overlayd.sock -d "$2" "http://plugin/$1"
 }
@@ -89,11 +89,13 @@ if ! plugin Plugin.Activate '' >/tmp/answer; then
     false
 fi
 grep -q IpamDriver /tmp/answer
+fails test -e /etc/docker/daemon.json
+overlayctl plugin docker install --dns
 grep -q '"10.42.1.1"' /etc/docker/daemon.json
 plugin IpamDriver.RequestPool '{"AddressSpace":"overlayd"}' | grep -q '"Pool":"10.42.1.0/24"'
 main=$(systemctl show --property=MainPID --value overlay-docker)
 grep -q '^Seccomp:.2$' "/proc/$main/status"
-grep -q '^CapBnd:.0000000000003000$' "/proc/$main/status"
+grep -q '^CapBnd:.0000000000203000$' "/proc/$main/status"
 overlayctl plugin docker remove
 fails test -e /etc/docker/daemon.json
 fails plugin Plugin.Activate ''
@@ -167,7 +169,7 @@ systemctl enable --now overlayd
 wait_active
 
 # Engines that were told of the plugins are told that they are gone.
-overlayctl plugin docker install
+overlayctl plugin docker install --dns
 overlayctl plugin cni install
 test -e /etc/docker/daemon.json
 test -e /etc/cni/net.d/10-overlay.conflist

@@ -44,7 +44,7 @@ fn services_of_one_compose_file_on_two_hosts_find_each_other_by_name() {
         let write = format!("printf '%s' '{old}' > {DAEMON_JSON}");
         assert!(docker.command(&["sh", "-c", &write]).status().unwrap().success());
         let said = docker.ctl(&["plugin", "docker", "install", "--no-units"]);
-        assert!(said.contains("+   \"dns\": [") && said.contains("ctr.overlay.internal"), "{said}");
+        assert!(said.contains("+   \"dns\": [") && !said.contains("search"), "{said}");
         assert!(docker.ctl(&["plugin", "docker", "install", "--no-units"]).contains("unchanged"));
         docker.start_plugin();
         docker.start_dockerd(&[]);
@@ -58,16 +58,17 @@ fn services_of_one_compose_file_on_two_hosts_find_each_other_by_name() {
     two.compose(&["up", "-d", "--no-build", "client"]);
     let address = one.address("shop_web_1", "shop_default");
     assert!(address.starts_with("10.42.1."), "{address}");
-    let told = two.run("exec shop_client_1 cat /etc/resolv.conf");
-    assert!(told.contains("ctr.overlay.internal"), "{told}");
-    // By the service's name and by the container's, with the search domain that Docker hands out.
-    for name in ["web.ctr.overlay.internal", "shop_web_1.ctr.overlay.internal"] {
+    // By the service's name and by the container's.
+    for name in ["web", "web.shop_default", "web.ctr.overlay.internal", "shop_web_1.ctr.overlay.internal"] {
         let is_told = || {
             let output = two.output(&format!("exec shop_client_1 nslookup {name}"));
             String::from_utf8_lossy(&output.stdout).contains(&address).then_some(())
         };
         wait_for(&format!("{name} to be told"), LIMIT, is_told).unwrap();
     }
+    // This Docker makes a container's namespace only after the join. Its first query is answered all the same, whatever its server.
+    let said = two.run("run --rm --network shop_default --dns 192.0.2.99 box nslookup web.");
+    assert!(said.contains(&address), "{said}");
     let page = two.fetch("shop_client_1", &address);
     assert!(page.ends_with("the page"), "{page:?}");
     // Containers on Docker's own networks are told of the same server: on the default bridge they ask it, on others Docker's resolver
@@ -90,6 +91,7 @@ fn services_of_one_compose_file_on_two_hosts_find_each_other_by_name() {
     // What is of nobody's network does not reach them.
     let denial = Denial::new(&overlay.lab, &["h1", "h2"], POLICY_DROPS);
     denial.of_ping(&overlay.container("h2c1").view, address.parse().unwrap()).unwrap();
+    overlay.lab.expect_problems(&["DOCKER_RESTART"]);
     for (docker, host) in hosts.iter().zip(["h1", "h2"]) {
         docker.compose(&["down", "-t", "0"]);
         nothing_left(&overlay, host);

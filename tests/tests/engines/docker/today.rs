@@ -105,10 +105,10 @@ fn labels_names_and_services_that_are_left_out_are_reported_across_a_restart() {
     let docker = Docker::started(&overlay.lab, "h1");
     docker.run(&format!("network create {DRIVER} {DEFAULT} net"));
     let many: Vec<String> = (0..129).map(|number| format!("--label k{number:03}=v")).collect();
-    let odd = "--network-alias api.example.com --label overlay.service.port=80";
+    let odd = "--network-alias api..example --label overlay.service.port=80";
     docker.start("full", &format!("--network net {odd} {}", many.join(" ")), "sleep 600");
     let expected =
-        [("LABELS_LEFT_OUT", "k128"), ("NAMES_LEFT_OUT", "api.example.com"), ("SERVICES_LEFT_OUT", "name is missing")];
+        [("LABELS_LEFT_OUT", "k128"), ("NAMES_LEFT_OUT", "api..example"), ("SERVICES_LEFT_OUT", "name is missing")];
     for is_restarted in [false, true] {
         if is_restarted {
             overlay.lab.kill_daemon("h1").unwrap();

@@ -1,0 +1,101 @@
+//! Sends queries to a DNS server of this host, and waits for their responses. Callers set the time limits.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+/// The size of a message's header. Every response that is returned has one.
+const HEADER_BYTES: usize = 12;
+/// The most queries in flight on one socket: half of all ids, so that a free one is soon found.
+const MAX_PENDING: usize = 1 << 15;
+
+/// The queries in flight, by the id that they were sent with.
+type Pending = Mutex<HashMap<[u8; 2], Option<oneshot::Sender<Vec<u8>>>>>;
+
+/// A connected UDP socket that many queries share.
+#[derive(Debug)]
+pub(super) struct DatagramClient {
+    socket: Arc<UdpSocket>,
+    pending: Arc<Pending>,
+    _reader: JoinSet<()>,
+}
+
+/// Frees a query's id, also if its caller stops waiting.
+struct InFlight<'a> {
+    pending: &'a Pending,
+    id: [u8; 2],
+}
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.pending.lock().remove(&self.id);
+    }
+}
+
+impl DatagramClient {
+    pub(super) fn new(connected: std::net::UdpSocket) -> io::Result<Self> {
+        connected.set_nonblocking(true)?;
+        let socket = Arc::new(UdpSocket::from_std(connected)?);
+        let pending = Arc::default();
+        let mut reader = JoinSet::new();
+        reader.spawn(read_responses(Arc::clone(&socket), Arc::clone(&pending)));
+        Ok(Self { socket, pending, _reader: reader })
+    }
+
+    pub(super) async fn ask(&self, query: &[u8]) -> Option<Vec<u8>> {
+        let (own_id, rest) = query.split_first_chunk::<2>()?;
+        let (sender, response) = oneshot::channel();
+        let in_flight = self.register(sender)?;
+        self.socket.send(&[&in_flight.id, rest].concat()).await.ok()?;
+
+        let mut response = response.await.ok()?;
+        response[..2].copy_from_slice(own_id);
+        Some(response)
+    }
+
+    /// Takes a free id. It is random, because Docker's resolver passes it on to outside servers.
+    fn register(&self, sender: oneshot::Sender<Vec<u8>>) -> Option<InFlight<'_>> {
+        let mut pending = Some(self.pending.lock()).filter(|pending| pending.len() < MAX_PENDING)?;
+        let mut ids = std::iter::repeat_with(|| (RandomState::new().hash_one(()) as u16).to_be_bytes());
+        let id = ids.find(|id| !pending.contains_key(id))?;
+        pending.insert(id, Some(sender));
+        Some(InFlight { pending: &self.pending, id })
+    }
+}
+
+async fn read_responses(socket: Arc<UdpSocket>, pending: Arc<Pending>) {
+    let mut buffer = Vec::with_capacity(u16::MAX.into());
+    loop {
+        buffer.clear();
+        if socket.recv_buf(&mut buffer).await.is_ok_and(|length| length >= HEADER_BYTES)
+            && let Some(sender) = pending.lock().get_mut(&buffer[..2]).and_then(Option::take)
+        {
+            let _ = sender.send(buffer.clone());
+        }
+    }
+}
+
+/// Asks over a connection.
+pub(super) async fn ask_over(mut stream: TcpStream, query: &[u8]) -> Option<Vec<u8>> {
+    write_message(&mut stream, query).await?;
+    read_message(&mut stream).await
+}
+
+/// Reads a message with its length before it (RFC 1035, section 4.2.2).
+pub(super) async fn read_message(stream: &mut TcpStream) -> Option<Vec<u8>> {
+    let mut message = vec![0; stream.read_u16().await.ok()?.into()];
+    stream.read_exact(&mut message).await.ok()?;
+    (message.len() >= HEADER_BYTES).then_some(message)
+}
+
+pub(super) async fn write_message(stream: &mut TcpStream, message: &[u8]) -> Option<()> {
+    let length = u16::try_from(message.len()).ok()?;
+    stream.write_all(&[&length.to_be_bytes(), message].concat()).await.ok()
+}

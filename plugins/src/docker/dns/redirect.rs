@@ -1,0 +1,108 @@
+//! The nft table that leads a container's queries for Docker's resolver to the plugin's ports (`linux/netfilter/nf_tables.h`).
+//!
+//! It rewrites ports without connection tracking, and the kernel removes it when its netlink socket is closed. So without the plugin the
+//! very next query reaches Docker's resolver again, also from a client that keeps its socket. That needs Linux 5.12.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::fd::{AsFd as _, OwnedFd};
+
+use overlay_netlink::{Client, Request, put};
+
+/// Docker's resolver in every container.
+pub(super) const RESOLVER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
+/// The source of the plugin's own queries, which are not redirected.
+pub(super) const EXEMPT: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
+
+const TABLE: &[u8] = b"overlayd-dns\0";
+const CHAIN: &[u8] = b"output\0";
+const NFT_TABLE_F_OWNER: i32 = 2;
+const REGISTER: [u8; 4] = libc::NFT_REG_1.to_be_bytes();
+
+/// The place of a field in a packet.
+#[derive(Clone, Copy)]
+struct Field {
+    header: i32,
+    offset: i32,
+}
+
+const PROTOCOL: Field = Field { header: libc::NFT_PAYLOAD_NETWORK_HEADER, offset: 9 };
+const SOURCE: Field = Field { offset: 12, ..PROTOCOL };
+const DESTINATION: Field = Field { offset: 16, ..PROTOCOL };
+const SOURCE_PORT: Field = Field { header: libc::NFT_PAYLOAD_TRANSPORT_HEADER, offset: 0 };
+const DESTINATION_PORT: Field = Field { offset: 2, ..SOURCE_PORT };
+const UDP_CHECKSUM: Field = Field { offset: 6, ..SOURCE_PORT };
+const TCP_CHECKSUM: Field = Field { offset: 16, ..SOURCE_PORT };
+
+/// Installs the table in this thread's network namespace, and returns the socket that owns it.
+pub(super) fn install(udp_port: u16, tcp_port: u16) -> io::Result<OwnedFd> {
+    let hook = numbered(&[&libc::NF_INET_LOCAL_OUT.to_be_bytes(), &libc::NF_IP_PRI_RAW.to_be_bytes()]);
+    let mut requests = vec![
+        request(libc::NFT_MSG_NEWTABLE, &[TABLE, &NFT_TABLE_F_OWNER.to_be_bytes()]),
+        request(libc::NFT_MSG_NEWCHAIN, &[TABLE, UNSET, CHAIN, &hook]),
+    ];
+    for (protocol, checksum, port) in
+        [(libc::IPPROTO_UDP, UDP_CHECKSUM, udp_port), (libc::IPPROTO_TCP, TCP_CHECKSUM, tcp_port)]
+    {
+        let queries = [
+            compare(DESTINATION, libc::NFT_CMP_EQ, &RESOLVER.ip().octets()),
+            compare(SOURCE, libc::NFT_CMP_NEQ, &EXEMPT.octets()),
+            compare(PROTOCOL, libc::NFT_CMP_EQ, &[protocol as u8]),
+            replace_port(DESTINATION_PORT, RESOLVER.port(), port, checksum),
+        ];
+        let responses = [
+            compare(SOURCE, libc::NFT_CMP_EQ, &RESOLVER.ip().octets()),
+            compare(PROTOCOL, libc::NFT_CMP_EQ, &[protocol as u8]),
+            replace_port(SOURCE_PORT, port, RESOLVER.port(), checksum),
+        ];
+        for rule in [queries.concat(), responses.concat()] {
+            requests.push(request(libc::NFT_MSG_NEWRULE, &[TABLE, CHAIN, UNSET, &rule]));
+        }
+    }
+    let owner = Client::open(libc::NETLINK_NETFILTER)?;
+    owner.transact(&requests)?;
+    owner.as_fd().try_clone_to_owned()
+}
+
+/// An attribute that [`numbered`] leaves out.
+const UNSET: &[u8] = &[];
+
+/// Writes values as the attributes 1, 2 and so on, in the order of their enum in the kernel's header.
+fn numbered(values: &[&[u8]]) -> Vec<u8> {
+    let mut attributes = Vec::new();
+    for (kind, value) in (1..).zip(values).filter(|(_, value)| **value != UNSET) {
+        put(&mut attributes, kind, value);
+    }
+    attributes
+}
+
+fn request(kind: i32, attributes: &[&[u8]]) -> Request {
+    let body = [vec![libc::NFPROTO_IPV4 as u8, 0, 0, 0], numbered(attributes)].concat();
+    Request::new((libc::NFNL_SUBSYS_NFTABLES << 8 | kind) as u16, libc::NLM_F_CREATE, &body)
+}
+
+fn expression(name: &std::ffi::CStr, attributes: &[&[u8]]) -> Vec<u8> {
+    numbered(&[&numbered(&[name.to_bytes_with_nul(), &numbered(attributes)])])
+}
+
+fn compare(field: Field, operator: i32, value: &[u8]) -> Vec<u8> {
+    let [header, offset, length] = [field.header, field.offset, value.len() as i32].map(i32::to_be_bytes);
+    [
+        expression(c"payload", &[&REGISTER, &header, &offset, &length]),
+        expression(c"cmp", &[&REGISTER, &operator.to_be_bytes(), &numbered(&[value])]),
+    ]
+    .concat()
+}
+
+/// Replaces a port if it is `old`, and keeps the packet from Docker's own translation.
+fn replace_port(field: Field, old: u16, new: u16, checksum: Field) -> Vec<u8> {
+    let [header, offset, length] = [field.header, field.offset, 2].map(i32::to_be_bytes);
+    let [sum_kind, sum_offset] = [libc::NFT_PAYLOAD_CSUM_INET, checksum.offset].map(i32::to_be_bytes);
+    [
+        compare(field, libc::NFT_CMP_EQ, &old.to_be_bytes()),
+        expression(c"immediate", &[&REGISTER, &numbered(&[&new.to_be_bytes()])]),
+        expression(c"payload", &[UNSET, &header, &offset, &length, &REGISTER, &sum_kind, &sum_offset]),
+        expression(c"notrack", &[]),
+    ]
+    .concat()
+}

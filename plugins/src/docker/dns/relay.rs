@@ -1,0 +1,294 @@
+//! Answers one container's queries from the daemon and from Docker's resolver.
+//!
+//! The daemon is asked first, and refuses the names that it does not have. While it is away or has just started, Docker's positive answers
+//! are passed on, and no name is denied.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use overlay_wire::Prefix;
+use overlay_wire::dns_relay::PlainQuery;
+use parking_lot::Mutex;
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+use tokio::sync::{Notify, OnceCell, Semaphore};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::exchange::{DatagramClient, ask_over, read_message, write_message};
+use super::listeners::Listeners;
+use super::redirect::{EXEMPT, RESOLVER};
+use crate::attach::Namespace;
+use crate::netlink::Kernel;
+
+/// Concurrent queries and connections of one container. Further ones wait in its own sockets.
+const MAX_QUERIES: usize = MAX_AT_DOCKER + 256;
+const MAX_CONNECTIONS: usize = 64;
+/// Those of its queries that may wait for Docker's resolver, which forwards no more than that either. Further ones are dropped, so
+/// that dead outside servers do not hold up the overlay's names.
+const MAX_AT_DOCKER: usize = 1024;
+/// The largest query in a datagram, in bytes.
+const MAX_QUERY_BYTES: usize = 4096;
+/// How long the daemon may take before it counts as away.
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a query waits for a daemon that is away or starting. Clients give up after five seconds.
+const DAEMON_WAIT: Duration = Duration::from_millis(4500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long Docker's resolver may take: it gives each of three servers four seconds. Idle connections last as long.
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(13);
+/// How long it may take for a name of its own.
+const NEIGHBOUR_TIMEOUT: Duration = Duration::from_millis(250);
+/// The TTL that it gives such a name.
+const DOCKER_TTL: u32 = 600;
+
+/// Response codes, flags of the third byte, and record types (RFC 1035).
+const NOERROR: u8 = 0;
+const SERVFAIL: u8 = 2;
+const REFUSED: u8 = 5;
+const AUTHORITATIVE: u8 = 4;
+const TRUNCATED: u8 = 2;
+const A: u16 = 1;
+const PTR: u16 = 12;
+
+/// The daemon's DNS server.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::docker) enum Server {
+    /// The daemon has not answered since the plugin started.
+    #[default]
+    Unknown,
+    /// It has none that answers on behalf of containers.
+    Off,
+    At(IpAddr),
+}
+
+/// The way to the daemon, which all containers share.
+#[derive(Debug, Default)]
+pub(in crate::docker) struct Overlay {
+    pub(in crate::docker) server: Mutex<Server>,
+    /// The time until which Docker may know local names that the daemon does not.
+    pub(in crate::docker) lags_until: Mutex<Option<Instant>>,
+    client: Mutex<Option<Arc<DatagramClient>>>,
+    is_silent: AtomicBool,
+}
+
+/// The container that asks.
+#[derive(Debug)]
+pub(in crate::docker) struct Asker {
+    pub(in crate::docker) namespace: Namespace,
+    pub(in crate::docker) kernel: Mutex<Kernel>,
+    /// Its links, as the data of the EDNS option.
+    pub(in crate::docker) links: Mutex<Vec<u8>>,
+    /// The pools of its overlay networks on this host.
+    pub(in crate::docker) pools: Mutex<Vec<Prefix>>,
+}
+
+impl Asker {
+    /// The subnets of its other networks, such as Docker's bridges. An overlay address has no subnet.
+    pub(in crate::docker) fn other_subnets(&self) -> Vec<Prefix> {
+        let addresses = self.kernel.lock().addresses().unwrap_or_default();
+        let is_internal =
+            |address: IpAddr| address.is_loopback() || matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
+        let routed = addresses
+            .iter()
+            .filter(|address| !is_internal(address.local) && address.length < Prefix::host(address.local).len());
+        routed.filter_map(|address| Prefix::truncating(address.local, address.length).ok()).collect()
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Transport {
+    Udp,
+    Tcp,
+}
+
+struct Relay {
+    asker: Arc<Asker>,
+    overlay: Arc<Overlay>,
+    docker: DatagramClient,
+    docker_permits: Semaphore,
+    udp: UdpSocket,
+}
+
+/// Serves a container until the returned tasks are dropped. The calling thread must be in its network namespace, and in a runtime.
+pub(in crate::docker) fn start(
+    listeners: &Listeners,
+    asker: Arc<Asker>,
+    overlay: Arc<Overlay>,
+) -> io::Result<JoinSet<()>> {
+    let docker = std::net::UdpSocket::bind((EXEMPT, 0))?;
+    docker.connect(RESOLVER)?;
+    listeners.udp.set_nonblocking(true)?;
+    listeners.tcp.set_nonblocking(true)?;
+    let udp = UdpSocket::from_std(listeners.udp.try_clone()?)?;
+    let relay = Arc::new(Relay {
+        asker,
+        overlay,
+        docker: DatagramClient::new(docker)?,
+        docker_permits: Semaphore::new(MAX_AT_DOCKER),
+        udp,
+    });
+
+    let mut tasks = JoinSet::new();
+    tasks.spawn(Arc::clone(&relay).serve_connections(TcpListener::from_std(listeners.tcp.try_clone()?)?));
+    tasks.spawn(relay.serve_datagrams());
+    Ok(tasks)
+}
+
+impl Relay {
+    async fn serve_datagrams(self: Arc<Self>) {
+        let permits = Arc::new(Semaphore::new(MAX_QUERIES));
+        let mut buffer = vec![0; MAX_QUERY_BYTES];
+        while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
+            let Ok((length, client)) = self.udp.recv_from(&mut buffer).await else { continue };
+            let query = buffer[..length].to_vec();
+            let relay = Arc::clone(&self);
+            tokio::spawn(async move {
+                if let Some(response) = relay.resolve(&query, Transport::Udp).await {
+                    let _ = relay.udp.send_to(&response, client).await;
+                }
+                drop(permit);
+            });
+        }
+    }
+
+    async fn serve_connections(self: Arc<Self>, listener: TcpListener) {
+        let mut connections = JoinSet::new();
+        loop {
+            if connections.len() >= MAX_CONNECTIONS {
+                connections.join_next().await;
+            }
+            match listener.accept().await {
+                Ok((stream, _)) => drop(connections.spawn(Arc::clone(&self).converse(stream))),
+                Err(_) => sleep(RETRY_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn converse(self: Arc<Self>, mut stream: TcpStream) -> Option<()> {
+        stream.set_nodelay(true).ok()?;
+        loop {
+            let query = timeout(DOCKER_TIMEOUT, read_message(&mut stream)).await.ok()??;
+            let response = self.resolve(&query, Transport::Tcp).await?;
+            timeout(DOCKER_TIMEOUT, write_message(&mut stream, &response)).await.ok()??;
+        }
+    }
+
+    async fn resolve(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        let of_docker = OnceCell::new();
+        let docker = || async { of_docker.get_or_init(|| self.ask_docker(query, transport)).await.clone() };
+        let Some(plain) = PlainQuery::parse(query) else { return docker().await };
+
+        let relayed = plain.relayed(&self.asker.links.lock());
+        let delayed = Notify::new();
+        let meanwhile = async {
+            delayed.notified().await;
+            docker().await.filter(|response| code(response) == NOERROR)
+        };
+        let of_daemon = tokio::select! {
+            biased;
+            answered = timeout(DAEMON_WAIT, self.overlay.ask(&relayed, transport, &delayed)) => answered,
+            Some(response) = meanwhile => return Some(response),
+        };
+        let Ok(of_daemon) = of_daemon else { return Some(plain.failure(SERVFAIL)) };
+        let Some(mut response) = of_daemon else { return docker().await };
+
+        // A neighbour that only Docker knows comes before a container of another host.
+        let is_short_name = response[2] & AUTHORITATIVE == 0 && plain.first_ttl(&response).is_some();
+        let may_have_neighbour = || self.overlay.lags() || !self.asker.other_subnets().is_empty();
+        if (plain.record_type == PTR || is_short_name && may_have_neighbour())
+            && let Ok(Some(other)) = timeout(NEIGHBOUR_TIMEOUT, docker()).await
+            && self.names_neighbour(&plain, &other)
+        {
+            return Some(other);
+        }
+        plain.adapt_response(&mut response);
+        Some(response)
+    }
+
+    /// Whether Docker's resolver has answered by itself. Such a response ends with the address.
+    fn names_neighbour(&self, query: &PlainQuery<'_>, response: &[u8]) -> bool {
+        if query.first_ttl(response) != Some(DOCKER_TTL) {
+            return false;
+        }
+        let address = match query.record_type {
+            PTR => return true,
+            A => response.last_chunk::<4>().copied().map(IpAddr::from),
+            _ => response.last_chunk::<16>().copied().map(IpAddr::from),
+        };
+        let subnets = [self.asker.other_subnets(), self.asker.pools.lock().clone()].concat();
+        address.is_some_and(|address| subnets.iter().any(|subnet| subnet.contains(address)))
+    }
+
+    async fn ask_docker(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        let _permit = self.docker_permits.try_acquire().ok()?;
+        let exchange = async {
+            if transport == Transport::Udp {
+                return self.docker.ask(query).await;
+            }
+            let socket = self.asker.namespace.enter(TcpSocket::new_v4).flatten().ok()?;
+            socket.bind((EXEMPT, 0).into()).ok()?;
+            ask_over(socket.connect(RESOLVER.into()).await.ok()?, query).await
+        };
+        timeout(DOCKER_TIMEOUT, exchange).await.ok()?
+    }
+}
+
+impl Overlay {
+    fn lags(&self) -> bool {
+        self.lags_until.lock().is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Asks until the daemon is sure; `None` if the name is not one of its own. `delayed` is notified if that takes a while.
+    async fn ask(&self, query: &[u8], transport: Transport, delayed: &Notify) -> Option<Vec<u8>> {
+        if self.is_silent.load(Relaxed) {
+            delayed.notify_one();
+        }
+        loop {
+            let server = *self.server.lock();
+            let response = match server {
+                Server::Off => return None,
+                Server::Unknown => None,
+                Server::At(address) => {
+                    timeout(DAEMON_TIMEOUT, self.ask_once((address, RESOLVER.port()).into(), query, transport))
+                        .await
+                        .ok()
+                        .flatten()
+                }
+            };
+            self.is_silent.store(response.is_none(), Relaxed);
+            match response.as_deref().map(code) {
+                Some(REFUSED) => return None,
+                Some(SERVFAIL) => {}
+                Some(_) => return response,
+                // The kernel would go on leading this socket to the port of the daemon's last run.
+                None => *self.client.lock() = None,
+            }
+            delayed.notify_one();
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn ask_once(&self, server: SocketAddr, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        let response = self.client(server).ok()?.ask(query).await?;
+        if transport == Transport::Udp || response[2] & TRUNCATED == 0 {
+            return Some(response);
+        }
+        ask_over(TcpStream::connect(server).await.ok()?, query).await
+    }
+
+    fn client(&self, server: SocketAddr) -> io::Result<Arc<DatagramClient>> {
+        let mut client = self.client.lock();
+        if let Some(client) = &*client {
+            return Ok(Arc::clone(client));
+        }
+        let socket = std::net::UdpSocket::bind((server.ip(), 0))?;
+        socket.connect(server)?;
+        Ok(Arc::clone(client.insert(Arc::new(DatagramClient::new(socket)?))))
+    }
+}
+
+fn code(response: &[u8]) -> u8 {
+    response[3] & 15
+}

@@ -1,0 +1,189 @@
+//! Compares Docker's side with the host's membership, and reports the differences for `status`.
+//!
+//! The daemon may read neither dockerd's socket nor always its configuration, so the plugin does that for it.
+
+use std::io;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use overlay_control::api::{AddressBook, DnsStatus, EndpointInfo, EngineReport, Problem};
+use overlay_control::{ControlError, ProblemCode, first_names};
+use serde_json::Value;
+
+use super::dns::Server;
+use super::dockerd::{BACKGROUND_TIMEOUT, bad, pairs, read};
+use super::driver::{Deadline, Driver, endpoint_name};
+use super::refusal::Refusal;
+use super::state::Network;
+use crate::container_labels::leave_out_image;
+use crate::docker_dns::{DAEMON_JSON, DockerDns};
+
+const INTERVAL: Duration = Duration::from_secs(3);
+/// The interval while the daemon does not answer.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const CREATE_AGAIN: &str =
+    "remove the network and create it again; for a compose project, run `docker compose down` and then `up`";
+
+impl Driver {
+    /// Keeps the daemon informed, and learns the address of its DNS server. Runs forever.
+    pub(super) fn run_inspections(&self) {
+        let mut ignored = Vec::new();
+        loop {
+            let reported = self.inspect(&mut ignored);
+            std::thread::sleep(if matches!(reported, Err(ControlError::NotRunning { .. })) {
+                RETRY_INTERVAL
+            } else {
+                INTERVAL
+            });
+        }
+    }
+
+    /// Asks for the daemon's DNS server, unless the known one fits this membership.
+    pub(super) fn ensure_dns_server(&self, book: &AddressBook) {
+        let known = *self.sandboxes.overlay.server.lock();
+        if !matches!(known, Server::At(server) if book.own.iter().any(|own| own.contains(server))) {
+            // The next inspection asks again.
+            let _ = self.learn_dns_server();
+        }
+    }
+
+    /// The refusal of a container, if its network is from an earlier membership.
+    pub(super) fn refusal_as_stale(&self, network: &str, deadline: &Deadline) -> Option<Refusal> {
+        let book = self.daemon(deadline).ok()?.addresses().ok()?;
+        let why = staleness(self.state.lock().network(network)?, &book)?;
+        Some(Refusal::new(format!("overlayd: this network is from an earlier membership: {why}; {CREATE_AGAIN}")))
+    }
+
+    fn learn_dns_server(&self) -> Result<DnsStatus, ControlError> {
+        let status = self.daemon(&Deadline::for_attempt())?.relay_status();
+        *self.sandboxes.overlay.server.lock() = match &status {
+            Ok(status) => status.servers.first().copied().map_or(Server::Off, Server::At),
+            Err(ControlError::Api(_)) => Server::Off,
+            Err(_) => return status,
+        };
+        status
+    }
+
+    /// Makes one report. `ignored` has the containers whose labels had no effect at the last look.
+    fn inspect(&self, ignored: &mut Vec<String>) -> Result<(), ControlError> {
+        let dns = self.learn_dns_server()?;
+        if self.has_other_containers.swap(false, Relaxed) || !ignored.is_empty() {
+            match self.labelled_outside() {
+                Ok(containers) => *ignored = containers,
+                Err(error) if matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock) => {
+                    self.has_other_containers.store(true, Relaxed)
+                }
+                // dockerd is down, and its return is an event.
+                Err(_) => ignored.clear(),
+            }
+        }
+
+        let mut daemon = self.daemon(&Deadline::for_attempt())?;
+        let settings = DockerDns { file: DAEMON_JSON.into() };
+        let mut problems = Vec::from_iter(settings.problem(&dns));
+        let book = daemon.addresses()?;
+        // Read first: an endpoint that is made after the answer is not in it.
+        let running = self.running_endpoints();
+        let attached = if running.is_empty() { Vec::new() } else { daemon.endpoints()? };
+        problems.extend(self.stale_networks(&book).or_else(|| self.detached(&running, &attached)));
+        problems.extend(self.without_names().filter(|_| dns.enabled && !settings.is_installed()));
+        problems.extend((!ignored.is_empty()).then(|| Problem {
+            code: ProblemCode::LabelsIgnored.into(),
+            what: format!(
+                "the `overlay.*` labels of {} have no effect",
+                first_names(ignored.iter().map(String::as_str))
+            ),
+            why: "the container has no overlay network of its own; Compose keeps an existing network even if its driver has changed".to_owned(),
+            next: "give the network the driver `overlayd`, and run `docker compose down` before `up`; with `network_mode`, move the labels to the container that has the network".to_owned(),
+        }));
+        daemon.report(EngineReport::Docker(problems))
+    }
+
+    fn stale_networks(&self, book: &AddressBook) -> Option<Problem> {
+        let state = self.state.lock();
+        let stale =
+            || state.networks.iter().filter(|(_, network)| !network.deleted && staleness(network, book).is_some());
+        let names = first_names(stale().map(|(id, network)| network.name.as_ref().unwrap_or(id).as_str()));
+        Some(Problem {
+            code: ProblemCode::DockerNetworkStale.into(),
+            what: format!("these Docker networks are from an earlier membership, and start no container: {names}"),
+            why: staleness(stale().next()?.1, book)?,
+            next: CREATE_AGAIN.to_owned(),
+        })
+    }
+
+    /// The endpoints of running containers, each with the container's name.
+    fn running_endpoints(&self) -> Vec<(String, String)> {
+        let state = self.state.lock();
+        let running = state
+            .endpoints
+            .iter()
+            .filter(|(_, endpoint)| endpoint.named && endpoint.sandbox.is_some() && !endpoint.deleted);
+        running.map(|(id, endpoint)| (endpoint_name(id), endpoint.names.first().unwrap_or(id).clone())).collect()
+    }
+
+    /// The containers that were running before and after the daemon listed its endpoints, and are not among them.
+    fn detached(&self, before: &[(String, String)], attached: &[EndpointInfo]) -> Option<Problem> {
+        let mut lost = self.running_endpoints();
+        lost.retain(|endpoint| before.contains(endpoint) && attached.iter().all(|known| known.name != endpoint.0));
+        Some(Problem {
+            code: ProblemCode::DockerDetached.into(),
+            what: format!(
+                "these containers have lost their link to the overlay: {}",
+                first_names(lost.iter().map(|(_, name)| name.as_str()))
+            ),
+            why: "it was removed while they ran, as happens when the host leaves its cluster".to_owned(),
+            next: format!("run `docker restart {}`", lost.first()?.1),
+        })
+    }
+
+    fn without_names(&self) -> Option<Problem> {
+        let failures = self.sandboxes.failures();
+        let (sandbox, cause) = failures.first_key_value()?;
+        let state = self.state.lock();
+        let affected = state
+            .endpoints
+            .iter()
+            .filter(|(_, endpoint)| endpoint.sandbox.as_ref().is_some_and(|path| failures.contains_key(path)));
+        let names = first_names(affected.filter_map(|(_, endpoint)| endpoint.names.first()).map(String::as_str));
+        Some(Problem {
+            code: ProblemCode::DockerDns.into(),
+            what: format!("these containers find no names of other hosts: {names}"),
+            why: format!(
+                "the plugin cannot take their queries in {sandbox}: {cause}; it needs CAP_SYS_ADMIN, dockerd's mounts and Linux 5.12"
+            ),
+            next: "run `overlayctl plugin docker install --dns`, and restart Docker".to_owned(),
+        })
+    }
+
+    /// The running containers that have `overlay.*` labels and no overlay network.
+    fn labelled_outside(&self) -> io::Result<Vec<String>> {
+        let list = read(&self.dockerd.get("/containers/json", BACKGROUND_TIMEOUT)?)?;
+        let mut names = Vec::new();
+        for container in list.as_ref().and_then(Value::as_array).ok_or_else(|| bad("no list"))? {
+            let mut labels = pairs(&container["Labels"]);
+            labels.retain(|key, _| key.starts_with("overlay."));
+            let mut networks = container["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
+            let is_ours =
+                |place: &Value| place["NetworkID"].as_str().is_some_and(|id| self.state.lock().network(id).is_some());
+            if labels.is_empty() || networks.any(|(_, place)| is_ours(place)) {
+                continue;
+            }
+            let image = self.image_labels(container["ImageID"].as_str().unwrap_or_default(), BACKGROUND_TIMEOUT)?;
+            leave_out_image(&mut labels, &image.unwrap_or_default());
+            if let Some(name) = container["Names"][0].as_str().filter(|_| !labels.is_empty()) {
+                names.push(name.trim_start_matches('/').to_owned());
+            }
+        }
+        Ok(names)
+    }
+}
+
+/// Why a network does not fit this host's subnets, if it does not.
+fn staleness(network: &Network, book: &AddressBook) -> Option<String> {
+    let (pool, _) = network.gateways.iter().find(|(pool, _)| !book.own.iter().any(|own| own.covers(pool)))?;
+    Some(format!(
+        "its addresses are in {pool}, and this host now has {}",
+        first_names(book.own.iter().map(ToString::to_string))
+    ))
+}

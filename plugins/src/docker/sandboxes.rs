@@ -1,0 +1,235 @@
+//! The plugin's presence in the network namespaces of running containers, which Docker calls sandboxes.
+//!
+//! It relays DNS there, and makes the settings that dockerd does not let a driver ask for.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use overlay_wire::Prefix;
+use overlay_wire::dns_relay::RelayedLink;
+use parking_lot::{Condvar, Mutex};
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+
+use super::dns::{self, Asker, Listeners, Overlay, StoredListeners};
+use super::state::State;
+use crate::attach::Namespace;
+use crate::netlink::{Change, Kernel, MAIN_TABLE, Route};
+
+/// Before Docker 28, the namespace appears after the join. dockerd then needs tens of milliseconds more to start the container.
+const APPEARANCE_POLL: Duration = Duration::from_millis(3);
+/// How long that may take before it counts as a failure.
+const APPEARANCE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The interval between other comparisons with the plugin's state.
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The metric of routes that are added later. dockerd may still be adding its own, and fails on an equal one.
+const LATE_METRIC: u32 = 2048;
+
+/// One overlay link of a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Link {
+    /// The id and the name of its Docker network.
+    network: String,
+    network_name: String,
+    addresses: Vec<IpAddr>,
+    /// Each pool of the network with its gateway.
+    gateways: Vec<(Prefix, IpAddr)>,
+    /// Whether dockerd has finished attaching it, and the daemon has its names.
+    is_named: bool,
+}
+
+#[derive(Debug)]
+struct Sandbox {
+    /// Its links, best first.
+    links: Vec<Link>,
+    since: Instant,
+    entered: io::Result<Entered>,
+}
+
+#[derive(Debug)]
+struct Entered {
+    asker: Arc<Asker>,
+    _relay: JoinSet<()>,
+    _listeners: Listeners,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Sandboxes {
+    pub(super) overlay: Arc<Overlay>,
+    /// The runtime of the relays, once the plugin serves.
+    runtime: OnceLock<Handle>,
+    by_path: Mutex<BTreeMap<String, Sandbox>>,
+    changed: Condvar,
+}
+
+impl Sandboxes {
+    /// Enters the containers that run already.
+    pub(super) fn start(&self, runtime: Handle, state: &Mutex<State>, stored: StoredListeners) {
+        self.runtime.get_or_init(|| runtime);
+        self.sync_with(state, stored);
+    }
+
+    /// Follows the plugin's state, and repeats what has failed. Runs forever.
+    pub(super) fn run(&self, state: &Mutex<State>) {
+        loop {
+            let mut all = self.by_path.lock();
+            let is_awaited =
+                |sandbox: &Sandbox| sandbox.entered.is_err() && sandbox.since.elapsed() < APPEARANCE_TIMEOUT;
+            if all.values().any(is_awaited) {
+                self.changed.wait_for(&mut all, APPEARANCE_POLL);
+                if !all.iter().any(|(path, sandbox)| is_awaited(sandbox) && Namespace::named(path).path().exists()) {
+                    continue;
+                }
+            } else {
+                self.changed.wait_for(&mut all, SYNC_INTERVAL);
+            }
+            drop(all);
+            self.sync_with(state, StoredListeners::new());
+        }
+    }
+
+    /// Enters the containers that have joined, and leaves those that have ended.
+    pub(super) fn sync(&self, state: &Mutex<State>) {
+        self.sync_with(state, StoredListeners::new());
+        self.changed.notify_one();
+    }
+
+    fn sync_with(&self, state: &Mutex<State>, mut stored: StoredListeners) {
+        let Some(runtime) = self.runtime.get() else { return };
+        let mut all = self.by_path.lock();
+        let wanted = links_by_sandbox(&state.lock());
+        if wanted.values().flatten().any(|link| !link.is_named) {
+            *self.overlay.lags_until.lock() = Some(Instant::now() + SYNC_INTERVAL * 2);
+        }
+
+        let mut before = std::mem::take(&mut *all);
+        for (path, links) in wanted {
+            let sandbox = match before.remove(&path) {
+                Some(Sandbox { entered: Ok(entered), links: known, since }) => {
+                    if known != links {
+                        describe(&entered.asker, &links);
+                    }
+                    Sandbox { links, since, entered: Ok(entered) }
+                }
+                failed => {
+                    let since = failed.map_or_else(Instant::now, |sandbox| sandbox.since);
+                    Sandbox { entered: self.enter(runtime, &path, &links, stored.remove(&path)), links, since }
+                }
+            };
+            all.insert(path, sandbox);
+        }
+        if !before.is_empty() {
+            // Removing a table waits for the kernel.
+            runtime.spawn_blocking(move || drop(before));
+        }
+    }
+
+    fn enter(&self, runtime: &Handle, path: &str, links: &[Link], stored: Option<Listeners>) -> io::Result<Entered> {
+        let namespace = Namespace::named(path);
+        let entered = namespace.enter(|| {
+            let _context = runtime.enter();
+            let listeners = stored.map_or_else(|| Listeners::open(path), Ok)?;
+            let kernel = Mutex::new(Kernel::open()?);
+            let asker = Arc::new(Asker {
+                namespace: namespace.clone(),
+                kernel,
+                links: Mutex::default(),
+                pools: Mutex::default(),
+            });
+            describe(&asker, links);
+            let relay = dns::start(&listeners, Arc::clone(&asker), Arc::clone(&self.overlay))?;
+            listeners.store();
+            Ok(Entered { asker, _relay: relay, _listeners: listeners })
+        });
+        entered.flatten()
+    }
+
+    /// The running containers that get no names from the plugin: the path of each namespace, with the cause.
+    pub(super) fn failures(&self) -> BTreeMap<String, String> {
+        let all = self.by_path.lock();
+        let running = all.iter().filter(|(_, sandbox)| sandbox.links.iter().all(|link| link.is_named));
+        running
+            .filter_map(|(path, sandbox)| Some((path.clone(), sandbox.entered.as_ref().err()?.to_string())))
+            .collect()
+    }
+
+    /// Gives the containers of a network routes to its blocks on this host, if they have another network too. That one may have the default
+    /// route, and dockerd allows no route to the host's whole prefix.
+    pub(super) fn route_blocks(&self, network: &str, blocks: &[Prefix]) {
+        for sandbox in self.by_path.lock().values() {
+            if let Ok(Entered { asker, .. }) = &sandbox.entered
+                && let Some(link) = sandbox.links.iter().find(|link| link.network == network)
+                && !asker.other_subnets().is_empty()
+                && let Err(error) = add_routes(&asker.kernel.lock(), link, blocks)
+            {
+                eprintln!("{:?} lacks routes to new containers of this host: {error}", link.addresses);
+            }
+        }
+    }
+}
+
+fn links_by_sandbox(state: &State) -> BTreeMap<String, Vec<Link>> {
+    let joined = state.endpoints.iter().filter(|(_, endpoint)| !endpoint.deleted);
+    let mut joined: Vec<_> =
+        joined.filter_map(|(_, endpoint)| Some((endpoint, state.network(&endpoint.network)?))).collect();
+    joined.sort_by_cached_key(|(endpoint, network)| network.sort_key(endpoint.priority));
+
+    let mut links: BTreeMap<String, Vec<Link>> = BTreeMap::new();
+    for (endpoint, network) in joined {
+        let Some(sandbox) = endpoint.sandbox.clone().filter(|path| !path.is_empty()) else { continue };
+        links.entry(sandbox).or_default().push(Link {
+            network: endpoint.network.clone(),
+            network_name: network.name.clone().unwrap_or_default(),
+            addresses: endpoint.addresses.clone(),
+            gateways: network.gateways.clone(),
+            is_named: endpoint.named,
+        });
+    }
+    links
+}
+
+/// Puts a container's links in force.
+fn describe(asker: &Asker, links: &[Link]) {
+    let mut option = Vec::new();
+    for link in links {
+        if let Some(&address) = link.addresses.first() {
+            RelayedLink { address, network: link.network_name.as_bytes() }.emit(&mut option);
+        }
+    }
+    *asker.links.lock() = option;
+    *asker.pools.lock() = links.iter().flat_map(|link| &link.gateways).map(|(pool, _)| *pool).collect();
+
+    // Replies to a newer block leave by the leading link, so a strict filter would drop what arrives from there on another.
+    if links.len() > 1 {
+        let kernel = asker.kernel.lock();
+        let addresses = kernel.addresses().unwrap_or_default();
+        for address in
+            addresses.iter().filter(|address| links.iter().any(|link| link.addresses.contains(&address.local)))
+        {
+            // It fails only if dockerd has just removed the link.
+            let _ = kernel.loosen_reverse_path_filter(address.link_index);
+        }
+    }
+}
+
+fn add_routes(kernel: &Kernel, link: &Link, blocks: &[Prefix]) -> io::Result<()> {
+    let routes = kernel.routes(MAIN_TABLE)?;
+    for (_, gateway) in &link.gateways {
+        let Some(to_gateway) = routes.iter().find(|route| route.to == Prefix::host(*gateway)) else { continue };
+        let is_missing =
+            |block: &&Prefix| block.is_ipv4() == gateway.is_ipv4() && routes.iter().all(|route| route.to != **block);
+        for block in blocks.iter().filter(is_missing) {
+            let route = Route {
+                gateway: Some(*gateway),
+                metric: LATE_METRIC,
+                ..Route::direct(*block, to_gateway.interface.clone())
+            };
+            kernel.apply(&Change::ReplaceRoute(route))?;
+        }
+    }
+    Ok(())
+}
