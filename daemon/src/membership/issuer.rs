@@ -455,7 +455,7 @@ impl IssuerTask {
                 let mut notes = self.cut_off(host, forgotten.records).await?;
                 notes.extend(forgotten.freed.iter().map(|(prefix, at)| {
                     format!(
-                        "{prefix} is free from {} on",
+                        "{prefix} is free from {} on, or at once for `overlayctl invite --subnet {prefix}`",
                         Timestamp::from_unix_ms(at.saturating_mul(1000)).to_short_string()
                     )
                 }));

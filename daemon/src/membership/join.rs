@@ -191,7 +191,7 @@ fn refused(refusal: JoinRefusal) -> ApiError {
         ),
         JoinRefusal::NoSubnet => (
             "the issuer has no subnet left, or the one of the token is not free",
-            "invite on another issuer, free subnets with `overlayctl node forget`, or name another --subnet",
+            "invite on another issuer, or remove a host with `overlayctl node forget` and name its subnet in `overlayctl invite --subnet`",
         ),
         JoinRefusal::Revoked => (
             "the token was withdrawn, or this host's identity was revoked",

@@ -92,17 +92,29 @@ impl EdgeRequests {
         if let Err(error) = definition.check(name) {
             return Err(ApiError::new(Code::Invalid, UNCHANGED, error.to_string(), "correct the value and try again"));
         }
+        self.check_hosts(name, definition)?;
         self.check_addresses(name, definition)
     }
 
-    /// Checks a valid definition against the cluster's hosts and its other addresses.
+    fn check_hosts(&self, name: &str, definition: &EdgeDefinition) -> Result<(), ApiError> {
+        let config = self.settings.config.load();
+        let view = self.gossip_view.view.load();
+        let is_known = |host: &String| *host == config.node.name || view.members.iter().any(|it| it.name == *host);
+        // A host that has left the cluster must not block other changes.
+        let is_listed = |host: &String| {
+            self.state.book.lock().in_force().iter().any(|(user, known)| user == name && known.hosts().contains(host))
+        };
+        if let Some(host) = definition.hosts().iter().find(|host| !is_known(host) && !is_listed(host)) {
+            let next = "name other hosts, as with --hosts; `overlayctl peer list` shows the members".to_owned();
+            return Err(ApiError { next, ..not_found("member", host, "overlayctl peer list") });
+        }
+        Ok(())
+    }
+
+    /// Checks a valid definition against the cluster's other addresses.
     pub(super) fn check_addresses(&self, name: &str, definition: &EdgeDefinition) -> Result<(), ApiError> {
         let refuse = |why: String, next: &str| Err(ApiError::new(Code::Invalid, UNCHANGED, why, next));
-        let (config, view) = (self.settings.config.load(), self.gossip_view.view.load());
-        let is_known = |host: &String| *host == config.node.name || view.members.iter().any(|it| it.name == *host);
-        if let Some(host) = definition.hosts().iter().find(|host| !is_known(host)) {
-            return Err(not_found("member", host, "overlayctl peer list"));
-        }
+        let config = self.settings.config.load();
         let report = self.state.report.load();
         let is_other = |it: &&EdgeAddress| (it.purpose, it.name.as_str()) != (definition.purpose(), name);
         let others: Vec<&EdgeAddress> = report.addresses.iter().filter(is_other).collect();

@@ -513,6 +513,10 @@ impl Issuer {
             if subnets.iter().any(|other: &Prefix| other.is_ipv4() == prefix.is_ipv4()) {
                 return Err(IssuerError::Request("at most one subnet of each address family can be asked for"));
             }
+            // Naming a forgotten host's subnet ends its cooldown.
+            for (_, freed) in next.freeing.extract_if(.., |(_, freed)| freed == prefix) {
+                next.slice.release(freed);
+            }
             if !next.slice.take_exactly(prefix) {
                 return Err(IssuerError::NoSubnet);
             }

@@ -475,6 +475,8 @@ fn forgotten_subnet_is_free_only_after_the_certificate_and_a_cooldown() {
     let admit = |at| bench.issuer.admit(&key(2).public(), "h2", &request(1), at).map(drop);
     assert_eq!(admit(free_from - 1), Err(IssuerError::NoSubnet));
     assert_eq!(admit(free_from), Ok(()));
+    let by_name = TokenRequest { subnets: vec![prefix("10.42.1.0/24")], ..request(1) };
+    assert_eq!(bench.issuer.admit(&key(2).public(), "h2", &by_name, NOW).map(drop), Ok(()));
     assert_eq!(bench.issuer.admit(&key(1).public(), "h1", &request(1), free_from).err(), Some(IssuerError::Revoked));
 }
 

@@ -33,7 +33,7 @@ pub(super) fn refused(error: &IssuerError) -> ApiError {
             (Code::NotFound, "`overlayctl token list` and `overlayctl cert list` show what there is")
         }
         IssuerError::NoSubnet | IssuerError::OutsidePool(_) => {
-            (Code::Conflict, "name another --subnet, or free one with `overlayctl node forget`")
+            (Code::Conflict, "name another --subnet, such as that of a host which `overlayctl node forget` has removed")
         }
         IssuerError::Full("tokens") => (Code::Conflict, "withdraw tokens that are not needed any more"),
         IssuerError::Full("certificates") => {
