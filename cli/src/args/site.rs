@@ -160,7 +160,7 @@ pub(crate) struct ProxyWords {
 pub(crate) struct Tap {
     /// Only the requests for this site or host name; in the mesh, for this service.
     pub(crate) site: Option<String>,
-    /// The requests between services. This is the default on a host that serves no sites.
+    /// Only the requests between services. They are also shown if you name a service or a client, and on a host that serves no sites.
     #[arg(long)]
     pub(crate) mesh: bool,
     /// Only those of this client: its address, or in the mesh its name.

@@ -1,16 +1,19 @@
 //! `overlayctl tap`: the live requests of this host's proxy or mesh proxy, or of a cluster's Gateways.
 
-use overlay_control::ControlError;
-use overlay_control::api::{RequestLine, call};
+use std::path::Path;
+use std::sync::mpsc::{SyncSender, sync_channel};
+
+use overlay_control::api::{RequestLine, Tapped, call};
 use overlay_control::codes::{Code, exit};
+use overlay_control::{Client, ControlError};
 
 use super::Context;
 use crate::args::Tap;
-use crate::output::Outcome;
+use crate::output::{Failure, Outcome};
 use crate::units;
 
 pub(super) fn run(context: &mut Context<'_>, words: &Tap) -> Outcome {
-    let (mut from, mut left, mut is_mesh) = (None, words.count.unwrap_or(u64::MAX), words.mesh);
+    let mut left = words.count.unwrap_or(u64::MAX);
     let is_client = |line: &RequestLine, wanted: &String| {
         line.client_name.as_ref() == Some(wanted) || line.client.is_some_and(|it| wanted.parse() == Ok(it))
     };
@@ -23,25 +26,20 @@ pub(super) fn run(context: &mut Context<'_>, words: &Tap) -> Outcome {
             && words.client.as_ref().is_none_or(|wanted| is_client(line, wanted))
             && (!words.errors || line.status >= 400)
     };
+    let (sender, batches) = sync_channel(1);
+    for (proxy, first) in first_batches(context, words)? {
+        let socket = context.socket.clone();
+        let sender = sender.clone();
+        std::thread::spawn(move || {
+            follow(proxy, &socket, first, &sender).map_err(|error| sender.send(Err(error)).is_ok())
+        });
+    }
+    drop(sender);
+    context.disconnect();
+
     while left > 0 {
-        let client = context.client()?;
-        let tapped =
-            if is_mesh { client.call(call::mesh::Tap { from }) } else { client.call(call::site::Tap { from }) };
-        let tapped = match tapped {
-            Err(ControlError::Api(error)) if !is_mesh && from.is_none() && error.code == Code::NotFound.name() => {
-                // Without either proxy, the error is that about sites.
-                context.call(call::mesh::Figures).map_err(|_| error)?;
-                is_mesh = true;
-                continue;
-            }
-            // A take-over closes the connection.
-            Err(ControlError::Closed) if from.take().is_some() => {
-                context.disconnect();
-                continue;
-            }
-            tapped => tapped?,
-        };
-        from = Some(tapped.next);
+        let Ok(tapped) = batches.recv() else { break };
+        let tapped = tapped?;
         if tapped.lost > 0 {
             context.output.remark(&format!("{} requests are not shown, because they came too fast", tapped.lost));
         }
@@ -56,6 +54,65 @@ pub(super) fn run(context: &mut Context<'_>, words: &Tap) -> Outcome {
         context.output.flush()?;
     }
     Ok(exit::OK)
+}
+
+#[derive(Clone, Copy)]
+enum Proxy {
+    Sites,
+    Mesh,
+}
+
+impl Proxy {
+    fn tap(self, client: &mut Client, from: Option<u64>) -> Result<Tapped, ControlError> {
+        match self {
+            Self::Sites => client.call(call::site::Tap { from }),
+            Self::Mesh => client.call(call::mesh::Tap { from }),
+        }
+    }
+}
+
+/// Chooses the proxies, and asks each once. A service or a client may have requests in both.
+fn first_batches(context: &mut Context<'_>, words: &Tap) -> Result<Vec<(Proxy, Tapped)>, Failure> {
+    let client = context.client()?;
+    let mut first = |proxy: Proxy| proxy.tap(client, None).map(|tapped| (proxy, tapped));
+    if words.mesh {
+        return Ok(vec![first(Proxy::Mesh)?]);
+    }
+    let may_be_in_mesh = words.service.is_some()
+        || words.client.is_some()
+        || words.site.as_ref().is_some_and(|name| !name.contains('.'));
+    match first(Proxy::Sites) {
+        Ok(sites) if may_be_in_mesh => Ok([sites].into_iter().chain(first(Proxy::Mesh)).collect()),
+        // Without either proxy, the error is that about sites.
+        Err(ControlError::Api(error)) if error.code == Code::NotFound.name() => {
+            Ok(vec![first(Proxy::Mesh).map_err(|_| error)?])
+        }
+        sites => Ok(vec![sites?]),
+    }
+}
+
+/// Passes on a proxy's requests, until nobody takes them.
+fn follow(
+    proxy: Proxy,
+    socket: &Path,
+    mut tapped: Tapped,
+    batches: &SyncSender<Result<Tapped, ControlError>>,
+) -> Result<(), ControlError> {
+    let mut client = Client::connect(socket)?;
+    loop {
+        let from = tapped.next;
+        if batches.send(Ok(tapped)).is_err() {
+            return Ok(());
+        }
+        tapped = match proxy.tap(&mut client, Some(from)) {
+            // A take-over closes the connection.
+            Err(ControlError::Closed) => {
+                client = Client::connect(socket)?;
+                proxy.tap(&mut client, None)?
+            }
+            tapped => tapped?,
+        };
+    }
 }
 
 fn describe(line: &RequestLine) -> String {

@@ -48,8 +48,9 @@ pub(super) fn run(context: &mut Context<'_>, words: &Top) -> Outcome {
             (sites, &["SITE", "SERVICE"][..], "no requests"),
             (mesh, &["CLIENT", "SERVICE", "SIDE"][..], "no requests in the mesh"),
         ];
+        let has_requests = tables.iter().any(|(rows, ..)| rows.as_ref().is_some_and(|rows| !rows.is_empty()));
         for (rows, first_columns, empty) in tables {
-            let Some(mut rows) = rows else { continue };
+            let Some(mut rows) = rows.filter(|rows| !rows.is_empty() || !has_requests) else { continue };
             rows.truncate(if is_screen { MAX_ROWS } else { usize::MAX });
             context.output.table(&table(first_columns, rows), empty)?;
             context.output.line("")?;

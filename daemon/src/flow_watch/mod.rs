@@ -78,8 +78,9 @@ impl FlowWatch {
         log.count_missed(lost, now_ms);
         for batch in batches {
             log.count_missed(batch.missed + batch.missed_drops, now_ms);
-            // Those are mostly the daemons' own probes.
-            for flow in batch.sightings.iter().filter(|it| it.fate.decision.by != DecidedBy::Default(Grounds::Hosts)) {
+            // The daemons' own probes are left out, and so is the inner leg of a call that the mesh carries.
+            let is_inner = |by| matches!(by, DecidedBy::Default(Grounds::Hosts | Grounds::Mesh));
+            for flow in batch.sightings.iter().filter(|it| !is_inner(it.fate.decision.by)) {
                 let verdict = if flow.fate.decision.allows() { FlowVerdict::Allowed } else { FlowVerdict::Denied };
                 log.insert(
                     seen(&flow.tuple, verdict, rule_words(tables, batch.gates.as_deref(), flow), flow.count),

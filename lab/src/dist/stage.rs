@@ -70,7 +70,9 @@ impl Stage {
             copy(&dist.join(file), &directory.join(file), 0o644)?;
         }
         for page in find(workspace(), PAGES)? {
-            copy(&workspace().join(&page), &directory.join(&page), 0o644)?;
+            let source = workspace().join(&page);
+            let mode = if fs::read(&source)?.starts_with(b"#!") { 0o755 } else { 0o644 };
+            copy(&source, &directory.join(&page), mode)?;
         }
         let stage = Self { directory: directory.to_owned(), architecture, is_static, compression: USUAL_COMPRESSION };
         stage.generate()?;

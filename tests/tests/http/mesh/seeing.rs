@@ -34,6 +34,9 @@ fn each_pair_shows_in_tap_top_and_the_metrics_of_both_hosts() -> Result<()> {
     let waited = wait_for("tap and top to show the requests", MAX_WAIT, are_shown);
     waited.with_context(|| [&tap, &top, &refusals].map(|it| format!("{:.1500}\n", it.logged())).concat())?;
     assert!(!tap.logged().contains("secret"));
+    let flows = mesh.spawn_ctl("h1", "flow watch --since 1m")?;
+    wait_for("the call to be shown", MAX_WAIT, || flows.logged().contains("readers").then_some(()))?;
+    assert!(!flows.logged().contains("mesh's proxy"), "{}", flows.logged());
 
     let count = backend.requests() as f64;
     for (host, parts, wanted) in [
