@@ -394,7 +394,11 @@ pub(crate) enum Endpoint {
         labels: Vec<String>,
     },
     /// Every container on this host.
-    List,
+    List {
+        /// Show links, namespaces and the endpoint names of engines, even if the lines get too long.
+        #[arg(long)]
+        wide: bool,
+    },
     /// One container in full.
     Show {
         /// The endpoint, or a container by its name, id or DNS name.

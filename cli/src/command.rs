@@ -66,6 +66,11 @@ impl Context<'_> {
         Ok(self.client.insert(client))
     }
 
+    /// Whether the daemon is the one that this machine's engines use.
+    fn serves_engines(&self) -> bool {
+        self.socket.as_os_str() == overlay_config::defaults::SOCKET
+    }
+
     /// Opens a separate connection, so that a stream can run alongside requests.
     pub(crate) fn another(&self) -> Result<Client, Failure> {
         Ok(Client::connect(&self.socket)?)

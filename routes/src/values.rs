@@ -50,8 +50,23 @@ impl Invalid {
 pub(crate) fn read<T: DeserializeOwned>(value: Value) -> Result<T, Invalid> {
     serde_path_to_error::deserialize(value).map_err(|error| {
         let key = error.path().to_string();
-        Invalid::new(if key == "." { String::new() } else { key }, error.into_inner().to_string())
+        Invalid::new(if key == "." { String::new() } else { key }, in_words_of_toml(error.into_inner().to_string()))
     })
+}
+
+/// Replaces the Rust type at the end of serde's message by what the user has to write.
+fn in_words_of_toml(message: String) -> String {
+    let Some((found, expected)) = message.rsplit_once(", expected ") else { return message };
+    let expected = match expected {
+        "a sequence" => "a list, as in [\"a\", \"b\"]",
+        "u8" => "a whole number from 0 to 255",
+        "u16" => "a whole number from 0 to 65535",
+        "u32" | "u64" | "usize" => "a whole number from 0",
+        "f32" | "f64" => "a number",
+        _ if expected == "a map" || expected.starts_with("struct ") => "a table; name one of its keys after a dot",
+        _ => expected,
+    };
+    format!("{found}, expected {expected}")
 }
 
 /// A text as messages quote it.
@@ -297,5 +312,11 @@ mod tests {
         assert!(Certificates::try_from(certificate.replacen("MII", "MIJ", 1)).is_err());
         assert!(Certificates::try_from(format!("{certificate}-----BEGIN EC PRIVATE KEY-----")).is_err());
         assert!(Certificates::try_from("/etc/ca.pem".to_owned()).is_err());
+    }
+
+    #[test]
+    fn value_of_the_wrong_type_is_explained_without_rust_types() {
+        let why = read::<crate::rule::Retry>(3.into()).unwrap_err().why;
+        assert_eq!(why, "invalid type: integer `3`, expected a table; name one of its keys after a dot");
     }
 }

@@ -30,13 +30,21 @@ pub(super) fn run(context: &mut Context<'_>, verb: Endpoint) -> Outcome {
                 context.call(call::EndpointLabel(LabelChange { endpoint, ..change.clone() }))
             })
         }
-        Endpoint::List => {
+        Endpoint::List { wide } => {
             let containers = Containers::ask(context)?;
             if context.output.json {
                 let endpoints: Vec<_> = containers.endpoints.iter().map(with_container).collect();
                 context.output.object("endpoint-list", &serde_json::json!({ "endpoints": endpoints }))?;
             } else {
-                context.output.table(&containers.trim(table(&containers.endpoints)), "no endpoints")?;
+                let mut table = containers.trim(table(&containers.endpoints));
+                // Engines give endpoints and namespaces long names, which nobody types.
+                if !wide
+                    && table.width() > context.output.width()
+                    && containers.endpoints.iter().any(|it| it.container().is_some())
+                {
+                    table = narrow_table(&containers.endpoints);
+                }
+                context.output.table(&table, "no endpoints")?;
             }
             Ok(exit::OK)
         }
@@ -99,6 +107,18 @@ fn state(state: EndpointState) -> &'static str {
         EndpointState::Attached => "attached",
         EndpointState::Gone => "gone",
     }
+}
+
+fn narrow_table(endpoints: &[EndpointInfo]) -> Table {
+    let renamed = |endpoint: &EndpointInfo| EndpointInfo {
+        name: endpoint.container().unwrap_or(&endpoint.name).to_owned(),
+        ..endpoint.clone()
+    };
+    let mut table = table(&endpoints.iter().map(renamed).collect::<Vec<_>>());
+    for header in [COLUMN, "LINK", "INSIDE", "NAMESPACE"] {
+        table.remove_column(header);
+    }
+    table
 }
 
 fn table(endpoints: &[EndpointInfo]) -> Table {
@@ -221,9 +241,7 @@ fn report(context: &mut Context<'_>, lease: &EndpointLease) -> Outcome {
     }
     let name = &lease.name;
     if !is_label(&name.to_ascii_lowercase()) {
-        context.output.remark(&format!(
-            "{name} has no DNS name, because such a name is one label without dots; give it one with `overlayctl dns name {name} NAME`"
-        ));
+        context.output.remark(&format!("{name} has no DNS name below `ctr`, because such a name is one label without dots; give it one with `overlayctl dns name {name} NAME`"));
     }
     Ok(exit::OK)
 }

@@ -1,5 +1,6 @@
 //! `overlayctl init`, `invite`, `join`, `leave` and `token`.
 
+mod engines;
 mod silence;
 
 use std::collections::BTreeMap;
@@ -56,6 +57,7 @@ pub(super) fn init(context: &mut Context<'_>, words: Init) -> Outcome {
             ));
         }
     }
+    engines::pool_warnings(&pool).iter().for_each(|warning| context.output.remark(warning));
     await_member(context, INIT_LIMIT, Wait::Ready)?;
     let next =
         "`overlayctl invite` makes a token for the next host, `overlayctl ca export FILE` a backup of the authority";
@@ -70,7 +72,9 @@ pub(super) fn join(context: &mut Context<'_>, words: Join) -> Outcome {
     let is_named = name.is_some();
     let joined = joined(context, call::membership::Join { token, name, trusted_underlay, force, at, proxy }, is_named)?;
     await_member(context, timeout, Wait::Packets)?;
-    report(context, &joined, "`overlayctl endpoint add` attaches a container")
+    let pool = context.call(call::AddressList).map(|book| book.pool).unwrap_or_default();
+    engines::pool_warnings(&pool).iter().for_each(|warning| context.output.remark(warning));
+    report(context, &joined, engines::next_step(context))
 }
 
 /// The addresses that a value of `--at` stands for. Their port is 0 unless it names one.
@@ -83,7 +87,11 @@ fn addresses_of(text: &str) -> Result<Vec<SocketAddr>, ApiError> {
 }
 
 pub(super) fn leave(context: &mut Context<'_>, keep_identity: bool) -> Outcome {
-    context.change_membership(call::membership::Leave { keep_identity }, "this host is a member no more")
+    let code = context.change_membership(call::membership::Leave { keep_identity }, "this host is a member no more")?;
+    if let Some(warning) = engines::warning_after_leave() {
+        context.output.remark(warning);
+    }
+    Ok(code)
 }
 
 pub(super) fn invite(context: &mut Context<'_>, words: Invite) -> Outcome {
