@@ -56,6 +56,8 @@ pub(crate) const AREAS: &[Need] = &[
     ("podman", "podman"),
     ("crun", "crun"),
     ("tshark", "tshark"),
+    ("musl-gcc", "musl-tools"),
+    ("dnsmasq", "dnsmasq-base"),
     ("haproxy", "haproxy"),
     ("nginx", "nginx-light"),
     ("python3-consul", "python3-consul"),

@@ -35,7 +35,8 @@ rm -f root/var/cache/apt/archives/*.deb
 
 /// The suite that Docker comes from. Debian 13 itself has Docker 26.
 const DOCKER_SUITE: &str = "forky";
-/// Makes a copy of the tree that has Docker with the containerd image store. Arguments: TREE SUITE MIRROR.
+/// Makes a copy of the tree that has Docker with the containerd image store, and some servers to run in its containers.
+/// Arguments: TREE SUITE MIRROR.
 const ADD_DOCKER: &str = r#"
 cp -a "$1" root
 printf '#!/bin/sh\nexit 101\n' >root/usr/sbin/policy-rc.d
@@ -51,7 +52,9 @@ mount -t proc proc /proc
 export DEBIAN_FRONTEND=noninteractive
 apt-get -qq -o Acquire::Retries=3 update
 apt-get -qq -y -o Acquire::Retries=3 -o Dpkg::Options::=--force-unsafe-io -o APT::Default-Release=trixie --no-install-recommends \\
-    install docker.io/$2 docker-cli/$2 docker-compose/$2 docker-buildx/$2 containerd/$2 runc/$2 iptables
+    install docker.io/$2 docker-cli/$2 docker-compose/$2 docker-buildx/$2 containerd/$2 runc/$2 iptables \\
+    nginx-light postgresql redis-server
+systemctl disable nginx postgresql redis-server
 apt-get clean
 END
 unshare --mount chroot root sh -e /add-docker
@@ -217,6 +220,19 @@ impl Machine {
             bail!("on {}: {script}: {}\n{said}{errors}", self.name, output.status);
         }
         Ok(said.into_owned())
+    }
+
+    /// Repeats a script until it succeeds, and returns its output without the white space around it.
+    pub fn until(&self, script: &str, limit: Duration) -> Result<String> {
+        let said =
+            wait_for(script, limit, || self.sh(script).ok()).map_or_else(|_| self.sh(script), |(said, _)| Ok(said));
+        Ok(said?.trim().to_owned())
+    }
+
+    /// Where this process finds a path of the running machine.
+    pub fn path(&self, path: &str) -> PathBuf {
+        let first = self.running.as_ref().map_or(0, |(_, first)| *first);
+        format!("/proc/{first}/root{path}").into()
     }
 
     fn power_on(&mut self) -> Result<()> {

@@ -39,7 +39,11 @@ pub const DOWNLOADS: [Download; 15] = [
         fetch: || kubernetes::provide(kubernetes::KUBEADM).and_then(|_| kubernetes::who_program()).map(drop),
     },
     Download { name: "a Debian host with podman", users: &["podman"], fetch: || machine::tree().map(drop) },
-    Download { name: "a Debian host with Docker", users: &["server"], fetch: || machine::docker_tree().map(drop) },
+    Download {
+        name: "a Debian host with Docker",
+        users: &["server", "projects"],
+        fetch: || machine::docker_tree().map(drop),
+    },
     Download {
         name: "Debian's firewall managers",
         users: &["coexistence", "kubernetes"],

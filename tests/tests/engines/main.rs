@@ -7,4 +7,5 @@ mod containerd;
 mod containers_figures;
 mod docker;
 mod podman;
+mod projects;
 mod server;

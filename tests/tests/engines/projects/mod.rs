@@ -1,0 +1,79 @@
+//! Compose projects on two booted hosts with the newest Docker, whose `daemon.json` is left alone.
+
+mod comparison;
+mod upkeep;
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::Result;
+use overlay_netns_harness::machine::Machine;
+use overlay_netns_harness::timing::MAX_WAIT;
+use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, packages, run};
+use overlay_tests::{can_make_namespaces, can_use, lab_name};
+
+const LIMIT: Duration = MAX_WAIT.saturating_mul(2);
+const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/engines/projects");
+/// The names of the LAN's DNS server at 192.0.2.3, and of another one at 192.0.2.4.
+const OUTSIDE_NAMES: [(&str, &str); 2] =
+    [("h3", "nas.lan.example,www.example,192.0.2.3"), ("h4", "www.example,192.0.2.4")];
+
+struct Hosts {
+    machines: [Machine; 2],
+    _lab: Lab,
+}
+
+fn start(subject: &str) -> Result<Option<Hosts>> {
+    let tools = [("command -v musl-gcc", "musl-tools"), ("command -v dnsmasq", "dnsmasq-base")];
+    if !can_make_namespaces(subject) || !can_use(subject, &tools) {
+        return Ok(None);
+    }
+    let lab = Lab::create(&lab_name(subject), Topology::Routed, &HostSpec::numbered(4), Binaries::for_tests()?)?;
+    for (host, names) in OUTSIDE_NAMES {
+        let server = format!(
+            "dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --no-hosts --local=/#/ --host-record={names}"
+        );
+        lab.spawn_helper(host, &server.split(' ').collect::<Vec<_>>(), Stdio::null())?;
+    }
+
+    let machines = [Machine::boot_with_docker(&lab, "h1")?, Machine::boot_with_docker(&lab, "h2")?];
+    machines[0].sh("overlayctl init prod --name h1 --pool 10.42.0.0/16,fd42::/48")?;
+    machines[1]
+        .sh(&format!("overlayctl join {} --name h2 --timeout 20s", machines[0].sh("overlayctl invite")?.trim()))?;
+    for machine in &machines {
+        run(Command::new("cp").arg("-rT").arg(FILES).arg(machine.path("/srv")))?;
+        compile_probes(&machine.path("/srv/box"))?;
+        machine.sh("printf 'nameserver 192.0.2.3\\nsearch lan.example\\n' >/etc/resolv.conf; /srv/box/build; overlayctl plugin docker install")?;
+    }
+    Ok(Some(Hosts { machines, _lab: lab }))
+}
+
+fn compile_probes(directory: &Path) -> Result<()> {
+    let sources = Path::new(FILES).join("box");
+    run(Command::new("cc").args(["resolve.c", "-o"]).arg(directory.join("resolve-glibc")).current_dir(&sources))?;
+    run(Command::new("musl-gcc")
+        .args(["-static", "resolve.c", "-o"])
+        .arg(directory.join("resolve-musl"))
+        .current_dir(&sources))?;
+    run(packages::go()?.args(["build", "-o"]).arg(directory.join("probe")).arg("probe.go").current_dir(&sources))
+        .map(drop)
+}
+
+/// The driver of a project's networks.
+#[derive(Clone, Copy)]
+enum Driver {
+    Bridge,
+    Overlay,
+}
+
+impl Driver {
+    /// The command that manages a project.
+    fn compose(self, file: &str, project: &str) -> String {
+        let variables = match self {
+            Self::Bridge => "DRIVER=bridge IPAM=default",
+            Self::Overlay => "DRIVER=overlayd IPAM=overlayd",
+        };
+        format!("{variables} docker compose -f /srv/{file}.yml -p {project}")
+    }
+}
