@@ -1,5 +1,5 @@
 # Containers of a compose file on the overlay: the same file on several hosts, and the services of all reach each other, by their
-# names (`web.ctr.overlay.internal`) too. Before, on each host: `overlayctl plugin docker install && systemctl restart docker`.
+# names (`web.ctr.overlay.internal`) too. Before, on each host: `overlayctl plugin docker install`.
 # The network of the cluster is called PROJECT_default.
 
 services:
