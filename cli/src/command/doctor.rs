@@ -22,7 +22,10 @@ pub(super) fn mode(fix: bool, undo: bool) -> DoctorMode {
 
 pub(super) fn run(context: &mut Context<'_>, mode: DoctorMode, peer: Option<String>) -> Outcome {
     context.client()?.set_timeout(TIMEOUT)?;
-    let findings = context.call(call::Doctor { mode, peer })?;
+    let mut findings = context.call(call::Doctor { mode, peer })?;
+    if context.serves_engines() {
+        findings.extend(overlay_plugins::podman::check_labels());
+    }
     print(context.output, "doctor", &findings, "`overlayctl doctor --fix` puts right what it can")
 }
 

@@ -6,6 +6,7 @@
 
 mod caller;
 mod container;
+mod ignored_labels;
 mod install;
 mod label_task;
 mod late_labels;
@@ -24,6 +25,7 @@ use std::process::{Command, Stdio};
 use serde::Serialize;
 use serde_json::json;
 
+pub use ignored_labels::check_labels;
 pub use install::{PROGRAM, PodmanInstall};
 pub use membership::leave_unused;
 

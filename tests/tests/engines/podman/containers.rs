@@ -120,3 +120,18 @@ fn rootless_podman_is_told_why_not() {
     let said = h1.refused(&as_user("network create --driver overlayd front"), "rootless podman is not supported");
     assert!(said.contains("only root") && said.contains("--userns=auto"), "{said}");
 }
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn doctor_names_labelled_containers_outside_the_overlay() {
+    let Some(hosts) = start("pmdoc", 1) else { return };
+    let h1 = &hosts.machines[0];
+    let labels = "--label overlay.service.name=web --label overlay.service.port=80";
+    h1.sh("podman pod create --network front shop");
+    h1.sh(&format!("podman run -d --pod shop {labels} box"));
+    h1.run("inside", &format!("--network front {labels}"));
+    h1.sh("overlayctl doctor | grep 'podman-labels *ok'");
+
+    h1.run("outside", labels);
+    h1.sh("overlayctl doctor | grep 'labels of outside have no effect'");
+}
