@@ -90,6 +90,7 @@ pub(crate) const CONTAINERS: Set = Set {
         "slow",
         "shares",
         "dns",
+        "older",
     ],
     open: &[],
     program: "overlay-containers-soak",

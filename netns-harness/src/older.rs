@@ -13,14 +13,20 @@ const RELEASES: [(&str, &str); 3] = [("0.1.0", "772f268d"), ("0.2.0", "3690faeb"
 /// The commit of the last release.
 pub const LAST_RELEASE: &str = RELEASES[RELEASES.len() - 1].1;
 
+const HOST_PACKAGES: [&str; 6] = ["-p", "overlay-daemon", "-p", "overlay-cli", "-p", "overlay-plugins"];
+
 /// Builds `overlayd`, `overlayctl`, the plugins and any proxy of a revision, unless that was done before.
 pub fn build(revision: &str) -> Result<Binaries> {
-    let targets = ["-p", "overlay-daemon", "-p", "overlay-cli", "-p", "overlay-plugins"];
     if file(revision, "proxy/Cargo.toml").is_ok() {
-        build_targets(revision, &[&targets[..], &["-p", "overlay-proxy"]].concat(), "overlay-proxy")
+        build_targets(revision, &[&HOST_PACKAGES[..], &["-p", "overlay-proxy"]].concat(), "debug/overlay-proxy")
     } else {
-        build_targets(revision, &targets, "overlay-docker")
+        build_targets(revision, &HOST_PACKAGES, "debug/overlay-docker")
     }
+}
+
+/// The same without the proxy, and optimised for comparisons of speed.
+pub fn build_optimised(revision: &str) -> Result<Binaries> {
+    build_targets(revision, &[&HOST_PACKAGES[..], &["--release"]].concat(), "release/overlay-docker")
 }
 
 /// Builds the programs of a revision's image, unless that was done before. `OVERLAY_OLDER_BIN_DIR` names ready ones instead.
@@ -29,7 +35,7 @@ pub fn build_image_programs(revision: &str) -> Result<Binaries> {
         return Ok(Binaries::at(directory.into()));
     }
     let programs = older_program_names().flat_map(|program| ["--bin", program]);
-    build_targets(revision, &programs.chain(["--workspace"]).collect::<Vec<_>>(), "overlay-kubernetes")
+    build_targets(revision, &programs.chain(["--workspace"]).collect::<Vec<_>>(), "debug/overlay-kubernetes")
 }
 
 /// A file of the source tree as it was in a revision.
@@ -42,7 +48,7 @@ fn for_git(revision: &str) -> &str {
     RELEASES.iter().find(|(number, _)| *number == revision).map_or(revision, |(_, commit)| commit)
 }
 
-/// Runs `cargo build` with these targets, unless the program `mark` shows that they are there.
+/// Runs `cargo build` with these targets, unless the program at `mark` in the build directory shows that they are there.
 fn build_targets(revision: &str, targets: &[&str], mark: &str) -> Result<Binaries> {
     let wanted = format!("{}^{{commit}}", for_git(revision));
     let mut ask = Command::new("git");
@@ -56,8 +62,9 @@ fn build_targets(revision: &str, targets: &[&str], mark: &str) -> Result<Binarie
     let commit = String::from_utf8(output.stdout)?.trim().to_owned();
     let home = target_directory()?.join("older").join(&commit[..12]);
     let source = home.join("source");
-    let programs = home.join("target/debug");
-    if [mark, "overlayd"].iter().all(|program| programs.join(program).exists()) {
+    let mark = home.join("target").join(mark);
+    let programs = mark.with_file_name("");
+    if mark.exists() && programs.join("overlayd").exists() {
         return Ok(Binaries::at(programs));
     }
     println!("building the programs of {revision} in {}", home.display());

@@ -13,6 +13,7 @@ use super::{Bound, Figure, LIMIT, Run, pair, percentile, stream};
 use crate::processors::pin;
 use crate::{Overlay, allocated_kib, udp_socket};
 
+pub(super) const FIRST_HOST: &str = "h1.node.overlay.internal";
 /// Answers per second that one processor must give.
 const MIN_RATE: f64 = 30_000.0;
 /// Concurrent queries per client.
@@ -34,7 +35,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let mut figures = if run.judges_rates() {
         speed(&overlay, server, Duration::from_secs(run.count(10, 2)))?
     } else {
-        ask_ahead(overlay.container("h1c1"), server, |asked| asked < QUESTIONS)?;
+        ask_ahead(&client_socket(overlay.container("h1c1"), server)?, FIRST_HOST, |asked| asked < QUESTIONS)?;
         Vec::new()
     };
     figures.extend(flood(&overlay, server, run)?);
@@ -56,9 +57,17 @@ fn speed(overlay: &Overlay, server: SocketAddr, time: Duration) -> Result<Vec<Fi
 
 /// A question for the address of the first host.
 fn question(id: u16) -> Vec<u8> {
-    let rest: &[u8] =
-        b"\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x02h1\x04node\x07overlay\x08internal\x00\x00\x01\x00\x01";
-    [&id.to_be_bytes()[..], rest].concat()
+    question_for(FIRST_HOST, id)
+}
+
+fn question_for(name: &str, id: u16) -> Vec<u8> {
+    let mut bytes = [&id.to_be_bytes()[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]].concat();
+    for label in name.split('.') {
+        bytes.push(label.len() as u8);
+        bytes.extend(label.bytes());
+    }
+    bytes.extend([0, 0, 1, 0, 1]);
+    bytes
 }
 
 fn is_answer(bytes: &[u8]) -> bool {
@@ -96,7 +105,8 @@ fn capacity(overlay: &Overlay, server: SocketAddr, time: Duration) -> Result<Vec
     let thread = ServerThread::find(overlay.lab.daemon_pid("h1")?)?;
     pin(thread.id, 0)?;
     let (used, began) = (thread.used()?, Instant::now());
-    let answered = ask_ahead(overlay.container("h1c1"), server, |_| began.elapsed() < time)?;
+    let answered =
+        ask_ahead(&client_socket(overlay.container("h1c1"), server)?, FIRST_HOST, |_| began.elapsed() < time)?;
     let rate = answered as f64 / began.elapsed().as_secs_f64();
     let per_second = answered as f64 / (thread.used()? - used).as_secs_f64();
     Ok(vec![
@@ -112,13 +122,14 @@ fn capacity(overlay: &Overlay, server: SocketAddr, time: Duration) -> Result<Vec
 
 /// Keeps a window of questions under way while `goes_on` says so, given the number asked. Every question must be answered.
 /// Returns how many there were.
-fn ask_ahead(container: &Container, server: SocketAddr, goes_on: impl Fn(u64) -> bool) -> Result<u64> {
-    let socket = client_socket(container, server)?;
+pub(super) fn ask_ahead(socket: &UdpSocket, name: &str, goes_on: impl Fn(u64) -> bool) -> Result<u64> {
+    let mut question = question_for(name, 0);
     let (mut asked, mut answered) = (0_u64, 0_u64);
     let mut reply = [0; 512];
     loop {
         while asked - answered < WINDOW as u64 && goes_on(asked) {
-            socket.send(&question(asked as u16))?;
+            question[..2].copy_from_slice(&(asked as u16).to_be_bytes());
+            socket.send(&question)?;
             asked += 1;
         }
         if answered == asked {
@@ -130,7 +141,7 @@ fn ask_ahead(container: &Container, server: SocketAddr, goes_on: impl Fn(u64) ->
     }
 }
 
-fn client_socket(container: &Container, server: SocketAddr) -> Result<UdpSocket> {
+pub(super) fn client_socket(container: &Container, server: SocketAddr) -> Result<UdpSocket> {
     let socket = udp_socket(container.view.namespace(), SocketAddr::new(container.v4.into(), 0))?;
     socket.connect(server)?;
     socket.set_read_timeout(Some(LIMIT))?;
