@@ -6,6 +6,7 @@ mod cni;
 mod containerd;
 mod containers_figures;
 mod docker;
+mod outside_dns;
 mod podman;
 mod projects;
 mod server;

@@ -51,6 +51,7 @@ resolvectl default-route overlay0 | grep -q no
 cmp /tmp/resolv.conf /etc/resolv.conf
 overlayctl dns host --undo
 fails resolvectl query --cache=no one.ctr.overlay.internal
+test -x /usr/local/share/doc/overlayd/examples/mesh/www/cgi-bin/index.cgi
 # From every start on, by the drop-in of the examples.
 mkdir -p /etc/systemd/system/overlayd.service.d
 cp /usr/local/share/doc/overlayd/examples/overlayd-names.conf /etc/systemd/system/overlayd.service.d/names.conf

@@ -198,6 +198,9 @@ fn podman_containers_on_two_hosts_reach_each_other_and_leave_nothing() {
         String::from_utf8_lossy(&found.stdout).contains("10.42.1.80").then_some(())
     })
     .unwrap();
+    for name in ["web.", "web.default."] {
+        assert!(two.run(&format!("run --rm {CONTAINER} box nslookup {name}")).contains("10.42.1.80"), "{name}");
+    }
     // A daemon that is not there stops a start in time, and not an end.
     overlay.lab.kill_daemon("h1").unwrap();
     let refused = one.output(&format!("run --rm {CONTAINER} box sleep 1"));

@@ -137,9 +137,11 @@ fn published_ports_are_reached_from_everywhere_and_end_with_their_container() {
     // Conflicts: with another container, with the daemon's own port, with a program of the host.
     let taken = netns::within(host.view().namespace(), || load::listen("0.0.0.0:8181".parse().unwrap())).unwrap();
     let daemon: u16 = 51821;
-    for (port, holder) in
-        [("8080:80".to_owned(), "publishes"), ("8181:80".to_owned(), "listens"), (format!("{daemon}:1/udp"), "listens")]
-    {
+    for (port, holder) in [
+        ("8080:80".to_owned(), "container web publishes"),
+        ("8181:80".to_owned(), "listens"),
+        (format!("{daemon}:1/udp"), "listens"),
+    ] {
         let said = docker.refused(&format!("run --name refused --network front -p {port} box sleep 1"));
         assert!(said.contains(holder), "{port}: {said}");
         docker.run("rm -f refused");

@@ -3,6 +3,7 @@
 use overlay_tests::page::Block;
 
 use super::*;
+use crate::outside_dns;
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
@@ -48,21 +49,22 @@ fn container_in_a_bridge_and_the_overlay_finds_names_and_ways_of_both_at_every_s
 #[ignore = "needs the lab: cargo lab test"]
 fn servers_that_the_user_names_get_the_outside_names() {
     let Some(hosts) = start("pmserv", 2) else { return };
-    if !overlay_tests::can_use("pmserv", &[("command -v dnsmasq", "dnsmasq-base")]) {
+    if !overlay_tests::can_use("pmserv", &[outside_dns::TOOL]) {
         return;
     }
     let [h1, h2] = &hosts.machines[..] else { unreachable!() };
-    let server = "dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --no-hosts --local=/#/ --host-record=nas.lan.example,192.0.2.77";
-    hosts.lab.spawn_helper("h2", &server.split(' ').collect::<Vec<_>>(), std::process::Stdio::null()).unwrap();
+    let _server = outside_dns::start(&hosts.lab, "h2", "nas.lan.example,192.0.2.77").unwrap();
     h1.sh("printf 'nameserver 192.0.2.53\\nsearch lan.example\\n' >/etc/resolv.conf
            podman network create --driver overlayd --dns 192.0.2.2 own
            podman network create --driver overlayd --disable-dns off");
     h2.run("nas", "--network front:alias=files.example");
 
+    h2.sh("podman run -d --hostname portal --network front box");
     h1.run("inside", "--network front --dns 192.0.2.2");
     for name in ["nas", "nas.front", "files.example"] {
         assert_eq!(h1.answers("inside", name), "nas");
     }
+    assert_eq!(h1.answers("inside", "portal"), "portal");
     h1.run("outside", "--network own");
     h1.sh("systemctl restart overlayd");
     h1.until("podman exec inside nslookup nas.lan.example | grep 192.0.2.77");

@@ -135,7 +135,8 @@ fn observe(machines: &[Machine], shape: &Shape) -> Result<BTreeSet<String>> {
 
     let mut seen = BTreeSet::new();
     for ((_, name), output) in containers.iter().zip(outputs) {
-        for line in output?.lines() {
+        // Docker 28 writes a plugin's IPv4 address into `/etc/hosts` in this form. The guide lists that difference.
+        for line in output?.replace("::ffff:10.", "10.").lines() {
             let mut words: Vec<&str> =
                 line.split_whitespace().map(|word| labels.get(word).map_or(word, String::as_str)).collect();
             words[2..].sort_unstable();

@@ -4,14 +4,17 @@ mod comparison;
 mod upkeep;
 
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Result;
 use overlay_netns_harness::machine::Machine;
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, packages, run};
+use overlay_tests::sites::Helper;
 use overlay_tests::{can_make_namespaces, can_use, lab_name};
+
+use crate::outside_dns;
 
 const LIMIT: Duration = MAX_WAIT.saturating_mul(2);
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/engines/projects");
@@ -21,21 +24,18 @@ const OUTSIDE_NAMES: [(&str, &str); 2] =
 
 struct Hosts {
     machines: [Machine; 2],
+    _servers: Vec<Helper>,
     _lab: Lab,
 }
 
 fn start(subject: &str) -> Result<Option<Hosts>> {
-    let tools = [("command -v musl-gcc", "musl-tools"), ("command -v dnsmasq", "dnsmasq-base")];
+    let tools = [("command -v musl-gcc", "musl-tools"), outside_dns::TOOL];
     if !can_make_namespaces(subject) || !can_use(subject, &tools) {
         return Ok(None);
     }
     let lab = Lab::create(&lab_name(subject), Topology::Routed, &HostSpec::numbered(4), Binaries::for_tests()?)?;
-    for (host, names) in OUTSIDE_NAMES {
-        let server = format!(
-            "dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --no-hosts --local=/#/ --host-record={names}"
-        );
-        lab.spawn_helper(host, &server.split(' ').collect::<Vec<_>>(), Stdio::null())?;
-    }
+    let servers =
+        OUTSIDE_NAMES.iter().map(|(host, record)| outside_dns::start(&lab, host, record)).collect::<Result<_>>()?;
 
     let machines = [Machine::boot_with_docker(&lab, "h1")?, Machine::boot_with_docker(&lab, "h2")?];
     machines[0].sh("overlayctl init prod --name h1 --pool 10.42.0.0/16,fd42::/48")?;
@@ -46,7 +46,7 @@ fn start(subject: &str) -> Result<Option<Hosts>> {
         compile_probes(&machine.path("/srv/box"))?;
         machine.sh("printf 'nameserver 192.0.2.3\\nsearch lan.example\\n' >/etc/resolv.conf; /srv/box/build; overlayctl plugin docker install")?;
     }
-    Ok(Some(Hosts { machines, _lab: lab }))
+    Ok(Some(Hosts { machines, _servers: servers, _lab: lab }))
 }
 
 fn compile_probes(directory: &Path) -> Result<()> {

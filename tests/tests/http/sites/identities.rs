@@ -120,6 +120,15 @@ fn joiner_gets_the_rights_of_a_name_only_by_invitation_or_grant() -> Result<()> 
     cluster.replace_h2(&["--name", "h2"])?;
     cluster.add_shop_on_h2()?;
     cluster.await_all_rights();
+
+    // A host that is gone blocks no change to the definitions that name it.
+    lab.expect_problems(&["ADDRESS_UNANNOUNCED", "SITE_UNSERVED", "POLICY_RULE"]);
+    cluster.ctl("h1", "proxy set edge --public 192.0.2.83")?;
+    cluster.ctl("h2", "leave")?;
+    cluster.ctl("h1", "node forget h2")?;
+    wait_for("h2 to be gone", MAX_WAIT, || cluster.ctl("h1", "peer show h2").err())?;
+    cluster.ctl("h1", "proxy set edge --public 192.0.2.84")?;
+    cluster.ctl("h1", "service set shop --public 192.0.2.85")?;
     Ok(())
 }
 

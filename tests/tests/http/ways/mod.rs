@@ -15,6 +15,7 @@ use overlay_control::api::TraceOutcome;
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{run_in, wait_at_most, wait_for};
 use overlay_tests::can_use;
+use overlay_tests::sites::Helper;
 
 use self::cluster::{Cluster, HOSTS};
 use self::model::{Caller, Case, Guard, Way};
@@ -54,6 +55,28 @@ fn all_combinations_agree_with_trace_and_the_manual() -> Result<()> {
     let cases = shuffled();
     compare(&cluster, &cases)?;
     disrupt(&cluster, &cases, &HOSTS)
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn tap_shows_the_mesh_on_a_host_that_also_serves_sites() -> Result<()> {
+    if !can_use("ways", &TOOLS) {
+        return Ok(());
+    }
+    let cluster = Cluster::start("wat")?;
+    let is_wanted = |case: &Case| case.caller == Caller::Near && case.way == Way::Mesh && case.arrives();
+    let case = Case::all().into_iter().find(is_wanted).unwrap();
+    let program = cluster.lab().program(cluster.lab().host("h1")?, "overlayctl");
+    let service = format!("{}-mesh", case.guard.name());
+    let output = tempfile::NamedTempFile::new()?;
+    let tap =
+        Helper::spawn(&cluster.lab().view("h1")?, &[&program, "tap", "--service", &service], output.path().to_owned())?;
+
+    wait_for("tap to show a request", MAX_WAIT, || {
+        probe::send(&cluster, case, LONG_WAIT, "").ok()?;
+        tap.logged().contains("/admin").then_some(())
+    })?;
+    Ok(())
 }
 
 /// All cases, in the order that `OVERLAY_SEED` chooses.

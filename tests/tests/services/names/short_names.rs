@@ -39,7 +39,8 @@ fn container_in_two_networks_finds_and_reaches_a_later_one_also_across_a_restart
 
     lab.kill_daemon("h1").unwrap();
     lab.start_daemon("h1").unwrap();
-    assert_eq!(short(client, &format!("{over_v4} store.example.com")), [store.v4.to_string()]);
+    // dig repeats a query that is lost, but not one that is denied.
+    assert!(short(client, &format!("{over_v4} store.example.com")).contains(&store.v4.to_string()));
     for [mut near, mut far] in connections {
         near.write_all(b"x").and(far.write_all(b"y")).unwrap();
         for mut end in [near, far] {
