@@ -71,7 +71,7 @@ fn question_for(name: &str, id: u16) -> Vec<u8> {
 }
 
 fn is_answer(bytes: &[u8]) -> bool {
-    bytes.len() > 12 && bytes[3] & 15 == 0 && bytes[7] == 1
+    bytes.len() > 12 && bytes[3] & 15 == 0 && bytes[7] >= 1
 }
 
 /// The thread of the daemon that serves names.

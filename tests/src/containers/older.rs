@@ -39,6 +39,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         rate("answers of the daemon", &|side| answers_per_second(&side.to_daemon, FIRST_HOST))?,
         rate("answers in Docker for an overlay name", &|side| answers_per_second(&side.to_docker, FIRST_HOST))?,
         rate("answers in Docker for a local container", &|side| answers_per_second(&side.to_docker, "asker"))?,
+        rate("answers in Docker for two local replicas", &|side| answers_per_second(&side.to_docker, "both"))?,
         time("CNI ADD", &Side::cni_add_ms)?,
         time("docker start", &Side::docker_start_ms)?,
     ];
@@ -67,7 +68,9 @@ impl Side {
         engine.import()?;
         engine.run("network create -d overlayd --ipam-driver overlayd front")?;
         engine.run("create --name started --network front box sleep 6000")?;
-        engine.run(&format!("run -d --name asker --network front --dns {server} box sleep 6000"))?;
+        engine
+            .run(&format!("run -d --name asker --network front --network-alias both --dns {server} box sleep 6000"))?;
+        engine.run("run -d --network front --network-alias both box sleep 6000")?;
         let to_docker = netns::within(&engine.namespace_of("asker")?, || Ok(UdpSocket::bind("127.0.0.1:0")?))?;
         to_docker.connect("127.0.0.11:53")?;
         to_docker.set_read_timeout(Some(LIMIT))?;

@@ -5,6 +5,7 @@
 
 mod exchange;
 mod listeners;
+mod recent;
 mod redirect;
 mod relay;
 

@@ -19,6 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::exchange::{DatagramClient, ask_over, read_message, write_message};
 use super::listeners::Listeners;
+use super::recent::{FRESH, RecentAnswers};
 use super::redirect::{EXEMPT, RESOLVER};
 use crate::attach::Namespace;
 use crate::netlink::Kernel;
@@ -109,6 +110,9 @@ struct Relay {
     docker: DatagramClient,
     docker_permits: Semaphore,
     udp: UdpSocket,
+    recent: Mutex<RecentAnswers>,
+    /// The time until which the container is taken to have only overlay networks.
+    only_overlay_until: Mutex<Instant>,
 }
 
 /// Serves a container until the returned tasks are dropped. The calling thread must be in its network namespace, and in a runtime.
@@ -127,6 +131,8 @@ pub(in crate::docker) fn start(
         overlay,
         docker: DatagramClient::new(docker)?,
         docker_permits: Semaphore::new(MAX_AT_DOCKER),
+        recent: Mutex::default(),
+        only_overlay_until: Mutex::new(Instant::now()),
         udp,
     });
 
@@ -142,6 +148,11 @@ impl Relay {
         let mut buffer = vec![0; MAX_QUERY_BYTES];
         while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
             let Ok((length, client)) = self.udp.recv_from(&mut buffer).await else { continue };
+            let recent = self.recent.lock().get(&buffer[..length], Instant::now());
+            if let Some(response) = recent {
+                let _ = self.udp.send_to(&response, client).await;
+                continue;
+            }
             let query = buffer[..length].to_vec();
             let relay = Arc::clone(&self);
             tokio::spawn(async move {
@@ -195,16 +206,31 @@ impl Relay {
         let Some(mut response) = of_daemon else { return docker().await };
 
         // A neighbour that only Docker knows comes before a container of another host.
-        let is_short_name = response[2] & AUTHORITATIVE == 0 && plain.first_ttl(&response).is_some();
-        let may_have_neighbour = || self.overlay.lags() || !self.asker.other_subnets().is_empty();
-        if (plain.record_type == PTR || is_short_name && may_have_neighbour())
+        let is_short_name = response[2] & AUTHORITATIVE == 0;
+        let has_address = plain.first_ttl(&response).is_some();
+        let may_have_neighbour = || self.overlay.lags() || self.has_other_networks();
+        if (plain.record_type == PTR || is_short_name && has_address && may_have_neighbour())
             && let Ok(Some(other)) = timeout(NEIGHBOUR_TIMEOUT, docker()).await
             && self.names_neighbour(&plain, &other)
         {
-            return Some(other);
+            response = other;
+        } else {
+            plain.adapt_response(&mut response);
         }
-        plain.adapt_response(&mut response);
+        if is_short_name && transport == Transport::Udp {
+            self.recent.lock().insert(query, &response, Instant::now());
+        }
         Some(response)
+    }
+
+    /// Asks the kernel, but not for every query: that costs as much as the rest of an answer.
+    fn has_other_networks(&self) -> bool {
+        let now = Instant::now();
+        let mut only_overlay_until = self.only_overlay_until.lock();
+        if now >= *only_overlay_until && self.asker.other_subnets().is_empty() {
+            *only_overlay_until = now + FRESH;
+        }
+        now >= *only_overlay_until
     }
 
     /// Whether Docker's resolver has answered by itself. Such a response ends with the address.

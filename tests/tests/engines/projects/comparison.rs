@@ -102,7 +102,7 @@ const NAMES: [Shape; 5] = [
     },
 ];
 
-/// What all containers see, as lines of `CONTAINER CHECK TARGET: RESULTS`. Addresses are written as `CONTAINER@NETWORK/FAMILY`.
+/// Returns the view of all containers, as lines of `CONTAINER CHECK TARGET: RESULTS`. Addresses are written as `CONTAINER@NETWORK/FAMILY`.
 fn observe(machines: &[Machine], shape: &Shape) -> Result<BTreeSet<String>> {
     let mut containers = Vec::new();
     let mut labels = BTreeMap::new();
@@ -153,7 +153,7 @@ impl Shape {
             .try_for_each(|project| machine.sh(&format!("{} {words}", driver.compose(self.file, project))).map(drop))
     }
 
-    /// What the containers see on Docker's bridge. It counts once it repeats, because a server may still be starting.
+    /// Returns the view on Docker's bridge. It counts once it repeats, because a server may still be starting.
     fn reference(&self, machine: &Machine) -> Result<BTreeSet<String>> {
         self.compose(machine, Driver::Bridge, "up -d")?;
         machine.until(self.check, LIMIT)?;
