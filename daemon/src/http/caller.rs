@@ -233,7 +233,7 @@ fn listed(address: SocketAddr, wide: bool) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{TcpListener, TcpStream};
+    use std::net::{Shutdown, TcpListener, TcpStream};
 
     use super::*;
 
@@ -254,6 +254,8 @@ mod tests {
             assert_eq!(Loopback { cookie: loopback.cookie + 1, ..loopback }.owner(), None);
             // A closed socket has no owner, whatever the list says.
             let loopback = Loopback::new(&accepted, peer, server).expect("a connection");
+            // A child that another test has just forked may still hold the descriptor, so dropping it is not enough.
+            client.shutdown(Shutdown::Both).expect("it is connected");
             drop(client);
             assert_eq!((user_of(peer, server), loopback.owner()), (None, None), "{listen} {connect:?}");
             drop(accepted);
