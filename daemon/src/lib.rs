@@ -26,6 +26,6 @@ pub mod storage;
 mod streams;
 mod take_over;
 #[cfg(test)]
-#[path = "../../plumbing/src/tests/host.rs"]
+#[path = "../../libs/plumbing/src/tests/host.rs"]
 mod test_host;
 mod uapi;

@@ -5,7 +5,9 @@ use std::path::Path;
 /// Fails unless the first table behind each marker in a page under `docs/` has exactly these rows below its head. With `UPDATE_GOLDEN`
 /// set, it rewrites the page instead.
 pub(crate) fn check_tables(page: &str, tables: impl IntoIterator<Item = (String, Vec<String>)>) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference").join(page);
+    let mut above = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
+    let root = above.find(|directory| directory.join("Cargo.lock").is_file()).expect("the crate is in the workspace");
+    let path = root.join("docs/reference").join(page);
     let found = std::fs::read_to_string(&path).expect("the page is there");
     let mut wanted = found.clone();
     for (marker, rows) in tables {

@@ -202,7 +202,8 @@ mod tests {
 
     #[test]
     fn specification_gives_labels_networks_and_options() {
-        let container: Container = serde_json::from_str(include_str!("../../../fuzz/corpus/podman/spec")).unwrap();
+        let container: Container =
+            serde_json::from_str(include_str!("../../../tools/fuzz/corpus/podman/spec")).unwrap();
         assert_eq!(container.labels["a"], "b");
         assert!(container.may_have_several_networks() && is_id(&container.image));
         assert!(container.was_given_label("a=b") && !container.was_given_label("from=image"));

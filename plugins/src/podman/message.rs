@@ -141,7 +141,7 @@ pub(super) mod tests {
 
     /// A call as netavark 1.14 writes it, with some fields replaced.
     pub(in super::super) fn call(changes: &[(&str, Value)]) -> Call {
-        let mut call: Value = serde_json::from_str(include_str!("../../../fuzz/corpus/podman/setup")).unwrap();
+        let mut call: Value = serde_json::from_str(include_str!("../../../tools/fuzz/corpus/podman/setup")).unwrap();
         for (place, value) in changes {
             *call.pointer_mut(place).unwrap() = value.clone();
         }

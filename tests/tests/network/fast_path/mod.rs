@@ -27,7 +27,7 @@ const LIMIT: Duration = MAX_WAIT;
 /// For what must not arrive. The kernel delivers a packet while it is being sent. A daemon may hold it for longer, so this wait
 /// follows [`site::Site::flush`] wherever a daemon runs.
 const MOMENT: Duration = Duration::from_millis(150);
-/// How long the kernel may carry flows without the daemon: `VALID_FOR` in `forwarder/src/fast_path/table.rs`.
+/// How long the kernel may carry flows without the daemon: `VALID_FOR` in `libs/forwarder/src/fast_path/table.rs`.
 const GRACE: Duration = Duration::from_secs(10);
 /// The shortest stall of a daemon after which its peer's packets leave the kernel: `VOUCHES_MS` in the same file, less the second
 /// between two probes.

@@ -10,9 +10,9 @@ use crate::fast_path::pair::{Pair, Protocol, assert_all_cut, receive};
 use crate::fast_path::site::{self, Site, with_setting};
 use crate::fast_path::{BOTH, GRACE, LAPSE, LIMIT, MOMENT, assert_if_in_time};
 
-/// How long the programs of the last run stay after a restart: `OVERLAP` in `forwarder/src/fast_path/mod.rs`.
+/// How long the programs of the last run stay after a restart: `OVERLAP` in `libs/forwarder/src/fast_path/mod.rs`.
 const OVERLAP: Duration = Duration::from_secs(2);
-/// A flow without packets leaves the kernel after this long: `IDLE_FOR` in `forwarder/src/fast_path/table.rs`.
+/// A flow without packets leaves the kernel after this long: `IDLE_FOR` in `libs/forwarder/src/fast_path/table.rs`.
 const IDLE_FOR: Duration = Duration::from_secs(20);
 
 /// Starts the daemon of `h1`, and waits for its first answer.

@@ -11,7 +11,7 @@ use crate::fast_path::pair::{KINDS, MESSAGE, Pair, Protocol, address, assert_all
 use crate::fast_path::site::{self, FLOW_LOG, Site};
 use crate::fast_path::{BOTH, LAPSE, LIMIT, assert_if_in_time};
 
-/// How long a new daemon keeps connections to instances that it does not know: `LISTENING_TIME` in `director/src/director.rs`.
+/// How long a new daemon keeps connections to instances that it does not know: `LISTENING_TIME` in `libs/director/src/director.rs`.
 const LISTENING_TIME: Duration = Duration::from_secs(5);
 
 /// A service with one container behind it, for TCP and UDP in both families.

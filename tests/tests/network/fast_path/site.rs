@@ -21,9 +21,9 @@ const TOOLS: [(&str, &str); 2] = [("command -v ethtool", "ethtool"), ("command -
 const SAMPLE: u64 = 10;
 /// A flow enters the kernel within this time, unless a stall has made it look unanswered.
 const ENTERS_WITHIN: Duration = Duration::from_secs(20);
-/// How long such a flow stays out: `SUSPECTED_FOR` in `forwarder/src/fast_path/table.rs`.
+/// How long such a flow stays out: `SUSPECTED_FOR` in `libs/forwarder/src/fast_path/table.rs`.
 const SUSPECTED_FOR: Duration = Duration::from_secs(60);
-/// How long `status` waits for the workers' counters: `ANSWER_WITHIN` in `forwarder/src/worker/handle.rs`.
+/// How long `status` waits for the workers' counters: `ANSWER_WITHIN` in `libs/forwarder/src/worker/handle.rs`.
 const WORKERS_ANSWER_WITHIN: Duration = Duration::from_secs(1);
 pub(crate) const FLOW_LOG: &str = "/run/flows.json";
 

@@ -145,7 +145,7 @@ fn one_more_than_may_wait_is_refused_and_others_are_served() {
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn daemon_that_starts_anew_never_says_that_others_have_nothing() {
-    /// How long a new daemon holds back its answers: `LISTENING_TIME` in `director/src/director.rs`.
+    /// How long a new daemon holds back its answers: `LISTENING_TIME` in `libs/director/src/director.rs`.
     const LISTENING_TIME: Duration = Duration::from_secs(5);
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;

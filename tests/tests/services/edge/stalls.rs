@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crate::edge::site::HOSTS;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// The shortest stall that can move an address is `SILENCE` less `WATCH_EVERY` in `services/src/edge/announcer.rs`: 900 ms. The
+/// The shortest stall that can move an address is `SILENCE` less `WATCH_EVERY` in `libs/services/src/edge/announcer.rs`: 900 ms. The
 /// looks may miss a little at each end.
 const HARMFUL: Duration = Duration::from_millis(700);
 

@@ -1,0 +1,40 @@
+//! HTTP routes: what a site is, and every decision about a request that needs no input or output.
+//!
+//! The crate is pure. The proxy, `overlayctl trace` and the daemon share it, so they cannot disagree about a request. Matches, filters
+//! and precedence follow the Kubernetes Gateway API. A request is [normalised](normalise) once, and what was matched is forwarded.
+
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+
+pub mod access;
+pub mod balance;
+pub mod cache;
+pub mod claims;
+pub mod cors;
+pub mod file;
+pub mod forwarded;
+pub mod gateway;
+pub mod guards;
+pub mod ingress;
+pub mod jwt;
+pub mod limit;
+#[cfg(test)]
+#[path = "../../../tests/support/manual.rs"]
+mod manual;
+pub mod matching;
+pub mod mesh;
+pub mod names;
+pub mod normalise;
+pub mod proxy;
+pub mod proxy_protocol;
+pub mod reason;
+pub mod rewrite;
+pub mod rule;
+pub mod site;
+pub mod values;
+
+pub use proxy::ProxyDefinition;
+pub use reason::Reason;
+pub use rule::Rule;
+pub use site::Site;
+pub use values::Invalid;

@@ -1,0 +1,124 @@
+//! Finding and building the programs a lab runs.
+
+use anyhow::{Context as _, Result, ensure};
+use std::io::IsTerminal as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::OnceLock;
+
+const LAB_PROGRAMS: [&str; 8] = [
+    "overlayd",
+    "overlayctl",
+    "overlay-cni",
+    "overlay-cni-static",
+    "overlay-docker",
+    "overlay-podman",
+    "overlay-proxy",
+    "overlay-lab",
+];
+
+/// How the programs are compiled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Profile {
+    /// Quick to build, with checks. The tests and the demonstration use it.
+    Dev,
+    /// As installed.
+    Release,
+}
+
+/// The directory that holds `overlayd`, `overlayctl` and `overlay-lab`.
+#[derive(Debug, Clone)]
+pub struct Binaries {
+    directory: PathBuf,
+}
+
+impl Binaries {
+    /// Builds the programs of a lab. `OVERLAY_BIN_DIR` names ready ones instead.
+    pub fn build(profile: Profile) -> Result<Binaries> {
+        Binaries::build_only(profile, &LAB_PROGRAMS)
+    }
+
+    /// Like [`Binaries::build`], for the named programs.
+    pub fn build_only(profile: Profile, programs: &[&str]) -> Result<Binaries> {
+        if let Some(directory) = std::env::var_os("OVERLAY_BIN_DIR") {
+            return Ok(Binaries { directory: PathBuf::from(directory) });
+        }
+        let target = target_directory()?;
+        let mut command = cargo();
+        command.arg("build");
+        if profile == Profile::Dev && !std::io::stderr().is_terminal() {
+            command.arg("--quiet");
+        }
+        if std::env::var_os("CARGO_TARGET_DIR").is_none() {
+            command.arg("--target-dir").arg(&target);
+        }
+        Binaries::compile(command, profile, programs, &target)
+    }
+
+    /// Completes a `cargo build` command that writes below `target`, and runs it.
+    ///
+    /// The whole workspace is selected, so every build gives the dependencies the same features and reuses what another has
+    /// compiled. Cargo still compiles only what the named programs need.
+    pub fn compile(mut build: Command, profile: Profile, programs: &[&str], target: &Path) -> Result<Binaries> {
+        build.arg("--workspace").args(programs.iter().flat_map(|program| ["--bin", program]));
+        build.args((profile == Profile::Release).then_some("--release"));
+        let status = build.stdin(Stdio::null()).stdout(Stdio::null()).status().context("cargo could not be started")?;
+        ensure!(status.success(), "building the programs failed ({status}); the compiler's messages are above");
+        Ok(Binaries { directory: target.join(if profile == Profile::Release { "release" } else { "debug" }) })
+    }
+
+    /// Ready programs in a directory.
+    pub fn at(directory: PathBuf) -> Binaries {
+        Binaries { directory }
+    }
+
+    /// The development build, made once per process; for tests.
+    pub fn for_tests() -> Result<Binaries> {
+        static BUILT: OnceLock<std::result::Result<Binaries, String>> = OnceLock::new();
+        let built = BUILT.get_or_init(|| Binaries::build(Profile::Dev).map_err(|error| format!("{error:#}")));
+        built.clone().map_err(anyhow::Error::msg)
+    }
+
+    /// The newest build there is, without building.
+    pub fn built() -> Binaries {
+        let target = target_directory().unwrap_or_else(|_| workspace().join("target"));
+        let age = |name: &str| target.join(name).join("overlayctl").metadata().and_then(|data| data.modified()).ok();
+        let name = if age("release") > age("debug") { "release" } else { "debug" };
+        let named = std::env::var_os("OVERLAY_BIN_DIR").map(PathBuf::from);
+        Binaries { directory: named.unwrap_or_else(|| target.join(name)) }
+    }
+
+    /// The path of one program.
+    pub fn path(&self, program: &str) -> String {
+        self.directory.join(program).to_string_lossy().into_owned()
+    }
+}
+
+/// Cargo, in the workspace.
+pub fn cargo() -> Command {
+    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    command.current_dir(workspace());
+    // `cargo run` has set these. The build script of `ring` watches them, so plain cargo would compile it and its users again.
+    for (name, _) in std::env::vars_os() {
+        if name == "CARGO_MANIFEST_DIR" || name.to_string_lossy().starts_with("CARGO_PKG_") {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
+/// The root of the source tree.
+pub fn workspace() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this crate lies in `tools`")
+}
+
+/// The build directory, taken from where this program runs.
+pub fn target_directory() -> Result<PathBuf> {
+    if let Some(directory) = std::env::var_os("CARGO_TARGET_DIR") {
+        return Ok(PathBuf::from(directory));
+    }
+    let program = std::env::current_exe()?;
+    let profile = program.ancestors().find(|path| path.ends_with("debug") || path.ends_with("release"));
+    let target = profile.and_then(Path::parent).map(Path::to_owned);
+    Ok(target.unwrap_or_else(|| workspace().join("target")))
+}
