@@ -9,7 +9,7 @@ mod driver;
 mod edge;
 mod flow_watch;
 pub mod health;
-pub mod http;
+pub mod http_api;
 mod kubernetes;
 #[cfg(test)]
 #[path = "../../tests/support/manual.rs"]
@@ -29,3 +29,7 @@ mod take_over;
 #[path = "../../libs/plumbing/src/tests/host.rs"]
 mod test_host;
 mod uapi;
+
+/// The former name of [`http_api`].
+#[deprecated(since = "0.4.0", note = "use `http_api`")]
+pub mod http {}

@@ -21,7 +21,7 @@ use crate::driver::Driver;
 use crate::edge::Neighbours;
 use crate::health::metrics;
 use crate::health::problem_board::Reporter;
-use crate::http::HttpParts;
+use crate::http_api::HttpParts;
 use crate::kubernetes::{KubernetesTask, LearnedFile, LearnedTask, TableFile};
 use crate::membership::{IssuerTask, SavedMembership, keep, save_epoch};
 use crate::process::descriptors::Descriptors;
@@ -29,7 +29,7 @@ use crate::process::halt::Halt;
 use crate::requests::{Api, Parts};
 use crate::take_over::{Footing, Outcome};
 use crate::uapi::WgDevice;
-use crate::{http, storage, streams};
+use crate::{http_api, storage, streams};
 
 /// The state that the writers use, and keep while they are stopped.
 pub(super) struct WriterInputs {
@@ -345,7 +345,7 @@ fn serve_http(
         service_requests: Arc::clone(&backend.service_requests),
         metrics_page: Arc::clone(&backend.metrics_page),
     });
-    match http::start(&http_parts, address, descriptors, halt) {
+    match http_api::start(&http_parts, address, descriptors, halt) {
         Ok((servers, thread)) => {
             asked.extend(servers);
             Some(thread)

@@ -47,7 +47,7 @@ const BEYOND_THE_EMULATOR: &[(&str, &str, &str)] = &[
     ("plumbing", "tests::namespaces::", NETLINK),
     ("daemon", "names::sockets::tests::", OPTION),
     ("daemon", "user_is_found_in_both_families", NETLINK),
-    ("daemon", "http::tests::", NETLINK),
+    ("daemon", "http_api::tests::", NETLINK),
     ("daemon", "file_written_since_the_start_counts", NETLINK),
     ("daemon", "node_uses_its_certificate_only_once", NETLINK),
     ("daemon", "pool_that_overlaps_a_network_of_the_host", NETLINK),

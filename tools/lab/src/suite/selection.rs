@@ -32,7 +32,7 @@ const CLOSEST: &[(&str, &str)] = &[
     ("daemon/src/flow_watch/", "tests/flow_watch tests/page"),
     ("daemon/src/state/fast_path", "tests/fast_path"),
     ("daemon/src/health/", "tests/doctor tests/metrics"),
-    ("daemon/src/http/", "tests/page tests/discovery"),
+    ("daemon/src/http_api/", "tests/page tests/discovery"),
     ("daemon/src/kubernetes/", "tests/kubernetes"),
     ("daemon/src/membership/", "tests/join tests/membership tests/authority"),
     ("daemon/src/mesh/", "tests/mesh"),

@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use super::caller::{Client, Loopback, Scope, User};
 use crate::control_socket::access::Right;
 use crate::control_socket::{Access, Caller};
-use crate::http::HttpParts;
+use crate::http_api::HttpParts;
 use crate::net::quota::{Exceeded, Quota, Slot};
 
 /// One listening socket, with its quota of connections per user id or container address.

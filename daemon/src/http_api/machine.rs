@@ -19,7 +19,7 @@ use super::guest::By;
 use super::refusal::Refusal;
 use crate::changes::director_handle::Change;
 use crate::discovery::services::UnnamedChecks;
-use crate::http::HttpParts;
+use crate::http_api::HttpParts;
 use crate::net::host_names;
 
 /// How long the resolver may take for one name. Clients give up on a registration after 10 s or so.
