@@ -17,6 +17,10 @@ const LAB_PROGRAMS: [&str; 8] = [
     "overlay-lab",
 ];
 
+/// Cargo's option for the features that only tests ask for. Every development build passes it, so that programs and tests share
+/// one build of tokio and of all that depends on it.
+pub const TEST_FEATURES: &str = "--features=tokio/test-util";
+
 /// How the programs are compiled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
@@ -61,7 +65,10 @@ impl Binaries {
     /// compiled. Cargo still compiles only what the named programs need.
     pub fn compile(mut build: Command, profile: Profile, programs: &[&str], target: &Path) -> Result<Binaries> {
         build.arg("--workspace").args(programs.iter().flat_map(|program| ["--bin", program]));
-        build.args((profile == Profile::Release).then_some("--release"));
+        build.arg(match profile {
+            Profile::Dev => TEST_FEATURES,
+            Profile::Release => "--release",
+        });
         let status = build.stdin(Stdio::null()).stdout(Stdio::null()).status().context("cargo could not be started")?;
         ensure!(status.success(), "building the programs failed ({status}); the compiler's messages are above");
         Ok(Binaries { directory: target.join(if profile == Profile::Release { "release" } else { "debug" }) })
