@@ -132,12 +132,6 @@ pub(crate) fn figures_on_record() -> Result<()> {
         let text = std::fs::read_to_string(workspace().join(format!("docs/results/{name}.json"))).unwrap_or_default();
         serde_json::from_str(&text).unwrap_or_default()
     };
-    let bench = read("bench");
-    let rows: Vec<&str> =
-        bench["figures"].as_array().into_iter().flatten().filter_map(|figure| figure["what"].as_str()).collect();
-    for figure in crate::bench::FIGURES.iter().filter(|figure| !rows.contains(figure)) {
-        missing.push(format!("docs/results/bench.json has no row `{figure}`; run `cargo lab bench --json` on it"));
-    }
     for name in SOAKS {
         let result = read(name);
         if result["held"] != true || result["size_percent"] != 100 {
@@ -171,18 +165,6 @@ pub(crate) fn figures_on_record() -> Result<()> {
         (&crate::rows::KUBERNETES, "kubernetes"),
     ] {
         missing.extend(crate::rows::gaps(set, &read(name)));
-    }
-    for (name, gaps) in [
-        ("scaling", crate::bench::scaling_gaps(&read("scaling"))),
-        ("workers", crate::bench::workers_gaps(&read("workers"))),
-        ("fast-path", crate::bench::fast_path_gaps(&read("fast-path"))),
-    ] {
-        if !gaps.is_empty() {
-            let gaps = gaps.join(", ");
-            missing.push(format!(
-                "docs/results/{name}.json has no row of {gaps}; run `cargo lab bench --{name} --json` on it"
-            ));
-        }
     }
     let benches = ["bench", "scaling", "workers", "fast-path", "proxy", "ciphers"];
     for name in SOAKS.into_iter().chain(benches).chain(simulated().map(|part| part.name)) {

@@ -3,16 +3,15 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
+use overlay_lab::rights::Rights;
+use overlay_lab::signals;
+use overlay_lab::statistics::median;
 use overlay_netns_harness::load::{self, Amount, Content, Server};
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, Lab, Profile, Topology, ping, wait_for};
 use std::net::{IpAddr, SocketAddr};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
-
-use crate::bench::median;
-use crate::rights::Rights;
-use crate::signals;
 
 mod engine;
 mod simulation;

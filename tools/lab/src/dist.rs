@@ -17,6 +17,7 @@ mod stage;
 #[cfg(test)]
 mod tests;
 
+use overlay_lab::packages;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -28,7 +29,6 @@ use overlay_packaging::platform::Architecture;
 
 use self::files::output;
 use self::stage::{PROGRAMS, Stage};
-use crate::packages;
 use crate::static_build::build_static;
 
 /// A kind of package.

@@ -3,6 +3,7 @@
 //! qemu-user translates instructions and passes system calls on to this machine's kernel. So this finds what depends on the
 //! processor, such as the sign of `char` or the layout of a structure, but it says nothing about an arm64 kernel.
 
+use overlay_lab::packages;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
@@ -12,7 +13,6 @@ use overlay_packaging::platform::Architecture;
 use serde_json::Value;
 
 use crate::measurement::measured;
-use crate::packages;
 use crate::static_build::static_cargo;
 use crate::suite::result_line;
 

@@ -1,5 +1,6 @@
 //! `cargo lab image`: the container image that `dist/kubernetes/overlayd.yaml` runs.
 
+use overlay_lab::packages::{self, Need};
 use std::fs;
 use std::path::PathBuf;
 
@@ -9,7 +10,6 @@ use overlay_netns_harness::{Profile, target_directory, workspace};
 use overlay_packaging::image::{OVERLAYD_IMAGE, build_programs, foreign_image, overlayd_image, program_names};
 use overlay_packaging::platform::Architecture;
 
-use crate::packages::{self, Need};
 use crate::static_build::build_static;
 
 /// The sources of the image's files, and the tools that make it.

@@ -1,13 +1,12 @@
 //! `overlay-lab programs`: compiles the C source of the fast path, and compares or writes the instructions that are kept beside it.
 
+use overlay_lab::packages;
 use std::fmt::Write as _;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use overlay_netns_harness::workspace;
-
-use crate::packages;
 
 /// Another release makes other instructions.
 const COMPILER: &str = "clang-14";

@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand, ValueEnum};
+use overlay_lab::{packages, rights, signals};
 use overlay_netns_harness::kubernetes::{
     API_HOST, Families, GatewaySuite, KubeProxy, Kubernetes, NAMESPACE, OUTSIDE_HOST, Profiles, Spec,
 };
@@ -10,7 +11,7 @@ use overlay_packaging::image::build_programs;
 use std::process::{Command, ExitCode};
 use std::time::Instant;
 
-use crate::{manage, packages, rights, signals};
+use crate::manage;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {

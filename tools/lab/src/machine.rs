@@ -6,19 +6,26 @@ use std::process::Command;
 
 /// The machine, the source and the time of a result.
 #[derive(Debug, Serialize)]
-pub(crate) struct Machine {
+pub struct Machine {
     /// The release that the result describes: the version of the workspace at that commit.
-    pub(crate) release: &'static str,
-    pub(crate) commit: String,
-    pub(crate) kernel: String,
-    pub(crate) processor: String,
-    pub(crate) processors: usize,
-    pub(crate) memory_mib: u64,
-    pub(crate) date: String,
+    pub release: &'static str,
+    /// The abbreviated commit, with `-dirty` after uncommitted changes.
+    pub commit: String,
+    /// The kernel's release.
+    pub kernel: String,
+    /// The processor's model.
+    pub processor: String,
+    /// The number of processors that may be used.
+    pub processors: usize,
+    /// The total memory.
+    pub memory_mib: u64,
+    /// The time in UTC, as in RFC 3339.
+    pub date: String,
 }
 
 impl Machine {
-    pub(crate) fn here() -> Machine {
+    /// Describes this machine now.
+    pub fn here() -> Machine {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let field = |text: &str, name: &str| {
             let line = text.lines().find(|line| line.starts_with(name));
@@ -49,6 +56,6 @@ fn output_of(program: &str, arguments: &[&str]) -> String {
 }
 
 /// Whether this is continuous integration, where nothing may be left out.
-pub(crate) fn in_ci() -> bool {
+pub fn in_ci() -> bool {
     std::env::var("CI").is_ok_and(|value| value == "true" || value == "1")
 }

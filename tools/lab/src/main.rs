@@ -8,27 +8,22 @@ mod emulated;
 mod image;
 mod instructions;
 mod kubernetes;
-mod machine;
 mod manage;
 mod measurement;
 mod newest;
-mod packages;
-mod record;
-mod rights;
 mod rows;
 mod saving;
-mod signals;
 mod sim;
 mod soak;
 mod stages;
 mod static_build;
 mod suite;
-mod table;
 mod upgrade;
 mod web;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
+use overlay_lab::rights;
 use overlay_netns_harness::load::{self, Amount, Content};
 use overlay_netns_harness::{Binaries, Lab, interrupt, rootless, way_in, wire};
 use std::net::SocketAddr;
@@ -74,6 +69,7 @@ enum Action {
     /// Compile the fast path's programs and compare their instructions with those on record.
     Programs(instructions::Options),
     /// Measure against wireguard-go, boringtun-cli, nebula, the kernel's VXLAN and a plain veth.
+    #[command(disable_help_flag = true)]
     Bench(bench::Options),
     /// Write the tarball, the Debian package and the RPM package.
     Dist(dist::Options),
@@ -182,7 +178,7 @@ fn run(action: Action) -> Result<ExitCode> {
         Action::Check => suite::check(),
         Action::Stages(options) => stages::run(&options).map(success),
         Action::Programs(options) => instructions::run(&options).map(success),
-        Action::Bench(options) => bench::run_bench(&options),
+        Action::Bench(options) => bench::run(&options),
         Action::Dist(options) => dist::run(&options).map(success),
         Action::Release(options) => dist::release::run(&options).map(success),
         Action::Image(options) => image::run(&options).map(success),

@@ -2,6 +2,9 @@
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use overlay_lab::rights::Rights;
+use overlay_lab::table::Table;
+use overlay_lab::{packages, signals};
 use overlay_netns_harness::wire::WireSpec;
 use overlay_netns_harness::{
     Binaries, CONFIG_PATH, Cluster, Host, HostSpec, Impairment, Lab, Nat, Profile, Topology, clean, wait_for,
@@ -10,9 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::rights::Rights;
-use crate::table::Table;
-use crate::{packages, signals, web};
+use crate::web;
 
 /// The name of a lab for which none was given.
 const DEFAULT: &str = "lab";

@@ -6,21 +6,20 @@ use overlay_netns_harness::rootless;
 use overlay_packaging::platform::Architecture;
 
 /// A program and the package that has it. A package is named twice where it has no program, or others have the same one.
-pub(crate) type Need = (&'static str, &'static str);
+pub type Need = (&'static str, &'static str);
 
 /// Packages for clusters.
-pub(crate) const DEMO: &[Need] = &[("ip", "iproute2"), ("nft", "nftables"), ("ping", "iputils-ping")];
+pub const DEMO: &[Need] = &[("ip", "iproute2"), ("nft", "nftables"), ("ping", "iputils-ping")];
 /// The HTTP proxy on a router.
-pub(crate) const PROXY: Need = ("tinyproxy", "tinyproxy-bin");
+pub const PROXY: Need = ("tinyproxy", "tinyproxy-bin");
 /// Packages for the figures of relays.
-pub(crate) const REACH: &[Need] = &[PROXY, ("nebula", "nebula")];
+pub const REACH: &[Need] = &[PROXY, ("nebula", "nebula")];
 /// Packages for the figures of sites.
-pub(crate) const SITES: &[Need] = &[("curl", "curl"), ("openssl", "openssl"), ("nginx", "nginx-light")];
+pub const SITES: &[Need] = &[("curl", "curl"), ("openssl", "openssl"), ("nginx", "nginx-light")];
 /// Further packages for the benchmark of the proxy.
-pub(crate) const PROXY_BENCH: &[Need] =
-    &[("h2load", "nghttp2-client"), ("haproxy", "haproxy"), ("taskset", "util-linux")];
+pub const PROXY_BENCH: &[Need] = &[("h2load", "nghttp2-client"), ("haproxy", "haproxy"), ("taskset", "util-linux")];
 /// Further packages for the tour of `cargo lab test`. They are small clients.
-pub(crate) const TOUR: &[Need] = &[
+pub const TOUR: &[Need] = &[
     ("curl", "curl"),
     ("openssl", "openssl"),
     ("dig", "bind9-dnsutils"),
@@ -28,7 +27,7 @@ pub(crate) const TOUR: &[Need] = &[
     ("wg", "wireguard-tools"),
 ];
 /// Further packages for the gate. They are installed before the tests, some of which compare files of this machine.
-pub(crate) const GATE: &[Need] = &[
+pub const GATE: &[Need] = &[
     ("wireguard-go", "wireguard-go"),
     ("faketime", "faketime"),
     ("clang-14", "clang-14"),
@@ -48,7 +47,7 @@ pub(crate) const GATE: &[Need] = &[
     ("valgrind", "valgrind"),
 ];
 /// Further packages for the areas.
-pub(crate) const AREAS: &[Need] = &[
+pub const AREAS: &[Need] = &[
     ("prometheus", "prometheus"),
     ("promtool", "prometheus"),
     ("chromium", "chromium"),
@@ -66,13 +65,13 @@ pub(crate) const AREAS: &[Need] = &[
     ("dbus-daemon", "dbus"),
 ];
 /// Tools that build the Debian package.
-pub(crate) const DEB: &[Need] = &[("dpkg-shlibdeps", "dpkg-dev")];
+pub const DEB: &[Need] = &[("dpkg-shlibdeps", "dpkg-dev")];
 /// Tools that build the RPM package.
-pub(crate) const RPM: &[Need] = &[("rpmbuild", "rpm")];
+pub const RPM: &[Need] = &[("rpmbuild", "rpm")];
 /// Tools that count instructions.
-pub(crate) const STAGES: &[Need] = &[("valgrind", "valgrind")];
+pub const STAGES: &[Need] = &[("valgrind", "valgrind")];
 /// Packages for the benchmarks. Each contender names its own package.
-pub(crate) const BENCH: &[Need] = &[
+pub const BENCH: &[Need] = &[
     ("ip", "iproute2"),
     ("nft", "nftables"),
     ("ping", "iputils-ping"),
@@ -81,22 +80,24 @@ pub(crate) const BENCH: &[Need] = &[
     ("ethtool", "ethtool"),
 ];
 
-pub(crate) fn can_install() -> bool {
+/// Whether this process may install packages.
+pub fn can_install() -> bool {
     is_root() && exists("apt-get") && !rootless::has_only_root()
 }
 
-pub(crate) fn is_root() -> bool {
+/// Whether the effective user is root.
+pub fn is_root() -> bool {
     // SAFETY: geteuid has no preconditions.
     unsafe { libc::geteuid() == 0 }
 }
 
 /// Installs what is missing, or says what to install.
-pub(crate) fn provide(needs: &[Need]) -> Result<()> {
+pub fn provide(needs: &[Need]) -> Result<()> {
     provide_missing(&missing(needs))
 }
 
 /// Installs the tools for programs of an architecture, or says what to install.
-pub(crate) fn provide_for(architecture: Architecture) -> Result<()> {
+pub fn provide_for(architecture: Architecture) -> Result<()> {
     let packages = architecture.packages();
     provide_missing(&packages.iter().map(String::as_str).filter(|package| !installed(package)).collect::<Vec<_>>())
 }
@@ -114,7 +115,7 @@ fn provide_missing(missing: &[&str]) -> Result<()> {
 }
 
 /// The packages that are not there, nor their programs.
-pub(crate) fn missing(needs: &[Need]) -> Vec<&'static str> {
+pub fn missing(needs: &[Need]) -> Vec<&'static str> {
     let is_missing = |(program, package): &&Need| !exists(program) && !installed(package);
     let mut missing: Vec<_> = needs.iter().filter(is_missing).map(|(_, package)| *package).collect();
     missing.dedup();

@@ -5,7 +5,7 @@ use serde::Serialize;
 use std::path::Path;
 
 /// Writes a result as JSON that a person can compare line by line; its directory is made if need be.
-pub(crate) fn write(path: &Path, result: &impl Serialize) -> Result<()> {
+pub fn write(path: &Path, result: &impl Serialize) -> Result<()> {
     if let Some(directory) = path.parent() {
         std::fs::create_dir_all(directory).with_context(|| format!("making {}", directory.display()))?;
     }

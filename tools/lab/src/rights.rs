@@ -23,7 +23,7 @@ in a container, give `docker run` the flag --privileged, or these:
 
 /// The rights with which the lab makes clusters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Rights {
+pub enum Rights {
     /// Those of the caller.
     Own,
     /// Those of root in a user namespace.
@@ -42,14 +42,14 @@ enum Need {
 
 /// The reason why no cluster can run here.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Obstacle {
+pub struct Obstacle {
     lacks: Need,
     cause: String,
 }
 
 impl Rights {
     /// The rights that work here. Installs the packages for clusters if nothing else is missing, and if it may.
-    pub(crate) fn find() -> Result<Result<Rights, Obstacle>> {
+    pub fn find() -> Result<Result<Rights, Obstacle>> {
         let Some(own) = Rights::Own.obstacle_after_installing()? else { return Ok(Ok(Rights::Own)) };
         if own.lacks == Need::Packages {
             return Ok(Err(own));
@@ -62,12 +62,12 @@ impl Rights {
     }
 
     /// Whether they reach the whole machine, as eBPF, cgroups and container engines require.
-    pub(crate) fn are_full(self) -> bool {
+    pub fn are_full(self) -> bool {
         self == Rights::Own && !rootless::is_inside()
     }
 
     /// Takes these rights. A user namespace has no way to the internet, so builds come first. No other thread may be running.
-    pub(crate) fn take(self) -> Result<()> {
+    pub fn take(self) -> Result<()> {
         if self == Rights::Own {
             return Ok(());
         }
@@ -97,7 +97,7 @@ impl Rights {
 }
 
 /// Fails unless the caller's own rights suffice, and installs these packages.
-pub(crate) fn demand_root(needs: &[packages::Need]) -> Result<()> {
+pub fn demand_root(needs: &[packages::Need]) -> Result<()> {
     ensure!(packages::is_root(), "this command needs root\nnext: run it as root, for example through sudo");
     match Rights::Own.obstacle_after_installing()? {
         Some(obstacle) => Err(obstacle.into()),
@@ -106,7 +106,7 @@ pub(crate) fn demand_root(needs: &[packages::Need]) -> Result<()> {
 }
 
 /// Enters the user namespace in which the caller's labs run, if they run in one.
-pub(crate) fn join_labs() -> Result<()> {
+pub fn join_labs() -> Result<()> {
     let holder = Holder::find();
     if matches!(holder, Ok(None)) || Rights::Own.obstacle()?.is_none() {
         return Ok(());
@@ -115,7 +115,7 @@ pub(crate) fn join_labs() -> Result<()> {
 }
 
 /// The caller's `PATH`, followed by the directories of `ip` and `nft`, which ordinary users lack on Debian.
-pub(crate) fn search_path() -> std::ffi::OsString {
+pub fn search_path() -> std::ffi::OsString {
     let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     for directory in ["/usr/sbin", "/sbin"].map(PathBuf::from) {
         if !std::env::split_paths(&path).any(|known| known == directory) {
@@ -127,7 +127,7 @@ pub(crate) fn search_path() -> std::ffi::OsString {
 }
 
 /// The body of `overlay-lab probe`, which prints the first obstacle. Everything that it makes ends with its process.
-pub(crate) fn probe(rights: Rights) -> Result<()> {
+pub fn probe(rights: Rights) -> Result<()> {
     let needs = [Need::Namespaces, Need::Tun, Need::Packages, Need::Veth, Need::Nftables];
     let obstacle = needs.into_iter().find_map(|need| {
         let error = need.try_with(rights).err()?;
@@ -182,7 +182,7 @@ fn this_program() -> Command {
 
 impl Obstacle {
     /// The missing thing, in a few words.
-    pub(crate) fn summary(&self) -> &'static str {
+    pub fn summary(&self) -> &'static str {
         match self.lacks {
             Need::Namespaces => "the lab may not make network namespaces here",
             Need::Tun => "the lab cannot make a TUN device here",

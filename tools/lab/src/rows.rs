@@ -4,14 +4,13 @@
 //! The scenarios are in the crate `overlay-tests`, which this crate must not depend on: cargo builds and runs them.
 
 use anyhow::{Context as _, Result, bail};
+use overlay_lab::machine::Machine;
+use overlay_lab::{packages, rights};
 use overlay_netns_harness::{Binaries, Profile, workspace};
 use overlay_packaging::image;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
-
-use crate::machine::Machine;
-use crate::{packages, rights};
 
 /// Rows that are on record together.
 #[derive(Debug)]
@@ -236,7 +235,7 @@ fn write(set: &Set, report: &mut Report, path: &Path) -> Result<()> {
     report.name = set.name.to_owned();
     report.rows.sort_by_key(|row| set.rows.iter().position(|name| *name == row.row));
     report.held = set.rows.iter().all(|name| report.rows.iter().any(|row| row.row == *name && row.held));
-    crate::record::write(path, report)
+    overlay_lab::record::write(path, report)
 }
 
 /// The rows that a result lacks: each must be measured in full, meet its limit, and name its commit.

@@ -2,6 +2,8 @@
 
 use anyhow::{Result, bail, ensure};
 use clap::{Args, ValueEnum};
+use overlay_lab::machine::Machine;
+use overlay_lab::{packages, rights, signals};
 use overlay_netns_harness::figure::Figure;
 use overlay_netns_harness::load::{self, Amount, Content, Server};
 use overlay_netns_harness::wire::WireSpec;
@@ -12,9 +14,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
-use crate::machine::Machine;
 use crate::measurement::measured;
-use crate::{dist, emulated, newest, packages, rights, rows, saving, signals, sim, upgrade};
+use crate::{dist, emulated, newest, rows, saving, sim, upgrade};
 
 const ENCAPSULATIONS: [&str; 3] = ["wireguard", "gre", "ipip"];
 
@@ -180,7 +181,7 @@ fn record(name: &str, path: &Path, options: &Options, measurements: Vec<Figure>)
     let held = measurements.iter().all(Figure::holds);
     let (machine, seed, size_percent) = (Machine::here(), options.seed, options.size);
     let report = Report { name: name.to_owned(), machine, seed, size_percent, measurements, held };
-    crate::record::write(path, &report)?;
+    overlay_lab::record::write(path, &report)?;
     println!("{}, written to {}", if held { "all held" } else { "something did not hold" }, path.display());
     Ok(held)
 }

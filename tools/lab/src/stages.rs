@@ -5,15 +5,14 @@
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use overlay_lab::packages;
+use overlay_lab::table::Table;
 use overlay_netns_harness::{cargo, run as run_program, workspace};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
-
-use crate::packages;
-use crate::table::Table;
 
 /// Where the counts on record lie, in the workspace.
 const RECORD: &str = "docs/results/stages.json";
@@ -73,7 +72,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
     print!("{table}");
     if options.write {
-        return crate::record::write(&path, &now);
+        return overlay_lab::record::write(&path, &now);
     }
     judge(&now, &before.with_context(|| format!("there is no {RECORD}\nnext: {WRITE}"))?)
 }

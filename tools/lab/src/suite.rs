@@ -20,6 +20,9 @@ mod times;
 mod usage;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use overlay_lab::machine::in_ci;
+use overlay_lab::rights::Rights;
+use overlay_lab::{packages, signals};
 use overlay_netns_harness::{ProcessorShare, clean, interrupt, target_directory, workspace};
 use std::collections::VecDeque;
 use std::fs::{File, TryLockError};
@@ -38,9 +41,6 @@ use self::selection::Choice;
 use self::sizes::{Size, Sizes};
 use self::tally::{Postponed, Skips, Tally, TimeLimits};
 use self::times::{Cost, RECORD, Times};
-use crate::machine::in_ci;
-use crate::rights::Rights;
-use crate::{packages, signals};
 
 /// Runs the suite, or a part of it.
 pub(crate) fn run(options: &Options) -> Result<ExitCode> {

@@ -12,7 +12,7 @@ const STANDALONE: &[&str] = &["resolver", "commit"];
 /// The crates that make up overlayd. Other programs talk to it over the control socket only.
 const OVERLAYD: &[&str] = &["forwarder", "plumbing", "director", "daemon"];
 /// The crates that test the product. They may depend on any other.
-pub(crate) const TESTING: &[&str] = &["netns-harness", "lab", "tests", "fuzz"];
+pub(crate) const TESTING: &[&str] = &["netns-harness", "lab", "bench", "tests", "fuzz"];
 
 /// Each crate of the product, by its directory, and the crates that it may depend on.
 const ALLOWED: &[(&str, &[&[&str]])] = &[

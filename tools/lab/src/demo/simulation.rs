@@ -1,10 +1,9 @@
 //! The demonstration on a machine that cannot run a cluster.
 
 use anyhow::{Context as _, Result};
+use overlay_lab::rights::Obstacle;
 use overlay_netns_harness::{Binaries, Profile, run};
 use std::process::{Command, ExitCode};
-
-use crate::rights::Obstacle;
 
 const SIMULATOR: &str = "overlay-sim";
 /// Scenarios of the simulator, each with its heading.

@@ -1,5 +1,6 @@
 //! `cargo lab release`: everything that a user downloads, from one build of static programs.
 
+use overlay_lab::{packages, record};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,8 +15,8 @@ use overlay_packaging::platform::Architecture;
 use super::files::{copy, find, output, write};
 use super::stage::{PROGRAMS, USUAL_COMPRESSION};
 use super::{Format, bill, build, provide_tools, tarball};
+use crate::image;
 use crate::static_build::build_static;
-use crate::{image, packages, record};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const FORMATS: [Format; 3] = [Format::Tar, Format::Deb, Format::Rpm];

@@ -1,6 +1,7 @@
 //! One run of a test program or of a check: its command, its log and the time that it takes.
 
 use anyhow::{Context as _, Result};
+use overlay_lab::packages::is_root;
 use overlay_netns_harness::timing::{CROWD, PHASE, QUIET};
 use overlay_netns_harness::{ProcessorShare, rootless, workspace};
 use std::ffi::OsString;
@@ -13,7 +14,6 @@ use std::time::{Duration, Instant};
 use super::programs::{Built, Kind, Program, SYSTEM};
 use super::times::Cost;
 use super::usage::{self, Processes};
-use crate::packages::is_root;
 
 /// A job that takes this long hangs, and is ended so that its output is shown. The longest needs a third of it.
 const HUNG_AFTER: Duration = Duration::from_secs(40 * 60);

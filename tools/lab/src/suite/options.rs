@@ -2,13 +2,13 @@
 
 use anyhow::Result;
 use clap::{ArgGroup, Args};
+use overlay_lab::packages::{self, Need};
 
 use super::programs::Program;
 use super::selection::{self, Choice};
 use super::sizes::Size;
 use super::tally::TimeLimits;
 use crate::checks;
-use crate::packages::{self, Need};
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("some").args(["names", "changed", "area"]).multiple(true))]

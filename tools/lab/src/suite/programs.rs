@@ -16,7 +16,7 @@ use crate::checks::{Crate, Target};
 /// The directory of the crate whose tests make clusters.
 pub(super) const SYSTEM: &str = "tests";
 /// The crate whose own tests install packages and boot whole hosts, and the area that they belong to.
-const LAB: &str = "lab";
+const LAB: [&str; 2] = ["lab", "bench"];
 const AREA_OF_LAB: &str = "packages";
 /// Crates and programs whose tests only compute, and never wait for anything.
 const COMPUTING: [&str; 7] = ["dataplane", "fuzz", "routing", "services", "wire", "tests/sim", "tests/policy_model"];
@@ -65,7 +65,7 @@ impl Program {
     pub(super) fn area(&self) -> Option<&str> {
         match &self.module {
             Some(_) => Some(&self.target.name),
-            None => (self.krate() == LAB).then_some(AREA_OF_LAB),
+            None => LAB.contains(&self.krate()).then_some(AREA_OF_LAB),
         }
     }
 

@@ -1,14 +1,13 @@
 //! The wall and processor time of each phase and each job. The suite is scheduled from the times on record.
 
 use anyhow::{Context as _, Result};
+use overlay_lab::machine::Machine;
+use overlay_lab::table::Table;
 use overlay_netns_harness::workspace;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
-
-use crate::machine::Machine;
-use crate::table::Table;
 
 /// The record, in the workspace.
 pub(super) const RECORD: &str = "docs/results/suite.json";
@@ -61,7 +60,7 @@ impl Times {
             #[serde(flatten)]
             times: &'a Times,
         }
-        crate::record::write(path, &Record { machine: Machine::here(), times: self })
+        overlay_lab::record::write(path, &Record { machine: Machine::here(), times: self })
     }
 
     /// The slowest jobs, and then the phases.

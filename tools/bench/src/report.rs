@@ -1,5 +1,7 @@
 //! Compares the measurements with their targets.
 
+use overlay_lab::machine::Machine;
+use overlay_lab::table::Table;
 use overlay_netns_harness::figure::{Bound, Figure};
 use serde::{Serialize, Serializer};
 use std::collections::BTreeSet;
@@ -12,10 +14,9 @@ use super::placement::{PLACEMENT, Placement};
 use super::stream::{Load, Pairs};
 use super::turns::Schedule;
 use super::underlay::Underlay;
-use crate::machine::Machine;
-use crate::table::Table;
 
 /// The figures that the result of a full run holds, on record in `docs/results/bench.json`.
+#[cfg(test)]
 pub(crate) const FIGURES: &[&str] = &[
     "wireguard / boringtun-cli, 1 stream",
     "wireguard / wireguard-go, 1 stream",

@@ -12,16 +12,17 @@ mod sides;
 
 use anyhow::Result;
 use clap::ValueEnum;
+use overlay_lab::{packages, record, rights, signals};
 use overlay_netns_harness::{Binaries, Profile};
 use std::process::ExitCode;
 use std::time::Instant;
 
 use super::Options;
-use crate::{packages, record, rights, signals};
 use report::{Form, Outcome, Report};
 use rows::Bench;
 
 pub(super) use report::Row;
+#[cfg(test)]
 pub(crate) use report::gaps;
 
 pub(super) fn run(options: &Options) -> Result<ExitCode> {

@@ -4,6 +4,10 @@
 //! count how long they wait. The fast path is off, so the workers carry every packet.
 
 use anyhow::{Context as _, Result};
+use overlay_lab::machine::Machine;
+use overlay_lab::statistics::median;
+use overlay_lab::table::Table;
+use overlay_lab::{packages, record, rights, signals};
 use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, Lab, Profile, Topology, http_get, ping, wait_for};
 use serde::Serialize;
 use std::process::ExitCode;
@@ -12,11 +16,7 @@ use std::time::{Duration, Instant};
 use super::Options;
 use super::contenders::NO_FAST_PATH;
 use super::idle::cpu_seconds;
-use super::spread::median;
 use super::stream::{Ends, Load};
-use crate::machine::Machine;
-use crate::table::Table;
-use crate::{packages, record, rights, signals};
 
 /// Workers of each daemon, and hosts that the first one sends to.
 const CASES: [(u32, usize); 4] = [(1, 1), (2, 1), (1, 4), (2, 4)];
@@ -180,6 +180,7 @@ impl std::fmt::Display for Report {
 }
 
 /// The cases that the record lacks.
+#[cfg(test)]
 pub(crate) fn gaps(record: &serde_json::Value) -> Vec<String> {
     let rows = record["rows"].as_array().cloned().unwrap_or_default();
     let is_there =

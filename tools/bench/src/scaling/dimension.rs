@@ -6,7 +6,7 @@ use overlay_netns_harness::Cluster;
 use std::fmt::Write as _;
 
 use super::traffic::Flows;
-use crate::bench::contenders::NO_FAST_PATH;
+use crate::contenders::NO_FAST_PATH;
 
 /// The number of flows when another dimension grows.
 const FLOWS: u32 = 1_000;

@@ -45,6 +45,7 @@ pub(super) struct Stage {
 }
 
 /// The titles of all curves.
+#[cfg(test)]
 pub(super) fn titles() -> impl Iterator<Item = &'static str> {
     CRATES.iter().flat_map(|(.., benches)| benches.iter().map(|bench| bench.stage))
 }

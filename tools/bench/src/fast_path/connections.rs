@@ -11,9 +11,9 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use crate::bench::contenders::Rig;
-use crate::bench::idle::machine_cpu_seconds;
-use crate::bench::placement::{FAR, NEAR, pin};
+use crate::contenders::Rig;
+use crate::idle::machine_cpu_seconds;
+use crate::placement::{FAR, NEAR, pin};
 
 /// Connections offered in a second.
 const RATE: u32 = 10_000;

@@ -6,6 +6,10 @@
 mod rivals;
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_lab::machine::Machine;
+use overlay_lab::statistics::median;
+use overlay_lab::table::Table;
+use overlay_lab::{packages, record, rights, signals};
 use overlay_netns_harness::figure::{Bound, Figure};
 use overlay_netns_harness::netns::{self, View};
 use overlay_netns_harness::timing::MAX_WAIT;
@@ -19,10 +23,6 @@ use std::process::{ExitCode, Stdio};
 use super::Options;
 use super::idle::resident_mib;
 use super::placement::{FAR, NEAR};
-use super::spread::median;
-use crate::machine::Machine;
-use crate::table::Table;
-use crate::{packages, record, rights, signals};
 
 const OURS: &str = "overlay-proxy";
 /// Ours again, with [`MANY_SITES`] sites.

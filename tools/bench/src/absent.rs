@@ -1,11 +1,11 @@
 //! Measurements that could not be taken, with their reasons.
 
 use anyhow::Result;
+use overlay_lab::machine::in_ci;
 use serde::{Serialize, Serializer};
 use std::fmt;
 
 use super::contenders::Contender;
-use crate::machine::in_ci;
 
 /// The gaps in a result. Each reason is printed when it comes up, and again at the end.
 #[derive(Debug, Default)]

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use super::carried::Carried;
 use super::connections::connected;
 use super::report::Line;
-use crate::bench::contenders::Rig;
-use crate::bench::placement::{FAR, NEAR, pin};
+use crate::contenders::Rig;
+use crate::placement::{FAR, NEAR, pin};
 
 /// The longest pause allowed.
 const MAX_PAUSE: Duration = Duration::from_millis(50);

@@ -1,14 +1,14 @@
 //! The curves, and whether they are flat.
 
+use overlay_lab::machine::Machine;
+use overlay_lab::statistics::median;
+use overlay_lab::table::Table;
 use serde::Serialize;
 use std::fmt;
 
 use super::dimension::Dimension;
-use super::stages::{self, Stage};
+use super::stages::Stage;
 use super::traffic::RATE;
-use crate::bench::spread::median;
-use crate::machine::Machine;
-use crate::table::Table;
 
 /// The most that the largest size may cost, as a multiple of the smallest.
 const MAX_RATIO: f64 = 1.3;
@@ -123,6 +123,7 @@ impl fmt::Display for Report {
 }
 
 /// The parts of a full run that the record lacks.
+#[cfg(test)]
 pub(crate) fn gaps(record: &serde_json::Value) -> Vec<String> {
     let list = |value: &serde_json::Value| value.as_array().cloned().unwrap_or_default();
     let (curves, stages) = (list(&record["curves"]), list(&record["stages"]));
@@ -134,7 +135,7 @@ pub(crate) fn gaps(record: &serde_json::Value) -> Vec<String> {
             gaps.push(format!("{size} {}", dimension.name()));
         }
     }
-    let missing = stages::titles().filter(|title| !stages.iter().any(|stage| stage["stage"] == *title));
+    let missing = crate::scaling::stages::titles().filter(|title| !stages.iter().any(|stage| stage["stage"] == *title));
     gaps.extend(missing.map(str::to_owned));
     gaps
 }
@@ -162,7 +163,7 @@ mod tests {
 
     #[test]
     fn full_run_has_no_gaps_and_a_part_is_named() {
-        let stages = || stages::titles().map(|stage| Stage { stage, ns: vec![(1, 1.0)] }).collect();
+        let stages = || crate::scaling::stages::titles().map(|stage| Stage { stage, ns: vec![(1, 1.0)] }).collect();
         let all = Dimension::ALL.map(|dimension| curve(dimension, 100.0));
         let full = serde_json::to_value(Report::new(3, all.into(), stages())).expect("plain data");
         assert_eq!(gaps(&full), Vec::<String>::new());

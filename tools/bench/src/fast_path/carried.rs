@@ -5,7 +5,7 @@
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::{Container, Lab, netns};
 
-use crate::bench::contenders::Rig;
+use crate::contenders::Rig;
 
 /// Packets so far, or between two moments.
 #[derive(Debug, Clone, Copy, Default)]

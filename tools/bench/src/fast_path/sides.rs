@@ -5,7 +5,7 @@ use overlay_netns_harness::figure::Bound;
 
 use super::carried::Carried;
 use super::report::Line;
-use crate::bench::contenders::Rig;
+use crate::contenders::Rig;
 
 /// One turn's measurement of a rig.
 type Work<'a, T> = Box<dyn Fn(&Rig) -> Result<T> + 'a>;

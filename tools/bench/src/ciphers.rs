@@ -1,6 +1,10 @@
 //! Both ciphers against wireguard-go and the kernel's VXLAN. Each figure is the median of the ratios within a turn.
 
 use anyhow::Result;
+use overlay_lab::machine::Machine;
+use overlay_lab::statistics::median;
+use overlay_lab::table::Table;
+use overlay_lab::{packages, record, rights, signals};
 use overlay_netns_harness::figure::{Bound, Figure};
 use overlay_netns_harness::{Binaries, Profile};
 use serde::Serialize;
@@ -10,12 +14,9 @@ use std::time::Duration;
 
 use super::contenders::{Contender, Rig};
 use super::report::{WIREGUARD_GO_LEAD, cells, entry, figure};
-use super::spread::{Spread, median};
+use super::spread::Spread;
 use super::stream::{self, Load};
 use super::{Options, idle, rate, set_up};
-use crate::machine::Machine;
-use crate::table::Table;
-use crate::{packages, record, rights, signals};
 
 const CONTENDERS: [Contender; 4] =
     [Contender::WireguardGo, Contender::Ours("wireguard"), Contender::Ours("aes"), Contender::Vxlan];

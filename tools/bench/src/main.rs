@@ -23,27 +23,25 @@ mod underlay;
 mod workers;
 
 use anyhow::{Context as _, Result, bail};
-use clap::Args;
-use overlay_netns_harness::{Binaries, Profile};
+use clap::{Parser, Subcommand};
+use overlay_lab::machine::Machine;
+use overlay_lab::{packages, record, rights, signals};
+use overlay_netns_harness::{Binaries, Profile, interrupt};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use crate::machine::Machine;
-use crate::{packages, record, rights, signals};
 use absent::Absent;
 use contenders::{Contender, Rig};
 use report::Report;
 use turns::Schedule;
 use underlay::Underlay;
 
-pub(crate) use fast_path::gaps as fast_path_gaps;
-pub(crate) use report::FIGURES;
-pub(crate) use scaling::gaps as scaling_gaps;
-pub(crate) use spread::median;
-pub(crate) use workers::gaps as workers_gaps;
-
-#[derive(Debug, Args)]
-pub(crate) struct Options {
+/// Measure against wireguard-go, boringtun-cli, nebula, the kernel's VXLAN and a plain veth.
+#[derive(Debug, Parser)]
+#[command(name = "overlay-bench", bin_name = "cargo lab bench", version)]
+struct Options {
+    #[command(subcommand)]
+    child: Option<Child>,
     /// One short round over one kind of underlay; of `--scaling` two sizes, up to 10,000; of `--fast-path` one turn.
     #[arg(long)]
     quick: bool,
@@ -79,7 +77,33 @@ pub(crate) struct Options {
     seconds: u32,
 }
 
-pub(crate) fn run_bench(options: &Options) -> Result<ExitCode> {
+/// Commands with which this program starts itself.
+#[derive(Debug, Subcommand)]
+enum Child {
+    /// Print the first need of a cluster that these rights do not meet.
+    #[command(hide = true)]
+    Probe { rights: rights::Rights },
+}
+
+fn main() -> ExitCode {
+    // SAFETY: no other thread has been started.
+    unsafe { std::env::set_var("PATH", rights::search_path()) };
+    overlay_netns_harness::only_print_logged_errors();
+
+    let outcome = run(&Options::parse());
+    interrupt::hold_if_interrupted();
+    outcome.unwrap_or_else(|error| {
+        eprintln!("error: {error:#}");
+        ExitCode::FAILURE
+    })
+}
+
+fn run(options: &Options) -> Result<ExitCode> {
+    if let Some(Child::Probe { rights }) = options.child {
+        rights::probe(rights)?;
+        return Ok(ExitCode::SUCCESS);
+    }
+
     if options.scaling {
         return scaling::run(options);
     }
@@ -168,5 +192,29 @@ mod tests {
         let rig = set_up(Contender::WireguardGo, 0, &Binaries::built())?;
         assert_eq!(rig.processes().len(), 2);
         Ok(())
+    }
+
+    fn recorded(name: &str) -> serde_json::Value {
+        let path = overlay_netns_harness::workspace().join(format!("docs/results/{name}.json"));
+        let text = std::fs::read(path).expect("the result is committed");
+        serde_json::from_slice(&text).expect("a result is JSON")
+    }
+
+    #[test]
+    fn every_figure_is_on_record() {
+        let bench = recorded("bench");
+        let rows = bench["figures"].as_array().expect("a list of figures");
+        for figure in report::FIGURES.iter() {
+            let is_recorded = rows.iter().any(|row| row["what"] == *figure);
+            assert!(is_recorded, "bench.json lacks `{figure}`; run `cargo lab bench --json` on it");
+        }
+
+        for (name, gaps) in [
+            ("scaling", scaling::gaps(&recorded("scaling"))),
+            ("workers", workers::gaps(&recorded("workers"))),
+            ("fast-path", fast_path::gaps(&recorded("fast-path"))),
+        ] {
+            assert!(gaps.is_empty(), "{name}.json lacks {gaps:?}; run `cargo lab bench --{name} --json` on it");
+        }
     }
 }

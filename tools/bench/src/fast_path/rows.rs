@@ -3,6 +3,7 @@
 //! The numbers of turns keep the full form below seven minutes on two cores.
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_lab::statistics::median;
 use overlay_netns_harness::figure::Bound::{self, AtLeast, AtMost};
 use overlay_netns_harness::{Binaries, Cluster, wait_for};
 use std::cell::Cell;
@@ -14,11 +15,10 @@ use super::connections::{self, Reached};
 use super::report::{Form, Line, Row};
 use super::restart;
 use super::sides::{Quantity, Side, take_turns};
-use crate::bench::contenders::{Contender, NO_FAST_PATH, Rig};
-use crate::bench::rate;
-use crate::bench::report::WIREGUARD_GO_LEAD;
-use crate::bench::spread::median;
-use crate::bench::stream::{Ends, IPERF_PORT, Load};
+use crate::contenders::{Contender, NO_FAST_PATH, Rig};
+use crate::rate;
+use crate::report::WIREGUARD_GO_LEAD;
+use crate::stream::{Ends, IPERF_PORT, Load};
 
 /// Seconds of a stream that count, after one that does not.
 const SECONDS: u32 = 1;
@@ -185,7 +185,7 @@ impl Bench {
 
     /// A contender as the main bench sets it up.
     fn other(&self, contender: Contender) -> Result<Rig> {
-        crate::bench::set_up(contender, self.next_number(), &self.binaries).context(contender.name())
+        crate::set_up(contender, self.next_number(), &self.binaries).context(contender.name())
     }
 
     fn next_number(&self) -> usize {

@@ -2,24 +2,24 @@
 
 use anyhow::Result;
 use clap::ValueEnum;
+use overlay_lab::machine::Machine;
+use overlay_lab::table::Table;
 use overlay_netns_harness::figure::{Bound, Figure};
 use serde::{Serialize, Serializer};
 use std::fmt;
 use std::time::Duration;
 
 use super::carried::Carried;
-use crate::bench::placement::{PLACEMENT, Placement};
-use crate::bench::report::{cells, entry, figure};
-use crate::bench::spread::Spread;
-use crate::machine::Machine;
-use crate::table::Table;
+use crate::placement::{PLACEMENT, Placement};
+use crate::report::{cells, entry, figure};
+use crate::spread::Spread;
 
 /// The least part of a load that the kernel must have carried. The first and last packets of a flow go through the daemon.
 const MIN_SHARE: f64 = 0.9;
 
 /// One row of the result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(in crate::bench) enum Row {
+pub(crate) enum Row {
     /// One stream over IPIP and GRE against the kernel's VXLAN.
     Stream,
     /// Four streams, against the same.
@@ -167,6 +167,7 @@ impl fmt::Display for Report {
 }
 
 /// The rows that the record lacks in their full form. A row that missed its target is on record all the same.
+#[cfg(test)]
 pub(crate) fn gaps(record: &serde_json::Value) -> Vec<String> {
     let rows = record["rows"].as_array().filter(|_| record["form"] == "full");
     let is_there = |name: &String| {

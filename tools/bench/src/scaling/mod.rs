@@ -10,17 +10,18 @@ mod stages;
 mod traffic;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use overlay_lab::{packages, record, rights, signals};
 use overlay_netns_harness::{Binaries, HostSpec, Identity, Lab, Profile, Topology, ping, wait_for};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use super::Options;
-use crate::{packages, record, rights, signals};
 use cost::{CpuTime, per_packet};
 use dimension::{Dimension, KEY_FILE};
 use report::{Curve, Report, Turns};
 use traffic::Traffic;
 
+#[cfg(test)]
 pub(crate) use report::gaps;
 
 /// How long one size is measured at a time.
