@@ -149,7 +149,7 @@ macro_rules! figure_tests {
 /// Measure one row of figures on real daemons in namespaces.
 #[derive(Debug, Parser)]
 #[command(version)]
-struct Arguments {
+pub struct Options {
     /// Which; see `--list`.
     #[arg(long, required_unless_present = "list")]
     row: Option<String>,
@@ -168,14 +168,19 @@ struct Arguments {
 }
 
 /// The `main` of a program that measures one of these rows per call.
+#[deprecated(since = "0.4.0", note = "use `program_with`")]
 pub fn program(rows: &[Row]) -> ExitCode {
-    let arguments = Arguments::parse();
+    program_with(rows, &Options::parse())
+}
+
+/// Lists these rows or measures one, and returns the program's exit code.
+pub fn program_with(rows: &[Row], arguments: &Options) -> ExitCode {
     if arguments.list {
         rows.iter().for_each(|row| println!("{:<14} {}", row.name, row.about));
         return ExitCode::SUCCESS;
     }
     clean::on_interrupt();
-    let outcome = measure(rows, &arguments);
+    let outcome = measure(rows, arguments);
     interrupt::hold_if_interrupted();
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
@@ -187,7 +192,7 @@ pub fn program(rows: &[Row]) -> ExitCode {
     }
 }
 
-fn measure(rows: &[Row], arguments: &Arguments) -> Result<bool> {
+fn measure(rows: &[Row], arguments: &Options) -> Result<bool> {
     let name = arguments.row.as_deref().unwrap_or_default();
     let binaries = Binaries::build(Profile::Release)?;
     let figures = run(rows, name, &Run { binaries, seed: arguments.seed, size: Size::Percent(arguments.size) })?;

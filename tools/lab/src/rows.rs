@@ -20,37 +20,21 @@ pub(crate) struct Set {
     rows: &'static [&'static str],
     /// Rows that do not hold yet, or were not measured in full: no result is demanded of them.
     open: &'static [&'static str],
-    /// The program that measures one.
-    program: &'static str,
 }
 
-pub(crate) const RESTART: Set = Set {
-    name: "restart",
-    rows: &["kills", "wireguard", "ipip", "pause", "successor"],
-    open: &[],
-    program: "overlay-restart-soak",
-};
+pub(crate) const RESTART: Set =
+    Set { name: "restart", rows: &["kills", "wireguard", "ipip", "pause", "successor"], open: &[] };
 
 pub(crate) const REACH: Set = Set {
     name: "reach",
     rows: &["situations", "failover", "take-over", "punching", "near", "speed", "older"],
     open: &[],
-    program: "overlay-reach-soak",
 };
 
-pub(crate) const SITES: Set = Set {
-    name: "sites",
-    rows: &["changes", "acme", "h2spec", "autobahn", "cache"],
-    open: &[],
-    program: "overlay-sites-soak",
-};
+pub(crate) const SITES: Set =
+    Set { name: "sites", rows: &["changes", "acme", "h2spec", "autobahn", "cache"], open: &[] };
 
-pub(crate) const MESH: Set = Set {
-    name: "mesh",
-    rows: &["latency", "memory", "errors", "speed", "older"],
-    open: &[],
-    program: "overlay-mesh-soak",
-};
+pub(crate) const MESH: Set = Set { name: "mesh", rows: &["latency", "memory", "errors", "speed", "older"], open: &[] };
 
 pub(crate) const MEMBERSHIP: Set = Set {
     name: "membership",
@@ -70,7 +54,6 @@ pub(crate) const MEMBERSHIP: Set = Set {
         "aes-canary",
     ],
     open: &[],
-    program: "overlay-membership-soak",
 };
 
 pub(crate) const CONTAINERS: Set = Set {
@@ -92,14 +75,12 @@ pub(crate) const CONTAINERS: Set = Set {
         "older",
     ],
     open: &[],
-    program: "overlay-containers-soak",
 };
 
 pub(crate) const SERVICES: Set = Set {
     name: "services",
     rows: &["registration", "killed", "silent", "host", "drain", "balance", "maglev", "speed", "watch", "many"],
     open: &[],
-    program: "overlay-services-soak",
 };
 
 pub(crate) const KUBERNETES: Set = Set {
@@ -136,7 +117,6 @@ pub(crate) const KUBERNETES: Set = Set {
         "other-clusters",
     ],
     open: &["speed"],
-    program: "overlay-kubernetes-soak",
 };
 
 /// The content of a result file.
@@ -173,7 +153,7 @@ pub(crate) fn run(set: &Set, only: Option<&str>, seed: u64, size: u64, json: Opt
     println!("building the daemons and the scenarios (release)");
     let build_programs = if set.name == KUBERNETES.name { image::build_programs } else { Binaries::build };
     let binaries = build_programs(Profile::Release)?;
-    let program = build(set.program)?;
+    let program = build("overlay-soak")?;
     // The source may change while this runs; what is measured does not.
     let machine = serde_json::to_value(Machine::here())?;
     let path = json.map_or_else(|| workspace().join(format!("docs/results/{}.json", set.name)), Path::to_owned);
@@ -182,7 +162,9 @@ pub(crate) fn run(set: &Set, only: Option<&str>, seed: u64, size: u64, json: Opt
     let mut held = true;
     for name in set.rows.iter().copied().filter(|name| only.is_none_or(|only| only == *name)) {
         println!("-- {name}");
-        let row = measure(&program, &binaries, &machine, name, seed, size)?;
+        let mut command = Command::new(&program);
+        command.arg(set.name);
+        let row = measure(command, &binaries, &machine, name, seed, size)?;
         held &= row.held;
         report.rows.retain(|old| old.row != name);
         report.rows.push(row);
@@ -193,7 +175,7 @@ pub(crate) fn run(set: &Set, only: Option<&str>, seed: u64, size: u64, json: Opt
 }
 
 fn measure(
-    program: &Path,
+    mut command: Command,
     binaries: &Binaries,
     machine: &serde_json::Value,
     name: &str,
@@ -202,7 +184,6 @@ fn measure(
 ) -> Result<Row> {
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("figures.json");
-    let mut command = Command::new(program);
     command.args(["--row", name, "--seed", &seed.to_string(), "--size", &size.to_string()]).arg("--json").arg(&file);
     if let Some(directory) = Path::new(&binaries.path("overlayd")).parent() {
         command.env("OVERLAY_BIN_DIR", directory);
