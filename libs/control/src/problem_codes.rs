@@ -13,8 +13,17 @@ pub enum Scope {
     Fallback,
 }
 
+/// The effect of a problem on a new container's traffic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Traffic {
+    /// Names, services and other hosts still answer.
+    Flows,
+    /// Some of them may not answer, even if existing connections go on.
+    MayStop,
+}
+
 macro_rules! problem_codes {
-    ($($variant:ident $name:literal $scope:ident $effect:literal $advice:literal;)+) => {
+    ($($variant:ident $name:literal $scope:ident $traffic:ident $effect:literal $advice:literal;)+) => {
         /// One kind of problem.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum ProblemCode {
@@ -37,6 +46,10 @@ macro_rules! problem_codes {
                 match self { $(Self::$variant => Scope::$scope,)+ }
             }
 
+            fn traffic(self) -> Traffic {
+                match self { $(Self::$variant => Traffic::$traffic,)+ }
+            }
+
             /// Whether packets flow, in the manual's words.
             #[must_use]
             pub fn effect(self) -> &'static str {
@@ -53,353 +66,353 @@ macro_rules! problem_codes {
 }
 
 problem_codes! {
-    AddressInUse "ADDRESS_IN_USE" Host
+    AddressInUse "ADDRESS_IN_USE" Host MayStop
         "Not through this edge address: another machine answers for it."
         "Choose another address, or take it off that machine.";
-    AddressInvalid "ADDRESS_INVALID" Host
+    AddressInvalid "ADDRESS_INVALID" Host MayStop
         "Not through this edge address: the overlay already uses it."
         "Choose a free address in the hosts' network.";
-    AddressSplit "ADDRESS_SPLIT" Host
+    AddressSplit "ADDRESS_SPLIT" Host MayStop
         "Perhaps not through this edge address: two hosts announce it."
         "Check their switch ports and VLANs. Set the isolated interface down.";
-    AddressUnannounced "ADDRESS_UNANNOUNCED" Host
+    AddressUnannounced "ADDRESS_UNANNOUNCED" Host MayStop
         "Not through this edge address: no reachable host can announce it."
         "Run `overlayctl edge list` on the hosts that should.";
-    Alone "ALONE" Host
+    Alone "ALONE" Host MayStop
         "No, because no member answers."
         "If `overlayctl cert list` on an issuer shows this host as revoked or missing, join again. Otherwise run \
          `overlayctl doctor`.";
-    ArpIgnore "ARP_IGNORE" Host
+    ArpIgnore "ARP_IGNORE" Host MayStop
         "Not IPv4 from local containers."
         "Run the command shown.";
-    BridgeUnfiltered "BRIDGE_UNFILTERED" Host
+    BridgeUnfiltered "BRIDGE_UNFILTERED" Host Flows
         "Yes, but unfiltered within that bridge."
         "Nothing, if intended.";
-    CertificateExpired "CERTIFICATE_EXPIRED" Host
+    CertificateExpired "CERTIFICATE_EXPIRED" Host MayStop
         "Yes, but the host cannot announce anything new."
         "Start or [replace](../guide/operations.md#the-issuer-is-lost) an issuer, then run `overlayctl cert renew`.";
-    CertificateExpiring "CERTIFICATE_EXPIRING" Host
+    CertificateExpiring "CERTIFICATE_EXPIRING" Host Flows
         "Yes, but no issuer has renewed this host's certificate in time."
         "Start or [replace](../guide/operations.md#the-issuer-is-lost) an issuer before the date shown.";
-    CertificateHidden "CERTIFICATE_HIDDEN" Host
+    CertificateHidden "CERTIFICATE_HIDDEN" Host MayStop
         "Only to that member's `allow` prefixes."
         "Replace its `[[member]]` entry with [grants](../guide/operations.md#a-network-behind-a-host).";
-    CheckDenied "CHECK_DENIED" Host
+    CheckDenied "CHECK_DENIED" Host Flows
         "Yes, but not to instances whose health checks the policy refuses."
         "Add the rule shown.";
-    ClaimRefused "CLAIM_REFUSED" Host
+    ClaimRefused "CLAIM_REFUSED" Host Flows
         "Yes, to the prefix's owner."
         "Run `overlayctl route why PREFIX`, then allow or withdraw the claim.";
-    Clock "CLOCK" Host
+    Clock "CLOCK" Host Flows
         "Yes, but an issuer cannot admit hosts."
         "Set the clock, or [renew the certificates](../guide/operations.md#other-failures).";
-    Dns "DNS" Host
+    Dns "DNS" Host MayStop
         "Yes, but DNS is down here."
         "See the message, or restart the daemon.";
-    DnsForward "DNS_FORWARD" Host
+    DnsForward "DNS_FORWARD" Host Flows
         "Yes, but outside names do not resolve."
         "Give the host a name server, or set `dns.forward`.";
-    DockerDetached "DOCKER_DETACHED" Host
+    DockerDetached "DOCKER_DETACHED" Host Flows
         "Yes, but not for the named containers, whose links are gone."
         "Restart them.";
-    DockerDns "DOCKER_DNS" Host
+    DockerDns "DOCKER_DNS" Host Flows
         "Yes, but Docker's containers do not resolve some names."
         "Run the command shown.";
-    DockerNetworkStale "DOCKER_NETWORK_STALE" Host
+    DockerNetworkStale "DOCKER_NETWORK_STALE" Host Flows
         "Yes, but the named Docker networks have the addresses of an earlier membership."
         "Remove them and create them again.";
-    DockerRestart "DOCKER_RESTART" Host
+    DockerRestart "DOCKER_RESTART" Host Flows
         "Yes, but dockerd has not read its new DNS settings."
         "Restart Docker.";
-    EgressIgnored "EGRESS_IGNORED" Host
+    EgressIgnored "EGRESS_IGNORED" Host Flows
         "Yes, but older hosts ignore egress rules."
         "Upgrade them.";
-    Firewall "FIREWALL" Host
+    Firewall "FIREWALL" Host MayStop
         "Partly: another [firewall](../guide/firewalls.md) drops some."
         "Run the command shown.";
-    FlowsNotSaved "FLOWS_NOT_SAVED" Host
+    FlowsNotSaved "FLOWS_NOT_SAVED" Host Flows
         "Yes, but a restart would forget connections."
         "Free some disk space.";
-    ForwardDropped "FORWARD_DROPPED" Host
+    ForwardDropped "FORWARD_DROPPED" Host MayStop
         "Not for containers: another [firewall](../guide/firewalls.md#allow-forwarding) drops them."
         "Run the commands shown.";
-    HostNetwork "HOST_NETWORK" Host
+    HostNetwork "HOST_NETWORK" Host MayStop
         "Between containers, but one of [the host's networks](../internals/host-plumbing.md#the-hosts-own-networks) \
          overlaps the overlay."
         "Renumber that network. For services, change `services.cidr`.";
-    HttpListen "HTTP_LISTEN" Host
+    HttpListen "HTTP_LISTEN" Host Flows
         "Yes, but the HTTP API is down."
         "Free the address or set `services.http`, then restart. If the address was left to a Consul that does not use \
          it, set it explicitly.";
-    InputDropped "INPUT_DROPPED" Host
+    InputDropped "INPUT_DROPPED" Host MayStop
         "Not with the silent member: this host's UDP port is closed."
         "Run the command shown.";
-    InstanceRefused "INSTANCE_REFUSED" Host
+    InstanceRefused "INSTANCE_REFUSED" Host MayStop
         "Not to these instances through the service."
         "Use a host that [may register them](services.md#permissions).";
-    InstanceUnreachable "INSTANCE_UNREACHABLE" Host
+    InstanceUnreachable "INSTANCE_UNREACHABLE" Host MayStop
         "Not to this instance, which is on loopback or outside the host's prefixes."
         "Have it listen on all addresses, or register it again.";
-    InstanceWithoutContainer "INSTANCE_WITHOUT_CONTAINER" Host
+    InstanceWithoutContainer "INSTANCE_WITHOUT_CONTAINER" Host MayStop
         "Not to this instance."
         "Start its container, or remove the instance.";
-    Ipv6Off "IPV6_OFF" Host
+    Ipv6Off "IPV6_OFF" Host MayStop
         "IPv4 only."
         "Run the command shown.";
-    IssuerRestored "ISSUER_RESTORED" Host
+    IssuerRestored "ISSUER_RESTORED" Host Flows
         "Yes, but earlier tokens no longer work."
         "Run `overlayctl invite`.";
-    IssuerRetired "ISSUER_RETIRED" Host
+    IssuerRetired "ISSUER_RETIRED" Host Flows
         "Yes, but this issuer cannot admit or revoke hosts."
         "Run `overlayctl ca import` with the new key.";
-    IssuerTwice "ISSUER_TWICE" Host
+    IssuerTwice "ISSUER_TWICE" Host Flows
         "Yes, but two issuers share one part of the pool."
         "Run `overlayctl node forget` for the lost one, or invite on only one.";
-    KubernetesApi "KUBERNETES_API" Host
+    KubernetesApi "KUBERNETES_API" Host MayStop
         "Yes, with the last known Services."
         "[Check the API server](../guide/kubernetes-troubleshooting.md).";
-    KubernetesHealthPort "KUBERNETES_HEALTH_PORT" Host
+    KubernetesHealthPort "KUBERNETES_HEALTH_PORT" Host Flows
         "Yes, but load balancers may avoid the node."
         "Stop the program that uses the port.";
-    KubernetesJoin "KUBERNETES_JOIN" Host
+    KubernetesJoin "KUBERNETES_JOIN" Host MayStop
         "No, the node is not admitted."
         "See [Kubernetes troubleshooting](../guide/kubernetes-troubleshooting.md#a-node-does-not-become-ready).";
-    KubernetesLabels "KUBERNETES_LABELS" Host
+    KubernetesLabels "KUBERNETES_LABELS" Host MayStop
         "Not for the named pods, where a policy might apply."
         "See the message.";
-    KubernetesMigration "KUBERNETES_MIGRATION" Host
+    KubernetesMigration "KUBERNETES_MIGRATION" Host Flows
         "Yes, but unencrypted with flannel's nodes."
         "Finish the [migration](../guide/kubernetes-from-flannel.md).";
-    KubernetesObject "KUBERNETES_OBJECT" Host
+    KubernetesObject "KUBERNETES_OBJECT" Host MayStop
         "Not to the named Service or endpoint."
         "Correct or delete it.";
-    KubernetesPlugin "KUBERNETES_PLUGIN" Host
+    KubernetesPlugin "KUBERNETES_PLUGIN" Host MayStop
         "Yes, but new pods fail or get another plugin's network."
         "Make `/etc/cni/net.d` writable, or remove the other plugin.";
-    KubernetesPolicy "KUBERNETES_POLICY" Host
+    KubernetesPolicy "KUBERNETES_POLICY" Host MayStop
         "Yes, but the named policy allows less than it says."
         "Correct it. Until then, a faulty allow rule matches nothing, and any other denies everything.";
-    KubernetesProxy "KUBERNETES_PROXY" Host
+    KubernetesProxy "KUBERNETES_PROXY" Host MayStop
         "For pods. Other traffic follows kube-proxy's possibly stale rules."
         "[Remove them](../guide/kubernetes.md#keep-or-remove-kube-proxy), or use iptables or nftables mode.";
-    KubernetesRange "KUBERNETES_RANGE" Host
+    KubernetesRange "KUBERNETES_RANGE" Host Flows
         "Yes, but the overlay's services have no address in that family."
         "Move `services.cidr` out of Kubernetes' ranges, on all hosts.";
-    KubernetesRule "KUBERNETES_RULE" Host
+    KubernetesRule "KUBERNETES_RULE" Host Flows
         "Yes, including some that a network policy forbids."
         "Remove or narrow the named rule.";
-    KubernetesSettings "KUBERNETES_SETTINGS" Host
+    KubernetesSettings "KUBERNETES_SETTINGS" Host Flows
         "Yes, with the last settings that worked."
         "Correct the named setting, and roll out again.";
-    KubernetesSilent "KUBERNETES_SILENT" Host
+    KubernetesSilent "KUBERNETES_SILENT" Host MayStop
         "Yes, but new pods cannot start."
         "Read the agent's log.";
-    LabelsIgnored "LABELS_IGNORED" Host
+    LabelsIgnored "LABELS_IGNORED" Host Flows
         "Yes, but Docker containers with `overlay.*` labels are outside the overlay."
         "[Move their project](../guide/containers.md#compose), or remove the labels.";
-    LabelsLeftOut "LABELS_LEFT_OUT" Host
+    LabelsLeftOut "LABELS_LEFT_OUT" Host Flows
         "Yes, but rules do not see some labels of the named containers."
         "Create them again with fewer labels.";
-    LabelsUnknown "LABELS_UNKNOWN" Host
+    LabelsUnknown "LABELS_UNKNOWN" Host MayStop
         "Not where a rule needs the labels of the named containers."
         "Create them again.";
-    MemberTooOld "MEMBER_TOO_OLD" Host
+    MemberTooOld "MEMBER_TOO_OLD" Host Flows
         "Yes, but the named hosts lack some of this host's names, labels or services."
         "Upgrade them.";
-    MeshDown "MESH_DOWN" Host
+    MeshDown "MESH_DOWN" Host MayStop
         "Not from this host to services in the mesh, nor to its instances under rules about requests."
         "Read `journalctl -u overlay-mesh`, or in Kubernetes the log of the node's pod of `overlay-mesh`.";
-    MeshUnserved "MESH_UNSERVED" Host
+    MeshUnserved "MESH_UNSERVED" Host MayStop
         "Not to the named service or instance."
         "Follow the problem's next step.";
-    MetricsListen "METRICS_LISTEN" Host
+    MetricsListen "METRICS_LISTEN" Host Flows
         "Yes, but metrics are not served."
         "Free the address or change `metrics.listen`, then restart.";
-    MtuIpv6 "MTU_IPV6" Host
+    MtuIpv6 "MTU_IPV6" Host MayStop
         "IPv4 only."
         "Set `overlay.mtu` to 1,280 or more.";
-    NameNotGranted "NAME_NOT_GRANTED" Host
+    NameNotGranted "NAME_NOT_GRANTED" Host Flows
         "Yes, but a host lacks the rights that definitions or rules give to the name that it chose."
         "If it is the machine that you mean, run `overlayctl node grant NAME` on an issuer.";
-    NetworkConflict "NETWORK_CONFLICT" Host
+    NetworkConflict "NETWORK_CONFLICT" Host Flows
         "Yes."
         "Define the network identically on all hosts.";
-    NextStart "NEXT_START" Host
+    NextStart "NEXT_START" Host Flows
         "Yes, but the next start would fail."
         "Correct the named file, and reload.";
-    NoBackup "NO_BACKUP" Host
+    NoBackup "NO_BACKUP" Host Flows
         "Yes, and `status --check` exits with 0."
         "Run `overlayctl ca export FILE`.";
-    NoOffload "NO_OFFLOAD" Host
+    NoOffload "NO_OFFLOAD" Host Flows
         "Yes, several times slower."
         "Use a newer kernel.";
-    Plumbing "PLUMBING" Host
+    Plumbing "PLUMBING" Host MayStop
         "Perhaps not: a route, rule or link is missing."
         "Run `overlayctl doctor`.";
-    PolicyNotEverywhere "POLICY_NOT_EVERYWHERE" Host
+    PolicyNotEverywhere "POLICY_NOT_EVERYWHERE" Host Flows
         "Yes, but some hosts use the previous rules."
         "Run `overlayctl policy status`.";
-    PolicyRefused "POLICY_REFUSED" Host
+    PolicyRefused "POLICY_REFUSED" Host Flows
         "Yes, under the previous rules."
         "Upgrade this host, or publish rules that it understands.";
-    PolicyRule "POLICY_RULE" Host
+    PolicyRule "POLICY_RULE" Host Flows
         "Yes, but a rule is misleading."
         "Correct it.";
-    ProxyDown "PROXY_DOWN" Host
+    ProxyDown "PROXY_DOWN" Host Flows
         "Yes, but this host serves no sites."
         "Read `journalctl -u overlay-proxy -u overlay-proxy.socket`. Another program may have port 80 or 443.";
-    ProxyFault "PROXY_FAULT" Host
+    ProxyFault "PROXY_FAULT" Host Flows
         "Yes, but the proxy cannot do the named part of its work."
         "Follow the problem's next step.";
-    RecordsFull "RECORDS_FULL" Host
+    RecordsFull "RECORDS_FULL" Host MayStop
         "Not to the containers or instances that other hosts do not learn of."
         "Stay within [the limits](limits.md#what-one-host-publishes).";
-    RecordsMissing "RECORDS_MISSING" Host
+    RecordsMissing "RECORDS_MISSING" Host MayStop
         "Not to some containers or instances of the named hosts."
         "Run the command shown.";
-    RelayListen "RELAY_LISTEN" Host
+    RelayListen "RELAY_LISTEN" Host Flows
         "Yes, but hosts without UDP cannot connect here."
         "Free the port or [allow it](../guide/relays.md#networks-without-udp), then restart.";
-    Revoked "REVOKED" Host
+    Revoked "REVOKED" Host MayStop
         "No."
         "Run `overlayctl leave`, and join again.";
-    RouteNotGranted "ROUTE_NOT_GRANTED" Host
+    RouteNotGranted "ROUTE_NOT_GRANTED" Host MayStop
         "Not from other hosts to that network."
         "Run the command shown, or withdraw the route.";
-    RuleConflict "RULE_CONFLICT" Host
+    RuleConflict "RULE_CONFLICT" Host MayStop
         "Not if another program's [routing rule](../guide/firewalls.md#resolve-routing-conflicts) captures them."
         "Change the setting shown.";
-    SavedRuleset "SAVED_RULESET" Host
+    SavedRuleset "SAVED_RULESET" Host Flows
         "Yes, but the saved nftables ruleset will not load."
         "Run the command shown.";
-    ServiceRefused "SERVICE_REFUSED" Host
+    ServiceRefused "SERVICE_REFUSED" Host Flows
         "Yes, but this host's definitions are ignored."
         "Use a host that [may define services](services.md#permissions).";
-    ServiceTooLarge "SERVICE_TOO_LARGE" Host
+    ServiceTooLarge "SERVICE_TOO_LARGE" Host Flows
         "Yes, but not to every instance."
         "Split the service.";
-    SiteCertificate "SITE_CERTIFICATE" Host
+    SiteCertificate "SITE_CERTIFICATE" Host Flows
         "Yes, but the site's certificate is missing, bad or about to expire."
         "Correct the file, or the cause for which the authority has refused the order.";
-    SiteClaimRefused "SITE_CLAIM_REFUSED" Host
+    SiteClaimRefused "SITE_CLAIM_REFUSED" Host Flows
         "Yes, but a container does not get the name that its label claims."
         "Delegate the name with `overlayctl site allow`, or change the label.";
-    SiteInstanceIgnored "SITE_INSTANCE_IGNORED" Host
+    SiteInstanceIgnored "SITE_INSTANCE_IGNORED" Host Flows
         "Yes, but some instances get no requests, because the site does not name their hosts."
         "If they are yours, add their hosts with `overlayctl site set NAME --hosts`.";
-    SiteInvalid "SITE_INVALID" Host
+    SiteInvalid "SITE_INVALID" Host Flows
         "Yes, but the previous version of a definition stays in force here."
         "Upgrade this host, or define it again.";
-    SiteUnserved "SITE_UNSERVED" Host
+    SiteUnserved "SITE_UNSERVED" Host Flows
         "Yes, but requests for the site get an error."
         "Run `overlayctl trace` with the site's URL.";
-    SourcesUnsure "SOURCES_UNSURE" Host
+    SourcesUnsure "SOURCES_UNSURE" Host Flows
         "Yes, and `status --check` exits with 0. Containers can get around a site's `sources` and `deny_sources`."
         "List only load balancers in the proxy's `trusted`, and let it listen on all addresses at its `ports`.";
-    StartRefused "START_REFUSED" Host
+    StartRefused "START_REFUSED" Host Flows
         "Yes, but Docker has given up on starting the named containers."
         "Start or remove them.";
-    StateDamaged "STATE_DAMAGED" Host
+    StateDamaged "STATE_DAMAGED" Host Flows
         "Yes. A damaged copy is being rewritten."
         "Check the disk.";
-    StateNotSaved "STATE_NOT_SAVED" Host
+    StateNotSaved "STATE_NOT_SAVED" Host Flows
         "Yes, but no host can be admitted."
         "Free some disk space.";
-    Sysctl "SYSCTL" Host
+    Sysctl "SYSCTL" Host MayStop
         "Not for containers, if forwarding is off."
         "Run the command shown.";
-    UapiExposed "UAPI_EXPOSED" Host
+    UapiExposed "UAPI_EXPOSED" Host Flows
         "Yes, but read-only users could obtain the keys that `wg` sets."
         "Run the command shown.";
-    UapiSocket "UAPI_SOCKET" Host
+    UapiSocket "UAPI_SOCKET" Host Flows
         "Yes, but the `wg` tools do not work."
         "Free the socket or make its directory writable, then restart.";
-    UdpJoined "UDP_JOINED" Host
+    UdpJoined "UDP_JOINED" Host Flows
         "Yes, except for bursts of UDP in GRE or IPIP."
         "Run the command shown.";
-    DataDown "DATA_DOWN" Peer
+    DataDown "DATA_DOWN" Peer MayStop
         "No, although gossip gets through."
         "Run `overlayctl doctor --peer NAME` on both hosts.";
-    Ipv6Fragmented "IPV6_FRAGMENTED" Peer
+    Ipv6Fragmented "IPV6_FRAGMENTED" Peer Flows
         "Yes, but large IPv6 packets are fragmented."
         "Raise the underlay's MTU, or add the route shown.";
-    MemberDown "MEMBER_DOWN" Peer
+    MemberDown "MEMBER_DOWN" Peer MayStop
         "No."
         "Run `overlayctl doctor --peer NAME`, or [remove the host](../guide/operations.md#remove-a-host).";
-    MemberUnheard "MEMBER_UNHEARD" Peer
+    MemberUnheard "MEMBER_UNHEARD" Peer MayStop
         "Not since the daemon started."
         "Check its daemon and UDP port, or [give its new \
          address](../guide/operations.md#find-hosts-that-have-all-moved).";
-    NoDirectPath "NO_DIRECT_PATH" Peer
+    NoDirectPath "NO_DIRECT_PATH" Peer MayStop
         "No, although other members reach it."
         "Allow a [relay](../guide/relays.md), upgrade the host that it names, or forward a port.";
-    PeerMtuIpv6 "PEER_MTU_IPV6" Peer
+    PeerMtuIpv6 "PEER_MTU_IPV6" Peer MayStop
         "IPv4 only."
         "Set `overlay.mtu` there to 1,280 or more.";
-    PlainRefused "PLAIN_REFUSED" Peer
+    PlainRefused "PLAIN_REFUSED" Peer Flows
         "Yes, but over WireGuard."
         "Set `encapsulation` on both hosts, and a `trusted_underlay` that covers both addresses.";
-    PresharedKey "PRESHARED_KEY" Peer
+    PresharedKey "PRESHARED_KEY" Peer MayStop
         "Only if the tunnel still has the previous key."
         "Check the key file's [mode and owner](configuration.md#syntax), then reload.";
-    UnauthenticatedUnderlay "UNAUTHENTICATED_UNDERLAY" Peer
+    UnauthenticatedUnderlay "UNAUTHENTICATED_UNDERLAY" Peer Flows
         "Yes, but anyone on the underlay can read them."
         "Nothing, if intended.";
-    AesUnused "AES_UNUSED" Fallback
+    AesUnused "AES_UNUSED" Fallback Flows
         "Yes, with WireGuard's own cipher."
         "[Set `cipher` on both hosts](../guide/encryption.md#when-a-pair-stays-with-wireguard), or remove it.";
-    DnsUnguarded "DNS_UNGUARDED" Fallback
+    DnsUnguarded "DNS_UNGUARDED" Fallback Flows
         "Yes, but while the daemon is stopped a local user could answer containers' DNS queries."
         "Use a kernel with `nft_socket`.";
-    DockerSearch "DOCKER_SEARCH" Fallback
+    DockerSearch "DOCKER_SEARCH" Fallback Flows
         "Yes, but a fixed search list in `daemon.json` lets containers hide LAN names."
         "[Remove the setting](../guide/containers.md#docker-and-dns).";
-    FlowLogFailed "FLOW_LOG_FAILED" Fallback
+    FlowLogFailed "FLOW_LOG_FAILED" Fallback Flows
         "Yes, but finished connections are not logged."
         "Check the disk and `services.flow_log`.";
-    HostNetworkKept "HOST_NETWORK_KEPT" Fallback
+    HostNetworkKept "HOST_NETWORK_KEPT" Fallback Flows
         "Yes, by this host's own route instead of through the peer."
         "Nothing, if both are the same network. Otherwise renumber one.";
-    IdentityCloned "IDENTITY_CLONED" Fallback
+    IdentityCloned "IDENTITY_CLONED" Fallback Flows
         "Yes, but a copy of this host is running."
         "Run `overlayctl leave` [on the copy](../guide/operations.md#copy-or-move-a-host).";
-    JoiningRefused "JOINING_REFUSED" Fallback
+    JoiningRefused "JOINING_REFUSED" Fallback Flows
         "Yes, more slowly."
         "Update the kernel.";
-    NamesLeftOut "NAMES_LEFT_OUT" Fallback
+    NamesLeftOut "NAMES_LEFT_OUT" Fallback Flows
         "Yes, but other hosts do not find the named containers by some of their names."
         "Use fewer aliases, of letters, digits, dots and dashes.";
-    OverTcp "OVER_TCP" Fallback
+    OverTcp "OVER_TCP" Fallback Flows
         "Yes, more slowly."
         "Nothing, or let the UDP port through.";
-    PathMtu "PATH_MTU" Fallback
+    PathMtu "PATH_MTU" Fallback Flows
         "Yes, in smaller packets."
         "Let ICMP through on the way.";
-    PortsLeftOut "PORTS_LEFT_OUT" Fallback
+    PortsLeftOut "PORTS_LEFT_OUT" Fallback Flows
         "Yes, but the virtual addresses of the named services lack some ports of their instances."
         "Define the service's ports.";
-    RoutesLeftOut "ROUTES_LEFT_OUT" Fallback
+    RoutesLeftOut "ROUTES_LEFT_OUT" Fallback Flows
         "Yes. Only an older Docker plugin reports it."
         "Restart the container.";
-    Relayed "RELAYED" Fallback
+    Relayed "RELAYED" Fallback Flows
         "Yes, through another member."
         "Nothing, or [open a direct path](../guide/relays.md#getting-a-direct-path).";
-    SegmentationOff "SEGMENTATION_OFF" Fallback
+    SegmentationOff "SEGMENTATION_OFF" Fallback Flows
         "Yes, more slowly."
         "Update the kernel or the card's driver.";
-    ServicesLeftOut "SERVICES_LEFT_OUT" Fallback
+    ServicesLeftOut "SERVICES_LEFT_OUT" Fallback Flows
         "Yes, but not through the services that the named containers could not register."
         "Correct their labels.";
-    ShortcutRefused "SHORTCUT_REFUSED" Fallback
+    ShortcutRefused "SHORTCUT_REFUSED" Fallback Flows
         "Yes, but the daemon carries what containers send, which is slower."
         "See the message from `nft`.";
-    TakeOverFailed "TAKE_OVER_FAILED" Fallback
+    TakeOverFailed "TAKE_OVER_FAILED" Fallback Flows
         "Yes, with the old release and the old settings."
         "Correct what the message names, and [upgrade](../guide/operations.md#upgrade) again.";
-    UdpJoiningOff "UDP_JOINING_OFF" Fallback
+    UdpJoiningOff "UDP_JOINING_OFF" Fallback Flows
         "Yes, UDP more slowly."
         "Update the kernel.";
-    WorkersLate "WORKERS_LATE" Fallback
+    WorkersLate "WORKERS_LATE" Fallback Flows
         "Yes, with delays. This status lacks the filter's drop counters."
         "Ask again. If it lasts, check the host's load.";
 }
@@ -414,17 +427,7 @@ impl ProblemCode {
     /// Whether it can be why a new container gets no answer from a name, a service or another host.
     #[must_use]
     pub fn may_stop_traffic(self) -> bool {
-        // With these packets flow, but not to what is new or to every place.
-        let is_partial = matches!(
-            self,
-            Self::CertificateExpired
-                | Self::Dns
-                | Self::KubernetesApi
-                | Self::KubernetesPlugin
-                | Self::KubernetesPolicy
-                | Self::KubernetesSilent
-        );
-        is_partial || !self.effect().starts_with("Yes")
+        self.traffic() == Traffic::MayStop
     }
 }
 
