@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use overlay_control::api::{
-    ApiError, Finding, FindingStatus, MembershipRequest, MembershipResponse, Request, Response, Status,
+    ApiError, Finding, FindingStatus, MembershipRequest, MembershipResponse, Request, Response, RouteEntry, Status,
 };
 use overlay_control::codes::Code;
 use support::{Answer, Daemon, code, stderr, stdout};
@@ -92,6 +92,10 @@ fn silent_join(bad: &'static [&str], change: fn(&mut Status)) -> String {
             status.peers.retain(|peer| peer.name == "h3");
             change(status);
         }
+        if let Some(Response::Routes(routes)) = answer.first_mut() {
+            let own_subnet = routes[0].clone();
+            routes.push(RouteEntry { owner: "h3".to_owned(), best: false, ..own_subnet });
+        }
         Ok(answer)
     });
     let output = daemon.ctl(&["join", "OVL1-GOOD", "--timeout", "200ms"]);
@@ -118,7 +122,7 @@ fn join_with_the_subnet_of_another_member_says_so() {
     let held = |status: &mut Status| status.peers[0].subnets.clone_from(&status.host.prefixes);
     let claimed = |status: &mut Status| {
         status.problems[0].code = "CLAIM_REFUSED".to_owned();
-        status.problems[0].what = format!("h3 claims {}, which changes nothing", status.host.prefixes[0]);
+        status.problems[0].what = "any wording".to_owned();
     };
     for change in [held, claimed] {
         let text = silent_join(&["peer-data", "clock"], change);

@@ -207,7 +207,15 @@ fn service_traffic() -> overlay_control::api::ServiceTraffic {
 
 fn route(text: &str, owner: &str, kind: &str, reason: &str) -> RouteEntry {
     let best = kind != "claim";
-    RouteEntry { prefix: prefix(text), owner: owner.into(), kind: kind.into(), metric: 0, best, reason: reason.into() }
+    RouteEntry {
+        prefix: prefix(text),
+        owner: owner.into(),
+        kind: kind.into(),
+        metric: 0,
+        best,
+        reason: reason.into(),
+        role: None,
+    }
 }
 
 fn time(ms: u64) -> Timestamp {

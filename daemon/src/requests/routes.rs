@@ -4,12 +4,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_control::api::{Refusal, RefusedBy, Response, RouteAdded, RouteEntry, RouteWhy};
+use overlay_control::api::{Refusal, RefusedBy, Response, RouteAdded, RouteEntry, RouteRole, RouteWhy};
 use overlay_control::{ApiError, Code};
 use overlay_director::View;
 use overlay_routing::gossip::Authority;
 use overlay_routing::ownership::Owner;
-use overlay_routing::rib::Claim;
+use overlay_routing::rib::{Claim, ClaimSource};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::RouteVerdict;
 
@@ -39,6 +39,7 @@ fn gateway_entries(view: &View) -> impl Iterator<Item = RouteEntry> {
         metric: 0,
         best: true,
         reason: format!("Kubernetes Services, through one of the gateways {}", view.gateways.names.join(", ")),
+        role: Some(RouteRole::Services),
     })
 }
 
@@ -54,6 +55,12 @@ impl RouteRequests {
             Owner::Member(_) => (claim.name.clone(), "member"),
             Owner::Foreign(_) => (claim.name.clone(), "foreign"),
         };
+        let role = match claim.source {
+            ClaimSource::OwnPrefix | ClaimSource::HostRecord { .. } => RouteRole::Subnet,
+            ClaimSource::OwnAnnouncement | ClaimSource::Configuration | ClaimSource::RoutesRecord { .. } => {
+                RouteRole::Network
+            }
+        };
         RouteEntry {
             prefix: claim.prefix,
             owner,
@@ -61,6 +68,7 @@ impl RouteRequests {
             metric: claim.metric,
             best: claim.refusal.is_none(),
             reason: claim.refusal_reason().unwrap_or_else(|| claim.reason()),
+            role: Some(role),
         }
     }
 

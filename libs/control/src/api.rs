@@ -67,8 +67,8 @@ pub use mesh::{
 pub use nat::{NatRequest, PortProtocol, PortSelector, PublishRequest, PublishedPort, UnknownProtocol};
 pub use network::{
     DoctorMode, Event, Finding, FindingStatus, Flow, FlowSelector, KubernetesNames, PingProgress, PingReply,
-    PolicyTest, PolicyView, Refusal, RefusedBy, RouteAdded, RouteEntry, RouteWhy, RuleMatch, Severity, TestVerdict,
-    Verdict,
+    PolicyTest, PolicyView, Refusal, RefusedBy, RouteAdded, RouteEntry, RouteRole, RouteWhy, RuleMatch, Severity,
+    TestVerdict, Verdict,
 };
 pub use networks::{
     AddressState, IpamAddress, IpamFinding, IpamRequest, IpamResponse, IpamUsage, NetworkCreate, NetworkHost,

@@ -3,7 +3,10 @@
 
 use std::time::Duration;
 
-use overlay_control::api::{ApiError, ControlState, DoctorMode, Finding, FindingStatus, Problem, Status, call};
+use overlay_control::ProblemCode;
+use overlay_control::api::{
+    ApiError, ControlState, DoctorMode, Finding, FindingStatus, Problem, RouteEntry, Status, call,
+};
 use overlay_control::codes::Code;
 
 use super::{Context, REMOTE_TIMEOUT};
@@ -21,7 +24,7 @@ const UNRELATED_CHECKS: [&str; 9] = [
     "status",
 ];
 /// Problems of this host that stop all its packets.
-const FATAL: [&str; 2] = ["REVOKED", "PLUMBING"];
+const FATAL: [&str; 2] = [ProblemCode::Revoked.name(), ProblemCode::Plumbing.name()];
 
 struct Cause {
     why: String,
@@ -45,7 +48,8 @@ pub(super) fn explain(context: &mut Context<'_>, limit: Duration, status: Option
 
 fn cause(context: &mut Context<'_>, status: &Status) -> Option<Cause> {
     let fatal = status.problems.iter().find(|problem| FATAL.contains(&problem.code.as_str()));
-    doubled_subnet(status).or_else(|| fatal.map(Cause::from)).or_else(|| {
+    let refused = refused_claims(context, status);
+    doubled_subnet(status, &refused).or_else(|| fatal.map(Cause::from)).or_else(|| {
         // A peer that gossip can reach is running, so its answers are more informative.
         let peer = status.peers.iter().min_by_key(|peer| (peer.control != ControlState::Up, peer.id.is_none()))?;
         let found = likeliest(ask_doctor(context, &peer.name), status.host.listen_port);
@@ -53,16 +57,24 @@ fn cause(context: &mut Context<'_>, status: &Status) -> Option<Cause> {
     })
 }
 
+/// The claims on prefixes that this host has refused. The list is empty if the daemon does not answer.
+fn refused_claims(context: &mut Context<'_>, status: &Status) -> Vec<RouteEntry> {
+    if status.problems.iter().all(|problem| problem.code != ProblemCode::ClaimRefused.name()) {
+        return Vec::new();
+    }
+    let mut routes = context.call(call::RouteList).unwrap_or_default();
+    routes.retain(|route| !route.best);
+    routes
+}
+
 /// Whether another member has, or claims, a subnet of this host.
-fn doubled_subnet(status: &Status) -> Option<Cause> {
+fn doubled_subnet(status: &Status, refused: &[RouteEntry]) -> Option<Cause> {
     let why = status.host.prefixes.iter().find_map(|own| {
         if let Some(holder) = status.peers.iter().find(|peer| peer.subnets.contains(own)) {
             return Some(format!("this host was given {own}, which {} has already", holder.name));
         }
-        let is_about_it =
-            |problem: &&Problem| problem.code == "CLAIM_REFUSED" && problem.what.contains(&format!(" {own}"));
-        let refused = status.problems.iter().find(is_about_it)?;
-        Some(format!("two members claim this host's subnet {own} ({})", refused.what))
+        let rival = &refused.iter().find(|route| route.prefix == *own)?.owner;
+        Some(format!("two members claim this host's subnet {own} ({rival} claims {own}, which changes nothing)"))
     })?;
     let next = format!(
         "run `overlayctl leave` here and `overlayctl node forget {}` on the issuer, then join with a new token",

@@ -202,7 +202,7 @@ impl Selftest<'_, '_> {
         let routes = self.context.call(call::RouteList)?;
         for peer in self.status.peers.iter().filter(|peer| peer.kind == PeerKind::Member) {
             // The others are networks behind it.
-            let own = routes.iter().filter(|route| route.owner == peer.name && route.reason.starts_with("HOST record"));
+            let own = routes.iter().filter(|route| route.owner == peer.name && route.is_subnet_in_use());
             let address = own.map(|route| route.prefix.host_address()).find(|it| self.is_of_its_family(it));
             silent.push((peer.name.clone(), address, peer.mtu.unwrap_or(self.status.host.mtu)));
         }
