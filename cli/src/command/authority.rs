@@ -123,7 +123,7 @@ pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
 /// Shows the authority as the certificates that are not revoked describe it. It has two keys during a rotation.
 fn show_authority(context: &mut Context<'_>) -> Outcome {
     let mut certificates = context.membership(call::membership::CertList)?;
-    certificates.retain(|certificate| certificate.state != "revoked");
+    certificates.retain(|certificate| !certificate.is_revoked());
     let mut keys: BTreeMap<&str, usize> = BTreeMap::new();
     certificates.iter().for_each(|certificate| *keys.entry(&certificate.ca).or_default() += 1);
     let issuers = certificates.iter().filter(|certificate| certificate.rights.iter().any(|right| right == "issuer"));
@@ -166,7 +166,7 @@ fn cannot_write(path: &Path, error: &std::io::Error) -> ApiError {
 }
 
 fn table(certificates: &[CertificateInfo]) -> Table {
-    let live = certificates.iter().filter(|certificate| certificate.state != "revoked");
+    let live = certificates.iter().filter(|certificate| !certificate.is_revoked());
     let authorities: BTreeSet<&str> = live.map(|certificate| certificate.ca.as_str()).collect();
     let mut header = vec!["HOST", "SERIAL", "STATE", "EXPIRES", "GRANTS", "RIGHTS", "LABELS"];
     // During a rotation of the authority's key, show which key signed each certificate.

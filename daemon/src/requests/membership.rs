@@ -7,7 +7,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_config::{PublicKey, Role};
-use overlay_control::api::{CertificateInfo, MembershipRequest, MembershipResponse, Response, SecretText};
+use overlay_control::api::{CertificateInfo, MembershipRequest, MembershipResponse, Response, SecretText, Validity};
 use overlay_control::{ApiError, Code, Timestamp};
 use overlay_director::PeerTable;
 use overlay_routing::gossip::{Authority, Standing};
@@ -241,7 +241,7 @@ impl MembershipRequests {
                 info.own = host == self.host_facts.id;
                 // A certificate from a retired authority counts as revoked.
                 if revoked.contains(&host) || !authorities.contains(&signed.certificate.ca) {
-                    info.state = "revoked".to_owned();
+                    info.state = Validity::Revoked.name().to_owned();
                 }
                 info
             })
@@ -254,12 +254,12 @@ impl MembershipRequests {
 fn certificate_info(host: HostId, signed: &SignedCertificate, standing: Option<Standing>, now: u64) -> CertificateInfo {
     let certificate = &signed.certificate;
     let state = match standing {
-        Some(Standing::Full) => "valid",
-        Some(Standing::Expired) => "expired",
-        Some(Standing::NotYet) => "early",
-        None if certificate.is_valid_at(now) => "valid",
-        None if now < certificate.not_before => "early",
-        None => "expired",
+        Some(Standing::Full) => Validity::Valid,
+        Some(Standing::Expired) => Validity::Expired,
+        Some(Standing::NotYet) => Validity::Early,
+        None if certificate.is_valid_at(now) => Validity::Valid,
+        None if now < certificate.not_before => Validity::Early,
+        None => Validity::Expired,
     };
     let time = |seconds: u64| Timestamp::from_unix_ms(seconds.saturating_mul(1000));
     CertificateInfo {
@@ -273,7 +273,7 @@ fn certificate_info(host: HostId, signed: &SignedCertificate, standing: Option<S
         ca: certificate.ca.to_string(),
         from: time(certificate.not_before),
         expires: time(certificate.not_after),
-        state: state.to_owned(),
+        state: state.name().to_owned(),
         own: false,
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use overlay_config::{PublicKey, Role};
 use overlay_control::ProblemCode;
 use overlay_control::Timestamp;
-use overlay_control::api::{DataState, FlowUse, Health, HostInfo, Problem, Response, Status, VersionInfo};
+use overlay_control::api::{DataState, FlowUse, Health, HostInfo, Problem, Response, Status, Validity, VersionInfo};
 use overlay_control::frame::PROTOCOL_VERSION;
 use overlay_control::problem_codes::Scope;
 use overlay_dataplane::Counters;
@@ -147,7 +147,7 @@ impl StatusReport {
         }
         let own = self.member_requests.certificates().into_iter().find(|certificate| certificate.own);
         problems.extend(own.as_ref().and_then(|own| expiring(own.from, own.expires, unix_ms())));
-        if own.is_some_and(|own| own.state == "expired") {
+        if own.is_some_and(|own| own.validity() == Some(Validity::Expired)) {
             problems.push(Problem {
                 code: ProblemCode::CertificateExpired.into(),
                 what: "this host's certificate has expired".to_owned(),

@@ -238,7 +238,47 @@ pub struct CertificateInfo {
     pub own: bool,
 }
 
+/// The state of a member's certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Validity {
+    /// It is in force.
+    Valid,
+    /// Its time is over.
+    Expired,
+    /// Its time has not begun.
+    Early,
+    /// It is revoked, or the key that signed it is retired.
+    Revoked,
+}
+
+impl Validity {
+    const ALL: [Self; 4] = [Self::Valid, Self::Expired, Self::Early, Self::Revoked];
+
+    /// Its name in [`CertificateInfo::state`].
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Valid => "valid",
+            Self::Expired => "expired",
+            Self::Early => "early",
+            Self::Revoked => "revoked",
+        }
+    }
+}
+
 impl CertificateInfo {
+    /// Its state, unless only a newer daemon knows that state.
+    #[must_use]
+    pub fn validity(&self) -> Option<Validity> {
+        Validity::ALL.into_iter().find(|validity| validity.name() == self.state)
+    }
+
+    /// Whether it is revoked, or the key that signed it is retired.
+    #[must_use]
+    pub fn is_revoked(&self) -> bool {
+        self.validity() == Some(Validity::Revoked)
+    }
+
     /// Finds a certificate by name or host id. A name refers to its current holder, and to a revoked host only if no
     /// other host has taken it.
     ///
@@ -249,7 +289,7 @@ impl CertificateInfo {
             return Ok(Some(found));
         }
         let named: Vec<&Self> = known.iter().filter(|known| known.name == member).collect();
-        let live: Vec<&Self> = named.iter().copied().filter(|known| known.state != "revoked").collect();
+        let live: Vec<&Self> = named.iter().copied().filter(|known| !known.is_revoked()).collect();
         let meant = if live.is_empty() { named } else { live };
         if meant.len() > 1 {
             let ids: Vec<String> = meant.iter().map(|known| known.id.to_string()).collect();
