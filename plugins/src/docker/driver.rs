@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use overlay_control::{Code, ControlError};
+use overlay_control::ControlError;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde_json::{Value, json};
 
@@ -165,9 +165,4 @@ impl Driver {
 /// The name of an endpoint at the daemon.
 pub(super) fn endpoint_name(endpoint: &str) -> String {
     format!("docker-{endpoint}")
-}
-
-/// Whether a refusal says that what was named exists already.
-pub(super) fn exists_already(error: &ControlError) -> bool {
-    matches!(error, ControlError::Api(api) if api.code.as_str() == Code::Conflict.name() && api.why.contains("exists already"))
 }

@@ -7,8 +7,8 @@
 
 use std::net::IpAddr;
 
-use overlay_control::ControlError;
 use overlay_control::api::{AddressBook, EndpointLease, EndpointRequest, EngineNetwork, Omission};
+use overlay_control::{Code, ControlError};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::identities::check_labels;
@@ -16,7 +16,7 @@ use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use serde_json::{Map, Value, json};
 
 use super::cluster::{NETWORK_OPTION, checked};
-use super::driver::{Deadline, Driver, OWNER, SPACE, endpoint_name, exists_already};
+use super::driver::{Deadline, Driver, OWNER, SPACE, endpoint_name};
 use super::firewall;
 use super::lead::elsewhere;
 use super::message::{EndpointCall, InterfaceName, JoinAnswer, NetworkRequest, PoolData, PortBinding, StaticRoute};
@@ -328,8 +328,11 @@ impl Driver {
 /// Prepares an endpoint, replacing anything left by an earlier call for it.
 fn prepare(daemon: &mut Daemon, request: &EndpointRequest) -> Result<EndpointLease, ControlError> {
     match daemon.prepare(request.clone()) {
-        Err(error) if exists_already(&error) => {
-            daemon.remove(&request.name)?;
+        Err(ControlError::Api(conflict)) if conflict.code == Code::Conflict.name() => {
+            let was_left_over = daemon.remove(&request.name)?;
+            if !was_left_over {
+                return Err(ControlError::Api(conflict));
+            }
             daemon.prepare(request.clone())
         }
         other => other,
