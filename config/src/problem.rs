@@ -38,10 +38,15 @@ pub struct Problem {
     pub in_file: Option<Location>,
 }
 
+impl Problem {
+    /// The tag at the start of each printed problem. It is part of the control protocol, where it marks an error's cause as a list of problems.
+    pub const TAG: &str = "error[CONFIG]: ";
+}
+
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = if self.key.is_empty() { String::new() } else { format!("{}: ", self.key) };
-        let line = format!("error[CONFIG]: {}: {key}{}; expected {}", self.place, self.what, self.expected);
+        let line = format!("{}{}: {key}{}; expected {}", Self::TAG, self.place, self.what, self.expected);
         // A problem has one line, even if the key or the value that it quotes has more.
         f.write_str(&line.replace('\n', "\\n"))
     }

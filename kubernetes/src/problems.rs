@@ -37,6 +37,13 @@ impl Problems {
     pub(crate) fn all(&self) -> Vec<Problem> {
         distinct(&self.0.lock())
     }
+
+    /// Every current problem, except those that only this source has.
+    pub(crate) fn all_except(&self, source: &str) -> Vec<Problem> {
+        let mut sources = self.0.lock().clone();
+        sources.remove(source);
+        distinct(&sources)
+    }
 }
 
 fn distinct(sources: &BTreeMap<&'static str, Vec<Problem>>) -> Vec<Problem> {

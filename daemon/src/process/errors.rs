@@ -117,7 +117,7 @@ pub(crate) fn config_error(path: &Path, problems: &Problems) -> ApiError {
 
 /// Shortens an error for quoting in another message: its first three problems, on one line.
 pub(crate) fn on_one_line(error: &ApiError) -> ApiError {
-    let mut lines = error.why.lines().map(|line| line.trim_start_matches("error[CONFIG]: "));
+    let mut lines = error.why.lines().map(|line| line.trim_start_matches(overlay_config::Problem::TAG));
     let first = lines.by_ref().take(3).collect::<Vec<_>>().join("; ");
     let why = match lines.count() {
         0 => first,

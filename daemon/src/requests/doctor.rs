@@ -17,7 +17,7 @@ use overlay_wire::Encapsulation;
 
 use super::peers::PRESHARED_KEY;
 use super::{ask, fallbacks, not_found};
-use crate::health::doctor::{self, Reach};
+use crate::health::doctor::{self, Reach, Transport};
 use crate::health::problem_board::ProblemBoard;
 use crate::requests::ask::Prober;
 use crate::requests::peers::PeerReport;
@@ -168,11 +168,13 @@ impl Examiner {
 /// The reachability of a member's ports and protocols. An answered gossip probe shows that UDP passes both ways, and an
 /// answered data-path probe shows the same for the encapsulation in use.
 fn reached(peer: &PeerStatus, port: u16) -> Vec<Reach> {
-    let reach = |what: String, arrived| Reach { peer: peer.name.clone(), what, arrived };
+    let reach = |transport, what: String, arrived| Reach { peer: peer.name.clone(), what, transport, arrived };
     let mut found = Vec::new();
     match peer.control {
-        ControlState::Up => found.push(reach(format!("UDP port {port}"), true)),
-        ControlState::Down | ControlState::Unknown => found.push(reach(format!("UDP port {port}"), false)),
+        ControlState::Up => found.push(reach(Transport::Udp, format!("UDP port {port}"), true)),
+        ControlState::Down | ControlState::Unknown => {
+            found.push(reach(Transport::Udp, format!("UDP port {port}"), false))
+        }
         ControlState::Suspect | ControlState::None => {}
     }
     let protocol = match peer.encapsulation {
@@ -181,8 +183,8 @@ fn reached(peer: &PeerStatus, port: u16) -> Vec<Reach> {
         Encapsulation::Wireguard => None,
     };
     match (protocol, peer.data) {
-        (Some(protocol), DataState::Up) => found.push(reach(protocol.to_owned(), true)),
-        (Some(protocol), DataState::Down) => found.push(reach(protocol.to_owned(), false)),
+        (Some(protocol), DataState::Up) => found.push(reach(Transport::Plain, protocol.to_owned(), true)),
+        (Some(protocol), DataState::Down) => found.push(reach(Transport::Plain, protocol.to_owned(), false)),
         _ => {}
     }
     found

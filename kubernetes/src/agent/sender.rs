@@ -28,6 +28,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// The problem of an unreachable daemon. It ends before it could be reported to the daemon.
 const NO_ANSWER: &str = "overlayd does not answer on this node";
+/// The source of that problem.
+const DAEMON_SOURCE: &str = "daemon";
 
 struct Sender<'a> {
     daemon: Daemon,
@@ -95,15 +97,14 @@ impl Sender<'_> {
         // The join task reports why the node is not a member.
         let failure = answer.as_ref().err().filter(|error| error.code != Code::NotMember.name());
         let problem = failure.map(|error| problem(NO_ANSWER, error));
-        self.state.problems.set("daemon", Vec::from_iter(problem));
+        self.state.problems.set(DAEMON_SOURCE, Vec::from_iter(problem));
         self.next_check =
             Instant::now() + if answer.is_ok() && turn.is_ours() { CHECK_INTERVAL } else { WAIT_INTERVAL };
         self.state.daemon.send_replace(Some(answer));
     }
 
     async fn ask(&mut self) -> Result<KubernetesStatus, ApiError> {
-        let mut problems = self.state.problems.all();
-        problems.retain(|problem| problem.what != NO_ANSWER);
+        let problems = self.state.problems.all_except(DAEMON_SOURCE);
         let kube_proxy = *self.state.kube_proxy.lock();
         match &self.reported {
             _ if !self.state.turn.is_ours() => self.daemon.call(call::kubernetes::Status).await,

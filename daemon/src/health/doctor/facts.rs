@@ -55,14 +55,25 @@ pub struct Reach {
     pub peer: String,
     /// The kind of packet, as in `UDP port 51821` or `protocol 47`.
     pub what: String,
+    /// The transport of that packet.
+    pub transport: Transport,
     /// Whether it arrived.
     pub arrived: bool,
+}
+
+/// The transport of a packet on the underlay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Transport {
+    /// The daemon's UDP port.
+    Udp,
+    /// The IP protocol of GRE or IPIP.
+    Plain,
 }
 
 impl Reach {
     /// Whether it is about the UDP port, which every encapsulation needs.
     pub(super) fn is_udp(&self) -> bool {
-        self.what.starts_with("UDP")
+        self.transport == Transport::Udp
     }
 }
 

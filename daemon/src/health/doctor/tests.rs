@@ -37,7 +37,12 @@ fn healthy() -> Facts {
         first_machine: Some(machine),
         inputs: Inputs {
             overhead: 80,
-            reach: vec![Reach { peer: "h2".into(), what: "UDP port 51821".into(), arrived: true }],
+            reach: vec![Reach {
+                peer: "h2".into(),
+                what: "UDP port 51821".into(),
+                transport: Transport::Udp,
+                arrived: true,
+            }],
             clock_offsets: vec![("h2".into(), 1), ("h3".into(), -2)],
             ..Inputs::default()
         },

@@ -26,19 +26,47 @@ const TUN_F_TSO_ECN: libc::c_ulong = 0x08;
 const TUN_F_USO4: libc::c_ulong = 0x20;
 const TUN_F_USO6: libc::c_ulong = 0x40;
 
+/// A step of opening a device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    Open,
+    Name,
+    Attach,
+    HeaderSize,
+    Offload,
+    Persist,
+    Duplicate,
+    Configure,
+}
+
+impl Step {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Open => "open",
+            Self::Name => "name",
+            Self::Attach => "attach",
+            Self::HeaderSize => "header size",
+            Self::Offload => "offload",
+            Self::Persist => "persist",
+            Self::Duplicate => "duplicate",
+            Self::Configure => "configure",
+        }
+    }
+}
+
 /// Which step of opening failed.
 #[derive(Debug, thiserror::Error)]
-#[error("{step}: {source}")]
+#[error("{}: {source}", step.name())]
 pub(super) struct OpenError {
-    step: &'static str,
+    step: Step,
     source: io::Error,
 }
 
 impl OpenError {
     /// Whether the kernel refused only a feature that the plain device does not need.
     pub(super) fn wants_plain(&self) -> bool {
-        matches!(self.step, "offload" | "header size")
-            || (self.step == "attach" && self.source.raw_os_error() == Some(libc::EINVAL))
+        matches!(self.step, Step::Offload | Step::HeaderSize)
+            || (self.step == Step::Attach && self.source.raw_os_error() == Some(libc::EINVAL))
     }
 
     pub(super) fn into_device_error(self, name: &str) -> DeviceError {
@@ -47,37 +75,37 @@ impl OpenError {
 }
 
 /// Turns the kernel's answer into the error a user can act on.
-pub(super) fn classify(step: &'static str, name: &str, source: io::Error) -> DeviceError {
+pub(super) fn classify(step: Step, name: &str, source: io::Error) -> DeviceError {
     let name = name.to_owned();
     match (step, source.raw_os_error()) {
-        ("open", Some(libc::ENOENT | libc::ENODEV | libc::ENXIO)) => DeviceError::NoTunDriver,
+        (Step::Open, Some(libc::ENOENT | libc::ENODEV | libc::ENXIO)) => DeviceError::NoTunDriver,
         (_, Some(libc::EPERM | libc::EACCES)) => DeviceError::NotPermitted { name },
-        ("attach", Some(libc::EBUSY)) => DeviceError::Busy { name },
-        _ => DeviceError::Io { step, name, source },
+        (Step::Attach, Some(libc::EBUSY)) => DeviceError::Busy { name },
+        _ => DeviceError::Io { step: step.name(), name, source },
     }
 }
 
 /// Opens `/dev/net/tun`, attaches a queue to the device and switches on what the kernel offers.
 pub(super) fn open(name: &str) -> Result<(OwnedFd, Offload), OpenError> {
     let fail = |step| move |source| OpenError { step, source };
-    let fd = open_driver().map_err(fail("open"))?;
+    let fd = open_driver().map_err(fail(Step::Open))?;
     let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR | libc::IFF_MULTI_QUEUE;
-    let mut request = request(name).map_err(fail("name"))?;
+    let mut request = request(name).map_err(fail(Step::Name))?;
     match attach(&fd, &mut request, flags) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) && discard_left(name, false).unwrap_or(false) => {
             attach(&fd, &mut request, flags)
         }
         attached => attached,
     }
-    .map_err(fail("attach"))?;
+    .map_err(fail(Step::Attach))?;
     let size: libc::c_int = VnetHeader::LEN as libc::c_int;
     // SAFETY: TUNSETVNETHDRSZ reads one int.
-    ioctl(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETVNETHDRSZ, &size) }).map_err(fail("header size"))?;
+    ioctl(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETVNETHDRSZ, &size) }).map_err(fail(Step::HeaderSize))?;
     let little: libc::c_int = 1;
     // SAFETY: TUNSETVNETLE reads one int.
-    ioctl(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETVNETLE, &little) }).map_err(fail("header size"))?;
-    let offload = enable_offloads(&fd).map_err(fail("offload"))?;
-    set_persistent(&fd, true).map_err(fail("persist"))?;
+    ioctl(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETVNETLE, &little) }).map_err(fail(Step::HeaderSize))?;
+    let offload = enable_offloads(&fd).map_err(fail(Step::Offload))?;
+    set_persistent(&fd, true).map_err(fail(Step::Persist))?;
     Ok((fd, offload))
 }
 
