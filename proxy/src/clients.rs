@@ -38,7 +38,7 @@ struct Crowded {
 
 /// One connection's place within the limits.
 #[derive(Debug)]
-pub(crate) struct Seat {
+pub(crate) struct ConnectionPermit {
     clients: &'static Clients,
     /// `None` for a proxy in front, which stands for many clients.
     client: Option<(IpAddr, Arc<AtomicU32>)>,
@@ -54,10 +54,11 @@ pub(crate) struct Seat {
 
 impl Clients {
     /// Admits a connection, unless there are too many.
-    pub(crate) fn admit(&'static self, limits: &ProxyDefinition) -> Option<Seat> {
+    pub(crate) fn admit(&'static self, limits: &ProxyDefinition) -> Option<ConnectionPermit> {
         let is_full = self.connections.fetch_add(1, Relaxed) >= limits.max_connections;
         let (requests, unread, active_ms, is_ending) = Default::default();
-        Some(Seat { clients: self, client: None, requests, unread, active_ms, is_ending }).filter(|_| !is_full)
+        Some(ConnectionPermit { clients: self, client: None, requests, unread, active_ms, is_ending })
+            .filter(|_| !is_full)
     }
 
     /// The client of the mesh that has reached this limit of connections in the last minute.
@@ -70,7 +71,7 @@ impl Clients {
     }
 }
 
-impl Seat {
+impl ConnectionPermit {
     /// Counts the connection against its client, and returns whether that has room for it.
     pub(crate) fn assign(&mut self, address: IpAddr, limits: &ProxyDefinition) -> bool {
         self.count_under(client_key(address), limits)
@@ -100,7 +101,11 @@ impl Seat {
     }
 
     /// Counts a request, even one that is then refused.
-    pub(crate) fn begin(self: &Arc<Self>, limits: &ProxyDefinition, now_ms: u64) -> (Turn, Result<(), Reason>) {
+    pub(crate) fn begin(
+        self: &Arc<Self>,
+        limits: &ProxyDefinition,
+        now_ms: u64,
+    ) -> (RequestPermit, Result<(), Reason>) {
         self.requests.fetch_add(1, Relaxed);
         self.active_ms.store(now_ms, Relaxed);
         let all = self.clients.requests.fetch_add(1, Relaxed);
@@ -110,11 +115,11 @@ impl Seat {
             () if all >= limits.max_connections * REQUESTS_PER_CONNECTION => Err(Reason::ProxyBusy),
             () => Ok(()),
         };
-        (Turn { seat: Arc::clone(self), is_unread: false }, verdict)
+        (RequestPermit { permit: Arc::clone(self), is_unread: false }, verdict)
     }
 }
 
-impl Drop for Seat {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.clients.connections.fetch_sub(1, Relaxed);
         let Some((key, _)) = &self.client else { return };
@@ -128,34 +133,34 @@ impl Drop for Seat {
 
 /// One request's place within the limits.
 #[derive(Debug)]
-pub(crate) struct Turn {
-    seat: Arc<Seat>,
+pub(crate) struct RequestPermit {
+    permit: Arc<ConnectionPermit>,
     is_unread: bool,
 }
 
-impl Turn {
+impl RequestPermit {
     /// Notes that a part of the answer was handed to the connection, which asks for more once the client has read on.
     pub(crate) fn hand_over(&mut self) {
         if !std::mem::replace(&mut self.is_unread, true) {
-            self.seat.unread.fetch_add(1, Relaxed);
-            self.seat.active_ms.store(now_ms(), Relaxed);
+            self.permit.unread.fetch_add(1, Relaxed);
+            self.permit.active_ms.store(now_ms(), Relaxed);
         }
     }
 
     /// Notes that it has asked for more.
     pub(crate) fn go_on(&mut self) {
         if std::mem::take(&mut self.is_unread) {
-            self.seat.unread.fetch_sub(1, Relaxed);
+            self.permit.unread.fetch_sub(1, Relaxed);
         }
     }
 }
 
-impl Drop for Turn {
+impl Drop for RequestPermit {
     fn drop(&mut self) {
         self.go_on();
-        self.seat.active_ms.store(now_ms(), Relaxed);
-        self.seat.requests.fetch_sub(1, Relaxed);
-        self.seat.clients.requests.fetch_sub(1, Relaxed);
-        self.seat.client.as_ref().inspect(|(_, requests)| _ = requests.fetch_sub(1, Relaxed));
+        self.permit.active_ms.store(now_ms(), Relaxed);
+        self.permit.requests.fetch_sub(1, Relaxed);
+        self.permit.clients.requests.fetch_sub(1, Relaxed);
+        self.permit.client.as_ref().inspect(|(_, requests)| _ = requests.fetch_sub(1, Relaxed));
     }
 }

@@ -158,7 +158,7 @@ pub(crate) fn report<C: overlay_control::Call<Answer = Done>>(
             let was_last = is_last();
             // While the daemon is away, counts stay in their series, where they take no more room.
             if figures.is_empty() && (was_last || counted.elapsed() >= REPORT_EVERY.0 / 2) {
-                (figures, counted) = (shared.observers.figures.take(), Instant::now());
+                (figures, counted) = (shared.observers.metrics.take(), Instant::now());
             }
             let is_replaced = shared.is_replaced();
             let (lines, lost_lines) = shared.observers.take_tapped();

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::observe::{Observers, Series};
-use crate::upstream::{Behalf, Instance, Member, Pool};
+use crate::upstream::{ClientPool, Instance, Member, Pool};
 
 /// How long a ticket without connections is kept, for a client that opens one for each request. It is far less than the time after
 /// which the daemon could give the address another meaning.
@@ -44,7 +44,7 @@ pub(crate) struct Ticket {
     told: ArcSwapOption<(TicketInfo, u64)>,
     asking: tokio::sync::Mutex<()>,
     used_ms: AtomicU64,
-    pub(crate) behalf: Behalf,
+    pub(crate) client_pool: ClientPool,
     /// On the server's side, the instance.
     pool: OnceLock<Arc<Pool>>,
     /// Its counters, by service.
@@ -71,7 +71,16 @@ impl Tickets {
         let ticket = held.entry(address).or_insert_with(|| {
             *new += 1;
             let (told, asking, used_ms, pool, series) = Default::default();
-            Arc::new(Ticket { address, side, told, asking, used_ms, behalf: Behalf::new(address), pool, series })
+            Arc::new(Ticket {
+                address,
+                side,
+                told,
+                asking,
+                used_ms,
+                client_pool: ClientPool::new(address),
+                pool,
+                series,
+            })
         });
         ticket.used_ms.store(now_ms, Relaxed);
         Some(Arc::clone(ticket))
@@ -119,7 +128,7 @@ impl Tickets {
             held.retain(|_, ticket| Arc::strong_count(ticket) > 1 || now_ms < ticket.used_ms.load(Relaxed) + IDLE_MS);
             held.values().cloned().collect()
         };
-        kept.iter().for_each(|ticket| ticket.behalf.sweep(now_ms));
+        kept.iter().for_each(|ticket| ticket.client_pool.sweep(now_ms));
     }
 }
 
@@ -152,7 +161,7 @@ impl Visit {
         if let Some((_, series)) = all.iter().find(|(name, _)| **name == *service) {
             return Arc::clone(series);
         }
-        let series = observers.figures.series(&caller_key(self.ticket.side, &self.info().client_name), service);
+        let series = observers.metrics.series(&caller_key(self.ticket.side, &self.info().client_name), service);
         all.push((service.into(), Arc::clone(&series)));
         series
     }

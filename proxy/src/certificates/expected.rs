@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use overlay_routes::names::certificate_names;
 
-use crate::tables::{Served, Tables};
+use crate::tables::{CompiledSite, Tables};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Expected {
@@ -18,7 +18,7 @@ pub(super) struct Expected {
 
 impl Expected {
     /// The reason why a host name of a site should have a file. A mere sign of that is enough if passwords would travel in clear.
-    pub(super) fn reason(&self, served: &Served, host: &str, tables: &Tables) -> Option<&'static str> {
+    pub(super) fn reason(&self, served: &CompiledSite, host: &str, tables: &Tables) -> Option<&'static str> {
         if !self.covered.is_empty() && certificate_names(host).any(|name| self.covered.contains(&name)) {
             return Some("the file that covered the name is gone");
         }

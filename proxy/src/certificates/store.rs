@@ -16,7 +16,7 @@ use super::expected::Expected;
 use super::inner;
 use crate::clock::{now_ms, unix_ms};
 use crate::held::{AUTHORITY, Held};
-use crate::tables::{Served, Tables};
+use crate::tables::{CompiledSite, Tables};
 use crate::tls;
 
 /// The name under which the file `default` is kept. It serves clients that name no server, and sites named `*`.
@@ -64,7 +64,7 @@ impl Store {
     }
 
     /// The source of a site's certificate for one of its hosts.
-    pub(crate) fn source(&self, served: &Served, host: &str, tables: &Tables) -> Source {
+    pub(crate) fn source(&self, served: &CompiledSite, host: &str, tables: &Tables) -> Source {
         let file = self.file(host).or_else(|| self.file(&served.name));
         let has_file = file.as_ref().is_some_and(|held| unix_ms() < held.valid_ms.end);
         let supply = Supply { has_file, is_inner: served.is_inner, has_acme: tables.settings.acme.is_some() };
@@ -77,7 +77,7 @@ impl Store {
     }
 
     /// The certificate for a server name, which is empty if the client has sent none.
-    pub(crate) fn pick(&self, served: Option<&Served>, name: &str, tables: &Tables) -> Option<Arc<Held>> {
+    pub(crate) fn pick(&self, served: Option<&CompiledSite>, name: &str, tables: &Tables) -> Option<Arc<Held>> {
         let file = || self.file(name).or_else(|| self.file(DEFAULT));
         let Some(served) = served else { return file() };
         match self.source(served, name, tables) {

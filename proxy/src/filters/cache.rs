@@ -15,7 +15,7 @@ use overlay_routes::normalise;
 use parking_lot::Mutex;
 
 use crate::clock::unix_ms;
-use crate::reply::{Answer, Source};
+use crate::response::{Answer, Source};
 use crate::upstream::BodyError;
 
 /// The largest body is this fraction of the cache.

@@ -14,7 +14,7 @@ use hyper::{Method, StatusCode};
 use overlay_routes::normalise::{has_token, tokens};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::reply::{Answer, Source};
+use crate::response::{Answer, Source};
 use crate::upstream::BodyError;
 
 /// The answers that are compressed at a time, with about 300 KiB each. Further ones go out as they are.

@@ -11,9 +11,9 @@ use overlay_routes::rule::ForwardAuth;
 use overlay_routes::{Reason, Rule, forwarded};
 use overlay_wire::service::Span;
 
-use crate::reply::{Answer, Source, own, own_with, with_reason};
+use crate::response::{Answer, Source, local_response, local_response_with, with_reason};
 use crate::tables::Backend;
-use crate::upstream::{Behalf, Call, Content, Ends, Session, Trail};
+use crate::upstream::{Attempts, Call, ClientPool, Content, Ends, Session};
 
 /// The settings of the question.
 static RULE: LazyLock<Rule> = LazyLock::new(|| Rule { timeout: Some(Span::from_secs(10)), ..Rule::default() });
@@ -35,7 +35,7 @@ pub(crate) async fn ask(
     request: &Parts,
     about: HeaderMap,
     ends: Ends,
-    behalf: Option<&Behalf>,
+    client_pool: Option<&ClientPool>,
     session: Session<'_>,
 ) -> Result<Permission, Box<Answer>> {
     let (mut head, ()) = Request::new(()).into_parts();
@@ -46,7 +46,8 @@ pub(crate) async fn ask(
     }
     let text = |name| about.get(name).and_then(|it: &HeaderValue| it.to_str().ok()).unwrap_or_default();
     let url = format!("{}://{}{}", text(forwarded::PROTO), text(forwarded::HOST), request.uri);
-    let value = |text: &str| HeaderValue::from_bytes(text.as_bytes()).map_err(|_| Box::new(own(Reason::BadPath)));
+    let value =
+        |text: &str| HeaderValue::from_bytes(text.as_bytes()).map_err(|_| Box::new(local_response(Reason::BadPath)));
     head.headers.extend(about);
     for (name, text) in [
         ("x-forwarded-method", request.method.as_str()),
@@ -68,16 +69,16 @@ pub(crate) async fn ask(
         head: &head,
         content,
         ends,
-        behalf,
+        client_pool,
         session,
         is_websocket: false,
         started: Instant::now(),
     };
-    let answer = call.exchange(&mut Trail::default()).await.ok().filter(|answer| !answer.status().is_server_error());
-    let answer = answer.ok_or_else(|| own(Reason::AuthUnavailable))?;
+    let answer = call.exchange(&mut Attempts::default()).await.ok().filter(|answer| !answer.status().is_server_error());
+    let answer = answer.ok_or_else(|| local_response(Reason::AuthUnavailable))?;
     if let Some(place) = auth.sign_in.as_ref().filter(|_| answer.status() == StatusCode::UNAUTHORIZED) {
         let back: String = form_urlencoded::byte_serialize(url.as_bytes()).collect();
-        let mut redirect = own_with(Reason::SignIn, header::LOCATION, value(&format!("{}{back}", place.0))?);
+        let mut redirect = local_response_with(Reason::SignIn, header::LOCATION, value(&format!("{}{back}", place.0))?);
         for cookie in answer.headers().get_all(header::SET_COOKIE) {
             redirect.headers_mut().append(header::SET_COOKIE, cookie.clone());
         }

@@ -117,7 +117,7 @@ impl Follower {
             let problems = self.compiler.problems().chain(unopened).chain(shared.issuers.problems());
             let problems: Vec<_> = problems.take(crate::board::MAX_SHOWN).collect();
             shared.board.set_problems("tables", problems.clone());
-            let (mut figures, (lines, lost_lines)) = (shared.observers.figures.take(), shared.observers.take_tapped());
+            let (mut figures, (lines, lost_lines)) = (shared.observers.metrics.take(), shared.observers.take_tapped());
             figures.truncate(if was_counted { MAX_FIGURES } else { 0 });
             frame::write(&mut stream, &GatewayNews { problems, figures, lines, lost_lines }, MAX_NEWS_BYTES)?;
         }

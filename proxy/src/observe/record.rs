@@ -7,7 +7,7 @@ use overlay_control::Timestamp;
 use overlay_control::api::RequestLine;
 use overlay_routes::Reason;
 
-use super::figures::Series;
+use super::metrics::Series;
 use super::sinks::{Observers, Wanted};
 use crate::clock::unix_ms;
 

@@ -9,7 +9,7 @@ use std::sync::mpsc::{self, Receiver, SyncSender};
 use overlay_control::api::RequestLine;
 use parking_lot::Mutex;
 
-use super::figures::{Figures, Series};
+use super::metrics::{Metrics, Series};
 use super::spans::{Exporter, MAX_SPANS, SpanIds};
 
 /// The most lines that wait for the access log.
@@ -29,7 +29,7 @@ pub(crate) struct Wanted {
 
 #[derive(Debug)]
 pub(crate) struct Observers {
-    pub(crate) figures: Figures,
+    pub(crate) metrics: Metrics,
     /// The counters of everything that has no site.
     pub(crate) general: Arc<Series>,
     /// The lines that the access log has not written yet.
@@ -44,13 +44,13 @@ impl Observers {
     pub(crate) fn start() -> io::Result<(Self, Exporter)> {
         let ((log, lines), (spans, finished)) =
             (mpsc::sync_channel(MAX_LOG_LINES), tokio::sync::mpsc::channel(MAX_SPANS));
-        let (figures, unwritten) = (Figures::default(), Arc::<AtomicU32>::default());
-        let general = figures.series("", "");
+        let (metrics, unwritten) = (Metrics::default(), Arc::<AtomicU32>::default());
+        let general = metrics.series("", "");
         let counters = (Arc::clone(&unwritten), Arc::clone(&general));
         std::thread::Builder::new()
             .name("access-log".into())
             .spawn(move || write_log(&lines, &counters.0, &counters.1))?;
-        Ok((Self { figures, general, unwritten, log, tap: Mutex::default(), spans }, Exporter(finished)))
+        Ok((Self { metrics, general, unwritten, log, tap: Mutex::default(), spans }, Exporter(finished)))
     }
 
     pub(super) fn deliver(&self, line: Box<RequestLine>, wanted: Wanted) {

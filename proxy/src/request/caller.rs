@@ -6,7 +6,7 @@ use hyper::HeaderMap;
 use hyper::header::HeaderValue;
 use overlay_routes::names::covers;
 
-use crate::clients::Seat;
+use crate::clients::ConnectionPermit;
 use crate::held::Held;
 use crate::tickets::Ticket;
 use crate::upstream::{Ends, Logins};
@@ -23,7 +23,7 @@ pub(crate) struct Caller {
     pub(crate) tls: Option<Secured>,
     /// Its ticket, in the mesh. The ends are then the client and what it has called.
     pub(crate) ticket: Option<Arc<Ticket>>,
-    pub(crate) seat: Arc<Seat>,
+    pub(crate) permit: Arc<ConnectionPermit>,
     pub(crate) logins: Logins,
 }
 

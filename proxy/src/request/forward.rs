@@ -17,11 +17,11 @@ use super::caller::Caller;
 use crate::clock::ms_at;
 use crate::filters::{Lookup, Permission};
 use crate::observe::Record;
-use crate::reply::{Answer, Source, own};
+use crate::response::{Answer, Source, local_response};
 use crate::shared::Shared;
 use crate::tables::Backend;
 use crate::tickets::Visit;
-use crate::upstream::{Call, Content, Ends, Instance, Logins, Session, Trail, Upload};
+use crate::upstream::{Attempts, Call, Content, Ends, Instance, Logins, Session, Upload};
 
 /// The copies that may be under way to mirrors. A slow mirror loses the further ones.
 static MIRRORED: Semaphore = Semaphore::const_new(256);
@@ -51,11 +51,11 @@ pub(super) async fn forward(
         return answer;
     }
     if !backend.is_valid {
-        return own(Reason::NoBackend);
+        return local_response(Reason::NoBackend);
     }
     let max_bytes = rule.max_body.as_ref().map_or(u64::MAX, |size| size.0);
     if body.size_hint().lower() > max_bytes {
-        return own(Reason::BodyTooLarge);
+        return local_response(Reason::BodyTooLarge);
     }
     let (has_body, is_websocket) = (!body.is_end_stream(), routed.checked.is_websocket);
     let content = if has_body {
@@ -71,7 +71,7 @@ pub(super) async fn forward(
     let audience = if rule.cache && (is_user() || session.has_login()) { Audience::User } else { Audience::Anybody };
     let Permission { identity, mut cookies } = permission.map(|it| *it).unwrap_or_default();
     if let Err(reason) = prepare(routed, caller, head, identity) {
-        return own(reason);
+        return local_response(reason);
     }
     backend.changes[0].iter().for_each(|changes| changes.apply(&mut head.headers));
     let is_cacheable = rule.cache && !has_body && !is_websocket && cache::is_cacheable(&head.method, &head.headers);
@@ -82,7 +82,7 @@ pub(super) async fn forward(
     let (mut answer, from_cache) = match lookup.as_mut().and_then(|lookup| lookup.answer(&mut head.headers)) {
         Some(answer) => (answer, Some("hit")),
         None => {
-            let mut trail = Trail { instance: sticky.clone(), ..Trail::default() };
+            let mut trail = Attempts { instance: sticky.clone(), ..Attempts::default() };
             let answer = loop {
                 let call = Call {
                     pool: routed.visit.as_ref().and_then(Visit::own_pool).unwrap_or(&backend.pool),
@@ -91,7 +91,7 @@ pub(super) async fn forward(
                     head,
                     content: &content,
                     ends: caller.ends,
-                    behalf: routed.behalf(),
+                    client_pool: routed.client_pool(),
                     session,
                     is_websocket,
                     started,
@@ -106,7 +106,7 @@ pub(super) async fn forward(
                 && shared.tables.load().is_counted
             {
                 let name = format!("{}: {}", backend.name, instance.name);
-                record.count_under(&shared.observers.figures.series(&served.name, &name));
+                record.count_under(&shared.observers.metrics.series(&served.name, &name));
             }
             note(&trail, record);
             for at in (0..plan.mirrors.len()).filter(|_| !is_websocket) {
@@ -122,7 +122,7 @@ pub(super) async fn forward(
                 )));
             }
             match (answer.map(|answer| answer.map(Source::Backend)), lookup) {
-                (Err(reason), _) => (own(reason), None),
+                (Err(reason), _) => (local_response(reason), None),
                 (Ok(answer), Some(lookup)) => {
                     let (answer, word) = lookup.finish(&head.headers, answer);
                     (answer, Some(word))
@@ -151,9 +151,9 @@ async fn inject(fault: &Fault, timeout: Duration, record: &Record) -> Option<Ans
     let delay = fault.delay.map_or(Duration::ZERO, |it| it.duration());
     tokio::time::sleep(delay.min(timeout)).await;
     if delay >= timeout {
-        return Some(own(Reason::Timeout));
+        return Some(local_response(Reason::Timeout));
     }
-    let (status, mut answer) = (fault.status?.try_into().ok()?, own(Reason::Injected));
+    let (status, mut answer) = (fault.status?.try_into().ok()?, local_response(Reason::Injected));
     *answer.status_mut() = status;
     Some(answer)
 }
@@ -213,7 +213,7 @@ fn prepare(routed: &Routed, caller: &Caller, head: &mut Parts, identity: HeaderM
     Ok(())
 }
 
-fn note(trail: &Trail, record: &mut Record) {
+fn note(trail: &Attempts, record: &mut Record) {
     record.series().count("retry", trail.attempts.saturating_sub(1).into());
     record.series().count("ejection", trail.ejections.into());
     record.describe(|line| {
@@ -238,7 +238,7 @@ fn mirror((routed, which): (&Routed, usize), (head, content): (&Parts, &Content)
     tokio::spawn(async move {
         let (rule, plan, content) = (&served.site.rules[at], &served.plans[at], &Content::Whole(body));
         let Backend { pool, transport, .. } = &plan.mirrors[which].0;
-        let behalf = visit.as_ref().map(|visit| &visit.ticket.behalf);
+        let client_pool = visit.as_ref().map(|visit| &visit.ticket.client_pool);
         let call = Call {
             pool,
             transport,
@@ -246,12 +246,12 @@ fn mirror((routed, which): (&Routed, usize), (head, content): (&Parts, &Content)
             head: &head,
             content,
             ends,
-            behalf,
+            client_pool,
             session: Session { logins: &Logins::default(), client: ends.client.ip() },
             is_websocket: false,
             started: Instant::now(),
         };
-        let mut body = call.exchange(&mut Trail::default()).await.ok()?.into_body();
+        let mut body = call.exchange(&mut Attempts::default()).await.ok()?.into_body();
         // Reading it to the end keeps the connection.
         let drained = async { while let Some(Ok(_)) = http_body_util::BodyExt::frame(&mut body).await {} };
         tokio::time::timeout(rule.timeout(), drained).await.ok().map(|()| drop(room))

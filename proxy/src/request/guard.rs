@@ -12,7 +12,7 @@ use super::Routed;
 use super::caller::Caller;
 use crate::clock::now_ms;
 use crate::filters::{Permission, ask_forward_auth};
-use crate::reply::{Answer, own, own_with};
+use crate::response::{Answer, local_response, local_response_with};
 use crate::shared::Shared;
 
 /// Checks a request. The error is its answer, which may also be a preflight's or a redirect.
@@ -23,15 +23,15 @@ pub(super) async fn check(
 ) -> Result<Option<Box<Permission>>, Box<Answer>> {
     let rule = routed.rule();
     if !rule.admits(routed.client) || !caller.is_inner && !routed.served.is_public(rule) {
-        return Err(own(Reason::SourceDenied).into());
+        return Err(local_response(Reason::SourceDenied).into());
     }
     if let Some(reason) = routed.plan().refusal {
-        return Err(own(reason).into());
+        return Err(local_response(reason).into());
     }
     limit_rate(shared, routed, &head.headers)?;
     // Browsers send no credentials with a preflight.
     if rule.cors.is_some() && cors::is_preflight(head) {
-        return Err(own(Reason::Preflight).into());
+        return Err(local_response(Reason::Preflight).into());
     }
     let permission = match rule.authenticates() {
         true => Some(Box::new(Box::pin(authenticate((shared, caller), routed, head)).await?)),
@@ -42,8 +42,9 @@ pub(super) async fn check(
     let called = caller.listeners.or(routed.visit.as_ref().map(|_| caller.ends.server.port()));
     let port = redirect.port.or(called.filter(|_| redirect.scheme.is_none() && !routed.is_scheme_told(caller)));
     let redirect = Redirect { port, ..Redirect::clone(redirect) };
-    let location = redirect.location(rule.matched(), (routed.scheme, &routed.checked), &head.uri).map_err(own)?;
-    let mut answer = own_with(Reason::Redirect, header::LOCATION, location);
+    let location =
+        redirect.location(rule.matched(), (routed.scheme, &routed.checked), &head.uri).map_err(local_response)?;
+    let mut answer = local_response_with(Reason::Redirect, header::LOCATION, location);
     *answer.status_mut() = redirect.status();
     for cookie in permission.into_iter().flat_map(|permission| permission.cookies) {
         answer.headers_mut().append(header::SET_COOKIE, cookie);
@@ -61,7 +62,7 @@ fn limit_rate(shared: &Shared, routed: &Routed, headers: &HeaderMap) -> Result<(
         let value = match &limit.by {
             // Servers differ in which line they read, so a client could get a new bucket by adding one.
             By::Header(name) if headers.get_all(name).iter().nth(1).is_some() => {
-                return Err(own(Reason::Malformed).into());
+                return Err(local_response(Reason::Malformed).into());
             }
             // The scheme can be spelt in many ways.
             By::Header(name) if name == header::AUTHORIZATION => {
@@ -78,7 +79,11 @@ fn limit_rate(shared: &Shared, routed: &Routed, headers: &HeaderMap) -> Result<(
         };
         let taken = shared.limiter.lock().take(limit, (*id, key), now_ms());
         taken.map_err(|wait| {
-            own_with(Reason::RateLimited, header::RETRY_AFTER, (wait.as_millis().div_ceil(1000) as u64).max(1).into())
+            local_response_with(
+                Reason::RateLimited,
+                header::RETRY_AFTER,
+                (wait.as_millis().div_ceil(1000) as u64).max(1).into(),
+            )
         })?;
     }
     Ok(())
@@ -92,8 +97,10 @@ async fn authenticate(
     let (rule, mut identity) = (routed.rule(), HeaderMap::new());
     let refuse = |challenge: String| {
         move |reason| match HeaderValue::try_from(challenge) {
-            Ok(challenge) if reason == Reason::Unauthenticated => own_with(reason, header::WWW_AUTHENTICATE, challenge),
-            _ => own(reason),
+            Ok(challenge) if reason == Reason::Unauthenticated => {
+                local_response_with(reason, header::WWW_AUTHENTICATE, challenge)
+            }
+            _ => local_response(reason),
         }
     };
     if !rule.basic_auth.is_empty() {
@@ -112,7 +119,8 @@ async fn authenticate(
     if let Some(auth) = rule.forward_auth.as_deref().zip(routed.plan().forward_auth.as_deref()) {
         let mut about = caller.tls.as_ref().map(|tls| tls.identity.clone()).unwrap_or_default();
         routed.introduce(&mut about);
-        permission = ask_forward_auth(auth, head, about, caller.ends, routed.behalf(), routed.session(caller)).await?;
+        permission =
+            ask_forward_auth(auth, head, about, caller.ends, routed.client_pool(), routed.session(caller)).await?;
     }
     permission.identity.extend(identity);
     Ok(permission)

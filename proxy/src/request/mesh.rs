@@ -12,11 +12,11 @@ use overlay_wire::mesh::Side;
 
 use super::caller::Caller;
 use crate::observe::{Observers, Record};
-use crate::tables::{Mesh, Served};
+use crate::tables::{CompiledSite, Mesh};
 use crate::tickets::Visit;
 
 /// The rules that a connection's requests are matched against.
-pub(super) fn rules_for<'a>(mesh: &'a Mesh, visit: &Visit, caller: &Caller) -> Result<&'a Arc<Served>, Reason> {
+pub(super) fn rules_for<'a>(mesh: &'a Mesh, visit: &Visit, caller: &Caller) -> Result<&'a Arc<CompiledSite>, Reason> {
     let info = visit.info();
     let (served, is_ending) = match (visit.ticket.side, mesh.entrances.get(&info.called)) {
         (Side::Server, _) => (Ok(&mesh.inward), info.checks.is_empty()),
@@ -24,14 +24,14 @@ pub(super) fn rules_for<'a>(mesh: &'a Mesh, visit: &Visit, caller: &Caller) -> R
         (Side::Client, None) => (Err(Reason::NotInMesh), true),
     };
     if is_ending || visit.is_last {
-        caller.seat.is_ending.store(true, Relaxed);
+        caller.permit.is_ending.store(true, Relaxed);
     }
     served
 }
 
 /// The position of the rule for a normalised request.
 pub(super) fn find(
-    (served, visit): (&Served, &Visit),
+    (served, visit): (&CompiledSite, &Visit),
     head: &mut Parts,
     (record, observers): (&mut Record, &Observers),
 ) -> Result<usize, Reason> {

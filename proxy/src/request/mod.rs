@@ -27,11 +27,11 @@ pub(crate) use self::tunnel::join;
 use crate::clock::ms_at;
 use crate::filters::compress;
 use crate::observe::{Record, SpanIds, Wanted};
-use crate::reply::{Answer, Reply, Source, own, own_with};
+use crate::response::{Answer, ResponseBody, Source, local_response, local_response_with};
 use crate::shared::{Shared, Stage};
-use crate::tables::{Listeners, PortKey, RulePlan, Served, Tables};
+use crate::tables::{CompiledSite, Listeners, PortKey, RulePlan, Tables};
 use crate::tickets::Visit;
-use crate::upstream::{Behalf, Session};
+use crate::upstream::{ClientPool, Session};
 
 /// The start of the path of the challenge HTTP-01.
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
@@ -40,7 +40,7 @@ const LOGGED_CHARS: usize = 256;
 
 /// A request that has its rule.
 struct Routed {
-    served: Arc<Served>,
+    served: Arc<CompiledSite>,
     /// The position of the rule.
     at: usize,
     checked: Checked,
@@ -61,8 +61,8 @@ impl Routed {
         &self.served.plans[self.at]
     }
 
-    fn behalf(&self) -> Option<&Behalf> {
-        self.visit.as_ref().map(|visit| &visit.ticket.behalf)
+    fn client_pool(&self) -> Option<&ClientPool> {
+        self.visit.as_ref().map(|visit| &visit.ticket.client_pool)
     }
 
     fn session<'a>(&self, caller: &'a Caller) -> Session<'a> {
@@ -95,7 +95,7 @@ pub(crate) async fn answer(
     shared: &'static Shared,
     caller: Arc<Caller>,
     request: Request<Incoming>,
-) -> Response<Reply> {
+) -> Response<ResponseBody> {
     let (started, (mut head, body)) = (Instant::now(), request.into_parts());
     let mut visit = None;
     if let Some(ticket) = &caller.ticket {
@@ -106,7 +106,7 @@ pub(crate) async fn answer(
     }
     let is_audited = visit.as_ref().is_some_and(|it| it.info().checks.iter().any(|check| check.is_audited));
     let tables = shared.tables.load();
-    let (mut turn, admitted) = caller.seat.begin(&tables.settings, ms_at(started));
+    let (mut turn, admitted) = caller.permit.begin(&tables.settings, ms_at(started));
     let span =
         tables.settings.otlp.as_ref().and_then(|_| SpanIds::begin(&mut head.headers, tables.settings.sample_percent));
     let mut record = Record::new(
@@ -118,7 +118,7 @@ pub(crate) async fn answer(
     drop(tables);
     let (mut answer, routed) = match (routed, admitted) {
         (Err(answer), _) => (*answer, None),
-        (Ok(_), Err(reason)) => (own(reason), None),
+        (Ok(_), Err(reason)) => (local_response(reason), None),
         (Ok(routed), Ok(())) => {
             let origin = routed.rule().cors.as_ref().and_then(|cors| cors.allowed(&head.headers));
             let mut answer = match guard::check((shared, &caller), &routed, &head).await {
@@ -144,15 +144,15 @@ pub(crate) async fn answer(
         )
     };
     if record.reason.is_some_and(is_unreachable) && shared.is_daemon_away.load(Relaxed) {
-        (answer, record.reason) = (own(Reason::DaemonAway), Some(Reason::DaemonAway));
+        (answer, record.reason) = (local_response(Reason::DaemonAway), Some(Reason::DaemonAway));
     }
     record.answer(answer.status().as_u16());
     if let Some(routed) = routed.filter(|_| answer.status() == StatusCode::SWITCHING_PROTOCOLS) {
-        tunnel::spawn((head, &mut answer), routed.rule().idle_timeout(), (record, Arc::clone(&caller.seat)));
-        return answer.map(|source| Reply::new(source, None, false));
+        tunnel::spawn((head, &mut answer), routed.rule().idle_timeout(), (record, Arc::clone(&caller.permit)));
+        return answer.map(|source| ResponseBody::new(source, None, false));
     }
     // After an ambiguous request, the rest of its connection is not trusted either.
-    let is_last = caller.seat.is_ending.load(Relaxed)
+    let is_last = caller.permit.is_ending.load(Relaxed)
         || shared.has_reached(Stage::Replaced)
         || record.reason.is_some_and(|it| it.status() == StatusCode::BAD_REQUEST);
     if is_last && head.version != Version::HTTP_2 {
@@ -165,7 +165,7 @@ pub(crate) async fn answer(
     if head.version == Version::HTTP_2 {
         turn.hand_over();
     }
-    answer.map(|source| Reply::new(source, Some((record, turn)), head.version == Version::HTTP_2))
+    answer.map(|source| ResponseBody::new(source, Some((record, turn)), head.version == Version::HTTP_2))
 }
 
 /// Normalises a request and finds its rule. The error is its answer.
@@ -190,39 +190,42 @@ fn route(
     });
     if let Some(mesh) = &tables.mesh {
         let Some(visit) = visit else {
-            caller.seat.is_ending.store(true, Relaxed);
-            return Err(
-                own(if shared.is_daemon_away.load(Relaxed) { Reason::DaemonAway } else { Reason::NotInMesh }).into()
-            );
+            caller.permit.is_ending.store(true, Relaxed);
+            return Err(local_response(if shared.is_daemon_away.load(Relaxed) {
+                Reason::DaemonAway
+            } else {
+                Reason::NotInMesh
+            })
+            .into());
         };
-        let served = mesh::rules_for(mesh, &visit, caller).map_err(own)?;
+        let served = mesh::rules_for(mesh, &visit, caller).map_err(local_response)?;
         record.count_under(&visit.series(&served.name, &shared.observers));
         record.describe(|line| {
             (line.side, line.client_name) = (Some(visit.ticket.side), Some(visit.info().client_name.clone()));
             line.site = Some(visit.service(&served.name).to_owned());
         });
-        let checked = checked.map_err(own)?;
-        let at = mesh::find((served, &visit), head, (record, &shared.observers)).map_err(own)?;
+        let checked = checked.map_err(local_response)?;
+        let at = mesh::find((served, &visit), head, (record, &shared.observers)).map_err(local_response)?;
         record.describe(|line| line.rule = visit.own_pool().is_none().then(|| served.site.rule_name(at)));
         return Ok(Routed { served: Arc::clone(served), at, checked, client, chain, scheme, visit: Some(visit) });
     }
-    let checked = checked.map_err(own)?;
+    let checked = checked.map_err(local_response)?;
     let host = checked.host();
     if let Some(proof) =
         head.uri.path().strip_prefix(CHALLENGE_PATH).and_then(|token| shared.certificates.http_proof(host, token))
     {
-        return Err(own(Reason::Challenge).map(|_| Source::Memory(proof.into())).into());
+        return Err(local_response(Reason::Challenge).map(|_| Source::Memory(proof.into())).into());
     }
     let (served, found) = match caller.listeners.zip(tables.listeners.as_deref()) {
         Some(listeners) => find_at_listener(listeners, caller, host, head)?,
         None => {
-            let served = tables.sites.find(host).ok_or_else(|| own(Reason::NoSite))?;
+            let served = tables.sites.find(host).ok_or_else(|| local_response(Reason::NoSite))?;
             if served.is_inner && !caller.is_inner && !served.site.rules.iter().any(|rule| served.is_public(rule)) {
-                return Err(own(Reason::NoSite).into());
+                return Err(local_response(Reason::NoSite).into());
             }
             let found = check_connection((shared, tables), caller, (served, &checked), (head, scheme)).and_then(|()| {
                 forwarded::remove_claims(&mut head.headers, &served.identity);
-                served.site.find(head).map_err(|reason| own(reason).into())
+                served.site.find(head).map_err(|reason| local_response(reason).into())
             });
             (served, found)
         }
@@ -238,7 +241,7 @@ fn route(
 }
 
 /// A site, and the position of its rule or the answer.
-type Found<'a> = (&'a Arc<Served>, Result<usize, Box<Answer>>);
+type Found<'a> = (&'a Arc<CompiledSite>, Result<usize, Box<Answer>>);
 
 /// Finds the site and the rule among those of a Gateway's port. A connection serves only the listener for which it was made.
 fn find_at_listener<'a>(
@@ -248,7 +251,7 @@ fn find_at_listener<'a>(
     head: &mut Parts,
 ) -> Result<Found<'a>, Box<Answer>> {
     let find = |host| listeners.find(PortKey::Tcp(port), host);
-    let listening = find(host).ok_or_else(|| own(Reason::NoSite))?;
+    let listening = find(host).ok_or_else(|| local_response(Reason::NoSite))?;
     let is_its_own = caller.tls.as_ref().map_or(listening.mode == Mode::Http, |tls| {
         let greeted = find(tls.server_name.as_deref().unwrap_or_default());
         listening.mode == Mode::Https
@@ -256,19 +259,19 @@ fn find_at_listener<'a>(
             && tls.client_auth == listening.keys.client_auth_id()
     });
     if !is_its_own {
-        return Err(own(Reason::Misdirected).into());
+        return Err(local_response(Reason::Misdirected).into());
     }
     listening.sites.covering(host).for_each(|served| forwarded::remove_claims(&mut head.headers, &served.identity));
     let found = gateway::find(listening.sites.covering(host), |served| (&served.site, served.falls_through), head);
-    let (served, found) = found.ok_or_else(|| own(Reason::NoSite))?;
-    Ok((served, found.map_err(|reason| own(reason).into())))
+    let (served, found) = found.ok_or_else(|| local_response(Reason::NoSite))?;
+    Ok((served, found.map_err(|reason| local_response(reason).into())))
 }
 
 /// Checks that a connection may carry requests for a site.
 fn check_connection(
     (shared, tables): (&Shared, &Tables),
     caller: &Caller,
-    (served, checked): (&Served, &Checked),
+    (served, checked): (&CompiledSite, &Checked),
     (head, scheme): (&Parts, Scheme),
 ) -> Result<(), Box<Answer>> {
     let settings = &served.site.settings;
@@ -278,15 +281,16 @@ fn check_connection(
         None => needs_own_tls && scheme == Scheme::Https,
     };
     if is_misdirected {
-        return Err(own(Reason::Misdirected).into());
+        return Err(local_response(Reason::Misdirected).into());
     }
     let has_source = || shared.certificates.source(served, checked.host(), tables) != CertificateSource::None;
     if scheme == Scheme::Http && (needs_own_tls || settings.http == Plain::Redirect && has_source()) {
         let port = (!caller.is_inner).then_some(tables.settings.https_port);
         let redirect = Redirect { scheme: Some(Scheme::Https), port, ..Redirect::default() };
-        let location =
-            redirect.location(Matched { prefix: "", regex: None }, (scheme, checked), &head.uri).map_err(own)?;
-        return Err(own_with(Reason::HttpsOnly, header::LOCATION, location).into());
+        let location = redirect
+            .location(Matched { prefix: "", regex: None }, (scheme, checked), &head.uri)
+            .map_err(local_response)?;
+        return Err(local_response_with(Reason::HttpsOnly, header::LOCATION, location).into());
     }
     Ok(())
 }

@@ -12,10 +12,10 @@ use hyper::{Request, upgrade};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-use crate::clients::Seat;
+use crate::clients::ConnectionPermit;
 use crate::clock::now_ms;
 use crate::observe::Record;
-use crate::reply::{Answer, Source};
+use crate::response::{Answer, Source};
 
 /// The buffer of each direction: one record of TLS.
 const BUFFER_BYTES: usize = 16 * 1024;
@@ -28,11 +28,11 @@ pub(super) fn mark(headers: &mut HeaderMap) {
     headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
 }
 
-/// Joins a client and an instance that has answered 101. The connection keeps its seat, and depends on no table from then on.
+/// Joins a client and an instance that has answered 101. The connection keeps its permit, and depends on no table from then on.
 pub(super) fn spawn(
     (head, answer): (Parts, &mut Answer),
     idle_timeout: Duration,
-    (mut record, seat): (Record, Arc<Seat>),
+    (mut record, permit): (Record, Arc<ConnectionPermit>),
 ) {
     let (client, backend) = (upgrade::on(Request::from_parts(head, ())), upgrade::on(&mut *answer));
     mark(answer.headers_mut());
@@ -41,7 +41,7 @@ pub(super) fn spawn(
         if let (Ok(client), Ok(backend)) = (client.await, backend.await) {
             record.sent_bytes = join(TokioIo::new(client), TokioIo::new(backend), idle_timeout).await;
         }
-        drop((record, seat));
+        drop((record, permit));
     });
 }
 

@@ -15,7 +15,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use overlay_routes::Reason;
 use tokio::time::sleep;
 
-use crate::clients::Seat;
+use crate::clients::ConnectionPermit;
 use crate::clock::now_ms;
 use crate::observe::{Record, Wanted};
 use crate::request::{Caller, answer};
@@ -122,7 +122,7 @@ impl Watchdog {
     }
 
     fn judge(&mut self, now_ms: u64) -> Verdict {
-        let Seat { requests, unread, active_ms, .. } = &*self.caller.seat;
+        let ConnectionPermit { requests, unread, active_ms, .. } = &*self.caller.permit;
         let (is_idle, active_ms) = (requests.load(Relaxed) == 0, active_ms.load(Relaxed));
         let silent_ms = now_ms.saturating_sub(active_ms.max(self.opened_ms));
         let is_slow =
@@ -138,7 +138,7 @@ impl Watchdog {
                 self.shared.has_reached(Stage::Stopping)
                     || silent_ms >= FAREWELL_MS && self.shared.has_reached(Stage::Replaced)
             }
-            Protocol::Http2 => self.shared.has_reached(Stage::Replaced) || self.caller.seat.is_ending.load(Relaxed),
+            Protocol::Http2 => self.shared.has_reached(Stage::Replaced) || self.caller.permit.is_ending.load(Relaxed),
         };
         if self.closing_ms.is_none() && (is_ending || is_idle && silent_ms >= IDLE_MS) {
             self.closing_ms = Some(now_ms);

@@ -19,11 +19,11 @@ use tokio_rustls::rustls::server::{Accepted, Acceptor};
 use super::Opening;
 use super::connection::Protocol;
 use super::passthrough::{self, Passing};
-use crate::clients::Seat;
+use crate::clients::ConnectionPermit;
 use crate::held::Held;
 use crate::request::Secured;
 use crate::stream::Stream;
-use crate::tables::{Listening, PortKey, UNVERIFIED};
+use crate::tables::{GatewayListener, PortKey, UNVERIFIED};
 use crate::tls;
 
 /// The largest hello, with the framing of its records.
@@ -32,7 +32,7 @@ const MAX_HELLO_BYTES: usize = 32 * 1024;
 const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
 
 pub(super) enum Greeted {
-    Secured(Stream, Protocol, Box<Secured>, Seat),
+    Secured(Stream, Protocol, Box<Secured>, ConnectionPermit),
     /// The connection carries no requests for this proxy.
     HandedOn,
 }
@@ -60,7 +60,7 @@ pub(super) async fn greet(mut opening: Opening) -> Result<Greeted> {
         tokio::spawn(passthrough::to_daemon(opening, daemon));
         return Ok(Greeted::HandedOn);
     }
-    let is_visible = |served: &&Arc<crate::tables::Served>| {
+    let is_visible = |served: &&Arc<crate::tables::CompiledSite>| {
         opening.door.is_inner || served.site.rules.iter().any(|rule| served.is_public(rule))
     };
     let served = tables.sites.find(name).filter(is_visible).cloned();
@@ -82,7 +82,7 @@ pub(super) async fn greet(mut opening: Opening) -> Result<Greeted> {
 
 /// The same at a listener of a Gateway.
 async fn greet_for(
-    listening: &Listening,
+    listening: &GatewayListener,
     (opening, accepted): (Opening, Accepted),
     server_name: Option<String>,
 ) -> Result<Greeted> {
@@ -98,12 +98,12 @@ async fn greet_for(
     if listening.mode == Mode::Https {
         return secure((opening, accepted), config, (server_name, shown, keys.client_auth_id())).await;
     }
-    let (Some(served), Opening { shared, tcp, ends, seat, .. }) = (served, opening) else {
+    let (Some(served), Opening { shared, tcp, ends, permit, .. }) = (served, opening) else {
         return Ok(Greeted::HandedOn);
     };
     config.alpn_protocols.clear();
     let stream = StartHandshake::from_parts(accepted, tcp).into_stream(Arc::new(config)).await?;
-    let passing = Passing { shared, stream: Stream::Tls(Box::new(stream.into())), ends, seat };
+    let passing = Passing { shared, stream: Stream::Tls(Box::new(stream.into())), ends, permit };
     tokio::spawn(passthrough::to_site(passing, served, name));
     Ok(Greeted::HandedOn)
 }
@@ -121,7 +121,7 @@ async fn secure(
     let verified = session.peer_certificates().and_then(<[_]>::first).filter(|_| client_auth != Some(UNVERIFIED));
     let identity = verified.map(|der| describe(der)).unwrap_or_default();
     let secured = Box::new(Secured { server_name, shown, client_auth, identity });
-    Ok(Greeted::Secured(Stream::Tls(Box::new(stream.into())), protocol, secured, opening.seat))
+    Ok(Greeted::Secured(Stream::Tls(Box::new(stream.into())), protocol, secured, opening.permit))
 }
 
 /// Reads up to the end of the hello. All bytes stay in `early`, in case an instance gets them.

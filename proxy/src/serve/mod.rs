@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use self::connection::Protocol;
 use self::handshake::Greeted;
 pub(crate) use self::listen::{listen, prepare};
-use crate::clients::Seat;
+use crate::clients::ConnectionPermit;
 use crate::clock::now_ms;
 use crate::request::Caller;
 use crate::shared::{Shared, Stage};
@@ -72,16 +72,16 @@ pub(crate) async fn accept(shared: &'static Shared, listener: TcpListener, door:
         let has_header = !door.is_inner && is_in(&settings.proxy_protocol, client.ip());
         // In the mesh the client is known once its ticket is.
         let stands_for_many = tables.mesh.is_some() || has_header || is_in(&settings.trusted, client.ip());
-        let seat = shared
+        let permit = shared
             .clients
             .admit(settings)
-            .and_then(|mut seat| (stands_for_many || seat.assign(client.ip(), settings)).then_some(seat));
-        let (Some(seat), Ok(server)) = (seat, tcp.local_addr()) else {
+            .and_then(|mut permit| (stands_for_many || permit.assign(client.ip(), settings)).then_some(permit));
+        let (Some(permit), Ok(server)) = (permit, tcp.local_addr()) else {
             shared.observers.general.count("connection_refused", 1);
             continue;
         };
         let opening =
-            Opening { shared, door, tcp, early: Vec::new(), ends: Ends { client, server: canonical(server) }, seat };
+            Opening { shared, door, tcp, early: Vec::new(), ends: Ends { client, server: canonical(server) }, permit };
         tokio::spawn(opening.run(has_header));
     }
 }
@@ -94,7 +94,7 @@ struct Opening {
     /// The bytes that have been read from it.
     early: Vec<u8>,
     ends: Ends,
-    seat: Seat,
+    permit: ConnectionPermit,
 }
 
 impl Opening {
@@ -133,16 +133,16 @@ impl Opening {
             return Ok(());
         }
         let scheme = if mode.is_some_and(Mode::is_tls) { Scheme::Https } else { self.door.scheme };
-        let (stream, protocol, tls, seat) = match scheme {
+        let (stream, protocol, tls, permit) = match scheme {
             Scheme::Http => {
                 while self.early.len() < PREFACE.len() && PREFACE.starts_with(&self.early) {
                     self.read_more().await?;
                 }
                 let protocol = if self.early.starts_with(PREFACE) { Protocol::Http2 } else { Protocol::Http1 };
-                (Stream::Plain(self.tcp, self.early.into()), protocol, None, self.seat)
+                (Stream::Plain(self.tcp, self.early.into()), protocol, None, self.permit)
             }
             Scheme::Https => match handshake::greet(self).await? {
-                Greeted::Secured(stream, protocol, tls, seat) => (stream, protocol, Some(*tls), seat),
+                Greeted::Secured(stream, protocol, tls, permit) => (stream, protocol, Some(*tls), permit),
                 Greeted::HandedOn => return Ok(()),
             },
         };
@@ -150,7 +150,16 @@ impl Opening {
         connection::spawn(
             shared,
             (stream, protocol),
-            Caller { ends, address, is_inner, listeners, tls, ticket, seat: Arc::new(seat), logins: Logins::default() },
+            Caller {
+                ends,
+                address,
+                is_inner,
+                listeners,
+                tls,
+                ticket,
+                permit: Arc::new(permit),
+                logins: Logins::default(),
+            },
         );
         Ok(())
     }
@@ -164,7 +173,7 @@ impl Opening {
             return None;
         };
         let TicketInfo { client, client_name, called, .. } = visit.info();
-        if !self.seat.assign_in_mesh(*client, client_name, &shared.tables.load().settings) {
+        if !self.permit.assign_in_mesh(*client, client_name, &shared.tables.load().settings) {
             shared.observers.general.count("connection_refused", 1);
             return None;
         }
@@ -197,7 +206,7 @@ impl Opening {
             self.ends = Ends { client, server };
             let settings = &self.shared.tables.load().settings;
             ensure!(
-                is_in(&settings.trusted, client.ip()) || self.seat.assign(client.ip(), settings),
+                is_in(&settings.trusted, client.ip()) || self.permit.assign(client.ip(), settings),
                 "the client has too many connections"
             );
         }

@@ -10,13 +10,13 @@ use overlay_routes::balance::Outcome;
 use overlay_routes::rule::Protocol;
 
 use super::Opening;
-use crate::clients::Seat;
+use crate::clients::ConnectionPermit;
 use crate::clock::now_ms;
 use crate::observe::{Record, Wanted};
 use crate::request::join;
 use crate::shared::Shared;
 use crate::stream::Stream;
-use crate::tables::Served;
+use crate::tables::CompiledSite;
 use crate::upstream::{Ends, dial};
 
 /// The most instances that are tried.
@@ -29,12 +29,12 @@ pub(super) struct Passing {
     pub(super) shared: &'static Shared,
     pub(super) stream: Stream,
     pub(super) ends: Ends,
-    pub(super) seat: Seat,
+    pub(super) permit: ConnectionPermit,
 }
 
 impl From<Opening> for Passing {
-    fn from(Opening { shared, tcp, early, ends, seat, .. }: Opening) -> Self {
-        Self { shared, stream: Stream::Plain(tcp, early.into()), ends, seat }
+    fn from(Opening { shared, tcp, early, ends, permit, .. }: Opening) -> Self {
+        Self { shared, stream: Stream::Plain(tcp, early.into()), ends, permit }
     }
 }
 
@@ -50,11 +50,11 @@ pub(super) async fn to_daemon(opening: Opening, daemon: SocketAddr) {
         }
         Err(_) => opening.shared.observers.general.count("stream_refused", 1),
     }
-    drop(opening.seat);
+    drop(opening.permit);
 }
 
 /// Such a connection counts as one request, with the status 200 once an instance has it.
-pub(super) async fn to_site(opening: Passing, served: Arc<Served>, name: String) {
+pub(super) async fn to_site(opening: Passing, served: Arc<CompiledSite>, name: String) {
     let (shared, Some(rule), Some(plan)) = (opening.shared, served.site.rules.first(), served.plans.first()) else {
         return;
     };
@@ -99,5 +99,5 @@ pub(super) async fn to_site(opening: Passing, served: Arc<Served>, name: String)
     instance.health.in_flight.fetch_add(1, Relaxed);
     record.sent_bytes = join(opening.stream, stream, rule.idle_timeout()).await;
     instance.health.in_flight.fetch_sub(1, Relaxed);
-    drop((record, opening.seat));
+    drop((record, opening.permit));
 }

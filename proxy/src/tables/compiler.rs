@@ -11,7 +11,7 @@ use overlay_routes::ProxyDefinition;
 use overlay_routes::names::Names;
 
 use super::Tables;
-use super::served::Served;
+use super::site::CompiledSite;
 use crate::board::problem;
 use crate::upstream::{Instance, Member, Pool};
 
@@ -73,13 +73,13 @@ impl Compiler {
         }
     }
 
-    fn compile_sites(&mut self, texts: &[SiteText], domain: &str, before: &Tables) -> Arc<Names<Arc<Served>>> {
+    fn compile_sites(&mut self, texts: &[SiteText], domain: &str, before: &Tables) -> Arc<Names<Arc<CompiledSite>>> {
         let mut sites = Names::default();
         self.refused_sites.clear();
         for text in texts {
             let mut served = before.sites.get(&text.name).cloned();
-            if served.as_ref().is_none_or(|known| known.id != Served::id_of(text) || domain != before.domain) {
-                match Served::new(text, domain, |key| self.pool(key)) {
+            if served.as_ref().is_none_or(|known| known.id != CompiledSite::id_of(text) || domain != before.domain) {
+                match CompiledSite::new(text, domain, |key| self.pool(key)) {
                     Ok(new) => served = Some(Arc::new(new)),
                     Err(why) => {
                         let what = format!("the newest definition of the site {} is not in force here", text.name);

@@ -10,8 +10,8 @@ use overlay_routes::ProxyDefinition;
 use overlay_routes::gateway::{Credential, Listener, Mode, authorities};
 use overlay_routes::names::Names;
 
-use super::listeners::{Keys, Listeners, Listening, PortKey, UNVERIFIED};
-use super::{Compiler, Served, Tables};
+use super::listeners::{GatewayListener, Keys, Listeners, PortKey, UNVERIFIED};
+use super::{CompiledSite, Compiler, Tables};
 use crate::board::problem;
 use crate::held::Held;
 use crate::upstream::Transports;
@@ -28,9 +28,9 @@ pub(crate) struct GatewayCompiler {
     /// By the hash of their PEM.
     certificates: HashMap<u64, Arc<Held>>,
     /// By listener and name.
-    sites: BTreeMap<String, BTreeMap<String, Arc<Served>>>,
+    sites: BTreeMap<String, BTreeMap<String, Arc<CompiledSite>>>,
     /// The sites of an earlier connection, until the first update of this one.
-    earlier: Vec<Arc<Served>>,
+    earlier: Vec<Arc<CompiledSite>>,
     transports: Transports,
     /// By what they are about.
     refused: BTreeMap<String, String>,
@@ -116,10 +116,12 @@ impl GatewayCompiler {
             let subject = format!("the routes of {name} at {listener}");
             let served = text.map(|text| match known.get(&digest::short(&[&name, &text])) {
                 Some(served) => Ok(Arc::clone(served)),
-                None => Served::of_plan((&name, &text), &mut self.transports, |key| self.pools.pool(key)).map(Arc::new),
+                None => CompiledSite::of_plan((&name, &text), &mut self.transports, |key| self.pools.pool(key))
+                    .map(Arc::new),
             });
             // Old rules must not stay, because the new ones may protect more. Nor may a wider name take over.
-            let served = self.note(subject, served.transpose()).unwrap_or_else(|| Some(Served::empty(&name).into()));
+            let served =
+                self.note(subject, served.transpose()).unwrap_or_else(|| Some(CompiledSite::empty(&name).into()));
             known.extend(served.clone().map(|served| (served.id, served)));
             let sites = self.sites.entry(listener).or_default();
             _ = match served {
@@ -140,7 +142,10 @@ impl GatewayCompiler {
                 .flatten()
                 .for_each(|(name, served)| sites.insert(name, Arc::clone(served)));
             let port = if *mode == Mode::Udp { PortKey::Udp(*port) } else { PortKey::Tcp(*port) };
-            all.0.entry(port).or_default().insert(hostname, Listening { keys: Arc::clone(keys), mode: *mode, sites });
+            all.0
+                .entry(port)
+                .or_default()
+                .insert(hostname, GatewayListener { keys: Arc::clone(keys), mode: *mode, sites });
         }
         all
     }

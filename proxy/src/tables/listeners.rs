@@ -7,7 +7,7 @@ use overlay_routes::gateway::Mode;
 use overlay_routes::names::{Names, certificate_names};
 use tokio_rustls::rustls::ServerConfig;
 
-use super::Served;
+use super::CompiledSite;
 use crate::held::Held;
 
 /// The hash of a demand for clients' certificates that accepts any. Backends learn nothing of those.
@@ -29,13 +29,13 @@ impl PortKey {
 
 /// The listeners of each port, by their host names.
 #[derive(Debug, Default)]
-pub(crate) struct Listeners(pub(super) BTreeMap<PortKey, Names<Listening>>);
+pub(crate) struct Listeners(pub(super) BTreeMap<PortKey, Names<GatewayListener>>);
 
 #[derive(Debug)]
-pub(crate) struct Listening {
+pub(crate) struct GatewayListener {
     pub(crate) keys: Arc<Keys>,
     pub(crate) mode: Mode,
-    pub(crate) sites: Names<Arc<Served>>,
+    pub(crate) sites: Names<Arc<CompiledSite>>,
 }
 
 /// The TLS side of a listener.
@@ -54,7 +54,7 @@ impl Listeners {
     }
 
     /// The listener with the narrowest name that covers a host. No other sees the host's requests.
-    pub(crate) fn find(&self, port: PortKey, host: &str) -> Option<&Listening> {
+    pub(crate) fn find(&self, port: PortKey, host: &str) -> Option<&GatewayListener> {
         self.0.get(&port)?.find(host)
     }
 

@@ -11,7 +11,7 @@ use overlay_routes::mesh::{self, ServiceRules};
 
 use super::Tables;
 use super::compiler::Compiler;
-use super::served::Served;
+use super::site::CompiledSite;
 use crate::board::problem;
 use crate::upstream::Transports;
 
@@ -23,7 +23,7 @@ pub(crate) struct Mesh {
     /// Their ports, by virtual address.
     pub(crate) entrances: HashMap<SocketAddr, Arc<Entrance>>,
     /// The one rule of the server's side. Each ticket brings its own instance.
-    pub(crate) inward: Arc<Served>,
+    pub(crate) inward: Arc<CompiledSite>,
 }
 
 /// One port of a service.
@@ -31,11 +31,11 @@ pub(crate) struct Mesh {
 pub(crate) struct Entrance {
     told: MeshService,
     /// Its rules, by the namespace of the clients. An empty one stands for all others.
-    sites: BTreeMap<String, Arc<Served>>,
+    sites: BTreeMap<String, Arc<CompiledSite>>,
 }
 
 impl Entrance {
-    pub(crate) fn rules_for(&self, namespace: Option<&str>) -> Option<&Arc<Served>> {
+    pub(crate) fn rules_for(&self, namespace: Option<&str>) -> Option<&Arc<CompiledSite>> {
         namespace.and_then(|it| self.sites.get(it)).or_else(|| self.sites.get(""))
     }
 
@@ -89,14 +89,15 @@ impl MeshCompiler {
         })
     }
 
-    fn sites_of(&mut self, service: &MeshService) -> Result<BTreeMap<String, Arc<Served>>> {
+    fn sites_of(&mut self, service: &MeshService) -> Result<BTreeMap<String, Arc<CompiledSite>>> {
         match &service.rules {
             MeshRules::Site(text) => {
-                Ok([(String::new(), Served::new(text, "", |key| self.pools.pool(key))?.into())].into())
+                Ok([(String::new(), CompiledSite::new(text, "", |key| self.pools.pool(key))?.into())].into())
             }
             MeshRules::Plans(plans) => {
-                let mut plan =
-                    |text| Served::of_plan((&service.name, text), &mut self.transports, |key| self.pools.pool(key));
+                let mut plan = |text| {
+                    CompiledSite::of_plan((&service.name, text), &mut self.transports, |key| self.pools.pool(key))
+                };
                 plans.iter().map(|(namespace, text)| Ok((namespace.clone(), Arc::new(plan(text)?)))).collect()
             }
         }
@@ -114,9 +115,9 @@ impl MeshCompiler {
     }
 }
 
-fn inward() -> Result<Arc<Served>> {
+fn inward() -> Result<Arc<CompiledSite>> {
     let (name, scope) = ("instance".to_owned(), String::new());
     // Only the client knows how long it wants to wait, and how many requests it may make is bounded already.
     let text = ServiceRules::parse(&name, r#"{"timeout":"24h","idle_timeout":"24h","max_requests":1000000}"#)?.text;
-    Served::new(&SiteText { name, text, scope }, "", |_| Arc::default()).map(Arc::new)
+    CompiledSite::new(&SiteText { name, text, scope }, "", |_| Arc::default()).map(Arc::new)
 }

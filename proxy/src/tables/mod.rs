@@ -4,7 +4,7 @@ mod compiler;
 mod gateway;
 mod listeners;
 mod mesh;
-mod served;
+mod site;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,9 +19,9 @@ use crate::upstream::Trust;
 
 pub(crate) use compiler::Compiler;
 pub(crate) use gateway::GatewayCompiler;
-pub(crate) use listeners::{Listeners, Listening, PortKey, UNVERIFIED};
+pub(crate) use listeners::{GatewayListener, Listeners, PortKey, UNVERIFIED};
 pub(crate) use mesh::{Mesh, MeshCompiler};
-pub(crate) use served::{Backend, RulePlan, Served};
+pub(crate) use site::{Backend, CompiledSite, RulePlan};
 
 #[derive(Debug, Default)]
 pub(crate) struct Tables {
@@ -31,7 +31,7 @@ pub(crate) struct Tables {
     /// This host's name.
     pub(crate) host: String,
     pub(crate) domain: String,
-    pub(crate) sites: Arc<Names<Arc<Served>>>,
+    pub(crate) sites: Arc<Names<Arc<CompiledSite>>>,
     /// All hosts of the proxy, this one included.
     pub(crate) peers: Vec<ProxyPeer>,
     /// The sites for which another of them has a certificate file.

@@ -26,7 +26,7 @@ use tokio::time::{sleep, sleep_until};
 use super::connect::{self, Ends, Transport};
 use super::download::Download;
 use super::logins::{self, Session};
-use super::pool::{Behalf, Instance, Lease, Pool};
+use super::pool::{ClientPool, Instance, Lease, Pool};
 use super::upload::{Content, Payload};
 use crate::clock::{ms_at, now_ms};
 
@@ -51,7 +51,7 @@ pub(crate) struct Call<'a> {
     pub(crate) content: &'a Content,
     pub(crate) ends: Ends,
     /// In the mesh, the client for which it is made.
-    pub(crate) behalf: Option<&'a Behalf>,
+    pub(crate) client_pool: Option<&'a ClientPool>,
     pub(crate) session: Session<'a>,
     pub(crate) is_websocket: bool,
     pub(crate) started: Instant,
@@ -59,7 +59,7 @@ pub(crate) struct Call<'a> {
 
 /// The attempts that a call has made.
 #[derive(Debug, Default)]
-pub(crate) struct Trail {
+pub(crate) struct Attempts {
     /// The instance to try first; afterwards the one that was tried last.
     pub(crate) instance: Option<Arc<Instance>>,
     pub(crate) attempts: u8,
@@ -109,7 +109,7 @@ impl Failure {
 }
 
 impl Call<'_> {
-    pub(crate) async fn exchange(self, trail: &mut Trail) -> Result<Response<Download>, Reason> {
+    pub(crate) async fn exchange(self, trail: &mut Attempts) -> Result<Response<Download>, Reason> {
         if self.pool.in_flight.load(Relaxed) >= self.rule.max_requests.map_or(MAX_REQUESTS, |most| most.get()) {
             return Err(Reason::BackendBusy);
         }
@@ -119,7 +119,7 @@ impl Call<'_> {
         let (mut tried, mut unsent, mut began) = (Vec::new(), 0, self.started);
         loop {
             (trail.attempts, trail.instance) = (trail.attempts + 1, Some(Arc::clone(&instance)));
-            let (address, mut lease) = (instance.address, Lease::new(self.pool, instance, self.behalf));
+            let (address, mut lease) = (instance.address, Lease::new(self.pool, instance, self.client_pool));
             lease.private = self.session.connections(&lease.instance, &self.head.headers);
             let ended = self.attempt(&mut lease, began).await;
             let outcome = match &ended {
@@ -162,8 +162,8 @@ impl Call<'_> {
     }
 
     fn choose(&self, tried: &[SocketAddr], now_ms: u64) -> Result<Arc<Instance>, Reason> {
-        match self.behalf {
-            Some(behalf) => self.pool.choose_for(behalf, tried, now_ms),
+        match self.client_pool {
+            Some(client_pool) => self.pool.choose_for(client_pool, tried, now_ms),
             None => self.pool.choose(tried, now_ms),
         }
     }

@@ -10,10 +10,10 @@ mod upload;
 
 pub(crate) use connect::{Ends, Transport, Transports, dial, secure};
 pub(crate) use download::Download;
-pub(crate) use exchange::{Call, Trail};
+pub(crate) use exchange::{Attempts, Call};
 pub(crate) use fetch::{Fetcher, Trust};
 pub(crate) use logins::{Logins, Session};
-pub(crate) use pool::{Behalf, Instance, Member, Pool};
+pub(crate) use pool::{ClientPool, Instance, Member, Pool};
 pub(crate) use upload::{Content, Upload};
 
 /// The error of a body.

@@ -55,7 +55,7 @@ pub(crate) struct Connections {
 
 /// The proxy's connections for one client of the mesh. They bear that client's address, so no other may use them.
 #[derive(Debug)]
-pub(crate) struct Behalf {
+pub(crate) struct ClientPool {
     /// The address through which they are opened.
     ticket: IpAddr,
     lines: Mutex<HashMap<SocketAddr, Arc<Line>>>,
@@ -69,7 +69,7 @@ pub(super) struct Line {
     reach: Health,
 }
 
-impl Behalf {
+impl ClientPool {
     pub(crate) fn new(ticket: IpAddr) -> Self {
         Self { ticket, lines: Mutex::default() }
     }
@@ -208,12 +208,12 @@ impl Pool {
     /// The same for a client of the mesh, among the instances of its family that accept its connections.
     pub(super) fn choose_for(
         &self,
-        behalf: &Behalf,
+        client_pool: &ClientPool,
         tried: &[SocketAddr],
         now_ms: u64,
     ) -> Result<Arc<Instance>, Reason> {
-        let (members, lines) = (self.members.load(), behalf.lines.lock());
-        let has_family = |it: &Member| it.instance.address.is_ipv4() == behalf.ticket.is_ipv4();
+        let (members, lines) = (self.members.load(), client_pool.lines.lock());
+        let has_family = |it: &Member| it.instance.address.is_ipv4() == client_pool.ticket.is_ipv4();
         let barred = |it: &Member| lines.get(&it.instance.address).filter(|line| line.reach.is_unreachable(now_ms));
         let choose = |tried: &[SocketAddr]| {
             let is_wanted =
@@ -252,10 +252,10 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    pub(super) fn new(pool: &Arc<Pool>, instance: Arc<Instance>, behalf: Option<&Behalf>) -> Self {
+    pub(super) fn new(pool: &Arc<Pool>, instance: Arc<Instance>, client_pool: Option<&ClientPool>) -> Self {
         pool.in_flight.fetch_add(1, Relaxed);
         instance.health.in_flight.fetch_add(1, Relaxed);
-        let own = behalf.map(|it| (it.ticket, Arc::clone(it.lines.lock().entry(instance.address).or_default())));
+        let own = client_pool.map(|it| (it.ticket, Arc::clone(it.lines.lock().entry(instance.address).or_default())));
         Self { pool: Arc::clone(pool), instance, own, private: None, connection: None, stream: None }
     }
 

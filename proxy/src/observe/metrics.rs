@@ -59,9 +59,9 @@ impl Series {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Figures(Mutex<BTreeMap<(String, String), Arc<Series>>>);
+pub(crate) struct Metrics(Mutex<BTreeMap<(String, String), Arc<Series>>>);
 
-impl Figures {
+impl Metrics {
     pub(crate) fn series(&self, site: &str, service: &str) -> Arc<Series> {
         Arc::clone(self.0.lock().entry((site.to_owned(), service.to_owned())).or_default())
     }

@@ -18,7 +18,7 @@ use crate::upstream::{Pool, Transport, Transports};
 use crate::{digest, tls};
 
 #[derive(Debug)]
-pub(crate) struct Served {
+pub(crate) struct CompiledSite {
     pub(crate) name: String,
     /// A hash of its name, definition and scope.
     pub(crate) id: u64,
@@ -69,7 +69,7 @@ pub(crate) struct Backend {
     series: OnceLock<Arc<Series>>,
 }
 
-impl Served {
+impl CompiledSite {
     pub(super) fn id_of(text: &SiteText) -> u64 {
         digest::short(&[&text.name, &text.text, &text.scope])
     }
@@ -181,7 +181,7 @@ impl Served {
 
     /// The counters of the requests that reach no service.
     pub(crate) fn series(&self, observers: &Observers) -> &Arc<Series> {
-        self.series.get_or_init(|| observers.figures.series(&self.name, ""))
+        self.series.get_or_init(|| observers.metrics.series(&self.name, ""))
     }
 }
 
@@ -191,7 +191,7 @@ impl Backend {
         Self { name: name.into(), pool, transport, is_valid: true, host, changes, series }
     }
 
-    pub(crate) fn series(&self, site: &Served, observers: &Observers) -> &Arc<Series> {
-        self.series.get_or_init(|| observers.figures.series(&site.name, &self.name))
+    pub(crate) fn series(&self, site: &CompiledSite, observers: &Observers) -> &Arc<Series> {
+        self.series.get_or_init(|| observers.metrics.series(&site.name, &self.name))
     }
 }

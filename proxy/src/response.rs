@@ -10,7 +10,7 @@ use hyper::header::{self, HeaderValue};
 use hyper::{Response, StatusCode};
 use overlay_routes::Reason;
 
-use crate::clients::Turn;
+use crate::clients::RequestPermit;
 use crate::observe::Record;
 use crate::upstream::{BodyError, Download};
 
@@ -69,7 +69,7 @@ impl Body for Source {
 pub(crate) type Answer = Response<Source>;
 
 /// The proxy's own answer.
-pub(crate) fn own(reason: Reason) -> Answer {
+pub(crate) fn local_response(reason: Reason) -> Answer {
     let (status, mut answer) = (reason.status(), Answer::default());
     if status != StatusCode::NO_CONTENT && !status.is_redirection() {
         *answer.body_mut() = Source::Memory(format!("{}: {}\n", reason.name(), reason.meaning()).into());
@@ -87,26 +87,26 @@ pub(crate) fn with_reason(mut answer: Answer, reason: Reason) -> Answer {
 }
 
 /// The proxy's own answer, with one more header.
-pub(crate) fn own_with(reason: Reason, name: header::HeaderName, value: HeaderValue) -> Answer {
-    let mut answer = own(reason);
+pub(crate) fn local_response_with(reason: Reason, name: header::HeaderName, value: HeaderValue) -> Answer {
+    let mut answer = local_response(reason);
     answer.headers_mut().insert(name, value);
     answer
 }
 
 /// A body with the account of its request, which ends with it.
-pub(crate) struct Reply {
+pub(crate) struct ResponseBody {
     source: Source,
     /// `None` once a tunnel has taken it over.
-    account: Option<(Record, Turn)>,
+    account: Option<(Record, RequestPermit)>,
     is_http2: bool,
     /// Takes the turn over when this is dropped. HTTP/2 drops a body as soon as it has queued the last piece.
-    heir: Option<Arc<OnceLock<Turn>>>,
+    heir: Option<Arc<OnceLock<RequestPermit>>>,
 }
 
 /// A piece that keeps its request within the limits until it is written.
 struct Queued {
     bytes: Bytes,
-    _turn: Arc<OnceLock<Turn>>,
+    _turn: Arc<OnceLock<RequestPermit>>,
 }
 
 impl AsRef<[u8]> for Queued {
@@ -115,13 +115,13 @@ impl AsRef<[u8]> for Queued {
     }
 }
 
-impl Reply {
-    pub(crate) fn new(source: Source, account: Option<(Record, Turn)>, is_http2: bool) -> Self {
+impl ResponseBody {
+    pub(crate) fn new(source: Source, account: Option<(Record, RequestPermit)>, is_http2: bool) -> Self {
         Self { source, account, is_http2, heir: None }
     }
 }
 
-impl Drop for Reply {
+impl Drop for ResponseBody {
     fn drop(&mut self) {
         if let Some(heir) = self.heir.take()
             && let Some((_, mut turn)) = self.account.take()
@@ -132,7 +132,7 @@ impl Drop for Reply {
     }
 }
 
-impl Body for Reply {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = BodyError;
 
