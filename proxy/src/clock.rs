@@ -1,18 +1,23 @@
 //! The two clocks, in milliseconds.
 
 use std::sync::LazyLock;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use overlay_control::Timestamp;
+use tokio::time::Instant;
 
-static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+static START: LazyLock<Instant> = LazyLock::new(|| Instant::from_std(std::time::Instant::now()));
 /// The monotonic clock's first reading, so that a time of 0 lies well in the past.
 const FIRST_MS: u64 = 1_000_000;
 
 /// The monotonic clock at an instant.
 pub(crate) fn ms_at(instant: Instant) -> u64 {
-    let since = instant.saturating_duration_since(*START);
-    FIRST_MS + since.as_secs() * 1000 + u64::from(since.subsec_millis())
+    let millis = |span: Duration| span.as_secs() * 1000 + u64::from(span.subsec_millis());
+    match instant.checked_duration_since(*START) {
+        Some(since) => FIRST_MS + millis(since),
+        // A test may have paused its clock before the first reading.
+        None => FIRST_MS.saturating_sub(millis(*START - instant)),
+    }
 }
 
 /// The monotonic clock.

@@ -21,6 +21,7 @@ mod request;
 mod response;
 mod serve;
 mod shared;
+mod socket;
 mod stream;
 mod tables;
 mod tickets;

@@ -6,8 +6,9 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
+
+use crate::socket::Socket;
 
 /// The most bytes that are copied together for one write.
 const JOINED_BYTES: usize = 4096;
@@ -15,8 +16,8 @@ const JOINED_BYTES: usize = 4096;
 #[derive(Debug)]
 pub(crate) enum Stream {
     /// A connection, and the bytes that were read from it to tell its protocol.
-    Plain(TcpStream, Bytes),
-    Tls(Box<TlsStream<TcpStream>>),
+    Plain(Socket, Bytes),
+    Tls(Box<TlsStream<Socket>>),
 }
 
 macro_rules! either {

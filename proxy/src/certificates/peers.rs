@@ -26,6 +26,7 @@ use tokio_rustls::rustls::{
 use super::inner;
 use super::store::{Proof, Store};
 use crate::held::{Bundle, Held};
+use crate::socket::Socket;
 use crate::stream::Stream;
 use crate::tables::Tables;
 use crate::upstream::{dial, secure};
@@ -124,7 +125,8 @@ impl Identity {
     async fn answer(&self, tcp: TcpStream, key: String, store: &Store) -> Result<()> {
         let config =
             tls::server_builder().with_client_cert_verifier(Arc::new(Pinned(key))).with_cert_resolver(self.resolver());
-        let mut stream = Stream::Tls(Box::new(TlsAcceptor::from(Arc::new(config)).accept(tcp).await?.into()));
+        let mut stream =
+            Stream::Tls(Box::new(TlsAcceptor::from(Arc::new(config)).accept(Socket::Tcp(tcp)).await?.into()));
         let Question { names, proof } = receive(&mut stream).await?;
         proof
             .into_iter()

@@ -1,7 +1,8 @@
 //! Asks a service whether a request may pass, with the headers that oauth2-proxy, Authelia and authentik expect.
 
 use std::sync::LazyLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 use http_body_util::{BodyExt as _, Limited};
 use hyper::header::{self, HeaderMap, HeaderValue};

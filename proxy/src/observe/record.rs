@@ -1,7 +1,7 @@
 //! The account of one request. It is counted when its answer begins, and logged when it is dropped.
 
 use std::sync::Arc;
-use std::time::Instant;
+use tokio::time::Instant;
 
 use overlay_control::Timestamp;
 use overlay_control::api::RequestLine;

@@ -18,7 +18,7 @@ use overlay_routes::rewrite::Scheme;
 use overlay_routes::values::is_in;
 use overlay_wire::mesh::Side;
 use tokio::io::AsyncReadExt as _;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::time::timeout;
 
 use self::connection::Protocol;
@@ -28,6 +28,7 @@ use crate::clients::ConnectionPermit;
 use crate::clock::now_ms;
 use crate::request::Caller;
 use crate::shared::{Shared, Stage};
+use crate::socket::Socket;
 use crate::stream::Stream;
 use crate::tables::PortKey;
 use crate::tickets::Ticket;
@@ -80,6 +81,7 @@ pub(crate) async fn accept(shared: &'static Shared, listener: TcpListener, door:
             shared.observers.general.count("connection_refused", 1);
             continue;
         };
+        let tcp = Socket::Tcp(tcp);
         let opening =
             Opening { shared, door, tcp, early: Vec::new(), ends: Ends { client, server: canonical(server) }, permit };
         tokio::spawn(opening.run(has_header));
@@ -90,7 +92,7 @@ pub(crate) async fn accept(shared: &'static Shared, listener: TcpListener, door:
 struct Opening {
     shared: &'static Shared,
     door: Door,
-    tcp: TcpStream,
+    tcp: Socket,
     /// The bytes that have been read from it.
     early: Vec<u8>,
     ends: Ends,

@@ -12,23 +12,20 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use overlay_routes::gateway::Backend;
 use overlay_routes::rule::Protocol;
 use overlay_routes::{Reason, Rule, proxy_protocol};
-use socket2::{SockRef, TcpKeepalive};
 use tokio::io::AsyncWriteExt as _;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::upload::Payload;
+use crate::socket::Socket;
 use crate::stream::Stream;
 use crate::{digest, tls};
 
 /// The wait for a connection: long enough for two lost packets, and short enough to try another instance.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The silence after which a connection is probed, so that one to a dead host ends.
-const KEEPALIVE: Duration = Duration::from_secs(15);
 /// The most bytes of an answer's head, and of its body that wait for a slow client.
 const BUFFER_BYTES: usize = 128 * 1024;
 /// The most requests on one connection of HTTP/2. Its window has room for all, so a slow client stalls no other.
@@ -112,18 +109,11 @@ impl Transport {
     }
 }
 
-pub(crate) async fn dial(address: SocketAddr) -> io::Result<TcpStream> {
-    let tcp = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
-    tcp.set_nodelay(true)?;
-    SockRef::from(&tcp).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;
-    Ok(tcp)
+pub(crate) async fn dial(address: SocketAddr) -> io::Result<Socket> {
+    timeout(CONNECT_TIMEOUT, Socket::connect(address)).await?
 }
 
-pub(crate) async fn secure(
-    tcp: TcpStream,
-    config: &Arc<ClientConfig>,
-    name: ServerName<'static>,
-) -> io::Result<Stream> {
+pub(crate) async fn secure(tcp: Socket, config: &Arc<ClientConfig>, name: ServerName<'static>) -> io::Result<Stream> {
     let stream = timeout(HANDSHAKE_TIMEOUT, TlsConnector::from(Arc::clone(config)).connect(name, tcp)).await??;
     Ok(Stream::Tls(Box::new(stream.into())))
 }

@@ -35,7 +35,7 @@ impl Download {
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(self.idle_timeout)));
         loop {
             ready!(timer.as_mut().poll(context));
-            let moved = self.upload.as_ref().map_or(since, |upload| since.max(upload.progress().moved.into()));
+            let moved = self.upload.as_ref().map_or(since, |upload| since.max(upload.progress().moved));
             if moved + self.idle_timeout <= Instant::now() {
                 return Poll::Ready(());
             }

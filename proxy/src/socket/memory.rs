@@ -1,0 +1,67 @@
+//! A network in memory, for the test that runs on this thread.
+//!
+//! Paused time jumps ahead whenever all tasks wait, even if bytes are still in the kernel. With pipes in memory it
+//! moves only when nothing else can happen.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::io;
+use std::net::SocketAddr;
+
+use tokio::io::DuplexStream;
+use tokio::sync::mpsc;
+
+/// The buffer of each direction.
+const BUFFER_BYTES: usize = 256 * 1024;
+
+#[derive(Clone)]
+enum Port {
+    Open(mpsc::UnboundedSender<DuplexStream>),
+    Silent,
+}
+
+thread_local! {
+    static PORTS: RefCell<Option<HashMap<SocketAddr, Port>>> = const { RefCell::new(None) };
+}
+
+/// Keeps all further connections of this thread in memory.
+pub(crate) fn enable() {
+    PORTS.set(Some(HashMap::new()));
+}
+
+pub(super) fn is_enabled() -> bool {
+    PORTS.with_borrow(Option::is_some)
+}
+
+/// Accepts connections at an address until the receiver is dropped.
+pub(crate) fn listen(address: SocketAddr) -> mpsc::UnboundedReceiver<DuplexStream> {
+    let (sender, receiver) = mpsc::unbounded_channel();
+    insert(address, Port::Open(sender));
+    receiver
+}
+
+/// Makes attempts to connect to an address hang, as they do when its host is down.
+pub(crate) fn silence(address: SocketAddr) {
+    insert(address, Port::Silent);
+}
+
+/// The two ends of a new connection.
+pub(crate) fn pipe() -> (DuplexStream, DuplexStream) {
+    tokio::io::duplex(BUFFER_BYTES)
+}
+
+pub(crate) async fn connect(address: SocketAddr) -> io::Result<DuplexStream> {
+    match PORTS.with_borrow(|ports| ports.as_ref()?.get(&address).cloned()) {
+        Some(Port::Open(listener)) => {
+            let (client, server) = pipe();
+            listener.send(server).map_err(|_| io::ErrorKind::ConnectionRefused)?;
+            Ok(client)
+        }
+        Some(Port::Silent) => std::future::pending().await,
+        None => Err(io::ErrorKind::ConnectionRefused.into()),
+    }
+}
+
+fn insert(address: SocketAddr, port: Port) {
+    PORTS.with_borrow_mut(|ports| ports.as_mut().expect("the network is enabled").insert(address, port));
+}
