@@ -66,7 +66,7 @@ fn watch_tables(shared: &Shared, (socket, unneeded): (&Path, Unneeded), origin: 
                 if let Some(told) = tables {
                     let is_wanted = told.is_wanted;
                     revision = told.revision;
-                    match compiler.compile(*told, &shared.tables.load(), now_ms()) {
+                    match compiler.compile(*told, now_ms()) {
                         Ok(tables) => shared.put_in_force(Arc::new(tables)),
                         Err(error) => tracing::error!("the tables are not in force: {error:#}"),
                     }

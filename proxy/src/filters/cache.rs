@@ -1,4 +1,4 @@
-//! Leads requests through the cache: answers from it, validates it, and fills it while an answer goes to its client.
+//! Leads requests through the cache: responds from it, validates it, and fills it while a response goes to its client.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use overlay_routes::normalise;
 use parking_lot::Mutex;
 
 use crate::clock::unix_ms;
-use crate::response::{Answer, Source};
+use crate::response::{ProxyResponse, Source};
 use crate::upstream::BodyError;
 
 /// The largest body is this fraction of the cache.
@@ -28,8 +28,8 @@ pub(crate) struct SharedCache {
     stored: Mutex<Cache>,
     capacity: AtomicUsize,
     /// The bytes of all bodies: stored ones, those that are still arriving, and evicted ones that clients still read.
-    held: AtomicUsize,
-    /// An answer that was under way during an invalidation may be out of date, and is not stored.
+    body_bytes: AtomicUsize,
+    /// A response that was in flight during an invalidation may be out of date, and is not stored.
     generations: [[AtomicU64; GENERATIONS]; GENERATIONS],
 }
 
@@ -44,10 +44,10 @@ impl SharedCache {
     }
 
     /// Forgets what a successful change to a URL may have outdated (RFC 9111, section 4.4). A URL here is `AUTHORITY/TARGET`.
-    pub(crate) fn invalidate(&self, url: &str, answer: &HeaderMap) {
+    pub(crate) fn invalidate(&self, url: &str, response: &HeaderMap) {
         let authority = url.split('/').next().unwrap_or_default();
         let named = [header::LOCATION, header::CONTENT_LOCATION].into_iter().filter_map(|name| {
-            let uri: Uri = answer.get(name)?.to_str().ok()?.parse().ok()?;
+            let uri: Uri = response.get(name)?.to_str().ok()?.parse().ok()?;
             let target = normalise::with_path(&uri, &normalise::path(uri.path()).ok()?).ok()?;
             uri.authority().is_none_or(|other| other == authority).then(|| format!("{authority}{target}"))
         });
@@ -59,153 +59,238 @@ impl SharedCache {
     }
 }
 
+/// The facts about a request that decide which responses it may share.
+#[derive(Debug)]
+pub(crate) struct CacheKey {
+    /// `AUTHORITY/TARGET`, as the client has asked for it.
+    pub(crate) url: String,
+    /// A hash of the site's definition, the rule and the scheme.
+    pub(crate) rule_id: u64,
+    pub(crate) audience: Audience,
+}
+
+/// The origin of a cacheable request's response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CacheStatus {
+    Hit,
+    /// An instance has confirmed the stored response.
+    Revalidated,
+    Miss,
+}
+
+impl CacheStatus {
+    /// Its name in the access log.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Hit => "hit",
+            Self::Revalidated => "revalidated",
+            Self::Miss => "miss",
+        }
+    }
+
+    /// Adds `Cache-Status` (RFC 9211).
+    fn mark(self, response: &mut ProxyResponse) {
+        let value = match self {
+            Self::Hit => "overlay-proxy; hit",
+            Self::Revalidated => "overlay-proxy; fwd=stale; fwd-status=304",
+            Self::Miss => "overlay-proxy; fwd=miss",
+        };
+        response.headers_mut().append("cache-status", HeaderValue::from_static(value));
+    }
+}
+
 /// One request's way through the cache.
 #[derive(Debug)]
 pub(crate) struct Lookup {
     cache: &'static SharedCache,
-    url: String,
-    /// The rule and the scheme.
-    rule: u64,
-    audience: Audience,
+    key: CacheKey,
     generation: u64,
-    asked_ms: u64,
+    requested_ms: u64,
     stored: Option<Arc<Stored>>,
     /// The client's own conditions, where those of the cache have taken their place.
     conditions: HeaderMap,
 }
 
 impl Lookup {
-    pub(crate) fn new(
-        cache: &'static SharedCache,
-        (url, rule): (String, u64),
-        audience: Audience,
-        request: &HeaderMap,
-    ) -> Self {
-        let (generation, stored) =
-            (cache.generation(&url).load(Relaxed), cache.stored.lock().find(&url, rule, request));
-        Self { cache, url, rule, audience, generation, asked_ms: unix_ms(), stored, conditions: HeaderMap::new() }
+    pub(crate) fn new(cache: &'static SharedCache, key: CacheKey, request: &HeaderMap) -> Self {
+        let generation = cache.generation(&key.url).load(Relaxed);
+        let stored = cache.stored.lock().find(&key.url, key.rule_id, request);
+        Self { cache, key, generation, requested_ms: unix_ms(), stored, conditions: HeaderMap::new() }
     }
 
-    /// The answer, if a fresh one is stored. Otherwise the request asks whether the stored one is still valid.
-    pub(crate) fn answer(&mut self, request: &mut HeaderMap) -> Option<Answer> {
+    /// The stored response, if it is fresh. If it is stale and has validators, the request becomes a conditional one.
+    pub(crate) fn fresh_response(&mut self, request: &mut HeaderMap) -> Option<ProxyResponse> {
         let stored = self.stored.take()?;
-        if stored.is_fresh_for(request, self.asked_ms) {
-            let mut answer = from_memory(&stored, stored.headers.clone(), request, "overlay-proxy; hit");
-            answer.headers_mut().insert(header::AGE, stored.age(self.asked_ms).into());
-            return Some(answer);
+        if stored.is_fresh_for(request, self.requested_ms) {
+            let mut response = stored_response(&stored, stored.headers.clone(), request);
+            CacheStatus::Hit.mark(&mut response);
+            response.headers_mut().insert(header::AGE, stored.age(self.requested_ms).into());
+            return Some(response);
         }
-        stored.validators().next()?;
-        self.conditions =
-            CONDITIONS.into_iter().filter_map(|name| request.remove(&name).map(|value| (name, value))).collect();
-        request.extend(stored.validators());
-        self.stored = Some(stored);
+
+        if stored.validators().next().is_some() {
+            for name in CONDITIONS {
+                if let Some(value) = request.remove(&name) {
+                    self.conditions.insert(name, value);
+                }
+            }
+            request.extend(stored.validators());
+            self.stored = Some(stored);
+        }
         None
     }
 
     /// Gives the validation up if a 304 is about another version, and returns whether the request has to be sent again.
     pub(crate) fn must_ask_again(&mut self, request: &mut HeaderMap, status: StatusCode, response: &HeaderMap) -> bool {
-        if self.stored.take_if(|old| status == StatusCode::NOT_MODIFIED && !old.is_validated_by(response)).is_none() {
+        let Some(stale) = &self.stored else { return false };
+        if status != StatusCode::NOT_MODIFIED || stale.is_validated_by(response) {
             return false;
         }
-        self.cache.stored.lock().remove(&self.url);
+
+        self.stored = None;
+        self.cache.stored.lock().remove(&self.key.url);
         for condition in CONDITIONS {
             request.remove(condition);
         }
         true
     }
 
-    /// Takes the instance's answer, and returns the client's with the word for logs.
-    pub(crate) fn finish(mut self, request: &HeaderMap, mut answer: Answer) -> (Answer, &'static str) {
-        let asked_ms = self.asked_ms..unix_ms();
-        if let Some(old) = self.stored.take().filter(|_| answer.status() == StatusCode::NOT_MODIFIED) {
-            let headers = old.updated(answer.headers());
-            match Freshness::of((old.status, &headers), self.audience, asked_ms) {
-                Some(freshness) => {
-                    self.store(Stored::new(self.rule, request, (old.status, &headers), freshness), old.body.clone())
-                }
-                None => self.cache.stored.lock().remove(&self.url),
+    /// Turns the instance's response into the client's, and stores it if it may be stored.
+    pub(crate) fn finish(mut self, request: &HeaderMap, response: &mut ProxyResponse) -> CacheStatus {
+        let status = match self.stored.take() {
+            Some(stale) if response.status() == StatusCode::NOT_MODIFIED => {
+                *response = self.refresh(&stale, request, response.headers());
+                CacheStatus::Revalidated
             }
-            return (
-                from_memory(&old, headers, &self.conditions, "overlay-proxy; fwd=stale; fwd-status=304"),
-                "revalidated",
-            );
-        }
-        let head = (answer.status(), answer.headers());
-        let largest = self.cache.capacity.load(Relaxed) / LARGEST_SHARE;
-        let freshness = Freshness::of(head, self.audience, asked_ms)
-            .filter(|_| answer.body().size_hint().lower() <= largest as u64);
-        if let Some(stored) = freshness.map(|freshness| Stored::new(self.rule, request, head, freshness)) {
-            let mut filling = Filling {
-                source: std::mem::take(answer.body_mut()),
-                body: Counted(Vec::new(), self.cache),
-                largest,
-                stored: Some(stored),
-                lookup: self,
-            };
-            filling.store_if_whole(false);
-            *answer.body_mut() = Source::Filtered(Box::pin(filling));
-        }
-        answer.headers_mut().append("cache-status", HeaderValue::from_static("overlay-proxy; fwd=miss"));
-        (answer, "miss")
+            _ => {
+                self.fill(request, response);
+                CacheStatus::Miss
+            }
+        };
+        status.mark(response);
+        status
     }
 
-    fn store(&self, mut stored: Stored, body: Bytes) {
-        stored.body = body;
+    /// Updates a stored response with the headers of a 304, and returns it.
+    fn refresh(&self, stale: &Stored, request: &HeaderMap, not_modified: &HeaderMap) -> ProxyResponse {
+        let headers = stale.updated(not_modified);
+        match self.entry(request, stale.status, &headers) {
+            Some(entry) => self.store(entry, stale.body.clone()),
+            None => self.cache.stored.lock().remove(&self.key.url),
+        }
+        stored_response(stale, headers, &self.conditions)
+    }
+
+    /// Copies a response into the cache while it goes to the client.
+    fn fill(self, request: &HeaderMap, response: &mut ProxyResponse) {
+        let max_bytes = self.cache.capacity.load(Relaxed) / LARGEST_SHARE;
+        if response.body().size_hint().lower() > max_bytes as u64 {
+            return;
+        }
+        let Some(entry) = self.entry(request, response.status(), response.headers()) else { return };
+
+        let mut filling = Filling {
+            source: std::mem::take(response.body_mut()),
+            copy: CountedBody { bytes: Vec::new(), cache: self.cache },
+            max_bytes,
+            entry: Some(entry),
+            lookup: self,
+        };
+        // Nobody polls an empty body.
+        if filling.source.is_end_stream() {
+            filling.store();
+        }
+        *response.body_mut() = Source::Filtered(Box::pin(filling));
+    }
+
+    /// The entry for a response, still without its body; `None` if it may not be stored.
+    fn entry(&self, request: &HeaderMap, status: StatusCode, headers: &HeaderMap) -> Option<Stored> {
+        let freshness = Freshness::of((status, headers), self.key.audience, self.requested_ms..unix_ms())?;
+        Some(Stored::new(self.key.rule_id, request, (status, headers), freshness))
+    }
+
+    fn store(&self, mut entry: Stored, body: Bytes) {
+        entry.body = body;
         let mut cache = self.cache.stored.lock();
-        if self.cache.generation(&self.url).load(Relaxed) == self.generation {
-            cache.insert(&self.url, Arc::new(stored), self.cache.capacity.load(Relaxed));
+        if self.cache.generation(&self.key.url).load(Relaxed) == self.generation {
+            cache.insert(&self.key.url, Arc::new(entry), self.cache.capacity.load(Relaxed));
         }
     }
 }
 
-fn from_memory(stored: &Stored, headers: HeaderMap, conditions: &HeaderMap, status: &'static str) -> Answer {
-    let mut answer = Answer::new(Source::Memory(stored.body.clone()));
-    (*answer.status_mut(), *answer.headers_mut()) = (stored.status, headers);
-    if stored.status == StatusCode::OK && is_unchanged(conditions, answer.headers()) {
-        (*answer.status_mut(), *answer.body_mut()) = (StatusCode::NOT_MODIFIED, Source::default());
-        answer.headers_mut().remove(header::CONTENT_LENGTH);
+/// A response from the cache, or 304 if the client's conditions show that it has this version.
+fn stored_response(stored: &Stored, mut headers: HeaderMap, conditions: &HeaderMap) -> ProxyResponse {
+    let mut response = ProxyResponse::default();
+    if stored.status == StatusCode::OK && is_unchanged(conditions, &headers) {
+        *response.status_mut() = StatusCode::NOT_MODIFIED;
+        headers.remove(header::CONTENT_LENGTH);
+    } else {
+        *response.status_mut() = stored.status;
+        *response.body_mut() = Source::Memory(stored.body.clone());
     }
-    answer.headers_mut().append("cache-status", HeaderValue::from_static(status));
-    answer
+
+    *response.headers_mut() = headers;
+    response
 }
 
 /// A body that is stored if it arrives whole.
 struct Filling {
     source: Source,
-    body: Counted,
-    largest: usize,
+    copy: CountedBody,
+    max_bytes: usize,
     /// `None` once it is stored or given up.
-    stored: Option<Stored>,
+    entry: Option<Stored>,
     lookup: Lookup,
 }
 
 impl Filling {
-    fn store_if_whole(&mut self, has_ended: bool) {
-        if let Some(stored) = self.stored.take_if(|_| has_ended || self.source.is_end_stream()) {
-            let mut body = self.release();
-            body.0.shrink_to_fit();
-            self.lookup.store(stored, Bytes::from_owner(body));
+    fn append(&mut self, chunk: &[u8]) {
+        if self.entry.is_none() {
+            return;
+        }
+        self.copy.bytes.extend_from_slice(chunk);
+        let all_bytes = self.copy.cache.body_bytes.fetch_add(chunk.len(), Relaxed);
+
+        let capacity = self.max_bytes * LARGEST_SHARE;
+        if self.copy.bytes.len() > self.max_bytes || all_bytes > 2 * capacity {
+            self.give_up();
         }
     }
 
-    fn release(&mut self) -> Counted {
-        self.stored = None;
-        Counted(std::mem::take(&mut self.body.0), self.body.1)
+    fn store(&mut self) {
+        let Some(entry) = self.entry.take() else { return };
+        let mut body = self.copy.take();
+        body.bytes.shrink_to_fit();
+        self.lookup.store(entry, Bytes::from_owner(body));
+    }
+
+    fn give_up(&mut self) {
+        self.entry = None;
+        drop(self.copy.take());
     }
 }
 
-/// A body that counts as held for as long as it exists.
-struct Counted(Vec<u8>, &'static SharedCache);
+/// A body that counts against the cache's memory for as long as it exists.
+struct CountedBody {
+    bytes: Vec<u8>,
+    cache: &'static SharedCache,
+}
 
-impl AsRef<[u8]> for Counted {
+impl CountedBody {
+    fn take(&mut self) -> Self {
+        Self { bytes: std::mem::take(&mut self.bytes), cache: self.cache }
+    }
+}
+
+impl AsRef<[u8]> for CountedBody {
     fn as_ref(&self) -> &[u8] {
-        &self.0
+        &self.bytes
     }
 }
 
-impl Drop for Counted {
+impl Drop for CountedBody {
     fn drop(&mut self) {
-        self.1.held.fetch_sub(self.0.len(), Relaxed);
+        self.cache.body_bytes.fetch_sub(self.bytes.len(), Relaxed);
     }
 }
 
@@ -216,19 +301,17 @@ impl Body for Filling {
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let this = self.get_mut();
         let frame = ready!(Pin::new(&mut this.source).poll_frame(context));
-        match frame.as_ref().map(|frame| frame.as_ref().ok().and_then(Frame::data_ref)) {
-            Some(Some(piece)) if this.stored.is_some() => {
-                this.body.0.extend_from_slice(piece);
-                let held = this.lookup.cache.held.fetch_add(piece.len(), Relaxed);
-                if this.body.0.len() > this.largest || held > 2 * this.largest * LARGEST_SHARE {
-                    this.release();
-                }
+
+        if let Some(result) = &frame {
+            match result.as_ref().ok().and_then(Frame::data_ref) {
+                Some(chunk) => this.append(chunk),
+                // An error, or trailers, which are not stored.
+                None => this.give_up(),
             }
-            // An error, or trailers, which are not stored.
-            Some(None) => _ = this.release(),
-            _ => {}
         }
-        this.store_if_whole(frame.is_none());
+        if frame.is_none() || this.source.is_end_stream() {
+            this.store();
+        }
         Poll::Ready(frame)
     }
 

@@ -2,26 +2,27 @@
 
 use std::sync::LazyLock;
 use std::time::Duration;
-use tokio::time::Instant;
 
 use http_body_util::{BodyExt as _, Limited};
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
-use hyper::{Request, StatusCode};
+use hyper::{Request, Response, StatusCode};
 use overlay_routes::rule::ForwardAuth;
 use overlay_routes::{Reason, Rule, forwarded};
 use overlay_wire::service::Span;
+use tokio::time::{Instant, timeout};
 
-use crate::response::{Answer, Source, local_response, local_response_with, with_reason};
+use crate::response::{EarlyResponse, Source, append_cookies, local_response_with, with_reason};
 use crate::tables::Backend;
-use crate::upstream::{Attempts, Call, ClientPool, Content, Ends, Session};
+use crate::upstream::{Attempts, Call, Content, Download, Downstream};
 
-/// The settings of the question.
+/// The settings of the subrequest.
 static RULE: LazyLock<Rule> = LazyLock::new(|| Rule { timeout: Some(Span::from_secs(10)), ..Rule::default() });
-/// The most bytes of a permission's body that are read to keep its connection, and the wait for them.
-const DRAINED: (usize, Duration) = (16 * 1024, Duration::from_millis(100));
+/// The most bytes of an approval's body that are read to keep its connection.
+const MAX_DRAIN_BYTES: usize = 16 * 1024;
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The permission for a request.
+/// The result of successful authentication.
 #[derive(Debug, Default)]
 pub(crate) struct Permission {
     /// The headers for the backend.
@@ -30,72 +31,98 @@ pub(crate) struct Permission {
     pub(crate) cookies: Vec<HeaderValue>,
 }
 
-/// Asks about a request. `about` has the `X-Forwarded-` headers, and the error is the client's answer.
+/// Asks about a request. `client_headers` has the `X-Forwarded-` headers and the client's certificate.
 pub(crate) async fn ask(
-    (auth, backend): (&ForwardAuth, &Backend),
+    auth: &ForwardAuth,
+    backend: &Backend,
     request: &Parts,
-    about: HeaderMap,
-    ends: Ends,
-    client_pool: Option<&ClientPool>,
-    session: Session<'_>,
-) -> Result<Permission, Box<Answer>> {
-    let (mut head, ()) = Request::new(()).into_parts();
-    (head.uri, head.headers) = (auth.path.0.clone(), request.headers.clone());
-    // A conditional or partial answer would be taken for a refusal.
-    for name in [header::CONTENT_LENGTH, header::TE, header::IF_NONE_MATCH, header::IF_MODIFIED_SINCE, header::RANGE] {
-        head.headers.remove(name);
-    }
-    let text = |name| about.get(name).and_then(|it: &HeaderValue| it.to_str().ok()).unwrap_or_default();
-    let url = format!("{}://{}{}", text(forwarded::PROTO), text(forwarded::HOST), request.uri);
-    let value =
-        |text: &str| HeaderValue::from_bytes(text.as_bytes()).map_err(|_| Box::new(local_response(Reason::BadPath)));
-    head.headers.extend(about);
-    for (name, text) in [
-        ("x-forwarded-method", request.method.as_str()),
-        ("x-original-method", request.method.as_str()),
-        ("x-forwarded-uri", &request.uri.to_string()),
-        ("x-original-uri", &request.uri.to_string()),
-        ("x-original-url", &url),
-    ] {
-        head.headers.insert(name, value(text)?);
-    }
-    if let Some(host) = backend.host.as_deref() {
-        head.headers.insert(header::HOST, host.clone());
-    }
-    let (pool, transport, content) = (&backend.pool, &backend.transport, &Content::NONE);
+    client_headers: HeaderMap,
+    downstream: Downstream<'_>,
+) -> Result<Permission, EarlyResponse> {
+    let url = original_url(request, &client_headers);
     let call = Call {
-        pool,
-        transport,
+        pool: &backend.pool,
+        transport: &backend.transport,
         rule: &RULE,
-        head: &head,
-        content,
-        ends,
-        client_pool,
-        session,
+        head: &subrequest(auth, backend, request, client_headers, &url)?,
+        content: &Content::NONE,
+        downstream,
         is_websocket: false,
         started: Instant::now(),
     };
-    let answer = call.exchange(&mut Attempts::default()).await.ok().filter(|answer| !answer.status().is_server_error());
-    let answer = answer.ok_or_else(|| local_response(Reason::AuthUnavailable))?;
-    if let Some(place) = auth.sign_in.as_ref().filter(|_| answer.status() == StatusCode::UNAUTHORIZED) {
-        let back: String = form_urlencoded::byte_serialize(url.as_bytes()).collect();
-        let mut redirect = local_response_with(Reason::SignIn, header::LOCATION, value(&format!("{}{back}", place.0))?);
-        for cookie in answer.headers().get_all(header::SET_COOKIE) {
-            redirect.headers_mut().append(header::SET_COOKIE, cookie.clone());
-        }
+    let response = call.exchange(&mut Attempts::default()).await.map_err(|_| Reason::AuthUnavailable)?;
+
+    let status = response.status();
+    if status.is_success() {
+        return Ok(read_permission(auth, response).await);
+    }
+    if status.is_server_error() {
+        return Err(Reason::AuthUnavailable.into());
+    }
+
+    if status == StatusCode::UNAUTHORIZED
+        && let Some(sign_in) = &auth.sign_in
+    {
+        let return_to: String = form_urlencoded::byte_serialize(url.as_bytes()).collect();
+        let location = header_value(&format!("{}{return_to}", sign_in.0))?;
+        let mut redirect = local_response_with(Reason::SignIn, header::LOCATION, location);
+        append_cookies(&mut redirect, cookies(response.headers()));
         return Err(redirect.into());
     }
-    if !answer.status().is_success() {
-        return Err(with_reason(answer.map(Source::Backend), Reason::AuthRefused).into());
+    Err(with_reason(response.map(Source::Backend), Reason::AuthRefused).into())
+}
+
+fn original_url(request: &Parts, client_headers: &HeaderMap) -> String {
+    let text = |name| client_headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    format!("{}://{}{}", text(forwarded::PROTO), text(forwarded::HOST), request.uri)
+}
+
+fn subrequest(
+    auth: &ForwardAuth,
+    backend: &Backend,
+    request: &Parts,
+    client_headers: HeaderMap,
+    url: &str,
+) -> Result<Parts, Reason> {
+    let (mut head, ()) = Request::new(()).into_parts();
+    head.uri = auth.path.0.clone();
+    head.headers = request.headers.clone();
+
+    // A conditional or partial response would be taken for a refusal.
+    for name in [header::CONTENT_LENGTH, header::TE, header::IF_NONE_MATCH, header::IF_MODIFIED_SINCE, header::RANGE] {
+        head.headers.remove(name);
     }
-    let (told, body) = answer.into_parts();
-    let _ = tokio::time::timeout(DRAINED.1, Limited::new(body, DRAINED.0).collect()).await;
-    let copied = auth
-        .copy
-        .iter()
-        .flat_map(|name| told.headers.get_all(&name.0).iter().map(|value| (name.0.clone(), value.clone())));
-    Ok(Permission {
-        identity: copied.collect(),
-        cookies: told.headers.get_all(header::SET_COOKIE).iter().cloned().collect(),
-    })
+
+    let target = request.uri.to_string();
+    head.headers.extend(client_headers);
+    head.headers.insert("x-forwarded-method", header_value(request.method.as_str())?);
+    head.headers.insert("x-original-method", header_value(request.method.as_str())?);
+    head.headers.insert("x-forwarded-uri", header_value(&target)?);
+    head.headers.insert("x-original-uri", header_value(&target)?);
+    head.headers.insert("x-original-url", header_value(url)?);
+    if let Some(host) = backend.host.as_deref() {
+        head.headers.insert(header::HOST, host.clone());
+    }
+    Ok(head)
+}
+
+async fn read_permission(auth: &ForwardAuth, response: Response<Download>) -> Permission {
+    let (head, body) = response.into_parts();
+    let _ = timeout(DRAIN_TIMEOUT, Limited::new(body, MAX_DRAIN_BYTES).collect()).await;
+
+    let mut identity = HeaderMap::new();
+    for name in &auth.copy {
+        for value in head.headers.get_all(&name.0) {
+            identity.append(name.0.clone(), value.clone());
+        }
+    }
+    Permission { identity, cookies: cookies(&head.headers) }
+}
+
+fn cookies(response: &HeaderMap) -> Vec<HeaderValue> {
+    response.get_all(header::SET_COOKIE).iter().cloned().collect()
+}
+
+fn header_value(text: &str) -> Result<HeaderValue, Reason> {
+    HeaderValue::from_bytes(text.as_bytes()).map_err(|_| Reason::BadPath)
 }

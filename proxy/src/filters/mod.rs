@@ -6,7 +6,7 @@ mod forward_auth;
 mod passwords;
 mod tokens;
 
-pub(crate) use cache::{Lookup, SharedCache};
+pub(crate) use cache::{CacheKey, CacheStatus, Lookup, SharedCache};
 pub(crate) use compress::compress;
 pub(crate) use forward_auth::{Permission, ask as ask_forward_auth};
 pub(crate) use passwords::Passwords;

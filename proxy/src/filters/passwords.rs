@@ -12,12 +12,14 @@ use overlay_routes::Reason;
 use overlay_routes::limit::client_key;
 use overlay_routes::rule::User;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::digest;
 
-/// The most checks that wait, in all and for one client. A browser sends a page's requests at once.
-const MAX_WAITING: (usize, usize) = (256, 32);
+/// The most checks that wait.
+const MAX_WAITING: usize = 256;
+/// The same for one client. A browser sends a page's requests at once.
+const MAX_WAITING_PER_CLIENT: usize = 32;
 /// The most passwords that are remembered.
 const MAX_KNOWN: usize = 16_384;
 
@@ -36,12 +38,17 @@ impl Default for Passwords {
 }
 
 /// A client's place in the queue.
-struct Waiting<'a>(&'a Passwords, IpAddr);
+struct QueueEntry<'a> {
+    passwords: &'a Passwords,
+    client: IpAddr,
+}
 
-impl Drop for Waiting<'_> {
+impl Drop for QueueEntry<'_> {
     fn drop(&mut self) {
-        let mut waiting = self.0.waiting.lock();
-        waiting.iter().position(|client| *client == self.1).map(|at| waiting.swap_remove(at));
+        let mut waiting = self.passwords.waiting.lock();
+        if let Some(index) = waiting.iter().position(|client| *client == self.client) {
+            waiting.swap_remove(index);
+        }
     }
 }
 
@@ -53,43 +60,65 @@ impl Passwords {
         headers: &HeaderMap,
         client: IpAddr,
     ) -> Result<HeaderValue, Reason> {
-        let given = super::credentials(headers, "Basic")
-            .and_then(|text| STANDARD.decode(text).ok())
-            .ok_or(Reason::Unauthenticated)?;
-        let (name, password) =
-            given.split_at(given.iter().position(|byte| *byte == b':').ok_or(Reason::Unauthenticated)?);
+        let encoded = super::credentials(headers, "Basic").ok_or(Reason::Unauthenticated)?;
+        let credentials = STANDARD.decode(encoded).map_err(|_| Reason::Unauthenticated)?;
+        let colon = credentials.iter().position(|byte| *byte == b':').ok_or(Reason::Unauthenticated)?;
+        let name = &credentials[..colon];
+        let password = &credentials[colon + 1..];
+
+        // An unknown user is checked against another's hash, so that it takes as long as a known one.
         let user = users.iter().find(|user| user.name.as_bytes() == name);
-        // An unknown user takes as long as a known one.
-        let (hash, password) =
-            (user.or(users.first()).ok_or(Reason::Unauthenticated)?.hash.clone(), password[1..].to_vec());
-        let key = digest::fingerprint(&[hash.as_bytes(), &given].concat());
-        if !self.known.lock().contains(&key) {
-            let _place = self.enqueue(client_key(client))?;
+        let hash = &user.or(users.first()).ok_or(Reason::Unauthenticated)?.hash;
+        let key = digest::fingerprint(&[hash.as_bytes(), &credentials].concat());
+
+        if !self.is_known(&key) {
+            let _entry = self.enqueue(client_key(client))?;
             let worker = Arc::clone(&self.worker).acquire_owned().await.map_err(|_| Reason::ProxyBusy)?;
-            if !self.known.lock().contains(&key) {
-                let checked =
-                    tokio::task::spawn_blocking(move || (bcrypt::verify(password, &hash).unwrap_or(false), worker))
-                        .await;
-                let (_, _worker) =
-                    checked.ok().filter(|(is_right, _)| *is_right && user.is_some()).ok_or(Reason::Unauthenticated)?;
-                let mut known = self.known.lock();
-                if known.len() >= MAX_KNOWN {
-                    known.clear();
+
+            // A request further up the queue may have had the same password.
+            if !self.is_known(&key) {
+                let _worker = verify(password.to_vec(), hash.clone(), worker).await?;
+                if user.is_some() {
+                    self.remember(key);
                 }
-                known.insert(key);
             }
         }
-        user.and_then(|_| HeaderValue::from_bytes(name).ok()).ok_or(Reason::Unauthenticated)
+
+        let user = user.ok_or(Reason::Unauthenticated)?;
+        HeaderValue::from_bytes(user.name.as_bytes()).map_err(|_| Reason::Unauthenticated)
     }
 
-    fn enqueue(&self, client: IpAddr) -> Result<Waiting<'_>, Reason> {
-        let mut waiting = self.waiting.lock();
-        match (waiting.len() < MAX_WAITING.0, waiting.iter().filter(|other| **other == client).count() < MAX_WAITING.1)
-        {
-            (_, false) => return Err(Reason::ClientBusy),
-            (false, _) => return Err(Reason::ProxyBusy),
-            (true, true) => waiting.push(client),
-        }
-        Ok(Waiting(self, client))
+    fn is_known(&self, key: &str) -> bool {
+        self.known.lock().contains(key)
     }
+
+    fn remember(&self, key: String) {
+        let mut known = self.known.lock();
+        if known.len() >= MAX_KNOWN {
+            known.clear();
+        }
+        known.insert(key);
+    }
+
+    fn enqueue(&self, client: IpAddr) -> Result<QueueEntry<'_>, Reason> {
+        let mut waiting = self.waiting.lock();
+        if waiting.iter().filter(|other| **other == client).count() >= MAX_WAITING_PER_CLIENT {
+            return Err(Reason::ClientBusy);
+        }
+        if waiting.len() >= MAX_WAITING {
+            return Err(Reason::ProxyBusy);
+        }
+
+        waiting.push(client);
+        Ok(QueueEntry { passwords: self, client })
+    }
+}
+
+/// Runs bcrypt on another thread. That holds the permit meanwhile, so a client cannot free it by leaving.
+async fn verify(password: Vec<u8>, hash: String, worker: OwnedSemaphorePermit) -> Result<OwnedSemaphorePermit, Reason> {
+    let task = tokio::task::spawn_blocking(move || match bcrypt::verify(password, &hash) {
+        Ok(true) => Ok(worker),
+        Ok(false) | Err(_) => Err(Reason::Unauthenticated),
+    });
+    task.await.unwrap_or(Err(Reason::Unauthenticated))
 }

@@ -19,8 +19,10 @@ use crate::upstream::{Fetcher, Trust};
 
 /// The shortest time between two fetches, however many tokens name unknown keys.
 const FETCH_EVERY_MS: u64 = 5000;
-/// How long an issuer that no request has needed is remembered, and its failure shown.
-const UNUSED_MS: (u64, u64) = (3_600_000, 60_000);
+/// How long an issuer that no request has needed is remembered.
+const UNUSED_MS: u64 = 3_600_000;
+/// How long `status` shows a failed fetch.
+const FAILURE_SHOWN_MS: u64 = 60_000;
 
 /// The issuers' keys, by URL and by the servers that may supply them.
 #[derive(Debug, Default)]
@@ -51,11 +53,13 @@ impl Issuers {
     ) -> Result<HeaderMap, Reason> {
         let token = super::credentials(headers, "Bearer").and_then(Token::parse);
         let token = token.filter(|token| jwt.accepts(token, unix_ms() / 1000)).ok_or(Reason::Unauthenticated)?;
+
         let fetched = match &jwt.keys_url {
             Some(url) => self.keys(url, Trust::new(jwt.ca.as_ref(), hosts), &token, fetcher).await,
             None => None,
         };
         let keys = jwt.keys.as_ref().or(fetched.as_deref()).ok_or(Reason::AuthUnavailable)?;
+
         let is_signed = token.candidates(keys).any(|key| is_signed_by(&token, key));
         is_signed.then(|| jwt.headers(&token).collect()).ok_or(Reason::Unauthenticated)
     }
@@ -66,14 +70,21 @@ impl Issuers {
         let has_key = keys.as_ref().is_some_and(|keys| token.candidates(keys).next().is_some());
         let age = KeyAge::of(now_ms().saturating_sub(fetched_ms), now_ms().saturating_sub(tried_ms));
         let is_due = now_ms() >= tried_ms + FETCH_EVERY_MS && (!has_key || age != KeyAge::Fresh);
-        // A task of its own, so that a client that leaves does not end the fetch.
-        if let Some(turn) = is_due.then(|| Arc::clone(&issuer.fetching).try_lock_owned().ok()).flatten() {
-            let (issuer, url) = (Arc::clone(&issuer), url.clone());
-            tokio::spawn(async move { (issuer.fetch(url, &trust, fetcher).await, turn) });
+
+        if is_due && let Ok(fetching) = Arc::clone(&issuer.fetching).try_lock_owned() {
+            let issuer = Arc::clone(&issuer);
+            let url = url.clone();
+            // A task of its own, so that a client that leaves does not end the fetch.
+            tokio::spawn(async move {
+                issuer.fetch(url, &trust, fetcher).await;
+                drop(fetching);
+            });
         }
         if has_key && age != KeyAge::Stale {
             return keys;
         }
+
+        // The request waits for the fetch in flight, if there is one.
         drop(issuer.fetching.lock().await);
         issuer.known.lock().keys.clone()
     }
@@ -81,10 +92,14 @@ impl Issuers {
     /// The recent failures to fetch keys.
     pub(crate) fn problems(&self) -> Vec<Problem> {
         let mut all = self.0.lock();
-        all.retain(|_, issuer| Arc::strong_count(issuer) > 1 || now_ms() < issuer.known.lock().tried_ms + UNUSED_MS.0);
+        all.retain(|_, issuer| Arc::strong_count(issuer) > 1 || now_ms() < issuer.known.lock().tried_ms + UNUSED_MS);
+
         let failed = all.iter().filter_map(|((url, _), issuer)| {
             let known = issuer.known.lock();
-            let why = known.failure.as_ref().filter(|_| now_ms() < known.tried_ms + UNUSED_MS.1)?;
+            let why = known.failure.as_ref()?;
+            if now_ms() >= known.tried_ms + FAILURE_SHOWN_MS {
+                return None;
+            }
             Some(problem(
                 ProblemCode::ProxyFault,
                 format!("the keys at {url} cannot be fetched"),
@@ -98,22 +113,26 @@ impl Issuers {
 
 impl Issuer {
     async fn fetch(&self, url: Url, trust: &Trust, fetcher: &Fetcher) {
-        let fetched = async {
-            let body = fetcher.get(url.0, trust).await?;
-            Keys::try_from(String::from_utf8_lossy(&body).into_owned()).map_err(|why| anyhow!(why))
-        };
-        let (fetched, mut known) = (fetched.await, self.known.lock());
-        (known.tried_ms, known.failure) = (now_ms(), fetched.as_ref().err().map(ToString::to_string));
-        if let Ok(keys) = fetched {
-            (known.keys, known.fetched_ms) = (Some(Arc::new(keys)), now_ms());
+        let body = fetcher.get(url.0, trust).await;
+        let keys = body
+            .and_then(|body| Keys::try_from(String::from_utf8_lossy(&body).into_owned()).map_err(|why| anyhow!(why)));
+
+        let mut known = self.known.lock();
+        known.tried_ms = now_ms();
+        known.failure = keys.as_ref().err().map(ToString::to_string);
+        if let Ok(keys) = keys {
+            known.keys = Some(Arc::new(keys));
+            known.fetched_ms = now_ms();
         }
     }
 }
 
 /// Whether a key has signed a token. The key's kind limits the algorithms, so `none` and HMAC never pass.
 fn is_signed_by(token: &Token<'_>, key: &Key) -> bool {
-    let (message, given) = (token.signed.as_bytes(), &token.signature[..]);
+    let message = token.signed.as_bytes();
+    let given = &token.signature[..];
     let rsa = |n: &[u8], e: &[u8], scheme| RsaPublicKeyComponents { n, e }.verify(scheme, message, given);
+
     let verified = match (token.algorithm.as_str(), key) {
         ("RS256", Key::Rsa(n, e)) => rsa(n, e, &signature::RSA_PKCS1_2048_8192_SHA256),
         ("RS384", Key::Rsa(n, e)) => rsa(n, e, &signature::RSA_PKCS1_2048_8192_SHA384),

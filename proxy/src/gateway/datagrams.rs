@@ -13,6 +13,7 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinHandle;
 
 use crate::clock::now_ms;
+use crate::observe::Event;
 use crate::shared::Shared;
 use crate::tables::PortKey;
 use crate::upstream::Instance;
@@ -65,7 +66,7 @@ pub(super) async fn serve(shared: &'static Shared, socket: UdpSocket, port: u16)
         let session = session_of((shared, &socket, port), &mut sessions, client);
         // A full buffer loses the datagram, as a router would.
         let sent = session.and_then(|it| socket2::SockRef::from(&*it.socket).send(&buffer[..length]).ok());
-        shared.observers.general.count("datagram_lost", sent.is_none().into());
+        shared.observers.general.add(Event::DatagramLost, sent.is_none().into());
     }
 }
 
@@ -76,10 +77,10 @@ fn session_of<'a>(
     client: SocketAddr,
 ) -> Option<&'a Session> {
     let (tables, now_ms) = (shared.tables.load(), now_ms());
-    let served = tables.listeners.as_ref()?.find(PortKey::Udp(port), "")?.sites.find("")?;
-    let rule = served.site.rules.first().filter(|rule| rule.admits(client.ip().to_canonical()))?;
-    let plan = served.plans.first().filter(|plan| plan.refusal.is_none())?;
-    let is_current = |it: &Session| it.site == served.id && !it.instance.is_gone.load(Relaxed);
+    let compiled = tables.listeners.nameless_site(PortKey::Udp(port))?;
+    let rule = compiled.site.rules.first().filter(|rule| rule.admits(client.ip().to_canonical()))?;
+    let plan = compiled.plans.first().filter(|plan| plan.refusal.is_none())?;
+    let is_current = |it: &Session| it.site == compiled.id && !it.instance.is_gone.load(Relaxed);
     if !sessions.get(&client).is_some_and(|it| is_current(it) && !it.replies.is_finished()) {
         let instance = plan.backends.get(rule.to.choose(fastrand::u32(..)))?.pool.choose(&[], now_ms).ok()?;
         if sessions.len() >= MAX_CLIENTS {
@@ -88,7 +89,7 @@ fn session_of<'a>(
         }
         let (socket, used_ms) = (Arc::new(connect(instance.address).ok()?), Arc::<AtomicU64>::default());
         let replies = tokio::spawn(reply((Arc::clone(&socket), Arc::clone(listener)), client, Arc::clone(&used_ms)));
-        sessions.insert(client, Session { socket, instance, site: served.id, used_ms, replies });
+        sessions.insert(client, Session { socket, instance, site: compiled.id, used_ms, replies });
     }
     sessions.get(&client).inspect(|session| session.used_ms.store(now_ms, Relaxed))
 }

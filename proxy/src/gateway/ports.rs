@@ -6,13 +6,12 @@ use std::net::{Ipv6Addr, SocketAddr};
 use anyhow::Result;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
-use overlay_routes::rewrite::Scheme;
 use tokio::net::TcpListener;
 use tokio::task::AbortHandle;
 
 use super::datagrams;
 use crate::board::problem;
-use crate::serve::{self, Door};
+use crate::serve::{self, ListenerKind};
 use crate::shared::Shared;
 use crate::tables::{PortKey, Tables};
 
@@ -23,7 +22,7 @@ pub(super) struct Ports(BTreeMap<PortKey, AbortHandle>);
 impl Ports {
     /// Makes the open ports those of the tables. One that cannot be opened is tried again at the next call.
     pub(super) fn follow(&mut self, shared: &'static Shared, tables: &Tables) -> Vec<Problem> {
-        let wanted: Vec<PortKey> = tables.listeners.iter().flat_map(|it| it.ports()).collect();
+        let wanted: Vec<PortKey> = tables.listeners.ports().collect();
         self.0.retain(|key, task| wanted.contains(key) || (task.abort(), false).1);
         let mut problems = Vec::new();
         for key in wanted {
@@ -47,8 +46,7 @@ fn open(shared: &'static Shared, key: PortKey) -> Result<AbortHandle> {
         PortKey::Tcp(port) => {
             let listener = serve::listen(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))?;
             serve::prepare(&listener)?;
-            let door = Door { scheme: Scheme::Http, is_inner: false, listeners: Some(port) };
-            tokio::spawn(serve::accept(shared, TcpListener::from_std(listener)?, door))
+            tokio::spawn(serve::accept(shared, TcpListener::from_std(listener)?, ListenerKind::Gateway { port }))
         }
     };
     Ok(task.abort_handle())

@@ -1,14 +1,15 @@
-//! The account of one request. It is counted when its answer begins, and logged when it is dropped.
+//! The account of one request. It is counted when its response begins, and logged when it is dropped.
 
 use std::sync::Arc;
-use tokio::time::Instant;
 
+use hyper::StatusCode;
 use overlay_control::Timestamp;
 use overlay_control::api::RequestLine;
 use overlay_routes::Reason;
+use tokio::time::Instant;
 
 use super::metrics::Series;
-use super::sinks::{Observers, Wanted};
+use super::sinks::{Interest, Observers};
 use crate::clock::unix_ms;
 
 #[derive(Debug)]
@@ -16,33 +17,43 @@ pub(crate) struct Record {
     observers: &'static Observers,
     pub(crate) started: Instant,
     series: Option<Arc<Series>>,
-    is_answered: bool,
-    /// The reason, if the proxy answers itself.
+    has_response: bool,
+    /// The reason, if the proxy responds itself.
     pub(crate) reason: Option<Reason>,
     pub(crate) sent_bytes: u64,
     /// Its details, only if somebody wants them.
-    details: Option<Box<(RequestLine, Wanted)>>,
+    details: Option<Box<Details>>,
+}
+
+#[derive(Debug)]
+struct Details {
+    line: RequestLine,
+    interest: Interest,
 }
 
 impl Record {
-    pub(crate) fn new(observers: &'static Observers, started: Instant, wanted: Wanted) -> Self {
-        let details = (wanted.is_logged || wanted.is_tapped || wanted.is_audited || wanted.span.is_some()).then(|| {
-            let (at, trace_id) = (Some(Timestamp::from_unix_ms(unix_ms())), wanted.span.map(|ids| ids.trace_id()));
-            Box::new((RequestLine { at, trace_id, ..RequestLine::default() }, wanted))
+    pub(crate) fn new(observers: &'static Observers, started: Instant, interest: Interest) -> Self {
+        let needs_details = interest.is_logged || interest.is_tapped || interest.is_audited || interest.span.is_some();
+        let details = needs_details.then(|| {
+            let at = Some(Timestamp::from_unix_ms(unix_ms()));
+            let trace_id = interest.span.map(|ids| ids.trace_id());
+            Box::new(Details { line: RequestLine { at, trace_id, ..RequestLine::default() }, interest })
         });
-        Self { observers, started, series: None, is_answered: false, reason: None, sent_bytes: 0, details }
+        Self { observers, started, series: None, has_response: false, reason: None, sent_bytes: 0, details }
     }
 
     /// Adds details, if somebody wants them.
     pub(crate) fn describe(&mut self, add: impl FnOnce(&mut RequestLine)) {
         if let Some(details) = &mut self.details {
-            add(&mut details.0);
+            add(&mut details.line);
         }
     }
 
     /// Has it written to the access log, even if that is off.
-    pub(crate) fn log(&mut self) {
-        self.details.iter_mut().for_each(|details| details.1.is_logged = true);
+    pub(crate) fn force_log(&mut self) {
+        if let Some(details) = &mut self.details {
+            details.interest.is_logged = true;
+        }
     }
 
     pub(crate) fn count_under(&mut self, series: &Arc<Series>) {
@@ -53,32 +64,39 @@ impl Record {
         self.series.as_ref().unwrap_or(&self.observers.general)
     }
 
-    /// Notes that the answer begins.
-    pub(crate) fn answer(&mut self, status: u16) {
-        let (wait_us, reason) = (self.started.elapsed().as_micros() as u64, self.reason);
-        self.is_answered = true;
-        self.series().count_answer(status, reason, wait_us);
+    /// Notes that the response begins.
+    pub(crate) fn begin_response(&mut self, status: StatusCode) {
+        let latency_us = self.started.elapsed().as_micros() as u64;
+        let reason = self.reason;
+        self.has_response = true;
+
+        self.series().count_response(status.as_u16(), reason, latency_us);
         self.describe(|line| {
-            (line.status, line.wait_us, line.reason) = (status, wait_us, reason.map(|it| it.name().to_owned()))
+            line.status = status.as_u16();
+            line.wait_us = latency_us;
+            line.reason = reason.map(|reason| reason.name().to_owned());
         });
     }
 
-    /// Notes an answer of the proxy's own, with its usual status.
+    /// Notes a response of the proxy's own, with its usual status.
     pub(crate) fn refuse(&mut self, reason: Reason) {
         self.reason = Some(reason);
-        self.answer(reason.status().as_u16());
+        self.begin_response(reason.status());
     }
 }
 
 impl Drop for Record {
     fn drop(&mut self) {
-        if !self.is_answered {
+        if !self.has_response {
             self.refuse(Reason::ClientLeft);
         }
         self.series().count_bytes(self.sent_bytes);
-        if let Some((line, wanted)) = self.details.take().map(|details| *details) {
-            let (sent_bytes, duration_us) = (self.sent_bytes, self.started.elapsed().as_micros() as u64);
-            self.observers.deliver(Box::new(RequestLine { sent_bytes, duration_us, ..line }), wanted);
+
+        if let Some(details) = self.details.take() {
+            let Details { mut line, interest } = *details;
+            line.sent_bytes = self.sent_bytes;
+            line.duration_us = self.started.elapsed().as_micros() as u64;
+            self.observers.deliver(Box::new(line), interest);
         }
     }
 }

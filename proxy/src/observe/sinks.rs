@@ -9,6 +9,7 @@ use std::sync::mpsc::{self, Receiver, SyncSender};
 use overlay_control::api::RequestLine;
 use parking_lot::Mutex;
 
+use super::event::Event;
 use super::metrics::{Metrics, Series};
 use super::spans::{Exporter, MAX_SPANS, SpanIds};
 
@@ -19,7 +20,7 @@ const MAX_TAP_LINES: usize = 200;
 
 /// The places that want a request's details.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Wanted {
+pub(crate) struct Interest {
     pub(crate) is_logged: bool,
     pub(crate) is_tapped: bool,
     /// Whether a rule on audit may ask for it to be logged.
@@ -53,19 +54,19 @@ impl Observers {
         Ok((Self { metrics, general, unwritten, log, tap: Mutex::default(), spans }, Exporter(finished)))
     }
 
-    pub(super) fn deliver(&self, line: Box<RequestLine>, wanted: Wanted) {
-        if wanted.is_tapped {
+    pub(super) fn deliver(&self, line: Box<RequestLine>, interest: Interest) {
+        if interest.is_tapped {
             let (lines, lost) = &mut *self.tap.lock();
             if lines.len() < MAX_TAP_LINES { lines.push(*line.clone()) } else { *lost += 1 }
         }
-        if let Some(ids) = wanted.span {
-            self.general.count("span_lost", self.spans.try_send((ids, line.clone())).is_err().into());
+        if let Some(ids) = interest.span {
+            self.general.add(Event::SpanLost, self.spans.try_send((ids, line.clone())).is_err().into());
         }
-        if wanted.is_logged {
+        if interest.is_logged {
             self.unwritten.fetch_add(1, Relaxed);
             if self.log.try_send(line).is_err() {
                 self.unwritten.fetch_sub(1, Relaxed);
-                self.general.count("log_line_lost", 1);
+                self.general.count(Event::LogLineLost);
             }
         }
     }
@@ -83,7 +84,7 @@ fn write_log(lines: &Receiver<Box<RequestLine>>, unwritten: &AtomicU32, general:
         for line in std::iter::once(first).chain(lines.try_iter().take(MAX_LOG_LINES)) {
             // A whole line in one write, because two processes share the output during an upgrade.
             let text = serde_json::to_string(&line).unwrap_or_default() + "\n";
-            general.count("log_line_lost", out.write_all(text.as_bytes()).is_err().into());
+            general.add(Event::LogLineLost, out.write_all(text.as_bytes()).is_err().into());
             count += 1;
         }
         let _ = out.flush();

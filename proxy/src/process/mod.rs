@@ -24,7 +24,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
-use self::sockets::Sockets;
+use self::sockets::{HttpSockets, SiteSockets, Sockets};
 use crate::board::problem;
 use crate::certificates::{Keeper, Parts};
 use crate::gateway::{self, Controller};
@@ -128,26 +128,40 @@ fn run(options: &Options, version: &str) -> Result<()> {
     }
     // After an upgrade of the package, the link names a deleted file.
     let program = std::env::current_exe()?;
-    let sockets = match (options.take_over, Sockets::from_systemd()?) {
-        (true, _) => successor::receive(if options.mesh { 1 } else { 5 })?,
-        (false, _) if options.mesh && (options.in_pod || !rustix::process::geteuid().is_root()) => Sockets::of_mesh()?,
-        (false, _) if options.mesh => {
-            confine::enter(&options.netns)?;
-            confine::become_user(&options.user, None, &options.socket)?;
-            Sockets::of_mesh()?
-        }
-        (false, Some(outer)) => Sockets::complete(outer)?,
-        (false, None) => {
-            let outer = [serve::listen(options.http)?, serve::listen(options.https)?];
-            confine::enter(&options.netns)?;
-            let sockets = Sockets::complete(outer)?;
-            confine::become_user(&options.user, Some(&options.state), &options.socket)?;
-            sockets
-        }
-    };
+    let passed = HttpSockets::from_systemd()?;
+    let sockets = if options.mesh { mesh_sockets(options)? } else { site_sockets(options, passed)? };
     run_threads(options, Fetcher(Some(options.socket.clone())), async |shared, exporter| {
         Process { options, shared, sockets, program }.run(exporter, version).await
     })
+}
+
+/// Gets the sockets from a predecessor or from systemd, or else opens them as root and then changes the user.
+fn site_sockets(options: &Options, from_systemd: Option<HttpSockets>) -> Result<Sockets> {
+    if options.take_over {
+        return Sockets::inherit_site(successor::receive()?);
+    }
+    if let Some(host) = from_systemd {
+        return Sockets::open_site(host);
+    }
+
+    let host = HttpSockets { http: serve::listen(options.http)?, https: serve::listen(options.https)? };
+    confine::enter(&options.netns)?;
+    let sockets = Sockets::open_site(host)?;
+    confine::become_user(&options.user, Some(&options.state), &options.socket)?;
+    Ok(sockets)
+}
+
+/// Gets the socket from a predecessor, or opens it. A proxy that root has started by hand confines itself first.
+fn mesh_sockets(options: &Options) -> Result<Sockets> {
+    if options.take_over {
+        return Sockets::inherit_mesh(successor::receive()?);
+    }
+
+    if !options.in_pod && rustix::process::geteuid().is_root() {
+        confine::enter(&options.netns)?;
+        confine::become_user(&options.user, None, &options.socket)?;
+    }
+    Sockets::open_mesh()
 }
 
 /// Gives up all rights, starts the threads, and runs the process on them.
@@ -212,7 +226,10 @@ impl Process<'_> {
             let _ = sd_notify::notify(&[NotifyState::Ready, NotifyState::Stopping]);
             return Ok(());
         }
-        if options.mesh { self.start_mesh(exporter) } else { self.start(exporter, &vault) }?;
+        match &self.sockets {
+            Sockets::Site(sockets) => self.start_sites(sockets, exporter, &vault)?,
+            Sockets::Mesh(_) => self.start_mesh(exporter)?,
+        }
         if options.in_pod {
             tokio::spawn(gateway::answer_probes(shared));
         }
@@ -255,7 +272,7 @@ impl Process<'_> {
     }
 
     /// Loads the certificates, and then accepts connections.
-    fn start(&self, exporter: Exporter, vault: &Vault) -> Result<()> {
+    fn start_sites(&self, sockets: &SiteSockets, exporter: Exporter, vault: &Vault) -> Result<()> {
         let shared = self.shared;
         let parts = Parts {
             store: &shared.certificates,
@@ -268,12 +285,13 @@ impl Process<'_> {
             vault.below(&format!("proxy-{}", shared.tables.load().name)),
             self.options.certificates.clone(),
         )?;
-        let (peers, runtime) = (self.sockets.peers().try_clone()?, Builder::new_current_thread().enable_all().build()?);
+        let peers = sockets.peers.try_clone()?;
+        let runtime = Builder::new_current_thread().enable_all().build()?;
         // These wait for the disk and for outside servers, so they have a thread of their own.
         std::thread::Builder::new()
             .name("certificates".into())
             .spawn(move || keep(shared, &runtime, (keeper, peers), exporter))?;
-        self.accept(self.sockets.ports().context("the sockets have no address")?)
+        self.accept(sockets.host.ports().context("the sockets have no address")?)
     }
 
     /// The mesh has no certificates.
@@ -287,14 +305,14 @@ impl Process<'_> {
 
     fn accept(&self, ports: [u16; 2]) -> Result<()> {
         let shared = self.shared;
-        for (listener, door) in self.sockets.doors() {
-            tokio::spawn(serve::accept(shared, TcpListener::from_std(listener.try_clone()?)?, door));
+        for (listener, kind) in self.sockets.listeners() {
+            tokio::spawn(serve::accept(shared, TcpListener::from_std(listener.try_clone()?)?, kind));
         }
         shared.enter(Stage::Serving);
         shared.board.change_state(|state| {
             state.is_serving = true;
             state.ports = ports;
-            state.listens_at = self.sockets.address();
+            state.listens_at = self.sockets.host_address();
         });
         Ok(())
     }

@@ -29,8 +29,8 @@ const SPACE: usize = rustix::cmsg_space!(ScmRights(5));
 /// Starts a successor, waits until it serves, and returns its process id.
 pub(super) async fn start(program: &Path, sockets: &Sockets) -> Result<u32> {
     let (ours, theirs) = UnixStream::pair()?;
-    let (mut space, descriptors) =
-        ([MaybeUninit::uninit(); SPACE], Vec::from_iter(sockets.0.iter().map(|socket| socket.as_fd())));
+    let descriptors: Vec<_> = sockets.all().into_iter().map(TcpListener::as_fd).collect();
+    let mut space = [MaybeUninit::uninit(); SPACE];
     let mut message = SendAncillaryBuffer::new(&mut space);
     message.push(SendAncillaryMessage::ScmRights(&descriptors));
     sendmsg(&ours, &[IoSlice::new(b"1")], &mut message, SendFlags::empty())?;
@@ -61,18 +61,15 @@ pub(super) fn has_failed(pid: Pid) -> bool {
     waitid(WaitId::Pid(pid), options).ok().flatten().is_some_and(|status| status.exit_status() != Some(0))
 }
 
-/// Takes this many sockets from the predecessor.
-pub(super) fn receive(count: usize) -> Result<Sockets> {
+/// Takes the sockets from the predecessor.
+pub(super) fn receive() -> Result<Vec<TcpListener>> {
     let mut space = [MaybeUninit::uninit(); SPACE];
     let mut message = RecvAncillaryBuffer::new(&mut space);
     recvmsg(io::stdin(), &mut [IoSliceMut::new(&mut [0])], &mut message, RecvFlags::CMSG_CLOEXEC)
         .context("no proxy hands over")?;
     let descriptors =
         message.drain().filter_map(|it| if let RecvAncillaryMessage::ScmRights(all) = it { Some(all) } else { None });
-    let listeners: Vec<TcpListener> = descriptors.flatten().map(TcpListener::from).collect();
-    (listeners.len() == count)
-        .then_some(Sockets(listeners))
-        .context("the running proxy has other sockets; restart it instead")
+    Ok(descriptors.flatten().map(TcpListener::from).collect())
 }
 
 pub(super) fn report_ready() -> io::Result<()> {

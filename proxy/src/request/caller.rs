@@ -6,6 +6,7 @@ use hyper::HeaderMap;
 use hyper::header::HeaderValue;
 use overlay_routes::names::covers;
 
+use super::mode::Mode;
 use crate::clients::ConnectionPermit;
 use crate::held::Held;
 use crate::tickets::Ticket;
@@ -13,23 +14,26 @@ use crate::upstream::{Ends, Logins};
 
 #[derive(Debug)]
 pub(crate) struct Caller {
+    pub(crate) mode: Mode<Arc<Ticket>>,
+    /// In the mesh, these are the client behind the ticket and the address that it has called.
     pub(crate) ends: Ends,
     /// The client's address, as text.
     pub(crate) address: HeaderValue,
-    /// Whether it has come through the overlay, and not to a port of the host.
-    pub(crate) is_inner: bool,
-    /// The port, if it has come to listeners of a Gateway.
-    pub(crate) listeners: Option<u16>,
-    pub(crate) tls: Option<Secured>,
-    /// Its ticket, in the mesh. The ends are then the client and what it has called.
-    pub(crate) ticket: Option<Arc<Ticket>>,
+    pub(crate) tls: Option<TlsSession>,
     pub(crate) permit: Arc<ConnectionPermit>,
     pub(crate) logins: Logins,
 }
 
+impl Caller {
+    pub(crate) fn new(mode: Mode<Arc<Ticket>>, ends: Ends, tls: Option<TlsSession>, permit: ConnectionPermit) -> Self {
+        let address = HeaderValue::try_from(ends.client.ip().to_string()).expect("an address is printable ASCII");
+        Self { mode, ends, address, tls, permit: Arc::new(permit), logins: Logins::default() }
+    }
+}
+
 /// The outcome of a TLS handshake.
 #[derive(Debug)]
-pub(crate) struct Secured {
+pub(crate) struct TlsSession {
     /// The name that the client has asked for.
     pub(crate) server_name: Option<String>,
     /// The certificate that it was shown.
@@ -40,7 +44,7 @@ pub(crate) struct Secured {
     pub(crate) identity: HeaderMap,
 }
 
-impl Secured {
+impl TlsSession {
     /// Whether the connection may be used for a host. One without a server name has got the default certificate.
     pub(super) fn covers(&self, host: &str) -> bool {
         self.server_name.as_deref().is_none_or(|name| name == host)

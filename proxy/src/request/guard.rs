@@ -1,127 +1,177 @@
-//! Checks whether a request may reach its rule's service: by its source, the rate limits, and then authentication.
+//! Step 4: checks a request's source, its rate limits and its credentials, and responds to preflights and redirects.
 
 use std::hash::BuildHasher as _;
 
-use hyper::header::{self, HeaderMap, HeaderValue};
-use hyper::http::request::Parts;
+use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use overlay_routes::limit::{By, client_key};
-use overlay_routes::rewrite::Redirect;
+use overlay_routes::rewrite::{Redirect, Scheme};
 use overlay_routes::{Reason, cors, forwarded};
 
-use super::Routed;
-use super::caller::Caller;
+use super::context::{RequestContext, Route};
+use super::mode::{Mode, Network};
 use crate::clock::now_ms;
 use crate::filters::{Permission, ask_forward_auth};
-use crate::response::{Answer, local_response, local_response_with};
-use crate::shared::Shared;
+use crate::response::{EarlyResponse, ProxyResponse, append_cookies, local_response_with};
 
-/// Checks a request. The error is its answer, which may also be a preflight's or a redirect.
+/// Applies the rule's guards. It returns a permission if the rule authenticates.
 pub(super) async fn check(
-    (shared, caller): (&'static Shared, &Caller),
-    routed: &Routed,
-    head: &Parts,
-) -> Result<Option<Box<Permission>>, Box<Answer>> {
-    let rule = routed.rule();
-    if !rule.admits(routed.client) || !caller.is_inner && !routed.served.is_public(rule) {
-        return Err(local_response(Reason::SourceDenied).into());
+    context: &RequestContext<'_>,
+    route: &Route,
+) -> Result<Option<Box<Permission>>, EarlyResponse> {
+    let rule = route.rule();
+
+    check_source(context, route)?;
+    if let Some(reason) = route.plan().refusal {
+        return Err(reason.into());
     }
-    if let Some(reason) = routed.plan().refusal {
-        return Err(local_response(reason).into());
-    }
-    limit_rate(shared, routed, &head.headers)?;
+    limit_rate(context, route)?;
+
     // Browsers send no credentials with a preflight.
-    if rule.cors.is_some() && cors::is_preflight(head) {
-        return Err(local_response(Reason::Preflight).into());
+    if rule.cors.is_some() && cors::is_preflight(&context.head) {
+        return Err(Reason::Preflight.into());
     }
-    let permission = match rule.authenticates() {
-        true => Some(Box::new(Box::pin(authenticate((shared, caller), routed, head)).await?)),
-        false => None,
-    };
-    let Some(redirect) = &rule.redirect else { return Ok(permission) };
-    // In the Gateway API, the port that stays is the listener's.
-    let called = caller.listeners.or(routed.visit.as_ref().map(|_| caller.ends.server.port()));
-    let port = redirect.port.or(called.filter(|_| redirect.scheme.is_none() && !routed.is_scheme_told(caller)));
-    let redirect = Redirect { port, ..Redirect::clone(redirect) };
-    let location =
-        redirect.location(rule.matched(), (routed.scheme, &routed.checked), &head.uri).map_err(local_response)?;
-    let mut answer = local_response_with(Reason::Redirect, header::LOCATION, location);
-    *answer.status_mut() = redirect.status();
-    for cookie in permission.into_iter().flat_map(|permission| permission.cookies) {
-        answer.headers_mut().append(header::SET_COOKIE, cookie);
+
+    let mut permission = None;
+    if rule.authenticates() {
+        permission = Some(Box::new(Box::pin(authenticate(context, route)).await?));
     }
-    Err(answer.into())
+
+    if let Some(redirect) = &rule.redirect {
+        let mut response = redirect_response(context, route, redirect)?;
+        if let Some(permission) = permission {
+            append_cookies(&mut response, permission.cookies);
+        }
+        return Err(response.into());
+    }
+    Ok(permission)
 }
 
-fn limit_rate(shared: &Shared, routed: &Routed, headers: &HeaderMap) -> Result<(), Box<Answer>> {
-    let limits = routed.served.site.settings.rate_limit.iter().chain(&routed.rule().rate_limit);
-    let limits = limits.zip(&routed.plan().limit_ids);
-    // The limits of one client come first, so that a client beyond its own does not use up that of all.
-    let (personal, common) =
-        (limits.clone().filter(|(it, _)| it.by != By::Site), limits.filter(|(it, _)| it.by == By::Site));
-    for (limit, id) in personal.chain(common) {
-        let value = match &limit.by {
-            // Servers differ in which line they read, so a client could get a new bucket by adding one.
-            By::Header(name) if headers.get_all(name).iter().nth(1).is_some() => {
-                return Err(local_response(Reason::Malformed).into());
-            }
-            // The scheme can be spelt in many ways.
-            By::Header(name) if name == header::AUTHORIZATION => {
-                headers.get(name).and_then(|it| it.as_bytes().trim_ascii().rsplit(u8::is_ascii_whitespace).next())
-            }
-            By::Header(name) => headers.get(name).map(HeaderValue::as_bytes),
-            _ => None,
-        };
-        let key = match (&limit.by, value) {
-            (By::Site, _) => 0,
-            (_, Some(value)) => shared.secret.hash_one(value),
-            (_, None) if routed.visit.is_some() => shared.secret.hash_one(routed.client),
-            (_, None) => shared.secret.hash_one(client_key(routed.client)),
-        };
-        let taken = shared.limiter.lock().take(limit, (*id, key), now_ms());
-        taken.map_err(|wait| {
-            local_response_with(
-                Reason::RateLimited,
-                header::RETRY_AFTER,
-                (wait.as_millis().div_ceil(1000) as u64).max(1).into(),
-            )
-        })?;
+fn check_source(context: &RequestContext<'_>, route: &Route) -> Result<(), Reason> {
+    let rule = route.rule();
+    let is_hidden = matches!(route.mode, Mode::Site(Network::Host)) && !route.compiled.is_public(rule);
+    if is_hidden || !rule.admits(context.client.address) {
+        return Err(Reason::SourceDenied);
     }
     Ok(())
 }
 
-async fn authenticate(
-    (shared, caller): (&'static Shared, &Caller),
-    routed: &Routed,
-    head: &Parts,
-) -> Result<Permission, Box<Answer>> {
-    let (rule, mut identity) = (routed.rule(), HeaderMap::new());
-    let refuse = |challenge: String| {
-        move |reason| match HeaderValue::try_from(challenge) {
-            Ok(challenge) if reason == Reason::Unauthenticated => {
-                local_response_with(reason, header::WWW_AUTHENTICATE, challenge)
-            }
-            _ => local_response(reason),
+fn limit_rate(context: &RequestContext<'_>, route: &Route) -> Result<(), EarlyResponse> {
+    let limits = route.compiled.site.settings.rate_limit.iter().chain(&route.rule().rate_limit);
+    let limits = limits.zip(&route.plan().limit_ids);
+
+    // A client's own limits come first, so that a client beyond them does not use up those of all.
+    let personal = limits.clone().filter(|(limit, _)| limit.by != By::Site);
+    let common = limits.filter(|(limit, _)| limit.by == By::Site);
+
+    for (limit, id) in personal.chain(common) {
+        let key = bucket_key(context, route, &limit.by)?;
+        let taken = context.shared.limiter.lock().take(limit, (*id, key), now_ms());
+        if let Err(wait) = taken {
+            let seconds = (wait.as_millis().div_ceil(1000) as u64).max(1);
+            return Err(local_response_with(Reason::RateLimited, header::RETRY_AFTER, seconds.into()).into());
         }
+    }
+    Ok(())
+}
+
+/// The key that is equal for all requests that share a token bucket.
+fn bucket_key(context: &RequestContext<'_>, route: &Route, by: &By) -> Result<u64, Reason> {
+    let secret = &context.shared.secret;
+    let header_value = match by {
+        By::Site => return Ok(0),
+        By::Client => None,
+        By::Header(name) => limited_header(&context.head.headers, name)?,
     };
+    if let Some(value) = header_value {
+        return Ok(secret.hash_one(value));
+    }
+
+    let client = match route.mode {
+        // The containers of a host share an IPv6 prefix.
+        Mode::Mesh(_) => context.client.address,
+        Mode::Site(_) | Mode::Gateway { .. } => client_key(context.client.address),
+    };
+    Ok(secret.hash_one(client))
+}
+
+fn limited_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a [u8]>, Reason> {
+    let mut lines = headers.get_all(name).iter();
+    let Some(line) = lines.next() else { return Ok(None) };
+
+    // Servers differ in which line they read, so a client could get a new bucket by adding one.
+    if lines.next().is_some() {
+        return Err(Reason::Malformed);
+    }
+    // The scheme can be spelt in many ways.
+    if name == header::AUTHORIZATION {
+        return Ok(line.as_bytes().trim_ascii().rsplit(u8::is_ascii_whitespace).next());
+    }
+    Ok(Some(line.as_bytes()))
+}
+
+/// Checks the password, the token and the authentication service. The request must pass all that the rule has.
+async fn authenticate(context: &RequestContext<'_>, route: &Route) -> Result<Permission, EarlyResponse> {
+    let RequestContext { shared, caller, head, client, .. } = context;
+    let rule = route.rule();
+    let realm = &route.compiled.name;
+    let mut identity = HeaderMap::new();
+
     if !rule.basic_auth.is_empty() {
-        let user = shared.passwords.check(&rule.basic_auth, &head.headers, routed.client).await;
-        identity.insert(
-            forwarded::USER,
-            user.map_err(refuse(format!("Basic realm=\"{}\", charset=\"UTF-8\"", routed.served.name)))?,
-        );
+        let checked = shared.passwords.check(&rule.basic_auth, &head.headers, client.address).await;
+        let user = checked.map_err(|reason| refusal(reason, format!("Basic realm=\"{realm}\", charset=\"UTF-8\"")))?;
+        identity.insert(forwarded::USER, user);
     }
+
     if let Some(jwt) = &rule.jwt {
-        let hosts = shared.tables.load().limits_servers().then_some(&routed.served.site.settings.hosts[..]);
-        let claims = shared.issuers.check(jwt, hosts, &head.headers, &shared.fetcher).await;
-        identity.extend(claims.map_err(refuse(format!("Bearer realm=\"{}\"", routed.served.name)))?);
+        let key_hosts = shared.tables.load().limits_servers().then_some(&route.compiled.site.settings.hosts[..]);
+        let checked = shared.issuers.check(jwt, key_hosts, &head.headers, &shared.fetcher).await;
+        let claims = checked.map_err(|reason| refusal(reason, format!("Bearer realm=\"{realm}\"")))?;
+        identity.extend(claims);
     }
+
     let mut permission = Permission::default();
-    if let Some(auth) = rule.forward_auth.as_deref().zip(routed.plan().forward_auth.as_deref()) {
-        let mut about = caller.tls.as_ref().map(|tls| tls.identity.clone()).unwrap_or_default();
-        routed.introduce(&mut about);
-        permission =
-            ask_forward_auth(auth, head, about, caller.ends, routed.client_pool(), routed.session(caller)).await?;
+    if let Some(auth) = &rule.forward_auth
+        && let Some(backend) = &route.plan().forward_auth
+    {
+        let mut client_headers = caller.tls.as_ref().map(|tls| tls.identity.clone()).unwrap_or_default();
+        client.add_forwarded_headers(route, &mut client_headers);
+        permission = ask_forward_auth(auth, backend, head, client_headers, context.downstream(route)).await?;
     }
+
     permission.identity.extend(identity);
     Ok(permission)
+}
+
+/// The response to failed authentication. It carries the challenge only if other credentials could help.
+fn refusal(reason: Reason, challenge: String) -> EarlyResponse {
+    match HeaderValue::try_from(challenge) {
+        Ok(challenge) if reason == Reason::Unauthenticated => {
+            local_response_with(reason, header::WWW_AUTHENTICATE, challenge).into()
+        }
+        _ => reason.into(),
+    }
+}
+
+fn redirect_response(
+    context: &RequestContext<'_>,
+    route: &Route,
+    redirect: &Redirect,
+) -> Result<ProxyResponse, Reason> {
+    let scheme = context.client.scheme;
+    let mut redirect = redirect.clone();
+
+    // The Gateway API keeps the listener's port. If a proxy in front has ended TLS, the client has called another.
+    let is_tls_offloaded = scheme == Scheme::Https && context.caller.tls.is_none();
+    if redirect.port.is_none() && redirect.scheme.is_none() && !is_tls_offloaded {
+        redirect.port = match route.mode {
+            Mode::Site(_) => None,
+            Mode::Gateway { port } => Some(port),
+            Mode::Mesh(_) => Some(context.caller.ends.server.port()),
+        };
+    }
+
+    let location = redirect.location(route.rule().matched(), (scheme, &route.checked), &context.head.uri)?;
+    let mut response = local_response_with(Reason::Redirect, header::LOCATION, location);
+    *response.status_mut() = redirect.status();
+    Ok(response)
 }

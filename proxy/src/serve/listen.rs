@@ -7,15 +7,16 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 
-/// The silence after which a client is probed, and the time between probes.
-const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(120), Duration::from_secs(30));
+/// The silence after which a client is probed.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(120);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Sets the options that accepted connections inherit.
 pub(crate) fn prepare(listener: &TcpListener) -> io::Result<()> {
     let socket = SockRef::from(listener);
     socket.set_nonblocking(true)?;
     socket.set_tcp_nodelay(true)?;
-    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE.0).with_interval(KEEPALIVE.1))
+    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME).with_interval(KEEPALIVE_INTERVAL))
 }
 
 /// Listens at an address. `[::]` stands for both families, and for IPv4 where the kernel has no other.

@@ -1,6 +1,7 @@
 //! Turns the updates of a Gateway's controller into the tables in force. Whatever has not changed is kept, with its connections.
 
 use std::collections::{BTreeMap, HashMap};
+use std::fmt;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
@@ -10,8 +11,8 @@ use overlay_routes::ProxyDefinition;
 use overlay_routes::gateway::{Credential, Listener, Mode, authorities};
 use overlay_routes::names::Names;
 
-use super::listeners::{GatewayListener, Keys, Listeners, PortKey, UNVERIFIED};
-use super::{CompiledSite, Compiler, Tables};
+use super::listeners::{GatewayListener, Keys, Listeners, PortKey};
+use super::{ClientAuth, CompiledSite, Compiler, Tables};
 use crate::board::problem;
 use crate::held::Held;
 use crate::upstream::Transports;
@@ -32,12 +33,34 @@ pub(crate) struct GatewayCompiler {
     /// The sites of an earlier connection, until the first update of this one.
     earlier: Vec<Arc<CompiledSite>>,
     transports: Transports,
-    /// By what they are about.
-    refused: BTreeMap<String, String>,
+    /// The cause of each refusal.
+    refused: BTreeMap<Subject, String>,
+}
+
+/// A part of an update that can be refused by itself.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Subject {
+    Settings,
+    Listener { name: String },
+    Certificate { listener: String, origin: String },
+    AllListeners,
+    Routes { host: String, listener: String },
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Settings => write!(f, "its settings"),
+            Self::Listener { name } => write!(f, "the listener {name}"),
+            Self::Certificate { listener, origin } => write!(f, "the listener {listener} with {origin}"),
+            Self::AllListeners => write!(f, "the listeners"),
+            Self::Routes { host, listener } => write!(f, "the routes of {host} at {listener}"),
+        }
+    }
 }
 
 impl GatewayCompiler {
-    /// Prepares for an update that has everything.
+    /// Prepares for a full snapshot.
     pub(crate) fn begin_again(&mut self) {
         self.earlier = std::mem::take(&mut self.sites).into_values().flat_map(BTreeMap::into_values).collect();
         self.instances.clear();
@@ -48,42 +71,52 @@ impl GatewayCompiler {
     pub(crate) fn compile(&mut self, update: GatewayUpdate, before: &Tables, now_ms: u64) -> Tables {
         let GatewayUpdate { settings, listeners, sites, pools, is_tapped, is_counted, .. } = update;
         let has_new_routes = listeners.is_some() || !sites.is_empty();
-        let settings = settings.and_then(|text| {
-            self.note("its settings".to_owned(), ProxyDefinition::parse(&text).map_err(anyhow::Error::from))
-        });
-        listeners.inspect(|text| self.compile_listeners(text));
+
+        let settings = settings
+            .and_then(|text| self.note(Subject::Settings, ProxyDefinition::parse(&text).map_err(anyhow::Error::from)));
+        if let Some(text) = &listeners {
+            self.compile_listeners(text);
+        }
         self.compile_sites(sites);
+
         if has_new_routes || !pools.is_empty() {
             for (key, instances) in pools {
-                _ = match instances {
+                match instances {
                     Some(instances) => self.instances.insert(key, instances),
                     None => self.instances.remove(&key),
                 };
             }
             self.pools.fill_pools(&self.instances, now_ms);
         }
-        let listeners = if has_new_routes { Some(Arc::new(self.assemble())) } else { before.listeners.clone() };
+
+        let listeners = if has_new_routes { Arc::new(self.assemble()) } else { Arc::clone(&before.listeners) };
         let settings = settings.unwrap_or_else(|| before.settings.clone());
         let host = std::env::var("HOSTNAME").unwrap_or_default();
         Tables { settings, host, listeners, is_tapped, is_counted, ..Tables::default() }
     }
 
-    fn note<T>(&mut self, subject: String, outcome: Result<T>) -> Option<T> {
-        self.refused.remove(&subject);
-        outcome.map_err(|why| self.refused.insert(subject, format!("{why:#}"))).ok()
+    /// Records whether a part was refused, and returns it if it was not.
+    fn note<T>(&mut self, subject: Subject, result: Result<T>) -> Option<T> {
+        match &result {
+            Ok(_) => self.refused.remove(&subject),
+            Err(why) => self.refused.insert(subject, format!("{why:#}")),
+        };
+        result.ok()
     }
 
     fn compile_listeners(&mut self, text: &str) {
-        self.refused.retain(|subject, _| !subject.starts_with("the listener"));
+        self.refused.retain(|subject, _| matches!(subject, Subject::Settings | Subject::Routes { .. }));
         let read = serde_json::from_str::<Vec<Listener>>(text).ok().context("they cannot be read");
-        let Some(listeners) = self.note("the listeners".to_owned(), read) else { return };
+        let Some(listeners) = self.note(Subject::AllListeners, read) else { return };
+
         let known = std::mem::take(&mut self.certificates);
         self.listeners.clear();
         for mut listener in listeners {
             let keys = self.keys(&listener, &known);
             listener.certificates = Vec::new();
-            let keys = self.note(format!("the listener {}", listener.name), keys);
-            self.listeners.extend(keys.map(|keys| (listener, Arc::new(keys))));
+            if let Some(keys) = self.note(Subject::Listener { name: listener.name.clone() }, keys) {
+                self.listeners.push((listener, Arc::new(keys)));
+            }
         }
     }
 
@@ -92,18 +125,22 @@ impl GatewayCompiler {
         for Credential { origin, chain, key, hosts } in &listener.certificates {
             let id = digest::short(&[chain, key]);
             let held = known.get(&id).cloned().map_or_else(|| Held::of_pem(chain, key).map(Arc::new), Ok);
-            let Some(held) = self.note(format!("the listener {} with {origin}", listener.name), held) else { continue };
+            let subject = Subject::Certificate { listener: listener.name.clone(), origin: origin.clone() };
+            let Some(held) = self.note(subject, held) else { continue };
+
             for name in hosts.as_ref().unwrap_or(&held.names) {
                 keys.named.entry(name.clone()).or_insert_with(|| Arc::clone(&held));
             }
             keys.default.get_or_insert_with(|| Arc::clone(&held));
             self.certificates.insert(id, held);
         }
+
         if let Some(check) = &listener.clients {
             let ca = authorities(&check.ca).map_err(|why| anyhow!(why))?;
-            keys.client_auth = Some(match check.is_optional {
-                true => (tls::for_any_client(&ca)?, UNVERIFIED),
-                false => (tls::for_clients(Some(&ca))?, digest::short(&[&check.ca])),
+            keys.client_auth = Some(if check.is_optional {
+                ClientAuth { config: tls::for_any_client(&ca)?, id: ClientAuth::UNVERIFIED }
+            } else {
+                ClientAuth { config: tls::for_clients(Some(&ca))?, id: digest::short(&[&check.ca]) }
             });
         }
         Ok(keys)
@@ -111,24 +148,29 @@ impl GatewayCompiler {
 
     fn compile_sites(&mut self, changes: Vec<(String, String, Option<String>)>) {
         // A route usually has the same site at the listeners for HTTP and HTTPS.
-        let mut known: HashMap<u64, _> = std::mem::take(&mut self.earlier).into_iter().map(|it| (it.id, it)).collect();
+        let mut known: HashMap<u64, _> =
+            std::mem::take(&mut self.earlier).into_iter().map(|compiled| (compiled.id, compiled)).collect();
+
         for (listener, name, text) in changes {
-            let subject = format!("the routes of {name} at {listener}");
-            let served = text.map(|text| match known.get(&digest::short(&[&name, &text])) {
-                Some(served) => Ok(Arc::clone(served)),
-                None => CompiledSite::of_plan((&name, &text), &mut self.transports, |key| self.pools.pool(key))
-                    .map(Arc::new),
-            });
-            // Old rules must not stay, because the new ones may protect more. Nor may a wider name take over.
-            let served =
-                self.note(subject, served.transpose()).unwrap_or_else(|| Some(CompiledSite::empty(&name).into()));
-            known.extend(served.clone().map(|served| (served.id, served)));
-            let sites = self.sites.entry(listener).or_default();
-            _ = match served {
-                Some(served) => sites.insert(name, served),
-                None => sites.remove(&name),
+            let subject = Subject::Routes { host: name.clone(), listener: listener.clone() };
+            let Some(text) = text else {
+                self.refused.remove(&subject);
+                self.sites.entry(listener).or_default().remove(&name);
+                continue;
             };
+
+            let result = match known.get(&digest::short(&[&name, &text])) {
+                Some(compiled) => Ok(Arc::clone(compiled)),
+                None => {
+                    CompiledSite::of_plan(&name, &text, &mut self.transports, |key| self.pools.pool(key)).map(Arc::new)
+                }
+            };
+            // Old rules must not stay, because the new ones may protect more. Nor may a wider name take over.
+            let compiled = self.note(subject, result).unwrap_or_else(|| Arc::new(CompiledSite::empty(&name)));
+            known.insert(compiled.id, Arc::clone(&compiled));
+            self.sites.entry(listener).or_default().insert(name, compiled);
         }
+
         self.sites.retain(|_, sites| !sites.is_empty());
     }
 
@@ -136,16 +178,13 @@ impl GatewayCompiler {
         let mut all = Listeners::default();
         for (Listener { name, port, hostname, mode, .. }, keys) in &self.listeners {
             let mut sites = Names::default();
-            self.sites
-                .get(name)
-                .into_iter()
-                .flatten()
-                .for_each(|(name, served)| sites.insert(name, Arc::clone(served)));
+            for (host, compiled) in self.sites.get(name).into_iter().flatten() {
+                sites.insert(host, Arc::clone(compiled));
+            }
+
             let port = if *mode == Mode::Udp { PortKey::Udp(*port) } else { PortKey::Tcp(*port) };
-            all.0
-                .entry(port)
-                .or_default()
-                .insert(hostname, GatewayListener { keys: Arc::clone(keys), mode: *mode, sites });
+            let listener = GatewayListener { keys: Arc::clone(keys), protocol: *mode, sites };
+            all.0.entry(port).or_default().insert(hostname, listener);
         }
         all
     }
@@ -156,9 +195,8 @@ impl GatewayCompiler {
     }
 
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
-        let refused = |(subject, why): (&String, &String)| {
+        self.refused.iter().map(|(subject, why)| {
             problem(ProblemCode::SiteInvalid, format!("a proxy cannot use {subject}"), why, UPGRADE)
-        };
-        self.refused.iter().map(refused)
+        })
     }
 }

@@ -3,15 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use overlay_routes::gateway::Mode;
+use overlay_routes::gateway::Mode as ListenerProtocol;
 use overlay_routes::names::{Names, certificate_names};
-use tokio_rustls::rustls::ServerConfig;
 
-use super::CompiledSite;
+use super::site::{ClientAuth, CompiledSite};
 use crate::held::Held;
-
-/// The hash of a demand for clients' certificates that accepts any. Backends learn nothing of those.
-pub(crate) const UNVERIFIED: u64 = 0;
 
 /// A port with its protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,7 +30,7 @@ pub(crate) struct Listeners(pub(super) BTreeMap<PortKey, Names<GatewayListener>>
 #[derive(Debug)]
 pub(crate) struct GatewayListener {
     pub(crate) keys: Arc<Keys>,
-    pub(crate) mode: Mode,
+    pub(crate) protocol: ListenerProtocol,
     pub(crate) sites: Names<Arc<CompiledSite>>,
 }
 
@@ -44,8 +40,7 @@ pub(crate) struct Keys {
     /// By each server name for which they are shown.
     pub(super) named: BTreeMap<String, Arc<Held>>,
     pub(super) default: Option<Arc<Held>>,
-    /// The settings that ask for a client's certificate, and a hash of that demand.
-    pub(crate) client_auth: Option<(ServerConfig, u64)>,
+    pub(crate) client_auth: Option<ClientAuth>,
 }
 
 impl Listeners {
@@ -58,9 +53,14 @@ impl Listeners {
         self.0.get(&port)?.find(host)
     }
 
-    /// The mode of one listener of a port. All of them begin alike.
-    pub(crate) fn mode(&self, port: u16) -> Option<Mode> {
-        self.0.get(&PortKey::Tcp(port))?.values().next().map(|listening| listening.mode)
+    /// The site of a TCP or UDP listener, whose clients name no host.
+    pub(crate) fn nameless_site(&self, port: PortKey) -> Option<&Arc<CompiledSite>> {
+        self.find(port, "")?.sites.find("")
+    }
+
+    /// The protocol of one listener of a port. All of them begin alike.
+    pub(crate) fn protocol(&self, port: u16) -> Option<ListenerProtocol> {
+        self.0.get(&PortKey::Tcp(port))?.values().next().map(|listener| listener.protocol)
     }
 }
 
@@ -70,6 +70,6 @@ impl Keys {
     }
 
     pub(crate) fn client_auth_id(&self) -> Option<u64> {
-        self.client_auth.as_ref().map(|auth| auth.1)
+        self.client_auth.as_ref().map(|auth| auth.id)
     }
 }

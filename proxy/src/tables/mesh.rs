@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use anyhow::Result;
 use overlay_control::ProblemCode;
@@ -18,29 +18,36 @@ use crate::upstream::Transports;
 const UPGRADE: &str = "if overlayd is newer than the proxy, run `systemctl reload overlay-mesh`";
 
 /// The services of the mesh.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Mesh {
     /// Their ports, by virtual address.
     pub(crate) entrances: HashMap<SocketAddr, Arc<Entrance>>,
-    /// The one rule of the server's side. Each ticket brings its own instance.
-    pub(crate) inward: Arc<CompiledSite>,
+}
+
+impl Mesh {
+    /// The site of the server's side. It has one rule, and each ticket brings its own instance.
+    pub(crate) fn server_side() -> &'static Arc<CompiledSite> {
+        static SITE: LazyLock<Arc<CompiledSite>> =
+            LazyLock::new(|| Arc::new(compile_server_side().expect("the built-in rule is valid")));
+        &SITE
+    }
 }
 
 /// One port of a service.
 #[derive(Debug)]
 pub(crate) struct Entrance {
-    told: MeshService,
+    service: MeshService,
     /// Its rules, by the namespace of the clients. An empty one stands for all others.
     sites: BTreeMap<String, Arc<CompiledSite>>,
 }
 
 impl Entrance {
     pub(crate) fn rules_for(&self, namespace: Option<&str>) -> Option<&Arc<CompiledSite>> {
-        namespace.and_then(|it| self.sites.get(it)).or_else(|| self.sites.get(""))
+        namespace.and_then(|namespace| self.sites.get(namespace)).or_else(|| self.sites.get(""))
     }
 
     pub(crate) fn is_ending(&self) -> bool {
-        self.told.is_ending
+        self.service.is_ending
     }
 }
 
@@ -49,58 +56,75 @@ pub(crate) struct MeshCompiler {
     pools: Compiler,
     transports: Transports,
     entrances: BTreeMap<(String, u16), Arc<Entrance>>,
-    /// By what they are about.
+    /// The causes of refusals, by their subject.
     refused: BTreeMap<String, String>,
 }
 
 impl MeshCompiler {
     /// The pools are filled before the tables are returned, so a new service never lacks its instances.
-    pub(crate) fn compile(&mut self, told: MeshTables, before: &Tables, now_ms: u64) -> Result<Tables> {
+    pub(crate) fn compile(&mut self, snapshot: MeshTables, now_ms: u64) -> Result<Tables> {
         self.refused.clear();
-        let settings = mesh::settings(told.settings.as_deref().unwrap_or("{}")).or_else(|why| {
+        let settings = mesh::settings(snapshot.settings.as_deref().unwrap_or("{}")).or_else(|why| {
             self.refused.insert("the settings of the mesh".to_owned(), why.to_string());
             mesh::settings("{}")
         })?;
-        let (mut known, mut entrances) = (std::mem::take(&mut self.entrances), HashMap::new());
-        for service in told.services {
+
+        let mut previous = std::mem::take(&mut self.entrances);
+        let mut entrances = HashMap::new();
+        for service in snapshot.services {
             let key = (service.name.clone(), service.port);
-            let same = known.remove(&key).filter(|it| it.told.rules == service.rules && !it.sites.is_empty());
-            let sites = same.map_or_else(|| self.sites_of(&service), |it| Ok(it.sites.clone()));
-            // Old rules must not stay, because the new ones may protect more.
-            let sites = sites.unwrap_or_else(|why| {
-                self.refused.insert(format!("the rules of {}", service.name), format!("{why:#}"));
-                BTreeMap::new()
-            });
-            let entrance = Arc::new(Entrance { told: service, sites });
-            entrances.extend(entrance.told.addresses.iter().map(|at| ((*at, key.1).into(), Arc::clone(&entrance))));
+            let entrance = Arc::new(self.compile_entrance(service, previous.remove(&key)));
+            for address in &entrance.service.addresses {
+                entrances.insert(SocketAddr::new(*address, entrance.service.port), Arc::clone(&entrance));
+            }
             self.entrances.insert(key, entrance);
         }
-        self.pools.number(&told.pools, &told.numbers);
-        self.pools.fill_pools(&told.pools, now_ms);
-        let inward = before.mesh.as_ref().map_or_else(inward, |mesh| Ok(Arc::clone(&mesh.inward)))?;
-        let mesh = Some(Mesh { entrances, inward });
+
+        self.pools.number(&snapshot.pools, &snapshot.numbers);
+        self.pools.fill_pools(&snapshot.pools, now_ms);
+
         Ok(Tables {
             name: mesh::NAME.to_owned(),
             settings,
-            host: told.host,
-            is_tapped: told.is_tapped,
-            mesh,
+            host: snapshot.host,
+            is_tapped: snapshot.is_tapped,
+            mesh: Mesh { entrances },
             ..Tables::default()
         })
     }
 
-    fn sites_of(&mut self, service: &MeshService) -> Result<BTreeMap<String, Arc<CompiledSite>>> {
+    fn compile_entrance(&mut self, service: MeshService, previous: Option<Arc<Entrance>>) -> Entrance {
+        if let Some(previous) = previous
+            && previous.service.rules == service.rules
+            && !previous.sites.is_empty()
+        {
+            return Entrance { service, sites: previous.sites.clone() };
+        }
+
+        // Old rules must not stay, because the new ones may protect more.
+        let sites = self.compile_sites(&service).unwrap_or_else(|why| {
+            self.refused.insert(format!("the rules of {}", service.name), format!("{why:#}"));
+            BTreeMap::new()
+        });
+        Entrance { service, sites }
+    }
+
+    fn compile_sites(&mut self, service: &MeshService) -> Result<BTreeMap<String, Arc<CompiledSite>>> {
+        let mut pool = |key| self.pools.pool(key);
+        let mut sites = BTreeMap::new();
+
         match &service.rules {
             MeshRules::Site(text) => {
-                Ok([(String::new(), CompiledSite::new(text, "", |key| self.pools.pool(key))?.into())].into())
+                sites.insert(String::new(), Arc::new(CompiledSite::new(text, "", pool)?));
             }
             MeshRules::Plans(plans) => {
-                let mut plan = |text| {
-                    CompiledSite::of_plan((&service.name, text), &mut self.transports, |key| self.pools.pool(key))
-                };
-                plans.iter().map(|(namespace, text)| Ok((namespace.clone(), Arc::new(plan(text)?)))).collect()
+                for (namespace, text) in plans {
+                    let compiled = CompiledSite::of_plan(&service.name, text, &mut self.transports, &mut pool)?;
+                    sites.insert(namespace.clone(), Arc::new(compiled));
+                }
             }
         }
+        Ok(sites)
     }
 
     pub(crate) fn sweep(&mut self, now_ms: u64) {
@@ -115,9 +139,9 @@ impl MeshCompiler {
     }
 }
 
-fn inward() -> Result<Arc<CompiledSite>> {
-    let (name, scope) = ("instance".to_owned(), String::new());
+fn compile_server_side() -> Result<CompiledSite> {
+    let name = "instance".to_owned();
     // Only the client knows how long it wants to wait, and how many requests it may make is bounded already.
     let text = ServiceRules::parse(&name, r#"{"timeout":"24h","idle_timeout":"24h","max_requests":1000000}"#)?.text;
-    CompiledSite::new(&SiteText { name, text, scope }, "", |_| Arc::default()).map(Arc::new)
+    CompiledSite::new(&SiteText { name, text, scope: String::new() }, "", |_| Arc::default())
 }

@@ -14,14 +14,14 @@ use overlay_control::api::ProxyPeer;
 use overlay_routes::ProxyDefinition;
 use overlay_routes::names::Names;
 
-use crate::observe::Collector;
+use crate::observe::{Collector, Interest};
 use crate::upstream::Trust;
 
 pub(crate) use compiler::Compiler;
 pub(crate) use gateway::GatewayCompiler;
-pub(crate) use listeners::{GatewayListener, Listeners, PortKey, UNVERIFIED};
+pub(crate) use listeners::{GatewayListener, Listeners, PortKey};
 pub(crate) use mesh::{Mesh, MeshCompiler};
-pub(crate) use site::{Backend, CompiledSite, RulePlan};
+pub(crate) use site::{Backend, ClientAuth, CompiledSite, RulePlan};
 
 #[derive(Debug, Default)]
 pub(crate) struct Tables {
@@ -41,15 +41,20 @@ pub(crate) struct Tables {
     pub(crate) revoked: BTreeSet<String>,
     pub(crate) streams: Option<SocketAddr>,
     pub(crate) is_tapped: bool,
-    /// In a Gateway's pod, the listeners. They have the sites then.
-    pub(crate) listeners: Option<Arc<Listeners>>,
+    /// A Gateway's listeners, each with its own sites. Empty in the other modes.
+    pub(crate) listeners: Arc<Listeners>,
     /// Whether requests are counted by instance, for `top`.
     pub(crate) is_counted: bool,
-    /// In the mesh's proxy, the services.
-    pub(crate) mesh: Option<Mesh>,
+    /// The services of the mesh. Empty in the other modes.
+    pub(crate) mesh: Mesh,
 }
 
 impl Tables {
+    /// The places that want the details of every request.
+    pub(crate) fn interest(&self) -> Interest {
+        Interest { is_logged: self.settings.access_log, is_tapped: self.is_tapped, ..Interest::default() }
+    }
+
     pub(crate) fn collector(&self) -> Option<Collector> {
         let trust = Trust::new(None, self.collector_hosts.as_deref());
         Some(Collector { url: self.settings.otlp.clone()?.0, host: self.host.clone(), trust })

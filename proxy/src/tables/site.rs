@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use hyper::header::{HeaderName, HeaderValue};
 use overlay_control::api::{SiteText, pool_key};
 use overlay_routes::gateway::{self, Entry, SitePlan};
-use overlay_routes::matching::RegexOrder;
+use overlay_routes::matching::{self, RegexOrder};
 use overlay_routes::names::is_below;
 use overlay_routes::rewrite::HeaderChanges;
 use overlay_routes::values::Target;
@@ -34,19 +34,31 @@ pub(crate) struct CompiledSite {
     pub(crate) falls_through: bool,
     /// The headers that any of its rules fills after authentication. Another rule may lead to a backend that trusts them.
     pub(crate) identity: Box<[HeaderName]>,
-    /// The TLS settings that demand a client's certificate, and a hash of their authorities.
-    pub(crate) client_auth: Option<Box<(ServerConfig, u64)>>,
+    pub(crate) client_auth: Option<Box<ClientAuth>>,
     series: OnceLock<Arc<Series>>,
 }
 
+/// A demand for clients' certificates.
+#[derive(Debug)]
+pub(crate) struct ClientAuth {
+    pub(crate) config: ServerConfig,
+    /// A hash of the authorities. A connection serves only requests whose demand has the same.
+    pub(crate) id: u64,
+}
+
+impl ClientAuth {
+    /// The id of a demand that accepts any certificate. Backends learn nothing of those.
+    pub(crate) const UNVERIFIED: u64 = 0;
+}
+
+/// The parts of a rule that exist only in a running proxy.
 #[derive(Debug)]
 pub(crate) struct RulePlan {
     /// One for each of the rule's `to`.
     pub(crate) backends: Box<[Backend]>,
-    /// Each with its share in percent.
-    pub(crate) mirrors: Box<[(Backend, f64)]>,
+    pub(crate) mirrors: Box<[Mirror]>,
     pub(crate) forward_auth: Option<Box<Backend>>,
-    /// The answer to all its requests.
+    /// The response to all its requests.
     pub(crate) refusal: Option<Reason>,
     pub(crate) sends_real_ip: bool,
     /// The headers that clients cannot send under this rule.
@@ -56,16 +68,26 @@ pub(crate) struct RulePlan {
 }
 
 #[derive(Debug)]
+pub(crate) struct Mirror {
+    pub(crate) backend: Backend,
+    /// The share of requests that it gets a copy of.
+    pub(crate) percent: f64,
+}
+
+/// A service, and the way in which one rule calls it.
+#[derive(Debug)]
 pub(crate) struct Backend {
     pub(crate) name: Box<str>,
     pub(crate) pool: Arc<Pool>,
     pub(crate) transport: Transport,
     /// Whether a route's reference to it is valid.
     pub(crate) is_valid: bool,
-    /// The host in questions to it, if it decides about requests.
+    /// The `Host` of subrequests to an authentication service.
     pub(crate) host: Option<Box<HeaderValue>>,
-    /// The changes to requests and answers that only it has.
-    pub(crate) changes: [Option<Box<HeaderChanges>>; 2],
+    /// Its own changes, which apply after the rule's.
+    pub(crate) request_headers: Option<Box<HeaderChanges>>,
+    /// Its own changes, which apply before the rule's.
+    pub(crate) response_headers: Option<Box<HeaderChanges>>,
     series: OnceLock<Arc<Series>>,
 }
 
@@ -77,72 +99,33 @@ impl CompiledSite {
     /// `pool` finds or makes the pool with a key.
     pub(super) fn new(text: &SiteText, domain: &str, mut pool: impl FnMut(String) -> Arc<Pool>) -> Result<Self> {
         let site = Site::parse(&text.name, &text.text)?;
-        let mut backend = |target: &Target, transport: &Transport| {
-            Backend::new(&target.to_string(), pool(pool_key(target, &text.scope)), transport.clone())
-        };
-        let plan = |rule: &Rule| {
-            let own = rule.rate_limit.iter().map(|limit| {
-                format!("{limit:?} {} {:?} {:?}", overlay_routes::matching::describe(rule), rule.header, rule.query)
-            });
-            let limits = site.settings.rate_limit.iter().map(|limit| format!("{limit:?}")).chain(own);
-            let transport = &Transport::of(rule).context("tls")?;
-            Ok(RulePlan {
-                backends: rule.to.0.iter().map(|(target, _)| backend(target, transport)).collect(),
-                mirrors: rule
-                    .mirror
-                    .iter()
-                    .map(|it| (backend(&it.to, transport), it.percent.unwrap_or(100.0)))
-                    .collect(),
-                forward_auth: rule.forward_auth.as_ref().map(|auth| backend(&auth.to, &Transport::default()).into()),
-                refusal: None,
-                sends_real_ip: false,
-                protected: rule.changed_fields().cloned().collect(),
-                limit_ids: limits.map(|limit| digest::short(&[&text.name, &limit])).collect(),
-            })
-        };
-        let plans = site.rules.iter().map(plan).collect::<Result<_>>()?;
-        let client_auth = site.settings.client_ca.as_ref().map(|ca| {
+        let plans =
+            site.rules.iter().map(|rule| RulePlan::of_site(text, &site, rule, &mut pool)).collect::<Result<_>>()?;
+
+        let mut compiled = Self::of(&text.name, Self::id_of(text), site, plans);
+        compiled.is_inner = is_below(&text.name, domain);
+        if let Some(ca) = &compiled.site.settings.client_ca {
+            let config = tls::for_clients(Some(ca)).context("client_ca")?;
             let id = digest::short(&[&digest::fingerprint(&ca.0.concat())]);
-            tls::for_clients(Some(ca)).map(|config| Box::new((config, id))).context("client_ca")
-        });
-        let (is_inner, client_auth) = (is_below(&text.name, domain), client_auth.transpose()?);
-        Ok(Self { is_inner, client_auth, ..Self::of(&text.name, Self::id_of(text), site, plans) })
+            compiled.client_auth = Some(Box::new(ClientAuth { config, id }));
+        }
+        Ok(compiled)
     }
 
-    /// The site of a Gateway's listener, from its name and its text.
+    /// Compiles the text of a [`SitePlan`], which comes from Kubernetes.
     pub(super) fn of_plan(
-        (name, text): (&str, &str),
+        name: &str,
+        text: &str,
         transports: &mut Transports,
         mut pool: impl FnMut(String) -> Arc<Pool>,
     ) -> Result<Self> {
         let (SitePlan { entries, falls_through, .. }, site) = SitePlan::parse(text)?;
-        let mut backend = |given: &gateway::Backend| {
-            let key = given.pool.clone().unwrap_or_default();
-            anyhow::Ok(Backend {
-                is_valid: given.pool.is_some(),
-                host: given.host.as_ref().map(|host| host.parse().map(Box::new)).transpose()?,
-                changes: given.header_changes()?,
-                ..Backend::new(&key, pool(key.clone()), transports.to(given)?)
-            })
-        };
-        let plan = |(entry, rule): (&Entry, &Rule)| {
-            let backends: Box<[Backend]> = entry.backends.iter().map(&mut backend).collect::<Result<_>>()?;
-            let own =
-                backends.iter().filter_map(|it| it.changes[0].as_ref()).flat_map(|it| it.set.keys().chain(&it.remove));
-            let owner = |at| entry.limit_owners.get(at).map_or(name, String::as_str);
-            let limits = rule.rate_limit.iter().enumerate();
-            Ok(RulePlan {
-                mirrors: entry.mirrors.iter().map(|(it, share)| Ok((backend(it)?, *share))).collect::<Result<_>>()?,
-                forward_auth: entry.auth.as_ref().map(&mut backend).transpose()?.map(Box::new),
-                refusal: entry.refusal(),
-                sends_real_ip: entry.sends_real_ip,
-                protected: rule.changed_fields().chain(own.map(|field| &field.0)).cloned().collect(),
-                limit_ids: limits.map(|(at, limit)| digest::short(&[owner(at), &format!("{limit:?}")])).collect(),
-                backends,
-            })
-        };
-        let plans = entries.iter().zip(&site.rules).map(plan).collect::<Result<_>>()?;
-        Ok(Self { falls_through, ..Self::of(name, digest::short(&[name, text]), site, plans) })
+
+        let mut plans = Vec::with_capacity(entries.len());
+        for (entry, rule) in entries.iter().zip(&site.rules) {
+            plans.push(RulePlan::of_entry(name, entry, rule, |spec| Backend::of_spec(spec, transports, &mut pool))?);
+        }
+        Ok(Self { falls_through, ..Self::of(name, digest::short(&[name, text]), site, plans.into()) })
     }
 
     /// A site without rules.
@@ -154,6 +137,7 @@ impl CompiledSite {
         let mut identity: Vec<HeaderName> = site.rules.iter().flat_map(Rule::identity_fields).cloned().collect();
         identity.sort_by(|a, b| a.as_str().cmp(b.as_str()));
         identity.dedup();
+
         Self {
             name: name.to_owned(),
             id,
@@ -171,12 +155,16 @@ impl CompiledSite {
 
     /// The hash of the authorities that clients' certificates must come from.
     pub(crate) fn client_auth_id(&self) -> Option<u64> {
-        self.client_auth.as_ref().map(|auth| auth.1)
+        self.client_auth.as_ref().map(|auth| auth.id)
     }
 
     /// Whether a rule serves clients at the host's ports. An inner name is served there only to the `sources` that it names.
     pub(crate) fn is_public(&self, rule: &Rule) -> bool {
         !self.is_inner || !rule.sources.is_empty()
+    }
+
+    pub(crate) fn has_public_rule(&self) -> bool {
+        self.site.rules.iter().any(|rule| self.is_public(rule))
     }
 
     /// The counters of the requests that reach no service.
@@ -185,10 +173,93 @@ impl CompiledSite {
     }
 }
 
+impl RulePlan {
+    fn of_site(text: &SiteText, site: &Site, rule: &Rule, mut pool: impl FnMut(String) -> Arc<Pool>) -> Result<Self> {
+        let transport = Transport::of(rule).context("tls")?;
+        let mut backend = |target: &Target, transport: &Transport| {
+            Backend::new(&target.to_string(), pool(pool_key(target, &text.scope)), transport.clone())
+        };
+
+        let backends = rule.to.0.iter().map(|(target, _)| backend(target, &transport)).collect();
+        let mirrors = rule
+            .mirror
+            .iter()
+            .map(|mirror| Mirror { backend: backend(&mirror.to, &transport), percent: mirror.percent.unwrap_or(100.0) })
+            .collect();
+        let forward_auth = rule.forward_auth.as_ref().map(|auth| Box::new(backend(&auth.to, &Transport::default())));
+
+        let site_limits = site.settings.rate_limit.iter().map(|limit| format!("{limit:?}"));
+        let rule_limits = rule
+            .rate_limit
+            .iter()
+            .map(|limit| format!("{limit:?} {} {:?} {:?}", matching::describe(rule), rule.header, rule.query));
+        let limit_ids = site_limits.chain(rule_limits).map(|limit| digest::short(&[&text.name, &limit])).collect();
+
+        let protected = rule.changed_fields().cloned().collect();
+        Ok(Self { backends, mirrors, forward_auth, refusal: None, sends_real_ip: false, protected, limit_ids })
+    }
+
+    fn of_entry(
+        site_name: &str,
+        entry: &Entry,
+        rule: &Rule,
+        mut backend: impl FnMut(&gateway::Backend) -> Result<Backend>,
+    ) -> Result<Self> {
+        let backends: Box<[Backend]> = entry.backends.iter().map(&mut backend).collect::<Result<_>>()?;
+        let mirrors = entry
+            .mirrors
+            .iter()
+            .map(|(spec, percent)| Ok(Mirror { backend: backend(spec)?, percent: *percent }))
+            .collect::<Result<_>>()?;
+        let forward_auth = entry.auth.as_ref().map(&mut backend).transpose()?.map(Box::new);
+
+        let mut protected: Vec<HeaderName> = rule.changed_fields().cloned().collect();
+        for changes in backends.iter().filter_map(|backend| backend.request_headers.as_ref()) {
+            protected.extend(changes.set.keys().chain(&changes.remove).map(|field| field.0.clone()));
+        }
+
+        let limit_ids = rule.rate_limit.iter().enumerate().map(|(index, limit)| {
+            let owner = entry.limit_owners.get(index).map_or(site_name, String::as_str);
+            digest::short(&[owner, &format!("{limit:?}")])
+        });
+
+        Ok(Self {
+            backends,
+            mirrors,
+            forward_auth,
+            refusal: entry.refusal(),
+            sends_real_ip: entry.sends_real_ip,
+            protected: protected.into(),
+            limit_ids: limit_ids.collect(),
+        })
+    }
+}
+
 impl Backend {
     fn new(name: &str, pool: Arc<Pool>, transport: Transport) -> Self {
-        let (host, changes, series) = Default::default();
-        Self { name: name.into(), pool, transport, is_valid: true, host, changes, series }
+        Self {
+            name: name.into(),
+            pool,
+            transport,
+            is_valid: true,
+            host: None,
+            request_headers: None,
+            response_headers: None,
+            series: OnceLock::new(),
+        }
+    }
+
+    fn of_spec(
+        spec: &gateway::Backend,
+        transports: &mut Transports,
+        pool: impl FnOnce(String) -> Arc<Pool>,
+    ) -> Result<Self> {
+        let key = spec.pool.as_deref().unwrap_or_default();
+        let host = spec.host.as_ref().map(|host| host.parse().map(Box::new)).transpose()?;
+        let [request_headers, response_headers] = spec.header_changes()?;
+
+        let plain = Self::new(key, pool(key.to_owned()), transports.to(spec)?);
+        Ok(Self { is_valid: spec.pool.is_some(), host, request_headers, response_headers, ..plain })
     }
 
     pub(crate) fn series(&self, site: &CompiledSite, observers: &Observers) -> &Arc<Series> {

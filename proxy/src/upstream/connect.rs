@@ -26,10 +26,13 @@ use crate::{digest, tls};
 /// The wait for a connection: long enough for two lost packets, and short enough to try another instance.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most bytes of an answer's head, and of its body that wait for a slow client.
+/// The most bytes of a response's head, and of its body that wait for a slow client.
 const BUFFER_BYTES: usize = 128 * 1024;
-/// The most requests on one connection of HTTP/2. Its window has room for all, so a slow client stalls no other.
+/// The most requests on one connection of HTTP/2.
 pub(super) const MAX_STREAMS: u32 = 100;
+const STREAM_WINDOW_BYTES: u32 = 2 * BUFFER_BYTES as u32;
+/// Room for all streams, so that a slow client stalls no other.
+const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * (MAX_STREAMS + 1);
 
 /// The addresses of a client's connection.
 #[derive(Debug, Clone, Copy)]
@@ -44,10 +47,16 @@ pub(crate) struct Transport {
     /// Equal for transports that can share connections of one protocol.
     pub(super) id: u64,
     pub(super) protocol: Protocol,
-    /// The name, and the settings for HTTP/1.1 and HTTP/2.
-    tls: Option<Arc<(ServerName<'static>, [Arc<ClientConfig>; 2])>>,
+    tls: Option<Arc<TlsSettings>>,
     /// Whether a connection begins with a PROXY header, and so belongs to one client.
-    pub(super) names_client: bool,
+    pub(super) sends_proxy_header: bool,
+}
+
+#[derive(Debug)]
+struct TlsSettings {
+    server_name: ServerName<'static>,
+    http1: Arc<ClientConfig>,
+    http2: Arc<ClientConfig>,
 }
 
 /// The TLS settings of a Gateway's backends by their hashes, so that rules share them.
@@ -58,14 +67,21 @@ impl Transports {
     pub(crate) fn to(&mut self, backend: &Backend) -> anyhow::Result<Transport> {
         let plain = Transport { protocol: backend.protocol, ..Transport::default() };
         let Some(wanted) = &backend.tls else { return Ok(plain) };
+
         let id = digest::short(&[&serde_json::to_string(wanted)?]);
         if let Some(known) = self.0.get(&id) {
             return Ok(Transport { protocol: backend.protocol, ..known.clone() });
         }
-        // An address is not sent as a server name.
-        let name = wanted.server_name.clone().unwrap_or_else(|| "0.0.0.0".to_owned()).try_into()?;
-        let configs = [tls::for_backend(wanted, tls::HTTP1)?, tls::for_backend(wanted, tls::HTTP2)?];
-        Ok(self.0.entry(id).or_insert(Transport { id, tls: Some(Arc::new((name, configs))), ..plain }).clone())
+
+        let settings = TlsSettings {
+            // An address is not sent as a server name.
+            server_name: wanted.server_name.clone().unwrap_or_else(|| "0.0.0.0".to_owned()).try_into()?,
+            http1: tls::for_backend(wanted, tls::HTTP1)?,
+            http2: tls::for_backend(wanted, tls::HTTP2)?,
+        };
+        let transport = Transport { id, tls: Some(Arc::new(settings)), ..plain };
+        self.0.insert(id, transport.clone());
+        Ok(transport)
     }
 
     /// Forgets those that no rule uses.
@@ -76,15 +92,16 @@ impl Transports {
 
 impl Transport {
     pub(crate) fn of(rule: &Rule) -> anyhow::Result<Self> {
-        let mut transport = Self { protocol: rule.protocol, names_client: rule.proxy_protocol, ..Self::default() };
-        if let Some(wanted) = &rule.tls {
-            let roots = wanted.ca.iter().flat_map(|ca| &ca.0).map(|der| digest::fingerprint(der)).collect::<String>();
-            let configs =
-                [tls::for_servers(wanted.ca.as_ref(), tls::HTTP1)?, tls::for_servers(wanted.ca.as_ref(), tls::HTTP2)?];
-            transport.id = digest::short(&[&wanted.name.0, &roots]);
-            transport.tls = Some(Arc::new((wanted.name.0.clone().try_into()?, configs)));
-        }
-        Ok(transport)
+        let plain = Self { protocol: rule.protocol, sends_proxy_header: rule.proxy_protocol, ..Self::default() };
+        let Some(wanted) = &rule.tls else { return Ok(plain) };
+
+        let settings = TlsSettings {
+            http1: tls::for_servers(wanted.ca.as_ref(), tls::HTTP1)?,
+            http2: tls::for_servers(wanted.ca.as_ref(), tls::HTTP2)?,
+            server_name: wanted.name.0.clone().try_into()?,
+        };
+        let roots: String = wanted.ca.iter().flat_map(|ca| &ca.0).map(|der| digest::fingerprint(der)).collect();
+        Ok(Self { id: digest::short(&[&wanted.name.0, &roots]), tls: Some(Arc::new(settings)), ..plain })
     }
 
     pub(super) fn is_secure(&self) -> bool {
@@ -93,16 +110,18 @@ impl Transport {
 
     /// Opens a connection on which nothing of a request has been sent.
     pub(crate) async fn open(&self, address: SocketAddr, protocol: Protocol, ends: Ends) -> Result<Stream, Reason> {
-        let mut tcp = dial(address).await.map_err(|error| match error.kind() {
+        let mut socket = dial(address).await.map_err(|error| match error.kind() {
             io::ErrorKind::TimedOut => Reason::ConnectTimeout,
             _ => Reason::ConnectFailed,
         })?;
-        if self.names_client {
-            tcp.write_all(&proxy_protocol::emit(ends.client, ends.server)).await.map_err(|_| Reason::ConnectFailed)?;
+        if self.sends_proxy_header {
+            let header = proxy_protocol::emit(ends.client, ends.server);
+            socket.write_all(&header).await.map_err(|_| Reason::ConnectFailed)?;
         }
-        let Some((name, configs)) = self.tls.as_deref() else { return Ok(Stream::Plain(tcp, Bytes::new())) };
-        let config = &configs[usize::from(protocol == Protocol::Http2)];
-        secure(tcp, config, name.clone()).await.map_err(|error| {
+
+        let Some(tls) = &self.tls else { return Ok(Stream::Plain(socket, Bytes::new())) };
+        let config = if protocol == Protocol::Http2 { &tls.http2 } else { &tls.http1 };
+        secure(socket, config, tls.server_name.clone()).await.map_err(|error| {
             tracing::debug!(%address, %error, "the TLS handshake with an instance has failed");
             Reason::BackendTls
         })
@@ -113,8 +132,12 @@ pub(crate) async fn dial(address: SocketAddr) -> io::Result<Socket> {
     timeout(CONNECT_TIMEOUT, Socket::connect(address)).await?
 }
 
-pub(crate) async fn secure(tcp: Socket, config: &Arc<ClientConfig>, name: ServerName<'static>) -> io::Result<Stream> {
-    let stream = timeout(HANDSHAKE_TIMEOUT, TlsConnector::from(Arc::clone(config)).connect(name, tcp)).await??;
+pub(crate) async fn secure(
+    socket: Socket,
+    config: &Arc<ClientConfig>,
+    name: ServerName<'static>,
+) -> io::Result<Stream> {
+    let stream = timeout(HANDSHAKE_TIMEOUT, TlsConnector::from(Arc::clone(config)).connect(name, socket)).await??;
     Ok(Stream::Tls(Box::new(stream.into())))
 }
 
@@ -127,10 +150,13 @@ pub(super) async fn speak_http1(stream: Stream) -> hyper::Result<http1::SendRequ
 
 /// The same for HTTP/2.
 pub(super) async fn speak_http2(stream: Stream) -> hyper::Result<http2::SendRequest<Payload>> {
-    let (mut builder, window) = (http2::Builder::new(TokioExecutor::new()), 2 * BUFFER_BYTES as u32);
-    builder.initial_stream_window_size(window).initial_connection_window_size(window * (MAX_STREAMS + 1));
-    builder.max_header_list_size(BUFFER_BYTES as u32).max_send_buf_size(BUFFER_BYTES / 2);
-    let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
+    let (sender, connection) = http2::Builder::new(TokioExecutor::new())
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_header_list_size(BUFFER_BYTES as u32)
+        .max_send_buf_size(BUFFER_BYTES / 2)
+        .handshake(TokioIo::new(stream))
+        .await?;
     tokio::spawn(connection);
     Ok(sender)
 }

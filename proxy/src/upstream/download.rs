@@ -1,4 +1,4 @@
-//! The body of an instance's answer. It fails after too long a silence, and frees its connection once both bodies have ended.
+//! The body of an instance's response. It fails after too long a silence, and frees its connection once both bodies have ended.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -9,7 +9,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::BodyError;
-use super::pool::Lease;
+use super::lease::Lease;
 use super::upload::Upload;
 
 #[derive(Debug)]
@@ -33,13 +33,14 @@ impl Download {
     fn poll_silence(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let since = *self.silent_since.get_or_insert_with(Instant::now);
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(self.idle_timeout)));
+
         loop {
             ready!(timer.as_mut().poll(context));
-            let moved = self.upload.as_ref().map_or(since, |upload| since.max(upload.progress().moved));
-            if moved + self.idle_timeout <= Instant::now() {
+            let active = self.upload.as_ref().map_or(since, |upload| since.max(upload.progress().last_read));
+            if active + self.idle_timeout <= Instant::now() {
                 return Poll::Ready(());
             }
-            timer.as_mut().reset(moved + self.idle_timeout);
+            timer.as_mut().reset(active + self.idle_timeout);
         }
     }
 }
@@ -53,11 +54,14 @@ impl Body for Download {
         let Poll::Ready(frame) = Pin::new(&mut this.source).poll_frame(context) else {
             return this.poll_silence(context).map(|()| Some(Err("the instance has been silent for too long".into())));
         };
+
         // hyper takes a reset with NO_ERROR for the end, even in the middle of a body.
         if frame.is_none() && this.lease.stream.is_some() && !this.source.is_end_stream() {
             return Poll::Ready(Some(Err("the instance has reset its answer".into())));
         }
-        (this.silent_since, this.has_ended) = (None, frame.is_none());
+
+        this.silent_since = None;
+        this.has_ended = frame.is_none();
         if matches!(frame, Some(Err(_))) {
             this.lease.connection = None;
         }

@@ -9,7 +9,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use hyper::header::{self, HeaderMap};
 use parking_lot::Mutex;
 
-use super::pool::{Connections, Instance, Pool};
+use super::connections::Connections;
+use super::pool::{Instance, Pool};
 
 /// The beginnings of the names of such schemes. `Nego` covers `Negotiate` and `Nego2`.
 const SCHEMES: [&[u8]; 3] = [b"ntlm", b"nego", b"kerberos"];

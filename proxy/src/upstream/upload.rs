@@ -1,19 +1,22 @@
-//! The body of a request. Its start is kept, so that it can be sent again to another instance or to a mirror.
+//! The body of a request. Its start is kept, so that it can be replayed to another instance or to a mirror.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use tokio::time::Instant;
 
 use bytes::Bytes;
+use hyper::Version;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use overlay_routes::Reason;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::BodyError;
 
-/// The most bytes that are kept, and the most pieces: each keeps a buffer of its connection alive.
-const KEPT: (u64, usize) = (64 * 1024, 64);
+/// The most bytes that are kept for a replay.
+const MAX_REPLAY_BYTES: u64 = 64 * 1024;
+/// The most chunks that are kept. Each keeps a buffer of its connection alive.
+const MAX_REPLAY_CHUNKS: usize = 64;
 
 /// The body of a request to an instance.
 #[derive(Debug, Clone)]
@@ -29,66 +32,70 @@ pub(crate) struct Upload(Arc<Mutex<State>>);
 #[derive(Debug)]
 struct State {
     source: Incoming,
-    is_http2: bool,
+    version: Version,
     length: Option<u64>,
     max_bytes: u64,
-    received: u64,
+    received_bytes: u64,
     /// Everything received so far, until that is too much.
-    kept: Option<Vec<Bytes>>,
+    replay: Option<Vec<Bytes>>,
     /// The attempt that may read.
     attempt: u32,
-    has_ended: bool,
     /// Whether that attempt has read it all.
     is_sent: bool,
+    has_ended: bool,
     fault: Option<Reason>,
     waits_for_client: bool,
-    moved: Instant,
+    last_read: Instant,
 }
 
 /// How far a body has come.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Progress {
-    /// When a piece last arrived.
-    pub(super) moved: Instant,
+    /// When a chunk last arrived.
+    pub(super) last_read: Instant,
     pub(super) waits_for_client: bool,
     pub(super) fault: Option<Reason>,
     pub(super) is_sent: bool,
-    pub(super) can_repeat: bool,
+    pub(super) can_replay: bool,
 }
 
-impl Upload {
-    pub(crate) fn new((source, is_http2): (Incoming, bool), max_bytes: u64, now: Instant) -> Self {
-        let length = source.size_hint().exact();
-        Self(Arc::new(Mutex::new(State {
-            source,
-            is_http2,
-            length,
-            max_bytes,
-            received: 0,
-            kept: Some(Vec::new()),
-            attempt: 0,
-            has_ended: false,
-            is_sent: false,
-            fault: None,
-            waits_for_client: false,
-            moved: now,
-        })))
-    }
+/// The body that hyper sends. Trailers of requests are dropped, because no rule has seen them.
+#[derive(Debug)]
+pub(crate) enum Payload {
+    Whole(Bytes),
+    Reader(Reader),
+}
 
-    pub(super) fn progress(&self) -> Progress {
-        let State { moved, waits_for_client, fault, is_sent, ref kept, .. } = *self.0.lock();
-        Progress { moved, waits_for_client, fault, is_sent, can_repeat: kept.is_some() && fault.is_none() }
-    }
-
-    /// The whole body, if it has arrived and was kept.
-    pub(crate) fn whole(&self) -> Option<Bytes> {
-        let state = self.0.lock();
-        state.kept.as_ref().filter(|_| state.has_ended).map(|kept| kept.concat().into())
-    }
+/// One attempt's position in an upload.
+#[derive(Debug)]
+pub(crate) struct Reader {
+    upload: Upload,
+    attempt: u32,
+    read_chunks: usize,
+    read_bytes: u64,
 }
 
 impl Content {
     pub(crate) const NONE: Self = Self::Whole(Bytes::new());
+
+    pub(crate) fn upload(&self) -> Option<&Upload> {
+        match self {
+            Self::Whole(_) => None,
+            Self::Upload(upload) => Some(upload),
+        }
+    }
+
+    /// The whole body, if it has arrived and was kept.
+    pub(crate) fn whole(&self) -> Option<Bytes> {
+        match self {
+            Self::Whole(bytes) => Some(bytes.clone()),
+            Self::Upload(upload) => {
+                let state = upload.0.lock();
+                let chunks = state.replay.as_ref()?;
+                state.has_ended.then(|| chunks.concat().into())
+            }
+        }
+    }
 
     /// The body for one attempt. Earlier attempts can read no more.
     pub(super) fn payload(&self) -> Payload {
@@ -96,43 +103,102 @@ impl Content {
             Self::Whole(bytes) => Payload::Whole(bytes.clone()),
             Self::Upload(upload) => {
                 let mut state = upload.0.lock();
-                (state.attempt, state.is_sent) = (state.attempt + 1, false);
-                Payload::Reader { upload: upload.clone(), attempt: state.attempt, pieces: 0, bytes: 0 }
+                state.attempt += 1;
+                state.is_sent = false;
+                Payload::Reader(Reader {
+                    upload: upload.clone(),
+                    attempt: state.attempt,
+                    read_chunks: 0,
+                    read_bytes: 0,
+                })
             }
         }
     }
 
     pub(super) fn progress(&self) -> Option<Progress> {
-        if let Self::Upload(upload) = self { Some(upload.progress()) } else { None }
+        self.upload().map(Upload::progress)
     }
 }
 
-/// The body that hyper sends. Trailers of requests are dropped, because no rule has seen them.
-#[derive(Debug)]
-pub(crate) enum Payload {
-    Whole(Bytes),
-    Reader { upload: Upload, attempt: u32, pieces: usize, bytes: u64 },
+impl Upload {
+    pub(crate) fn new(source: Incoming, version: Version, max_bytes: u64, now: Instant) -> Self {
+        let length = source.size_hint().exact();
+        Self(Arc::new(Mutex::new(State {
+            source,
+            version,
+            length,
+            max_bytes,
+            received_bytes: 0,
+            replay: Some(Vec::new()),
+            attempt: 0,
+            is_sent: false,
+            has_ended: false,
+            fault: None,
+            waits_for_client: false,
+            last_read: now,
+        })))
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        let State { last_read, waits_for_client, fault, is_sent, ref replay, .. } = *self.0.lock();
+        Progress { last_read, waits_for_client, fault, is_sent, can_replay: replay.is_some() && fault.is_none() }
+    }
 }
 
 impl State {
-    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Reason>> {
+    fn poll_client(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Reason>> {
         if self.has_ended {
             return Poll::Ready(Ok(None));
         }
+
         self.waits_for_client = true;
         let frame =
             ready!(Pin::new(&mut self.source).poll_frame(context)).transpose().map_err(|_| Reason::Malformed)?;
         // hyper takes a reset with NO_ERROR for the end, even in the middle of a body.
-        if frame.is_none() && self.is_http2 && !self.source.is_end_stream() {
+        if frame.is_none() && self.version == Version::HTTP_2 && !self.source.is_end_stream() {
             return Poll::Ready(Err(Reason::Malformed));
         }
-        let piece = frame.and_then(|frame| frame.into_data().ok());
-        (self.waits_for_client, self.moved) = (false, Instant::now());
-        self.has_ended = piece.is_none() || self.source.is_end_stream();
-        self.received += piece.as_ref().map_or(0, |piece| piece.len() as u64);
-        self.kept.take_if(|kept| self.received > KEPT.0 || kept.len() >= KEPT.1);
-        self.kept.iter_mut().for_each(|kept| kept.extend(piece.clone()));
-        Poll::Ready(if self.received > self.max_bytes { Err(Reason::BodyTooLarge) } else { Ok(piece) })
+
+        let chunk = frame.and_then(|frame| frame.into_data().ok());
+        self.waits_for_client = false;
+        self.last_read = Instant::now();
+        self.has_ended = chunk.is_none() || self.source.is_end_stream();
+        self.received_bytes += chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
+
+        match &mut self.replay {
+            Some(chunks) if self.received_bytes <= MAX_REPLAY_BYTES && chunks.len() < MAX_REPLAY_CHUNKS => {
+                chunks.extend(chunk.clone())
+            }
+            _ => self.replay = None,
+        }
+        Poll::Ready(if self.received_bytes > self.max_bytes { Err(Reason::BodyTooLarge) } else { Ok(chunk) })
+    }
+}
+
+impl Reader {
+    fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, BodyError>> {
+        let mut state = self.upload.0.lock();
+        if state.attempt != self.attempt || state.fault.is_some() {
+            return Poll::Ready(Err("the attempt was given up".into()));
+        }
+
+        let chunk = match state.replay.as_ref().and_then(|chunks| chunks.get(self.read_chunks)) {
+            Some(chunk) => Some(chunk.clone()),
+            // An earlier attempt has read on, beyond what was kept.
+            None if self.read_bytes != state.received_bytes => {
+                return Poll::Ready(Err("the body's start is gone".into()));
+            }
+            None => {
+                let result = ready!(state.poll_client(context));
+                state.fault = result.as_ref().err().copied();
+                result.map_err(Reason::meaning)?
+            }
+        };
+
+        self.read_chunks += 1;
+        self.read_bytes += chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
+        state.is_sent = state.has_ended && self.read_bytes == state.received_bytes;
+        Poll::Ready(Ok(chunk))
     }
 }
 
@@ -141,33 +207,20 @@ impl Body for Payload {
     type Error = BodyError;
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let (upload, attempt, pieces, bytes) = match self.get_mut() {
-            Self::Whole(bytes) => {
-                return Poll::Ready((!bytes.is_empty()).then(|| Ok(Frame::data(std::mem::take(bytes)))));
-            }
-            Self::Reader { upload, attempt, pieces, bytes } => (upload, attempt, pieces, bytes),
+        let chunk = match self.get_mut() {
+            Self::Whole(bytes) if bytes.is_empty() => None,
+            Self::Whole(bytes) => Some(std::mem::take(bytes)),
+            Self::Reader(reader) => ready!(reader.poll_chunk(context))?,
         };
-        let mut state = upload.0.lock();
-        let piece = match state.kept.as_ref().and_then(|kept| kept.get(*pieces)) {
-            _ if state.attempt != *attempt || state.fault.is_some() => {
-                return Poll::Ready(Some(Err("the attempt was given up".into())));
-            }
-            Some(piece) => Some(piece.clone()),
-            // An earlier attempt has read on, beyond what was kept.
-            None if *bytes != state.received => return Poll::Ready(Some(Err("the body's start is gone".into()))),
-            None => ready!(state.poll_next(context)).map_err(|fault| state.fault.insert(fault).meaning())?,
-        };
-        (*pieces, *bytes) = (*pieces + 1, *bytes + piece.as_ref().map_or(0, |piece| piece.len() as u64));
-        state.is_sent = state.has_ended && *bytes == state.received;
-        Poll::Ready(piece.map(|piece| Ok(Frame::data(piece))))
+        Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Whole(bytes) => bytes.is_empty(),
-            Self::Reader { upload, attempt, .. } => {
-                let state = upload.0.lock();
-                state.is_sent && state.attempt == *attempt
+            Self::Reader(reader) => {
+                let state = reader.upload.0.lock();
+                state.is_sent && state.attempt == reader.attempt
             }
         }
     }
@@ -175,9 +228,10 @@ impl Body for Payload {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Self::Reader { upload, bytes, .. } => {
-                upload.0.lock().length.map(|all| SizeHint::with_exact(all.saturating_sub(*bytes))).unwrap_or_default()
-            }
+            Self::Reader(reader) => match reader.upload.0.lock().length {
+                Some(length) => SizeHint::with_exact(length.saturating_sub(reader.read_bytes)),
+                None => SizeHint::default(),
+            },
         }
     }
 }

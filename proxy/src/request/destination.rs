@@ -1,0 +1,98 @@
+//! Chooses among a rule's services: by a login on the connection, by the affinity cookie, or else by weight.
+
+use std::sync::Arc;
+
+use hyper::header::{self, HeaderMap, HeaderValue};
+use overlay_routes::Rule;
+use overlay_routes::rewrite::Scheme;
+
+use super::context::{RequestContext, Route};
+use super::mode::Mode;
+use crate::clock::ms_at;
+use crate::tables::Backend;
+use crate::upstream::Instance;
+
+/// The service that gets a request.
+pub(super) struct Destination<'a> {
+    pub(super) backend: &'a Backend,
+    /// The instance that the client's cookie names.
+    pub(super) sticky: Option<Arc<Instance>>,
+}
+
+impl<'a> Destination<'a> {
+    /// Chooses the service, and counts the request under it from now on.
+    pub(super) fn choose(context: &mut RequestContext<'_>, route: &'a Route) -> Self {
+        let destination = Self::by_login(context, route)
+            .or_else(|| Self::by_cookie(context, route))
+            .unwrap_or_else(|| Self::by_weight(route));
+        record_service(context, route, destination.backend);
+        destination
+    }
+
+    /// The cookie that leads back to an instance, if the rule wants one and the client does not have it yet.
+    pub(super) fn affinity_cookie(&self, rule: &Rule, instance: &Arc<Instance>, scheme: Scheme) -> Option<HeaderValue> {
+        let name = &rule.affinity.as_ref()?.0;
+        if self.sticky.as_ref().is_some_and(|sticky| Arc::ptr_eq(sticky, instance)) {
+            return None;
+        }
+
+        let secure = if scheme == Scheme::Https { "; Secure" } else { "" };
+        HeaderValue::try_from(format!("{name}={}; Path=/; HttpOnly; SameSite=Lax{secure}", instance.token)).ok()
+    }
+
+    fn by_login(context: &RequestContext<'_>, route: &'a Route) -> Option<Self> {
+        let backends = &route.plan().backends;
+        if backends.len() < 2 {
+            return None;
+        }
+
+        let now_ms = ms_at(context.record.started);
+        let backend = backends.iter().find(|backend| context.session().instance(&backend.pool, now_ms).is_some())?;
+        Some(Self { backend, sticky: None })
+    }
+
+    /// The cookie also keeps a client on its side of a canary, unless that side has lost all its weight.
+    fn by_cookie(context: &RequestContext<'_>, route: &'a Route) -> Option<Self> {
+        let rule = route.rule();
+        let token = cookie(&context.head.headers, &rule.affinity.as_ref()?.0)?;
+
+        for (backend, (_, weight)) in route.plan().backends.iter().zip(&rule.to.0) {
+            if *weight > 0
+                && let Some(instance) = backend.pool.find(token, ms_at(context.record.started))
+            {
+                return Some(Self { backend, sticky: Some(instance) });
+            }
+        }
+        None
+    }
+
+    fn by_weight(route: &'a Route) -> Self {
+        let backend = match &*route.plan().backends {
+            [only] => only,
+            several => &several[route.rule().to.choose(fastrand::u32(..))],
+        };
+        Self { backend, sticky: None }
+    }
+}
+
+fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
+    let mut cookies = headers.get(header::COOKIE)?.as_bytes().split(|byte| *byte == b';');
+    cookies.find_map(|cookie| cookie.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="))
+}
+
+fn record_service(context: &mut RequestContext<'_>, route: &Route, backend: &Backend) {
+    let RequestContext { shared, record, .. } = context;
+    match &route.mode {
+        Mode::Site(_) | Mode::Gateway { .. } => {
+            record.count_under(backend.series(&route.compiled, &shared.observers));
+            record.describe(|line| line.service = Some(backend.name.to_string()));
+        }
+        Mode::Mesh(visit) => {
+            // Routing has chosen the metrics of the service that was called.
+            if *backend.name != *route.compiled.name {
+                record.count_under(&visit.series(&backend.name, &shared.observers));
+            }
+            record.describe(|line| line.service = Some(visit.service(&backend.name).to_owned()));
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Routes a request between services. On the server's side, the policy decides first.
+//!
+//! The proxy adds no header, and removes none that speaks of earlier clients. The instance sees the real address.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use overlay_routes::access::{self, Access};
+use overlay_routes::normalise::Checked;
+use overlay_routes::{Reason, forwarded};
+use overlay_wire::mesh::Side;
+
+use crate::observe::Event;
+use crate::request::caller::Caller;
+use crate::request::context::{RequestContext, Route};
+use crate::request::mode::Mode;
+use crate::response::EarlyResponse;
+use crate::shared::Shared;
+use crate::tables::{CompiledSite, Mesh};
+use crate::tickets::{Ticket, Visit};
+
+/// Finds the current meaning of a connection's ticket. Without one, the connection ends after this request.
+pub(in crate::request) async fn identify(
+    shared: &Shared,
+    caller: &Caller,
+    ticket: &Arc<Ticket>,
+) -> Result<Visit, Reason> {
+    if let Some(visit) = shared.tickets.known(ticket) {
+        return Ok(visit);
+    }
+    if let Some(visit) = Box::pin(shared.tickets.ask(ticket)).await {
+        return Ok(visit);
+    }
+
+    caller.permit.end_connection();
+    Err(if shared.is_daemon_away.load(Relaxed) { Reason::DaemonAway } else { Reason::NotInMesh })
+}
+
+/// The ticket chooses the service, so even a request that failed normalisation is counted under it.
+pub(super) fn route(
+    context: &mut RequestContext<'_>,
+    mesh: &Mesh,
+    visit: Visit,
+    normalised: Result<Checked, Reason>,
+) -> Result<Route, EarlyResponse> {
+    let compiled = choose_site(mesh, &visit, context.caller)?;
+    context.record.count_under(&visit.series(&compiled.name, &context.shared.observers));
+    context.record.describe(|line| {
+        line.side = Some(visit.ticket.side);
+        line.client_name = Some(visit.info().client_name.clone());
+        line.site = Some(visit.service(&compiled.name).to_owned());
+    });
+
+    let checked = normalised?;
+    check_policy(context, &visit)?;
+    let rule_index = choose_rule(context, compiled, visit.ticket.side)?;
+
+    Ok(Route { mode: Mode::Mesh(visit), compiled: Arc::clone(compiled), rule_index, checked })
+}
+
+/// Finds the rules of the service that was called, and ends a connection that no longer needs the proxy.
+fn choose_site<'a>(mesh: &'a Mesh, visit: &Visit, caller: &Caller) -> Result<&'a Arc<CompiledSite>, Reason> {
+    let info = visit.info();
+    if visit.is_last {
+        caller.permit.end_connection();
+    }
+
+    if visit.ticket.side == Side::Server {
+        if info.checks.is_empty() {
+            caller.permit.end_connection();
+        }
+        return Ok(Mesh::server_side());
+    }
+
+    let entrance = mesh.entrances.get(&info.called);
+    if entrance.is_none_or(|entrance| entrance.is_ending()) {
+        caller.permit.end_connection();
+    }
+    entrance.ok_or(Reason::NotInMesh)?.rules_for(info.namespace.as_deref()).ok_or(Reason::NoBackend)
+}
+
+fn check_policy(context: &mut RequestContext<'_>, visit: &Visit) -> Result<(), Reason> {
+    let checks = &visit.info().checks;
+    match access::judge(checks, &context.head) {
+        Access::Allowed(_) => {}
+        Access::Audited(rule) => {
+            context.record.series().count(Event::Audited);
+            context.record.describe(|line| line.audited_by = Some(rule.to_owned()));
+            context.record.force_log();
+        }
+        Access::Refused(rule, reason) => {
+            context.record.describe(|line| line.refused_by = Some(rule.to_owned()));
+            return Err(reason);
+        }
+    }
+
+    access::remove_overrides(checks, &mut context.head.headers);
+    Ok(())
+}
+
+fn choose_rule(context: &mut RequestContext<'_>, compiled: &CompiledSite, side: Side) -> Result<usize, Reason> {
+    // The server's side has one rule, and only the policy may find a path ambiguous.
+    if side == Side::Server {
+        return Ok(0);
+    }
+
+    if !compiled.identity.is_empty() {
+        forwarded::remove_alike(&mut context.head.headers, &compiled.identity);
+    }
+    let rule_index = compiled.site.find(&context.head)?;
+    context.record.describe(|line| line.rule = Some(compiled.site.rule_name(rule_index)));
+    Ok(rule_index)
+}

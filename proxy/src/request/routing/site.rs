@@ -1,0 +1,95 @@
+//! Routes a request to a site of plain hosts.
+
+use std::sync::Arc;
+
+use hyper::header;
+use overlay_routes::normalise::Checked;
+use overlay_routes::rewrite::{Matched, Redirect, Scheme};
+use overlay_routes::site::{Plain, Source as CertificateSource};
+use overlay_routes::{Reason, forwarded};
+
+use super::record_match;
+use crate::request::context::{RequestContext, Route};
+use crate::request::mode::{Mode, Network};
+use crate::response::{EarlyResponse, Source, local_response, local_response_with};
+use crate::tables::{CompiledSite, Tables};
+
+/// The start of the path of the HTTP-01 challenge.
+const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
+
+pub(super) fn route(
+    context: &mut RequestContext<'_>,
+    tables: &Tables,
+    network: Network,
+    checked: Checked,
+) -> Result<Route, EarlyResponse> {
+    intercept_challenge(context, checked.host())?;
+
+    let compiled = choose_site(tables, network, checked.host())?;
+    let rule_index =
+        check_connection(context, tables, network, compiled, &checked).and_then(|()| choose_rule(context, compiled));
+    record_match(context, compiled, &rule_index);
+
+    Ok(Route { mode: Mode::Site(network), rule_index: rule_index?, compiled: Arc::clone(compiled), checked })
+}
+
+/// Responds to a certificate authority that checks one of the proxy's own orders.
+fn intercept_challenge(context: &RequestContext<'_>, host: &str) -> Result<(), EarlyResponse> {
+    if let Some(token) = context.head.uri.path().strip_prefix(CHALLENGE_PATH)
+        && let Some(proof) = context.shared.certificates.http_proof(host, token)
+    {
+        let mut response = local_response(Reason::Challenge);
+        *response.body_mut() = Source::Memory(proof.into());
+        return Err(response.into());
+    }
+    Ok(())
+}
+
+fn choose_site<'a>(tables: &'a Tables, network: Network, host: &str) -> Result<&'a Arc<CompiledSite>, Reason> {
+    let compiled = tables.sites.find(host).ok_or(Reason::NoSite)?;
+    if compiled.is_inner && network == Network::Host && !compiled.has_public_rule() {
+        return Err(Reason::NoSite);
+    }
+    Ok(compiled)
+}
+
+/// Refuses a TLS connection that was made for another site, and redirects plain HTTP to HTTPS.
+fn check_connection(
+    context: &RequestContext<'_>,
+    tables: &Tables,
+    network: Network,
+    compiled: &CompiledSite,
+    checked: &Checked,
+) -> Result<(), EarlyResponse> {
+    let settings = &compiled.site.settings;
+    let scheme = context.client.scheme;
+    let needs_own_tls = settings.passthrough || compiled.client_auth.is_some();
+
+    let is_misdirected = match &context.caller.tls {
+        Some(tls) => {
+            settings.passthrough || tls.client_auth != compiled.client_auth_id() || !tls.covers(checked.host())
+        }
+        None => needs_own_tls && scheme == Scheme::Https,
+    };
+    if is_misdirected {
+        return Err(Reason::Misdirected.into());
+    }
+
+    let has_tls = || context.shared.certificates.source(compiled, checked.host(), tables) != CertificateSource::None;
+    if scheme == Scheme::Http && (needs_own_tls || settings.http == Plain::Redirect && has_tls()) {
+        let port = match network {
+            Network::Host => Some(tables.settings.https_port),
+            Network::Overlay => None,
+        };
+        let redirect = Redirect { scheme: Some(Scheme::Https), port, ..Redirect::default() };
+        let location = redirect.location(Matched { prefix: "", regex: None }, (scheme, checked), &context.head.uri)?;
+        return Err(local_response_with(Reason::HttpsOnly, header::LOCATION, location).into());
+    }
+    Ok(())
+}
+
+/// Forged headers are removed first, so that no rule can match them.
+fn choose_rule(context: &mut RequestContext<'_>, compiled: &CompiledSite) -> Result<usize, EarlyResponse> {
+    forwarded::remove_claims(&mut context.head.headers, &compiled.identity);
+    Ok(compiled.site.find(&context.head)?)
+}

@@ -1,0 +1,101 @@
+//! Steps 5 and 7: the changes that a rule makes to a request and to its response.
+
+use hyper::header::{self, HeaderMap, HeaderValue};
+use overlay_routes::{Reason, Rule, cache, cors, forwarded};
+
+use super::context::{RequestContext, Route};
+use super::mode::Mode;
+use super::tunnel;
+use crate::filters::compress;
+use crate::response::ProxyResponse;
+use crate::tables::Backend;
+
+/// Gives a request the form in which the backend gets it. `identity` has the headers from authentication.
+pub(super) fn request(
+    context: &mut RequestContext<'_>,
+    route: &Route,
+    backend: &Backend,
+    identity: HeaderMap,
+) -> Result<(), Reason> {
+    describe_client(context, route, identity);
+
+    let rule = route.rule();
+    let head = &mut context.head;
+    if let Some(changes) = &rule.request_headers {
+        changes.apply(&mut head.headers);
+    }
+    if route.checked.is_websocket {
+        tunnel::add_upgrade_headers(&mut head.headers);
+    }
+
+    if let Some(rewrite) = &rule.rewrite {
+        head.uri = rewrite.apply(rule.matched(), &head.uri)?;
+        if let Some(host) = rewrite.host.as_ref().and_then(|host| host.0.parse().ok()) {
+            head.headers.insert(header::HOST, host);
+        }
+    }
+
+    if let Some(changes) = &backend.request_headers {
+        changes.apply(&mut head.headers);
+    }
+    Ok(())
+}
+
+/// Applies the rule's filters to a response, also to a local one.
+pub(super) fn response(
+    context: &RequestContext<'_>,
+    rule: &Rule,
+    allowed_origin: Option<HeaderValue>,
+    response: &mut ProxyResponse,
+) {
+    let request = &context.head;
+    let headers = response.headers_mut();
+    if let Some(changes) = &rule.response_headers {
+        changes.apply(headers);
+    }
+
+    // A cache further on must not hand one user's session to the next.
+    if rule.forward_auth.is_some() && headers.contains_key(header::SET_COOKIE) {
+        cache::make_private(headers);
+    }
+
+    if let Some(policy) = &rule.cors {
+        if cors::is_preflight(request) {
+            headers.extend(policy.preflight(&request.headers));
+        }
+        policy.mark(allowed_origin, headers);
+    }
+
+    if rule.compress && !response.status().is_informational() {
+        compress(request, response);
+    }
+}
+
+/// Replaces the client's claims about itself with what the proxy has verified.
+fn describe_client(context: &mut RequestContext<'_>, route: &Route, identity: HeaderMap) {
+    let headers = &mut context.head.headers;
+    let protected = &route.plan().protected;
+
+    match route.mode {
+        Mode::Site(_) | Mode::Gateway { .. } => {
+            if !protected.is_empty() {
+                forwarded::remove_claims(headers, protected);
+            }
+            context.client.add_forwarded_headers(route, headers);
+        }
+        Mode::Mesh(_) => {
+            if !protected.is_empty() {
+                forwarded::remove_alike(headers, protected);
+            }
+        }
+    }
+
+    if !identity.is_empty() {
+        headers.extend(identity);
+    }
+    if let Some(tls) = &context.caller.tls
+        && tls.client_auth.is_some()
+    {
+        headers.extend(tls.identity.clone());
+    }
+}

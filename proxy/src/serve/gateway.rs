@@ -1,0 +1,73 @@
+//! Opens a connection to a port of a Kubernetes Gateway, in the protocol of that port's listeners.
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use overlay_routes::gateway::Mode as ListenerProtocol;
+
+use super::handshake::Handshake;
+use super::opening::{Opening, Start};
+use super::passthrough;
+use crate::observe::Event;
+use crate::request::Mode;
+use crate::tables::PortKey;
+
+pub(super) async fn open(mut opening: Opening, port: u16) -> Result<()> {
+    let protocol = opening.shared.tables.load().listeners.protocol(port);
+
+    // On a plain stream the server may speak first.
+    let client_speaks_first = protocol != Some(ListenerProtocol::Tcp) || opening.expects_proxy_header;
+    if client_speaks_first && opening.read_start().await? == Start::Closed {
+        return Ok(());
+    }
+
+    match protocol {
+        Some(ListenerProtocol::Tcp) => {
+            pass_tcp(opening, port);
+            Ok(())
+        }
+        Some(protocol) if protocol.is_tls() => open_tls(opening, port).await,
+        _ => opening.serve_http(Mode::Gateway { port }).await,
+    }
+}
+
+fn pass_tcp(opening: Opening, port: u16) {
+    let tables = opening.shared.tables.load();
+    if let Some(compiled) = tables.listeners.nameless_site(PortKey::Tcp(port)) {
+        tokio::spawn(passthrough::to_site(opening.into(), Arc::clone(compiled), String::new()));
+    }
+}
+
+async fn open_tls(opening: Opening, port: u16) -> Result<()> {
+    let shared = opening.shared;
+    let handshake = Handshake::read_hello(opening).await?;
+    let name = handshake.server_name().to_owned();
+
+    let tables = shared.tables.load_full();
+    let Some(listener) = tables.listeners.find(PortKey::Tcp(port), &name) else {
+        shared.observers.general.count(Event::NoCertificate);
+        return Ok(());
+    };
+    let compiled = listener.sites.find(&name).cloned();
+
+    if listener.protocol == ListenerProtocol::Passthrough {
+        if let Some(compiled) = compiled {
+            tokio::spawn(passthrough::to_site(handshake.opening.into(), compiled, name));
+        }
+        return Ok(());
+    }
+
+    let certificate = listener.keys.pick(&name).context("the listener has no certificate")?;
+    let mut offer = handshake.offer(certificate, listener.keys.client_auth.as_ref());
+    if listener.protocol == ListenerProtocol::Https {
+        return handshake.serve_https(offer, Mode::Gateway { port }).await;
+    }
+
+    // The listener ends TLS for a protocol that the proxy does not know.
+    if let Some(compiled) = compiled {
+        offer.config.alpn_protocols.clear();
+        let connection = handshake.terminate(offer.config).await?;
+        tokio::spawn(passthrough::to_site(connection, compiled, name));
+    }
+    Ok(())
+}

@@ -1,0 +1,60 @@
+//! Opens a connection of the mesh. It comes from a ticket, which stands for the client and the address that it called.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use overlay_control::api::TicketInfo;
+use overlay_wire::mesh::Side;
+
+use super::opening::{Opening, Start};
+use crate::clock::now_ms;
+use crate::observe::Event;
+use crate::request::Mode;
+use crate::shared::Shared;
+use crate::tickets::Ticket;
+use crate::upstream::Ends;
+
+/// How long a connection waits for the tables that have its service.
+const TABLES_TIMEOUT_MS: u64 = 3000;
+const TABLES_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+pub(super) async fn open(mut opening: Opening) -> Result<()> {
+    let Some(ticket) = redeem_ticket(&mut opening).await else { return Ok(()) };
+    if ticket.side == Side::Client {
+        wait_for_service(opening.shared, opening.ends.server).await;
+    }
+
+    match opening.read_start().await? {
+        Start::Data => opening.serve_http(Mode::Mesh(ticket)).await,
+        Start::Closed => Ok(()),
+    }
+}
+
+/// Identifies the client, and counts the connection against it. Only the kubelet connects without a ticket.
+async fn redeem_ticket(opening: &mut Opening) -> Option<Arc<Ticket>> {
+    let shared = opening.shared;
+    let ticket = shared.tickets.get(opening.ends.client.ip(), now_ms())?;
+    let Some(visit) = shared.tickets.ask(&ticket).await.filter(|visit| !visit.is_last) else {
+        shared.observers.general.count(Event::OpeningFailed);
+        return None;
+    };
+
+    let TicketInfo { client, client_name, called, .. } = visit.info();
+    if !opening.permit.assign_in_mesh(*client, client_name, &shared.tables.load().settings) {
+        shared.observers.general.count(Event::ConnectionRefused);
+        return None;
+    }
+
+    opening.ends = Ends { client: SocketAddr::new(*client, opening.ends.client.port()), server: *called };
+    Some(ticket)
+}
+
+/// The packet path hears of a new service before the proxy does.
+async fn wait_for_service(shared: &Shared, address: SocketAddr) {
+    let deadline_ms = now_ms() + TABLES_TIMEOUT_MS;
+    while !shared.tables.load().mesh.entrances.contains_key(&address) && now_ms() < deadline_ms {
+        tokio::time::sleep(TABLES_POLL_INTERVAL).await;
+    }
+}

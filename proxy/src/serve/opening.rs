@@ -1,0 +1,91 @@
+//! The first bytes of a connection: a PROXY header, and the preface that tells HTTP/2 from HTTP/1.1.
+
+use std::sync::Arc;
+
+use anyhow::{Result, bail, ensure};
+use overlay_routes::proxy_protocol::{self, Header};
+use overlay_routes::values::is_in;
+use tokio::io::AsyncReadExt as _;
+
+use super::connection::{self, Protocol};
+use crate::clients::ConnectionPermit;
+use crate::request::{Caller, Mode};
+use crate::shared::Shared;
+use crate::socket::Socket;
+use crate::stream::Stream;
+use crate::tickets::Ticket;
+use crate::upstream::Ends;
+
+/// The start of a connection of HTTP/2 without TLS (RFC 9113, section 3.4).
+const PREFACE: &[u8] = b"PRI * HTTP/2.0";
+/// The room for each further read, enough for a usual TLS hello.
+const READ_BYTES: usize = 2048;
+
+/// A connection whose protocol is not known yet.
+pub(super) struct Opening {
+    pub(super) shared: &'static Shared,
+    pub(super) socket: Socket,
+    /// The bytes that have been read from it.
+    pub(super) buffered: Vec<u8>,
+    pub(super) ends: Ends,
+    pub(super) permit: ConnectionPermit,
+    pub(super) expects_proxy_header: bool,
+}
+
+/// The first thing that a client does.
+#[derive(PartialEq, Eq)]
+pub(super) enum Start {
+    Data,
+    /// It leaves without sending anything, as health checks do. That is no failure.
+    Closed,
+}
+
+impl Opening {
+    /// Waits for the first bytes, and consumes the PROXY header if one is expected.
+    pub(super) async fn read_start(&mut self) -> Result<Start> {
+        if self.socket.read_buf(&mut self.buffered).await.unwrap_or(0) == 0 {
+            return Ok(Start::Closed);
+        }
+        if self.expects_proxy_header {
+            self.read_proxy_header().await?;
+        }
+        Ok(Start::Data)
+    }
+
+    /// Serves HTTP without TLS.
+    pub(super) async fn serve_http(mut self, mode: Mode<Arc<Ticket>>) -> Result<()> {
+        while self.buffered.len() < PREFACE.len() && PREFACE.starts_with(&self.buffered) {
+            self.read_more().await?;
+        }
+        let protocol = if self.buffered.starts_with(PREFACE) { Protocol::Http2 } else { Protocol::Http1 };
+
+        let stream = Stream::Plain(self.socket, self.buffered.into());
+        connection::spawn(self.shared, stream, protocol, Caller::new(mode, self.ends, None, self.permit));
+        Ok(())
+    }
+
+    pub(super) async fn read_more(&mut self) -> Result<()> {
+        self.buffered.reserve(READ_BYTES);
+        ensure!(self.socket.read_buf(&mut self.buffered).await? > 0, "the client has left");
+        Ok(())
+    }
+
+    async fn read_proxy_header(&mut self) -> Result<()> {
+        let (length, addresses) = loop {
+            match proxy_protocol::parse(&self.buffered) {
+                Header::Partial => self.read_more().await?,
+                Header::Invalid => bail!("the load balancer has sent no PROXY header"),
+                Header::Whole(length, addresses) => break (length, addresses),
+            }
+        };
+        self.buffered.drain(..length);
+
+        let Some((client, server)) = addresses else { return Ok(()) };
+        self.ends = Ends { client, server };
+
+        let settings = &self.shared.tables.load().settings;
+        let has_room = is_in(&settings.trusted, client.ip()) || self.permit.assign(client.ip(), settings);
+        ensure!(has_room, "the client has too many connections");
+        Ok(())
+    }
+}

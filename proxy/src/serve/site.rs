@@ -1,0 +1,73 @@
+//! Opens a connection to the sites. With TLS, the server name decides whether the proxy ends it or passes it on.
+//!
+//! A name that has no certificate gets an alert. It never causes an order.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use overlay_control::api::STREAM_NAME;
+use overlay_routes::rewrite::Scheme;
+use tokio::io::AsyncWriteExt as _;
+
+use super::handshake::Handshake;
+use super::opening::{Opening, Start};
+use super::passthrough;
+use crate::observe::Event;
+use crate::request::{Mode, Network};
+use crate::tls;
+
+/// A record with the fatal alert `unrecognized_name` (RFC 6066, section 3).
+const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
+
+pub(super) async fn open(mut opening: Opening, scheme: Scheme, network: Network) -> Result<()> {
+    if opening.read_start().await? == Start::Closed {
+        return Ok(());
+    }
+    match scheme {
+        Scheme::Http => opening.serve_http(Mode::Site(network)).await,
+        Scheme::Https => open_tls(opening, network).await,
+    }
+}
+
+async fn open_tls(opening: Opening, network: Network) -> Result<()> {
+    let shared = opening.shared;
+    let mut handshake = Handshake::read_hello(opening).await?;
+    let tables = shared.tables.load_full();
+    let name = handshake.server_name();
+
+    if handshake.is_acme_challenge()
+        && let Some(proof) = shared.certificates.tls_proof(name)
+    {
+        let mut config = tls::showing(&shared.tls, proof);
+        config.alpn_protocols = vec![tls::ACME.to_vec()];
+        handshake.terminate(config).await?.stream.shutdown().await?;
+        return Ok(());
+    }
+
+    if name == STREAM_NAME
+        && let Some(daemon) = tables.streams
+    {
+        tokio::spawn(passthrough::to_daemon(handshake.opening.into(), daemon));
+        return Ok(());
+    }
+
+    let compiled = tables.sites.find(name).filter(|compiled| network == Network::Overlay || compiled.has_public_rule());
+    if let Some(compiled) = compiled
+        && compiled.site.settings.passthrough
+    {
+        let name = name.to_owned();
+        tokio::spawn(passthrough::to_site(handshake.opening.into(), Arc::clone(compiled), name));
+        return Ok(());
+    }
+
+    let Some(certificate) = shared.certificates.pick(compiled.map(Arc::as_ref), name, &tables) else {
+        shared.observers.general.count(Event::NoCertificate);
+        handshake.opening.socket.write_all(&UNRECOGNIZED_NAME).await?;
+        return Ok(());
+    };
+    let offer = handshake.offer(certificate, compiled.and_then(|compiled| compiled.client_auth.as_deref()));
+
+    // A slow client must not keep old tables alive.
+    drop(tables);
+    handshake.serve_https(offer, Mode::Site(network)).await
+}

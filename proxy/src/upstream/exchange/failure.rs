@@ -1,0 +1,54 @@
+//! The ways in which an attempt can fail, and what each means for the client and for the instance.
+
+use hyper::Response;
+use hyper::body::Incoming;
+use overlay_routes::Reason;
+use overlay_routes::balance::Outcome;
+
+pub(super) type AttemptResult = Result<Response<Incoming>, Failure>;
+
+/// The end of an attempt without a response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Failure {
+    /// No connection could be opened.
+    Unreachable(Reason),
+    /// The connection ended before the instance began the request.
+    Unsent,
+    /// The connection ended after the request was sent.
+    Broken,
+    /// The same, through no fault of the instance: it may have closed an idle connection, or it has been removed.
+    Stale,
+    /// The attempt has used up its own time.
+    AttemptTimeout,
+    /// The whole request has.
+    RequestTimeout,
+    InvalidResponse,
+    /// The client's request is at fault.
+    Client(Reason),
+}
+
+impl Failure {
+    pub(super) fn reason(self) -> Reason {
+        match self {
+            Self::Unreachable(reason) | Self::Client(reason) => reason,
+            Self::Unsent | Self::Broken | Self::Stale => Reason::BackendClosed,
+            Self::AttemptTimeout | Self::RequestTimeout => Reason::Timeout,
+            Self::InvalidResponse => Reason::BackendInvalid,
+        }
+    }
+}
+
+/// How an attempt counts for the instance's health; `None` if it says nothing about it.
+pub(super) fn outcome(result: &AttemptResult) -> Option<Outcome> {
+    match result {
+        Ok(response) if matches!(response.status().as_u16(), 502..=504) => Some(Outcome::Failed),
+        Ok(_) => Some(Outcome::Answered),
+        // One rule's wrong TLS settings must not take the instance from the others.
+        Err(Failure::Unreachable(Reason::BackendTls)) => Some(Outcome::Failed),
+        Err(Failure::Unreachable(_)) => Some(Outcome::Unreachable),
+        Err(Failure::Unsent | Failure::Stale | Failure::Client(_)) => None,
+        Err(Failure::Broken | Failure::AttemptTimeout | Failure::RequestTimeout | Failure::InvalidResponse) => {
+            Some(Outcome::Failed)
+        }
+    }
+}

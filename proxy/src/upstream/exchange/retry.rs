@@ -1,0 +1,108 @@
+//! Decides whether a request is sent again, where to, and when.
+//!
+//! A request that no instance has received is always sent again. So is an idempotent one whose instance went away
+//! without responding, within the service's budget. All other retries are the rule's choice.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_routes::Reason;
+use overlay_routes::balance::Outcome;
+
+use super::Call;
+use super::failure::{AttemptResult, Failure, outcome};
+use crate::clock::now_ms;
+use crate::upstream::lease::Lease;
+use crate::upstream::pool::Instance;
+
+/// The most attempts that reach no instance.
+const MAX_UNSENT: u8 = 4;
+/// The retries of a request that an instance has received, unless the rule says otherwise.
+const DEFAULT_RETRIES: u8 = 2;
+/// The pause before an instance is tried again, times the number of attempts. A new rule of the policy needs that long
+/// to arrive.
+const PAUSE: Duration = Duration::from_millis(60);
+
+/// The failed attempts of one request.
+#[derive(Default)]
+pub(super) struct Retries {
+    tried: Vec<SocketAddr>,
+    /// The number of attempts that no instance has received.
+    unsent: u8,
+}
+
+/// The next attempt.
+pub(super) struct Retry {
+    pub(super) instance: Arc<Instance>,
+    pub(super) pause: Option<Duration>,
+}
+
+impl Retries {
+    /// Counts an attempt for or against its instance, and returns whether that has ejected it.
+    pub(super) fn update_health(&self, lease: &Lease, result: &AttemptResult) -> bool {
+        match outcome(result) {
+            // A success needs no time, which saves reading the clock.
+            Some(Outcome::Answered) => lease.note(Outcome::Answered, 0),
+            // An instance that one request tries again and again has failed once.
+            Some(failed) if !self.tried.contains(&lease.instance.address) => lease.note(failed, now_ms()),
+            _ => false,
+        }
+    }
+
+    /// Plans the attempt that follows one to `address`; `None` if its result is final.
+    pub(super) fn next(
+        &mut self,
+        call: &Call<'_>,
+        address: SocketAddr,
+        result: &AttemptResult,
+        attempts: u8,
+    ) -> Option<Retry> {
+        let was_received = !matches!(result, Err(Failure::Unreachable(_) | Failure::Unsent));
+        let is_allowed = if was_received {
+            rule_allows_retry(call, result, attempts - self.unsent)
+        } else {
+            self.unsent += 1;
+            self.unsent < MAX_UNSENT
+        };
+        if !is_allowed || call.content.progress().is_some_and(|progress| !progress.can_replay) {
+            return None;
+        }
+
+        if outcome(result).is_some() {
+            self.tried.push(address);
+        }
+        let instance = call.choose(&self.tried, now_ms()).ok()?;
+
+        let mut pause = None;
+        if self.tried.contains(&instance.address) {
+            // A short pause cures neither of these.
+            if matches!(result, Err(Failure::Unreachable(Reason::ConnectTimeout | Reason::BackendTls))) {
+                return None;
+            }
+            pause = Some(PAUSE * u32::from(attempts));
+        }
+
+        if was_received {
+            if !call.pool.budget.spend() {
+                return None;
+            }
+            let backoff = call.rule.retry.as_ref().and_then(|retry| retry.backoff);
+            pause = pause.max(backoff.map(|backoff| backoff.duration().min(call.rule.timeout())));
+        }
+        Some(Retry { instance, pause })
+    }
+}
+
+/// Whether a request may be sent again after instances have received it this many times.
+fn rule_allows_retry(call: &Call<'_>, result: &AttemptResult, times_received: u8) -> bool {
+    let retry = call.rule.retry.as_deref();
+    let is_retriable = match result {
+        Ok(response) => retry.is_some_and(|retry| retry.statuses.contains(&response.status().as_u16())),
+        Err(failure) => matches!(failure, Failure::Broken | Failure::Stale | Failure::AttemptTimeout),
+    };
+
+    is_retriable
+        && (call.head.method.is_idempotent() || retry.is_some_and(|retry| retry.unsafe_methods))
+        && times_received <= retry.and_then(|retry| retry.attempts).unwrap_or(DEFAULT_RETRIES)
+}
