@@ -1,4 +1,4 @@
-//! The two clocks, in milliseconds.
+//! The two clocks, in milliseconds. In tests both follow tokio's clock, which can be paused.
 
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
@@ -26,6 +26,18 @@ pub(crate) fn now_ms() -> u64 {
 }
 
 /// The wall clock, since 1970.
+#[cfg(not(test))]
 pub(crate) fn unix_ms() -> u64 {
     Timestamp::from(SystemTime::now()).unix_ms()
+}
+
+/// A wall clock that starts at the real time, and then advances with the monotonic clock.
+#[cfg(test)]
+pub(crate) fn unix_ms() -> u64 {
+    static OFFSET_MS: LazyLock<u64> = LazyLock::new(|| {
+        let unpaused = Instant::from_std(std::time::Instant::now());
+        Timestamp::from(SystemTime::now()).unix_ms() - ms_at(unpaused)
+    });
+
+    *OFFSET_MS + now_ms()
 }

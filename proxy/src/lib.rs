@@ -24,6 +24,8 @@ mod shared;
 mod socket;
 mod stream;
 mod tables;
+#[cfg(test)]
+mod testing;
 mod tickets;
 mod tls;
 mod upstream;

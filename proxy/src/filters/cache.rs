@@ -323,3 +323,6 @@ impl Body for Filling {
         self.source.size_hint()
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -126,3 +126,6 @@ fn cookies(response: &HeaderMap) -> Vec<HeaderValue> {
 fn header_value(text: &str) -> Result<HeaderValue, Reason> {
     HeaderValue::from_bytes(text.as_bytes()).map_err(|_| Reason::BadPath)
 }
+
+#[cfg(test)]
+mod tests;

@@ -151,3 +151,6 @@ fn is_signed_by(token: &Token<'_>, key: &Key) -> bool {
     };
     verified.is_ok()
 }
+
+#[cfg(test)]
+mod tests;

@@ -175,3 +175,6 @@ fn redirect_response(
     *response.status_mut() = redirect.status();
     Ok(response)
 }
+
+#[cfg(test)]
+mod tests;

@@ -157,3 +157,6 @@ fn record_response(context: &mut RequestContext<'_>, response: &mut ProxyRespons
     context.record.reason = reason;
     context.record.begin_response(response.status());
 }
+
+#[cfg(test)]
+mod tests;

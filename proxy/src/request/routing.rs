@@ -62,3 +62,6 @@ fn record_match<E>(context: &mut RequestContext<'_>, compiled: &CompiledSite, ru
         Err(_) => context.record.count_under(compiled.series(&context.shared.observers)),
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -71,3 +71,6 @@ async fn open_tls(opening: Opening, port: u16) -> Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests;

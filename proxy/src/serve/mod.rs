@@ -110,3 +110,6 @@ async fn open(opening: Opening, kind: ListenerKind) {
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
+
+#[cfg(test)]
+mod tests;

@@ -45,13 +45,18 @@ pub(crate) fn silence(address: SocketAddr) {
     insert(address, Port::Silent);
 }
 
+/// Makes an address lead to the port that is at another one now.
+pub(crate) fn alias(address: SocketAddr, target: SocketAddr) {
+    insert(address, find(target).expect("the target has a port"));
+}
+
 /// The two ends of a new connection.
 pub(crate) fn pipe() -> (DuplexStream, DuplexStream) {
     tokio::io::duplex(BUFFER_BYTES)
 }
 
 pub(crate) async fn connect(address: SocketAddr) -> io::Result<DuplexStream> {
-    match PORTS.with_borrow(|ports| ports.as_ref()?.get(&address).cloned()) {
+    match find(address) {
         Some(Port::Open(listener)) => {
             let (client, server) = pipe();
             listener.send(server).map_err(|_| io::ErrorKind::ConnectionRefused)?;
@@ -60,6 +65,10 @@ pub(crate) async fn connect(address: SocketAddr) -> io::Result<DuplexStream> {
         Some(Port::Silent) => std::future::pending().await,
         None => Err(io::ErrorKind::ConnectionRefused.into()),
     }
+}
+
+fn find(address: SocketAddr) -> Option<Port> {
+    PORTS.with_borrow(|ports| ports.as_ref()?.get(&address).cloned())
 }
 
 fn insert(address: SocketAddr, port: Port) {

@@ -119,3 +119,6 @@ impl Call<'_> {
         Lease::new(self.pool, instance, self.downstream.client_pool, private)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -101,3 +101,6 @@ pub(super) fn prefer_untried(
     }
     chosen.map(|member| Arc::clone(&member.instance))
 }
+
+#[cfg(test)]
+mod tests;

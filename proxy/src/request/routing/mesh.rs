@@ -111,3 +111,6 @@ fn choose_rule(context: &mut RequestContext<'_>, compiled: &CompiledSite, side: 
     context.record.describe(|line| line.rule = Some(compiled.site.rule_name(rule_index)));
     Ok(rule_index)
 }
+
+#[cfg(test)]
+mod tests;

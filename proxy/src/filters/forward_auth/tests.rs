@@ -1,0 +1,62 @@
+//! An authentication service that approves, refuses, hangs or is gone.
+
+use tokio::time::Instant;
+
+use crate::testing::{Kind, serve};
+
+const RULE: &str = "forward_auth = { to = 'auth', path = '/auth', copy = ['x-email'], sign_in = '/start?rd=' }";
+
+#[tokio::test(start_paused = true)]
+async fn approved_request_carries_only_the_identity_that_the_service_names() {
+    for kind in [Kind::Site, Kind::Mesh] {
+        let (mut proxy, _backend) = serve(kind, RULE);
+        let auth = proxy.add_backend("auth");
+
+        let response = proxy.request("PUT web/a?b", &["X-Email: forged", "X-Respond: X-Email: ann@example.com"]).await;
+        assert_eq!(response.echoed().headers("x-email"), ["ann@example.com"]);
+
+        let subrequest = auth.last_request();
+        assert_eq!(subrequest.target(), "/auth");
+        assert_eq!(subrequest.header("x-forwarded-method"), "PUT");
+        assert_eq!(subrequest.header("x-forwarded-uri"), "/a?b");
+
+        assert_eq!(proxy.request("GET web", &["X-Email: forged"]).await.echoed().header("x-email"), "");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_without_approval_reaches_no_backend() {
+    let (mut proxy, backend) = serve(Kind::Site, RULE);
+    let auth = proxy.add_backend("auth");
+
+    auth.behave("401");
+    assert_eq!(proxy.request("GET web/a", &[]).await.header("location"), "/start?rd=http%3A%2F%2Fweb%2Fa");
+    auth.behave("403");
+    assert_eq!(proxy.request("GET web", &[]).await.verdict(), (403, "auth_refused"));
+    auth.behave("500");
+    assert_eq!(proxy.request("GET web", &[]).await.verdict(), (503, "auth_unavailable"));
+
+    auth.behave("hold");
+    let began = Instant::now();
+    assert_eq!(proxy.request("GET web", &[]).await.verdict(), (503, "auth_unavailable"));
+    assert_eq!(began.elapsed().as_secs(), 10);
+
+    auth.kill().await;
+    assert_eq!(proxy.request("GET web", &[]).await.verdict(), (503, "auth_unavailable"));
+    assert_eq!(backend.requests(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_cookie_reaches_the_client_and_no_shared_cache() {
+    let (mut proxy, backend) = serve(Kind::Site, RULE);
+    let auth = proxy.add_backend("auth");
+    backend.set_script(|_| "200 OK\r\nCache-Control: public, s-maxage=9, max-age=5".to_owned());
+    let cookie = ["X-Respond: Set-Cookie: s=1"];
+
+    let approved = proxy.request("GET web", &cookie).await;
+    assert_eq!(approved.header("set-cookie"), "s=1");
+    assert_eq!(approved.header("cache-control"), "private, max-age=5");
+
+    auth.behave("401");
+    assert_eq!(proxy.request("GET web", &cookie).await.header("set-cookie"), "s=1");
+}
