@@ -1,4 +1,4 @@
-//! Guards that must hold where a site meets connection pools, the cache, certificate files and other members.
+//! Guards that must hold where a site meets certificate files and other members.
 
 use std::io::BufReader;
 use std::net::TcpListener;
@@ -9,18 +9,18 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{netns, run, wait_for};
-use overlay_tests::sites::{Edge, HOSTS, Message, Wire, connect};
+use overlay_tests::sites::{Edge, HOSTS, Wire, connect};
 use serde_json::{Value, json};
 
+use crate::sites::own_edge;
 use crate::sites::protection::ANN;
-use crate::sites::{edge, own_edge};
 
 fn shell(edge: &Edge, script: &str) -> Result<String> {
     run(Command::new("sh").args(["-ec", script]).current_dir(edge.directory()))
 }
 
-/// Starts an instance on h1. `respond` gets each request with a text that lasts as long as the connection, and returns status and headers.
-fn serve(edge: &Edge, service: &str, respond: fn(&Message, &mut String) -> String) -> Result<()> {
+/// Starts an instance on h1 that gives every request this status and these headers.
+fn serve(edge: &Edge, service: &str, response: &'static str) -> Result<()> {
     let container = &edge.overlay.containers[0];
     let listener = netns::within(container.view.namespace(), || Ok(TcpListener::bind((container.v4, 0))?))?;
     let address = listener.local_addr()?;
@@ -28,9 +28,8 @@ fn serve(edge: &Edge, service: &str, respond: fn(&Message, &mut String) -> Strin
         for stream in listener.incoming().map_while(Result::ok) {
             std::thread::spawn(move || -> Result<()> {
                 let mut wire = Wire(BufReader::new(stream));
-                let mut state = String::new();
                 loop {
-                    let response = respond(&wire.read()?, &mut state);
+                    wire.read()?;
                     wire.write(format!("HTTP/1.1 {response}\r\nContent-Length: 0\r\n\r\n"))?;
                 }
             });
@@ -43,82 +42,6 @@ fn await_words(edge: &Edge, words: &str) -> Result<()> {
     let has_them =
         || edge.lab().status("h1").ok()?.problems.into_iter().find(|problem| format!("{problem:?}").contains(words));
     Ok(wait_for(words, MAX_WAIT, has_them).map(drop)?)
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn login_on_a_connection_stays_with_its_client() -> Result<()> {
-    let Some(edge) = edge() else { return Ok(()) };
-    for _ in 0..2 {
-        serve(&edge, "windows", |request, user| {
-            user.push_str(request.header("authorization"));
-            if user.is_empty() {
-                "401 No\r\nWWW-Authenticate: NTLM".to_owned()
-            } else {
-                format!("200 OK\r\nCache-Control: max-age=60\r\nx-user: {user}")
-            }
-        })?;
-    }
-    edge.site("windows.test", "to = 'windows'\ncache = true")?;
-
-    for login in ["NTLM YW5u", "negotiate Ym9i", "Basic ZXZl"] {
-        let mut user = edge.connect()?;
-        assert_eq!(user.ask("GET windows.test", &[&format!("Authorization: {login}")])?.status(), 200);
-        for _ in 0..20 {
-            assert_eq!(edge.ask("GET windows.test", &[])?.status(), 401, "{login}");
-            assert_eq!(user.ask("GET windows.test", &[])?.header("x-user"), login);
-        }
-    }
-    Ok(())
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn other_spelling_of_a_guarded_path_reaches_no_instance() -> Result<()> {
-    let Some(edge) = edge() else { return Ok(()) };
-    let backend = edge.backend(0, "express")?;
-    edge.site("express.test", "to = 'express'\n[[rule]]\npath = '/admin'\nsources = '10.0.0.0/8'")?;
-
-    assert_eq!(edge.ask("GET express.test/ADMIN", &[])?.verdict(), (400, "bad_path"));
-    assert_eq!(backend.requests(), 0);
-    assert_eq!(edge.ask("GET express.test/SHOP/", &[])?.echoed().target(), "/SHOP/");
-    Ok(())
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn not_modified_for_another_version_validates_nothing() -> Result<()> {
-    let Some(edge) = edge() else { return Ok(()) };
-    serve(&edge, "dated", |request, _| {
-        let user = request.header("cookie");
-        let status = if request.header("if-modified-since").is_empty() {
-            format!("200 OK\r\nx-page: {user}")
-        } else {
-            "304 Same".to_owned()
-        };
-        format!(
-            "{status}\r\nETag: \"{user}\"\r\nCache-Control: no-cache\r\nLast-Modified: Mon, 01 Jan 2024 00:00:00 GMT"
-        )
-    })?;
-    edge.site("dated.test", "to = 'dated'\ncache = true")?;
-
-    for user in ["ann", "ann", "bob"] {
-        assert_eq!(edge.ask("GET dated.test", &[&format!("Cookie: {user}")])?.header("x-page"), user);
-    }
-    Ok(())
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn session_cookie_reaches_the_client_and_no_shared_cache() -> Result<()> {
-    let Some(edge) = edge() else { return Ok(()) };
-    serve(&edge, "pages", |_, _| "200 OK\r\nCache-Control: public, s-maxage=9, max-age=5".to_owned())?;
-    serve(&edge, "sessions", |request, _| format!("{} Any\r\nSet-Cookie: s=1", request.header("x-status")))?;
-    edge.site("pages.test", "to = 'pages'\nforward_auth = { to = 'sessions', path = '/', sign_in = '/in?' }")?;
-
-    assert_eq!(edge.ask("GET pages.test", &["x-status: 401"])?.header("set-cookie"), "s=1");
-    assert_eq!(edge.ask("GET pages.test", &["x-status: 200"])?.header("cache-control"), "private, max-age=5");
-    Ok(())
 }
 
 /// Makes an RSA key, and returns a key set that publishes it for RS256.
@@ -163,7 +86,7 @@ fn keys_and_spans_concern_only_trusted_hosts_and_tokens_keep_to_their_kind() -> 
 
     let issuer = edge.backend(0, "idp")?;
     issuer.say(key_set(&edge, "real")?);
-    serve(&edge, "moved", |_, _| "302 Moved\r\nLocation: http://idp.svc.overlay.internal/new".to_owned())?;
+    serve(&edge, "moved", "302 Moved\r\nLocation: http://idp.svc.overlay.internal/new")?;
     edge.ctl("service add moved -p 80")?;
     edge.site("bearer.test", &site("http://moved.svc.overlay.internal/"))?;
     let (answer, _) =

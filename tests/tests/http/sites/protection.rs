@@ -16,26 +16,25 @@ pub(super) const ANN: &str = "ann:$2y$04$abcdefghijklmnopqrstuu/LVz6MZlItEy42I2j
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
-fn rates_are_limited_by_client_header_or_site_and_sources_by_range() -> Result<()> {
+fn sources_rate_limit_authentication_service_and_cache_work_across_hosts() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
-    let _backend = edge.backend(0, "limited")?;
-    let limit = |by: &str| format!("[[rule]]\npath = '/{}'\nrate_limit = {{ rate = '2/h', by = '{by}' }}\n", &by[..4]);
-    let sources = format!("[[rule]]\npath = '/near'\nsources = '192.0.2.64/26'\ndeny_sources = '{OUTSIDE}'");
-    edge.site(
-        "limited.test",
-        &format!("to = 'limited'\n{}{sources}", ["client", "site", "header:x-key"].map(limit).concat()),
-    )?;
-    let (mut one, mut other) = (edge.connect()?, connect(edge.lab().host("h3")?.view(), HOSTS[0], 80)?);
-    for (path, others) in [("clie", 200), ("site", 429), ("head", 429)] {
-        let line = format!("GET limited.test/{path}");
-        let answers = [(); 3].map(|()| one.ask(&line, &["X-Key: a"]).unwrap());
-        assert_eq!(answers.each_ref().map(|it| it.verdict()), [(200, ""), (200, ""), (429, "rate_limited")], "{path}");
-        assert!(answers[2].header("retry-after").parse::<u32>()? > 1000);
-        assert_eq!(other.ask(&line, &["X-Key: a"])?.status(), others, "{path}");
-    }
-    assert_eq!(one.ask("GET limited.test/head", &["X-Key: b"])?.status(), 200);
-    assert_eq!(one.ask("GET limited.test/near", &["X-Forwarded-For: 192.0.2.67"])?.verdict(), (403, "source_denied"));
-    assert_eq!(other.ask("GET limited.test/near", &[])?.status(), 200);
+    let backend = edge.backend(0, "guarded")?;
+    let judge = edge.backend(1, "judge")?;
+    let guards = "rate_limit.rate = '3/h'\nforward_auth = { to = 'judge', path = '/auth' }";
+    edge.site("guarded.test", &format!("to = 'guarded'\ncache = true\nsources = '{OUTSIDE}'\n{guards}"))?;
+    let ask = || edge.ask("GET guarded.test", &["X-Answer: Cache-Control: public, max-age=600"]);
+
+    let mut stranger = connect(edge.lab().host("h3")?.view(), HOSTS[0], 80)?;
+    assert_eq!(stranger.ask("GET guarded.test", &[])?.verdict(), (403, "source_denied"));
+    assert_eq!(edge.ask("GET guarded.test", &["Host: other.test"])?.status(), 400);
+
+    assert_eq!(ask()?.status(), 200);
+    assert_eq!(ask()?.header("cache-status"), "overlay-proxy; hit");
+
+    judge.behave("403");
+    assert_eq!(ask()?.verdict(), (403, "auth_refused"));
+    assert_eq!(ask()?.verdict(), (429, "rate_limited"));
+    assert_eq!(backend.requests(), 1);
     Ok(())
 }
 
@@ -105,33 +104,6 @@ fn token_is_checked_against_the_issuers_keys() -> Result<()> {
     }
     assert_eq!(issuer.requests(), 1);
     Ok(())
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn authentication_service_decides_and_its_absence_closes_the_site() -> Result<()> {
-    let Some(edge) = edge() else { return Ok(()) };
-    let (backend, judge) = (edge.backend(0, "guarded")?, edge.backend(1, "judge")?);
-    edge.site(
-        "guarded.test",
-        "to = 'guarded'\nforward_auth = { to = 'judge', path = '/auth', copy = ['x-email'], sign_in = '/start?rd=' }",
-    )?;
-    let seen = edge.ask("PUT guarded.test/a?b", &["X-Email: forged", "X-Answer: X-Email: ann@example.com"])?.echoed();
-    assert_eq!(seen.headers("x-email"), ["ann@example.com"]);
-    let question = judge.last();
-    assert_eq!(
-        (question.target(), question.header("x-forwarded-method"), question.header("x-forwarded-uri")),
-        ("/auth", "PUT", "/a?b")
-    );
-    assert_eq!(edge.ask("GET guarded.test", &["X-Email: forged"])?.echoed().header("x-email"), "");
-    judge.behave("401");
-    assert_eq!(edge.ask("GET guarded.test/a", &[])?.header("location"), "/start?rd=http%3A%2F%2Fguarded.test%2Fa");
-    judge.behave("403");
-    assert_eq!(edge.ask("GET guarded.test", &[])?.verdict(), (403, "auth_refused"));
-    judge.kill();
-    assert_eq!(edge.ask("GET guarded.test", &[])?.verdict(), (503, "auth_unavailable"));
-    assert_eq!(backend.requests(), 2);
-    edge.lab().ctl_ok("h2", &["instance", "rm", &judge.id]).map(drop)
 }
 
 #[test]

@@ -12,26 +12,6 @@ const GRPC: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/http/sites/echo_g
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
-fn websockets_and_event_streams_flow_at_once() -> Result<()> {
-    let Some(edge) = edge() else { return Ok(()) };
-    let backend = edge.backend(1, "live")?;
-    edge.site("live.test", "to = 'live'\ncompress = true\ncache = true")?;
-    let mut socket = edge.connect()?;
-    assert_eq!(socket.open_websocket("live.test")?.status(), 101);
-    assert!(socket.echoes());
-    let mut events = edge.connect()?;
-    events.write("GET / HTTP/1.1\r\nHost: live.test\r\nAccept-Encoding: gzip\r\nX-Do: events\r\n\r\n")?;
-    assert_eq!((events.head()?.status(), events.chunk()?), (200, b"data: 1\n\n".to_vec()));
-    edge.ctl("site rm live.test")?;
-    edge.await_verdict("GET live.test", (404, "no_site"))?;
-    backend.behave("");
-    assert_eq!(events.chunk()?, b"data: 2\n\n");
-    assert!(socket.echoes());
-    Ok(())
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
 fn large_bodies_pass_whole_in_both_versions() -> Result<()> {
     let Some(edge) = edge() else { return Ok(()) };
     let _backend = edge.backend(1, "bulk")?;

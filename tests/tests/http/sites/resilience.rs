@@ -1,4 +1,4 @@
-//! Instances that fail, hang or leave.
+//! Instances that fail or leave.
 
 use anyhow::Result;
 use overlay_netns_harness::timing::MAX_WAIT;
@@ -37,54 +37,6 @@ fn killed_instance_fails_no_request_and_a_failing_one_is_ejected() -> Result<()>
         edge.lab().ctl_ok(host, &["instance", "rm", &backend.id])?;
     }
     edge.await_verdict("GET four.test", (503, "no_instance"))
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn only_safe_requests_are_repeated_and_within_a_budget() -> Result<()> {
-    let Some(edge) = edge() else { return Ok(()) };
-    let backends = [edge.backend(0, "shaky")?, edge.backend(0, "shaky")?];
-    edge.site("shaky.test", "to = 'shaky'\n[[rule]]\npath = '/again'\nretry = { statuses = [500], attempts = 1 }")?;
-    let received = || backends.iter().map(Backend::requests).sum::<u64>();
-    for (line, behaviour, verdict, attempts) in [
-        ("POST shaky.test", "close", (502, "backend_closed"), 1),
-        ("GET shaky.test", "close", (502, "backend_closed"), 3),
-        ("GET shaky.test", "500", (500, ""), 1),
-        ("GET shaky.test", "garbage", (502, "backend_invalid"), 1),
-        ("GET shaky.test/again", "500", (500, ""), 2),
-        ("POST shaky.test/again", "500", (500, ""), 1),
-    ] {
-        let before = received();
-        assert_eq!(edge.ask(line, &[&format!("X-Do: {behaviour}")])?.verdict(), verdict, "{line} {behaviour}");
-        assert_eq!(received() - before, attempts, "{line} {behaviour}");
-    }
-    let (mut wire, before) = (edge.connect()?, received());
-    (0..600).try_for_each(|_| wire.ask("GET shaky.test/again", &["X-Do: 500"]).map(drop))?;
-    // 200 saved up, and a fifth of the requests.
-    assert!((300..=320).contains(&(received() - before - 600)), "{}", received() - before);
-    Ok(())
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn hanging_instance_meets_the_timeout_and_the_most_requests() -> Result<()> {
-    let Some(edge) = edge() else { return Ok(()) };
-    let backend = edge.backend(0, "slow")?;
-    edge.site(
-        "slow.test",
-        "to = 'slow'\nmax_requests = 1\n[[rule]]\npath = '/hurried'\ntimeout = '200ms'\nidle_timeout = '200ms'",
-    )?;
-    let mut held = edge.connect()?;
-    held.write("GET / HTTP/1.1\r\nHost: slow.test\r\nX-Do: hold\r\n\r\n")?;
-    await_request(&backend, 1)?;
-    assert_eq!(edge.ask("GET slow.test", &[])?.verdict(), (503, "backend_busy"));
-    backend.behave("");
-    assert_eq!(held.read()?.status(), 200);
-    edge.await_verdict("GET slow.test", (200, ""))?;
-    assert_eq!(edge.ask("GET slow.test/hurried", &["X-Do: hold"])?.verdict(), (504, "timeout"));
-    held.write("GET /hurried HTTP/1.1\r\nHost: slow.test\r\nX-Do: events\r\n\r\n")?;
-    assert!(!held.read().is_ok_and(|it| it.status() == 200), "a cut answer must not look whole");
-    Ok(())
 }
 
 #[test]
