@@ -12,7 +12,6 @@ mod clock;
 mod digest;
 mod filters;
 mod gateway;
-mod held;
 mod link;
 mod mesh;
 mod observe;
@@ -22,6 +21,7 @@ mod response;
 mod serve;
 mod shared;
 mod socket;
+mod storage;
 mod stream;
 mod tables;
 #[cfg(test)]
@@ -29,6 +29,5 @@ mod testing;
 mod tickets;
 mod tls;
 mod upstream;
-mod vault;
 
 pub use process::main;

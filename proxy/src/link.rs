@@ -15,8 +15,8 @@ use tokio::sync::watch;
 use crate::board::problem;
 use crate::clock::now_ms;
 use crate::shared::{Shared, Stage};
+use crate::storage::Storage;
 use crate::tables::Compiler;
-use crate::vault::Vault;
 
 const FILE: &str = "tables";
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -39,18 +39,18 @@ pub(crate) enum Origin {
 pub(crate) fn follow(
     shared: &'static Shared,
     socket: PathBuf,
-    vault: Vault,
+    storage: Storage,
 ) -> std::io::Result<watch::Receiver<Origin>> {
     let (origin, receiver) = watch::channel(Origin::Nothing);
     let follower =
-        Follower { shared, vault, origin, compiler: Compiler::default(), revisions: (0, 0), saved_proxy: None };
+        Follower { shared, storage, origin, compiler: Compiler::default(), revisions: (0, 0), saved_proxy: None };
     thread::Builder::new().name("tables".into()).spawn(move || follower.run(&socket))?;
     Ok(receiver)
 }
 
 struct Follower {
     shared: &'static Shared,
-    vault: Vault,
+    storage: Storage,
     origin: watch::Sender<Origin>,
     compiler: Compiler,
     revisions: (u64, u64),
@@ -84,7 +84,7 @@ impl Follower {
                         tracing::warn!(%error, why = error.to_api().why, "overlayd does not answer; the tables stay as they are");
                     }
                     let has_nothing = *self.origin.borrow() == Origin::Nothing;
-                    if let Some(saved) = has_nothing.then(|| self.vault.load(FILE)).flatten() {
+                    if let Some(saved) = has_nothing.then(|| self.storage.load(FILE)).flatten() {
                         self.apply(saved);
                         self.origin.send_replace(Origin::Disk);
                     }
@@ -103,7 +103,7 @@ impl Follower {
             *self.origin.borrow() == Origin::Nothing || *name == self.shared.tables.load().name
         };
         if !told.proxy.as_ref().is_some_and(is_ours) {
-            self.vault.remove(FILE);
+            self.storage.remove(FILE);
             self.origin.send_replace(Origin::Dismissed);
             return;
         }
@@ -113,11 +113,11 @@ impl Follower {
         self.apply(told);
         self.origin.send_replace(Origin::Daemon);
         if (sites.is_some() || proxy != self.saved_proxy) && !self.shared.has_reached(Stage::Replaced) {
-            let sites = sites.or_else(|| self.vault.load::<ProxyTables>(FILE)?.sites);
+            let sites = sites.or_else(|| self.storage.load::<ProxyTables>(FILE)?.sites);
             self.saved_proxy.clone_from(&proxy);
-            let saved = self.vault.save(FILE, &ProxyTables { sites, proxy, host, domain, ..ProxyTables::default() });
+            let saved = self.storage.save(FILE, &ProxyTables { sites, proxy, host, domain, ..ProxyTables::default() });
             let (what, next) =
-                ("the proxy's sites are in force but not saved", format!("make room in {}", self.vault.0.display()));
+                ("the proxy's sites are in force but not saved", format!("make room in {}", self.storage.0.display()));
             self.shared
                 .board
                 .set_problems("saving", saved.err().map(|why| problem(ProblemCode::ProxyFault, what, why, next)));

@@ -1,5 +1,6 @@
 //! The TLS settings towards clients and towards servers.
 
+pub(crate) mod certificate;
 pub(crate) mod subject;
 mod verifiers;
 

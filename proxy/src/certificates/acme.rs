@@ -17,9 +17,9 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use tokio::sync::Mutex;
 
 use super::store::Proof;
-use crate::held::{Bundle, Held, pem};
+use crate::storage::Storage;
+use crate::tls::certificate::{Bundle, Certificate, pem};
 use crate::upstream::{Fetcher, Trust};
-use crate::vault::Vault;
 
 /// The waits for the authority's verdict.
 const POLLING: RetryPolicy =
@@ -31,7 +31,7 @@ const ASK_AGAIN: (Duration, Duration) = (Duration::from_secs(3600), Duration::fr
 pub(super) struct Client {
     pub(super) settings: Acme,
     fetcher: &'static Fetcher,
-    vault: Vault,
+    storage: Storage,
     account: Mutex<Option<Account>>,
 }
 
@@ -52,8 +52,8 @@ impl HttpClient for Http {
 }
 
 impl Client {
-    pub(super) fn new(settings: Acme, fetcher: &'static Fetcher, vault: Vault) -> Self {
-        Self { settings, fetcher, vault, account: Mutex::default() }
+    pub(super) fn new(settings: Acme, fetcher: &'static Fetcher, storage: Storage) -> Self {
+        Self { settings, fetcher, storage, account: Mutex::default() }
     }
 
     pub(super) fn directory(&self) -> String {
@@ -70,7 +70,7 @@ impl Client {
             return Ok(account.clone());
         }
         let builder = Account::builder_with_http(Box::new(Http(self.fetcher, self.settings.ca.clone())));
-        let account = match self.vault.load::<AccountCredentials>(&self.account_file()) {
+        let account = match self.storage.load::<AccountCredentials>(&self.account_file()) {
             Some(credentials) => builder.from_credentials(credentials).await?,
             None => {
                 let contact = self.settings.email.as_ref().map(|email| format!("mailto:{email}"));
@@ -81,7 +81,7 @@ impl Client {
                     only_return_existing: false,
                 };
                 let (account, credentials) = builder.create(&new, self.directory(), None).await?;
-                self.vault.save(&self.account_file(), &credentials).context("the account cannot be saved")?;
+                self.storage.save(&self.account_file(), &credentials).context("the account cannot be saved")?;
                 account
             }
         };
@@ -92,7 +92,7 @@ impl Client {
     pub(super) async fn order<F: Future<Output = ()>>(
         &self,
         name: &str,
-        old: Option<&Held>,
+        old: Option<&Certificate>,
         publish: impl Fn(Proof) -> F,
     ) -> Result<Bundle> {
         let (account, identifiers) = (self.account().await?, [Identifier::Dns(name.to_owned())]);
@@ -109,7 +109,7 @@ impl Client {
         }
         if matches!(&order, Err(Error::Api(problem)) if problem.r#type.as_deref().is_some_and(|it| it.ends_with("accountDoesNotExist")))
         {
-            self.vault.remove(&self.account_file());
+            self.storage.remove(&self.account_file());
             *self.account.lock().await = None;
         }
         let mut order = order?;
@@ -149,7 +149,7 @@ impl Client {
     }
 
     /// The time at which the authority wants a certificate renewed, in Unix milliseconds, and when to ask again.
-    pub(super) async fn renewal_time(&self, held: &Held) -> (Option<u64>, Duration) {
+    pub(super) async fn renewal_time(&self, held: &Certificate) -> (Option<u64>, Duration) {
         let asked = async {
             let identifier = held.identifier.as_ref().ok_or_else(|| anyhow!("it names no issuer"))?;
             anyhow::Ok(self.account().await?.renewal_info(identifier).await?)

@@ -16,8 +16,8 @@ use super::layout::Layout;
 use super::store::DEFAULT;
 use crate::board::problem;
 use crate::clock::unix_ms;
-use crate::held::{Bundle, Held};
-use crate::vault::Vault;
+use crate::storage::Storage;
+use crate::tls::certificate::{Bundle, Certificate};
 
 /// The largest file that is read.
 const MAX_BYTES: u64 = 256 * 1024;
@@ -32,13 +32,13 @@ type Stamp = Option<(u64, u64, i64, i64)>;
 #[derive(Debug)]
 pub(super) struct Files {
     directory: PathBuf,
-    copies: Vault,
+    copies: Storage,
     /// By the name of the certificate's file.
     entries: BTreeMap<String, Entry>,
     unlisted: Option<String>,
     /// The entries that are no certificate in a known layout.
     unknown: BTreeSet<String>,
-    vault: Vault,
+    storage: Storage,
     covered: BTreeSet<String>,
     /// The reason why `covered` is not saved.
     unsaved: Option<String>,
@@ -47,26 +47,26 @@ pub(super) struct Files {
 #[derive(Debug, Default)]
 struct Entry {
     stamps: Option<[Stamp; 2]>,
-    held: Option<Arc<Held>>,
+    held: Option<Arc<Certificate>>,
     fault: Option<String>,
     is_unreadable: bool,
 }
 
 impl Files {
-    pub(super) fn new(directory: PathBuf, vault: Vault) -> Self {
-        let copies = vault.below("files");
-        let held = copies.load_all::<Bundle>().into_iter().filter_map(|bundle| Held::new(bundle).ok());
+    pub(super) fn new(directory: PathBuf, storage: Storage) -> Self {
+        let copies = storage.below("files");
+        let held = copies.load_all::<Bundle>().into_iter().filter_map(|bundle| Certificate::new(bundle).ok());
         let entries = held
             .map(|held| (held.bundle.name.clone(), Entry { held: Some(Arc::new(held)), ..Entry::default() }))
             .collect();
-        let covered = vault.load(COVERED).unwrap_or_default();
+        let covered = storage.load(COVERED).unwrap_or_default();
         let mut files = Self {
             directory,
             copies,
             entries,
             unlisted: None,
             unknown: BTreeSet::new(),
-            vault,
+            storage,
             covered,
             unsaved: None,
         };
@@ -83,7 +83,7 @@ impl Files {
             }
         }
         if self.covered.len() > known || self.unsaved.is_some() {
-            self.unsaved = self.vault.save(COVERED, &self.covered).err().map(|error| error.to_string());
+            self.unsaved = self.storage.save(COVERED, &self.covered).err().map(|error| error.to_string());
         }
     }
 
@@ -97,7 +97,7 @@ impl Files {
     }
 
     /// Reads what has changed. If anything has, returns the certificates by the names that they cover.
-    pub(super) fn reload(&mut self) -> Option<BTreeMap<String, Arc<Held>>> {
+    pub(super) fn reload(&mut self) -> Option<BTreeMap<String, Arc<Certificate>>> {
         let layout = Layout::read(&self.directory);
         let was_listed =
             std::mem::replace(&mut self.unlisted, layout.as_ref().err().map(ToString::to_string)).is_none();
@@ -119,10 +119,10 @@ impl Files {
             self.note_covered();
         }
         has_changed.then(|| {
-            let mut all: Vec<&Arc<Held>> = self.entries.values().flat_map(|entry| &entry.held).collect();
+            let mut all: Vec<&Arc<Certificate>> = self.entries.values().flat_map(|entry| &entry.held).collect();
             // The one that lasts longest wins a name.
             all.sort_by_key(|held| held.valid_ms.end);
-            let names = |held: &Held| {
+            let names = |held: &Certificate| {
                 held.names
                     .iter()
                     .cloned()
@@ -142,7 +142,7 @@ impl Files {
             return false;
         }
         let read = || {
-            let held = Held::new(Bundle {
+            let held = Certificate::new(Bundle {
                 name: name.clone(),
                 chain: text(&paths[0])?,
                 key: text(&paths[1])?.into(),
@@ -185,7 +185,7 @@ format!("{} in {} is not used", first_names(&self.unknown), self.directory.displ
                 ProblemCode::ProxyFault,
                 "the names of the certificate files are not saved",
                 why,
-                format!("make room in {}", self.vault.0.display()),
+                format!("make room in {}", self.storage.0.display()),
             )
         });
         [unlisted, unknown, unsaved].into_iter().flatten().chain(self.entries.iter().filter_map(

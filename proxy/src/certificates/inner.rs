@@ -9,7 +9,7 @@ use time::{Duration, OffsetDateTime};
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 
-use crate::held::{AUTHORITY, Bundle, Held, pem};
+use crate::tls::certificate::{AUTHORITY, Bundle, Certificate, pem};
 
 const AUTHORITY_LASTS: Duration = Duration::days(20 * 365);
 /// Each proxy issues its own, and again after half of this time.
@@ -48,7 +48,7 @@ pub(super) fn found(domain: &str) -> Result<Bundle> {
 }
 
 /// Issues a certificate for a site. Its origin is the authority's fingerprint.
-pub(super) fn issue(authority: &Held, name: &str) -> Result<Held> {
+pub(super) fn issue(authority: &Certificate, name: &str) -> Result<Certificate> {
     let signing = KeyPair::try_from(&PrivateKeyDer::from_pem_slice(authority.bundle.key.as_bytes())?)?;
     let (issuer, key) = (Issuer::new(authority_params(&authority.bundle.origin), signing), KeyPair::generate()?);
     let mut params = valid_for(CertificateParams::new([name.to_owned()])?, CERTIFICATE_LASTS);
@@ -56,5 +56,8 @@ pub(super) fn issue(authority: &Held, name: &str) -> Result<Held> {
     params.distinguished_name.push(DnType::OrganizationName, "Overlay network site");
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     params.use_authority_key_identifier_extension = true;
-    Held::new(Bundle { origin: authority.fingerprint.clone(), ..bundle(name, &params.signed_by(&key, &issuer)?, &key) })
+    Certificate::new(Bundle {
+        origin: authority.fingerprint.clone(),
+        ..bundle(name, &params.signed_by(&key, &issuer)?, &key)
+    })
 }

@@ -7,13 +7,13 @@ mod acme;
 mod expected;
 mod files;
 mod inner;
-mod keeper;
 mod layout;
+mod manager;
 mod order;
 mod peers;
 mod ranking;
 mod store;
 
-pub(crate) use keeper::{Keeper, Parts};
+pub(crate) use manager::{Keeper, Parts};
 pub(crate) use peers::PEER_PORT;
 pub(crate) use store::Store;

@@ -9,8 +9,8 @@ use super::peers::{Identity, Question};
 use super::store::{Proof, Store};
 use super::{acme, inner, ranking};
 use crate::clock::unix_ms;
-use crate::held::{Bundle, Held};
 use crate::tables::Tables;
+use crate::tls::certificate::{Bundle, Certificate};
 
 pub(super) struct Order {
     pub(super) name: String,
@@ -29,7 +29,7 @@ impl Order {
         for peer in peers() {
             let Ok(reply) = self.identity.ask(peer, &question).await else { continue };
             let mut held =
-                reply.bundles.into_iter().filter(|it| it.name == self.name).filter_map(|it| Held::new(it).ok());
+                reply.bundles.into_iter().filter(|it| it.name == self.name).filter_map(|it| Certificate::new(it).ok());
             let better = held.find(|theirs| ranking::is_better(theirs, own.as_deref(), &self.tables));
             if better.is_some() || reply.ordering.contains(&self.name) {
                 return Ok(better.map(|held| held.bundle));
@@ -47,7 +47,7 @@ impl Order {
             }
         };
         let bundle = client.order(&self.name, own.as_deref(), publish).await?;
-        let held = Held::new(bundle).context("the authority's certificate is refused")?;
+        let held = Certificate::new(bundle).context("the authority's certificate is refused")?;
         ensure!(
             held.names.contains(&self.name) && unix_ms() < held.after_sixths(4),
             "the authority's certificate has another name, or this host's clock is far ahead"

@@ -25,12 +25,12 @@ use tokio_rustls::rustls::{
 
 use super::inner;
 use super::store::{Proof, Store};
-use crate::held::{Bundle, Held};
 use crate::socket::Socket;
+use crate::storage::Storage;
 use crate::stream::Stream;
 use crate::tables::Tables;
+use crate::tls::certificate::{Bundle, Certificate};
 use crate::upstream::{dial, secure};
-use crate::vault::Vault;
 use crate::{digest, tls};
 
 /// The port of this channel, in the proxy's own namespace.
@@ -67,13 +67,15 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    pub(super) fn open(vault: &Vault) -> Result<Self> {
-        let held = vault.load("identity").and_then(|bundle| Held::new(bundle).ok()).map_or_else(
+    pub(super) fn open(storage: &Storage) -> Result<Self> {
+        let held = storage.load("identity").and_then(|bundle| Certificate::new(bundle).ok()).map_or_else(
             || {
                 let key = KeyPair::generate()?;
                 let bundle = inner::bundle("identity", &CertificateParams::default().self_signed(&key)?, &key);
-                vault.save("identity", &bundle).with_context(|| format!("cannot write to {}", vault.0.display()))?;
-                Held::new(bundle)
+                storage
+                    .save("identity", &bundle)
+                    .with_context(|| format!("cannot write to {}", storage.0.display()))?;
+                Certificate::new(bundle)
             },
             Ok,
         )?;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use overlay_control::api::ProxyRun;
 
 use crate::digest;
-use crate::held::{AUTHORITY, Held};
 use crate::tables::Tables;
+use crate::tls::certificate::{AUTHORITY, Certificate};
 
 /// The time that a running proxy gets to order, before the next one does.
 const TURN: Duration = Duration::from_secs(120);
@@ -38,15 +38,15 @@ pub(super) fn origin(name: &str, tables: &Tables) -> Option<String> {
 }
 
 /// Whether a certificate must be replaced now, because a revoked host may have its key or the proxy has another authority.
-pub(super) fn is_spoilt(held: &Held, tables: &Tables) -> bool {
+pub(super) fn is_spoilt(held: &Certificate, tables: &Tables) -> bool {
     !held.bundle.known_to.is_disjoint(&tables.revoked)
         || origin(&held.bundle.name, tables).as_ref() != Some(&held.bundle.origin)
 }
 
 /// Whether a peer's certificate should take the place of this proxy's. Clients trust an inner authority, so the older of two stays.
-pub(super) fn is_better(theirs: &Held, own: Option<&Held>, tables: &Tables) -> bool {
+pub(super) fn is_better(theirs: &Certificate, own: Option<&Certificate>, tables: &Tables) -> bool {
     let is_authority = theirs.bundle.name == AUTHORITY;
-    let beats = |own: &Held| match is_authority {
+    let beats = |own: &Certificate| match is_authority {
         true => (theirs.valid_ms.start, &theirs.fingerprint) < (own.valid_ms.start, &own.fingerprint),
         false => (theirs.valid_ms.start, theirs.valid_ms.end) > (own.valid_ms.start, own.valid_ms.end),
     };

@@ -15,9 +15,9 @@ use tokio_rustls::rustls::sign::CertifiedKey;
 use super::expected::Expected;
 use super::inner;
 use crate::clock::{now_ms, unix_ms};
-use crate::held::{AUTHORITY, Held};
 use crate::tables::{CompiledSite, Tables};
 use crate::tls;
+use crate::tls::certificate::{AUTHORITY, Certificate};
 
 /// The name under which the file `default` is kept. It serves clients that name no server, and sites named `*`.
 pub(super) const DEFAULT: &str = "*";
@@ -37,20 +37,20 @@ pub(super) struct Proof {
 #[derive(Debug, Default)]
 pub(crate) struct Store {
     /// By each name that they cover.
-    pub(super) files: ArcSwap<BTreeMap<String, Arc<Held>>>,
+    pub(super) files: ArcSwap<BTreeMap<String, Arc<Certificate>>>,
     pub(super) expected: ArcSwap<Expected>,
     /// Those that the proxies share: by site, and the inner authority.
-    pub(super) shared: RwLock<BTreeMap<String, Arc<Held>>>,
+    pub(super) shared: RwLock<BTreeMap<String, Arc<Certificate>>>,
     /// The names for which this proxy is about to order, or has.
     pub(crate) ordering: Mutex<BTreeSet<String>>,
     /// The certificates of inner sites.
-    issued: Mutex<BTreeMap<String, Arc<Held>>>,
+    issued: Mutex<BTreeMap<String, Arc<Certificate>>>,
     /// Each with its end; the newest comes last.
     proofs: Mutex<Vec<(Proof, u64)>>,
 }
 
 impl Store {
-    pub(super) fn file(&self, host: &str) -> Option<Arc<Held>> {
+    pub(super) fn file(&self, host: &str) -> Option<Arc<Certificate>> {
         let files = self.files.load();
         if files.is_empty() {
             return None;
@@ -59,7 +59,7 @@ impl Store {
         covering.min_by_key(|held| !held.valid_ms.contains(&unix_ms())).cloned()
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<Arc<Held>> {
+    pub(super) fn get(&self, name: &str) -> Option<Arc<Certificate>> {
         self.shared.read().get(name).cloned()
     }
 
@@ -77,7 +77,7 @@ impl Store {
     }
 
     /// The certificate for a server name, which is empty if the client has sent none.
-    pub(crate) fn pick(&self, served: Option<&CompiledSite>, name: &str, tables: &Tables) -> Option<Arc<Held>> {
+    pub(crate) fn pick(&self, served: Option<&CompiledSite>, name: &str, tables: &Tables) -> Option<Arc<Certificate>> {
         let file = || self.file(name).or_else(|| self.file(DEFAULT));
         let Some(served) = served else { return file() };
         match self.source(served, name, tables) {
@@ -87,9 +87,10 @@ impl Store {
         }
     }
 
-    fn issue(&self, name: &str) -> Option<Arc<Held>> {
+    fn issue(&self, name: &str) -> Option<Arc<Certificate>> {
         let (authority, mut issued) = (self.get(AUTHORITY)?, self.issued.lock());
-        let is_current = |held: &Held| held.bundle.origin == authority.fingerprint && unix_ms() < held.after_sixths(3);
+        let is_current =
+            |held: &Certificate| held.bundle.origin == authority.fingerprint && unix_ms() < held.after_sixths(3);
         if !issued.get(name).is_some_and(|held| is_current(held)) {
             issued.retain(|_, held| is_current(held));
             let failed = |error: &_| tracing::warn!(name, %error, "no certificate can be issued");

@@ -33,8 +33,8 @@ use crate::mesh::{self, Unneeded};
 use crate::observe::{Exporter, Observers};
 use crate::serve;
 use crate::shared::{Shared, Stage};
+use crate::storage::Storage;
 use crate::upstream::Fetcher;
-use crate::vault::Vault;
 
 /// How long connections may go on after a stop, and after an upgrade.
 const DRAIN: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(300));
@@ -207,11 +207,11 @@ impl Stop {
 
 impl Process<'_> {
     async fn run(self, exporter: Exporter, version: &str) -> Result<()> {
-        let (shared, options, vault) = (self.shared, self.options, Vault(self.options.state.clone()));
+        let (shared, options, storage) = (self.shared, self.options, Storage(self.options.state.clone()));
         let (mut stop, mut reload) = (Stop::new()?, signal(SignalKind::hangup())?);
         let mut origin = match options.mesh {
             true => mesh::follow(shared, &options.socket, if options.in_pod { Unneeded::Wait } else { Unneeded::End })?,
-            false => link::follow(shared, options.socket.clone(), vault.clone())?,
+            false => link::follow(shared, options.socket.clone(), storage.clone())?,
         };
         // Connections wait in the sockets until there are tables. A predecessor has better ones than the disk.
         let is_enough = |it: &Origin| *it != Origin::Nothing && (*it != Origin::Disk || !options.take_over);
@@ -227,7 +227,7 @@ impl Process<'_> {
             return Ok(());
         }
         match &self.sockets {
-            Sockets::Site(sockets) => self.start_sites(sockets, exporter, &vault)?,
+            Sockets::Site(sockets) => self.start_sites(sockets, exporter, &storage)?,
             Sockets::Mesh(_) => self.start_mesh(exporter)?,
         }
         if options.in_pod {
@@ -272,7 +272,7 @@ impl Process<'_> {
     }
 
     /// Loads the certificates, and then accepts connections.
-    fn start_sites(&self, sockets: &SiteSockets, exporter: Exporter, vault: &Vault) -> Result<()> {
+    fn start_sites(&self, sockets: &SiteSockets, exporter: Exporter, storage: &Storage) -> Result<()> {
         let shared = self.shared;
         let parts = Parts {
             store: &shared.certificates,
@@ -282,7 +282,7 @@ impl Process<'_> {
         };
         let keeper = Keeper::open(
             parts,
-            vault.below(&format!("proxy-{}", shared.tables.load().name)),
+            storage.below(&format!("proxy-{}", shared.tables.load().name)),
             self.options.certificates.clone(),
         )?;
         let peers = sockets.peers.try_clone()?;

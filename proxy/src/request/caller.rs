@@ -8,8 +8,8 @@ use overlay_routes::names::covers;
 
 use super::mode::Mode;
 use crate::clients::ConnectionPermit;
-use crate::held::Held;
 use crate::tickets::Ticket;
+use crate::tls::certificate::Certificate;
 use crate::upstream::{Ends, Logins};
 
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub(crate) struct TlsSession {
     /// The name that the client has asked for.
     pub(crate) server_name: Option<String>,
     /// The certificate that it was shown.
-    pub(crate) shown: Arc<Held>,
+    pub(crate) shown: Arc<Certificate>,
     /// The hash of the authorities against which its own was verified.
     pub(crate) client_auth: Option<u64>,
     /// The headers that describe that certificate.

@@ -15,12 +15,12 @@ use tokio_rustls::rustls::server::{Accepted, Acceptor};
 use super::connection::{self, Protocol};
 use super::opening::Opening;
 use super::passthrough::RawConnection;
-use crate::held::Held;
 use crate::request::{Caller, Mode, TlsSession};
 use crate::stream::Stream;
 use crate::tables::ClientAuth;
 use crate::tickets::Ticket;
 use crate::tls;
+use crate::tls::certificate::Certificate;
 
 /// The largest hello, with the framing of its records.
 const MAX_HELLO_BYTES: usize = 32 * 1024;
@@ -35,7 +35,7 @@ pub(super) struct Handshake {
 /// The proxy's side of one handshake.
 pub(super) struct Offer {
     pub(super) config: ServerConfig,
-    certificate: Arc<Held>,
+    certificate: Arc<Certificate>,
     client_auth_id: Option<u64>,
 }
 
@@ -76,7 +76,7 @@ impl Handshake {
         self.accepted.client_hello().alpn().is_some_and(|offered| offered.eq([tls::ACME]))
     }
 
-    pub(super) fn offer(&self, certificate: Arc<Held>, client_auth: Option<&ClientAuth>) -> Offer {
+    pub(super) fn offer(&self, certificate: Arc<Certificate>, client_auth: Option<&ClientAuth>) -> Offer {
         let base = client_auth.map_or(&self.opening.shared.tls, |auth| &auth.config);
         let config = tls::showing(base, Arc::clone(&certificate.key));
         Offer { config, certificate, client_auth_id: client_auth.map(|auth| auth.id) }

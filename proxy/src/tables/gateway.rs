@@ -14,7 +14,7 @@ use overlay_routes::names::Names;
 use super::listeners::{GatewayListener, Keys, Listeners, PortKey};
 use super::{ClientAuth, CompiledSite, Compiler, Tables};
 use crate::board::problem;
-use crate::held::Held;
+use crate::tls::certificate::Certificate;
 use crate::upstream::Transports;
 use crate::{digest, tls};
 
@@ -27,7 +27,7 @@ pub(crate) struct GatewayCompiler {
     /// Without their certificates.
     listeners: Vec<(Listener, Arc<Keys>)>,
     /// By the hash of their PEM.
-    certificates: HashMap<u64, Arc<Held>>,
+    certificates: HashMap<u64, Arc<Certificate>>,
     /// By listener and name.
     sites: BTreeMap<String, BTreeMap<String, Arc<CompiledSite>>>,
     /// The sites of an earlier connection, until the first update of this one.
@@ -120,19 +120,19 @@ impl GatewayCompiler {
         }
     }
 
-    fn keys(&mut self, listener: &Listener, known: &HashMap<u64, Arc<Held>>) -> Result<Keys> {
+    fn keys(&mut self, listener: &Listener, known: &HashMap<u64, Arc<Certificate>>) -> Result<Keys> {
         let mut keys = Keys::default();
         for Credential { origin, chain, key, hosts } in &listener.certificates {
             let id = digest::short(&[chain, key]);
-            let held = known.get(&id).cloned().map_or_else(|| Held::of_pem(chain, key).map(Arc::new), Ok);
+            let certificate = known.get(&id).cloned().map_or_else(|| Certificate::of_pem(chain, key).map(Arc::new), Ok);
             let subject = Subject::Certificate { listener: listener.name.clone(), origin: origin.clone() };
-            let Some(held) = self.note(subject, held) else { continue };
+            let Some(certificate) = self.note(subject, certificate) else { continue };
 
-            for name in hosts.as_ref().unwrap_or(&held.names) {
-                keys.named.entry(name.clone()).or_insert_with(|| Arc::clone(&held));
+            for name in hosts.as_ref().unwrap_or(&certificate.names) {
+                keys.named.entry(name.clone()).or_insert_with(|| Arc::clone(&certificate));
             }
-            keys.default.get_or_insert_with(|| Arc::clone(&held));
-            self.certificates.insert(id, held);
+            keys.default.get_or_insert_with(|| Arc::clone(&certificate));
+            self.certificates.insert(id, certificate);
         }
 
         if let Some(check) = &listener.clients {

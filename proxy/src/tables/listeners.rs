@@ -7,7 +7,7 @@ use overlay_routes::gateway::Mode as ListenerProtocol;
 use overlay_routes::names::{Names, certificate_names};
 
 use super::site::{ClientAuth, CompiledSite};
-use crate::held::Held;
+use crate::tls::certificate::Certificate;
 
 /// A port with its protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,8 +38,8 @@ pub(crate) struct GatewayListener {
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
     /// By each server name for which they are shown.
-    pub(super) named: BTreeMap<String, Arc<Held>>,
-    pub(super) default: Option<Arc<Held>>,
+    pub(super) named: BTreeMap<String, Arc<Certificate>>,
+    pub(super) default: Option<Arc<Certificate>>,
     pub(crate) client_auth: Option<ClientAuth>,
 }
 
@@ -65,7 +65,7 @@ impl Listeners {
 }
 
 impl Keys {
-    pub(crate) fn pick(&self, server_name: &str) -> Option<Arc<Held>> {
+    pub(crate) fn pick(&self, server_name: &str) -> Option<Arc<Certificate>> {
         certificate_names(server_name).find_map(|name| self.named.get(&name)).or(self.default.as_ref()).cloned()
     }
 

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 const VERSION: u32 = 1;
 
 #[derive(Debug, Clone)]
-pub(crate) struct Vault(pub(crate) PathBuf);
+pub(crate) struct Storage(pub(crate) PathBuf);
 
 #[derive(Serialize, Deserialize)]
 struct Versioned<T> {
@@ -21,7 +21,7 @@ struct Versioned<T> {
     contents: T,
 }
 
-impl Vault {
+impl Storage {
     pub(crate) fn below(&self, name: &str) -> Self {
         Self(self.0.join(name))
     }

@@ -50,7 +50,7 @@ impl fmt::Debug for Bundle {
 }
 
 impl Bundle {
-    /// The name of its file in the vault. A site's own may be too long for one.
+    /// The name of its file in the storage. A site's own may be too long for one.
     pub(crate) fn file(name: &str) -> String {
         digest::fingerprint(name.as_bytes())[..32].to_owned()
     }
@@ -64,7 +64,7 @@ pub(crate) fn pem(label: &str, der: &[u8]) -> String {
 
 /// A checked bundle.
 #[derive(Debug)]
-pub(crate) struct Held {
+pub(crate) struct Certificate {
     pub(crate) key: Arc<CertifiedKey>,
     /// The names that it covers, in lower case.
     pub(crate) names: Vec<String>,
@@ -76,7 +76,7 @@ pub(crate) struct Held {
     pub(crate) identifier: Option<CertificateIdentifier<'static>>,
 }
 
-impl Held {
+impl Certificate {
     /// Checks a chain and its key.
     pub(crate) fn of_pem(chain: &str, key: &str) -> Result<Self> {
         Self::new(Bundle { chain: chain.to_owned(), key: key.to_owned().into(), ..Bundle::default() })

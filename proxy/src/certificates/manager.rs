@@ -21,10 +21,10 @@ use super::store::Store;
 use super::{acme, ranking};
 use crate::board::{Board, problem};
 use crate::clock::unix_ms;
-use crate::held::{AUTHORITY, Bundle, Held};
+use crate::storage::Storage;
 use crate::tables::Tables;
+use crate::tls::certificate::{AUTHORITY, Bundle, Certificate};
 use crate::upstream::Fetcher;
-use crate::vault::Vault;
 use crate::{digest, tls};
 
 const TURN_EVERY: Duration = Duration::from_millis(500);
@@ -51,7 +51,7 @@ pub(crate) struct Parts {
 
 pub(crate) struct Keeper {
     parts: Parts,
-    vault: Vault,
+    storage: Storage,
     directory: PathBuf,
     files: Files,
     identity: Arc<Identity>,
@@ -102,15 +102,27 @@ enum Done {
 
 impl Keeper {
     /// Loads the certificates, so that they are in force before the first connection.
-    pub(crate) fn open(parts: Parts, vault: Vault, directory: PathBuf) -> Result<Self> {
-        let identity = Arc::new(Identity::open(&vault)?);
-        let held = vault.below("shared").load_all::<Bundle>().into_iter().filter_map(|bundle| Held::new(bundle).ok());
+    pub(crate) fn open(parts: Parts, storage: Storage, directory: PathBuf) -> Result<Self> {
+        let identity = Arc::new(Identity::open(&storage)?);
+        let held =
+            storage.below("shared").load_all::<Bundle>().into_iter().filter_map(|bundle| Certificate::new(bundle).ok());
         *parts.store.shared.write() = held.map(|held| (held.bundle.name.clone(), Arc::new(held))).collect();
         let (files, failures) =
-            (Files::new(directory.clone(), vault.clone()), vault.load("failures").unwrap_or_default());
+            (Files::new(directory.clone(), storage.clone()), storage.load("failures").unwrap_or_default());
         let (wants, links, jobs) = Default::default();
-        let mut keeper =
-            Self { parts, vault, directory, files, identity, acme: None, wants, failures, links, jobs, unsaved: None };
+        let mut keeper = Self {
+            parts,
+            storage,
+            directory,
+            files,
+            identity,
+            acme: None,
+            wants,
+            failures,
+            links,
+            jobs,
+            unsaved: None,
+        };
         parts.board.change_state(|state| state.key.clone_from(&keeper.identity.fingerprint));
         parts.store.expected.store(Arc::new(keeper.files.expected()));
         keeper.survey(&parts.tables.load());
@@ -154,7 +166,7 @@ impl Keeper {
             store.files.store(Arc::new(files));
         }
         if self.acme.as_ref().map(|client| &client.settings) != tables.settings.acme.as_ref() {
-            let client = |settings| Arc::new(acme::Client::new(settings, self.parts.fetcher, self.vault.clone()));
+            let client = |settings| Arc::new(acme::Client::new(settings, self.parts.fetcher, self.storage.clone()));
             self.acme = tables.settings.acme.clone().map(client);
         }
         let authority = digest::short(&[&format!("{:?}", tables.settings.acme)]);
@@ -275,12 +287,12 @@ impl Keeper {
 
     /// Notes who may have each key, and removes expired certificates that no site needs.
     fn tidy(&mut self, wanted: &BTreeMap<String, u64>, tables: &Tables, now_ms: u64) {
-        let all: Vec<Arc<Held>> = self.parts.store.shared.read().values().cloned().collect();
+        let all: Vec<Arc<Certificate>> = self.parts.store.shared.read().values().cloned().collect();
         for held in all {
             let name = &held.bundle.name;
             if !wanted.contains_key(name) && now_ms >= held.valid_ms.end {
                 self.parts.store.shared.write().remove(name);
-                self.vault.below("shared").remove(&Bundle::file(name));
+                self.storage.below("shared").remove(&Bundle::file(name));
             } else if tables.peers.iter().any(|peer| !peer.id.is_empty() && !held.bundle.known_to.contains(&peer.id)) {
                 let _ = self.keep(held.bundle.clone(), tables);
             }
@@ -290,9 +302,9 @@ impl Keeper {
     /// Saves a certificate and puts it in force.
     fn keep(&mut self, mut bundle: Bundle, tables: &Tables) -> Result<()> {
         bundle.known_to.extend(tables.peers.iter().map(|peer| peer.id.clone()).filter(|id| !id.is_empty()));
-        let held = Held::new(bundle)?;
-        let saved = self.vault.below("shared").save(&Bundle::file(&held.bundle.name), &held.bundle);
-        let next = format!("make room in {}", self.vault.0.display());
+        let held = Certificate::new(bundle)?;
+        let saved = self.storage.below("shared").save(&Bundle::file(&held.bundle.name), &held.bundle);
+        let next = format!("make room in {}", self.storage.0.display());
         self.unsaved = saved
             .err()
             .map(|why| problem(ProblemCode::ProxyFault, "a certificate is in force but not saved", why, next));
@@ -305,7 +317,7 @@ impl Keeper {
         let link = self.links.entry(peer.host.name.clone()).or_default();
         link.judged.retain(|fingerprint| peer.certificates.iter().any(|it| it.fingerprint == *fingerprint));
         let may_be_better = |theirs: &&CertificateState| {
-            let is_alike = |own: &Held| {
+            let is_alike = |own: &Certificate| {
                 theirs.name != AUTHORITY
                     && !ranking::is_spoilt(own, tables)
                     && theirs.expires.is_some_and(|at| at.unix_ms() == own.valid_ms.end)
@@ -353,7 +365,7 @@ impl Keeper {
         let wants_advice = advice.is_none_or(|(.., again)| now >= *again);
         want.needed_since = want.needed_since.or(Some(now)).filter(|_| is_needed);
         if !is_needed && self.failures.remove(&name).is_some() {
-            let _ = self.vault.save("failures", &self.failures);
+            let _ = self.storage.save("failures", &self.failures);
         }
         let is_waiting = want.not_before.is_some_and(|at| now < at)
             || self.failures.get(&name).is_some_and(|it| unix_ms() < it.until_ms);
@@ -390,7 +402,7 @@ impl Keeper {
                 let count = link.failed.as_ref().map_or(0, |(count, ..)| *count);
                 (link.is_busy, link.failed) =
                     (false, fetched.as_ref().err().map(|why| (count + 1, Instant::now(), format!("{why:#}"))));
-                for theirs in fetched.into_iter().flatten().filter_map(|bundle| Held::new(bundle).ok()) {
+                for theirs in fetched.into_iter().flatten().filter_map(|bundle| Certificate::new(bundle).ok()) {
                     let own = store.get(&theirs.bundle.name);
                     if self.wants.contains_key(&theirs.bundle.name)
                         && ranking::is_better(&theirs, own.as_deref(), &tables)
@@ -422,7 +434,7 @@ impl Keeper {
                             definitions,
                         },
                     );
-                    let _ = self.vault.save("failures", &self.failures);
+                    let _ = self.storage.save("failures", &self.failures);
                 }
             }
             Done::Advised(name, advice) => {
