@@ -116,8 +116,10 @@ impl Follower {
             let sites = sites.or_else(|| self.storage.load::<ProxyTables>(FILE)?.sites);
             self.saved_proxy.clone_from(&proxy);
             let saved = self.storage.save(FILE, &ProxyTables { sites, proxy, host, domain, ..ProxyTables::default() });
-            let (what, next) =
-                ("the proxy's sites are in force but not saved", format!("make room in {}", self.storage.0.display()));
+            let (what, next) = (
+                "the proxy's sites are in force but not saved",
+                format!("make room in {}", self.storage.directory().display()),
+            );
             self.shared
                 .board
                 .set_problems("saving", saved.err().map(|why| problem(ProblemCode::ProxyFault, what, why, next)));

@@ -7,7 +7,7 @@ use overlay_routes::names::certificate_names;
 use crate::tables::{CompiledSite, Tables};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Expected {
+pub(super) struct ExpectedFiles {
     /// The names that a file has ever covered. They are saved.
     pub(super) covered: BTreeSet<String>,
     /// The entries of the directory that are not in use.
@@ -16,19 +16,38 @@ pub(super) struct Expected {
     pub(super) has_unreadable: bool,
 }
 
-impl Expected {
-    /// The reason why a host name of a site should have a file. A mere sign of that is enough if passwords would travel in clear.
-    pub(super) fn reason(&self, served: &CompiledSite, host: &str, tables: &Tables) -> Option<&'static str> {
-        if !self.covered.is_empty() && certificate_names(host).any(|name| self.covered.contains(&name)) {
-            return Some("the file that covered the name is gone");
+/// The reason why a name should have a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MissingFile {
+    Removed,
+    Unusable,
+    OnOtherHosts,
+}
+
+impl MissingFile {
+    pub(super) fn explanation(self) -> &'static str {
+        match self {
+            Self::Removed => "the file that covered the name is gone",
+            Self::Unusable => "it asks for credentials, and a file that may be its own cannot be used",
+            Self::OnOtherHosts => "it asks for credentials, and only other hosts of its proxy have its file",
         }
-        if !served.authenticates {
+    }
+}
+
+impl ExpectedFiles {
+    /// Decides whether a host name of a site should have a file.
+    pub(super) fn reason(&self, site: &CompiledSite, host: &str, tables: &Tables) -> Option<MissingFile> {
+        if !self.covered.is_empty() && certificate_names(host).any(|name| self.covered.contains(&name)) {
+            return Some(MissingFile::Removed);
+        }
+
+        // Weaker evidence counts only if passwords would otherwise travel in clear.
+        if !site.authenticates {
             return None;
         }
         if self.has_unreadable || self.unused.iter().any(|entry| entry.contains(host)) {
-            return Some("it asks for credentials, and a file that may be its own cannot be used");
+            return Some(MissingFile::Unusable);
         }
-        let is_elsewhere = tables.certified_elsewhere.contains(&served.name);
-        is_elsewhere.then_some("it asks for credentials, and only other hosts of its proxy have its file")
+        tables.certified_elsewhere.contains(&site.name).then_some(MissingFile::OnOtherHosts)
     }
 }

@@ -1,4 +1,6 @@
-//! Certificates in a directory. Each is read again when it changes, and a bad one leaves the last good one in force, also after a restart.
+//! Certificates in a directory.
+//!
+//! Each is read again when it changes. A bad one leaves the last good one in force, also after a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -7,198 +9,288 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, ensure};
 use overlay_control::api::{PROXY_NAME, Problem};
 use overlay_control::{ProblemCode, first_names};
 
-use super::expected::Expected;
-use super::layout::Layout;
-use super::store::DEFAULT;
+use super::expected::ExpectedFiles;
+use super::layout::{FilePair, Layout};
+use super::store::{CertificatesByName, DEFAULT};
 use crate::board::problem;
-use crate::clock::unix_ms;
 use crate::storage::Storage;
 use crate::tls::certificate::{Bundle, Certificate};
 
-/// The largest file that is read.
+/// The most bytes that are read of a file.
 const MAX_BYTES: u64 = 256 * 1024;
 /// The state file with the names that files have covered.
-const COVERED: &str = "covered";
+const COVERED_FILE: &str = "covered";
 /// The most such names.
 const MAX_COVERED: usize = 65_536;
-
-/// The facts that change whenever a file does.
-type Stamp = Option<(u64, u64, i64, i64)>;
+const KNOWN_LAYOUTS: &str =
+    "the proxy reads PEM from NAME.crt or NAME.pem with NAME.key, or NAME/fullchain.pem with NAME/privkey.pem";
 
 #[derive(Debug)]
 pub(super) struct Files {
     directory: PathBuf,
+    storage: Storage,
+    /// The last good version of each certificate.
     copies: Storage,
     /// By the name of the certificate's file.
     entries: BTreeMap<String, Entry>,
-    unlisted: Option<String>,
-    /// The entries that are no certificate in a known layout.
+    /// The directory's entries that are no certificate in a known layout.
     unknown: BTreeSet<String>,
-    storage: Storage,
+    /// The names that a file has ever covered.
     covered: BTreeSet<String>,
+    list_error: Option<io::Error>,
     /// The reason why `covered` is not saved.
-    unsaved: Option<String>,
+    save_error: Option<io::Error>,
 }
 
 #[derive(Debug, Default)]
 struct Entry {
-    stamps: Option<[Stamp; 2]>,
-    held: Option<Arc<Certificate>>,
-    fault: Option<String>,
-    is_unreadable: bool,
+    /// The version of the files that was read last.
+    version: Option<PairVersion>,
+    /// The last good certificate.
+    certificate: Option<Arc<Certificate>>,
+    error: Option<FileError>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct PairVersion {
+    chain: Option<FileVersion>,
+    key: Option<FileVersion>,
+}
+
+/// The metadata that changes whenever a file does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct FileVersion {
+    inode: u64,
+    length: u64,
+    changed_s: i64,
+    changed_ns: i64,
+}
+
+/// The reason why a certificate's files are refused.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum FileError {
+    #[error("{file}: {message}")]
+    Io { file: String, kind: io::ErrorKind, message: String },
+    #[error("{file}: it is not a file")]
+    NotAFile { file: String },
+    #[error("{message}")]
+    InvalidContents { message: String },
+    #[error("it has no subject alternative name, and clients ignore the common name")]
+    NoNames,
+    #[error("it has expired, or is not valid yet")]
+    OutsideValidity,
 }
 
 impl Files {
-    pub(super) fn new(directory: PathBuf, storage: Storage) -> Self {
-        let copies = storage.below("files");
-        let held = copies.load_all::<Bundle>().into_iter().filter_map(|bundle| Certificate::new(bundle).ok());
-        let entries = held
-            .map(|held| (held.bundle.name.clone(), Entry { held: Some(Arc::new(held)), ..Entry::default() }))
-            .collect();
-        let covered = storage.load(COVERED).unwrap_or_default();
+    /// Loads the saved copies. [`Self::reload`] reads the directory.
+    pub(super) fn open(directory: PathBuf, storage: Storage) -> Self {
+        let copies = storage.subdirectory("files");
+
+        let mut entries = BTreeMap::new();
+        for certificate in copies.load_all().into_iter().flat_map(Certificate::new) {
+            let name = certificate.bundle.name.clone();
+            entries.insert(name, Entry { certificate: Some(Arc::new(certificate)), ..Entry::default() });
+        }
+
         let mut files = Self {
             directory,
             copies,
             entries,
-            unlisted: None,
             unknown: BTreeSet::new(),
+            covered: storage.load(COVERED_FILE).unwrap_or_default(),
+            list_error: None,
+            save_error: None,
             storage,
-            covered,
-            unsaved: None,
         };
-        files.note_covered();
+        files.record_covered_names();
         files
     }
 
-    /// Remembers the names of the certificates in force.
-    fn note_covered(&mut self) {
-        let known = self.covered.len();
-        for name in self.entries.values().flat_map(|entry| &entry.held).flat_map(|held| &held.names) {
+    pub(super) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// Reads the files that have changed, and returns whether anything has.
+    pub(super) fn reload(&mut self, now_ms: u64) -> bool {
+        let was_listed = self.list_error.is_none();
+
+        let has_changed = match Layout::read(&self.directory) {
+            Ok(layout) => {
+                self.list_error = None;
+                self.apply_layout(layout, now_ms) || !was_listed
+            }
+            Err(error) => {
+                self.list_error = Some(error);
+                was_listed
+            }
+        };
+
+        if has_changed || self.save_error.is_some() {
+            self.record_covered_names();
+        }
+        has_changed
+    }
+
+    /// The certificates under each name that they cover. The one that expires last wins a name.
+    pub(super) fn certificates_by_name(&self) -> CertificatesByName {
+        let mut certificates: Vec<_> = self.entries.values().flat_map(|entry| &entry.certificate).collect();
+        certificates.sort_by_key(|certificate| certificate.valid_ms.end);
+
+        let mut by_name = CertificatesByName::new();
+        for certificate in certificates {
+            for name in &certificate.names {
+                by_name.insert(name.clone(), Arc::clone(certificate));
+            }
+            if is_default(&certificate.bundle.name) {
+                by_name.insert(DEFAULT.to_owned(), Arc::clone(certificate));
+            }
+        }
+
+        by_name
+    }
+
+    pub(super) fn expected(&self) -> ExpectedFiles {
+        let refused = || self.entries.iter().filter(|(_, entry)| entry.certificate.is_none());
+
+        ExpectedFiles {
+            covered: self.covered.clone(),
+            unused: refused().map(|(name, _)| name).chain(&self.unknown).map(|name| name.to_lowercase()).collect(),
+            has_unreadable: self.list_error.is_some() || refused().any(|(_, entry)| entry.is_unreadable()),
+        }
+    }
+
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        let directory = self.directory.display();
+        let next = format!("correct it in {directory}, where the group {PROXY_NAME} must be able to read it");
+        let mut problems = Vec::new();
+
+        if let Some(error) = &self.list_error {
+            let what = "the directory of certificates cannot be read";
+            problems.push(problem(ProblemCode::SiteCertificate, what, error, &next));
+        }
+        if !self.unknown.is_empty() {
+            let what = format!("{} in {directory} is not used", first_names(&self.unknown));
+            problems.push(problem(ProblemCode::SiteCertificate, what, KNOWN_LAYOUTS, "convert, rename or remove it"));
+        }
+        if let Some(error) = &self.save_error {
+            problems.push(self.storage.problem("the names of the certificate files are not saved", error));
+        }
+
+        for (name, entry) in &self.entries {
+            let Some(error) = &entry.error else { continue };
+            let fallback = if entry.certificate.is_some() { ", and the one before stays in force" } else { "" };
+            let what = format!("the certificate {name} is refused{fallback}");
+            problems.push(problem(ProblemCode::SiteCertificate, what, error, &next));
+        }
+
+        problems
+    }
+
+    /// Brings the entries in line with the directory, and returns whether any has changed.
+    fn apply_layout(&mut self, layout: Layout, now_ms: u64) -> bool {
+        let mut has_changed = layout.unknown != self.unknown;
+        self.unknown = layout.unknown;
+
+        let removed: Vec<String> =
+            self.entries.keys().filter(|name| !layout.pairs.contains_key(*name)).cloned().collect();
+        for name in removed {
+            self.entries.remove(&name);
+            self.copies.remove(&Bundle::file_name(&name));
+            has_changed = true;
+        }
+
+        for (name, pair) in layout.pairs {
+            has_changed |= self.reload_entry(&name, &pair, now_ms);
+        }
+        has_changed
+    }
+
+    /// Reads files that have changed or were refused, and returns whether their entry has changed.
+    fn reload_entry(&mut self, name: &str, pair: &FilePair, now_ms: u64) -> bool {
+        let version = PairVersion { chain: FileVersion::of(&pair.chain), key: FileVersion::of(&pair.key) };
+        let entry = self.entries.entry(name.to_owned()).or_default();
+        if entry.version == Some(version) && entry.error.is_none() {
+            return false;
+        }
+        entry.version = Some(version);
+
+        let certificate = match entry.read_replacement(name, pair, now_ms) {
+            Ok(certificate) => certificate,
+            Err(error) => {
+                let is_new = entry.error.as_ref() != Some(&error);
+                entry.error = Some(error);
+                return is_new;
+            }
+        };
+
+        if entry.certificate.as_ref().is_none_or(|old| old.bundle != certificate.bundle) {
+            tracing::info!(file = name, names = ?certificate.names, "a certificate is in force");
+            let _ = self.copies.save(&Bundle::file_name(name), &certificate.bundle);
+        }
+        entry.certificate = Some(Arc::new(certificate));
+        entry.error = None;
+        true
+    }
+
+    fn record_covered_names(&mut self) {
+        let count_before = self.covered.len();
+
+        let certificates = self.entries.values().flat_map(|entry| &entry.certificate);
+        for name in certificates.flat_map(|certificate| &certificate.names) {
             if self.covered.len() < MAX_COVERED {
                 self.covered.insert(name.clone());
             }
         }
-        if self.covered.len() > known || self.unsaved.is_some() {
-            self.unsaved = self.storage.save(COVERED, &self.covered).err().map(|error| error.to_string());
+
+        if self.covered.len() > count_before || self.save_error.is_some() {
+            self.save_error = self.storage.save(COVERED_FILE, &self.covered).err();
         }
     }
+}
 
-    pub(super) fn expected(&self) -> Expected {
-        let refused = || self.entries.iter().filter(|(_, entry)| entry.held.is_none());
-        Expected {
-            covered: self.covered.clone(),
-            unused: refused().map(|(name, _)| name).chain(&self.unknown).map(|name| name.to_lowercase()).collect(),
-            has_unreadable: self.unlisted.is_some() || refused().any(|(_, entry)| entry.is_unreadable),
+impl Entry {
+    /// Reads a certificate, and checks that it may replace the one in force.
+    fn read_replacement(&self, name: &str, pair: &FilePair, now_ms: u64) -> Result<Certificate, FileError> {
+        let chain = read_text(&pair.chain)?;
+        let key = read_text(&pair.key)?.into();
+        let certificate = Certificate::new(Bundle { name: name.to_owned(), chain, key, ..Bundle::default() })
+            .map_err(|error| FileError::InvalidContents { message: format!("{error:#}") })?;
+
+        if certificate.names.is_empty() && !is_default(name) {
+            return Err(FileError::NoNames);
         }
+
+        let is_old_valid = self.certificate.as_ref().is_some_and(|old| old.valid_ms.contains(&now_ms));
+        if is_old_valid && !certificate.valid_ms.contains(&now_ms) {
+            return Err(FileError::OutsideValidity);
+        }
+
+        Ok(certificate)
     }
 
-    /// Reads what has changed. If anything has, returns the certificates by the names that they cover.
-    pub(super) fn reload(&mut self) -> Option<BTreeMap<String, Arc<Certificate>>> {
-        let layout = Layout::read(&self.directory);
-        let was_listed =
-            std::mem::replace(&mut self.unlisted, layout.as_ref().err().map(ToString::to_string)).is_none();
-        let mut has_changed = was_listed != self.unlisted.is_none();
-        if let Ok(Layout { pairs, unknown }) = layout {
-            has_changed |= unknown != self.unknown;
-            self.unknown = unknown;
-            self.entries.retain(|name, _| {
-                let is_there = pairs.contains_key(name);
-                if !is_there {
-                    self.copies.remove(&Bundle::file(name));
-                    has_changed = true;
-                }
-                is_there
-            });
-            pairs.into_iter().for_each(|(name, paths)| has_changed |= self.read(name, paths));
-        }
-        if has_changed || self.unsaved.is_some() {
-            self.note_covered();
-        }
-        has_changed.then(|| {
-            let mut all: Vec<&Arc<Certificate>> = self.entries.values().flat_map(|entry| &entry.held).collect();
-            // The one that lasts longest wins a name.
-            all.sort_by_key(|held| held.valid_ms.end);
-            let names = |held: &Certificate| {
-                held.names
-                    .iter()
-                    .cloned()
-                    .chain(is_default(&held.bundle.name).then(|| DEFAULT.to_owned()))
-                    .collect::<Vec<_>>()
-            };
-            all.into_iter().flat_map(|held| names(held).into_iter().map(|name| (name, Arc::clone(held)))).collect()
-        })
-    }
+    /// Whether its files cannot be read, and so could be those of any site.
+    fn is_unreadable(&self) -> bool {
+        let Some(FileError::Io { kind, .. }) = self.error else { return false };
 
-    fn read(&mut self, name: String, paths: [PathBuf; 2]) -> bool {
-        let stamps = paths
-            .each_ref()
-            .map(|path| fs::metadata(path).ok().map(|it| (it.ino(), it.len(), it.ctime(), it.ctime_nsec())));
-        let entry = self.entries.entry(name.clone()).or_default();
-        if entry.stamps.replace(stamps) == Some(stamps) && entry.fault.is_none() {
-            return false;
-        }
-        let read = || {
-            let held = Certificate::new(Bundle {
-                name: name.clone(),
-                chain: text(&paths[0])?,
-                key: text(&paths[1])?.into(),
-                ..Bundle::default()
-            })?;
-            ensure!(
-                !held.names.is_empty() || is_default(&name),
-                "it has no subject alternative name, and clients ignore the common name"
-            );
-            let has_valid = entry.held.as_ref().is_some_and(|old| old.valid_ms.contains(&unix_ms()));
-            ensure!(held.valid_ms.contains(&unix_ms()) || !has_valid, "it has expired, or is not valid yet");
-            Ok(held)
-        };
-        let read = read();
-        let fault_before = std::mem::replace(&mut entry.fault, read.as_ref().err().map(|why| format!("{why:#}")));
-        let cause = read.as_ref().err().and_then(|why: &anyhow::Error| why.downcast_ref::<io::Error>());
         // A certificate that merely has no key beside it is usually an authority's.
-        entry.is_unreadable = cause.is_some_and(|cause| cause.kind() != io::ErrorKind::NotFound || stamps[0].is_none());
-        let Ok(held) = read else { return fault_before != entry.fault };
-        if entry.held.as_ref().is_none_or(|old| old.bundle != held.bundle) {
-            tracing::info!(file = name, names = ?held.names, "a certificate is in force");
-            let _ = self.copies.save(&Bundle::file(&name), &held.bundle);
-        }
-        entry.held = Some(Arc::new(held));
-        true
+        let has_chain = self.version.is_some_and(|version| version.chain.is_some());
+        let lacks_only_key = has_chain && kind == io::ErrorKind::NotFound;
+        !lacks_only_key
     }
+}
 
-    pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
-        let next =
-            format!("correct it in {}, where the group {PROXY_NAME} must be able to read it", self.directory.display());
-        let unlisted = self.unlisted.as_ref().map(|why| {
-            problem(ProblemCode::SiteCertificate, "the directory of certificates cannot be read", why, &next)
-        });
-        let unknown = (!self.unknown.is_empty()).then(|| problem(ProblemCode::SiteCertificate,
-format!("{} in {} is not used", first_names(&self.unknown), self.directory.display()),
-"the proxy reads PEM from NAME.crt or NAME.pem with NAME.key, or NAME/fullchain.pem with NAME/privkey.pem",
-"convert, rename or remove it"));
-        let unsaved = self.unsaved.as_ref().map(|why| {
-            problem(
-                ProblemCode::ProxyFault,
-                "the names of the certificate files are not saved",
-                why,
-                format!("make room in {}", self.storage.0.display()),
-            )
-        });
-        [unlisted, unknown, unsaved].into_iter().flatten().chain(self.entries.iter().filter_map(
-            move |(name, entry)| {
-                let kept = if entry.held.is_some() { ", and the one before stays in force" } else { "" };
-                Some(problem(
-                    ProblemCode::SiteCertificate,
-                    format!("the certificate {name} is refused{kept}"),
-                    entry.fault.as_ref()?,
-                    &next,
-                ))
-            },
-        ))
+impl FileVersion {
+    fn of(path: &Path) -> Option<Self> {
+        let metadata = fs::metadata(path).ok()?;
+        Some(Self {
+            inode: metadata.ino(),
+            length: metadata.len(),
+            changed_s: metadata.ctime(),
+            changed_ns: metadata.ctime_nsec(),
+        })
     }
 }
 
@@ -206,13 +298,20 @@ fn is_default(file: &str) -> bool {
     matches!(file, "default" | "default.crt" | "default.pem")
 }
 
-fn text(path: &Path) -> Result<String> {
-    let read = || {
-        // Opening a pipe would wait for ever.
-        ensure!(fs::metadata(path)?.is_file(), "it is not a file");
-        let mut bytes = Vec::new();
-        File::open(path)?.take(MAX_BYTES).read_to_end(&mut bytes)?;
-        Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())
-    };
-    read().with_context(|| path.file_name().unwrap_or_default().display().to_string())
+/// Reads a text file, without its byte order mark.
+fn read_text(path: &Path) -> Result<String, FileError> {
+    let file_name = || path.file_name().unwrap_or_default().display().to_string();
+    let io_error =
+        |error: io::Error| FileError::Io { file: file_name(), kind: error.kind(), message: error.to_string() };
+
+    // Opening a pipe would wait for ever.
+    if !fs::metadata(path).map_err(io_error)?.is_file() {
+        return Err(FileError::NotAFile { file: file_name() });
+    }
+
+    let file = File::open(path).map_err(io_error)?;
+    let mut bytes = Vec::new();
+    file.take(MAX_BYTES).read_to_end(&mut bytes).map_err(io_error)?;
+
+    Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())
 }

@@ -4,13 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// The names of certificate and key in a subdirectory, as certbot and Kubernetes write them.
-const IN_DIRECTORY: [[&str; 2]; 2] = [["fullchain.pem", "privkey.pem"], ["tls.crt", "tls.key"]];
+/// The files of a certificate chain and its key. Both may be the same file.
+#[derive(Debug)]
+pub(super) struct FilePair {
+    pub(super) chain: PathBuf,
+    pub(super) key: PathBuf,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Layout {
     /// The files of each certificate and its key, by the name of the entry.
-    pub(super) pairs: BTreeMap<String, [PathBuf; 2]>,
+    pub(super) pairs: BTreeMap<String, FilePair>,
     /// The entries that belong to none of them.
     pub(super) unknown: BTreeSet<String>,
 }
@@ -22,47 +26,63 @@ impl Layout {
             Err(error) if error.kind() == io::ErrorKind::NotFound && !directory.is_symlink() => return Ok(layout),
             entries => entries?,
         };
+
         for entry in entries {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             if name.starts_with('.') || name.starts_with("README") || name.ends_with(".issuer.crt") {
                 continue;
             }
-            match pair(&name, entry.path()) {
-                Some(files) => _ = layout.pairs.insert(name, files),
-                None => _ = layout.unknown.insert(name),
+
+            if let Some(pair) = FilePair::find(&name, entry.path()) {
+                layout.pairs.insert(name, pair);
+            } else {
+                layout.unknown.insert(name);
             }
         }
 
-        // Keys, requests, backups and lego's notes are named after their certificate.
-        layout.unknown.retain(|name| {
-            let stem = [".crt", ".pem", ".key", ".csr", ".json"].iter().find_map(|end| Some(name.rsplit_once(end)?.0));
-            !stem.is_some_and(|stem| {
-                ["crt", "pem"].iter().any(|end| layout.pairs.contains_key(&format!("{stem}.{end}")))
-            })
-        });
+        layout.unknown.retain(|name| !accompanies_certificate(name, &layout.pairs));
         Ok(layout)
     }
 }
 
-fn pair(name: &str, path: PathBuf) -> Option<[PathBuf; 2]> {
-    let is_directory = fs::metadata(&path).map(|found| found.is_dir());
-    match is_directory {
-        Ok(true) => {
-            // An unreadable one is listed, so that its fault is shown.
-            let is_absent = |file: &str| {
-                fs::symlink_metadata(path.join(file)).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-            };
-            let files = IN_DIRECTORY.into_iter().find(|[certificate, _]| !is_absent(certificate))?;
-            Some(files.map(|file| path.join(file)))
+impl FilePair {
+    /// The files that an entry of the directory stands for.
+    fn find(name: &str, path: PathBuf) -> Option<Self> {
+        match fs::metadata(&path) {
+            Ok(metadata) if metadata.is_dir() => {
+                // An unreadable one is listed, so that its fault is shown.
+                [Self::certbot(&path), Self::kubernetes(&path)].into_iter().find(|pair| !is_absent(&pair.chain))
+            }
+            _ if name.ends_with(".crt") || name.ends_with(".pem") => {
+                let key_file = path.with_extension("key");
+                let has_key_file = name.ends_with(".crt") || fs::symlink_metadata(&key_file).is_ok();
+                let key = if has_key_file { key_file } else { path.clone() };
+                Some(Self { chain: path, key })
+            }
+            // A link that leads nowhere, or through a closed directory, may well be one to certbot's.
+            Err(_) if !name.ends_with(".key") => Some(Self::certbot(&path)),
+            _ => None,
         }
-        _ if name.ends_with(".crt") || name.ends_with(".pem") => {
-            let key = path.with_extension("key");
-            let has_own_file = name.ends_with(".crt") || fs::symlink_metadata(&key).is_ok();
-            Some([path.clone(), if has_own_file { key } else { path }])
-        }
-        // A link that leads nowhere, or through a closed directory, may well be one to certbot's.
-        Err(_) if !name.ends_with(".key") => Some(IN_DIRECTORY[0].map(|file| path.join(file))),
-        _ => None,
     }
+
+    fn certbot(directory: &Path) -> Self {
+        Self { chain: directory.join("fullchain.pem"), key: directory.join("privkey.pem") }
+    }
+
+    fn kubernetes(directory: &Path) -> Self {
+        Self { chain: directory.join("tls.crt"), key: directory.join("tls.key") }
+    }
+}
+
+fn is_absent(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+}
+
+/// Whether a file is named after a certificate, as keys, signing requests, backups and lego's notes are.
+fn accompanies_certificate(name: &str, pairs: &BTreeMap<String, FilePair>) -> bool {
+    let extensions = [".crt", ".pem", ".key", ".csr", ".json"];
+    let Some((stem, _)) = extensions.iter().find_map(|extension| name.rsplit_once(extension)) else { return false };
+
+    pairs.contains_key(&format!("{stem}.crt")) || pairs.contains_key(&format!("{stem}.pem"))
 }

@@ -1,9 +1,14 @@
 //! Certificates: from files, from an ACME authority, and from the proxies' own authority for inner names.
 //!
-//! The hosts of a proxy share them without a store. Gossip carries only fingerprints and expiry dates, and keys travel over mutual TLS,
-//! pinned to keys that the hosts have signed.
+//! Handshakes read the [`Store`], and the loop in [`manager`] fills it. That loop reaches the network only through
+//! the traits in [`remote`], so tests run it under paused time.
+//!
+//! The hosts of a proxy *share* their ACME certificates and the inner authority, without a database. Gossip carries
+//! only fingerprints and expiry dates, and keys travel over mutual TLS, pinned to keys that the hosts have signed.
 
 mod acme;
+mod backoff;
+mod challenges;
 mod expected;
 mod files;
 mod inner;
@@ -12,8 +17,16 @@ mod manager;
 mod order;
 mod peers;
 mod ranking;
+mod remote;
+mod renewal;
+mod replication;
+mod report;
+mod requirements;
+mod service;
 mod store;
+#[cfg(test)]
+mod tests;
 
-pub(crate) use manager::{Keeper, Parts};
 pub(crate) use peers::PEER_PORT;
+pub(crate) use service::{CertificateService, Parts};
 pub(crate) use store::Store;

@@ -1,30 +1,29 @@
-//! The channel between the hosts of a proxy: one question and one answer in JSON, over TLS with both keys pinned.
+//! The channel between the hosts of a proxy: one request and one response in JSON, over TLS with both keys pinned.
+
+mod pinned;
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use arc_swap::ArcSwap;
-use overlay_control::api::ProxyPeer;
+use overlay_control::api::{ProxyPeer, ProxyRun};
 use rcgen::{CertificateParams, KeyPair};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
-use tokio_rustls::rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, PeerIncompatible, SignatureScheme, crypto,
-};
 
-use super::inner;
-use super::store::{Proof, Store};
+use self::pinned::PinnedVerifier;
+use super::challenges::ChallengeResponse;
+use super::store::Store;
 use crate::socket::Socket;
 use crate::storage::Storage;
 use crate::stream::Stream;
@@ -35,72 +34,86 @@ use crate::{digest, tls};
 
 /// The port of this channel, in the proxy's own namespace.
 pub(crate) const PEER_PORT: u16 = 7443;
-/// The most names in one question.
+/// The most names in one request.
 pub(super) const MAX_NAMES: usize = 64;
 const MAX_MESSAGE_BYTES: u32 = 2 << 20;
+const MAX_CHALLENGE_BYTES: usize = 1024;
 const TIMEOUT: Duration = Duration::from_secs(8);
-/// The questions that are answered at a time.
-static ROOM: Semaphore = Semaphore::const_new(64);
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+/// The state file with this host's key for the channel.
+const IDENTITY_FILE: &str = "identity";
+
+/// Limits the requests that are served at a time.
+static PERMITS: Semaphore = Semaphore::const_new(64);
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Question {
+pub(super) struct PeerRequest {
     /// The names whose certificates are wanted.
     pub(super) names: Vec<String>,
-    /// The answer to a challenge, which the peer must give if the authority asks there.
-    pub(super) proof: Option<Proof>,
+    /// The response to a challenge, which the peer must give if the authority asks there.
+    #[serde(rename = "proof")]
+    pub(super) challenge: Option<ChallengeResponse>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Reply {
+pub(super) struct PeerResponse {
     pub(super) bundles: Vec<Bundle>,
-    /// The names among those for which the peer is ordering.
+    /// The requested names for which the peer has an order in flight.
     pub(super) ordering: BTreeSet<String>,
 }
 
-/// This proxy's key for the channel.
+/// The other hosts whose proxy runs.
+pub(super) fn running(tables: &Tables) -> impl Iterator<Item = &ProxyPeer> {
+    tables.others().filter(|peer| peer.host.state == ProxyRun::Running)
+}
+
+/// Handles the request of an authenticated peer.
+pub(super) fn respond(mut request: PeerRequest, store: &Store) -> PeerResponse {
+    if let Some(challenge) = request.challenge
+        && challenge.name.len() + challenge.key_authorization.len() < MAX_CHALLENGE_BYTES
+    {
+        store.challenges.insert(challenge);
+    }
+
+    request.names.truncate(MAX_NAMES);
+
+    // Orders are read first, so that one that ends meanwhile shows in at least one of the two lists.
+    let ordering = request.names.iter().filter(|name| store.ordering.lock().contains(*name)).cloned().collect();
+    let certificates = request.names.iter().filter_map(|name| store.shared_certificate(name));
+    let bundles = certificates.map(|certificate| certificate.bundle.clone()).collect();
+
+    PeerResponse { bundles, ordering }
+}
+
+/// This host's end of the channel, as client and as server.
 #[derive(Debug)]
-pub(super) struct Identity {
+pub(super) struct PeerChannel {
     key: Arc<CertifiedKey>,
     pub(super) fingerprint: String,
 }
 
-impl Identity {
+impl PeerChannel {
+    /// Loads this host's key, or creates one.
     pub(super) fn open(storage: &Storage) -> Result<Self> {
-        let held = storage.load("identity").and_then(|bundle| Certificate::new(bundle).ok()).map_or_else(
-            || {
-                let key = KeyPair::generate()?;
-                let bundle = inner::bundle("identity", &CertificateParams::default().self_signed(&key)?, &key);
-                storage
-                    .save("identity", &bundle)
-                    .with_context(|| format!("cannot write to {}", storage.0.display()))?;
-                Certificate::new(bundle)
-            },
-            Ok,
-        )?;
-        Ok(Self { fingerprint: digest::fingerprint(held.key.end_entity_cert()?), key: held.key })
-    }
-
-    fn resolver(&self) -> Arc<SingleCertAndKey> {
-        Arc::new(Arc::clone(&self.key).into())
-    }
-
-    pub(super) async fn ask(&self, peer: &ProxyPeer, question: &Question) -> Result<Reply> {
-        let asked = async {
-            let address = *peer.host.addresses.first().context("it has no address yet")?;
-            let verifier =
-                tls::client_builder().dangerous().with_custom_certificate_verifier(Arc::new(Pinned(peer.key.clone())));
-            let config = Arc::new(verifier.with_client_cert_resolver(self.resolver()));
-            let mut stream =
-                secure(dial((address, PEER_PORT).into()).await?, &config, ServerName::from(address)).await?;
-            send(&mut stream, question).await?;
-            receive(&mut stream).await
+        let identity = match storage.load(IDENTITY_FILE).map(Certificate::new) {
+            Some(Ok(saved)) => saved,
+            Some(Err(_)) | None => create_identity(storage)?,
         };
-        timeout(TIMEOUT, asked).await.context("it does not answer")?
+
+        let fingerprint = digest::fingerprint(identity.key.end_entity_cert()?);
+        Ok(Self { key: identity.key, fingerprint })
     }
 
-    /// Answers the other hosts of the proxy.
+    pub(super) async fn call(&self, peer: &ProxyPeer, request: &PeerRequest) -> Result<PeerResponse> {
+        let address = *peer.host.addresses.first().context("it has no address yet")?;
+
+        let exchange = self.exchange(SocketAddr::new(address, PEER_PORT), &peer.key, request);
+        timeout(TIMEOUT, exchange).await.context("it does not answer")?
+    }
+
+    /// Serves the other hosts of the proxy.
     pub(super) async fn serve(
         self: Arc<Self>,
         listener: TcpListener,
@@ -108,121 +121,136 @@ impl Identity {
         tables: &'static ArcSwap<Tables>,
     ) {
         loop {
-            let Ok((tcp, from)) = listener.accept().await else {
-                tokio::time::sleep(Duration::from_millis(100)).await;
+            let Ok((tcp, source)) = listener.accept().await else {
+                sleep(ACCEPT_RETRY).await;
                 continue;
             };
-            // The overlay has verified the source, so no container can use up the room.
-            let known = tables
-                .load()
-                .others()
-                .find(|peer| peer.host.addresses.contains(&from.ip().to_canonical()))
-                .map(|peer| peer.key.clone());
-            let (Some(key), Ok(room)) = (known, ROOM.try_acquire()) else { continue };
-            let identity = Arc::clone(&self);
-            tokio::spawn(async move { (timeout(TIMEOUT, identity.answer(tcp, key, store)).await, room) });
+
+            // The overlay has verified the source, so no container can use up the permits.
+            let Some(fingerprint) = fingerprint_at(source.ip().to_canonical(), &tables.load()) else { continue };
+            let Ok(permit) = PERMITS.try_acquire() else { continue };
+
+            let channel = Arc::clone(&self);
+            tokio::spawn(async move {
+                // The calling host reports failures.
+                let _ = timeout(TIMEOUT, channel.serve_connection(Socket::Tcp(tcp), &fingerprint, store)).await;
+                drop(permit);
+            });
         }
     }
 
-    async fn answer(&self, tcp: TcpStream, key: String, store: &Store) -> Result<()> {
-        let config =
-            tls::server_builder().with_client_cert_verifier(Arc::new(Pinned(key))).with_cert_resolver(self.resolver());
-        let mut stream =
-            Stream::Tls(Box::new(TlsAcceptor::from(Arc::new(config)).accept(Socket::Tcp(tcp)).await?.into()));
-        let Question { names, proof } = receive(&mut stream).await?;
-        proof
-            .into_iter()
-            .filter(|it| it.name.len() + it.key_authorization.len() < 1024)
-            .for_each(|proof| store.add_proof(proof));
-        let names = names.into_iter().take(MAX_NAMES);
-        // In this order, an order that ends meanwhile shows in one of the two.
-        let ordering = names.clone().filter(|name| store.ordering.lock().contains(name)).collect();
-        let bundles = names.filter_map(|name| Some(store.get(&name)?.bundle.clone())).collect();
-        send(&mut stream, &Reply { bundles, ordering }).await
+    async fn exchange(&self, address: SocketAddr, fingerprint: &str, request: &PeerRequest) -> Result<PeerResponse> {
+        let verifier = Arc::new(PinnedVerifier { fingerprint: fingerprint.to_owned() });
+        let config = tls::client_builder()
+            .dangerous()
+            .with_custom_certificate_verifier(verifier)
+            .with_client_cert_resolver(self.resolver());
+
+        let socket = dial(address).await?;
+        let mut stream = secure(socket, &Arc::new(config), ServerName::from(address.ip())).await?;
+
+        send(&mut stream, request).await?;
+        receive(&mut stream).await
+    }
+
+    async fn serve_connection(&self, socket: Socket, fingerprint: &str, store: &Store) -> Result<()> {
+        let verifier = Arc::new(PinnedVerifier { fingerprint: fingerprint.to_owned() });
+        let config = tls::server_builder().with_client_cert_verifier(verifier).with_cert_resolver(self.resolver());
+
+        let session = TlsAcceptor::from(Arc::new(config)).accept(socket).await?;
+        let mut stream = Stream::Tls(Box::new(session.into()));
+
+        let request = receive(&mut stream).await?;
+        send(&mut stream, &respond(request, store)).await
+    }
+
+    fn resolver(&self) -> Arc<SingleCertAndKey> {
+        Arc::new(Arc::clone(&self.key).into())
     }
 }
 
+fn create_identity(storage: &Storage) -> Result<Certificate> {
+    let key = KeyPair::generate()?;
+    let certificate = CertificateParams::default().self_signed(&key)?;
+    let bundle = Bundle::generated(IDENTITY_FILE, &certificate, &key);
+
+    storage
+        .save(IDENTITY_FILE, &bundle)
+        .with_context(|| format!("cannot write to {}", storage.directory().display()))?;
+    Certificate::new(bundle)
+}
+
+/// The fingerprint of the peer that has an address.
+fn fingerprint_at(address: IpAddr, tables: &Tables) -> Option<String> {
+    let peer = tables.others().find(|peer| peer.host.addresses.contains(&address))?;
+    Some(peer.key.clone())
+}
+
 async fn send(stream: &mut Stream, message: &impl Serialize) -> Result<()> {
-    let bytes = serde_json::to_vec(message)?;
-    stream.write_all(&[&(bytes.len() as u32).to_be_bytes(), &bytes[..]].concat()).await?;
+    let body = serde_json::to_vec(message)?;
+    let length = (body.len() as u32).to_be_bytes();
+
+    stream.write_all(&[&length, &body[..]].concat()).await?;
     Ok(stream.flush().await?)
 }
 
 async fn receive<T: DeserializeOwned>(stream: &mut Stream) -> Result<T> {
     let length = stream.read_u32().await?;
     ensure!(length <= MAX_MESSAGE_BYTES, "its message is too large");
-    let mut bytes = vec![0; length as usize];
-    stream.read_exact(&mut bytes).await?;
-    serde_json::from_slice(&bytes).ok().context("its message cannot be read")
+
+    let mut body = vec![0; length as usize];
+    stream.read_exact(&mut body).await?;
+
+    // The parser's message could quote a key.
+    serde_json::from_slice(&body).ok().context("its message cannot be read")
 }
 
-/// Accepts the certificate with this fingerprint, over TLS 1.3.
-#[derive(Debug)]
-struct Pinned(String);
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::socket::memory;
 
-impl Pinned {
-    fn check(&self, shown: &CertificateDer<'_>) -> Result<(), Error> {
-        (digest::fingerprint(shown) == self.0)
-            .then_some(())
-            .ok_or(CertificateError::ApplicationVerificationFailure.into())
-    }
-}
-
-/// The methods that both kinds of verifier have.
-macro_rules! signatures {
-    () => {
-        fn verify_tls12_signature(
-            &self,
-            _: &[u8],
-            _: &CertificateDer<'_>,
-            _: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, Error> {
-            Err(PeerIncompatible::Tls12NotOffered.into())
-        }
-
-        fn verify_tls13_signature(
-            &self,
-            message: &[u8],
-            shown: &CertificateDer<'_>,
-            signature: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, Error> {
-            crypto::verify_tls13_signature(message, shown, signature, &tls::PROVIDER.signature_verification_algorithms)
-        }
-
-        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            tls::PROVIDER.signature_verification_algorithms.supported_schemes()
-        }
-    };
-}
-
-impl ServerCertVerifier for Pinned {
-    fn verify_server_cert(
-        &self,
-        shown: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        self.check(shown).map(|()| ServerCertVerified::assertion())
+    fn channel() -> PeerChannel {
+        let directory = tempfile::tempdir().unwrap();
+        PeerChannel::open(&Storage::new(directory.path().to_owned())).unwrap()
     }
 
-    signatures!();
-}
+    #[tokio::test(start_paused = true)]
+    async fn exchange_succeeds_only_if_both_keys_are_the_pinned_ones() {
+        memory::enable();
+        let address = SocketAddr::from(([127, 0, 0, 1], PEER_PORT));
+        let client = channel();
+        let server = channel();
+        let stranger = channel();
+        let store = Store::default();
 
-impl ClientCertVerifier for Pinned {
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
+        let succeeds = async |caller: &PeerChannel, callee: &PeerChannel| {
+            let mut listener = memory::listen(address);
+            let request = PeerRequest::default();
+            let call = caller.exchange(address, &server.fingerprint, &request);
+            let serve = async {
+                let socket = Socket::Memory(listener.recv().await.unwrap());
+                callee.serve_connection(socket, &client.fingerprint, &store).await
+            };
+
+            let (response, _) = tokio::join!(call, serve);
+            response.is_ok()
+        };
+
+        assert!(succeeds(&client, &server).await);
+        assert!(!succeeds(&stranger, &server).await);
+        assert!(!succeeds(&client, &stranger).await);
     }
 
-    fn verify_client_cert(
-        &self,
-        shown: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: UnixTime,
-    ) -> Result<ClientCertVerified, Error> {
-        self.check(shown).map(|()| ClientCertVerified::assertion())
-    }
+    #[test]
+    fn request_of_an_older_proxy_is_understood() {
+        let store = Store::default();
+        store.ordering.lock().insert("a.test".to_owned());
+        let request = r#"{"names":["a.test"],"proof":{"name":"b.test","key_authorization":"token.key"}}"#;
 
-    signatures!();
+        let response = respond(serde_json::from_str(request).unwrap(), &store);
+
+        assert_eq!(serde_json::to_string(&response).unwrap(), r#"{"bundles":[],"ordering":["a.test"]}"#);
+        assert_eq!(store.challenges.http_response("b.test", "token").unwrap(), "token.key");
+    }
 }

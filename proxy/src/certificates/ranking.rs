@@ -1,4 +1,4 @@
-//! Decides which proxy gets a certificate, and which of two certificates stays.
+//! Decides which host orders a certificate, and which of two certificates stays.
 //!
 //! The hosts are ranked by their hash with the name. The first orders, and each further one steps in later. A partition costs a duplicate,
 //! and no lock can get stuck.
@@ -9,48 +9,67 @@ use overlay_control::api::ProxyRun;
 
 use crate::digest;
 use crate::tables::Tables;
-use crate::tls::certificate::{AUTHORITY, Certificate};
+use crate::tls::certificate::{Certificate, INNER_AUTHORITY};
 
 /// The time that a running proxy gets to order, before the next one does.
-const TURN: Duration = Duration::from_secs(120);
+const TIME_TO_ORDER: Duration = Duration::from_secs(120);
 /// The time that a reachable host gets to start its proxy.
-const START: Duration = Duration::from_secs(15);
+const TIME_TO_START: Duration = Duration::from_secs(15);
 
-/// How long this proxy leaves a needed certificate to the others.
-pub(super) fn wait(name: &str, tables: &Tables) -> Duration {
-    let rank = |host: &str| (digest::short(&[name, host]), host.to_owned());
-    let before = tables.others().filter(|peer| rank(&peer.host.name) < rank(&tables.host));
-    let wait = |state| match state {
-        ProxyRun::Running => TURN,
-        ProxyRun::Stopped => START,
-        ProxyRun::Unreachable => Duration::ZERO,
-    };
-    before.map(|peer| wait(peer.host.state)).sum()
+/// How long this host waits for those ranked before it to order a certificate.
+pub(super) fn order_delay(name: &str, tables: &Tables) -> Duration {
+    let own_rank = rank(name, &tables.host);
+
+    tables
+        .others()
+        .filter(|peer| rank(name, &peer.host.name) < own_rank)
+        .map(|peer| match peer.host.state {
+            ProxyRun::Running => TIME_TO_ORDER,
+            ProxyRun::Stopped => TIME_TO_START,
+            ProxyRun::Unreachable => Duration::ZERO,
+        })
+        .sum()
 }
 
-/// The origin that a certificate with this name must have; `None` if the proxy has no such source.
-pub(super) fn origin(name: &str, tables: &Tables) -> Option<String> {
-    if name == AUTHORITY {
-        Some(tables.domain.clone())
+/// A host's rank for a name. The lowest hash orders first, and the host name breaks ties.
+pub(super) fn rank<'a>(name: &str, host: &'a str) -> (u64, &'a str) {
+    (digest::short(&[name, host]), host)
+}
+
+/// Whether a revoked host may have a certificate's key, or the proxy now uses another authority.
+pub(super) fn must_replace(certificate: &Certificate, tables: &Tables) -> bool {
+    let bundle = &certificate.bundle;
+    let is_compromised = !bundle.known_to.is_disjoint(&tables.revoked);
+
+    is_compromised || required_origin(&bundle.name, tables).as_ref() != Some(&bundle.origin)
+}
+
+/// Whether a peer's certificate should take the place of this host's.
+pub(super) fn is_better(theirs: &Certificate, own: Option<&Certificate>, tables: &Tables) -> bool {
+    let is_authority = theirs.bundle.name == INNER_AUTHORITY;
+    let covers_its_site = is_authority || theirs.names.contains(&theirs.bundle.name);
+    if !covers_its_site || must_replace(theirs, tables) {
+        return false;
+    }
+
+    let Some(own) = own else { return true };
+    if must_replace(own, tables) {
+        return true;
+    }
+
+    if is_authority {
+        // Clients may trust the older one already.
+        (theirs.valid_ms.start, &theirs.fingerprint) < (own.valid_ms.start, &own.fingerprint)
     } else {
-        tables.settings.acme.as_ref().map(|it| it.directory.0.to_string())
+        (theirs.valid_ms.start, theirs.valid_ms.end) > (own.valid_ms.start, own.valid_ms.end)
     }
 }
 
-/// Whether a certificate must be replaced now, because a revoked host may have its key or the proxy has another authority.
-pub(super) fn is_spoilt(held: &Certificate, tables: &Tables) -> bool {
-    !held.bundle.known_to.is_disjoint(&tables.revoked)
-        || origin(&held.bundle.name, tables).as_ref() != Some(&held.bundle.origin)
-}
-
-/// Whether a peer's certificate should take the place of this proxy's. Clients trust an inner authority, so the older of two stays.
-pub(super) fn is_better(theirs: &Certificate, own: Option<&Certificate>, tables: &Tables) -> bool {
-    let is_authority = theirs.bundle.name == AUTHORITY;
-    let beats = |own: &Certificate| match is_authority {
-        true => (theirs.valid_ms.start, &theirs.fingerprint) < (own.valid_ms.start, &own.fingerprint),
-        false => (theirs.valid_ms.start, theirs.valid_ms.end) > (own.valid_ms.start, own.valid_ms.end),
-    };
-    (is_authority || theirs.names.contains(&theirs.bundle.name))
-        && !is_spoilt(theirs, tables)
-        && own.is_none_or(|own| is_spoilt(own, tables) || beats(own))
+/// The origin that a certificate with this name must have; `None` if the proxy has no such source.
+fn required_origin(name: &str, tables: &Tables) -> Option<String> {
+    if name == INNER_AUTHORITY {
+        Some(tables.domain.clone())
+    } else {
+        tables.settings.acme.as_ref().map(|acme| acme.directory.0.to_string())
+    }
 }

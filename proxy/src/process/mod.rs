@@ -26,7 +26,7 @@ use tokio::sync::watch;
 
 use self::sockets::{HttpSockets, SiteSockets, Sockets};
 use crate::board::problem;
-use crate::certificates::{Keeper, Parts};
+use crate::certificates::{CertificateService, Parts};
 use crate::gateway::{self, Controller};
 use crate::link::{self, Origin};
 use crate::mesh::{self, Unneeded};
@@ -207,7 +207,7 @@ impl Stop {
 
 impl Process<'_> {
     async fn run(self, exporter: Exporter, version: &str) -> Result<()> {
-        let (shared, options, storage) = (self.shared, self.options, Storage(self.options.state.clone()));
+        let (shared, options, storage) = (self.shared, self.options, Storage::new(self.options.state.clone()));
         let (mut stop, mut reload) = (Stop::new()?, signal(SignalKind::hangup())?);
         let mut origin = match options.mesh {
             true => mesh::follow(shared, &options.socket, if options.in_pod { Unneeded::Wait } else { Unneeded::End })?,
@@ -280,9 +280,9 @@ impl Process<'_> {
             fetcher: &shared.fetcher,
             board: &shared.board,
         };
-        let keeper = Keeper::open(
+        let certificates = CertificateService::open(
             parts,
-            storage.below(&format!("proxy-{}", shared.tables.load().name)),
+            storage.subdirectory(&format!("proxy-{}", shared.tables.load().name)),
             self.options.certificates.clone(),
         )?;
         let peers = sockets.peers.try_clone()?;
@@ -290,7 +290,7 @@ impl Process<'_> {
         // These wait for the disk and for outside servers, so they have a thread of their own.
         std::thread::Builder::new()
             .name("certificates".into())
-            .spawn(move || keep(shared, &runtime, (keeper, peers), exporter))?;
+            .spawn(move || keep(shared, &runtime, (certificates, peers), exporter))?;
         self.accept(sockets.host.ports().context("the sockets have no address")?)
     }
 
@@ -342,14 +342,16 @@ impl Process<'_> {
 fn keep(
     shared: &'static Shared,
     runtime: &Runtime,
-    (keeper, peers): (Keeper, std::net::TcpListener),
+    (certificates, peers): (CertificateService, std::net::TcpListener),
     exporter: Exporter,
 ) {
     let target = || shared.tables.load().collector();
     runtime.block_on(async {
         let keeping = async {
             match TcpListener::from_std(peers) {
-                Ok(peers) => tokio::select! { () = keeper.run(peers) => {}, () = shared.reach(Stage::Replaced) => {} },
+                Ok(peers) => {
+                    tokio::select! { () = certificates.run(peers) => {}, () = shared.reach(Stage::Replaced) => {} }
+                }
                 Err(error) => tracing::error!(%error, "certificates are not kept"),
             }
         };

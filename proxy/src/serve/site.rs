@@ -36,7 +36,7 @@ async fn open_tls(opening: Opening, network: Network) -> Result<()> {
     let name = handshake.server_name();
 
     if handshake.is_acme_challenge()
-        && let Some(proof) = shared.certificates.tls_proof(name)
+        && let Some(proof) = shared.certificates.challenges.tls_certificate(name)
     {
         let mut config = tls::showing(&shared.tls, proof);
         config.alpn_protocols = vec![tls::ACME.to_vec()];

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -9,21 +10,24 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use instant_acme::CertificateIdentifier;
 use overlay_control::Timestamp;
-use overlay_control::api::CertificateState;
-use overlay_routes::site::Source;
 use serde::{Deserialize, Serialize};
+use tokio_rustls::rustls;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, Der, PrivateKeyDer};
 use tokio_rustls::rustls::sign::CertifiedKey;
+use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
+use x509_parser::time::ASN1Time;
 use zeroize::Zeroizing;
 
 use crate::{digest, tls};
 
 /// The name under which the inner authority is kept.
-pub(crate) const AUTHORITY: &str = "";
+pub(crate) const INNER_AUTHORITY: &str = "";
 /// The digits of a fingerprint that reports carry.
 const SHOWN_DIGITS: usize = 16;
+/// The longest time before its expiry at which a certificate is reported.
+const MAX_EXPIRY_NOTICE_MS: u64 = 14 * 86_400_000;
 
 /// A certificate and its key, in PEM.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,8 +54,18 @@ impl fmt::Debug for Bundle {
 }
 
 impl Bundle {
-    /// The name of its file in the storage. A site's own may be too long for one.
-    pub(crate) fn file(name: &str) -> String {
+    /// Encodes a certificate that this proxy has generated.
+    pub(crate) fn generated(name: &str, certificate: &rcgen::Certificate, key: &rcgen::KeyPair) -> Self {
+        Self {
+            name: name.to_owned(),
+            chain: pem("CERTIFICATE", certificate.der()),
+            key: pem("PRIVATE KEY", &key.serialize_der()).into(),
+            ..Self::default()
+        }
+    }
+
+    /// The name of its file in the state directory. A site's name may be too long for that.
+    pub(crate) fn file_name(name: &str) -> String {
         digest::fingerprint(name.as_bytes())[..32].to_owned()
     }
 }
@@ -62,7 +76,7 @@ pub(crate) fn pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
 }
 
-/// A checked bundle.
+/// A parsed certificate chain with the matching key.
 #[derive(Debug)]
 pub(crate) struct Certificate {
     pub(crate) key: Arc<CertifiedKey>,
@@ -71,7 +85,7 @@ pub(crate) struct Certificate {
     pub(crate) bundle: Bundle,
     pub(crate) fingerprint: String,
     /// Its validity, in Unix milliseconds.
-    pub(crate) valid_ms: std::ops::Range<u64>,
+    pub(crate) valid_ms: Range<u64>,
     /// Its name for renewal information (RFC 9773).
     pub(crate) identifier: Option<CertificateIdentifier<'static>>,
 }
@@ -86,57 +100,96 @@ impl Certificate {
         let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(bundle.chain.as_bytes())
             .collect::<Result<_, _>>()
             .map_err(|_| anyhow!("the certificate is not valid PEM"))?;
-        let first = chain.first().context("there is no certificate in PEM")?.clone();
-        let (_, parsed) = x509_parser::parse_x509_certificate(&first).context("the certificate cannot be read")?;
-        ensure!(!bundle.key.contains("ENCRYPTED"), "the key has a passphrase");
-        let key = PrivateKeyDer::from_pem_slice(bundle.key.as_bytes())
-            .map_err(|_| anyhow!("there is no private key in PEM"))?;
-        let key = CertifiedKey::from_der(chain, key, &tls::PROVIDER).map_err(|error| match error {
-            tokio_rustls::rustls::Error::InconsistentKeys(_) => {
-                anyhow!("the key does not belong to the first certificate")
-            }
-            other => anyhow!("{other}; RSA with 2,048 to 4,096 bits, P-256, P-384 and Ed25519 are supported"),
-        })?;
-        let (mut names, mut identifier) = (Vec::new(), None);
-        for extension in parsed.extensions() {
-            match extension.parsed_extension() {
-                ParsedExtension::SubjectAlternativeName(listed) => {
-                    let dns = listed
-                        .general_names
-                        .iter()
-                        .filter_map(|it| if let GeneralName::DNSName(name) = it { Some(name) } else { None });
-                    names.extend(dns.map(|name| name.to_ascii_lowercase()));
-                }
-                ParsedExtension::AuthorityKeyIdentifier(issuer) => {
-                    let serial = Der::from_slice(parsed.raw_serial());
-                    identifier = issuer
-                        .key_identifier
-                        .as_ref()
-                        .map(|id| CertificateIdentifier::new(Der::from_slice(id.0), serial).into_owned());
-                }
-                _ => {}
-            }
-        }
-        let [from, to] = [parsed.validity().not_before, parsed.validity().not_after]
-            .map(|at| u64::try_from(at.timestamp()).unwrap_or(0) * 1000);
-        let fingerprint = digest::fingerprint(&first)[..SHOWN_DIGITS].to_owned();
-        Ok(Self { key: Arc::new(key), names, bundle, fingerprint, valid_ms: from..to.max(from), identifier })
+        let leaf = chain.first().context("there is no certificate in PEM")?.clone();
+        let (_, parsed) = x509_parser::parse_x509_certificate(&leaf).context("the certificate cannot be read")?;
+        let key = certified_key(chain, &bundle.key)?;
+
+        let not_before_ms = to_unix_ms(parsed.validity().not_before);
+        let not_after_ms = to_unix_ms(parsed.validity().not_after);
+
+        Ok(Self {
+            key: Arc::new(key),
+            names: dns_names(&parsed),
+            bundle,
+            fingerprint: digest::fingerprint(&leaf)[..SHOWN_DIGITS].to_owned(),
+            valid_ms: not_before_ms..not_after_ms.max(not_before_ms),
+            identifier: renewal_identifier(&parsed),
+        })
     }
 
-    /// The time after some sixths of its validity.
+    /// The Unix time in milliseconds at which some sixths of its lifetime have passed.
     pub(crate) fn after_sixths(&self, sixths: u64) -> u64 {
         self.valid_ms.start + (self.valid_ms.end - self.valid_ms.start) / 6 * sixths
     }
 
-    /// Its expiry in words, if that is near or past: in its last sixth, and at most 14 days before.
-    pub(crate) fn expiry_words(&self, now_ms: u64) -> Option<String> {
-        let is_near = now_ms >= self.after_sixths(5).max(self.valid_ms.end.saturating_sub(14 * 86_400_000));
-        let verb = if now_ms >= self.valid_ms.end { "expired" } else { "expires" };
-        is_near.then(|| format!("{verb} at {}", Timestamp::from_unix_ms(self.valid_ms.end).to_short_string()))
+    /// Its expiry, if that is past or near: in the last sixth of its lifetime, and at most 14 days ahead.
+    pub(crate) fn expiry_warning(&self, now_ms: u64) -> Option<Expiry> {
+        let expiry = Timestamp::from_unix_ms(self.valid_ms.end);
+        let warn_from_ms = self.after_sixths(5).max(self.valid_ms.end.saturating_sub(MAX_EXPIRY_NOTICE_MS));
+
+        if now_ms >= self.valid_ms.end {
+            Some(Expiry::Past(expiry))
+        } else if now_ms >= warn_from_ms {
+            Some(Expiry::Near(expiry))
+        } else {
+            None
+        }
+    }
+}
+
+/// An expiry that the administrator should know of.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Expiry {
+    Near(Timestamp),
+    Past(Timestamp),
+}
+
+impl fmt::Display for Expiry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Near(time) => write!(f, "expires at {}", time.to_short_string()),
+            Self::Past(time) => write!(f, "expired at {}", time.to_short_string()),
+        }
+    }
+}
+
+fn certified_key(chain: Vec<CertificateDer<'static>>, key_pem: &str) -> Result<CertifiedKey> {
+    ensure!(!key_pem.contains("ENCRYPTED"), "the key has a passphrase");
+    let key =
+        PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).map_err(|_| anyhow!("there is no private key in PEM"))?;
+
+    CertifiedKey::from_der(chain, key, &tls::PROVIDER).map_err(|error| match error {
+        rustls::Error::InconsistentKeys(_) => anyhow!("the key does not belong to the first certificate"),
+        other => anyhow!("{other}; RSA with 2,048 to 4,096 bits, P-256, P-384 and Ed25519 are supported"),
+    })
+}
+
+fn dns_names(certificate: &X509Certificate<'_>) -> Vec<String> {
+    let mut names = Vec::new();
+
+    for extension in certificate.extensions() {
+        let ParsedExtension::SubjectAlternativeName(alternatives) = extension.parsed_extension() else { continue };
+        for name in &alternatives.general_names {
+            if let GeneralName::DNSName(name) = name {
+                names.push(name.to_ascii_lowercase());
+            }
+        }
     }
 
-    pub(crate) fn state(&self, name: &str, source: Source) -> CertificateState {
-        let (fingerprint, expires) = (self.fingerprint.clone(), Some(Timestamp::from_unix_ms(self.valid_ms.end)));
-        CertificateState { name: name.to_owned(), source: source.name().to_owned(), fingerprint, expires, failures: 0 }
-    }
+    names
+}
+
+fn renewal_identifier(certificate: &X509Certificate<'_>) -> Option<CertificateIdentifier<'static>> {
+    let issuer = certificate.extensions().iter().rev().find_map(|extension| match extension.parsed_extension() {
+        ParsedExtension::AuthorityKeyIdentifier(issuer) => Some(issuer),
+        _ => None,
+    })?;
+
+    let key_id = Der::from_slice(issuer.key_identifier.as_ref()?.0);
+    let serial = Der::from_slice(certificate.raw_serial());
+    Some(CertificateIdentifier::new(key_id, serial).into_owned())
+}
+
+fn to_unix_ms(time: ASN1Time) -> u64 {
+    u64::try_from(time.timestamp()).unwrap_or(0) * 1000
 }

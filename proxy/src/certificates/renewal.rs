@@ -1,0 +1,143 @@
+//! Decides when one shared certificate is ordered, and when the authority is asked for its renewal window (RFC 9773).
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::ranking;
+use super::remote::RenewalInfo;
+use crate::clock::unix_ms;
+use crate::tables::Tables;
+use crate::tls::certificate::{Certificate, INNER_AUTHORITY};
+
+/// The bounds on the time between two requests for renewal information.
+const MIN_POLL_INTERVAL: Duration = Duration::from_secs(3600);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(86_400);
+/// The age from which an authority can have a certificate renewed, unless a third of its lifetime is less.
+const MIN_AGE_MS: u64 = 2 * 3_600_000;
+/// The pause after an order. It is random, so that two hosts that have yielded to each other do not meet again.
+const ORDER_PAUSE_MS: Range<u64> = 1000..4000;
+
+/// The Unix time at which a certificate is renewed if the authority suggests none: after two thirds of its lifetime.
+pub(super) fn default_time_ms(certificate: &Certificate) -> u64 {
+    certificate.after_sixths(4)
+}
+
+/// The timers of one name.
+#[derive(Debug, Default)]
+pub(super) struct Renewal {
+    /// Whether an order or a request for renewal information is in flight.
+    is_in_flight: bool,
+    /// Since when the certificate has been missing or due.
+    due_since: Option<Instant>,
+    paused_until: Option<Instant>,
+    suggestion: Option<Suggestion>,
+}
+
+pub(super) enum RenewalState {
+    InFlight,
+    /// This certificate is not due yet.
+    Current(Arc<Certificate>),
+    /// A certificate is needed, but it is not this host's turn.
+    Waiting,
+    Due,
+}
+
+/// The result of the last request for renewal information.
+#[derive(Debug)]
+struct Suggestion {
+    /// The certificate that it is about.
+    fingerprint: String,
+    renew_at_ms: u64,
+    next_poll: Instant,
+}
+
+impl Renewal {
+    pub(super) fn is_in_flight(&self) -> bool {
+        self.is_in_flight
+    }
+
+    /// Updates the timers from the certificate in force.
+    pub(super) fn check(&mut self, name: &str, current: Option<Arc<Certificate>>, tables: &Tables) -> RenewalState {
+        if self.is_in_flight {
+            return RenewalState::InFlight;
+        }
+
+        if let Some(certificate) = current
+            && !self.is_due(&certificate, tables)
+        {
+            self.due_since = None;
+            return RenewalState::Current(certificate);
+        }
+
+        let now = Instant::now();
+        let due_since = *self.due_since.get_or_insert(now);
+        let is_paused = self.paused_until.is_some_and(|until| now < until);
+
+        if is_paused || now < due_since + ranking::order_delay(name, tables) {
+            RenewalState::Waiting
+        } else {
+            RenewalState::Due
+        }
+    }
+
+    pub(super) fn needs_info(&self, certificate: &Certificate) -> bool {
+        self.suggestion_for(certificate).is_none_or(|suggestion| Instant::now() >= suggestion.next_poll)
+    }
+
+    /// Notes the start of an order, or of a request for renewal information.
+    pub(super) fn start(&mut self) {
+        self.is_in_flight = true;
+    }
+
+    pub(super) fn finish_order(&mut self) {
+        self.is_in_flight = false;
+        self.paused_until = Some(Instant::now() + Duration::from_millis(fastrand::u64(ORDER_PAUSE_MS)));
+    }
+
+    /// Takes the authority's renewal information; `None` if it has given none.
+    pub(super) fn finish_info(&mut self, certificate: &Certificate, info: Option<&RenewalInfo>) {
+        let suggested_ms = info.and_then(|info| suggested_time_ms(certificate, info));
+        let retry_after = info.map_or(MIN_POLL_INTERVAL, |info| info.retry_after);
+
+        self.is_in_flight = false;
+        self.suggestion = Some(Suggestion {
+            fingerprint: certificate.fingerprint.clone(),
+            renew_at_ms: suggested_ms.unwrap_or(default_time_ms(certificate)),
+            next_poll: Instant::now() + retry_after.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL),
+        });
+    }
+
+    fn is_due(&self, certificate: &Certificate, tables: &Tables) -> bool {
+        if ranking::must_replace(certificate, tables) {
+            return true;
+        }
+
+        // Clients have installed the inner authority, so age alone never replaces it.
+        if certificate.bundle.name == INNER_AUTHORITY {
+            return false;
+        }
+
+        match self.suggestion_for(certificate) {
+            Some(suggestion) => unix_ms() >= suggestion.renew_at_ms,
+            None => unix_ms() >= default_time_ms(certificate),
+        }
+    }
+
+    fn suggestion_for(&self, certificate: &Certificate) -> Option<&Suggestion> {
+        self.suggestion.as_ref().filter(|suggestion| suggestion.fingerprint == certificate.fingerprint)
+    }
+}
+
+/// The middle of the suggested window, so that all hosts agree.
+fn suggested_time_ms(certificate: &Certificate, info: &RenewalInfo) -> Option<u64> {
+    let middle_s = i64::midpoint(info.window_s.start, info.window_s.end);
+    let middle_ms = u64::try_from(middle_s).ok()?.saturating_mul(1000);
+
+    // A mistaken authority must cause neither a storm of orders nor an expiry.
+    let earliest_ms = certificate.after_sixths(2).min(certificate.valid_ms.start + MIN_AGE_MS);
+    let latest_ms = certificate.after_sixths(5);
+    Some(middle_ms.clamp(earliest_ms, latest_ms))
+}

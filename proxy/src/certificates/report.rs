@@ -1,0 +1,128 @@
+//! Describes the certificates and their problems, for `status`, `site show` and the other hosts.
+
+use std::path::Path;
+
+use overlay_control::api::{CertificateState, Problem};
+use overlay_control::{ProblemCode, Timestamp};
+use overlay_routes::site::Source;
+
+use super::backoff::Failure;
+use super::requirements::{MAX_ORDERED, SiteFault};
+use super::store::CertificatesByName;
+use crate::board::{Board, MAX_SHOWN, problem};
+use crate::tables::Tables;
+use crate::tls::certificate::{Certificate, INNER_AUTHORITY};
+
+/// The most names from files that are reported. Every member stores their state.
+const MAX_REPORTED_FILES: usize = 512;
+const ORDER_ADVICE: &str =
+    "check that the name leads to the proxy's ports 80 and 443 from the internet; the order is repeated by itself";
+
+#[derive(Debug, Default)]
+pub(super) struct Report {
+    certificates: Vec<CertificateState>,
+    problems: Vec<Problem>,
+}
+
+impl Report {
+    pub(super) fn add_problems(&mut self, problems: impl IntoIterator<Item = Problem>) {
+        self.problems.extend(problems);
+    }
+
+    /// Adds the fault of a site. `directory` is the place for certificate files.
+    pub(super) fn add_site_fault(&mut self, name: &str, fault: SiteFault, tables: &Tables, directory: &Path) {
+        let directory = directory.display();
+        let missing = format!("{name} has no certificate on this host");
+
+        match fault {
+            SiteFault::InvalidClientCa => self.add_problem(
+                &format!("an authority in the `client_ca` of {name} has expired, or is not valid yet"),
+                "clients with its certificates are refused",
+                "replace it in the site's `client_ca`, or take it out",
+            ),
+            SiteFault::OutsideInnerDomain => self.add_problem(
+                &missing,
+                &format!("the inner authority signs only names below {}", tables.domain),
+                "change the site's `certificate`",
+            ),
+            SiteFault::NoAcmeAuthority => self.add_problem(
+                &missing,
+                "its proxy has no ACME authority",
+                &format!("`overlayctl proxy set {} --acme`", tables.name),
+            ),
+            SiteFault::TooManyOrders => self.add_problem(
+                &missing,
+                &format!("a proxy orders at most {MAX_ORDERED}"),
+                &format!("put a wildcard certificate into {directory}"),
+            ),
+            SiteFault::NoFile => self.add_problem(
+                &missing,
+                "no file covers the name",
+                &format!("put its certificate and key into {directory}"),
+            ),
+            SiteFault::ExpectedFile(reason) => {
+                let next = format!(
+                    "put its certificate and key into {directory}; \
+                     it serves plain HTTP only if you set its `certificate` to `none`"
+                );
+                self.add_problem(&missing, reason.explanation(), &next);
+                self.certificates.push(state(name, Source::Files, None));
+            }
+            SiteFault::ExpiringFile(expiry) => self.add_problem(
+                &format!("the certificate of {name} {expiry}"),
+                "it comes from a file",
+                &format!("replace it in {directory}"),
+            ),
+        }
+    }
+
+    /// Adds a name that needs a shared certificate.
+    pub(super) fn add_shared(
+        &mut self,
+        name: &str,
+        current: Option<&Certificate>,
+        failure: Option<&Failure>,
+        now_ms: u64,
+    ) {
+        if let Some(expiry) = current.and_then(|certificate| certificate.expiry_warning(now_ms)) {
+            let why = failure.map_or("no proxy has renewed it", |failure| &failure.why);
+            self.add_problem(&format!("the certificate of {name} {expiry}"), why, ORDER_ADVICE);
+        } else if let Some(failure) = failure {
+            self.add_problem(&format!("the order of a certificate for {name} has failed"), &failure.why, ORDER_ADVICE);
+        }
+
+        let source = if name == INNER_AUTHORITY { Source::Inner } else { Source::Acme };
+        let failures = failure.map_or(0, |failure| failure.count);
+        self.certificates.push(CertificateState { failures, ..state(name, source, current) });
+    }
+
+    pub(super) fn add_files(&mut self, files: &CertificatesByName) {
+        for (name, certificate) in files.iter().take(MAX_REPORTED_FILES) {
+            self.certificates.push(state(name, Source::Files, Some(certificate)));
+        }
+    }
+
+    pub(super) fn publish(self, board: &Board, inner_authority: Option<&Certificate>) {
+        board.set_problems("certificates", self.problems);
+        board.change_state(|state| {
+            state.certificates = self.certificates;
+            state.authority = inner_authority.map(|authority| authority.bundle.chain.clone());
+        });
+    }
+
+    fn add_problem(&mut self, what: &str, why: &str, next: &str) {
+        if self.problems.len() < MAX_SHOWN {
+            self.problems.push(problem(ProblemCode::SiteCertificate, what, why, next));
+        }
+    }
+}
+
+fn state(name: &str, source: Source, certificate: Option<&Certificate>) -> CertificateState {
+    CertificateState {
+        name: name.to_owned(),
+        source: source.name().to_owned(),
+        fingerprint: certificate.map(|certificate| certificate.fingerprint.clone()).unwrap_or_default(),
+        expires: certificate.map(|certificate| Timestamp::from_unix_ms(certificate.valid_ms.end)),
+        failures: 0,
+    }
+}

@@ -1,0 +1,19 @@
+//! Runs the manager's real loop under paused time, on hosts that share a fake authority and a network in memory.
+
+mod authority;
+mod cluster;
+mod files;
+mod inner;
+mod orders;
+mod sharing;
+
+/// The site of most tests.
+const SITE: &str = "shop.example.test";
+
+// All times in these tests are in seconds.
+const HOUR: u64 = 3600;
+const DAY: u64 = 24 * HOUR;
+
+fn unix_s() -> u64 {
+    crate::clock::unix_ms() / 1000
+}

@@ -1,0 +1,270 @@
+//! The hosts of one proxy. The cluster plays their daemons: once a second it turns their reports into new tables.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use arc_swap::ArcSwap;
+use overlay_control::api::{Problem, ProxyHost, ProxyPeer, ProxyRun, ProxyState, ProxyTables, SiteText};
+use overlay_routes::proxy::Acme;
+use overlay_routes::site::Source;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::task::JoinHandle;
+
+use super::authority::{AuthorityState, FakeAuthority};
+use super::{SITE, unix_s};
+use crate::board::Board;
+use crate::certificates::manager::Manager;
+use crate::certificates::peers::{self, PeerRequest, PeerResponse};
+use crate::certificates::remote::Remote;
+use crate::certificates::{Store, ranking};
+use crate::clock::now_ms;
+use crate::storage::Storage;
+use crate::tables::{Compiler, Tables};
+use crate::tls::certificate::{Certificate, pem};
+
+pub(super) struct Cluster {
+    /// In the order in which they take turns to order for [`SITE`].
+    pub(super) hosts: Vec<Host>,
+    pub(super) authority: Arc<Mutex<AuthorityState>>,
+    pub(super) network: Arc<Mutex<Network>>,
+    /// The proxy's setting `acme`.
+    pub(super) acme: Value,
+    pub(super) sites: BTreeMap<String, Value>,
+    pub(super) revoked: BTreeSet<String>,
+}
+
+impl Cluster {
+    /// Starts a proxy that has an ACME authority and serves [`SITE`].
+    pub(super) fn start(host_count: usize) -> Self {
+        fastrand::seed(1);
+        let mut names: Vec<String> = (0..host_count).map(|number| format!("host{number}")).collect();
+        names.sort_by(|left, right| ranking::rank(SITE, left).cmp(&ranking::rank(SITE, right)));
+
+        let mut cluster = Self {
+            hosts: names.into_iter().map(Host::new).collect(),
+            authority: Arc::default(),
+            network: Arc::default(),
+            acme: json!({ "directory": "https://authority.test/directory" }),
+            sites: BTreeMap::new(),
+            revoked: BTreeSet::new(),
+        };
+        cluster.set_site(SITE, json!({ "to": "shop" }));
+        cluster.gossip();
+
+        for index in 0..host_count {
+            cluster.restart(index);
+        }
+        cluster
+    }
+
+    pub(super) fn set_site(&mut self, name: &str, definition: Value) {
+        self.sites.insert(name.to_owned(), definition);
+    }
+
+    /// Stops a host's proxy. The others then see it in `state`.
+    pub(super) fn stop(&mut self, index: usize, state: ProxyRun) {
+        let host = &mut self.hosts[index];
+        if let Some(task) = host.task.take() {
+            task.abort();
+        }
+
+        host.state = state;
+        self.network.lock().stores.remove(&host.name);
+    }
+
+    /// Starts a host's proxy anew, with only what it has on disk.
+    pub(super) fn restart(&mut self, index: usize) {
+        self.stop(index, ProxyRun::Running);
+
+        let host = &mut self.hosts[index];
+        host.store = Box::leak(Box::default());
+        host.board = Box::leak(Box::default());
+        self.network.lock().stores.insert(host.name.clone(), host.store);
+
+        let remote = FakeRemote {
+            host: host.name.clone(),
+            authority: Arc::clone(&self.authority),
+            network: Arc::clone(&self.network),
+        };
+        let storage = Storage::new(host.state_directory.path().to_owned());
+        let manager = Manager::open(remote, host.store, host.tables, host.board, storage, host.files.path().to_owned());
+        host.task = Some(tokio::spawn(manager.run()));
+    }
+
+    /// Lets time pass, with every tick of the managers.
+    pub(super) async fn run(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.gossip();
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        self.gossip();
+    }
+
+    /// Lets a long time pass. The managers tick only in its last five seconds.
+    pub(super) async fn skip(&mut self, seconds: u64) {
+        self.gossip();
+        tokio::time::advance(Duration::from_secs(seconds - 5)).await;
+        self.run(5).await;
+    }
+
+    /// Skips to the moment at which a certificate has an age.
+    pub(super) async fn skip_to_age(&mut self, certificate: &Certificate, age: u64) {
+        self.skip(certificate.valid_ms.start / 1000 + age - unix_s()).await;
+    }
+
+    /// Runs until the first host has a certificate for [`SITE`].
+    pub(super) async fn first_certificate(&mut self) -> Arc<Certificate> {
+        self.run(5).await;
+        self.hosts[0].certificate(SITE).expect("the first order has succeeded")
+    }
+
+    /// The number of orders that the authority has received.
+    pub(super) fn orders(&self) -> usize {
+        self.authority.lock().orders
+    }
+
+    fn gossip(&mut self) {
+        for host in &mut self.hosts {
+            if let Some((state, problems)) = host.board.take() {
+                host.reported = state;
+                host.problems = problems;
+            }
+        }
+
+        let names: Vec<&String> = self.hosts.iter().map(|host| &host.name).collect();
+        let mut sites = Vec::new();
+        for (name, definition) in &self.sites {
+            sites.push(SiteText { name: name.clone(), text: definition.to_string(), scope: String::new() });
+        }
+
+        for host in &self.hosts {
+            let update = ProxyTables {
+                host: host.name.clone(),
+                domain: "overlay.internal".to_owned(),
+                proxy: Some(("edge".to_owned(), json!({ "hosts": names, "acme": self.acme }).to_string())),
+                sites: Some(sites.clone()),
+                peers: self.hosts.iter().map(Host::as_peer).collect(),
+                revoked: self.revoked.clone(),
+                ..ProxyTables::default()
+            };
+
+            let mut compiler = Compiler::default();
+            host.tables.store(Arc::new(compiler.compile(update, &host.tables.load(), now_ms())));
+            assert_eq!(compiler.problems(now_ms()).next(), None);
+        }
+    }
+}
+
+pub(super) struct Host {
+    /// Also its id and its fingerprint.
+    pub(super) name: String,
+    pub(super) state: ProxyRun,
+    pub(super) store: &'static Store,
+    pub(super) reported: ProxyState,
+    pub(super) problems: Vec<Problem>,
+    pub(super) state_directory: TempDir,
+    files: TempDir,
+    tables: &'static ArcSwap<Tables>,
+    board: &'static Board,
+    task: Option<JoinHandle<()>>,
+}
+
+impl Host {
+    fn new(name: String) -> Self {
+        Self {
+            name,
+            state: ProxyRun::Running,
+            store: Box::leak(Box::default()),
+            reported: ProxyState::default(),
+            problems: Vec::new(),
+            state_directory: tempfile::tempdir().unwrap(),
+            files: tempfile::tempdir().unwrap(),
+            tables: Box::leak(Box::default()),
+            board: Box::leak(Box::default()),
+            task: None,
+        }
+    }
+
+    /// The certificate that a handshake for a name gets.
+    pub(super) fn certificate(&self, name: &str) -> Option<Arc<Certificate>> {
+        let tables = self.tables.load();
+        self.store.pick(tables.sites.get(name).map(Arc::as_ref), name, &tables)
+    }
+
+    /// The same in PEM, for a name that must have one.
+    #[track_caller]
+    pub(super) fn chain(&self, name: &str) -> String {
+        let certificate = self.certificate(name).expect("the host has a certificate");
+        certificate.key.cert.iter().map(|der| pem("CERTIFICATE", der)).collect()
+    }
+
+    pub(super) fn source(&self, name: &str) -> Source {
+        let tables = self.tables.load();
+        self.store.source(tables.sites.get(name).unwrap(), name, &tables)
+    }
+
+    /// A path in its directory of certificates.
+    pub(super) fn file(&self, name: &str) -> PathBuf {
+        self.files.path().join(name)
+    }
+
+    /// Asserts that it reports a problem with these words in its subject and its cause.
+    #[track_caller]
+    pub(super) fn assert_problem(&self, what: &str, why: &str) {
+        let is_reported = self.problems.iter().any(|problem| problem.what.contains(what) && problem.why.contains(why));
+        assert!(is_reported, "{:#?}", self.problems);
+    }
+
+    fn as_peer(&self) -> ProxyPeer {
+        let mut certificates = self.reported.certificates.clone();
+        certificates.retain(|state| state.source != Source::Files.name() && !state.fingerprint.is_empty());
+
+        ProxyPeer {
+            host: ProxyHost { name: self.name.clone(), state: self.state, addresses: Vec::new() },
+            id: self.name.clone(),
+            key: self.reported.key.clone(),
+            certificates,
+        }
+    }
+}
+
+/// The channel between the hosts.
+#[derive(Default)]
+pub(super) struct Network {
+    /// Whether all calls fail. Gossip still works.
+    pub(super) is_blocked: bool,
+    pub(super) calls: usize,
+    stores: BTreeMap<String, &'static Store>,
+}
+
+struct FakeRemote {
+    host: String,
+    authority: Arc<Mutex<AuthorityState>>,
+    network: Arc<Mutex<Network>>,
+}
+
+impl Remote for FakeRemote {
+    type Authority = FakeAuthority;
+
+    fn authority(&self, settings: Acme) -> FakeAuthority {
+        FakeAuthority { settings, state: Arc::clone(&self.authority) }
+    }
+
+    fn fingerprint(&self) -> &str {
+        &self.host
+    }
+
+    async fn call_peer(&self, peer: &ProxyPeer, request: &PeerRequest) -> Result<PeerResponse> {
+        let mut network = self.network.lock();
+        network.calls += 1;
+        ensure!(!network.is_blocked, "the port is blocked");
+
+        let store = network.stores.get(&peer.host.name).context("nobody listens")?;
+        Ok(peers::respond(request.clone(), store))
+    }
+}
