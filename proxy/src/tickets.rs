@@ -28,21 +28,34 @@ pub(crate) type Question = (IpAddr, oneshot::Sender<Option<TicketInfo>>);
 
 #[derive(Debug, Default)]
 pub(crate) struct Tickets {
-    /// With the number of those that are new since the last sweep.
-    held: Mutex<(HashMap<IpAddr, Arc<Ticket>>, usize)>,
-    /// Counts the changes of the filter that the daemon has told.
-    filter: AtomicU64,
+    table: Mutex<Table>,
+    /// Counts the changes of the filter that the daemon has announced.
+    filter_generation: AtomicU64,
     /// The way to the thread that asks. A ticket has one question at a time, so they are bounded like the connections.
     pub(crate) questions: OnceLock<mpsc::UnboundedSender<Question>>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    by_address: HashMap<IpAddr, Arc<Ticket>>,
+    new_since_sweep: usize,
+}
+
+/// The daemon's answer about a ticket.
+#[derive(Debug)]
+struct Resolution {
+    info: TicketInfo,
+    /// The filter's generation from before the daemon was asked.
+    filter_generation: u64,
 }
 
 #[derive(Debug)]
 pub(crate) struct Ticket {
     address: IpAddr,
     pub(crate) side: Side,
-    /// Its meaning, with the count of the filter's changes from before that was asked.
-    told: ArcSwapOption<(TicketInfo, u64)>,
-    asking: tokio::sync::Mutex<()>,
+    resolution: ArcSwapOption<Resolution>,
+    /// Held during a lookup, so that a burst of requests causes only one.
+    lookup_lock: tokio::sync::Mutex<()>,
     used_ms: AtomicU64,
     pub(crate) client_pool: ClientPool,
     /// On the server's side, the instance.
@@ -55,7 +68,7 @@ pub(crate) struct Ticket {
 #[derive(Debug, Clone)]
 pub(crate) struct Visit {
     pub(crate) ticket: Arc<Ticket>,
-    told: Arc<(TicketInfo, u64)>,
+    resolution: Arc<Resolution>,
     /// Whether the meaning is outdated, so that the connection has to end.
     pub(crate) is_last: bool,
 }
@@ -63,24 +76,17 @@ pub(crate) struct Visit {
 impl Tickets {
     /// The ticket at an address; `None` for any other address.
     pub(crate) fn get(&self, address: IpAddr, now_ms: u64) -> Option<Arc<Ticket>> {
-        let (side, (held, new)) = (Side::of(address)?, &mut *self.held.lock());
-        if *new >= MAX_NEW {
-            held.retain(|_, ticket| Arc::strong_count(ticket) > 1);
-            *new = 0;
+        let side = Side::of(address)?;
+        let table = &mut *self.table.lock();
+
+        if table.new_since_sweep >= MAX_NEW {
+            table.by_address.retain(|_, ticket| ticket.is_in_use());
+            table.new_since_sweep = 0;
         }
-        let ticket = held.entry(address).or_insert_with(|| {
-            *new += 1;
-            let (told, asking, used_ms, pool, series) = Default::default();
-            Arc::new(Ticket {
-                address,
-                side,
-                told,
-                asking,
-                used_ms,
-                client_pool: ClientPool::new(address),
-                pool,
-                series,
-            })
+
+        let ticket = table.by_address.entry(address).or_insert_with(|| {
+            table.new_since_sweep += 1;
+            Arc::new(Ticket::new(address, side))
         });
         ticket.used_ms.store(now_ms, Relaxed);
         Some(Arc::clone(ticket))
@@ -88,63 +94,91 @@ impl Tickets {
 
     /// Notes that the checks of the server's side have to be asked for again.
     pub(crate) fn note_new_filter(&self) {
-        self.filter.fetch_add(1, Relaxed);
+        self.filter_generation.fetch_add(1, Relaxed);
     }
 
     /// A ticket's meaning, if it is known and current.
     pub(crate) fn known(&self, ticket: &Arc<Ticket>) -> Option<Visit> {
-        let told = ticket
-            .told
-            .load_full()
-            .filter(|told| ticket.side == Side::Client || told.1 == self.filter.load(Relaxed))?;
-        Some(Visit { ticket: Arc::clone(ticket), told, is_last: false })
+        let resolution = ticket.resolution.load_full()?;
+        if ticket.side == Side::Server && resolution.filter_generation != self.filter_generation.load(Relaxed) {
+            return None;
+        }
+
+        Some(Visit { ticket: Arc::clone(ticket), resolution, is_last: false })
     }
 
     /// The same, from the daemon if necessary. `None` if the ticket is not valid, or the daemon does not answer.
     pub(crate) async fn ask(&self, ticket: &Arc<Ticket>) -> Option<Visit> {
-        let _turn = ticket.asking.lock().await;
+        let _guard = ticket.lookup_lock.lock().await;
         if let Some(visit) = self.known(ticket) {
             return Some(visit);
         }
-        let (filter, (answer, answered)) = (self.filter.load(Relaxed), oneshot::channel());
-        self.questions.get()?.send((ticket.address, answer)).ok()?;
-        let info = answered.await.ok()??;
-        // The connections and counters belong to the first meaning. A restarted daemon no longer knows a client that the service
-        // address hides, and that connection ends after this request.
-        let is_other = |old: &Arc<(TicketInfo, u64)>| (old.0.client, old.0.called) != (info.client, info.called);
-        if let Some(told) = ticket.told.load_full().filter(is_other) {
-            return Some(Visit { ticket: Arc::clone(ticket), told, is_last: true });
+
+        let filter_generation = self.filter_generation.load(Relaxed);
+        let (reply, response) = oneshot::channel();
+        self.questions.get()?.send((ticket.address, reply)).ok()?;
+        let info = response.await.ok()??;
+
+        // The connections and counters belong to the first meaning. A restarted daemon no longer knows a client that
+        // the service address hides, and that connection ends after this request.
+        if let Some(first) = ticket.resolution.load_full()
+            && (first.info.client != info.client || first.info.called != info.called)
+        {
+            return Some(Visit { ticket: Arc::clone(ticket), resolution: first, is_last: true });
         }
-        let told = Arc::new((info, filter));
-        ticket.told.store(Some(Arc::clone(&told)));
-        Some(Visit { ticket: Arc::clone(ticket), told, is_last: false })
+
+        let resolution = Arc::new(Resolution { info, filter_generation });
+        ticket.resolution.store(Some(Arc::clone(&resolution)));
+        Some(Visit { ticket: Arc::clone(ticket), resolution, is_last: false })
     }
 
     /// Closes idle connections, and forgets the tickets that are not in use.
     pub(crate) fn sweep(&self, now_ms: u64) {
-        let kept: Vec<Arc<Ticket>> = {
-            let (held, new) = &mut *self.held.lock();
-            *new = 0;
-            held.retain(|_, ticket| Arc::strong_count(ticket) > 1 || now_ms < ticket.used_ms.load(Relaxed) + IDLE_MS);
-            held.values().cloned().collect()
-        };
-        kept.iter().for_each(|ticket| ticket.client_pool.sweep(now_ms));
+        let mut table = self.table.lock();
+        table.new_since_sweep = 0;
+        table.by_address.retain(|_, ticket| ticket.is_in_use() || now_ms < ticket.used_ms.load(Relaxed) + IDLE_MS);
+        let remaining: Vec<Arc<Ticket>> = table.by_address.values().cloned().collect();
+        drop(table);
+
+        for ticket in remaining {
+            ticket.client_pool.sweep(now_ms);
+        }
+    }
+}
+
+impl Ticket {
+    fn new(address: IpAddr, side: Side) -> Self {
+        Self {
+            address,
+            side,
+            resolution: ArcSwapOption::empty(),
+            lookup_lock: tokio::sync::Mutex::default(),
+            used_ms: AtomicU64::new(0),
+            client_pool: ClientPool::new(address),
+            pool: OnceLock::new(),
+            series: Mutex::default(),
+        }
+    }
+
+    /// Whether anything besides the table holds it.
+    fn is_in_use(self: &Arc<Self>) -> bool {
+        Arc::strong_count(self) > 1
     }
 }
 
 impl Visit {
     pub(crate) fn info(&self) -> &TicketInfo {
-        &self.told.0
+        &self.resolution.info
     }
 
     /// On the server's side, a pool with the instance that was called.
     pub(crate) fn own_pool(&self) -> Option<&Arc<Pool>> {
         let make = || {
             let TicketInfo { called, called_name, .. } = self.info();
-            let told =
+            let instance =
                 PoolInstance { address: *called, host: "this host".to_owned(), id: called_name.clone(), weight: 1 };
             let pool = Pool::default();
-            pool.members.store(Arc::new(vec![Member { instance: Arc::new(Instance::new(&told)), weight: 1 }]));
+            pool.members.store(Arc::new(vec![Member { instance: Arc::new(Instance::new(&instance)), weight: 1 }]));
             Arc::new(pool)
         };
         (self.ticket.side == Side::Server).then(|| self.ticket.pool.get_or_init(make))
@@ -157,12 +191,87 @@ impl Visit {
 
     /// The counters of this client's requests to that service.
     pub(crate) fn series(&self, routed_to: &str, observers: &Observers) -> Arc<Series> {
-        let (service, mut all) = (self.service(routed_to), self.ticket.series.lock());
+        let service = self.service(routed_to);
+        let mut all = self.ticket.series.lock();
         if let Some((_, series)) = all.iter().find(|(name, _)| **name == *service) {
             return Arc::clone(series);
         }
+
         let series = observers.metrics.series(&caller_key(self.ticket.side, &self.info().client_name), service);
         all.push((service.into(), Arc::clone(&series)));
         series
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    /// Answers one lookup with each of these clients. Further lookups fail.
+    pub(crate) fn answer_lookups(tickets: &Tickets, clients: &'static [&str]) {
+        let (sender, mut lookups) = mpsc::unbounded_channel();
+        tickets.questions.set(sender).unwrap();
+
+        tokio::spawn(async move {
+            for client in clients {
+                let Some((_, reply)) = lookups.recv().await else { return };
+                let info = TicketInfo {
+                    client: client.parse().unwrap(),
+                    client_name: (*client).to_owned(),
+                    namespace: None,
+                    called: "10.0.1.1:80".parse().unwrap(),
+                    called_name: "shop".to_owned(),
+                    checks: Vec::new(),
+                    filter: 0,
+                };
+                reply.send(Some(info)).unwrap();
+            }
+        });
+    }
+
+    fn ticket(tickets: &Tickets, side: Side, number: u64) -> Arc<Ticket> {
+        tickets.get(side.ticket(Ipv4Addr::UNSPECIFIED.into(), number), 0).unwrap()
+    }
+
+    #[test]
+    fn unused_ticket_is_forgotten_after_three_seconds() {
+        let tickets = Tickets::default();
+        let used = ticket(&tickets, Side::Client, 1);
+        let unused = Arc::downgrade(&ticket(&tickets, Side::Client, 2));
+
+        tickets.sweep(2999);
+        assert!(unused.upgrade().is_some());
+
+        tickets.sweep(3000);
+        assert!(unused.upgrade().is_none());
+        assert!(Arc::ptr_eq(&used, &ticket(&tickets, Side::Client, 1)));
+    }
+
+    #[tokio::test]
+    async fn ticket_of_a_client_is_looked_up_once() {
+        let tickets = Tickets::default();
+        answer_lookups(&tickets, &["10.0.0.1"]);
+        let ticket = ticket(&tickets, Side::Client, 1);
+
+        let (first, second) = tokio::join!(tickets.ask(&ticket), tickets.ask(&ticket));
+        assert!(first.is_some() && second.is_some());
+
+        tickets.note_new_filter();
+        assert!(tickets.known(&ticket).is_some());
+    }
+
+    #[tokio::test]
+    async fn ticket_that_changes_its_client_ends_the_connection() {
+        let tickets = Tickets::default();
+        answer_lookups(&tickets, &["10.0.0.1", "10.0.0.2"]);
+        let ticket = ticket(&tickets, Side::Server, 1);
+        assert!(!tickets.ask(&ticket).await.unwrap().is_last);
+
+        tickets.note_new_filter();
+        let visit = tickets.ask(&ticket).await.unwrap();
+        assert!(visit.is_last);
+        assert_eq!(visit.info().client_name, "10.0.0.1");
     }
 }
