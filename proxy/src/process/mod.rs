@@ -27,9 +27,8 @@ use tokio::sync::watch;
 use self::sockets::{HttpSockets, SiteSockets, Sockets};
 use crate::board::problem;
 use crate::certificates::{CertificateService, Parts};
+use crate::daemon::{self, Origin, Unneeded};
 use crate::gateway::{self, Controller};
-use crate::link::{self, Origin};
-use crate::mesh::{self, Unneeded};
 use crate::observe::{Exporter, Observers};
 use crate::serve;
 use crate::shared::{Shared, Stage};
@@ -210,8 +209,12 @@ impl Process<'_> {
         let (shared, options, storage) = (self.shared, self.options, Storage::new(self.options.state.clone()));
         let (mut stop, mut reload) = (Stop::new()?, signal(SignalKind::hangup())?);
         let mut origin = match options.mesh {
-            true => mesh::follow(shared, &options.socket, if options.in_pod { Unneeded::Wait } else { Unneeded::End })?,
-            false => link::follow(shared, options.socket.clone(), storage.clone())?,
+            true => daemon::follow_mesh(
+                shared,
+                &options.socket,
+                if options.in_pod { Unneeded::Wait } else { Unneeded::End },
+            )?,
+            false => daemon::follow_sites(shared, &options.socket, storage.clone())?,
         };
         // Connections wait in the sockets until there are tables. A predecessor has better ones than the disk.
         let is_enough = |it: &Origin| *it != Origin::Nothing && (*it != Origin::Disk || !options.take_over);
@@ -236,10 +239,10 @@ impl Process<'_> {
         let is_last = Arc::new(AtomicBool::new(false));
         let (socket, flag) = (options.socket.clone(), Arc::clone(&is_last));
         let was_last = move || flag.load(Relaxed);
-        let of_mesh = |report| call::mesh_proxy::Report { addresses: mesh::own_addresses(), report };
+        let of_mesh = |report| call::mesh_proxy::Report { addresses: daemon::own_addresses(), report };
         let reporter = match options.mesh {
-            true => link::report(shared, (socket, of_mesh), was_last)?,
-            false => link::report(shared, (socket, call::proxy::Report), was_last)?,
+            true => daemon::report(shared, &socket, of_mesh, was_last)?,
+            false => daemon::report(shared, &socket, call::proxy::Report, was_last)?,
         };
         tracing::info!(version, proxy = shared.tables.load().name, pid = std::process::id(), "overlay-proxy serves");
         let _ = if options.take_over { successor::report_ready() } else { sd_notify::notify(&[NotifyState::Ready]) };

@@ -1,0 +1,182 @@
+//! Puts the mesh's tables in force, and asks the daemon what tickets stand for.
+//!
+//! Nothing is kept on disk, because no packet reaches this proxy without the daemon.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use overlay_control::ProblemCode;
+use overlay_control::api::{MESH_WANTED_FILE, MeshNews, MeshTables, call};
+use overlay_wire::mesh::{PROXY_PORT, Side};
+use tokio::sync::{mpsc, watch};
+
+use super::connection::Connection;
+use super::follower::{Follower, Origin, Subscriber};
+use crate::board::problem;
+use crate::clock::now_ms;
+use crate::shared::Shared;
+use crate::tables::MeshCompiler;
+use crate::tickets::Question;
+
+/// How long a lookup is repeated while the daemon is being replaced.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(8);
+const LOOKUP_RETRY: Duration = Duration::from_millis(20);
+/// The shortest time between two sweeps. The filter may change far more often.
+const SWEEP_INTERVAL_MS: u64 = 1000;
+
+/// The proxy's behaviour while its host does not need it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unneeded {
+    /// It ends, and systemd starts it again.
+    End,
+    /// It waits, as the pod of a DaemonSet has to.
+    Wait,
+}
+
+/// Keeps the tables up to date, and looks tickets up, for as long as the process lives.
+pub(crate) fn follow_mesh(
+    shared: &'static Shared,
+    socket: &Path,
+    unneeded: Unneeded,
+) -> io::Result<watch::Receiver<Origin>> {
+    let (sender, lookups) = mpsc::unbounded_channel();
+    let _ = shared.tickets.questions.set(sender);
+    let connection = Connection::new(socket);
+    thread::Builder::new().name("tickets".into()).spawn(move || look_up_tickets(connection, lookups))?;
+
+    let (origin, receiver) = watch::channel(Origin::Nothing);
+    Follower::new(shared, socket, MeshSubscriber::new(shared, unneeded, origin)).spawn()?;
+    Ok(receiver)
+}
+
+pub(super) struct MeshSubscriber {
+    shared: &'static Shared,
+    unneeded: Unneeded,
+    origin: watch::Sender<Origin>,
+    compiler: MeshCompiler,
+    revision: u64,
+    filter_revision: u64,
+    next_sweep_ms: u64,
+}
+
+impl Subscriber for MeshSubscriber {
+    type Watch = call::mesh_proxy::Watch;
+
+    const WANTED_FILE: &str = MESH_WANTED_FILE;
+
+    fn watch(&self) -> Self::Watch {
+        call::mesh_proxy::Watch { revision: self.revision, filter: self.filter_revision }
+    }
+
+    fn handle_update(&mut self, update: MeshNews) {
+        if update.filter != self.filter_revision {
+            self.filter_revision = update.filter;
+            self.shared.tickets.note_new_filter();
+        }
+
+        if let Some(tables) = update.tables {
+            self.apply(*tables);
+        }
+    }
+
+    fn handle_reconnect(&mut self) {
+        // Another daemon may have reached the same revision with other rules.
+        self.shared.tickets.note_new_filter();
+    }
+
+    fn handle_dismissal(&mut self) {
+        if self.unneeded == Unneeded::End {
+            self.origin.send_replace(Origin::Dismissed);
+        }
+    }
+
+    fn sweep(&mut self) {
+        let now_ms = now_ms();
+        if now_ms < self.next_sweep_ms {
+            return;
+        }
+        self.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS;
+
+        self.compiler.sweep(now_ms);
+        self.shared.tickets.sweep(now_ms);
+
+        self.shared.board.set_problems("issuers", self.shared.issuers.problems());
+        self.report_refused_clients(now_ms);
+    }
+}
+
+impl MeshSubscriber {
+    pub(super) fn new(shared: &'static Shared, unneeded: Unneeded, origin: watch::Sender<Origin>) -> Self {
+        Self {
+            shared,
+            unneeded,
+            origin,
+            compiler: MeshCompiler::default(),
+            revision: 0,
+            filter_revision: 0,
+            next_sweep_ms: 0,
+        }
+    }
+
+    fn apply(&mut self, update: MeshTables) {
+        let is_wanted = update.is_wanted;
+        self.revision = update.revision;
+
+        match self.compiler.compile(update, now_ms()) {
+            Ok(tables) => self.shared.put_in_force(Arc::new(tables)),
+            Err(error) => tracing::error!("the tables are not in force: {error:#}"),
+        }
+        self.shared.board.wake();
+        self.shared.board.set_problems("tables", self.compiler.problems());
+
+        if !is_wanted {
+            self.handle_dismissal();
+        }
+        if *self.origin.borrow() == Origin::Nothing {
+            self.origin.send_replace(Origin::Daemon);
+        }
+    }
+
+    fn report_refused_clients(&self, now_ms: u64) {
+        let limit = self.shared.tables.load().settings.max_client_connections;
+
+        let problems = self.shared.clients.crowded(limit, now_ms).map(|client| {
+            let what = format!("connections of {client} are refused");
+            let why = format!("a client may have {limit} at a time");
+            let next = "if it needs more, `overlayctl mesh set --set max_client_connections=N`";
+            problem(ProblemCode::MeshUnserved, what, why, next)
+        });
+        self.shared.board.set_problems("clients", problems);
+    }
+}
+
+fn look_up_tickets(mut connection: Connection, mut lookups: mpsc::UnboundedReceiver<Question>) {
+    while let Some((address, reply)) = lookups.blocking_recv() {
+        let deadline = Instant::now() + LOOKUP_TIMEOUT;
+        // The first failure usually means only that the old connection was closed.
+        let mut pause = Duration::ZERO;
+
+        while !reply.is_closed() && Instant::now() < deadline {
+            if let Ok(info) = connection.call(call::mesh_proxy::Ticket { address }) {
+                let _ = reply.send(info.map(|info| *info));
+                break;
+            }
+
+            thread::sleep(pause);
+            pause = LOOKUP_RETRY;
+        }
+    }
+}
+
+/// The addresses from which this process reaches tickets. Connecting a datagram socket sends nothing.
+pub(crate) fn own_addresses() -> Vec<IpAddr> {
+    let source = |any: IpAddr| {
+        let socket = UdpSocket::bind((any, 0)).ok()?;
+        socket.connect((Side::Client.ticket(any, 1), PROXY_PORT)).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    };
+    [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()].into_iter().filter_map(source).collect()
+}

@@ -1,0 +1,154 @@
+//! Puts the tables of sites in force, and saves them so that the proxy can start while the daemon is away.
+//!
+//! The saved tables have no instances, because a reboot may give their addresses to other containers.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use overlay_control::api::{PROXY_WANTED_FILE, ProxyTables, call};
+use tokio::sync::watch;
+
+use super::follower::{Follower, Origin, Subscriber};
+use crate::clock::now_ms;
+use crate::shared::{Shared, Stage};
+use crate::storage::Storage;
+use crate::tables::Compiler;
+
+const FILE: &str = "tables";
+
+/// Keeps the tables up to date until the daemon dismisses this proxy.
+pub(crate) fn follow_sites(
+    shared: &'static Shared,
+    socket: &Path,
+    storage: Storage,
+) -> io::Result<watch::Receiver<Origin>> {
+    let (origin, receiver) = watch::channel(Origin::Nothing);
+    Follower::new(shared, socket, SitesSubscriber::new(shared, storage, origin)).spawn()?;
+    Ok(receiver)
+}
+
+pub(super) struct SitesSubscriber {
+    shared: &'static Shared,
+    storage: Storage,
+    origin: watch::Sender<Origin>,
+    compiler: Compiler,
+    revision: u64,
+    sites_revision: u64,
+    /// The proxy's name and definition in the file.
+    saved_proxy: Option<(String, String)>,
+}
+
+impl Subscriber for SitesSubscriber {
+    type Watch = call::proxy::Watch;
+
+    const WANTED_FILE: &str = PROXY_WANTED_FILE;
+
+    fn watch(&self) -> Self::Watch {
+        call::proxy::Watch { revision: self.revision, sites_revision: self.sites_revision }
+    }
+
+    fn handle_update(&mut self, update: Option<Box<ProxyTables>>) {
+        let Some(update) = update else { return };
+        if !self.is_for_this_proxy(&update) {
+            self.handle_dismissal();
+            return;
+        }
+
+        self.revision = update.revision;
+        self.sites_revision = update.sites_revision;
+        let definitions = ProxyTables {
+            sites: update.sites.clone(),
+            proxy: update.proxy.clone(),
+            host: update.host.clone(),
+            domain: update.domain.clone(),
+            ..ProxyTables::default()
+        };
+
+        self.apply(*update, Origin::Daemon);
+        self.save(definitions);
+    }
+
+    fn handle_outage(&mut self) {
+        if self.origin() == Origin::Nothing
+            && let Some(saved) = self.storage.load(FILE)
+        {
+            self.apply(saved, Origin::Disk);
+        }
+    }
+
+    fn handle_dismissal(&mut self) {
+        self.storage.remove(FILE);
+        self.origin.send_replace(Origin::Dismissed);
+    }
+
+    fn sweep(&mut self) {
+        self.compiler.sweep(now_ms());
+
+        let board = &self.shared.board;
+        if self.shared.is_daemon_away.load(Relaxed) {
+            board.set_problems("tables", []);
+        } else {
+            board.set_problems("tables", self.compiler.problems(now_ms()));
+        }
+        board.set_problems("issuers", self.shared.issuers.problems());
+    }
+
+    fn is_finished(&self) -> bool {
+        self.origin() == Origin::Dismissed
+    }
+}
+
+impl SitesSubscriber {
+    pub(super) fn new(shared: &'static Shared, storage: Storage, origin: watch::Sender<Origin>) -> Self {
+        Self {
+            shared,
+            storage,
+            origin,
+            compiler: Compiler::default(),
+            revision: 0,
+            sites_revision: 0,
+            saved_proxy: None,
+        }
+    }
+
+    fn origin(&self) -> Origin {
+        *self.origin.borrow()
+    }
+
+    /// A process serves only the proxy that its first tables name, because it holds that proxy's keys.
+    fn is_for_this_proxy(&self, update: &ProxyTables) -> bool {
+        let Some((name, _)) = &update.proxy else { return false };
+        self.origin() == Origin::Nothing || *name == self.shared.tables.load().name
+    }
+
+    fn apply(&mut self, update: ProxyTables, origin: Origin) {
+        let tables = self.compiler.compile(update, &self.shared.tables.load(), now_ms());
+        let is_tapped = tables.is_tapped;
+
+        self.shared.put_in_force(Arc::new(tables));
+        if is_tapped {
+            self.shared.board.wake();
+        }
+        self.origin.send_replace(origin);
+    }
+
+    /// Saves definitions that have changed, unless a successor owns the file now.
+    fn save(&mut self, mut definitions: ProxyTables) {
+        let has_changed = definitions.sites.is_some() || definitions.proxy != self.saved_proxy;
+        if !has_changed || self.shared.has_reached(Stage::Replaced) {
+            return;
+        }
+
+        // An update leaves the sites out if they are the same.
+        if definitions.sites.is_none() {
+            definitions.sites = self.storage.load::<ProxyTables>(FILE).and_then(|saved| saved.sites);
+        }
+        let error = self.storage.save(FILE, &definitions).err();
+        self.saved_proxy = definitions.proxy;
+
+        let problem = error.map(|error| self.storage.problem("the proxy's sites are in force but not saved", &error));
+        self.shared.board.set_problems("saving", problem);
+    }
+}
