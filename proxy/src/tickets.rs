@@ -17,22 +17,26 @@ use tokio::sync::{mpsc, oneshot};
 use crate::observe::{Observers, Series};
 use crate::upstream::{ClientPool, Instance, Member, Pool};
 
-/// How long a ticket without connections is kept, for a client that opens one for each request. It is far less than the time after
-/// which the daemon could give the address another meaning.
+/// How long a ticket without connections is kept, for a client that opens one for each request. It is far less
+/// than the time after which the daemon could give the address another meaning.
 const IDLE_MS: u64 = 3000;
 /// The new tickets after which the unused ones are dropped at once. Each may have idle connections to instances.
 const MAX_NEW: usize = 128;
 
-/// A ticket's address, and the place for the daemon's answer.
-pub(crate) type Question = (IpAddr, oneshot::Sender<Option<TicketInfo>>);
+/// A request for the meaning of the ticket at an address.
+#[derive(Debug)]
+pub(crate) struct TicketLookup {
+    pub(crate) address: IpAddr,
+    pub(crate) reply: oneshot::Sender<Option<TicketInfo>>,
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Tickets {
     table: Mutex<Table>,
     /// Counts the changes of the filter that the daemon has announced.
     filter_generation: AtomicU64,
-    /// The way to the thread that asks. A ticket has one question at a time, so they are bounded like the connections.
-    pub(crate) questions: OnceLock<mpsc::UnboundedSender<Question>>,
+    /// The queue of the thread that asks the daemon. It is bounded, because a ticket has one lookup at a time.
+    pub(crate) lookups: OnceLock<mpsc::UnboundedSender<TicketLookup>>,
 }
 
 #[derive(Debug, Default)]
@@ -66,7 +70,7 @@ pub(crate) struct Ticket {
 
 /// A ticket with its meaning at one moment.
 #[derive(Debug, Clone)]
-pub(crate) struct Visit {
+pub(crate) struct ResolvedTicket {
     pub(crate) ticket: Arc<Ticket>,
     resolution: Arc<Resolution>,
     /// Whether the meaning is outdated, so that the connection has to end.
@@ -98,25 +102,25 @@ impl Tickets {
     }
 
     /// A ticket's meaning, if it is known and current.
-    pub(crate) fn known(&self, ticket: &Arc<Ticket>) -> Option<Visit> {
+    pub(crate) fn known(&self, ticket: &Arc<Ticket>) -> Option<ResolvedTicket> {
         let resolution = ticket.resolution.load_full()?;
         if ticket.side == Side::Server && resolution.filter_generation != self.filter_generation.load(Relaxed) {
             return None;
         }
 
-        Some(Visit { ticket: Arc::clone(ticket), resolution, is_last: false })
+        Some(ResolvedTicket { ticket: Arc::clone(ticket), resolution, is_last: false })
     }
 
     /// The same, from the daemon if necessary. `None` if the ticket is not valid, or the daemon does not answer.
-    pub(crate) async fn ask(&self, ticket: &Arc<Ticket>) -> Option<Visit> {
+    pub(crate) async fn ask(&self, ticket: &Arc<Ticket>) -> Option<ResolvedTicket> {
         let _guard = ticket.lookup_lock.lock().await;
-        if let Some(visit) = self.known(ticket) {
-            return Some(visit);
+        if let Some(resolved) = self.known(ticket) {
+            return Some(resolved);
         }
 
         let filter_generation = self.filter_generation.load(Relaxed);
         let (reply, response) = oneshot::channel();
-        self.questions.get()?.send((ticket.address, reply)).ok()?;
+        self.lookups.get()?.send(TicketLookup { address: ticket.address, reply }).ok()?;
         let info = response.await.ok()??;
 
         // The connections and counters belong to the first meaning. A restarted daemon no longer knows a client that
@@ -124,12 +128,12 @@ impl Tickets {
         if let Some(first) = ticket.resolution.load_full()
             && (first.info.client != info.client || first.info.called != info.called)
         {
-            return Some(Visit { ticket: Arc::clone(ticket), resolution: first, is_last: true });
+            return Some(ResolvedTicket { ticket: Arc::clone(ticket), resolution: first, is_last: true });
         }
 
         let resolution = Arc::new(Resolution { info, filter_generation });
         ticket.resolution.store(Some(Arc::clone(&resolution)));
-        Some(Visit { ticket: Arc::clone(ticket), resolution, is_last: false })
+        Some(ResolvedTicket { ticket: Arc::clone(ticket), resolution, is_last: false })
     }
 
     /// Closes idle connections, and forgets the tickets that are not in use.
@@ -166,7 +170,7 @@ impl Ticket {
     }
 }
 
-impl Visit {
+impl ResolvedTicket {
     pub(crate) fn info(&self) -> &TicketInfo {
         &self.resolution.info
     }
@@ -212,11 +216,11 @@ pub(crate) mod tests {
     /// Answers one lookup with each of these clients. Further lookups fail.
     pub(crate) fn answer_lookups(tickets: &Tickets, clients: &'static [&str]) {
         let (sender, mut lookups) = mpsc::unbounded_channel();
-        tickets.questions.set(sender).unwrap();
+        tickets.lookups.set(sender).unwrap();
 
         tokio::spawn(async move {
             for client in clients {
-                let Some((_, reply)) = lookups.recv().await else { return };
+                let Some(TicketLookup { reply, .. }) = lookups.recv().await else { return };
                 let info = TicketInfo {
                     client: client.parse().unwrap(),
                     client_name: (*client).to_owned(),
@@ -270,8 +274,8 @@ pub(crate) mod tests {
         assert!(!tickets.ask(&ticket).await.unwrap().is_last);
 
         tickets.note_new_filter();
-        let visit = tickets.ask(&ticket).await.unwrap();
-        assert!(visit.is_last);
-        assert_eq!(visit.info().client_name, "10.0.0.1");
+        let resolved = tickets.ask(&ticket).await.unwrap();
+        assert!(resolved.is_last);
+        assert_eq!(resolved.info().client_name, "10.0.0.1");
     }
 }

@@ -1,4 +1,6 @@
-//! The names that should have a certificate file. Without one their handshakes fail, and they never fall back to plain HTTP.
+//! The names that should have a certificate file.
+//!
+//! Without one their handshakes fail, and they never fall back to plain HTTP.
 
 use std::collections::BTreeSet;
 

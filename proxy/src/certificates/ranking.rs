@@ -1,7 +1,7 @@
 //! Decides which host orders a certificate, and which of two certificates stays.
 //!
-//! The hosts are ranked by their hash with the name. The first orders, and each further one steps in later. A partition costs a duplicate,
-//! and no lock can get stuck.
+//! The hosts are ranked by their hash with the name. The first orders, and each further one steps in later.
+//! A partition costs a duplicate, and no lock can get stuck.
 
 use std::time::Duration;
 

@@ -19,7 +19,7 @@ use crate::board::problem;
 use crate::clock::now_ms;
 use crate::shared::Shared;
 use crate::tables::MeshCompiler;
-use crate::tickets::Question;
+use crate::tickets::TicketLookup;
 
 /// How long a lookup is repeated while the daemon is being replaced.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(8);
@@ -43,7 +43,7 @@ pub(crate) fn follow_mesh(
     unneeded: Unneeded,
 ) -> io::Result<watch::Receiver<Origin>> {
     let (sender, lookups) = mpsc::unbounded_channel();
-    let _ = shared.tickets.questions.set(sender);
+    let _ = shared.tickets.lookups.set(sender);
     let connection = Connection::new(socket);
     thread::Builder::new().name("tickets".into()).spawn(move || look_up_tickets(connection, lookups))?;
 
@@ -153,8 +153,8 @@ impl MeshSubscriber {
     }
 }
 
-fn look_up_tickets(mut connection: Connection, mut lookups: mpsc::UnboundedReceiver<Question>) {
-    while let Some((address, reply)) = lookups.blocking_recv() {
+fn look_up_tickets(mut connection: Connection, mut lookups: mpsc::UnboundedReceiver<TicketLookup>) {
+    while let Some(TicketLookup { address, reply }) = lookups.blocking_recv() {
         let deadline = Instant::now() + LOOKUP_TIMEOUT;
         // The first failure usually means only that the old connection was closed.
         let mut pause = Duration::ZERO;

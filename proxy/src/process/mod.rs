@@ -293,7 +293,7 @@ impl Process<'_> {
         // These wait for the disk and for outside servers, so they have a thread of their own.
         std::thread::Builder::new()
             .name("certificates".into())
-            .spawn(move || keep(shared, &runtime, (certificates, peers), exporter))?;
+            .spawn(move || run_background(shared, &runtime, certificates, peers, exporter))?;
         self.accept(sockets.host.ports().context("the sockets have no address")?)
     }
 
@@ -342,23 +342,25 @@ impl Process<'_> {
     }
 }
 
-fn keep(
+fn run_background(
     shared: &'static Shared,
     runtime: &Runtime,
-    (certificates, peers): (CertificateService, std::net::TcpListener),
+    certificates: CertificateService,
+    peers: std::net::TcpListener,
     exporter: Exporter,
 ) {
     let target = || shared.tables.load().collector();
     runtime.block_on(async {
-        let keeping = async {
+        let manage_certificates = async {
             match TcpListener::from_std(peers) {
-                Ok(peers) => {
-                    tokio::select! { () = certificates.run(peers) => {}, () = shared.reach(Stage::Replaced) => {} }
-                }
+                Ok(peers) => tokio::select! {
+                    () = certificates.run(peers) => {}
+                    () = shared.reach(Stage::Replaced) => {}
+                },
                 Err(error) => tracing::error!(%error, "certificates are not kept"),
             }
         };
-        tokio::join!(keeping, exporter.run(&shared.fetcher, &shared.board, target));
+        tokio::join!(manage_certificates, exporter.run(&shared.fetcher, &shared.board, target));
     });
 }
 

@@ -16,7 +16,7 @@ use super::mode::Mode;
 use crate::observe::{Record, SpanIds};
 use crate::shared::Shared;
 use crate::tables::{CompiledSite, RulePlan, Tables};
-use crate::tickets::Visit;
+use crate::tickets::ResolvedTicket;
 use crate::upstream::{ClientPool, Downstream, Session};
 
 /// A request from its arrival to the start of its response.
@@ -39,7 +39,7 @@ pub(super) struct Client {
 
 /// The result of routing. It keeps its site alive, so a change of the tables does not affect the request.
 pub(super) struct Route {
-    pub(super) mode: Mode<Visit>,
+    pub(super) mode: Mode<ResolvedTicket>,
     pub(super) compiled: Arc<CompiledSite>,
     pub(super) rule_index: usize,
     pub(super) checked: Checked,
@@ -51,13 +51,13 @@ impl<'a> RequestContext<'a> {
         shared: &'static Shared,
         tables: &Tables,
         caller: &'a Caller,
-        mode: Option<&Mode<Visit>>,
+        mode: Option<&Mode<ResolvedTicket>>,
         mut head: Parts,
         started: Instant,
     ) -> Self {
         let mut interest = tables.interest();
-        if let Some(Mode::Mesh(visit)) = mode {
-            interest.is_audited = visit.info().checks.iter().any(|check| check.is_audited);
+        if let Some(Mode::Mesh(resolved)) = mode {
+            interest.is_audited = resolved.info().checks.iter().any(|check| check.is_audited);
         }
         if tables.settings.otlp.is_some() {
             interest.span = SpanIds::begin(&mut head.headers, tables.settings.sample_percent);
@@ -131,7 +131,7 @@ impl Route {
 
     fn client_pool(&self) -> Option<&ClientPool> {
         match &self.mode {
-            Mode::Mesh(visit) => Some(&visit.ticket.client_pool),
+            Mode::Mesh(resolved) => Some(&resolved.ticket.client_pool),
             Mode::Site(_) | Mode::Gateway { .. } => None,
         }
     }

@@ -87,12 +87,12 @@ fn record_service(context: &mut RequestContext<'_>, route: &Route, backend: &Bac
             record.count_under(backend.series(&route.compiled, &shared.observers));
             record.describe(|line| line.service = Some(backend.name.to_string()));
         }
-        Mode::Mesh(visit) => {
+        Mode::Mesh(resolved) => {
             // Routing has chosen the metrics of the service that was called.
             if *backend.name != *route.compiled.name {
-                record.count_under(&visit.series(&backend.name, &shared.observers));
+                record.count_under(&resolved.series(&backend.name, &shared.observers));
             }
-            record.describe(|line| line.service = Some(visit.service(&backend.name).to_owned()));
+            record.describe(|line| line.service = Some(resolved.service(&backend.name).to_owned()));
         }
     }
 }

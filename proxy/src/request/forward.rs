@@ -159,7 +159,7 @@ impl CacheUse {
 
 fn call<'a>(context: &'a RequestContext<'_>, route: &'a Route, backend: &'a Backend, content: &'a Content) -> Call<'a> {
     let pool = match &route.mode {
-        Mode::Mesh(visit) => visit.own_pool().unwrap_or(&backend.pool),
+        Mode::Mesh(resolved) => resolved.own_pool().unwrap_or(&backend.pool),
         Mode::Site(_) | Mode::Gateway { .. } => &backend.pool,
     };
     Call {

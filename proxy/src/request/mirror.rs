@@ -33,7 +33,7 @@ pub(super) fn send_copies(context: &RequestContext<'_>, route: &Route, content: 
         };
 
         let ticket = match &route.mode {
-            Mode::Mesh(visit) => Some(Arc::clone(&visit.ticket)),
+            Mode::Mesh(resolved) => Some(Arc::clone(&resolved.ticket)),
             Mode::Site(_) | Mode::Gateway { .. } => None,
         };
         let copy = MirrorRequest {

@@ -3,7 +3,7 @@
 /// The job that decides how a request is routed, and what an instance learns about the client.
 ///
 /// `MeshClient` identifies a client of the mesh. A connection has a [ticket](crate::tickets::Ticket), and each request
-/// has [the ticket's current meaning](crate::tickets::Visit), because the policy can change between two requests.
+/// has [the ticket's current meaning](crate::tickets::ResolvedTicket), because the policy can change between two requests.
 #[derive(Debug)]
 pub(crate) enum Mode<MeshClient> {
     /// Serving the sites of plain hosts.

@@ -12,7 +12,7 @@ use super::context::{RequestContext, Route};
 use super::mode::Mode;
 use crate::response::EarlyResponse;
 use crate::tables::{CompiledSite, Tables};
-use crate::tickets::Visit;
+use crate::tickets::ResolvedTicket;
 
 /// The most characters of a path and of a user agent in logs.
 const LOGGED_CHARS: usize = 256;
@@ -21,13 +21,13 @@ const LOGGED_CHARS: usize = 256;
 pub(super) fn route(
     context: &mut RequestContext<'_>,
     tables: &Tables,
-    mode: Result<Mode<Visit>, Reason>,
+    mode: Result<Mode<ResolvedTicket>, Reason>,
 ) -> Result<Route, EarlyResponse> {
     let normalised = normalise(context);
     match mode? {
         Mode::Site(network) => site::route(context, tables, network, normalised?),
         Mode::Gateway { port } => gateway::route(context, &tables.listeners, port, normalised?),
-        Mode::Mesh(visit) => mesh::route(context, &tables.mesh, visit, normalised),
+        Mode::Mesh(resolved) => mesh::route(context, &tables.mesh, resolved, normalised),
     }
 }
 

@@ -36,12 +36,12 @@ pub(super) async fn open(mut opening: Opening) -> Result<()> {
 async fn redeem_ticket(opening: &mut Opening) -> Option<Arc<Ticket>> {
     let shared = opening.shared;
     let ticket = shared.tickets.get(opening.ends.client.ip(), now_ms())?;
-    let Some(visit) = shared.tickets.ask(&ticket).await.filter(|visit| !visit.is_last) else {
+    let Some(resolved) = shared.tickets.ask(&ticket).await.filter(|resolved| !resolved.is_last) else {
         shared.observers.general.count(Event::OpeningFailed);
         return None;
     };
 
-    let TicketInfo { client, client_name, called, .. } = visit.info();
+    let TicketInfo { client, client_name, called, .. } = resolved.info();
     if !opening.permit.assign_in_mesh(*client, client_name, &shared.tables.load().settings) {
         shared.observers.general.count(Event::ConnectionRefused);
         return None;

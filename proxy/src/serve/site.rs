@@ -36,9 +36,9 @@ async fn open_tls(opening: Opening, network: Network) -> Result<()> {
     let name = handshake.server_name();
 
     if handshake.is_acme_challenge()
-        && let Some(proof) = shared.certificates.challenges.tls_certificate(name)
+        && let Some(certificate) = shared.certificates.challenges.tls_certificate(name)
     {
-        let mut config = tls::showing(&shared.tls, proof);
+        let mut config = tls::showing(&shared.tls, certificate);
         config.alpn_protocols = vec![tls::ACME.to_vec()];
         handshake.terminate(config).await?.stream.shutdown().await?;
         return Ok(());

@@ -25,6 +25,7 @@ use crate::serve::{self, ListenerKind};
 use crate::shared::{Shared, Stage};
 use crate::socket::{Socket, memory};
 use crate::tables::{Compiler, GatewayCompiler, MeshCompiler};
+use crate::tickets::TicketLookup;
 use crate::upstream::{Ends, Fetcher};
 
 pub(crate) const CLIENT: &str = "192.0.2.100";
@@ -189,9 +190,9 @@ impl Proxy {
         let tickets = Arc::<Mutex<HashMap<_, _>>>::default();
         let known = Arc::clone(&tickets);
         let (sender, mut lookups) = mpsc::unbounded_channel();
-        shared.tickets.questions.set(sender).unwrap();
+        shared.tickets.lookups.set(sender).unwrap();
         tokio::spawn(async move {
-            while let Some((ticket, reply)) = lookups.recv().await {
+            while let Some(TicketLookup { address: ticket, reply }) = lookups.recv().await {
                 let _ = reply.send(known.lock().get(&ticket).cloned());
             }
         });

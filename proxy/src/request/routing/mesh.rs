@@ -17,19 +17,19 @@ use crate::request::mode::Mode;
 use crate::response::EarlyResponse;
 use crate::shared::Shared;
 use crate::tables::{CompiledSite, Mesh};
-use crate::tickets::{Ticket, Visit};
+use crate::tickets::{ResolvedTicket, Ticket};
 
 /// Finds the current meaning of a connection's ticket. Without one, the connection ends after this request.
 pub(in crate::request) async fn identify(
     shared: &Shared,
     caller: &Caller,
     ticket: &Arc<Ticket>,
-) -> Result<Visit, Reason> {
-    if let Some(visit) = shared.tickets.known(ticket) {
-        return Ok(visit);
+) -> Result<ResolvedTicket, Reason> {
+    if let Some(resolved) = shared.tickets.known(ticket) {
+        return Ok(resolved);
     }
-    if let Some(visit) = Box::pin(shared.tickets.ask(ticket)).await {
-        return Ok(visit);
+    if let Some(resolved) = Box::pin(shared.tickets.ask(ticket)).await {
+        return Ok(resolved);
     }
 
     caller.permit.end_connection();
@@ -40,32 +40,36 @@ pub(in crate::request) async fn identify(
 pub(super) fn route(
     context: &mut RequestContext<'_>,
     mesh: &Mesh,
-    visit: Visit,
+    resolved: ResolvedTicket,
     normalised: Result<Checked, Reason>,
 ) -> Result<Route, EarlyResponse> {
-    let compiled = choose_site(mesh, &visit, context.caller)?;
-    context.record.count_under(&visit.series(&compiled.name, &context.shared.observers));
+    let compiled = choose_site(mesh, &resolved, context.caller)?;
+    context.record.count_under(&resolved.series(&compiled.name, &context.shared.observers));
     context.record.describe(|line| {
-        line.side = Some(visit.ticket.side);
-        line.client_name = Some(visit.info().client_name.clone());
-        line.site = Some(visit.service(&compiled.name).to_owned());
+        line.side = Some(resolved.ticket.side);
+        line.client_name = Some(resolved.info().client_name.clone());
+        line.site = Some(resolved.service(&compiled.name).to_owned());
     });
 
     let checked = normalised?;
-    check_policy(context, &visit)?;
-    let rule_index = choose_rule(context, compiled, visit.ticket.side)?;
+    check_policy(context, &resolved)?;
+    let rule_index = choose_rule(context, compiled, resolved.ticket.side)?;
 
-    Ok(Route { mode: Mode::Mesh(visit), compiled: Arc::clone(compiled), rule_index, checked })
+    Ok(Route { mode: Mode::Mesh(resolved), compiled: Arc::clone(compiled), rule_index, checked })
 }
 
 /// Finds the rules of the service that was called, and ends a connection that no longer needs the proxy.
-fn choose_site<'a>(mesh: &'a Mesh, visit: &Visit, caller: &Caller) -> Result<&'a Arc<CompiledSite>, Reason> {
-    let info = visit.info();
-    if visit.is_last {
+fn choose_site<'a>(
+    mesh: &'a Mesh,
+    resolved: &ResolvedTicket,
+    caller: &Caller,
+) -> Result<&'a Arc<CompiledSite>, Reason> {
+    let info = resolved.info();
+    if resolved.is_last {
         caller.permit.end_connection();
     }
 
-    if visit.ticket.side == Side::Server {
+    if resolved.ticket.side == Side::Server {
         if info.checks.is_empty() {
             caller.permit.end_connection();
         }
@@ -79,8 +83,8 @@ fn choose_site<'a>(mesh: &'a Mesh, visit: &Visit, caller: &Caller) -> Result<&'a
     entrance.ok_or(Reason::NotInMesh)?.rules_for(info.namespace.as_deref()).ok_or(Reason::NoBackend)
 }
 
-fn check_policy(context: &mut RequestContext<'_>, visit: &Visit) -> Result<(), Reason> {
-    let checks = &visit.info().checks;
+fn check_policy(context: &mut RequestContext<'_>, resolved: &ResolvedTicket) -> Result<(), Reason> {
+    let checks = &resolved.info().checks;
     match access::judge(checks, &context.head) {
         Access::Allowed(_) => {}
         Access::Audited(rule) => {

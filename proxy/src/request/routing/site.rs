@@ -36,10 +36,10 @@ pub(super) fn route(
 /// Responds to a certificate authority that checks one of the proxy's own orders.
 fn intercept_challenge(context: &RequestContext<'_>, host: &str) -> Result<(), EarlyResponse> {
     if let Some(token) = context.head.uri.path().strip_prefix(CHALLENGE_PATH)
-        && let Some(proof) = context.shared.certificates.challenges.http_response(host, token)
+        && let Some(key_authorization) = context.shared.certificates.challenges.http_response(host, token)
     {
         let mut response = local_response(Reason::Challenge);
-        *response.body_mut() = Source::Memory(proof.into());
+        *response.body_mut() = Source::Memory(key_authorization.into());
         return Err(response.into());
     }
     Ok(())
