@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::header::{self, HeaderValue};
+use hyper::http::uri::Authority;
 use hyper::{Request, Response, Uri};
 use overlay_control::Client;
 use overlay_control::api::call;
@@ -16,6 +17,7 @@ use tokio::time::timeout;
 
 use super::connect;
 use super::upload::Payload;
+use crate::socket::Socket;
 use crate::stream::Stream;
 use crate::tls;
 
@@ -48,13 +50,15 @@ impl Fetcher {
     pub(crate) async fn get(&self, mut url: Uri, trust: &Trust) -> Result<Bytes> {
         for _ in 0..=MAX_REDIRECTS {
             let response = self.fetch(Request::get(&url).body(Bytes::new())?, trust).await?;
-            let Some(location) =
-                response.headers().get(header::LOCATION).filter(|_| response.status().is_redirection())
-            else {
-                ensure!(response.status().is_success(), "the server has answered {}", response.status());
-                return Ok(response.into_body());
-            };
-            url = redirected(&url, location.to_str()?)?;
+            if response.status().is_redirection()
+                && let Some(location) = response.headers().get(header::LOCATION)
+            {
+                url = redirected(&url, location.to_str()?)?;
+                continue;
+            }
+
+            ensure!(response.status().is_success(), "the server has answered {}", response.status());
+            return Ok(response.into_body());
         }
         bail!("the server has redirected more than {MAX_REDIRECTS} times")
     }
@@ -62,39 +66,39 @@ impl Fetcher {
     /// Sends one request on a connection of its own.
     pub(crate) async fn fetch(&self, request: Request<Bytes>, trust: &Trust) -> Result<Response<Bytes>> {
         let authority = request.uri().authority().context("the URL has no host")?.clone();
-        let answer = timeout(TIMEOUT, self.exchange(request, trust))
+        let result = timeout(TIMEOUT, self.exchange(request, trust))
             .await
             .unwrap_or_else(|_| Err(anyhow!("no answer within {TIMEOUT:?}")));
-        answer.map_err(|error| anyhow!("{authority}: {error:#}"))
+        result.map_err(|error| anyhow!("{authority}: {error:#}"))
     }
 
     async fn exchange(&self, mut request: Request<Bytes>, trust: &Trust) -> Result<Response<Bytes>> {
         let uri = std::mem::take(request.uri_mut());
-        let (host, is_secure) =
-            (uri.host().unwrap_or_default().trim_matches(['[', ']']), uri.scheme_str() == Some("https"));
-        let mut connected = Err(anyhow!("the name has no address"));
-        let port = uri.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
-        for address in self.locate(host, port, trust.hosts.clone().filter(|_| !is_secure)).await? {
-            connected = connect::dial(address).await.map_err(Into::into);
-            if connected.is_ok() {
-                break;
-            }
-        }
-        let stream = match is_secure {
-            true => {
-                let ca = trust.authorities.clone().map(Certificates);
-                connect::secure(connected?, &tls::for_servers(ca.as_ref(), tls::HTTP1)?, host.to_owned().try_into()?)
-                    .await?
-            }
-            false => Stream::Plain(connected?, Bytes::new()),
-        };
+        let stream = self.open(&uri, trust).await?;
+
         *request.uri_mut() = uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
-        request.headers_mut().insert(header::HOST, uri.authority().map_or("", |it| it.as_str()).try_into()?);
+        request.headers_mut().insert(header::HOST, uri.authority().map_or("", Authority::as_str).try_into()?);
         request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
+
         let mut sender = connect::speak_http1(stream).await?;
         let (head, body) = sender.send_request(request.map(Payload::Whole)).await?.into_parts();
         let body = Limited::new(body, MAX_BODY_BYTES).collect().await.map_err(|error| anyhow!("{error}"))?;
         Ok(Response::from_parts(head, body.to_bytes()))
+    }
+
+    async fn open(&self, uri: &Uri, trust: &Trust) -> Result<Stream> {
+        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+        if uri.scheme_str() != Some("https") {
+            let addresses = self.locate(host, uri.port_u16().unwrap_or(80), trust.hosts.clone()).await?;
+            return Ok(Stream::Plain(dial_any(addresses).await?, Bytes::new()));
+        }
+
+        // The certificate identifies the server, so it may run on any host.
+        let addresses = self.locate(host, uri.port_u16().unwrap_or(443), None).await?;
+        let socket = dial_any(addresses).await?;
+        let ca = trust.authorities.clone().map(Certificates);
+        let config = tls::for_servers(ca.as_ref(), tls::HTTP1)?;
+        Ok(connect::secure(socket, &config, host.to_owned().try_into()?).await?)
     }
 
     async fn locate(&self, host: &str, port: u16, trusted: Option<Vec<String>>) -> Result<Vec<SocketAddr>> {
@@ -118,6 +122,18 @@ impl Fetcher {
             tokio::task::spawn_blocking(move || Client::connect(&socket)?.call(call::proxy::Lookup { host })).await?;
         found.map_err(|error| anyhow!("{error}: {}", error.to_api().why))
     }
+}
+
+/// Connects to the first address that accepts.
+async fn dial_any(addresses: Vec<SocketAddr>) -> Result<Socket> {
+    let mut last_error = anyhow!("the name has no address");
+    for address in addresses {
+        match connect::dial(address).await {
+            Ok(socket) => return Ok(socket),
+            Err(error) => last_error = error.into(),
+        }
+    }
+    Err(last_error)
 }
 
 /// The URL that a `Location` stands for (RFC 3986, section 5.2).
