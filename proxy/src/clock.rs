@@ -1,7 +1,7 @@
 //! The two clocks, in milliseconds. In tests both follow tokio's clock, which can be paused.
 
 use std::sync::LazyLock;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use overlay_control::Timestamp;
 use tokio::time::Instant;
@@ -12,11 +12,10 @@ const FIRST_MS: u64 = 1_000_000;
 
 /// The monotonic clock at an instant.
 pub(crate) fn ms_at(instant: Instant) -> u64 {
-    let millis = |span: Duration| span.as_secs() * 1000 + u64::from(span.subsec_millis());
     match instant.checked_duration_since(*START) {
-        Some(since) => FIRST_MS + millis(since),
-        // A test may have paused its clock before the first reading.
-        None => FIRST_MS.saturating_sub(millis(*START - instant)),
+        Some(since) => FIRST_MS + since.as_secs() * 1000 + u64::from(since.subsec_millis()),
+        // A test may have paused its clock before the first reading. Both cases round towards the past.
+        None => FIRST_MS.saturating_sub((*START - instant).as_nanos().div_ceil(1_000_000) as u64),
     }
 }
 
