@@ -27,7 +27,8 @@ const DRAIN: Duration = Duration::from_secs(55);
 /// Serves until `stop` ends, and then finishes its connections.
 pub(crate) async fn run(
     shared: &'static Shared,
-    (controller, exporter): (Controller, Exporter),
+    controller: Controller,
+    exporter: Exporter,
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
     feed::follow(shared, controller)?;
