@@ -4,7 +4,7 @@ use http::Method;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use overlay_wire::service::Span;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::names::is_below;
 use crate::values::{FieldValue, parsed};
@@ -19,7 +19,7 @@ parsed! {
 }
 
 /// The other origins whose pages may use a site.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Cors {
     /// The origins.

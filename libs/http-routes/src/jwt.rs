@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::{HeaderName, HeaderValue};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::values::{Certificates, Field, Url};
@@ -24,7 +24,7 @@ const RENEW_AFTER_MS: u64 = 240_000;
 const STALE_AFTER_MS: u64 = 300_000;
 
 /// The tokens that a rule accepts.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Jwt {
     /// The value of `iss`.
@@ -38,7 +38,7 @@ pub struct Jwt {
     /// The authorities of that server's certificate; those of the system if absent.
     pub ca: Option<Certificates>,
     /// The claims that the backend gets, each with its header.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub claims: BTreeMap<String, Field>,
 }
 

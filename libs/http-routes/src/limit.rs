@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use http::HeaderName;
 use overlay_wire::bucket::{Millis, Rate, TokenBucket};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::values::parsed;
 
@@ -39,6 +39,12 @@ pub enum By {
     Header(HeaderName),
 }
 
+impl By {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 impl TryFrom<String> for By {
     type Error = &'static str;
 
@@ -53,7 +59,7 @@ impl TryFrom<String> for By {
 }
 
 /// A limit on the rate of requests, for each proxy.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RateLimit {
     /// The rate.
@@ -61,7 +67,7 @@ pub struct RateLimit {
     /// How many may come at once; the rate's own number if absent.
     pub burst: Option<NonZeroU32>,
     /// Which requests count together.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "By::is_default")]
     pub by: By,
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use http::header::{HeaderMap, HeaderValue};
 use http::{StatusCode, Uri};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::names::is_host_name;
 use crate::normalise::{self, has_dot_segment};
@@ -42,7 +42,7 @@ pub struct Matched<'a> {
 }
 
 /// A change to the host and path that a backend gets.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rewrite {
     /// The new host.
@@ -87,7 +87,7 @@ fn new_target(change: (Option<&Template>, Option<&Path>), matched: Matched<'_>, 
 }
 
 /// A scheme.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Scheme {
     /// Plain HTTP.
@@ -111,7 +111,7 @@ impl Scheme {
 }
 
 /// An answer that sends the client elsewhere. Whatever is not given stays as in the request.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Redirect {
     /// The new scheme. It brings its usual port.
@@ -156,14 +156,17 @@ impl Redirect {
 }
 
 /// Changes to the headers of a message.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HeaderChanges {
     /// Headers that replace those of their name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub set: BTreeMap<Field, FieldValue>,
     /// Headers that join those of their name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub add: BTreeMap<Field, FieldValue>,
     /// Headers that are removed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub remove: Vec<Field>,
 }
 

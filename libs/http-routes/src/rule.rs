@@ -1,5 +1,8 @@
 //! One rule of a site: which requests it takes, where they go, and what happens to them on the way.
 
+mod check;
+mod emit;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
@@ -10,21 +13,22 @@ use overlay_wire::service::Span;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::check::{LikelyMistakes, Limits, Violation};
 use crate::cors::Cors;
 use crate::jwt::Jwt;
 use crate::limit::RateLimit;
 use crate::rewrite::{HeaderChanges, HostName, Matched, Path, Redirect, Rewrite};
 use crate::values::{Certificates, Field, Invalid, Method, Pattern, Range, Size, Target, Targets, is_in, parsed};
 
-/// The wait for an answer's head, as in nginx.
+/// The wait for a response's head, as in nginx.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest silence of an answer or a tunnel. Event streams and WebSockets can be silent for long.
+/// The longest silence of a response or a tunnel. Event streams and WebSockets can be silent for long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The highest cost of a password's hash. At 14, one check takes about a second.
 const MAX_BCRYPT_COST: u32 = 14;
 
 /// A rule, with the settings that it inherits from its site. `docs/reference/sites.md` describes each key.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rule {
     /// Its name in traces and logs.
@@ -38,18 +42,18 @@ pub struct Rule {
     /// The methods; all if empty.
     pub method: Vec<Method>,
     /// Headers that must all match.
-    pub header: BTreeMap<Field, Wanted>,
+    pub header: BTreeMap<Field, ValueMatch>,
     /// Query parameters that must all match.
-    pub query: BTreeMap<String, Wanted>,
+    pub query: BTreeMap<String, ValueMatch>,
     /// The services that get the requests; empty for a redirect.
     pub to: Targets,
-    /// The answer, in place of a service's.
+    /// The response, in place of a service's.
     pub redirect: Option<Box<Redirect>>,
     /// The change to the host and path.
     pub rewrite: Option<Box<Rewrite>>,
     /// The changes to the request's headers.
     pub request_headers: Option<Box<HeaderChanges>>,
-    /// The changes to the answer's headers.
+    /// The changes to the response's headers.
     pub response_headers: Option<Box<HeaderChanges>>,
     /// The service that gets copies.
     pub mirror: Option<Box<Mirror>>,
@@ -63,7 +67,7 @@ pub struct Rule {
     pub tls: Option<Box<BackendTls>>,
     /// Whether the instances expect a PROXY header.
     pub proxy_protocol: bool,
-    /// The wait for an answer's head, from the last byte of the request.
+    /// The wait for a response's head, from the last byte of the request.
     pub timeout: Option<Span>,
     /// The longest silence after that.
     pub idle_timeout: Option<Span>,
@@ -71,7 +75,7 @@ pub struct Rule {
     pub retry: Option<Box<Retry>>,
     /// The delays and errors that it injects.
     pub fault: Option<Box<Fault>>,
-    /// The most requests under way to one of its services.
+    /// The most requests in flight to one of its services.
     pub max_requests: Option<NonZeroU32>,
     /// The largest body of a request.
     pub max_body: Option<Size>,
@@ -87,23 +91,27 @@ pub struct Rule {
     pub jwt: Option<Box<Jwt>>,
     /// The service that decides about each request.
     pub forward_auth: Option<Box<ForwardAuth>>,
-    /// Whether answers are compressed.
+    /// Whether responses are compressed.
     pub compress: bool,
-    /// Whether answers are cached.
+    /// Whether responses are cached.
     pub cache: bool,
 }
 
 /// The value that a header or a query parameter must have.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(try_from = "Value")]
-pub enum Wanted {
+pub enum ValueMatch {
     /// This text.
     Exactly(String),
     /// A text that matches.
     Like(Pattern),
 }
 
-impl Wanted {
+/// The former name of [`ValueMatch`].
+#[deprecated(note = "use `ValueMatch`")]
+pub type Wanted = ValueMatch;
+
+impl ValueMatch {
     /// Whether a value fits.
     #[must_use]
     pub fn fits(&self, value: &[u8]) -> bool {
@@ -114,7 +122,7 @@ impl Wanted {
     }
 }
 
-impl TryFrom<Value> for Wanted {
+impl TryFrom<Value> for ValueMatch {
     type Error = String;
 
     fn try_from(value: Value) -> Result<Self, String> {
@@ -127,8 +135,8 @@ impl TryFrom<Value> for Wanted {
     }
 }
 
-/// A service that gets copies of requests. Its answers are dropped.
-#[derive(Debug, Clone, Deserialize)]
+/// A service that gets copies of requests. Its responses are dropped.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Mirror {
     /// The service.
@@ -166,19 +174,19 @@ impl Protocol {
 }
 
 /// A delay or an error, for testing how clients cope with it.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Fault {
     /// The pause before the request goes on. It counts towards the rule's timeout.
     pub delay: Option<Span>,
-    /// The status of the answer, in place of the service's.
+    /// The status of the response, in place of the service's.
     pub status: Option<u16>,
     /// The share of requests; all if absent.
     pub percent: Option<f64>,
 }
 
 /// TLS to the instances.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackendTls {
     /// The name that their certificates must have.
@@ -188,18 +196,20 @@ pub struct BackendTls {
 }
 
 /// Retries of requests that an instance has received.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Retry {
     /// The most retries of one request; 2 if absent.
     pub attempts: Option<u8>,
     /// The statuses that are retried.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub statuses: Vec<u16>,
     /// The wait for each attempt.
     pub timeout: Option<Span>,
     /// The pause before each retry.
     pub backoff: Option<Span>,
     /// Whether requests such as POST are retried too, although they may have had an effect.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unsafe_methods: bool,
 }
 
@@ -246,18 +256,18 @@ parsed! {
     |text| text.parse::<http::Uri>().ok().filter(|it| it.scheme().is_some() || text.starts_with('/')).map(|_| text.to_owned())
 }
 
-/// A service that is asked about each request. A status of 2xx lets the request pass, and the client gets any other answer.
-#[derive(Debug, Clone, Deserialize)]
+/// A service that is asked about each request. A status of 2xx lets the request pass, and the client gets any other response.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ForwardAuth {
     /// The service.
     pub to: Target,
     /// The path that is asked for.
     pub path: PathAndQuery,
-    /// The headers of its answer that the backend gets.
-    #[serde(default)]
+    /// The headers of its response that the backend gets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub copy: Vec<Field>,
-    /// The place to which a client is sent if the answer is 401.
+    /// The place to which a client is sent if the response is 401.
     pub sign_in: Option<SignIn>,
 }
 
@@ -274,13 +284,13 @@ impl Rule {
         Matched { prefix: self.prefix(), regex: self.regex.as_ref() }
     }
 
-    /// The wait for an answer's head.
+    /// The wait for a response's head.
     #[must_use]
     pub fn timeout(&self) -> Duration {
         self.timeout.map_or(TIMEOUT, Span::duration)
     }
 
-    /// The longest silence of an answer or a tunnel.
+    /// The longest silence of a response or a tunnel.
     #[must_use]
     pub fn idle_timeout(&self) -> Duration {
         self.idle_timeout.map_or(IDLE_TIMEOUT, Span::duration)
@@ -315,98 +325,15 @@ impl Rule {
         self.request_headers.iter().flat_map(|it| it.set.keys().chain(&it.remove)).map(|name| &name.0)
     }
 
-    /// Checks the keys against each other.
+    /// The same rule with the name and the match conditions of another.
+    #[must_use]
+    pub fn with_match_of(self, other: Self) -> Self {
+        let Self { name, path, exact, regex, method, header, query, .. } = other;
+        Self { name, path, exact, regex, method, header, query, ..self }
+    }
+
+    /// Checks a rule of a site.
     pub(crate) fn check(&self) -> Result<(), Invalid> {
-        let paths = [self.path.is_some(), self.exact.is_some(), self.regex.is_some()];
-        let (rewrite, redirect, retry) = (self.rewrite.as_deref(), self.redirect.as_deref(), self.retry.as_deref());
-        let changes = [
-            rewrite.map(|it| (it.path.is_some(), it.prefix.is_some())),
-            redirect.map(|it| (it.path.is_some(), it.prefix.is_some())),
-        ];
-        let is_bad = |change: Option<(bool, bool)>| {
-            change.is_some_and(|(path, prefix)| prefix && (path || paths[1] || paths[2]))
-        };
-        let is_open = |cors: &Cors| cors.credentials && cors.origins.iter().any(|origin| origin.0 == "*");
-        let is_idle = |it: &Redirect| {
-            it.scheme.is_none() && it.host.is_none() && it.port.is_none() && changes[1] == Some((false, false))
-        };
-        let is_zero = |time: Option<Span>| time.is_some_and(Span::is_zero);
-        let fault = self.fault.as_deref();
-        let prefix = "it replaces the rule's `path`, and does not go with a new `path`, `exact` or `regex`";
-        let faults = [
-            (
-                paths.iter().filter(|is_given| **is_given).count() > 1,
-                "path",
-                "give only one of `path`, `exact` and `regex`",
-            ),
-            (
-                self.path
-                    .iter()
-                    .chain(&self.exact)
-                    .any(|it| !crate::normalise::other_readings(&it.0).is_ok_and(|it| it.is_empty())),
-                "path",
-                "servers read `;` and escaped characters such as %2F or %40 in several ways; write them unescaped, or use `regex`",
-            ),
-            (self.prefix().ends_with('*'), "path", "a path already matches everything below it, so leave the * out"),
-            (self.to.0.is_empty() == redirect.is_none(), "to", "give either a service in `to`, or a `redirect`"),
-            (is_bad(changes[0]), "rewrite.prefix", prefix),
-            (is_bad(changes[1]), "redirect.prefix", prefix),
-            (redirect.is_some_and(is_idle), "redirect", "it changes nothing, so clients would come back for ever"),
-            (
-                redirect.and_then(|it| it.status).is_some_and(|it| !matches!(it, 301..=303 | 307 | 308)),
-                "redirect.status",
-                "write 301, 302, 303, 307 or 308",
-            ),
-            (
-                self.mirror.as_ref().and_then(|it| it.percent).is_some_and(|it| !(0.0..=100.0).contains(&it)),
-                "mirror.percent",
-                "write 0 to 100",
-            ),
-            (
-                self.cors.as_deref().is_some_and(is_open),
-                "cors.credentials",
-                "every website could act for your users; name the origins",
-            ),
-            (
-                self.proxy_protocol && self.protocol != Protocol::Http1,
-                "proxy_protocol",
-                "clients share a connection of HTTP/2, so it cannot name one",
-            ),
-            (
-                fault.is_some_and(|it| it.delay.is_none() && it.status.is_none()),
-                "fault",
-                "give `delay`, `status` or both",
-            ),
-            (
-                fault.and_then(|it| it.status).is_some_and(|it| !(400..600).contains(&it)),
-                "fault.status",
-                "write 400 to 599",
-            ),
-            (
-                fault.and_then(|it| it.percent).is_some_and(|it| !(0.0..=100.0).contains(&it)),
-                "fault.percent",
-                "write 0 to 100",
-            ),
-            (is_zero(self.timeout), "timeout", "it must be above zero"),
-            (is_zero(self.idle_timeout), "idle_timeout", "it must be above zero"),
-            (retry.is_some_and(|it| is_zero(it.timeout)), "retry.timeout", "it must be above zero"),
-            (retry.and_then(|it| it.attempts).is_some_and(|it| it > 5), "retry.attempts", "write 0 to 5"),
-            (
-                retry.is_some_and(|it| it.statuses.iter().any(|it| !(400..600).contains(it))),
-                "retry.statuses",
-                "write 400 to 599",
-            ),
-            (
-                self.jwt.as_ref().is_some_and(|it| it.keys.is_some() == it.keys_url.is_some()),
-                "jwt",
-                "give either `keys` or `keys_url`",
-            ),
-            (
-                self.jwt.is_some() && !self.basic_auth.is_empty(),
-                "jwt",
-                "it needs the same header as `basic_auth`, so switch one off with `= false`",
-            ),
-        ];
-        faults.into_iter().find(|(is_fault, ..)| *is_fault).map_or(Ok(()), |(_, key, why)| Err(Invalid::new(key, why)))
+        Ok(self.check_within(&Limits::SITE)?)
     }
 }
