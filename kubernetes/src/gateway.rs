@@ -5,13 +5,16 @@
 //! It is the only part of the overlay that may read Secrets. It says nothing to a proxy until it has listed every kind, so that its own
 //! restart takes no route away. `docs/adr/0030-gateways-in-kubernetes.md` has the reasons for the design.
 
-mod desk;
+mod control_socket;
 mod feed;
 mod identity;
 mod instances;
+mod kind;
 mod names;
+mod object;
 mod objects;
 mod outcome;
+mod resources;
 mod settings;
 mod state;
 mod status;
@@ -35,10 +38,12 @@ use tokio::task::LocalSet;
 use tokio::time::{sleep, timeout};
 
 use self::feed::Feed;
-use self::objects::{Kind, Stale};
-use self::settings::GatewaySettings;
+use self::instances::Resolved;
+use self::kind::Kind;
+use self::objects::Stale;
+use self::settings::{FEED_PORT, GatewaySettings};
 use self::state::{Controller, State};
-use self::writer::{FEED_PORT, Writer};
+use self::writer::Writer;
 use crate::api;
 use crate::events::Events;
 use crate::problems::Problems;
@@ -50,7 +55,8 @@ const LOOK_UP_EVERY: Duration = Duration::from_secs(5);
 
 /// Runs the controller for ever.
 pub(crate) async fn run(common: Settings) -> Result<()> {
-    let (settings, client) = (GatewaySettings::from_environment()?, api::connect(&common)?);
+    let settings = GatewaySettings::from_environment()?;
+    let client = api::connect(&common)?;
     let (certificate, acceptor) = loop {
         match identity::provide(&client, &settings.namespace).await {
             Ok(found) => break found,
@@ -58,67 +64,75 @@ pub(crate) async fn run(common: Settings) -> Result<()> {
         }
         sleep(Duration::from_secs(2)).await;
     };
+
     let mut state = State::default();
-    state.memory.fallback = identity::self_signed("ingress.invalid")?;
+    state.cache.fallback = identity::self_signed("ingress.invalid")?;
     let controller = Controller::new(settings, state);
+
     let _ = std::fs::remove_file(&common.socket);
     let socket =
         UnixListener::bind(&common.socket).with_context(|| format!("cannot open {}", common.socket.display()))?;
+
     let events = || Events::start(client.clone(), GATEWAY_CONTROLLER, &common.node_name);
     let watcher = Watcher::new(client.clone(), Problems::default());
     let feed = Feed { controller: controller.clone(), client: client.clone(), events: events(), acceptor };
-    // The open port tells the kubelet that this pod is ready.
-    let feeding = async {
-        while !controller.state.borrow().is_whole() {
-            sleep(Duration::from_millis(20)).await;
-        }
-        controller.state.borrow_mut().refresh(&controller.settings);
-        let listener = match TcpListener::bind((Ipv6Addr::UNSPECIFIED, FEED_PORT)).await {
-            Ok(listener) => listener,
-            Err(_) => {
-                TcpListener::bind((Ipv4Addr::UNSPECIFIED, FEED_PORT)).await.context("cannot listen for proxies")?
-            }
-        };
-        tracing::info!("all objects are read, and proxies are served");
-        match feed.serve(listener).await {}
-    };
     let watching = Kind::ALL.iter().map(|kind| watches::follow(&controller, &watcher, *kind));
     let writer = Writer {
         controller: &controller,
         client: client.clone(),
-        events: [events(), events()],
+        refusals: events(),
+        warnings: events(),
         certificate: &certificate,
     };
+
     let all = async {
         tokio::select! {
-            failed = feeding => failed,
+            failed = serve_proxies(feed) => failed,
             _ = join_all(watching) => Ok(()),
-            never = keep_fresh(&controller) => match never {},
-            never = keep_names(&controller) => match never {},
+            never = translate_on_change(&controller) => match never {},
+            never = resolve_names(&controller) => match never {},
             never = writer.run() => match never {},
-            never = desk::serve(controller.clone(), socket) => match never {},
+            never = control_socket::serve(controller.clone(), socket) => match never {},
         }
     };
     LocalSet::new().run_until(all).await
 }
 
+/// Serves the proxies once all objects are read. The open port tells the kubelet that this pod is ready.
+async fn serve_proxies(feed: Feed) -> Result<()> {
+    let controller = &feed.controller;
+    while !controller.state.borrow().is_ready() {
+        sleep(Duration::from_millis(20)).await;
+    }
+    controller.state.borrow_mut().refresh(&controller.settings);
+
+    let listener = match TcpListener::bind((Ipv6Addr::UNSPECIFIED, FEED_PORT)).await {
+        Ok(listener) => listener,
+        Err(_) => TcpListener::bind((Ipv4Addr::UNSPECIFIED, FEED_PORT)).await.context("cannot listen for proxies")?,
+    };
+    tracing::info!("all objects are read, and proxies are served");
+    match feed.serve(listener).await {}
+}
+
 /// Translates after every change. Changes that come meanwhile are taken together.
-async fn keep_fresh(controller: &Controller) -> Infallible {
+async fn translate_on_change(controller: &Controller) -> Infallible {
     loop {
         controller.is_stale.notified().await;
         let began = Instant::now();
         controller.state.borrow_mut().refresh(&controller.settings);
-        controller.news.send_replace(());
+        controller.has_updates.send_replace(());
         controller.has_names.notify_one();
         controller.may_write.notify_one();
+
         // The other tasks get at least half of the time.
         sleep(began.elapsed()).await;
     }
 }
 
 /// Looks up new names at once, and all of them now and then.
-async fn keep_names(controller: &Controller) -> Infallible {
-    let (mut last, mut failed) = (Instant::now(), BTreeSet::new());
+async fn resolve_names(controller: &Controller) -> Infallible {
+    let mut last = Instant::now();
+    let mut failing = BTreeSet::new();
     loop {
         let _ = timeout(LOOK_UP_EVERY, controller.has_names.notified()).await;
         let names = controller.state.borrow().names();
@@ -126,21 +140,34 @@ async fn keep_names(controller: &Controller) -> Infallible {
             continue;
         }
         last = Instant::now();
-        let answers =
-            join_all(names.iter().map(|name| names::look_up(name, &controller.settings.overlay_domain))).await;
+
+        let resolved = look_up_all(controller, names, &mut failing).await;
         controller.change(|state| {
-            let (mut before, had_failed) = (state.resolved.clone(), std::mem::take(&mut failed));
-            let found = names.into_iter().zip(answers).map(|(name, answer)| {
-                let addresses = answer.unwrap_or_else(|error| {
-                    if failed.insert(name.clone()) && !had_failed.contains(&name) {
-                        tracing::warn!(name, %error, "a backend's name cannot be looked up, and keeps its addresses");
-                    }
-                    before.remove(&name).unwrap_or_default()
-                });
-                (name, addresses)
-            });
-            let before = std::mem::replace(&mut state.resolved, found.collect());
+            let before = std::mem::replace(&mut state.resolved, resolved);
             if before == state.resolved { Stale::Nothing } else { Stale::Instances }
         });
     }
+}
+
+/// A name that cannot be looked up keeps its addresses. `failing` has such names, so that each is logged only once.
+async fn look_up_all(controller: &Controller, names: BTreeSet<String>, failing: &mut BTreeSet<String>) -> Resolved {
+    let overlay_domain = &controller.settings.domains.overlay_domain;
+    let results = join_all(names.iter().map(|name| names::look_up(name, overlay_domain))).await;
+
+    let failed_before = std::mem::take(failing);
+    let mut resolved = Resolved::new();
+    for (name, result) in names.into_iter().zip(results) {
+        let addresses = match result {
+            Ok(addresses) => addresses,
+            Err(error) => {
+                if !failed_before.contains(&name) {
+                    tracing::warn!(name, %error, "a backend's name cannot be looked up, and keeps its addresses");
+                }
+                failing.insert(name.clone());
+                controller.state.borrow().resolved.get(&name).cloned().unwrap_or_default()
+            }
+        };
+        resolved.insert(name, addresses);
+    }
+    resolved
 }

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,23 +13,32 @@ use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
 use kube::api::PostParams;
 use kube::{Api, Client};
 use overlay_control::api::{GATEWAY_CONTROLLER, GatewayHello, GatewayNews, GatewayUpdate, MAX_NEWS_BYTES};
-use tokio::io::{AsyncRead, AsyncWrite};
+use overlay_routes::kubernetes::Key;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, sleep_until, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use super::objects::{Key, Kind, Stale};
+use super::objects::Stale;
 use super::state::{Published, Shared};
 use crate::admission::tls::{receive, receive_at_most, send};
 use crate::api;
 use crate::events::Events;
 
-/// The time for the handshake and the review of the token, and for a proxy to put an update in force.
-const TIMEOUTS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(30));
-/// The longest time between two updates, without and with somebody who watches the requests.
-const PULSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(100));
-/// The most connections in all, and from one address. Any pod can connect.
-const MAX_CONNECTIONS: (usize, usize) = (4096, 4);
+/// The time for the handshake and the review of the token.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for a proxy to put an update in force.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest time between two updates.
+const HEARTBEAT: Duration = Duration::from_secs(2);
+/// The same while somebody watches the requests.
+const WATCHED_HEARTBEAT: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// The most connections in all. Any pod can connect.
+const MAX_CONNECTIONS: usize = 4096;
+const MAX_CONNECTIONS_PER_ADDRESS: usize = 4;
+/// The most problems in one report of a proxy that become events.
+const MAX_PROBLEMS: usize = 10;
 /// The minimum time that a connection holds its slot, which limits the token reviews that one address can cause.
 const MIN_STAY: Duration = Duration::from_secs(1);
 
@@ -41,174 +50,232 @@ pub(super) struct Feed {
     pub(super) acceptor: TlsAcceptor,
 }
 
+/// The ServiceAccount that a proxy's token belongs to.
+struct Account {
+    key: Key,
+    uid: String,
+}
+
+/// The reason why a proxy gets no routes.
+#[derive(Debug, thiserror::Error)]
+enum Refusal {
+    #[error("{0}")]
+    ReviewFailed(String),
+    #[error("the API server does not accept the pod's token")]
+    InvalidToken,
+    #[error("the service account {0} is not that of a Gateway's proxies")]
+    UnknownAccount(Key),
+}
+
+/// An update, and the state that a proxy has after it.
+struct PendingUpdate {
+    update: GatewayUpdate,
+    snapshot: Published,
+    revision: u64,
+}
+
 impl Feed {
     pub(super) async fn serve(self, listener: TcpListener) -> Infallible {
-        let (sources, mut id) = (Rc::new(RefCell::new(BTreeMap::<u64, IpAddr>::new())), 0);
+        let clients = Rc::new(RefCell::new(BTreeMap::<u64, IpAddr>::new()));
+        let mut id = 0;
         loop {
             let Ok((stream, from)) = listener.accept().await else {
-                sleep(PULSE.1).await;
+                sleep(ACCEPT_BACKOFF).await;
                 continue;
             };
-            let of_source = sources.borrow().values().filter(|other| **other == from.ip()).count();
-            if sources.borrow().len() >= MAX_CONNECTIONS.0 || of_source >= MAX_CONNECTIONS.1 {
+            let from_address = clients.borrow().values().filter(|address| **address == from.ip()).count();
+            if clients.borrow().len() >= MAX_CONNECTIONS || from_address >= MAX_CONNECTIONS_PER_ADDRESS {
                 continue;
             }
+
             id += 1;
-            sources.borrow_mut().insert(id, from.ip());
-            let (feed, sources, stay) = (self.clone(), Rc::clone(&sources), tokio::time::Instant::now() + MIN_STAY);
+            clients.borrow_mut().insert(id, from.ip());
+            let feed = self.clone();
+            let clients = Rc::clone(&clients);
             tokio::task::spawn_local(async move {
-                let Err(error) = feed.session(stream, id).await;
-                tracing::debug!(%from, %error, "a proxy's connection has ended");
-                feed.controller.change(|state| {
-                    let had = state.sessions.values_mut().any(|sessions| sessions.remove(&id).is_some());
-                    state.sessions.retain(|_, sessions| !sessions.is_empty());
-                    if had { Stale::Writes } else { Stale::Nothing }
-                });
-                // The kubelet's probes end before they have cost anything.
-                if error.kind() != io::ErrorKind::UnexpectedEof {
-                    sleep_until(stay).await;
-                }
-                sources.borrow_mut().remove(&id);
+                feed.serve_connection(stream, from, id).await;
+                clients.borrow_mut().remove(&id);
             });
+        }
+    }
+
+    async fn serve_connection(&self, stream: TcpStream, from: SocketAddr, id: u64) {
+        let earliest_end = tokio::time::Instant::now() + MIN_STAY;
+        let Err(error) = self.session(stream, id).await;
+        tracing::debug!(%from, %error, "a proxy's connection has ended");
+
+        self.controller.change(|state| {
+            let had_session = state.sessions.values_mut().any(|sessions| sessions.remove(&id).is_some());
+            state.sessions.retain(|_, sessions| !sessions.is_empty());
+            if had_session { Stale::Writes } else { Stale::Nothing }
+        });
+
+        // The kubelet's probes end before they have cost anything.
+        if error.kind() != io::ErrorKind::UnexpectedEof {
+            sleep_until(earliest_end).await;
         }
     }
 
     async fn session(&self, stream: TcpStream, id: u64) -> io::Result<Infallible> {
         stream.set_nodelay(true)?;
-        let greeting = async {
+        let handshake = async {
             let mut stream = self.acceptor.accept(stream).await?;
             let hello = receive(&mut stream).await?;
             io::Result::Ok((self.authenticate(hello).await, stream))
         };
-        let (proxies, mut stream) = timeout(TIMEOUTS.0, greeting).await??;
-        let why = match proxies {
-            Ok((key, uid)) => self.supply(&mut stream, (&key, &uid), id).await.map_err(io::Error::other)?,
-            Err(why) => why,
+        let (account, mut stream) = timeout(HANDSHAKE_TIMEOUT, handshake).await??;
+
+        let refusal = match account {
+            Ok(account) => self.send_updates(&mut stream, &account, id).await.map_err(io::Error::other)?,
+            Err(refusal) => refusal,
         };
-        timeout(
-            TIMEOUTS.0,
-            send(&mut stream, &GatewayUpdate { refusal: Some(why.clone()), ..GatewayUpdate::default() }),
-        )
-        .await??;
-        Err(io::Error::other(why))
+
+        let last_update = GatewayUpdate { refusal: Some(refusal.to_string()), ..GatewayUpdate::default() };
+        timeout(HANDSHAKE_TIMEOUT, send(&mut stream, &last_update)).await??;
+        Err(io::Error::other(refusal))
     }
 
-    /// The ServiceAccount of a token, with its UID.
-    async fn authenticate(&self, hello: GatewayHello) -> Result<(Key, String), String> {
-        let (audiences, token) = (Some(vec![GATEWAY_CONTROLLER.to_owned()]), Some(hello.token.reveal().to_owned()));
-        let review = TokenReview { spec: TokenReviewSpec { audiences, token }, ..TokenReview::default() };
-        let reviewed = Api::all(self.client.clone()).create(&PostParams::default(), &review).await;
-        let status =
-            reviewed.map_err(|error| api::problem("create TokenReviews", &error).what)?.status.unwrap_or_default();
+    async fn authenticate(&self, hello: GatewayHello) -> Result<Account, Refusal> {
+        let spec = TokenReviewSpec {
+            audiences: Some(vec![GATEWAY_CONTROLLER.to_owned()]),
+            token: Some(hello.token.reveal().to_owned()),
+        };
+        let review = TokenReview { spec, ..TokenReview::default() };
+        let status = match Api::all(self.client.clone()).create(&PostParams::default(), &review).await {
+            Ok(review) => review.status.unwrap_or_default(),
+            Err(error) => return Err(Refusal::ReviewFailed(api::problem("create TokenReviews", &error).what)),
+        };
+
         // An authenticator that ignores audiences accepts the token without naming ours.
-        let is_ours = status.audiences.iter().flatten().any(|audience| audience == GATEWAY_CONTROLLER);
-        let user = status.user.filter(|_| is_ours && status.authenticated == Some(true)).unwrap_or_default();
-        let account =
-            user.username.as_ref().and_then(|name| name.strip_prefix("system:serviceaccount:")?.split_once(':'));
-        let (namespace, name) = account.ok_or("the API server does not accept the pod's token")?;
-        Ok((Key::new(namespace, name), user.uid.unwrap_or_default()))
+        let is_for_us = status.audiences.iter().flatten().any(|audience| audience == GATEWAY_CONTROLLER);
+        if !is_for_us || status.authenticated != Some(true) {
+            return Err(Refusal::InvalidToken);
+        }
+
+        let user = status.user.unwrap_or_default();
+        let account = user.username.as_ref().and_then(|name| name.strip_prefix("system:serviceaccount:"));
+        let (namespace, name) = account.and_then(|account| account.split_once(':')).ok_or(Refusal::InvalidToken)?;
+        Ok(Account { key: Key::new(namespace, name), uid: user.uid.unwrap_or_default() })
     }
 
-    /// Sends updates for as long as the account is that of a set of proxies, and then says why not.
-    async fn supply(
+    /// Sends updates for as long as the account is that of a set of proxies.
+    async fn send_updates(
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        (key, uid): (&Key, &str),
+        account: &Account,
         id: u64,
-    ) -> io::Result<String> {
-        let (controller, mut news) = (&self.controller, self.controller.news.subscribe());
-        let (mut has, mut due) = (None::<Published>, Instant::now());
+    ) -> io::Result<Refusal> {
+        let mut has_updates = self.controller.has_updates.subscribe();
+        let mut in_force = None;
+        let mut last_exchange = Instant::now();
         loop {
-            news.mark_unchanged();
-            let (now, revision, update) = {
-                let mut state = controller.state.borrow_mut();
-                // An account of that name which somebody else has made is not the proxies'.
-                let is_ours = state.objects.get(Kind::ServiceAccount, key).is_some_and(|account| account.uid == uid);
-                let Some(now) = state.published.get(key).filter(|_| is_ours).cloned() else {
-                    return Ok(format!("the service account {key} is not that of a Gateway's proxies"));
-                };
-                state.requests.handle_timeout(Instant::now());
-                if state.counted_until.take_if(|until| *until < Instant::now()).is_some() {
-                    state.requests.figures.clear();
-                }
-                state.sessions.entry(key.clone()).or_default().entry(id).or_default();
-                let update = GatewayUpdate {
-                    settings: has.is_none().then(|| controller.settings.proxy_text()),
-                    is_tapped: state.requests.is_tapped(),
-                    is_counted: state.counted_until.is_some(),
-                    ..difference(has.as_ref(), &now)
-                };
-                (now, state.revision, update)
+            has_updates.mark_unchanged();
+            let Some(PendingUpdate { update, snapshot, revision }) = self.next_update(account, id, in_force.as_ref())
+            else {
+                return Ok(Refusal::UnknownAccount(account.key.clone()));
             };
-            let (is_watched, is_empty) = (
-                update.is_tapped || update.is_counted,
-                update.listeners.is_none() && update.sites.is_empty() && update.pools.is_empty(),
-            );
-            if !is_empty || due <= Instant::now() + if is_watched { PULSE.0 - PULSE.1 } else { Duration::ZERO } {
-                let exchange = async {
-                    send(stream, &{ update }).await?;
-                    receive_at_most::<GatewayNews>(stream, MAX_NEWS_BYTES).await
-                };
-                self.take(key, timeout(TIMEOUTS.1, exchange).await??);
-                due = Instant::now() + PULSE.0;
+
+            let heartbeat = if update.is_tapped || update.is_counted { WATCHED_HEARTBEAT } else { HEARTBEAT };
+            let has_changes = update.listeners.is_some() || !update.sites.is_empty() || !update.pools.is_empty();
+            if has_changes || last_exchange.elapsed() >= heartbeat {
+                let report = timeout(UPDATE_TIMEOUT, exchange(stream, update)).await??;
+                self.handle_report(&account.key, report);
+                last_exchange = Instant::now();
             }
-            has = Some(now);
-            controller.change(|state| {
-                let before = state.sessions.entry(key.clone()).or_default().insert(id, revision);
+
+            in_force = Some(snapshot);
+            self.controller.change(|state| {
+                let before = state.sessions.entry(account.key.clone()).or_default().insert(id, revision);
                 if before == Some(revision) { Stale::Nothing } else { Stale::Writes }
             });
-            let pause = if is_watched { PULSE.1 } else { due.saturating_duration_since(Instant::now()) };
+
             tokio::select! {
-                _ = timeout(pause, news.changed()) => {}
+                _ = timeout(heartbeat.saturating_sub(last_exchange.elapsed()), has_updates.changed()) => {}
                 // A proxy says nothing unasked, so this is its end.
-                _ = tokio::io::AsyncReadExt::read_u8(stream) => return Err(io::ErrorKind::ConnectionAborted.into()),
+                _ = stream.read_u8() => return Err(io::ErrorKind::ConnectionAborted.into()),
             }
         }
     }
 
-    fn take(&self, key: &Key, news: GatewayNews) {
+    /// Returns `None` if the account is not that of a set of proxies.
+    fn next_update(&self, account: &Account, id: u64, in_force: Option<&Published>) -> Option<PendingUpdate> {
+        let mut state = self.controller.state.borrow_mut();
+        // Somebody else may have made an account of the same name.
+        if state.objects.service_accounts.get(&account.key)?.meta.uid != account.uid {
+            return None;
+        }
+        let snapshot = state.published.get(&account.key)?.clone();
+        state.sessions.entry(account.key.clone()).or_default().entry(id).or_default();
+
+        state.requests.handle_timeout(Instant::now());
+        if state.counted_until.take_if(|until| *until < Instant::now()).is_some() {
+            state.requests.figures.clear();
+        }
+
+        let update = GatewayUpdate {
+            settings: in_force.is_none().then(|| self.controller.settings.proxy_text()),
+            is_tapped: state.requests.is_tapped(),
+            is_counted: state.counted_until.is_some(),
+            ..difference(in_force, &snapshot)
+        };
+        Some(PendingUpdate { update, snapshot, revision: state.revision })
+    }
+
+    fn handle_report(&self, proxies: &Key, report: GatewayNews) {
         let mut state = self.controller.state.borrow_mut();
         if state.counted_until.is_some() {
-            state.requests.add_figures(&news.figures);
+            state.requests.add_figures(&report.figures);
         }
-        if !news.lines.is_empty() {
+        if !report.lines.is_empty() {
             self.controller.has_lines.notify_waiters();
         }
-        state.requests.add_lines(news.lines, news.lost_lines);
-        let owner = state.outcome.proxies.get(key).map(|proxies| &proxies.owner);
-        if let Some(owner) = owner.and_then(|(kind, key)| Some(state.objects.get(*kind, key)?.reference(*kind))) {
-            for problem in news.problems.iter().take(10) {
-                self.events.warning(
-                    &owner,
-                    "OverlayProxyFault",
-                    &format!("{}. Why: {}. Next: {}", problem.what, problem.why, problem.next),
-                );
-            }
+        state.requests.add_lines(report.lines, report.lost_lines);
+
+        let Some(proxies) = state.outcome.proxies.get(proxies) else { return };
+        let Some(owner) = state.objects.metadata(proxies.owner.kind, &proxies.owner.key) else { return };
+        for problem in report.problems.iter().take(MAX_PROBLEMS) {
+            let message = format!("{}. Why: {}. Next: {}", problem.what, problem.why, problem.next);
+            self.events.warning(&owner.reference(), "OverlayProxyFault", &message);
         }
     }
 }
 
-/// The changes from what a proxy has.
-pub(super) fn difference(has: Option<&Published>, now: &Published) -> GatewayUpdate {
-    let (nothing, mut update) = (Published::default(), GatewayUpdate::default());
-    let before = has.unwrap_or(&nothing);
-    if has.is_none() || before.plan.listeners != now.plan.listeners {
+async fn exchange(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    update: GatewayUpdate,
+) -> io::Result<GatewayNews> {
+    send(stream, &update).await?;
+    // A full snapshot is large, and the proxy may take long to respond.
+    drop(update);
+    receive_at_most(stream, MAX_NEWS_BYTES).await
+}
+
+/// The update that takes a proxy from one snapshot to another. This is where rules become text.
+pub(super) fn difference(in_force: Option<&Published>, now: &Published) -> GatewayUpdate {
+    let nothing = Published::default();
+    let before = in_force.unwrap_or(&nothing);
+    let mut update = GatewayUpdate::default();
+
+    if in_force.is_none() || before.plan.listeners != now.plan.listeners {
         update.listeners = serde_json::to_string(&now.plan.listeners).ok();
     }
+
     if !Arc::ptr_eq(&before.plan, &now.plan) {
-        let none = BTreeMap::new();
-        for listener in
-            now.plan.sites.keys().chain(before.plan.sites.keys().filter(|it| !now.plan.sites.contains_key(*it)))
-        {
-            let [before, now] = [before, now].map(|it| it.plan.sites.get(listener).unwrap_or(&none));
-            let sites = changes(before, now)
-                .map(|(name, text)| (listener.clone(), name.clone(), text.map(|it| it.to_string())));
-            update.sites.extend(sites);
+        let no_sites = BTreeMap::new();
+        let removed = before.plan.sites.keys().filter(|listener| !now.plan.sites.contains_key(*listener));
+        for listener in now.plan.sites.keys().chain(removed) {
+            let old_sites = before.plan.sites.get(listener).unwrap_or(&no_sites);
+            let new_sites = now.plan.sites.get(listener).unwrap_or(&no_sites);
+            for (name, site) in changes(old_sites, new_sites) {
+                update.sites.push((listener.clone(), name.clone(), site.map(|site| site.text().to_owned())));
+            }
         }
     }
+
     if !Arc::ptr_eq(&before.instances, &now.instances) {
-        update.pools =
-            changes(&before.instances, &now.instances).map(|(key, all)| (key.clone(), all.cloned())).collect();
+        for (pool, instances) in changes(&before.instances, &now.instances) {
+            update.pools.insert(pool.clone(), instances.cloned());
+        }
     }
     update
 }

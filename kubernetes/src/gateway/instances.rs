@@ -1,12 +1,15 @@
 //! The instances of pools: the endpoints of Services, and the addresses of names.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::PoolInstance;
+use overlay_routes::kubernetes::{Key, Plan, Source};
 
-use super::objects::{Kind, Object, Objects, SERVICE_LABEL, list, text};
-use super::outcome::{Plan, Source};
+use super::object::SERVICE_LABEL;
+use super::objects::Objects;
+use super::resources::builtin::{Endpoint, EndpointSlice};
 
 /// The instances of one set of proxies, by the keys of their pools.
 pub(super) type Instances = BTreeMap<String, Vec<PoolInstance>>;
@@ -14,7 +17,7 @@ pub(super) type Instances = BTreeMap<String, Vec<PoolInstance>>;
 pub(super) type Resolved = BTreeMap<String, Vec<IpAddr>>;
 
 /// The EndpointSlices of each Service, by its namespace and name.
-pub(super) struct Slices<'a>(HashMap<(&'a str, &'a str), Vec<&'a Object>>);
+pub(super) struct Slices<'a>(HashMap<(&'a str, &'a str), Vec<&'a EndpointSlice>>);
 
 /// Whether a proxy may be sent to an address. The others are its own, or belong to its node, like a cloud's metadata service.
 fn is_reachable(address: &IpAddr) -> bool {
@@ -27,57 +30,66 @@ fn is_reachable(address: &IpAddr) -> bool {
 
 impl<'a> Slices<'a> {
     pub(super) fn of(objects: &'a Objects) -> Self {
-        let mut all = HashMap::<_, Vec<_>>::new();
-        for slice in objects.all(Kind::EndpointSlice) {
-            let service = slice.labels.get(SERVICE_LABEL).map_or("", String::as_str);
-            all.entry((slice.key.namespace.as_str(), service)).or_default().push(slice);
+        let mut by_service = HashMap::<_, Vec<_>>::new();
+        for slice in objects.endpoint_slices.iter() {
+            let service = slice.meta.labels.get(SERVICE_LABEL).map_or("", String::as_str);
+            by_service.entry((slice.namespace(), service)).or_default().push(&slice.spec);
         }
-        Self(all)
+        Self(by_service)
     }
 
     pub(super) fn instances(&self, plan: &Plan, resolved: &Resolved) -> Instances {
-        let of = |source: &Source| {
-            let mut all = match source {
-                Source::Service(key, port) => self.endpoints((&key.namespace, &key.name), port),
-                Source::Name(name, port) => {
-                    let instance = |address: &IpAddr| {
-                        let (address, host) = (SocketAddr::new(*address, *port), address.to_string());
-                        PoolInstance { address, host, id: name.clone(), weight: 1 }
-                    };
-                    resolved.get(name).into_iter().flatten().map(instance).collect()
-                }
-            };
-            // A pod with both families is one instance.
-            let has_ipv4 = all.iter().any(|it| it.address.is_ipv4());
-            all.retain(|it| it.address.is_ipv4() == has_ipv4 && is_reachable(&it.address.ip()));
-            all.sort_by_key(|it| (it.address, std::cmp::Reverse(it.weight)));
-            all.dedup_by_key(|it| it.address);
-            all
-        };
-        plan.pools.iter().map(|pool| (pool.key.clone(), of(&pool.source))).collect()
+        plan.pools.iter().map(|pool| (pool.key.clone(), self.instances_of(&pool.source, resolved))).collect()
     }
 
-    /// Endpoints that are not ready stay without weight, so that their requests under way are finished.
-    fn endpoints(&self, service: (&str, &str), port_name: &str) -> Vec<PoolInstance> {
-        let mut all = Vec::new();
-        for slice in self.0.get(&service).into_iter().flatten() {
-            let port = list(&slice.spec["ports"]).iter().find(|port| text(&port["name"]) == port_name);
-            let Some(port) = port.and_then(|port| u16::try_from(port["port"].as_u64()?).ok()) else { continue };
-            for endpoint in list(&slice.spec["endpoints"]) {
-                let [address, is_ready, is_last_resort, pod, node] = list(endpoint) else { continue };
-                let Ok(ip) = text(address).parse() else { continue };
-                let id = pod.as_str().unwrap_or(text(address)).to_owned();
-                let host = node.as_str().unwrap_or("another machine").to_owned();
-                let instance =
-                    PoolInstance { address: SocketAddr::new(ip, port), host, id, weight: (*is_ready == true).into() };
-                all.push((instance, *is_last_resort == true));
+    fn instances_of(&self, source: &Source, resolved: &Resolved) -> Vec<PoolInstance> {
+        let mut instances = match source {
+            Source::Service(service, port_name) => self.endpoints(service, port_name),
+            Source::Name(name, port) => {
+                let instance = |ip: &IpAddr| PoolInstance {
+                    address: SocketAddr::new(*ip, *port),
+                    host: ip.to_string(),
+                    id: name.clone(),
+                    weight: 1,
+                };
+                resolved.get(name).into_iter().flatten().map(instance).collect()
+            }
+        };
+
+        // A pod with both families is one instance.
+        let has_ipv4 = instances.iter().any(|instance| instance.address.is_ipv4());
+        instances.retain(|instance| instance.address.is_ipv4() == has_ipv4 && is_reachable(&instance.address.ip()));
+
+        instances.sort_by_key(|instance| (instance.address, Reverse(instance.weight)));
+        instances.dedup_by_key(|instance| instance.address);
+        instances
+    }
+
+    /// Endpoints that are not ready stay without weight, so that their requests in flight are finished.
+    fn endpoints(&self, service: &Key, port_name: &str) -> Vec<PoolInstance> {
+        let mut endpoints = Vec::new();
+        for slice in self.0.get(&(service.namespace.as_str(), service.name.as_str())).into_iter().flatten() {
+            let port = slice.ports.iter().find(|port| port.name == port_name);
+            let Some(port) = port.and_then(|port| port.port) else { continue };
+            endpoints.extend(slice.endpoints.iter().filter_map(|endpoint| Some((instance(endpoint, port)?, endpoint))));
+        }
+
+        // Terminating endpoints are the last resort.
+        if endpoints.iter().all(|(instance, _)| instance.weight == 0) {
+            for (instance, endpoint) in &mut endpoints {
+                instance.weight = (endpoint.conditions.terminating && endpoint.conditions.serving).into();
             }
         }
-        let has_ready = all.iter().any(|(instance, _)| instance.weight > 0);
-        let weighted = |(instance, is_last_resort): (PoolInstance, bool)| PoolInstance {
-            weight: if has_ready { instance.weight } else { is_last_resort.into() },
-            ..instance
-        };
-        all.into_iter().map(weighted).collect()
+        endpoints.into_iter().map(|(instance, _)| instance).collect()
     }
+}
+
+fn instance(endpoint: &Endpoint, port: u16) -> Option<PoolInstance> {
+    let address = endpoint.addresses.first()?;
+    Some(PoolInstance {
+        address: SocketAddr::new(address.parse().ok()?, port),
+        host: endpoint.node_name.as_deref().unwrap_or("another machine").to_owned(),
+        id: endpoint.target_ref.name.as_ref().unwrap_or(address).clone(),
+        weight: endpoint.conditions.ready.unwrap_or(true).into(),
+    })
 }

@@ -3,21 +3,33 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use overlay_routes::gateway::Listener;
-use serde_json::Value;
+use overlay_routes::gateway::{Listener, Mode};
+use overlay_routes::kubernetes::service::Transport;
+use overlay_routes::kubernetes::{Key, Plan, ingress};
 
-use super::objects::{Key, Kind};
+use super::kind::{Kind, ObjectId};
+use super::resources::condition::Reason;
+use super::resources::reference::{Reference, Verbatim};
+
+/// The most ancestors that the status of a policy can have.
+pub(super) const MAX_ANCESTORS: usize = 16;
+pub(super) const NO_LISTENER_SERVED: &str = "none of its listeners can be served; see their conditions";
 
 /// The reason and the message of a condition that is not as it should be.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Fault {
-    pub(super) reason: &'static str,
+    pub(super) reason: Reason,
     pub(super) message: String,
 }
 
 impl Fault {
-    pub(super) fn new(reason: &'static str, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into() }
+    pub(super) fn new(reason: Reason, message: impl ToString) -> Self {
+        Self { reason, message: message.to_string() }
+    }
+
+    /// The same message, for another condition.
+    pub(super) fn with_reason(&self, reason: Reason) -> Self {
+        Self::new(reason, &self.message)
     }
 }
 
@@ -27,15 +39,15 @@ pub(super) struct Outcome {
     pub(super) proxies: BTreeMap<Key, Proxies>,
     /// The routes of each Service in the mesh as JSON, by the ConfigMap that takes them to the nodes.
     pub(super) mesh: BTreeMap<Key, String>,
-    pub(super) verdicts: BTreeMap<(Kind, Key), Verdict>,
+    pub(super) verdicts: BTreeMap<ObjectId, Verdict>,
 }
 
 impl Outcome {
     /// Adds the verdict on a route for one of its parents.
-    pub(super) fn add_parent(&mut self, route: (Kind, Key), verdict: ParentVerdict) {
+    pub(super) fn add_parent(&mut self, route: ObjectId, verdict: ParentVerdict) {
         if let Verdict::Route(parents) = self.verdicts.entry(route).or_insert(Verdict::Route(Vec::new())) {
             parents.push(verdict);
-            parents.sort_by_key(|parent| parent.at);
+            parents.sort_by_key(|parent| parent.index);
         }
     }
 }
@@ -44,62 +56,60 @@ impl Outcome {
 #[derive(Debug, Clone)]
 pub(super) struct Proxies {
     /// The Gateway or the IngressClass. The proxies are deleted with it.
-    pub(super) owner: (Kind, Key),
-    /// The ports of their Service, each with whether it is for UDP. It stays as it is while there are none.
-    pub(super) ports: BTreeSet<(u16, bool)>,
+    pub(super) owner: ObjectId,
+    /// The ports of their Service. It stays as it is while there are none.
+    pub(super) ports: BTreeSet<ExposedPort>,
     /// The addresses that are asked for.
     pub(super) addresses: Vec<String>,
     pub(super) plan: Arc<Plan>,
 }
 
-/// Everything that one set of proxies serves, except for the instances.
-#[derive(Debug, Default)]
-pub(super) struct Plan {
-    pub(super) listeners: Vec<Listener>,
-    /// The texts of sites, by listener and name.
-    pub(super) sites: BTreeMap<String, BTreeMap<String, Arc<str>>>,
-    pub(super) pools: BTreeSet<Arc<Pool>>,
+/// A port of the proxies' Service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ExposedPort {
+    pub(super) number: u16,
+    pub(super) transport: Transport,
 }
 
-/// A source of instances.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Pool {
-    /// Its name in rules, which people see too.
-    pub(super) key: String,
-    pub(super) source: Source,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Source {
-    /// A Service, and the name of its port.
-    Service(Key, String),
-    /// A name in DNS, and a port.
-    Name(String, u16),
+impl ExposedPort {
+    pub(super) fn of(listener: &Listener) -> Self {
+        let transport = if listener.mode == Mode::Udp { Transport::Udp } else { Transport::Tcp };
+        Self { number: listener.port, transport }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Verdict {
     Class(Option<Fault>),
-    /// A Gateway or a ListenerSet.
-    Listeners(Box<ListenersVerdict>),
+    Gateway(Box<ListenersVerdict>),
+    ListenerSet(Box<ListenersVerdict>),
     /// A route, for each of its parents that is ours.
     Route(Vec<ParentVerdict>),
     /// A policy, for each of its ancestors.
     Policy(Vec<AncestorVerdict>),
-    Ingress(IngressVerdict),
+    Ingress {
+        proxies: Key,
+        verdict: Box<ingress::Verdict>,
+    },
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct ListenersVerdict {
     pub(super) proxies: Key,
-    /// Why it is not accepted, whatever its listeners are.
+    /// The reason why it is not accepted, whatever its listeners are.
     pub(super) refusal: Option<Fault>,
     /// The fault of the certificate that a Gateway shows to backends.
-    pub(super) references: Option<Fault>,
+    pub(super) unresolved: Option<Fault>,
     /// Whether clients without a valid certificate are served.
     pub(super) is_insecure: bool,
     pub(super) listener_sets: Option<usize>,
     pub(super) listeners: Vec<ListenerVerdict>,
+}
+
+impl ListenersVerdict {
+    pub(super) fn is_served(&self) -> bool {
+        self.listeners.iter().any(|listener| listener.is_served)
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -108,7 +118,7 @@ pub(super) struct ListenerVerdict {
     pub(super) kinds: Vec<Kind>,
     pub(super) routes: usize,
     pub(super) refusal: Option<Fault>,
-    pub(super) references: Option<Fault>,
+    pub(super) unresolved: Option<Fault>,
     /// Whether the proxies get it.
     pub(super) is_served: bool,
 }
@@ -116,28 +126,20 @@ pub(super) struct ListenerVerdict {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct ParentVerdict {
     /// Its position in `parentRefs`.
-    pub(super) at: usize,
+    pub(super) index: usize,
     /// The proxies that serve the route, if any listener that has it is served.
     pub(super) proxies: Option<Key>,
     /// The ConfigMap that has the route, if the parent is a Service.
     pub(super) config_map: Option<Key>,
     pub(super) refusal: Option<Fault>,
-    pub(super) references: Option<Fault>,
+    pub(super) unresolved: Option<Fault>,
     /// The first of its rules that is not valid.
-    pub(super) flaw: Option<Fault>,
+    pub(super) invalid_rule: Option<Fault>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct AncestorVerdict {
-    pub(super) ancestor: Value,
+    pub(super) ancestor: Verbatim<Reference>,
     pub(super) refusal: Option<Fault>,
-    pub(super) references: Option<Fault>,
-}
-
-#[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct IngressVerdict {
-    pub(super) proxies: Key,
-    pub(super) refusal: Option<String>,
-    /// The ways in which it is served differently than it asks.
-    pub(super) warnings: Vec<String>,
+    pub(super) unresolved: Option<Fault>,
 }

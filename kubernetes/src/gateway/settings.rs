@@ -2,10 +2,13 @@
 
 use anyhow::{Context as _, Result};
 use overlay_routes::ProxyDefinition;
+use overlay_routes::kubernetes::service::AllowedDomains;
 use overlay_routes::site::{Table, text};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+/// The port at which proxies reach the controller.
+pub(super) const FEED_PORT: u16 = 9823;
 const VARIABLE: &str = "OVERLAY_GATEWAY";
 /// The keys of a proxy's definition that mean something in a pod.
 const PROXY_KEYS: [&str; 8] = [
@@ -36,10 +39,8 @@ pub(super) struct GatewaySettings {
     pub(super) tolerations: Value,
     /// The annotations of the Service of the Ingresses.
     pub(super) ingress_service_annotations: Value,
-    /// The domains into which a Service of the type ExternalName may lead.
-    pub(super) external_names: Vec<String>,
-    /// The overlay's own domain, whose names the node's daemon knows.
-    pub(super) overlay_domain: String,
+    #[serde(flatten)]
+    pub(super) domains: AllowedDomains,
     proxy: Table,
 }
 

@@ -7,13 +7,16 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_control::api::RequestLog;
+use overlay_routes::kubernetes::{Key, Plan, Source};
 use tokio::sync::{Notify, watch};
 
 use super::instances::{Instances, Resolved, Slices};
-use super::objects::{Key, Kind, Objects, Stale};
-use super::outcome::{Outcome, Plan, Source};
+use super::kind::ObjectId;
+use super::objects::{Objects, Stale};
+use super::outcome::Outcome;
+use super::resources::builtin::DataKey;
 use super::settings::GatewaySettings;
-use super::translate::{Memory, translate};
+use super::translate::{TranslationCache, translate};
 
 pub(super) type Shared = Rc<Controller>;
 
@@ -27,7 +30,7 @@ pub(super) struct Controller {
     /// Wakes the task that looks names up.
     pub(super) has_names: Notify,
     /// Wakes the sessions of the proxies.
-    pub(super) news: watch::Sender<()>,
+    pub(super) has_updates: watch::Sender<()>,
     /// Wakes a tap.
     pub(super) has_lines: Notify,
 }
@@ -36,22 +39,28 @@ pub(super) struct Controller {
 pub(super) struct State {
     pub(super) objects: Objects,
     pub(super) stale: Stale,
-    pub(super) memory: Memory,
+    pub(super) cache: TranslationCache,
     pub(super) outcome: Outcome,
     /// Counts the translations; 0 before the first.
     pub(super) revision: u64,
-    /// For each object with a verdict: its generation, and the revision that first had that.
-    pub(super) arrivals: BTreeMap<(Kind, Key), (i64, u64)>,
+    /// The version of each object that its verdict is about.
+    pub(super) translated: BTreeMap<ObjectId, TranslatedVersion>,
     pub(super) resolved: Resolved,
     /// The routes and instances that each set of proxies is sent.
     pub(super) published: BTreeMap<Key, Published>,
     /// For each set of proxies, the revision that each connected one has in force.
     pub(super) sessions: BTreeMap<Key, BTreeMap<u64, u64>>,
-    /// Why the objects of a set of proxies cannot be written.
-    pub(super) unwritten: BTreeMap<(Key, Kind), String>,
+    /// The error of the last write to an object, if that has failed.
+    pub(super) write_errors: BTreeMap<ObjectId, String>,
     pub(super) requests: RequestLog,
-    /// Until when proxies report their counters.
+    /// The time until which proxies report their metrics.
     pub(super) counted_until: Option<Instant>,
+}
+
+pub(super) struct TranslatedVersion {
+    pub(super) generation: i64,
+    /// The first revision with this generation and the present verdict.
+    pub(super) since_revision: u64,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -62,11 +71,18 @@ pub(super) struct Published {
 
 impl Controller {
     pub(super) fn new(settings: GatewaySettings, state: State) -> Shared {
-        let (is_stale, may_write, has_names, news, has_lines) = Default::default();
-        Rc::new(Self { settings, state: RefCell::new(state), is_stale, may_write, has_names, news, has_lines })
+        Rc::new(Self {
+            settings,
+            state: RefCell::new(state),
+            is_stale: Notify::new(),
+            may_write: Notify::new(),
+            has_names: Notify::new(),
+            has_updates: watch::Sender::default(),
+            has_lines: Notify::new(),
+        })
     }
 
-    /// Changes the state, and has made anew what that outdates.
+    /// Applies a change, and schedules the rebuild that it needs.
     pub(super) fn change(&self, change: impl FnOnce(&mut State) -> Stale) {
         let mut state = self.state.borrow_mut();
         match change(&mut state) {
@@ -91,36 +107,47 @@ impl State {
 
     /// Whether a ConfigMap of the mesh has the routes that it should.
     pub(super) fn is_written(&self, config_map: &Key) -> bool {
-        let known = self.objects.get(Kind::ConfigMap, config_map).and_then(|it| it.mesh_routes());
+        let known = self.objects.config_maps.get(config_map).and_then(|object| object.spec.get(DataKey::MeshRoutes));
         known == self.outcome.mesh.get(config_map).map(String::as_str)
     }
 
     /// Whether everything has been translated and looked up once.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_ready(&self) -> bool {
         self.revision > 0 && self.names().iter().all(|name| self.resolved.contains_key(name))
     }
 
-    /// Makes anew whatever is stale, once all kinds are known.
+    /// Rebuilds whatever is stale, once all kinds are known.
     pub(super) fn refresh(&mut self, settings: &GatewaySettings) {
         if !self.objects.is_complete() {
             return;
         }
+
         let stale = std::mem::take(&mut self.stale);
         if stale == Stale::References {
-            self.memory.forget_references();
+            self.cache.forget_references();
         }
         if stale >= Stale::Routes {
-            let earlier = std::mem::replace(&mut self.outcome, translate(&self.objects, settings, &mut self.memory));
-            self.revision += 1;
-            self.arrivals.retain(|key, _| self.outcome.verdicts.contains_key(key));
-            for (key, verdict) in &self.outcome.verdicts {
-                let generation = self.objects.get(key.0, &key.1).map_or(0, |object| object.generation);
-                let is_known = self.arrivals.get(key).is_some_and(|known| known.0 == generation);
-                if !is_known || earlier.verdicts.get(key) != Some(verdict) {
-                    self.arrivals.insert(key.clone(), (generation, self.revision));
-                }
+            self.translate(settings);
+        }
+        self.publish();
+    }
+
+    fn translate(&mut self, settings: &GatewaySettings) {
+        let outcome = translate(&self.objects, settings, &mut self.cache);
+        self.revision += 1;
+
+        self.translated.retain(|id, _| outcome.verdicts.contains_key(id));
+        for (id, verdict) in &outcome.verdicts {
+            let generation = self.objects.metadata(id.kind, &id.key).map_or(0, |object| object.generation);
+            let is_same_generation = self.translated.get(id).is_some_and(|known| known.generation == generation);
+            if !is_same_generation || self.outcome.verdicts.get(id) != Some(verdict) {
+                self.translated.insert(id.clone(), TranslatedVersion { generation, since_revision: self.revision });
             }
         }
+        self.outcome = outcome;
+    }
+
+    fn publish(&mut self) {
         let slices = Slices::of(&self.objects);
         let published = self.outcome.proxies.iter().map(|(key, proxies)| {
             let instances = Arc::new(slices.instances(&proxies.plan, &self.resolved));

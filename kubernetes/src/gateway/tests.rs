@@ -2,21 +2,28 @@
 
 mod ingresses;
 mod mesh;
+mod odd_objects;
+mod rules;
+mod statuses;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_routes::gateway::{self, Entry, SitePlan};
+use overlay_routes::kubernetes::Key;
 use overlay_routes::names::Names;
 use overlay_routes::{Reason, Site};
 use serde_json::{Value, json};
 
-use super::objects::{GROUP, Key, Kind, Stale};
+use super::kind::{GROUP, Kind, ObjectId};
+use super::object::RawObject;
+use super::objects::Stale;
+use super::resources::CONTROLLER;
 use super::settings::GatewaySettings;
 use super::state::State;
-use super::status::{Judge, Settled};
-use super::translate::CONTROLLER;
+use super::status::{self, GracePeriod};
 use super::{feed, identity, workload};
 use crate::watch::Event;
 
@@ -26,6 +33,8 @@ struct Cluster {
     state: State,
     settings: GatewaySettings,
     clock: u32,
+    /// The last `spec` of each object, by which its generation is counted.
+    specs: BTreeMap<ObjectId, Value>,
 }
 
 fn key(name: &str) -> Key {
@@ -41,10 +50,11 @@ impl Cluster {
     /// The Gateway `infra/edge` with the listener `http` for all, and the Service `web` in the namespaces `a`, `b` and `infra`.
     fn new() -> Self {
         let mut settings = GatewaySettings::default();
-        (settings.namespace, settings.overlay_domain) = ("overlay-system".to_owned(), "overlay.internal".to_owned());
-        let mut cluster = Self { state: State::default(), settings, clock: 0 };
+        settings.namespace = "overlay-system".to_owned();
+        settings.domains.overlay_domain = "overlay.internal".to_owned();
+        let mut cluster = Self { state: State::default(), settings, clock: 0, specs: BTreeMap::new() };
         for kind in Kind::ALL {
-            cluster.state.objects.handle_event((*kind, "v1"), Event::InitDone(String::new()));
+            cluster.state.objects.handle_event(*kind, "v1", Event::InitDone(String::new()));
         }
         cluster.put(Kind::GatewayClass, "overlay", json!({ "controllerName": CONTROLLER }));
         cluster.put(Kind::IngressClass, "overlay", json!({ "controller": "overlay.internal/ingress" }));
@@ -69,10 +79,12 @@ impl Cluster {
     }
 
     fn put_whole(&mut self, kind: Kind, name: &str, mut object: Value) {
-        let (key, known) = (key(name), self.state.objects.get(kind, &key(name)));
+        let key = key(name);
+        let known = self.state.objects.metadata(kind, &key);
+        let old_spec = self.specs.insert(ObjectId::new(kind, &key), object["spec"].clone()).unwrap_or_default();
         self.clock += 1;
         let created = known.map_or(format!("{:05}", self.clock), |known| known.created.clone());
-        let generation = known.map_or(1, |known| known.generation + i64::from(known.spec != object["spec"]));
+        let generation = known.map_or(1, |known| known.generation + i64::from(old_spec != object["spec"]));
         let own = json!({ "namespace": key.namespace, "name": key.name, "uid": created, "creationTimestamp": created, "generation": generation });
         own.as_object().unwrap().iter().for_each(|(field, value)| object["metadata"][field] = value.clone());
         self.tell(kind, Event::Apply(serde_json::from_value(object).unwrap()));
@@ -83,8 +95,8 @@ impl Cluster {
         self.tell(kind, Event::Delete(serde_json::from_value(metadata).unwrap()));
     }
 
-    fn tell(&mut self, kind: Kind, event: Event<super::objects::Sent>) {
-        self.state.stale = self.state.objects.handle_event((kind, "v1"), event);
+    fn tell(&mut self, kind: Kind, event: Event<RawObject>) {
+        self.state.stale = self.state.objects.handle_event(kind, "v1", event);
         self.state.refresh(&self.settings);
     }
 
@@ -110,7 +122,7 @@ impl Cluster {
     fn ask_at(&self, (proxies, listener): (&str, &str), url: &str, headers: &[(&str, &str)]) -> Result<Entry, Reason> {
         let mut sites = Names::<(SitePlan, Site)>::default();
         let texts = self.state.published[&key(proxies)].plan.sites.get(listener).into_iter().flatten();
-        texts.for_each(|(name, text)| sites.insert(name, SitePlan::parse(text).unwrap()));
+        texts.for_each(|(name, site)| sites.insert(name, SitePlan::parse(site.text()).unwrap()));
         let request =
             headers.iter().fold(hyper::Request::get(url), |request, (name, value)| request.header(*name, *value));
         let head = request.body(()).unwrap().into_parts().0;
@@ -127,8 +139,8 @@ impl Cluster {
     }
 
     fn status(&self, kind: Kind, name: &str) -> Option<Value> {
-        Judge { state: &self.state, settled: Settled::Yes }
-            .changes(kind, self.state.objects.get(kind, &key(name)).unwrap())
+        let object = self.state.objects.metadata(kind, &key(name)).unwrap();
+        status::update(&self.state, object, GracePeriod::Over).map(|status| json!(status))
     }
 
     /// Has a proxy of the Gateway put everything in force.
@@ -191,7 +203,7 @@ fn older_route_cannot_be_edited_to_take_the_name_of_another_namespace() {
         let status = cluster.status(Kind::HttpRoute, name);
         cluster.put_whole(Kind::HttpRoute, name, json!({ "spec": route("shop.test", "web"), "status": status }));
     }
-    (cluster.state.memory, cluster.state.stale) = (Default::default(), Stale::References);
+    (cluster.state.cache, cluster.state.stale) = (Default::default(), Stale::References);
     cluster.state.refresh(&cluster.settings);
     assert_eq!(cluster.ask("http://shop.test/").unwrap(), "a/web:80");
 

@@ -3,7 +3,11 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use super::objects::{Kind, Sent, list};
+use overlay_routes::kubernetes::lenient;
+
+use super::kind::Kind;
+use super::object::RawObject;
+use super::resources::builtin::Crd;
 use super::state::Controller;
 use crate::api;
 use crate::watch::{Event, Watcher};
@@ -20,6 +24,7 @@ pub(super) async fn follow(controller: &Controller, watcher: &Watcher, kind: Kin
         controller.change(|state| state.objects.set_absent(kind));
         return std::future::pending().await;
     }
+
     let collection = |version| match kind {
         Kind::ConfigMap if settings.is_mesh_only => kind.collection(version).in_namespace(&settings.namespace),
         _ => kind.collection(version),
@@ -28,15 +33,16 @@ pub(super) async fn follow(controller: &Controller, watcher: &Watcher, kind: Kin
     loop {
         let mut is_absent = true;
         for version in kind.versions() {
-            let mut tell =
-                |event: Event<Sent>| controller.change(|state| state.objects.handle_event((kind, version), event));
-            let failure = follower.follow(&collection(version), &mut tell).await;
+            let mut handle =
+                |event: Event<RawObject>| controller.change(|state| state.objects.handle_event(kind, version, event));
+            let failure = follower.follow(&collection(version), &mut handle).await;
             if !kind.is_custom() || failure.as_ref().and_then(api::status_code) != Some(404) {
                 follower.recover(failure).await;
                 is_absent = false;
                 break;
             }
         }
+
         // A server that has just started may not serve a CRD yet, and routes must not vanish for that.
         if is_absent && !has_crd(watcher, kind).await {
             follower.report(None);
@@ -56,8 +62,8 @@ async fn has_crd(watcher: &Watcher, kind: Kind) -> bool {
     };
     match watcher.client.request::<serde_json::Value>(request).await {
         Ok(crd) => {
-            let mut served = list(&crd["spec"]["versions"]).iter().filter(|it| it["served"] == true);
-            served.any(|it| kind.versions().iter().any(|version| it["name"] == *version))
+            let versions = lenient::read::<Crd>(&crd).spec.versions;
+            versions.iter().any(|version| version.served && kind.versions().contains(&version.name.as_str()))
         }
         Err(error) => api::status_code(&error) != Some(404),
     }

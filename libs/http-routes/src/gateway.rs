@@ -3,12 +3,15 @@
 //! The controller writes these as JSON, and the proxy and `overlayctl trace` read them. A site has the same rules as on plain hosts. Only
 //! its backends are described apart from them, because in Kubernetes each Service has its own protocol and TLS settings.
 
+mod rules;
+
 use std::fmt;
 
 use http::request::Parts;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::rules::{RouteRule, SiteRules, auth_target, covering_rule};
 use crate::matching::RegexOrder;
 use crate::reason::Reason;
 use crate::rewrite::HeaderChanges;
@@ -36,6 +39,21 @@ pub struct Listener {
     pub certificates: Vec<Credential>,
     /// The certificates that clients must show.
     pub clients: Option<ClientCheck>,
+}
+
+impl Listener {
+    /// A listener without certificates.
+    #[must_use]
+    pub fn new(name: &str, port: u16, mode: Mode, hostname: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            port,
+            hostname: hostname.to_owned(),
+            mode,
+            certificates: Vec::new(),
+            clients: None,
+        }
+    }
 }
 
 /// The protocol of a listener.
@@ -92,7 +110,7 @@ pub struct ClientCheck {
     pub is_optional: bool,
 }
 
-/// A rule with its backends.
+/// A [`RouteRule`] as it is sent to a proxy.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Entry {
@@ -143,6 +161,16 @@ pub struct Backend {
 }
 
 impl Backend {
+    /// Sets its changes to the headers of requests.
+    pub fn set_request_headers(&mut self, changes: &HeaderChanges) {
+        self.request_headers = serde_json::to_value(changes).expect("header names are strings");
+    }
+
+    /// Sets its changes to the headers of responses.
+    pub fn set_response_headers(&mut self, changes: &HeaderChanges) {
+        self.response_headers = serde_json::to_value(changes).expect("header names are strings");
+    }
+
     /// Its changes to the headers of requests and of answers.
     ///
     /// # Errors
@@ -188,11 +216,9 @@ pub fn authorities(pem: &str) -> Result<Certificates, &'static str> {
 
 /// The keys of a rule that takes at least the requests of a path or an expression that is not valid.
 #[must_use]
+#[deprecated(note = "use `covering_rule`")]
 pub fn starting_like(path: &str) -> Table {
-    let end = path.find(|c: char| !c.is_ascii_alphanumeric() && !"/-_".contains(c)).unwrap_or(path.len());
-    // The last character may be optional.
-    let end = if path[end..].starts_with(['?', '*', '{']) { end.saturating_sub(1) } else { end };
-    Table::from_iter([("regex".to_owned(), format!("(?i){}.*", &path[..end.min(64)]).into())])
+    covering_rule(path).to_table()
 }
 
 impl Entry {
@@ -203,9 +229,8 @@ impl Entry {
     pub fn to_rule(&self) -> Result<Rule, Invalid> {
         let mut rule: Rule = read(Value::Object(self.rule.clone()))?;
         self.backends.iter().try_for_each(|backend| backend.header_changes().map(drop))?;
-        if rule.forward_auth.is_some() != self.auth.as_ref().is_some_and(|auth| auth.pool.is_some()) {
-            return Err(Invalid::new("forward_auth", "it has no service"));
-        }
+        rules::check_auth(&rule, self.auth.as_ref())?;
+
         let target = |backend: &Backend| Target { service: backend.pool.clone().unwrap_or_default(), port: None };
         rule.to = Targets(self.backends.iter().map(|backend| (target(backend), backend.weight)).collect());
         Ok(rule)
@@ -219,8 +244,8 @@ impl Entry {
     }
 }
 
-/// The rules of one host name at one listener.
-#[derive(Debug, Clone, Default, Deserialize)]
+/// [`SiteRules`] as they are sent to a proxy.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SitePlan {
     /// Whether a request that no rule matches goes on to the next wider name.
@@ -234,13 +259,14 @@ pub struct SitePlan {
 impl SitePlan {
     /// The text of a site whose entries are JSON already. Each item is one or more of them, with commas between.
     #[must_use]
+    #[deprecated(note = "use `SiteRules::text`")]
     pub fn text(falls_through: bool, order: RegexOrder, entries: &[impl AsRef<str>]) -> String {
         let order = if order == RegexOrder::Written { "written" } else { "ranked" };
         let entries: Vec<&str> = entries.iter().map(AsRef::as_ref).filter(|text| !text.is_empty()).collect();
         format!(r#"{{"falls_through":{falls_through},"order":"{order}","entries":[{}]}}"#, entries.join(","))
     }
 
-    /// Parses such a text, and builds the site that matches its requests.
+    /// Parses the text of a site, and builds the site that matches its requests.
     ///
     /// # Errors
     /// The first fault.
@@ -283,8 +309,10 @@ mod tests {
     use super::*;
 
     fn site(falls_through: bool, order: RegexOrder, rules: &[Value]) -> (SitePlan, Site) {
-        let entries: Vec<String> = rules.iter().map(|rule| json!({ "rule": rule }).to_string()).collect();
-        SitePlan::parse(&SitePlan::text(falls_through, order, &entries)).unwrap()
+        let rules = rules.iter().map(|rule| RouteRule::new(read(rule.clone()).unwrap())).collect();
+        let site = SiteRules::new(order, vec![rules]);
+        let site = if falls_through { site.falling_through() } else { site };
+        SitePlan::parse(site.text()).unwrap()
     }
 
     fn get(path: &str) -> Parts {

@@ -1,22 +1,19 @@
-//! Kubernetes Ingresses, read as ingress-nginx reads them. The controller and `overlayctl kubernetes check` share this.
-//!
-//! An Ingress whose protection cannot be honoured is refused whole. Any other annotation of ingress-nginx that has no effect gets a note.
+//! An untyped view of [`crate::kubernetes::ingress`], for programs that were written against it. It only converts.
 
-mod annotations;
-#[cfg(test)]
-mod tests;
+#![allow(deprecated)]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-pub use self::annotations::{AuthService, Canary, Settings, UpstreamTls, foreign_protections};
-use crate::claims::{self, Claims};
-use crate::gateway::{ANY_HOST, Entry, starting_like};
+use crate::claims::Claims;
+pub use crate::kubernetes::ingress::path::{Matching, PathKind};
+pub use crate::kubernetes::ingress::settings::UpstreamTls;
+use crate::kubernetes::ingress::{IngressSpec, parsed, path, settings};
+use crate::kubernetes::lenient;
+use crate::kubernetes::service::PortRef;
+use crate::rule::Protocol;
 use crate::site::Table;
-
-/// The paths that certificate authorities ask for over plain HTTP.
-const CHALLENGES: &str = "/.well-known/acme-challenge";
 
 /// The paths, certificates and annotations of one Ingress.
 #[derive(Debug, Clone)]
@@ -50,158 +47,130 @@ pub struct IngressPath {
     pub port: Value,
 }
 
-/// The `pathType` of a path.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum PathKind {
-    /// The whole path.
-    Exact,
-    /// Whole segments.
-    Prefix,
-    /// Any path that begins with the text, which is what `ImplementationSpecific` means to ingress-nginx.
-    Text,
-    /// The `defaultBackend`.
-    Default,
+/// The annotations of one Ingress.
+#[derive(Debug, Clone, Default)]
+pub struct Settings {
+    /// The keys that all its rules get.
+    pub rule: Table,
+    /// The path that backends get, in which `${1}` stands for a group of the Ingress's path.
+    pub rewrite_target: Option<String>,
+    /// The path to which `/` is redirected.
+    pub app_root: Option<String>,
+    /// Whether hosts with a certificate redirect plain HTTP.
+    pub redirects_with_tls: bool,
+    /// Whether all hosts do.
+    pub redirects_always: bool,
+    /// Whether each host with or without `www.` redirects to the other.
+    pub redirects_www: bool,
+    /// Whether the backend ends TLS.
+    pub is_passthrough: bool,
+    /// The protocol of the backends.
+    pub protocol: Protocol,
+    /// TLS to them.
+    pub tls: Option<UpstreamTls>,
+    /// The Secret with the users of basic authentication.
+    pub users: Option<String>,
+    /// The service that decides about each request.
+    pub auth: Option<AuthService>,
+    /// The requests that it takes from another Ingress with the same paths.
+    pub canary: Option<Canary>,
 }
 
-/// How all paths of one host are matched.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Matching {
-    /// By their types.
-    Plain,
-    /// The same, but as expressions in the order of their lengths, because one is of the kind [`PathKind::Text`].
-    Text,
-    /// As expressions for the start of the path, in any case, whatever their types.
-    Regex,
+/// The service of `auth-url`.
+#[derive(Debug, Clone)]
+pub struct AuthService {
+    /// Its host; `None` for the request's own.
+    pub host: Option<String>,
+    /// Its port.
+    pub port: u16,
+    /// Whether it speaks TLS.
+    pub is_secure: bool,
+    /// The path that is asked for.
+    pub path: String,
+    /// The value of a rule's `forward_auth`.
+    pub rule: Value,
 }
 
-fn list(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
+/// The requests of a canary.
+#[derive(Debug, Clone, Default)]
+pub struct Canary {
+    /// Values of a rule's `header`, in their order of precedence. With each goes whether it leads to the canary or away from it.
+    pub headers: Vec<(Value, bool)>,
+    /// The shares of the canary and of the main backend in all other requests.
+    pub weights: (u32, u32),
 }
 
 impl Ingress {
     /// Reads an Ingress from its annotations and its `spec`.
     #[must_use]
     pub fn read(annotations: &Value, spec: &Value) -> Self {
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let path = |host: &str, path: &str, kind, backend: &Value| {
-            let port = &backend["service"]["port"];
-            let port = Some(&port["number"]).filter(|it| !it.is_null()).unwrap_or(&port["name"]).clone();
-            let (host, path) = (host.to_owned(), if path.is_empty() { "/" } else { path }.to_owned());
-            IngressPath { host, path, kind, service: text(&backend["service"]["name"]), port }
-        };
-        let (mut paths, default) = (Vec::new(), spec.get("defaultBackend").filter(|it| it.is_object()));
-        for rule in list(&spec["rules"]) {
-            let host = rule["host"].as_str().filter(|host| !host.is_empty()).unwrap_or(ANY_HOST);
-            for given in list(&rule["http"]["paths"]) {
-                let kind = match given["pathType"].as_str() {
-                    Some("Exact") => PathKind::Exact,
-                    Some("Prefix") => PathKind::Prefix,
-                    _ => PathKind::Text,
-                };
-                paths.push(path(host, &text(&given["path"]), kind, &given["backend"]));
-            }
-            paths.extend(default.map(|backend| path(host, "/", PathKind::Default, backend)));
+        let spec: IngressSpec = lenient::read(spec);
+        let typed = parsed::Ingress::read(&lenient::read(annotations), &spec);
+        Self {
+            paths: typed.paths.into_iter().map(IngressPath::from_typed).collect(),
+            tls: spec.tls.into_iter().map(|tls| (tls.secret_name, tls.hosts)).collect(),
+            settings: typed.settings.map(Settings::from_typed).map_err(|refusal| refusal.to_string()),
+            uses_regex: typed.uses_regex,
+            guards_hosts: typed.guards_hosts,
+            ignored: typed.ignored,
         }
-        if list(&spec["rules"]).is_empty() {
-            paths.extend(default.map(|backend| path(ANY_HOST, "/", PathKind::Default, backend)));
-        }
-        let tls = list(&spec["tls"]).iter();
-        let tls = tls.map(|it| (text(&it["secretName"]), list(&it["hosts"]).iter().map(text).collect())).collect();
-        let (settings, ignored) = annotations::read(annotations);
-        let (uses_regex, guards_hosts) =
-            (annotations::uses_regex(annotations), annotations::guard_of_hosts(annotations));
-        let mut ingress = Self { paths, tls, settings, uses_regex, guards_hosts, ignored };
-        if let Err(why) = ingress.check() {
-            ingress.settings = Err(why);
-        }
-        ingress
-    }
-
-    fn check(&self) -> Result<(), String> {
-        let settings = self.settings.as_ref().map_err(String::clone)?;
-        for path in &self.paths {
-            if path.service.is_empty() {
-                return Err(format!("the backend of {} is not a Service", path.path));
-            }
-            if settings.is_passthrough && path.host.starts_with('*') {
-                return Err("ssl-passthrough needs a host without a wildcard in each rule".to_owned());
-            }
-            path.condition(self.matching(path))?;
-        }
-        Ok(())
     }
 
     /// Every host name that it takes.
     #[must_use]
     pub fn names(&self) -> BTreeSet<String> {
-        let hosts = self.paths.iter().map(|path| &path.host);
-        let has_twins = self.settings.as_ref().is_ok_and(|settings| settings.redirects_www);
-        let twins = hosts.clone().filter(|host| has_twins && !host.starts_with('*')).map(|host| twin(host));
-        hosts.cloned().chain(twins).collect()
+        self.typed_hosts().names()
     }
 
     /// Takes its names for its namespace, which shares them as `shared` says. If another has one, it is refused and loses its paths there.
     pub fn claim(&mut self, claims: &mut Claims, (namespace, shared): (&str, &str)) {
-        for name in self.names() {
-            let Some(holder) = claims.obstacle(&name, namespace) else {
-                claims.insert(&name, namespace, shared);
-                continue;
-            };
-            self.settings = Err(claims::refusal(&name, holder));
-            self.paths.retain(|path| path.host != name);
+        let mut typed = self.typed_hosts();
+        typed.claim(claims, namespace, shared);
+
+        self.paths.retain(|path| typed.paths.iter().any(|kept| kept.host == path.host));
+        if let Err(refusal) = typed.settings {
+            self.settings = Err(refusal.to_string());
         }
     }
 
-    /// The matching that one of its paths needs. A host has the greatest of those of all its paths, in all Ingresses.
+    /// The matching that one of its paths needs.
     #[must_use]
     pub fn matching(&self, path: &IngressPath) -> Matching {
-        match path.kind {
-            _ if self.uses_regex => Matching::Regex,
-            PathKind::Text if path.path != "/" => Matching::Text,
-            _ => Matching::Plain,
+        self.typed_hosts().matching(&path.typed_match())
+    }
+
+    /// A typed Ingress with the same hosts and paths.
+    fn typed_hosts(&self) -> parsed::Ingress {
+        let redirects_www = self.settings.as_ref().is_ok_and(|settings| settings.redirects_www);
+        parsed::Ingress {
+            paths: self.paths.iter().map(IngressPath::typed_match).collect(),
+            settings: Ok(settings::Settings { redirects_www, ..Default::default() }),
+            uses_regex: self.uses_regex,
+            guards_hosts: self.guards_hosts.clone(),
+            ignored: Vec::new(),
         }
     }
-}
-
-/// The class that an Ingress names.
-#[must_use]
-pub fn class_of<'a>(annotations: &'a Value, spec: &'a Value) -> Option<&'a str> {
-    spec["ingressClassName"].as_str().or(annotations["kubernetes.io/ingress.class"].as_str())
-}
-
-/// The warning for Ingresses of several classes, which people use to keep private hosts apart.
-#[must_use]
-pub fn mixed_classes(classes: &BTreeSet<&str>) -> Option<String> {
-    let names = Vec::from_iter(classes.iter().copied()).join(", ");
-    (classes.len() > 1)
-        .then(|| format!("the classes {names} get the same address, so none of them keeps an Ingress private"))
 }
 
 /// The host that `from-to-www-redirect` sends to this one.
 #[must_use]
 pub fn twin(host: &str) -> String {
-    host.strip_prefix("www.").map_or_else(|| format!("www.{host}"), str::to_owned)
+    parsed::www_alias(host)
 }
 
 /// Refuses the Ingresses that share a host with one whose refused annotation protects that whole host. Each comes with its name.
 pub fn refuse_guarded<'a>(all: impl IntoIterator<Item = (String, &'a mut Ingress)>) {
-    let (all, mut guarded): (Vec<_>, _) = (all.into_iter().collect(), BTreeMap::new());
-    for (name, Ingress { paths, guards_hosts, .. }) in &all {
-        let why = guards_hosts
-            .as_ref()
-            .map(|it| format!("{it} of the Ingress {name} protects its whole host, and is not supported"));
-        guarded.extend(
-            paths
-                .iter()
-                .filter(|path| path.host != ANY_HOST)
-                .filter_map(|path| Some((path.host.clone(), why.clone()?))),
-        );
+    let all = Vec::from_iter(all);
+    let mut guarded = parsed::GuardedHosts::default();
+    for (name, ingress) in &all {
+        guarded.insert(name, &ingress.typed_hosts());
     }
-    for (_, ingress) in all.into_iter().filter(|(_, ingress)| ingress.settings.is_ok()) {
-        if let Some(why) =
-            ingress.paths.iter().find_map(|path| guarded.get(&path.host).filter(|_| !path.is_challenge()))
+
+    for (_, ingress) in all {
+        if ingress.settings.is_ok()
+            && let Some(refusal) = guarded.refusal(&ingress.typed_hosts())
         {
-            ingress.settings = Err(why.clone());
+            ingress.settings = Err(refusal.to_string());
         }
     }
 }
@@ -212,37 +181,67 @@ impl IngressPath {
     /// # Errors
     /// When it is no valid path or expression.
     pub fn condition(&self, matching: Matching) -> Result<Table, String> {
-        // Requests are matched in their normal form.
-        let normal = crate::normalise::path(&self.path).map_or_else(|_| self.path.clone(), Into::into);
-        if matching == Matching::Regex && !self.path.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(format!(
-                "the path {} is an expression, so write its spaces and letters beyond ASCII as %XX",
-                self.path
-            ));
-        }
-        let escaped = || regex_lite::escape(normal.trim_end_matches('/'));
-        let (key, value) = match (matching, self.kind) {
-            (_, PathKind::Default) => return Ok(Table::new()),
-            (Matching::Regex, _) => ("regex", format!("(?i)(?:{}).*", self.path)),
-            (_, PathKind::Exact) => ("exact", self.path.clone()),
-            (Matching::Plain, _) => ("path", self.path.clone()),
-            (_, PathKind::Prefix) => ("regex", format!("{}(?:/.*)?", escaped())),
-            (_, PathKind::Text) => ("regex", format!("{}.*", regex_lite::escape(&normal))),
-        };
-        let rule = Table::from_iter([(key.to_owned(), value.into())]);
-        let checked = Entry { rule: rule.clone(), ..Entry::default() }.to_rule();
-        checked.map(|_| rule).map_err(|fault| format!("the path {}: {}", self.path, fault.why))
+        self.typed_match().condition(matching).map(|rule| rule.to_table()).map_err(|refusal| refusal.to_string())
     }
 
     /// The keys of a rule that takes at least its requests, even if it is not valid.
     #[must_use]
     pub fn widest_condition(&self, matching: Matching) -> Table {
-        self.condition(matching).unwrap_or_else(|_| starting_like(&self.path))
+        self.typed_match().widest_condition(matching).to_table()
     }
 
     /// Whether it answers a certificate authority, and so is never redirected to HTTPS.
     #[must_use]
     pub fn is_challenge(&self) -> bool {
-        self.path.starts_with(CHALLENGES)
+        self.typed_match().is_challenge()
+    }
+
+    fn from_typed(typed: path::IngressPath) -> Self {
+        let port = match typed.port {
+            PortRef::Number(number) => number.into(),
+            PortRef::Name(name) => name.into(),
+            PortRef::Missing => Value::Null,
+        };
+        Self { host: typed.host, path: typed.path, kind: typed.kind, service: typed.service, port }
+    }
+
+    /// A typed path that matches the same requests.
+    fn typed_match(&self) -> path::IngressPath {
+        let Self { host, path, kind, service, .. } = self.clone();
+        path::IngressPath { host, path, kind, service, port: PortRef::Missing }
+    }
+}
+
+impl Settings {
+    fn from_typed(typed: settings::Settings) -> Self {
+        let header = |condition: &settings::CanaryMatch| {
+            let is_for_canary = condition.destination == settings::Destination::Canary;
+            (json!({ condition.header.0.as_str(): condition.value }), is_for_canary)
+        };
+
+        Self {
+            rule: typed.rule.to_table(),
+            rewrite_target: typed.rewrite_target.map(|template| template.0),
+            app_root: typed.app_root.map(|template| template.0),
+            redirects_with_tls: typed.redirects_with_tls,
+            redirects_always: typed.redirects_always,
+            redirects_www: typed.redirects_www,
+            is_passthrough: typed.is_passthrough,
+            protocol: typed.protocol,
+            tls: typed.tls,
+            users: typed.users,
+            auth: typed.auth.map(|auth| AuthService {
+                host: auth.host,
+                port: auth.port,
+                is_secure: auth.is_secure,
+                path: auth.path,
+                // An empty table is invalid too, so a rule that is built from it stays closed.
+                rule: auth.rule.map_or_else(|_| json!({}), |rule| json!(rule)),
+            }),
+            canary: typed.canary.map(|canary| Canary {
+                headers: canary.matches.iter().map(header).collect(),
+                weights: (canary.weight, canary.main_weight),
+            }),
+        }
     }
 }

@@ -15,8 +15,10 @@ pub mod file;
 pub mod forwarded;
 pub mod gateway;
 pub mod guards;
+#[deprecated(note = "use `kubernetes::ingress`, whose rules are typed")]
 pub mod ingress;
 pub mod jwt;
+pub mod kubernetes;
 pub mod limit;
 #[cfg(test)]
 #[path = "../../../tests/support/manual.rs"]

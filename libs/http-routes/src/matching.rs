@@ -35,7 +35,7 @@ pub struct Index {
 }
 
 /// The precedence among the rules of a site that have a regular expression.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RegexOrder {
     /// Methods, headers and query parameters count first.

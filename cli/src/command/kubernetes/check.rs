@@ -9,6 +9,7 @@ mod ranges;
 mod tests;
 
 use overlay_control::api::ApiError;
+use overlay_control::api::GATEWAY_CONTROLLER;
 use overlay_control::codes::exit;
 use serde_json::json;
 
@@ -54,6 +55,8 @@ fn gather(kubectl: &Kubectl) -> Result<Facts, ApiError> {
         webhooks: get(&["validatingwebhookconfigurations,mutatingwebhookconfigurations"]),
         api_servers: get(&["endpointslice", "kubernetes", "--namespace", "default"]),
         ingresses: get(&["ingresses.networking.k8s.io", "--all-namespaces"]),
+        services: get(&["services", "--all-namespaces"]),
+        gateway_controller: get(&["deployment", GATEWAY_CONTROLLER, "--namespace", NAMESPACE]),
         local_mtus: overlay_plugins::host_links::address_mtus().unwrap_or_default(),
     })
 }

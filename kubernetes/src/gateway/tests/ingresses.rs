@@ -1,3 +1,7 @@
+//! Ingresses, with the Services and Secrets that they refer to.
+
+use overlay_routes::kubernetes::ingress;
+
 use super::*;
 use crate::gateway::outcome::Verdict;
 
@@ -20,8 +24,18 @@ impl Cluster {
     }
 
     fn refusal(&self, name: &str) -> Option<String> {
-        let Verdict::Ingress(verdict) = &self.state.outcome.verdicts[&(Kind::Ingress, key(name))] else { panic!() };
-        verdict.refusal.clone()
+        self.verdict(name).refusal.as_ref().map(ToString::to_string)
+    }
+
+    fn verdict(&self, name: &str) -> &ingress::Verdict {
+        match &self.state.outcome.verdicts[&ObjectId::new(Kind::Ingress, &key(name))] {
+            Verdict::Ingress { verdict, .. } => verdict,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn warnings(&self, name: &str) -> String {
+        self.verdict(name).warnings.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
     }
 }
 
@@ -149,9 +163,24 @@ fn protection_by_another_controller_or_class_gets_a_warning() {
         json!({ "metadata": metadata, "spec": { "ingressClassName": "internal" } }),
     );
 
-    let Verdict::Ingress(verdict) = &cluster.state.outcome.verdicts[&(Kind::Ingress, key("a/private"))] else {
-        panic!()
-    };
-    let warnings = verdict.warnings.join("; ");
+    let warnings = cluster.warnings("a/private");
     assert!(warnings.contains("haproxy.org/auth-type") && warnings.contains("internal, overlay"), "{warnings}");
+}
+
+/// The tests of `overlayctl kubernetes check` expect the same verdicts for the same file.
+#[test]
+fn shared_cases_get_the_verdicts_that_check_predicts() {
+    let cases: Value = serde_json::from_str(include_str!("../../../../tests/support/ingress-verdicts.json")).unwrap();
+    let name = |object: &Value| format!("a/{}", object["metadata"]["name"].as_str().unwrap());
+    let mut cluster = Cluster::new();
+    for (kind, list) in [(Kind::Service, "services"), (Kind::Ingress, "ingresses")] {
+        for object in cases[list].as_array().unwrap() {
+            cluster.put_whole(kind, &name(object), object.clone());
+        }
+    }
+
+    for ingress in cases["ingresses"].as_array().unwrap() {
+        assert_eq!(cluster.refusal(&name(ingress)).as_deref(), ingress["refusal"].as_str());
+        assert_eq!(cluster.warnings(&name(ingress)), ingress["warning"].as_str().unwrap_or_default());
+    }
 }

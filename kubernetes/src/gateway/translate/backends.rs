@@ -1,162 +1,208 @@
 //! References to Services, with the protocol that each port declares and the BackendTLSPolicy that it has.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
 use overlay_routes::gateway::{Backend, BackendTls, Credential, Trust};
-use overlay_routes::names::{is_below, is_host_name};
+use overlay_routes::kubernetes::service::{AllowedDomains, PortRef, ResolvedPort, ServiceError, Transport};
+use overlay_routes::kubernetes::{Key, Pool, Source};
+use overlay_routes::names::is_host_name;
 use overlay_routes::rule::Protocol;
-use serde_json::{Value, json};
 
-use super::references::{Referrer, check_grant, trusted};
-use crate::gateway::objects::{GROUP, Key, Kind, Object, Objects, list, text};
-use crate::gateway::outcome::{AncestorVerdict, Fault, Pool, Source};
-use crate::gateway::settings::GatewaySettings;
-
-/// The most ancestors that the status of a policy can have.
-pub(super) const MAX_ANCESTORS: usize = 16;
-
-/// A Service, and the name of one of its ports or none for all.
-type Section = (Key, Option<String>);
+use super::references::{check_grant, resolve_authorities};
+use crate::gateway::kind::Kind;
+use crate::gateway::object::{BackendTlsPolicy, Metadata};
+use crate::gateway::objects::Objects;
+use crate::gateway::outcome::{AncestorVerdict, Fault, MAX_ANCESTORS, Proxies};
+use crate::gateway::resources::condition::Reason;
+use crate::gateway::resources::policy::WellKnownAuthorities;
+use crate::gateway::resources::reference::{Reference, Verbatim};
 
 /// Resolves references to Services.
 pub(super) struct Backends<'a> {
     pub(super) objects: &'a Objects,
-    pub(super) settings: &'a GatewaySettings,
-    /// The oldest BackendTLSPolicy of each.
-    policies: BTreeMap<Section, &'a Object>,
+    domains: &'a AllowedDomains,
+    /// The oldest BackendTLSPolicy of each target.
+    tls_policies: BTreeMap<TlsTarget, &'a BackendTlsPolicy>,
 }
 
-/// The pools that some rules use.
-pub(super) type Used = BTreeSet<Arc<Pool>>;
-
-fn sections(policy: &Object) -> impl Iterator<Item = Section> {
-    let services = list(&policy.spec["targetRefs"]).iter().filter(|it| Kind::Service.is_named_by(it, Kind::Service));
-    services
-        .map(|it| (Key::new(&policy.key.namespace, text(&it["name"])), it["sectionName"].as_str().map(str::to_owned)))
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct TlsTarget {
+    service: Key,
+    /// `None` for all ports.
+    port_name: Option<String>,
 }
 
-/// Whether a Service has a ClusterIP. The nodes know nothing of the others.
-pub(super) fn has_cluster_ip(service: &Object) -> bool {
-    !matches!(text(&service.spec["clusterIP"]), "" | "None")
+/// A port of a Service as a backend, which has no weight yet.
+pub(super) struct ResolvedBackend {
+    service: Key,
+    pub(super) backend: Backend,
+    pub(super) pool: Pool,
 }
 
-/// Lets a backend that declares no HTTP/2 be spoken to as its clients do.
-pub(super) fn for_mesh(backend: Backend) -> Backend {
-    Backend { protocol: if backend.protocol == Protocol::Http2 { Protocol::Http2 } else { Protocol::Same }, ..backend }
+impl ResolvedBackend {
+    /// Unless the port declares HTTP/2, the mesh speaks to it in the version of each client.
+    pub(super) fn for_mesh(mut self) -> Self {
+        if self.backend.protocol != Protocol::Http2 {
+            self.backend.protocol = Protocol::Same;
+        }
+        self
+    }
+}
+
+/// The relation of a route to the Service that is its parent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum MeshRole {
+    /// It is in the Service's namespace, and applies to all clients.
+    Producer,
+    /// It applies only to the clients in its own namespace.
+    Consumer,
 }
 
 impl<'a> Backends<'a> {
-    pub(super) fn new(objects: &'a Objects, settings: &'a GatewaySettings) -> Self {
-        let newest_first = objects.by_age(Kind::BackendTlsPolicy).into_iter().rev();
-        let policies = newest_first.flat_map(|policy| sections(policy).map(move |section| (section, policy)));
-        Self { objects, settings, policies: policies.collect() }
+    pub(super) fn new(objects: &'a Objects, domains: &'a AllowedDomains) -> Self {
+        let mut tls_policies = BTreeMap::new();
+        for policy in objects.backend_tls_policies.oldest_first() {
+            for target in tls_targets(policy) {
+                tls_policies.entry(target).or_insert(policy);
+            }
+        }
+        Self { objects, domains, tls_policies }
     }
 
-    /// The backend that a reference of a route or a policy names. It has no TLS settings and no weight yet.
-    pub(super) fn resolve(&self, from: Referrer<'_>, reference: &Value) -> Result<(Backend, Pool), Fault> {
-        let key = Key::named_by(reference, from.1);
-        if !Kind::Service.is_named_by(reference, Kind::Service) {
-            let kind = text(&reference["kind"]);
-            return Err(Fault::new("InvalidKind", format!("{key} is a {kind}, and only a Service can be a backend")));
-        }
-        check_grant(self.objects, from, (Kind::Service, &key))?;
-        let protocol = if from.0 == Kind::UdpRoute { "UDP" } else { "TCP" };
-        self.service(&key, (&reference["port"], protocol)).map_err(|why| Fault::new("BackendNotFound", why))
+    /// The backend that a route or a policy refers to.
+    pub(super) fn resolve(&self, referrer: &Metadata, reference: &Reference) -> Result<ResolvedBackend, Fault> {
+        let service = service_key(referrer, reference)?;
+        check_grant(self.objects, referrer, Kind::Service, &service)?;
+        Ok(self.service(&service, &reference.port_ref(), transport(referrer.kind))?)
     }
 
     /// The same for a route whose parent is a Service.
-    pub(super) fn resolve_in_mesh(&self, from: Referrer<'_>, reference: &Value) -> Result<(Backend, Pool), Fault> {
-        let ((backend, pool), key) = (self.resolve(from, reference)?, Key::named_by(reference, from.1));
-        if !self.objects.get(Kind::Service, &key).is_some_and(has_cluster_ip) {
-            return Err(Fault::new(
-                "BackendNotFound",
-                format!("the Service {key} has no ClusterIP, which the mesh needs"),
-            ));
+    pub(super) fn resolve_in_mesh(
+        &self,
+        route: &Metadata,
+        reference: &Reference,
+        role: MeshRole,
+    ) -> Result<ResolvedBackend, Fault> {
+        let key = service_key(route, reference)?;
+        // Requests keep their client's identity. A producer would lend that of others, so only a consumer needs no grant.
+        if role == MeshRole::Producer {
+            check_grant(self.objects, route, Kind::Service, &key)?;
         }
-        Ok((for_mesh(backend), pool))
+
+        let resolved = self.service(&key, &reference.port_ref(), transport(route.kind))?;
+        if !self.objects.services.get(&key).is_some_and(|service| service.spec.has_cluster_ip()) {
+            let why = format!("the Service {key} has no ClusterIP, which the mesh needs");
+            return Err(Fault::new(Reason::BackendNotFound, why));
+        }
+        Ok(resolved.for_mesh())
     }
 
-    /// One port of a Service, by its number or name and its protocol.
-    pub(super) fn service(&self, key: &Key, (port, protocol): (&Value, &str)) -> Result<(Backend, Pool), String> {
-        let service =
-            self.objects.get(Kind::Service, key).ok_or_else(|| format!("the Service {key} does not exist"))?;
-        let is_meant = |it: &&Value| {
-            (it["port"] == *port || port.is_string() && it["name"] == *port)
-                && it["protocol"].as_str().unwrap_or("TCP") == protocol
-        };
-        let found = list(&service.spec["ports"]).iter().find(is_meant);
-        let number = found.map_or(port, |it| &it["port"]).as_u64().and_then(|number| u16::try_from(number).ok());
-        let no_port = || format!("the Service {key} has no {protocol} port {port}");
-        let number = number.ok_or_else(no_port)?;
-        let source = if service.spec["type"] == "ExternalName" {
-            let name = text(&service.spec["externalName"]).trim_end_matches('.');
-            let is_allowed = |domain: &String| domain == "*" || domain == name || is_below(name, domain);
-            if !self.settings.external_names.iter().chain([&self.settings.overlay_domain]).any(is_allowed) {
-                return Err(format!(
-                    "the Service {key} leads to {name}, which the chart's gateway.externalNames does not allow"
-                ));
-            }
-            Source::Name(name.to_owned(), number)
-        } else {
-            Source::Service(key.clone(), text(&found.ok_or_else(no_port)?["name"]).to_owned())
-        };
-        let speaks_http2 =
-            found.is_some_and(|it| matches!(text(&it["appProtocol"]), "kubernetes.io/h2c" | "http2" | "grpc"));
-        let pool = Pool { key: format!("{key}:{number}{}", if protocol == "UDP" { "/udp" } else { "" }), source };
-        let protocol = if speaks_http2 { Protocol::Http2 } else { Protocol::Http1 };
-        Ok((Backend { pool: Some(pool.key.clone()), protocol, ..Backend::default() }, pool))
+    /// One port of a Service.
+    pub(super) fn service(
+        &self,
+        key: &Key,
+        port: &PortRef,
+        transport: Transport,
+    ) -> Result<ResolvedBackend, ServiceError> {
+        let service = self.objects.services.get(key).ok_or_else(|| ServiceError::NotFound(key.clone()))?;
+        let ResolvedPort { pool, protocol } = service.spec.resolve(key, port, transport, self.domains)?;
+
+        let backend = Backend { pool: Some(pool.key.clone()), protocol, ..Backend::default() };
+        Ok(ResolvedBackend { service: key.clone(), backend, pool })
     }
 
     /// Adds the TLS settings that a Service's policy demands. If that is not valid, nothing is sent to the backend.
-    pub(super) fn secure(&self, backend: &mut Backend, (service, pool): (Key, &Pool), client: Option<&Credential>) {
-        let ports = self.objects.get(Kind::Service, &service).map_or(&[][..], |it| list(&it.spec["ports"]));
-        let port = match &pool.source {
-            Source::Service(_, port) => Some(port.clone()),
-            Source::Name(_, number) => {
-                ports.iter().find(|it| it["port"] == *number).map(|it| text(&it["name"]).to_owned())
-            }
-        };
-        let policy = self.policies.get(&(service.clone(), port)).or_else(|| self.policies.get(&(service, None)));
-        match policy.map(|policy| self.tls(policy)) {
-            None => {}
-            Some(Ok(tls)) => backend.tls = Some(BackendTls { client: client.cloned(), ..tls }),
-            Some(Err(_)) => backend.pool = None,
+    pub(super) fn apply_tls_policy(&self, resolved: &mut ResolvedBackend, client: Option<&Credential>) {
+        let policy_for = |port_name| self.tls_policies.get(&TlsTarget { service: resolved.service.clone(), port_name });
+        let Some(policy) = policy_for(self.port_name(resolved)).or_else(|| policy_for(None)) else { return };
+
+        match self.tls(policy) {
+            Ok(tls) => resolved.backend.tls = Some(BackendTls { client: client.cloned(), ..tls }),
+            Err(_) => resolved.backend.pool = None,
         }
     }
 
-    fn tls(&self, policy: &Object) -> Result<BackendTls, Fault> {
-        let (given, from) = (&policy.spec["validation"], (Kind::BackendTlsPolicy, policy.key.namespace.as_str()));
-        let trust = match given["wellKnownCACertificates"].as_str() {
-            Some("System") => Trust::System,
-            _ => Trust::Given(trusted(self.objects, from, &given["caCertificateRefs"], "InvalidKind")?),
+    fn port_name(&self, resolved: &ResolvedBackend) -> Option<String> {
+        match &resolved.pool.source {
+            Source::Service(_, port_name) => Some(port_name.clone()),
+            Source::Name(_, number) => {
+                let ports = &self.objects.services.get(&resolved.service)?.spec.ports;
+                ports.iter().find(|port| port.port == Some(*number)).map(|port| port.name.clone())
+            }
+        }
+    }
+
+    fn tls(&self, policy: &BackendTlsPolicy) -> Result<BackendTls, Fault> {
+        let validation = &policy.spec.validation;
+        let trust = match validation.well_known_authorities {
+            WellKnownAuthorities::System => Trust::System,
+            WellKnownAuthorities::None => {
+                let references = &validation.ca_certificate_refs;
+                Trust::Given(resolve_authorities(self.objects, &policy.meta, references, Reason::InvalidKind)?)
+            }
         };
-        let other_names =
-            list(&given["subjectAltNames"]).iter().filter_map(|it| it["hostname"].as_str().or(it["uri"].as_str()));
-        let (mut names, host): (Vec<String>, _) = (other_names.map(str::to_owned).collect(), text(&given["hostname"]));
+
+        let host = &validation.hostname;
         if !is_host_name(host) {
-            return Err(Fault::new("Invalid", format!("{host} is no host name")));
+            return Err(Fault::new(Reason::Invalid, format!("{host} is no host name")));
         }
+
+        let alt_names = validation.subject_alt_names.iter();
+        let mut names: Vec<_> =
+            alt_names.filter_map(|name| name.hostname.as_ref().or(name.uri.as_ref())).cloned().collect();
         if names.is_empty() {
-            names.push(host.to_owned());
+            names.push(host.clone());
         }
-        Ok(BackendTls { server_name: Some(host.to_owned()), trust, names, client: None })
+        Ok(BackendTls { server_name: Some(host.clone()), trust, names, client: None })
     }
 
     /// The verdict on a BackendTLSPolicy, for each Gateway that leads to one of its Services.
-    pub(super) fn judge(&self, policy: &Object, gateways: &[(&Key, &Used)]) -> Vec<AncestorVerdict> {
-        let references = self.tls(policy).err();
-        let older = sections(policy).find_map(|it| self.policies.get(&it).filter(|winner| winner.key != policy.key));
-        let conflict =
-            older.map(|it| Fault::new("Conflicted", format!("the older policy {} has the same target", it.key)));
-        let refusal = conflict.or(references.as_ref().map(|it| Fault::new("NoValidCACertificate", it.message.clone())));
-        let starts: Vec<String> = sections(policy).map(|(service, _)| format!("{service}:")).collect();
-        let uses = |pools: &Used| pools.iter().any(|pool| starts.iter().any(|start| pool.key.starts_with(start)));
-        let verdict = |(gateway, _): &(&Key, &Used)| AncestorVerdict {
-            ancestor: json!({ "group": GROUP, "kind": "Gateway", "namespace": gateway.namespace, "name": gateway.name }),
-            refusal: refusal.clone(),
-            references: references.clone(),
+    pub(super) fn judge(&self, policy: &BackendTlsPolicy, gateways: &BTreeMap<Key, Proxies>) -> Vec<AncestorVerdict> {
+        let unresolved = self.tls(policy).err();
+        let mut winners = tls_targets(policy).filter_map(|target| self.tls_policies.get(&target));
+        let refusal = match winners.find(|winner| winner.key() != policy.key()) {
+            Some(older) => {
+                Some(Fault::new(Reason::Conflicted, format!("the older policy {} has the same target", older.key())))
+            }
+            None => unresolved.as_ref().map(|fault| fault.with_reason(Reason::NoValidCACertificate)),
         };
-        gateways.iter().filter(|(_, pools)| uses(pools)).take(MAX_ANCESTORS).map(verdict).collect()
+
+        let pool_prefixes: Vec<String> = tls_targets(policy).map(|target| format!("{}:", target.service)).collect();
+        let is_target = |pool: &Pool| pool_prefixes.iter().any(|prefix| pool.key.starts_with(prefix));
+        let ancestors = gateways.values().filter(|proxies| proxies.plan.pools.iter().any(|pool| is_target(pool)));
+
+        let verdict = |proxies: &Proxies| AncestorVerdict {
+            ancestor: Verbatim::new(Reference::to(Kind::Gateway, &proxies.owner.key)),
+            refusal: refusal.clone(),
+            unresolved: unresolved.clone(),
+        };
+        ancestors.take(MAX_ANCESTORS).map(verdict).collect()
     }
+}
+
+impl From<ServiceError> for Fault {
+    fn from(error: ServiceError) -> Self {
+        Self::new(Reason::BackendNotFound, error)
+    }
+}
+
+fn transport(referrer: Kind) -> Transport {
+    if referrer == Kind::UdpRoute { Transport::Udp } else { Transport::Tcp }
+}
+
+fn service_key(referrer: &Metadata, reference: &Reference) -> Result<Key, Fault> {
+    let key = reference.key(&referrer.key.namespace);
+    if !reference.is(Kind::Service) {
+        let why = format!("{key} is a {}, and only a Service can be a backend", reference.kind_name());
+        return Err(Fault::new(Reason::InvalidKind, why));
+    }
+    Ok(key)
+}
+
+fn tls_targets(policy: &BackendTlsPolicy) -> impl Iterator<Item = TlsTarget> {
+    let services = policy.spec.target_refs.iter().filter(|target| target.is(Kind::Service));
+    services.map(|target| TlsTarget {
+        service: target.local_key(policy.namespace()),
+        port_name: target.section_name.clone(),
+    })
 }

@@ -1,187 +1,262 @@
 //! The listeners of a Gateway and of its ListenerSets: their protocols, certificates and conflicts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use overlay_routes::gateway::{ANY_HOST, ClientCheck, Credential, Listener, Mode, READY_PORT};
-use serde_json::Value;
+use overlay_routes::kubernetes::Key;
 
-use super::references::{Referrer, credential, secret_of, trusted};
-use crate::gateway::objects::{Key, Kind, Object, Objects, list, text};
-use crate::gateway::outcome::{Fault, ListenerVerdict};
+use super::pass::Pass;
+use super::references::resolve_authorities;
+use super::rules::{Inheritance, TranslatedRoute};
+use crate::gateway::kind::Kind;
+use crate::gateway::object::{Gateway, Metadata, Route};
+use crate::gateway::objects::Objects;
+use crate::gateway::outcome::{ExposedPort, Fault, ListenerVerdict};
+use crate::gateway::resources::condition::Reason;
+use crate::gateway::resources::gateway::{
+    AllowedNamespaces, FromNamespaces, ListenerProtocol, ListenerSpec, TlsMode, ValidationMode,
+};
 
-/// Checked certificates by their Secrets. Checking a key takes a millisecond, so it is done once.
-pub(super) type Credentials = BTreeMap<Key, Result<Arc<Credential>, String>>;
-
-/// One listener of a Gateway or of a ListenerSet.
-pub(super) struct Door<'a> {
-    pub(super) owner: (Kind, &'a Object),
-    pub(super) given: &'a Value,
-    /// `None` if its protocol is unknown.
-    pub(super) listener: Option<Listener>,
+/// One listener of a Gateway or of a ListenerSet, while it is translated.
+pub(super) struct ListenerState<'a> {
+    pub(super) owner: &'a Metadata,
+    pub(super) spec: &'a ListenerSpec,
+    /// The listener as the proxies get it; `None` if its protocol is unknown.
+    pub(super) config: Option<Listener>,
     pub(super) verdict: ListenerVerdict,
+    pub(super) inheritance: Inheritance,
+    /// Its routes by host name, the oldest first.
+    pub(super) sites: BTreeMap<&'a str, Vec<AttachedRoute<'a>>>,
+    route_uids: BTreeSet<&'a str>,
 }
 
-pub(super) fn checked(objects: &Objects, known: &mut Credentials, secret: Key) -> Result<Arc<Credential>, String> {
-    known.entry(secret).or_insert_with_key(|secret| credential(objects, secret).map(Arc::new)).clone()
+pub(super) struct AttachedRoute<'a> {
+    pub(super) route: &'a Route,
+    pub(super) translated: Arc<TranslatedRoute>,
 }
 
-/// The certificate that a reference names. `reason` is that of a fault.
-pub(super) fn certificate(
-    (objects, known): (&Objects, &mut Credentials),
-    from: Referrer<'_>,
-    reference: &Value,
-    reason: &'static str,
-) -> Result<Arc<Credential>, Fault> {
-    checked(objects, known, secret_of(objects, from, reference, reason)?).map_err(|why| Fault::new(reason, why))
+impl<'a> ListenerState<'a> {
+    /// `client` is the certificate that the Gateway shows to backends.
+    pub(super) fn read(
+        pass: &mut Pass<'_>,
+        gateway: &Gateway,
+        client: Option<&Credential>,
+        owner: &'a Metadata,
+        spec: &'a ListenerSpec,
+    ) -> Self {
+        let mut listener = Self {
+            owner,
+            spec,
+            config: None,
+            verdict: ListenerVerdict { name: spec.name.clone(), ..ListenerVerdict::default() },
+            inheritance: Inheritance::default(),
+            sites: BTreeMap::new(),
+            route_uids: BTreeSet::new(),
+        };
+        let mode = match mode(spec) {
+            Ok(mode) => mode,
+            Err(fault) => {
+                listener.verdict.refusal = Some(fault);
+                return listener;
+            }
+        };
+
+        listener.choose_route_kinds(pass.objects, mode);
+        if spec.port == READY_PORT && mode != Mode::Udp {
+            let why = format!("the proxies need the port {READY_PORT} themselves");
+            listener.verdict.refusal = Some(Fault::new(Reason::PortUnavailable, why));
+        }
+
+        let is_of_gateway = owner.kind == Kind::Gateway;
+        let name = if is_of_gateway { spec.name.clone() } else { format!("{}/{}", owner.key, spec.name) };
+        let hostname = match &spec.hostname {
+            Some(hostname) if sees_host_names(mode) => hostname,
+            _ => ANY_HOST,
+        };
+        let mut config = Listener::new(&name, spec.port, mode, hostname);
+        if terminates_tls(mode) {
+            config.certificates = listener.resolve_certificates(pass);
+            config.clients = listener.resolve_client_check(pass.objects, gateway);
+        }
+        listener.config = Some(config);
+
+        let policies = pass.policies.of(&gateway.meta, is_of_gateway.then_some(&spec.name));
+        listener.inheritance = Inheritance::from_listener(mode, policies, client);
+        listener
+    }
+
+    fn choose_route_kinds(&mut self, objects: &Objects, mode: Mode) {
+        let supported: &[Kind] = match mode {
+            Mode::Http | Mode::Https => &[Kind::HttpRoute, Kind::GrpcRoute],
+            Mode::Passthrough | Mode::Terminate => &[Kind::TlsRoute],
+            Mode::Tcp => &[Kind::TcpRoute],
+            Mode::Udp => &[Kind::UdpRoute],
+        };
+        let requested = &self.spec.allowed_routes.kinds;
+        let is_requested = |kind: &Kind| requested.is_empty() || requested.iter().any(|request| request.is(*kind));
+        self.verdict.kinds = supported.iter().copied().filter(is_requested).collect();
+
+        let unsupported = requested.iter().find(|request| !supported.iter().any(|kind| request.is(*kind)));
+        let has_any_crd = self.verdict.kinds.iter().any(|kind| objects.version(*kind).is_some());
+        let why = match (unsupported, self.verdict.kinds.first()) {
+            (Some(request), _) => format!("a {} cannot attach to this protocol", request.kind_name()),
+            (None, Some(kind)) if !has_any_crd => format!("the CRD {kind} is not installed"),
+            _ => return,
+        };
+        self.verdict.unresolved = Some(Fault::new(Reason::InvalidRouteKinds, why));
+    }
+
+    fn resolve_certificates(&mut self, pass: &mut Pass<'_>) -> Vec<Credential> {
+        let mut certificates = Vec::new();
+        let mut faults = Vec::new();
+        for reference in &self.spec.tls.certificate_refs {
+            match pass.cache.certificates.resolve(pass.objects, self.owner, reference, Reason::InvalidCertificateRef) {
+                Ok(certificate) => certificates.push(certificate),
+                Err(fault) => faults.push(fault),
+            }
+        }
+
+        if let Some(first) = faults.into_iter().next() {
+            self.verdict.unresolved = Some(first);
+        } else if certificates.is_empty() {
+            self.verdict.unresolved = Some(Fault::new(Reason::InvalidCertificateRef, "no certificate is named"));
+        }
+        certificates
+    }
+
+    fn resolve_client_check(&mut self, objects: &Objects, gateway: &Gateway) -> Option<ClientCheck> {
+        let validation = gateway.spec.tls.frontend.validation(self.spec.port)?;
+        let references = &validation.ca_certificate_refs;
+
+        match resolve_authorities(objects, &gateway.meta, references, Reason::InvalidCACertificateKind) {
+            Ok(ca) => Some(ClientCheck { ca, is_optional: validation.mode == ValidationMode::AllowInsecureFallback }),
+            Err(fault) => {
+                self.verdict.refusal = Some(fault.with_reason(Reason::NoValidCACertificate));
+                self.verdict.unresolved = Some(fault);
+                None
+            }
+        }
+    }
+
+    pub(super) fn belongs_to(&self, owner: &Metadata) -> bool {
+        self.owner.kind == owner.kind && self.owner.key == owner.key
+    }
+
+    pub(super) fn hostname(&self) -> &str {
+        self.config.as_ref().map_or(ANY_HOST, |config| &config.hostname)
+    }
+
+    pub(super) fn can_be_served(&self) -> bool {
+        let Some(config) = &self.config else { return false };
+        let lacks_certificate = terminates_tls(config.mode) && config.certificates.is_empty();
+        self.verdict.refusal.is_none() && !self.verdict.kinds.is_empty() && !lacks_certificate
+    }
+
+    /// Whether `allowedRoutes` admits a route.
+    pub(super) fn allows(&self, objects: &Objects, route: &Route) -> bool {
+        let namespaces = &self.spec.allowed_routes.namespaces;
+        self.verdict.kinds.contains(&route.meta.kind)
+            && admits(objects, namespaces, FromNamespaces::Same, self.owner, route.namespace())
+    }
+
+    /// Adds a route to the site of a host name. Routes must come in the order of their age.
+    pub(super) fn attach(&mut self, hostname: &'a str, route: &'a Route, translated: Arc<TranslatedRoute>) {
+        self.route_uids.insert(&route.meta.uid);
+        self.verdict.routes = self.route_uids.len();
+
+        let site = self.sites.entry(hostname).or_default();
+        if site.last().is_none_or(|last| last.route.meta.uid != route.meta.uid) {
+            site.push(AttachedRoute { route, translated });
+        }
+    }
+
+    fn conflict_with(&self, other: &Self) -> Option<Fault> {
+        let own = self.config.as_ref()?;
+        let other = other.config.as_ref()?;
+        if ExposedPort::of(own) != ExposedPort::of(other) {
+            return None;
+        }
+
+        let can_share_port = own.mode == other.mode || own.mode.is_tls() && other.mode.is_tls();
+        if !can_share_port {
+            let why = format!("the listener {} has the port with another protocol", other.name);
+            return Some(Fault::new(Reason::ProtocolConflict, why));
+        }
+        if own.hostname == other.hostname {
+            let why = format!("the listener {} has the same port and host name", other.name);
+            return Some(Fault::new(Reason::HostnameConflict, why));
+        }
+        None
+    }
+}
+
+/// Refuses the listeners that conflict. One of an earlier owner wins, and two of the same owner both lose.
+pub(super) fn refuse_conflicts(listeners: &mut [ListenerState<'_>]) {
+    let mut winners: Vec<&ListenerState<'_>> = Vec::new();
+    let mut conflicts = Vec::new();
+    for siblings in listeners.chunk_by(|first, second| first.belongs_to(second.owner)) {
+        let with_earlier: Vec<_> =
+            siblings.iter().map(|listener| winners.iter().find_map(|winner| listener.conflict_with(winner))).collect();
+
+        for (index, listener) in siblings.iter().enumerate() {
+            let conflict = with_earlier[index].clone().or_else(|| {
+                let mut rivals = (0..siblings.len()).filter(|rival| *rival != index && with_earlier[*rival].is_none());
+                rivals.find_map(|rival| listener.conflict_with(&siblings[rival]))
+            });
+            if conflict.is_none() {
+                winners.push(listener);
+            }
+            conflicts.push(conflict);
+        }
+    }
+
+    for (listener, conflict) in listeners.iter_mut().zip(conflicts) {
+        if listener.verdict.refusal.is_none() {
+            listener.verdict.refusal = conflict;
+        }
+    }
 }
 
 /// Whether `allowedRoutes.namespaces` or `allowedListeners.namespaces` of an owner admits a namespace.
-pub(super) fn admits(objects: &Objects, (rule, default): (&Value, &str), owner: &str, namespace: &str) -> bool {
-    match rule["from"].as_str().unwrap_or(default) {
-        "All" => true,
-        "Same" => owner == namespace,
-        "Selector" => {
-            let found = crate::edge::selector(&rule["selector"]).ok().flatten();
-            let found = found.zip(objects.get(Kind::Namespace, &Key::new("", namespace)));
-            found.is_some_and(|(selector, namespace)| selector.matches(&namespace.labels))
+pub(super) fn admits(
+    objects: &Objects,
+    allowed: &AllowedNamespaces,
+    default: FromNamespaces,
+    owner: &Metadata,
+    namespace: &str,
+) -> bool {
+    match allowed.from.unwrap_or(default) {
+        FromNamespaces::All => true,
+        FromNamespaces::Same => owner.key.namespace == namespace,
+        FromNamespaces::Selector => {
+            let Ok(Some(selector)) = crate::edge::selector(&allowed.selector) else { return false };
+            let namespace = objects.namespaces.get(&Key::new("", namespace));
+            namespace.is_some_and(|namespace| selector.matches(&namespace.meta.labels))
         }
-        _ => false,
+        FromNamespaces::None => false,
     }
 }
 
-/// The demand for clients' certificates at a port of a Gateway.
-fn validation(gateway: &Object, port: u16) -> &Value {
-    let frontend = &gateway.spec["tls"]["frontend"];
-    let own = list(&frontend["perPort"]).iter().find(|it| it["port"] == port);
-    &own.map_or(&frontend["default"], |it| &it["tls"])["validation"]
+pub(super) fn sees_host_names(mode: Mode) -> bool {
+    !matches!(mode, Mode::Tcp | Mode::Udp)
 }
 
-impl<'a> Door<'a> {
-    pub(super) fn read(
-        (objects, known): (&Objects, &mut Credentials),
-        gateway: &Object,
-        owner: (Kind, &'a Object),
-        given: &'a Value,
-    ) -> Self {
-        let mut verdict = ListenerVerdict { name: text(&given["name"]).to_owned(), ..ListenerVerdict::default() };
-        let (mode, kinds): (_, &[Kind]) = match text(&given["protocol"]) {
-            "HTTP" => (Mode::Http, &[Kind::HttpRoute, Kind::GrpcRoute]),
-            "HTTPS" => (Mode::Https, &[Kind::HttpRoute, Kind::GrpcRoute]),
-            "TLS" if given["tls"]["mode"] == "Passthrough" => (Mode::Passthrough, &[Kind::TlsRoute]),
-            "TLS" => (Mode::Terminate, &[Kind::TlsRoute]),
-            "TCP" => (Mode::Tcp, &[Kind::TcpRoute]),
-            "UDP" => (Mode::Udp, &[Kind::UdpRoute]),
-            other => {
-                let why = format!("the protocol {other} is none of HTTP, HTTPS, TLS, TCP and UDP");
-                verdict.refusal = Some(Fault::new("UnsupportedProtocol", why));
-                return Self { owner, given, listener: None, verdict };
-            }
-        };
-        let asked = list(&given["allowedRoutes"]["kinds"]);
-        let is_asked = |kind: &Kind| asked.is_empty() || asked.iter().any(|it| kind.is_named_by(it, *kind));
-        verdict.kinds = kinds.iter().copied().filter(is_asked).collect();
-        let unknown = asked.iter().find(|it| !kinds.iter().any(|kind| kind.is_named_by(it, *kind)));
-        let unknown = unknown.map(|it| format!("a {} cannot attach to this protocol", text(&it["kind"])));
-        let has_no_crd = verdict.kinds.iter().all(|kind| objects.version(*kind).is_none());
-        let no_crd =
-            verdict.kinds.first().filter(|_| has_no_crd).map(|it| format!("the CRD {} is not installed", it.name()));
-        verdict.references = unknown.or(no_crd).map(|why| Fault::new("InvalidRouteKinds", why));
-        let mut listener = Listener {
-            name: if owner.0 == Kind::Gateway {
-                verdict.name.clone()
-            } else {
-                format!("{}/{}", owner.1.key, verdict.name)
-            },
-            port: given["port"].as_u64().and_then(|port| port.try_into().ok()).unwrap_or_default(),
-            hostname: given["hostname"].as_str().filter(|_| mode < Mode::Tcp).unwrap_or(ANY_HOST).to_owned(),
-            mode,
-            certificates: Vec::new(),
-            clients: None,
-        };
-        if listener.port == READY_PORT && mode != Mode::Udp {
-            verdict.refusal =
-                Some(Fault::new("PortUnavailable", format!("the proxies need the port {READY_PORT} themselves")));
-        }
-        if matches!(mode, Mode::Https | Mode::Terminate) {
-            let (from, mut fault) = ((owner.0, owner.1.key.namespace.as_str()), None);
-            for reference in list(&given["tls"]["certificateRefs"]) {
-                match certificate((objects, known), from, reference, "InvalidCertificateRef") {
-                    Ok(found) => listener.certificates.push(Credential::clone(&found)),
-                    Err(found) => _ = fault.get_or_insert(found),
-                }
-            }
-            let none = listener
-                .certificates
-                .is_empty()
-                .then(|| Fault::new("InvalidCertificateRef", "no certificate is named"));
-            verdict.references = fault.or(none).or(verdict.references);
-            let demand = validation(gateway, listener.port);
-            let from = (Kind::Gateway, gateway.key.namespace.as_str());
-            match demand
-                .as_object()
-                .map(|_| trusted(objects, from, &demand["caCertificateRefs"], "InvalidCACertificateKind"))
-            {
-                None => {}
-                Some(Ok(ca)) => {
-                    listener.clients = Some(ClientCheck { ca, is_optional: demand["mode"] == "AllowInsecureFallback" })
-                }
-                Some(Err(fault)) => {
-                    verdict.refusal = Some(Fault::new("NoValidCACertificate", fault.message.clone()));
-                    verdict.references = Some(fault);
-                }
-            }
-        }
-        Self { owner, given, listener: Some(listener), verdict }
-    }
-
-    pub(super) fn is_of(&self, kind: Kind, key: &Key) -> bool {
-        self.owner.0 == kind && self.owner.1.key == *key
-    }
+fn terminates_tls(mode: Mode) -> bool {
+    matches!(mode, Mode::Https | Mode::Terminate)
 }
 
-/// A listener that takes the same hosts, and completes no handshake.
-pub(super) fn without_keys(listener: &Listener) -> Listener {
-    let Listener { name, port, hostname, mode, .. } = listener;
-    Listener {
-        name: name.clone(),
-        port: *port,
-        hostname: hostname.clone(),
-        mode: *mode,
-        certificates: Vec::new(),
-        clients: None,
-    }
-}
-
-/// Refuses the listeners that clash, and decides which are served. One of an earlier owner wins, and two of the same owner both lose.
-pub(super) fn settle(doors: &mut [Door<'_>]) {
-    let clash = |a: &Listener, b: &Listener| {
-        if a.port != b.port || (a.mode == Mode::Udp) != (b.mode == Mode::Udp) {
-            None
-        } else if a.mode != b.mode && !(a.mode.is_tls() && b.mode.is_tls()) {
-            Some(Fault::new("ProtocolConflict", format!("the listener {} has the port with another protocol", b.name)))
-        } else {
-            let why = || format!("the listener {} has the same port and host name", b.name);
-            (a.hostname == b.hostname).then(|| Fault::new("HostnameConflict", why()))
+fn mode(spec: &ListenerSpec) -> Result<Mode, Fault> {
+    match &spec.protocol {
+        ListenerProtocol::Http => Ok(Mode::Http),
+        ListenerProtocol::Https => Ok(Mode::Https),
+        ListenerProtocol::Tls if spec.tls.mode == TlsMode::Passthrough => Ok(Mode::Passthrough),
+        ListenerProtocol::Tls => Ok(Mode::Terminate),
+        ListenerProtocol::Tcp => Ok(Mode::Tcp),
+        ListenerProtocol::Udp => Ok(Mode::Udp),
+        ListenerProtocol::Other(name) => {
+            let why = format!("the protocol {name} is none of HTTP, HTTPS, TLS, TCP and UDP");
+            Err(Fault::new(Reason::UnsupportedProtocol, why))
         }
-    };
-    let mut winners: Vec<Listener> = Vec::new();
-    for own in doors.chunk_by_mut(|a, b| a.is_of(b.owner.0, &b.owner.1.key)) {
-        let with_earlier = |door: &Door<'_>| winners.iter().find_map(|winner| clash(door.listener.as_ref()?, winner));
-        let lost: Vec<_> = own.iter().map(with_earlier).collect();
-        let with_own = |at: usize| {
-            let mut rivals = (0..own.len()).filter(|other| *other != at && lost[*other].is_none());
-            rivals.find_map(|other| clash(own[at].listener.as_ref()?, own[other].listener.as_ref()?))
-        };
-        let conflicts: Vec<_> = (0..own.len()).map(|at| lost[at].clone().or_else(|| with_own(at))).collect();
-        for (door, conflict) in own.iter_mut().zip(conflicts) {
-            winners.extend(door.listener.as_ref().filter(|_| conflict.is_none()).map(without_keys));
-            door.verdict.refusal = door.verdict.refusal.take().or(conflict);
-        }
-    }
-    for Door { listener, verdict, .. } in doors {
-        let has_keys = |it: &Listener| !it.certificates.is_empty() || !matches!(it.mode, Mode::Https | Mode::Terminate);
-        verdict.is_served =
-            verdict.refusal.is_none() && !verdict.kinds.is_empty() && listener.as_ref().is_some_and(has_keys);
     }
 }

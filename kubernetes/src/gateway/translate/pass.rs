@@ -1,57 +1,93 @@
-//! One translation of all objects, and what it keeps for the next.
+//! One translation of all objects, and the results that it keeps for the next.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use overlay_routes::claims::Claims;
 use overlay_routes::gateway::Credential;
+use overlay_routes::kubernetes::Key;
+use overlay_routes::kubernetes::ingress::IngressCache;
 
 use super::backends::Backends;
-use super::hosts::Host;
-use super::listeners::Credentials;
 use super::policy::Policies;
-use super::rules::{self, Inheritance, Rules};
-use crate::gateway::objects::{Key, Kind, Object};
+use super::references::CertificateCache;
+use super::rules::{self, Inheritance, TranslatedRoute};
+use crate::gateway::object::Route;
+use crate::gateway::objects::Objects;
 use crate::gateway::outcome::Outcome;
-
-/// The rules of routes, by the route's UID, its generation, and what it inherits.
-pub(super) type KnownRules = HashMap<(String, i64, String), Arc<Rules>>;
+use crate::gateway::settings::GatewaySettings;
 
 /// The results that one pass keeps for the next.
 #[derive(Debug, Default)]
-pub(in crate::gateway) struct Memory {
-    pub(super) rules: KnownRules,
-    pub(super) credentials: Credentials,
-    pub(super) policies: Option<Arc<Policies>>,
-    /// The sites of Ingresses, by their host.
-    pub(super) hosts: HashMap<String, Arc<Host>>,
-    /// The holders of names, by the proxies that serve them.
+pub(in crate::gateway) struct TranslationCache {
+    routes: HashMap<RouteVersion, Arc<TranslatedRoute>>,
+    policies: Option<Arc<Policies>>,
+    pub(super) certificates: CertificateCache,
+    pub(super) ingresses: IngressCache,
+    /// The holders of host names, by the proxies of their Gateway.
     pub(super) claims: BTreeMap<Key, Claims>,
     /// The certificate for the hosts of Ingresses that have none.
     pub(in crate::gateway) fallback: Credential,
 }
 
-impl Memory {
+/// Everything that a route's translation depends on, apart from its references.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct RouteVersion {
+    uid: String,
+    generation: i64,
+    inheritance: String,
+}
+
+impl TranslationCache {
     /// Forgets everything that depends on Services, Secrets, grants or policies.
     pub(in crate::gateway) fn forget_references(&mut self) {
-        (self.rules, self.credentials, self.policies, self.hosts) = Default::default();
+        self.routes.clear();
+        self.policies = None;
+        self.certificates = CertificateCache::default();
+        self.ingresses.forget_references();
     }
 }
 
 pub(super) struct Pass<'a> {
+    pub(super) objects: &'a Objects,
+    pub(super) settings: &'a GatewaySettings,
     pub(super) backends: Backends<'a>,
     pub(super) policies: Arc<Policies>,
-    pub(super) memory: &'a mut Memory,
-    pub(super) earlier_rules: KnownRules,
+    pub(super) cache: &'a mut TranslationCache,
+    /// The routes of the last pass. Those that are still in use move back into the cache.
+    earlier_routes: HashMap<RouteVersion, Arc<TranslatedRoute>>,
     pub(super) earlier_claims: BTreeMap<Key, Claims>,
     pub(super) outcome: Outcome,
 }
 
-impl Pass<'_> {
-    /// The rules of a route, with what it inherits and the id of that.
-    pub(super) fn rules(&mut self, route: (Kind, &Object), (inherited, id): (&Inheritance, &str)) -> Arc<Rules> {
-        let known = self.memory.rules.entry((route.1.uid.clone(), route.1.generation, id.to_owned()));
-        let translate = || Arc::new(rules::translate((&self.backends, &self.policies), route, inherited));
-        Arc::clone(known.or_insert_with_key(|key| self.earlier_rules.remove(key).unwrap_or_else(translate)))
+impl<'a> Pass<'a> {
+    pub(super) fn new(objects: &'a Objects, settings: &'a GatewaySettings, cache: &'a mut TranslationCache) -> Self {
+        let backends = Backends::new(objects, &settings.domains);
+        let policies = Arc::clone(cache.policies.get_or_insert_with(|| Arc::new(Policies::new(&backends))));
+        Self {
+            earlier_routes: std::mem::take(&mut cache.routes),
+            earlier_claims: std::mem::take(&mut cache.claims),
+            outcome: Outcome::default(),
+            objects,
+            settings,
+            backends,
+            policies,
+            cache,
+        }
+    }
+
+    /// Translates a route, unless that has been done with the same inputs.
+    pub(super) fn route(&mut self, route: &Route, inherited: &Inheritance) -> Arc<TranslatedRoute> {
+        let version = RouteVersion {
+            uid: route.meta.uid.clone(),
+            generation: route.meta.generation,
+            inheritance: inherited.id().to_owned(),
+        };
+
+        let translated = self.cache.routes.entry(version).or_insert_with_key(|version| {
+            let earlier = self.earlier_routes.remove(version);
+            earlier.unwrap_or_else(|| Arc::new(rules::translate(&self.backends, &self.policies, route, inherited)))
+        });
+        Arc::clone(translated)
     }
 }

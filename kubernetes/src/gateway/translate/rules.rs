@@ -1,315 +1,316 @@
-//! Turns the rules of a route into those of a site. A rule that cannot be honoured answers 500, and is never served without its filters.
+//! Turns the rules of a route into those of a site. A rule that cannot be honoured responds with 500, and is never served without its filters.
 
-use std::sync::Arc;
+mod filters;
+mod matches;
+mod timeouts;
 
-use overlay_routes::gateway::{Backend, Credential, Entry, starting_like};
-use overlay_routes::mesh;
+use std::sync::{Arc, OnceLock};
+
+use overlay_routes::gateway::{Backend, Credential, Mode, RouteRule, covering_rule};
+use overlay_routes::kubernetes::Pools;
+use overlay_routes::kubernetes::fields::parse;
 use overlay_routes::rule::Protocol;
-use overlay_routes::site::Table;
+use overlay_routes::{Invalid, Rule, mesh};
 use overlay_wire::service::Span;
-use serde_json::{Map, Value, json};
 
-use super::backends::{Backends, Used, for_mesh};
-use super::policy::{self, Carries, Policies, Policy, table};
-use crate::gateway::objects::{Key, Kind, Object, list, text};
-use crate::gateway::outcome::{Fault, Pool};
+use super::backends::{Backends, MeshRole, ResolvedBackend};
+use super::policy::{Policies, Policy, PolicyError};
+use crate::gateway::kind::Kind;
+use crate::gateway::object::{Metadata, Route};
+use crate::gateway::outcome::Fault;
+use crate::gateway::resources::condition::Reason;
+use crate::gateway::resources::reference::Reference;
+use crate::gateway::resources::route::{BackendRef, Filter, FilterType, RouteMatch, RuleSpec, SessionType};
 
-/// The timeout of a rule that asks for none. It is the longest that a rule can have.
-const NEVER: Span = Span::from_millis(u32::MAX);
-/// The wait for the first answer of gRPC, where clients bring their own deadlines and streams may begin silent.
+/// The wait for the first response of gRPC, where clients bring their own deadlines and streams may begin silent.
 const GRPC_TIMEOUT: Span = Span::from_secs(3600);
-/// The most retries of one request.
-const MAX_RETRIES: u64 = 10;
-/// The keys that a rule of the mesh cannot have, with their names in a RoutePolicy. Nothing from a Secret may reach the nodes.
-const EDGE_KEYS: [(&str, &str); 2] = [("basic_auth", "basicAuth"), ("cache", "cache")];
-
-/// The relation of a route to the Service that is its parent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Role {
-    /// It is in the Service's namespace, and applies to all clients.
-    Producer,
-    /// It applies only to the clients in its own namespace.
-    Consumer,
-}
+/// The highest weight that the Gateway API allows.
+const MAX_WEIGHT: u64 = 1_000_000;
+const DEFAULT_SESSION_COOKIE: &str = "overlay-session";
 
 /// The settings that a listener or a Service adds to its routes.
 #[derive(Debug, Default)]
 pub(super) struct Inheritance {
-    pub(super) policies: Vec<Arc<Policy>>,
+    policies: Vec<Arc<Policy>>,
     /// The certificate that backends are shown.
-    pub(super) client: Option<Arc<Credential>>,
+    client: Option<Credential>,
     /// Whether the proxy has plain bytes, which a BackendTLSPolicy can ask it to encrypt.
-    pub(super) may_encrypt: bool,
+    may_encrypt: bool,
     /// The route's role, if its parent is a Service.
-    pub(super) mesh: Option<Role>,
+    mesh_role: Option<MeshRole>,
+    id: String,
 }
 
 impl Inheritance {
-    /// Equal for those that give a route the same rules.
-    pub(super) fn id(&self) -> String {
-        let client = self.client.as_ref().map_or("", |client| &client.origin);
-        format!("{} {:?} {client} {}", self.may_encrypt, self.mesh, policy::names(&self.policies))
+    pub(super) fn from_listener(mode: Mode, policies: Vec<Arc<Policy>>, client: Option<&Credential>) -> Self {
+        let may_encrypt = matches!(mode, Mode::Http | Mode::Https | Mode::Terminate);
+        let policy_names: Vec<_> = policies.iter().map(|policy| policy.key.to_string()).collect();
+        let id = format!("{may_encrypt} {:?} {policy_names:?}", client.map(|client| &client.origin));
+        Self { policies, client: client.cloned(), may_encrypt, mesh_role: None, id }
+    }
+
+    pub(super) fn from_service(role: MeshRole) -> Self {
+        Self { mesh_role: Some(role), id: format!("{role:?}"), ..Self::default() }
+    }
+
+    /// A key for the cache. Parents with the same id give a route the same rules.
+    pub(super) fn id(&self) -> &str {
+        &self.id
     }
 }
 
 /// The rules of one route.
 #[derive(Debug, Default)]
-pub(super) struct Rules {
-    /// Their JSON, with commas between.
-    pub(super) entries: String,
-    pub(super) pools: Used,
+pub(super) struct TranslatedRoute {
+    pub(super) rules: Arc<[RouteRule]>,
+    pub(super) pools: Pools,
     /// The first reference that leads nowhere.
-    pub(super) references: Option<Fault>,
+    pub(super) unresolved: Option<Fault>,
     /// The first rule that is not valid.
-    pub(super) flaw: Option<Fault>,
+    pub(super) invalid_rule: Option<Fault>,
+    encoded_len: OnceLock<usize>,
 }
 
-struct Reader<'a> {
-    backends: &'a Backends<'a>,
-    kind: Kind,
-    route: &'a Object,
-    inherited: &'a Inheritance,
-    rules: Rules,
+impl TranslatedRoute {
+    /// The rule for those clients of a Service in the mesh that no route applies to.
+    pub(super) fn straight_to(service: ResolvedBackend) -> Self {
+        let ResolvedBackend { backend, pool, .. } = service.for_mesh();
+        let rule = Rule { name: Some("no route".to_owned()), timeout: Some(mesh_timeout()), ..Rule::default() };
+        let rule = RouteRule { backends: vec![Backend { weight: 1, ..backend }], ..RouteRule::new(rule) };
+        Self { rules: [rule].into(), pools: [Arc::new(pool)].into(), ..Self::default() }
+    }
+
+    /// The bytes that its rules take in a message.
+    pub(super) fn encoded_len(&self) -> usize {
+        *self.encoded_len.get_or_init(|| self.rules.iter().map(RouteRule::encoded_len).sum())
+    }
+}
+
+/// The reason why a rule cannot be honoured.
+#[derive(Debug, thiserror::Error)]
+enum RuleError {
+    #[error(transparent)]
+    Invalid(#[from] Invalid),
+    #[error(transparent)]
+    Policy(#[from] PolicyError),
+    #[error("the filter {0} is not supported; a RoutePolicy can authenticate")]
+    UnsupportedFilter(String),
+    #[error("the filter {0} is not supported on a backend")]
+    UnsupportedBackendFilter(String),
+    #[error("no filter is of the kind {0}")]
+    UnknownExtension(String),
+    #[error("sessionPersistence is supported only with a cookie")]
+    SessionHeader,
+    #[error("a RoutePolicy has {0}, which works only at a Gateway")]
+    NotInMesh(&'static str),
 }
 
 pub(super) fn translate(
-    (backends, policies): (&Backends<'_>, &Policies),
-    (kind, route): (Kind, &Object),
+    backends: &Backends<'_>,
+    policies: &Policies,
+    route: &Route,
     inherited: &Inheritance,
-) -> Rules {
-    let (mut reader, mut entries) = (Reader { backends, kind, route, inherited, rules: Rules::default() }, Vec::new());
-    let carries = if kind <= Kind::GrpcRoute { Carries::Requests } else { Carries::Streams };
-    let (empty, given) = ([Value::Null], list(&route.spec["rules"]));
-    for (rule, number) in given.iter().chain(empty.iter().filter(|_| given.is_empty())).zip(1..) {
-        let label = rule["name"].as_str().map_or_else(|| format!("{number}"), str::to_owned);
-        let own = policies.of((kind, &route.key), rule["name"].as_str());
-        let whole = reader.action(rule).and_then(|mut entry| {
-            policy::apply(&mut entry, (&inherited.policies, &own), carries, &mut reader.rules.pools)?;
-            if inherited.mesh.is_some() {
-                fit_for_mesh(&mut entry)?;
-            }
-            entry.to_rule().map(|_| entry).map_err(|fault| fault.to_string())
+) -> TranslatedRoute {
+    let mut translator =
+        Translator { backends, policies, route: &route.meta, inherited, result: TranslatedRoute::default() };
+
+    let mut rules = Vec::new();
+    for (spec, number) in at_least(&route.spec.rules, &RuleSpec::default()).iter().zip(1..) {
+        rules.extend(translator.rules(spec, number));
+    }
+    TranslatedRoute { rules: rules.into(), ..translator.result }
+}
+
+/// An empty list of rules or matches stands for one with all the defaults.
+fn at_least<'a, T>(list: &'a [T], default: &'a T) -> &'a [T] {
+    if list.is_empty() { std::slice::from_ref(default) } else { list }
+}
+
+struct Translator<'a> {
+    backends: &'a Backends<'a>,
+    policies: &'a Policies,
+    route: &'a Metadata,
+    inherited: &'a Inheritance,
+    result: TranslatedRoute,
+}
+
+impl Translator<'_> {
+    /// One rule for each match.
+    fn rules(&mut self, spec: &RuleSpec, number: usize) -> Vec<RouteRule> {
+        let label = spec.name.clone().unwrap_or_else(|| number.to_string());
+        let own_policies = self.policies.of(self.route, spec.name.as_deref());
+        let action = self.action(spec, &own_policies).unwrap_or_else(|error| {
+            self.report_invalid(format!("Dropped Rule {label}, which answers 500: {error}"));
+            RouteRule::default()
         });
-        let mut flaw = whole.as_ref().err().map(|why| format!("Dropped Rule {label}, which answers 500: {why}"));
-        let (action, matches) = (whole.unwrap_or_default(), list(&rule["matches"]));
-        for given in matches.iter().chain(empty.iter().filter(|_| matches.is_empty())) {
-            let mut entry = Entry { rule: condition(kind, given), ..Entry::default() };
-            let name = table([("name", format!("{} {} rule {label}", kind.name(), route.key).into())]);
-            if let Err(fault) = entry.to_rule() {
-                flaw.get_or_insert(format!("Dropped Rule {label}, or one of its matches: {fault}"));
-                // What a policy was meant to protect must not fall to a wider rule.
-                let rule = starting_like(text(&given["path"]["value"])).into_iter().chain(name).collect();
-                entries.extend(
-                    serde_json::to_string(&Entry { rule, ..Entry::default() }).ok().filter(|_| !own.is_empty()),
-                );
-                continue;
+
+        let mut rules = Vec::new();
+        for route_match in at_least(&spec.matches, &RouteMatch::default()) {
+            match with_match(action.clone(), route_match) {
+                Ok(rule) => rules.push(rule),
+                Err(invalid) => {
+                    self.report_invalid(format!("Dropped Rule {label}, or one of its matches: {invalid}"));
+                    // Requests that a policy was meant to protect must not fall to a wider rule.
+                    if !own_policies.is_empty() {
+                        let path = route_match.path.value.as_deref().unwrap_or_default();
+                        rules.push(RouteRule::new(covering_rule(path)));
+                    }
+                }
             }
-            entry.rule.extend(name);
-            entry.rule.extend(action.rule.clone());
-            entries.extend(serde_json::to_string(&Entry { rule: entry.rule, ..action.clone() }));
         }
-        reader.rules.flaw = reader.rules.flaw.or(flaw.map(|message| Fault::new("UnsupportedValue", message)));
-    }
-    Rules { entries: entries.join(","), ..reader.rules }
-}
 
-/// The rules for the clients of a Service that no route applies to.
-pub(super) fn passing_on((backend, pool): (Backend, Pool)) -> Rules {
-    let rule = table([("name", "no route".into()), ("timeout", mesh::TIMEOUT.into())]);
-    let entry = Entry { rule, backends: vec![Backend { weight: 1, ..for_mesh(backend) }], ..Entry::default() };
-    Rules { entries: json!(entry).to_string(), pools: [Arc::new(pool)].into(), ..Rules::default() }
-}
-
-fn fit_for_mesh(entry: &mut Entry) -> Result<(), String> {
-    if let Some((_, name)) = EDGE_KEYS.iter().find(|(key, _)| entry.rule.get(*key).is_some_and(|it| *it != false)) {
-        return Err(format!("a RoutePolicy has {name}, which works only at a Gateway"));
-    }
-    // The proxy would fetch it with its own address, which no NetworkPolicy of the route's namespace covers.
-    if entry.rule.get("jwt").is_some_and(|jwt| !jwt["keys_url"].is_null()) {
-        return Err("a RoutePolicy has jwt.keysUrl, which works only at a Gateway".to_owned());
-    }
-    entry.rule.entry("timeout").or_insert(mesh::TIMEOUT.into());
-    Ok(())
-}
-
-/// The keys of a rule for one match.
-fn condition(kind: Kind, given: &Value) -> Table {
-    let values = |all: &Value, name: fn(&str) -> String| {
-        let value = |it: &Value| {
-            if it["type"] == "RegularExpression" { json!({ "regex": it["value"] }) } else { it["value"].clone() }
-        };
-        // Of several with the same name, the first counts.
-        let all: Map<_, _> = list(all).iter().rev().map(|it| (name(text(&it["name"])), value(it))).collect();
-        if all.is_empty() { Value::Null } else { all.into() }
-    };
-    let (method, path) = (&given["method"], &given["path"]);
-    let (key, path) = match (kind, text(&path["type"])) {
-        (Kind::GrpcRoute, _) => grpc_path(method),
-        (_, "Exact") => ("exact", path["value"].clone()),
-        (_, "RegularExpression") => ("regex", path["value"].clone()),
-        _ => ("path", path["value"].clone()),
-    };
-    table([
-        (key, path),
-        ("method", json!(method.as_str().map(|method| [method]))),
-        ("header", values(&given["headers"], str::to_ascii_lowercase)),
-        ("query", values(&given["queryParams"], str::to_owned)),
-    ])
-}
-
-fn grpc_path(given: &Value) -> (&'static str, Value) {
-    match (given["service"].as_str(), given["method"].as_str(), given["type"] == "RegularExpression") {
-        (None, None, _) => ("path", Value::Null),
-        (Some(service), Some(method), false) => ("exact", format!("/{service}/{method}").into()),
-        (Some(service), None, false) => ("path", format!("/{service}").into()),
-        (service, method, _) => {
-            ("regex", format!("/(?:{})/(?:{})", service.unwrap_or("[^/]+"), method.unwrap_or("[^/]+")).into())
+        for RouteRule { rule, .. } in &mut rules {
+            rule.name = Some(format!("{} {} rule {label}", self.route.kind, self.route.key));
         }
+        rules
     }
-}
 
-fn header_changes(given: &Value) -> Value {
-    let values = |all: &Value| -> Map<_, _> {
-        list(all).iter().map(|it| (text(&it["name"]).to_owned(), it["value"].clone())).collect()
-    };
-    json!({ "set": values(&given["set"]), "add": values(&given["add"]), "remove": list(&given["remove"]) })
-}
+    fn report_invalid(&mut self, message: String) {
+        self.result.invalid_rule.get_or_insert(Fault::new(Reason::UnsupportedValue, message));
+    }
 
-/// The keys `path` and `prefix` of a rewrite or a redirect.
-fn new_path(given: &Value) -> [(&'static str, Value); 2] {
-    let path = |value: &Value| json!(value.as_str().map(|path| if path.is_empty() { "/" } else { path }));
-    [("path", path(&given["replaceFullPath"])), ("prefix", path(&given["replacePrefixMatch"]))]
-}
-
-fn duration(given: &Value) -> Result<Option<Span>, String> {
-    given.as_str().map(|text| text.parse::<Span>().map_err(|error| error.to_string())).transpose()
-}
-
-impl Reader<'_> {
     /// Everything of a rule but its matches.
-    fn action(&mut self, rule: &Value) -> Result<Entry, String> {
-        let backends: Vec<_> = list(&rule["backendRefs"]).iter().map(|it| self.weighted(it)).collect();
-        let mut entry = Entry { backends: backends.into_iter().collect::<Result<_, _>>()?, ..Entry::default() };
-        list(&rule["filters"]).iter().try_for_each(|filter| self.filter(filter, &mut entry))?;
-        let limit = |given| duration(given).map(|time| time.map(|time| if time.is_zero() { NEVER } else { time }));
-        let (whole, each) = (limit(&rule["timeouts"]["request"])?, limit(&rule["timeouts"]["backendRequest"])?);
-        let (retry, session) = (&rule["retry"], &rule["sessionPersistence"]);
-        let retries = if retry.is_null() { 0 } else { retry["attempts"].as_u64().unwrap_or(2).min(MAX_RETRIES) };
-        let all_attempts = each.map(|each| each.as_millis().saturating_mul(retries as u32 + 1));
-        let timeout = match whole {
-            Some(whole) if retry.is_null() => {
-                Some(Span::from_millis(whole.as_millis().min(all_attempts.unwrap_or(u32::MAX))))
-            }
-            _ => {
-                whole.or(all_attempts.map(Span::from_millis)).or((self.kind == Kind::GrpcRoute).then_some(GRPC_TIMEOUT))
-            }
-        };
-        if session["type"] == "Header" {
-            return Err("sessionPersistence is supported only with a cookie".to_owned());
+    fn action(&mut self, spec: &RuleSpec, own_policies: &[Arc<Policy>]) -> Result<RouteRule, RuleError> {
+        // References are resolved first, so that the status names a broken one even if the rule has another fault.
+        let backends = spec.backend_refs.iter().map(|backend| self.backend(&backend.reference)).collect();
+        let mut action = RouteRule { backends, mirrors: self.resolve_filters(&spec.filters)?, ..RouteRule::default() };
+
+        for (backend, backend_ref) in action.backends.iter_mut().zip(&spec.backend_refs) {
+            apply_backend_options(backend_ref, backend)?;
         }
-        let words = |time: Option<Span>| json!(time.map(|time| time.to_string()));
-        let backoff = words(duration(&retry["backoff"])?);
-        let retry = retry.as_object().map(|_| {
-            json!({ "attempts": retries, "statuses": list(&retry["codes"]), "timeout": words(each), "backoff": backoff })
-        });
-        let affinity = session.as_object().map(|_| session["sessionName"].as_str().unwrap_or("overlay-session"));
-        entry.rule.extend(table([("timeout", words(timeout)), ("retry", json!(retry)), ("affinity", json!(affinity))]));
-        Ok(entry)
+        for filter in &spec.filters {
+            filters::apply(filter, &mut action.rule)?;
+        }
+
+        timeouts::apply(spec, &mut action.rule)?;
+        if self.route.kind == Kind::GrpcRoute {
+            action.rule.timeout.get_or_insert(GRPC_TIMEOUT);
+        }
+
+        if let Some(session) = &spec.session_persistence {
+            if session.r#type == SessionType::Header {
+                return Err(RuleError::SessionHeader);
+            }
+            let cookie = session.session_name.as_deref().unwrap_or(DEFAULT_SESSION_COOKIE);
+            action.rule.affinity = Some(parse("affinity", cookie)?);
+        }
+
+        self.apply_policies(own_policies, &mut action)?;
+        if self.inherited.mesh_role.is_some() {
+            adapt_to_mesh(&mut action.rule)?;
+        }
+
+        action.check()?;
+        Ok(action)
     }
 
-    fn backend(&mut self, reference: &Value) -> Backend {
-        let namespace = self.route.key.namespace.as_str();
-        let found = match self.inherited.mesh {
-            None => self.backends.resolve((self.kind, namespace), reference),
-            // Requests keep their client's identity. A producer would lend that of others, so only a consumer needs no grant.
-            Some(Role::Producer) => self.backends.resolve_in_mesh((self.kind, namespace), reference),
-            Some(Role::Consumer) => {
-                self.backends.resolve_in_mesh((self.kind, &Key::named_by(reference, namespace).namespace), reference)
+    /// Applies the policies of the Gateway, and then the rule's own.
+    fn apply_policies(&mut self, own_policies: &[Arc<Policy>], action: &mut RouteRule) -> Result<(), PolicyError> {
+        if !self.route.kind.is_stream_route() {
+            let mut policies = self.inherited.policies.iter().chain(own_policies);
+            return policies.try_for_each(|policy| policy.apply(action, &mut self.result.pools));
+        }
+
+        // The other settings of a Gateway's policy are meant for its HTTP listeners.
+        for policy in &self.inherited.policies {
+            policy.apply_sources(action)?;
+        }
+        for policy in own_policies {
+            policy.check_suits_streams()?;
+            policy.apply_sources(action)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that all filters are supported, and returns the mirrors among them.
+    fn resolve_filters(&mut self, specs: &[Filter]) -> Result<Vec<(Backend, f64)>, RuleError> {
+        let mut mirrors = Vec::new();
+        for filter in specs {
+            match &filter.r#type {
+                FilterType::RequestMirror => {
+                    let backend = self.backend(&filter.request_mirror.backend_ref);
+                    if backend.pool.is_some() {
+                        mirrors.push((backend, filters::mirrored_percent(&filter.request_mirror)));
+                    }
+                }
+                FilterType::ExtensionRef => {
+                    let error = RuleError::UnknownExtension(filter.extension_ref.kind_name().to_owned());
+                    self.result.unresolved.get_or_insert(Fault::new(Reason::InvalidKind, &error));
+                    return Err(error);
+                }
+                FilterType::Other(name) => return Err(RuleError::UnsupportedFilter(name.clone())),
+                _ => {}
             }
+        }
+        Ok(mirrors)
+    }
+
+    /// The backend that a reference names. It has no pool if the reference leads nowhere.
+    fn backend(&mut self, reference: &Reference) -> Backend {
+        let resolved = match self.inherited.mesh_role {
+            None => self.backends.resolve(self.route, reference),
+            Some(role) => self.backends.resolve_in_mesh(self.route, reference, role),
         };
-        let (mut backend, pool) = match found {
-            Ok(found) => found,
+        let mut resolved = match resolved {
+            Ok(resolved) => resolved,
             Err(fault) => {
-                self.rules.references.get_or_insert(fault);
+                self.result.unresolved.get_or_insert(fault);
                 return Backend::default();
             }
         };
+
         if self.inherited.may_encrypt {
-            self.backends.secure(
-                &mut backend,
-                (Key::named_by(reference, namespace), &pool),
-                self.inherited.client.as_deref(),
-            );
+            self.backends.apply_tls_policy(&mut resolved, self.inherited.client.as_ref());
         }
-        if self.kind == Kind::GrpcRoute {
-            backend.protocol = Protocol::Http2;
+        if self.route.kind == Kind::GrpcRoute {
+            resolved.backend.protocol = Protocol::Http2;
         }
-        self.rules.pools.insert(Arc::new(pool));
-        backend
+
+        self.result.pools.insert(Arc::new(resolved.pool));
+        resolved.backend
+    }
+}
+
+fn with_match(mut action: RouteRule, route_match: &RouteMatch) -> Result<RouteRule, Invalid> {
+    action.rule = action.rule.with_match_of(matches::condition(route_match)?);
+    action.check()?;
+    Ok(action)
+}
+
+fn apply_backend_options(spec: &BackendRef, backend: &mut Backend) -> Result<(), RuleError> {
+    backend.weight = spec.options.weight.unwrap_or(1).min(MAX_WEIGHT) as u32;
+
+    for filter in &spec.options.filters {
+        match &filter.r#type {
+            FilterType::RequestHeaderModifier => {
+                backend.set_request_headers(&filters::header_changes(&filter.request_header_modifier)?);
+            }
+            FilterType::ResponseHeaderModifier => {
+                backend.set_response_headers(&filters::header_changes(&filter.response_header_modifier)?);
+            }
+            other => return Err(RuleError::UnsupportedBackendFilter(other.to_string())),
+        }
+    }
+    Ok(())
+}
+
+fn adapt_to_mesh(rule: &mut Rule) -> Result<(), RuleError> {
+    // Nothing from a Secret may reach the nodes.
+    if !rule.basic_auth.is_empty() {
+        return Err(RuleError::NotInMesh("basicAuth"));
+    }
+    if rule.cache {
+        return Err(RuleError::NotInMesh("cache"));
+    }
+    // The proxy would fetch the keys with its own address, which no NetworkPolicy of the route's namespace covers.
+    if rule.jwt.as_ref().is_some_and(|jwt| jwt.keys_url.is_some()) {
+        return Err(RuleError::NotInMesh("jwt.keysUrl"));
     }
 
-    fn weighted(&mut self, reference: &Value) -> Result<Backend, String> {
-        let weight = reference["weight"].as_u64().unwrap_or(1).min(1_000_000) as u32;
-        let mut backend = Backend { weight, ..self.backend(reference) };
-        for filter in list(&reference["filters"]) {
-            match text(&filter["type"]) {
-                "RequestHeaderModifier" => backend.request_headers = header_changes(&filter["requestHeaderModifier"]),
-                "ResponseHeaderModifier" => {
-                    backend.response_headers = header_changes(&filter["responseHeaderModifier"])
-                }
-                other => return Err(format!("the filter {other} is not supported on a backend")),
-            }
-        }
-        Ok(backend)
-    }
+    rule.timeout.get_or_insert_with(mesh_timeout);
+    Ok(())
+}
 
-    fn filter(&mut self, filter: &Value, entry: &mut Entry) -> Result<(), String> {
-        let (key, value) = match text(&filter["type"]) {
-            "RequestHeaderModifier" => ("request_headers", header_changes(&filter["requestHeaderModifier"])),
-            "ResponseHeaderModifier" => ("response_headers", header_changes(&filter["responseHeaderModifier"])),
-            "URLRewrite" => {
-                let (given, [path, prefix]) = (&filter["urlRewrite"], new_path(&filter["urlRewrite"]["path"]));
-                ("rewrite", table([("host", given["hostname"].clone()), path, prefix]).into())
-            }
-            "RequestRedirect" => {
-                let (given, [path, prefix]) =
-                    (&filter["requestRedirect"], new_path(&filter["requestRedirect"]["path"]));
-                let [scheme, host, port, status] =
-                    ["scheme", "hostname", "port", "statusCode"].map(|key| given[key].clone());
-                (
-                    "redirect",
-                    table([("scheme", scheme), ("host", host), ("port", port), ("status", status), path, prefix])
-                        .into(),
-                )
-            }
-            "CORS" => {
-                let given = &filter["cors"];
-                let [origins, methods, headers, expose] =
-                    ["allowOrigins", "allowMethods", "allowHeaders", "exposeHeaders"].map(|key| list(&given[key]));
-                let max_age = Span::from_secs(given["maxAge"].as_u64().unwrap_or(5).try_into().unwrap_or(u32::MAX));
-                let cors = json!({
-                    "origins": origins, "methods": methods, "headers": headers, "expose": expose,
-                    "credentials": given["allowCredentials"] == true, "max_age": max_age.to_string(),
-                });
-                ("cors", cors)
-            }
-            "RequestMirror" => {
-                let (given, fraction) = (&filter["requestMirror"], &filter["requestMirror"]["fraction"]);
-                let whole = fraction["denominator"].as_f64().unwrap_or(100.0).max(1.0);
-                let percent =
-                    fraction["numerator"].as_f64().map(|part| part * 100.0 / whole).or(given["percent"].as_f64());
-                let backend = Some(self.backend(&given["backendRef"])).filter(|backend| backend.pool.is_some());
-                entry.mirrors.extend(backend.map(|backend| (backend, percent.unwrap_or(100.0))));
-                return Ok(());
-            }
-            "ExtensionRef" => {
-                let why = format!("no filter is of the kind {}", text(&filter["extensionRef"]["kind"]));
-                self.rules.references.get_or_insert(Fault::new("InvalidKind", why.clone()));
-                return Err(why);
-            }
-            other => return Err(format!("the filter {other} is not supported; a RoutePolicy can authenticate")),
-        };
-        entry.rule.insert(key.to_owned(), value);
-        Ok(())
-    }
+fn mesh_timeout() -> Span {
+    mesh::TIMEOUT.parse().expect("the mesh's timeout is a valid length of time")
 }

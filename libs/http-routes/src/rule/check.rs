@@ -50,7 +50,8 @@ pub enum Violation {
     #[error("give only one of `path`, `exact` and `regex`")]
     SeveralPaths,
     #[error(
-        "servers read `;` and escaped characters such as %2F or %40 in several ways; write them unescaped, or use `regex`"
+        "servers read `;` and escaped characters such as %2F or %40 in several ways; \
+         write them unescaped, or use `regex`"
     )]
     AmbiguousPath,
     #[error("a path already matches everything below it, so leave the * out")]

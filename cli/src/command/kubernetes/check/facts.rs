@@ -28,6 +28,9 @@ pub(super) struct Facts {
     /// The EndpointSlice `kubernetes`.
     pub(super) api_servers: Answer,
     pub(super) ingresses: Answer,
+    pub(super) services: Answer,
+    /// The Deployment of our controller for Gateways and Ingresses.
+    pub(super) gateway_controller: Answer,
     /// The addresses of the machine that runs the command, each with the MTU of its interface.
     pub(super) local_mtus: Vec<(IpAddr, u32)>,
 }

@@ -42,6 +42,8 @@ fn after(change: impl FnOnce(&mut Facts)) -> Vec<String> {
         webhooks: Ok(Value::Null),
         api_servers: Ok(json!({ "endpoints": [{ "addresses": ["192.0.2.1"] }] })),
         ingresses: Ok(Value::Null),
+        services: one("a", "web", json!({ "ports": [{ "port": 80 }] })),
+        gateway_controller: Ok(Value::Null),
         local_mtus: vec![("192.0.2.1".parse().unwrap(), 1300)],
     };
     facts.nodes[0]["metadata"]["labels"]["node-role.kubernetes.io/control-plane"] = json!("");
@@ -283,4 +285,46 @@ fn ingresses_that_would_not_work_as_they_are_are_named_with_the_cause() {
     finds("ingresses warning: after a move", "internal, nginx", with(json!(classes)));
     let rivals = with(json!([ingress("a", Value::Null), ingress("b", Value::Null)]));
     finds("ingresses warning: b/web would be refused", "belongs to the namespace a", rivals);
+}
+
+/// Ingresses with their verdicts. The controller's tests expect the same verdicts for the same file.
+fn shared_cases() -> Value {
+    serde_json::from_str(include_str!("../../../../../tests/support/ingress-verdicts.json")).unwrap()
+}
+
+fn add_shared_cases(facts: &mut Facts) {
+    facts.ingresses = Ok(json!({ "items": shared_cases()["ingresses"] }));
+    facts.services = Ok(json!({ "items": shared_cases()["services"] }));
+}
+
+#[test]
+fn shared_ingresses_get_the_verdicts_of_the_controller() {
+    let mut expected = Vec::new();
+    for ingress in shared_cases()["ingresses"].as_array().unwrap() {
+        let start = format!("ingresses warning: a/{} would be", ingress["metadata"]["name"].as_str().unwrap());
+        expected.extend(ingress["refusal"].as_str().map(|why| format!("{start} refused: {why}")));
+        expected.extend(ingress["warning"].as_str().map(|why| format!("{start} served, but {why}")));
+    }
+    assert_eq!(after(add_shared_cases), expected);
+}
+
+#[test]
+fn external_name_that_the_installed_controller_allows_is_fine() {
+    let found = after(|facts| {
+        add_shared_cases(facts);
+        let env = json!([{ "name": "OVERLAY_GATEWAY", "value": r#"{"externalNames":["*"],"replicas":2}"# }]);
+        facts.gateway_controller =
+            Ok(json!({ "spec": { "template": { "spec": { "containers": [{ "env": env }] } } } }));
+    });
+    assert!(!found.concat().contains("externalNames"), "{found:#?}");
+}
+
+#[test]
+fn unreadable_services_are_reported_and_not_taken_for_missing() {
+    let found = after(|facts| {
+        add_shared_cases(facts);
+        facts.services = Err("forbidden".to_owned());
+    });
+    assert!(found.contains(&"ingresses skipped: forbidden".to_owned()), "{found:#?}");
+    assert!(!found.concat().contains("the Service"), "{found:#?}");
 }

@@ -1,19 +1,23 @@
-use proptest::prelude::*;
-use serde_json::{Map, json};
+//! Single Ingresses. The controller's tests cover several of them together.
 
-use super::*;
+use proptest::prelude::*;
+use serde_json::{Value, json};
+
+use super::parsed::Ingress;
+use super::settings::Settings;
+use crate::kubernetes::lenient;
 
 fn ingress(annotations: &[(&str, &str)], path: &str, kind: &str) -> Ingress {
     let named = |(name, value): &(&str, &str)| {
         (
             if name.contains('/') { (*name).to_owned() } else { format!("nginx.ingress.kubernetes.io/{name}") },
-            json!(value),
+            (*value).to_owned(),
         )
     };
     let backend = json!({ "service": { "name": "web", "port": { "number": 80 } } });
     let paths = json!([{ "path": path, "pathType": kind, "backend": backend }]);
     let spec = json!({ "rules": [{ "host": "a.example.com", "http": { "paths": paths } }] });
-    Ingress::read(&annotations.iter().map(named).collect::<Map<_, _>>().into(), &spec)
+    Ingress::read(&annotations.iter().map(named).collect(), &lenient::read(&spec))
 }
 
 fn settings(annotations: &[(&str, &str)]) -> Settings {
@@ -22,7 +26,7 @@ fn settings(annotations: &[(&str, &str)]) -> Settings {
 
 fn matches(ingress: &Ingress, path: &str) -> bool {
     let rule = ingress.paths[0].widest_condition(ingress.matching(&ingress.paths[0]));
-    let site = crate::Site::of_rules(vec![Entry { rule, ..Entry::default() }.to_rule().unwrap()], Default::default());
+    let site = crate::Site::of_rules(vec![rule], Default::default());
     site.find(&http::Request::get(path).body(()).unwrap().into_parts().0).is_ok()
 }
 
@@ -82,8 +86,8 @@ fn path_matches_requests_in_their_normal_form_or_is_closed() {
 
 #[test]
 fn defaults_and_units_are_those_of_ingress_nginx() {
-    assert_eq!(Value::Object(settings(&[]).rule), json!({ "max_body": "1048576B" }));
-    assert!(settings(&[("proxy-body-size", "0")]).rule.is_empty());
+    assert_eq!(Value::Object(settings(&[]).rule.to_table()), json!({ "max_body": "1048576B" }));
+    assert!(settings(&[("proxy-body-size", "0")]).rule.to_table().is_empty());
     let rule = settings(&[
         ("limit-rps", "2"),
         ("enable-cors", "true"),
@@ -92,11 +96,12 @@ fn defaults_and_units_are_those_of_ingress_nginx() {
         ("affinity", "cookie"),
         ("permanent-redirect", "https://example.org$request_uri"),
     ])
-    .rule;
+    .rule
+    .to_table();
     assert_eq!(rule["rate_limit"], json!([{ "rate": "2/s", "burst": 10 }]));
     assert_eq!([&rule["cors"]["credentials"], &rule["redirect"]["path"]], [&json!(false), &Value::Null]);
-    assert_eq!([&rule["timeout"], &rule["affinity"], &rule["sources"][0]], ["3600s", "INGRESSCOOKIE", "10.0.0.0/8"]);
-    assert_eq!(settings(&[("rewrite-target", "/v1/$1a")]).rewrite_target.unwrap(), "/v1/${1}a");
+    assert_eq!([&rule["timeout"], &rule["affinity"], &rule["sources"][0]], ["1h", "INGRESSCOOKIE", "10.0.0.0/8"]);
+    assert_eq!(settings(&[("rewrite-target", "/v1/$1a")]).rewrite_target.unwrap().0, "/v1/${1}a");
 }
 
 #[test]
@@ -104,7 +109,23 @@ fn oauth2_proxy_on_the_same_host_is_understood() {
     let sign_in = ("auth-signin", "https://$host/oauth2/start?rd=$escaped_request_uri");
     let auth = settings(&[("auth-url", "https://$host/oauth2/auth"), sign_in]).auth.unwrap();
     assert_eq!((auth.host, auth.path.as_str()), (None, "/oauth2/auth"));
-    assert_eq!(auth.rule["sign_in"], "/oauth2/start?rd=");
+    assert_eq!(auth.rule.unwrap().sign_in.unwrap().0, "/oauth2/start?rd=");
+}
+
+#[test]
+#[expect(deprecated)]
+fn untyped_view_reads_and_claims_like_the_typed_one() {
+    let backend = json!({ "service": { "name": "web", "port": { "name": "http" } } });
+    let spec = json!({ "defaultBackend": backend, "rules": [{ "host": "a.test" }, { "host": "b.test" }] });
+    let mut ingress = crate::ingress::Ingress::read(&Value::Null, &spec);
+    assert_eq!(ingress.settings.as_ref().unwrap().rule["max_body"], "1048576B");
+
+    let mut claims = crate::claims::Claims::default();
+    claims.insert("a.test", "first", "");
+    ingress.claim(&mut claims, ("second", ""));
+    assert_eq!(Vec::from_iter(ingress.names()), ["b.test"]);
+    assert_eq!(ingress.paths[0].port, "http");
+    assert!(ingress.settings.is_err());
 }
 
 proptest! {

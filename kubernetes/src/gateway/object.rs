@@ -1,0 +1,248 @@
+//! One object, as the API server sends it and as the controller keeps it.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use overlay_routes::kubernetes::ingress::{Annotations, IngressSpec};
+use overlay_routes::kubernetes::service::ServiceSpec;
+use overlay_routes::kubernetes::{Key, lenient};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::kind::{Kind, ObjectId, PROXY_LABEL};
+use super::resources::builtin::{Data, DataKey, EndpointSlice, IngressClassSpec};
+use super::resources::gateway::{GatewayClassSpec, GatewaySpec, ListenerSetSpec};
+use super::resources::policy::{BackendTlsPolicySpec, RoutePolicySpec};
+use super::resources::reference::ReferenceGrantSpec;
+use super::resources::route::RouteSpec;
+use super::resources::status::{
+    AddressStatus, GatewayClassStatus, GatewayStatus, ListenerSetStatus, PolicyStatus, RouteStatus,
+};
+use crate::tables::reduce::mesh::MESH_LABEL;
+use crate::watch::Versioned;
+
+/// The label that names the Service of an EndpointSlice.
+pub(super) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
+
+pub(super) type Gateway = Object<GatewaySpec>;
+pub(super) type ListenerSet = Object<ListenerSetSpec>;
+pub(super) type Route = Object<RouteSpec>;
+pub(super) type RoutePolicy = Object<RoutePolicySpec>;
+pub(super) type BackendTlsPolicy = Object<BackendTlsPolicySpec>;
+
+/// An object, reduced to the fields that the controller reads.
+pub(super) struct Object<S: Spec> {
+    pub(super) meta: Metadata,
+    pub(super) spec: S,
+    pub(super) status: S::Status,
+}
+
+impl<S: Spec> Object<S> {
+    /// Reduces an object; `None` if nothing can refer to it.
+    pub(super) fn read(kind: Kind, raw: RawObject) -> Option<Self> {
+        Some(Self {
+            spec: S::read(kind, &raw)?,
+            status: lenient::read(&raw.status),
+            meta: Metadata::read(kind, raw.metadata),
+        })
+    }
+
+    pub(super) fn key(&self) -> &Key {
+        &self.meta.key
+    }
+
+    pub(super) fn namespace(&self) -> &str {
+        &self.meta.key.namespace
+    }
+
+    /// Whether two versions differ at most in their status.
+    pub(super) fn translates_like(&self, other: &Self) -> bool {
+        self.meta.uid == other.meta.uid
+            && self.meta.generation == other.meta.generation
+            && self.meta.labels == other.meta.labels
+            && self.meta.annotations == other.meta.annotations
+            && self.spec == other.spec
+    }
+}
+
+/// The fields that objects of all kinds have.
+pub(super) struct Metadata {
+    pub(super) kind: Kind,
+    pub(super) key: Key,
+    pub(super) uid: String,
+    pub(super) resource_version: String,
+    pub(super) generation: i64,
+    /// The time of its creation, in a form that sorts by time.
+    pub(super) created: String,
+    pub(super) labels: BTreeMap<String, String>,
+    pub(super) annotations: Annotations,
+}
+
+impl Metadata {
+    fn read(kind: Kind, raw: RawMetadata) -> Self {
+        let mut labels = raw.labels.unwrap_or_default();
+        labels.retain(|label, _| kind == Kind::Namespace || label == PROXY_LABEL || label == SERVICE_LABEL);
+
+        let mut annotations: Annotations = lenient::read(&raw.annotations);
+        annotations.retain(|name, _| match kind {
+            Kind::IngressClass => true,
+            Kind::Ingress => !name.starts_with("kubectl."),
+            _ => name.starts_with("overlay/"),
+        });
+
+        Self {
+            kind,
+            key: Key { namespace: raw.namespace, name: raw.name },
+            uid: raw.uid,
+            resource_version: raw.resource_version,
+            generation: raw.generation,
+            created: raw.creation_timestamp.unwrap_or_default(),
+            labels,
+            // Unlike a map that has been emptied, a new one has no allocation.
+            annotations: annotations.into_iter().collect(),
+        }
+    }
+
+    pub(super) fn id(&self) -> ObjectId {
+        ObjectId::new(self.kind, &self.key)
+    }
+
+    pub(super) fn annotation(&self, name: &str) -> Option<&str> {
+        self.annotations.get(name).map(String::as_str)
+    }
+
+    /// Whether it is one of the objects that make up a set of proxies.
+    pub(super) fn is_of_proxies(&self) -> bool {
+        self.labels.contains_key(PROXY_LABEL)
+    }
+
+    /// The order in which objects win a conflict: the older first, and then by name.
+    pub(super) fn age(&self) -> (&str, &Key) {
+        (&self.created, &self.key)
+    }
+
+    /// The reference to it in an event.
+    pub(super) fn reference(&self) -> ObjectReference {
+        ObjectReference {
+            api_version: Some(self.kind.api_version("v1")),
+            kind: Some(self.kind.name().to_owned()),
+            namespace: Some(self.key.namespace.clone()).filter(|namespace| !namespace.is_empty()),
+            name: Some(self.key.name.clone()),
+            uid: Some(self.uid.clone()),
+            ..ObjectReference::default()
+        }
+    }
+}
+
+/// An object of any kind as the API server sends it. It has no `Debug`, because it may be a Secret.
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct RawObject {
+    metadata: RawMetadata,
+    spec: Value,
+    status: Value,
+    data: Value,
+    endpoints: Value,
+    ports: Value,
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct RawMetadata {
+    namespace: String,
+    name: String,
+    uid: String,
+    resource_version: String,
+    generation: i64,
+    creation_timestamp: Option<String>,
+    labels: Option<BTreeMap<String, String>>,
+    annotations: Value,
+}
+
+impl RawObject {
+    pub(super) fn key(&self) -> Key {
+        Key::new(&self.metadata.namespace, &self.metadata.name)
+    }
+
+    pub(super) fn has_label(&self, label: &str) -> bool {
+        self.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(label))
+    }
+}
+
+impl Versioned for RawObject {
+    fn version(&self) -> &str {
+        &self.metadata.resource_version
+    }
+}
+
+/// The contents of one kind of object.
+pub(super) trait Spec: PartialEq + Sized + 'static {
+    type Status: DeserializeOwned + Default;
+
+    /// Reads the contents; `None` if the object need not be kept.
+    fn read(kind: Kind, raw: &RawObject) -> Option<Self>;
+
+    /// Whether it is a result of the translation, and no input.
+    fn is_output(&self) -> bool {
+        false
+    }
+}
+
+/// Implements [`Spec`] for kinds that have their contents in `spec`.
+macro_rules! specs {
+    ($($spec:ty => $status:ty,)+) => {$(
+        impl Spec for $spec {
+            type Status = $status;
+
+            fn read(_: Kind, raw: &RawObject) -> Option<Self> {
+                Some(lenient::read(&raw.spec))
+            }
+        }
+    )+};
+}
+
+specs! {
+    GatewayClassSpec => GatewayClassStatus,
+    GatewaySpec => GatewayStatus,
+    ListenerSetSpec => ListenerSetStatus,
+    RouteSpec => RouteStatus,
+    ReferenceGrantSpec => (),
+    BackendTlsPolicySpec => PolicyStatus,
+    RoutePolicySpec => PolicyStatus,
+    IngressClassSpec => (),
+    IngressSpec => AddressStatus,
+    ServiceSpec => AddressStatus,
+    MetadataOnly => (),
+}
+
+/// The contents of a kind whose metadata is all that counts.
+#[derive(Default, PartialEq, Deserialize)]
+pub(super) struct MetadataOnly {}
+
+impl Spec for EndpointSlice {
+    type Status = ();
+
+    fn read(_: Kind, raw: &RawObject) -> Option<Self> {
+        Some(Self { ports: lenient::read(&raw.ports), endpoints: lenient::read(&raw.endpoints) })
+    }
+}
+
+impl Spec for Data {
+    type Status = ();
+
+    fn read(kind: Kind, raw: &RawObject) -> Option<Self> {
+        let all = lenient::read(&raw.data);
+        if kind == Kind::ConfigMap && raw.has_label(MESH_LABEL) {
+            return Some(Self::select(all, &[DataKey::MeshRoutes, DataKey::MeshSettings]));
+        }
+
+        let data =
+            Self::select(all, &[DataKey::Certificate, DataKey::PrivateKey, DataKey::Authorities, DataKey::Passwords]);
+        (!data.is_empty()).then_some(data)
+    }
+
+    fn is_output(&self) -> bool {
+        self.get(DataKey::MeshRoutes).is_some()
+    }
+}

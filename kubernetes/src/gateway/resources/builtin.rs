@@ -1,0 +1,105 @@
+//! The kinds that Kubernetes has without any CRD.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+use crate::tables::reduce::mesh::{ROUTES_KEY, SETTINGS_KEY};
+
+#[derive(Debug, Default, PartialEq, Deserialize)]
+pub(crate) struct IngressClassSpec {
+    pub(crate) controller: String,
+}
+
+/// The keys of Secrets and ConfigMaps that anything refers to. No others are kept in memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum DataKey {
+    Certificate,
+    PrivateKey,
+    Authorities,
+    Passwords,
+    MeshRoutes,
+    MeshSettings,
+}
+
+impl DataKey {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Certificate => "tls.crt",
+            Self::PrivateKey => "tls.key",
+            Self::Authorities => "ca.crt",
+            Self::Passwords => "auth",
+            Self::MeshRoutes => ROUTES_KEY,
+            Self::MeshSettings => SETTINGS_KEY,
+        }
+    }
+}
+
+/// The `data` of a Secret or a ConfigMap. It has no `Debug`, so that it cannot end up in a log.
+#[derive(PartialEq)]
+pub(crate) struct Data(BTreeMap<DataKey, String>);
+
+impl Data {
+    /// Keeps only these keys.
+    pub(crate) fn select(mut all: BTreeMap<String, Option<String>>, keys: &[DataKey]) -> Self {
+        Self(keys.iter().filter_map(|key| Some((*key, all.remove(key.name())??))).collect())
+    }
+
+    pub(crate) fn get(&self, key: DataKey) -> Option<&str> {
+        self.0.get(&key).map(String::as_str)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+#[derive(Debug, PartialEq)]
+pub(crate) struct EndpointSlice {
+    pub(crate) ports: Vec<EndpointPort>,
+    pub(crate) endpoints: Vec<Endpoint>,
+}
+
+#[derive(Debug, PartialEq, Deserialize)]
+pub(crate) struct EndpointPort {
+    pub(crate) name: String,
+    pub(crate) port: Option<u16>,
+}
+
+#[derive(Debug, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Endpoint {
+    pub(crate) addresses: Vec<String>,
+    pub(crate) conditions: EndpointConditions,
+    pub(crate) target_ref: EndpointTarget,
+    pub(crate) node_name: Option<String>,
+}
+
+#[derive(Debug, PartialEq, Deserialize)]
+pub(crate) struct EndpointConditions {
+    /// An endpoint whose readiness is unknown counts as ready.
+    pub(crate) ready: Option<bool>,
+    pub(crate) serving: bool,
+    pub(crate) terminating: bool,
+}
+
+#[derive(Debug, PartialEq, Deserialize)]
+pub(crate) struct EndpointTarget {
+    pub(crate) name: Option<String>,
+}
+
+#[derive(Debug, Default, PartialEq, Deserialize)]
+pub(crate) struct Crd {
+    pub(crate) spec: CrdSpec,
+}
+
+#[derive(Debug, Default, PartialEq, Deserialize)]
+pub(crate) struct CrdSpec {
+    pub(crate) versions: Vec<CrdVersion>,
+}
+
+#[derive(Debug, PartialEq, Deserialize)]
+pub(crate) struct CrdVersion {
+    pub(crate) name: String,
+    pub(crate) served: bool,
+}

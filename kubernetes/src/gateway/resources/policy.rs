@@ -1,0 +1,105 @@
+//! BackendTLSPolicies and RoutePolicies.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+
+use overlay_routes::jwt::Keys;
+use overlay_routes::kubernetes::fields::Unchecked;
+use overlay_routes::limit::RateLimit;
+use overlay_routes::rule::{Fault, PathAndQuery, SignIn};
+use overlay_routes::values::{Certificates, Field, Range, Size, Url};
+use overlay_wire::service::Span;
+use serde::Deserialize;
+
+use super::reference::{Reference, Verbatim};
+
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct BackendTlsPolicySpec {
+    pub(crate) target_refs: Vec<Reference>,
+    pub(crate) validation: BackendValidation,
+}
+
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct BackendValidation {
+    pub(crate) hostname: String,
+    pub(crate) ca_certificate_refs: Vec<Reference>,
+    #[serde(rename = "wellKnownCACertificates")]
+    pub(crate) well_known_authorities: WellKnownAuthorities,
+    pub(crate) subject_alt_names: Vec<SubjectAltName>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+pub(crate) enum WellKnownAuthorities {
+    System,
+    #[default]
+    #[serde(other)]
+    None,
+}
+
+#[derive(Debug, PartialEq, Deserialize)]
+pub(crate) struct SubjectAltName {
+    pub(crate) hostname: Option<String>,
+    pub(crate) uri: Option<String>,
+}
+
+/// A RoutePolicy. Its settings protect routes, so they are checked strictly: one that is not understood closes its targets.
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct RoutePolicySpec {
+    pub(crate) target_refs: Vec<Verbatim<Reference>>,
+    pub(crate) basic_auth: BasicAuth,
+    pub(crate) cache: Unchecked<Option<bool>>,
+    pub(crate) compress: Unchecked<Option<bool>>,
+    pub(crate) deny_sources: Unchecked<Option<Vec<Range>>>,
+    pub(crate) fault: Unchecked<Option<Fault>>,
+    pub(crate) forward_auth: Unchecked<Option<PolicyForwardAuth>>,
+    pub(crate) jwt: Unchecked<Option<PolicyJwt>>,
+    pub(crate) max_body: Unchecked<Option<Size>>,
+    pub(crate) max_requests: Unchecked<Option<NonZeroU32>>,
+    pub(crate) rate_limit: Unchecked<Option<Vec<RateLimit>>>,
+    pub(crate) retry: Unchecked<Option<PolicyRetry>>,
+    pub(crate) sources: Unchecked<Option<Vec<Range>>>,
+}
+
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct BasicAuth {
+    pub(crate) secret_name: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub(crate) struct PolicyForwardAuth {
+    #[serde(default)]
+    pub(crate) backend_ref: Reference,
+    pub(crate) path: PathAndQuery,
+    #[serde(default)]
+    pub(crate) copy: Vec<Field>,
+    #[serde(default)]
+    pub(crate) sign_in: Unchecked<Option<SignIn>>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub(crate) struct PolicyJwt {
+    pub(crate) issuer: String,
+    pub(crate) audience: String,
+    pub(crate) keys: Option<Keys>,
+    #[serde(default)]
+    pub(crate) keys_url: Unchecked<Option<Url>>,
+    pub(crate) ca: Option<Certificates>,
+    #[serde(default)]
+    pub(crate) claims: BTreeMap<String, Field>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub(crate) struct PolicyRetry {
+    pub(crate) attempts: Option<u8>,
+    pub(crate) statuses: Vec<u16>,
+    pub(crate) timeout: Option<Span>,
+    pub(crate) backoff: Option<Span>,
+    pub(crate) unsafe_methods: bool,
+}

@@ -1,0 +1,219 @@
+//! The statuses of GatewayClasses, Gateways and ListenerSets.
+
+use overlay_routes::kubernetes::Key;
+
+use super::conditions::Conditions;
+use super::rollout::{Delivery, Rollout};
+use crate::gateway::kind::ObjectId;
+use crate::gateway::object::{Gateway, ListenerSet, Metadata, Object};
+use crate::gateway::outcome::{Fault, ListenerVerdict, ListenersVerdict, NO_LISTENER_SERVED};
+use crate::gateway::resources::condition::{ConditionType, Reason};
+use crate::gateway::resources::gateway::{AddressType, GatewayClassSpec};
+use crate::gateway::resources::reference::Reference;
+use crate::gateway::resources::status::{
+    Feature, GatewayAddress, GatewayClassStatus, GatewayStatus, ListenerSetStatus, ListenerStatus, Status,
+};
+use crate::gateway::state::State;
+use crate::gateway::workload;
+
+/// The features of the Gateway API that are supported, sorted as the specification demands.
+const FEATURES: &[&str] = &[
+    "BackendTLSPolicy",
+    "BackendTLSPolicySANValidation",
+    "GRPCRoute",
+    "GRPCRouteNamedRouteRule",
+    "Gateway",
+    "GatewayAddressEmpty",
+    "GatewayBackendClientCertificate",
+    "GatewayFrontendClientCertificateValidation",
+    "GatewayFrontendClientCertificateValidationInsecureFallback",
+    "GatewayHTTPListenerIsolation",
+    "GatewayHTTPSListenerDetectMisdirectedRequests",
+    "GatewayInfrastructure",
+    "GatewayPort8080",
+    "GatewayStaticAddresses",
+    "HTTPRoute",
+    "HTTPRoute303RedirectStatusCode",
+    "HTTPRoute307RedirectStatusCode",
+    "HTTPRoute308RedirectStatusCode",
+    "HTTPRouteBackendProtocolH2C",
+    "HTTPRouteBackendProtocolWebSocket",
+    "HTTPRouteBackendRequestHeaderModification",
+    "HTTPRouteBackendTimeout",
+    "HTTPRouteCORS",
+    "HTTPRouteDestinationPortMatching",
+    "HTTPRouteHostRewrite",
+    "HTTPRouteMethodMatching",
+    "HTTPRouteNamedRouteRule",
+    "HTTPRouteParentRefPort",
+    "HTTPRoutePathRedirect",
+    "HTTPRoutePathRewrite",
+    "HTTPRoutePortRedirect",
+    "HTTPRouteQueryParamMatching",
+    "HTTPRouteRequestMirror",
+    "HTTPRouteRequestMultipleMirrors",
+    "HTTPRouteRequestPercentageMirror",
+    "HTTPRouteRequestTimeout",
+    "HTTPRouteResponseHeaderModification",
+    "HTTPRouteRetry",
+    "HTTPRouteRetryBackendTimeout",
+    "HTTPRouteRetryConnectionError",
+    "HTTPRouteSchemeRedirect",
+    "ListenerSet",
+    "ReferenceGrant",
+    "TCPRoute",
+    "TLSRoute",
+    "TLSRouteModeMixed",
+    "TLSRouteModeTerminate",
+    "UDPRoute",
+];
+
+pub(super) fn class(class: &Object<GatewayClassSpec>, refusal: Option<&Fault>) -> Option<Status> {
+    let mut conditions = Conditions::new(&class.meta, &class.status.conditions);
+    conditions.accepted_unless(refusal);
+
+    let supported_features = FEATURES.iter().map(|name| Feature { name: (*name).to_owned() }).collect();
+    let status = GatewayClassStatus { conditions: conditions.finish(), supported_features };
+    (status != class.status).then_some(Status::GatewayClass(status))
+}
+
+pub(super) fn gateway(rollout: &Rollout<'_>, gateway: &Gateway, verdict: &ListenersVerdict) -> Option<Status> {
+    let delivery = delivery(rollout, verdict)?;
+    let old = &gateway.status;
+
+    let mut conditions = Conditions::new(&gateway.meta, &old.conditions);
+    add_acceptance(&mut conditions, verdict);
+
+    let refusal = verdict.refusal.as_ref().map(|fault| fault.with_reason(Reason::Invalid));
+    conditions.programmed_unless(refusal.or_else(|| obstacle(rollout.state, verdict, delivery)).as_ref());
+
+    let unresolved = verdict.unresolved.clone().or_else(|| {
+        let listener = verdict.listeners.iter().find(|listener| listener.unresolved.is_some())?;
+        Some(Fault::new(Reason::ListenersNotResolved, format!("see the listener {}", listener.name)))
+    });
+    conditions.resolved_unless(unresolved.as_ref());
+
+    if verdict.is_insecure {
+        let warning = Fault::new(Reason::ConfigurationChanged, "clients without a valid certificate are served");
+        conditions.true_with(ConditionType::InsecureFrontendValidationMode, &warning);
+    }
+
+    let listeners = verdict.listeners.iter().map(|verdict| listener(&gateway.meta, &old.listeners, verdict, delivery));
+    let status = GatewayStatus {
+        conditions: conditions.finish(),
+        listeners: listeners.collect(),
+        addresses: addresses(rollout.state, &verdict.proxies),
+        attached_listener_sets: verdict.listener_sets.or(old.attached_listener_sets),
+    };
+    (status != *old).then_some(Status::Gateway(status))
+}
+
+pub(super) fn listener_set(rollout: &Rollout<'_>, set: &ListenerSet, verdict: &ListenersVerdict) -> Option<Status> {
+    let delivery = delivery(rollout, verdict)?;
+    let old = &set.status;
+
+    let mut conditions = Conditions::new(&set.meta, &old.conditions);
+    conditions.accepted_unless(verdict.refusal.as_ref());
+    conditions
+        .programmed_unless(verdict.refusal.clone().or_else(|| obstacle(rollout.state, verdict, delivery)).as_ref());
+
+    let listeners = verdict.listeners.iter().map(|verdict| listener(&set.meta, &old.listeners, verdict, delivery));
+    let status = ListenerSetStatus { conditions: conditions.finish(), listeners: listeners.collect() };
+    (status != *old).then_some(Status::ListenerSet(status))
+}
+
+fn delivery(rollout: &Rollout<'_>, verdict: &ListenersVerdict) -> Option<Delivery> {
+    if verdict.is_served() { rollout.delivery(&verdict.proxies) } else { Some(Delivery::NoProxy) }
+}
+
+/// A Gateway is accepted as long as one of its listeners is.
+fn add_acceptance(conditions: &mut Conditions<'_>, verdict: &ListenersVerdict) {
+    let refused = verdict.listeners.iter().filter(|listener| listener.refusal.is_some());
+    let refused: Vec<&str> = refused.map(|listener| listener.name.as_str()).collect();
+    if verdict.refusal.is_some() || refused.is_empty() {
+        conditions.accepted_unless(verdict.refusal.as_ref());
+        return;
+    }
+
+    let why = format!("these listeners are not accepted: {}", refused.join(", "));
+    let fault = Fault::new(Reason::ListenersNotValid, why);
+    if refused.len() < verdict.listeners.len() {
+        conditions.true_with(ConditionType::Accepted, &fault);
+    } else {
+        conditions.accepted_unless(Some(&fault));
+    }
+}
+
+/// The reason why clients cannot use an accepted Gateway or ListenerSet.
+fn obstacle(state: &State, verdict: &ListenersVerdict, delivery: Delivery) -> Option<Fault> {
+    if !verdict.is_served() {
+        return Some(Fault::new(Reason::Invalid, NO_LISTENER_SERVED));
+    }
+
+    let proxies = &verdict.proxies;
+    if let Some(why) = workload::KINDS.iter().find_map(|kind| state.write_errors.get(&ObjectId::new(*kind, proxies))) {
+        return Some(Fault::new(Reason::NoResources, why));
+    }
+
+    let see = |kind| format!("see `kubectl -n {} describe {kind} {}`", proxies.namespace, proxies.name);
+    let assigned = state.objects.addresses(proxies);
+    for requested in requested_addresses(state, proxies) {
+        if !assigned.iter().any(|address| address.ip.as_ref() == Some(requested)) {
+            let why = format!("its Service has not got {requested}; {}", see("service"));
+            return Some(Fault::new(Reason::AddressNotUsable, why));
+        }
+    }
+    if assigned.is_empty() {
+        let why = format!("its Service has no address, which an AddressPool gives; {}", see("service"));
+        return Some(Fault::new(Reason::AddressNotAssigned, why));
+    }
+
+    if delivery == Delivery::NoProxy {
+        let why = format!("none of its proxies has reached the controller; {}", see("deployment"));
+        return Some(Fault::new(Reason::Pending, why));
+    }
+    None
+}
+
+fn requested_addresses<'a>(state: &'a State, proxies: &Key) -> &'a [String] {
+    state.outcome.proxies.get(proxies).map_or(&[], |proxies| &proxies.addresses)
+}
+
+fn addresses(state: &State, proxies: &Key) -> Vec<GatewayAddress> {
+    let requested = requested_addresses(state, proxies);
+
+    let mut addresses = Vec::new();
+    for assigned in state.objects.addresses(proxies).iter().cloned() {
+        addresses.push(match assigned.ip {
+            Some(ip) if !requested.is_empty() && !requested.contains(&ip) => continue,
+            Some(ip) => GatewayAddress { r#type: AddressType::IpAddress, value: ip },
+            None => GatewayAddress { r#type: AddressType::Hostname, value: assigned.hostname.unwrap_or_default() },
+        });
+    }
+    addresses
+}
+
+fn listener(owner: &Metadata, old: &[ListenerStatus], verdict: &ListenerVerdict, delivery: Delivery) -> ListenerStatus {
+    let conflict = verdict.refusal.as_ref().filter(|fault| fault.reason.is_listener_conflict());
+    let obstacle = if verdict.is_served {
+        (delivery == Delivery::NoProxy).then(|| Fault::new(Reason::Pending, "no proxy has it yet"))
+    } else {
+        let cause = verdict.refusal.as_ref().or(verdict.unresolved.as_ref());
+        let message = cause.map_or("its Gateway is not accepted", |fault| &fault.message);
+        Some(Fault::new(conflict.map_or(Reason::Invalid, |fault| fault.reason), message))
+    };
+
+    let old = old.iter().find(|listener| listener.name == verdict.name);
+    let mut conditions = Conditions::new(owner, old.map_or(&[], |listener| &listener.conditions));
+    conditions.accepted_unless(verdict.refusal.as_ref());
+    conditions.resolved_unless(verdict.unresolved.as_ref());
+    conditions.conflicted_if(conflict);
+    conditions.programmed_unless(obstacle.as_ref());
+
+    ListenerStatus {
+        name: verdict.name.clone(),
+        supported_kinds: verdict.kinds.iter().copied().map(Reference::to_kind).collect(),
+        attached_routes: verdict.routes,
+        conditions: conditions.finish(),
+    }
+}

@@ -1,0 +1,38 @@
+//! Says how far the translation of one object has got on its way to the proxies.
+
+use overlay_routes::kubernetes::Key;
+
+use crate::gateway::state::State;
+
+/// Whether the proxies have had time to connect since the controller started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::gateway) enum GracePeriod {
+    Running,
+    Over,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Delivery {
+    /// A proxy has the object in force.
+    Done,
+    /// No proxy is connected.
+    NoProxy,
+}
+
+pub(super) struct Rollout<'a> {
+    pub(super) state: &'a State,
+    pub(super) grace_period: GracePeriod,
+    /// The first revision that has the object as it is now.
+    pub(super) revision: u64,
+}
+
+impl Rollout<'_> {
+    /// `None` if a proxy is about to confirm the revision, or may still connect. The status should wait then.
+    pub(super) fn delivery(&self, proxies: &Key) -> Option<Delivery> {
+        match self.state.sessions.get(proxies).and_then(|sessions| sessions.values().max()) {
+            Some(newest) if *newest >= self.revision => Some(Delivery::Done),
+            None if self.grace_period == GracePeriod::Over => Some(Delivery::NoProxy),
+            _ => None,
+        }
+    }
+}

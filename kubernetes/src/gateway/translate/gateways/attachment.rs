@@ -1,0 +1,102 @@
+//! Finds the listeners and host names that a route's reference to a Gateway selects.
+
+use overlay_routes::gateway::ANY_HOST;
+
+use crate::gateway::object::{Metadata, Route};
+use crate::gateway::objects::Objects;
+use crate::gateway::outcome::Fault;
+use crate::gateway::resources::condition::{ConditionStatus, Reason};
+use crate::gateway::translate::listeners::ListenerState;
+
+/// One reference of a route to a Gateway or to one of its ListenerSets.
+pub(super) struct ParentRef<'a> {
+    pub(super) route: &'a Route,
+    /// Its position in `parentRefs`.
+    pub(super) index: usize,
+    pub(super) parent: &'a Metadata,
+}
+
+/// A reference with the sites that it selects.
+pub(super) struct Attachment<'a> {
+    pub(super) route: &'a Route,
+    /// The position of the reference in `parentRefs`.
+    pub(super) index: usize,
+    pub(super) bindings: Result<Vec<Binding<'a>>, Fault>,
+}
+
+/// One host name of a route at one listener.
+pub(super) struct Binding<'a> {
+    /// The position of the listener.
+    pub(super) listener: usize,
+    /// The name as the route writes it, or [`ANY_HOST`].
+    pub(super) hostname: &'a str,
+    /// The narrower of that and the listener's name.
+    pub(super) effective_hostname: String,
+}
+
+impl<'a> ParentRef<'a> {
+    pub(super) fn bind(&self, objects: &Objects, listeners: &[ListenerState<'_>]) -> Attachment<'a> {
+        Attachment { route: self.route, index: self.index, bindings: self.bindings(objects, listeners) }
+    }
+
+    fn bindings(&self, objects: &Objects, listeners: &[ListenerState<'_>]) -> Result<Vec<Binding<'a>>, Fault> {
+        let route = self.route;
+        let reference = &route.spec.parent_refs[self.index];
+        let parent = &self.parent.key;
+
+        let mut selected: Vec<_> = listeners.iter().enumerate().collect();
+        selected.retain(|(_, listener)| {
+            listener.belongs_to(self.parent) && reference.selects(&listener.spec.name, listener.spec.port)
+        });
+        if selected.is_empty() {
+            let why = format!("{parent} has no listener of this name and port");
+            return Err(Fault::new(Reason::NoMatchingParent, why));
+        }
+
+        selected.retain(|(_, listener)| listener.allows(objects, route));
+        if selected.is_empty() {
+            let why = format!("no listener of {parent} allows a {} from {}", route.meta.kind, route.namespace());
+            return Err(Fault::new(Reason::NotAllowedByListeners, why));
+        }
+
+        let mut hostnames: Vec<&str> = route.spec.hostnames.iter().map(String::as_str).collect();
+        if hostnames.is_empty() {
+            hostnames.push(ANY_HOST);
+        }
+
+        let mut bindings = Vec::new();
+        for (index, listener) in selected {
+            for &hostname in &hostnames {
+                if let Some(common) = intersection(hostname, listener.hostname()) {
+                    bindings.push(Binding { listener: index, hostname, effective_hostname: common.to_owned() });
+                }
+            }
+        }
+        if bindings.is_empty() {
+            let why = format!("no listener of {parent} takes one of its host names");
+            return Err(Fault::new(Reason::NoMatchingListenerHostname, why));
+        }
+        Ok(bindings)
+    }
+}
+
+impl Attachment<'_> {
+    /// Whether the route's status says that it is served as it is now.
+    pub(super) fn was_accepted(&self) -> bool {
+        let reference = &self.route.spec.parent_refs[self.index];
+        let entries = self.route.status.parents.iter().filter(|entry| entry.status.is_for(reference));
+        entries
+            .filter_map(|entry| entry.status.acceptance(self.route.meta.generation))
+            .any(|status| status != ConditionStatus::False)
+    }
+}
+
+/// Whether every host of one name is a host of another.
+pub(super) fn lies_in(name: &str, wider: &str) -> bool {
+    name == wider || wider.strip_prefix('*').is_some_and(|suffix| name.ends_with(suffix))
+}
+
+/// The narrower of two names, if they have hosts in common.
+pub(super) fn intersection<'a>(first: &'a str, second: &'a str) -> Option<&'a str> {
+    if lies_in(first, second) { Some(first) } else { lies_in(second, first).then_some(second) }
+}

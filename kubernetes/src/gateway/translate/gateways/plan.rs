@@ -1,0 +1,69 @@
+//! Builds the plan for a Gateway's proxies from its listeners and their routes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use overlay_routes::gateway::{Listener, Mode, SiteRules};
+use overlay_routes::kubernetes::Plan;
+use overlay_routes::matching::RegexOrder;
+use overlay_routes::names::Names;
+
+use crate::gateway::kind::Kind;
+use crate::gateway::translate::listeners::{AttachedRoute, ListenerState, sees_host_names};
+
+pub(super) fn build(gateway_namespace: &str, listeners: Vec<ListenerState<'_>>) -> Plan {
+    let mut plan = Plan::default();
+    let mut broken = Vec::new();
+    for mut listener in listeners {
+        let Some(config) = listener.config.take() else { continue };
+        if listener.verdict.is_served {
+            add_sites(&mut plan, gateway_namespace, &listener, &config);
+            plan.listeners.push(config);
+        } else if listener.owner.kind == Kind::Gateway && sees_host_names(config.mode) {
+            broken.push(config);
+        }
+    }
+
+    for config in broken {
+        plan.listeners.extend(placeholder(&plan.listeners, &config));
+    }
+    plan
+}
+
+fn add_sites(plan: &mut Plan, gateway_namespace: &str, listener: &ListenerState<'_>, config: &Listener) {
+    let mut wildcard_owners = Names::default();
+    for (hostname, routes) in listener.sites.iter().filter(|(hostname, _)| hostname.starts_with('*')) {
+        wildcard_owners.insert(hostname, namespaces(routes));
+    }
+
+    for (hostname, routes) in &listener.sites {
+        // Of several routes for one stream, the oldest gets it.
+        let routes = if matches!(config.mode, Mode::Http | Mode::Https) { &routes[..] } else { &routes[..1] };
+        let rules = routes.iter().map(|attached| Arc::clone(&attached.translated.rules));
+        let mut site = SiteRules::new(RegexOrder::Ranked, rules.collect());
+
+        // A stranger's wider name must not get the requests that this site's rules leave over.
+        let mut trusted = namespaces(routes);
+        trusted.insert(gateway_namespace);
+        if wildcard_owners.covering(hostname).all(|owners| owners.is_subset(&trusted)) {
+            site = site.falling_through();
+        }
+
+        plan.insert_site(&config.name, hostname, Arc::new(site));
+        plan.pools.extend(routes.iter().flat_map(|attached| &attached.translated.pools).cloned());
+    }
+}
+
+fn namespaces<'a>(routes: &[AttachedRoute<'a>]) -> BTreeSet<&'a str> {
+    routes.iter().map(|attached| attached.route.namespace()).collect()
+}
+
+/// A listener without keys or sites that takes the hosts of a broken one. A wider listener would serve them without their policies.
+fn placeholder(served: &[Listener], broken: &Listener) -> Option<Listener> {
+    let same_port: Vec<_> =
+        served.iter().filter(|listener| listener.port == broken.port && listener.mode != Mode::Udp).collect();
+    if same_port.iter().any(|listener| listener.hostname == broken.hostname) {
+        return None;
+    }
+    Some(Listener::new(&broken.name, broken.port, same_port.first()?.mode, &broken.hostname))
+}

@@ -1,0 +1,170 @@
+//! Compares the cluster's objects with what they should be.
+
+use std::net::{IpAddr, SocketAddr};
+
+use overlay_control::api::{GATEWAY_CONTROLLER, MESH_NAME};
+use overlay_routes::kubernetes::Key;
+use serde_json::{Value, json};
+
+use crate::gateway::kind::{Kind, ObjectId};
+use crate::gateway::object::Metadata;
+use crate::gateway::objects::Stale;
+use crate::gateway::resources::CONTROLLER;
+use crate::gateway::resources::builtin::DataKey;
+use crate::gateway::settings::{FEED_PORT, GatewaySettings};
+use crate::gateway::state::State;
+use crate::gateway::status::{self, GracePeriod};
+use crate::gateway::workload::{self, APPLIED, ControllerEndpoint, Workload};
+use crate::tables::reduce::mesh::{MESH_LABEL, ROUTES_KEY};
+
+/// The GatewayClass that the controller makes. The chart cannot, because the CRDs may come later.
+const CLASS: &str = "overlay";
+/// The kinds that have a status of ours, those that people wait for first.
+const KINDS_WITH_STATUS: [Kind; 11] = [
+    Kind::GatewayClass,
+    Kind::Gateway,
+    Kind::ListenerSet,
+    Kind::RoutePolicy,
+    Kind::BackendTlsPolicy,
+    Kind::Ingress,
+    Kind::TlsRoute,
+    Kind::TcpRoute,
+    Kind::UdpRoute,
+    Kind::GrpcRoute,
+    Kind::HttpRoute,
+];
+
+pub(super) struct Change {
+    pub(super) object: ObjectId,
+    pub(super) action: Action,
+}
+
+pub(super) enum Action {
+    PatchStatus(Value),
+    Create(Value),
+    /// Applies an object that is known to be ours.
+    Apply(Value),
+    /// Applies an object, unless somebody else has one of its name.
+    ApplyUnlessForeign(Value),
+    Delete {
+        uid: String,
+    },
+}
+
+impl Change {
+    fn delete(object: &Metadata) -> Self {
+        Self { object: object.id(), action: Action::Delete { uid: object.uid.clone() } }
+    }
+}
+
+/// All changes, the most urgent first. `certificate` is the controller's own, in PEM.
+pub(super) fn all(
+    state: &State,
+    settings: &GatewaySettings,
+    certificate: &str,
+    grace_period: GracePeriod,
+) -> impl Iterator<Item = Change> {
+    // Nothing is deleted by an outcome that is about to be replaced.
+    let is_current = state.stale < Stale::Routes;
+
+    let mut changes = Vec::from_iter(missing_class(state));
+    if let Some(address) = feed_address(state, settings) {
+        changes.extend(workloads(state, settings, ControllerEndpoint { address, certificate }));
+        if is_current {
+            changes.extend(abandoned_workloads(state));
+        }
+    }
+    if is_current {
+        changes.extend(mesh_config_maps(state, &settings.namespace));
+    }
+    changes.into_iter().chain(statuses(state, grace_period))
+}
+
+fn missing_class(state: &State) -> Option<Change> {
+    let key = Key::new("", CLASS);
+    if state.objects.gateway_classes.get(&key).is_some() {
+        return None;
+    }
+
+    let class = json!({
+        "apiVersion": Kind::GatewayClass.api_version("v1"),
+        "kind": "GatewayClass",
+        "metadata": { "name": CLASS },
+        "spec": { "controllerName": CONTROLLER },
+    });
+    Some(Change { object: ObjectId { kind: Kind::GatewayClass, key }, action: Action::Create(class) })
+}
+
+fn feed_address(state: &State, settings: &GatewaySettings) -> Option<SocketAddr> {
+    let service = state.objects.services.get(&Key::new(&settings.namespace, GATEWAY_CONTROLLER))?;
+    let address: IpAddr = service.spec.cluster_ip.parse().ok()?;
+    Some(SocketAddr::new(address, FEED_PORT))
+}
+
+fn workloads(state: &State, settings: &GatewaySettings, controller: ControllerEndpoint<'_>) -> Vec<Change> {
+    let mut changes = Vec::new();
+    for (name, proxies) in state.outcome.proxies.iter().filter(|(_, proxies)| !proxies.ports.is_empty()) {
+        let Some(workload) = Workload::new(&state.objects, name, proxies, settings, controller) else { continue };
+
+        for kind in workload::KINDS {
+            let manifest = workload.manifest(kind);
+            let action = match state.objects.metadata(kind, name).filter(|existing| existing.is_of_proxies()) {
+                Some(existing) if existing.annotation(APPLIED) == Some(&manifest.hash) => continue,
+                Some(_) => Action::Apply(manifest.object),
+                None => Action::ApplyUnlessForeign(manifest.object),
+            };
+            changes.push(Change { object: ObjectId::new(kind, name), action });
+        }
+    }
+    changes
+}
+
+/// Deletes the proxies of Gateways that have changed or lost their class. Kubernetes itself deletes those of a deleted Gateway.
+fn abandoned_workloads(state: &State) -> impl Iterator<Item = Change> {
+    // Our own class is created again if it is deleted, so its Gateways keep their proxies.
+    let has_left = |name: &Key| {
+        let mut gateways = state.objects.gateways.in_namespace(&name.namespace);
+        gateways.any(|gateway| workload::name_for(gateway.key()) == *name && gateway.spec.gateway_class_name != CLASS)
+    };
+
+    workload::KINDS
+        .into_iter()
+        .flat_map(|kind| state.objects.of_kind(kind).all_metadata())
+        .filter(|object| object.is_of_proxies() && !state.outcome.proxies.contains_key(&object.key))
+        .filter(move |object| has_left(&object.key))
+        .map(Change::delete)
+}
+
+/// The chart's ConfigMap owns those with routes, so Kubernetes deletes them when the mesh is turned off.
+fn mesh_config_maps(state: &State, namespace: &str) -> Vec<Change> {
+    let config_maps = &state.objects.config_maps;
+    let Some(owner) = config_maps.get(&Key::new(namespace, MESH_NAME)) else { return Vec::new() };
+    let owner = json!({ "apiVersion": "v1", "kind": "ConfigMap", "name": MESH_NAME, "uid": owner.meta.uid });
+
+    let mut changes = Vec::new();
+    for (key, routes) in state.outcome.mesh.iter().filter(|(key, _)| !state.is_written(key)) {
+        let manifest = json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": { "name": key.name, "labels": { MESH_LABEL: ROUTES_KEY }, "ownerReferences": [owner] },
+            "data": { ROUTES_KEY: routes },
+        });
+        changes.push(Change { object: ObjectId::new(Kind::ConfigMap, key), action: Action::Apply(manifest) });
+    }
+
+    for config_map in config_maps.in_namespace(namespace) {
+        if config_map.spec.get(DataKey::MeshRoutes).is_some() && !state.outcome.mesh.contains_key(config_map.key()) {
+            changes.push(Change::delete(&config_map.meta));
+        }
+    }
+    changes
+}
+
+fn statuses(state: &State, grace_period: GracePeriod) -> impl Iterator<Item = Change> {
+    let objects = KINDS_WITH_STATUS.into_iter().flat_map(|kind| state.objects.of_kind(kind).all_metadata());
+    objects.filter_map(move |object| {
+        let status = status::update(state, object, grace_period)?;
+        let patch = json!({ "metadata": { "resourceVersion": object.resource_version }, "status": status });
+        Some(Change { object: object.id(), action: Action::PatchStatus(patch) })
+    })
+}

@@ -1,0 +1,11 @@
+//! The part of the translation from Kubernetes objects to rules that the controller and `overlayctl kubernetes check` share.
+
+pub mod fields;
+pub mod ingress;
+mod key;
+pub mod lenient;
+mod plan;
+pub mod service;
+
+pub use self::key::Key;
+pub use self::plan::{Plan, Pool, Pools, Source};

@@ -1,0 +1,21 @@
+//! Translates Ingresses as ingress-nginx reads them. The controller and `overlayctl kubernetes check` both call [`translate`].
+//!
+//! An Ingress whose protection cannot be honoured is refused whole. Any other annotation of ingress-nginx that has no effect gets a warning.
+
+mod annotations;
+mod cluster;
+mod host;
+pub(crate) mod parsed;
+pub(crate) mod path;
+mod protections;
+pub(crate) mod settings;
+mod spec;
+#[cfg(test)]
+mod tests;
+mod translation;
+mod verdict;
+
+pub use self::cluster::{Cluster, SecretError};
+pub use self::spec::{Annotations, IngressObject, IngressSpec};
+pub use self::translation::{IngressCache, Translation, translate};
+pub use self::verdict::{Refusal, Verdict, Warning};

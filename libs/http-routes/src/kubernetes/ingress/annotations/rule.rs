@@ -1,0 +1,183 @@
+//! The annotations that become keys of every rule of an Ingress.
+
+use std::num::NonZeroU32;
+
+use http::Uri;
+use overlay_wire::Prefix;
+use overlay_wire::service::Span;
+
+use super::reader::{Reader, items};
+use crate::cors::Cors;
+use crate::kubernetes::fields::{parse, parse_list, parse_optional};
+use crate::kubernetes::ingress::Refusal;
+use crate::limit::{By, RateLimit};
+use crate::rewrite::{HeaderChanges, Redirect, Rewrite};
+use crate::rule::{CookieName, Rule};
+use crate::values::{Field, Range, Size};
+
+/// The defaults of ingress-nginx.
+const MAX_BODY: Size = Size(1 << 20);
+const BURST_MULTIPLIER: u32 = 5;
+const COOKIE: &str = "INGRESSCOOKIE";
+const CORS_METHODS: &str = "GET, PUT, POST, DELETE, PATCH, OPTIONS";
+const CORS_HEADERS: &str =
+    "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,Cache-Control,Content-Type,Range,Authorization";
+const CORS_MAX_AGE_SECONDS: u32 = 1_728_000;
+/// The longest timeout that a rule can have.
+const MAX_SECONDS: u32 = 30 * 86_400;
+
+pub(super) fn read(reader: &mut Reader<'_>) -> Result<Rule, Refusal> {
+    let max_body = max_body(reader)?;
+    let read_timeout = timeout(reader, "proxy-read-timeout")?;
+    let send_timeout = timeout(reader, "proxy-send-timeout")?;
+    let whitelist = ranges(reader, "whitelist-source-range")?;
+    let allowlist = ranges(reader, "allowlist-source-range")?;
+
+    Ok(Rule {
+        max_body,
+        timeout: read_timeout.max(send_timeout),
+        idle_timeout: read_timeout.max(send_timeout),
+        sources: allowlist.or(whitelist).unwrap_or_default(),
+        affinity: affinity(reader)?,
+        deny_sources: ranges(reader, "denylist-source-range")?.unwrap_or_default(),
+        rate_limit: rate_limits(reader)?,
+        cors: cors(reader)?.map(Box::new),
+        redirect: redirect(reader)?.map(Box::new),
+        request_headers: forwarded_prefix(reader)?.map(Box::new),
+        rewrite: upstream_host(reader)?.map(Box::new),
+        ..Rule::default()
+    })
+}
+
+fn max_body(reader: &mut Reader<'_>) -> Result<Option<Size>, Refusal> {
+    if !reader.has("proxy-body-size") {
+        return Ok(Some(MAX_BODY));
+    }
+    let bytes = reader.parsed("proxy-body-size", "a size such as 8m", size)?;
+    Ok(bytes.filter(|bytes| *bytes > 0).map(Size))
+}
+
+/// The bytes in a size as nginx writes it.
+fn size(text: &str) -> Option<u64> {
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let shift = ["", "k", "m", "g"].iter().position(|name| name.eq_ignore_ascii_case(unit))? * 10;
+    number.parse::<u64>().ok()?.checked_mul(1 << shift)
+}
+
+fn timeout(reader: &mut Reader<'_>, name: &str) -> Result<Option<Span>, Refusal> {
+    reader.parsed(name, "a number of seconds", |value| {
+        let seconds: NonZeroU32 = value.trim_end_matches('s').parse().ok()?;
+        Some(Span::from_secs(seconds.get().min(MAX_SECONDS)))
+    })
+}
+
+fn ranges(reader: &mut Reader<'_>, name: &str) -> Result<Option<Vec<Range>>, Refusal> {
+    let prefix = |item: &str| match item.split_once('/') {
+        Some((address, length)) => Prefix::truncating(address.parse().ok()?, length.parse().ok()?).ok(),
+        None => item.parse().ok().map(Prefix::host),
+    };
+
+    reader.parsed(name, "addresses and ranges with commas between", |value| {
+        let ranges: Option<Vec<_>> = items(value).map(|item| prefix(item).map(Range)).collect();
+        ranges.filter(|ranges| !ranges.is_empty())
+    })
+}
+
+fn affinity(reader: &mut Reader<'_>) -> Result<Option<CookieName>, Refusal> {
+    if !reader.keyword("affinity", "cookie")? {
+        return Ok(None);
+    }
+    Ok(Some(parse("affinity", reader.text("session-cookie-name").unwrap_or(COOKIE))?))
+}
+
+fn rate_limits(reader: &mut Reader<'_>) -> Result<Vec<RateLimit>, Refusal> {
+    let multiplier = reader.number("limit-burst-multiplier")?.filter(|factor| *factor > 0).unwrap_or(BURST_MULTIPLIER);
+
+    let mut limits = Vec::new();
+    for (name, unit) in [("limit-rps", "s"), ("limit-rpm", "m")] {
+        let Some(count @ 1..) = reader.number(name)? else { continue };
+        let rate = parse(&format!("rate_limit[{}].rate", limits.len()), &format!("{count}/{unit}"))?;
+        limits.push(RateLimit { rate, burst: NonZeroU32::new(count.saturating_mul(multiplier)), by: By::Client });
+    }
+    Ok(limits)
+}
+
+fn cors(reader: &mut Reader<'_>) -> Result<Option<Cors>, Refusal> {
+    if !reader.is_on("enable-cors")? {
+        return Ok(None);
+    }
+
+    let origins = reader.list("cors-allow-origin", "*");
+    // ingress-nginx responds with a literal `*`, and browsers then send no credentials.
+    let credentials = reader.flag("cors-allow-credentials")?.unwrap_or(true) && !origins.contains(&"*");
+    let max_age = reader.number("cors-max-age")?.unwrap_or(CORS_MAX_AGE_SECONDS);
+
+    Ok(Some(Cors {
+        expose: parse_list("cors.expose", &reader.list("cors-expose-headers", ""))?,
+        headers: parse_list("cors.headers", &reader.list("cors-allow-headers", CORS_HEADERS))?,
+        methods: parse_list("cors.methods", &reader.list("cors-allow-methods", CORS_METHODS))?,
+        origins: parse_list("cors.origins", &origins)?,
+        credentials,
+        max_age: Some(Span::from_secs(max_age.min(MAX_SECONDS))),
+    }))
+}
+
+struct RedirectTarget {
+    url: Uri,
+    /// Whether the request's own path follows the URL.
+    keeps_path: bool,
+    status: u16,
+}
+
+fn redirect(reader: &mut Reader<'_>) -> Result<Option<Redirect>, Refusal> {
+    let temporary = redirect_target(reader, "temporal-redirect", 302)?;
+    let permanent = redirect_target(reader, "permanent-redirect", 301)?;
+    let Some(RedirectTarget { url, keeps_path, status }) = temporary.or(permanent) else { return Ok(None) };
+
+    Ok(Some(Redirect {
+        host: parse_optional("redirect.host", url.host().map(str::to_ascii_lowercase).as_deref())?,
+        path: if keeps_path { None } else { Some(parse("redirect.path", url.path())?) },
+        scheme: parse_optional("redirect.scheme", url.scheme_str())?,
+        port: url.port_u16(),
+        prefix: None,
+        status: Some(status),
+    }))
+}
+
+fn redirect_target(
+    reader: &mut Reader<'_>,
+    name: &str,
+    default_status: u16,
+) -> Result<Option<RedirectTarget>, Refusal> {
+    let status = match reader.number(&format!("{name}-code"))? {
+        Some(status @ 300..=308) => status as u16,
+        _ => default_status,
+    };
+
+    reader.parsed(name, "a URL without a query, in which only a final $request_uri is a variable", |value| {
+        let start = value.strip_suffix("$request_uri");
+        let keeps_path = start.is_some();
+        let url: Uri = start.unwrap_or(value).parse().ok()?;
+
+        let is_absolute = url.scheme().is_some() && url.host().is_some();
+        let is_literal = url.query().is_none() && !url.to_string().contains('$');
+        // A rule can replace the matched prefix, but cannot put anything before it.
+        let prepends = keeps_path && url.path() != "/";
+        (is_absolute && is_literal && !prepends).then_some(RedirectTarget { url, keeps_path, status })
+    })
+}
+
+fn forwarded_prefix(reader: &mut Reader<'_>) -> Result<Option<HeaderChanges>, Refusal> {
+    let Some(prefix) = reader.text("x-forwarded-prefix") else { return Ok(None) };
+
+    let name = Field(http::HeaderName::from_static("x-forwarded-prefix"));
+    let value = parse("request_headers.set.x-forwarded-prefix", prefix)?;
+    Ok(Some(HeaderChanges { set: [(name, value)].into(), ..HeaderChanges::default() }))
+}
+
+fn upstream_host(reader: &mut Reader<'_>) -> Result<Option<Rewrite>, Refusal> {
+    let Some(authority) = reader.text("upstream-vhost") else { return Ok(None) };
+
+    let host = parse_optional("rewrite.host", authority.split(':').next())?;
+    Ok(Some(Rewrite { host, ..Rewrite::default() }))
+}

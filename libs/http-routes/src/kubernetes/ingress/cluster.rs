@@ -1,0 +1,50 @@
+//! The facts about a cluster that the translation of Ingresses looks up.
+
+use std::collections::BTreeSet;
+
+use crate::gateway::Credential;
+use crate::kubernetes::service::{PortRef, ServiceError};
+use crate::kubernetes::{Key, Pool};
+use crate::rule::User;
+
+/// The objects that Ingresses refer to. A look-up fails if its object is missing or cannot be used.
+pub trait Cluster {
+    /// The classes whose Ingresses are served together.
+    fn classes(&self) -> BTreeSet<&str>;
+
+    /// The instances behind a TCP port of a Service.
+    fn pool(&self, service: &Key, port: &PortRef) -> Result<Pool, ServiceError>;
+
+    /// The users in a Secret's password file.
+    fn users(&self, secret: &Key) -> Result<Vec<User>, SecretError>;
+
+    /// The authorities in a Secret, in PEM.
+    fn authorities(&self, secret: &Key) -> Result<String, SecretError>;
+
+    /// The certificate and the key in a Secret.
+    fn certificate(&mut self, secret: &Key) -> Result<Credential, SecretError>;
+
+    /// Whether a Secret exists, but has no private key.
+    fn lacks_key(&self, secret: &Key) -> bool;
+
+    /// The certificate for hosts that have none.
+    fn fallback_certificate(&self) -> Credential;
+}
+
+/// The reason why a Secret, or a ConfigMap with authorities, cannot be used. No message quotes its data.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum SecretError {
+    #[error("the {kind} {object} does not exist, or has no {field}")]
+    Missing { kind: &'static str, object: Key, field: &'static str },
+    #[error("{field} of the Secret {secret} is not text")]
+    NotText { secret: Key, field: &'static str },
+    #[error("{field} of the {kind} {object}: {why}")]
+    Invalid { kind: &'static str, object: Key, field: &'static str, why: &'static str },
+    #[error("the Secret {0} has no certificate and key in PEM")]
+    NotPem(Key),
+    #[error(
+        "the key of the Secret {secret} does not fit its certificate, or is of a kind that is not supported: {why}"
+    )]
+    UnusableKey { secret: Key, why: String },
+}

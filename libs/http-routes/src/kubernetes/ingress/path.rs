@@ -1,0 +1,96 @@
+//! The paths of an Ingress, and the requests that each matches.
+
+use super::verdict::Refusal;
+use crate::gateway::covering_rule;
+use crate::kubernetes::service::PortRef;
+use crate::normalise;
+use crate::rule::Rule;
+
+/// The paths that certificate authorities ask for over plain HTTP.
+const CHALLENGES: &str = "/.well-known/acme-challenge";
+
+/// One path of one host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct IngressPath {
+    /// The host, written like the name of a site.
+    pub(crate) host: String,
+    pub(crate) path: String,
+    pub(crate) kind: PathKind,
+    pub(crate) service: String,
+    pub(crate) port: PortRef,
+}
+
+/// The `pathType` of a path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PathKind {
+    /// The whole path.
+    Exact,
+    /// Whole segments.
+    Prefix,
+    /// Any path that begins with the text, which is what `ImplementationSpecific` means to ingress-nginx.
+    Text,
+    /// The `defaultBackend`.
+    Default,
+}
+
+/// How all paths of one host are matched.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Matching {
+    /// By their types.
+    Plain,
+    /// The same, but as expressions in the order of their lengths, because one is of the kind [`PathKind::Text`].
+    Text,
+    /// As expressions for the start of the path, in any case, whatever their types.
+    Regex,
+}
+
+impl IngressPath {
+    /// A rule that matches its requests, and does nothing with them.
+    pub(crate) fn condition(&self, matching: Matching) -> Result<Rule, Refusal> {
+        if matching == Matching::Regex && !self.path.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(Refusal::UnescapedExpression(self.path.clone()));
+        }
+
+        // Requests are matched in their normal form.
+        let normal = normalise::path(&self.path).unwrap_or_else(|_| self.path.as_str().into());
+        let mut rule = Rule::default();
+        match (matching, self.kind) {
+            (_, PathKind::Default) => {}
+            (Matching::Regex, _) => rule.regex = Some(self.parse(format!("(?i)(?:{}).*", self.path))?),
+            (_, PathKind::Exact) => rule.exact = Some(self.parse(self.path.clone())?),
+            (Matching::Plain, _) => rule.path = Some(self.parse(self.path.clone())?),
+            (_, PathKind::Prefix) => {
+                let prefix = regex_lite::escape(normal.trim_end_matches('/'));
+                rule.regex = Some(self.parse(format!("{prefix}(?:/.*)?"))?);
+            }
+            (_, PathKind::Text) => rule.regex = Some(self.parse(format!("{}.*", regex_lite::escape(&normal)))?),
+        }
+        Ok(rule)
+    }
+
+    /// A rule that matches at least its requests, even if it is not valid.
+    pub(crate) fn widest_condition(&self, matching: Matching) -> Rule {
+        self.condition(matching).unwrap_or_else(|_| covering_rule(&self.path))
+    }
+
+    /// Whether it answers a certificate authority, and so is never redirected to HTTPS.
+    pub(crate) fn is_challenge(&self) -> bool {
+        self.path.starts_with(CHALLENGES)
+    }
+
+    /// Whether it matches a request's path when it is not read as an expression.
+    pub(super) fn covers(&self, requested: &str) -> bool {
+        match self.kind {
+            PathKind::Exact => requested == self.path,
+            PathKind::Prefix => {
+                let rest = requested.strip_prefix(self.path.trim_end_matches('/'));
+                rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+            }
+            PathKind::Text | PathKind::Default => requested.starts_with(&self.path),
+        }
+    }
+
+    fn parse<T: TryFrom<String, Error = String>>(&self, text: String) -> Result<T, Refusal> {
+        T::try_from(text).map_err(|why| Refusal::InvalidPath { path: self.path.clone(), why })
+    }
+}

@@ -1,0 +1,104 @@
+//! The ways in which an Ingress is refused, or served differently than it asks.
+
+use std::collections::BTreeSet;
+
+use super::cluster::SecretError;
+use crate::claims;
+use crate::kubernetes::Key;
+use crate::kubernetes::service::ServiceError;
+use crate::values::{Invalid, quoted};
+
+/// The verdict on one Ingress.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Verdict {
+    /// The first reason why it is not served.
+    pub refusal: Option<Refusal>,
+    /// The ways in which it is served differently than it asks.
+    pub warnings: Vec<Warning>,
+    /// The Secret with the passwords that protect it.
+    pub password_secret: Option<String>,
+}
+
+/// The reason why an Ingress is not served.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum Refusal {
+    #[error("the annotation {name} is {}, which is not {expected}", quoted(value))]
+    MalformedAnnotation { name: String, value: String, expected: &'static str },
+    #[error("an annotation is not valid: {0}")]
+    InvalidAnnotation(#[from] Invalid),
+    #[error(
+        "the annotation {0} is configuration for nginx, which may protect the backend; \
+         replace it with an HTTPRoute or a RoutePolicy"
+    )]
+    Snippet(String),
+    #[error(
+        "the annotation {0} protects the backend in a way that is not supported; \
+         remove it, or use a Gateway with a RoutePolicy"
+    )]
+    UnsupportedProtection(String),
+    #[error("{annotation} of the Ingress {ingress} protects its whole host, and is not supported")]
+    GuardedHost { annotation: String, ingress: String },
+    #[error("with ssl-passthrough the proxy sees no requests, so it cannot authenticate them")]
+    PassthroughWithAuth,
+    #[error("ssl-passthrough needs a host without a wildcard in each rule")]
+    PassthroughWithWildcard,
+    #[error("proxy-ssl-verify needs the annotations proxy-ssl-secret and proxy-ssl-name")]
+    IncompleteVerification,
+    #[error("proxy-ssl-name is {0}, which is no host name")]
+    InvalidServerName(String),
+    #[error("auth-type needs the annotation auth-secret")]
+    NoPasswordSecret,
+    #[error("auth-url needs an Ingress of its own for {0}, without authentication, ranges or rewrites")]
+    NoAuthIngress(String),
+    #[error("the canary's header: {}", .0.why)]
+    InvalidCanary(Invalid),
+    #[error("the backend of {0} is not a Service")]
+    NotAService(String),
+    #[error("the path {0} is an expression, so write its spaces and letters beyond ASCII as %XX")]
+    UnescapedExpression(String),
+    #[error("the path {path}: {why}")]
+    InvalidPath { path: String, why: String },
+    #[error("{}", claims::refusal(host, holder))]
+    HostTaken { host: String, holder: String },
+    #[error("the Secret {0} is in another namespace")]
+    ForeignSecret(String),
+    #[error(transparent)]
+    InvalidRule(Invalid),
+    #[error(transparent)]
+    Secret(#[from] SecretError),
+    #[error(transparent)]
+    Service(#[from] ServiceError),
+}
+
+/// A way in which an Ingress is served differently than it asks.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum Warning {
+    #[error("the annotation {0} is another controller's, so any protection that it gives is missing")]
+    ForeignProtection(String),
+    #[error("the classes {} get the same address, so none of them keeps an Ingress private", .0.join(", "))]
+    MixedClasses(Vec<String>),
+    #[error("the annotation {0} has no effect")]
+    IgnoredAnnotation(String),
+    #[error("tls names no Secret, so clients see a certificate that they do not trust")]
+    NoCertificate,
+    #[error("{0}, so clients see a certificate that they do not trust")]
+    UnusableCertificate(SecretError),
+    #[error("the older Ingress {holder} has the path {path}")]
+    PathTaken { path: String, holder: Key },
+    #[error("no other Ingress has the path {0} of this canary")]
+    LoneCanary(String),
+    #[error(transparent)]
+    Backend(ServiceError),
+}
+
+impl Warning {
+    /// The warning for serving several classes together, which people use to keep private hosts apart.
+    #[must_use]
+    pub fn for_classes(classes: &BTreeSet<&str>) -> Option<Self> {
+        (classes.len() > 1).then(|| Self::MixedClasses(classes.iter().map(ToString::to_string).collect()))
+    }
+}

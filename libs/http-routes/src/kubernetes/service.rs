@@ -1,0 +1,201 @@
+//! Services, and the resolution of a reference to one of their ports.
+
+use std::fmt;
+
+use serde::Deserialize;
+
+use super::key::Key;
+use super::plan::{Pool, Source};
+use crate::names::is_below;
+use crate::rule::Protocol;
+
+/// The `spec` of a Service.
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ServiceSpec {
+    /// Its ports.
+    pub ports: Vec<ServicePort>,
+    /// Its virtual address; empty or `None` if it has none.
+    #[serde(rename = "clusterIP")]
+    pub cluster_ip: String,
+    r#type: ServiceType,
+    external_name: String,
+}
+
+#[derive(Debug, Default, PartialEq, Deserialize)]
+enum ServiceType {
+    ExternalName,
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+/// One port of a Service.
+#[derive(Debug, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ServicePort {
+    /// Its name, which may be empty.
+    pub name: String,
+    /// Its number.
+    pub port: Option<u16>,
+    /// The application protocol that it declares.
+    pub app_protocol: Option<AppProtocol>,
+    protocol: Option<Transport>,
+}
+
+impl ServicePort {
+    /// Its transport protocol.
+    #[must_use]
+    pub fn transport(&self) -> Transport {
+        self.protocol.unwrap_or(Transport::Tcp)
+    }
+}
+
+/// The `appProtocol` of a port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+pub enum AppProtocol {
+    /// HTTP/1.1 without TLS.
+    #[serde(rename = "http", alias = "kubernetes.io/ws")]
+    Http1,
+    /// HTTP/2 without TLS.
+    #[serde(rename = "http2", alias = "grpc", alias = "kubernetes.io/h2c")]
+    Http2,
+    /// Anything else.
+    #[serde(other)]
+    Other,
+}
+
+/// The `protocol` of a port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub enum Transport {
+    /// TCP.
+    Tcp,
+    /// UDP.
+    Udp,
+    /// One that the proxy does not carry.
+    #[serde(other)]
+    Other,
+}
+
+impl fmt::Display for Transport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Tcp => "TCP",
+            Self::Udp => "UDP",
+            Self::Other => "other",
+        })
+    }
+}
+
+/// The way in which a reference names a port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PortRef {
+    /// By its number.
+    Number(u16),
+    /// By its name.
+    Name(String),
+    /// Not at all.
+    Missing,
+}
+
+impl fmt::Display for PortRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Number(number) => write!(f, "{number}"),
+            Self::Name(name) => write!(f, "{name:?}"),
+            Self::Missing => f.write_str("null"),
+        }
+    }
+}
+
+/// The controller's settings that say where a Service of the type ExternalName may lead.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct AllowedDomains {
+    /// The domains that the administrator has allowed, or `*`.
+    pub external_names: Vec<String>,
+    /// The overlay's own domain, which is always allowed.
+    pub overlay_domain: String,
+}
+
+impl AllowedDomains {
+    fn allow(&self, name: &str) -> bool {
+        let mut domains = self.external_names.iter().chain([&self.overlay_domain]);
+        domains.any(|domain| domain == "*" || domain == name || is_below(name, domain))
+    }
+}
+
+/// A port that a reference leads to.
+#[derive(Debug)]
+pub struct ResolvedPort {
+    /// Its instances.
+    pub pool: Pool,
+    /// The version of HTTP that it declares.
+    pub protocol: Protocol,
+}
+
+/// The reason why a reference to a Service leads nowhere.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum ServiceError {
+    #[error("the Service {0} does not exist")]
+    NotFound(Key),
+    #[error("the Service {service} has no {transport} port {port}")]
+    NoSuchPort { service: Key, transport: Transport, port: PortRef },
+    #[error("the Service {service} leads to {name}, which the chart's gateway.externalNames does not allow")]
+    ForbiddenName { service: Key, name: String },
+}
+
+impl ServiceSpec {
+    /// Whether it has a ClusterIP. The nodes know nothing of other Services.
+    #[must_use]
+    pub fn has_cluster_ip(&self) -> bool {
+        !matches!(self.cluster_ip.as_str(), "" | "None")
+    }
+
+    /// Resolves a port of this Service, whose name is `key`.
+    ///
+    /// # Errors
+    /// When it has no such port, or leads to a name that is not allowed.
+    pub fn resolve(
+        &self,
+        key: &Key,
+        port: &PortRef,
+        transport: Transport,
+        domains: &AllowedDomains,
+    ) -> Result<ResolvedPort, ServiceError> {
+        let no_such_port = || ServiceError::NoSuchPort { service: key.clone(), transport, port: port.clone() };
+        let declared = self.find_port(port, transport);
+        let number = match port {
+            PortRef::Number(number) => *number,
+            _ => declared.and_then(|declared| declared.port).ok_or_else(no_such_port)?,
+        };
+
+        // A Service of the type ExternalName need not declare its ports.
+        let source = if self.r#type == ServiceType::ExternalName {
+            let name = self.external_name.trim_end_matches('.').to_owned();
+            if !domains.allow(&name) {
+                return Err(ServiceError::ForbiddenName { service: key.clone(), name });
+            }
+            Source::Name(name, number)
+        } else {
+            Source::Service(key.clone(), declared.ok_or_else(no_such_port)?.name.clone())
+        };
+
+        let suffix = if transport == Transport::Udp { "/udp" } else { "" };
+        let protocol = match declared.and_then(|declared| declared.app_protocol) {
+            Some(AppProtocol::Http2) => Protocol::Http2,
+            _ => Protocol::Http1,
+        };
+        Ok(ResolvedPort { pool: Pool { key: format!("{key}:{number}{suffix}"), source }, protocol })
+    }
+
+    fn find_port(&self, reference: &PortRef, transport: Transport) -> Option<&ServicePort> {
+        self.ports.iter().filter(|port| port.transport() == transport).find(|port| match reference {
+            PortRef::Number(number) => port.port == Some(*number),
+            PortRef::Name(name) => port.name == *name,
+            PortRef::Missing => false,
+        })
+    }
+}
