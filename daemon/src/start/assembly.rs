@@ -63,7 +63,7 @@ use crate::state::packet_path::PacketPath;
 use crate::state::rule_names::RuleNames;
 use crate::state::settings::check_identities;
 use crate::storage::{self, BootEpoch};
-use crate::take_over::{Footing, Inheritance, Run};
+use crate::take_over::{Inheritance, Run, SharedSettings};
 
 /// Capacity of the queue from the workers to the handshake thread.
 const HANDSHAKE_QUEUE: usize = 512;
@@ -133,7 +133,7 @@ fn tun_mtu(config: &Config, seen: impl Iterator<Item = SocketAddr>) -> Mtu {
 pub(super) struct Assembled {
     pub(super) parts: Arc<Parts>,
     /// With the number of workers that the device has room for.
-    pub(super) footing: Footing,
+    pub(super) shared_settings: SharedSettings,
     /// Its first tables are in force.
     pub(super) driver: Driver,
     pub(super) ports: Ports,
@@ -154,7 +154,8 @@ pub(super) async fn assemble_member(
     mut inheritance: Option<&mut Inheritance>,
 ) -> Result<Assembled, ApiError> {
     check_identities(&config)?;
-    let mut footing = Footing::of(&config).ok_or_else(|| internal("a member cannot start", "it has no cluster"))?;
+    let mut shared_settings =
+        SharedSettings::of(&config).ok_or_else(|| internal("a member cannot start", "it has no cluster"))?;
     let (identity, aftermath) = (identity(&config)?, std::mem::take(&mut process.aftermath));
     let run = inheritance.as_ref().map(|inheritance| &inheritance.run);
     let keys = run.map_or_else(|| wireguard_keys(&config), |run| Ok(Keys::from_secret(*run.wireguard_secret)))?;
@@ -168,9 +169,9 @@ pub(super) async fn assemble_member(
     let mut ports = Ports::open(&config, mtu, &process.descriptors)?;
     if ports.queues[0].offload() == Offload::None {
         // The plain device has one queue.
-        footing.workers = 1;
+        shared_settings.workers = 1;
     }
-    let workers = usize::from(footing.workers);
+    let workers = usize::from(shared_settings.workers);
     ports.grow(&config, run.map_or(workers, |run| workers.min(run.workers.into())), &process.descriptors)?;
     let (queue, found) = (&ports.queues[0], ports.found);
 
@@ -252,7 +253,7 @@ pub(super) async fn assemble_member(
     let threads = ThreadInputs { worker_inboxes, keys, handshake_messages };
     let writers =
         WriterInputs { backend, issuer: Some(issuer), boot_epoch: Some(boot_epoch), membership, service_flows };
-    Ok(Assembled { parts, footing, driver, ports, threads, writers, plumbing_thread, left })
+    Ok(Assembled { parts, shared_settings, driver, ports, threads, writers, plumbing_thread, left })
 }
 
 /// The zero of the flow tables' clocks. It stays that of the run, so that flows keep their age.

@@ -134,7 +134,7 @@ pub(super) async fn give(
         translator_seed: path.shared.translator.seed(),
         age: Duration::from_millis(path.shared.translator.now_ms(Instant::now())),
         probe_id: path.shared.probe_id,
-        workers: running.footing.workers,
+        workers: running.shared_settings.workers,
         edge_addresses: parts.plumbing.edge_rules().borrow().addresses.clone(),
     };
     let giver = Giver { packet_path: Arc::clone(&path), director: Arc::clone(&parts.director) };

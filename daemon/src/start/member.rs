@@ -42,7 +42,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     {
         return Ok(give_way(process, refusal));
     }
-    let Assembled { parts, footing, mut driver, ports, threads, writers, plumbing_thread, left } =
+    let Assembled { parts, shared_settings, mut driver, ports, threads, writers, plumbing_thread, left } =
         assemble_member(process, config, inheritance.as_mut()).await?;
     let (threads, took_over) = match &mut inheritance {
         Some(inheritance) => hand_over::take(process, (&parts, &mut driver), inheritance, (ports, threads)).await?,
@@ -58,7 +58,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     parts.packet_path.offloader.get().inspect(|fast_path| fast_path.begin());
     let first_version = writers.boot_epoch.as_ref().map(|epoch| epoch.value).filter(|_| inheritance.is_some());
     let mut displaced = pin!(process.rivals.displaced(Arc::clone(&parts.gossip_view), driver.boot_epoch()));
-    let mut running = Running::start(process, (Arc::clone(&parts), footing), (driver, threads), writers);
+    let mut running = Running::start(process, (Arc::clone(&parts), shared_settings), (driver, threads), writers);
     if inheritance.is_none() {
         start_writers(process, &mut running).await;
     }
@@ -90,7 +90,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
         let Some(successor) = Successor::greet(caller, &process.upgrades, &process.events).await else { continue };
         let successor = Box::new(successor);
         let has_device = has_queue(&parts.settings.config.load().overlay.interface, &process.descriptors);
-        match successor.plan(&running.footing) {
+        match successor.plan(&running.shared_settings) {
             Err(refusal) => successor.dismiss(&refusal).await,
             Ok(Plan::StopFirst(why)) => break End::Replaced(successor, why),
             Ok(_) if !has_device => {

@@ -27,7 +27,7 @@ use crate::membership::{IssuerTask, SavedMembership, keep, save_epoch};
 use crate::process::descriptors::Descriptors;
 use crate::process::halt::Halt;
 use crate::requests::{Api, Parts};
-use crate::take_over::{Footing, Outcome};
+use crate::take_over::{Outcome, SharedSettings};
 use crate::uapi::WgDevice;
 use crate::{http_api, storage, streams};
 
@@ -44,7 +44,7 @@ pub(super) struct WriterInputs {
 /// The tasks and threads of a member.
 pub(super) struct Running {
     pub(super) parts: Arc<Parts>,
-    pub(super) footing: Footing,
+    pub(super) shared_settings: SharedSettings,
     pub(super) threads: Threads,
     /// Whether a signal to stop came during a hand-over that then failed.
     pub(super) must_stop: bool,
@@ -110,7 +110,7 @@ impl Running {
     /// Starts the driver, the DNS server and the streams. A server that cannot start becomes a problem.
     pub(super) fn start(
         process: &Process,
-        (parts, footing): (Arc<Parts>, Footing),
+        (parts, shared_settings): (Arc<Parts>, SharedSettings),
         (driver, threads): (Driver, Threads),
         inputs: WriterInputs,
     ) -> Self {
@@ -119,7 +119,18 @@ impl Running {
         let mut servers = Vec::new();
         let names = Names { thread: serve_names(&parts, &process.descriptors, halted, &mut servers), halt, servers };
         let streams = Streams::start(&parts, &process.descriptors);
-        Self { parts, footing, threads, must_stop: false, stop_driver, driver, names, streams, inputs, writers: None }
+        Self {
+            parts,
+            shared_settings,
+            threads,
+            must_stop: false,
+            stop_driver,
+            driver,
+            names,
+            streams,
+            inputs,
+            writers: None,
+        }
     }
 
     pub(super) fn has_writers(&self) -> bool {

@@ -12,7 +12,7 @@ use overlay_wire::HostId;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::footing::Footing;
+use super::shared_settings::SharedSettings;
 use crate::changes::saved_driver::SavedDriver;
 use crate::kubernetes::SavedPod;
 
@@ -58,7 +58,8 @@ pub(super) struct Hello {
     #[serde(default)]
     pub(super) pod: Option<String>,
     /// `None` if the successor would wait in standby.
-    pub(super) footing: Option<Footing>,
+    #[serde(rename = "footing")]
+    pub(super) shared_settings: Option<SharedSettings>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

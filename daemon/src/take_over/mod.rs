@@ -6,18 +6,18 @@
 
 mod door;
 mod flows;
-mod footing;
 mod link;
 mod message;
 mod predecessor;
+mod shared_settings;
 mod successor;
 #[cfg(test)]
 mod tests;
 mod trial;
 
 pub(crate) use door::{Caller, Door};
-pub(crate) use footing::Footing;
 pub(crate) use message::Run;
 pub(crate) use predecessor::{Aftermath, Giver, Outcome, Plan, Successor};
+pub(crate) use shared_settings::SharedSettings;
 pub(crate) use successor::{Inheritance, Offered, Predecessor, report_failure};
 pub(crate) use trial::Trial;

@@ -16,9 +16,9 @@ use tokio::task::{JoinSet, spawn_blocking};
 
 use super::door::Caller;
 use super::flows::{Copy, FEW_NAMES};
-use super::footing::Footing;
 use super::link::{Link, LinkError, STEP_WITHIN};
 use super::message::{Handing, Hello, Message, Offer, Run, common_version};
+use super::shared_settings::SharedSettings;
 use super::successor::{CONNECTION, SIBLING};
 use super::trial::{PROVEN_WITHIN_AFTER_RESTART, TRIAL};
 use crate::changes::director_handle::{Change, DirectorHandle};
@@ -146,17 +146,17 @@ impl Successor {
         })
     }
 
-    /// Decides how a member with this footing hands over.
+    /// Decides how a member with these settings hands over.
     ///
     /// # Errors
     /// When the successor would be no member, and so take the overlay off the host.
-    pub(crate) fn plan(&self, own: &Footing) -> Result<Plan, ApiError> {
-        let Some(footing) = &self.hello.footing else {
+    pub(crate) fn plan(&self, own: &SharedSettings) -> Result<Plan, ApiError> {
+        let Some(shared_settings) = &self.hello.shared_settings else {
             let why = "its configuration does not make this host a member";
             let next = "correct the configuration; `overlayctl leave` takes a host out of its cluster";
             return Err(ApiError::new(Code::TakeOver, "a successor was refused", why, next));
         };
-        Ok(match (common_version(self.hello.versions), footing.obstacle(own)) {
+        Ok(match (common_version(self.hello.versions), shared_settings.obstacle(own)) {
             (Some(version), None) => Plan::SideBySide(version),
             (None, _) => Plan::StopFirst("the two releases have no version of the hand-over in common".to_owned()),
             (_, Some(obstacle)) => Plan::StopFirst(obstacle),

@@ -20,9 +20,9 @@ use tokio::task::spawn_blocking;
 
 use super::door::path_beside;
 use super::flows;
-use super::footing::Footing;
 use super::link::{Frame, Link, LinkError, STEP_WITHIN};
 use super::message::{Handing, Hello, Message, Offer, Run, VERSIONS};
+use super::shared_settings::SharedSettings;
 use crate::changes::saved_driver::{SavedDriver, SavedPeer};
 use crate::process::descriptors::Descriptors;
 use crate::process::upgrades::{CHILD_MARK, failure, may_take_over, own_cgroups, own_pod};
@@ -107,7 +107,7 @@ impl Predecessor {
             software,
             cgroups: own_cgroups(),
             pod: own_pod(),
-            footing: Footing::of(config),
+            shared_settings: SharedSettings::of(config),
         };
         let (offer, mut received) = on_link(&self.link, |link| {
             link.send(&Message::Hello(hello))?;

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use overlay_dataplane::Conntrack;
 use overlay_dataplane::service::Translator;
 
-use super::footing::Footing;
 use super::link::{Frame, Link, LinkError, Table};
 use super::message::{Message, VERSIONS, common_version};
+use super::shared_settings::SharedSettings;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -64,13 +64,13 @@ fn newest_common_version_is_chosen() {
 
 #[test]
 fn only_settings_that_both_know_and_fewer_workers_stand_in_the_way() {
-    let footing = |settings: &str, workers: u16| -> Footing {
+    let shared_settings = |settings: &str, workers: u16| -> SharedSettings {
         serde_json::from_str(&format!(r#"{{"settings":{{{settings}}},"workers":{workers}}}"#)).unwrap()
     };
-    let before = footing(r#""a":"1","b":"1""#, 2);
-    assert_eq!(footing(r#""a":"1","c":"7""#, 3).obstacle(&before), None);
-    assert_eq!(footing(r#""a":"2","b":"2""#, 2).obstacle(&before).unwrap(), "a, b have changed");
-    assert_eq!(footing(r#""a":"1""#, 1).obstacle(&before).unwrap(), "there are fewer workers");
+    let before = shared_settings(r#""a":"1","b":"1""#, 2);
+    assert_eq!(shared_settings(r#""a":"1","c":"7""#, 3).obstacle(&before), None);
+    assert_eq!(shared_settings(r#""a":"2","b":"2""#, 2).obstacle(&before).unwrap(), "a, b have changed");
+    assert_eq!(shared_settings(r#""a":"1""#, 1).obstacle(&before).unwrap(), "there are fewer workers");
 }
 
 /// A release must read the messages of its neighbours, and write nothing less.

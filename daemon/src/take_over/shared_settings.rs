@@ -12,14 +12,14 @@ const MAX_DEFAULT_WORKERS: u16 = 4;
 
 /// A member's identity, its sockets and its marks on the host.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Footing {
+pub(crate) struct SharedSettings {
     /// Each setting as text, by its key.
     settings: BTreeMap<String, String>,
     /// The number of workers: as configured, or else one for each core.
     pub(crate) workers: u16,
 }
 
-impl Footing {
+impl SharedSettings {
     /// Returns `None` for a host in standby. A key that cannot be read stops the start later.
     pub(crate) fn of(config: &Config) -> Option<Self> {
         let (node, overlay, plumbing) = (&config.node, &config.overlay, &config.plumbing);
@@ -60,7 +60,7 @@ impl Footing {
         })
     }
 
-    /// Why a successor with this footing cannot run beside a predecessor with `before`. Keys that only one of them knows do not count.
+    /// Why a successor with these settings cannot run beside a predecessor with `before`. Keys that only one of them knows do not count.
     pub(super) fn obstacle(&self, before: &Self) -> Option<String> {
         let differs = |(key, value): &(&String, &String)| before.settings.get(*key).is_some_and(|old| old != *value);
         let changed: Vec<&str> = self.settings.iter().filter(differs).map(|(key, _)| key.as_str()).collect();
