@@ -7,10 +7,9 @@ use std::time::Instant;
 
 use overlay_control::ProblemCode;
 use overlay_control::api::{Problem, ProxyReport, RequestLog};
+use overlay_director::mesh::Pairs;
 use overlay_plumbing::resident::Residents;
 use serde::{Deserialize, Serialize};
-
-use super::pairs::Pairs;
 
 /// The seconds without a report after which a proxy counts as stopped. They are counted, so a pause of the daemon does not add up.
 const MAX_SILENT_SECONDS: u32 = 5;

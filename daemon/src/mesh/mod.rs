@@ -3,7 +3,6 @@
 mod keeper;
 mod link;
 mod naming;
-mod pairs;
 mod state;
 
 pub(crate) use keeper::MeshKeeper;

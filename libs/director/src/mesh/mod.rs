@@ -4,6 +4,7 @@
 //! [`MeshFacts`].
 
 mod kubernetes;
+mod pairs;
 mod switched;
 #[cfg(test)]
 mod tests;
@@ -14,6 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_control::ProblemCode;
 use overlay_control::api::{MeshService, MeshServiceInfo, PoolInstance, Problem};
 
+pub use self::pairs::Pairs;
 pub use self::switched::Switched;
 pub use crate::mesh_facts::{MeshFacts, Way, Ways};
 

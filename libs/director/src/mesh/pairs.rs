@@ -12,8 +12,9 @@ const MAX_NAME_BYTES: usize = 512;
 /// How long a pair outlasts its last request. Clients come and go, and would fill the table.
 const LASTS: Duration = Duration::from_secs(3600);
 
+/// The counters of all pairs.
 #[derive(Debug, Default)]
-pub(crate) struct Pairs {
+pub struct Pairs {
     /// Each client's pairs, sorted by service.
     by_client: BTreeMap<String, Vec<Pair>>,
     count: usize,
@@ -48,7 +49,7 @@ impl Pair {
 
 impl Pairs {
     /// Adds the growth of a pair's counters. The figure's site is the client.
-    pub(super) fn add(&mut self, more: &SiteFigure, now: Instant) {
+    pub fn add(&mut self, more: &SiteFigure, now: Instant) {
         let find = |pairs: &[Pair], service: &str| pairs.binary_search_by(|it| (*it.service).cmp(service));
         let is_known = self.by_client.get(&more.site).is_some_and(|pairs| find(pairs, &more.service).is_ok());
         let has_room = is_known || self.count < MAX_PAIRS && more.site.len() + more.service.len() < MAX_NAME_BYTES;
@@ -66,7 +67,7 @@ impl Pairs {
     }
 
     /// Forgets the pairs that have had no request for long.
-    pub(super) fn handle_timeout(&mut self, now: Instant) {
+    pub fn handle_timeout(&mut self, now: Instant) {
         self.by_client.retain(|_, pairs| {
             pairs.retain(|pair| now < pair.counted + LASTS);
             !pairs.is_empty()
@@ -74,7 +75,8 @@ impl Pairs {
         self.count = self.by_client.values().map(Vec::len).sum();
     }
 
-    pub(crate) fn figures(&self) -> impl Iterator<Item = SiteFigure> {
+    /// The counters of each pair, with the client in place of the site.
+    pub fn figures(&self) -> impl Iterator<Item = SiteFigure> {
         self.by_client.iter().flat_map(|(client, pairs)| pairs.iter().map(|pair| pair.figure(client)))
     }
 }
