@@ -4,6 +4,7 @@
 
 pub mod changes;
 mod control_socket;
+mod coordinator;
 pub mod discovery;
 mod driver;
 mod edge;

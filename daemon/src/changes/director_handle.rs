@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use overlay_config::Config;
 use overlay_control::ApiError;
+pub use overlay_director::sites::SiteNews;
 use overlay_director::{Input, PolicyChange, Revision};
 use overlay_routing::gossip::{Introduction, MemberView};
 use overlay_wire::HostId;
@@ -71,15 +72,6 @@ pub enum Change {
     SearchLabels(Labels, oneshot::Sender<usize>),
     /// Save the driver's state for a successor.
     Save(Occasion, oneshot::Sender<Box<SavedDriver>>),
-}
-
-/// Gossip's knowledge about sites.
-#[derive(Debug)]
-pub struct SiteNews {
-    pub(crate) parts: Vec<(HostId, Parts)>,
-    /// The hosts that may write for the whole cluster.
-    pub(crate) definers: BTreeSet<HostId>,
-    pub(crate) revoked: BTreeSet<HostId>,
 }
 
 /// A request about membership, from the issuer or the API.

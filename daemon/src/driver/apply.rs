@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use overlay_control::first_names;
 use overlay_director::elections::{Orders, Outcomes};
-use overlay_director::{Chore, Event, Input, Outputs, PolicyTrial, Step};
+use overlay_director::{Chore, Event, Input, Outputs, PolicyTrial, Step, coordinator};
 use overlay_plumbing::{Desired, PlumbingHandle};
 use overlay_routing::gossip::GossipEvent;
 use overlay_routing::policy::PolicyRefusal;
@@ -21,6 +21,7 @@ use crate::discovery::names::ClusterDns;
 use crate::edge::Neighbours;
 use crate::health::problem_board::Reporter;
 use crate::kubernetes::trusted_dns;
+use crate::mesh::FilterState;
 use crate::process::clock::unix_ms;
 
 /// The most connections that are shown to a new egress gateway at once.
@@ -77,7 +78,7 @@ impl Driver {
             GossipEvent::RecordChanged { key }
                 if key.kind == RecordKind::SITES && key.owner != self.gossip.host_id() =>
             {
-                self.parts.sites.note_document(key.owner);
+                self.parts.coordinator.notify(coordinator::Input::Document(key.owner));
             }
             GossipEvent::OwnIdentityElsewhere { .. } => {
                 self.parts.problem_board.set_duplicate_identity("another machine of this cluster");
@@ -112,7 +113,10 @@ impl Driver {
         }
         if let Some(snapshot) = out.snapshot.take() {
             let has_same_rules = path.shared.snapshot.load().tables.policy.shares_source_with(&snapshot.tables.policy);
-            let filter = (snapshot.tables.revision, snapshot.tables.policy.has_request_rules());
+            let filter = FilterState {
+                revision: snapshot.tables.revision,
+                has_request_rules: snapshot.tables.policy.has_request_rules(),
+            };
             path.apply(snapshot);
             parts.mesh.filter.send_if_modified(|known| std::mem::replace(known, filter) != filter);
             if !has_same_rules {
@@ -174,7 +178,7 @@ impl Driver {
             parts.name_state.upstreams.cluster.store(dns);
         }
         if let Some(refused) = out.service_problems.take() {
-            parts.sites.note_members_heard();
+            parts.coordinator.notify(coordinator::Input::MembersHeard);
             let away = instances::problems(&state.registry);
             parts.report(Reporter::Services, &[("service-refused", refused), ("instance-away", away)]);
         }

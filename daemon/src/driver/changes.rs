@@ -35,11 +35,8 @@ impl Driver {
             Change::Edge(done) => self.reply_after(&[Step::Edge], done, ()),
             Change::Turn(done) => self.reply_after(&[], done, ()),
             Change::ReadSites(members, done) => {
-                let (gossip, view) = (&self.gossip, self.parts.gossip_view.view.load());
-                let parts = members.into_iter().map(|host| (host, gossip.table_of::<Sites>(host))).collect();
-                let hosts = view.members.iter().map(|member| member.host).chain([gossip.host_id()]);
-                let definers = hosts.filter(|host| gossip.may_define_services(*host)).collect();
-                let _ = done.send(SiteNews { parts, definers, revoked: gossip.revoked().clone() });
+                let view = self.parts.gossip_view.view.load();
+                let _ = done.send(SiteNews::read(&self.gossip, &view, &members));
             }
             Change::PublishSites(parts, waiting, done) => {
                 self.gossip.publish_table::<Sites>(&parts, &waiting, now);

@@ -36,6 +36,7 @@ use crate::membership::MembershipState;
 use crate::mesh::MeshState;
 use crate::sites::SiteState;
 use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::coordinator::SharedCoordinator;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::{HostFacts, offers_aes};
 use crate::state::limits::Limits;
@@ -62,6 +63,7 @@ pub(crate) struct DriverParts {
     pub(crate) service_state: Arc<ServiceState>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) mesh: Arc<MeshState>,
+    pub(crate) coordinator: Arc<SharedCoordinator>,
     pub(crate) sites: Arc<SiteState>,
 }
 

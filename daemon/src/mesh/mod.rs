@@ -1,9 +1,8 @@
-//! The mesh on this host: the task that plans it, the link to the host's mesh proxy, and the names of its clients.
+//! The mesh on this host: its shared state and file, and the meaning of its tickets.
 
-mod keeper;
-mod link;
 mod naming;
 mod state;
+mod tickets;
 
-pub(crate) use keeper::MeshKeeper;
-pub(crate) use state::MeshState;
+pub(crate) use state::{FilterState, MeshState};
+pub(crate) use tickets::describe_ticket;

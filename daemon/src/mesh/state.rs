@@ -1,15 +1,17 @@
-//! The shared state of the mesh, and its file.
+//! The state of the mesh that tasks share, and its file. The coordinator decides what goes into both.
 
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use overlay_control::ApiError;
 use overlay_control::api::{MeshRun, MeshServiceInfo, MeshStatus, MeshTables};
+use overlay_director::coordinator::{ProxyKind, SavedMesh};
 use overlay_director::mesh::MeshFacts;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
-use super::link::{Endpoint, MeshLink};
+use crate::process::errors::ended;
+use crate::state::coordinator::SharedCoordinator;
 use crate::storage::{Slots, StateDir, StateError};
 
 const FILE: &str = "mesh";
@@ -21,75 +23,79 @@ pub(crate) struct MeshState {
     pub(crate) facts: watch::Sender<Arc<MeshFacts>>,
     /// The proxy's tables. Their revision is 0 until this host has heard from the members.
     pub(crate) tables: watch::Sender<Arc<MeshTables>>,
-    /// The revision of the filter in force, and whether it has rules about requests.
-    pub(crate) filter: watch::Sender<(u64, bool)>,
-    pub(crate) link: Mutex<MeshLink>,
-    pub(super) list: ArcSwap<Vec<MeshServiceInfo>>,
-    /// Notified when requests for a tap have arrived.
-    pub(crate) lines: Notify,
-    pub(crate) wake: Notify,
+    pub(crate) filter: watch::Sender<FilterState>,
+    pub(crate) services: ArcSwap<Vec<MeshServiceInfo>>,
     /// `None` once the host has left its cluster. Only blocking threads lock it.
     file: Mutex<Option<Slots>>,
 }
 
-/// The contents of the file. Without them a restarted daemon would balance by connection for a moment, against the services' rules.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Saved {
-    pub(super) facts: MeshFacts,
-    pub(super) proxies: Vec<Endpoint>,
+/// The packet filter in force, as far as it concerns the mesh.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct FilterState {
+    pub(crate) revision: u64,
+    pub(crate) has_request_rules: bool,
 }
 
 impl MeshState {
-    /// Loads the saved state.
+    /// Loads the saved state, and returns it for the coordinator too.
     ///
     /// # Errors
     /// When the file is newer, damaged beyond repair, foreign or unreadable.
-    pub(crate) fn open(directory: &Arc<StateDir>) -> Result<Self, StateError> {
+    pub(crate) fn open(directory: &Arc<StateDir>) -> Result<(Self, SavedMesh), StateError> {
         let (file, loaded) = Slots::open(directory, FILE, VERSION)?;
-        let saved = loaded.map_or(Ok(Saved::default()), |loaded| serde_json::from_slice(&loaded.payload));
-        let Saved { facts, proxies } = saved.unwrap_or_else(|error| {
+        let parsed = loaded.map_or(Ok(SavedMesh::default()), |loaded| serde_json::from_slice(&loaded.payload));
+        let saved = parsed.unwrap_or_else(|error| {
             tracing::error!(cause = %error, "the saved state of the mesh cannot be read; it is planned anew");
-            Saved::default()
+            SavedMesh::default()
         });
-        Ok(Self {
-            facts: watch::Sender::new(Arc::new(facts)),
+
+        let state = Self {
+            facts: watch::Sender::new(Arc::new(saved.facts.clone())),
             tables: watch::Sender::default(),
             filter: watch::Sender::default(),
-            link: Mutex::new(MeshLink::new(proxies)),
-            list: ArcSwap::default(),
-            lines: Notify::new(),
-            wake: Notify::new(),
+            services: ArcSwap::default(),
             file: Mutex::new(Some(file)),
-        })
+        };
+        Ok((state, saved))
     }
 
-    pub(crate) fn status(&self) -> MeshStatus {
+    pub(crate) fn status(&self, coordinator: &SharedCoordinator) -> MeshStatus {
         let facts = Arc::clone(&self.facts.borrow());
+        let connections = coordinator.read().supervisor(ProxyKind::Mesh).connections();
+
         MeshStatus {
             proxy: facts.run,
             addresses: facts.serving.clone(),
-            connections: self.link.lock().connections(),
-            has_request_rules: self.filter.borrow().1,
-            services: Vec::clone(&self.list.load()),
+            connections,
+            has_request_rules: self.filter.borrow().has_request_rules,
+            services: Vec::clone(&self.services.load()),
         }
     }
 
     /// The same for `status`; `None` on a host that needs no proxy.
-    pub(crate) fn summary(&self) -> Option<MeshStatus> {
-        Some(self.status()).filter(|status| status.proxy != MeshRun::Unneeded)
+    pub(crate) fn summary(&self, coordinator: &SharedCoordinator) -> Option<MeshStatus> {
+        Some(self.status(coordinator)).filter(|status| status.proxy != MeshRun::Unneeded)
     }
 
-    /// Saves the state. It waits for the disk.
-    pub(super) fn save(&self, saved: &Saved) -> Result<(), StateError> {
-        let payload = serde_json::to_vec(saved).expect("all keys of maps are strings");
-        self.file.lock().as_mut().map_or(Ok(()), |file| file.store(&payload))
+    /// Saves the state on a blocking thread.
+    pub(crate) async fn save(self: &Arc<Self>, saved: SavedMesh) -> Result<(), ApiError> {
+        let state = Arc::clone(self);
+        let thread = tokio::task::spawn_blocking(move || {
+            let payload = serde_json::to_vec(&saved).expect("all keys of maps are strings");
+            state.file.lock().as_mut().map_or(Ok(()), |file| file.store(&payload))
+        });
+
+        let stored = thread.await.map_err(|_| ended("writer of the mesh"))?;
+        stored.map_err(|error| error.to_api())
     }
 
     /// Removes the file.
     pub(crate) fn erase(&self) {
         if let Some(Err(error)) = self.file.lock().take().map(|mut file| file.erase()) {
-            tracing::error!(cause = %error, "the saved state of the mesh remains; remove it before this host joins again");
+            tracing::error!(
+                cause = %error,
+                "the saved state of the mesh remains; remove it before this host joins again"
+            );
         }
     }
 }

@@ -4,88 +4,88 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use overlay_control::api::{MESH_NAME, MeshNews, MeshProxyRequest, MeshRequest, MeshRun, MeshTables, Response, Tapped};
+use overlay_control::api::{MeshNews, MeshProxyRequest, MeshRequest, MeshRun, MeshTables, Response, TicketInfo};
 use overlay_control::{ApiError, Code};
-use tokio::time::timeout;
+use overlay_wire::mesh::Side;
 
-use super::done;
-use super::sites::{WATCH, await_lines};
-use crate::mesh::MeshKeeper;
+use super::proxy_link::{ProxyLink, WATCH_TIMEOUT};
+use crate::coordinator::HostReader;
+use crate::mesh::{MeshState, describe_ticket};
+use crate::state::coordinator::SharedCoordinator;
+use crate::state::packet_path::PacketPath;
 
 #[derive(Debug)]
 pub(crate) struct MeshRequests {
-    pub(crate) mesh_keeper: Arc<MeshKeeper>,
+    pub(super) coordinator: Arc<SharedCoordinator>,
+    pub(super) host_reader: Arc<HostReader>,
+    pub(super) link: ProxyLink,
+    pub(super) mesh: Arc<MeshState>,
+    pub(super) packet_path: Arc<PacketPath>,
 }
 
 impl MeshRequests {
     pub(super) async fn mesh(&self, request: MeshRequest) -> Result<Response, ApiError> {
-        let state = &self.mesh_keeper.mesh;
         match request {
-            MeshRequest::Status => Ok(Response::Mesh(state.status())),
-            MeshRequest::Tables => Ok(Response::MeshTables(Box::new(MeshTables::clone(&state.tables.borrow())))),
+            MeshRequest::Status => Ok(Response::Mesh(self.mesh.status(&self.coordinator))),
+            MeshRequest::Tables => Ok(Response::MeshTables(Box::new(MeshTables::clone(&self.mesh.tables.borrow())))),
             MeshRequest::Figures => {
                 self.check_proxy()?;
-                Ok(Response::MeshFigures(state.link.lock().pairs.figures().map(Into::into).collect()))
+                Ok(Response::MeshFigures(self.coordinator.read().mesh_metrics().map(Into::into).collect()))
             }
-            MeshRequest::Tap { from } => self.tap(from).await.map(Response::Tapped),
+            MeshRequest::Tap { from } => {
+                self.check_proxy()?;
+                Ok(Response::Tapped(self.link.tap(from).await))
+            }
+        }
+    }
+
+    pub(super) async fn proxy(&self, request: MeshProxyRequest) -> Response {
+        match request {
+            MeshProxyRequest::Watch { revision, filter } => Response::MeshNews(self.watch(revision, filter).await),
+            MeshProxyRequest::Report { addresses, report } => {
+                let host = self.host_reader.read();
+                self.link.report(*report, |coordinator, report| {
+                    coordinator.handle_mesh_report(&addresses, report, &host, Instant::now())
+                })
+            }
+            MeshProxyRequest::Ticket { address } => Response::Ticket(self.ticket(address).map(Box::new)),
         }
     }
 
     /// Refuses on a host that needs no proxy.
     fn check_proxy(&self) -> Result<(), ApiError> {
-        if self.mesh_keeper.mesh.facts.borrow().run != MeshRun::Unneeded {
+        if self.mesh.facts.borrow().run != MeshRun::Unneeded {
             return Ok(());
         }
-        let why = "no service is in the mesh, and no rule is about requests";
+
         Err(ApiError::new(
             Code::NotFound,
             "this host runs no mesh proxy",
-            why,
+            "no service is in the mesh, and no rule is about requests",
             "`overlayctl service set NAME --http` adds a service",
         ))
     }
 
-    async fn tap(&self, from: Option<u64>) -> Result<Tapped, ApiError> {
-        self.check_proxy()?;
-        let state = &self.mesh_keeper.mesh;
-        let wake = (!state.tables.borrow().is_tapped).then_some(&state.wake);
-        Ok(await_lines(&state.lines, wake, from, || state.link.lock().requests.tap(from, Instant::now())).await)
+    /// Waits a moment for tables or a filter that the proxy does not have.
+    async fn watch(&self, tables_revision: u64, filter_revision: u64) -> MeshNews {
+        let is_newer = |tables: &Arc<MeshTables>| tables.revision != 0 && tables.revision != tables_revision;
+        let mut tables = self.mesh.tables.subscribe();
+        let mut filter = self.mesh.filter.subscribe();
+        tokio::select! {
+            _ = tables.wait_for(is_newer) => {}
+            _ = filter.wait_for(|filter| filter.revision != filter_revision) => {}
+            () = tokio::time::sleep(WATCH_TIMEOUT) => {}
+        }
+
+        let current = Arc::clone(&tables.borrow());
+        let newer = is_newer(&current).then(|| Box::new(MeshTables::clone(&current)));
+        MeshNews { filter: filter.borrow().revision, tables: newer }
     }
 
-    pub(super) async fn proxy(&self, request: MeshProxyRequest) -> Response {
-        let (keeper, state) = (&self.mesh_keeper, &self.mesh_keeper.mesh);
-        match request {
-            MeshProxyRequest::Watch { revision, filter } => {
-                let (mut tables, mut filters) = (state.tables.subscribe(), state.filter.subscribe());
-                let is_newer = |it: &Arc<MeshTables>| it.revision != 0 && it.revision != revision;
-                let news = async {
-                    tokio::select! {
-                        _ = tables.wait_for(is_newer) => {}
-                        _ = filters.wait_for(|(current, _)| *current != filter) => {}
-                    }
-                };
-                let _ = timeout(WATCH, news).await;
-                let newer = Some(Arc::clone(&state.tables.borrow())).filter(is_newer);
-                let tables = newer.map(|it| Box::new(MeshTables::clone(&it)));
-                Response::MeshNews(MeshNews { filter: state.filter.borrow().0, tables })
-            }
-            MeshProxyRequest::Report { mut addresses, report } => {
-                let (has_lines, residents) = (!report.lines.is_empty(), keeper.plumbing.residents().borrow().clone());
-                // The proxy must not hand its rights to another container. A pod's endpoint has no fixed name.
-                let is_own =
-                    |address: &IpAddr| residents.get(MESH_NAME).is_some_and(|it| it.addresses.contains(address));
-                let is_node = keeper.settings.config.load().node.is_kubernetes_node;
-                addresses.retain(|address| is_node || is_own(address));
-                let heard = state.link.lock().handle_report((&addresses, *report), &residents, Instant::now());
-                if heard.has_news {
-                    state.wake.notify_one();
-                }
-                if has_lines {
-                    state.lines.notify_waiters();
-                }
-                done(heard.lacks_state, Vec::new())
-            }
-            MeshProxyRequest::Ticket { address } => Response::Ticket(keeper.ticket(address).map(Box::new)),
-        }
+    /// The meaning of a ticket, while it is valid.
+    fn ticket(&self, address: IpAddr) -> Option<TicketInfo> {
+        let ticket = self.packet_path.shared.translator.ticket(address)?;
+        let side = Side::of(address)?;
+        Some(describe_ticket(side, ticket.client, ticket.called, &self.host_reader.read()))
     }
 }

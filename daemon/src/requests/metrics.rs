@@ -31,6 +31,7 @@ use crate::mesh::MeshState;
 use crate::requests::status::StatusReport;
 use crate::sites::SiteState;
 use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::coordinator::SharedCoordinator;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;
@@ -47,6 +48,7 @@ pub(crate) struct MetricsPage {
     pub(super) edge: Arc<EdgeState>,
     pub(super) sites: Arc<SiteState>,
     pub(super) mesh: Arc<MeshState>,
+    pub(super) coordinator: Arc<SharedCoordinator>,
     pub(super) flow_history: Arc<FlowHistory>,
     pub(super) flow_saves: Arc<SaveFigures>,
     pub(super) gossip_view: Arc<GossipView>,
@@ -84,8 +86,8 @@ impl Source for MetricsPage {
         self.put_names(&mut page).await;
         self.put_services(&mut page);
         self.put_edge(&mut page);
-        super::proxy_metrics::put(&mut page, &self.sites);
-        super::proxy_metrics::put_mesh(&mut page, &self.mesh);
+        super::proxy_metrics::put(&mut page, &self.sites, &self.coordinator);
+        super::proxy_metrics::put_mesh(&mut page, &self.mesh, &self.coordinator);
         self.put_gossip(&mut page);
         page.text().ok()
     }

@@ -37,6 +37,7 @@ mod policy;
 mod policy_notes;
 mod ports;
 mod problems;
+mod proxy_link;
 mod proxy_metrics;
 mod queries;
 mod routes;
@@ -59,6 +60,7 @@ use tokio::sync::broadcast;
 
 use crate::changes::layer_editor::LayerEditor;
 use crate::control_socket::{Backend, Caller};
+use crate::coordinator::CoordinatorTask;
 use crate::health::events::EventLog;
 use crate::process::upgrades::Upgrades;
 use crate::requests::capture::CaptureRequests;
@@ -118,8 +120,9 @@ pub(crate) struct Api {
     pub(crate) rates: Arc<LimitRequests>,
     pub(crate) route_requests: Arc<RouteRequests>,
     pub(crate) service_requests: Arc<ServiceRequests>,
-    pub(crate) site_requests: Arc<SiteRequests>,
-    pub(crate) mesh_requests: Arc<MeshRequests>,
+    site_requests: Arc<SiteRequests>,
+    mesh_requests: Arc<MeshRequests>,
+    pub(crate) coordinator_task: Arc<CoordinatorTask>,
     pub(crate) status_report: Arc<StatusReport>,
     pub(crate) tracer: Arc<Tracer>,
     pub(crate) upgrades: Arc<Upgrades>,

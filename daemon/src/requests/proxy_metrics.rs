@@ -3,23 +3,33 @@
 use std::collections::BTreeMap;
 
 use overlay_control::api::{MeshFigure, MeshRun, SiteFigure, WAIT_BOUNDS_MS};
+use overlay_director::coordinator::ProxyKind;
 
 use crate::health::metrics::{Metric, Page};
 use crate::mesh::MeshState;
 use crate::sites::SiteState;
+use crate::state::coordinator::SharedCoordinator;
 
 /// The classes of statuses.
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
-pub(super) fn put(page: &mut Page, state: &SiteState) {
+pub(super) fn put(page: &mut Page, state: &SiteState, coordinator: &SharedCoordinator) {
     if state.tables.borrow().proxy.is_none() {
         return;
     }
-    let link = state.link.lock();
-    page.count(Metric::ProxyUp, &[], link.is_serving().into());
-    page.count(Metric::ProxyConnections, &[], if link.is_serving() { link.connections.into() } else { 0 });
+
+    // The proxies' reports wait for this lock, so the long part of the page is written from a copy.
+    let coordinator = coordinator.read();
+    let connections = coordinator.supervisor(ProxyKind::Sites).connections();
+    let proxy = coordinator.site_proxy_state();
+    let metrics: Vec<SiteFigure> = coordinator.site_metrics().cloned().collect();
+    drop(coordinator);
+
+    page.count(Metric::ProxyUp, &[], proxy.is_serving.into());
+    page.count(Metric::ProxyConnections, &[], connections.into());
+
     let mut reasons: BTreeMap<(&str, &str), u64> = BTreeMap::new();
-    for figure in link.requests.figures.values() {
+    for figure in &metrics {
         let (site, service) = (&*plain(&figure.site), &*plain(&figure.service));
         for (class, count) in CLASSES.into_iter().zip(figure.statuses) {
             page.count(Metric::ProxyRequests, &[site, service, class], count);
@@ -38,26 +48,28 @@ pub(super) fn put(page: &mut Page, state: &SiteState) {
     reasons
         .into_iter()
         .for_each(|((site, reason), count)| page.count(Metric::ProxyAnswers, &[&plain(site), &plain(reason)], count));
-    for certificate in link.state().certificates {
+
+    for certificate in proxy.certificates {
         let labels = [&*plain(&certificate.name), &*plain(&certificate.source)];
         certificate.expires.inspect(|at| page.count(Metric::ProxyCertificateExpiry, &labels, at.unix_ms() / 1000));
         page.count(Metric::ProxyCertificateFailures, &labels, certificate.failures.into());
     }
 }
 
-pub(super) fn put_mesh(page: &mut Page, state: &MeshState) {
+pub(super) fn put_mesh(page: &mut Page, state: &MeshState, coordinator: &SharedCoordinator) {
     let run = state.facts.borrow().run;
     if run == MeshRun::Unneeded {
         return;
     }
-    // The proxy's reports wait for this lock.
-    let (connections, figures) = {
-        let link = state.link.lock();
-        (link.connections(), link.pairs.figures().collect::<Vec<_>>())
-    };
+
+    let connections = coordinator.read().supervisor(ProxyKind::Mesh).connections();
+    let metrics: Vec<SiteFigure> = coordinator.read().mesh_metrics().collect();
+
     page.count(Metric::MeshUp, &[], (run == MeshRun::Running).into());
     page.count(Metric::MeshConnections, &[], connections.into());
-    figures.into_iter().for_each(|figure| put_pair(page, &figure.into()));
+    for pair in metrics {
+        put_pair(page, &pair.into());
+    }
 }
 
 /// Pairs can be many, so a series begins with its first count.

@@ -35,6 +35,7 @@ use crate::requests::cluster_policy::ClusterPolicyRequests;
 use crate::requests::membership::MembershipRequests;
 use crate::requests::peers::PeerReport;
 use crate::sites::SiteState;
+use crate::state::coordinator::SharedCoordinator;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;
@@ -53,6 +54,7 @@ pub(crate) struct StatusReport {
     pub(super) edge: Arc<EdgeState>,
     pub(super) sites: Arc<SiteState>,
     pub(super) mesh: Arc<MeshState>,
+    pub(super) coordinator: Arc<SharedCoordinator>,
     pub(super) gossip_view: Arc<GossipView>,
     pub(super) host_facts: Arc<HostFacts>,
     pub(super) kubernetes: Arc<KubernetesState>,
@@ -230,7 +232,7 @@ impl StatusReport {
             health,
             edge: self.edge.report.load().addresses.clone(),
             sites: self.sites.plan.load().summary(),
-            mesh: self.mesh.summary(),
+            mesh: self.mesh.summary(&self.coordinator),
             ready: self.missing().is_empty(),
             daemon: self.version(),
             host: HostInfo {

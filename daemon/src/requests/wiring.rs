@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use overlay_director::PeerTable;
+use overlay_director::coordinator::ProxyKind;
 use overlay_plumbing::PlumbingHandle;
 
 use super::Api;
 use crate::changes::director_handle::DirectorHandle;
 use crate::changes::layer_editor::LayerEditor;
+use crate::coordinator::{CoordinatorTask, HostReader, JobRunner};
 use crate::discovery::names::NameState;
 use crate::discovery::services::ServiceState;
 use crate::edge::EdgeState;
@@ -18,7 +20,7 @@ use crate::health::problem_board::ProblemBoard;
 use crate::kubernetes::{FlowHistory, HistoryKeeper, KubernetesState, TableFile};
 use crate::membership::MembershipState;
 use crate::membership::NamedHosts;
-use crate::mesh::{MeshKeeper, MeshState};
+use crate::mesh::MeshState;
 use crate::process::upgrades::Upgrades;
 use crate::requests::ask::Prober;
 use crate::requests::capture::CaptureRequests;
@@ -41,14 +43,16 @@ use crate::requests::pings::PingRequests;
 use crate::requests::pod_admission::PodAdmission;
 use crate::requests::policy::PolicyRequests;
 use crate::requests::ports::PortRequests;
+use crate::requests::proxy_link::ProxyLink;
 use crate::requests::queries::MemberQueries;
 use crate::requests::routes::RouteRequests;
 use crate::requests::sites::SiteRequests;
 use crate::requests::status::StatusReport;
 use crate::requests::trace::Tracer;
 use crate::requests::{MetricsPage, ServiceRequests};
-use crate::sites::{SiteKeeper, SiteState};
+use crate::sites::SiteState;
 use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::coordinator::SharedCoordinator;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::limits::Limits;
@@ -75,6 +79,7 @@ pub(crate) struct Parts {
     pub(crate) edge: Arc<EdgeState>,
     pub(crate) sites: Arc<SiteState>,
     pub(crate) mesh: Arc<MeshState>,
+    pub(crate) coordinator: Arc<SharedCoordinator>,
     pub(crate) limits: Arc<Limits>,
     pub(crate) http_figures: Arc<HttpFigures>,
     pub(crate) flow_saves: Arc<SaveFigures>,
@@ -115,6 +120,7 @@ impl Api {
             settings,
             sites,
             mesh,
+            coordinator,
             upgrades,
         } = parts;
         let layer_editor = handler! { LayerEditor: director, settings };
@@ -162,16 +168,19 @@ impl Api {
         let service_requests = handler! { ServiceRequests:
             edge_requests, director, events, packet_path, plumbing, service_state, settings, prober
         };
-        let keeper = handler! { SiteKeeper:
-            director, events, gossip_view, host_facts, plumbing, problem_board, service_state, settings, sites;
-            waiting: Default::default()
+        let host_reader = handler! { HostReader:
+            gossip_view, host_facts, kubernetes, mesh, packet_path, plumbing, service_state, settings
         };
-        let mesh_keeper = handler! { MeshKeeper:
-            director, events, gossip_view, kubernetes, mesh, packet_path, plumbing, problem_board, service_state, settings, sites
+        let job_runner = handler! { JobRunner: director, kubernetes, mesh, sites };
+        let coordinator_task = handler! { CoordinatorTask:
+            coordinator, events, host_reader, job_runner, mesh, packet_path, problem_board, settings, sites
         };
-        let mesh_requests = handler! { MeshRequests: mesh_keeper };
+        let mesh_requests = handler! { MeshRequests:
+            coordinator, host_reader, mesh, packet_path; link: ProxyLink::new(ProxyKind::Mesh, coordinator)
+        };
         let site_requests = handler! { SiteRequests:
-            edge_requests, prober, keeper; defining: tokio::sync::Mutex::new(()),
+            coordinator, director, edge_requests, host_reader, prober, service_state, settings, sites;
+            link: ProxyLink::new(ProxyKind::Sites, coordinator), defining: tokio::sync::Mutex::new(()),
             lookups: Arc::new(tokio::sync::Semaphore::new(8))
         };
         let tracer = handler! { Tracer:
@@ -180,7 +189,7 @@ impl Api {
         };
         let status_report = handler! { StatusReport:
             edge, gossip_view, host_facts, kubernetes, member_state, name_state, packet_path, peer_table, plumbing,
-            problem_board, settings, sites, mesh, cluster_requests, member_requests, peer_report, upgrades;
+            problem_board, settings, sites, mesh, coordinator, cluster_requests, member_requests, peer_report, upgrades;
             engines: Arc::clone(&engine_requests), was_ready: Default::default()
         };
         let examiner = handler! { Examiner:
@@ -189,7 +198,8 @@ impl Api {
         };
         let metrics_page = handler! { MetricsPage:
             edge, kubernetes, flow_history, flow_saves, gossip_view, host_facts, http_figures, member_state, name_state,
-            packet_path, peer_table, plumbing, policy_state, service_state, settings, sites, mesh, status_report
+            packet_path, peer_table, plumbing, policy_state, service_state, settings, sites, mesh, coordinator,
+            status_report
         };
         Self {
             events: events.clone(),
@@ -234,6 +244,7 @@ impl Api {
             service_requests,
             site_requests,
             mesh_requests,
+            coordinator_task,
             status_report,
             tracer,
             upgrades: upgrades.clone(),

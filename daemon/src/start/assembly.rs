@@ -13,6 +13,7 @@ use overlay_control::{ApiError, Code};
 use overlay_dataplane::Conntrack;
 use overlay_dataplane::learned::LearnedTable;
 use overlay_director::SavedDirector;
+use overlay_director::coordinator::Coordinator;
 use overlay_forwarder::capture::Captures;
 use overlay_forwarder::counters::PathCounters;
 use overlay_forwarder::device::{Offload, OffloadFaults, Queue};
@@ -179,7 +180,7 @@ pub(super) async fn assemble_member(
     let policy = restore_policy(saved_policy, Instant::now());
     let events = process.events.clone();
     let kubernetes = restored_kubernetes(process, identity.public().host_id(), &events);
-    let sites = SiteState::open(process.store.directory()).map_err(|error| error.to_api())?;
+    let (sites, site_checkpoint) = SiteState::open(process.store.directory()).map_err(|error| error.to_api())?;
     let beginning = match run {
         Some(run) => Beginning::Held(run.edge_addresses.clone()),
         None => Beginning::Reconcile(Box::new(remembered_host_policy(process, &config, &policy, &kubernetes, &sites)?)),
@@ -199,6 +200,7 @@ pub(super) async fn assemble_member(
         shared_state(&config, &ports, &service_flows, start, run);
     let (packet_path, worker_inboxes) = packet_path(&config, mtu, shared, workers, tables_start(start, run))?;
     let limits = Limits::open(process.store.directory()).map_err(|error| error.to_api())?;
+    let (mesh, saved_mesh) = MeshState::open(process.store.directory()).map_err(|error| error.to_api())?;
     let ingredients = Ingredients {
         packet_path,
         identity: identity.public(),
@@ -213,7 +215,8 @@ pub(super) async fn assemble_member(
         registry: open_registry(process, &config, &events, start)?,
         changes: change,
         limits,
-        mesh: MeshState::open(process.store.directory()).map_err(|error| error.to_api())?,
+        coordinator: Coordinator::new(site_checkpoint, saved_mesh),
+        mesh,
         sites,
         rule_names: RuleNames::open(process.store.directory()).map_err(|error| error.to_api())?,
         edge: EdgeState::open(process.store.directory()).map_err(|error| error.to_api())?,
@@ -545,6 +548,7 @@ fn driver(
         settings: parts.settings.clone(),
         sites: parts.sites.clone(),
         mesh: parts.mesh.clone(),
+        coordinator: parts.coordinator.clone(),
     };
     let tracer = Arc::clone(&api.tracer);
     let traces = Traces::new(Box::new(move |host, packet| {

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
 use overlay_config::Config;
+use overlay_director::coordinator::Coordinator;
 use overlay_director::{PolicyState, host_addresses};
 use overlay_forwarder::wireguard::Keys;
 use overlay_plumbing::PlumbingHandle;
@@ -29,6 +30,7 @@ use crate::process::clock::unix_now;
 use crate::requests::Parts;
 use crate::sites::SiteState;
 use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::coordinator::SharedCoordinator;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::limits::Limits;
@@ -55,6 +57,7 @@ pub(super) struct Ingredients {
     pub(super) sites: SiteState,
     pub(super) rule_names: RuleNames,
     pub(super) mesh: MeshState,
+    pub(super) coordinator: Coordinator,
     pub(super) events: EventLog,
     pub(super) plumbing: PlumbingHandle,
     pub(super) kubernetes: KubernetesState,
@@ -80,6 +83,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
         sites,
         rule_names,
         mesh,
+        coordinator,
         events,
         plumbing,
         kubernetes,
@@ -146,6 +150,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
         edge: Arc::new(edge),
         sites: Arc::new(sites),
         mesh: Arc::new(mesh),
+        coordinator: Arc::new(SharedCoordinator::new(coordinator)),
         http_figures: Arc::default(),
         flow_saves: Arc::default(),
         flow_history: Arc::default(),

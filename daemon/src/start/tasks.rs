@@ -167,8 +167,7 @@ impl Running {
             tokio::spawn(kubernetes.run(stopped.clone())),
             tokio::spawn(learned.run(stopped.clone())),
             tokio::spawn(backend.kubernetes.history.clone().run(stopped.clone())),
-            tokio::spawn(Arc::clone(&backend.site_requests.keeper).run(stopped.clone())),
-            tokio::spawn(Arc::clone(&backend.mesh_requests.mesh_keeper).run(stopped.clone())),
+            tokio::spawn(Arc::clone(&backend.coordinator_task).run(stopped.clone())),
         ];
         if let Some(epoch) = inputs.boot_epoch.take() {
             others.push(tokio::spawn(save_epoch(

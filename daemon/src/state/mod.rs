@@ -1,6 +1,7 @@
 //! The state that the tasks of a member share.
 
 pub(crate) mod cluster_policy;
+pub(crate) mod coordinator;
 pub(crate) mod fast_path;
 pub mod gossip_view;
 pub mod host_facts;

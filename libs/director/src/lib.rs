@@ -2,11 +2,14 @@
 //!
 //! It has no sockets, files, threads or clock, so the daemon and the simulator run the same code. A driver gives it [`Input`]s, calls
 //! [`Director::recompute`], applies the [`Outputs`], and only then sends gossip's datagrams. [`Step`] has the order of the work.
+//!
+//! Sites and the mesh have a state machine of their own beside the director, the [`coordinator`].
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod agenda;
+pub mod coordinator;
 mod director;
 mod edge;
 pub mod elections;

@@ -1,8 +1,9 @@
 //! The mesh: which ports of services go through this host's proxy, and which instances that may then connect to.
 //!
-//! Like the work on sites, this is no step of the director. The daemon runs it beside the driver, and hands the director only the
+//! Like the work on sites, this is no step of the director. The coordinator has it run as a job, and hands the director only the
 //! [`MeshFacts`].
 
+mod job;
 mod kubernetes;
 mod pairs;
 mod switched;
@@ -15,6 +16,7 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_control::ProblemCode;
 use overlay_control::api::{MeshService, MeshServiceInfo, PoolInstance, Problem};
 
+pub use self::job::{MeshPlanJob, PlannedMesh};
 pub use self::pairs::Pairs;
 pub use self::switched::Switched;
 pub use crate::mesh_facts::{MeshFacts, Way, Ways};

@@ -83,7 +83,12 @@ pub(super) fn is_listed(hosts: &[String], host: &str, withheld: &BTreeSet<String
 }
 
 impl Holders {
-    pub(super) fn settle(&mut self, definitions: &Definitions, proxies: &[Proxy], here: &Surroundings<'_>) -> Claims {
+    pub(super) fn assign_names(
+        &mut self,
+        definitions: &Definitions,
+        proxies: &[Proxy],
+        here: &Surroundings<'_>,
+    ) -> Claims {
         let (delegated, mut defined, mut claims) = (definitions.delegated(), Names::default(), Claims::default());
         definitions.sites.keys().for_each(|name| defined.insert(name, name));
         // A defined wildcard beats the claims below it, unless their delegation is at least as narrow.

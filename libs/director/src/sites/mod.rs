@@ -1,6 +1,6 @@
 //! Sites: which definitions are in force, who owns a claimed name, which instances may serve it, and what each proxy is told.
 //!
-//! This work grows with the number of sites, so it is no step of the director. The daemon runs it beside the driver, and hands the
+//! This work grows with the number of sites, so it is no step of the director. The coordinator has it run as a job, and hands the
 //! director only the [`ProxyFacts`](crate::ProxyFacts).
 
 mod change;
@@ -8,11 +8,13 @@ mod claims;
 mod definitions;
 mod exchange;
 mod exposure;
+mod inputs;
 mod listeners;
 mod plan;
 mod pools;
 mod proxies;
 mod servers;
+mod store;
 #[cfg(test)]
 mod tests;
 mod ways;
@@ -32,9 +34,11 @@ pub use self::claims::{Holders, has_claims};
 use self::definitions::Definitions;
 pub use self::definitions::{MeshDefinitions, ServiceOutline};
 use self::exchange::Exchange;
+pub use self::inputs::{SiteInputs, SiteNews};
 pub use self::plan::Plan;
 pub(crate) use self::pools::instances_of;
 pub use self::servers::trusted_servers;
+pub use self::store::{Checkpoint, PlannedSites, SavedSites, SiteStore};
 use crate::{ProxyListener, View};
 
 /// The definitions of sites, proxies and delegations.
@@ -103,7 +107,7 @@ impl Planner {
     pub fn plan(&mut self, book: &SiteBook, here: &Surroundings<'_>) -> Plan {
         self.definitions.read(book, here.now_ms);
         let proxies = proxies::assemble(&self.definitions, &self.exchange, &self.own_addresses, here);
-        let claims = self.holders.settle(&self.definitions, &proxies, here);
+        let claims = self.holders.assign_names(&self.definitions, &proxies, here);
         let mut plan = Plan::new((&mut self.definitions, &mut self.ways), &proxies, claims, here);
         let own = proxies.iter().flat_map(|proxy| &proxy.hosts).find(|host| host.id == Some(here.own));
         let presence = own.map(|own| exchange::Presence { holders: self.holders.contested(), ..own.presence.clone() });

@@ -1,0 +1,140 @@
+//! The task that drives the [`Coordinator`] of sites and the mesh. It does the I/O, and decides nothing.
+
+mod host;
+mod jobs;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use overlay_control::ApiError;
+use overlay_control::api::{MESH_WANTED_FILE, PROXY_WANTED_FILE, Problem};
+use overlay_director::Now;
+use overlay_director::coordinator::{Action, Coordinator, Demand, JobResult, ProxyKind};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+pub(crate) use self::host::HostReader;
+pub(crate) use self::jobs::JobRunner;
+use crate::health::events::EventLog;
+use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::mesh::MeshState;
+use crate::process::clock::unix_ms;
+use crate::sites::SiteState;
+use crate::state::coordinator::SharedCoordinator;
+use crate::state::packet_path::PacketPath;
+use crate::state::settings::Settings;
+
+/// The jobs in flight.
+type Jobs = JoinSet<Result<JobResult, ApiError>>;
+
+#[derive(Debug)]
+pub(crate) struct CoordinatorTask {
+    pub(crate) coordinator: Arc<SharedCoordinator>,
+    pub(crate) events: EventLog,
+    pub(crate) host_reader: Arc<HostReader>,
+    pub(crate) job_runner: Arc<JobRunner>,
+    pub(crate) mesh: Arc<MeshState>,
+    pub(crate) packet_path: Arc<PacketPath>,
+    pub(crate) problem_board: Arc<ProblemBoard>,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) sites: Arc<SiteState>,
+}
+
+impl CoordinatorTask {
+    /// Runs until `stop` is set and the rounds in flight have saved their state.
+    pub(crate) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
+        let mut changes = self.host_reader.subscribe();
+        let mut jobs = Jobs::new();
+        self.start();
+
+        while !*stop.borrow() {
+            let deadline = self.coordinator.read().poll_timeout();
+            tokio::select! {
+                _ = stop.changed() => break,
+                input = changes.next() => self.coordinator.notify(input),
+                Some(joined) = jobs.join_next() => self.finish_job(joined.ok().and_then(Result::ok)),
+                () = self.coordinator.updated() => self.turn(&mut jobs),
+                () = sleep_until(deadline) => self.turn(&mut jobs),
+            }
+        }
+
+        self.coordinator.update(Coordinator::handle_stop);
+        loop {
+            self.turn(&mut jobs);
+            let Some(joined) = jobs.join_next().await else { return };
+            self.finish_job(joined.ok().and_then(Result::ok));
+        }
+    }
+
+    fn start(&self) {
+        let host = self.host_reader.read();
+        self.coordinator.update(|coordinator| coordinator.handle_start(&host, Instant::now()));
+    }
+
+    fn finish_job(&self, result: Option<JobResult>) {
+        match result {
+            Some(result) => self.coordinator.update(|coordinator| coordinator.handle_job_result(result)),
+            // The daemon is stopping, and this round will never end.
+            None => self.coordinator.abandon_writes(),
+        }
+    }
+
+    fn turn(&self, jobs: &mut Jobs) {
+        let host = self.host_reader.read();
+        let now = Now { instant: Instant::now(), unix_ms: unix_ms() };
+
+        for action in self.coordinator.turn(&host, now) {
+            self.apply(action, jobs);
+        }
+    }
+
+    fn apply(&self, action: Action, jobs: &mut Jobs) {
+        match action {
+            Action::Run(job) => _ = jobs.spawn(Arc::clone(&self.job_runner).run(job)),
+            Action::SendSiteTables(tables) => _ = self.sites.tables.send_replace(tables),
+            Action::SendMeshTables(tables) => _ = self.mesh.tables.send_replace(tables),
+            Action::SignalDemand(kind, demand) => self.signal_demand(kind, demand),
+            Action::EndTickets(addresses) => self.packet_path.shared.translator.end_tickets_of(&addresses),
+            Action::ShowSites(plan) => self.sites.plan.store(plan),
+            Action::ShowMesh(services) => self.mesh.services.store(Arc::new(services)),
+            Action::ShowProblems(ProxyKind::Sites, problems) => self.report(Reporter::Sites, "site-problem", &problems),
+            Action::ShowProblems(ProxyKind::Mesh, problems) => self.report(Reporter::Mesh, "mesh-problem", &problems),
+            Action::AcknowledgeWrites(last) => self.coordinator.acknowledge_writes(last),
+        }
+    }
+
+    /// Writes or removes the file that systemd watches. The daemon has no right to start a service itself.
+    fn signal_demand(&self, kind: ProxyKind, demand: Demand) {
+        let (file_name, proxy) = match kind {
+            ProxyKind::Sites => (PROXY_WANTED_FILE, "the proxy"),
+            ProxyKind::Mesh => (MESH_WANTED_FILE, "the mesh's proxy"),
+        };
+        let file = self.settings.config.load().paths.socket.with_file_name(file_name);
+
+        if demand == Demand::Unwanted {
+            let _ = std::fs::remove_file(file);
+        } else if let Err(error) = std::fs::write(&file, "") {
+            tracing::warn!(cause = %error, file = %file.display(), "systemd cannot be asked to start {proxy}");
+        }
+    }
+
+    /// Puts problems on the board, and logs those that are new there.
+    fn report(&self, reporter: Reporter, event: &'static str, problems: &[Problem]) {
+        let before = self.problem_board.set(reporter, problems.iter().cloned());
+
+        for problem in problems {
+            if before.iter().all(|known| known.what != problem.what) {
+                self.events.warn(event, None, format!("{}: {}", problem.what, problem.why));
+            }
+        }
+    }
+}
+
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        // The timer would round up to the next millisecond.
+        Some(deadline) if deadline <= Instant::now() => {}
+        Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
+        None => std::future::pending().await,
+    }
+}

@@ -1,0 +1,76 @@
+//! Reads the state of the host for the coordinator, and waits for changes to it.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use overlay_director::coordinator::{HostState, Input};
+use overlay_plumbing::PlumbingHandle;
+use overlay_plumbing::resident::Residents;
+use tokio::sync::watch;
+
+use crate::discovery::services::ServiceState;
+use crate::kubernetes::KubernetesState;
+use crate::mesh::{FilterState, MeshState};
+use crate::state::gossip_view::GossipView;
+use crate::state::host_facts::HostFacts;
+use crate::state::packet_path::PacketPath;
+use crate::state::settings::Settings;
+
+#[derive(Debug)]
+pub(crate) struct HostReader {
+    pub(crate) gossip_view: Arc<GossipView>,
+    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) kubernetes: Arc<KubernetesState>,
+    pub(crate) mesh: Arc<MeshState>,
+    pub(crate) packet_path: Arc<PacketPath>,
+    pub(crate) plumbing: PlumbingHandle,
+    pub(crate) service_state: Arc<ServiceState>,
+    pub(crate) settings: Arc<Settings>,
+}
+
+pub(super) struct HostChanges {
+    catalogue: watch::Receiver<u64>,
+    residents: watch::Receiver<Residents>,
+    kubernetes: watch::Receiver<Option<SystemTime>>,
+    filter: watch::Receiver<FilterState>,
+}
+
+impl HostReader {
+    pub(crate) fn read(&self) -> HostState {
+        let residents = self.plumbing.residents().borrow().clone();
+        let own_addresses = self.plumbing.openings().borrow().addresses.clone();
+
+        HostState {
+            id: self.host_facts.id,
+            config: self.settings.config.load_full(),
+            view: self.gossip_view.view.load_full(),
+            catalogue: Arc::clone(&self.service_state.catalogue.load().catalogue),
+            residents,
+            own_addresses,
+            snapshot: self.packet_path.shared.snapshot.load_full(),
+            has_request_rules: self.mesh.filter.borrow().has_request_rules,
+        }
+    }
+
+    pub(super) fn subscribe(&self) -> HostChanges {
+        HostChanges {
+            catalogue: self.service_state.catalogue.subscribe(),
+            residents: self.plumbing.residents(),
+            kubernetes: self.kubernetes.changed.subscribe(),
+            filter: self.mesh.filter.subscribe(),
+        }
+    }
+}
+
+impl HostChanges {
+    /// Waits for the next change.
+    pub(super) async fn next(&mut self) -> Input {
+        tokio::select! {
+            Ok(()) = self.catalogue.changed() => Input::Catalogue,
+            Ok(()) = self.residents.changed() => Input::Residents,
+            Ok(()) = self.kubernetes.changed() => Input::Kubernetes,
+            Ok(()) = self.filter.changed() => Input::Filter,
+            else => std::future::pending().await,
+        }
+    }
+}

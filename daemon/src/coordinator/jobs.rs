@@ -1,0 +1,54 @@
+//! Runs the coordinator's jobs: plans and saves on blocking threads, and calls to the director.
+
+use std::sync::Arc;
+
+use overlay_control::ApiError;
+use overlay_director::coordinator::{Job, JobResult, ProxyKind};
+
+use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::kubernetes::KubernetesState;
+use crate::mesh::MeshState;
+use crate::process::clock::unix_ms;
+use crate::process::errors::ended;
+use crate::sites::SiteState;
+
+#[derive(Debug)]
+pub(crate) struct JobRunner {
+    pub(crate) director: Arc<DirectorHandle>,
+    pub(crate) kubernetes: Arc<KubernetesState>,
+    pub(crate) mesh: Arc<MeshState>,
+    pub(crate) sites: Arc<SiteState>,
+}
+
+impl JobRunner {
+    /// Runs a job. It fails only if the director or a thread has ended.
+    pub(super) async fn run(self: Arc<Self>, job: Job) -> Result<JobResult, ApiError> {
+        match job {
+            Job::PlanSites { inputs, unread } => {
+                let news = self.director.call(|done| Change::ReadSites(unread, done)).await?;
+                let planning =
+                    self.sites.with_store("planner of sites", move |store| store.plan(&inputs, &news, unix_ms()));
+                Ok(JobResult::SitesPlanned(Box::new(planning.await?)))
+            }
+            Job::OpenSiteWays { facts, document, first_to } => {
+                if let Some(facts) = facts {
+                    self.sites.facts.send_replace(facts);
+                }
+                self.director.call(|done| Change::PublishSites(document, first_to, done)).await?;
+                Ok(JobResult::WayOpened(ProxyKind::Sites))
+            }
+            Job::SaveSites => Ok(JobResult::Saved(ProxyKind::Sites, self.sites.save().await)),
+            Job::PlanMesh(job) => {
+                let thread = tokio::task::spawn_blocking(move || job.run(&self.kubernetes.receiver, unix_ms()));
+                let planned = thread.await.map_err(|_| ended("planner of the mesh"))?;
+                Ok(JobResult::MeshPlanned(Box::new(planned)))
+            }
+            Job::OpenMeshWays(facts) => {
+                self.mesh.facts.send_replace(facts);
+                self.director.call(Change::Turn).await?;
+                Ok(JobResult::WayOpened(ProxyKind::Mesh))
+            }
+            Job::SaveMesh(saved) => Ok(JobResult::Saved(ProxyKind::Mesh, self.mesh.save(saved).await)),
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! The answer to a mesh proxy that asks what a ticket stands for.
+
+use std::net::{IpAddr, SocketAddr};
+
+use overlay_control::api::TicketInfo;
+use overlay_dataplane::{Tables, Tuple};
+use overlay_director::coordinator::HostState;
+use overlay_wire::mesh::Side;
+use overlay_wire::packet::protocol;
+use overlay_wire::policy::{Action, RequestCheck};
+
+use super::naming::Namer;
+
+/// Describes the ticket of a client that has called an address.
+pub(crate) fn describe_ticket(side: Side, client: IpAddr, called: SocketAddr, host: &HostState) -> TicketInfo {
+    let tables = &host.snapshot.tables;
+    let namer = Namer {
+        host: &host.config.node.name,
+        tables,
+        catalogue: &host.catalogue,
+        residents: &host.residents,
+        identities: &host.view.identities,
+    };
+
+    let mut info = TicketInfo {
+        client,
+        client_name: namer.client(client),
+        namespace: namer.namespace(client),
+        called,
+        called_name: String::new(),
+        checks: Vec::new(),
+        filter: tables.revision,
+    };
+    if side == Side::Server {
+        info.called_name = namer.instance(called);
+        info.checks = request_checks(tables, client, called);
+    }
+    info
+}
+
+fn request_checks(tables: &Tables, client: IpAddr, called: SocketAddr) -> Vec<RequestCheck> {
+    let tuple = Tuple { src: client, dst: called.ip(), protocol: protocol::TCP, src_port: 0, dst_port: called.port() };
+    if tables.decide_again(&tuple).allows() {
+        return tables.request_checks(&tuple);
+    }
+
+    // The proxy may still have requests that came before the policy changed.
+    let by = "the policy, which no longer admits the connection".to_owned();
+    vec![RequestCheck { by, action: Action::Deny, requests: None, is_audited: false }]
+}

@@ -1,0 +1,79 @@
+//! The coordinator of sites and the mesh, shared between its task and those that feed it.
+//!
+//! Its lock is never held while planning or saving, so a proxy's requests do not wait for either.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+
+use overlay_control::ApiError;
+use overlay_director::Now;
+use overlay_director::coordinator::{Action, Coordinator, HostState, Input, WriteId};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+
+use crate::process::errors::ended;
+
+#[derive(Debug)]
+pub(crate) struct SharedCoordinator {
+    coordinator: Mutex<Coordinator>,
+    updated: Notify,
+    /// The requests that wait until their writes are in force.
+    writers: Mutex<BTreeMap<WriteId, oneshot::Sender<()>>>,
+}
+
+impl SharedCoordinator {
+    pub(crate) fn new(coordinator: Coordinator) -> Self {
+        Self { coordinator: Mutex::new(coordinator), updated: Notify::new(), writers: Mutex::default() }
+    }
+
+    /// Locks the coordinator for reading.
+    pub(crate) fn read(&self) -> impl Deref<Target = Coordinator> {
+        self.coordinator.lock()
+    }
+
+    /// Feeds the coordinator, and wakes its task for a turn.
+    pub(crate) fn update<T>(&self, feed: impl FnOnce(&mut Coordinator) -> T) -> T {
+        let result = feed(&mut self.coordinator.lock());
+        self.updated.notify_one();
+        result
+    }
+
+    pub(crate) fn notify(&self, input: Input) {
+        self.update(|coordinator| coordinator.handle_input(input));
+    }
+
+    /// Waits for an update.
+    pub(crate) async fn updated(&self) {
+        self.updated.notified().await;
+    }
+
+    /// Makes a turn, and returns its actions. Only the coordinator's task calls this.
+    pub(crate) fn turn(&self, host: &HostState, now: Now) -> Vec<Action> {
+        let mut coordinator = self.coordinator.lock();
+        coordinator.handle_turn(host, now);
+        std::iter::from_fn(|| coordinator.poll_action()).collect()
+    }
+
+    /// Waits until the definitions that were just written to the store are in force.
+    pub(crate) async fn apply_write(&self) -> Result<(), ApiError> {
+        let (reply, in_force) = oneshot::channel();
+        self.update(|coordinator| self.writers.lock().insert(coordinator.handle_write(), reply));
+        in_force.await.map_err(|_| ended("planner of sites"))
+    }
+
+    /// Replies to this write and all earlier ones.
+    pub(crate) fn acknowledge_writes(&self, last: WriteId) {
+        let mut writers = self.writers.lock();
+        while let Some(writer) = writers.first_entry()
+            && *writer.key() <= last
+        {
+            // The request may have timed out.
+            let _ = writer.remove().send(());
+        }
+    }
+
+    /// Gives every waiting request an error.
+    pub(crate) fn abandon_writes(&self) {
+        self.writers.lock().clear();
+    }
+}

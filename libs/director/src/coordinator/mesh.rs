@@ -1,0 +1,303 @@
+//! The steps of a round for the mesh.
+//!
+//! On a host that needs no mesh proxy there is no timer, and each new catalogue is only searched for labels.
+
+use std::collections::VecDeque;
+use std::mem::{replace, take};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_control::api::{MESH_NAME, MeshRun, MeshTables, Problem, ProxyReport};
+use overlay_plumbing::resident::Residents;
+
+use super::mesh_problems;
+use super::messages::{Action, HostState, Input, Job, SavedMesh};
+use super::round::{Due, Feature, Turn};
+use super::supervisor::{Demand, Phase, ProxyEndpoint, ProxyKind, ProxySupervisor, Receipt};
+use crate::mesh::{MeshFacts, MeshPlan, MeshPlanJob, MeshPlanner, Pairs, PlannedMesh};
+use crate::sites::MeshDefinitions;
+
+/// How long a proxy that nothing needs any more may finish its connections.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
+/// How long it stays if it has none. Its last report is a second old, and connections may have opened since.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(super) struct Mesh {
+    pub(super) supervisor: ProxySupervisor,
+    pub(super) metrics: Pairs,
+    /// `None` until this host has heard from the members.
+    definitions: Option<Arc<MeshDefinitions>>,
+    /// The director's facts.
+    facts: Arc<MeshFacts>,
+    /// The proxy's tables. Their revision is 0 until the first plan.
+    tables: Arc<MeshTables>,
+    progress: Progress,
+}
+
+/// The state that is reset at every start.
+#[derive(Debug, Default)]
+struct Progress {
+    is_plan_outdated: bool,
+    has_new_residents: bool,
+    /// A job takes the planner along, and its result brings it back.
+    planner: MeshPlanner,
+    plan: Option<MeshPlan>,
+    /// The proxy's settings that go with the plan.
+    settings: Option<String>,
+    /// The residents in the last round.
+    residents: Residents,
+    /// The proxy's endpoints that go with the facts.
+    endpoints: Vec<ProxyEndpoint>,
+    /// When a service or a rule last needed the proxy.
+    last_needed: Option<Instant>,
+    must_save: bool,
+}
+
+impl Mesh {
+    pub(super) fn new(saved: SavedMesh) -> Self {
+        Self {
+            supervisor: ProxySupervisor::new(ProxyKind::Mesh, saved.proxies),
+            metrics: Pairs::default(),
+            definitions: None,
+            facts: Arc::new(saved.facts),
+            tables: Arc::default(),
+            progress: Progress::default(),
+        }
+    }
+
+    pub(super) fn start(&mut self, now: Instant) {
+        self.supervisor.start(match self.facts.run {
+            MeshRun::Unneeded => Phase::Unneeded,
+            MeshRun::Starting => Phase::Starting { since: now },
+            MeshRun::Running => Phase::Running,
+            MeshRun::Down => Phase::Down,
+        });
+
+        self.progress = Progress {
+            is_plan_outdated: true,
+            planner: MeshPlanner::after(&self.facts.ways),
+            endpoints: self.supervisor.endpoints(),
+            ..Progress::default()
+        };
+    }
+
+    pub(super) fn handle_input(&mut self, input: Input) {
+        match input {
+            Input::Catalogue | Input::Kubernetes => self.progress.is_plan_outdated = true,
+            Input::Residents => self.progress.has_new_residents = true,
+            // Every turn looks for rules about requests.
+            Input::Filter => {}
+            Input::Document(_) | Input::MembersHeard => {}
+        }
+    }
+
+    pub(super) fn handle_definitions(&mut self, definitions: MeshDefinitions) {
+        if self.definitions.as_deref() != Some(&definitions) {
+            self.definitions = Some(Arc::new(definitions));
+            self.progress.is_plan_outdated = true;
+        }
+    }
+
+    pub(super) fn handle_plan(&mut self, mut planned: PlannedMesh, actions: &mut VecDeque<Action>) {
+        actions.push_back(Action::ShowMesh(take(&mut planned.plan.list)));
+
+        self.progress.planner = planned.planner;
+        self.progress.plan = Some(planned.plan);
+        self.progress.settings = planned.settings;
+    }
+
+    /// Takes a report, unless its addresses belong to no endpoint that a proxy may have.
+    pub(super) fn handle_report(
+        &mut self,
+        addresses: &[IpAddr],
+        report: ProxyReport,
+        host: &HostState,
+        now: Instant,
+    ) -> Receipt {
+        // The proxy must not hand its rights to another container. A pod's endpoint has no fixed name.
+        let is_node = host.config.node.is_kubernetes_node;
+        let mut eligible = host.residents.iter().filter(|(name, _)| is_node || *name == MESH_NAME);
+        let sender =
+            eligible.find(|(_, resident)| addresses.iter().any(|address| resident.addresses.contains(address)));
+        let Some((name, resident)) = sender else { return Receipt::StateMissing };
+
+        for growth in &report.figures {
+            self.metrics.add(growth, now);
+        }
+        self.supervisor.handle_report(name, &resident.addresses, report)
+    }
+
+    /// Forgets the proxies and the tickets of containers that have gone.
+    fn follow_residents(&mut self, turn: &mut Turn<'_>) {
+        let residents = &turn.host.residents;
+        let before = replace(&mut self.progress.residents, Arc::clone(residents));
+        self.progress.has_new_residents = false;
+        self.supervisor.handle_residents(residents);
+        if !self.is_in_use() || Arc::ptr_eq(&before, residents) {
+            return;
+        }
+
+        let mut released = Vec::new();
+        for (name, former) in before.iter() {
+            if residents.get(name).is_none_or(|current| current.lease != former.lease) {
+                released.extend_from_slice(&former.addresses);
+            }
+        }
+        if !released.is_empty() {
+            turn.actions.push_back(Action::EndTickets(released));
+        }
+    }
+
+    fn update_demand(&mut self, host: &HostState, now: Instant) {
+        let has_services = match &self.progress.plan {
+            // A port that has left the mesh has connections only in a proxy that still runs.
+            Some(plan) => plan.services.iter().any(|service| !service.is_ending || self.supervisor.is_serving()),
+            None => self.is_in_use(),
+        };
+
+        if has_services || host.has_request_rules {
+            self.progress.last_needed = Some(now);
+        } else {
+            let timeout = if self.supervisor.connections() > 0 { DRAIN_TIMEOUT } else { IDLE_TIMEOUT };
+            self.progress.last_needed.take_if(|last_needed| *last_needed + timeout <= now);
+        }
+
+        let demand = if self.progress.last_needed.is_some() { Demand::Wanted } else { Demand::Unwanted };
+        self.supervisor.handle_demand(demand, now);
+    }
+
+    fn current_facts(&self) -> MeshFacts {
+        MeshFacts {
+            run: match self.supervisor.phase() {
+                Phase::Unneeded => MeshRun::Unneeded,
+                Phase::Starting { .. } => MeshRun::Starting,
+                Phase::Running => MeshRun::Running,
+                Phase::Down => MeshRun::Down,
+            },
+            serving: self.supervisor.serving_addresses().to_vec(),
+            proxies: self.progress.endpoints.iter().flat_map(|endpoint| &endpoint.addresses).copied().collect(),
+            ways: self.progress.plan.as_ref().map_or(&self.facts.ways, |plan| &plan.ways).clone(),
+        }
+    }
+}
+
+impl Feature for Mesh {
+    const KIND: ProxyKind = ProxyKind::Mesh;
+
+    fn supervisor(&mut self) -> &mut ProxySupervisor {
+        &mut self.supervisor
+    }
+
+    fn is_in_use(&self) -> bool {
+        self.facts.run != MeshRun::Unneeded
+    }
+
+    fn due(&self, turn: &Turn<'_>) -> Due {
+        let has_news = if self.is_in_use() { self.progress.has_new_residents } else { turn.host.has_request_rules };
+        if has_news || self.progress.is_plan_outdated { Due::At(turn.now.instant) } else { Due::Never }
+    }
+
+    fn handle_tick(&mut self, now: Instant) {
+        self.supervisor.handle_tick(now);
+        self.metrics.handle_timeout(now);
+    }
+
+    fn plan(&mut self, turn: &mut Turn<'_>) -> Option<Job> {
+        let is_outdated = take(&mut self.progress.is_plan_outdated);
+        let due_ms = self.progress.plan.as_ref().and_then(|plan| plan.due_ms);
+        let has_expired = due_ms.is_some_and(|due_ms| due_ms <= turn.now.unix_ms);
+        if !is_outdated && !has_expired {
+            return None;
+        }
+
+        let definitions = self.definitions.clone()?;
+        let planner = take(&mut self.progress.planner);
+        Some(Job::PlanMesh(MeshPlanJob { planner, definitions, catalogue: Arc::clone(&turn.host.catalogue) }))
+    }
+
+    fn open_way(&mut self, turn: &mut Turn<'_>) -> Option<Job> {
+        self.follow_residents(turn);
+        self.update_demand(turn.host, turn.now.instant);
+
+        let endpoints = self.supervisor.endpoints();
+        if endpoints != self.progress.endpoints {
+            self.progress.endpoints = endpoints;
+            self.progress.must_save = true;
+        }
+
+        let facts = self.current_facts();
+        if facts == *self.facts {
+            return None;
+        }
+
+        self.facts = Arc::new(facts);
+        self.progress.must_save = true;
+        Some(Job::OpenMeshWays(Arc::clone(&self.facts)))
+    }
+
+    fn tell_proxy(&mut self, turn: &mut Turn<'_>) {
+        let Some(plan) = &self.progress.plan else { return };
+        let is_wanted = self.is_in_use();
+        let is_tapped = self.supervisor.requests.is_tapped();
+        let host = &turn.host.config.node.name;
+
+        // This runs every second, so the plan is compared before it is copied.
+        let sent = &self.tables;
+        let is_current = sent.revision != 0
+            && sent.is_wanted == is_wanted
+            && sent.is_tapped == is_tapped
+            && sent.host == *host
+            && sent.settings == self.progress.settings
+            && sent.services == plan.services
+            && sent.pools == plan.pools
+            && sent.numbers == plan.ways.numbers;
+        if is_current {
+            return;
+        }
+
+        self.tables = Arc::new(MeshTables {
+            revision: turn.next_revision(sent.revision),
+            is_wanted,
+            is_tapped,
+            host: host.clone(),
+            settings: self.progress.settings.clone(),
+            services: plan.services.clone(),
+            pools: plan.pools.clone(),
+            numbers: plan.ways.numbers.clone(),
+        });
+        turn.actions.push_back(Action::SendMeshTables(Arc::clone(&self.tables)));
+    }
+
+    fn has_tables(&self) -> bool {
+        self.progress.plan.is_some()
+    }
+
+    fn save(&mut self) -> Option<Job> {
+        if !take(&mut self.progress.must_save) {
+            return None;
+        }
+
+        let saved = SavedMesh { facts: MeshFacts::clone(&self.facts), proxies: self.progress.endpoints.clone() };
+        Some(Job::SaveMesh(saved))
+    }
+
+    fn problems(&self, host: &HostState, unsaved: Option<Problem>) -> Option<Vec<Problem>> {
+        let mut problems = Vec::new();
+        if self.supervisor.phase() == Phase::Down {
+            problems.push(mesh_problems::outage(host));
+        }
+        if let Some(plan) = &self.progress.plan {
+            problems.extend_from_slice(&plan.problems);
+        }
+        problems.extend(unsaved);
+
+        if self.is_in_use() {
+            problems.extend(mesh_problems::old_members(host));
+            problems.extend(mesh_problems::unchecked_instances(host));
+            problems.extend_from_slice(self.supervisor.problems());
+        }
+        Some(problems)
+    }
+}

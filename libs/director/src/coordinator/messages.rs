@@ -1,0 +1,136 @@
+//! The values that pass between the coordinator and its driver.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_config::Config;
+use overlay_control::ApiError;
+use overlay_control::api::{MeshServiceInfo, MeshTables, Problem, ProxyTables};
+use overlay_forwarder::snapshot::Snapshot;
+use overlay_plumbing::resident::Residents;
+use overlay_services::Catalogue;
+use overlay_wire::HostId;
+use overlay_wire::gossip::sites::Parts;
+use serde::{Deserialize, Serialize};
+
+use super::supervisor::{Demand, ProxyEndpoint, ProxyKind};
+use crate::mesh::{MeshFacts, MeshPlanJob, PlannedMesh};
+use crate::sites::{Plan, PlannedSites, SiteInputs};
+use crate::{ProxyFacts, View};
+
+/// The host as it is now. The driver reads it afresh for every turn.
+#[derive(Debug, Clone)]
+pub struct HostState {
+    /// This host's id.
+    pub id: HostId,
+    /// Its configuration.
+    pub config: Arc<Config>,
+    /// The members and their addresses.
+    pub view: Arc<View>,
+    /// The cluster's services.
+    pub catalogue: Arc<Catalogue>,
+    /// This host's endpoints, including those of its proxies.
+    pub residents: Residents,
+    /// Its addresses outside the overlay.
+    pub own_addresses: Vec<IpAddr>,
+    /// The packet path's tables.
+    pub snapshot: Arc<Snapshot>,
+    /// Whether the policy has rules about requests.
+    pub has_request_rules: bool,
+}
+
+/// A change that may call for a round at once. Other changes to the [`HostState`] are noticed within a second.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Input {
+    /// The catalogue has changed.
+    Catalogue,
+    /// An endpoint was attached or detached.
+    Residents,
+    /// The Kubernetes tables have changed.
+    Kubernetes,
+    /// The packet filter has changed.
+    Filter,
+    /// A member's document about sites has changed.
+    Document(HostId),
+    /// The host has run long enough to have heard from the members. Until then, proxies keep the tables that they have.
+    MembersHeard,
+}
+
+/// The serial number of a write to the definitions.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WriteId(pub(super) u64);
+
+/// An instruction to the driver.
+#[derive(Debug)]
+pub enum Action {
+    /// Start a job, and hand back its result later.
+    Run(Job),
+    /// Give the proxy for sites these tables.
+    SendSiteTables(Arc<ProxyTables>),
+    /// Give the mesh proxy these tables.
+    SendMeshTables(Arc<MeshTables>),
+    /// Ask the service manager to start a proxy, or withdraw that request.
+    SignalDemand(ProxyKind, Demand),
+    /// End the tickets of containers that have gone, before others get their addresses.
+    EndTickets(Vec<IpAddr>),
+    /// Answer questions about sites from this plan.
+    ShowSites(Arc<Plan>),
+    /// Answer questions about the mesh from this list.
+    ShowMesh(Vec<MeshServiceInfo>),
+    /// Replace the problems of sites, or those of the mesh.
+    ShowProblems(ProxyKind, Vec<Problem>),
+    /// Reply to this write and all earlier ones, which are now in force on this host.
+    AcknowledgeWrites(WriteId),
+}
+
+/// Work that takes time. Sites and the mesh each have at most one job in flight.
+#[derive(Debug)]
+pub enum Job {
+    /// Read documents from gossip, and call [`SiteStore::plan`](crate::sites::SiteStore::plan).
+    PlanSites {
+        /// The inputs of the plan.
+        inputs: SiteInputs,
+        /// The members whose documents must be read.
+        unread: BTreeSet<HostId>,
+    },
+    /// Have the director put facts in force, and publish this host's document.
+    OpenSiteWays {
+        /// The facts, if they have changed.
+        facts: Option<Arc<ProxyFacts>>,
+        /// The document.
+        document: Parts,
+        /// The members that should get it first.
+        first_to: Vec<HostId>,
+    },
+    /// Call [`SiteStore::save`](crate::sites::SiteStore::save).
+    SaveSites,
+    /// Call [`MeshPlanJob::run`].
+    PlanMesh(MeshPlanJob),
+    /// Have the director put these facts in force.
+    OpenMeshWays(Arc<MeshFacts>),
+    /// Save this state.
+    SaveMesh(SavedMesh),
+}
+
+/// The result of a [`Job`].
+#[derive(Debug)]
+pub enum JobResult {
+    /// The plan of sites is ready.
+    SitesPlanned(Box<PlannedSites>),
+    /// The plan of the mesh is ready.
+    MeshPlanned(Box<PlannedMesh>),
+    /// The packet path has the new facts.
+    WayOpened(ProxyKind),
+    /// The state is on disk, or could not be written.
+    Saved(ProxyKind, Result<(), ApiError>),
+}
+
+/// The mesh's state file. Without it a restarted daemon would balance by connection for a moment, against the services' rules.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SavedMesh {
+    /// The facts that were in force.
+    pub facts: MeshFacts,
+    pub(super) proxies: Vec<ProxyEndpoint>,
+}

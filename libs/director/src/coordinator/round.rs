@@ -1,0 +1,239 @@
+//! The order of a round, and when the next one begins. Sites and the mesh both follow it.
+//!
+//! A step starts only after the job of the previous step has finished. So this host's packet path lets a proxy reach a backend
+//! before the proxy hears of that backend.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use overlay_control::api::Problem;
+use overlay_control::{ApiError, ProblemCode};
+
+use super::messages::{Action, HostState, Job};
+use super::supervisor::{ProxyKind, ProxySupervisor};
+use crate::Now;
+
+/// The time between rounds while a feature is in use. Proxies report at the same rate.
+const TICK: Duration = Duration::from_secs(1);
+/// The longest pause after a round. A pause is as long as its round was, so members cannot keep a processor busy.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+/// The context of a step.
+pub(super) struct Turn<'a> {
+    pub(super) host: &'a HostState,
+    pub(super) now: Now,
+    pub(super) actions: &'a mut VecDeque<Action>,
+}
+
+impl Turn<'_> {
+    /// Returns a revision for a proxy's tables that no earlier run of the daemon has used.
+    pub(super) fn next_revision(&self, last: u64) -> u64 {
+        self.now.unix_ms.saturating_mul(1000).max(last + 1)
+    }
+}
+
+/// How soon a feature needs a round.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Due {
+    /// A request is waiting, so the pause is skipped.
+    Immediately,
+    /// At this time or at the end of the pause, whichever is later.
+    At(Instant),
+    /// Not until something changes.
+    Never,
+}
+
+/// Sites or the mesh. A feature supplies the steps of a round, and has no say in their order.
+pub(super) trait Feature {
+    const KIND: ProxyKind;
+
+    fn supervisor(&mut self) -> &mut ProxySupervisor;
+
+    /// Whether it needs a tick every second.
+    fn is_in_use(&self) -> bool;
+
+    fn due(&self, turn: &Turn<'_>) -> Due;
+
+    fn handle_tick(&mut self, now: Instant);
+
+    /// Asks for a new plan, if the last one is outdated.
+    fn plan(&mut self, turn: &mut Turn<'_>) -> Option<Job>;
+
+    /// Hands new facts to the packet path, if there are any.
+    fn open_way(&mut self, turn: &mut Turn<'_>) -> Option<Job>;
+
+    /// Sends the proxy its tables, if they have changed.
+    fn tell_proxy(&mut self, turn: &mut Turn<'_>);
+
+    /// Whether it has made tables from current facts, and so knows whether this host needs the proxy.
+    fn has_tables(&self) -> bool;
+
+    /// Asks for its state to be saved, if that has changed.
+    fn save(&mut self) -> Option<Job>;
+
+    /// Lists its problems, including a failure to save. Returns `None` while it is too early to tell.
+    fn problems(&self, host: &HostState, unsaved: Option<Problem>) -> Option<Vec<Problem>>;
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Plan,
+    OpenWay,
+    TellProxy,
+    StartProxy,
+    Save,
+    Report,
+}
+
+/// The steps of every round.
+const ORDER: [Step; 6] = [Step::Plan, Step::OpenWay, Step::TellProxy, Step::StartProxy, Step::Save, Step::Report];
+
+/// The rounds of one feature.
+#[derive(Debug, Default)]
+pub(super) struct Rounds {
+    /// `None` while the coordinator is stopped.
+    schedule: Option<Schedule>,
+    current: Option<Round>,
+    /// The start of the next round, as of the last turn.
+    deadline: Option<Instant>,
+    save_error: Option<ApiError>,
+}
+
+#[derive(Debug)]
+struct Schedule {
+    next_tick: Instant,
+    paused_until: Instant,
+}
+
+#[derive(Debug)]
+struct Round {
+    began: Instant,
+    remaining: std::slice::Iter<'static, Step>,
+    has_job_in_flight: bool,
+}
+
+impl Rounds {
+    pub(super) fn start(&mut self, now: Instant) {
+        let schedule = Schedule { next_tick: now, paused_until: now };
+        *self = Self { schedule: Some(schedule), ..Self::default() };
+    }
+
+    pub(super) fn stop(&mut self) {
+        self.schedule = None;
+    }
+
+    pub(super) fn handle_job_done(&mut self) {
+        if let Some(round) = &mut self.current {
+            round.has_job_in_flight = false;
+        }
+    }
+
+    pub(super) fn handle_saved(&mut self, outcome: Result<(), ApiError>) {
+        self.save_error = outcome.err();
+        self.handle_job_done();
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.deadline
+    }
+
+    /// Continues the current round, or begins one that is due.
+    pub(super) fn advance(&mut self, feature: &mut impl Feature, turn: &mut Turn<'_>) {
+        let now = turn.now.instant;
+        if self.next_round(feature, turn).is_some_and(|start| start <= now) {
+            self.begin_round(feature, now);
+        }
+
+        self.continue_round(feature, turn);
+        self.deadline = self.next_round(feature, turn);
+    }
+
+    fn next_round(&self, feature: &mut impl Feature, turn: &Turn<'_>) -> Option<Instant> {
+        if self.current.is_some() {
+            return None;
+        }
+        let schedule = self.schedule.as_ref()?;
+        let now = turn.now.instant;
+
+        let for_feature = match feature.due(turn) {
+            Due::Immediately => return Some(now),
+            Due::At(time) => Some(time),
+            Due::Never => None,
+        };
+        let for_proxy = feature.supervisor().has_news().then_some(now);
+        let for_tick = feature.is_in_use().then_some(schedule.next_tick);
+
+        let earliest = [for_feature, for_proxy, for_tick].into_iter().flatten().min()?;
+        Some(earliest.max(schedule.paused_until))
+    }
+
+    fn begin_round(&mut self, feature: &mut impl Feature, now: Instant) {
+        if let Some(schedule) = &mut self.schedule
+            && schedule.next_tick <= now
+            && feature.is_in_use()
+        {
+            schedule.next_tick = now + TICK;
+            feature.handle_tick(now);
+        }
+
+        feature.supervisor().clear_news();
+        self.current = Some(Round { began: now, remaining: ORDER.iter(), has_job_in_flight: false });
+    }
+
+    fn continue_round(&mut self, feature: &mut impl Feature, turn: &mut Turn<'_>) {
+        let Some(mut round) = self.current.take_if(|round| !round.has_job_in_flight) else { return };
+
+        while let Some(step) = round.remaining.next() {
+            if let Some(job) = self.run_step(*step, feature, turn) {
+                turn.actions.push_back(Action::Run(job));
+                self.current = Some(Round { has_job_in_flight: true, ..round });
+                return;
+            }
+        }
+
+        if let Some(schedule) = &mut self.schedule {
+            let took = turn.now.instant.saturating_duration_since(round.began);
+            schedule.paused_until = turn.now.instant + took.min(MAX_PAUSE);
+        }
+    }
+
+    fn run_step<F: Feature>(&self, step: Step, feature: &mut F, turn: &mut Turn<'_>) -> Option<Job> {
+        match step {
+            Step::Plan => feature.plan(turn),
+            Step::OpenWay => feature.open_way(turn),
+            Step::TellProxy => {
+                feature.tell_proxy(turn);
+                None
+            }
+            Step::StartProxy => {
+                if feature.has_tables()
+                    && let Some(demand) = feature.supervisor().poll_signal(turn.now.instant)
+                {
+                    turn.actions.push_back(Action::SignalDemand(F::KIND, demand));
+                }
+                None
+            }
+            Step::Save => feature.save(),
+            Step::Report => {
+                let unsaved = self.save_error.as_ref().map(|error| not_saved(F::KIND, error));
+                if let Some(problems) = feature.problems(turn.host, unsaved) {
+                    turn.actions.push_back(Action::ShowProblems(F::KIND, problems));
+                }
+                None
+            }
+        }
+    }
+}
+
+fn not_saved(kind: ProxyKind, error: &ApiError) -> Problem {
+    let what = match kind {
+        ProxyKind::Sites => "the sites are in force but not saved",
+        ProxyKind::Mesh => "the mesh is in force but not saved",
+    };
+    Problem {
+        code: ProblemCode::StateNotSaved.into(),
+        what: what.to_owned(),
+        why: error.why.clone(),
+        next: error.next.clone(),
+    }
+}

@@ -1,0 +1,327 @@
+//! The steps of a round for sites.
+//!
+//! In a cluster without sites there is no timer, and each new catalogue is only searched for labels that claim a name.
+
+use std::collections::BTreeSet;
+use std::mem::take;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_control::ProblemCode;
+use overlay_control::api::{PROXY_NAME, Problem, ProxyReport, ProxyState, ProxyTables};
+use overlay_wire::HostId;
+use overlay_wire::gossip::sites::Parts;
+
+use super::messages::{Action, HostState, Input, Job, WriteId};
+use super::round::{Due, Feature, Turn};
+use super::supervisor::{Demand, Phase, ProxyEndpoint, ProxyKind, ProxySupervisor, Receipt};
+use crate::ProxyFacts;
+use crate::sites::{Checkpoint, MeshDefinitions, Plan, PlannedSites, SiteInputs, has_claims};
+
+/// The most bytes of a proxy's state, which every member stores.
+const MAX_STATE_BYTES: usize = 500_000;
+/// An oversized state loses an authority certificate of this size or more.
+const OVERSIZED_AUTHORITY_BYTES: usize = 4096;
+/// The length of a SHA-256 fingerprint in hexadecimal.
+const MAX_KEY_CHARS: usize = 64;
+
+#[derive(Debug)]
+pub(super) struct Sites {
+    pub(super) supervisor: ProxySupervisor,
+    /// The proxy's last reported state. Only the supervisor knows whether it still serves.
+    reported_state: ProxyState,
+    has_heard_members: bool,
+    /// The members whose documents have changed since they were read.
+    unread: BTreeSet<HostId>,
+    last_write: WriteId,
+    /// The plan in force, without its tables and document.
+    plan: Arc<Plan>,
+    /// The director's facts.
+    facts: Arc<ProxyFacts>,
+    /// The proxy's tables. Their revision is 0 until this host has heard from the members.
+    tables: Arc<ProxyTables>,
+    progress: Progress,
+}
+
+/// The state that is reset at every start.
+#[derive(Debug, Default)]
+struct Progress {
+    has_news: bool,
+    is_in_use: bool,
+    /// The inputs of the newest plan.
+    inputs: Option<SiteInputs>,
+    /// The last write that the newest plan includes.
+    planned_write: WriteId,
+    /// A plan whose way is not open yet.
+    pending_plan: Option<Plan>,
+    /// This host's document, as gossip has it.
+    document: Option<Parts>,
+    /// Definitions that the mesh has not been given yet.
+    mesh_definitions: Option<MeshDefinitions>,
+    must_save: bool,
+}
+
+impl Sites {
+    pub(super) fn new(saved: Checkpoint) -> Self {
+        let endpoint =
+            ProxyEndpoint { name: PROXY_NAME.to_owned(), addresses: Vec::new(), is_serving: saved.proxy.is_serving };
+
+        Self {
+            supervisor: ProxySupervisor::new(ProxyKind::Sites, vec![endpoint]),
+            reported_state: saved.proxy,
+            has_heard_members: false,
+            unread: BTreeSet::new(),
+            last_write: WriteId::default(),
+            plan: Arc::default(),
+            facts: Arc::new(saved.facts),
+            tables: Arc::default(),
+            progress: Progress::default(),
+        }
+    }
+
+    pub(super) fn start(&mut self, host: &HostState) {
+        self.supervisor.start(Phase::Unneeded);
+        self.unread.extend(host.view.members.iter().map(|member| member.host));
+        // Only a plan can tell that there are no sites.
+        self.progress = Progress { has_news: true, is_in_use: true, ..Progress::default() };
+    }
+
+    pub(super) fn handle_input(&mut self, input: Input) {
+        match input {
+            Input::Catalogue => self.progress.has_news = true,
+            Input::Residents => self.progress.has_news |= self.progress.is_in_use,
+            Input::Kubernetes | Input::Filter => {}
+            Input::Document(member) => {
+                self.unread.insert(member);
+                self.progress.has_news = true;
+            }
+            Input::MembersHeard => {
+                self.progress.has_news |= !self.has_heard_members;
+                self.has_heard_members = true;
+            }
+        }
+    }
+
+    pub(super) fn handle_write(&mut self) -> WriteId {
+        self.last_write.0 += 1;
+        self.last_write
+    }
+
+    pub(super) fn handle_plan(&mut self, planned: PlannedSites) {
+        self.progress.pending_plan = Some(planned.plan);
+        self.progress.must_save = planned.must_save;
+    }
+
+    pub(super) fn handle_report(&mut self, report: ProxyReport) -> Receipt {
+        if let Some((state, _)) = &report.state {
+            self.reported_state = bounded(state.clone());
+        }
+
+        self.supervisor.requests.add_figures(&report.figures);
+        self.supervisor.handle_report(PROXY_NAME, &[], report)
+    }
+
+    pub(super) fn poll_mesh_definitions(&mut self) -> Option<MeshDefinitions> {
+        self.progress.mesh_definitions.take()
+    }
+
+    pub(super) fn proxy_state(&self) -> ProxyState {
+        ProxyState { is_serving: self.supervisor.is_serving(), ..self.reported_state.clone() }
+    }
+
+    pub(super) fn inputs(&self, host: &HostState) -> SiteInputs {
+        SiteInputs {
+            own: host.id,
+            config: Arc::clone(&host.config),
+            view: Arc::clone(&host.view),
+            catalogue: Arc::clone(&host.catalogue),
+            proxy: self.proxy_state(),
+            endpoint: host.residents.get(PROXY_NAME).map(|proxy| proxy.addresses.clone()).unwrap_or_default(),
+            own_addresses: host.own_addresses.clone(),
+            has_heard_members: self.has_heard_members,
+        }
+    }
+
+    fn has_unplanned_write(&self) -> bool {
+        self.progress.planned_write < self.last_write
+    }
+
+    fn is_plan_outdated(&self, inputs: &SiteInputs, now_ms: u64) -> bool {
+        let has_expired = self.plan.due_ms.is_some_and(|due_ms| due_ms <= now_ms);
+        if has_expired || self.has_unplanned_write() || !self.unread.is_empty() {
+            return true;
+        }
+        if self.progress.inputs.as_ref().is_some_and(|planned| planned.is_same(inputs)) {
+            return false;
+        }
+
+        let needs_first_tables = self.has_heard_members && !self.has_tables();
+        self.progress.is_in_use || needs_first_tables || has_claims(&inputs.catalogue)
+    }
+
+    /// Whether the newest plan was made after hearing from the members. An earlier one lacks their instances, so neither the
+    /// packet path nor the proxy may act on it.
+    fn is_plan_complete(&self) -> bool {
+        self.progress.inputs.as_ref().is_some_and(|inputs| inputs.has_heard_members)
+    }
+
+    fn put_in_force(&mut self, mut plan: Plan, turn: &mut Turn<'_>) {
+        let tables = take(&mut plan.tables);
+        if self.is_plan_complete() {
+            self.send_tables(tables, turn);
+            self.progress.mesh_definitions = Some(plan.mesh.clone());
+            self.supervisor.requests.figures.retain(|(site, _), _| site.is_empty() || plan.has_site(site));
+        }
+
+        let document = take(&mut plan.published);
+        self.progress.is_in_use = !plan.list.sites.is_empty()
+            || !plan.list.proxies.is_empty()
+            || !plan.list.delegations.is_empty()
+            || !plan.problems.is_empty()
+            || !document.is_empty();
+        self.progress.document = Some(document);
+
+        self.plan = Arc::new(plan);
+        turn.actions.push_back(Action::ShowSites(Arc::clone(&self.plan)));
+        turn.actions.push_back(Action::AcknowledgeWrites(self.progress.planned_write));
+    }
+
+    /// Sends tables under a new revision, unless the proxy has the same already.
+    fn send_tables(&mut self, mut tables: ProxyTables, turn: &mut Turn<'_>) {
+        tables.is_tapped = self.supervisor.requests.is_tapped();
+        tables.revision = self.tables.revision;
+        tables.sites_revision = self.tables.sites_revision;
+        if tables == *self.tables {
+            return;
+        }
+
+        tables.revision = turn.next_revision(self.tables.revision);
+        if tables.sites != self.tables.sites {
+            tables.sites_revision = tables.revision;
+        }
+
+        self.tables = Arc::new(tables);
+        turn.actions.push_back(Action::SendSiteTables(Arc::clone(&self.tables)));
+    }
+}
+
+impl Feature for Sites {
+    const KIND: ProxyKind = ProxyKind::Sites;
+
+    fn supervisor(&mut self) -> &mut ProxySupervisor {
+        &mut self.supervisor
+    }
+
+    fn is_in_use(&self) -> bool {
+        self.progress.is_in_use
+    }
+
+    fn due(&self, turn: &Turn<'_>) -> Due {
+        if self.has_unplanned_write() {
+            return Due::Immediately;
+        }
+        if self.progress.has_news {
+            return Due::At(turn.now.instant);
+        }
+
+        let Some(due_ms) = self.plan.due_ms else { return Due::Never };
+        let remaining = Duration::from_millis(due_ms.saturating_sub(turn.now.unix_ms));
+        turn.now.instant.checked_add(remaining).map_or(Due::Never, Due::At)
+    }
+
+    fn handle_tick(&mut self, now: Instant) {
+        self.supervisor.handle_tick(now);
+    }
+
+    fn plan(&mut self, turn: &mut Turn<'_>) -> Option<Job> {
+        self.progress.has_news = false;
+
+        let inputs = self.inputs(turn.host);
+        if !self.is_plan_outdated(&inputs, turn.now.unix_ms) {
+            return None;
+        }
+
+        self.progress.inputs = Some(inputs.clone());
+        self.progress.planned_write = self.last_write;
+        Some(Job::PlanSites { inputs, unread: take(&mut self.unread) })
+    }
+
+    fn open_way(&mut self, _: &mut Turn<'_>) -> Option<Job> {
+        let plan = self.progress.pending_plan.as_ref()?;
+        let has_new_facts = self.is_plan_complete() && plan.facts != *self.facts;
+        let has_new_document = self.progress.document.as_ref() != Some(&plan.published);
+        if !has_new_facts && !has_new_document {
+            return None;
+        }
+
+        if has_new_facts {
+            self.facts = Arc::new(plan.facts.clone());
+        }
+        Some(Job::OpenSiteWays {
+            facts: has_new_facts.then(|| Arc::clone(&self.facts)),
+            document: plan.published.clone(),
+            first_to: plan.waiting.clone(),
+        })
+    }
+
+    fn tell_proxy(&mut self, turn: &mut Turn<'_>) {
+        if let Some(plan) = self.progress.pending_plan.take() {
+            self.put_in_force(plan, turn);
+        }
+
+        // A tap begins and ends without a new plan.
+        if self.has_tables() && self.tables.is_tapped != self.supervisor.requests.is_tapped() {
+            self.send_tables(ProxyTables::clone(&self.tables), turn);
+        }
+
+        let demand = if self.tables.proxy.is_some() { Demand::Wanted } else { Demand::Unwanted };
+        self.supervisor.handle_demand(demand, turn.now.instant);
+    }
+
+    fn has_tables(&self) -> bool {
+        self.tables.revision != 0
+    }
+
+    fn save(&mut self) -> Option<Job> {
+        take(&mut self.progress.must_save).then_some(Job::SaveSites)
+    }
+
+    fn problems(&self, _: &HostState, unsaved: Option<Problem>) -> Option<Vec<Problem>> {
+        if !self.has_tables() {
+            return None;
+        }
+
+        let mut problems = Vec::new();
+        if self.supervisor.phase() == Phase::Down
+            && let Some((name, _)) = &self.tables.proxy
+        {
+            problems.push(outage(name));
+        }
+        problems.extend_from_slice(&self.plan.problems);
+        problems.extend_from_slice(self.supervisor.problems());
+        problems.extend(unsaved);
+        Some(problems)
+    }
+}
+
+/// Cuts a proxy's state down to the size that members store.
+fn bounded(mut state: ProxyState) -> ProxyState {
+    while serde_json::to_vec(&state).is_ok_and(|json| json.len() > MAX_STATE_BYTES) {
+        state.authority.take_if(|certificate| certificate.len() >= OVERSIZED_AUTHORITY_BYTES);
+        state.key = state.key.chars().take(MAX_KEY_CHARS).collect();
+        state.certificates.truncate(state.certificates.len() / 2);
+    }
+    state
+}
+
+fn outage(proxy: &str) -> Problem {
+    let next = "read `journalctl -u overlay-proxy -u overlay-proxy.socket`; \
+                `ss -tlnp` shows whether another program has port 80 or 443";
+
+    Problem {
+        code: ProblemCode::ProxyDown.into(),
+        what: format!("the proxy {proxy} does not run on this host"),
+        why: "overlay-proxy has not started, or has stopped reporting".to_owned(),
+        next: next.to_owned(),
+    }
+}

@@ -1,0 +1,82 @@
+//! The inputs of a plan as owned values, so that another thread can work with them.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_config::Config;
+use overlay_control::api::ProxyState;
+use overlay_routing::gossip::Gossip;
+use overlay_services::Catalogue;
+use overlay_wire::HostId;
+use overlay_wire::gossip::sites::{Parts, Sites};
+
+use super::Surroundings;
+use crate::View;
+
+/// The inputs that come from this host. [`Surroundings`] describes them.
+#[derive(Debug, Clone)]
+pub struct SiteInputs {
+    pub(crate) own: HostId,
+    pub(crate) config: Arc<Config>,
+    pub(crate) view: Arc<View>,
+    pub(crate) catalogue: Arc<Catalogue>,
+    pub(crate) proxy: ProxyState,
+    pub(crate) endpoint: Vec<IpAddr>,
+    /// This host's addresses outside the overlay.
+    pub(crate) own_addresses: Vec<IpAddr>,
+    pub(crate) has_heard_members: bool,
+}
+
+/// The inputs that come from gossip.
+#[derive(Debug)]
+pub struct SiteNews {
+    pub(crate) documents: Vec<(HostId, Parts)>,
+    /// The hosts that may write for the whole cluster.
+    pub(crate) definers: BTreeSet<HostId>,
+    pub(crate) revoked: BTreeSet<HostId>,
+}
+
+impl SiteInputs {
+    /// Combines the inputs from both sources.
+    #[must_use]
+    pub fn surroundings<'a>(&'a self, news: &'a SiteNews, now_ms: u64) -> Surroundings<'a> {
+        Surroundings {
+            own: self.own,
+            config: &self.config,
+            view: &self.view,
+            catalogue: &self.catalogue,
+            definers: &news.definers,
+            revoked: &news.revoked,
+            proxy: &self.proxy,
+            endpoint: &self.endpoint,
+            has_heard_members: self.has_heard_members,
+            now_ms,
+        }
+    }
+
+    /// Whether nothing has changed. The large inputs are compared by identity.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.config, &other.config)
+            && Arc::ptr_eq(&self.view, &other.view)
+            && Arc::ptr_eq(&self.catalogue, &other.catalogue)
+            && self.proxy == other.proxy
+            && self.endpoint == other.endpoint
+            && self.own_addresses == other.own_addresses
+            && self.has_heard_members == other.has_heard_members
+    }
+}
+
+impl SiteNews {
+    /// Reads the rights of all hosts, and the documents of the `unread` members.
+    #[must_use]
+    pub fn read(gossip: &Gossip, view: &View, unread: &BTreeSet<HostId>) -> Self {
+        let hosts = view.members.iter().map(|member| member.host).chain([gossip.host_id()]);
+
+        Self {
+            documents: unread.iter().map(|member| (*member, gossip.table_of::<Sites>(*member))).collect(),
+            definers: hosts.filter(|host| gossip.may_define_services(*host)).collect(),
+            revoked: gossip.revoked().clone(),
+        }
+    }
+}
