@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use overlay_config::{Config, Member, PublicKey};
 use overlay_control::api::EdgeReport;
 use overlay_dataplane::RateTable;
+use overlay_dataplane::service::MeshTable;
 use overlay_director::elections::{Outcome, Outcomes};
 use overlay_director::{Director, Host, Input, NodePolicies, Now, Outputs, PeerTable, PolicyState, Start, Step};
 use overlay_forwarder::peers::{Peer, PeerKind, TunnelSettings, Unread};
@@ -24,6 +25,7 @@ use overlay_services::edge::{Announcer, Book, Candidacy};
 use overlay_services::kubernetes::{Receiver, Tables};
 use overlay_services::{Catalogue, Watched};
 use overlay_wire::gossip::body::FEATURE_EDGE;
+use overlay_wire::gossip::networks::NetworkEntry;
 use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::service::Instance;
 use overlay_wire::{Encapsulation, HostId, Prefix};
@@ -47,6 +49,9 @@ pub(crate) struct HostConfig {
     pub(crate) trusted_underlay: Vec<Prefix>,
     /// The WireGuard key that it publishes.
     pub(crate) wireguard_key: WireguardKey,
+    /// The features that it announces beyond those of every simulated node.
+    pub(crate) features: u64,
+    pub(crate) networks: BTreeMap<String, NetworkEntry>,
     pub(crate) instances: BTreeMap<String, Instance>,
     pub(crate) definitions: BTreeMap<String, TimedDefinition>,
     /// Which of the definitions it stores for other hosts.
@@ -74,6 +79,8 @@ impl HostConfig {
             encapsulation: Encapsulation::Wireguard,
             trusted_underlay: Vec::new(),
             wireguard_key: cast::own_host(index).wireguard_key,
+            features: FEATURE_EDGE,
+            networks: BTreeMap::new(),
             instances: BTreeMap::new(),
             definitions: BTreeMap::new(),
             copies: BTreeSet::new(),
@@ -84,7 +91,7 @@ impl HostConfig {
         }
     }
 
-    fn file(&self) -> Arc<Config> {
+    pub(crate) fn file(&self) -> Arc<Config> {
         let mut config = Config::parse("", "empty").expect("an empty file is valid");
         (config.node.name, config.node.prefixes) = (cast::own_host(self.index).name, vec![cast::subnet(self.index)]);
         config.overlay.encapsulation = self.encapsulation;
@@ -117,6 +124,8 @@ pub(crate) struct Machine {
     pub(crate) edge: EdgeReport,
     /// The addresses in the load balancer's table.
     pub(crate) frontends: BTreeSet<SocketAddr>,
+    /// The mesh's part of that table.
+    pub(crate) mesh: Option<MeshTable>,
 }
 
 /// The tables that a daemon shares with its director.
@@ -148,6 +157,7 @@ impl Machine {
             catalogue: Arc::default(),
             edge: EdgeReport::default(),
             frontends: BTreeSet::new(),
+            mesh: None,
         }
     }
 
@@ -155,8 +165,11 @@ impl Machine {
     pub(crate) fn feed(&mut self, config: &HostConfig, gossip: &mut Gossip, now: Instant) {
         let mut own = cast::own_node(config.index);
         (own.wireguard_key, own.encapsulation) = (config.wireguard_key, config.encapsulation);
-        own.features |= FEATURE_EDGE;
+        own.features |= config.features;
         gossip.set_own_host(own, now).expect("the record is short");
+        if !config.networks.is_empty() {
+            gossip.publish_networks(&config.networks, now).expect("the networks are few");
+        }
         for input in [
             Input::Config(config.file()),
             Input::Labels(Arc::new(config.containers.clone())),
@@ -218,6 +231,7 @@ impl Machine {
         }
         if let Some(table) = out.services.take() {
             self.frontends = table.frontends().map(|frontend| frontend.vip).collect();
+            self.mesh = table.mesh().cloned();
         }
         if let Some(watched) = out.catalogue.take() {
             self.catalogue = watched.catalogue;

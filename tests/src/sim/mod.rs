@@ -1,4 +1,4 @@
-//! Simulation of whole clusters: the real gossip state machines and directors of N hosts under virtual time.
+//! Simulation of whole clusters: the real gossip state machines, directors and coordinators of N hosts under virtual time.
 //!
 //! One thread, one event queue, one 64-bit seed that decides everything: the same seed gives the same datagrams, byte for
 //! byte. [`World`] carries time, hosts and links; [`Referee`] is the reference model that watches every event and stops
@@ -12,6 +12,8 @@ mod disk;
 mod edge_model;
 mod errors;
 mod fault;
+mod http;
+mod http_cluster;
 mod liar;
 pub(crate) mod link;
 mod machine;

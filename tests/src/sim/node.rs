@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use overlay_routing::gossip::Gossip;
 
 use super::disk::Disk;
+use super::http::HttpHost;
 use super::liar::Liar;
 use super::machine::{HostConfig, Machine};
 
@@ -37,6 +38,8 @@ pub(crate) struct Node {
     /// Its configuration, if it runs a director. Most scenarios measure gossip alone.
     pub(crate) config: Option<HostConfig>,
     pub(crate) machine: Option<Machine>,
+    /// Its proxies and their coordinator, in the scenario that has them.
+    pub(crate) http: Option<HttpHost>,
     /// How far its clock is ahead of virtual time.
     pub(crate) ahead: Duration,
     /// Its process stands still until then.
@@ -59,6 +62,7 @@ impl Node {
             disk,
             config: None,
             machine: None,
+            http: None,
             ahead: Duration::ZERO,
             stalled_until: None,
             inbox: VecDeque::new(),
@@ -95,10 +99,11 @@ impl Node {
         base + now + self.ahead
     }
 
-    /// When gossip or the director next has to run, by its own clock.
+    /// When gossip, the director or the coordinator next has to run, by its own clock.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let machine = self.machine.as_ref().and_then(Machine::poll_timeout);
-        self.engine().and_then(Gossip::poll_timeout).into_iter().chain(machine).min()
+        let http = self.http.as_ref().and_then(HttpHost::poll_timeout);
+        self.engine().and_then(Gossip::poll_timeout).into_iter().chain(machine).chain(http).min()
     }
 
     /// Queues a datagram for a stalled process, as long as the socket has room.

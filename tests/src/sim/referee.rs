@@ -3,7 +3,7 @@
 //! S1 owners only inside their grants; S2 versions never go back, and none that its owner did not publish; S3 equal
 //! records give equal tables; S4 a quiet network becomes quiet; S5 no honest host that lives and can be reached stays
 //! dead for long; S6 caps; S7 no host logs an error that is not expected. S3 and S4 are asked once the faults have ended.
-//! S8 to S13 concern the director and are in `world::decisions`.
+//! S8 to S13 concern the director and are in `world::decisions`. S14 to S18 concern sites and the mesh and are in `http`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -38,7 +38,7 @@ pub(crate) struct Caps {
 /// A broken invariant, with what is needed to see it again.
 #[derive(Debug, Clone)]
 pub struct Violation {
-    /// Which, `S1` to `S10`.
+    /// Which, `S1` to `S18`.
     pub invariant: &'static str,
     /// The observation that broke it.
     pub what: String,

@@ -500,6 +500,9 @@ impl World {
         }
         node.role = Role::Dead;
         node.machine = None;
+        if let Some(http) = &mut node.http {
+            http.crash_daemon();
+        }
         node.disk.crash(damage);
         node.stalled_until = None;
         node.take_inbox();

@@ -143,6 +143,19 @@ fn gates_admit_only_what_their_policies_allow() {
 }
 
 #[test]
+fn proxies_end_with_current_tables_whatever_the_faults() {
+    let outcome = hold("proxies", Request { runs: Some(3), ..request(5, 10.0, 1) });
+    // The control: while apart, the sides gave a name to different services.
+    assert!(value(&outcome, "partitions with two owners") > 0.0, "{outcome}");
+}
+
+#[test]
+fn proxies_with_the_same_seed_give_the_same_run() {
+    let fingerprint = || outcome("proxies", Request { runs: Some(1), ..request(4, 10.0, 3) }).fingerprint;
+    assert_eq!(fingerprint(), fingerprint());
+}
+
+#[test]
 fn nodes_have_the_labels_that_they_need_while_pods_come_and_go() {
     for scenario in ["pods", "pods-no-rules"] {
         let outcome = hold(scenario, Request { runs: Some(20), minutes: Some(0.5), ..request(40, 5.0, 1) });

@@ -12,6 +12,7 @@ mod death;
 mod deciding;
 mod figures;
 mod healing;
+mod proxying;
 mod quiet;
 mod reaching;
 mod revoking;
@@ -73,7 +74,7 @@ pub struct Scenario {
 }
 
 /// Every scenario.
-pub const SCENARIOS: [Scenario; 20] = [
+pub const SCENARIOS: [Scenario; 21] = [
     Scenario {
         name: "convergence",
         about: "one host changes its routes: how long until all others use them",
@@ -124,6 +125,11 @@ pub const SCENARIOS: [Scenario; 20] = [
         name: "network-policies",
         about: "pods and network policies change during partitions: no node may admit a pod that its policy never allowed",
         run: deciding::run_network_policies,
+    },
+    Scenario {
+        name: "proxies",
+        about: "sites and the mesh through partitions and crashes: hosts must agree on names, trials and backends",
+        run: proxying::run,
     },
     Scenario {
         name: "pods",

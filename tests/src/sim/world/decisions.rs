@@ -76,12 +76,18 @@ impl World {
     /// Lets a host's director decide, and checks what must always hold.
     pub(super) fn decide(&mut self, index: usize) -> Result<(), Box<Violation>> {
         let now = Now { instant: self.nodes[index].clock(self.base, self.now), unix_ms: self.unix_ms(index) };
-        let Node { role: Role::Honest(gossip), config: Some(config), machine: Some(machine), .. } =
+        let Node { role: Role::Honest(gossip), config: Some(config), machine: Some(machine), http, .. } =
             &mut self.nodes[index]
         else {
             return Ok(());
         };
+
+        if let Some(http) = http {
+            http.before_director(config, &mut machine.director, gossip, now);
+        }
         let out = machine.turn(config, gossip, now);
+        let coordinated = http.as_mut().map_or(Ok(()), |http| http.after_director(&out, machine, &mut self.rng, now));
+
         let frames: Vec<_> = std::iter::from_fn(|| machine.announcer.poll_transmit()).collect();
         let checked = if out.steps.is_empty() { Ok(()) } else { self.model.check(index, config, machine) };
         out.gossip.iter().try_for_each(|event| self.show(index, event))?;
@@ -95,7 +101,7 @@ impl World {
                 }
             }
         }
-        logged.and(checked).map_err(|broken| self.violation(broken))
+        logged.and(checked).and(coordinated).map_err(|broken| self.violation(broken))
     }
 
     pub(super) fn deliver_frame(&mut self, to: usize, frame: &Frame) -> Result<(), Box<Violation>> {

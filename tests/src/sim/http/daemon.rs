@@ -1,0 +1,160 @@
+//! One run of a simulated daemon's coordinator: its inputs, its jobs and its files.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use overlay_control::ApiError;
+use overlay_control::api::Problem;
+use overlay_director::coordinator::{Coordinator, HostState, Input, Job, JobResult, ProxyKind, SavedMesh};
+use overlay_director::sites::{Decision, Plan, SavedSites, SiteNews, SiteStore, Writing};
+use overlay_director::{Director, Input as DirectorInput, Now, Outputs};
+use overlay_routing::gossip::{Gossip, GossipEvent};
+use overlay_wire::gossip::RecordKind;
+use overlay_wire::gossip::sites::Sites;
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::proxy::Table;
+use crate::sim::machine::Machine;
+
+/// The state files, which survive a crash.
+#[derive(Debug, Default)]
+pub(super) struct Files {
+    sites: File,
+    mesh: File,
+}
+
+#[derive(Debug, Default)]
+struct File(Option<String>);
+
+impl File {
+    fn load<T: DeserializeOwned + Default>(&self) -> T {
+        self.0.as_deref().map(|json| serde_json::from_str(json).expect("the file is intact")).unwrap_or_default()
+    }
+
+    fn save(&mut self, state: &impl Serialize) -> Result<(), ApiError> {
+        self.0 = Some(serde_json::to_string(state).expect("the state is JSON"));
+        Ok(())
+    }
+}
+
+/// The state that a crash loses.
+#[derive(Debug)]
+pub(super) struct Daemon {
+    pub(super) coordinator: Coordinator,
+    pub(super) store: SiteStore,
+    pub(super) host: HostState,
+    /// The jobs in flight, each with the time at which it takes effect.
+    pub(super) jobs: Vec<(Instant, Job)>,
+    pub(super) plan: Arc<Plan>,
+    pub(super) site_table: Table,
+    pub(super) mesh_table: Table,
+    pub(super) site_problems: Vec<Problem>,
+    pub(super) mesh_problems: Vec<Problem>,
+    /// A defect for the controls: this proxy's way is reported as open, but the director never gets the facts.
+    pub(super) drops_facts_of: Option<ProxyKind>,
+}
+
+impl Daemon {
+    pub(super) fn start(host: HostState, files: &Files, director: &mut Director, now: Instant) -> Self {
+        let sites: SavedSites = files.sites.load();
+        let mesh: SavedMesh = files.mesh.load();
+        director.handle_input(DirectorInput::Proxies(Arc::new(sites.checkpoint.facts.clone())), now);
+        director.handle_input(DirectorInput::Mesh(Arc::new(mesh.facts.clone())), now);
+
+        let mut coordinator = Coordinator::new(sites.checkpoint.clone(), mesh);
+        coordinator.handle_start(&host, now);
+
+        Self {
+            coordinator,
+            store: SiteStore::load(sites),
+            host,
+            jobs: Vec::new(),
+            plan: Arc::default(),
+            site_table: Table::default(),
+            mesh_table: Table::default(),
+            site_problems: Vec::new(),
+            mesh_problems: Vec::new(),
+            drops_facts_of: None,
+        }
+    }
+
+    /// Passes the results of the director's turn on to the coordinator.
+    pub(super) fn follow_director(&mut self, outputs: &Outputs, machine: &Machine) {
+        self.host.snapshot = Arc::clone(&machine.snapshot);
+        if let Some(view) = &outputs.view {
+            self.host.view = Arc::clone(view);
+        }
+        if !Arc::ptr_eq(&self.host.catalogue, &machine.catalogue) {
+            self.host.catalogue = Arc::clone(&machine.catalogue);
+            self.coordinator.handle_input(Input::Catalogue);
+        }
+        if outputs.service_problems.is_some() {
+            self.coordinator.handle_input(Input::MembersHeard);
+        }
+
+        for event in &outputs.gossip {
+            if let GossipEvent::RecordChanged { key } = event
+                && key.kind == RecordKind::SITES
+                && key.owner != self.host.id
+            {
+                self.coordinator.handle_input(Input::Document(key.owner));
+            }
+        }
+    }
+
+    /// Finishes the jobs that are due. The director's turn must follow before the coordinator's.
+    pub(super) fn finish_jobs(&mut self, files: &mut Files, director: &mut Director, gossip: &mut Gossip, now: Now) {
+        let due: Vec<_> = self.jobs.extract_if(.., |(end, _)| *end <= now.instant).collect();
+
+        for (_, job) in due {
+            let result = match job {
+                Job::PlanSites { inputs, unread } => {
+                    let news = SiteNews::read(gossip, &self.host.view, &unread);
+                    JobResult::SitesPlanned(Box::new(self.store.plan(&inputs, &news, now.unix_ms)))
+                }
+                Job::OpenSiteWays { facts, document, first_to } => {
+                    gossip.publish_table::<Sites>(&document, &first_to, now.instant);
+                    self.open_way(ProxyKind::Sites, facts.map(DirectorInput::Proxies), director, now)
+                }
+                Job::SaveSites => JobResult::Saved(ProxyKind::Sites, self.store.save(|saved| files.sites.save(saved))),
+                Job::PlanMesh(job) => JobResult::MeshPlanned(Box::new(job.run(&Mutex::default(), now.unix_ms))),
+                Job::OpenMeshWays(facts) => {
+                    self.open_way(ProxyKind::Mesh, Some(DirectorInput::Mesh(facts)), director, now)
+                }
+                Job::SaveMesh(saved) => JobResult::Saved(ProxyKind::Mesh, files.mesh.save(&saved)),
+            };
+            self.coordinator.handle_job_result(result);
+        }
+    }
+
+    /// Handles an administrator's request to change definitions.
+    pub(super) fn write(
+        &mut self,
+        files: &mut Files,
+        gossip: &Gossip,
+        now_ms: u64,
+        decide: impl FnOnce(Writing<'_>) -> Result<Decision, ApiError>,
+    ) -> Result<(), ApiError> {
+        let inputs = self.coordinator.site_inputs(&self.host);
+        let news = SiteNews::read(gossip, &self.host.view, &BTreeSet::new());
+        let decision = decide(self.store.writing(&inputs.surroundings(&news, now_ms)))?;
+
+        self.store.write(decision, now_ms, |saved| files.sites.save(saved))?;
+        self.coordinator.handle_write();
+        Ok(())
+    }
+
+    fn open_way(&self, kind: ProxyKind, facts: Option<DirectorInput>, director: &mut Director, now: Now) -> JobResult {
+        if let Some(facts) = facts
+            && self.drops_facts_of != Some(kind)
+        {
+            director.handle_input(facts, now.instant);
+        }
+
+        director.request(&[]);
+        JobResult::WayOpened(kind)
+    }
+}

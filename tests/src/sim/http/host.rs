@@ -1,0 +1,204 @@
+//! A simulated host with its two proxies. It applies the coordinator's actions, and checks S16 whenever tables are sent.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_control::ApiError;
+use overlay_control::api::{MESH_NAME, MeshTables, PROXY_NAME, ProxyTables};
+use overlay_dataplane::Tuple;
+use overlay_director::coordinator::{Action, HostState, ProxyKind};
+use overlay_director::sites::{Decision, Writing};
+use overlay_director::{Director, Now, Outputs};
+use overlay_plumbing::resident::Resident;
+use overlay_routing::gossip::Gossip;
+use overlay_wire::packet::protocol;
+use rand_chacha::ChaCha8Rng;
+
+use super::daemon::{Daemon, Files};
+use super::proxy::{ModelProxy, Table};
+use crate::sim::cast;
+use crate::sim::link::{below, chance};
+use crate::sim::machine::{HostConfig, Machine};
+use crate::sim::referee::Broken;
+
+/// The longest time that most jobs take.
+const USUAL_JOB_MS: usize = 20;
+/// The longest time that a slow job takes, such as a plan of thousands of sites.
+const SLOW_JOB_MS: usize = 1500;
+const SLOW_JOB_SHARE: f64 = 0.05;
+
+#[derive(Debug)]
+pub(crate) struct HttpHost {
+    pub(super) site_proxy: ModelProxy,
+    pub(super) mesh_proxy: ModelProxy,
+    pub(super) daemon: Option<Daemon>,
+    files: Files,
+}
+
+impl HttpHost {
+    pub(crate) fn new(index: usize) -> Self {
+        Self {
+            site_proxy: ModelProxy::new(cast::container(index, 0)),
+            mesh_proxy: ModelProxy::new(cast::container(index, 1)),
+            daemon: None,
+            files: Files::default(),
+        }
+    }
+
+    pub(crate) fn proxy(&mut self, kind: ProxyKind) -> &mut ModelProxy {
+        match kind {
+            ProxyKind::Sites => &mut self.site_proxy,
+            ProxyKind::Mesh => &mut self.mesh_proxy,
+        }
+    }
+
+    pub(crate) fn crash_daemon(&mut self) {
+        self.daemon = None;
+    }
+
+    /// Changes definitions. The daemon must run, and the change must be valid.
+    pub(crate) fn write(
+        &mut self,
+        gossip: &Gossip,
+        now_ms: u64,
+        decide: impl FnOnce(Writing<'_>) -> Result<Decision, ApiError>,
+    ) {
+        let daemon = self.daemon.as_mut().expect("the daemon runs");
+        daemon.write(&mut self.files, gossip, now_ms, decide).expect("the change is valid");
+    }
+
+    /// Gives the director its inputs: the saved facts after a start, and later those of finished jobs.
+    pub(crate) fn before_director(
+        &mut self,
+        config: &HostConfig,
+        director: &mut Director,
+        gossip: &mut Gossip,
+        now: Now,
+    ) {
+        if let Some(daemon) = &mut self.daemon {
+            daemon.finish_jobs(&mut self.files, director, gossip, now);
+            return;
+        }
+
+        let residents = [
+            (PROXY_NAME.to_owned(), resident(self.site_proxy.address)),
+            (MESH_NAME.to_owned(), resident(self.mesh_proxy.address)),
+        ];
+        let host = HostState {
+            id: gossip.host_id(),
+            config: config.file(),
+            view: Arc::default(),
+            catalogue: Arc::default(),
+            residents: Arc::new(residents.into()),
+            own_addresses: Vec::new(),
+            snapshot: Arc::default(),
+            has_request_rules: false,
+        };
+        self.daemon = Some(Daemon::start(host, &self.files, director, now.instant));
+    }
+
+    /// Lets the proxies report, makes the coordinator's turn, and applies its actions.
+    pub(crate) fn after_director(
+        &mut self,
+        outputs: &Outputs,
+        machine: &Machine,
+        rng: &mut ChaCha8Rng,
+        now: Now,
+    ) -> Result<(), Broken> {
+        let Self { site_proxy, mesh_proxy, daemon: Some(daemon), .. } = self else { return Ok(()) };
+        daemon.follow_director(outputs, machine);
+
+        let Daemon { coordinator, host, .. } = daemon;
+        let addresses = [mesh_proxy.address];
+        site_proxy.report(now.instant, |report| coordinator.handle_site_report(report));
+        mesh_proxy.report(now.instant, |report| coordinator.handle_mesh_report(&addresses, report, host, now.instant));
+        coordinator.handle_turn(host, now);
+
+        while let Some(action) = daemon.coordinator.poll_action() {
+            match action {
+                Action::Run(job) => daemon.jobs.push((now.instant + job_time(rng), job)),
+                Action::SendSiteTables(tables) => {
+                    check_site_ways(&tables, site_proxy.address, machine)?;
+                    daemon.site_table = Table::for_sites(&tables);
+                }
+                Action::SendMeshTables(tables) => {
+                    check_mesh_ways(&tables, machine)?;
+                    daemon.mesh_table = Table::for_mesh(&tables);
+                }
+                Action::SignalDemand(ProxyKind::Sites, demand) => site_proxy.handle_signal(demand, now.instant),
+                Action::SignalDemand(ProxyKind::Mesh, demand) => mesh_proxy.handle_signal(demand, now.instant),
+                Action::ShowSites(plan) => daemon.plan = plan,
+                Action::ShowProblems(ProxyKind::Sites, problems) => daemon.site_problems = problems,
+                Action::ShowProblems(ProxyKind::Mesh, problems) => daemon.mesh_problems = problems,
+                Action::EndTickets(_) | Action::ShowMesh(_) | Action::AcknowledgeWrites(_) => {}
+            }
+        }
+
+        site_proxy.watch(&daemon.site_table);
+        mesh_proxy.watch(&daemon.mesh_table);
+        Ok(())
+    }
+
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        let daemon = self.daemon.as_ref()?;
+        let timers =
+            [daemon.coordinator.poll_timeout(), self.site_proxy.poll_timeout(), self.mesh_proxy.poll_timeout()];
+        daemon.jobs.iter().map(|(end, _)| *end).chain(timers.into_iter().flatten()).min()
+    }
+}
+
+/// Whether a host's filter lets a proxy connect to a backend.
+pub(super) fn admits(machine: &Machine, proxy: IpAddr, backend: SocketAddr) -> bool {
+    let tuple =
+        Tuple { src: proxy, dst: backend.ip(), protocol: protocol::TCP, src_port: 40_000, dst_port: backend.port() };
+    machine.snapshot.tables.decide_again(&tuple).allows()
+}
+
+/// S16 for sites: this host's filter admits the proxy to every backend.
+fn check_site_ways(tables: &ProxyTables, proxy: IpAddr, machine: &Machine) -> Result<(), Broken> {
+    for backend in tables.pools.values().flatten() {
+        if !admits(machine, proxy, backend.address) {
+            let what = format!("the proxy on {} is told of {}, which the filter denies", tables.host, backend.address);
+            return Err(("S16", what));
+        }
+    }
+    Ok(())
+}
+
+/// S16 for the mesh: tickets lead to every backend, under the number that the proxy is given.
+fn check_mesh_ways(tables: &MeshTables, machine: &Machine) -> Result<(), Broken> {
+    if !tables.is_wanted {
+        return Ok(());
+    }
+
+    for service in &tables.services {
+        let called = SocketAddr::new(service.addresses[0], service.port);
+        let entrance = machine.mesh.as_ref().and_then(|mesh| mesh.entrances.get(&called));
+
+        for backend in service.pools.iter().flat_map(|key| &tables.pools[key]) {
+            let reached = entrance.and_then(|entrance| entrance.targets.get(&tables.numbers[&backend.address]));
+            if reached != Some(&backend.address) {
+                let what = format!("the mesh on {} is told of {}, where no ticket leads", tables.host, backend.address);
+                return Err(("S16", what));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn job_time(rng: &mut ChaCha8Rng) -> Duration {
+    let longest_ms = if chance(rng, SLOW_JOB_SHARE) { SLOW_JOB_MS } else { USUAL_JOB_MS };
+    Duration::from_millis(1 + below(rng, longest_ms) as u64)
+}
+
+fn resident(address: IpAddr) -> Resident {
+    Resident {
+        lease: 1,
+        addresses: vec![address],
+        network: "default".to_owned(),
+        netns: String::new(),
+        names: Vec::new(),
+        dns_servers: Vec::new(),
+    }
+}
