@@ -440,3 +440,14 @@ fn saved_proxies_count_as_running_before_the_members_are_heard() {
     assert_eq!(driver.seen.mesh_run, MeshRun::Running);
     assert_eq!(driver.seen.signals, []);
 }
+
+#[test]
+fn name_that_expired_during_a_restart_causes_no_plans_before_the_members_are_heard() {
+    let sites = r#"{"definitions": [], "beside": {"holders": {"a.test":
+        {"service": "web", "speaks_http2": false, "is_witnessed": true, "is_contested": false, "gone_ms": 1}
+    }}}"#;
+    let mut driver = Driver::load(serde_json::from_str(sites).unwrap(), SavedMesh::default());
+    driver.run_for(4 * SECOND);
+
+    assert_eq!(driver.seen.site_plans, 1);
+}

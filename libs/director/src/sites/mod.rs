@@ -116,8 +116,10 @@ impl Planner {
         plan.problems.extend(exposure::problems(&self.definitions, &proxies, here));
         plan.mesh = self.definitions.mesh.clone();
         plan.published = exchange::published(book, presence.as_ref(), here);
-        let due =
-            [self.definitions.due_ms, self.holders.due_ms(), self.ways.due_ms(), self.exchange.due_ms(here.now_ms)];
+
+        // Names expire only once the members have been heard.
+        let holders_due_ms = if here.has_heard_members { self.holders.due_ms() } else { None };
+        let due = [self.definitions.due_ms, holders_due_ms, self.ways.due_ms(), self.exchange.due_ms(here.now_ms)];
         plan.due_ms = due.into_iter().flatten().min();
         plan
     }
