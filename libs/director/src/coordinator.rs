@@ -75,6 +75,8 @@ impl Coordinator {
 
     /// Notes that a request has written definitions to the store. [`Action::AcknowledgeWrites`] says when they are in force.
     pub fn handle_write(&mut self) -> WriteId {
+        // A write saves the whole store.
+        self.site_rounds.clear_save_error();
         self.sites.handle_write()
     }
 

@@ -451,3 +451,18 @@ fn name_that_expired_during_a_restart_causes_no_plans_before_the_members_are_hea
 
     assert_eq!(driver.seen.site_plans, 1);
 }
+
+#[test]
+fn write_that_saves_the_sites_ends_the_report_of_a_failed_save() {
+    let is_reported = |driver: &Driver| driver.seen.site_problems.iter().any(|code| code == "STATE_NOT_SAVED");
+    let mut driver = Driver::busy();
+    driver.disk = full_disk();
+    driver.coordinator.handle_site_report(serving(0));
+    driver.run_for(SECOND);
+    assert!(is_reported(&driver));
+
+    driver.disk = Ok(());
+    driver.define_site("a.test", None);
+    driver.run_for(SECOND);
+    assert!(!is_reported(&driver));
+}
