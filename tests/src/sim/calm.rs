@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::referee::Violation;
+use super::violation::Violation;
 use super::world::World;
 
 /// A cluster has settled so long after the faults.

@@ -11,7 +11,7 @@ use overlay_wire::edge::EdgeDefinition;
 
 use super::cast;
 use super::machine::{HostConfig, Machine};
-use super::referee::Broken;
+use super::violation::Broken;
 
 fn require(holds: bool, at: usize, what: impl FnOnce() -> String) -> Result<(), Broken> {
     if holds { Ok(()) } else { Err(("S11", format!("h{} {}", at + 1, what()))) }

@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 use super::cast;
 use super::http::{Expected, HttpHost, Observed};
 use super::node::{Node, Role};
-use super::referee::{Broken, Violation};
 use super::trace::Line;
+use super::violation::{Broken, Violation};
 use super::world::{Settings, World};
 
 /// The time in which hosts must agree. It includes the 30 s for which a name outlasts its last claim.

@@ -27,11 +27,13 @@ mod scenario;
 mod sealing;
 mod start;
 mod trace;
+mod violation;
 mod watch;
 mod world;
 
 pub use link::{Delay, Link};
 pub use outcome::{Cost, Outcome, Row, percentile};
-pub use referee::{Referee, Violation};
+pub use referee::Referee;
 pub use scenario::{Request, SCENARIOS, Scenario, run};
+pub use violation::Violation;
 pub use world::{Members, Settings, Start, World};

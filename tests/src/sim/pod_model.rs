@@ -18,7 +18,7 @@ use overlay_wire::kubernetes::policy::{
 
 use super::cast;
 use super::machine::{HostConfig, Machine};
-use super::referee::Broken;
+use super::violation::Broken;
 
 const NAMESPACE: &str = "shop";
 const ROLE: &str = "role";

@@ -17,7 +17,7 @@ use overlay_wire::kubernetes::policy::{self, NamedPort, Occupant, PolicyProtocol
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL};
 
 use super::cast;
-use super::referee::Violation;
+use super::violation::Violation;
 use super::world::World;
 
 /// The first addresses of a podCIDR are reserved, and so is the last.

@@ -18,6 +18,7 @@ use super::cast;
 use super::errors::error_name;
 use super::link::Link;
 use super::node::{Node, Role};
+use super::violation::Broken;
 use super::watch::{Wanted, Watch};
 
 /// A verdict about a host whose path was in order for so long is false: rounds that failed before do not excuse it.
@@ -34,33 +35,6 @@ pub(crate) struct Caps {
     /// The most records of one owner.
     pub(crate) records_per_owner: usize,
 }
-
-/// A broken invariant, with what is needed to see it again.
-#[derive(Debug, Clone)]
-pub struct Violation {
-    /// Which, `S1` to `S18`.
-    pub invariant: &'static str,
-    /// The observation that broke it.
-    pub what: String,
-    /// The seed of the run.
-    pub seed: u64,
-    /// Virtual time.
-    pub at: Duration,
-    /// The last events before it.
-    pub trace: String,
-}
-
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { invariant, what, seed, at, trace } = self;
-        write!(f, "{invariant} broken with seed {seed} at {:.3} s: {what}\n{trace}", at.as_secs_f64())
-    }
-}
-
-impl std::error::Error for Violation {}
-
-/// A broken invariant, before the run adds seed, time and trace.
-pub(crate) type Broken = (&'static str, String);
 
 /// The model's own state.
 #[derive(Debug)]

@@ -10,7 +10,7 @@ use super::disk::{Disk, WALL_CLOCK_START};
 use super::fault::Fault;
 use super::liar::{LIE_GAP, Liar};
 use super::node::{Node, Role};
-use super::referee::Violation;
+use super::violation::Violation;
 use super::world::{Members, What, World};
 
 impl World {

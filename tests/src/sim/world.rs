@@ -23,8 +23,9 @@ use super::liar::LIE_GAP;
 use super::link::{Link, below, chance};
 use super::nat::Nats;
 use super::node::{Node, Role};
-use super::referee::{Broken, Referee, Scene, Violation};
+use super::referee::{Referee, Scene};
 use super::trace::{Line, Trace};
+use super::violation::{Broken, Violation};
 use super::watch::{Wanted, Watch};
 
 /// IP and UDP headers of a datagram.

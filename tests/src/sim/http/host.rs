@@ -20,7 +20,7 @@ use super::proxy::{ModelProxy, Table};
 use crate::sim::cast;
 use crate::sim::link::{below, chance};
 use crate::sim::machine::{HostConfig, Machine};
-use crate::sim::referee::Broken;
+use crate::sim::violation::Broken;
 
 /// The longest time that most jobs take.
 const USUAL_JOB_MS: usize = 20;

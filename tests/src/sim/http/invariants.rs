@@ -16,7 +16,7 @@ use super::host::{HttpHost, admits};
 use super::proxy::{Backends, ModelProxy, target};
 use crate::sim::cast;
 use crate::sim::machine::{HostConfig, Machine};
-use crate::sim::referee::Broken;
+use crate::sim::violation::Broken;
 
 /// The outcome that a scenario expects, worked out without the code under test.
 #[derive(Debug, Default)]

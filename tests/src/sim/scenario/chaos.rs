@@ -10,7 +10,7 @@ use crate::sim::calm::{QUIET_RATE, SETTLE_TIMEOUT};
 use crate::sim::errors::EQUIVOCATION;
 use crate::sim::fault::{Fault, Swarm};
 use crate::sim::outcome::{Outcome, Row};
-use crate::sim::referee::Violation;
+use crate::sim::violation::Violation;
 use crate::sim::world::{Start, World};
 
 pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {

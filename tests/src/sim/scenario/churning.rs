@@ -16,7 +16,7 @@ use super::Request;
 use crate::sim::link::below;
 use crate::sim::outcome::{Outcome, Row, percentile};
 use crate::sim::pods::{Pod, Pods, with_engine};
-use crate::sim::referee::Violation;
+use crate::sim::violation::Violation;
 use crate::sim::world::{Members, Settings, Start, World};
 
 /// Each node starts one pod in this time and ends one, on average: a hundred a second among a thousand nodes.

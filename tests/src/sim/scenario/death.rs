@@ -12,7 +12,7 @@ use crate::sim::errors::EQUIVOCATION;
 use crate::sim::fault::Fault;
 use crate::sim::link::below;
 use crate::sim::outcome::{Outcome, Row, percentile};
-use crate::sim::referee::Violation;
+use crate::sim::violation::Violation;
 use crate::sim::watch::Wanted;
 use crate::sim::world::{Start, World};
 

@@ -17,7 +17,7 @@ use crate::sim::disk::Damage;
 use crate::sim::fault::Fault;
 use crate::sim::link::below;
 use crate::sim::outcome::{Outcome, Row, percentile};
-use crate::sim::referee::Violation;
+use crate::sim::violation::Violation;
 use crate::sim::world::decisions::AGREEMENT_TIMEOUT;
 use crate::sim::world::{Members, Settings, Start, World};
 use crate::sim::{cast, edge_model, machine, pod_model};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{Request, death, healing, quiet, spreading};
 use crate::sim::errors::EQUIVOCATION;
 use crate::sim::outcome::{Outcome, Row};
-use crate::sim::referee::Violation;
+use crate::sim::violation::Violation;
 use crate::sim::world::{Start, World};
 
 pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {

@@ -9,7 +9,7 @@ use super::Request;
 use crate::sim::fault::Fault;
 use crate::sim::link::below;
 use crate::sim::outcome::{Outcome, Row, percentile};
-use crate::sim::referee::Violation;
+use crate::sim::violation::Violation;
 use crate::sim::world::{Start, World};
 
 /// How long the halves are apart: long enough that each gives up the other.

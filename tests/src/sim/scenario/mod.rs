@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::outcome::{Outcome, Row};
-use super::referee::Violation;
+use super::violation::Violation;
 use super::world::{Members, Settings, Start, World};
 
 mod chaos;

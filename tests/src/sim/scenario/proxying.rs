@@ -16,7 +16,7 @@ use crate::sim::fault::Fault;
 use crate::sim::http_cluster::{AGREEMENT_TIMEOUT, HttpCluster, SLOTS, TRIAL};
 use crate::sim::link::below;
 use crate::sim::outcome::{Outcome, Row, percentile};
-use crate::sim::referee::Violation;
+use crate::sim::violation::Violation;
 use crate::sim::world::Start;
 
 /// How long a partition lasts after the changes: long enough for the trial to run out, and for the sides to give each other up.

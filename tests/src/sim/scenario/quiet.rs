@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::Request;
 use crate::sim::outcome::{Outcome, Row};
-use crate::sim::referee::Violation;
+use crate::sim::violation::Violation;
 use crate::sim::world::{Start, World};
 
 pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {

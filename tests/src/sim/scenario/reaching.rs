@@ -10,7 +10,7 @@ use crate::sim::disk::Damage;
 use crate::sim::fault::Fault;
 use crate::sim::nat::NatKind;
 use crate::sim::outcome::{Outcome, Row};
-use crate::sim::referee::Violation;
+use crate::sim::violation::Violation;
 use crate::sim::world::{Start, World};
 
 const STEP: Duration = Duration::from_millis(250);

@@ -11,7 +11,7 @@ use crate::sim::errors::REVOKED;
 use crate::sim::fault::Fault;
 use crate::sim::link::below;
 use crate::sim::outcome::{Outcome, Row, percentile};
-use crate::sim::referee::Violation;
+use crate::sim::violation::Violation;
 use crate::sim::watch::Wanted;
 use crate::sim::world::{Members, Settings, Start, World};
 

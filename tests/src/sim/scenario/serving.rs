@@ -12,7 +12,7 @@ use super::Request;
 use crate::sim::cast;
 use crate::sim::link::below;
 use crate::sim::outcome::{Outcome, Row, percentile};
-use crate::sim::referee::Violation;
+use crate::sim::violation::Violation;
 use crate::sim::world::{Start, World};
 
 /// Instances on each host.

@@ -6,7 +6,7 @@ use super::Request;
 use crate::sim::disk::Damage;
 use crate::sim::fault::Fault;
 use crate::sim::outcome::{Outcome, Row};
-use crate::sim::referee::Violation;
+use crate::sim::violation::Violation;
 use crate::sim::world::{Start, World};
 
 /// The hosts of a cold start come within this time.

@@ -10,7 +10,7 @@ use crate::sim::disk::Damage;
 use crate::sim::fault::Fault;
 use crate::sim::outcome::{Outcome, Row};
 use crate::sim::pods::{Pod, Pods, with_engine};
-use crate::sim::referee::Violation;
+use crate::sim::violation::Violation;
 use crate::sim::world::{Members, Settings, Start, World};
 
 const OWNER: usize = 1;

@@ -21,8 +21,8 @@ use crate::sim::errors::LOW_ORDER_KEY;
 use crate::sim::machine::{HostConfig, LAN, Machine, paths};
 use crate::sim::node::{Node, Role};
 use crate::sim::pod_model::PodModel;
-use crate::sim::referee::{Broken, Violation};
 use crate::sim::trace::Line;
+use crate::sim::violation::{Broken, Violation};
 
 /// Hosts agree this long after the faults have ended, at the latest.
 pub(crate) const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(30);
