@@ -18,6 +18,7 @@ pub mod guards;
 #[deprecated(note = "use `kubernetes::ingress`, whose rules are typed")]
 pub mod ingress;
 pub mod jwt;
+mod keys;
 pub mod kubernetes;
 pub mod limit;
 #[cfg(test)]

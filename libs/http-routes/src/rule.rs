@@ -16,6 +16,7 @@ use serde_json::Value;
 pub use self::check::{LikelyMistakes, Limits, Violation};
 use crate::cors::Cors;
 use crate::jwt::Jwt;
+use crate::keys::keyed;
 use crate::limit::RateLimit;
 use crate::rewrite::{HeaderChanges, HostName, Matched, Path, Redirect, Rewrite};
 use crate::values::{Certificates, Field, Invalid, Method, Pattern, Range, Size, Target, Targets, is_in, parsed};
@@ -27,74 +28,76 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The highest cost of a password's hash. At 14, one check takes about a second.
 const MAX_BCRYPT_COST: u32 = 14;
 
-/// A rule, with the settings that it inherits from its site. `docs/reference/sites.md` describes each key.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Rule {
-    /// Its name in traces and logs.
-    pub name: Option<String>,
-    /// A prefix of whole segments.
-    pub path: Option<Path>,
-    /// The whole path.
-    pub exact: Option<Path>,
-    /// An expression for the whole path.
-    pub regex: Option<Pattern>,
-    /// The methods; all if empty.
-    pub method: Vec<Method>,
-    /// Headers that must all match.
-    pub header: BTreeMap<Field, ValueMatch>,
-    /// Query parameters that must all match.
-    pub query: BTreeMap<String, ValueMatch>,
-    /// The services that get the requests; empty for a redirect.
-    pub to: Targets,
-    /// The response, in place of a service's.
-    pub redirect: Option<Box<Redirect>>,
-    /// The change to the host and path.
-    pub rewrite: Option<Box<Rewrite>>,
-    /// The changes to the request's headers.
-    pub request_headers: Option<Box<HeaderChanges>>,
-    /// The changes to the response's headers.
-    pub response_headers: Option<Box<HeaderChanges>>,
-    /// The service that gets copies.
-    pub mirror: Option<Box<Mirror>>,
-    /// The other origins that may use it.
-    pub cors: Option<Box<Cors>>,
-    /// The cookie that keeps a client with one instance.
-    pub affinity: Option<CookieName>,
-    /// The protocol that the instances speak.
-    pub protocol: Protocol,
-    /// TLS to the instances.
-    pub tls: Option<Box<BackendTls>>,
-    /// Whether the instances expect a PROXY header.
-    pub proxy_protocol: bool,
-    /// The wait for a response's head, from the last byte of the request.
-    pub timeout: Option<Span>,
-    /// The longest silence after that.
-    pub idle_timeout: Option<Span>,
-    /// The retries beyond those that are always safe.
-    pub retry: Option<Box<Retry>>,
-    /// The delays and errors that it injects.
-    pub fault: Option<Box<Fault>>,
-    /// The most requests in flight to one of its services.
-    pub max_requests: Option<NonZeroU32>,
-    /// The largest body of a request.
-    pub max_body: Option<Size>,
-    /// Its own rate limits. Those of the site apply too.
-    pub rate_limit: Vec<RateLimit>,
-    /// The clients that may use it; all if empty.
-    pub sources: Vec<Range>,
-    /// The clients that may not.
-    pub deny_sources: Vec<Range>,
-    /// The users who may use it, with the hashes of their passwords.
-    pub basic_auth: Vec<User>,
-    /// The tokens that it accepts.
-    pub jwt: Option<Box<Jwt>>,
-    /// The service that decides about each request.
-    pub forward_auth: Option<Box<ForwardAuth>>,
-    /// Whether responses are compressed.
-    pub compress: bool,
-    /// Whether responses are cached.
-    pub cache: bool,
+keyed! {
+    /// A rule, with the settings that it inherits from its site. `docs/reference/sites.md` describes each key.
+    #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+    #[serde(default, deny_unknown_fields)]
+    pub struct Rule {
+        /// Its name in traces and logs.
+        pub name: Option<String> => Match Single,
+        /// A prefix of whole segments.
+        pub path: Option<Path> => Match Single,
+        /// The whole path.
+        pub exact: Option<Path> => Match Single,
+        /// An expression for the whole path.
+        pub regex: Option<Pattern> => Match Single,
+        /// The methods; all if empty.
+        pub method: Vec<Method> => Match List,
+        /// Headers that must all match.
+        pub header: BTreeMap<Field, ValueMatch> => Match Single,
+        /// Query parameters that must all match.
+        pub query: BTreeMap<String, ValueMatch> => Match Single,
+        /// The services that get the requests; empty for a redirect.
+        pub to: Targets => Connection Single,
+        /// The response, in place of a service's.
+        pub redirect: Option<Box<Redirect>> => Request Single,
+        /// The change to the host and path.
+        pub rewrite: Option<Box<Rewrite>> => Request Single,
+        /// The changes to the request's headers.
+        pub request_headers: Option<Box<HeaderChanges>> => Request Single,
+        /// The changes to the response's headers.
+        pub response_headers: Option<Box<HeaderChanges>> => Request Single,
+        /// The service that gets copies.
+        pub mirror: Option<Box<Mirror>> => Request Single,
+        /// The other origins that may use it.
+        pub cors: Option<Box<Cors>> => Request Single,
+        /// The cookie that keeps a client with one instance.
+        pub affinity: Option<CookieName> => Request Single,
+        /// The protocol that the instances speak.
+        pub protocol: Protocol => Request Single,
+        /// TLS to the instances.
+        pub tls: Option<Box<BackendTls>> => Request Single,
+        /// Whether the instances expect a PROXY header.
+        pub proxy_protocol: bool => Connection Single,
+        /// The wait for a response's head, from the last byte of the request.
+        pub timeout: Option<Span> => Request Single,
+        /// The longest silence after that.
+        pub idle_timeout: Option<Span> => Connection Single,
+        /// The retries beyond those that are always safe.
+        pub retry: Option<Box<Retry>> => Request Single,
+        /// The delays and errors that it injects.
+        pub fault: Option<Box<Fault>> => Request Single,
+        /// The most requests in flight to one of its services.
+        pub max_requests: Option<NonZeroU32> => Request Single,
+        /// The largest body of a request.
+        pub max_body: Option<Size> => Request Single,
+        /// Its own rate limits. Those of the site apply too.
+        pub rate_limit: Vec<RateLimit> => Request List,
+        /// The clients that may use it; all if empty.
+        pub sources: Vec<Range> => Connection List,
+        /// The clients that may not.
+        pub deny_sources: Vec<Range> => Connection List,
+        /// The users who may use it, with the hashes of their passwords.
+        pub basic_auth: Vec<User> => Request List,
+        /// The tokens that it accepts.
+        pub jwt: Option<Box<Jwt>> => Request Single,
+        /// The service that decides about each request.
+        pub forward_auth: Option<Box<ForwardAuth>> => Request Single,
+        /// Whether responses are compressed.
+        pub compress: bool => Request Single,
+        /// Whether responses are cached.
+        pub cache: bool => Request Single,
+    }
 }
 
 /// The value that a header or a query parameter must have.

@@ -1,7 +1,9 @@
 //! A site: one name with all its rules.
 //!
-//! Its definition is a JSON object with the same keys as the TOML that users write. Settings beside `to` are inherited: each rule is read
-//! from the site's table with its own keys laid over it. The site's own `to` or `redirect` becomes a last rule that takes everything.
+//! Its definition is a JSON object with the same keys as the TOML that users write. Each rule inherits the settings beside `to` that it
+//! does not have itself. The site's own `to` or `redirect` becomes a last rule that takes everything.
+
+mod definition;
 
 use std::collections::BTreeSet;
 
@@ -10,25 +12,14 @@ use overlay_wire::gossip::sites::MAX_TEXT_BYTES;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
+use self::definition::Definition;
+use crate::keys::keyed;
 use crate::limit::RateLimit;
 use crate::matching::{Index, RegexOrder};
 use crate::reason::Reason;
 use crate::rule::Rule;
-use crate::values::{Certificates, Invalid, Target, read};
+use crate::values::{Certificates, Invalid, Target};
 
-/// The most rules of a site.
-const MAX_RULES: usize = 8192;
-/// The most bytes of settings that all rules of a site inherit together.
-const MAX_INHERITED_BYTES: usize = 4 << 20;
-/// The keys that belong to the site, and that no rule inherits.
-const OWN_KEYS: [&str; 7] = ["hosts", "proxies", "http", "certificate", "client_ca", "passthrough", "rate_limit"];
-/// The keys that only a rule can have.
-const MATCH_KEYS: [&str; 7] = ["name", "path", "exact", "regex", "method", "header", "query"];
-/// The keys that take one value or a list.
-const LIST_KEYS: [&str; 7] = ["hosts", "proxies", "method", "rate_limit", "sources", "deny_sources", "basic_auth"];
-/// The keys that can be honoured without reading the requests.
-const PASSTHROUGH_KEYS: [&str; 8] =
-    ["hosts", "proxies", "passthrough", "to", "sources", "deny_sources", "proxy_protocol", "idle_timeout"];
 /// The value of `hosts` that allows every host.
 pub const ALL_HOSTS: &str = "all";
 
@@ -47,24 +38,26 @@ pub struct Site {
     index: Index,
 }
 
-/// The settings of a whole site.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-pub struct Settings {
-    /// The hosts whose instances may serve it; those with the right `policy` if empty.
-    pub hosts: Vec<String>,
-    /// The proxies that serve it; all if empty.
-    pub proxies: Vec<String>,
-    /// The treatment of plain HTTP.
-    pub http: Plain,
-    /// The source of its certificate; chosen by [`Source::of`] if absent.
-    pub certificate: Option<Source>,
-    /// The authorities of the certificates that clients must show.
-    pub client_ca: Option<Certificates>,
-    /// Whether the instances end TLS themselves.
-    pub passthrough: bool,
-    /// The limits on all its requests together.
-    pub rate_limit: Vec<RateLimit>,
+keyed! {
+    /// The settings of a whole site.
+    #[derive(Debug, Clone, Default, Deserialize)]
+    #[serde(default)]
+    pub struct Settings {
+        /// The hosts whose instances may serve it; those with the right `policy` if empty.
+        pub hosts: Vec<String> => Connection List,
+        /// The proxies that serve it; all if empty.
+        pub proxies: Vec<String> => Connection List,
+        /// The treatment of plain HTTP.
+        pub http: Plain => Request Single,
+        /// The source of its certificate; chosen by [`Source::of`] if absent.
+        pub certificate: Option<Source> => Request Single,
+        /// The authorities of the certificates that clients must show.
+        pub client_ca: Option<Certificates> => Request Single,
+        /// Whether the instances end TLS themselves.
+        pub passthrough: bool => Connection Single,
+        /// The limits on all its requests together.
+        pub rate_limit: Vec<RateLimit> => Request List,
+    }
 }
 
 /// The treatment of requests without TLS, at a site that has a source of certificates.
@@ -160,14 +153,17 @@ pub fn text(table: Table) -> String {
 /// Turns single values into lists, under these keys.
 pub(crate) fn make_lists(table: &mut Table, keys: &[&str]) -> Result<(), Invalid> {
     for (key, value) in table.iter_mut().filter(|(key, _)| keys.contains(&key.as_str())) {
-        match value {
-            // An empty list of sources or users would otherwise let everybody in.
-            Value::Array(list) if list.is_empty() => {
-                return Err(Invalid::new(key, "the list is empty; leave the key out"));
-            }
-            Value::Array(_) | Value::Bool(false) => {}
-            _ => *value = Value::Array(vec![value.take()]),
-        }
+        make_list(key, value)?;
+    }
+    Ok(())
+}
+
+fn make_list(key: &str, value: &mut Value) -> Result<(), Invalid> {
+    match value {
+        // An empty list of sources or users would otherwise let everybody in.
+        Value::Array(list) if list.is_empty() => return Err(Invalid::new(key, "the list is empty; leave the key out")),
+        Value::Array(_) | Value::Bool(false) => {}
+        _ => *value = Value::Array(vec![value.take()]),
     }
     Ok(())
 }
@@ -178,39 +174,12 @@ impl Site {
     /// # Errors
     /// The first fault, with its key.
     pub fn parse(name: &str, text: &str) -> Result<Self, Invalid> {
-        let mut shared = table(text)?;
-        make_lists(&mut shared, &LIST_KEYS)?;
-        if let Some(key) = MATCH_KEYS.into_iter().find(|key| shared.contains_key(*key)) {
-            return Err(Invalid::new(key, "only a rule matches requests; move this into a table `rule`"));
-        }
-        if shared.get("passthrough") == Some(&Value::Bool(true))
-            && let Some(key) = shared.keys().find(|key| !PASSTHROUGH_KEYS.contains(&key.as_str()))
-        {
-            return Err(Invalid::new(key, "with `passthrough` the proxy sees no requests, so it cannot honour this"));
-        }
-        let own = OWN_KEYS.into_iter().filter_map(|key| shared.remove_entry(key)).collect();
-        let settings: Settings = read(Value::Object(own))?;
-        settings.check(name)?;
-        let written = match shared.remove("rule") {
-            None => Vec::new(),
-            Some(Value::Array(written)) => written,
-            Some(_) => {
-                return Err(Invalid::new("rule", "write each rule as [[site.\"NAME\".rule]], in double brackets"));
-            }
-        };
-        let default: Rule = read(Value::Object(shared.clone()))?;
-        if written.len() > MAX_RULES || written.len() * self::text(shared.clone()).len() > MAX_INHERITED_BYTES {
-            let why = format!("a site has at most {MAX_RULES} rules, which inherit at most 4 MiB of settings in all");
-            return Err(Invalid::new("rule", why));
-        }
-        let numbered = written.into_iter().zip(1..);
-        let rules =
-            numbered.map(|(own, number)| inherit(&shared, own).map_err(|it| it.below(&format!("rule {number}"))));
-        let mut rules: Vec<Rule> = rules.collect::<Result<_, _>>()?;
-        let has_default = rules.is_empty() || !default.to.0.is_empty() || default.redirect.is_some();
+        let Definition { settings, shared, mut rules } = Definition::read(name, table(text)?)?;
+
+        let has_default = rules.is_empty() || !shared.to.0.is_empty() || shared.redirect.is_some();
         if has_default {
-            default.check()?;
-            rules.push(default);
+            shared.check()?;
+            rules.push(shared);
         }
         Ok(Self { settings, has_default, ..Self::of_rules(rules, RegexOrder::Ranked) })
     }
@@ -272,22 +241,6 @@ impl Settings {
     }
 }
 
-fn inherit(shared: &Table, own: Value) -> Result<Rule, Invalid> {
-    let Value::Object(mut own) = own else { return Err(Invalid::new("", "a rule is a table")) };
-    make_lists(&mut own, &LIST_KEYS)?;
-    let mut all = shared.clone();
-    if own.contains_key("to") || own.contains_key("redirect") {
-        all.retain(|key, _| key != "to" && key != "redirect");
-    }
-    for (key, value) in own {
-        if value != Value::Bool(false) || all.remove(&key).is_none() {
-            all.insert(key, value);
-        }
-    }
-    let rule: Rule = read(Value::Object(all))?;
-    rule.check().map(|()| rule)
-}
-
 /// The definition of a site that labels have claimed: the settings of its delegation, with the claimant's service.
 ///
 /// # Errors
@@ -335,6 +288,8 @@ mod tests {
             (json!({ "to": "a", "compres": false }), "compres"),
             (json!({ "to": "a", "path": "/x" }), "path"),
             (json!({ "to": "a", "sources": [] }), "sources"),
+            (json!({ "to": "a", "rule": [{ "sources": false }] }), "rule 1.sources"),
+            (json!({ "to": "a", "rule": [{ "to": false }] }), "rule 1.to"),
             (json!({ "to": "a", "basic_auth": "ann:secret" }), "basic_auth[0]"),
             (json!({ "to": "a", "passthrough": true, "rate_limit": { "rate": "1/s" } }), "rate_limit"),
             (
@@ -361,5 +316,30 @@ mod tests {
         assert_eq!(Source::of("a.com", &open, supply(true)), Source::Acme);
         assert_eq!(Source::of("*.a.com", &open, supply(true)), Source::Files);
         assert_eq!(Source::of("a.com", &closed, supply(false)), Source::Files);
+    }
+
+    #[test]
+    fn own_value_wins_and_the_sites_rate_limit_is_not_inherited() {
+        let rules = json!([{ "path": "/a", "timeout": "2s", "compress": false }, { "path": "/b" }]);
+        let limit = json!({ "rate": "1/s" });
+        let site = json!({ "to": "a", "timeout": "1s", "compress": true, "rate_limit": limit, "rule": rules });
+        let site = parse(site).unwrap();
+
+        let values = |rule: &Rule| (rule.timeout().as_secs(), rule.compress, rule.rate_limit.len());
+        assert_eq!(values(&site.rules[0]), (2, false, 0));
+        assert_eq!(values(&site.rules[1]), (1, true, 0));
+        assert_eq!(site.settings.rate_limit.len(), 1);
+    }
+
+    #[test]
+    fn manual_describes_every_key() {
+        use crate::keys::Keyed as _;
+
+        let manual = include_str!("../../../docs/reference/sites.md");
+        let of_rules = Rule::KEYS.iter().map(|key| key.name);
+        for name in of_rules.chain(Settings::KEYS.iter().map(|key| key.name)) {
+            let is_described = manual.contains(&format!("`{name}`")) || manual.contains(&format!("`{name}."));
+            assert!(is_described, "docs/reference/sites.md lacks `{name}`");
+        }
     }
 }

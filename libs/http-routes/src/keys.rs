@@ -1,0 +1,64 @@
+//! The keys of a definition. Each is declared once, as a field of its struct, with its scope and its form.
+
+/// The part of a site's traffic that a key is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// It chooses the requests of one rule, so a site cannot have it.
+    Match,
+    /// It acts on requests, which the proxy has to read.
+    Request,
+    /// It acts on whole connections, so it also works with `passthrough`.
+    Connection,
+}
+
+/// The way in which a key's value is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Form {
+    /// As its type demands.
+    Single,
+    /// As a list that is not empty, or as one value without brackets.
+    List,
+}
+
+/// One key of the struct `T`.
+pub(crate) struct Key<T> {
+    pub(crate) name: &'static str,
+    pub(crate) scope: Scope,
+    pub(crate) form: Form,
+    /// Copies this key's value from the second struct to the first.
+    pub(crate) inherit: fn(&mut T, &T),
+}
+
+/// A struct whose fields are the keys of a definition.
+pub(crate) trait Keyed: Sized + 'static {
+    const KEYS: &'static [Key<Self>];
+
+    fn key(name: &str) -> Option<&'static Key<Self>> {
+        Self::KEYS.iter().find(|key| key.name == name)
+    }
+}
+
+/// Declares a struct and implements [`Keyed`] for it. Each field ends with `=> SCOPE FORM`.
+macro_rules! keyed {
+    (
+        $(#[$meta:meta])*
+        pub struct $name:ident {
+            $($(#[$field_meta:meta])* pub $field:ident: $type:ty => $scope:ident $form:ident,)+
+        }
+    ) => {
+        $(#[$meta])*
+        pub struct $name {
+            $($(#[$field_meta])* pub $field: $type,)+
+        }
+
+        impl $crate::keys::Keyed for $name {
+            const KEYS: &'static [$crate::keys::Key<Self>] = &[$($crate::keys::Key {
+                name: stringify!($field),
+                scope: $crate::keys::Scope::$scope,
+                form: $crate::keys::Form::$form,
+                inherit: |heir, parent| heir.$field.clone_from(&parent.$field),
+            },)+];
+        }
+    };
+}
+pub(crate) use keyed;

@@ -1,0 +1,132 @@
+//! Reads the keys of a site into its settings and its rules, and lets each rule inherit from the site.
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::{Settings, Table, make_list, text};
+use crate::keys::{Form, Key, Keyed, Scope};
+use crate::rule::Rule;
+use crate::values::{Invalid, read};
+
+/// The most rules of a site.
+const MAX_RULES: usize = 8192;
+/// The most bytes of settings that all rules of a site inherit together.
+const MAX_INHERITED_BYTES: usize = 4 << 20;
+/// The keys that say where a request goes. A rule that has one inherits neither.
+const DESTINATIONS: [&str; 2] = ["to", "redirect"];
+/// The value with which a rule declines a key of its site.
+const SWITCHED_OFF: Value = Value::Bool(false);
+
+/// The parts of a site's definition.
+pub(super) struct Definition {
+    pub(super) settings: Settings,
+    /// The keys of a rule that the site has itself. They need not make a valid rule.
+    pub(super) shared: Rule,
+    /// The checked rules, with all that they inherit.
+    pub(super) rules: Vec<Rule>,
+}
+
+impl Definition {
+    pub(super) fn read(name: &str, mut table: Table) -> Result<Self, Invalid> {
+        check_scopes(&table)?;
+
+        let own = Settings::KEYS.iter().filter_map(|key| table.remove_entry(key.name)).collect();
+        let settings: Settings = read_keys(own)?;
+        settings.check(name)?;
+
+        let written = match table.remove("rule") {
+            None => Vec::new(),
+            Some(Value::Array(written)) => written,
+            Some(_) => {
+                return Err(Invalid::new("rule", "write each rule as [[site.\"NAME\".rule]], in double brackets"));
+            }
+        };
+        let inheritance = Inheritance::read(table)?;
+        if written.len() > MAX_RULES || written.len() * inheritance.text_bytes > MAX_INHERITED_BYTES {
+            let why = format!("a site has at most {MAX_RULES} rules, which inherit at most 4 MiB of settings in all");
+            return Err(Invalid::new("rule", why));
+        }
+
+        let mut rules = Vec::new();
+        for (own, number) in written.into_iter().zip(1..) {
+            let rule = inheritance.read_rule(own).map_err(|fault| fault.below(&format!("rule {number}")))?;
+            rules.push(rule);
+        }
+        Ok(Self { settings, shared: inheritance.values, rules })
+    }
+}
+
+/// The keys that a site passes on to its rules.
+struct Inheritance {
+    keys: Vec<&'static Key<Rule>>,
+    values: Rule,
+    text_bytes: usize,
+}
+
+impl Inheritance {
+    fn read(mut table: Table) -> Result<Self, Invalid> {
+        complete_lists::<Rule>(&mut table)?;
+        let keys = table.keys().filter_map(|name| Rule::key(name)).collect();
+        let text_bytes = text(table.clone()).len();
+        Ok(Self { keys, values: read(Value::Object(table))?, text_bytes })
+    }
+
+    fn read_rule(&self, written: Value) -> Result<Rule, Invalid> {
+        let Value::Object(mut own) = written else { return Err(Invalid::new("", "a rule is a table")) };
+        let has_destination = DESTINATIONS.iter().any(|name| own.contains_key(*name));
+
+        let mut inherited = Vec::new();
+        for key in &self.keys {
+            if has_destination && DESTINATIONS.contains(&key.name) {
+                continue;
+            }
+            if !own.contains_key(key.name) {
+                inherited.push(key);
+            } else if own.get(key.name) == Some(&SWITCHED_OFF) {
+                own.remove(key.name);
+            }
+        }
+
+        let mut rule: Rule = read_keys(own)?;
+        for key in inherited {
+            (key.inherit)(&mut rule, &self.values);
+        }
+        rule.check()?;
+        Ok(rule)
+    }
+}
+
+/// Refuses the keys that a site cannot honour.
+fn check_scopes(table: &Table) -> Result<(), Invalid> {
+    if let Some(key) = Rule::KEYS.iter().find(|key| key.scope == Scope::Match && table.contains_key(key.name)) {
+        return Err(Invalid::new(key.name, "only a rule matches requests; move this into a table `rule`"));
+    }
+
+    let is_passthrough = table.get("passthrough") == Some(&Value::Bool(true));
+    if is_passthrough && let Some(name) = table.keys().find(|name| scope_of(name) != Some(Scope::Connection)) {
+        return Err(Invalid::new(name, "with `passthrough` the proxy sees no requests, so it cannot honour this"));
+    }
+    Ok(())
+}
+
+fn scope_of(name: &str) -> Option<Scope> {
+    match Settings::key(name) {
+        Some(key) => Some(key.scope),
+        None => Rule::key(name).map(|key| key.scope),
+    }
+}
+
+fn read_keys<T: Keyed + DeserializeOwned>(mut table: Table) -> Result<T, Invalid> {
+    complete_lists::<T>(&mut table)?;
+    read(Value::Object(table))
+}
+
+/// Puts brackets around single values where `T` takes a list.
+fn complete_lists<T: Keyed>(table: &mut Table) -> Result<(), Invalid> {
+    for (name, value) in table {
+        if T::key(name).is_some_and(|key| key.form == Form::List) {
+            make_list(name, value)?;
+        }
+    }
+    Ok(())
+}
