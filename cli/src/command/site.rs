@@ -5,7 +5,7 @@ use std::path::Path;
 use overlay_control::api::{ApiError, ProxyRun, SiteDefinition, SiteDetail, SiteList, call};
 use overlay_control::codes::{Code, exit};
 use overlay_routes::file::{self, Definitions};
-use overlay_routes::site::{self, Table as Keys};
+use overlay_routes::site::{self, Source, Table as Keys};
 use overlay_wire::gossip::sites::Subject;
 use serde_json::{Value, json};
 
@@ -81,11 +81,12 @@ fn define(context: &mut Context<'_>, mut draft: Draft, words: &SiteWords) -> Out
     let name = draft.name.clone();
     let code = draft.write(context, &words.settings, &format!("the site {name} is in force"))?;
     if let Ok(SiteDetail { info, .. }) = context.call(call::site::Show { name: name.clone() }).map(|it| *it) {
-        info.notes
-            .iter()
-            .filter(|note| !note.starts_with("it has no certificate"))
-            .for_each(|note| context.output.remark(note));
-        if info.certificate == "none" {
+        // A new site has no certificate yet, which is not worth a remark.
+        let expected = info.certificate_note();
+        for note in info.notes.iter().filter(|note| Some(*note) != expected.as_ref()) {
+            context.output.remark(note);
+        }
+        if info.certificate == Source::None.name() {
             context.output.remark(&format!(
                 "{name} speaks plain HTTP, because its proxy has neither --acme nor a certificate for it"
             ));

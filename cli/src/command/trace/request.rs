@@ -313,7 +313,7 @@ fn certificate(way: &mut Way, scheme: Scheme, site: &Site, detail: &SiteDetail) 
             return (outcome == TraceOutcome::Pass).then_some(());
         }
         (Scheme::Https, None) => {
-            let next = if source == "none" {
+            let next = if source == Source::None.name() {
                 "`overlayctl proxy set NAME --acme`, or a file in /etc/overlay-proxy"
             } else {
                 "`overlayctl status` there says why"

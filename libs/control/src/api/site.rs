@@ -91,6 +91,17 @@ pub struct SiteInfo {
     pub trial_until: Option<Timestamp>,
     /// Its faults.
     pub notes: Vec<String>,
+    /// The hosts whose running proxy has no certificate for it: the first three, and how many more there are.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uncertified_on: Option<String>,
+}
+
+impl SiteInfo {
+    /// The one of its notes that names the hosts without a certificate.
+    #[must_use]
+    pub fn certificate_note(&self) -> Option<String> {
+        self.uncertified_on.as_ref().map(|hosts| format!("it has no certificate on {hosts}"))
+    }
 }
 
 /// A site in full.

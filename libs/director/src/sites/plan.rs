@@ -397,5 +397,8 @@ fn describe_certificate(info: &mut SiteInfo, detail: &mut Detail, serving: &[&Pr
         detail.certificates.extend(state.map(|state| (host.name.clone(), state)));
     }
     info.certificate = sources.into_iter().collect::<Vec<_>>().join(", ");
-    info.notes.extend((!lacking.is_empty()).then(|| format!("it has no certificate on {}", first_names(lacking))));
+    if !lacking.is_empty() {
+        info.uncertified_on = Some(first_names(lacking));
+    }
+    info.notes.extend(info.certificate_note());
 }
