@@ -11,10 +11,10 @@ use overlay_control::{ApiError, Code};
 use overlay_plumbing::PlumbingHandle;
 use overlay_wire::policy::PolicySet;
 
-use super::policy_notes::lost_protection;
-use super::{done, not_found};
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::changes::layer_editor::{LayerEditor, config_error};
+use crate::requests::policy::policy_notes::lost_protection;
+use crate::requests::{done, not_found};
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;

@@ -1,5 +1,13 @@
 //! Containers: the daemon's half of attaching one (`overlay_control::api::EndpointRequest`).
 
+pub(super) mod addresses;
+pub(super) mod dns;
+pub(super) mod engines;
+pub(super) mod held;
+pub(super) mod networks;
+pub(super) mod pod_admission;
+pub(super) mod ports;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -10,14 +18,15 @@ use overlay_plumbing::lease::Lease;
 use overlay_plumbing::{PlumbingError, PlumbingHandle};
 use overlay_wire::gossip::NetworkEntry;
 
-use super::{containers, done};
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::discovery::services::ServiceState;
 use crate::health::events::EventLog;
-use crate::requests::in_force::{InForce, Kernel};
-use crate::requests::limits::LimitRequests;
-use crate::requests::networks::NetworkRequests;
-use crate::requests::pod_admission::PodAdmission;
+use crate::requests::done;
+use crate::requests::endpoints::networks::NetworkRequests;
+use crate::requests::endpoints::pod_admission::PodAdmission;
+use crate::requests::lookup::containers;
+use crate::requests::policy::in_force::{InForce, Kernel};
+use crate::requests::policy::limits::LimitRequests;
 use crate::state::gossip_view::GossipView;
 use crate::state::settings::Settings;
 

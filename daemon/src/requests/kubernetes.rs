@@ -1,5 +1,8 @@
 //! Requests of `overlay-kubernetes`: tables and reports.
 
+mod custody;
+pub(super) mod trial;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -10,12 +13,12 @@ use overlay_services::kubernetes::{ReceiveError, Receiver};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::TableChanges;
 
-use super::done;
-use super::in_force::InForce;
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::kubernetes::{HistoryKeeper, KubernetesState, TableFile};
 use crate::process::errors::ended;
+use crate::requests::done;
+use crate::requests::policy::in_force::InForce;
 use crate::state::gossip_view::GossipView;
 use crate::state::settings::Settings;
 
@@ -65,7 +68,9 @@ impl KubernetesRequests {
                 Ok(done(false, Vec::new()))
             }
             KubernetesRequest::Status => Ok(self.status()),
-            KubernetesRequest::Try(request) => super::trial::run(&self.history, &self.state, request).await,
+            KubernetesRequest::Try(request) => {
+                crate::requests::kubernetes::trial::run(&self.history, &self.state, request).await
+            }
         }
     }
 

@@ -1,5 +1,7 @@
 //! Membership on a host that is a member: tokens, certificates, revocation, the authority's key, leaving.
 
+pub(super) mod clock_skew;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +18,12 @@ use overlay_wire::HostId;
 use overlay_wire::membership::{CaId, GrantAction, Rights, SignedCertificate, TokenId};
 use tokio::sync::oneshot;
 
-use super::{done, not_found};
 use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange};
 use crate::membership::NamedHosts;
 use crate::membership::{IssuerRequest, MembershipState, Unrenewed, Work, custody};
 use crate::process::clock::unix_now;
 use crate::process::errors::ended;
+use crate::requests::{done, not_found};
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::settings::Settings;

@@ -1,52 +1,18 @@
 //! Dispatches requests from the control socket to their handlers.
 
-mod addresses;
-mod ask;
-mod bypasses;
-mod capture;
 mod change;
-mod cipher;
-mod clock_skew;
-mod cluster_policy;
-mod containers;
-mod custody;
-mod dns;
-mod doctor;
-mod edge;
 mod endpoints;
-mod engines;
-mod fallbacks;
-mod flows;
-mod grants;
-mod held;
-mod in_force;
+mod health;
 mod kubernetes;
-mod label_lookup;
-mod limits;
+mod lookup;
 mod membership;
-mod mesh;
-mod metrics;
-mod networks;
-mod next_start;
-mod no_path;
 mod peers;
-mod pings;
-mod pod_admission;
-mod pod_names;
 mod policy;
-mod policy_notes;
-mod ports;
-mod problems;
 mod proxy_link;
-mod proxy_metrics;
-mod queries;
 mod routes;
 mod services;
-mod sites;
-mod status;
 mod trace;
-mod trial;
-mod watch;
+mod traffic;
 mod wiring;
 
 use std::sync::Arc;
@@ -63,34 +29,34 @@ use crate::control_socket::{Backend, Caller};
 use crate::coordinator::CoordinatorTask;
 use crate::health::events::EventLog;
 use crate::process::upgrades::Upgrades;
-use crate::requests::capture::CaptureRequests;
 use crate::requests::change::ConfigRequests;
-use crate::requests::cluster_policy::ClusterPolicyRequests;
-use crate::requests::dns::DnsRequests;
-use crate::requests::doctor::Examiner;
-use crate::requests::edge::EdgeRequests;
 use crate::requests::endpoints::EndpointRequests;
-use crate::requests::engines::EngineRequests;
-use crate::requests::flows::FlowRequests;
+use crate::requests::endpoints::dns::DnsRequests;
+use crate::requests::endpoints::engines::EngineRequests;
+use crate::requests::endpoints::networks::NetworkRequests;
+use crate::requests::endpoints::ports::PortRequests;
+use crate::requests::health::doctor::Examiner;
+use crate::requests::health::status::StatusReport;
 use crate::requests::kubernetes::KubernetesRequests;
-use crate::requests::limits::LimitRequests;
 use crate::requests::membership::MembershipRequests;
-use crate::requests::mesh::MeshRequests;
-use crate::requests::networks::NetworkRequests;
 use crate::requests::peers::PeerReport;
-use crate::requests::pings::PingRequests;
+use crate::requests::peers::pings::PingRequests;
 use crate::requests::policy::PolicyRequests;
-use crate::requests::ports::PortRequests;
-use crate::requests::queries::MemberQueries;
+use crate::requests::policy::cluster_policy::ClusterPolicyRequests;
+use crate::requests::policy::limits::LimitRequests;
 use crate::requests::routes::RouteRequests;
-use crate::requests::sites::SiteRequests;
-use crate::requests::status::StatusReport;
+use crate::requests::services::edge::EdgeRequests;
+use crate::requests::services::mesh::MeshRequests;
+use crate::requests::services::sites::SiteRequests;
 use crate::requests::trace::Tracer;
+use crate::requests::traffic::capture::CaptureRequests;
+use crate::requests::traffic::flows::FlowRequests;
+use crate::requests::traffic::queries::MemberQueries;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
-use capture::Reading;
+use traffic::capture::Reading;
 
-pub(crate) use {metrics::MetricsPage, services::ServiceRequests, wiring::Parts};
+pub(crate) use {health::metrics::MetricsPage, services::ServiceRequests, wiring::Parts};
 
 /// Hands each request to the handler of its area.
 #[derive(Debug)]
@@ -180,7 +146,7 @@ impl Backend for Api {
             Request::FlowList { selector, limit } => self.flows.flow_list(&selector, limit).await,
             Request::FlowWatch(request) => {
                 let own = self.settings.config.load().node.name.clone();
-                watch::round(&self.member_queries, &own, *request).await.map(Response::Watched)
+                traffic::watch::round(&self.member_queries, &own, *request).await.map(Response::Watched)
             }
             Request::FlowKill { selector } => self.flows.flow_kill(&selector),
             Request::EndpointPrepare(request) => self.endpoint_requests.endpoint_prepare(request).await,

@@ -1,5 +1,12 @@
 //! The status of peers.
 
+pub(super) mod ask;
+pub(super) mod bypasses;
+pub(super) mod cipher;
+pub(super) mod no_path;
+pub(super) mod pings;
+pub(super) mod problems;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -15,9 +22,7 @@ use overlay_routing::gossip::{Bypass, MemberState, MemberView};
 use overlay_routing::ownership::Owner;
 use overlay_wire::{Cipher, HostId, Prefix};
 
-use super::bypasses;
-use super::problems;
-use super::problems::Here;
+use crate::requests::peers::problems::Here;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::packet_path::PacketPath;

@@ -1,5 +1,10 @@
 //! Requests about the packet filter: showing the policy, checking one, and testing a packet.
 
+pub(super) mod cluster_policy;
+pub(super) mod in_force;
+pub(super) mod limits;
+pub(super) mod policy_notes;
+
 use std::sync::Arc;
 
 use overlay_config::OriginLayer;
@@ -9,10 +14,11 @@ use overlay_director::rules::{Known, Names};
 use overlay_forwarder::underlay::route::route_to;
 use overlay_wire::policy::PolicySet;
 
-use super::policy_notes::older_hosts;
-use super::{done, label_lookup};
 use crate::changes::director_handle::DirectorHandle;
 use crate::discovery::services::ServiceState;
+use crate::requests::done;
+use crate::requests::lookup::label_lookup;
+use crate::requests::policy::policy_notes::older_hosts;
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;

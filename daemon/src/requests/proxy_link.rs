@@ -8,7 +8,7 @@ use overlay_director::coordinator::{Coordinator, ProxyKind, Receipt};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use super::done;
+use crate::requests::done;
 use crate::state::coordinator::SharedCoordinator;
 
 /// How long a proxy's watch waits for new tables.

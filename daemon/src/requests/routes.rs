@@ -1,5 +1,7 @@
 //! Requests about routes, claims and best paths.
 
+pub(super) mod grants;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +15,8 @@ use overlay_routing::rib::{Claim, ClaimSource};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::RouteVerdict;
 
-use super::done;
 use crate::changes::layer_editor::LayerEditor;
+use crate::requests::done;
 use crate::requests::membership::MembershipRequests;
 use crate::state::gossip_view::GossipView;
 use crate::state::settings::Settings;
@@ -175,7 +177,7 @@ impl RouteRequests {
                         "remove it from node.announce and run `overlayctl config reload`",
                     ));
                 }
-                Err(super::not_found("announced route", &prefix.to_string(), "overlayctl route list"))
+                Err(crate::requests::not_found("announced route", &prefix.to_string(), "overlayctl route list"))
             })
             .await?;
         Ok(done(changed, vec![format!("{prefix} is withdrawn")]))
@@ -185,7 +187,7 @@ impl RouteRequests {
 fn missing_line(claim: &Claim) -> Option<String> {
     use overlay_routing::rib::Refusal as Why;
     if claim.is_certified() {
-        return super::grants::grant_for(claim);
+        return crate::requests::routes::grants::grant_for(claim);
     }
     matches!(claim.refusal, Some(Why::OutsideAllow | Why::TooLong { .. }))
         .then(|| format!("allow = [\"{}\"] for [[member]] name = \"{}\"", claim.prefix, claim.name))

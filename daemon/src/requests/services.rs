@@ -1,5 +1,9 @@
 //! Handles `overlay_control::api::ServiceRequest`.
 
+pub(super) mod edge;
+pub(super) mod mesh;
+pub(super) mod sites;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,15 +20,15 @@ use overlay_wire::edge::{EdgeDefinition, Purpose};
 use overlay_wire::gossip::services::next_definition_time;
 use overlay_wire::service::{Definition, Registration};
 
-use super::clock_skew::check_clocks;
-use super::{done, not_found};
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::discovery::services::{Actor, Attachment, Origin, Registry, RegistryError, ServiceState, UnnamedChecks};
 use crate::health::events::EventLog;
 use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
-use crate::requests::ask::Prober;
-use crate::requests::edge::EdgeRequests;
+use crate::requests::membership::clock_skew::check_clocks;
+use crate::requests::peers::ask::Prober;
+use crate::requests::services::edge::EdgeRequests;
+use crate::requests::{done, not_found};
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 

@@ -33,13 +33,14 @@ use overlay_wire::packet::Headers;
 use overlay_wire::policy::Protocol;
 use overlay_wire::{HostId, PeerIndex, Prefix, gossip};
 
-use super::containers::ContainerLookup;
-use super::pod_names::{Directory, Named};
-use super::{label_lookup, not_found};
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::edge::EdgeState;
 use crate::kubernetes::KubernetesState;
 use crate::requests::ServiceRequests;
+use crate::requests::lookup::containers::ContainerLookup;
+use crate::requests::lookup::label_lookup;
+use crate::requests::lookup::pod_names::{Directory, Named};
+use crate::requests::not_found;
 use crate::requests::peers::PeerReport;
 use crate::sites::SiteState;
 use crate::state::gossip_view::GossipView;

@@ -12,7 +12,7 @@ use overlay_wire::edge::Purpose;
 use overlay_wire::gossip::TracedPacket;
 
 use super::Tracer;
-use crate::requests::pod_names::takes_connections;
+use crate::requests::lookup::pod_names::takes_connections;
 
 /// The steps of a packet before the packet path, as at a public address.
 pub(super) struct Arrival {

@@ -12,7 +12,7 @@ use overlay_wire::gossip::TracedPacket;
 use overlay_wire::kubernetes::TrafficPolicy;
 
 use super::Tracer;
-use crate::requests::pod_names::{is_kubernetes, takes_connections};
+use crate::requests::lookup::pod_names::{is_kubernetes, takes_connections};
 
 /// The most flow ends that fit in a capture filter.
 const MAX_ENDS: usize = 24;
@@ -271,7 +271,7 @@ mod tests {
     use overlay_wire::packet::Headers;
 
     use super::*;
-    use crate::requests::pod_names::tests::frontend;
+    use crate::requests::lookup::pod_names::tests::frontend;
 
     #[test]
     fn trace_follows_the_kept_endpoint_or_another_pod_or_one_on_this_node() {

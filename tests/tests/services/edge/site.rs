@@ -16,7 +16,7 @@ use crate::edge::stalls::Stalls;
 
 pub(crate) const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 pub(crate) const LIMIT: Duration = MAX_WAIT;
-/// How long a command waits for the election of a new address: `ELECTION` in `daemon/src/requests/edge.rs`.
+/// How long a command waits for the election of a new address: `ELECTION` in `daemon/src/requests/services/edge.rs`.
 const ELECTION: Duration = Duration::from_secs(4);
 /// The number of the machine outside.
 pub(crate) const OUTSIDE: u8 = 100;

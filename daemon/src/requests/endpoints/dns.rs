@@ -1,0 +1,81 @@
+//! Handles `overlay_control::api::DnsRequest`.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use overlay_control::ApiError;
+use overlay_control::ProblemCode;
+use overlay_control::api::{DnsRequest, DnsStatus, Problem, Response};
+use overlay_plumbing::PlumbingHandle;
+
+use crate::discovery::names::NameState;
+use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::requests::done;
+use crate::state::host_facts::HostFacts;
+use crate::state::settings::Settings;
+
+#[derive(Debug)]
+pub(crate) struct DnsRequests {
+    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) name_state: Arc<NameState>,
+    pub(crate) plumbing: PlumbingHandle,
+    pub(crate) problem_board: Arc<ProblemBoard>,
+    pub(crate) settings: Arc<Settings>,
+}
+
+impl DnsRequests {
+    pub(crate) async fn dns(&self, request: DnsRequest) -> Result<Response, ApiError> {
+        match request {
+            DnsRequest::Status | DnsRequest::RelayStatus => Ok(Response::Dns(self.dns_status())),
+            DnsRequest::SetServers { endpoint, servers } => {
+                let changed =
+                    self.plumbing.change(async move |plumber| plumber.set_dns_servers(&endpoint, &servers)).await?;
+                Ok(done(changed, Vec::new()))
+            }
+            DnsRequest::SetNames { endpoint, names } => {
+                let changed = self
+                    .plumbing
+                    .change(async move |plumber| plumber.set_names(&endpoint, &names))
+                    .await
+                    .map_err(ApiError::from)?;
+                Ok(done(changed, Vec::new()))
+            }
+        }
+    }
+
+    fn dns_status(&self) -> DnsStatus {
+        let (config, zone, counters) =
+            (self.settings.config.load(), self.name_state.zone.load(), &self.name_state.counters);
+        let (hosts, containers) = zone.count();
+        // An address may be missing, for example if IPv6 is off.
+        let is_served =
+            |address: &&IpAddr| self.name_state.served_at.get().is_none_or(|served| served.contains(address));
+        let enabled = self.problem_board.of(&[Reporter::Names]).is_empty() && config.dns.enabled;
+        DnsStatus {
+            enabled,
+            domain: config.dns.domain.clone(),
+            cluster_domain: self.name_state.upstreams.cluster.load().as_ref().map(|dns| dns.domain.clone()),
+            servers: self.host_facts.addresses.iter().filter(|_| enabled).filter(is_served).copied().collect(),
+            forward: self.name_state.upstreams.servers().iter().map(SocketAddr::ip).collect(),
+            hosts: hosts as u64,
+            containers: containers as u64,
+            answered: counters.answered.load(Relaxed),
+            forwarded: counters.forwarded.load(Relaxed),
+            refused: counters.refused.load(Relaxed),
+        }
+    }
+}
+
+/// The problem that `status` shows when outside names have no upstream server.
+pub(crate) fn problem(name_state: &NameState, settings: &Settings) -> Option<Problem> {
+    let servers = name_state.upstreams.useless().filter(|_| settings.config.load().dns.enabled)?;
+    Some(Problem {
+        code: ProblemCode::DnsForward.into(),
+        what: "containers get no names of the outside".to_owned(),
+        why: format!("/etc/resolv.conf names no server that this host can ask: {}", servers.join(", ")),
+        next:
+            "name one there, or in the file: `forward = [\"192.0.2.53\"]` in [dns]; `forward = []` where none is wanted"
+                .to_owned(),
+    })
+}

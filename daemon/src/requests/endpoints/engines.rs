@@ -1,0 +1,187 @@
+//! Keeps the reports of container engines' plugins, and turns them into problems and fallbacks.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use overlay_control::api::{EngineReport, Omission, Problem, Response, StoppedContainer, short_id};
+use overlay_control::{ApiError, ProblemCode, first_names};
+use overlay_plumbing::PlumbingHandle;
+use overlay_plumbing::lease::write_durably;
+use overlay_plumbing::resident::Residents;
+use parking_lot::Mutex;
+
+use crate::requests::{done, not_found};
+use crate::state::settings::Settings;
+
+/// The file of omissions. The plugins of podman and CNI exit, so they cannot repeat a report after a restart.
+const FILE: &str = "omissions.json";
+/// The most characters kept of a plugin's text.
+const MAX_TEXT_CHARS: usize = 400;
+/// The most stopped containers kept.
+const MAX_STOPPED: usize = 1024;
+
+/// The most problems kept of Docker's side.
+const MAX_DOCKER_PROBLEMS: usize = 16;
+/// How long Docker's plugin may be silent. It reports every three seconds, unless dockerd keeps it waiting.
+const DOCKER_SILENCE: Duration = Duration::from_secs(45);
+
+/// The reasons for omissions, by the number of the endpoint's lease.
+type Omissions = BTreeMap<u64, BTreeMap<Omission, String>>;
+
+/// Takes the reports of plugins.
+#[derive(Debug)]
+pub(crate) struct EngineRequests {
+    plumbing: PlumbingHandle,
+    path: PathBuf,
+    omissions: Mutex<Omissions>,
+    stopped: Mutex<Vec<StoppedContainer>>,
+    docker: Mutex<DockerReport>,
+    /// Held while the file is written, so that the newest content is written last.
+    saving: tokio::sync::Mutex<()>,
+}
+
+/// The last report of Docker's plugin, or an empty one from this daemon's start.
+#[derive(Debug)]
+struct DockerReport {
+    problems: Vec<Problem>,
+    at: Instant,
+}
+
+impl EngineRequests {
+    /// Loads the saved omissions. They only explain, so an unreadable file does not stop the daemon.
+    pub(crate) fn open(plumbing: PlumbingHandle, settings: &Settings) -> Self {
+        let path = settings.config.load().paths.state_dir.join(FILE);
+        let omissions = std::fs::read(&path).map_or(Ok(Omissions::new()), |bytes| serde_json::from_slice(&bytes));
+        let omissions = omissions.unwrap_or_else(|error| {
+            tracing::warn!(cause = %error, path = %path.display(), "what plugins left out of containers is forgotten");
+            Omissions::new()
+        });
+        let docker = Mutex::new(DockerReport { problems: Vec::new(), at: Instant::now() });
+        Self {
+            plumbing,
+            path,
+            docker,
+            omissions: Mutex::new(omissions),
+            stopped: Mutex::default(),
+            saving: Default::default(),
+        }
+    }
+
+    pub(crate) async fn report(&self, report: EngineReport) -> Result<Response, ApiError> {
+        match report {
+            EngineReport::Omitted { endpoint, omission, why } => self.omit(&endpoint, omission, &why).await?,
+            EngineReport::Docker(mut problems) => {
+                problems.truncate(MAX_DOCKER_PROBLEMS);
+                *self.docker.lock() = DockerReport { problems, at: Instant::now() };
+            }
+            EngineReport::Stopped(stopped) => {
+                let bounded = |it: &StoppedContainer| StoppedContainer { name: cut(&it.name), why: cut(&it.why) };
+                *self.stopped.lock() = stopped.iter().take(MAX_STOPPED).map(bounded).collect();
+            }
+        }
+        Ok(done(true, Vec::new()))
+    }
+
+    async fn omit(&self, endpoint: &str, omission: Omission, why: &str) -> Result<(), ApiError> {
+        let _turn = self.saving.lock().await;
+        let residents = self.plumbing.read(|plumber| plumber.residents()).await?;
+        let resident =
+            residents.get(endpoint).ok_or_else(|| not_found("endpoint", endpoint, "overlayctl endpoint list"))?;
+        let bytes = {
+            let mut omissions = self.omissions.lock();
+            omissions.retain(|lease, _| residents.values().any(|it| it.lease == *lease));
+            omissions.entry(resident.lease).or_default().insert(omission, cut(why));
+            serde_json::to_vec_pretty(&*omissions).unwrap_or_default()
+        };
+        let path = self.path.clone();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || write_durably(&path, &bytes)).await {
+            tracing::warn!(cause = %error, "what was left out of a container is shown only until the next restart");
+        }
+        Ok(())
+    }
+
+    /// The problems and fallbacks of the containers that exist now: one for each kind.
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        let residents = self.plumbing.residents().borrow().clone();
+        let awaited = self.plumbing.labels().borrow().awaited.clone();
+        let omissions = self.omissions.lock();
+        let mut by_kind: BTreeMap<Omission, Vec<(&str, &str)>> = BTreeMap::new();
+        for (endpoint, resident) in residents.iter() {
+            let name = resident.names.get(1).unwrap_or(endpoint);
+            let is_awaited = resident.addresses.iter().any(|address| awaited.contains(address));
+            for (omission, why) in omissions.get(&resident.lease).into_iter().flatten() {
+                if *omission != Omission::UnknownLabels || is_awaited {
+                    by_kind.entry(*omission).or_default().push((name, why));
+                }
+            }
+        }
+        let omitted = by_kind.into_iter().filter_map(|(omission, containers)| omitted(omission, &containers));
+        omitted.chain(stopped(&self.stopped.lock())).chain(self.docker_problems(&residents)).collect()
+    }
+
+    fn docker_problems(&self, residents: &Residents) -> Vec<Problem> {
+        let report = self.docker.lock();
+        if report.at.elapsed() < DOCKER_SILENCE {
+            return report.problems.clone();
+        }
+        let is_of_docker = |endpoint: &String| endpoint.strip_prefix("docker-").and_then(short_id).is_some();
+        Vec::from_iter(residents.keys().any(is_of_docker).then(|| Problem {
+            code: ProblemCode::DockerDns.into(),
+            what: "Docker's containers may find no names of other hosts".to_owned(),
+            why: "the Docker plugin, which takes their queries, is not running or is of an older release".to_owned(),
+            next: "run `systemctl restart overlay-docker`".to_owned(),
+        }))
+    }
+}
+
+fn cut(text: &str) -> String {
+    text.chars().take(MAX_TEXT_CHARS).collect()
+}
+
+fn omitted(omission: Omission, containers: &[(&str, &str)]) -> Option<Problem> {
+    let (first, why) = containers.first()?;
+    let names = first_names(containers.iter().map(|(name, _)| *name));
+    let (code, what, next) = match omission {
+        Omission::UnknownLabels => (
+            ProblemCode::LabelsUnknown,
+            format!("the labels of {names} are unknown, so packets that a rule must judge by label are dropped"),
+            "create the container again, as with `docker compose up --force-recreate`, or set its labels with \
+             `overlayctl endpoint label`",
+        ),
+        Omission::Labels => (
+            ProblemCode::LabelsLeftOut,
+            format!("rules do not see some labels of {names}"),
+            "create the container again without the labels that it does not need",
+        ),
+        Omission::Names => (
+            ProblemCode::NamesLeftOut,
+            format!("the overlay's DNS does not have some names of {names}"),
+            "if other hosts need such a name, add an alias of letters, digits and dashes",
+        ),
+        Omission::Services => (
+            ProblemCode::ServicesLeftOut,
+            format!("some services of {names} are not registered"),
+            "correct the label, and create the container again",
+        ),
+        Omission::Routes => (
+            ProblemCode::RoutesLeftOut,
+            format!("{names} may reach distant parts of one network with its address in another"),
+            "if those calls are refused, keep the container in one network, or give that network the highest gw-priority",
+        ),
+    };
+    Some(Problem { code: code.into(), what, why: format!("{first}: {why}"), next: next.to_owned() })
+}
+
+fn stopped(containers: &[StoppedContainer]) -> Option<Problem> {
+    let first = containers.first()?;
+    Some(Problem {
+        code: ProblemCode::StartRefused.into(),
+        what: format!(
+            "Docker could not start {}, and does not try again despite the restart policy",
+            first_names(containers.iter().map(|it| it.name.as_str()))
+        ),
+        why: format!("{}: {}", first.name, first.why),
+        next: format!("run `docker start {}`, or remove the container", first.name),
+    })
+}

@@ -1,0 +1,313 @@
+//! Networks of the cluster: `overlayctl network`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_control::ProblemCode;
+use overlay_control::api::{NetworkCreate, NetworkHost, NetworkInfo, NetworkRequest, Problem, Response};
+use overlay_control::{ApiError, Code};
+use overlay_plumbing::PlumbingHandle;
+use overlay_routing::networks::Network;
+use overlay_wire::Prefix;
+use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_POOL_PREFIXES, is_network_name};
+use overlay_wire::gossip::{NetworkMode, NetworkOptions};
+use tokio::time::Instant;
+
+use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::discovery::names::NameState;
+use crate::health::events::EventLog;
+use crate::process::clock::unix_now;
+use crate::requests::{done, not_found};
+use crate::state::gossip_view::GossipView;
+use crate::state::settings::Settings;
+
+/// The longest that an endpoint waits for reachable members to learn of a new block.
+const AWARE_WITHIN: Duration = Duration::from_millis(1500);
+/// The poll interval of that wait.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Debug)]
+pub(crate) struct NetworkRequests {
+    pub(crate) director: Arc<DirectorHandle>,
+    pub(crate) events: EventLog,
+    pub(crate) gossip_view: Arc<GossipView>,
+    pub(crate) plumbing: PlumbingHandle,
+    pub(crate) settings: Arc<Settings>,
+}
+
+impl NetworkRequests {
+    pub(crate) async fn network(&self, request: NetworkRequest) -> Result<Response, ApiError> {
+        match request {
+            NetworkRequest::Create(create) => self.network_create(create).await,
+            NetworkRequest::List => Ok(Response::Networks(self.networks(|_| true).await?)),
+            NetworkRequest::Show { name } => {
+                let found = self.networks(|other| other == name).await?;
+                if found.is_empty() {
+                    return Err(not_found("network", &name, "overlayctl network list"));
+                }
+                Ok(Response::Networks(found))
+            }
+            NetworkRequest::Remove { name } => self.network_remove(name).await,
+        }
+    }
+
+    async fn network_create(&self, create: NetworkCreate) -> Result<Response, ApiError> {
+        let invalid = |what: String, why: &str, next: &str| ApiError::new(Code::Invalid, what, why, next);
+        let NetworkCreate { name, mut pool, internal, mode } = create;
+        if name == DEFAULT_NETWORK {
+            let why = "it is there from the start: every endpoint without another network is in it";
+            return Err(ApiError::new(
+                Code::Conflict,
+                "the network `default` cannot be made",
+                why,
+                "choose another name",
+            ));
+        }
+        if !is_network_name(&name) {
+            let next = "use letters, digits, dot, dash and underscore, first a letter or digit, at most 63";
+            return Err(invalid(format!("`{name}` is no name for a network"), "rules and records name it", next));
+        }
+        pool.sort_unstable();
+        pool.dedup();
+        self.check_pool(&pool)?;
+        let known = self.gossip_view.view.load().networks.get(&name).map(|network| network.options.clone());
+        if let Some(known) = &known {
+            let differs = (!pool.is_empty() && pool != known.pool)
+                || (internal && !known.internal)
+                || mode.is_some_and(|mode| mode != known.mode);
+            if differs {
+                return Err(self.disagreement(&name, &pool, internal, mode));
+            }
+        }
+        let options = known.unwrap_or(NetworkOptions {
+            created_unix: unix_now(),
+            mode: mode.unwrap_or_default(),
+            internal,
+            pool,
+        });
+        let plumbing = &self.plumbing;
+        let network = name.clone();
+        let changed = plumbing
+            .change(async move |plumber| plumber.join_network(&network, options))
+            .await
+            .map_err(ApiError::from)?;
+        if changed {
+            self.announce_networks().await?;
+            self.events.info("network-created", Some(&name), "asked for");
+        }
+        let mut notes =
+            vec![format!("network {name} {}", if changed { "is known here" } else { "was known here already" })];
+        let others = self.other_hosts(&name);
+        if !others.is_empty() {
+            notes.push(format!("it is the network of {} too", others.join(", ")));
+        }
+        Ok(done(changed, notes))
+    }
+
+    /// Checks that blocks can be allocated from a pool.
+    fn check_pool(&self, pool: &[Prefix]) -> Result<(), ApiError> {
+        let invalid = |what: String, why: &str, next: &str| Err(ApiError::new(Code::Invalid, what, why, next));
+        if pool.len() > MAX_POOL_PREFIXES {
+            let next = "name fewer, wider prefixes";
+            return invalid(format!("{} prefixes are too many for a pool", pool.len()), "at most 4 are possible", next);
+        }
+        if let Some(pair) = pool.windows(2).find(|pair| pair[0].overlaps(&pair[1])) {
+            let what = format!("{} and {} overlap", pair[0], pair[1]);
+            return invalid(what, "a pool names each part once", "leave one of them out");
+        }
+        let config = self.settings.config.load();
+        let overlay: Vec<&Prefix> = config.overlay.pool.iter().chain(&config.node.prefixes).collect();
+        if let Some(part) = pool.iter().find(|part| !overlay.iter().any(|prefix| prefix.overlaps(part))) {
+            let what = format!("{part} is outside the overlay");
+            let why = "each host carves its block of a network from its own prefix";
+            return invalid(what, why, "choose a part of the overlay's pool: `overlayctl status`");
+        }
+        Ok(())
+    }
+
+    fn disagreement(&self, name: &str, pool: &[Prefix], internal: bool, mode: Option<NetworkMode>) -> ApiError {
+        let wanted = NetworkOptions { created_unix: 0, mode: mode.unwrap_or_default(), internal, pool: pool.to_vec() };
+        let view = self.gossip_view.view.load();
+        let said = view.networks.get(name).map(|network| said(network).join("; ")).unwrap_or_default();
+        ApiError::new(
+            Code::Conflict,
+            format!("network {name} exists and is not {}", words(&wanted)),
+            said,
+            format!(
+                "leave the options out to take part in it (`overlayctl network create {name}`), or choose another name"
+            ),
+        )
+    }
+
+    async fn network_remove(&self, name: String) -> Result<Response, ApiError> {
+        if name == DEFAULT_NETWORK {
+            let why = "endpoints without another network are in it";
+            return Err(ApiError::new(
+                Code::Conflict,
+                "the network `default` cannot be removed",
+                why,
+                "leave it alone",
+            ));
+        }
+        let network = name.clone();
+        let left =
+            self.plumbing.change(async move |plumber| plumber.leave_network(&network)).await.map_err(ApiError::from)?;
+        let others = self.other_hosts(&name);
+        if !left {
+            if others.is_empty() {
+                return Err(not_found("network", &name, "overlayctl network list"));
+            }
+            return Err(ApiError::new(
+                Code::Conflict,
+                format!("this host does not take part in network {name}"),
+                format!("it is the network of {}", others.join(", ")),
+                "run the same command there",
+            ));
+        }
+        self.announce_networks().await?;
+        self.events.info("network-removed", Some(&name), "asked for");
+        let mut notes = vec![format!("network {name} is no longer this host's")];
+        if !others.is_empty() {
+            notes.push(format!("it stays the network of {}: run the same command there to end it", others.join(", ")));
+        }
+        Ok(done(true, notes))
+    }
+
+    /// Asks the director to announce the plumbing's networks, and waits until they are in force here.
+    pub(crate) async fn announce_networks(&self) -> Result<(), ApiError> {
+        self.director.call(Change::Networks).await?
+    }
+
+    /// Waits, up to a timeout, until every reachable member has this host's announcements.
+    pub(crate) async fn members_aware(&self) {
+        wait_until_aware(|| self.gossip_view.view.load().unaware.is_empty()).await;
+    }
+
+    fn other_hosts(&self, name: &str) -> Vec<String> {
+        let view = self.gossip_view.view.load();
+        let said = view.networks.get(name).map(|network| network.said.as_slice()).unwrap_or_default();
+        said.iter().filter(|said| said.host.is_some()).map(|said| said.name.clone()).collect()
+    }
+
+    async fn networks(&self, wanted: impl Fn(&str) -> bool) -> Result<Vec<NetworkInfo>, ApiError> {
+        let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.map_err(ApiError::from)?;
+        let endpoints = |name: &str| {
+            let of_network = leases.iter().filter(|lease| lease.network_name() == name);
+            of_network.map(|lease| lease.name.clone()).collect::<Vec<_>>()
+        };
+        let view = self.gossip_view.view.load();
+        let mut found = Vec::new();
+        if wanted(DEFAULT_NETWORK) {
+            let info = NetworkInfo {
+                name: DEFAULT_NETWORK.to_owned(),
+                mode: NetworkMode::Routed,
+                internal: false,
+                pool: Vec::new(),
+                here: true,
+                hosts: Vec::new(),
+                endpoints: endpoints(DEFAULT_NETWORK),
+                notes: vec!["every host's prefixes without the blocks of other networks".to_owned()],
+            };
+            found.push(info);
+        }
+        for (name, network) in view.networks.iter().filter(|(name, _)| wanted(name)) {
+            found.push(NetworkInfo {
+                name: name.to_owned(),
+                mode: network.options.mode,
+                internal: network.options.internal,
+                pool: network.options.pool.clone(),
+                here: network.said.iter().any(|said| said.host.is_none()),
+                hosts: hosts(network),
+                endpoints: endpoints(name),
+                notes: notes(network),
+            });
+        }
+        Ok(found)
+    }
+}
+
+/// Networks that hosts disagree about, and a missing upstream DNS server, for `status`.
+pub(crate) fn problems(gossip_view: &GossipView, name_state: &NameState, settings: &Settings) -> Vec<Problem> {
+    let view = gossip_view.view.load();
+    let disputed = view.networks.iter().filter(|(_, network)| network.is_disputed());
+    let is_here = |network: &Network| network.said.iter().any(|said| said.host.is_none());
+    let unfiltered =
+        view.networks.iter().filter(|(_, network)| network.options.mode == NetworkMode::Bridge && is_here(network));
+    let unfiltered = unfiltered.map(|(name, _)| Problem {
+        code: ProblemCode::BridgeUnfiltered.into(),
+        what: format!("containers of network {name} on this host are not filtered from each other"),
+        why: "the network is of mode bridge, as it was made".to_owned(),
+        next: "make it anew without --mode bridge where its containers do not trust each other".to_owned(),
+    });
+    let disputed = disputed.map(|(name, network)| Problem {
+        code: ProblemCode::NetworkConflict.into(),
+        what: format!("hosts want different things of network {name}; it is {}", words(&network.options)),
+        why: said(network).join("; "),
+        next: format!(
+            "on the hosts that differ: `overlayctl network rm {name}` and `overlayctl network create {name}`"
+        ),
+    });
+    disputed.chain(unfiltered).chain(crate::requests::endpoints::dns::problem(name_state, settings)).collect()
+}
+
+fn hosts(network: &Network) -> Vec<NetworkHost> {
+    let host = |said: &overlay_routing::networks::NetworkClaim| NetworkHost {
+        host: said.name.clone(),
+        blocks: said.blocks.clone(),
+        wants: words(&said.options),
+    };
+    network.said.iter().map(host).collect()
+}
+
+fn said(network: &Network) -> Vec<String> {
+    network.said.iter().map(|said| format!("{} wants it {}", said.name, words(&said.options))).collect()
+}
+
+fn notes(network: &Network) -> Vec<String> {
+    let mut notes = Vec::new();
+    if network.options.mode == NetworkMode::Bridge {
+        notes.push("nothing is filtered between its containers on one host: they share a bridge".to_owned());
+    }
+    if network.options.internal {
+        notes.push("nothing passes between it and the outside, whatever the rules say".to_owned());
+    }
+    if network.is_disputed() {
+        notes.push(
+            "hosts want different things of it: the stricter counts of those that may write for the whole cluster, and the \
+             pool of whoever made it first"
+                .to_owned(),
+        );
+    }
+    notes
+}
+
+/// Describes a network's options.
+fn words(options: &NetworkOptions) -> String {
+    let mut words = vec![options.mode.name().to_owned()];
+    if options.internal {
+        words.push("internal".to_owned());
+    }
+    if !options.pool.is_empty() {
+        words.push(format!("in {}", options.pool.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")));
+    }
+    words.join(" ")
+}
+
+async fn wait_until_aware(are_aware: impl Fn() -> bool) {
+    let deadline = Instant::now() + AWARE_WITHIN;
+    while !are_aware() && Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn member_that_never_learns_of_a_block_is_given_up_on_after_one_and_a_half_seconds() {
+        let began = Instant::now();
+        tokio::time::timeout(Duration::from_secs(60), wait_until_aware(|| false)).await.expect("the wait ends");
+        assert!(began.elapsed() >= Duration::from_millis(1500));
+    }
+}

@@ -1,0 +1,69 @@
+//! Handles `overlay_control::api::NatRequest`, which manages published ports.
+
+use std::sync::Arc;
+
+use overlay_control::ApiError;
+use overlay_control::api::{NatRequest, PublishRequest, Response};
+use overlay_plumbing::PlumbingHandle;
+
+use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::health::events::EventLog;
+use crate::requests::done;
+
+#[derive(Debug)]
+pub(crate) struct PortRequests {
+    pub(crate) director: Arc<DirectorHandle>,
+    pub(crate) events: EventLog,
+    pub(crate) plumbing: PlumbingHandle,
+}
+
+impl PortRequests {
+    pub(crate) async fn nat(&self, request: NatRequest) -> Result<Response, ApiError> {
+        let plumbing = &self.plumbing;
+        match request {
+            NatRequest::Publish(request) => self.publish(vec![request], Vec::new()).await,
+            NatRequest::PublishAll(requests) => self.publish(requests, Vec::new()).await,
+            NatRequest::PublishBeside { ports, sockets } => self.publish(ports, sockets).await,
+            NatRequest::Unpublish(selector) => {
+                let gone = plumbing
+                    .change(async move |plumber| plumber.unpublish(&selector).await)
+                    .await
+                    .map_err(ApiError::from)?;
+                if !gone.is_empty() {
+                    self.in_force().await?;
+                }
+                for port in &gone {
+                    self.events.info("port-unpublished", Some(&port.owner), port.to_string());
+                }
+                Ok(done(
+                    !gone.is_empty(),
+                    gone.iter().map(|port| format!("{port} is not published any more")).collect(),
+                ))
+            }
+            NatRequest::List => Ok(Response::PublishedPorts(
+                plumbing.read(|plumber| plumber.published()).await.map_err(ApiError::from)?,
+            )),
+        }
+    }
+
+    async fn publish(&self, requests: Vec<PublishRequest>, beside: Vec<u64>) -> Result<Response, ApiError> {
+        let ports = self
+            .plumbing
+            .change(async move |plumber| plumber.publish(&requests, &beside).await)
+            .await
+            .map_err(ApiError::from)?;
+        // Wait even if no port is new: a caller that retries may not have waited for the first answer.
+        self.in_force().await?;
+        for (port, _) in ports.iter().filter(|(_, is_new)| *is_new) {
+            self.events.info("port-published", Some(&port.owner), port.to_string());
+            // A burst of a thousand events would disconnect subscribers.
+            tokio::task::yield_now().await;
+        }
+        Ok(Response::PublishedPorts(ports.into_iter().map(|(port, _)| port).collect()))
+    }
+
+    /// Waits until the packet path has the plumbing's published ports.
+    async fn in_force(&self) -> Result<(), ApiError> {
+        self.director.call(Change::Rebuild).await
+    }
+}

@@ -1,0 +1,8 @@
+//! Requests about the health of this host: `status`, `doctor` and the metrics.
+
+pub(super) mod doctor;
+pub(super) mod fallbacks;
+pub(super) mod metrics;
+pub(super) mod next_start;
+pub(super) mod proxy_metrics;
+pub(super) mod status;

@@ -1,0 +1,122 @@
+//! The metrics of this host's proxies: the one for sites, and the mesh's.
+
+use std::collections::BTreeMap;
+
+use overlay_control::api::{MeshFigure, MeshRun, SiteFigure, WAIT_BOUNDS_MS};
+use overlay_director::coordinator::ProxyKind;
+
+use crate::health::metrics::{Metric, Page};
+use crate::mesh::MeshState;
+use crate::sites::SiteState;
+use crate::state::coordinator::SharedCoordinator;
+
+/// The classes of statuses.
+const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
+
+pub(crate) fn put(page: &mut Page, state: &SiteState, coordinator: &SharedCoordinator) {
+    if state.tables.borrow().proxy.is_none() {
+        return;
+    }
+
+    // The proxies' reports wait for this lock, so the long part of the page is written from a copy.
+    let coordinator = coordinator.read();
+    let connections = coordinator.supervisor(ProxyKind::Sites).connections();
+    let proxy = coordinator.site_proxy_state();
+    let metrics: Vec<SiteFigure> = coordinator.site_metrics().cloned().collect();
+    drop(coordinator);
+
+    page.count(Metric::ProxyUp, &[], proxy.is_serving.into());
+    page.count(Metric::ProxyConnections, &[], connections.into());
+
+    let mut reasons: BTreeMap<(&str, &str), u64> = BTreeMap::new();
+    for figure in &metrics {
+        let (site, service) = (&*plain(&figure.site), &*plain(&figure.service));
+        for (class, count) in CLASSES.into_iter().zip(figure.statuses) {
+            page.count(Metric::ProxyRequests, &[site, service, class], count);
+        }
+        put_waits(page, Metric::ProxyWait, &[site, service], figure);
+        page.count(Metric::ProxySent, &[site, service], figure.sent_bytes);
+        figure
+            .events
+            .iter()
+            .for_each(|(event, count)| page.count(Metric::ProxyEvents, &[site, service, &plain(event)], *count));
+        for (reason, count) in &figure.reasons {
+            let sum = reasons.entry((&figure.site, reason)).or_default();
+            *sum = sum.saturating_add(*count);
+        }
+    }
+    reasons
+        .into_iter()
+        .for_each(|((site, reason), count)| page.count(Metric::ProxyAnswers, &[&plain(site), &plain(reason)], count));
+
+    for certificate in proxy.certificates {
+        let labels = [&*plain(&certificate.name), &*plain(&certificate.source)];
+        certificate.expires.inspect(|at| page.count(Metric::ProxyCertificateExpiry, &labels, at.unix_ms() / 1000));
+        page.count(Metric::ProxyCertificateFailures, &labels, certificate.failures.into());
+    }
+}
+
+pub(crate) fn put_mesh(page: &mut Page, state: &MeshState, coordinator: &SharedCoordinator) {
+    let run = state.facts.borrow().run;
+    if run == MeshRun::Unneeded {
+        return;
+    }
+
+    let connections = coordinator.read().supervisor(ProxyKind::Mesh).connections();
+    let metrics: Vec<SiteFigure> = coordinator.read().mesh_metrics().collect();
+
+    page.count(Metric::MeshUp, &[], (run == MeshRun::Running).into());
+    page.count(Metric::MeshConnections, &[], connections.into());
+    for pair in metrics {
+        put_pair(page, &pair.into());
+    }
+}
+
+/// Pairs can be many, so a series begins with its first count.
+fn put_pair(page: &mut Page, MeshFigure { side, client, counts }: &MeshFigure) {
+    let (side, client, service) = (side.map_or("", |side| side.name()), &*plain(client), &*plain(&counts.service));
+    let statuses = CLASSES.into_iter().zip(counts.statuses).map(|(class, count)| (Metric::MeshRequests, class, count));
+    let words = [(Metric::MeshAnswers, &counts.reasons), (Metric::MeshEvents, &counts.events)];
+    let words = words
+        .into_iter()
+        .flat_map(|(metric, all)| all.iter().map(move |(word, count)| (metric, word.as_str(), *count)));
+    for (metric, word, count) in statuses.chain(words).filter(|(.., count)| *count > 0) {
+        page.count(metric, &[side, client, service, &plain(word)], count);
+    }
+    if counts.waits.iter().any(|count| *count > 0) {
+        put_waits(page, Metric::MeshWait, &[side, client, service], counts);
+    }
+}
+
+fn put_waits(page: &mut Page, metric: Metric, labels: &[&str], figure: &SiteFigure) {
+    let bounds = WAIT_BOUNDS_MS.iter().map(|ms| *ms as f64 / 1e3).chain([f64::INFINITY]);
+    page.histogram(metric, labels, figure.wait_us as f64 / 1e6, bounds.zip(figure.waits).collect());
+}
+
+/// A label's value without anything that could break the page.
+fn plain(text: &str) -> String {
+    text.replace(|c: char| !c.is_ascii_alphanumeric() && !"*._-:/".contains(c), "?")
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_wire::mesh::Side;
+
+    use super::*;
+
+    #[test]
+    fn pair_has_only_the_series_that_have_counted_and_keeps_its_namespaces() {
+        let mut counts = SiteFigure { service: "shop/api".into(), statuses: [0, 7, 0, 0, 0], ..SiteFigure::default() };
+        counts.events.extend([("audited".into(), 2), ("retry".into(), 0)]);
+        let mut page = Page::default();
+        put_pair(&mut page, &MeshFigure { side: Some(Side::Server), client: "shop/\"web".into(), counts });
+        let text = page.text().unwrap();
+        let series: Vec<&str> = text.lines().filter(|line| line.starts_with("overlay_mesh")).collect();
+        let pair = r#"side="server",client="shop/?web",service="shop/api""#;
+        let wanted = [
+            format!(r#"overlay_mesh_requests_total{{{pair},status="2xx"}} 7"#),
+            format!(r#"overlay_mesh_events_total{{{pair},event="audited"}} 2"#),
+        ];
+        assert_eq!(series.iter().map(|line| line.trim_end_matches(".0")).collect::<Vec<_>>(), wanted);
+    }
+}

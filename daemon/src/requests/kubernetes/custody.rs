@@ -1,0 +1,81 @@
+//! Membership requests from `overlay-kubernetes`.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use overlay_control::api::{Contact, CustodyRequest, CustodyResponse, NodeMembership, NodeStanding, Response};
+use overlay_control::{ApiError, Code};
+use overlay_routing::gossip::Introduction;
+use overlay_routing::membership::ca_id;
+use overlay_wire::HostId;
+use overlay_wire::membership::SignedCertificate;
+
+use crate::changes::director_handle::{Change, MembershipChange};
+use crate::membership::{IssuerRequest, custody};
+use crate::process::errors::ended;
+use crate::requests::membership::MembershipRequests;
+
+impl MembershipRequests {
+    pub(crate) async fn custody(&self, request: CustodyRequest) -> Result<Response, ApiError> {
+        let config = self.settings.config.load_full();
+        let response = match request {
+            CustodyRequest::Standing { issuer } => CustodyResponse::Standing(self.standing(issuer)),
+            _ if !self.is_node() => return Err(custody::foreign(&config.overlay.cluster)),
+            CustodyRequest::Found { pod_ranges, outside_pool } => {
+                return custody::found(&pod_ranges, &outside_pool, &config).await;
+            }
+            CustodyRequest::PodRanges { state } => CustodyResponse::PodRanges(custody::restore(&state)?.pod_ranges()),
+            // The issuer's task waits for the poll, so it cannot answer it.
+            CustodyRequest::Poll { session, saved } => {
+                let loan = self.member_state.issuer.load().as_ref().and_then(|issuer| issuer.loan.clone());
+                loan.filter(|loan| loan.session == session).ok_or_else(custody::not_lent)?.poll(saved).await
+            }
+            CustodyRequest::Join { .. } => return Err(self.already_member()),
+            CustodyRequest::Leave { host, subnets } => {
+                if host == self.host_facts.id {
+                    self.member_state.leave_to_rejoin(&config, &subnets)?;
+                }
+                CustodyResponse::Done
+            }
+            CustodyRequest::Introduce(contact) => self.introduce(contact).await?,
+            CustodyRequest::Lend(_)
+            | CustodyRequest::Ledger
+            | CustodyRequest::Admit { .. }
+            | CustodyRequest::Remove { .. }
+            | CustodyRequest::Gateways { .. } => return self.ask_issuer(IssuerRequest::Custody(request)).await,
+        };
+        Ok(custody::answer(response))
+    }
+
+    /// Whether this host is a member as a Kubernetes node.
+    pub(crate) fn is_node(&self) -> bool {
+        self.member_state.own_certificate.load().as_deref().is_some_and(custody::is_node)
+    }
+
+    fn standing(&self, issuer: Option<HostId>) -> NodeStanding {
+        let (config, host) = (self.settings.config.load(), self.host_facts.id);
+        let node = self.member_state.certificate().and_then(|own| custody::facts(&own, &config.overlay.pool));
+        let Some(node) = node else { return NodeStanding::Foreign(config.overlay.cluster.clone()) };
+        let view = self.gossip_view.view.load();
+        let answers = |issuer| view.member(issuer).is_some_and(|member| member.state.is_reachable());
+        NodeStanding::Node(Box::new(NodeMembership {
+            host,
+            node,
+            authorities: self.member_state.trusted.load().iter().map(|key| ca_id(key).to_string()).collect(),
+            is_revoked: self.member_state.revoked.load().contains(&host),
+            reaches_issuer: issuer.is_some_and(|issuer| issuer == host || answers(issuer)),
+            failure: None,
+        }))
+    }
+
+    /// Gossip checks the certificate's signature.
+    async fn introduce(&self, Contact { certificate, endpoints }: Contact) -> Result<CustodyResponse, ApiError> {
+        let certificate = STANDARD.decode(certificate).ok().and_then(|bytes| SignedCertificate::decode(&bytes).ok());
+        let certificate = certificate.ok_or_else(|| {
+            let next = "use the same image for the issuer and the nodes";
+            ApiError::new(Code::Invalid, "the member was not introduced", "its certificate is malformed", next)
+        })?;
+        let change = MembershipChange::Introduce(Box::new(Introduction { certificate, endpoints }));
+        self.director.changes.send(Change::Membership(change)).await.map_err(|_| ended("director"))?;
+        Ok(CustodyResponse::Done)
+    }
+}

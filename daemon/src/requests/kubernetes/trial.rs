@@ -1,0 +1,88 @@
+//! Answers `overlayctl kubernetes policy try` for this node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use overlay_control::api::{PolicyTrial, Response, TrialEffect, TrialRequest, TriedFlow};
+use overlay_control::{ApiError, Code};
+use overlay_dataplane::history::{Effect, Finding, Recollection, WINDOW, traffic_words, try_policies};
+use overlay_wire::kubernetes::policy::PolicyTables;
+
+use crate::kubernetes::{HistoryKeeper, KubernetesState};
+use crate::process::errors::internal;
+
+/// The most flows of an answer, which keeps it near 300 KiB. The command holds the answers of a thousand nodes.
+const MAX_FLOWS: usize = 1000;
+
+pub(crate) async fn run(
+    keeper: &HistoryKeeper,
+    state: &KubernetesState,
+    request: TrialRequest,
+) -> Result<Response, ApiError> {
+    let turn = Arc::clone(&keeper.history.trial).lock_owned().await;
+    let recollection = keeper.recall().await;
+    let tables = state.receiver.lock().tables().policy().cloned();
+    let (Some(recollection), Some(tables)) = (recollection, tables) else {
+        return Err(ApiError::new(
+            Code::Unsupported,
+            "this host keeps no history of flows",
+            "it does not enforce network policies: it is no node, or its agent has not sent any tables with policies",
+            "`overlayctl status` on the node says what is wrong",
+        ));
+    };
+    let work = move || {
+        // The lock is held until the work ends, even if the caller hangs up.
+        let _turn = turn;
+        Response::PolicyTrial(judge(&tables, request, recollection))
+    };
+    tokio::task::spawn_blocking(work).await.map_err(|error| internal("the policies could not be tried", error))
+}
+
+fn judge(tables: &PolicyTables, request: TrialRequest, recollection: Recollection) -> PolicyTrial {
+    let Recollection { watched, flows, missed } = recollection;
+    let trial = try_policies(tables, request.policies, request.nodes, flows);
+    let (mut listed, mut not_listed) = (BTreeMap::<_, TriedFlow>::new(), 0);
+    for finding in trial.findings {
+        let (connections, flow) = (finding.flow.connections, tried_flow(finding));
+        let key = (flow.effect, [&flow.from, &flow.to, &flow.port, &flow.why].map(String::clone));
+        if let Some(known) = listed.get_mut(&key) {
+            (known.sent, known.received) = (known.sent + flow.sent, known.received + flow.received);
+            if flow.idle_seconds < known.idle_seconds {
+                (known.idle_seconds, known.addresses) = (flow.idle_seconds, flow.addresses);
+            }
+        } else if listed.len() < MAX_FLOWS {
+            listed.insert(key, flow);
+        } else {
+            not_listed += connections;
+        }
+    }
+    PolicyTrial {
+        watching_since: SystemTime::now().checked_sub(watched).unwrap_or(SystemTime::UNIX_EPOCH).into(),
+        watched_seconds: watched.min(WINDOW).as_secs(),
+        flows: listed.into_values().collect(),
+        unchanged: trial.unchanged,
+        decided_by_rules: trial.decided_by_rules,
+        unknown_pods: trial.unknown_pods,
+        not_remembered: missed,
+        not_listed,
+    }
+}
+
+fn tried_flow(Finding { flow, effect, why }: Finding) -> TriedFlow {
+    TriedFlow {
+        effect: match effect {
+            Effect::Forbidden => TrialEffect::Forbidden,
+            Effect::Allowed => TrialEffect::Allowed,
+        },
+        from: flow.from.to_string(),
+        to: flow.to.to_string(),
+        port: traffic_words(flow.tuple.protocol, flow.tuple.dst_port),
+        addresses: (flow.tuple.src, flow.tuple.dst),
+        names: flow.names,
+        sent: if flow.from.is_own() { flow.connections } else { 0 },
+        received: if flow.to.is_own() { flow.connections } else { 0 },
+        idle_seconds: flow.idle.as_secs(),
+        why,
+    }
+}

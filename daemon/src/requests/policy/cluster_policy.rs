@@ -1,0 +1,267 @@
+//! The policy of the whole cluster: changes are passed to the director; status is put together from what it published.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use overlay_config::Role;
+use overlay_control::ProblemCode;
+use overlay_control::api::{
+    ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyRequest, PolicyRevision, PolicyStage, PolicyTexts,
+    PolicyWritten, Problem, Response,
+};
+use overlay_control::{ApiError, Code};
+use overlay_director::{PeerTable, PolicyChange, describe_origin};
+use overlay_routing::gossip::MemberState;
+use overlay_routing::policy::PastPolicy;
+use overlay_routing::policy::read_rules;
+use overlay_wire::HostId;
+use overlay_wire::membership::PolicyOutcome;
+use overlay_wire::membership::document::MAX_TRIAL_SECS;
+use overlay_wire::policy::{DefaultPolicy, PolicyFile, PolicyFileError, PolicySet, published_text, written_text};
+
+use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::membership::MembershipState;
+use crate::requests::policy::PolicyRequests;
+use crate::requests::policy::policy_notes::lost_protection;
+use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::gossip_view::GossipView;
+use crate::state::host_facts::HostFacts;
+use crate::state::settings::Settings;
+
+/// The shortest trial. It leaves time to type and deliver a confirmation.
+const MIN_TRIAL_SECS: u32 = 5;
+
+fn hex(hash: &[u8; 32]) -> String {
+    hash.iter().take(6).fold(String::new(), |mut text, byte| {
+        // Writing to a string does not fail.
+        let _ = write!(text, "{byte:02x}");
+        text
+    })
+}
+
+fn check_trial(confirm_s: Option<u32>) -> Result<(), ApiError> {
+    match confirm_s {
+        Some(seconds) if !(MIN_TRIAL_SECS..=MAX_TRIAL_SECS).contains(&seconds) => Err(ApiError::new(
+            Code::Invalid,
+            format!("a trial of {seconds} s is refused"),
+            format!("it may last from {MIN_TRIAL_SECS} s to a day"),
+            "give a time in these bounds, as in --confirm 60s",
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// The warning for a file without a `default` line, if the previous default was stricter.
+fn widened(before: DefaultPolicy) -> Option<String> {
+    let is_wider = before == DefaultPolicy::Deny;
+    is_wider.then(|| {
+        "the file has no `default` line, so `default members` counts, and no longer `default deny`: is its end missing?".to_owned()
+    })
+}
+
+#[derive(Debug)]
+pub(crate) struct ClusterPolicyRequests {
+    pub(crate) director: Arc<DirectorHandle>,
+    pub(crate) gossip_view: Arc<GossipView>,
+    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) member_state: Arc<MembershipState>,
+    pub(crate) peer_table: Arc<PeerTable>,
+    pub(crate) policy_state: Arc<ClusterPolicy>,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) policy_requests: Arc<PolicyRequests>,
+}
+
+impl ClusterPolicyRequests {
+    pub(crate) async fn cluster_policy(&self, request: PolicyRequest) -> Result<Response, ApiError> {
+        if self.settings.config.load().role != Role::Certified {
+            return Err(ApiError::new(
+                Code::Unsupported,
+                "this cluster has no policy for all hosts",
+                "its members stand in the files of the hosts, and a policy for all is signed with a right in a certificate",
+                "`overlayctl policy apply FILE --local` on each host, or found a cluster with `overlayctl init`",
+            ));
+        }
+        match request {
+            PolicyRequest::Apply { text, confirm_s } => {
+                check_trial(confirm_s)?;
+                let PolicyFile { policy, text, has_default } = text.parse().map_err(|error: PolicyFileError| {
+                    let next = match error {
+                        PolicyFileError::Line(_) => "correct the line named",
+                        PolicyFileError::Empty => {
+                            "write rules or a `default` line; revision 0 ends the cluster's policy"
+                        }
+                    };
+                    ApiError::new(Code::Policy, "nothing was changed", error.to_string(), next)
+                })?;
+                let mut notes = self.policy_requests.policy_warnings(&policy);
+                notes.extend(widened(self.policy_state.in_force(&self.settings).default).filter(|_| !has_default));
+                notes.extend(lost_protection(&self.policy_state.in_force(&self.settings), &policy));
+                self.write_policy(notes, PolicyChange::Apply(published_text(&text), confirm_s)).await
+            }
+            PolicyRequest::Confirm => self.write_policy(Vec::new(), PolicyChange::Confirm).await,
+            PolicyRequest::Rollback { revision, confirm_s } => {
+                check_trial(confirm_s)?;
+                let change = PolicyChange::Rollback(revision, confirm_s);
+                self.write_policy(self.rollback_notes(revision), change).await
+            }
+            PolicyRequest::Status => Ok(Response::ClusterPolicy(Box::new(self.policy_status()))),
+            PolicyRequest::Texts => {
+                let state = self.policy_state.state.load();
+                Ok(Response::PolicyTexts(Box::new(PolicyTexts {
+                    revision: state.tracker.newest().map_or(0, |newest| newest.revision),
+                    cluster: state.tracker.document().and_then(|document| document.rules.as_deref()).map(written_text),
+                    local: self.settings.config.load().policy.as_ref().clone(),
+                })))
+            }
+        }
+    }
+
+    async fn write_policy(&self, notes: Vec<String>, change: PolicyChange) -> Result<Response, ApiError> {
+        let (revision, hash) = self.director.call(|done| Change::Policy(change, done)).await??;
+        Ok(Response::PolicyWritten(PolicyWritten { revision, hash: hex(&hash), notes }))
+    }
+
+    fn rollback_notes(&self, revision: u64) -> Vec<String> {
+        let state = self.policy_state.state.load();
+        let history = state.tracker.history();
+        let text = history.iter().find(|past| past.revision == revision).and_then(|past| past.rules.as_deref());
+        let policy = text
+            .and_then(|text| read_rules(text).ok())
+            .map_or_else(|| self.settings.config.load().policy.clone(), Arc::new);
+
+        let mut notes = self.policy_requests.policy_warnings(&policy);
+        notes.extend(lost_protection(&self.policy_state.in_force(&self.settings), &policy));
+        notes
+    }
+
+    /// The newest revision and its state on each host.
+    fn policy_status(&self) -> ClusterPolicyStatus {
+        let (state, now) = (self.policy_state.state.load(), Instant::now());
+        let tracker = &state.tracker;
+        let (newest, document) = (tracker.newest(), tracker.document());
+        let trial = document.and_then(|document| document.trial.as_ref());
+        let stage = match (newest, trial) {
+            (None, _) => PolicyStage::None,
+            (Some(_), Some(_)) if tracker.has_lapsed() => PolicyStage::Lapsed,
+            (Some(_), Some(_)) => PolicyStage::OnTrial,
+            (Some(_), None) => PolicyStage::Settled,
+        };
+        let past = |past: &PastPolicy| PolicyRevision {
+            revision: past.revision,
+            author: self.policy_author(past.author),
+            made: describe_origin(past.made),
+            seen: (UNIX_EPOCH + Duration::from_secs(past.seen)).into(),
+            rules: past.rules.as_ref().map(|text| text.parse::<PolicySet>().map_or(0, |policy| policy.rules.len())),
+        };
+        ClusterPolicyStatus {
+            revision: newest.map_or(0, |newest| newest.revision),
+            hash: newest.map_or_else(String::new, |newest| hex(&newest.hash)),
+            author: newest.map(|newest| self.policy_author(newest.author)),
+            made: document.map(|document| describe_origin(document.made)),
+            stage,
+            left_s: tracker.deadline().map(|at| at.saturating_duration_since(now).as_secs_f64().ceil() as u64),
+            previous: trial.map(|trial| trial.previous.as_ref().map_or(0, |previous| previous.revision)),
+            in_force: tracker.in_force().filter(|rules| rules.text.is_some()).map_or(0, |rules| rules.revision),
+            hosts: self.policy_hosts(now),
+            history: tracker.history().iter().rev().map(past).collect(),
+        }
+    }
+
+    fn policy_author(&self, host: HostId) -> String {
+        if host == self.host_facts.id {
+            self.settings.config.load().node.name.clone()
+        } else {
+            self.gossip_view.name_of(host, &self.peer_table)
+        }
+    }
+
+    fn policy_hosts(&self, now: Instant) -> Vec<PolicyHost> {
+        let (state, heard, view) =
+            (self.policy_state.state.load(), self.policy_state.heard.load(), self.gossip_view.view.load());
+        let Some(newest) = state.tracker.newest() else { return Vec::new() };
+        let own_name = self.settings.config.load().node.name.clone();
+        let own = std::iter::once((self.host_facts.id, own_name, true));
+        let members = view.members.iter().map(|member| {
+            let is_live = matches!(member.state, MemberState::Up | MemberState::Degraded);
+            (member.host, member.name.clone(), is_live)
+        });
+        let is_saved = self.member_state.store.has_policy(newest.revision, &newest.hash);
+        let host = |(host, name, is_live): (HostId, String, bool)| {
+            let said = heard.get(&host);
+            let of_newest = said.filter(|(status, _)| (status.revision, status.hash) == (newest.revision, newest.hash));
+            let state = match of_newest.map(|(status, _)| status.outcome) {
+                _ if !is_live => PolicyHostState::Unreachable,
+                // Success is not reported until the revision is on disk.
+                _ if host == self.host_facts.id && !is_saved => PolicyHostState::Waiting,
+                Some(PolicyOutcome::Applied) => PolicyHostState::InForce,
+                Some(PolicyOutcome::Lapsed) => PolicyHostState::WentBack,
+                Some(PolicyOutcome::Refused) => PolicyHostState::Refused,
+                None => PolicyHostState::Waiting,
+            };
+            PolicyHost {
+                name,
+                state,
+                revision: said.map(|(status, _)| status.revision),
+                why: of_newest.map(|(status, _)| status.reason.clone()).filter(|reason| !reason.is_empty()),
+                age_s: said.map(|(_, since)| now.saturating_duration_since(*since).as_secs()),
+            }
+        };
+        own.chain(members).map(host).collect()
+    }
+
+    /// Problems with the cluster's policy on this host, and on the others if this host published it.
+    pub(crate) fn policy_problems(&self) -> Vec<Problem> {
+        let state = self.policy_state.state.load();
+        let Some(newest) = state.tracker.newest() else { return Vec::new() };
+        let mut problems = Vec::new();
+        if let Some(refusal) = state.tracker.refusal() {
+            let in_force = match state.tracker.in_force().filter(|rules| rules.text.is_some()) {
+                Some(rules) => format!("revision {} stays in force", rules.revision),
+                None => "this host's own policy stays in force".to_owned(),
+            };
+            problems.push(Problem {
+                code: ProblemCode::PolicyRefused.into(),
+                what: format!("revision {} of the cluster's policy is not in force here: {in_force}", newest.revision),
+                why: refusal.to_string(),
+                next: "bring overlayd here to the release of the host that published it, or publish rules that all \
+                       hosts know; `overlayctl policy status` names the hosts"
+                    .to_owned(),
+            });
+        }
+        if newest.author == self.host_facts.id {
+            let hosts = self.policy_hosts(Instant::now());
+            let mut refusing: Vec<String> = hosts
+                .iter()
+                .skip(1)
+                .filter(|host| host.state == PolicyHostState::Refused)
+                .map(|host| host.name.clone())
+                .collect();
+            refusing.sort();
+            if !refusing.is_empty() {
+                problems.push(Problem {
+                    code: ProblemCode::PolicyNotEverywhere.into(),
+                    what: format!(
+                        "revision {} of the cluster's policy is not in force on {}",
+                        newest.revision,
+                        refusing.join(", ")
+                    ),
+                    why: "these hosts could not take it and keep the one before".to_owned(),
+                    next: "`overlayctl policy status` has each host's reason".to_owned(),
+                });
+            }
+        }
+        problems
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trial_under_five_seconds_or_over_a_day_is_refused() {
+        let accepted = [4, 5, 86_400, 86_401].map(|seconds| check_trial(Some(seconds)).is_ok());
+        assert_eq!(accepted, [false, true, true, false]);
+    }
+}

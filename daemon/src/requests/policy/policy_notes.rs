@@ -1,0 +1,59 @@
+//! The consequences of a new policy that its author may not expect.
+
+use std::collections::BTreeSet;
+
+use overlay_control::first_names;
+use overlay_routing::gossip::MemberView;
+use overlay_wire::gossip::body::FEATURE_MESH;
+use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Rule, RuleOptions};
+
+/// Names the members whose release rejects whole connections in place of some requests.
+pub(crate) fn older_hosts(policy: &PolicySet, members: &[MemberView]) -> Option<String> {
+    let is_audited =
+        policy.rules.iter().filter(|rule| rule.options.http.is_some()).map(|rule| rule.options.audit).min()?;
+    let older = first_names(members.iter().filter(|member| member.lacks(FEATURE_MESH)).map(|member| &member.name));
+    let when = if is_audited { " once `audit` is taken out" } else { "" };
+    (!older.is_empty()).then(|| {
+        format!(
+            "{older} will refuse every connection that a rule with `http` covers{when}; upgrade to 0.3.0 or later first"
+        )
+    })
+}
+
+/// Names the protection that ends when one policy replaces another.
+pub(crate) fn lost_protection(before: &PolicySet, after: &PolicySet) -> Option<String> {
+    let kept = refusals(after);
+    let mut lost: Vec<String> = refusals(before).difference(&kept).cloned().collect();
+    if before.default != after.default
+        && (before.default == DefaultPolicy::Deny || after.default == DefaultPolicy::Open)
+    {
+        lost.insert(0, format!("`default {}`", before.default));
+    }
+    (!lost.is_empty()).then(|| format!("this removes protection: {}", first_names(lost)))
+}
+
+/// The rules that refuse something, without the options that change nothing about that.
+fn refusals(policy: &PolicySet) -> BTreeSet<String> {
+    let refuses =
+        |rule: &&Rule| if rule.options.http.is_some() { !rule.options.audit } else { rule.action != Action::Allow };
+    let bare = |rule: &Rule| Rule {
+        options: RuleOptions { http: rule.options.http.clone(), ..RuleOptions::default() },
+        ..rule.clone()
+    };
+    policy.rules.iter().filter(refuses).map(|rule| format!("`{}`", bare(rule))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removed_refusals_and_wider_defaults_are_named() {
+        let lost = |before: &str, after: &str| lost_protection(&before.parse().unwrap(), &after.parse().unwrap());
+        let deny = "deny tcp from a=b to any";
+        assert!(lost(deny, "default members").unwrap().contains(deny));
+        assert!(lost("default members", "default open").unwrap().contains("default members"));
+        assert_eq!(lost(deny, &format!("default deny\n{deny} log")), None);
+        assert_eq!(lost("allow tcp from a=b to any", deny), None);
+    }
+}

@@ -1,0 +1,228 @@
+//! Grants of networks behind members, in a cluster with an authority.
+
+use std::time::Duration;
+
+use overlay_control::ProblemCode;
+use overlay_control::api::{CertificateInfo, Problem, Response};
+use overlay_control::{ApiError, Code};
+use overlay_routing::membership::{GrantRefusal, Taken, grants_after};
+use overlay_routing::ownership::Owner;
+use overlay_routing::rib::{Claim, Refusal};
+use overlay_wire::gossip::body::FEATURE_SHARING;
+use overlay_wire::membership::{Certificate, GrantAction, Regrant, Rights};
+use overlay_wire::{HostId, Prefix};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::changes::director_handle::{Change, MembershipChange};
+use crate::membership::IssuerRequest;
+use crate::process::errors::ended;
+use crate::requests::membership::MembershipRequests;
+use crate::requests::{done, not_found};
+
+/// The number of requests to an issuer, and the timeout of each.
+const ATTEMPTS: (usize, Duration) = (6, Duration::from_secs(2));
+/// The poll interval for the member's new certificate.
+const POLL: Duration = Duration::from_millis(20);
+
+impl MembershipRequests {
+    /// Gives or ends a grant, and returns once the new certificate is in force here.
+    pub(crate) async fn regrant(&self, prefix: Prefix, name: &str, action: GrantAction) -> Result<Response, ApiError> {
+        self.may_grant()?;
+        let unknown = || not_found("member", name, "overlayctl cert list");
+        let member = CertificateInfo::find(&self.certificates(), name)?.ok_or_else(unknown)?.id;
+        for attempt in 0..=ATTEMPTS.0 {
+            let held = self.member_state.certificate_of(member, &self.gossip_view).ok_or_else(unknown)?.certificate;
+            if !self.would_change(&held, prefix, action).map_err(|why| refused(prefix, &held.name, action, &why))? {
+                return Ok(done(attempt > 0, self.outcome(member, &held.name, prefix, action)));
+            }
+            if action == GrantAction::Give {
+                self.check_second_gateway(member, prefix)?;
+            }
+            if attempt < ATTEMPTS.0 {
+                self.request(Regrant { member, serial: held.serial, prefix, action }, attempt).await?;
+            }
+        }
+        Err(ApiError::new(
+            Code::Timeout,
+            format!("no new certificate of {name} came into force"),
+            "the issuer refused, or its clock is ahead of this host's",
+            "run the same command on an issuer to see why; `overlayctl cert list` names them",
+        ))
+    }
+
+    /// The command that lets this host announce a prefix; `None` where it needs none.
+    ///
+    /// # Errors
+    /// When the prefix could never be granted to anybody.
+    pub(crate) fn missing_grant(&self, prefix: Prefix) -> Result<Option<String>, GrantRefusal> {
+        let Some(own) = self.member_state.certificate().map(|signed| signed.certificate) else { return Ok(None) };
+        if own.grants.iter().any(|grant| grant.permits(&prefix)) {
+            return Ok(None);
+        }
+        match self.would_change(&own, prefix, GrantAction::Give) {
+            Ok(_) | Err(GrantRefusal::Held { .. } | GrantRefusal::Full) => Ok(Some(grant_command(prefix, &own.name))),
+            Err(why) => Err(why),
+        }
+    }
+
+    /// Announcements and names that lack a grant, and entries in the file that hide a certificate.
+    pub(crate) fn grant_problems(&self) -> Vec<Problem> {
+        let (config, view) = (self.settings.config.load(), self.gossip_view.view.load());
+        let ungranted = config.node.announce.iter().filter_map(|prefix| {
+            let withdraw = format!("withdraw it with `overlayctl route rm {prefix}`");
+            let (why, next) = match self.missing_grant(*prefix) {
+                Ok(command) => (
+                    "this host's certificate does not cover it".to_owned(),
+                    format!("run `{}` on a host with the right `policy`, or {withdraw}", command?),
+                ),
+                // It may be meant for foreign peers or configured members, which need no grant.
+                Err(_) if !config.peers.is_empty() || !config.members.is_empty() => return None,
+                Err(why) => (why.to_string(), withdraw),
+            };
+            let what = format!("this host announces {prefix} without a grant, so members ignore it");
+            Some(Problem { code: ProblemCode::RouteNotGranted.into(), what, why, next })
+        });
+        let shadowed = view.shadowed.iter().map(|host| Problem {
+            code: ProblemCode::CertificateHidden.into(),
+            what: format!("the [[member]] entry of {} hides its certificate", self.gossip_view.name_of(*host, &self.peer_table)),
+            why: "this host goes by the entry alone: it ignores the member's grants and rights, and cannot renew it".to_owned(),
+            next: "remove the entry and reload; use `overlayctl route grant` for networks and `overlayctl peer set` for an address"
+                .to_owned(),
+        });
+        ungranted.chain(shadowed).chain(self.named_hosts.problems(&view)).collect()
+    }
+
+    /// The members other than `member` that hold a grant of this very prefix.
+    fn other_gateways(&self, member: HostId, prefix: Prefix) -> Vec<(HostId, String)> {
+        let (view, own) = (self.gossip_view.view.load(), self.member_state.certificate());
+        let members = view.members.iter().filter_map(|it| Some((it.host, it.authority.certificate()?)));
+        let all = members.chain(own.as_ref().map(|own| (self.host_facts.id, own)));
+        let holders =
+            all.filter(|(host, it)| *host != member && it.certificate.grants.iter().any(|it| it.prefix() == prefix));
+        holders.map(|(host, it)| (host, it.certificate.name.clone())).collect()
+    }
+
+    /// Refuses a second gateway if one of the gateways has an older release, which would give the network up.
+    fn check_second_gateway(&self, member: HostId, prefix: Prefix) -> Result<(), ApiError> {
+        let others = self.other_gateways(member, prefix);
+        let is_gateway =
+            |host| !others.is_empty() && (host == member || others.iter().any(|(other, _)| *other == host));
+        let view = self.gossip_view.view.load();
+        let Some(old) = view.members.iter().find(|it| is_gateway(it.host) && it.lacks(FEATURE_SHARING)) else {
+            return Ok(());
+        };
+        Err(ApiError::new(
+            Code::Conflict,
+            format!("{prefix} cannot have a second gateway yet"),
+            format!("{} runs a release before 0.3.0", old.name),
+            "upgrade overlayd there",
+        ))
+    }
+
+    fn may_grant(&self) -> Result<(), ApiError> {
+        match self.member_state.certificate() {
+            Some(own) if own.certificate.rights.contains(Rights::POLICY) => Ok(()),
+            Some(_) => Err(ApiError::new(
+                Code::Permission,
+                "this host may not change grants",
+                "its certificate lacks the right `policy`",
+                "run the command on a host that has it; `overlayctl cert list` shows the rights",
+            )),
+            None => Err(ApiError::new(
+                Code::NotIssuer,
+                "this cluster has no authority that could grant a network",
+                "each host's file says what the members may announce",
+                "change `allow` in the [[member]] entry on every host, and run `overlayctl config reload` there",
+            )),
+        }
+    }
+
+    fn would_change(&self, held: &Certificate, prefix: Prefix, action: GrantAction) -> Result<bool, GrantRefusal> {
+        let (config, view, own) =
+            (self.settings.config.load(), self.gossip_view.view.load(), self.member_state.certificate());
+        let signed = view.members.iter().filter_map(|member| member.authority.certificate()).chain(&own);
+        // The range of services is a local setting: it must not keep a grant from ending.
+        let services = config.services.cidr.iter().filter(|_| action == GrantAction::Give);
+        let taken = Taken {
+            overlay: config.overlay.pool.iter().chain(services).copied().collect(),
+            certificates: signed.map(|signed| &signed.certificate).collect(),
+        };
+        Ok(grants_after(held, prefix, action, &taken)? != held.grants)
+    }
+
+    /// Asks one issuer, and gives it time to answer.
+    async fn request(&self, request: Regrant, attempt: usize) -> Result<(), ApiError> {
+        if self.member_state.issuer.load().is_some() {
+            return self.ask_issuer(IssuerRequest::Regrant(request)).await.map(drop);
+        }
+        let (sent, was_sent) = oneshot::channel();
+        let change = Change::Membership(MembershipChange::RequestRegrant { request, attempt, sent });
+        self.director.changes.send(change).await.map_err(|_| ended("director"))?;
+        // A host that has just started needs a moment to find the issuers.
+        if was_sent.await != Ok(true) && attempt > 1 {
+            return Err(ApiError::new(
+                Code::NotReady,
+                "no issuer can change the grant",
+                "the issuers do not answer, or run a release without grants",
+                "start or upgrade one of them; `overlayctl cert list` names them",
+            ));
+        }
+        let deadline = Instant::now() + ATTEMPTS.1;
+        let serial =
+            || self.member_state.certificate_of(request.member, &self.gossip_view).map(|held| held.certificate.serial);
+        while serial() == Some(request.serial) && Instant::now() < deadline {
+            tokio::time::sleep(POLL).await;
+        }
+        Ok(())
+    }
+
+    fn outcome(&self, member: HostId, name: &str, prefix: Prefix, action: GrantAction) -> Vec<String> {
+        let owner = if member == self.host_facts.id { Owner::Local } else { Owner::Member(member) };
+        let view = self.gossip_view.view.load();
+        let announced = view.rib.claims().iter().find(|claim| claim.owner == owner && prefix.covers(&claim.prefix));
+        let (said, next) = match action {
+            GrantAction::Give => ("may announce", announced.is_none().then(|| format!("add {prefix}"))),
+            GrantAction::End => ("may no longer announce", announced.map(|claim| format!("rm {}", claim.prefix))),
+        };
+        let next = next.map(|words| format!("next: `overlayctl route {words}` on {name}"));
+        let others = self.other_gateways(member, prefix).into_iter().filter(|_| action == GrantAction::Give);
+        let shared = others.map(|(_, other)| {
+            format!("{other} has this grant too, so both must be in the same network; one stands by for the other")
+        });
+        [format!("{name} {said} {prefix}")].into_iter().chain(shared).chain(next).collect()
+    }
+}
+
+/// The command that grants a refused claim, if it was refused for lack of a grant.
+pub(crate) fn grant_for(claim: &Claim) -> Option<String> {
+    (claim.is_certified() && claim.refusal == Some(Refusal::OutsideAllow))
+        .then(|| grant_command(claim.prefix, &claim.name))
+}
+
+fn grant_command(prefix: Prefix, member: &str) -> String {
+    format!("overlayctl route grant {prefix} {member}")
+}
+
+fn refused(prefix: Prefix, name: &str, action: GrantAction, why: &GrantRefusal) -> ApiError {
+    let (code, next) = match why {
+        GrantRefusal::DefaultRoute | GrantRefusal::Reserved | GrantRefusal::Overlay(_) => {
+            (Code::Invalid, "name a network behind the host, such as 192.168.7.0/24".to_owned())
+        }
+        GrantRefusal::Held { prefix, member } => (
+            Code::Conflict,
+            format!(
+                "for a second gateway, grant {prefix} itself; otherwise end that grant first: `overlayctl route revoke {prefix} {member}`"
+            ),
+        ),
+        GrantRefusal::Partly(whole) => {
+            (Code::Conflict, format!("run `overlayctl route revoke {whole} {name}`, then grant what should stay"))
+        }
+        GrantRefusal::Full => (Code::Conflict, "grant one wider prefix that covers several of its networks".to_owned()),
+    };
+    let what = match action {
+        GrantAction::Give => format!("{prefix} cannot be granted to {name}"),
+        GrantAction::End => format!("{prefix} cannot be taken from {name}"),
+    };
+    ApiError::new(code, what, why.to_string(), next)
+}

@@ -1,0 +1,219 @@
+//! Requests about sites, and those of this host's proxy.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use overlay_control::api::{ProxyRequest, ProxyTables, Response, SiteRequest};
+use overlay_control::{ApiError, Code};
+use overlay_director::address_user;
+use overlay_director::coordinator::Coordinator;
+use overlay_director::sites::{Decision, SiteStore, Surroundings, Verdict, Writing, trusted_servers};
+use overlay_wire::edge::EdgeDefinition;
+use tokio::time::timeout;
+
+use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::coordinator::HostReader;
+use crate::discovery::services::ServiceState;
+use crate::process::clock::unix_ms;
+use crate::process::errors::ended;
+use crate::requests::membership::clock_skew::check_clocks;
+use crate::requests::peers::ask::Prober;
+use crate::requests::proxy_link::{ProxyLink, WATCH_TIMEOUT};
+use crate::requests::services::edge::EdgeRequests;
+use crate::requests::{done, not_found};
+use crate::sites::SiteState;
+use crate::state::coordinator::SharedCoordinator;
+use crate::state::settings::Settings;
+
+const UNCHANGED: &str = "nothing was changed";
+
+#[derive(Debug)]
+pub(crate) struct SiteRequests {
+    /// Held from the check of a change until it is in force.
+    pub(crate) defining: tokio::sync::Mutex<()>,
+    /// A lookup keeps its thread after a timeout, so their number is bounded.
+    pub(crate) lookups: Arc<tokio::sync::Semaphore>,
+    pub(crate) coordinator: Arc<SharedCoordinator>,
+    pub(crate) director: Arc<DirectorHandle>,
+    pub(crate) edge_requests: Arc<EdgeRequests>,
+    pub(crate) host_reader: Arc<HostReader>,
+    pub(crate) link: ProxyLink,
+    pub(crate) prober: Arc<Prober>,
+    pub(crate) service_state: Arc<ServiceState>,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) sites: Arc<SiteState>,
+}
+
+impl SiteRequests {
+    pub(crate) async fn site(&self, request: SiteRequest) -> Result<Response, ApiError> {
+        match request {
+            SiteRequest::List => Ok(Response::Sites(self.sites.plan.load().list.clone())),
+            SiteRequest::Show { name } => {
+                let found =
+                    self.sites.plan.load().site(&name).ok_or_else(|| not_found("site", &name, "overlayctl site list"));
+                found.map(|site| Response::Site(Box::new(site)))
+            }
+            SiteRequest::Gateways { .. } => Ok(Response::GatewayWays(None)),
+            SiteRequest::Read { only } => {
+                let read = move |store: &mut SiteStore| store.definitions(only.as_ref(), unix_ms());
+                self.sites.with_store("reader of sites", read).await.map(Response::SiteDefinitions)
+            }
+            SiteRequest::Write { changes, trial_ms } => {
+                self.change(move |writing| writing.write(changes, trial_ms)).await
+            }
+            SiteRequest::Confirm => self.change(|writing| writing.end_trials(Verdict::Confirm)).await,
+            SiteRequest::Rollback => self.change(|writing| writing.end_trials(Verdict::Rollback)).await,
+            SiteRequest::Figures => {
+                self.check_proxy()?;
+                Ok(Response::SiteFigures(self.coordinator.read().site_metrics().cloned().collect()))
+            }
+            SiteRequest::Tap { from } => {
+                self.check_proxy()?;
+                Ok(Response::Tapped(self.link.tap(from).await))
+            }
+        }
+    }
+
+    async fn change(
+        &self,
+        decide: impl FnOnce(Writing<'_>) -> Result<Decision, ApiError> + Send + 'static,
+    ) -> Result<Response, ApiError> {
+        if !self.service_state.may_define.load(Relaxed) {
+            return Err(crate::requests::services::edge::may_not_define());
+        }
+
+        let _turn = self.defining.lock().await;
+        let mut decision = self.consult(|store, here| decide(store.writing(here))).await??;
+        if decision.versions.is_empty() {
+            return Ok(done(false, Vec::new()));
+        }
+
+        for (name, public) in &decision.public {
+            let definition = EdgeDefinition::Public(public.clone());
+            definition.check(name).map_err(|error| {
+                ApiError::new(Code::Invalid, UNCHANGED, error.to_string(), "correct the value and try again")
+            })?;
+            self.edge_requests.check_addresses(&address_user(name), &definition)?;
+        }
+        check_clocks(&self.prober.ask_clocks().await).map_err(|error| ApiError { what: UNCHANGED.into(), ..error })?;
+
+        let notes = std::mem::take(&mut decision.notes);
+        self.sites.write(decision).await?;
+        self.coordinator.apply_write().await?;
+        Ok(done(true, notes))
+    }
+
+    /// Answers a question about the definitions and the cluster, on a blocking thread.
+    async fn consult<T: Send + 'static>(
+        &self,
+        question: impl FnOnce(&SiteStore, &Surroundings<'_>) -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let host = self.host_reader.read();
+        let inputs = self.coordinator.read().site_inputs(&host);
+        let news = self.director.call(|done| Change::ReadSites(BTreeSet::new(), done)).await?;
+
+        let ask = move |store: &mut SiteStore| question(store, &inputs.surroundings(&news, unix_ms()));
+        self.sites.with_store("planner of sites", ask).await
+    }
+
+    /// Refuses on a host without a proxy.
+    fn check_proxy(&self) -> Result<(), ApiError> {
+        let plan = self.sites.plan.load();
+        let hosts: Vec<&String> =
+            plan.list.proxies.iter().flat_map(|proxy| &proxy.hosts).map(|host| &host.name).collect();
+        if hosts.contains(&&self.settings.config.load().node.name) {
+            return Ok(());
+        }
+
+        let next = match hosts.is_empty() {
+            true => "add one with `overlayctl proxy add`".to_owned(),
+            false => format!("run this on {}", overlay_control::first_names(hosts)),
+        };
+        Err(ApiError::new(Code::NotFound, "this host runs no proxy", "each host shows the requests of its own", next))
+    }
+
+    pub(crate) async fn proxy(&self, request: ProxyRequest) -> Result<Response, ApiError> {
+        match request {
+            ProxyRequest::Watch { revision, sites_revision } => {
+                Ok(Response::ProxyTables(self.watch(revision, sites_revision).await))
+            }
+            ProxyRequest::Report(report) => Ok(self.link.report(*report, Coordinator::handle_site_report)),
+            ProxyRequest::Lookup { host } => self.lookup(host).await.map(Response::Resolved),
+            ProxyRequest::Locate { host, port, trusted } => {
+                self.locate(host, port, trusted).await.map(Response::Located)
+            }
+        }
+    }
+
+    /// Waits a moment for tables that the proxy does not have. The sites are left out if it has those.
+    async fn watch(&self, revision: u64, sites_revision: u64) -> Option<Box<ProxyTables>> {
+        let mut receiver = self.sites.tables.subscribe();
+        let change = receiver.wait_for(|tables| tables.revision != 0 && tables.revision != revision);
+        let newer = Arc::clone(&*timeout(WATCH_TIMEOUT, change).await.ok()?.ok()?);
+
+        let mut tables = Box::new(ProxyTables::clone(&newer));
+        if tables.sites_revision == sites_revision {
+            tables.sites = None;
+        }
+        Some(tables)
+    }
+
+    async fn locate(&self, host: String, port: u16, trusted: Vec<String>) -> Result<Vec<SocketAddr>, ApiError> {
+        if let Some(proxies) = self.inner_site(&host) {
+            return Ok(proxies.into_iter().map(|address| SocketAddr::new(address, port)).collect());
+        }
+        let resolved = match host.parse() {
+            Ok(address) => Ok(vec![address]),
+            Err(_) => self.lookup(host.clone()).await,
+        };
+        let addresses = resolved.clone().unwrap_or_default();
+        let servers = self.consult(move |_, here| trusted_servers(&host, port, &addresses, &trusted, here)).await?;
+        if !servers.is_empty() {
+            return Ok(servers);
+        }
+
+        resolved?;
+        Err(ApiError::new(
+            Code::NotFound,
+            "no server may answer",
+            "no trusted host has a healthy instance with that name and port",
+            "name its host in the site's `hosts`, or in the proxy's `otlp_hosts`",
+        ))
+    }
+
+    /// The proxies that serve an inner name.
+    fn inner_site(&self, host: &str) -> Option<Vec<IpAddr>> {
+        let label = host.strip_suffix(&format!(".site.{}", self.sites.tables.borrow().domain))?;
+        self.sites.facts.borrow().names.get(label).cloned()
+    }
+
+    async fn lookup(&self, host: String) -> Result<Vec<IpAddr>, ApiError> {
+        if let Some(proxies) = self.inner_site(&host) {
+            return Ok(proxies);
+        }
+
+        let domain = self.sites.tables.borrow().domain.clone();
+        let catalogue = &self.service_state.catalogue.load().catalogue;
+        if let Some(service) =
+            host.strip_suffix(&format!(".svc.{domain}")).and_then(|name| catalogue.services.get(name))
+        {
+            return Ok(service.vips.clone());
+        }
+
+        let failed = |why: String| {
+            ApiError::new(Code::NotFound, "the name has no address", why, "check the name, and this host's DNS servers")
+        };
+        let slot = Arc::clone(&self.lookups)
+            .try_acquire_owned()
+            .map_err(|_| failed("earlier lookups still wait for an answer".into()))?;
+
+        let found = tokio::task::spawn_blocking(move || {
+            let _slot = slot;
+            overlay_resolver::lookup(&host, 0)
+        });
+        let found = found.await.map_err(|_| ended("lookup"))?.map_err(|error| failed(error.to_string()))?;
+        Ok(found.iter().map(std::net::SocketAddr::ip).collect())
+    }
+}

@@ -1,0 +1,6 @@
+//! Requests that show traffic: captures, tracked flows and `flow watch`.
+
+pub(super) mod capture;
+pub(super) mod flows;
+pub(super) mod queries;
+pub(super) mod watch;

@@ -1,0 +1,223 @@
+//! Questions to other members about their flows and checks, and the answers to theirs. Both are JSON, and answers are deflated.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io::Read as _;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use flate2::Compression;
+use flate2::read::{DeflateDecoder, DeflateEncoder};
+use futures_util::future::BoxFuture;
+use overlay_control::api::CheckInfo;
+use overlay_routing::gossip::{MemberView, Standing};
+use overlay_wire::HostId;
+use overlay_wire::gossip::body::FEATURE_QUERIES;
+use overlay_wire::gossip::query::{MAX_PIECE_BYTES, MAX_PIECES};
+use overlay_wire::membership::{Certificate, Rights};
+use overlay_wire::service::Health;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::discovery::services::ServiceState;
+use crate::flow_watch::{FlowWatch, Page, PageRequest};
+use crate::membership::MembershipState;
+use crate::requests::lookup::label_lookup;
+use crate::state::gossip_view::GossipView;
+
+/// The label of a certificate that lets a host watch others, without the right to change the policy.
+const WATCH_LABEL: (&str, &str) = ("watch", "flows");
+/// The longest deflated answer.
+const MAX_ANSWER: usize = MAX_PIECES * MAX_PIECE_BYTES;
+/// The JSON that fits it even if it cannot be compressed, beside the answer's other fields.
+const SURE_ROOM: usize = MAX_ANSWER - MAX_PIECE_BYTES;
+/// The JSON of lines that is tried first. It usually shrinks to a tenth.
+const USUAL_ROOM: usize = 48 << 10;
+/// The bytes a second that queries exchange with one member, and how far they may run ahead of that. Gossip accepts four times as
+/// much from a member, and beyond that it drops probes too.
+const BYTES_PER_SECOND: f64 = 16_384.0;
+const BURST: Duration = Duration::from_secs(3);
+/// The bytes that gossip adds to a question and to its answer.
+const OVERHEAD: usize = 200;
+/// How long an answer is waited for, and how often.
+const ANSWER: Duration = Duration::from_secs(1);
+const TRIES: usize = 2;
+/// The characters of a check's output that other hosts get.
+const MAX_OUTPUT: usize = 200;
+const OUTPUTS_KEPT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Question {
+    /// The answer is a [`Page`].
+    Flows(PageRequest),
+    /// The answer is the output of each check that does not pass, by its id.
+    FailingChecks,
+}
+
+#[derive(Debug)]
+pub(crate) struct MemberQueries {
+    pub(crate) director: Arc<DirectorHandle>,
+    pub(crate) flow_watch: Arc<FlowWatch>,
+    pub(crate) gossip_view: Arc<GossipView>,
+    pub(crate) member_state: Arc<MembershipState>,
+    pub(crate) service_state: Arc<ServiceState>,
+    pub(crate) pace: Pace,
+    /// The latest answers about failing checks. Every local user can ask for them, so one question is under way at most.
+    pub(crate) outputs: tokio::sync::Mutex<HashMap<HostId, (Instant, Outputs)>>,
+}
+
+/// The output of a member's failing checks by their ids, or why it is not known.
+type Outputs = Result<BTreeMap<String, String>, String>;
+
+/// By member, the time until which the queries so far have used up its rate.
+#[derive(Debug, Default)]
+pub(crate) struct Pace(Mutex<HashMap<HostId, Instant>>);
+
+impl Pace {
+    /// Counts bytes that are exchanged with a member, and returns how long to wait before sending it more.
+    fn charge(&self, host: HostId, bytes: usize, now: Instant) -> Duration {
+        let mut all = self.0.lock();
+        all.retain(|_, until| *until > now);
+        let until = all.entry(host).or_insert(now);
+        *until += Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND);
+        until.duration_since(now).saturating_sub(BURST)
+    }
+}
+
+fn may_watch(certificate: &Certificate) -> bool {
+    let (key, value) = WATCH_LABEL;
+    certificate.rights.contains(Rights::POLICY) || certificate.labels.get(key).is_some_and(|own| own == value)
+}
+
+impl MemberQueries {
+    /// Whether other hosts would answer this one. In a cluster without certificates, all members are equal.
+    pub(crate) fn has_right(&self) -> bool {
+        self.member_state.certificate().is_none_or(|own| may_watch(&own.certificate))
+    }
+
+    fn is_answered(&self, member: &MemberView) -> bool {
+        match member.authority.certificate() {
+            Some(held) => member.standing == Standing::Full && may_watch(&held.certificate),
+            None => self.member_state.certificate().is_none(),
+        }
+    }
+
+    /// Asks a member. An error says why there is no answer.
+    pub(crate) async fn ask<T: DeserializeOwned>(&self, member: &MemberView, question: &Question) -> Result<T, String> {
+        if !member.state.is_reachable() {
+            return Err("it is down".to_owned());
+        }
+        if member.lacks(FEATURE_QUERIES) {
+            return Err("it runs an older release".to_owned());
+        }
+        let question = json(question);
+        for _ in 0..TRIES {
+            tokio::time::sleep(self.pace.charge(member.host, question.len() + OVERHEAD, Instant::now())).await;
+            let (done, answer) = oneshot::channel();
+            let _ = self.director.changes.send(Change::AskQuery(member.host, question.clone(), done)).await;
+            if let Ok(Ok(bytes)) = tokio::time::timeout(ANSWER, answer).await {
+                self.pace.charge(member.host, bytes.len(), Instant::now());
+                let text = DeflateDecoder::new(&bytes[..]).take((USUAL_ROOM + MAX_PIECE_BYTES) as u64);
+                let answer: Result<T, String> = serde_json::from_reader(std::io::BufReader::new(text))
+                    .map_err(|error| format!("its answer cannot be read: {error}"))?;
+                return answer.map_err(|why| why.chars().take(MAX_OUTPUT).collect());
+            }
+        }
+        Err("it did not answer".to_owned())
+    }
+
+    /// Asks a member why its checks fail, unless that was done a moment ago.
+    pub(crate) async fn failing_checks(&self, host: &str) -> Outputs {
+        let view = self.gossip_view.view.load_full();
+        let member = view.members.iter().find(|member| member.name == host).ok_or("no member has this name")?;
+        let mut known = self.outputs.lock().await;
+        known.retain(|_, (asked, _)| asked.elapsed() < OUTPUTS_KEPT);
+        if let Some((_, outputs)) = known.get(&member.host) {
+            return outputs.clone();
+        }
+        let outputs: Outputs = self.ask(member, &Question::FailingChecks).await;
+        known.insert(member.host, (Instant::now(), outputs.clone()));
+        outputs
+    }
+
+    /// Answers a member's question, or refuses it.
+    pub(crate) fn answer(
+        self: &Arc<Self>,
+        host: HostId,
+        question: &[u8],
+    ) -> Result<BoxFuture<'static, Vec<u8>>, Vec<u8>> {
+        let refusal = |why: &str| deflated(&Err::<(), _>(why), Compression::none());
+        if !self.gossip_view.view.load().member(host).is_some_and(|member| self.is_answered(member)) {
+            return Err(refusal("it does not let this host watch it"));
+        }
+        let question =
+            serde_json::from_slice(question).map_err(|_| refusal("its release does not know this question"))?;
+        let this = Arc::clone(self);
+        Ok(Box::pin(async move {
+            match question {
+                Question::Flows(request) => {
+                    let answer = deflated(&this.own_page(request.clone(), USUAL_ROOM).await, Compression::fast());
+                    if answer.len() <= MAX_ANSWER {
+                        return answer;
+                    }
+                    deflated(&this.own_page(request, SURE_ROOM).await, Compression::none())
+                }
+                Question::FailingChecks => {
+                    deflated(&Ok::<_, ()>(failing(this.service_state.registry.checks())), Compression::fast())
+                }
+            }
+        }))
+    }
+
+    /// A page of this host's own flows.
+    pub(crate) async fn own_page(&self, request: PageRequest, max_bytes: usize) -> Result<Page, String> {
+        let flow_watch = Arc::clone(&self.flow_watch);
+        let page = tokio::task::spawn_blocking(move || flow_watch.page(&request, max_bytes));
+        let page = page.await.map_err(|_| "it is stopping")?;
+        // The nodes of a large cluster send a pod's labels only on request. Later lines then have its name.
+        let ends = page.lines.iter().flat_map(|line| [&line.source, &line.destination]);
+        let unnamed: Vec<_> = ends.filter(|end| end.name.is_none()).map(|end| end.address).collect();
+        if !unnamed.is_empty() {
+            label_lookup::prefetch(&self.director, unnamed);
+        }
+        Ok(page)
+    }
+}
+
+/// The outputs of the checks that do not pass, as many as fit an answer.
+fn failing(checks: Vec<CheckInfo>) -> BTreeMap<String, String> {
+    let failing = checks.into_iter().filter(|check| check.health != Health::Passing);
+    let outputs = failing.map(|check| (check.id, check.output.chars().take(MAX_OUTPUT).collect()));
+    let mut bytes = 0;
+    let fits = |entry: &(String, String)| {
+        bytes += json(entry).len();
+        bytes <= SURE_ROOM
+    };
+    outputs.take_while(fits).collect()
+}
+
+fn json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("questions and answers have only text for keys")
+}
+
+fn deflated(value: &impl Serialize, level: Compression) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    DeflateEncoder::new(&json(value)[..], level).read_to_end(&mut bytes).expect("reading from memory cannot fail");
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queries_to_one_member_wait_once_its_burst_is_used_and_leave_others_alone() {
+        let (pace, now, [busy, other]) = (Pace::default(), Instant::now(), [1, 2].map(|it| HostId([it; 16])));
+        let waits = [0; 5].map(|_| pace.charge(busy, MAX_ANSWER, now).as_secs());
+        assert_eq!((waits, pace.charge(other, 1, now)), ([0, 0, 0, 1, 2], Duration::ZERO));
+        assert_eq!(pace.charge(busy, 1, now + Duration::from_secs(3)), Duration::ZERO);
+    }
+}
