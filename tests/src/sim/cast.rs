@@ -56,6 +56,11 @@ pub(crate) fn index_of(address: SocketAddr) -> Option<usize> {
     }
 }
 
+/// The range of all hosts' subnets.
+pub(crate) fn pool() -> Prefix {
+    prefix([10, 64, 0, 0], 10)
+}
+
 /// The subnet of a host's containers.
 pub(crate) fn subnet(index: usize) -> Prefix {
     let [high, low] = (index as u16).to_be_bytes();
@@ -124,7 +129,7 @@ pub(crate) fn authority() -> CaKey {
 pub(crate) fn issuer() -> Issuer {
     let settings = ClusterSettings {
         name: CLUSTER.into(),
-        pool: vec![prefix([10, 64, 0, 0], 10)],
+        pool: vec![pool()],
         encapsulation: Encapsulation::Wireguard,
         listen_port: PORT,
         policy_default: DefaultPolicy::Members,

@@ -47,6 +47,7 @@ impl HttpCluster {
             cluster.world.configure(host, |config| {
                 let network = NetworkEntry { options: Default::default(), blocks: vec![block(host)] };
                 config.networks.insert("apps".to_owned(), network);
+                config.pool = vec![cast::pool()];
                 config.features |= FEATURE_DOCUMENTS | FEATURE_MESH;
             })?;
             cluster.move_backend(host, 0)?;

@@ -51,6 +51,8 @@ pub(crate) struct HostConfig {
     pub(crate) wireguard_key: WireguardKey,
     /// The features that it announces beyond those of every simulated node.
     pub(crate) features: u64,
+    /// The cluster's pool. The filter keeps networks apart only inside it.
+    pub(crate) pool: Vec<Prefix>,
     pub(crate) networks: BTreeMap<String, NetworkEntry>,
     pub(crate) instances: BTreeMap<String, Instance>,
     pub(crate) definitions: BTreeMap<String, TimedDefinition>,
@@ -80,6 +82,7 @@ impl HostConfig {
             trusted_underlay: Vec::new(),
             wireguard_key: cast::own_host(index).wireguard_key,
             features: FEATURE_EDGE,
+            pool: Vec::new(),
             networks: BTreeMap::new(),
             instances: BTreeMap::new(),
             definitions: BTreeMap::new(),
@@ -94,6 +97,7 @@ impl HostConfig {
     pub(crate) fn file(&self) -> Arc<Config> {
         let mut config = Config::parse("", "empty").expect("an empty file is valid");
         (config.node.name, config.node.prefixes) = (cast::own_host(self.index).name, vec![cast::subnet(self.index)]);
+        config.overlay.pool.clone_from(&self.pool);
         config.overlay.encapsulation = self.encapsulation;
         config.overlay.trusted_underlay.clone_from(&self.trusted_underlay);
         (config.members, config.services.cidr) = (self.members.clone(), vec![cast::service_range()]);

@@ -10,6 +10,7 @@ use overlay_director::coordinator::{Coordinator, HostState, Input, Job, JobResul
 use overlay_director::sites::{Decision, Plan, SavedSites, SiteNews, SiteStore, Writing};
 use overlay_director::{Director, Input as DirectorInput, Now, Outputs};
 use overlay_routing::gossip::{Gossip, GossipEvent};
+use overlay_routing::networks::Networks;
 use overlay_wire::gossip::RecordKind;
 use overlay_wire::gossip::sites::Sites;
 use parking_lot::Mutex;
@@ -48,6 +49,8 @@ pub(super) struct Daemon {
     pub(super) host: HostState,
     /// The jobs in flight, each with the time at which it takes effect.
     pub(super) jobs: Vec<(Instant, Job)>,
+    /// The networks that the host knew when its newest plan of sites began.
+    pub(super) planned_networks: Arc<Networks>,
     pub(super) plan: Arc<Plan>,
     pub(super) site_table: Table,
     pub(super) mesh_table: Table,
@@ -72,6 +75,7 @@ impl Daemon {
             store: SiteStore::load(sites),
             host,
             jobs: Vec::new(),
+            planned_networks: Arc::default(),
             plan: Arc::default(),
             site_table: Table::default(),
             mesh_table: Table::default(),
@@ -103,6 +107,13 @@ impl Daemon {
                 self.coordinator.handle_input(Input::Document(key.owner));
             }
         }
+    }
+
+    pub(super) fn start_job(&mut self, job: Job, end: Instant) {
+        if matches!(job, Job::PlanSites { .. }) {
+            self.planned_networks = Arc::clone(&self.host.view.networks);
+        }
+        self.jobs.push((end, job));
     }
 
     /// Finishes the jobs that are due. The director's turn must follow before the coordinator's.

@@ -12,6 +12,7 @@ use overlay_director::sites::{Decision, Writing};
 use overlay_director::{Director, Now, Outputs};
 use overlay_plumbing::resident::Resident;
 use overlay_routing::gossip::Gossip;
+use overlay_routing::networks::Networks;
 use overlay_wire::packet::protocol;
 use rand_chacha::ChaCha8Rng;
 
@@ -117,9 +118,9 @@ impl HttpHost {
 
         while let Some(action) = daemon.coordinator.poll_action() {
             match action {
-                Action::Run(job) => daemon.jobs.push((now.instant + job_time(rng), job)),
+                Action::Run(job) => daemon.start_job(job, now.instant + job_time(rng)),
                 Action::SendSiteTables(tables) => {
-                    check_site_ways(&tables, site_proxy.address, machine)?;
+                    check_site_ways(&tables, site_proxy.address, &daemon.planned_networks, machine)?;
                     daemon.site_table = Table::for_sites(&tables);
                 }
                 Action::SendMeshTables(tables) => {
@@ -156,9 +157,15 @@ pub(super) fn admits(machine: &Machine, proxy: IpAddr, backend: SocketAddr) -> b
 }
 
 /// S16 for sites: this host's filter admits the proxy to every backend.
-fn check_site_ways(tables: &ProxyTables, proxy: IpAddr, machine: &Machine) -> Result<(), Broken> {
+///
+/// Gossip may bring an instance before its network. The filter then closes when the network arrives, and the next plan opens it
+/// again. So only the networks that the plan could know count here; S17 covers the rest.
+fn check_site_ways(tables: &ProxyTables, proxy: IpAddr, known: &Networks, machine: &Machine) -> Result<(), Broken> {
     for backend in tables.pools.values().flatten() {
-        if !admits(machine, proxy, backend.address) {
+        let mut blocks = known.iter().flat_map(|(_, network)| network.blocks());
+        let is_network_known = blocks.any(|block| block.contains(backend.address.ip()));
+
+        if is_network_known && !admits(machine, proxy, backend.address) {
             let what = format!("the proxy on {} is told of {}, which the filter denies", tables.host, backend.address);
             return Err(("S16", what));
         }

@@ -5,7 +5,7 @@
 //! S16 holds at all times, and is checked in `host`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
@@ -45,6 +45,10 @@ impl Observed<'_> {
         claimed.map(|site| (site.name.clone(), site.to.concat())).collect()
     }
 
+    fn owns(&self, address: IpAddr) -> bool {
+        cast::subnet(self.index).contains(address)
+    }
+
     fn daemon(&self) -> &Daemon {
         self.http.daemon.as_ref().expect("the host runs")
     }
@@ -72,7 +76,7 @@ impl Expected {
             let wanted_sites = self.proxy_hosts.contains(&host.index).then_some(&sites);
             check_proxy(host, site_proxy, wanted_sites, &host.daemon().site_problems, ProblemCode::ProxyDown)?;
             check_proxy(host, mesh_proxy, Some(&mesh), &host.daemon().mesh_problems, ProblemCode::MeshDown)?;
-            check_far_ends(site_proxy, hosts)?;
+            check_filters(site_proxy, hosts)?;
         }
         Ok(())
     }
@@ -132,13 +136,11 @@ fn check_proxy(
     Ok(())
 }
 
-/// Checks that the hosts of a proxy's backends admit it too.
-fn check_far_ends(proxy: &ModelProxy, hosts: &[Observed<'_>]) -> Result<(), Broken> {
+/// Checks that the hosts at both ends admit a proxy to its backends.
+fn check_filters(proxy: &ModelProxy, hosts: &[Observed<'_>]) -> Result<(), Broken> {
     for backend in proxy.backends().into_iter().flat_map(Backends::into_values).flatten() {
-        let far_end = hosts.iter().find(|host| cast::subnet(host.index).contains(backend.ip()));
-        if let Some(host) = far_end
-            && !admits(host.machine, proxy.address, backend)
-        {
+        let mut ends = hosts.iter().filter(|host| host.owns(proxy.address) || host.owns(backend.ip()));
+        if let Some(host) = ends.find(|host| !admits(host.machine, proxy.address, backend)) {
             return Err(host.broken("S17", &format!("does not admit the proxy at {} to {backend}", proxy.address)));
         }
     }
