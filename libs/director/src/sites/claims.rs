@@ -19,6 +19,8 @@ use super::proxies::Proxy;
 
 /// How long a name stays with its holder after the last claim, so that a restart does not lose it.
 const GRACE_MS: u64 = 30_000;
+/// How long a proxy waits for another to vouch for a holder, before it vouches for its own choice.
+const WITNESS_WAIT_MS: u64 = 30_000;
 /// The most claimed names.
 const MAX_CLAIMED: usize = 8192;
 /// The most names of one instance, and the most refusals that are explained.
@@ -33,11 +35,14 @@ pub struct Holders(BTreeMap<String, Holder>);
 struct Holder {
     service: String,
     speaks_http2: bool,
-    /// Whether some host saw it have the name alone. Otherwise it is only the first in the alphabet.
+    /// Whether some host saw it have the name alone, or a proxy has vouched for it. Otherwise it is only the first in the alphabet.
     is_witnessed: bool,
     is_contested: bool,
     /// When its last claim ended.
     gone_ms: Option<u64>,
+    /// When this host's proxy stops waiting for a witness.
+    #[serde(skip)]
+    vouch_at_ms: Option<u64>,
 }
 
 /// A name with its holder.
@@ -196,10 +201,18 @@ impl Holders {
             let services = valid.get(name.as_str());
             let is_claiming = services.is_some_and(|services| services.contains_key(holder.service.as_str()));
             holder.gone_ms = (!is_claiming).then(|| holder.gone_ms.unwrap_or(here.now_ms).min(here.now_ms));
+            if !is_claiming {
+                holder.vouch_at_ms = None;
+            }
             holder.is_contested = services.is_some_and(|services| services.len() > usize::from(is_claiming));
             holder.gone_ms.is_none_or(|gone_ms| here.now_ms < gone_ms + GRACE_MS)
         });
         let hosts = || proxies.iter().flat_map(|proxy| &proxy.hosts).filter(|host| host.run != ProxyRun::Unreachable);
+        // An unreachable proxy may know who was first, so nobody vouches in its place.
+        let mut members = proxies.iter().flat_map(|proxy| &proxy.hosts).filter(|host| host.id.is_some());
+        let are_all_reachable = members.all(|host| host.run != ProxyRun::Unreachable);
+        let may_vouch = are_all_reachable && hosts().any(|host| host.id == Some(here.own));
+
         for (name, services) in valid {
             let known = self.0.get(*name);
             let witnessed = known.filter(|holder| holder.is_witnessed).map(|holder| &holder.service);
@@ -217,11 +230,29 @@ impl Holders {
             };
             let speaks_http2 =
                 members.iter().all(|it| it.instance.meta.get(HTTP2_META.0).is_some_and(|it| it == HTTP2_META.1));
-            let (is_contested, is_witnessed) =
-                (services.len() > 1, said.is_some() || known.is_none() && !has_rival || services.len() == 1);
+            let is_contested = services.len() > 1;
+            let mut is_witnessed = said.is_some() || known.is_none() && !has_rival || !is_contested;
+
+            // Without a word from a proxy, each other host would keep the holder that it saw first.
+            let mut vouch_at_ms = None;
+            if may_vouch && !is_witnessed {
+                let deadline_ms = known.and_then(|holder| holder.vouch_at_ms).unwrap_or(here.now_ms + WITNESS_WAIT_MS);
+                if here.now_ms < deadline_ms {
+                    vouch_at_ms = Some(deadline_ms);
+                } else {
+                    is_witnessed = true;
+                }
+            }
+
             if known.is_some() || self.0.len() < MAX_CLAIMED {
-                let holder =
-                    Holder { service: service.to_string(), speaks_http2, is_witnessed, is_contested, gone_ms: None };
+                let holder = Holder {
+                    service: service.to_string(),
+                    speaks_http2,
+                    is_witnessed,
+                    is_contested,
+                    gone_ms: None,
+                    vouch_at_ms,
+                };
                 self.0.insert(name.to_string(), holder);
             }
         }
@@ -234,6 +265,7 @@ impl Holders {
     }
 
     pub(super) fn due_ms(&self) -> Option<u64> {
-        self.0.values().filter_map(|holder| holder.gone_ms).min().map(|gone_ms| gone_ms + GRACE_MS)
+        let releases = self.0.values().filter_map(|holder| holder.gone_ms).map(|gone_ms| gone_ms + GRACE_MS);
+        releases.chain(self.0.values().filter_map(|holder| holder.vouch_at_ms)).min()
     }
 }

@@ -98,9 +98,9 @@ fn outage_that_is_not_reported_or_not_cleared_breaks_s18() {
     }
 }
 
-/// This is a limit of the product: only the host of a proxy can vouch for an owner.
+/// Both sides of a partition give a name away while the only proxy is down.
 #[test]
-fn contest_that_no_proxy_has_witnessed_breaks_s14() {
+fn contest_that_no_proxy_has_witnessed_breaks_s14_until_a_proxy_is_back() {
     let mut cluster = cluster_of(3);
     cluster.place_proxy(0, &[2]).unwrap();
     cluster.require_agreement().unwrap();
@@ -111,6 +111,8 @@ fn contest_that_no_proxy_has_witnessed_breaks_s14() {
     cluster.world.run_for(A_WHILE).unwrap();
 
     cluster.world.apply(Fault::Heal).unwrap();
-    cluster.world.apply(Fault::Boot(2)).unwrap();
     assert_eq!(cluster.require_agreement().expect_err("each side keeps its owner").invariant, "S14");
+
+    cluster.world.apply(Fault::Boot(2)).unwrap();
+    cluster.require_agreement().expect("all hosts follow the proxy");
 }
