@@ -1,5 +1,7 @@
 //! The keys of a definition. Each is declared once, as a field of its struct, with its scope and its form.
 
+use std::collections::BTreeMap;
+
 /// The part of a site's traffic that a key is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
@@ -38,6 +40,35 @@ pub(crate) trait Keyed: Sized + 'static {
     }
 }
 
+/// The value of a key. A key with its default value is not written.
+pub(crate) trait KeyValue {
+    fn is_default(&self) -> bool;
+}
+
+impl<T> KeyValue for Option<T> {
+    fn is_default(&self) -> bool {
+        self.is_none()
+    }
+}
+
+impl<T> KeyValue for Vec<T> {
+    fn is_default(&self) -> bool {
+        self.is_empty()
+    }
+}
+
+impl<K, V> KeyValue for BTreeMap<K, V> {
+    fn is_default(&self) -> bool {
+        self.is_empty()
+    }
+}
+
+impl KeyValue for bool {
+    fn is_default(&self) -> bool {
+        !self
+    }
+}
+
 /// Declares a struct and implements [`Keyed`] for it. Each field ends with `=> SCOPE FORM`.
 macro_rules! keyed {
     (
@@ -48,7 +79,11 @@ macro_rules! keyed {
     ) => {
         $(#[$meta])*
         pub struct $name {
-            $($(#[$field_meta])* pub $field: $type,)+
+            $(
+                $(#[$field_meta])*
+                #[serde(skip_serializing_if = "crate::keys::KeyValue::is_default")]
+                pub $field: $type,
+            )+
         }
 
         impl $crate::keys::Keyed for $name {

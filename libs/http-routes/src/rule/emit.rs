@@ -3,16 +3,15 @@
 //! A proxy refuses keys that it does not know. Keys with their default value are left out, so an older proxy reads every rule that uses
 //! no newer key.
 
-use std::sync::LazyLock;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 
-use super::{CookieName, PathAndQuery, Rule, SignIn, User, ValueMatch};
+use super::{CookieName, PathAndQuery, Protocol, Rule, SignIn, User, ValueMatch};
 use crate::cors::Origin;
 use crate::jwt::{Key, Keys};
+use crate::keys::KeyValue;
 use crate::limit::{By, Frequency};
 use crate::rewrite::{HostName, Path, Template};
 use crate::values::{Certificates, Field, FieldValue, Method, Pattern, Range, Size, Target, Targets, Url};
@@ -24,19 +23,23 @@ impl Rule {
     /// The keys that differ from their defaults.
     #[must_use]
     pub fn to_table(&self) -> Map<String, Value> {
-        static DEFAULTS: LazyLock<Map<String, Value>> = LazyLock::new(|| all_keys(&Rule::default()));
-
-        let mut table = all_keys(self);
-        table.retain(|key, value| DEFAULTS.get(key) != Some(value));
+        let Ok(Value::Object(mut table)) = serde_json::to_value(self) else {
+            unreachable!("a rule is a struct, and the keys of its maps are strings");
+        };
         table.values_mut().for_each(remove_nulls);
         table
     }
 }
 
-fn all_keys(rule: &Rule) -> Map<String, Value> {
-    match serde_json::to_value(rule) {
-        Ok(Value::Object(table)) => table,
-        _ => unreachable!("a rule is a struct, and the keys of its maps are strings"),
+impl KeyValue for Targets {
+    fn is_default(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl KeyValue for Protocol {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
     }
 }
 
