@@ -152,3 +152,23 @@ fn internal_network_uses_the_mesh_and_stays_closed_to_others() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn retries_and_faults_reach_the_proxy_for_their_paths_only() -> Result<()> {
+    let Some(mesh) = mesh() else { return Ok(()) };
+    let [[client, _], [server, _]] = &mesh.containers;
+    let [address, _] = mesh.service("shaky")?;
+    let backend = mesh.backend(server, "shaky")?;
+    let retry = "[[rule]]\npath = '/again'\nretry = { statuses = [500], attempts = 2 }";
+    let fault = "[[rule]]\npath = '/broken'\nfault.status = 418";
+    mesh.route("shaky", &format!("{retry}\n{fault}"))?;
+
+    let mut wire = call(&client.view, address)?;
+    for (line, status, attempts) in [("GET shaky", 500, 1), ("GET shaky/again", 500, 3), ("GET shaky/broken", 418, 0)] {
+        let before = backend.requests();
+        assert_eq!(wire.ask(line, &["X-Do: 500"])?.status(), status, "{line}");
+        assert_eq!(backend.requests() - before, attempts, "{line}");
+    }
+    Ok(())
+}

@@ -101,3 +101,23 @@ fn example_file_is_applied_and_exported_alike() -> Result<()> {
     assert_eq!(edge.ctl("site export")?, exported);
     Ok(())
 }
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn mirror_gets_copies_and_the_affinity_cookie_holds_on_both_hosts() -> Result<()> {
+    let Some(edge) = edge() else { return Ok(()) };
+    let _instances = [edge.backend(0, "carts")?, edge.backend(1, "carts")?];
+    let shadow = edge.backend(1, "carts-next")?;
+    edge.site("carts.test", "to = 'carts'\naffinity = 'cart'\nmirror.to = 'carts-next'")?;
+
+    let first = edge.ask("GET carts.test", &[])?;
+    wait_for("the copy", MAX_WAIT, || (shadow.requests() > 0).then_some(()))?;
+
+    let cookie = format!("Cookie: {}", first.header("set-cookie").split(';').next().unwrap());
+    for host in HOSTS[..2].repeat(5) {
+        let response = connect(&edge.outside, host, 80)?.ask("GET carts.test", &[&cookie])?;
+        assert_eq!(response.header("x-instance"), first.header("x-instance"));
+        assert_eq!(response.header("set-cookie"), "");
+    }
+    Ok(())
+}
