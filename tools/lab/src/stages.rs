@@ -240,7 +240,7 @@ mod tests {
     #[test]
     fn any_change_to_the_sources_changes_their_hash() {
         let root = tempfile::tempdir().unwrap();
-        SOURCES.split(' ').skip(2).for_each(|name| std::fs::create_dir(root.path().join(name)).unwrap());
+        SOURCES.split(' ').skip(2).for_each(|name| std::fs::create_dir_all(root.path().join(name)).unwrap());
         let after = |name: &str, text: &str| {
             std::fs::write(root.path().join(name), text).unwrap();
             hash_of_sources(root.path()).unwrap()

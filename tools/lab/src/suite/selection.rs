@@ -270,7 +270,11 @@ mod tests {
             chosen(tests).unwrap();
         }
         for one in crates().unwrap() {
-            assert!(CLOSEST.iter().any(|(path, _)| *path == format!("{}/", one.name())), "{} has no row", one.name());
+            assert!(
+                CLOSEST.iter().any(|(path, _)| workspace().join(path) == one.directory()),
+                "{} has no row",
+                one.name()
+            );
         }
         for download in overlay_netns_harness::tools::DOWNLOADS {
             chosen(&download.users.join(" ")).unwrap();
