@@ -104,7 +104,11 @@ fn end_descendants() {
         stopped.iter().for_each(|process| process.signal(signal));
     }
     wait_at_most(GRACE, || !stopped.iter().any(ProcessId::is_alive));
-    stopped.iter().chain(&descendants()).for_each(ProcessId::kill);
+
+    // A killed process takes a moment to end, and until then its lab does not count as abandoned.
+    stopped.extend(descendants());
+    stopped.iter().for_each(ProcessId::kill);
+    wait_at_most(GRACE, || !stopped.iter().any(ProcessId::is_alive));
 }
 
 fn descendants() -> Vec<ProcessId> {
