@@ -176,7 +176,7 @@ impl Built {
     pub(super) fn only(programs: &[&Program]) -> Result<Built> {
         let mut built = Built::default();
         let (integration, unit): (Vec<&Program>, Vec<&Program>) = programs.iter().partition(|one| one.is_a("test"));
-        let mut words = vec!["build", overlay_packaging::binaries::TEST_FEATURES];
+        let mut words = vec!["build"];
         words.extend(integration.iter().flat_map(|one| one.selector()));
         if programs.iter().any(|one| one.kind() == Kind::Cluster) {
             // Without a test target, cargo would leave out the features that tests ask for.
