@@ -19,6 +19,7 @@ mod request;
 mod response;
 mod serve;
 mod shared;
+mod signal;
 mod socket;
 mod storage;
 mod stream;
@@ -27,6 +28,8 @@ mod tables;
 mod testing;
 mod tickets;
 mod tls;
+#[cfg(test)]
+mod transparency;
 mod upstream;
 
 pub use process::main;

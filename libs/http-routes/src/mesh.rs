@@ -63,9 +63,8 @@ pub fn settings(text: &str) -> Result<ProxyDefinition, Invalid> {
         return Err(Invalid::new(key, format!("the keys of the mesh are {}", SETTINGS.join(", "))));
     }
     table.insert("hosts".to_owned(), site::ALL_HOSTS.into());
-    // A client is a program that may serve many users. Its requests still take at most half of a service's room.
     table.entry("max_connections").or_insert(Value::from(16_384));
-    table.entry("max_client_connections").or_insert(Value::from(1024));
+
     ProxyDefinition::parse(&site::text(table))
 }
 
@@ -90,6 +89,6 @@ mod tests {
             assert_eq!(ServiceRules::parse("api", text).unwrap_err().key, key);
         }
         assert_eq!(settings(r#"{"acme":true}"#).unwrap_err().key, "acme");
-        assert_eq!(settings("{}").unwrap().max_client_connections, 1024);
+        assert_eq!(settings("{}").unwrap().max_connections, 16_384);
     }
 }

@@ -26,6 +26,8 @@ pub struct Checked {
     name_bytes: usize,
     /// Whether it asks to become a WebSocket.
     pub is_websocket: bool,
+    /// The value of `Upgrade`, if the instance may switch to one of these protocols.
+    pub upgrade: Option<HeaderValue>,
 }
 
 impl Checked {
@@ -80,6 +82,7 @@ pub fn request(head: &mut Parts) -> Result<Checked, Reason> {
     }
     if is_unusual {
         checked.is_websocket = settle_hop(head)?;
+        checked.upgrade = checked.is_websocket.then(|| HeaderValue::from_static("websocket"));
     }
     if is_unusual || !is_as_sent {
         head.headers.insert(header::HOST, checked.authority.clone());
@@ -175,7 +178,7 @@ fn authority(value: &HeaderValue) -> Result<Checked, Reason> {
     } else {
         HeaderValue::try_from(bare.to_ascii_lowercase() + port).map_err(|_| Reason::BadHost)?
     };
-    Ok(Checked { authority, name_bytes: bare.len(), is_websocket: false })
+    Ok(Checked { authority, name_bytes: bare.len(), is_websocket: false, upgrade: None })
 }
 
 fn target(uri: &mut Uri) -> Result<(), Reason> {

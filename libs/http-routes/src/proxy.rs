@@ -12,6 +12,8 @@ use crate::values::{Certificates, Invalid, Range, Size, Url, read};
 const DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
 /// The most hosts of a proxy: as many as an edge address can name.
 const MAX_HOSTS: usize = overlay_wire::edge::MAX_HOSTS;
+/// The highest limit on connections.
+const MAX_CONNECTIONS: u32 = 200_000;
 
 /// A checked definition. `docs/reference/sites.md` describes each key.
 #[derive(Debug, Clone, Deserialize)]
@@ -43,7 +45,7 @@ pub struct ProxyDefinition {
     pub cache_size: Size,
     /// The most connections of clients. Twice as many requests may be under way.
     pub max_connections: u32,
-    /// The same for one client.
+    /// The same for one client. By default a client may use all the room that others leave.
     pub max_client_connections: u32,
 }
 
@@ -63,8 +65,7 @@ impl Default for ProxyDefinition {
             sample_percent: 1.0,
             cache_size: Size(64 << 20),
             max_connections: 8192,
-            // An office behind one address needs far more than a browser's six.
-            max_client_connections: 256,
+            max_client_connections: MAX_CONNECTIONS,
         }
     }
 }
@@ -135,8 +136,12 @@ impl ProxyDefinition {
             ),
             (!(0.0..=100.0).contains(&proxy.sample_percent), "sample_percent", "write 0 to 100"),
             (proxy.https_port == 0, "https_port", "write 1 to 65535"),
-            (!(1..=200_000).contains(&proxy.max_connections), "max_connections", "write 1 to 200,000"),
-            (!(1..=200_000).contains(&proxy.max_client_connections), "max_client_connections", "write 1 to 200,000"),
+            (!(1..=MAX_CONNECTIONS).contains(&proxy.max_connections), "max_connections", "write 1 to 200,000"),
+            (
+                !(1..=MAX_CONNECTIONS).contains(&proxy.max_client_connections),
+                "max_client_connections",
+                "write 1 to 200,000",
+            ),
         ];
         faults
             .into_iter()

@@ -80,7 +80,7 @@ fn session_of<'a>(
     let compiled = tables.listeners.nameless_site(PortKey::Udp(port))?;
     let rule = compiled.site.rules.first().filter(|rule| rule.admits(client.ip().to_canonical()))?;
     let plan = compiled.plans.first().filter(|plan| plan.refusal.is_none())?;
-    let is_current = |it: &Session| it.site == compiled.id && !it.instance.is_gone.load(Relaxed);
+    let is_current = |it: &Session| it.site == compiled.id && !it.instance.ended.is_raised();
     if !sessions.get(&client).is_some_and(|it| is_current(it) && !it.replies.is_finished()) {
         let instance = plan.backends.get(rule.to.choose(fastrand::u32(..)))?.pool.choose(&[], now_ms).ok()?;
         if sessions.len() >= MAX_CLIENTS {

@@ -190,6 +190,7 @@ fn record_attempts(context: &mut RequestContext<'_>, route: &Route, backend: &Ba
     record.series().add(Event::Ejection, attempts.ejections.into());
     record.describe(|line| {
         line.attempts = attempts.count;
+        line.cause.clone_from(&attempts.cause);
         line.instance = attempts.instance.as_ref().map(|instance| instance.name.clone());
         line.instance_address = attempts.instance.as_ref().map(|instance| instance.address);
     });

@@ -105,6 +105,9 @@ async fn respond(
     let content = forward::accept_body(context, route.rule(), body)?;
     let cache_key = forward::cache_key(context, route);
     transform::request(context, route, destination.backend, identity)?;
+    if route.checked.is_websocket {
+        tunnel::add_upgrade_headers(&mut context.head.headers);
+    }
 
     let fetched = forward::fetch(context, route, &destination, &content, cache_key, &mut cookies).await;
     let mut response = fetched.unwrap_or_else(local_response);

@@ -5,7 +5,7 @@ use overlay_routes::{Reason, Rule, cache, cors, forwarded};
 
 use super::context::{RequestContext, Route};
 use super::mode::Mode;
-use super::tunnel;
+
 use crate::filters::compress;
 use crate::response::ProxyResponse;
 use crate::tables::Backend;
@@ -23,9 +23,6 @@ pub(super) fn request(
     let head = &mut context.head;
     if let Some(changes) = &rule.request_headers {
         changes.apply(&mut head.headers);
-    }
-    if route.checked.is_websocket {
-        tunnel::add_upgrade_headers(&mut head.headers);
     }
 
     if let Some(rewrite) = &rule.rewrite {

@@ -102,7 +102,7 @@ async fn connect(backend: &Backend, ends: Ends, record: &mut Record) -> Result<(
 
         let result = backend.transport.open(instance.address, Protocol::Http1, ends).await;
         instance.health.note(if result.is_ok() { Outcome::Answered } else { Outcome::Unreachable }, now_ms());
-        let reason = match result {
+        let reason = match result.map_err(|error| error.reason) {
             Ok(stream) => return Ok((stream, instance)),
             Err(reason) if tried.len() == MAX_ATTEMPTS => return Err(reason),
             Err(reason) => reason,

@@ -160,7 +160,7 @@ impl Compiler {
 
         for key in candidates {
             if let Some(instance) = self.instances.remove(&key) {
-                instance.is_gone.store(true, Relaxed);
+                instance.ended.raise();
             }
         }
     }

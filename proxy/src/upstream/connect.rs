@@ -7,8 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::client::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use overlay_routes::gateway::Backend;
 use overlay_routes::rule::Protocol;
 use overlay_routes::{Reason, Rule, proxy_protocol};
@@ -18,7 +16,6 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::upload::Payload;
 use crate::socket::Socket;
 use crate::stream::Stream;
 use crate::{digest, tls};
@@ -26,13 +23,22 @@ use crate::{digest, tls};
 /// The wait for a connection: long enough for two lost packets, and short enough to try another instance.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most bytes of a response's head, and of its body that wait for a slow client.
-const BUFFER_BYTES: usize = 128 * 1024;
-/// The most requests on one connection of HTTP/2.
-pub(super) const MAX_STREAMS: u32 = 100;
-const STREAM_WINDOW_BYTES: u32 = 2 * BUFFER_BYTES as u32;
-/// Room for all streams, so that a slow client stalls no other.
-const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * (MAX_STREAMS + 1);
+
+/// A failure to open a connection.
+#[derive(Debug)]
+pub(crate) struct ConnectError {
+    pub(crate) reason: Reason,
+    /// The cause, for people.
+    pub(crate) cause: String,
+}
+
+impl From<io::Error> for ConnectError {
+    fn from(error: io::Error) -> Self {
+        let reason =
+            if error.kind() == io::ErrorKind::TimedOut { Reason::ConnectTimeout } else { Reason::ConnectFailed };
+        Self { reason, cause: error.to_string() }
+    }
+}
 
 /// The addresses of a client's connection.
 #[derive(Debug, Clone, Copy)]
@@ -109,21 +115,23 @@ impl Transport {
     }
 
     /// Opens a connection on which nothing of a request has been sent.
-    pub(crate) async fn open(&self, address: SocketAddr, protocol: Protocol, ends: Ends) -> Result<Stream, Reason> {
-        let mut socket = dial(address).await.map_err(|error| match error.kind() {
-            io::ErrorKind::TimedOut => Reason::ConnectTimeout,
-            _ => Reason::ConnectFailed,
-        })?;
+    pub(crate) async fn open(
+        &self,
+        address: SocketAddr,
+        protocol: Protocol,
+        ends: Ends,
+    ) -> Result<Stream, ConnectError> {
+        let mut socket = dial(address).await?;
         if self.sends_proxy_header {
             let header = proxy_protocol::emit(ends.client, ends.server);
-            socket.write_all(&header).await.map_err(|_| Reason::ConnectFailed)?;
+            socket.write_all(&header).await?;
         }
 
         let Some(tls) = &self.tls else { return Ok(Stream::Plain(socket, Bytes::new())) };
         let config = if protocol == Protocol::Http2 { &tls.http2 } else { &tls.http1 };
         secure(socket, config, tls.server_name.clone()).await.map_err(|error| {
             tracing::debug!(%address, %error, "the TLS handshake with an instance has failed");
-            Reason::BackendTls
+            ConnectError { reason: Reason::BackendTls, cause: error.to_string() }
         })
     }
 }
@@ -139,24 +147,4 @@ pub(crate) async fn secure(
 ) -> io::Result<Stream> {
     let stream = timeout(HANDSHAKE_TIMEOUT, TlsConnector::from(Arc::clone(config)).connect(name, socket)).await??;
     Ok(Stream::Tls(Box::new(stream.into())))
-}
-
-/// Speaks HTTP/1.1 on a connection, in a task that ends with the sender.
-pub(super) async fn speak_http1(stream: Stream) -> hyper::Result<http1::SendRequest<Payload>> {
-    let (sender, connection) = http1::Builder::new().max_buf_size(BUFFER_BYTES).handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection.with_upgrades());
-    Ok(sender)
-}
-
-/// The same for HTTP/2.
-pub(super) async fn speak_http2(stream: Stream) -> hyper::Result<http2::SendRequest<Payload>> {
-    let (sender, connection) = http2::Builder::new(TokioExecutor::new())
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_header_list_size(BUFFER_BYTES as u32)
-        .max_send_buf_size(BUFFER_BYTES / 2)
-        .handshake(TokioIo::new(stream))
-        .await?;
-    tokio::spawn(connection);
-    Ok(sender)
 }

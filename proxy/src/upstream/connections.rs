@@ -5,7 +5,7 @@ use std::sync::Arc;
 use hyper::client::conn::{http1, http2};
 use parking_lot::Mutex;
 
-use super::connect::MAX_STREAMS;
+use super::speak::MAX_STREAMS;
 use super::upload::Payload;
 use crate::clock::now_ms;
 

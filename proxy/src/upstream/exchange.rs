@@ -57,6 +57,8 @@ pub(crate) struct Attempts {
     pub(crate) instance: Option<Arc<Instance>>,
     pub(crate) count: u8,
     pub(crate) ejections: u8,
+    /// The cause of the last failure.
+    pub(crate) cause: Option<String>,
 }
 
 impl Call<'_> {
@@ -79,6 +81,15 @@ impl Call<'_> {
             let retry = {
                 let mut lease = self.lease(instance);
                 let result = attempt::run(self, &mut lease, began).await;
+                match &result {
+                    Ok(_) => lease.instance.failures.note_response(self.transport.id),
+                    Err(Failure::Client(_) | Failure::Unsent | Failure::Stale) => {}
+                    Err(failure) => {
+                        let cause = lease.cause.take().unwrap_or_else(|| failure.reason().meaning().to_owned());
+                        lease.instance.failures.note(self.transport.id, failure.reason(), &cause);
+                        attempts.cause = Some(cause);
+                    }
+                }
                 if retries.update_health(&lease, &result) {
                     attempts.ejections += 1;
                 }

@@ -15,8 +15,8 @@ use overlay_control::api::call;
 use overlay_routes::values::Certificates;
 use tokio::time::timeout;
 
-use super::connect;
 use super::upload::Payload;
+use super::{connect, speak};
 use crate::socket::Socket;
 use crate::stream::Stream;
 use crate::tls;
@@ -80,7 +80,7 @@ impl Fetcher {
         request.headers_mut().insert(header::HOST, uri.authority().map_or("", Authority::as_str).try_into()?);
         request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
 
-        let mut sender = connect::speak_http1(stream).await?;
+        let mut sender = speak::speak_http1(stream).await?;
         let (head, body) = sender.send_request(request.map(Payload::Whole)).await?.into_parts();
         let body = Limited::new(body, MAX_BODY_BYTES).collect().await.map_err(|error| anyhow!("{error}"))?;
         Ok(Response::from_parts(head, body.to_bytes()))

@@ -22,6 +22,8 @@ pub(super) struct Lease {
     pub(super) connection: Option<Http1Connection>,
     /// Its place on a connection of HTTP/2.
     pub(super) stream: Option<StreamSlot>,
+    /// The cause of its failure, for people.
+    pub(super) cause: std::sync::OnceLock<String>,
 }
 
 impl Lease {
@@ -35,7 +37,21 @@ impl Lease {
         instance.health.in_flight.fetch_add(1, Relaxed);
 
         let client = client_pool.map(|client_pool| client_pool.upstream(&instance));
-        Self { pool: Arc::clone(pool), instance, client, private, connection: None, stream: None }
+        Self {
+            pool: Arc::clone(pool),
+            instance,
+            client,
+            private,
+            connection: None,
+            stream: None,
+            cause: Default::default(),
+        }
+    }
+
+    /// Notes the cause of a failure, and returns the failure.
+    pub(super) fn explain<F>(&self, failure: F, cause: String) -> F {
+        let _ = self.cause.set(cause);
+        failure
     }
 
     /// The address at which a new connection is opened.

@@ -5,10 +5,12 @@ mod connect;
 mod connections;
 mod download;
 mod exchange;
+mod failures;
 mod fetch;
 mod lease;
 mod logins;
 mod pool;
+mod speak;
 mod upload;
 
 pub(crate) use client_pool::ClientPool;

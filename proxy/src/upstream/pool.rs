@@ -10,7 +10,9 @@ use overlay_routes::Reason;
 use overlay_routes::balance::{self, Budget, Candidate, Health};
 
 use super::connections::Connections;
+use super::failures::Failures;
 use crate::digest;
+use crate::signal::Signal;
 
 #[derive(Debug)]
 pub(crate) struct Instance {
@@ -20,8 +22,9 @@ pub(crate) struct Instance {
     /// The value of the cookie that leads to it, on every proxy.
     pub(crate) token: String,
     pub(crate) health: Health,
-    /// Whether it has failed or ended, so that requests stop waiting for it.
-    pub(crate) is_gone: AtomicBool,
+    /// Raised when its connections are to be reset, which ends its requests and streams.
+    pub(crate) ended: Signal,
+    pub(crate) failures: Failures,
     /// Whether it has shown that a login holds for a whole connection.
     pub(super) binds_logins: AtomicBool,
     /// In the mesh, the port of a ticket that leads to it.
@@ -37,7 +40,8 @@ impl Instance {
             name: format!("{} on {}", spec.id, spec.host),
             token: format!("{:016x}", digest::short(&[&spec.host, &spec.id])),
             health: Health::default(),
-            is_gone: AtomicBool::new(false),
+            ended: Signal::default(),
+            failures: Failures::default(),
             binds_logins: AtomicBool::new(false),
             number: AtomicU16::new(spec.address.port()),
             connections: Connections::default(),

@@ -278,6 +278,9 @@ pub struct RequestLine {
     pub status: u16,
     /// The reason, if the proxy has answered itself.
     pub reason: Option<String>,
+    /// The cause of a refusal or of a failed attempt, in words.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
     /// The site.
     pub site: Option<String>,
     /// The name or number of the rule.

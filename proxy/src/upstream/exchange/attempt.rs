@@ -34,7 +34,7 @@ pub(super) async fn run(call: &Call<'_>, lease: &mut Lease, began: Instant) -> A
             () = &mut timer => {}
         }
 
-        if instance.is_gone.load(Relaxed) {
+        if instance.ended.is_raised() {
             break if is_sent.load(Relaxed) { Failure::Stale } else { Failure::Unsent };
         }
         match check_deadlines(call, began) {

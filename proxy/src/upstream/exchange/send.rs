@@ -1,7 +1,7 @@
 //! Sends a request over HTTP/1.1 or HTTP/2, on a pooled connection or a new one, and checks the head of the response.
 
 use std::error::Error as _;
-use std::net::SocketAddr;
+
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -21,7 +21,7 @@ use crate::clock::{ms_at, now_ms};
 use crate::upstream::connections::{Http1Connection, Http2Stream};
 use crate::upstream::lease::Lease;
 use crate::upstream::upload::Payload;
-use crate::upstream::{connect, logins};
+use crate::upstream::{logins, speak};
 
 /// Sends the request once. `is_sent` is set as soon as the instance may have received any of it.
 pub(super) async fn send(call: &Call<'_>, lease: &mut Lease, began: Instant, is_sent: &AtomicBool) -> AttemptResult {
@@ -46,7 +46,7 @@ async fn send_http1(call: &Call<'_>, lease: &mut Lease, began: Instant, is_sent:
     let was_idle = idle.is_some();
     let mut sender = match idle {
         Some(sender) => sender,
-        None => Box::pin(open_http1(call, lease.address())).await?,
+        None => Box::pin(open_http1(call, lease)).await?,
     };
     sender.ready().await.map_err(|_| Failure::Unsent)?;
 
@@ -65,9 +65,11 @@ async fn send_http1(call: &Call<'_>, lease: &mut Lease, began: Instant, is_sent:
     Ok(response)
 }
 
-async fn open_http1(call: &Call<'_>, address: SocketAddr) -> Result<http1::SendRequest<Payload>, Failure> {
-    let opened = call.transport.open(address, Protocol::Http1, call.downstream.ends).await;
-    connect::speak_http1(opened.map_err(Failure::Unreachable)?).await.map_err(|_| Failure::Unsent)
+async fn open_http1(call: &Call<'_>, lease: &Lease) -> Result<http1::SendRequest<Payload>, Failure> {
+    let opened = call.transport.open(lease.address(), Protocol::Http1, call.downstream.ends).await;
+    speak::speak_http1(opened.map_err(|error| lease.explain(Failure::Unreachable(error.reason), error.cause))?)
+        .await
+        .map_err(|_| Failure::Unsent)
 }
 
 async fn send_http2(call: &Call<'_>, lease: &mut Lease, is_sent: &AtomicBool) -> AttemptResult {
@@ -97,7 +99,10 @@ async fn open_http2(call: &Call<'_>, lease: &Lease) -> Result<Http2Stream, Failu
     }
 
     let opened = call.transport.open(lease.address(), Protocol::Http2, call.downstream.ends).await;
-    let sender = connect::speak_http2(opened.map_err(Failure::Unreachable)?).await.map_err(|_| Failure::Unsent)?;
+    let sender =
+        speak::speak_http2(opened.map_err(|error| lease.explain(Failure::Unreachable(error.reason), error.cause))?)
+            .await
+            .map_err(|_| Failure::Unsent)?;
     Ok(connections.add_multiplexed(call.transport.id, sender))
 }
 

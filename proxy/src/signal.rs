@@ -1,0 +1,31 @@
+//! A flag that is raised once, and that tasks can test or wait for.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+
+use tokio::sync::Notify;
+
+#[derive(Debug, Default)]
+pub(crate) struct Signal {
+    is_raised: AtomicBool,
+    waiters: Notify,
+}
+
+impl Signal {
+    pub(crate) fn raise(&self) {
+        self.is_raised.store(true, SeqCst);
+        self.waiters.notify_waiters();
+    }
+
+    pub(crate) fn is_raised(&self) -> bool {
+        self.is_raised.load(SeqCst)
+    }
+
+    /// Returns once it has been raised.
+    pub(crate) async fn raised(&self) {
+        let notified = self.waiters.notified();
+        if !self.is_raised() {
+            notified.await;
+        }
+    }
+}

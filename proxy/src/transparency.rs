@@ -1,0 +1,1 @@
+//! Compares exchanges through the proxy with the same exchanges without it.
