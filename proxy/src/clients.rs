@@ -1,202 +1,203 @@
-//! The limits on connections and requests, in all and for each client, and what a connection's watchdog needs to know.
+//! Shares the proxy's room for connections, requests and memory among its clients.
+//!
+//! While there is room, admission only counts. At a limit, a newcomer takes the place of an idle connection, or of a
+//! client that has more than it has. Only a newcomer that is itself among the largest users is refused.
+
+mod fairness;
+mod memory;
+mod overload;
+mod permits;
+mod roster;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::{Arc, Once};
+use std::time::Duration;
 
-use overlay_routes::limit::client_key;
+use overlay_control::api::Problem;
 use overlay_routes::{ProxyDefinition, Reason};
 use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
 
+use self::fairness::{Claim, Ranking};
+pub(crate) use self::overload::Deployment;
+use self::overload::{Incidents, Limit};
+use self::permits::ClientUsage;
+pub(crate) use self::permits::{ClientId, ConnectionPermit, Direction, RequestPermit};
+use self::roster::Roster;
 use crate::clock::now_ms;
 
 /// The requests that may be in flight for each connection that is allowed.
 const REQUESTS_PER_CONNECTION: u32 = 2;
-
-/// How long `status` shows a client that had too many connections.
-const CROWDED_SHOWN_MS: u64 = 60_000;
-
-/// The daemon's name for the clients that are not in the cluster.
-const OUTSIDE_CLIENT: &str = "outside";
+/// The connections beyond the limit that may wait until their client is known.
+const MAX_UNIDENTIFIED: u32 = 256;
 
 /// The connections and requests of all clients.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Clients {
     pub(crate) connections: AtomicU32,
     requests: AtomicU32,
-    by_client: Mutex<HashMap<IpAddr, ClientUsage>>,
-    crowded: Mutex<Option<Crowded>>,
+    /// The file descriptors for connections and requests. Each may need one.
+    max_descriptors: u32,
+    is_memory_short: AtomicBool,
+    by_client: Mutex<HashMap<IpAddr, Arc<ClientUsage>>>,
+    roster: Roster<ConnectionPermit>,
+    rankings: Mutex<HashMap<Room, Ranking>>,
+    incidents: Incidents,
+    /// Starts the task that calls [`Self::check_memory`].
+    pub(crate) supervision: Once,
 }
 
-#[derive(Debug, Default)]
-struct ClientUsage {
-    connections: u32,
-    requests: Arc<AtomicU32>,
+/// Something that clients compete for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Room {
+    Connections,
+    Requests,
+    /// The requests to one service, by the identity of its pool.
+    Service(usize),
 }
 
-/// A connection's handle on its [`ClientUsage`], through which requests are counted without a lock.
-#[derive(Debug)]
-struct ClientHandle {
-    key: IpAddr,
-    requests: Arc<AtomicU32>,
-}
+impl Default for Clients {
+    fn default() -> Self {
+        // The process raises its limit to the maximum. An eighth stays free for files and idle connections to instances.
+        let descriptors = getrlimit(Resource::Nofile).maximum.and_then(|limit| u32::try_from(limit).ok());
 
-/// The client of the mesh that last had too many connections.
-#[derive(Debug, Clone)]
-struct Crowded {
-    name: String,
-    at_ms: u64,
-    limit: u32,
-}
-
-/// One connection's place within the limits.
-#[derive(Debug)]
-pub(crate) struct ConnectionPermit {
-    clients: &'static Clients,
-    /// `None` for a proxy in front, which stands for many clients.
-    client: Option<ClientHandle>,
-    /// Its requests in flight.
-    pub(crate) requests: AtomicU32,
-    /// Its responses that wait for the client to read on.
-    pub(crate) unread: AtomicU32,
-    /// When a request last began or ended, or the client last read on; 0 before the first request.
-    pub(crate) active_ms: AtomicU64,
-    /// Whether it should end after the requests in flight, because it need not pass the proxy any more.
-    pub(crate) is_ending: AtomicBool,
+        Self {
+            connections: AtomicU32::new(0),
+            requests: AtomicU32::new(0),
+            max_descriptors: descriptors.unwrap_or(u32::MAX) / 8 * 7,
+            is_memory_short: AtomicBool::new(false),
+            by_client: Mutex::default(),
+            roster: Roster::default(),
+            rankings: Mutex::default(),
+            incidents: Incidents::default(),
+            supervision: Once::new(),
+        }
+    }
 }
 
 impl Clients {
-    /// Admits a connection, unless there are too many.
-    pub(crate) fn admit(&'static self, limits: &ProxyDefinition) -> Option<ConnectionPermit> {
-        let is_full = self.connections.fetch_add(1, Relaxed) >= limits.max_connections;
-        let permit = ConnectionPermit {
-            clients: self,
-            client: None,
-            requests: AtomicU32::new(0),
-            unread: AtomicU32::new(0),
-            active_ms: AtomicU64::new(0),
-            is_ending: AtomicBool::new(false),
-        };
-
-        // Dropping the permit takes the connection out of the count again.
-        if is_full { None } else { Some(permit) }
-    }
-
-    /// The client of the mesh that has reached this limit of connections in the last minute.
-    pub(crate) fn crowded(&self, limit: u32, now_ms: u64) -> Option<String> {
-        let last = self.crowded.lock().clone()?;
-        (last.limit == limit && now_ms < last.at_ms + CROWDED_SHOWN_MS).then_some(last.name)
-    }
-}
-
-impl ConnectionPermit {
-    /// Counts the connection against its client, and returns whether that has room for it.
-    pub(crate) fn assign(&mut self, address: IpAddr, limits: &ProxyDefinition) -> bool {
-        self.count_under(client_key(address), limits)
-    }
-
-    /// The same in the mesh, where each address is a client of its own. Anybody can be a client from outside, so those get no place
-    /// once half of all are taken.
-    pub(crate) fn assign_in_mesh(&mut self, address: IpAddr, name: &str, limits: &ProxyDefinition) -> bool {
-        if name == OUTSIDE_CLIENT {
-            return self.assign(address, limits)
-                && self.clients.connections.load(Relaxed) <= limits.max_connections.div_ceil(2);
-        }
-
-        let has_room = self.count_under(address, limits);
-        if !has_room {
-            *self.clients.crowded.lock() =
-                Some(Crowded { name: name.to_owned(), at_ms: now_ms(), limit: limits.max_client_connections });
-        }
-        has_room
-    }
-
-    fn count_under(&mut self, key: IpAddr, limits: &ProxyDefinition) -> bool {
-        let mut by_client = self.clients.by_client.lock();
-        let usage = by_client.entry(key).or_default();
-        usage.connections += 1;
-
-        self.client = Some(ClientHandle { key, requests: Arc::clone(&usage.requests) });
-        usage.connections <= limits.max_client_connections
-    }
-
-    /// Makes the connection end after the requests in flight.
-    pub(crate) fn end_connection(&self) {
-        self.is_ending.store(true, Relaxed);
-    }
-
-    /// Counts a request, and says whether it is within the limits. A refusal takes room too, so it also gets a permit.
-    pub(crate) fn begin_request(
-        self: &Arc<Self>,
-        limits: &ProxyDefinition,
-        now_ms: u64,
-    ) -> (RequestPermit, Result<(), Reason>) {
-        self.requests.fetch_add(1, Relaxed);
-        self.active_ms.store(now_ms, Relaxed);
-        let all_requests = self.clients.requests.fetch_add(1, Relaxed);
-        let client_requests = self.client.as_ref().map_or(0, |client| client.requests.fetch_add(1, Relaxed));
-
-        let admission = if client_requests >= limits.max_client_connections * REQUESTS_PER_CONNECTION {
-            Err(Reason::ClientBusy)
-        } else if all_requests >= limits.max_connections * REQUESTS_PER_CONNECTION {
-            Err(Reason::ProxyBusy)
-        } else {
-            Ok(())
-        };
-        (RequestPermit { connection: Arc::clone(self), is_unread: false }, admission)
-    }
-}
-
-impl Drop for ConnectionPermit {
-    fn drop(&mut self) {
-        self.clients.connections.fetch_sub(1, Relaxed);
-        let Some(client) = &self.client else { return };
-
-        let mut by_client = self.clients.by_client.lock();
-        if let Some(usage) = by_client.get_mut(&client.key)
-            && usage.connections > 1
+    /// Takes a connection in. [`Self::admit`] decides about it, once its client is known.
+    pub(crate) fn accept(&'static self, peer: IpAddr, limits: &ProxyDefinition) -> Option<Arc<ConnectionPermit>> {
+        let permit = Arc::new(ConnectionPermit::new(self, peer));
+        let is_flooded = self.connections.load(Relaxed) > limits.max_connections + MAX_UNIDENTIFIED;
+        if is_flooded
+            && !self.make_room(Room::Connections, Limit::Connections(limits.max_connections), Claim::from(&permit))
         {
-            usage.connections -= 1;
+            return None;
+        }
+
+        self.roster.insert(&permit);
+        Some(permit)
+    }
+
+    /// Counts a connection against its client, and returns whether it may stay.
+    pub(crate) fn admit(&self, permit: &Arc<ConnectionPermit>, client: ClientId, limits: &ProxyDefinition) -> bool {
+        let usage = permit.assign(client);
+        if usage.connections.load(Relaxed) > limits.max_client_connections {
+            self.incidents.note(Limit::Client(limits.max_client_connections), || usage.client.to_string());
+            return false;
+        }
+        self.admit_intermediary(permit, limits)
+    }
+
+    /// The same for a proxy in front. It stands for many clients, so only the limits of the whole apply.
+    pub(crate) fn admit_intermediary(&self, permit: &Arc<ConnectionPermit>, limits: &ProxyDefinition) -> bool {
+        let limit = if self.connections.load(Relaxed) > limits.max_connections {
+            Limit::Connections(limits.max_connections)
+        } else if self.lacks_descriptors() {
+            Limit::Descriptors(self.max_descriptors)
         } else {
-            by_client.remove(&client.key);
+            return true;
+        };
+        self.make_room(Room::Connections, limit, Claim::from(permit))
+    }
+
+    /// Decides whether a request may go on.
+    pub(crate) fn admit_request(&self, permit: &Arc<RequestPermit>, limits: &ProxyDefinition) -> Result<(), Reason> {
+        if let Some(usage) = permit.connection.usage()
+            && usage.requests.load(Relaxed) > limits.max_client_connections * REQUESTS_PER_CONNECTION
+        {
+            self.incidents.note(Limit::Client(limits.max_client_connections), || usage.client.to_string());
+            return Err(Reason::ClientBusy);
+        }
+
+        let has_room = if self.requests.load(Relaxed) > limits.max_connections * REQUESTS_PER_CONNECTION {
+            self.make_room(Room::Requests, Limit::Requests(limits.max_connections), Claim::from(permit))
+        } else if self.lacks_descriptors() {
+            let limit = Limit::Descriptors(self.max_descriptors);
+            self.make_room(Room::Requests, limit.clone(), Claim::from(permit))
+                || self.make_room(Room::Connections, limit, Claim::from(&permit.connection))
+        } else {
+            true
+        };
+        if has_room { Ok(()) } else { Err(Reason::ProxyBusy) }
+    }
+
+    /// Tries to find a place for a request whose service has reached its `max_requests`.
+    pub(crate) fn make_room_at_service(&self, permit: &Arc<RequestPermit>, service: &str, max_requests: u32) -> bool {
+        let limit = Limit::Service { name: service.to_owned(), max_requests };
+        self.make_room(Room::Service(permit.pool_id.load(Relaxed)), limit, Claim::from(permit))
+    }
+
+    /// Ends requests while they hold more memory than the budget, and returns when to check again.
+    pub(crate) fn check_memory(&self, limits: &ProxyDefinition) -> Duration {
+        let now_ms = now_ms();
+        self.rankings.lock().retain(|_, ranking| ranking.is_current(now_ms));
+
+        let budget_bytes = memory::budget_bytes(limits);
+        let census = memory::Census::take(self.requests_in_flight());
+        self.is_memory_short.store(census.is_short_of(budget_bytes), Relaxed);
+
+        let interval = census.time_to_fill(budget_bytes);
+        census.enforce(budget_bytes, &self.incidents);
+        interval
+    }
+
+    /// The limits that were reached in the last minute.
+    pub(crate) fn problems(&self, deployment: Deployment<'_>, limits: &ProxyDefinition) -> Vec<Problem> {
+        self.incidents.problems(deployment, limits)
+    }
+
+    fn lacks_descriptors(&self) -> bool {
+        self.connections.load(Relaxed) + self.requests.load(Relaxed) > self.max_descriptors
+    }
+
+    fn requests_in_flight(&self) -> Vec<Arc<RequestPermit>> {
+        if self.requests.load(Relaxed) == 0 {
+            return Vec::new();
+        }
+        let connections = self.roster.members();
+        let busy = connections.iter().filter(|connection| !connection.is_idle());
+        busy.flat_map(|connection| connection.roster.members()).collect()
+    }
+
+    /// Ends another's connection or request in favour of a newcomer, if that is fair.
+    fn make_room(&self, room: Room, limit: Limit, newcomer: Claim) -> bool {
+        let now_ms = now_ms();
+        let mut rankings = self.rankings.lock();
+        let ranking = rankings.entry(room).or_default();
+        if !ranking.is_current(now_ms) {
+            *ranking = Ranking::new(self.claims(room).into_iter().filter(|claim| !claim.is(&newcomer)), now_ms);
+        }
+
+        self.incidents.note(limit, || ranking.largest_users(|count| count.to_string()));
+        ranking.make_room_for(newcomer)
+    }
+
+    fn claims(&self, room: Room) -> Vec<Claim> {
+        match room {
+            Room::Connections => self.roster.members().iter().map(Claim::from).collect(),
+            Room::Requests => self.requests_in_flight().iter().map(Claim::from).collect(),
+            Room::Service(pool_id) => {
+                let requests = self.requests_in_flight();
+                requests.iter().filter(|request| request.pool_id.load(Relaxed) == pool_id).map(Claim::from).collect()
+            }
         }
     }
 }
 
-/// One request's place within the limits.
-#[derive(Debug)]
-pub(crate) struct RequestPermit {
-    connection: Arc<ConnectionPermit>,
-    is_unread: bool,
-}
-
-impl RequestPermit {
-    /// Notes that a part of the response was handed to the connection, which asks for more once the client has read on.
-    pub(crate) fn mark_unread(&mut self) {
-        if !std::mem::replace(&mut self.is_unread, true) {
-            self.connection.unread.fetch_add(1, Relaxed);
-            self.connection.active_ms.store(now_ms(), Relaxed);
-        }
-    }
-
-    /// Notes that it has asked for more.
-    pub(crate) fn mark_read(&mut self) {
-        if std::mem::take(&mut self.is_unread) {
-            self.connection.unread.fetch_sub(1, Relaxed);
-        }
-    }
-}
-
-impl Drop for RequestPermit {
-    fn drop(&mut self) {
-        self.mark_read();
-        self.connection.active_ms.store(now_ms(), Relaxed);
-        self.connection.requests.fetch_sub(1, Relaxed);
-        self.connection.clients.requests.fetch_sub(1, Relaxed);
-        if let Some(client) = &self.connection.client {
-            client.requests.fetch_sub(1, Relaxed);
-        }
-    }
-}
+#[cfg(test)]
+mod tests;

@@ -15,6 +15,7 @@ mod filters;
 mod gateway;
 mod observe;
 mod process;
+mod protocol;
 mod request;
 mod response;
 mod serve;

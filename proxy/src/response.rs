@@ -1,24 +1,22 @@
 //! The body of a response to a client, and the responses that the proxy makes itself.
 
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{self, HeaderValue};
-use hyper::{Response, StatusCode, Version};
+use hyper::{Response, StatusCode};
 use overlay_routes::Reason;
 
 use crate::clients::RequestPermit;
 use crate::observe::{Event, Record};
+use crate::protocol::grpc;
 use crate::upstream::{BodyError, Download};
 
 /// The largest chunk of a body from memory, so that a slow client is seen to read on.
 const CHUNK_BYTES: usize = 64 * 1024;
-
-/// The largest chunk that a connection of HTTP/2 may keep without its request counting as in flight.
-const UNCOUNTED_BYTES: usize = 2048;
 
 /// The origin of a body.
 pub(crate) enum Source {
@@ -118,6 +116,18 @@ pub(crate) fn local_response_with(reason: Reason, name: header::HeaderName, valu
     response
 }
 
+/// Turns one of the proxy's own errors into a response that has only gRPC's trailers.
+pub(crate) fn convert_for_grpc(response: &mut ProxyResponse, reason: Reason) {
+    let status = grpc::Status::of(response.status(), reason);
+    *response.status_mut() = StatusCode::OK;
+    *response.body_mut() = Source::default();
+
+    let headers = response.headers_mut();
+    headers.remove(header::CONTENT_LENGTH);
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(grpc::CONTENT_TYPE));
+    headers.extend(status.trailers(&format!("{}: {}", reason.name(), reason.meaning())));
+}
+
 pub(crate) fn append_cookies(response: &mut ProxyResponse, cookies: Vec<HeaderValue>) {
     for cookie in cookies {
         response.headers_mut().append(header::SET_COOKIE, cookie);
@@ -133,59 +143,20 @@ pub(crate) struct ResponseBody {
 
 struct InFlight {
     record: Record,
-    permit: RequestPermit,
-    version: Version,
-    /// The place where queued chunks keep the permit. HTTP/2 drops a body as soon as it has queued the last chunk.
-    queued_permit: Option<Arc<OnceLock<RequestPermit>>>,
-}
-
-/// A chunk that keeps its request within the limits until it is written.
-struct QueuedChunk {
-    bytes: Bytes,
-    _permit: Arc<OnceLock<RequestPermit>>,
-}
-
-impl AsRef<[u8]> for QueuedChunk {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
-impl InFlight {
-    /// Accounts for a frame that goes to the connection.
-    fn track(&mut self, frame: &mut Frame<Bytes>) {
-        self.permit.mark_unread();
-        let Some(data) = frame.data_mut() else { return };
-        self.record.sent_bytes += data.len() as u64;
-
-        if self.version == Version::HTTP_2 && data.len() > UNCOUNTED_BYTES {
-            let permit = Arc::clone(self.queued_permit.get_or_insert_default());
-            *data = Bytes::from_owner(QueuedChunk { bytes: std::mem::take(data), _permit: permit });
-        }
-    }
+    _permit: Arc<RequestPermit>,
 }
 
 impl ResponseBody {
-    pub(crate) fn new(source: Source, record: Record, mut permit: RequestPermit, version: Version) -> Self {
-        // A connection asks for the body at once, unless its client has stopped reading.
-        if version == Version::HTTP_2 {
-            permit.mark_unread();
-        }
-        Self { source, request: Some(InFlight { record, permit, version, queued_permit: None }) }
+    pub(crate) fn new(source: Source, record: Record, permit: Arc<RequestPermit>) -> Self {
+        Self { source, request: Some(InFlight { record, _permit: permit }) }
     }
 
-    pub(crate) fn empty() -> Self {
+    pub(crate) fn tunnel() -> Self {
         Self { source: Source::default(), request: None }
     }
-}
 
-impl Drop for ResponseBody {
-    fn drop(&mut self) {
-        let queued = self.request.take_if(|request| request.queued_permit.is_some());
-        if let Some(InFlight { mut permit, queued_permit: Some(place), .. }) = queued {
-            permit.mark_unread();
-            let _ = place.set(permit);
-        }
+    pub(crate) fn is_tunnel(&self) -> bool {
+        self.request.is_none()
     }
 }
 
@@ -195,11 +166,10 @@ impl Body for ResponseBody {
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let Self { source, request: Some(request) } = self.get_mut() else { return Poll::Ready(None) };
-        request.permit.mark_read();
 
-        let mut frame = ready!(Pin::new(source).poll_frame(context));
-        match &mut frame {
-            Some(Ok(frame)) => request.track(frame),
+        let frame = ready!(Pin::new(source).poll_frame(context));
+        match &frame {
+            Some(Ok(frame)) => request.record.sent_bytes += frame.data_ref().map_or(0, Bytes::len) as u64,
             Some(Err(_)) => request.record.series().count(Event::ResponseCut),
             None => {}
         }

@@ -21,6 +21,15 @@ impl Signal {
         self.is_raised.load(SeqCst)
     }
 
+    /// Runs a future; `None` if the signal is raised while that waits.
+    pub(crate) async fn unless_raised<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            output = future => Some(output),
+            () = self.raised() => None,
+        }
+    }
+
     /// Returns once it has been raised.
     pub(crate) async fn raised(&self) {
         let notified = self.waiters.notified();

@@ -35,6 +35,17 @@ impl Socket {
         SockRef::from(&tcp).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;
         Ok(Self::Tcp(tcp))
     }
+
+    /// Closes the connection with a reset, so that the peer does not take it for an orderly end.
+    pub(crate) fn reset(self) {
+        match self {
+            Self::Tcp(tcp) => {
+                let _ = SockRef::from(&tcp).set_linger(Some(Duration::ZERO));
+            }
+            #[cfg(test)]
+            Self::Memory(_) => {}
+        }
+    }
 }
 
 macro_rules! delegate {

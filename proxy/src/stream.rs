@@ -20,6 +20,19 @@ pub(crate) enum Stream {
     Tls(Box<TlsStream<Socket>>),
 }
 
+impl Stream {
+    /// See [`Socket::reset`].
+    pub(crate) fn reset(self) {
+        match self {
+            Self::Plain(socket, _) => socket.reset(),
+            Self::Tls(stream) => match *stream {
+                TlsStream::Client(stream) => stream.into_inner().0.reset(),
+                TlsStream::Server(stream) => stream.into_inner().0.reset(),
+            },
+        }
+    }
+}
+
 macro_rules! either {
     ($stream:expr, $inner:ident => $call:expr) => {
         match $stream.get_mut() {

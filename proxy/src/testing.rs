@@ -5,12 +5,14 @@
 
 mod backend;
 pub(crate) mod http2;
+mod listener;
 mod proxy;
 mod wire;
 
 use std::time::Duration;
 
 pub(crate) use self::backend::Backend;
+pub(crate) use self::listener::Listener;
 pub(crate) use self::proxy::{CLIENT, Kind, OTHER_CLIENT, Proxy};
 pub(crate) use self::wire::{Message, Wire};
 

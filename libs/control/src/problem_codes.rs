@@ -264,6 +264,9 @@ problem_codes! {
     ProxyFault "PROXY_FAULT" Host Flows
         "Yes, but the proxy cannot do the named part of its work."
         "Follow the problem's next step.";
+    ProxyOverloaded "PROXY_OVERLOADED" Host Flows
+        "Yes, but the proxy's idle connections and largest users give way."
+        "Raise the named limit, or keep the named clients out.";
     RecordsFull "RECORDS_FULL" Host MayStop
         "Not to the containers or instances that other hosts do not learn of."
         "Stay within [the limits](limits.md#what-one-host-publishes).";

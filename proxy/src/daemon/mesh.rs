@@ -8,14 +8,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use overlay_control::ProblemCode;
 use overlay_control::api::{MESH_WANTED_FILE, MeshNews, MeshTables, call};
 use overlay_wire::mesh::{PROXY_PORT, Side};
 use tokio::sync::{mpsc, watch};
 
 use super::connection::Connection;
 use super::follower::{Follower, Origin, Subscriber};
-use crate::board::problem;
+use crate::clients::Deployment;
 use crate::clock::now_ms;
 use crate::shared::Shared;
 use crate::tables::MeshCompiler;
@@ -104,7 +103,8 @@ impl Subscriber for MeshSubscriber {
         self.shared.tickets.sweep(now_ms);
 
         self.shared.board.set_problems("issuers", self.shared.issuers.problems());
-        self.report_refused_clients(now_ms);
+        let overload = self.shared.clients.problems(Deployment::Mesh, &self.shared.tables.load().settings);
+        self.shared.board.set_problems("clients", overload);
     }
 }
 
@@ -138,18 +138,6 @@ impl MeshSubscriber {
         if *self.origin.borrow() == Origin::Nothing {
             self.origin.send_replace(Origin::Daemon);
         }
-    }
-
-    fn report_refused_clients(&self, now_ms: u64) {
-        let limit = self.shared.tables.load().settings.max_client_connections;
-
-        let problems = self.shared.clients.crowded(limit, now_ms).map(|client| {
-            let what = format!("connections of {client} are refused");
-            let why = format!("a client may have {limit} at a time");
-            let next = "if it needs more, `overlayctl mesh set --set max_client_connections=N`";
-            problem(ProblemCode::MeshUnserved, what, why, next)
-        });
-        self.shared.board.set_problems("clients", problems);
     }
 }
 

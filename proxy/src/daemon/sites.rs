@@ -11,6 +11,7 @@ use overlay_control::api::{PROXY_WANTED_FILE, ProxyTables, call};
 use tokio::sync::watch;
 
 use super::follower::{Follower, Origin, Subscriber};
+use crate::clients::Deployment;
 use crate::clock::now_ms;
 use crate::shared::{Shared, Stage};
 use crate::storage::Storage;
@@ -93,6 +94,12 @@ impl Subscriber for SitesSubscriber {
             board.set_problems("tables", self.compiler.problems(now_ms()));
         }
         board.set_problems("issuers", self.shared.issuers.problems());
+
+        let tables = self.shared.tables.load();
+        board.set_problems(
+            "clients",
+            self.shared.clients.problems(Deployment::Sites { proxy: &tables.name }, &tables.settings),
+        );
     }
 
     fn is_finished(&self) -> bool {

@@ -25,9 +25,18 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    pub(crate) fn new(mode: Mode<Arc<Ticket>>, ends: Ends, tls: Option<TlsSession>, permit: ConnectionPermit) -> Self {
+    pub(crate) fn new(
+        mode: Mode<Arc<Ticket>>,
+        ends: Ends,
+        tls: Option<TlsSession>,
+        permit: Arc<ConnectionPermit>,
+    ) -> Self {
         let address = HeaderValue::try_from(ends.client.ip().to_string()).expect("an address is printable ASCII");
-        Self { mode, ends, address, tls, permit: Arc::new(permit), logins: Logins::default() }
+        Self { mode, ends, address, tls, permit, logins: Logins::default() }
+    }
+
+    pub(crate) fn is_in_mesh(&self) -> bool {
+        matches!(self.mode, Mode::Mesh(_))
     }
 }
 

@@ -1,9 +1,11 @@
 //! Step 6: gets the response from the cache or from an instance, unless a fault or the size of the body prevents it.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use hyper::StatusCode;
-use hyper::body::{Body as _, Incoming};
+use hyper::body::Body as _;
 use hyper::header::{self, HeaderValue};
 use overlay_routes::cache::{self, Audience};
 use overlay_routes::rewrite::Scheme;
@@ -12,23 +14,25 @@ use overlay_routes::{Reason, Rule};
 
 use super::context::{RequestContext, Route};
 use super::destination::Destination;
-use super::mirror;
 use super::mode::Mode;
+use super::{mirror, tunnel};
 use crate::filters::{CacheKey, CacheStatus, Lookup};
 use crate::observe::{Event, Record};
+use crate::protocol::{RequestBody, Requester};
 use crate::response::{EarlyResponse, ProxyResponse, Source, local_response};
 use crate::tables::Backend;
-use crate::upstream::{Attempts, Call, Content, Upload};
+use crate::upstream::{Attempts, Call, Content, Pool, Upload};
 
 /// Gets the response to a request that has its final form. An affinity cookie for the client is added to `cookies`.
 pub(super) async fn fetch(
     context: &mut RequestContext<'_>,
     route: &Route,
     destination: &Destination<'_>,
+    requester: &Arc<Requester>,
     content: &Content,
     cache_key: Option<CacheKey>,
     cookies: &mut Vec<HeaderValue>,
-) -> Result<ProxyResponse, Reason> {
+) -> Result<ProxyResponse, EarlyResponse> {
     let mut cache_use = CacheUse::of(context, route, content, cache_key);
     if let CacheUse::Lookup(lookup) = &mut cache_use
         && let Some(response) = lookup.fresh_response(&mut context.head.headers)
@@ -37,9 +41,11 @@ pub(super) async fn fetch(
         return Ok(response);
     }
 
+    admit_to_service(context, route, destination.backend, requester)?;
     let mut attempts = Attempts { instance: destination.sticky.clone(), ..Attempts::default() };
     let result = loop {
-        let result = call(context, route, destination.backend, content).exchange(&mut attempts).await;
+        let result =
+            call(context, route, destination.backend, content).exchange_for(Some(requester), &mut attempts).await;
         if let Ok(response) = &result
             && let CacheUse::Lookup(lookup) = &mut cache_use
             && lookup.must_ask_again(&mut context.head.headers, response.status(), response.headers())
@@ -51,12 +57,42 @@ pub(super) async fn fetch(
     record_attempts(context, route, destination.backend, &attempts);
     mirror::send_copies(context, route, content);
 
-    let mut response = result?.map(Source::Backend);
+    let mut response = result.map_err(|reason| failure_response(reason, &attempts))?.map(Source::Backend);
     if let Some(instance) = &attempts.instance {
         cookies.extend(destination.affinity_cookie(route.rule(), instance, context.client.scheme));
     }
     cache_use.finish(context, &mut response);
     Ok(response)
+}
+
+/// Holds a request to the rule's `max_requests`.
+fn admit_to_service(
+    context: &RequestContext<'_>,
+    route: &Route,
+    backend: &Backend,
+    requester: &Requester,
+) -> Result<(), Reason> {
+    let Some(max_requests) = route.rule().max_requests else { return Ok(()) };
+    let pool = pool(route, backend);
+    let permit = &requester.permit;
+    permit.pool_id.store(Arc::as_ptr(pool).addr(), Relaxed);
+
+    if crate::upstream::in_flight(pool) < max_requests.get()
+        || context.shared.clients.make_room_at_service(permit, &backend.name, max_requests.get())
+    {
+        return Ok(());
+    }
+    permit.pool_id.store(0, Relaxed);
+    Err(Reason::BackendBusy)
+}
+
+/// The response for a request that has got none. It carries the instance's reset, for a connection that can pass it on.
+fn failure_response(reason: Reason, attempts: &Attempts) -> ProxyResponse {
+    let mut response = local_response(reason);
+    if let Some(code) = attempts.reset {
+        response.extensions_mut().insert(code);
+    }
+    response
 }
 
 /// The rule's fault, if it hits this request.
@@ -85,15 +121,15 @@ pub(super) async fn inject_fault(
 }
 
 /// Refuses a body that is declared too large. One of unknown length fails once it passes the limit.
-pub(super) fn accept_body(context: &RequestContext<'_>, rule: &Rule, body: Incoming) -> Result<Content, Reason> {
-    let max_bytes = rule.max_body.as_ref().map_or(u64::MAX, |size| size.0);
+pub(super) fn accept_body(context: &RequestContext<'_>, route: &Route, body: RequestBody) -> Result<Content, Reason> {
+    let max_bytes = route.rule().max_body.as_ref().map_or(u64::MAX, |size| size.0);
     if body.size_hint().lower() > max_bytes {
         return Err(Reason::BodyTooLarge);
     }
     if body.is_end_stream() {
         return Ok(Content::NONE);
     }
-    Ok(Content::Upload(Upload::new(body, context.head.version, max_bytes, context.record.started)))
+    Ok(Content::Upload(Upload::new(body, Box::new(|_| {}), max_bytes, context.record.started)))
 }
 
 /// The request's key, if any rule of its site caches. It must be taken before the rule changes URL or credentials.
@@ -130,7 +166,7 @@ impl CacheUse {
         let head = &context.head;
         let is_cacheable = route.rule().cache
             && content.upload().is_none()
-            && !route.checked.is_websocket
+            && route.checked.upgrade.is_none()
             && cache::is_cacheable(&head.method, &head.headers);
 
         if is_cacheable {
@@ -158,19 +194,22 @@ impl CacheUse {
 }
 
 fn call<'a>(context: &'a RequestContext<'_>, route: &'a Route, backend: &'a Backend, content: &'a Content) -> Call<'a> {
-    let pool = match &route.mode {
-        Mode::Mesh(resolved) => resolved.own_pool().unwrap_or(&backend.pool),
-        Mode::Site(_) | Mode::Gateway { .. } => &backend.pool,
-    };
     Call {
-        pool,
+        pool: pool(route, backend),
         transport: &backend.transport,
         rule: route.rule(),
         head: &context.head,
         content,
         downstream: context.downstream(route),
-        is_websocket: route.checked.is_websocket,
+        is_websocket: tunnel::is_requested(context, route),
         started: context.record.started,
+    }
+}
+
+fn pool<'a>(route: &'a Route, backend: &'a Backend) -> &'a Arc<Pool> {
+    match &route.mode {
+        Mode::Mesh(resolved) => resolved.own_pool().unwrap_or(&backend.pool),
+        Mode::Site(_) | Mode::Gateway { .. } => &backend.pool,
     }
 }
 

@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use super::context::{RequestContext, Route};
 use super::mode::Mode;
+use super::tunnel;
 use crate::observe::Event;
 use crate::tables::CompiledSite;
 use crate::tickets::Ticket;
@@ -19,7 +20,7 @@ static IN_FLIGHT: Semaphore = Semaphore::const_new(256);
 
 /// Copies a request to each mirror whose share it falls into, if its whole body was kept.
 pub(super) fn send_copies(context: &RequestContext<'_>, route: &Route, content: &Content) {
-    if route.checked.is_websocket {
+    if tunnel::is_requested(context, route) {
         return;
     }
 

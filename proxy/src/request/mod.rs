@@ -26,70 +26,104 @@ mod routing;
 mod transform;
 mod tunnel;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode, Version};
-use overlay_routes::Reason;
+use overlay_routes::{ProxyDefinition, Reason};
 use tokio::time::Instant;
 
 pub(crate) use self::caller::{Caller, TlsSession};
 use self::context::{RequestContext, Route};
 use self::destination::Destination;
 pub(crate) use self::mode::{Mode, Network};
-pub(crate) use self::tunnel::join;
+pub(crate) use self::tunnel::{HALF_CLOSED_TIMEOUT, Tunnel};
 use crate::clients::RequestPermit;
 use crate::clock::ms_at;
 use crate::filters::Permission;
-use crate::response::{EarlyResponse, ProxyResponse, ResponseBody, Source, append_cookies, local_response};
+use crate::protocol::{RequestBody, grpc};
+use crate::response::{
+    EarlyResponse, ProxyResponse, ResponseBody, Source, append_cookies, convert_for_grpc, local_response,
+};
 use crate::shared::{Shared, Stage};
 
 /// Takes a request through all steps, and returns its response.
 pub(crate) async fn handle(
     shared: &'static Shared,
-    caller: Arc<Caller>,
-    request: Request<Incoming>,
+    caller: &Caller,
+    request: Request<RequestBody>,
 ) -> Response<ResponseBody> {
     let started = Instant::now();
+    let (head, body) = request.into_parts();
+    let permit = Arc::clone(&body.requester.permit);
+    permit.active_ms.store(ms_at(started), Relaxed);
+
     let mode = match &caller.mode {
         Mode::Site(network) => Ok(Mode::Site(*network)),
         Mode::Gateway { port } => Ok(Mode::Gateway { port: *port }),
-        Mode::Mesh(ticket) => routing::mesh::identify(shared, &caller, ticket).await.map(Mode::Mesh),
+        Mode::Mesh(ticket) => {
+            let identified = permit.evicted.unless_raised(routing::mesh::identify(shared, caller, ticket)).await;
+            identified.unwrap_or(Err(Reason::ProxyBusy)).map(Mode::Mesh)
+        }
     };
 
-    let (head, body) = request.into_parts();
     let tables = shared.tables.load();
-    let (permit, admission) = caller.permit.begin_request(&tables.settings, ms_at(started));
-    let mut context = RequestContext::new(shared, &tables, &caller, mode.as_ref().ok(), head, started);
-    let route = match routing::route(&mut context, &tables, mode) {
-        Ok(route) => route,
-        Err(early) => return deliver(context, permit, early.into_response()),
-    };
+    let mut context = RequestContext::new(shared, &tables, caller, mode.as_ref().ok(), head, started);
+    let routed = routing::route(&mut context, &tables, mode);
+    let admission = admit(&context, &permit, routed.as_ref().ok(), &tables.settings);
     drop(tables);
 
-    if let Err(reason) = admission {
-        return deliver(context, permit, local_response(reason));
-    }
+    let route = match (routed, admission) {
+        (Ok(route), Ok(())) => route,
+        (Err(early), _) => return deliver(context, permit, early.into_response()),
+        (_, Err(reason)) => return deliver(context, permit, local_response(reason)),
+    };
 
     // The rule may change `Origin` on the way to the instance.
     let allowed_origin = route.rule().cors.as_ref().and_then(|cors| cors.allowed(&context.head.headers));
-    let mut response = respond(&mut context, &route, body).await.unwrap_or_else(EarlyResponse::into_response);
+    let result = permit.evicted.unless_raised(pin!(respond(&mut context, &route, body))).await;
+    let mut response = match result {
+        Some(result) => result.unwrap_or_else(EarlyResponse::into_response),
+        None => local_response(Reason::ProxyBusy),
+    };
     transform::response(&context, route.rule(), allowed_origin, &mut response);
 
-    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+    if tunnel::is_requested(&context, &route) && tunnel::is_granted(&context, response.status()) {
         record_response(&mut context, &mut response);
-        return tunnel::open(context, response, route.rule().idle_timeout());
+        return tunnel::open(context, &route, response);
     }
     deliver(context, permit, response)
+}
+
+/// Finds room for a request within the proxy's limits.
+fn admit(
+    context: &RequestContext<'_>,
+    permit: &Arc<RequestPermit>,
+    route: Option<&Route>,
+    limits: &ProxyDefinition,
+) -> Result<(), Reason> {
+    if context.client.address != context.caller.ends.client.ip() {
+        let _ = permit.origin.set(context.client.address);
+    }
+    if let Some(route) = route {
+        permit.site_id.store(Arc::as_ptr(&route.compiled).addr(), Relaxed);
+    }
+
+    let admission = context.shared.clients.admit_request(permit, limits);
+    // One connection could pile up refusals, so these must not wait for their client.
+    if admission.is_err() && context.head.version == Version::HTTP_2 {
+        permit.evict();
+    }
+    admission
 }
 
 /// Runs steps 4 to 6.
 async fn respond(
     context: &mut RequestContext<'_>,
     route: &Route,
-    body: Incoming,
+    body: RequestBody,
 ) -> Result<ProxyResponse, EarlyResponse> {
     let permission = guard::check(context, route).await.inspect_err(|_| context.count_under_site(route))?;
     let Permission { identity, mut cookies } = permission.map(|boxed| *boxed).unwrap_or_default();
@@ -102,15 +136,16 @@ async fn respond(
         return Err(Reason::NoBackend.into());
     }
 
-    let content = forward::accept_body(context, route.rule(), body)?;
+    let requester = Arc::clone(&body.requester);
+    let content = forward::accept_body(context, route, body)?;
     let cache_key = forward::cache_key(context, route);
     transform::request(context, route, destination.backend, identity)?;
-    if route.checked.is_websocket {
-        tunnel::add_upgrade_headers(&mut context.head.headers);
+    if let Some(protocols) = &route.checked.upgrade {
+        tunnel::offer(&mut context.head.headers, protocols);
     }
 
-    let fetched = forward::fetch(context, route, &destination, &content, cache_key, &mut cookies).await;
-    let mut response = fetched.unwrap_or_else(local_response);
+    let fetched = forward::fetch(context, route, &destination, &requester, &content, cache_key, &mut cookies).await;
+    let mut response = fetched.unwrap_or_else(EarlyResponse::into_response);
     if let Some(changes) = &destination.backend.response_headers {
         changes.apply(response.headers_mut());
     }
@@ -121,7 +156,7 @@ async fn respond(
 /// Hands a response to the client's connection. The request stays in flight until the body has been sent.
 fn deliver(
     mut context: RequestContext<'_>,
-    permit: RequestPermit,
+    permit: Arc<RequestPermit>,
     mut response: ProxyResponse,
 ) -> Response<ResponseBody> {
     record_response(&mut context, &mut response);
@@ -130,16 +165,23 @@ fn deliver(
 
     // After an ambiguous request, the rest of its connection is not trusted either.
     let is_last = context.caller.permit.is_ending.load(Relaxed)
+        || permit.evicted.is_raised()
         || context.shared.has_reached(Stage::Replaced)
         || reason.is_some_and(|reason| reason.status() == StatusCode::BAD_REQUEST);
     if is_last && version != Version::HTTP_2 {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
+    if let Some(reason) = reason
+        && response.status().as_u16() >= 400
+        && grpc::is_call(&context.head)
+    {
+        convert_for_grpc(&mut response, reason);
+    }
     if context.head.method == Method::HEAD && reason.is_some() {
         *response.body_mut() = Source::default();
     }
 
-    response.map(|source| ResponseBody::new(source, context.record, permit, version))
+    response.map(|source| ResponseBody::new(source, context.record, permit))
 }
 
 /// Counts a response. If instances are out of reach while the daemon is away, it first makes the response say so.

@@ -32,17 +32,6 @@ async fn request_is_logged_and_only_the_mesh_leaves_forwarded_headers_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn client_that_leaves_early_is_logged_with_499() {
-    let (proxy, _backend) = serve(Kind::Site, "");
-    let mut wire = proxy.connect();
-    wire.begin("GET web", &["X-Do: hold"]).await;
-    until_idle().await;
-
-    drop(wire);
-    assert_eq!(proxy.last_logged().await.status, 499);
-}
-
-#[tokio::test(start_paused = true)]
 async fn failure_while_the_daemon_is_away_names_the_daemon() {
     let (proxy, backend) = serve(Kind::Site, "");
     proxy.shared.is_daemon_away.store(true, Relaxed);

@@ -1,4 +1,4 @@
-//! Copies bytes both ways, for WebSockets and for TLS that is passed through.
+//! Copies bytes both ways: after an upgrade or `CONNECT`, and for connections that are passed through.
 
 use std::io;
 use std::pin::pin;
@@ -8,81 +8,163 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use hyper::header::{self, HeaderMap, HeaderValue};
-use hyper::{Request, Response, upgrade};
+use hyper::upgrade::{self, OnUpgrade};
+use hyper::{Method, Request, Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::time::timeout;
 
-use super::context::RequestContext;
+use super::context::{RequestContext, Route};
+use crate::clients::ConnectionPermit;
 use crate::clock::now_ms;
-use crate::response::{ProxyResponse, ResponseBody};
+use crate::protocol::http1::Io;
+use crate::response::{ProxyResponse, ResponseBody, Source};
+use crate::stream::Stream;
+use crate::upstream::Instance;
 
 /// The buffer of each direction: one record of TLS.
 const BUFFER_BYTES: usize = 16 * 1024;
-/// The longest silence after one side has closed.
-const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest silence after one side has closed, in protocols that have no use for that.
+pub(crate) const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time for the last bytes of an instance that has ended.
+const ENDED_GRACE: Duration = Duration::from_millis(250);
 
-/// Adds the headers that ask for a WebSocket, or agree to one.
-pub(super) fn add_upgrade_headers(headers: &mut HeaderMap) {
-    headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-    headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
+/// Adds the headers that ask for an upgrade.
+pub(super) fn offer(headers: &mut HeaderMap, protocols: &HeaderValue) {
+    headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+    headers.insert(header::UPGRADE, protocols.clone());
 }
 
-/// Joins the client to an instance that has responded with 101.
+/// Whether a request may turn its connection into a tunnel. Over HTTP/2, `CONNECT` is a stream like any other.
+pub(super) fn is_requested(context: &RequestContext<'_>, route: &Route) -> bool {
+    route.checked.upgrade.is_some() || context.head.method == Method::CONNECT && context.head.version != Version::HTTP_2
+}
+
+/// Whether the response to such a request agrees.
+pub(super) fn is_granted(context: &RequestContext<'_>, status: StatusCode) -> bool {
+    status == StatusCode::SWITCHING_PROTOCOLS || context.head.method == Method::CONNECT && status.is_success()
+}
+
+/// Joins the client to an instance that has agreed.
 ///
 /// The tunnel keeps the connection's permit and the request's record, and depends on no table.
-pub(super) fn open(
-    context: RequestContext<'_>,
-    mut response: ProxyResponse,
-    idle_timeout: Duration,
-) -> Response<ResponseBody> {
+pub(super) fn open(context: RequestContext<'_>, route: &Route, mut response: ProxyResponse) -> Response<ResponseBody> {
     let RequestContext { caller, head, mut record, .. } = context;
-    let permit = Arc::clone(&caller.permit);
     let client = upgrade::on(Request::from_parts(head, ()));
     let backend = upgrade::on(&mut response);
+    let (mut head, source) = response.into_parts();
+    head.headers.remove(header::CONTENT_LENGTH);
+
+    let idle_timeout = route.rule().idle_timeout();
+    let is_public_websocket = route.checked.is_websocket && !caller.is_in_mesh();
+    let tunnel = Tunnel {
+        permit: Arc::clone(&caller.permit),
+        instance: if let Source::Backend(download) = &source { Some(Arc::clone(download.instance())) } else { None },
+        idle_timeout,
+        half_closed_timeout: if is_public_websocket { HALF_CLOSED_TIMEOUT } else { idle_timeout },
+    };
 
     tokio::spawn(async move {
-        if let Ok(client) = client.await
-            && let Ok(backend) = backend.await
-        {
-            record.sent_bytes = join(TokioIo::new(client), TokioIo::new(backend), idle_timeout).await;
+        let Some(backend) = TunnelEnd::take(backend).await else { return };
+        // The response has kept the instance's connection open until now.
+        drop(source);
+
+        if let Some(client) = TunnelEnd::take(client).await {
+            record.sent_bytes = tunnel.join(client, backend).await;
         }
         drop(record);
-        drop(permit);
     });
-
-    add_upgrade_headers(response.headers_mut());
-    response.map(|_| ResponseBody::empty())
+    Response::from_parts(head, ResponseBody::tunnel())
 }
 
-/// Copies until both sides have closed, one fails, or both are silent for too long. Returns the bytes that the client got.
-pub(crate) async fn join(
-    client: impl AsyncRead + AsyncWrite,
-    backend: impl AsyncRead + AsyncWrite,
-    idle_timeout: Duration,
-) -> u64 {
-    let (from_client, to_client) = tokio::io::split(client);
-    let (from_backend, to_backend) = tokio::io::split(backend);
-    let half_closed_timeout = idle_timeout.min(HALF_CLOSED_TIMEOUT);
-    let active_ms = AtomicU64::new(now_ms());
-    let mut sent_bytes = 0;
-    let mut received_bytes = 0;
+pub(crate) struct Tunnel {
+    pub(crate) permit: Arc<ConnectionPermit>,
+    pub(crate) instance: Option<Arc<Instance>>,
+    pub(crate) idle_timeout: Duration,
+    /// The longest silence after one side has closed.
+    pub(crate) half_closed_timeout: Duration,
+}
 
-    {
-        let mut upload = pin!(copy(from_client, to_backend, &active_ms, &mut received_bytes));
-        let mut download = pin!(copy(from_backend, to_client, &active_ms, &mut sent_bytes));
-        tokio::select! {
-            result = &mut upload => if result.is_ok() {
-                tokio::select! { _ = download => {}, () = silence(&active_ms, half_closed_timeout) => {} }
-            },
-            result = &mut download => if result.is_ok() {
-                tokio::select! { _ = upload => {}, () = silence(&active_ms, half_closed_timeout) => {} }
-            },
-            () = silence(&active_ms, idle_timeout) => {}
+pub(crate) struct TunnelEnd {
+    stream: Stream,
+    /// The bytes that have been read from it already.
+    early: Vec<u8>,
+}
+
+impl From<Stream> for TunnelEnd {
+    fn from(stream: Stream) -> Self {
+        Self { stream, early: Vec::new() }
+    }
+}
+
+impl TunnelEnd {
+    /// Takes a connection back from hyper.
+    async fn take(upgrade: OnUpgrade) -> Option<Self> {
+        let parts = upgrade.await.ok()?.downcast::<TokioIo<Io>>().ok()?;
+        let Io { stream, peeked, .. } = parts.io.into_inner();
+        Some(Self { stream, early: [&parts.read_buf, peeked.as_slice()].concat() })
+    }
+}
+
+impl Tunnel {
+    /// Copies until both sides have closed or are silent for too long, and returns the bytes that the client got.
+    ///
+    /// Both are reset if one fails, the instance ends, or the connection has to give way.
+    pub(crate) async fn join(self, mut client: TunnelEnd, mut backend: TunnelEnd) -> u64 {
+        self.permit.is_tunnel.store(true, Relaxed);
+        self.permit.active_ms.store(now_ms(), Relaxed);
+
+        let mut sent_bytes = 0;
+        let is_orderly = {
+            let mut copying = pin!(self.copy_both_ways(&mut client, &mut backend, &mut sent_bytes));
+            tokio::select! {
+                result = &mut copying => result.is_ok(),
+                () = self.instance_end() => matches!(timeout(ENDED_GRACE, copying).await, Ok(Ok(()))),
+                () = self.permit.evicted.raised() => false,
+            }
+        };
+
+        if !is_orderly {
+            client.stream.reset();
+            backend.stream.reset();
+        }
+        sent_bytes
+    }
+
+    async fn instance_end(&self) {
+        match &self.instance {
+            Some(instance) => instance.ended.raised().await,
+            None => std::future::pending().await,
         }
     }
-    sent_bytes
+
+    async fn copy_both_ways(
+        &self,
+        client: &mut TunnelEnd,
+        backend: &mut TunnelEnd,
+        sent_bytes: &mut u64,
+    ) -> io::Result<()> {
+        let (from_client, to_client) = tokio::io::split(&mut client.stream);
+        let (from_backend, to_backend) = tokio::io::split(&mut backend.stream);
+        let active_ms = &self.permit.active_ms;
+        let mut received_bytes = 0;
+
+        let mut upload = pin!(copy(client.early.chain(from_client), to_backend, active_ms, &mut received_bytes));
+        let mut download = pin!(copy(backend.early.chain(from_backend), to_client, active_ms, sent_bytes));
+        let other_direction = tokio::select! {
+            result = &mut upload => result.map(|()| download)?,
+            result = &mut download => result.map(|()| upload)?,
+            () = silence(active_ms, self.idle_timeout) => return Ok(()),
+        };
+
+        tokio::select! {
+            result = other_direction => result,
+            () = silence(active_ms, self.idle_timeout.min(self.half_closed_timeout)) => Ok(()),
+        }
+    }
 }
 
+/// Copies one direction, and fails only if reading does. A peer that takes no more may still have sent last words.
 async fn copy(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
@@ -91,16 +173,26 @@ async fn copy(
 ) -> io::Result<()> {
     // Its pages are touched only as far as bytes arrive.
     let mut buffer = Vec::with_capacity(BUFFER_BYTES);
-    while from.read_buf(&mut buffer).await? > 0 {
-        to.write_all(&buffer).await?;
-        to.flush().await?;
+    loop {
+        match from.read_buf(&mut buffer).await {
+            Ok(0) => break,
+            Ok(_) => {}
+            // Many programs close TLS without its final alert.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
+            Err(error) => return Err(error),
+        }
+        if to.write_all(&buffer).await.is_err() || to.flush().await.is_err() {
+            return Ok(());
+        }
+
         *copied_bytes += buffer.len() as u64;
         active_ms.store(now_ms(), Relaxed);
         buffer.clear();
     }
 
     active_ms.store(now_ms(), Relaxed);
-    to.shutdown().await
+    let _ = to.shutdown().await;
+    Ok(())
 }
 
 /// Returns once nothing has been copied for `timeout`.

@@ -7,12 +7,16 @@ use std::time::Duration;
 use anyhow::Result;
 use overlay_control::api::TicketInfo;
 use overlay_wire::mesh::Side;
+use tokio::time::timeout;
 
+use super::OPENING_TIMEOUT;
+use super::connection::has_left_mesh;
 use super::opening::{Opening, Start};
+use crate::clients::ClientId;
 use crate::clock::now_ms;
 use crate::observe::Event;
 use crate::request::Mode;
-use crate::shared::Shared;
+use crate::shared::{Shared, Stage};
 use crate::tickets::Ticket;
 use crate::upstream::Ends;
 
@@ -21,12 +25,23 @@ const TABLES_TIMEOUT_MS: u64 = 3000;
 const TABLES_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(super) async fn open(mut opening: Opening) -> Result<()> {
-    let Some(ticket) = redeem_ticket(&mut opening).await else { return Ok(()) };
+    let Some(ticket) = timeout(OPENING_TIMEOUT, redeem_ticket(&mut opening)).await? else { return Ok(()) };
     if ticket.side == Side::Client {
         wait_for_service(opening.shared, opening.ends.server).await;
     }
 
-    match opening.read_start().await? {
+    // Pools open connections long before they use them.
+    let start = loop {
+        if let Ok(start) = timeout(OPENING_TIMEOUT, opening.read_start()).await {
+            break start?;
+        }
+        if opening.shared.has_reached(Stage::Replaced)
+            || has_left_mesh(opening.shared, ticket.side, opening.ends.server)
+        {
+            return Ok(());
+        }
+    };
+    match start {
         Start::Data => opening.serve_http(Mode::Mesh(ticket)).await,
         Start::Closed => Ok(()),
     }
@@ -42,7 +57,7 @@ async fn redeem_ticket(opening: &mut Opening) -> Option<Arc<Ticket>> {
     };
 
     let TicketInfo { client, client_name, called, .. } = resolved.info();
-    if !opening.permit.assign_in_mesh(*client, client_name, &shared.tables.load().settings) {
+    if !shared.clients.admit(&opening.permit, ClientId::in_mesh(*client, client_name), &shared.tables.load().settings) {
         shared.observers.general.count(Event::ConnectionRefused);
         return None;
     }

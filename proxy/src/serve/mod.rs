@@ -10,6 +10,7 @@ mod passthrough;
 mod site;
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_routes::rewrite::Scheme;
@@ -18,6 +19,7 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 
 pub(crate) use self::listen::{listen, prepare};
+
 use self::opening::Opening;
 use crate::observe::Event;
 use crate::request::Network;
@@ -74,15 +76,16 @@ pub(crate) async fn accept(shared: &'static Shared, listener: TcpListener, kind:
     }
 }
 
-/// Serves a new connection in the background, or closes it if it exceeds a limit.
+/// Serves a new connection in the background, or closes it if there is no room for it.
 pub(crate) fn admit(shared: &'static Shared, kind: ListenerKind, socket: Socket, ends: Ends) {
     let settings = &shared.tables.load().settings;
     let peer = ends.client.ip();
     let expects_proxy_header = kind.may_have_load_balancer() && is_in(&settings.proxy_protocol, peer);
-    let is_intermediary = kind == ListenerKind::Mesh || expects_proxy_header || is_in(&settings.trusted, peer);
+    let is_client_unknown = kind == ListenerKind::Mesh || expects_proxy_header;
+    shared.clients.supervision.call_once(|| drop(tokio::spawn(check_memory(shared))));
 
-    if let Some(mut permit) = shared.clients.admit(settings)
-        && (is_intermediary || permit.assign(peer, settings))
+    if let Some(permit) = shared.clients.accept(peer, settings)
+        && (is_client_unknown || opening::admit_public(shared, &permit, peer))
     {
         let opening = Opening { shared, socket, buffered: Vec::new(), ends, permit, expects_proxy_header };
         tokio::spawn(open(opening, kind));
@@ -91,17 +94,29 @@ pub(crate) fn admit(shared: &'static Shared, kind: ListenerKind, socket: Socket,
     }
 }
 
+async fn check_memory(shared: &'static Shared) {
+    loop {
+        let interval = shared.clients.check_memory(&shared.tables.load().settings);
+        tokio::time::sleep(interval).await;
+    }
+}
+
 /// Finds out what a connection speaks, and hands it to a new task that holds only what this protocol needs.
 async fn open(opening: Opening, kind: ListenerKind) {
     let shared = opening.shared;
     let client = opening.ends.client;
+    let permit = Arc::clone(&opening.permit);
 
-    let result = match kind {
-        ListenerKind::Site { scheme, network } => timeout(OPENING_TIMEOUT, site::open(opening, scheme, network)).await,
-        ListenerKind::Gateway { port } => timeout(OPENING_TIMEOUT, gateway::open(opening, port)).await,
-        ListenerKind::Mesh => timeout(OPENING_TIMEOUT, mesh::open(opening)).await,
-    };
-    if let Err(error) = result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+    let opened = std::pin::pin!(async {
+        match kind {
+            ListenerKind::Site { scheme, network } => {
+                timeout(OPENING_TIMEOUT, site::open(opening, scheme, network)).await?
+            }
+            ListenerKind::Gateway { port } => timeout(OPENING_TIMEOUT, gateway::open(opening, port)).await?,
+            ListenerKind::Mesh => mesh::open(opening).await,
+        }
+    });
+    if let Some(Err(error)) = permit.evicted.unless_raised(opened).await {
         shared.observers.general.count(Event::OpeningFailed);
         tracing::debug!(%client, %error, "a connection has ended before its first request");
     }

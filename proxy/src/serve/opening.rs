@@ -1,5 +1,6 @@
 //! The first bytes of a connection: a PROXY header, and the preface that tells HTTP/2 from HTTP/1.1.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
@@ -8,7 +9,7 @@ use overlay_routes::values::is_in;
 use tokio::io::AsyncReadExt as _;
 
 use super::connection::{self, Protocol};
-use crate::clients::ConnectionPermit;
+use crate::clients::{ClientId, ConnectionPermit};
 use crate::request::{Caller, Mode};
 use crate::shared::Shared;
 use crate::socket::Socket;
@@ -28,7 +29,7 @@ pub(super) struct Opening {
     /// The bytes that have been read from it.
     pub(super) buffered: Vec<u8>,
     pub(super) ends: Ends,
-    pub(super) permit: ConnectionPermit,
+    pub(super) permit: Arc<ConnectionPermit>,
     pub(super) expects_proxy_header: bool,
 }
 
@@ -80,12 +81,24 @@ impl Opening {
         };
         self.buffered.drain(..length);
 
-        let Some((client, server)) = addresses else { return Ok(()) };
-        self.ends = Ends { client, server };
-
-        let settings = &self.shared.tables.load().settings;
-        let has_room = is_in(&settings.trusted, client.ip()) || self.permit.assign(client.ip(), settings);
-        ensure!(has_room, "the client has too many connections");
+        let has_room = match addresses {
+            Some((client, server)) => {
+                self.ends = Ends { client, server };
+                admit_public(self.shared, &self.permit, client.ip())
+            }
+            None => self.shared.clients.admit_intermediary(&self.permit, &self.shared.tables.load().settings),
+        };
+        ensure!(has_room, "there is no room for the connection");
         Ok(())
+    }
+}
+
+/// Finds room for a connection to a site or a Gateway.
+pub(super) fn admit_public(shared: &Shared, permit: &Arc<ConnectionPermit>, client: IpAddr) -> bool {
+    let settings = &shared.tables.load().settings;
+    if is_in(&settings.trusted, client) {
+        shared.clients.admit_intermediary(permit, settings)
+    } else {
+        shared.clients.admit(permit, ClientId::public(client), settings)
     }
 }

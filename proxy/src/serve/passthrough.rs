@@ -16,7 +16,7 @@ use super::opening::Opening;
 use crate::clients::ConnectionPermit;
 use crate::clock::now_ms;
 use crate::observe::{Event, Record};
-use crate::request::join;
+use crate::request::{HALF_CLOSED_TIMEOUT, Tunnel};
 use crate::shared::Shared;
 use crate::stream::Stream;
 use crate::tables::{Backend, CompiledSite};
@@ -32,7 +32,7 @@ pub(super) struct RawConnection {
     pub(super) shared: &'static Shared,
     pub(super) stream: Stream,
     pub(super) ends: Ends,
-    pub(super) permit: ConnectionPermit,
+    pub(super) permit: Arc<ConnectionPermit>,
 }
 
 impl From<Opening> for RawConnection {
@@ -46,12 +46,18 @@ pub(super) async fn to_daemon(connection: RawConnection, daemon: SocketAddr) {
     let Ok(socket) = dial(daemon).await else {
         return connection.shared.observers.general.count(Event::StreamRefused);
     };
-    join(connection.stream, Stream::Plain(socket, Bytes::new()), STREAM_IDLE_TIMEOUT).await;
+    let tunnel = Tunnel {
+        permit: connection.permit,
+        instance: None,
+        idle_timeout: STREAM_IDLE_TIMEOUT,
+        half_closed_timeout: HALF_CLOSED_TIMEOUT,
+    };
+    tunnel.join(connection.stream.into(), Stream::Plain(socket, Bytes::new()).into()).await;
 }
 
 /// The connection counts as one request, with status 200 once an instance has it. Plain TCP has an empty `server_name`.
 pub(super) async fn to_site(connection: RawConnection, compiled: Arc<CompiledSite>, server_name: String) {
-    let RawConnection { shared, stream, ends, permit: _permit } = connection;
+    let RawConnection { shared, stream, ends, permit } = connection;
     let Some(rule) = compiled.site.rules.first() else { return };
     let Some(plan) = compiled.plans.first() else { return };
     let mut record = Record::new(&shared.observers, Instant::now(), shared.tables.load().interest());
@@ -82,8 +88,14 @@ pub(super) async fn to_site(connection: RawConnection, compiled: Arc<CompiledSit
     };
     record.begin_response(StatusCode::OK);
 
+    let tunnel = Tunnel {
+        permit,
+        instance: Some(Arc::clone(&instance)),
+        idle_timeout: rule.idle_timeout(),
+        half_closed_timeout: HALF_CLOSED_TIMEOUT,
+    };
     instance.health.in_flight.fetch_add(1, Relaxed);
-    record.sent_bytes = join(stream, upstream, rule.idle_timeout()).await;
+    record.sent_bytes = tunnel.join(stream.into(), upstream.into()).await;
     instance.health.in_flight.fetch_sub(1, Relaxed);
 }
 
@@ -102,6 +114,14 @@ async fn connect(backend: &Backend, ends: Ends, record: &mut Record) -> Result<(
 
         let result = backend.transport.open(instance.address, Protocol::Http1, ends).await;
         instance.health.note(if result.is_ok() { Outcome::Answered } else { Outcome::Unreachable }, now_ms());
+        match &result {
+            Ok(_) => instance.failures.note_response(0),
+            Err(error) => {
+                instance.failures.note(0, error.reason, &error.cause);
+                record.describe(|line| line.cause = Some(error.cause.clone()));
+            }
+        }
+
         let reason = match result.map_err(|error| error.reason) {
             Ok(stream) => return Ok((stream, instance)),
             Err(reason) if tried.len() == MAX_ATTEMPTS => return Err(reason),

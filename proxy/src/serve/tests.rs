@@ -5,17 +5,15 @@ use crate::testing::http2::{self, PREFACE, SETTINGS};
 use crate::testing::{CLIENT, Kind, OK, OTHER_CLIENT, in_every_mode, serve, sleep_secs, until_idle};
 
 #[tokio::test(start_paused = true)]
-async fn connection_beyond_a_limit_is_closed_until_another_ends() {
+async fn connection_beyond_a_clients_limit_is_closed_until_another_ends() {
     in_every_mode("", async |mut proxy, _backend| {
-        proxy.configure("max_connections = 30\nmax_client_connections = 20");
+        proxy.configure("max_client_connections = 20");
 
         let mut open: Vec<_> = (0..20).map(|_| proxy.connect()).collect();
         until_idle().await;
         assert!(proxy.connect().is_closed().await);
 
-        open.extend((0..10).map(|_| proxy.connect_from(OTHER_CLIENT)));
-        assert!(proxy.connect_from(OTHER_CLIENT).is_closed().await);
-        assert_eq!(proxy.take_count("connection_refused"), 2);
+        assert_eq!(proxy.take_count("connection_refused"), 1);
 
         open.remove(0);
         until_idle().await;
@@ -26,7 +24,8 @@ async fn connection_beyond_a_limit_is_closed_until_another_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn client_without_a_whole_request_is_closed_after_ten_seconds() {
-    in_every_mode("", async |proxy, _backend| {
+    for kind in [Kind::Site, Kind::Gateway] {
+        let (proxy, _backend) = serve(kind, "");
         for (sent, event) in [("", "opening_failed"), ("GET / HTTP/1.1\r\n", "slow_client")] {
             let mut wire = proxy.connect();
             wire.write(sent).await;
@@ -37,8 +36,7 @@ async fn client_without_a_whole_request_is_closed_after_ten_seconds() {
             assert!(wire.is_closed().await);
             assert_eq!(proxy.take_count(event), 1);
         }
-    })
-    .await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -74,7 +72,8 @@ async fn client_that_stops_reading_is_closed_after_a_minute() {
 
 #[tokio::test(start_paused = true)]
 async fn responses_that_a_client_leaves_queued_count_against_its_limit() {
-    let (proxy, backend) = serve(Kind::Site, "cache = true");
+    let (mut proxy, backend) = serve(Kind::Site, "cache = true");
+    proxy.configure("max_client_connections = 256");
     backend.set_body("x".repeat(60_000));
     assert_eq!(proxy.request("GET web", &["X-Respond: Cache-Control: max-age=600"]).await.verdict(), OK);
 

@@ -1,4 +1,9 @@
-//! Raw frames of HTTP/2, including those that no client library would send (RFC 9113).
+//! A client of HTTP/2, and the raw frames that no client library would send (RFC 9113).
+
+use bytes::Bytes;
+use h2::client::{ResponseFuture, SendRequest};
+use h2::{RecvStream, SendStream};
+use hyper::Request;
 
 use super::Wire;
 
@@ -50,4 +55,37 @@ pub(crate) async fn read_data(wire: &mut Wire) -> Option<String> {
             _ => {}
         }
     }
+}
+
+pub(crate) struct Channel(SendRequest<Bytes>);
+
+/// A request whose body is still open.
+pub(crate) struct Call {
+    pub(crate) body: SendStream<Bytes>,
+    pub(crate) response: ResponseFuture,
+}
+
+impl Channel {
+    pub(crate) async fn open(wire: Wire) -> Self {
+        let (sender, connection) = h2::client::handshake(wire.0).await.unwrap();
+        tokio::spawn(connection);
+        Self(sender)
+    }
+
+    /// Begins `POST web/`.
+    pub(crate) fn post(&mut self, headers: &[(&str, &str)]) -> Call {
+        let mut request = Request::post("http://web/");
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        let (response, body) = self.0.clone().send_request(request.body(()).unwrap(), false).unwrap();
+        Call { body, response }
+    }
+}
+
+pub(crate) async fn read_body(body: &mut RecvStream) -> Result<(), h2::Error> {
+    while let Some(chunk) = body.data().await {
+        body.flow_control().release_capacity(chunk?.len())?;
+    }
+    Ok(())
 }

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
-use tokio::time::timeout;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until, timeout};
 
 /// The paused time after which a test fails instead of hanging. It exceeds all of the proxy's default timeouts.
 const PATIENCE: Duration = Duration::from_secs(2 * 3600);
@@ -58,6 +59,16 @@ pub(crate) struct Wire(pub(crate) BufReader<Box<dyn Io>>);
 impl Wire {
     pub(crate) fn new(io: impl Io + 'static) -> Self {
         Self(BufReader::new(Box::new(io)))
+    }
+
+    /// The same connection at a distance, with this delay in each direction.
+    pub(crate) fn delayed(self, delay: Duration) -> Self {
+        let (near, far) = crate::socket::memory::pipe();
+        let (from_near, to_near) = tokio::io::split(far);
+        let (from_peer, to_peer) = tokio::io::split(self.0);
+        tokio::spawn(relay(from_near, to_peer, delay));
+        tokio::spawn(relay(from_peer, to_near, delay));
+        Self::new(near)
     }
 
     /// Sends a request such as `GET web/cart`, and reads the response.
@@ -136,4 +147,21 @@ impl Wire {
         let length = timeout(PATIENCE, self.0.read_line(&mut line)).await.unwrap().ok()?;
         (length > 0).then_some(line)
     }
+}
+
+async fn relay(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, delay: Duration) {
+    let (sender, mut in_transit) = mpsc::unbounded_channel();
+    let reading = async move {
+        let mut buffer = vec![0; 64 * 1024];
+        while let Ok(length @ 1..) = from.read(&mut buffer).await {
+            let _ = sender.send((Instant::now() + delay, buffer[..length].to_vec()));
+        }
+    };
+    let writing = async move {
+        while let Some((arrival, bytes)) = in_transit.recv().await {
+            sleep_until(arrival).await;
+            let _ = to.write_all(&bytes).await;
+        }
+    };
+    tokio::join!(reading, writing);
 }

@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use hyper::client::conn::{http1, http2};
 use parking_lot::Mutex;
 
-use super::speak::MAX_STREAMS;
-use super::upload::Payload;
+use super::http1::Http1Connection;
+use super::http2::Http2Connection;
 use crate::clock::now_ms;
 
 /// How long a connection of HTTP/1.1 stays idle. Many servers close theirs after 5 s, and a request could cross that.
 const HTTP1_IDLE_MS: u64 = 3000;
-/// The same for HTTP/2, where a server says which requests it has not begun.
+/// The age up to which no server closes one. The shortest usual timeout is a second, and a round trip comes off that.
+const HTTP1_FRESH_MS: u64 = 400;
+/// How long a connection of HTTP/2 stays idle. There, a server says which requests it has not begun.
 const HTTP2_IDLE_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
@@ -25,34 +26,31 @@ pub(crate) struct Connections {
     is_private: bool,
 }
 
+/// The idle connections that a request can use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reuse {
+    /// It can be sent again if the server closes at that moment.
+    Any,
+    OnlyFresh,
+}
+
 #[derive(Debug)]
-pub(super) struct Http1Connection {
+pub(super) struct Idle {
+    pub(super) connection: Http1Connection,
+    pub(super) last_use: LastUse,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LastUse {
     pub(super) transport_id: u64,
-    pub(super) sender: http1::SendRequest<Payload>,
-}
-
-/// Room for one request on a connection of HTTP/2.
-pub(super) struct Http2Stream {
-    pub(super) sender: http2::SendRequest<Payload>,
-    pub(super) slot: StreamSlot,
-}
-
-/// A token that counts as one stream of its connection until it is dropped.
-#[derive(Debug)]
-pub(super) struct StreamSlot(Arc<()>);
-
-#[derive(Debug)]
-struct Idle {
-    connection: Http1Connection,
-    since_ms: u64,
+    /// When the response began. The server may have been idle since then, however long the client took to read it.
+    pub(super) responded_ms: u64,
 }
 
 #[derive(Debug)]
 struct Multiplexed {
     transport_id: u64,
-    sender: http2::SendRequest<Payload>,
-    /// Each [`StreamSlot`] holds a clone.
-    slots: Arc<()>,
+    connection: Arc<Http2Connection>,
     used_ms: u64,
 }
 
@@ -65,78 +63,81 @@ impl Connections {
         self.idle.lock().is_empty() && self.multiplexed.lock().is_empty()
     }
 
-    pub(super) fn take_idle(&self, transport_id: u64, now_ms: u64) -> Option<http1::SendRequest<Payload>> {
+    /// Takes the newest connection. One that is too old is closed, because a new one will take its place.
+    pub(super) fn take_idle(&self, transport_id: u64, reuse: Reuse, now_ms: u64) -> Option<Idle> {
         let mut all = self.idle.lock();
         // Nobody sweeps private connections.
         if self.is_private {
-            all.retain(Idle::is_open);
+            all.retain(|idle| idle.connection.is_open());
         }
 
-        let index = all.iter().rposition(|idle| idle.connection.transport_id == transport_id && idle.is_open())?;
+        let index =
+            all.iter().rposition(|idle| idle.last_use.transport_id == transport_id && idle.connection.is_open())?;
         let newest = all.remove(index);
-        if newest.has_expired(now_ms) && !self.is_private {
-            return None;
-        }
-        Some(newest.connection.sender)
+        let is_usable = match reuse {
+            Reuse::Any => !newest.has_expired(now_ms),
+            Reuse::OnlyFresh => newest.is_fresh(now_ms),
+        };
+        (is_usable || self.is_private).then_some(newest)
     }
 
-    pub(super) fn add_idle(&self, connection: Http1Connection) {
-        if !connection.sender.is_closed() {
-            self.idle.lock().push(Idle { connection, since_ms: now_ms() });
+    pub(super) fn add_idle(&self, idle: Idle) {
+        if idle.connection.is_open() {
+            self.idle.lock().push(idle);
         }
     }
 
-    pub(super) fn take_stream(&self, transport_id: u64, now_ms: u64) -> Option<Http2Stream> {
+    /// Finds a connection of HTTP/2 with room. The reference counts as one stream until it is dropped.
+    pub(super) fn take_stream(&self, transport_id: u64, now_ms: u64) -> Option<Arc<Http2Connection>> {
         let mut all = self.multiplexed.lock();
-        all.retain(|connection| !connection.sender.is_closed());
+        all.retain(|known| known.connection.is_open());
 
-        let connection = all.iter_mut().find(|connection| {
-            connection.transport_id == transport_id && connection.in_flight() < MAX_STREAMS as usize
-        })?;
-        connection.used_ms = now_ms;
-        Some(connection.stream())
+        let known = all
+            .iter_mut()
+            .find(|known| known.transport_id == transport_id && known.connection.has_room_beside(known.in_flight()))?;
+        known.used_ms = now_ms;
+        Some(Arc::clone(&known.connection))
     }
 
     /// Adds a connection of HTTP/2, and takes its first stream.
-    pub(super) fn add_multiplexed(&self, transport_id: u64, sender: http2::SendRequest<Payload>) -> Http2Stream {
-        let connection = Multiplexed { transport_id, sender, slots: Arc::new(()), used_ms: now_ms() };
-        let stream = connection.stream();
-        self.multiplexed.lock().push(connection);
-        stream
+    pub(super) fn add_multiplexed(&self, transport_id: u64, connection: Http2Connection) -> Arc<Http2Connection> {
+        let connection = Arc::new(connection);
+        self.multiplexed.lock().push(Multiplexed {
+            transport_id,
+            connection: Arc::clone(&connection),
+            used_ms: now_ms(),
+        });
+        connection
     }
 
-    /// Sends no further request on the connection that a slot belongs to.
-    pub(super) fn retire(&self, slot: &StreamSlot) {
-        self.multiplexed.lock().retain(|connection| !Arc::ptr_eq(&connection.slots, &slot.0));
+    /// Sends no further request on a connection.
+    pub(super) fn retire(&self, connection: &Arc<Http2Connection>) {
+        self.multiplexed.lock().retain(|known| !Arc::ptr_eq(&known.connection, connection));
     }
 
     /// Closes the connections that have been idle for too long.
     pub(crate) fn sweep(&self, now_ms: u64) {
-        self.idle.lock().retain(|idle| !idle.has_expired(now_ms) && idle.is_open());
-        self.multiplexed.lock().retain(|connection| !connection.has_expired(now_ms));
+        self.idle.lock().retain(|idle| !idle.has_expired(now_ms) && idle.connection.is_open());
+        self.multiplexed.lock().retain(|known| !known.has_expired(now_ms));
     }
 }
 
 impl Idle {
-    fn is_open(&self) -> bool {
-        !self.connection.sender.is_closed()
+    pub(super) fn is_fresh(&self, now_ms: u64) -> bool {
+        now_ms < self.last_use.responded_ms + HTTP1_FRESH_MS
     }
 
     fn has_expired(&self, now_ms: u64) -> bool {
-        now_ms >= self.since_ms + HTTP1_IDLE_MS
+        now_ms >= self.last_use.responded_ms + HTTP1_IDLE_MS
     }
 }
 
 impl Multiplexed {
     fn in_flight(&self) -> usize {
-        Arc::strong_count(&self.slots) - 1
+        Arc::strong_count(&self.connection) - 1
     }
 
     fn has_expired(&self, now_ms: u64) -> bool {
         now_ms >= self.used_ms + HTTP2_IDLE_MS && self.in_flight() == 0
-    }
-
-    fn stream(&self) -> Http2Stream {
-        Http2Stream { sender: self.sender.clone(), slot: StreamSlot(Arc::clone(&self.slots)) }
     }
 }

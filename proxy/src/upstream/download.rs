@@ -1,46 +1,108 @@
-//! The body of an instance's response. It fails after too long a silence, and frees its connection once both bodies have ended.
+//! The body of an instance's response. It fails after too long a silence or when its instance ends, and frees its
+//! connection once both bodies have ended.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
-use tokio::time::{Instant, Sleep, sleep};
+use hyper::body::{Body, Frame, SizeHint};
+use tokio::runtime::Handle;
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-use super::BodyError;
 use super::lease::Lease;
+use super::pool::Instance;
+use super::task::Task;
 use super::upload::Upload;
+use crate::clients::Direction;
+use crate::protocol::{BodyError, Inbound, InstanceEnded, Requester};
 
-#[derive(Debug)]
+/// How long a body may wait in all after its instance has ended. A slow client still gets the bytes that have arrived.
+const ENDED_GRACE: Duration = Duration::from_millis(250);
+/// The longest pause of an upload whose response has ended.
+const UPLOAD_PAUSE: Duration = Duration::from_secs(60);
+
 pub(crate) struct Download {
-    source: Incoming,
+    source: Inbound,
     lease: Lease,
     upload: Option<Upload>,
+    requester: Option<Arc<Requester>>,
     idle_timeout: Duration,
     /// Made only if the body has to wait, which a short one does not.
-    timer: Option<Pin<Box<Sleep>>>,
-    /// Since when it waits.
+    watch: Option<Box<Watch>>,
+}
+
+struct Watch {
+    timer: Pin<Box<Sleep>>,
+    /// The wait for the instance's end; `None` after it.
+    instance_end: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
+    /// The rest of [`ENDED_GRACE`].
+    grace: Duration,
     silent_since: Option<Instant>,
-    has_ended: bool,
 }
 
 impl Download {
-    pub(super) fn new(source: Incoming, lease: Lease, upload: Option<Upload>, idle_timeout: Duration) -> Self {
-        Self { source, lease, upload, idle_timeout, timer: None, silent_since: None, has_ended: false }
+    pub(super) fn new(
+        mut source: Inbound,
+        lease: Lease,
+        upload: Option<Upload>,
+        requester: Option<&Arc<Requester>>,
+        idle_timeout: Duration,
+    ) -> Self {
+        if let Some(requester) = requester {
+            source.charge_to(&requester.permit, Direction::Download);
+        }
+        Self { source, lease, upload, requester: requester.cloned(), idle_timeout, watch: None }
     }
 
-    fn poll_silence(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let since = *self.silent_since.get_or_insert_with(Instant::now);
-        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(self.idle_timeout)));
+    pub(crate) fn instance(&self) -> &Arc<Instance> {
+        &self.lease.instance
+    }
 
-        loop {
-            ready!(timer.as_mut().poll(context));
-            let active = self.upload.as_ref().map_or(since, |upload| since.max(upload.progress().last_read));
-            if active + self.idle_timeout <= Instant::now() {
-                return Poll::Ready(());
-            }
-            timer.as_mut().reset(active + self.idle_timeout);
+    /// Returns the reason to wait for the instance no longer.
+    fn poll_silence(&mut self, context: &mut Context<'_>) -> Poll<BodyError> {
+        if self.requester.as_ref().is_some_and(|requester| requester.has_closed()) {
+            self.idle_timeout = self.idle_timeout.min(self.lease.pass_on_close());
+        }
+
+        let watch = self.watch.get_or_insert_with(|| Watch::new(&self.lease.instance, self.idle_timeout));
+        let since = *watch.silent_since.get_or_insert_with(Instant::now);
+        watch.instance_end.take_if(|end| end.as_mut().poll(context).is_ready());
+
+        if watch.instance_end.is_none() {
+            ready!(watch.poll_deadline(since + watch.grace, context));
+            return Poll::Ready(InstanceEnded.into());
+        }
+        let active = self.upload.as_ref().map_or(since, |upload| since.max(upload.progress().last_read));
+        ready!(watch.poll_deadline(active + self.idle_timeout, context));
+        Poll::Ready("the instance has been silent for too long".into())
+    }
+}
+
+impl Watch {
+    fn new(instance: &Arc<Instance>, idle_timeout: Duration) -> Box<Self> {
+        let instance = Arc::clone(instance);
+        Box::new(Self {
+            timer: Box::pin(sleep(idle_timeout)),
+            instance_end: Some(Box::pin(async move { instance.ended.raised().await })),
+            grace: ENDED_GRACE,
+            silent_since: None,
+        })
+    }
+
+    fn poll_deadline(&mut self, deadline: Instant, context: &mut Context<'_>) -> Poll<()> {
+        if self.timer.deadline() != deadline {
+            self.timer.as_mut().reset(deadline);
+        }
+        self.timer.as_mut().poll(context)
+    }
+
+    fn end_silence(&mut self) {
+        if let Some(since) = self.silent_since.take()
+            && self.instance_end.is_none()
+        {
+            self.grace = self.grace.saturating_sub(since.elapsed());
         }
     }
 }
@@ -52,24 +114,23 @@ impl Body for Download {
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let this = self.get_mut();
         let Poll::Ready(frame) = Pin::new(&mut this.source).poll_frame(context) else {
-            return this.poll_silence(context).map(|()| Some(Err("the instance has been silent for too long".into())));
+            return this.poll_silence(context).map(|error| Some(Err(error)));
         };
 
-        // hyper takes a reset with NO_ERROR for the end, even in the middle of a body.
-        if frame.is_none() && this.lease.stream.is_some() && !this.source.is_end_stream() {
-            return Poll::Ready(Some(Err("the instance has reset its answer".into())));
+        if let Some(watch) = &mut this.watch {
+            watch.end_silence();
+            if watch.grace.is_zero() && !this.source.is_end_stream() {
+                return Poll::Ready(Some(Err(InstanceEnded.into())));
+            }
         }
-
-        this.silent_since = None;
-        this.has_ended = frame.is_none();
         if matches!(frame, Some(Err(_))) {
-            this.lease.connection = None;
+            this.lease.last_use = None;
         }
-        Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
+        Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
-        self.has_ended || self.source.is_end_stream()
+        self.source.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -79,8 +140,33 @@ impl Body for Download {
 
 impl Drop for Download {
     fn drop(&mut self) {
-        if self.is_end_stream() && self.upload.as_ref().is_none_or(|upload| upload.progress().is_sent) {
+        if !self.source.is_end_stream() {
+            return;
+        }
+        if self.upload.as_ref().is_none_or(|upload| upload.progress().is_sent) {
             self.lease.keep_connection();
         }
+
+        if let Some(upload) = self.upload.take()
+            && let Some(requester) = self.requester.take()
+            && let Some(sending) = self.lease.take_unfinished_task()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            runtime.spawn(finish_upload(sending, upload, requester));
+        }
+    }
+}
+
+/// Lets an upload go on after the response, for an instance that responds first and reads later.
+async fn finish_upload(sending: Task, upload: Upload, requester: Arc<Requester>) {
+    let stalled = async {
+        while upload.progress().last_read.elapsed() < UPLOAD_PAUSE {
+            sleep_until(upload.progress().last_read + UPLOAD_PAUSE).await;
+        }
+    };
+    tokio::select! {
+        () = sending.finish() => {}
+        () = stalled => {}
+        () = requester.permit.evicted.raised() => {}
     }
 }

@@ -6,27 +6,26 @@ mod retry;
 mod send;
 
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 
 use hyper::Response;
 use hyper::http::request::Parts;
 use overlay_routes::{Reason, Rule};
 use tokio::time::{Instant, sleep};
 
-use self::failure::Failure;
+use self::failure::{AttemptResult, Failure};
 use self::retry::Retries;
 use super::client_pool::ClientPool;
 use super::connect::{Ends, Transport};
+use super::connections::Reuse;
 use super::download::Download;
 use super::lease::Lease;
 use super::logins::Session;
 use super::pool::{Instance, Pool};
 use super::upload::Content;
 use crate::clock::ms_at;
-
-/// The requests in flight to one service, unless the rule says otherwise. It leaves room for the other services.
-const DEFAULT_MAX_REQUESTS: u32 = 4096;
+use crate::protocol::Requester;
 
 /// A request to a service.
 #[derive(Debug)]
@@ -59,18 +58,64 @@ pub(crate) struct Attempts {
     pub(crate) ejections: u8,
     /// The cause of the last failure.
     pub(crate) cause: Option<String>,
+    /// The code with which the instance has reset the last attempt.
+    pub(crate) reset: Option<h2::Reason>,
+}
+
+/// One attempt of a call.
+struct Attempt<'a> {
+    call: &'a Call<'a>,
+    requester: Option<&'a Arc<Requester>>,
+    began: Instant,
+    reuse: Reuse,
+    /// Set as soon as the instance may have received any of the request.
+    is_sent: AtomicBool,
+    /// The cause of its failure, for people.
+    cause: OnceLock<String>,
+}
+
+impl Attempt<'_> {
+    /// Notes the cause of a failure, and returns the failure.
+    fn fail(&self, failure: Failure, cause: impl ToString) -> Failure {
+        let _ = self.cause.set(cause.to_string());
+        failure
+    }
+
+    /// A tunnel passes the close on by itself, after the client's last bytes.
+    fn has_client_closed(&self) -> bool {
+        !self.call.is_websocket && self.requester.is_some_and(|requester| requester.has_closed())
+    }
+
+    /// Passes the result on to the request's record and to the instance's.
+    fn report(self, result: &AttemptResult, instance: &Instance, attempts: &mut Attempts) {
+        let transport_id = self.call.transport.id;
+        let Err(failure) = *result else { return instance.failures.note_response(transport_id) };
+
+        attempts.cause = self.cause.into_inner();
+        attempts.reset = if let Failure::Reset(code) = failure { Some(code) } else { None };
+        if failure::outcome(result).is_some() {
+            let cause = attempts.cause.as_deref().unwrap_or(failure.reason().meaning());
+            instance.failures.note(transport_id, failure.reason(), cause);
+        }
+    }
 }
 
 impl Call<'_> {
+    /// Makes a call of the proxy's own.
     pub(crate) async fn exchange(&self, attempts: &mut Attempts) -> Result<Response<Download>, Reason> {
-        let max_requests = self.rule.max_requests.map_or(DEFAULT_MAX_REQUESTS, |limit| limit.get());
-        if self.pool.in_flight.load(Relaxed) >= max_requests {
-            return Err(Reason::BackendBusy);
-        }
+        self.exchange_for(None, attempts).await
+    }
+
+    /// Makes a call whose interim responses go to a client.
+    pub(crate) async fn exchange_for(
+        &self,
+        requester: Option<&Arc<Requester>>,
+        attempts: &mut Attempts,
+    ) -> Result<Response<Download>, Reason> {
         self.pool.budget.earn();
 
         let mut instance = self.first_instance(attempts.instance.take())?;
-        let mut began = self.started;
+        let mut began = Instant::now();
         let mut retries = Retries::default();
 
         loop {
@@ -80,16 +125,12 @@ impl Call<'_> {
             // The lease and the response are released before the pause.
             let retry = {
                 let mut lease = self.lease(instance);
-                let result = attempt::run(self, &mut lease, began).await;
-                match &result {
-                    Ok(_) => lease.instance.failures.note_response(self.transport.id),
-                    Err(Failure::Client(_) | Failure::Unsent | Failure::Stale) => {}
-                    Err(failure) => {
-                        let cause = lease.cause.take().unwrap_or_else(|| failure.reason().meaning().to_owned());
-                        lease.instance.failures.note(self.transport.id, failure.reason(), &cause);
-                        attempts.cause = Some(cause);
-                    }
-                }
+                let reuse = retries.reuse(self, attempts.count);
+                let attempt =
+                    Attempt { call: self, requester, began, reuse, is_sent: false.into(), cause: OnceLock::new() };
+                let result = attempt::run(&attempt, &mut lease).await;
+
+                attempt.report(&result, &lease.instance, attempts);
                 if retries.update_health(&lease, &result) {
                     attempts.ejections += 1;
                 }
@@ -97,7 +138,8 @@ impl Call<'_> {
                 let Some(retry) = retries.next(self, lease.instance.address, &result, attempts.count) else {
                     let response = result.map_err(Failure::reason)?;
                     let upload = self.content.upload().cloned();
-                    return Ok(response.map(|body| Download::new(body, lease, upload, self.rule.idle_timeout())));
+                    let idle_timeout = self.rule.idle_timeout();
+                    return Ok(response.map(|body| Download::new(body, lease, upload, requester, idle_timeout)));
                 };
                 retry
             };
@@ -108,6 +150,10 @@ impl Call<'_> {
             instance = retry.instance;
             began = Instant::now();
         }
+    }
+
+    fn speaks_http2(&self) -> bool {
+        self.transport.protocol.is_http2_for(self.head.version) && !self.is_websocket
     }
 
     fn first_instance(&self, preferred: Option<Arc<Instance>>) -> Result<Arc<Instance>, Reason> {

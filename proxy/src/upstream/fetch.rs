@@ -15,8 +15,9 @@ use overlay_control::api::call;
 use overlay_routes::values::Certificates;
 use tokio::time::timeout;
 
+use super::connect;
+use super::http1::Http1Connection;
 use super::upload::Payload;
-use super::{connect, speak};
 use crate::socket::Socket;
 use crate::stream::Stream;
 use crate::tls;
@@ -80,8 +81,9 @@ impl Fetcher {
         request.headers_mut().insert(header::HOST, uri.authority().map_or("", Authority::as_str).try_into()?);
         request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
 
-        let mut sender = speak::speak_http1(stream).await?;
-        let (head, body) = sender.send_request(request.map(Payload::Whole)).await?.into_parts();
+        let mut connection = Http1Connection::open(stream).await?;
+        let request = connection.prepare(request.map(Payload::Whole));
+        let (head, body) = connection.sender.send_request(request).await?.into_parts();
         let body = Limited::new(body, MAX_BODY_BYTES).collect().await.map_err(|error| anyhow!("{error}"))?;
         Ok(Response::from_parts(head, body.to_bytes()))
     }

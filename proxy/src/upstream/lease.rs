@@ -3,12 +3,21 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use overlay_routes::balance::{Health, Outcome};
 
 use super::client_pool::{ClientPool, ClientUpstream};
-use super::connections::{Connections, Http1Connection, StreamSlot};
+use super::connections::{Connections, Idle, LastUse};
+use super::http1::Http1Connection;
+use super::http2::Http2Connection;
 use super::pool::{Instance, Pool};
+use super::task::Task;
+
+/// The longest silence of an instance that knows that the client has closed. The client has most likely left.
+pub(super) const CLOSED_CLIENT_TIMEOUT: Duration = Duration::from_secs(300);
+/// The same over HTTP/2, which can tell an instance only by cancelling the request.
+pub(super) const CLOSED_CLIENT_TIMEOUT_HTTP2: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Lease {
@@ -18,12 +27,13 @@ pub(super) struct Lease {
     client: Option<Arc<ClientUpstream>>,
     /// The connections that carry the client's login.
     private: Option<Arc<Connections>>,
-    /// Its connection of HTTP/1.1, if that may serve another request.
-    pub(super) connection: Option<Http1Connection>,
+    pub(super) http1: Option<Http1Connection>,
+    /// Set if that connection may serve another request.
+    pub(super) last_use: Option<LastUse>,
     /// Its place on a connection of HTTP/2.
-    pub(super) stream: Option<StreamSlot>,
-    /// The cause of its failure, for people.
-    pub(super) cause: std::sync::OnceLock<String>,
+    pub(super) http2: Option<Arc<Http2Connection>>,
+    /// The task that sends the rest of its body there.
+    pub(super) upload: Option<Task>,
 }
 
 impl Lease {
@@ -42,16 +52,11 @@ impl Lease {
             instance,
             client,
             private,
-            connection: None,
-            stream: None,
-            cause: Default::default(),
+            http1: None,
+            last_use: None,
+            http2: None,
+            upload: None,
         }
-    }
-
-    /// Notes the cause of a failure, and returns the failure.
-    pub(super) fn explain<F>(&self, failure: F, cause: String) -> F {
-        let _ = self.cause.set(cause);
-        failure
     }
 
     /// The address at which a new connection is opened.
@@ -77,14 +82,14 @@ impl Lease {
     pub(super) fn note_bound_logins(&mut self) {
         self.instance.binds_logins.store(true, Relaxed);
         if self.private.is_none() {
-            self.connection = None;
+            self.last_use = None;
             self.retire_http2_connection();
         }
     }
 
     pub(super) fn retire_http2_connection(&self) {
-        if let Some(slot) = &self.stream {
-            self.connections().retire(slot);
+        if let Some(connection) = &self.http2 {
+            self.connections().retire(connection);
         }
     }
 
@@ -101,9 +106,25 @@ impl Lease {
 
     /// Keeps the connection for the next request. Both bodies must have ended.
     pub(super) fn keep_connection(&mut self) {
-        if let Some(connection) = self.connection.take() {
-            self.connections().add_idle(connection);
+        // A server that has responded early may never read the rest.
+        if let Some(last_use) = self.last_use
+            && let Some(connection) = self.http1.take_if(|connection| connection.control.blocked_since_ms().is_none())
+        {
+            self.connections().add_idle(Idle { connection, last_use });
         }
+    }
+
+    /// Takes the task that may still be sending the request.
+    pub(super) fn take_unfinished_task(&mut self) -> Option<Task> {
+        let task = self.http1.take().map(Http1Connection::into_task).or(self.upload.take());
+        task.filter(|task| !task.is_finished())
+    }
+
+    /// Tells the instance that the client has closed its side, and returns the silence that it is still allowed.
+    pub(super) fn pass_on_close(&self) -> Duration {
+        let Some(connection) = &self.http1 else { return CLOSED_CLIENT_TIMEOUT_HTTP2 };
+        connection.control.shut_down();
+        CLOSED_CLIENT_TIMEOUT
     }
 }
 

@@ -7,10 +7,12 @@ mod download;
 mod exchange;
 mod failures;
 mod fetch;
+mod http1;
+mod http2;
 mod lease;
 mod logins;
 mod pool;
-mod speak;
+mod task;
 mod upload;
 
 pub(crate) use client_pool::ClientPool;
@@ -22,5 +24,11 @@ pub(crate) use logins::{Logins, Session};
 pub(crate) use pool::{Instance, Member, Pool};
 pub(crate) use upload::{Content, Upload};
 
-/// The error of a body.
-pub(crate) type BodyError = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) use crate::protocol::BodyError;
+
+/// The most bytes of a response's head, and of one read of its body.
+const MAX_HEAD_BYTES: usize = 128 * 1024;
+
+pub(crate) fn in_flight(pool: &Pool) -> u32 {
+    pool.in_flight.load(std::sync::atomic::Ordering::Relaxed)
+}

@@ -1,17 +1,18 @@
 //! The body of a request. Its start is kept, so that it can be replayed to another instance or to a mirror.
 
+use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use hyper::Version;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::HeaderMap;
+use hyper::body::{Body, Frame, SizeHint};
 use overlay_routes::Reason;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::BodyError;
+use crate::protocol::{BodyError, RequestBody};
 
 /// The most bytes that are kept for a replay.
 const MAX_REPLAY_BYTES: u64 = 64 * 1024;
@@ -26,13 +27,22 @@ pub(crate) enum Content {
 }
 
 /// A body that comes from a client.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(crate) struct Upload(Arc<Mutex<State>>);
 
-#[derive(Debug)]
+impl fmt::Debug for Upload {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.progress().fmt(formatter)
+    }
+}
+
+/// Removes the trailers that could pass for fields which a rule has checked or set.
+type TrailerScreen = Box<dyn Fn(&mut HeaderMap) + Send + Sync>;
+
 struct State {
-    source: Incoming,
-    version: Version,
+    source: RequestBody,
+    screen: TrailerScreen,
+    trailers: Option<HeaderMap>,
     length: Option<u64>,
     max_bytes: u64,
     received_bytes: u64,
@@ -59,7 +69,7 @@ pub(super) struct Progress {
     pub(super) can_replay: bool,
 }
 
-/// The body that hyper sends. Trailers of requests are dropped, because no rule has seen them.
+/// The body that one attempt sends.
 #[derive(Debug)]
 pub(crate) enum Payload {
     Whole(Bytes),
@@ -121,11 +131,12 @@ impl Content {
 }
 
 impl Upload {
-    pub(crate) fn new(source: Incoming, version: Version, max_bytes: u64, now: Instant) -> Self {
+    pub(crate) fn new(source: RequestBody, screen: TrailerScreen, max_bytes: u64, now: Instant) -> Self {
         let length = source.size_hint().exact();
         Self(Arc::new(Mutex::new(State {
             source,
-            version,
+            screen,
+            trailers: None,
             length,
             max_bytes,
             received_bytes: 0,
@@ -154,12 +165,16 @@ impl State {
         self.waits_for_client = true;
         let frame =
             ready!(Pin::new(&mut self.source).poll_frame(context)).transpose().map_err(|_| Reason::Malformed)?;
-        // hyper takes a reset with NO_ERROR for the end, even in the middle of a body.
-        if frame.is_none() && self.version == Version::HTTP_2 && !self.source.is_end_stream() {
-            return Poll::Ready(Err(Reason::Malformed));
+        let mut chunk = None;
+        match frame.map(Frame::into_trailers) {
+            Some(Ok(mut trailers)) => {
+                (self.screen)(&mut trailers);
+                self.trailers = Some(trailers);
+            }
+            Some(Err(frame)) => chunk = frame.into_data().ok(),
+            None => {}
         }
 
-        let chunk = frame.and_then(|frame| frame.into_data().ok());
         self.waits_for_client = false;
         self.last_read = Instant::now();
         self.has_ended = chunk.is_none() || self.source.is_end_stream();
@@ -176,7 +191,7 @@ impl State {
 }
 
 impl Reader {
-    fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, BodyError>> {
+    fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, BodyError>> {
         let mut state = self.upload.0.lock();
         if state.attempt != self.attempt || state.fault.is_some() {
             return Poll::Ready(Err("the attempt was given up".into()));
@@ -195,10 +210,25 @@ impl Reader {
             }
         };
 
+        let Some(chunk) = chunk else {
+            let was_sent = std::mem::replace(&mut state.is_sent, true);
+            return Poll::Ready(Ok(if was_sent { None } else { state.trailers.clone().map(Frame::trailers) }));
+        };
+
         self.read_chunks += 1;
-        self.read_bytes += chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
-        state.is_sent = state.has_ended && self.read_bytes == state.received_bytes;
-        Poll::Ready(Ok(chunk))
+        self.read_bytes += chunk.len() as u64;
+        state.is_sent = state.has_ended && self.read_bytes == state.received_bytes && state.trailers.is_none();
+        Poll::Ready(Ok(Some(Frame::data(chunk))))
+    }
+}
+
+impl Drop for Reader {
+    /// HTTP/1.1 stops reading at the declared length, while a client of HTTP/2 may end its stream in a further frame.
+    fn drop(&mut self) {
+        let mut state = self.upload.0.lock();
+        if state.attempt == self.attempt && state.length == Some(self.read_bytes) {
+            state.is_sent = true;
+        }
     }
 }
 
@@ -207,12 +237,12 @@ impl Body for Payload {
     type Error = BodyError;
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let chunk = match self.get_mut() {
+        let frame = match self.get_mut() {
             Self::Whole(bytes) if bytes.is_empty() => None,
-            Self::Whole(bytes) => Some(std::mem::take(bytes)),
-            Self::Reader(reader) => ready!(reader.poll_chunk(context))?,
+            Self::Whole(bytes) => Some(Frame::data(std::mem::take(bytes))),
+            Self::Reader(reader) => ready!(reader.poll_frame(context))?,
         };
-        Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk))))
+        Poll::Ready(frame.map(Ok))
     }
 
     fn is_end_stream(&self) -> bool {

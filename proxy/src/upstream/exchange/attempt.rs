@@ -2,26 +2,28 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use hyper::{HeaderMap, StatusCode};
 use overlay_routes::Reason;
 use tokio::time::{Instant, sleep_until};
 
-use super::Call;
 use super::failure::{AttemptResult, Failure};
 use super::send::send;
-use crate::upstream::lease::Lease;
+use super::{Attempt, Call};
+use crate::protocol::grpc;
+use crate::upstream::lease::{CLOSED_CLIENT_TIMEOUT, CLOSED_CLIENT_TIMEOUT_HTTP2, Lease};
 
 /// How often a waiting request checks whether its instance still exists.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn run(call: &Call<'_>, lease: &mut Lease, began: Instant) -> AttemptResult {
+pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptResult {
+    let Attempt { call, began, .. } = *attempt;
     let instance = Arc::clone(&lease.instance);
-    let is_sent = AtomicBool::new(false);
+    let mut client_closed_at = None;
     let first_check = Deadlines::new(call, began, call.started).attempt.min(began + CHECK_INTERVAL);
-    let mut sending = pin!(send(call, lease, began, &is_sent));
+    let mut sending = pin!(send(attempt, lease));
     let mut timer = pin!(sleep_until(first_check));
 
     let failure = loop {
@@ -35,8 +37,17 @@ pub(super) async fn run(call: &Call<'_>, lease: &mut Lease, began: Instant) -> A
         }
 
         if instance.ended.is_raised() {
-            break if is_sent.load(Relaxed) { Failure::Stale } else { Failure::Unsent };
+            let failure = if attempt.is_sent.load(Relaxed) { Failure::Stale } else { Failure::Unsent };
+            break attempt.fail(failure, "the instance has ended");
         }
+        if attempt.has_client_closed() {
+            let timeout = if call.speaks_http2() { CLOSED_CLIENT_TIMEOUT_HTTP2 } else { CLOSED_CLIENT_TIMEOUT };
+            if client_closed_at.get_or_insert_with(Instant::now).elapsed() >= timeout {
+                break Failure::Client(Reason::ClientLeft);
+            }
+        }
+
+        invite_body(attempt);
         match check_deadlines(call, began) {
             Ok(next_check) => timer.as_mut().reset(next_check),
             Err(failure) => break failure,
@@ -48,6 +59,18 @@ pub(super) async fn run(call: &Call<'_>, lease: &mut Lease, began: Instant) -> A
     Err(body_fault.map_or(failure, Failure::Client))
 }
 
+/// Answers `Expect` for an instance that ignores it. In the mesh, the client copes with that as it does without one.
+fn invite_body(attempt: &Attempt<'_>) {
+    let is_in_mesh = attempt.call.downstream.client_pool.is_some();
+    if let Some(requester) = attempt.requester
+        && requester.awaits_continue()
+        && attempt.is_sent.load(Relaxed)
+        && !is_in_mesh
+    {
+        requester.inform(StatusCode::CONTINUE, HeaderMap::new());
+    }
+}
+
 /// Fails if time is up, and otherwise returns when to check again.
 fn check_deadlines(call: &Call<'_>, began: Instant) -> Result<Instant, Failure> {
     let now = Instant::now();
@@ -55,6 +78,11 @@ fn check_deadlines(call: &Call<'_>, began: Instant) -> Result<Instant, Failure> 
     let waits_for_client = progress.is_some_and(|progress| progress.waits_for_client);
     let deadlines = Deadlines::new(call, began, progress.map_or(call.started, |progress| progress.last_read));
 
+    if grpc::is_call(call.head)
+        && grpc::timeout(&call.head.headers).is_some_and(|timeout| now - call.started >= timeout)
+    {
+        return Err(Failure::Client(Reason::Timeout));
+    }
     if now >= deadlines.request {
         return Err(if waits_for_client { Failure::Client(Reason::ClientSlow) } else { Failure::RequestTimeout });
     }
@@ -74,7 +102,11 @@ struct Deadlines {
 
 impl Deadlines {
     fn new(call: &Call<'_>, began: Instant, last_progress: Instant) -> Self {
-        let request = last_progress.max(call.started) + call.rule.timeout();
+        // A gRPC server sends its head with its first message, so a quiet stream has none.
+        let is_open_ended = call.rule.timeout.is_none() && grpc::is_call(call.head);
+        let timeout = if is_open_ended { call.rule.idle_timeout() } else { call.rule.timeout() };
+
+        let request = last_progress.max(call.started) + timeout;
         let attempt = match call.rule.retry.as_ref().and_then(|retry| retry.timeout) {
             Some(timeout) => request.min(last_progress.max(began) + timeout.duration()),
             None => request,

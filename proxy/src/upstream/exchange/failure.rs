@@ -1,11 +1,13 @@
 //! The ways in which an attempt can fail, and what each means for the client and for the instance.
 
 use hyper::Response;
-use hyper::body::Incoming;
+
 use overlay_routes::Reason;
 use overlay_routes::balance::Outcome;
 
-pub(super) type AttemptResult = Result<Response<Incoming>, Failure>;
+use crate::protocol::Inbound;
+
+pub(super) type AttemptResult = Result<Response<Inbound>, Failure>;
 
 /// The end of an attempt without a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,6 +20,10 @@ pub(super) enum Failure {
     Broken,
     /// The same, through no fault of the instance: it may have closed an idle connection, or it has been removed.
     Stale,
+    /// The same on a connection that was idle for long enough to meet the instance's timeout.
+    Expired,
+    /// The instance has reset the request's stream.
+    Reset(h2::Reason),
     /// The attempt has used up its own time.
     AttemptTimeout,
     /// The whole request has.
@@ -31,7 +37,7 @@ impl Failure {
     pub(super) fn reason(self) -> Reason {
         match self {
             Self::Unreachable(reason) | Self::Client(reason) => reason,
-            Self::Unsent | Self::Broken | Self::Stale => Reason::BackendClosed,
+            Self::Unsent | Self::Broken | Self::Stale | Self::Expired | Self::Reset(_) => Reason::BackendClosed,
             Self::AttemptTimeout | Self::RequestTimeout => Reason::Timeout,
             Self::InvalidResponse => Reason::BackendInvalid,
         }
@@ -43,12 +49,18 @@ pub(super) fn outcome(result: &AttemptResult) -> Option<Outcome> {
     match result {
         Ok(response) if matches!(response.status().as_u16(), 502..=504) => Some(Outcome::Failed),
         Ok(_) => Some(Outcome::Answered),
-        // One rule's wrong TLS settings must not take the instance from the others.
-        Err(Failure::Unreachable(Reason::BackendTls)) => Some(Outcome::Failed),
+        // One rule's wrong TLS settings or protocol must not take the instance from the others.
+        Err(Failure::Unreachable(Reason::BackendTls | Reason::BackendClosed)) => Some(Outcome::Failed),
         Err(Failure::Unreachable(_)) => Some(Outcome::Unreachable),
-        Err(Failure::Unsent | Failure::Stale | Failure::Client(_)) => None,
-        Err(Failure::Broken | Failure::AttemptTimeout | Failure::RequestTimeout | Failure::InvalidResponse) => {
-            Some(Outcome::Failed)
-        }
+        Err(Failure::Unsent | Failure::Stale | Failure::Expired | Failure::Client(_)) => None,
+        // A gRPC server cancels a call at the client's own deadline.
+        Err(Failure::Reset(h2::Reason::CANCEL)) => None,
+        Err(
+            Failure::Broken
+            | Failure::Reset(_)
+            | Failure::AttemptTimeout
+            | Failure::RequestTimeout
+            | Failure::InvalidResponse,
+        ) => Some(Outcome::Failed),
     }
 }

@@ -13,6 +13,7 @@ use overlay_routes::balance::Outcome;
 use super::Call;
 use super::failure::{AttemptResult, Failure, outcome};
 use crate::clock::now_ms;
+use crate::upstream::connections::Reuse;
 use crate::upstream::lease::Lease;
 use crate::upstream::pool::Instance;
 
@@ -50,6 +51,13 @@ impl Retries {
         }
     }
 
+    /// Decides whether an attempt can risk a connection that the instance may be closing.
+    pub(super) fn reuse(&self, call: &Call<'_>, attempts: u8) -> Reuse {
+        let can_repeat =
+            call.content.upload().is_none() && rule_allows_retry(call, &Err(Failure::Expired), attempts - self.unsent);
+        if can_repeat && attempts == 1 { Reuse::Any } else { Reuse::OnlyFresh }
+    }
+
     /// Plans the attempt that follows one to `address`; `None` if its result is final.
     pub(super) fn next(
         &mut self,
@@ -76,14 +84,15 @@ impl Retries {
 
         let mut pause = None;
         if self.tried.contains(&instance.address) {
-            // A short pause cures neither of these.
-            if matches!(result, Err(Failure::Unreachable(Reason::ConnectTimeout | Reason::BackendTls))) {
+            // A pause does not cure this. A silent host may only be restarting its daemon.
+            if matches!(result, Err(Failure::Unreachable(Reason::BackendTls))) {
                 return None;
             }
             pause = Some(PAUSE * u32::from(attempts));
         }
 
-        if was_received {
+        // An idle timeout is no sign of overload, and the next attempt cannot meet one.
+        if was_received && !matches!(result, Err(Failure::Expired)) {
             if !call.pool.budget.spend() {
                 return None;
             }
@@ -99,7 +108,10 @@ fn rule_allows_retry(call: &Call<'_>, result: &AttemptResult, times_received: u8
     let retry = call.rule.retry.as_deref();
     let is_retriable = match result {
         Ok(response) => retry.is_some_and(|retry| retry.statuses.contains(&response.status().as_u16())),
-        Err(failure) => matches!(failure, Failure::Broken | Failure::Stale | Failure::AttemptTimeout),
+        Err(failure) => matches!(
+            failure,
+            Failure::Broken | Failure::Stale | Failure::Expired | Failure::Reset(_) | Failure::AttemptTimeout
+        ),
     };
 
     is_retriable

@@ -71,13 +71,13 @@ async fn refused_connection_is_tried_four_times_with_growing_pauses() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_host_is_tried_once() {
+async fn silent_host_is_tried_four_times() {
     in_every_mode("", async |proxy, backend| {
         memory::silence(backend.address);
         let began = Instant::now();
 
         assert_eq!(proxy.request("GET web", &[]).await.verdict(), (504, "connect_timeout"));
-        assert_eq!(began.elapsed().as_millis(), 3500);
+        assert_eq!(began.elapsed().as_millis(), 4 * 3500 + 60 + 120 + 180);
     })
     .await;
 }

@@ -1,0 +1,270 @@
+//! Decides who gives way at a limit.
+//!
+//! Ranking all users takes a pass over all of them. One ranking therefore serves every newcomer of a short period, so
+//! that a flood costs little.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+
+use super::permits::{ClientId, ConnectionPermit, RequestPermit};
+
+/// How long a ranking is used.
+const CURRENT_MS: u64 = 100;
+/// The silence after which anybody's connection counts as idle. Until then, its next request may well be on the way.
+const IDLE_MS: u64 = 5000;
+/// The most clients that a report names.
+const MAX_NAMED: usize = 8;
+
+/// The room that one connection or request takes.
+#[derive(Debug, Clone)]
+pub(super) struct Claim {
+    holder: Holder,
+    client: ClientId,
+    group: Option<Group>,
+    active_ms: u64,
+    /// 1, or its bytes if the room is memory.
+    pub(super) size: usize,
+}
+
+#[derive(Debug, Clone)]
+enum Holder {
+    Connection(Weak<ConnectionPermit>),
+    Request(Weak<RequestPermit>),
+}
+
+/// Many small clients that can crowd out the rest together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Group {
+    /// The clients of the mesh that are not in the cluster.
+    Outsiders,
+    /// The clients of one site, whose instances may hang.
+    Site(usize),
+}
+
+impl From<&Arc<ConnectionPermit>> for Claim {
+    fn from(permit: &Arc<ConnectionPermit>) -> Self {
+        let client = permit.client();
+        let group = client.is_outsider().then_some(Group::Outsiders);
+        let holder = Holder::Connection(Arc::downgrade(permit));
+        Self { holder, client, group, active_ms: permit.active_ms.load(Relaxed), size: 1 }
+    }
+}
+
+impl From<&Arc<RequestPermit>> for Claim {
+    fn from(permit: &Arc<RequestPermit>) -> Self {
+        let client = permit.client();
+        let group = if client.is_outsider() { Group::Outsiders } else { Group::Site(permit.site_id.load(Relaxed)) };
+        let holder = Holder::Request(Arc::downgrade(permit));
+        Self { holder, client, group: Some(group), active_ms: permit.active_ms.load(Relaxed), size: 1 }
+    }
+}
+
+impl Claim {
+    pub(super) fn is(&self, other: &Self) -> bool {
+        match (&self.holder, &other.holder) {
+            (Holder::Connection(own), Holder::Connection(other)) => own.ptr_eq(other),
+            (Holder::Request(own), Holder::Request(other)) => own.ptr_eq(other),
+            _ => false,
+        }
+    }
+
+    /// Whether its holder has neither ended nor been told to.
+    fn is_held(&self) -> bool {
+        match &self.holder {
+            Holder::Connection(permit) => permit.upgrade().is_some_and(|permit| !permit.evicted.is_raised()),
+            Holder::Request(permit) => permit.upgrade().is_some_and(|permit| !permit.evicted.is_raised()),
+        }
+    }
+
+    /// Its connection, if that has been without a request since the claim was made.
+    fn idle_connection(&self) -> Option<Arc<ConnectionPermit>> {
+        let Holder::Connection(permit) = &self.holder else { return None };
+        permit.upgrade().filter(|permit| permit.is_idle() && permit.active_ms.load(Relaxed) == self.active_ms)
+    }
+
+    /// Ends its holder, and returns whether that frees any room.
+    fn evict(&self) -> bool {
+        let was_held = self.is_held();
+        match &self.holder {
+            Holder::Connection(permit) => {
+                if let Some(permit) = permit.upgrade() {
+                    permit.evicted.raise();
+                }
+            }
+            Holder::Request(permit) => {
+                if let Some(permit) = permit.upgrade() {
+                    permit.evict();
+                }
+            }
+        }
+        was_held
+    }
+}
+
+/// The users of one kind of room. In each of its lists, the last claim gives way first.
+#[derive(Debug, Default)]
+pub(super) struct Ranking {
+    made_ms: u64,
+    shares: HashMap<IpAddr, Share>,
+    by_size: BTreeSet<(usize, IpAddr)>,
+    idle: Vec<Claim>,
+    /// The claims by which one group exceeds half of the room.
+    excess: Vec<Claim>,
+}
+
+/// One client's claims.
+#[derive(Debug, Default)]
+struct Share {
+    size: usize,
+    claims: Vec<Claim>,
+}
+
+impl Ranking {
+    pub(super) fn new(claims: impl Iterator<Item = Claim>, now_ms: u64) -> Self {
+        let mut claims: Vec<Claim> = claims.filter(Claim::is_held).collect();
+        claims.sort_by_cached_key(|claim| (claim.idle_connection().is_some(), claim.size, Reverse(claim.active_ms)));
+
+        let mut ranking = Self { made_ms: now_ms, excess: excess_of_largest_group(&claims), ..Self::default() };
+        for claim in claims {
+            let share = ranking.shares.entry(claim.client.address).or_default();
+            share.size += claim.size;
+            share.claims.push(claim);
+        }
+        ranking.by_size = ranking.shares.iter().map(|(address, share)| (share.size, *address)).collect();
+        ranking.idle = ranking.idle_connections(now_ms);
+        ranking
+    }
+
+    pub(super) fn is_current(&self, now_ms: u64) -> bool {
+        now_ms < self.made_ms + CURRENT_MS
+    }
+
+    /// Evicts one claim for the newcomer's sake, and returns whether any had to give way.
+    pub(super) fn make_room_for(&mut self, newcomer: Claim) -> bool {
+        let own_size = self.held_by(newcomer.client.address) + newcomer.size;
+        let has_room = self.evict_idle() || self.evict_larger_user(&newcomer, own_size) || self.evict_excess(&newcomer);
+
+        if has_room {
+            self.change_share(newcomer.client.address, |share| {
+                share.size += newcomer.size;
+                share.claims.insert(0, newcomer);
+            });
+        }
+        has_room
+    }
+
+    /// Evicts a claim of the largest user if that has more than `size`, and returns the size of the claim.
+    pub(super) fn evict_above(&mut self, size: usize) -> Option<usize> {
+        loop {
+            let &(_, address) = self.by_size.last().filter(|(largest, _)| *largest > size)?;
+            let claim = self.change_share(address, |share| {
+                let claim = share.claims.pop()?;
+                share.size -= claim.size;
+                Some(claim)
+            })?;
+
+            if claim.evict() {
+                return Some(claim.size);
+            }
+        }
+    }
+
+    /// Names the largest users with their sizes.
+    pub(super) fn largest_users(&self, show_size: impl Fn(usize) -> String) -> String {
+        let mut names = Vec::new();
+        for (size, address) in self.by_size.iter().rev().take(MAX_NAMED) {
+            let claim = self.shares.get(address).and_then(|share| share.claims.first());
+            names.extend(claim.map(|claim| format!("{} ({})", claim.client, show_size(*size))));
+        }
+
+        if self.by_size.len() > MAX_NAMED {
+            names.push(format!("and {} more", self.by_size.len() - MAX_NAMED));
+        }
+        names.join(", ")
+    }
+
+    /// The size of a client's share, without the short claims that have come and gone since the ranking was made.
+    fn held_by(&mut self, address: IpAddr) -> usize {
+        self.change_share(address, |share| {
+            while share.claims.first().is_some_and(|claim| !claim.is_held()) {
+                share.size -= share.claims.remove(0).size;
+            }
+            share.size
+        })
+    }
+
+    fn evict_idle(&mut self) -> bool {
+        while let Some(claim) = self.idle.pop() {
+            if claim.idle_connection().is_some() && claim.evict() {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Anybody can be an outsider, so one never ends the work of the cluster's own clients.
+    fn evict_larger_user(&mut self, newcomer: &Claim, own_size: usize) -> bool {
+        let largest = self.by_size.last().and_then(|(_, address)| self.shares.get(address)?.claims.first());
+        if newcomer.client.is_outsider() && largest.is_some_and(|claim| !claim.client.is_outsider()) {
+            return false;
+        }
+        self.evict_above(own_size).is_some()
+    }
+
+    fn evict_excess(&mut self, newcomer: &Claim) -> bool {
+        if newcomer.client.is_outsider() {
+            return false;
+        }
+        while let Some(claim) = self.excess.pop_if(|claim| claim.group != newcomer.group) {
+            if claim.evict() {
+                return true;
+            }
+        }
+        false
+    }
+
+    fn change_share<T>(&mut self, address: IpAddr, change: impl FnOnce(&mut Share) -> T) -> T {
+        let share = self.shares.entry(address).or_default();
+        self.by_size.remove(&(share.size, address));
+
+        let result = change(share);
+        if share.size > 0 {
+            self.by_size.insert((share.size, address));
+        }
+        result
+    }
+
+    /// The connections that have been silent for a while, and those on which a large user has just got a response.
+    fn idle_connections(&self, now_ms: u64) -> Vec<Claim> {
+        let largest = self.by_size.last().map_or(0, |(size, _)| *size);
+        let is_large = |claim: &Claim| self.shares[&claim.client.address].size * 2 > largest;
+
+        let mut idle = Vec::new();
+        for claim in self.shares.values().flat_map(|share| &share.claims) {
+            let Some(connection) = claim.idle_connection() else { continue };
+            if now_ms >= claim.active_ms + IDLE_MS || is_large(claim) && connection.has_had_request.load(Relaxed) {
+                idle.push(claim.clone());
+            }
+        }
+        idle.sort_by_cached_key(|claim| (is_large(claim), Reverse(claim.active_ms)));
+        idle
+    }
+}
+
+fn excess_of_largest_group(claims: &[Claim]) -> Vec<Claim> {
+    let mut counts = HashMap::<Group, usize>::new();
+    let mut excess = Vec::new();
+
+    for claim in claims {
+        let Some(group) = claim.group else { continue };
+        let count = counts.entry(group).or_default();
+        *count += 1;
+        if *count > claims.len().div_ceil(2) {
+            excess.push(claim.clone());
+        }
+    }
+    excess
+}

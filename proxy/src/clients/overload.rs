@@ -1,0 +1,125 @@
+//! Remembers the limits that were reached, and words them for `status`.
+
+use std::collections::BTreeMap;
+
+use overlay_control::ProblemCode;
+use overlay_control::api::Problem;
+use overlay_routes::ProxyDefinition;
+use parking_lot::Mutex;
+
+use crate::board::problem;
+use crate::clock::now_ms;
+
+/// How long `status` shows a limit after it was last reached.
+const SHOWN_MS: u64 = 60_000;
+/// How long a list of clients stands. Each new one is logged.
+const NAMED_MS: u64 = 10_000;
+
+/// The way in which a proxy is run, and so where its limits are set.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Deployment<'a> {
+    Sites { proxy: &'a str },
+    Gateway,
+    Mesh,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Limit {
+    /// `max_connections`.
+    Connections(u32),
+    /// The requests that this `max_connections` allows.
+    Requests(u32),
+    /// `max_client_connections`.
+    Client(u32),
+    Descriptors(u32),
+    Memory {
+        budget_bytes: usize,
+    },
+    Service {
+        name: String,
+        max_requests: u32,
+    },
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Incidents(Mutex<BTreeMap<Limit, Incident>>);
+
+#[derive(Debug, Default)]
+struct Incident {
+    clients: String,
+    named_ms: u64,
+    last_ms: u64,
+}
+
+impl Incidents {
+    pub(super) fn note(&self, limit: Limit, name_clients: impl FnOnce() -> String) {
+        let now_ms = now_ms();
+        let mut incidents = self.0.lock();
+        let incident = incidents.entry(limit).or_default();
+
+        incident.last_ms = now_ms;
+        if now_ms >= incident.named_ms + NAMED_MS {
+            incident.clients = name_clients();
+            incident.named_ms = now_ms;
+        }
+    }
+
+    pub(super) fn problems(&self, deployment: Deployment<'_>, limits: &ProxyDefinition) -> Vec<Problem> {
+        let now_ms = now_ms();
+        let mut incidents = self.0.lock();
+        incidents.retain(|limit, incident| now_ms < incident.last_ms + SHOWN_MS && !limit.has_changed(limits));
+        incidents.iter().map(|(limit, incident)| limit.problem(&incident.clients, deployment)).collect()
+    }
+}
+
+impl Limit {
+    fn has_changed(&self, limits: &ProxyDefinition) -> bool {
+        match self {
+            Self::Connections(value) | Self::Requests(value) => *value != limits.max_connections,
+            Self::Client(value) => *value != limits.max_client_connections,
+            Self::Descriptors(_) | Self::Memory { .. } | Self::Service { .. } => false,
+        }
+    }
+
+    fn problem(&self, clients: &str, deployment: Deployment<'_>) -> Problem {
+        let code = match deployment {
+            Deployment::Sites { .. } | Deployment::Gateway => ProblemCode::ProxyOverloaded,
+            Deployment::Mesh => ProblemCode::MeshUnserved,
+        };
+        let what = match self {
+            Self::Connections(value) => format!("the proxy has reached `max_connections`, {value}"),
+            Self::Requests(value) => format!("the proxy has twice as many requests as `max_connections`, {value}"),
+            Self::Client(_) => format!("connections or requests of {clients} are refused"),
+            Self::Descriptors(value) => format!("the proxy's clients need more than {value} file descriptors"),
+            Self::Memory { budget_bytes } => {
+                format!("requests fill the {} MiB of memory that `max_connections` allows", budget_bytes >> 20)
+            }
+            Self::Service { name, max_requests } => format!("{name} has reached `max_requests`, {max_requests}"),
+        };
+        let why = match self {
+            Self::Client(value) => {
+                format!("a client may have {value} connections by `max_client_connections`, and twice as many requests")
+            }
+            _ => format!("the largest users have to give way: {clients}"),
+        };
+        let next = match self {
+            Self::Client(_) => format!("if it needs more, {}", deployment.way_to_set("max_client_connections")),
+            Self::Descriptors(_) => {
+                "raise the proxy's limit on open files, such as `LimitNOFILE=` of its unit".to_owned()
+            }
+            Self::Service { .. } => "add instances or raise `max_requests`, if these clients are welcome".to_owned(),
+            _ => format!("if these clients are welcome, {}", deployment.way_to_set("max_connections")),
+        };
+        problem(code, what, why, next)
+    }
+}
+
+impl Deployment<'_> {
+    fn way_to_set(self, key: &str) -> String {
+        match self {
+            Self::Sites { proxy } => format!("`overlayctl proxy set {proxy} --set {key}=N`"),
+            Self::Gateway => format!("raise `gateway.proxy.{key}` in the chart's values"),
+            Self::Mesh => format!("`overlayctl mesh set --set {key}=N`"),
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! The places of connections and requests within the limits. Each counts until it is dropped.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize};
+use std::sync::{Arc, OnceLock};
+
+use hyper::Version;
+use overlay_routes::limit::client_key;
+use parking_lot::Mutex;
+
+use super::Clients;
+use super::roster::Roster;
+use crate::clock::now_ms;
+use crate::signal::Signal;
+
+/// The daemon's name for the clients that are not in the cluster.
+const OUTSIDE_CLIENT: &str = "outside";
+
+/// The unit among which room is shared.
+#[derive(Debug, Clone)]
+pub(crate) struct ClientId {
+    pub(super) address: IpAddr,
+    /// Its name in the mesh.
+    name: Option<Arc<str>>,
+}
+
+impl ClientId {
+    /// A client of a site or a Gateway: an IPv4 address, or a /64.
+    pub(crate) fn public(address: IpAddr) -> Self {
+        Self { address: client_key(address), name: None }
+    }
+
+    /// A client of the mesh. Containers share a /64, so each of their addresses counts by itself.
+    pub(crate) fn in_mesh(address: IpAddr, name: &str) -> Self {
+        let address = if name == OUTSIDE_CLIENT { client_key(address) } else { address };
+        Self { address, name: Some(name.into()) }
+    }
+
+    /// Whether it calls the mesh from outside the cluster.
+    pub(super) fn is_outsider(&self) -> bool {
+        self.name.as_deref() == Some(OUTSIDE_CLIENT)
+    }
+}
+
+impl fmt::Display for ClientId {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.name {
+            Some(name) => write!(formatter, "{name} at {}", self.address),
+            None => self.address.fmt(formatter),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct ClientUsage {
+    pub(super) client: ClientId,
+    pub(super) connections: AtomicU32,
+    pub(super) requests: AtomicU32,
+}
+
+#[derive(Debug)]
+pub(crate) struct ConnectionPermit {
+    clients: &'static Clients,
+    peer: IpAddr,
+    /// Empty until the client is known, and for a proxy in front.
+    usage: OnceLock<Arc<ClientUsage>>,
+    requests: AtomicU32,
+    pub(super) roster: Roster<RequestPermit>,
+    /// When it was opened, a request last ended, or bytes last passed its tunnel.
+    pub(crate) active_ms: AtomicU64,
+    pub(crate) has_had_request: AtomicBool,
+    pub(crate) is_tunnel: AtomicBool,
+    /// Whether it should end after the requests in flight, because it need not pass the proxy any more.
+    pub(crate) is_ending: AtomicBool,
+    /// Raised when it has to give way.
+    pub(crate) evicted: Signal,
+}
+
+impl ConnectionPermit {
+    pub(super) fn new(clients: &'static Clients, peer: IpAddr) -> Self {
+        clients.connections.fetch_add(1, Relaxed);
+        Self {
+            clients,
+            peer,
+            usage: OnceLock::new(),
+            requests: AtomicU32::new(0),
+            roster: Roster::default(),
+            active_ms: AtomicU64::new(now_ms()),
+            has_had_request: AtomicBool::new(false),
+            is_tunnel: AtomicBool::new(false),
+            is_ending: AtomicBool::new(false),
+            evicted: Signal::default(),
+        }
+    }
+
+    /// Counts a request, even one that will be refused.
+    pub(crate) fn begin_request(self: &Arc<Self>, version: Version, head_bytes: usize) -> Arc<RequestPermit> {
+        self.has_had_request.store(true, Relaxed);
+        self.requests.fetch_add(1, Relaxed);
+        self.clients.requests.fetch_add(1, Relaxed);
+        if let Some(usage) = self.usage() {
+            usage.requests.fetch_add(1, Relaxed);
+        }
+
+        let permit = Arc::new(RequestPermit {
+            connection: Arc::clone(self),
+            version,
+            head_bytes,
+            origin: OnceLock::new(),
+            site_id: AtomicUsize::new(0),
+            pool_id: AtomicUsize::new(0),
+            active_ms: AtomicU64::new(0),
+            bodies: Mutex::default(),
+            evicted: Signal::default(),
+        });
+        self.roster.insert(&permit);
+        permit
+    }
+
+    /// Makes the connection end after the requests in flight.
+    pub(crate) fn end_connection(&self) {
+        self.is_ending.store(true, Relaxed);
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.requests.load(Relaxed) == 0 && !self.is_tunnel.load(Relaxed)
+    }
+
+    /// Frees the memory of requests that have ended.
+    pub(crate) fn sweep(&self) {
+        self.roster.shrink();
+    }
+
+    pub(super) fn assign(&self, client: ClientId) -> &ClientUsage {
+        self.usage.get_or_init(|| {
+            let mut by_client = self.clients.by_client.lock();
+            let usage = by_client.entry(client.address).or_insert_with(|| {
+                Arc::new(ClientUsage { client, connections: AtomicU32::new(0), requests: AtomicU32::new(0) })
+            });
+            usage.connections.fetch_add(1, Relaxed);
+            Arc::clone(usage)
+        })
+    }
+
+    pub(super) fn usage(&self) -> Option<&ClientUsage> {
+        self.usage.get().map(Arc::as_ref)
+    }
+
+    pub(super) fn client(&self) -> ClientId {
+        match self.usage() {
+            Some(usage) => usage.client.clone(),
+            None => ClientId { address: self.peer, name: None },
+        }
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        self.clients.connections.fetch_sub(1, Relaxed);
+        let Some(usage) = self.usage() else { return };
+
+        let mut by_client = self.clients.by_client.lock();
+        if usage.connections.fetch_sub(1, Relaxed) == 1 {
+            by_client.remove(&usage.client.address);
+        }
+    }
+}
+
+/// One of the two bodies of a request.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Direction {
+    Upload,
+    Download,
+}
+
+/// The part of a body that is in the proxy's memory.
+#[derive(Debug, Default)]
+pub(crate) struct Buffered {
+    /// An estimate of the bytes that have been read, and wait to be written.
+    pub(crate) unsent_bytes: usize,
+    /// Over HTTP/2, the stream's window, which knows the bytes that wait to be read.
+    pub(crate) window: Option<h2::FlowControl>,
+}
+
+#[derive(Debug)]
+pub(crate) struct RequestPermit {
+    pub(super) connection: Arc<ConnectionPermit>,
+    version: Version,
+    pub(super) head_bytes: usize,
+    /// The client that a trusted proxy in front has named.
+    pub(crate) origin: OnceLock<IpAddr>,
+    /// The identity of its site; 0 while it has none.
+    pub(crate) site_id: AtomicUsize,
+    /// The same for the pool of its service.
+    pub(crate) pool_id: AtomicUsize,
+    /// When it began, or one of its bodies last moved.
+    pub(crate) active_ms: AtomicU64,
+    bodies: Mutex<[Buffered; 2]>,
+    /// Raised when it has to give way.
+    pub(crate) evicted: Signal,
+}
+
+impl RequestPermit {
+    pub(crate) fn update_buffered(&self, direction: Direction, update: impl FnOnce(&mut Buffered)) {
+        update(&mut self.bodies.lock()[direction as usize]);
+    }
+
+    /// Whether bodies should be read ahead as little as possible.
+    pub(crate) fn is_memory_short(&self) -> bool {
+        self.connection.clients.is_memory_short.load(Relaxed)
+    }
+
+    /// Ends the request. Over HTTP/1.1, that takes its connection along.
+    pub(crate) fn evict(&self) {
+        self.evicted.raise();
+        if self.version != Version::HTTP_2 {
+            self.connection.evicted.raise();
+        }
+    }
+
+    pub(super) fn client(&self) -> ClientId {
+        self.origin.get().map_or_else(|| self.connection.client(), |address| ClientId::public(*address))
+    }
+
+    pub(super) fn body_bytes(&self) -> usize {
+        let bodies = self.bodies.lock();
+        bodies
+            .iter()
+            .map(|body| body.unsent_bytes + body.window.as_ref().map_or(0, h2::FlowControl::used_capacity))
+            .sum()
+    }
+}
+
+impl Drop for RequestPermit {
+    fn drop(&mut self) {
+        self.connection.active_ms.store(now_ms(), Relaxed);
+        self.connection.requests.fetch_sub(1, Relaxed);
+        self.connection.clients.requests.fetch_sub(1, Relaxed);
+        if let Some(usage) = self.connection.usage() {
+            usage.requests.fetch_sub(1, Relaxed);
+        }
+    }
+}

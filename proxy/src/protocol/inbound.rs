@@ -1,0 +1,170 @@
+//! A body that arrives over either version of HTTP, and its part in the budget of memory.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use h2::RecvStream;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::header::{self, HeaderMap};
+
+use super::BodyError;
+use super::window::Consumption;
+use crate::clients::{Direction, RequestPermit};
+use crate::clock::now_ms;
+
+/// The most bytes that a connection queues for writing.
+const QUEUE_BYTES: usize = 128 * 1024;
+/// The largest body that the fixed cost of a request covers.
+const UNMETERED_BYTES: u64 = 8 * 1024;
+
+type NextFrame = Poll<Option<Result<Frame<Bytes>, BodyError>>>;
+
+#[derive(Debug, Default)]
+pub(crate) struct Inbound {
+    source: Source,
+    meter: Option<Box<Meter>>,
+}
+
+#[derive(Debug, Default)]
+enum Source {
+    #[default]
+    Ended,
+    Http1(Incoming),
+    Http2(Http2Body),
+}
+
+#[derive(Debug)]
+struct Http2Body {
+    stream: RecvStream,
+    consumption: Arc<Consumption>,
+    /// The rest of its declared length.
+    remaining_bytes: Option<u64>,
+}
+
+#[derive(Debug)]
+struct Meter {
+    permit: Arc<RequestPermit>,
+    direction: Direction,
+    read_bytes: usize,
+    last_chunk_bytes: usize,
+}
+
+impl Inbound {
+    pub(crate) fn http1(body: Incoming) -> Self {
+        if body.is_end_stream() { Self::default() } else { Self { source: Source::Http1(body), meter: None } }
+    }
+
+    pub(crate) fn http2(stream: RecvStream, headers: &HeaderMap, consumption: &Arc<Consumption>) -> Self {
+        if stream.is_end_stream() {
+            return Self::default();
+        }
+
+        // h2 has checked the field, and holds the body to it.
+        let remaining_bytes = headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
+        let body = Http2Body { stream, consumption: Arc::clone(consumption), remaining_bytes };
+        Self { source: Source::Http2(body), meter: None }
+    }
+
+    /// Counts its buffers against a request from now on.
+    pub(crate) fn charge_to(&mut self, permit: &Arc<RequestPermit>, direction: Direction) {
+        if self.size_hint().exact().is_some_and(|length| length <= UNMETERED_BYTES) {
+            return;
+        }
+
+        if let Source::Http2(body) = &mut self.source {
+            let window = body.stream.flow_control().clone();
+            permit.update_buffered(direction, |buffered| buffered.window = Some(window));
+            body.consumption.is_memory_short.store(permit.is_memory_short(), Relaxed);
+        }
+        self.meter =
+            Some(Box::new(Meter { permit: Arc::clone(permit), direction, read_bytes: 0, last_chunk_bytes: 0 }));
+    }
+
+    fn poll_source(&mut self, context: &mut Context<'_>) -> NextFrame {
+        let frame = match &mut self.source {
+            Source::Ended => None,
+            Source::Http1(body) => ready!(Pin::new(body).poll_frame(context)?),
+            Source::Http2(body) => ready!(body.poll_frame(context))?,
+        };
+
+        let is_at_end = match &self.source {
+            Source::Ended => true,
+            Source::Http1(body) => body.is_end_stream(),
+            Source::Http2(body) => body.stream.is_end_stream(),
+        };
+        if is_at_end || frame.as_ref().is_none_or(Frame::is_trailers) {
+            self.source = Source::Ended;
+        }
+        Poll::Ready(frame.map(Ok))
+    }
+}
+
+impl Body for Inbound {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> NextFrame {
+        let this = self.get_mut();
+        let frame = this.poll_source(context);
+
+        if let Some(meter) = &mut this.meter {
+            meter.update(&frame);
+            if let Source::Http2(body) = &this.source {
+                body.consumption.is_memory_short.store(meter.permit.is_memory_short(), Relaxed);
+            }
+        }
+        frame
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(self.source, Source::Ended)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.source {
+            Source::Ended => SizeHint::with_exact(0),
+            Source::Http1(body) => body.size_hint(),
+            Source::Http2(body) => body.remaining_bytes.map(SizeHint::with_exact).unwrap_or_default(),
+        }
+    }
+}
+
+impl Http2Body {
+    fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, h2::Error>> {
+        let Some(chunk) = ready!(self.stream.poll_data(context)?) else {
+            return self.stream.poll_trailers(context).map_ok(|trailers| trailers.map(Frame::trailers));
+        };
+
+        let _ = self.stream.flow_control().release_capacity(chunk.len());
+        self.consumption.bytes.fetch_add(chunk.len() as u64, Relaxed);
+        self.remaining_bytes = self.remaining_bytes.map(|bytes| bytes.saturating_sub(chunk.len() as u64));
+        Poll::Ready(Ok(Some(Frame::data(chunk))))
+    }
+}
+
+impl Meter {
+    /// A reader that waits for more holds only its read buffer. One that has just got a chunk may never come back, and
+    /// then fills its queue, and the chunk behind that.
+    fn update(&mut self, frame: &NextFrame) {
+        let mut unsent_bytes = self.last_chunk_bytes;
+        if let Poll::Ready(Some(Ok(frame))) = frame
+            && let Some(chunk) = frame.data_ref()
+        {
+            self.last_chunk_bytes = chunk.len();
+            self.read_bytes = self.read_bytes.saturating_add(chunk.len());
+            self.permit.active_ms.store(now_ms(), Relaxed);
+            unsent_bytes = self.read_bytes.min(QUEUE_BYTES) + 2 * chunk.len();
+        }
+        self.permit.update_buffered(self.direction, |buffered| buffered.unsent_bytes = unsent_bytes);
+    }
+}
+
+impl Drop for Meter {
+    /// Lets go of the stream. The last chunks may still wait to be written.
+    fn drop(&mut self) {
+        self.permit.update_buffered(self.direction, |buffered| buffered.window = None);
+    }
+}

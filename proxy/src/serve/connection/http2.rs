@@ -1,0 +1,174 @@
+//! Serves a connection of HTTP/2. Each stream has a task, and fails by itself.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Poll, ready};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use h2::server::{Builder, SendResponse};
+use hyper::body::Body as _;
+use hyper::header::{self, HeaderValue};
+use hyper::{Request, Response};
+
+use super::MAX_HEAD_BYTES;
+use super::watchdog::{STALLED_MS, Verdict, Watchdog};
+use crate::clock::unix_ms;
+use crate::observe::Event;
+use crate::protocol::http2::{BodySender, Interruption, SEND_BUFFER_BYTES, remove_connection_fields, reset_code};
+use crate::protocol::{Inbound, RequestBody, Requester, Window, grpc};
+use crate::request::{self, Caller};
+use crate::response::ResponseBody;
+use crate::shared::Shared;
+use crate::stream::Stream;
+
+/// The most interim responses of a request. They are not subject to flow control.
+const MAX_INTERIM: usize = 256;
+
+/// The limits of one connection.
+struct Limits {
+    max_streams: u32,
+    /// The memory for keeping small frames apart, beyond their bytes.
+    framing_bytes: usize,
+}
+
+const PUBLIC: Limits = Limits { max_streams: 1024, framing_bytes: 1 << 20 };
+/// A program may put all its calls on one channel, and gRPC servers set no limit by default.
+const MESH: Limits = Limits { max_streams: 32_768, framing_bytes: 16 << 20 };
+
+pub(super) async fn serve(shared: &'static Shared, stream: Stream, caller: Arc<Caller>) {
+    let limits = if caller.is_in_mesh() { MESH } else { PUBLIC };
+    let mut builder = Builder::new();
+    builder
+        .max_concurrent_streams(limits.max_streams)
+        .data_frame_budget(limits.framing_bytes)
+        .max_header_list_size(MAX_HEAD_BYTES as u32)
+        .max_send_buffer_size(SEND_BUFFER_BYTES)
+        .initial_window_size(Window::INITIAL_BYTES)
+        .initial_connection_window_size(Window::CONNECTION_BYTES);
+    if caller.is_in_mesh() {
+        // A program may cancel many calls at once.
+        builder.max_pending_accept_reset_streams(PUBLIC.max_streams as usize);
+    }
+
+    let mut handshake = Box::new(builder.handshake::<_, Bytes>(stream));
+    let opening = Watchdog::new(shared, &caller, None).run(move |context, _| Pin::new(&mut *handshake).poll(context));
+    let Some(Ok(mut connection)) = opening.await else { return };
+
+    let mut window = Window::new(connection.ping_pong());
+    let serving = Watchdog::new(shared, &caller, None).run(|context, verdict| {
+        match verdict {
+            Verdict::Continue => window.adjust(context, |bytes| connection.set_initial_window_size(bytes)),
+            Verdict::Close => connection.graceful_shutdown(),
+            // GOAWAY tells the client which requests it can safely send again.
+            Verdict::Abort => connection.abrupt_shutdown(h2::Reason::NO_ERROR),
+        }
+
+        while let Some(Ok((request, responder))) = ready!(connection.poll_accept(context)) {
+            let (head, stream) = request.into_parts();
+            let body = Inbound::http2(stream, &head.headers, &window.consumption);
+            let request = Requester::receive(Request::from_parts(head, body), &caller.permit, None);
+            tokio::spawn(Box::pin(serve_stream(shared, Arc::clone(&caller), request, responder)));
+        }
+        Poll::Ready(())
+    });
+    serving.await;
+}
+
+async fn serve_stream(
+    shared: &'static Shared,
+    caller: Arc<Caller>,
+    request: Request<RequestBody>,
+    mut responder: SendResponse<Bytes>,
+) {
+    let requester = Arc::clone(&request.body().requester);
+    requester.watch_interim().await;
+
+    let mut handling = pin!(request::handle(shared, &caller, request));
+    let mut interim_count = 0;
+    let response = poll_fn(|context| {
+        let response = handling.as_mut().poll(context);
+        while interim_count < MAX_INTERIM
+            && let Some(interim) = requester.take_interim()
+        {
+            let _ = responder.send_informational(interim);
+            interim_count += 1;
+        }
+
+        if response.is_pending() && responder.poll_reset(context).is_ready() {
+            return Poll::Ready(None);
+        }
+        response.map(Some)
+    });
+    let Some(response) = response.await else { return };
+
+    let sending = pin!(send_response(&caller, responder, response));
+    if let Some(Err(Interruption::Stalled)) = requester.permit.evicted.unless_raised(sending).await {
+        shared.observers.general.count(Event::SlowClient);
+    }
+}
+
+async fn send_response(
+    caller: &Caller,
+    mut responder: SendResponse<Bytes>,
+    response: Response<ResponseBody>,
+) -> Result<(), Interruption> {
+    let (mut head, mut body) = response.into_parts();
+    if caller.is_in_mesh()
+        && let Some(code) = head.extensions.get::<h2::Reason>()
+    {
+        responder.send_reset(*code);
+        return Ok(());
+    }
+
+    remove_connection_fields(&mut head.headers);
+    if !caller.is_in_mesh() {
+        head.headers.entry(header::DATE).or_insert_with(date);
+    }
+    if body.is_end_stream() {
+        responder.send_response(Response::from_parts(head, ()), true)?;
+        return Ok(());
+    }
+
+    if let Some(length) = body.size_hint().exact() {
+        head.headers.entry(header::CONTENT_LENGTH).or_insert_with(|| length.into());
+    }
+    let is_grpc = grpc::has_content_type(&head.headers);
+    let patience = if caller.is_in_mesh() { None } else { Some(Duration::from_millis(STALLED_MS)) };
+    let mut sender = BodySender::new(responder.send_response(Response::from_parts(head, ()), false)?, patience);
+
+    let error = match sender.send(&mut body).await {
+        Err(Interruption::Body(error)) => error,
+        result => return result,
+    };
+    match error.downcast_ref().and_then(reset_code) {
+        Some(code) => sender.break_off(code).await,
+        // A client that loses its server gets this status, and knows that it may call again.
+        None if is_grpc => sender.send_trailers(grpc::Status::Unavailable.trailers(&error.to_string())).await?,
+        None => sender.break_off(h2::Reason::INTERNAL_ERROR).await,
+    }
+    Ok(())
+}
+
+/// The value of `Date`, which is formatted once a second.
+fn date() -> HeaderValue {
+    struct Formatted {
+        unix_seconds: u64,
+        value: HeaderValue,
+    }
+    thread_local! {
+        static LAST: RefCell<Option<Formatted>> = const { RefCell::new(None) };
+    }
+
+    let unix_seconds = unix_ms() / 1000;
+    LAST.with_borrow_mut(|last| {
+        last.take_if(|last| last.unix_seconds != unix_seconds);
+        let formatted = last.get_or_insert_with(|| {
+            let text = httpdate::fmt_http_date(SystemTime::UNIX_EPOCH + Duration::from_secs(unix_seconds));
+            Formatted { unix_seconds, value: HeaderValue::try_from(text).expect("a date is printable ASCII") }
+        });
+        formatted.value.clone()
+    })
+}

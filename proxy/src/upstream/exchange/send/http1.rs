@@ -1,0 +1,115 @@
+//! Sends a request over HTTP/1.1.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use hyper::body::Body as _;
+use hyper::header::{self, HeaderValue};
+use hyper::{Method, Request, Version};
+use overlay_routes::Reason;
+use overlay_routes::rule::Protocol;
+
+use super::{connect, copy_request, root_cause};
+use crate::clock::{ms_at, now_ms};
+use crate::protocol::Inbound;
+use crate::upstream::connections::LastUse;
+use crate::upstream::exchange::Attempt;
+use crate::upstream::exchange::failure::{AttemptResult, Failure};
+use crate::upstream::http1::Http1Connection;
+use crate::upstream::lease::Lease;
+use crate::upstream::upload::Payload;
+
+pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptResult {
+    let call = attempt.call;
+    let transport_id = call.transport.id;
+    let is_pooled = !call.transport.sends_proxy_header;
+    let began_ms = ms_at(attempt.began);
+
+    let idle = if is_pooled { lease.connections().take_idle(transport_id, attempt.reuse, began_ms) } else { None };
+    let failure_if_closed = match &idle {
+        Some(idle) if idle.is_fresh(began_ms) => Failure::Stale,
+        Some(_) => Failure::Expired,
+        None => Failure::Broken,
+    };
+    let mut connection = match idle {
+        Some(idle) => idle.connection,
+        None => Box::pin(open(attempt, lease)).await?,
+    };
+    connection.sender.ready().await.map_err(|_| Failure::Unsent)?;
+
+    let request = connection.prepare(build_request(attempt));
+    let request_version = request.version();
+    attempt.is_sent.store(true, Relaxed);
+    let mut sending = pin!(connection.sender.try_send_request(request));
+    let result = poll_fn(|context| {
+        // Only the server knows whether a client that has closed still gets a response.
+        if attempt.has_client_closed() {
+            connection.control.shut_down();
+        }
+        sending.as_mut().poll(context)
+    });
+
+    let response = result.await.map_err(|mut error| match error.take_message() {
+        Some(_) => Failure::Unsent,
+        None if error.error().is_parse() => attempt.fail(Failure::InvalidResponse, explain_invalid(error.error())),
+        None if attempt.has_client_closed() && failure_if_closed != Failure::Expired => {
+            Failure::Client(Reason::ClientLeft)
+        }
+        None => attempt.fail(failure_if_closed, root_cause(error.error())),
+    })?;
+
+    // After a response in HTTP/1.0, hyper would send the next request without its chunked body.
+    let is_persistent = request_version == Version::HTTP_11 && response.version() == Version::HTTP_11;
+    if is_pooled && is_persistent && !call.is_websocket {
+        lease.last_use = Some(LastUse { transport_id, responded_ms: now_ms() });
+    }
+    lease.http1 = Some(connection);
+    Ok(response.map(Inbound::http1))
+}
+
+async fn open(attempt: &Attempt<'_>, lease: &Lease) -> Result<Http1Connection, Failure> {
+    let stream = connect(attempt, lease, Protocol::Http1).await?;
+    Http1Connection::open(stream).await.map_err(|_| Failure::Unsent)
+}
+
+fn build_request(attempt: &Attempt<'_>) -> Request<Payload> {
+    let head = attempt.call.head;
+    let mut request = copy_request(attempt.call, attempt.call.content.payload());
+    // The extensions have the case of the fields' names.
+    *request.extensions_mut() = head.extensions.clone();
+
+    // HTTP/1.1 demands a host.
+    if head.version == Version::HTTP_10 && !head.headers.contains_key(header::HOST) {
+        *request.version_mut() = Version::HTTP_10;
+    }
+
+    match request.body().size_hint().exact() {
+        // hyper would leave out the body of a GET whose length it does not know.
+        None => {
+            request.headers_mut().insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        }
+        // Many servers demand a length with these methods, and HTTP/2 needs none.
+        Some(0)
+            if head.version == Version::HTTP_2 && matches!(head.method, Method::POST | Method::PUT | Method::PATCH) =>
+        {
+            request.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
+        }
+        Some(_) => {}
+    }
+
+    if let Some(requester) = attempt.requester.map(Arc::clone) {
+        hyper::ext::on_informational(&mut request, move |interim| {
+            requester.inform(interim.status(), interim.headers().clone());
+        });
+    }
+    request
+}
+
+fn explain_invalid(error: &hyper::Error) -> String {
+    if error.is_parse_too_large() {
+        return "the head of its response exceeds 128 KiB or 1,024 fields".to_owned();
+    }
+    format!("its response is not HTTP/1.1 ({error}); if it speaks TLS or HTTP/2, set `tls` or `protocol`")
+}

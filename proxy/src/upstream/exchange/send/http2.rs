@@ -1,0 +1,133 @@
+//! Sends a request over HTTP/2.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::ready;
+
+use hyper::body::Body as _;
+use hyper::http::uri::{Authority, Scheme};
+use hyper::{Method, Request, Response, Uri, Version, header};
+use overlay_routes::Reason;
+use overlay_routes::rule::Protocol;
+
+use super::{connect, copy_request};
+use crate::clock::now_ms;
+use crate::protocol::Inbound;
+use crate::protocol::http2::{BodySender, Interruption, remove_connection_fields, reset_code};
+use crate::upstream::exchange::failure::{AttemptResult, Failure};
+use crate::upstream::exchange::{Attempt, Call};
+use crate::upstream::http2::Http2Connection;
+use crate::upstream::lease::Lease;
+use crate::upstream::task::Task;
+use crate::upstream::upload::Payload;
+
+pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptResult {
+    let call = attempt.call;
+    let request = build_request(call)?;
+    let connection = match lease.connections().take_stream(call.transport.id, now_ms()) {
+        Some(connection) => connection,
+        None => Box::pin(open(attempt, lease)).await?,
+    };
+    let mut sender = connection.sender.clone();
+    let consumption = Arc::clone(&connection.consumption);
+    lease.http2 = Some(connection);
+
+    let payload = call.content.payload();
+    let Ok((mut pending, stream)) = sender.send_request(request, payload.is_end_stream()) else {
+        lease.retire_http2_connection();
+        return Err(Failure::Unsent);
+    };
+    attempt.is_sent.store(true, Relaxed);
+
+    // Most bodies end before the response begins, and need no task.
+    let mut upload = None;
+    if !payload.is_end_stream() {
+        upload = Some(Box::pin(send_body(BodySender::new(stream, None), payload)));
+    }
+    let response = poll_fn(|context| {
+        upload.take_if(|upload| upload.as_mut().poll(context).is_ready());
+
+        while let Some(interim) = ready!(pending.poll_informational(context)?) {
+            let (head, ()) = interim.into_parts();
+            if let Some(requester) = attempt.requester {
+                requester.inform(head.status, head.headers);
+            }
+        }
+        Pin::new(&mut pending).poll(context)
+    });
+    let (head, stream) = response.await.map_err(|error| classify(attempt, lease, &error))?.into_parts();
+
+    lease.upload = upload.map(Task::spawn);
+    let body = Inbound::http2(stream, &head.headers, &consumption);
+    Ok(Response::from_parts(head, body))
+}
+
+async fn send_body(mut sender: BodySender, mut payload: Payload) {
+    match sender.send(&mut payload).await {
+        Err(Interruption::Body(_)) => sender.break_off(h2::Reason::CANCEL).await,
+        Ok(()) | Err(Interruption::Peer | Interruption::Stalled) => {}
+    }
+}
+
+/// Opens a connection, unless another request does so first.
+async fn open(attempt: &Attempt<'_>, lease: &Lease) -> Result<Arc<Http2Connection>, Failure> {
+    let transport_id = attempt.call.transport.id;
+    let connections = lease.connections();
+    let was_unreachable = lease.reachability().is_unreachable(now_ms());
+
+    let _opening = connections.opening.lock().await;
+    if let Some(connection) = connections.take_stream(transport_id, now_ms()) {
+        return Ok(connection);
+    }
+    // The requests that have queued behind a failed attempt do not each wait for their own.
+    if !was_unreachable && lease.reachability().is_unreachable(now_ms()) {
+        return Err(Failure::Unreachable(Reason::ConnectFailed));
+    }
+
+    let stream = connect(attempt, lease, Protocol::Http2).await?;
+    let connection = Http2Connection::open(stream).await.map_err(|error| {
+        let failure =
+            if error.is_library() { Failure::InvalidResponse } else { Failure::Unreachable(Reason::BackendClosed) };
+        attempt.fail(failure, format!("it has not begun HTTP/2 ({error}); check `protocol` and `tls`"))
+    })?;
+    Ok(connections.add_multiplexed(transport_id, connection))
+}
+
+/// Classifies an error, and retires a connection that the instance is closing.
+fn classify(attempt: &Attempt<'_>, lease: &Lease, error: &h2::Error) -> Failure {
+    let is_closing = error.is_go_away() && error.is_remote();
+    if is_closing {
+        lease.retire_http2_connection();
+    }
+
+    let code = error.reason();
+    let failure = if code == Some(h2::Reason::REFUSED_STREAM) || is_closing && code == Some(h2::Reason::NO_ERROR) {
+        Failure::Unsent
+    } else if error.is_library() {
+        Failure::InvalidResponse
+    } else {
+        reset_code(error).map_or(Failure::Broken, Failure::Reset)
+    };
+    attempt.fail(failure, error)
+}
+
+/// HTTP/2 carries scheme and host in the target.
+fn build_request(call: &Call<'_>) -> Result<Request<()>, Failure> {
+    let mut request = copy_request(call, ());
+    remove_connection_fields(request.headers_mut());
+    let host = request.headers_mut().remove(header::HOST);
+
+    // h2 leaves the authority out only for a request that it takes for a forwarded one of HTTP/1.1.
+    let Some(host) = host else { return Ok(request) };
+    *request.version_mut() = Version::HTTP_2;
+
+    let mut target = std::mem::take(request.uri_mut()).into_parts();
+    target.authority = Authority::try_from(host.as_bytes()).ok();
+    if call.head.method != Method::CONNECT {
+        target.scheme = Some(if call.transport.is_secure() { Scheme::HTTPS } else { Scheme::HTTP });
+    }
+    *request.uri_mut() = Uri::from_parts(target).map_err(|_| Failure::Client(Reason::BadHost))?;
+    Ok(request)
+}

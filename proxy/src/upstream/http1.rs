@@ -1,0 +1,58 @@
+//! A connection of HTTP/1.1 to a server.
+
+use std::sync::Arc;
+
+use hyper::Request;
+use hyper::client::conn::http1::{Builder, SendRequest};
+use hyper_util::rt::TokioIo;
+
+use super::MAX_HEAD_BYTES;
+use super::task::Task;
+use super::upload::Payload;
+use crate::protocol::MAX_FIELDS;
+use crate::protocol::http1::{Control, Io, OpenMessage, Outbound, Peer};
+use crate::stream::Stream;
+
+/// The connection closes when this is dropped.
+#[derive(Debug)]
+pub(super) struct Http1Connection {
+    pub(super) sender: SendRequest<Outbound<Payload>>,
+    pub(super) control: Arc<Control>,
+    task: Task,
+}
+
+impl Http1Connection {
+    pub(super) async fn open(stream: Stream) -> hyper::Result<Self> {
+        let control = Arc::new(Control::default());
+        let (sender, connection) = Builder::new()
+            .max_buf_size(MAX_HEAD_BYTES)
+            .max_headers(MAX_FIELDS)
+            .preserve_header_case(true)
+            .title_case_headers(true)
+            // A proxy repairs both (RFC 9112, sections 5.1 and 5.2).
+            .allow_spaces_after_header_name_in_responses(true)
+            .allow_obsolete_multiline_headers_in_responses(true)
+            .handshake(TokioIo::new(Io::new(stream, Peer::Server, &control)))
+            .await?;
+
+        let task = Task::spawn(async move {
+            let _ = connection.with_upgrades().await;
+        });
+        Ok(Self { sender, control, task })
+    }
+
+    /// Readies a request for [`Self::sender`].
+    pub(super) fn prepare(&self, request: Request<Payload>) -> Request<Outbound<Payload>> {
+        let message = OpenMessage::new(&self.control, request.version());
+        request.map(|payload| message.with_body(payload))
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        !self.sender.is_closed() && !self.control.is_shutting_down()
+    }
+
+    /// Takes no further request, and returns the task that finishes the current one.
+    pub(super) fn into_task(self) -> Task {
+        self.task
+    }
+}
