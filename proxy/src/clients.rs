@@ -25,7 +25,7 @@ use self::fairness::{Claim, Ranking};
 pub(crate) use self::overload::Deployment;
 use self::overload::{Incidents, Limit};
 use self::permits::ClientUsage;
-pub(crate) use self::permits::{ClientId, ConnectionPermit, Direction, RequestPermit};
+pub(crate) use self::permits::{Backlog, ClientId, ConnectionPermit, Direction, RequestPermit};
 use self::roster::Roster;
 use crate::clock::now_ms;
 
@@ -100,11 +100,16 @@ impl Clients {
             self.incidents.note(Limit::Client(limits.max_client_connections), || usage.client.to_string());
             return false;
         }
-        self.admit_intermediary(permit, limits)
+        self.find_room(permit, limits)
     }
 
     /// The same for a proxy in front. It stands for many clients, so only the limits of the whole apply.
     pub(crate) fn admit_intermediary(&self, permit: &Arc<ConnectionPermit>, limits: &ProxyDefinition) -> bool {
+        permit.is_intermediary.store(true, Relaxed);
+        self.find_room(permit, limits)
+    }
+
+    fn find_room(&self, permit: &Arc<ConnectionPermit>, limits: &ProxyDefinition) -> bool {
         let limit = if self.connections.load(Relaxed) > limits.max_connections {
             Limit::Connections(limits.max_connections)
         } else if self.lacks_descriptors() {

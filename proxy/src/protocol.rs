@@ -6,6 +6,7 @@ pub(crate) mod grpc;
 pub(crate) mod http1;
 pub(crate) mod http2;
 mod inbound;
+mod receiver;
 mod requester;
 mod window;
 

@@ -15,6 +15,8 @@ use super::permits::{ClientId, ConnectionPermit, RequestPermit};
 const CURRENT_MS: u64 = 100;
 /// The silence after which anybody's connection counts as idle. Until then, its next request may well be on the way.
 const IDLE_MS: u64 = 5000;
+/// A user is small beside a group that has this many times as much in excess.
+const SMALL_SHARE: usize = 8;
 /// The most clients that a report names.
 const MAX_NAMED: usize = 8;
 
@@ -49,7 +51,10 @@ impl From<&Arc<ConnectionPermit>> for Claim {
         let client = permit.client();
         let group = client.is_outsider().then_some(Group::Outsiders);
         let holder = Holder::Connection(Arc::downgrade(permit));
-        Self { holder, client, group, active_ms: permit.active_ms.load(Relaxed), size: 1 }
+
+        // A proxy in front carries many clients, so it never counts as a large user.
+        let size = if permit.is_intermediary.load(Relaxed) { 0 } else { 1 };
+        Self { holder, client, group, active_ms: permit.active_ms.load(Relaxed), size }
     }
 }
 
@@ -82,7 +87,9 @@ impl Claim {
     /// Its connection, if that has been without a request since the claim was made.
     fn idle_connection(&self) -> Option<Arc<ConnectionPermit>> {
         let Holder::Connection(permit) = &self.holder else { return None };
-        permit.upgrade().filter(|permit| permit.is_idle() && permit.active_ms.load(Relaxed) == self.active_ms)
+        let permit = permit.upgrade()?;
+        let is_quiet = permit.is_idle() && !permit.is_blocked.load(Relaxed);
+        (is_quiet && permit.active_ms.load(Relaxed) == self.active_ms).then_some(permit)
     }
 
     /// Ends its holder, and returns whether that frees any room.
@@ -144,8 +151,9 @@ impl Ranking {
 
     /// Evicts one claim for the newcomer's sake, and returns whether any had to give way.
     pub(super) fn make_room_for(&mut self, newcomer: Claim) -> bool {
-        let own_size = self.held_by(newcomer.client.address) + newcomer.size;
-        let has_room = self.evict_idle() || self.evict_larger_user(&newcomer, own_size) || self.evict_excess(&newcomer);
+        let own_size = self.held_by(newcomer.client.address) + 1;
+        let has_room =
+            self.evict_idle() || self.evict_larger_user(&newcomer, own_size) || self.evict_excess(&newcomer, own_size);
 
         if has_room {
             self.change_share(newcomer.client.address, |share| {
@@ -214,8 +222,9 @@ impl Ranking {
         self.evict_above(own_size).is_some()
     }
 
-    fn evict_excess(&mut self, newcomer: &Claim) -> bool {
-        if newcomer.client.is_outsider() {
+    /// Only a small user may claim the place of a group's member. A large one could otherwise oust them one by one.
+    fn evict_excess(&mut self, newcomer: &Claim, own_size: usize) -> bool {
+        if newcomer.client.is_outsider() || own_size * SMALL_SHARE > self.excess.len().max(SMALL_SHARE) {
             return false;
         }
         while let Some(claim) = self.excess.pop_if(|claim| claim.group != newcomer.group) {

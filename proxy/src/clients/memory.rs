@@ -63,12 +63,16 @@ impl Census {
 
     /// Ends the largest requests of the largest users, until the rest fits.
     pub(super) fn enforce(mut self, budget_bytes: usize, incidents: &Incidents) {
+        let in_mib = |bytes: usize| format!("{} MiB", bytes.div_ceil(1 << 20));
         if self.total_bytes <= budget_bytes {
+            if self.is_short_of(budget_bytes) {
+                let rank = || Ranking::new(self.claims.into_iter(), now_ms()).largest_users(in_mib);
+                incidents.note(Limit::Windows { budget_bytes }, rank);
+            }
             return;
         }
 
         let mut ranking = Ranking::new(self.claims.into_iter(), now_ms());
-        let in_mib = |bytes: usize| format!("{} MiB", bytes.div_ceil(1 << 20));
         incidents.note(Limit::Memory { budget_bytes }, || ranking.largest_users(in_mib));
 
         while self.total_bytes > budget_bytes

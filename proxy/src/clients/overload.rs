@@ -35,6 +35,10 @@ pub(super) enum Limit {
     Memory {
         budget_bytes: usize,
     },
+    /// The share of the memory from which the windows of HTTP/2 shrink.
+    Windows {
+        budget_bytes: usize,
+    },
     Service {
         name: String,
         max_requests: u32,
@@ -77,7 +81,7 @@ impl Limit {
         match self {
             Self::Connections(value) | Self::Requests(value) => *value != limits.max_connections,
             Self::Client(value) => *value != limits.max_client_connections,
-            Self::Descriptors(_) | Self::Memory { .. } | Self::Service { .. } => false,
+            Self::Descriptors(_) | Self::Memory { .. } | Self::Windows { .. } | Self::Service { .. } => false,
         }
     }
 
@@ -94,12 +98,16 @@ impl Limit {
             Self::Memory { budget_bytes } => {
                 format!("requests fill the {} MiB of memory that `max_connections` allows", budget_bytes >> 20)
             }
+            Self::Windows { budget_bytes } => {
+                format!("bodies fill a quarter of the {} MiB that `max_connections` allows", budget_bytes >> 20)
+            }
             Self::Service { name, max_requests } => format!("{name} has reached `max_requests`, {max_requests}"),
         };
         let why = match self {
             Self::Client(value) => {
                 format!("a client may have {value} connections by `max_client_connections`, and twice as many requests")
             }
+            Self::Windows { .. } => format!("HTTP/2 is now slower at a distance; the largest users are {clients}"),
             _ => format!("the largest users have to give way: {clients}"),
         };
         let next = match self {

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use hyper::Version;
 use overlay_routes::limit::client_key;
@@ -72,6 +72,10 @@ pub(crate) struct ConnectionPermit {
     pub(crate) active_ms: AtomicU64,
     pub(crate) has_had_request: AtomicBool,
     pub(crate) is_tunnel: AtomicBool,
+    /// Whether bytes wait for the client to read on.
+    pub(crate) is_blocked: AtomicBool,
+    /// Whether it comes from a trusted proxy in front.
+    pub(super) is_intermediary: AtomicBool,
     /// Whether it should end after the requests in flight, because it need not pass the proxy any more.
     pub(crate) is_ending: AtomicBool,
     /// Raised when it has to give way.
@@ -90,6 +94,8 @@ impl ConnectionPermit {
             active_ms: AtomicU64::new(now_ms()),
             has_had_request: AtomicBool::new(false),
             is_tunnel: AtomicBool::new(false),
+            is_blocked: AtomicBool::new(false),
+            is_intermediary: AtomicBool::new(false),
             is_ending: AtomicBool::new(false),
             evicted: Signal::default(),
         }
@@ -180,8 +186,13 @@ pub(crate) enum Direction {
 pub(crate) struct Buffered {
     /// An estimate of the bytes that have been read, and wait to be written.
     pub(crate) unsent_bytes: usize,
-    /// Over HTTP/2, the stream's window, which knows the bytes that wait to be read.
-    pub(crate) window: Option<h2::FlowControl>,
+    pub(crate) backlog: Option<Weak<dyn Backlog>>,
+}
+
+/// The bytes that have arrived on a stream of HTTP/2, and wait to be read.
+pub(crate) trait Backlog: Send + Sync {
+    /// Packs them tightly, and returns their number.
+    fn compact(&self) -> usize;
 }
 
 #[derive(Debug)]
@@ -225,11 +236,12 @@ impl RequestPermit {
     }
 
     pub(super) fn body_bytes(&self) -> usize {
-        let bodies = self.bodies.lock();
-        bodies
-            .iter()
-            .map(|body| body.unsent_bytes + body.window.as_ref().map_or(0, h2::FlowControl::used_capacity))
-            .sum()
+        let mut bytes = 0;
+        for body in self.bodies.lock().iter() {
+            bytes += body.unsent_bytes;
+            bytes += body.backlog.as_ref().and_then(Weak::upgrade).map_or(0, |backlog| backlog.compact());
+        }
+        bytes
     }
 }
 

@@ -42,7 +42,8 @@ pub(crate) struct BodySender {
     stream: SendStream<Bytes>,
     /// The longest wait for the peer to read on.
     patience: Option<Duration>,
-    sent_bytes: usize,
+    /// The rest of [`UNTRACKED_BYTES`].
+    untracked_bytes: usize,
     queue: Option<Queue>,
     is_finished: bool,
 }
@@ -66,7 +67,12 @@ impl AsRef<[u8]> for QueuedChunk {
 
 impl BodySender {
     pub(crate) fn new(stream: SendStream<Bytes>, patience: Option<Duration>) -> Self {
-        Self { stream, patience, sent_bytes: 0, queue: None, is_finished: false }
+        Self { stream, patience, untracked_bytes: UNTRACKED_BYTES, queue: None, is_finished: false }
+    }
+
+    /// Waits even for a short body to be written, because the connection is held up.
+    pub(crate) fn expect_delay(&mut self) {
+        self.untracked_bytes = 0;
     }
 
     /// Sends a body with its trailers, and returns once it has left the proxy's memory.
@@ -84,11 +90,9 @@ impl BodySender {
                 Err(frame) => return self.send_trailers(frame.into_trailers().unwrap_or_default()).await,
             };
 
-            if !chunk.is_empty() {
-                self.await_capacity().await?;
-            }
-            self.sent_bytes = self.sent_bytes.saturating_add(chunk.len());
-            if self.sent_bytes > UNTRACKED_BYTES {
+            let capacity = if chunk.is_empty() { 0 } else { self.await_capacity(chunk.len()).await? };
+            self.untracked_bytes = self.untracked_bytes.saturating_sub(chunk.len());
+            if self.untracked_bytes == 0 || capacity < chunk.len() {
                 chunk = self.track(chunk);
             }
 
@@ -128,17 +132,18 @@ impl BodySender {
         }
     }
 
-    async fn await_capacity(&mut self) -> Result<(), Interruption> {
-        self.stream.reserve_capacity(1);
-        if self.stream.capacity() > 0 {
-            return Ok(());
+    /// Waits until the peer takes any of these bytes, and returns how many.
+    async fn await_capacity(&mut self, bytes: usize) -> Result<usize, Interruption> {
+        self.stream.reserve_capacity(bytes);
+        if let capacity @ 1.. = self.stream.capacity() {
+            return Ok(capacity);
         }
 
         let granted = poll_fn(|context| {
             while self.stream.capacity() == 0 {
                 ready!(self.stream.poll_capacity(context)).ok_or(Interruption::Peer)??;
             }
-            Poll::Ready(Ok(()))
+            Poll::Ready(Ok(self.stream.capacity()))
         });
         within(self.patience, granted).await?
     }

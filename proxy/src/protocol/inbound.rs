@@ -9,8 +9,10 @@ use bytes::Bytes;
 use h2::RecvStream;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{self, HeaderMap};
+use parking_lot::Mutex;
 
 use super::BodyError;
+use super::receiver::BodyReceiver;
 use super::window::Consumption;
 use crate::clients::{Direction, RequestPermit};
 use crate::clock::now_ms;
@@ -33,15 +35,7 @@ enum Source {
     #[default]
     Ended,
     Http1(Incoming),
-    Http2(Http2Body),
-}
-
-#[derive(Debug)]
-struct Http2Body {
-    stream: RecvStream,
-    consumption: Arc<Consumption>,
-    /// The rest of its declared length.
-    remaining_bytes: Option<u64>,
+    Http2(Arc<Mutex<BodyReceiver>>),
 }
 
 #[derive(Debug)]
@@ -63,21 +57,21 @@ impl Inbound {
         }
 
         // h2 has checked the field, and holds the body to it.
-        let remaining_bytes = headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
-        let body = Http2Body { stream, consumption: Arc::clone(consumption), remaining_bytes };
+        let length = headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
+        let body = Arc::new(Mutex::new(BodyReceiver::new(stream, Arc::clone(consumption), length)));
         Self { source: Source::Http2(body), meter: None }
     }
 
     /// Counts its buffers against a request from now on.
     pub(crate) fn charge_to(&mut self, permit: &Arc<RequestPermit>, direction: Direction) {
-        if self.size_hint().exact().is_some_and(|length| length <= UNMETERED_BYTES) {
-            return;
+        if let Source::Http2(body) = &self.source {
+            let backlog = Arc::downgrade(body);
+            permit.update_buffered(direction, |buffered| buffered.backlog = Some(backlog));
+            body.lock().consumption.is_memory_short.store(permit.is_memory_short(), Relaxed);
         }
 
-        if let Source::Http2(body) = &mut self.source {
-            let window = body.stream.flow_control().clone();
-            permit.update_buffered(direction, |buffered| buffered.window = Some(window));
-            body.consumption.is_memory_short.store(permit.is_memory_short(), Relaxed);
+        if self.size_hint().exact().is_some_and(|length| length <= UNMETERED_BYTES) {
+            return;
         }
         self.meter =
             Some(Box::new(Meter { permit: Arc::clone(permit), direction, read_bytes: 0, last_chunk_bytes: 0 }));
@@ -87,13 +81,13 @@ impl Inbound {
         let frame = match &mut self.source {
             Source::Ended => None,
             Source::Http1(body) => ready!(Pin::new(body).poll_frame(context)?),
-            Source::Http2(body) => ready!(body.poll_frame(context))?,
+            Source::Http2(body) => ready!(body.lock().poll_frame(context))?,
         };
 
         let is_at_end = match &self.source {
             Source::Ended => true,
             Source::Http1(body) => body.is_end_stream(),
-            Source::Http2(body) => body.stream.is_end_stream(),
+            Source::Http2(body) => body.lock().is_end_stream(),
         };
         if is_at_end || frame.as_ref().is_none_or(Frame::is_trailers) {
             self.source = Source::Ended;
@@ -113,7 +107,7 @@ impl Body for Inbound {
         if let Some(meter) = &mut this.meter {
             meter.update(&frame);
             if let Source::Http2(body) = &this.source {
-                body.consumption.is_memory_short.store(meter.permit.is_memory_short(), Relaxed);
+                body.lock().consumption.is_memory_short.store(meter.permit.is_memory_short(), Relaxed);
             }
         }
         frame
@@ -127,21 +121,8 @@ impl Body for Inbound {
         match &self.source {
             Source::Ended => SizeHint::with_exact(0),
             Source::Http1(body) => body.size_hint(),
-            Source::Http2(body) => body.remaining_bytes.map(SizeHint::with_exact).unwrap_or_default(),
+            Source::Http2(body) => body.lock().remaining_bytes.map(SizeHint::with_exact).unwrap_or_default(),
         }
-    }
-}
-
-impl Http2Body {
-    fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, h2::Error>> {
-        let Some(chunk) = ready!(self.stream.poll_data(context)?) else {
-            return self.stream.poll_trailers(context).map_ok(|trailers| trailers.map(Frame::trailers));
-        };
-
-        let _ = self.stream.flow_control().release_capacity(chunk.len());
-        self.consumption.bytes.fetch_add(chunk.len() as u64, Relaxed);
-        self.remaining_bytes = self.remaining_bytes.map(|bytes| bytes.saturating_sub(chunk.len() as u64));
-        Poll::Ready(Ok(Some(Frame::data(chunk))))
     }
 }
 
@@ -159,12 +140,5 @@ impl Meter {
             unsent_bytes = self.read_bytes.min(QUEUE_BYTES) + 2 * chunk.len();
         }
         self.permit.update_buffered(self.direction, |buffered| buffered.unsent_bytes = unsent_bytes);
-    }
-}
-
-impl Drop for Meter {
-    /// Lets go of the stream. The last chunks may still wait to be written.
-    fn drop(&mut self) {
-        self.permit.update_buffered(self.direction, |buffered| buffered.window = None);
     }
 }

@@ -46,6 +46,9 @@ pub(crate) struct Requester {
 #[derive(Debug, Default)]
 struct Interim {
     queue: VecDeque<Response<()>>,
+    has_continued: bool,
+    /// Whether that 100 was the proxy's own.
+    is_invited_by_proxy: bool,
     /// The task that sends them.
     sender: Option<Waker>,
 }
@@ -86,6 +89,17 @@ impl Requester {
         self.http1.as_ref().is_some_and(|control| control.has_peer_closed())
     }
 
+    /// Answers `Expect` in place of the instance.
+    pub(crate) fn invite_body(&self) {
+        self.interim.lock().is_invited_by_proxy = true;
+        self.inform(StatusCode::CONTINUE, HeaderMap::new());
+    }
+
+    pub(crate) fn was_invited_by_instance(&self) -> bool {
+        let interim = self.interim.lock();
+        interim.has_continued && !interim.is_invited_by_proxy
+    }
+
     /// Queues an interim response for the client.
     pub(crate) fn inform(&self, status: StatusCode, mut headers: HeaderMap) {
         let mut interim = self.interim.lock();
@@ -93,6 +107,10 @@ impl Requester {
             return;
         }
         if status == StatusCode::CONTINUE {
+            // After a second one, some clients would send their body again.
+            if std::mem::replace(&mut interim.has_continued, true) {
+                return;
+            }
             self.awaits_continue.store(false, Relaxed);
         }
 

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 const MAX_BYTES: u32 = 16 << 20;
 /// The window while memory is short.
-const SMALL_BYTES: u32 = 64 * 1024;
+const SMALL_BYTES: u32 = 256 * 1024;
 /// The rate for which a window is large enough: 256 MB a second.
 const BYTES_PER_MICROSECOND: u64 = 256;
 /// The window, as a multiple of the bytes that were read in one round trip.
@@ -26,6 +26,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub(crate) struct Consumption {
     pub(super) bytes: AtomicU64,
+    /// Whether a reader has waited for the peer's data since the last measurement.
+    pub(super) has_caught_up: AtomicBool,
     pub(super) is_memory_short: AtomicBool,
 }
 
@@ -74,13 +76,15 @@ impl Window {
         let Some(pings) = &mut self.pings else { return };
         let consumed_bytes = self.consumption.bytes.load(Relaxed);
 
-        // gRPC servers hang up after three pings with no data between them, so the peer must have had to send more.
+        // gRPC servers hang up after three pings with no data between them.
         if self.pinged_at.is_none()
-            && consumed_bytes - self.pinged_bytes >= u64::from(self.wanted_bytes) * 3 / 4
+            && consumed_bytes - self.pinged_bytes >= u64::from(self.wanted_bytes) / 2
+            && self.consumption.has_caught_up.load(Relaxed)
             && self.wanted_bytes < MAX_BYTES
             && self.paused_until.is_none_or(|until| Instant::now() >= until)
             && pings.send_ping(Ping::opaque()).is_ok()
         {
+            self.consumption.has_caught_up.store(false, Relaxed);
             self.pinged_bytes = consumed_bytes;
             self.pinged_at = Some(Instant::now());
         }

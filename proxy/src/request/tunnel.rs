@@ -12,22 +12,21 @@ use hyper::upgrade::{self, OnUpgrade};
 use hyper::{Method, Request, Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::context::{RequestContext, Route};
 use crate::clients::ConnectionPermit;
 use crate::clock::now_ms;
 use crate::protocol::http1::Io;
 use crate::response::{ProxyResponse, ResponseBody, Source};
+use crate::signal::Signal;
 use crate::stream::Stream;
-use crate::upstream::Instance;
+use crate::upstream::{ENDED_GRACE, Instance};
 
 /// The buffer of each direction: one record of TLS.
 const BUFFER_BYTES: usize = 16 * 1024;
 /// The longest silence after one side has closed, in protocols that have no use for that.
 pub(crate) const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time for the last bytes of an instance that has ended.
-const ENDED_GRACE: Duration = Duration::from_millis(250);
 
 /// Adds the headers that ask for an upgrade.
 pub(super) fn offer(headers: &mut HeaderMap, protocols: &HeaderValue) {
@@ -115,27 +114,16 @@ impl Tunnel {
         self.permit.active_ms.store(now_ms(), Relaxed);
 
         let mut sent_bytes = 0;
-        let is_orderly = {
-            let mut copying = pin!(self.copy_both_ways(&mut client, &mut backend, &mut sent_bytes));
-            tokio::select! {
-                result = &mut copying => result.is_ok(),
-                () = self.instance_end() => matches!(timeout(ENDED_GRACE, copying).await, Ok(Ok(()))),
-                () = self.permit.evicted.raised() => false,
-            }
-        };
-
-        if !is_orderly {
+        let result = self
+            .permit
+            .evicted
+            .unless_raised(pin!(self.copy_both_ways(&mut client, &mut backend, &mut sent_bytes)))
+            .await;
+        if !matches!(result, Some(Ok(()))) {
             client.stream.reset();
             backend.stream.reset();
         }
         sent_bytes
-    }
-
-    async fn instance_end(&self) {
-        match &self.instance {
-            Some(instance) => instance.ended.raised().await,
-            None => std::future::pending().await,
-        }
     }
 
     async fn copy_both_ways(
@@ -148,9 +136,12 @@ impl Tunnel {
         let (from_backend, to_backend) = tokio::io::split(&mut backend.stream);
         let active_ms = &self.permit.active_ms;
         let mut received_bytes = 0;
+        let never = Signal::default();
+        let ended = self.instance.as_ref().map_or(&never, |instance| &instance.ended);
 
-        let mut upload = pin!(copy(client.early.chain(from_client), to_backend, active_ms, &mut received_bytes));
-        let mut download = pin!(copy(backend.early.chain(from_backend), to_client, active_ms, sent_bytes));
+        let mut upload =
+            pin!(copy(client.early.chain(from_client), to_backend, &never, active_ms, &mut received_bytes));
+        let mut download = pin!(copy(backend.early.chain(from_backend), to_client, ended, active_ms, sent_bytes));
         let other_direction = tokio::select! {
             result = &mut upload => result.map(|()| download)?,
             result = &mut download => result.map(|()| upload)?,
@@ -168,13 +159,25 @@ impl Tunnel {
 async fn copy(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
+    source_ended: &Signal,
     active_ms: &AtomicU64,
     copied_bytes: &mut u64,
 ) -> io::Result<()> {
     // Its pages are touched only as far as bytes arrive.
     let mut buffer = Vec::with_capacity(BUFFER_BYTES);
+    let mut grace = ENDED_GRACE;
+
     loop {
-        match from.read_buf(&mut buffer).await {
+        let result = match source_ended.unless_raised(from.read_buf(&mut buffer)).await {
+            Some(result) => result,
+            None => {
+                let began = Instant::now();
+                let result = timeout(grace, from.read_buf(&mut buffer)).await?;
+                grace = grace.checked_sub(began.elapsed()).ok_or(io::ErrorKind::TimedOut)?;
+                result
+            }
+        };
+        match result {
             Ok(0) => break,
             Ok(_) => {}
             // Many programs close TLS without its final alert.

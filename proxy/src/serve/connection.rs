@@ -3,6 +3,7 @@
 mod http1;
 mod http2;
 mod watchdog;
+mod watched;
 
 use std::sync::Arc;
 

@@ -19,7 +19,7 @@ use crate::clients::Direction;
 use crate::protocol::{BodyError, Inbound, InstanceEnded, Requester};
 
 /// How long a body may wait in all after its instance has ended. A slow client still gets the bytes that have arrived.
-const ENDED_GRACE: Duration = Duration::from_millis(250);
+pub(crate) const ENDED_GRACE: Duration = Duration::from_millis(250);
 /// The longest pause of an upload whose response has ended.
 const UPLOAD_PAUSE: Duration = Duration::from_secs(60);
 
@@ -67,8 +67,10 @@ impl Download {
         }
 
         let watch = self.watch.get_or_insert_with(|| Watch::new(&self.lease.instance, self.idle_timeout));
+        if watch.instance_end.take_if(|end| end.as_mut().poll(context).is_ready()).is_some() {
+            watch.silent_since = None;
+        }
         let since = *watch.silent_since.get_or_insert_with(Instant::now);
-        watch.instance_end.take_if(|end| end.as_mut().poll(context).is_ready());
 
         if watch.instance_end.is_none() {
             ready!(watch.poll_deadline(since + watch.grace, context));

@@ -17,7 +17,7 @@ mod upload;
 
 pub(crate) use client_pool::ClientPool;
 pub(crate) use connect::{Ends, Transport, Transports, dial, secure};
-pub(crate) use download::Download;
+pub(crate) use download::{Download, ENDED_GRACE};
 pub(crate) use exchange::{Attempts, Call, Downstream};
 pub(crate) use fetch::{Fetcher, Trust};
 pub(crate) use logins::{Logins, Session};

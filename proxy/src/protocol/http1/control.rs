@@ -25,6 +25,7 @@ pub(crate) struct Control {
     /// The incoming bodies that have not been read to their end.
     incoming_bodies: AtomicU32,
     pub(super) has_peer_closed: AtomicBool,
+    pub(super) has_peer_reset: AtomicBool,
     pub(super) wants_shutdown: AtomicBool,
     pub(super) wants_reset: AtomicBool,
     /// Since when the peer has taken no bytes; 0 while it reads.
@@ -74,6 +75,10 @@ impl Control {
 
     pub(crate) fn has_peer_closed(&self) -> bool {
         self.has_peer_closed.load(Relaxed)
+    }
+
+    pub(crate) fn has_peer_reset(&self) -> bool {
+        self.has_peer_reset.load(Relaxed)
     }
 
     pub(crate) fn blocked_since_ms(&self) -> Option<u64> {

@@ -105,7 +105,10 @@ impl Io {
 
         let mut byte = [0];
         let mut buffer = ReadBuf::new(&mut byte);
-        if Pin::new(&mut self.stream).poll_read(context, &mut buffer).is_ready() {
+        if let Poll::Ready(result) = Pin::new(&mut self.stream).poll_read(context, &mut buffer) {
+            // TLS reports a close without its final alert as an unexpected end.
+            let is_reset = result.is_err_and(|error| error.kind() != io::ErrorKind::UnexpectedEof);
+            self.control.has_peer_reset.store(is_reset, Relaxed);
             self.peeked = buffer.filled().first().copied();
             self.control.has_peer_closed.store(self.peeked.is_none(), Relaxed);
             context.waker().wake_by_ref();

@@ -6,6 +6,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -63,7 +64,9 @@ pub(super) async fn serve(shared: &'static Shared, stream: Stream, caller: Arc<C
         if verdict == Verdict::Close {
             Pin::new(&mut connection).graceful_shutdown();
         }
-        Pin::new(&mut connection).poll(context)
+        let polled = Pin::new(&mut connection).poll(context);
+        caller.permit.is_blocked.store(control.blocked_since_ms().is_some(), Relaxed);
+        polled
     });
     let result = serving.await;
     let was_busy = !caller.permit.is_idle() || control.blocked_since_ms().is_some();

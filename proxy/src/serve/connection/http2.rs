@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Poll, ready};
 use std::time::{Duration, SystemTime};
 
@@ -15,6 +16,7 @@ use hyper::{Request, Response};
 
 use super::MAX_HEAD_BYTES;
 use super::watchdog::{STALLED_MS, Verdict, Watchdog};
+use super::watched::Watched;
 use crate::clock::unix_ms;
 use crate::observe::Event;
 use crate::protocol::http2::{BodySender, Interruption, SEND_BUFFER_BYTES, remove_connection_fields, reset_code};
@@ -53,6 +55,7 @@ pub(super) async fn serve(shared: &'static Shared, stream: Stream, caller: Arc<C
         builder.max_pending_accept_reset_streams(PUBLIC.max_streams as usize);
     }
 
+    let stream = Watched { stream, is_blocked: &caller.permit.is_blocked };
     let mut handshake = Box::new(builder.handshake::<_, Bytes>(stream));
     let opening = Watchdog::new(shared, &caller, None).run(move |context, _| Pin::new(&mut *handshake).poll(context));
     let Some(Ok(mut connection)) = opening.await else { return };
@@ -138,6 +141,9 @@ async fn send_response(
     let is_grpc = grpc::has_content_type(&head.headers);
     let patience = if caller.is_in_mesh() { None } else { Some(Duration::from_millis(STALLED_MS)) };
     let mut sender = BodySender::new(responder.send_response(Response::from_parts(head, ()), false)?, patience);
+    if caller.permit.is_blocked.load(Relaxed) {
+        sender.expect_delay();
+    }
 
     let error = match sender.send(&mut body).await {
         Err(Interruption::Body(error)) => error,

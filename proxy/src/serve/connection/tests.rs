@@ -258,3 +258,28 @@ async fn grpc_stream_whose_instance_ends_is_unavailable() {
     proxy.apply();
     assert_eq!(body.trailers().await.unwrap().unwrap()["grpc-status"], "14");
 }
+
+#[tokio::test(start_paused = true)]
+async fn short_messages_for_a_paused_instance_all_arrive() {
+    let (proxy, mut listener) = serve_by_hand(Kind::Site, "");
+    let mut call = Channel::open(proxy.connect()).await.post(&[]);
+    call.body.send_data(vec![b'x'; 500_000].into(), false).unwrap();
+
+    for _ in 0..10 {
+        for _ in 0..1000 {
+            call.body.send_data("ten bytes.".into(), false).unwrap();
+        }
+        sleep_secs(1).await;
+    }
+    call.body.send_data(Bytes::new(), true).unwrap();
+    assert_eq!(listener.accept().await.read().await.unwrap().body.len(), 600_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_on_which_a_body_was_not_invited_is_not_reused() {
+    let (proxy, backend) = serve(Kind::Site, "");
+    let mut wire = proxy.connect();
+    wire.send("PUT / HTTP/1.1\r\nHost: web\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\nhi").await;
+    wire.request("GET web", &[]).await;
+    assert_eq!(backend.accepted_connections(), 2);
+}

@@ -87,6 +87,11 @@ impl<'a> Watchdog<'a> {
         let permit = &self.caller.permit;
         permit.sweep();
 
+        // Its last request has had the time until this check to reach the instance.
+        if self.http1.is_some_and(Control::has_peer_reset) {
+            return Verdict::Abort;
+        }
+
         // The end of a response may still be queued after its request has stopped counting.
         let blocked_since_ms = self.http1.and_then(Control::blocked_since_ms);
         if blocked_since_ms.is_some() {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use hyper::{HeaderMap, StatusCode};
 use overlay_routes::Reason;
 use tokio::time::{Instant, sleep_until};
 
@@ -67,7 +66,7 @@ fn invite_body(attempt: &Attempt<'_>) {
         && attempt.is_sent.load(Relaxed)
         && !is_in_mesh
     {
-        requester.inform(StatusCode::CONTINUE, HeaderMap::new());
+        requester.invite_body();
     }
 }
 

@@ -50,7 +50,9 @@ pub(super) fn outcome(result: &AttemptResult) -> Option<Outcome> {
         Ok(response) if matches!(response.status().as_u16(), 502..=504) => Some(Outcome::Failed),
         Ok(_) => Some(Outcome::Answered),
         // One rule's wrong TLS settings or protocol must not take the instance from the others.
-        Err(Failure::Unreachable(Reason::BackendTls | Reason::BackendClosed)) => Some(Outcome::Failed),
+        Err(Failure::Unreachable(Reason::BackendTls | Reason::BackendClosed | Reason::Timeout)) => {
+            Some(Outcome::Failed)
+        }
         Err(Failure::Unreachable(_)) => Some(Outcome::Unreachable),
         Err(Failure::Unsent | Failure::Stale | Failure::Expired | Failure::Client(_)) => None,
         // A gRPC server cancels a call at the client's own deadline.

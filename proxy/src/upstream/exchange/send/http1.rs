@@ -62,7 +62,11 @@ pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptRes
 
     // After a response in HTTP/1.0, hyper would send the next request without its chunked body.
     let is_persistent = request_version == Version::HTTP_11 && response.version() == Version::HTTP_11;
-    if is_pooled && is_persistent && !call.is_websocket {
+    // A server that refuses an expectation may take a body that was sent anyway for the next request.
+    let may_have_skipped_body = call.content.upload().is_some()
+        && call.head.headers.contains_key(header::EXPECT)
+        && !attempt.requester.is_some_and(|requester| requester.was_invited_by_instance());
+    if is_pooled && is_persistent && !may_have_skipped_body && !call.is_websocket {
         lease.last_use = Some(LastUse { transport_id, responded_ms: now_ms() });
     }
     lease.http1 = Some(connection);

@@ -5,12 +5,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::ready;
+use std::time::Duration;
 
 use hyper::body::Body as _;
 use hyper::http::uri::{Authority, Scheme};
 use hyper::{Method, Request, Response, Uri, Version, header};
 use overlay_routes::Reason;
 use overlay_routes::rule::Protocol;
+use tokio::time::timeout;
 
 use super::{connect, copy_request};
 use crate::clock::now_ms;
@@ -22,6 +24,9 @@ use crate::upstream::http2::Http2Connection;
 use crate::upstream::lease::Lease;
 use crate::upstream::task::Task;
 use crate::upstream::upload::Payload;
+
+/// The wait for an instance's first frame.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptResult {
     let call = attempt.call;
@@ -87,7 +92,11 @@ async fn open(attempt: &Attempt<'_>, lease: &Lease) -> Result<Arc<Http2Connectio
     }
 
     let stream = connect(attempt, lease, Protocol::Http2).await?;
-    let connection = Http2Connection::open(stream).await.map_err(|error| {
+    let Ok(opened) = timeout(SETTINGS_TIMEOUT, Http2Connection::open(stream)).await else {
+        let cause = "it accepts connections, but does not begin HTTP/2";
+        return Err(attempt.fail(Failure::Unreachable(Reason::Timeout), cause));
+    };
+    let connection = opened.map_err(|error| {
         let failure =
             if error.is_library() { Failure::InvalidResponse } else { Failure::Unreachable(Reason::BackendClosed) };
         attempt.fail(failure, format!("it has not begun HTTP/2 ({error}); check `protocol` and `tls`"))
