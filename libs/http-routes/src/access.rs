@@ -1,21 +1,23 @@
 //! Judges a request by the policy's rules about requests.
 //!
-//! The request is normalised, and is forwarded as it was judged. It passes only if it would in every way that servers read its path.
+//! A request passes only if it would in every way that servers read it. It is changed only where an enforced rule depends on that.
 
-use http::HeaderMap;
 use http::request::Parts;
-use overlay_wire::policy::{Action, RequestCheck};
+use http::{HeaderMap, Method};
+use overlay_wire::policy::{Action, RequestCheck, Requests};
 
 use crate::Reason;
 use crate::forwarded::remove_alike;
-use crate::normalise::other_readings;
+use crate::normalise::{self, Checked, HostForm, Paths, other_readings};
+use crate::readings;
 
 /// The escapes that servers turn into separators or dot segments, in one round of decoding or in two.
 const SEPARATORS: [&str; 5] = ["%2F", "%5C", "%252F", "%255C", "%252E"];
-/// The headers from which some servers take the method.
-pub(crate) const METHOD_OVERRIDES: [&str; 3] = ["x-http-method-override", "x-http-method", "x-method-override"];
-/// The headers from which some take the path.
-const PATH_OVERRIDES: [&str; 2] = ["x-original-url", "x-rewrite-url"];
+/// The headers from which some servers take the method, and then those from which they take the path.
+const OVERRIDES: [&str; 5] =
+    ["x-http-method-override", "x-http-method", "x-method-override", "x-original-url", "x-rewrite-url"];
+pub(crate) const METHOD_OVERRIDES: &[&str] = OVERRIDES.split_at(3).0;
+const PATH_OVERRIDES: &[&str] = OVERRIDES.split_at(3).1;
 
 /// The policy's verdict on a request, from the mildest to the strictest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,10 +30,124 @@ pub enum Access<'a> {
     Refused(&'a str, Reason),
 }
 
+/// Judges a request as it was sent, and leaves it in the form in which it may be forwarded.
+pub fn admit<'a>(checks: &'a [RequestCheck], head: &mut Parts, checked: &mut Checked, paths: Paths) -> Access<'a> {
+    let on_method = Dependence::of(checks, Requests::depends_on_method);
+    let on_path = Dependence::of(checks, Requests::depends_on_path);
+    let on_either = on_method.max(on_path);
+
+    let mut objection = Access::Allowed(None);
+    if head.method == Method::CONNECT {
+        objection = on_either.object(Reason::NoConnect);
+    }
+    if let Err(reason) = normalise::check_method(&head.method) {
+        objection = objection.max(on_method.object(reason));
+    }
+    if checked.host_form == HostForm::Invalid {
+        objection = objection.max(on_path.object(Reason::BadHost));
+    }
+    if let Access::Refused(..) = objection {
+        return objection;
+    }
+
+    if let Dependence::Enforced(rule) = on_either
+        && let Err(reason) = checked.allow_only_websocket(&head.method)
+    {
+        return Access::Refused(rule, reason);
+    }
+    remove_overrides(checks, &mut head.headers);
+    objection.max(admit_path(checks, head, on_path, paths))
+}
+
+/// The strictest rule that depends on some part of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Dependence<'a> {
+    None,
+    Audited(&'a str),
+    Enforced(&'a str),
+}
+
+impl<'a> Dependence<'a> {
+    fn of(checks: &'a [RequestCheck], depends: fn(&Requests) -> bool) -> Self {
+        // No request gets past an enforced rule that covers them all.
+        let is_selective = |requests: &Requests| requests.depends_on_method() || requests.depends_on_path();
+        let is_final = |check: &RequestCheck| !check.is_audited && !check.requests.as_ref().is_some_and(is_selective);
+        let (selective, rest) = checks.split_at(checks.iter().position(is_final).unwrap_or(checks.len()));
+
+        let refuses_rest = rest.first().is_some_and(|check| check.requests.is_some() && check.action != Action::Allow);
+        let can_refuse = refuses_rest || selective.iter().any(|check| !check.is_audited);
+
+        let mut strictest = Self::None;
+        for check in selective.iter().filter(|check| check.requests.as_ref().is_some_and(depends)) {
+            // An `allow` on audit still exempts its requests from the rules that are enforced.
+            if !check.is_audited || check.action == Action::Allow && can_refuse {
+                return Self::Enforced(&check.by);
+            }
+            if strictest == Self::None {
+                strictest = Self::Audited(&check.by);
+            }
+        }
+        strictest
+    }
+
+    /// The verdict on a request in which that part is ambiguous.
+    fn object(self, reason: Reason) -> Access<'a> {
+        match self {
+            Self::None => Access::Allowed(None),
+            Self::Audited(rule) => Access::Audited(rule),
+            Self::Enforced(rule) => Access::Refused(rule, reason),
+        }
+    }
+}
+
+/// Keeps the path unless one of its readings is refused, and otherwise tries its normal form, which has fewer.
+fn admit_path<'a>(checks: &'a [RequestCheck], head: &mut Parts, on_path: Dependence<'a>, paths: Paths) -> Access<'a> {
+    if on_path == Dependence::None || !head.uri.path().starts_with('/') {
+        return first_match(checks, head.method.as_str(), "/");
+    }
+    if let Dependence::Enforced(rule) = on_path
+        && let Err(reason) = normalise::to_origin_form(&mut head.uri)
+    {
+        return Access::Refused(rule, reason);
+    }
+
+    let method = head.method.as_str();
+    let path = head.uri.path();
+    if normalise::is_normal(path)
+        && let allowed @ Access::Allowed(_) = judge(checks, head)
+    {
+        return allowed;
+    }
+
+    let readings = match paths {
+        Paths::AsSent => readings::of(path),
+        Paths::Normalised => None,
+    };
+    let as_sent = readings.iter().flatten().map(|reading| first_match(checks, method, reading)).max();
+    let as_sent = as_sent.unwrap_or_else(|| on_path.object(Reason::BadPath).max(first_match(checks, method, path)));
+
+    let normal = normalise::target(&head.uri);
+    match (as_sent, normal) {
+        (Access::Refused(..), Ok(normal)) if matches!(on_path, Dependence::Enforced(_)) => {
+            head.uri = normal;
+            judge(checks, head)
+        }
+        (Access::Refused(rule, _), Err(reason)) if matches!(on_path, Dependence::Enforced(_)) => {
+            Access::Refused(rule, reason)
+        }
+        // Enforcing the rule would not refuse a request whose normal form passes.
+        (Access::Audited(_), Ok(normal)) => as_sent.min(judge_path(checks, method, normal.path())),
+        _ => as_sent,
+    }
+}
+
 /// Judges a normalised request by the checks of its connection.
 #[must_use]
 pub fn judge<'a>(checks: &'a [RequestCheck], head: &Parts) -> Access<'a> {
-    let (method, path) = (head.method.as_str(), head.uri.path());
+    judge_path(checks, head.method.as_str(), head.uri.path())
+}
+
+fn judge_path<'a>(checks: &'a [RequestCheck], method: &str, path: &str) -> Access<'a> {
     let has_separator = path.contains('%') && SEPARATORS.iter().any(|it| path.to_ascii_uppercase().contains(it));
     let Some(readings) = other_readings(path).ok().filter(|_| !has_separator) else {
         let strictest = checks.iter().filter(|it| it.requests.is_some()).min_by_key(|it| it.is_audited);
@@ -64,11 +180,24 @@ fn first_match<'a>(checks: &'a [RequestCheck], method: &str, path: &str) -> Acce
     audited.unwrap_or(Access::Allowed(None))
 }
 
-/// Removes the headers by which a request could become another one after it was judged, unless all rules are on audit.
+/// Removes the headers by which a request could become another one after it was judged, as far as an enforced rule depends on them.
 pub fn remove_overrides(checks: &[RequestCheck], headers: &mut HeaderMap) {
-    if checks.iter().any(|it| it.requests.is_some() && !it.is_audited) {
-        remove_alike(headers, &METHOD_OVERRIDES);
-        remove_alike(headers, &PATH_OVERRIDES);
+    let names = overrides(checks);
+    if !names.is_empty() {
+        remove_alike(headers, names);
+    }
+}
+
+/// The names of the headers that [`remove_overrides`] removes.
+#[must_use]
+pub fn overrides(checks: &[RequestCheck]) -> &'static [&'static str] {
+    let on_method = Dependence::of(checks, Requests::depends_on_method);
+    let on_path = Dependence::of(checks, Requests::depends_on_path);
+    match (on_method, on_path) {
+        (Dependence::Enforced(_), Dependence::Enforced(_)) => &OVERRIDES,
+        (Dependence::Enforced(_), _) => METHOD_OVERRIDES,
+        (_, Dependence::Enforced(_)) => PATH_OVERRIDES,
+        _ => &[],
     }
 }
 
@@ -91,8 +220,8 @@ mod tests {
 
     fn verdict(lines: &[&str], request: &str) -> &'static str {
         let mut head = head(request, &[("host", "a")]);
-        match normalise::request(&mut head).map(|_| judge(&checks(lines), &head).to_word()) {
-            Ok(word) => word,
+        match normalise::framing(&mut head) {
+            Ok(mut checked) => admit(&checks(lines), &mut head, &mut checked, Paths::AsSent).to_word(),
             Err(reason) => reason.name(),
         }
     }
@@ -114,7 +243,7 @@ mod tests {
         for path in spellings {
             assert_eq!(verdict(&["deny any /admin", "allow"], &format!("GET {path}")), "request_denied", "{path}");
         }
-        for path in ["/items/..%2Fadmin", "/items/a%2fb", "/items/%5c", "/items/..;/admin", "/items/%252e%252e/admin"] {
+        for path in ["/items/..%2Fadmin", "/items%2fb", "/items%5c", "/items/..;/admin", "/items/%252e%252e/admin"] {
             assert_eq!(verdict(&["allow GET /items", "deny"], &format!("GET {path}")), "bad_path", "{path}");
         }
         assert_eq!(verdict(&["allow GET /items", "deny"], "GET /items/%2e%2e/admin"), "request_denied");
@@ -126,7 +255,7 @@ mod tests {
     fn audit_reports_what_enforcing_would_refuse_and_loosens_no_other_rule() {
         assert_eq!(verdict(&["audit allow GET /items", "deny"], "GET /items"), "allowed");
         assert_eq!(verdict(&["audit allow GET /items", "deny"], "POST /items"), "audited");
-        assert_eq!(verdict(&["audit allow GET /items", "deny"], "GET /items/%2F"), "audited");
+        assert_eq!(verdict(&["audit allow GET /items", "deny"], "GET /items/..%2F"), "audited");
         assert_eq!(verdict(&["audit deny POST", "allow"], "POST /"), "audited");
         for enforced in [["audit allow GET", "allow PUT", "deny"], ["allow PUT", "audit allow GET", "deny"]] {
             assert_eq!(verdict(&enforced, "POST /"), "request_denied");
@@ -141,7 +270,25 @@ mod tests {
         let mut head = head("POST /", &fields);
         remove_overrides(&checks(&["audit allow POST"]), &mut head.headers);
         assert_eq!(head.headers.len(), 3);
-        remove_overrides(&checks(&["allow POST"]), &mut head.headers);
+        remove_overrides(&checks(&["allow POST /a"]), &mut head.headers);
         assert_eq!(head.headers.keys().collect::<Vec<_>>(), ["x-forwarded-for"]);
+    }
+
+    #[test]
+    fn odd_request_is_refused_only_by_a_rule_that_depends_on_it() {
+        for (rules, request, expected) in [
+            (&["allow GET /items", "deny"][..], "GET /items/a%2fb//%0D", "allowed"),
+            (&["allow GET /items", "deny"], "OPTIONS *", "request_denied"),
+            (&["allow any", "deny any /admin"], "CONNECT a:1", "allowed"),
+            (&["deny any /admin", "allow"], "CONNECT /_goRPC_", "no_connect"),
+            (&["audit deny any /admin", "allow"], "CONNECT a:1", "audited"),
+            (&["audit deny any /admin", "allow"], "GET /admin/../a", "allowed"),
+            (&["deny any /admin", "allow"], "purge /", "allowed"),
+            (&["audit deny any /admin", "deny POST"], "GET /../%", "audited"),
+            (&["audit deny any /admin", "deny POST"], "POST /../%", "request_denied"),
+            (&["audit allow any /a", "deny any"], "GET /a/../../b", "request_denied"),
+        ] {
+            assert_eq!(verdict(rules, request), expected, "{rules:?} {request}");
+        }
     }
 }

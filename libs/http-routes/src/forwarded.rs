@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::normalise::tokens;
+use crate::headers::{is_about_connection, is_proxy_login, remove_where, tokens};
 use crate::values::{Range, is_in};
 
 /// The addresses of the client and of the trusted proxies after it.
@@ -13,6 +13,8 @@ pub const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 pub const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 /// The host that the client asked for.
 pub const HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+/// The port that the client called.
+pub const PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 /// The client's address alone, as nginx sends it.
 pub const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 /// The user whose password was checked.
@@ -70,26 +72,42 @@ pub(crate) fn is_alike(name: &str, other: &str) -> bool {
 
 /// Removes these headers and their look-alikes.
 pub fn remove_alike(headers: &mut HeaderMap, names: &[impl AsRef<str>]) {
-    let is_listed = |name: &&HeaderName| names.iter().any(|other| is_alike(name.as_str(), other.as_ref()));
-    for name in headers.keys().filter(is_listed).cloned().collect::<Vec<_>>() {
-        headers.remove(name);
-    }
+    remove_where(headers, |name| is_listed(name, names));
 }
 
-/// Removes the headers that speak about the client, those in `protected`, and their look-alikes.
+/// Removes the headers that speak about the client or to a proxy, those in `protected`, and their look-alikes.
 pub fn remove_claims(headers: &mut HeaderMap, protected: &[HeaderName]) {
-    let is_claim = |name: &&HeaderName| {
-        let name = name.as_str();
-        let is_like = |other: &str| is_alike(name, other);
-        let is_known = match name.as_bytes() {
-            [b'x', ..] => begins_like(name, "x-forwarded-") || OTHER_CLAIMS.into_iter().any(is_like),
-            [b'c', b'l', ..] => begins_like(name, "client-cert"),
-            _ => name == "forwarded",
-        };
-        is_known || protected.iter().map(HeaderName::as_str).any(is_like)
+    remove_where(headers, |name| is_claim(name) || is_listed(name, protected));
+}
+
+/// The same for a request of a trusted proxy. Its `X-Forwarded-` headers stay, apart from those that [`origin`] reads.
+pub fn remove_claims_except_forwarded(headers: &mut HeaderMap, protected: &[HeaderName]) {
+    // The proxy in front may have passed a client's look-alike on.
+    let is_kept = |name: &HeaderName| {
+        let rest = name.as_str().strip_prefix("x-forwarded-");
+        let is_exact = rest.is_some_and(|rest| rest.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-'));
+        is_exact && name != FOR && name != PROTO
     };
-    for name in headers.keys().filter(is_claim).cloned().collect::<Vec<_>>() {
-        headers.remove(name);
+    remove_where(headers, |name| is_claim(name) && !is_kept(name) || is_listed(name, protected));
+}
+
+/// Removes the trailers that would frame or address a request if a server merged them into its headers.
+pub fn remove_framing(trailers: &mut HeaderMap) {
+    remove_where(trailers, |name| is_about_connection(name) || matches!(name.as_str(), "host" | "content-length"));
+}
+
+fn is_listed(name: &HeaderName, names: &[impl AsRef<str>]) -> bool {
+    names.iter().any(|listed| is_alike(name.as_str(), listed.as_ref()))
+}
+
+fn is_claim(name: &HeaderName) -> bool {
+    let text = name.as_str();
+    match text.as_bytes() {
+        [b'x', ..] => begins_like(text, "x-forwarded-") || is_listed(name, &OTHER_CLAIMS),
+        [b'c', b'l', ..] => begins_like(text, "client-cert"),
+        // CGI programs would take `Proxy` for their HTTP_PROXY.
+        [b'p', ..] => text == "proxy" || is_proxy_login(name),
+        _ => text == "forwarded",
     }
 }
 

@@ -5,6 +5,7 @@
 
 mod rules;
 
+use std::borrow::Borrow;
 use std::fmt;
 
 use http::request::Parts;
@@ -13,6 +14,7 @@ use serde_json::Value;
 
 pub use self::rules::{RouteRule, SiteRules, auth_target, covering_rule};
 use crate::matching::RegexOrder;
+use crate::normalise::{Checked, Paths};
 use crate::reason::Reason;
 use crate::rewrite::HeaderChanges;
 use crate::rule::{Protocol, Rule};
@@ -131,9 +133,12 @@ pub struct Entry {
     /// Whether it only keeps other rules from taking the requests of a refused Ingress.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_refused: bool,
-    /// Whether backends get `X-Real-IP`.
+    /// Whether backends get `X-Real-IP` even from a proxy before 0.4.0.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub sends_real_ip: bool,
+    /// The query and fragment of `redirect.path`. Older proxies ignore them here, but would refuse them in the rule.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub redirect_suffix: String,
 }
 
 /// One port of a Service, and the way to speak to it.
@@ -230,6 +235,9 @@ impl Entry {
         let mut rule: Rule = read(Value::Object(self.rule.clone()))?;
         self.backends.iter().try_for_each(|backend| backend.header_changes().map(drop))?;
         rules::check_auth(&rule, self.auth.as_ref())?;
+        if let Some(path) = rule.redirect.as_mut().and_then(|redirect| redirect.path.as_mut()) {
+            path.0.push_str(&self.redirect_suffix);
+        }
 
         let target = |backend: &Backend| Target { service: backend.pool.clone().unwrap_or_default(), port: None };
         rule.to = Targets(self.backends.iter().map(|backend| (target(backend), backend.weight)).collect());
@@ -287,11 +295,31 @@ pub fn find<T>(
     parts: impl Fn(&T) -> (&Site, bool),
     head: &Parts,
 ) -> Option<(T, Result<usize, Reason>)> {
+    try_in_turn(sites, parts, &mut &*head, |site, head| site.find(head))
+}
+
+/// Like [`find`], for a request as it was sent. See [`Site::route`].
+pub fn route<T>(
+    sites: impl IntoIterator<Item = T>,
+    parts: impl Fn(&T) -> (&Site, bool),
+    head: &mut Parts,
+    checked: &mut Checked,
+    paths: Paths,
+) -> Option<(T, Result<usize, Reason>)> {
+    try_in_turn(sites, parts, head, |site, head| site.route(head, checked, paths))
+}
+
+fn try_in_turn<T, Head: Borrow<Parts>>(
+    sites: impl IntoIterator<Item = T>,
+    parts: impl Fn(&T) -> (&Site, bool),
+    head: &mut Head,
+    mut find_rule: impl FnMut(&Site, &mut Head) -> Result<usize, Reason>,
+) -> Option<(T, Result<usize, Reason>)> {
     let mut last = None;
     for candidate in sites {
         let (site, falls_through) = parts(&candidate);
-        let found = match site.find(head) {
-            Err(Reason::NoRule) if falls_through && site.is_evaded_by(head) => Err(Reason::BadPath),
+        let found = match find_rule(site, head) {
+            Err(Reason::NoRule) if falls_through && site.is_evaded_by(Head::borrow(head)) => Err(Reason::BadPath),
             found => found,
         };
         last = Some((candidate, found));
@@ -342,5 +370,12 @@ mod tests {
     fn authentication_without_its_service_is_no_rule() {
         let rule = json!({ "forward_auth": { "to": "auth", "path": "/" } }).as_object().unwrap().clone();
         assert_eq!(Entry { rule, ..Entry::default() }.to_rule().unwrap_err().key, "forward_auth");
+    }
+
+    #[test]
+    fn fragment_of_a_redirect_travels_beside_its_rule() {
+        let (plan, site) = site(false, RegexOrder::Ranked, &[json!({ "redirect": { "path": "/web/#/home" } })]);
+        assert_eq!(plan.entries[0].rule["redirect"]["path"], "/web/");
+        assert_eq!(site.rules[0].to_table()["redirect"]["path"], "/web/#/home");
     }
 }

@@ -1,7 +1,7 @@
 //! HTTP routes: what a site is, and every decision about a request that needs no input or output.
 //!
 //! The crate is pure. The proxy, `overlayctl trace` and the daemon share it, so they cannot disagree about a request. Matches, filters
-//! and precedence follow the Kubernetes Gateway API. A request is [normalised](normalise) once, and what was matched is forwarded.
+//! and precedence follow the Kubernetes Gateway API. A request is [normalised](normalise) only as far as a rule depends on its form.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
@@ -15,6 +15,7 @@ pub mod file;
 pub mod forwarded;
 pub mod gateway;
 pub mod guards;
+pub mod headers;
 #[deprecated(note = "use `kubernetes::ingress`, whose rules are typed")]
 pub mod ingress;
 pub mod jwt;
@@ -30,6 +31,7 @@ pub mod names;
 pub mod normalise;
 pub mod proxy;
 pub mod proxy_protocol;
+mod readings;
 pub mod reason;
 pub mod rewrite;
 pub mod rule;

@@ -73,16 +73,45 @@ impl Index {
 
     /// The position of the rule for a normalised request.
     pub(crate) fn find(&self, rules: &[Rule], head: &Parts) -> Result<usize, Reason> {
+        let others = other_readings(head.uri.path())?;
+        let readings = others.iter().map(String::as_str);
+
         let found = self.find_for(rules, head, head.uri.path());
-        let is_ambiguous =
-            other_readings(head.uri.path())?.iter().any(|path| self.find_for(rules, head, path) != found);
         let at = found.ok_or(Reason::NoRule)?;
-        if is_ambiguous || self.evades(rules, head, found) { Err(Reason::BadPath) } else { Ok(at) }
+        let is_ambiguous = readings.clone().any(|path| self.find_for(rules, head, path) != found);
+        if is_ambiguous || self.evasion.evades(self, rules, head, readings.chain([head.uri.path()]), found) {
+            return Err(Reason::BadPath);
+        }
+        Ok(at)
     }
 
-    /// Whether a server could take a request for one of a rule with more guards than `found`.
-    pub(crate) fn evades(&self, rules: &[Rule], head: &Parts, found: Option<usize>) -> bool {
-        self.evasion.evades(self, rules, head, found)
+    /// The position of the rule to which all these readings of a request's path lead. They may also agree that there is none.
+    pub(crate) fn find_for_all(
+        &self,
+        rules: &[Rule],
+        head: &Parts,
+        readings: &[impl AsRef<str>],
+    ) -> Result<usize, Reason> {
+        let readings = readings.iter().map(AsRef::as_ref);
+        let mut results = readings.clone().map(|path| self.find_for(rules, head, path));
+
+        let found = results.next().flatten();
+        if results.any(|other| other != found) || self.evasion.evades(self, rules, head, readings, found) {
+            return Err(Reason::BadPath);
+        }
+        found.ok_or(Reason::NoRule)
+    }
+
+    /// Whether a server could take a request that no rule matches for one of a guarded rule.
+    pub(crate) fn is_evaded_by(&self, rules: &[Rule], head: &Parts) -> bool {
+        let others = other_readings(head.uri.path()).unwrap_or_default();
+        let readings = others.iter().map(String::as_str).chain([head.uri.path()]);
+        self.evasion.evades(self, rules, head, readings, None)
+    }
+
+    /// The positions of the rules with a guard that the rule `found` lacks.
+    pub(crate) fn stricter_than(&self, found: Option<usize>) -> impl Iterator<Item = usize> {
+        self.evasion.stricter_than(found)
     }
 
     fn find_for(&self, rules: &[Rule], head: &Parts, path: &str) -> Option<usize> {

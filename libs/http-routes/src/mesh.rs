@@ -11,7 +11,8 @@ pub const NAME: &str = "mesh";
 /// The keys of a site that mean nothing between services.
 const EDGE_KEYS: [&str; 7] = ["hosts", "proxies", "http", "certificate", "client_ca", "passthrough", "cache"];
 /// The keys of a proxy that the mesh has too.
-const SETTINGS: [&str; 5] = ["access_log", "otlp", "sample_percent", "max_connections", "max_client_connections"];
+const SETTINGS: [&str; 6] =
+    ["access_log", "otlp", "sample_percent", "max_connections", "max_client_connections", "normalise_paths"];
 /// The wait for an answer's head. Programs have their own timeouts, and the switch must not cut a slow request short.
 pub const TIMEOUT: &str = "1h";
 

@@ -1,197 +1,135 @@
-//! Brings a request into the one form that is both matched and forwarded, or refuses it (RFC 9110, 9112, 9113 and 3986).
+//! The steps that bring a request into its normal form (RFC 9110, 9112, 9113 and 3986).
 //!
-//! hyper has checked the syntax and the lengths by then. Everything else that two servers could read differently is settled here.
+//! Every request takes [`framing`]. The other steps apply only where a rule depends on them, which
+//! [`Site::route`](crate::Site::route) and [`access::admit`](crate::access::admit) decide. [`request`] takes them all.
+
+mod checked;
 
 use std::borrow::Cow;
-use std::net::Ipv6Addr;
 
-use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::uri::PathAndQuery;
-use http::{Method, Uri, Version};
+use http::{Method, Uri};
 
-use crate::names::MAX_NAME_BYTES;
+pub(crate) use self::checked::HostForm;
+pub use self::checked::{Checked, framing};
+pub use crate::headers::{has_token, tokens};
+use crate::headers::{is_proxy_login, remove_connection_headers, remove_where};
 use crate::reason::Reason;
 
-/// The most bytes of a path with its query.
+/// The most bytes of a path that rules are matched against. In [`request`], the query counts too.
 pub const MAX_TARGET_BYTES: usize = 16 * 1024;
-/// The most fields of a request.
+/// The most fields that [`request`] accepts.
 pub const MAX_FIELDS: usize = 100;
 
-/// The facts about a normalised request.
-#[derive(Debug, Clone)]
-pub struct Checked {
-    /// The host with its port, as it is forwarded.
-    pub authority: HeaderValue,
-    name_bytes: usize,
-    /// Whether it asks to become a WebSocket.
-    pub is_websocket: bool,
-    /// The value of `Upgrade`, if the instance may switch to one of these protocols.
-    pub upgrade: Option<HeaderValue>,
+/// The form in which instances get paths. It is written as the boolean `normalise_paths`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(from = "bool")]
+pub enum Paths {
+    /// As the client has sent them, wherever the rules allow it.
+    #[default]
+    AsSent,
+    /// Always in their normal form.
+    Normalised,
 }
 
-impl Checked {
-    /// The host in lower case, without a port or a final dot.
-    #[must_use]
-    pub fn host(&self) -> &str {
-        std::str::from_utf8(&self.authority.as_bytes()[..self.name_bytes]).unwrap_or_default()
+impl From<bool> for Paths {
+    fn from(is_normalised: bool) -> Self {
+        if is_normalised { Self::Normalised } else { Self::AsSent }
     }
 }
 
-/// Normalises a request. Afterwards it has one `Host`, a target without scheme and authority, and no hop-by-hop headers but `TE: trailers`.
+/// Normalises a whole request. Afterwards it has one `Host`, a target without scheme and authority, and no hop-by-hop headers but `TE: trailers`.
 ///
 /// # Errors
 /// With the reason to answer.
 pub fn request(head: &mut Parts) -> Result<Checked, Reason> {
-    if head.method == Method::CONNECT {
-        return Err(Reason::NoConnect);
-    }
-    if head.method.as_str().bytes().any(|byte| byte.is_ascii_lowercase()) {
-        return Err(Reason::BadMethod);
-    }
-    let (mut hosts, mut host, mut cookies, mut is_unusual) = (0, None, 0, false);
-    for (name, value) in &head.headers {
-        match *name {
-            header::HOST => (hosts, host) = (hosts + 1, Some(value)),
-            header::COOKIE => cookies += 1,
-            // HTTP/2 lets these pass, and a server of HTTP/1.1 might frame them otherwise.
-            header::CONTENT_LENGTH if value.is_empty() || head.headers.get_all(name).iter().nth(1).is_some() => {
-                return Err(Reason::Malformed);
-            }
-            _ => is_unusual |= is_hop_by_hop(name) || matches!(name.as_str(), "expect" | "proxy"),
-        }
-    }
-    let in_target = head.uri.authority().map(|it| HeaderValue::from_str(it.as_str())).transpose();
-    let in_target = in_target.map_err(|_| Reason::BadHost)?.as_ref().map(authority).transpose()?;
-    let (mut checked, is_as_sent) = match (in_target, host.map(authority).transpose()?) {
-        (Some(target), Some(field)) if target.authority == field.authority && hosts == 1 => (field, false),
-        (Some(target), None) if head.version == Version::HTTP_2 => (target, false),
-        (None, Some(field)) if hosts == 1 => {
-            let is_as_sent = host == Some(&field.authority);
-            (field, is_as_sent)
-        }
-        _ => return Err(Reason::BadHost),
-    };
-    if cookies > 1 {
-        let all: Vec<&[u8]> = head.headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
-        let joined = HeaderValue::from_bytes(&all.join(&b"; "[..])).map_err(|_| Reason::Malformed)?;
-        head.headers.insert(header::COOKIE, joined);
-    }
+    let mut checked = for_site(head)?;
+    checked.allow_only_websocket(&head.method)?;
+    check_method(&head.method)?;
+
+    join_cookies(&mut head.headers)?;
     if head.headers.len() > MAX_FIELDS {
         return Err(Reason::HeadTooLarge);
     }
-    if is_unusual {
-        checked.is_websocket = settle_hop(head)?;
-        checked.upgrade = checked.is_websocket.then(|| HeaderValue::from_static("websocket"));
-    }
-    if is_unusual || !is_as_sent {
-        head.headers.insert(header::HOST, checked.authority.clone());
-    }
-    target(&mut head.uri).map(|()| checked)
-}
+    remove_where(&mut head.headers, |name| is_proxy_login(name) || matches!(name.as_str(), "expect" | "proxy"));
+    checked.normalise_host(&mut head.headers);
 
-/// Checks and removes the headers that concern only the client's connection. Returns whether they ask for a WebSocket.
-fn settle_hop(head: &mut Parts) -> Result<bool, Reason> {
-    let headers = &mut head.headers;
-    let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
-    let coding = codings.next();
-    if coding.is_some_and(|it| !it.as_bytes().eq_ignore_ascii_case(b"chunked")) || codings.next().is_some() {
-        return Err(Reason::BadFraming);
-    }
-    // Only WebSocket: after an upgrade to h2c, further requests would pass unseen.
-    let is_websocket = head.method == Method::GET
-        && head.version == Version::HTTP_11
-        && has_token(headers, header::UPGRADE, "websocket")
-        && has_token(headers, header::CONNECTION, "upgrade");
-    if is_websocket && (coding.is_some() || headers.get(header::CONTENT_LENGTH).is_some_and(|length| length != "0")) {
-        return Err(Reason::BadFraming);
-    }
-    let takes_trailers = has_token(headers, header::TE, "trailers");
-    strip_hop_by_hop(headers);
-    // hyper answers `Expect` itself, and CGI programs would take `Proxy` for their HTTP_PROXY.
-    headers.remove(header::EXPECT);
-    headers.remove("proxy");
-    if takes_trailers {
-        headers.insert(header::TE, HeaderValue::from_static("trailers"));
-    }
-    Ok(is_websocket)
-}
-
-fn is_hop_by_hop(name: &HeaderName) -> bool {
-    matches!(
-        name.as_str(),
-        "connection"
-            | "te"
-            | "transfer-encoding"
-            | "upgrade"
-            | "keep-alive"
-            | "proxy-connection"
-            | "proxy-authorization"
-            | "proxy-authenticate"
-            | "proxy-authentication-info"
-    )
-}
-
-/// Removes the headers that concern one connection only, and those that `Connection` names (RFC 9110, section 7.6.1).
-pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
-    while let Some(name) = headers.keys().find(|name| is_hop_by_hop(name)).cloned() {
-        if name == header::CONNECTION {
-            let named = tokens(headers, header::CONNECTION).filter(|token| !token.eq_ignore_ascii_case("keep-alive"));
-            for named in named.filter_map(|token| token.parse().ok()).collect::<Vec<HeaderName>>() {
-                headers.remove(named);
-            }
-        }
-        headers.remove(name);
-    }
-}
-
-/// The elements of a header that is a list.
-pub fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
-    let lines = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
-    lines.flat_map(|line| line.split(',')).map(str::trim).filter(|token| !token.is_empty())
-}
-
-/// Whether such a list has an element, in any case.
-#[must_use]
-pub fn has_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
-    tokens(headers, name).any(|it| it.eq_ignore_ascii_case(token))
-}
-
-fn authority(value: &HeaderValue) -> Result<Checked, Reason> {
-    let text = value.to_str().map_err(|_| Reason::BadHost)?;
-    let (name, port) = text.split_at(text.rfind(':').filter(|_| !text.ends_with(']')).unwrap_or(text.len()));
-    let is_port = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_digit()) && digits.parse::<u16>().is_ok();
-    let bare = name.strip_suffix('.').unwrap_or(name);
-    let is_name = match name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-        Some(address) => address.parse::<Ipv6Addr>().is_ok(),
-        None => {
-            let is_letter = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-            let is_label = |label: &[u8]| !label.is_empty() && label.iter().all(is_letter);
-            bare.len() <= MAX_NAME_BYTES && bare.as_bytes().split(|byte| *byte == b'.').all(is_label)
-        }
-    };
-    if !is_name || !port.strip_prefix(':').is_none_or(is_port) {
-        return Err(Reason::BadHost);
-    }
-    let authority = if bare.len() == name.len() && !bare.bytes().any(|byte| byte.is_ascii_uppercase()) {
-        value.clone()
-    } else {
-        HeaderValue::try_from(bare.to_ascii_lowercase() + port).map_err(|_| Reason::BadHost)?
-    };
-    Ok(Checked { authority, name_bytes: bare.len(), is_websocket: false, upgrade: None })
-}
-
-fn target(uri: &mut Uri) -> Result<(), Reason> {
-    let given = uri.path_and_query().ok_or(Reason::BadPath)?;
-    if given.as_str().len() > MAX_TARGET_BYTES {
+    if head.uri.path_and_query().is_some_and(|target| target.as_str().len() > MAX_TARGET_BYTES) {
         return Err(Reason::TargetTooLong);
     }
-    match path(given.path())? {
-        Cow::Borrowed(_) if uri.authority().is_none() => {}
-        Cow::Borrowed(_) if given.as_str().starts_with('/') => *uri = given.clone().into(),
-        path => *uri = with_path(uri, &path)?,
+    head.uri = target(&head.uri)?;
+    Ok(checked)
+}
+
+/// Checks the framing of a request, and the host by which its site is chosen.
+///
+/// # Errors
+/// With the reason to answer.
+pub fn for_site(head: &mut Parts) -> Result<Checked, Reason> {
+    if head.method == Method::CONNECT {
+        return Err(Reason::NoConnect);
+    }
+
+    let checked = framing(head)?;
+    checked.require_host()?;
+    to_origin_form(&mut head.uri)?;
+    Ok(checked)
+}
+
+/// Removes the headers that concern one connection or one proxy only (RFC 9110, sections 7.6.1 and 11.7).
+pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
+    remove_connection_headers(headers);
+    remove_where(headers, is_proxy_login);
+}
+
+/// Refuses lower-case letters, because only some servers take `delete` for `DELETE`.
+pub(crate) fn check_method(method: &Method) -> Result<(), Reason> {
+    if method.as_str().bytes().any(|byte| byte.is_ascii_lowercase()) {
+        return Err(Reason::BadMethod);
     }
     Ok(())
+}
+
+pub(crate) fn join_cookies(headers: &mut HeaderMap) -> Result<(), Reason> {
+    let lines = headers.get_all(header::COOKIE);
+    if lines.iter().count() > 1 {
+        let lines: Vec<&[u8]> = lines.iter().map(HeaderValue::as_bytes).collect();
+        let joined = HeaderValue::from_bytes(&lines.join(&b"; "[..])).map_err(|_| Reason::Malformed)?;
+        headers.insert(header::COOKIE, joined);
+    }
+    Ok(())
+}
+
+/// Takes scheme and authority out of an absolute target.
+pub(crate) fn to_origin_form(uri: &mut Uri) -> Result<(), Reason> {
+    if uri.scheme().is_some() {
+        *uri = match uri.path_and_query() {
+            Some(target) if target.as_str().starts_with('/') => target.clone().into(),
+            _ => with_path(uri, uri.path())?,
+        };
+    }
+    Ok(())
+}
+
+/// A target with the normal form of its path.
+///
+/// # Errors
+/// When the path is too long, or has no normal form.
+pub fn target(uri: &Uri) -> Result<Uri, Reason> {
+    if uri.path().len() > MAX_TARGET_BYTES {
+        return Err(Reason::TargetTooLong);
+    }
+    match path(uri.path())? {
+        Cow::Borrowed(_) if uri.scheme().is_none() => Ok(uri.clone()),
+        normal => with_path(uri, &normal),
+    }
+}
+
+/// Whether [`target`] would leave a path as it is.
+pub(crate) fn is_normal(given: &str) -> bool {
+    given.len() <= MAX_TARGET_BYTES && path(given).is_ok_and(|normal| normal == given)
 }
 
 /// A target with another path and the same query.
@@ -204,12 +142,12 @@ pub fn with_path(uri: &Uri, path: &str) -> Result<Uri, Reason> {
 }
 
 /// Whether a byte means the same with and without percent-encoding.
-fn is_unreserved(byte: u8) -> bool {
+pub(crate) fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~')
 }
 
 /// Whether a byte may stand in a path as it is.
-fn is_plain(byte: u8) -> bool {
+pub(crate) fn is_plain(byte: u8) -> bool {
     is_unreserved(byte) || b"/!$&'()*+,;=:@[]".contains(&byte)
 }
 
@@ -221,12 +159,17 @@ pub(crate) fn escaped(high: Option<u8>, low: Option<u8>) -> Option<u8> {
 
 /// Decodes all escapes. Broken ones stay.
 pub(crate) fn decoded(text: &[u8]) -> Vec<u8> {
+    decoded_where(text, |_| true)
+}
+
+/// Decodes the escapes of the chosen bytes.
+pub(crate) fn decoded_where(text: &[u8], is_decoded: impl Fn(u8) -> bool) -> Vec<u8> {
     let mut decoded = Vec::with_capacity(text.len());
     let mut bytes = text.iter().copied();
     while let Some(byte) = bytes.next() {
         let mut ahead = bytes.clone();
         match (byte, escaped(ahead.next(), ahead.next())) {
-            (b'%', Some(byte)) => {
+            (b'%', Some(byte)) if is_decoded(byte) => {
                 decoded.push(byte);
                 bytes = ahead;
             }

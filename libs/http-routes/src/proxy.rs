@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::normalise::Paths;
 use crate::site::{make_lists, table};
 use crate::values::{Certificates, Invalid, Range, Size, Url, read};
 
@@ -27,6 +28,10 @@ pub struct ProxyDefinition {
     pub acme: Option<Acme>,
     /// The proxies in front of it whose `X-Forwarded-For` and `X-Forwarded-Proto` count.
     pub trusted: Vec<Range>,
+    /// Whether instances get their other `X-Forwarded-` headers.
+    pub keep_forwarded: bool,
+    /// The form in which instances get paths, unless their site sets it.
+    pub normalise_paths: Paths,
     /// The load balancers in front of it that send a PROXY header.
     pub proxy_protocol: Vec<Range>,
     /// The ports for HTTP and HTTPS on its hosts, to which the public addresses lead.
@@ -56,6 +61,8 @@ impl Default for ProxyDefinition {
             public: Vec::new(),
             acme: None,
             trusted: Vec::new(),
+            keep_forwarded: true,
+            normalise_paths: Paths::AsSent,
             proxy_protocol: Vec::new(),
             ports: [80, 443],
             https_port: 443,

@@ -44,12 +44,13 @@ macro_rules! reasons {
 reasons! {
     Preflight "preflight" 204 "proxy_internal_response" "The rule has `cors`, and this is a preflight request.";
     Challenge "challenge" 200 "proxy_internal_response" "A certificate authority has asked for the answer to its challenge.";
+    Healthy "healthy" 200 "proxy_internal_response" "The proxy is running, and a load balancer has asked for `/healthz`.";
     Redirect "redirect" 302 "proxy_internal_response" "The rule has `redirect`.";
     SignIn "sign_in" 302 "http_request_denied" "The authentication service wants the client to sign in.";
     HttpsOnly "https_only" 308 "proxy_internal_response" "The site is served over HTTPS.";
-    Malformed "malformed" 400 "http_request_error" "The request is not valid HTTP, or its body broke off.";
+    Malformed "malformed" 400 "http_request_error" "The request is not valid HTTP, or its body broke off. In a URL, `\"`, `<`, `>` and bytes that are not UTF-8 must be percent-encoded.";
     BadHost "bad_host" 400 "http_request_error" "The request has no host, an invalid one, or two.";
-    BadMethod "bad_method" 400 "http_request_error" "The method has lower-case letters.";
+    BadMethod "bad_method" 400 "http_request_error" "The method has lower-case letters, and a rule depends on the method.";
     BadFraming "bad_framing" 400 "http_request_error" "The only transfer coding allowed is one `chunked`.";
     BadPath "bad_path" 400 "http_request_error" "The path is invalid, or servers could read the request in ways that lead to different rules.";
     Unauthenticated "unauthenticated" 401 "http_request_denied" "The password or token is missing, wrong or expired.";
@@ -58,14 +59,14 @@ reasons! {
     RequestDenied "request_denied" 403 "http_request_denied" "The policy does not allow this client to make this request.";
     NoSite "no_site" 404 "destination_not_found" "No site has this name.";
     NoRule "no_rule" 404 "destination_not_found" "No rule of the site matches the request.";
-    NoConnect "no_connect" 405 "http_request_denied" "The proxy does not support `CONNECT`.";
+    NoConnect "no_connect" 405 "http_request_denied" "`CONNECT` passes only in the mesh, and only if its tunnel cannot get around a rule.";
     ClientSlow "client_slow" 408 "http_request_error" "The client has stopped sending its body.";
     BodyTooLarge "body_too_large" 413 "http_request_error" "The body is larger than the rule's `max_body`.";
-    TargetTooLong "target_too_long" 414 "http_request_error" "The path and query exceed 16 KiB.";
+    TargetTooLong "target_too_long" 414 "http_request_error" "The path exceeds 16 KiB, and a rule depends on it.";
     Misdirected "misdirected" 421 "http_request_error" "The connection was made for another site. Browsers then open a new one.";
     RateLimited "rate_limited" 429 "http_request_denied" "The request exceeds a `rate_limit`.";
     ClientBusy "client_busy" 429 "http_request_denied" "The client has too many requests under way.";
-    HeadTooLarge "head_too_large" 431 "http_request_error" "The headers exceed 64 KiB or 100 fields.";
+    HeadTooLarge "head_too_large" 431 "http_request_error" "The headers exceed 64 KiB, or there are too many.";
     ClientLeft "client_left" 499 "http_request_error" "The client left before the answer. Only logs and metrics show this.";
     NoBackend "no_backend" 500 "proxy_configuration_error" "The route names no valid backend, or one of its filters or policies is not valid. Its status says which.";
     ConnectFailed "connect_failed" 502 "connection_refused" "No instance accepted a connection.";

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 
 use http::header::{HeaderMap, HeaderValue};
 use http::{StatusCode, Uri};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::headers::remove_where;
 use crate::names::is_host_name;
 use crate::normalise::{self, has_dot_segment};
+use crate::readings;
 use crate::reason::Reason;
-use crate::values::{Field, FieldValue, Pattern, parsed};
+use crate::values::{Field, FieldValue, Pattern, parsed, quoted};
 
 parsed! {
     /// A path in its normal form.
@@ -26,6 +28,22 @@ parsed! {
     }
 }
 
+impl Template {
+    /// Parses the path of a redirect, which may end in a query and a fragment.
+    pub(crate) fn for_redirect(text: &str) -> Result<Self, String> {
+        let is_plain = text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
+        if !text.starts_with('/') || !is_plain {
+            return Err(format!("{} is not a path that begins with /, in ASCII", quoted(text)));
+        }
+        Ok(Self(text.to_owned()))
+    }
+}
+
+fn redirect_path<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Template>, D::Error> {
+    let text = Option::<String>::deserialize(deserializer)?;
+    text.as_deref().map(Template::for_redirect).transpose().map_err(serde::de::Error::custom)
+}
+
 parsed! {
     /// A host name.
     HostName(String), "a host name in lower case",
@@ -39,6 +57,24 @@ pub struct Matched<'a> {
     pub prefix: &'a str,
     /// Its regular expression.
     pub regex: Option<&'a Pattern>,
+}
+
+impl Matched<'_> {
+    /// Fills the groups of a path into a template.
+    fn expand(self, template: &str, path: &str) -> String {
+        let Some(groups) = self.regex.and_then(|regex| regex.0.captures(path)) else { return template.to_owned() };
+
+        let mut expanded = String::new();
+        groups.expand(template, &mut expanded);
+        expanded
+    }
+
+    fn replace_prefix(self, prefix: &str, path: &str) -> String {
+        match path.strip_prefix(self.prefix).unwrap_or_default() {
+            "" => prefix.to_owned(),
+            rest => format!("{}{rest}", prefix.trim_end_matches('/')),
+        }
+    }
 }
 
 /// A change to the host and path that a backend gets.
@@ -59,31 +95,46 @@ impl Rewrite {
     /// # Errors
     /// When the client's part of it would climb out of the new path.
     pub fn apply(&self, matched: Matched<'_>, uri: &Uri) -> Result<Uri, Reason> {
-        new_target((self.path.as_ref(), self.prefix.as_ref()), matched, uri)
+        let path = match (&self.path, &self.prefix) {
+            _ if !uri.path().starts_with('/') => return Ok(uri.clone()),
+            (Some(template), _) => new_path(uri.path(), |path| matched.expand(&template.0, path))?,
+            (None, Some(prefix)) => new_path(uri.path(), |path| matched.replace_prefix(&prefix.0, path))?,
+            (None, None) => return Ok(uri.clone()),
+        };
+        normalise::with_path(uri, &path)
     }
 }
 
-fn new_target(change: (Option<&Template>, Option<&Path>), matched: Matched<'_>, uri: &Uri) -> Result<Uri, Reason> {
-    let path = match change {
-        (Some(Template(whole)), _) => match matched.regex.and_then(|regex| regex.0.captures(uri.path())) {
-            Some(groups) => {
-                let mut path = String::new();
-                groups.expand(whole, &mut path);
-                path
-            }
-            None => whole.clone(),
-        },
-        (None, Some(Path(prefix))) => match uri.path().strip_prefix(matched.prefix).unwrap_or_default() {
-            "" => prefix.clone(),
-            rest => format!("{}{rest}", prefix.trim_end_matches('/')),
-        },
-        (None, None) => return Ok(uri.clone()),
-    };
-    // A group can end inside a segment or an escape, so the result may be a path that the client could not have sent.
-    let is_climbing = has_dot_segment(&path.replace("%2E", ".").replace("%2e", "."));
-    let path = normalise::path(&path).ok().filter(|_| !is_climbing).ok_or(Reason::BadPath)?;
-    normalise::other_readings(&path)?;
-    normalise::with_path(uri, &path)
+/// Changes a path. The client's part keeps its spelling, unless a server could then read it as lying outside the new path.
+fn new_path(sent: &str, change: impl Fn(&str) -> String) -> Result<String, Reason> {
+    let normal = normalise::path(sent);
+    let changed = normal.as_deref().map(&change).map_err(|reason| *reason);
+    let normalised = changed.as_deref().map_err(|reason| *reason).and_then(normalise_new_path);
+
+    // A template such as `/files/$1` may rely on its slashes being merged.
+    let needs_merging = changed.is_ok_and(|path| path.contains("//"));
+    let was_normal = normal.is_ok_and(|normal| normal == sent);
+    if needs_merging || was_normal && normalised.is_ok() {
+        return normalised;
+    }
+
+    let as_sent = change(sent);
+    let can_escape = |reading: &String| reading.starts_with("//") || reading.split('/').any(|segment| segment == "..");
+    match readings::of(&as_sent) {
+        Some(readings) if !readings.iter().any(can_escape) => Ok(as_sent),
+        _ => normalised,
+    }
+}
+
+/// A group can end inside a segment or an escape, so the result may be a path that the client could not have sent.
+fn normalise_new_path(path: &str) -> Result<String, Reason> {
+    if has_dot_segment(&path.replace("%2E", ".").replace("%2e", ".")) {
+        return Err(Reason::BadPath);
+    }
+
+    let normal = normalise::path(path)?;
+    normalise::other_readings(&normal)?;
+    Ok(normal.into_owned())
 }
 
 /// A scheme.
@@ -120,7 +171,8 @@ pub struct Redirect {
     pub host: Option<HostName>,
     /// The new port.
     pub port: Option<u16>,
-    /// The whole new path.
+    /// The whole new path, which may end in a query and a fragment.
+    #[serde(deserialize_with = "redirect_path")]
     pub path: Option<Template>,
     /// The replacement for the prefix that has matched.
     pub prefix: Option<Path>,
@@ -145,13 +197,38 @@ impl Redirect {
         (scheme, checked): (Scheme, &normalise::Checked),
         uri: &Uri,
     ) -> Result<HeaderValue, Reason> {
-        let target = new_target((self.path.as_ref(), self.prefix.as_ref()), matched, uri)?;
+        if self.host.is_none() {
+            checked.require_host()?;
+        }
+
+        let target = self.target(matched, uri)?;
         let asked = checked.authority.to_str().ok().and_then(|it| it.get(checked.host().len() + 1..)?.parse().ok());
         let port = self.port.or(asked.filter(|_| self.scheme.is_none()));
         let (scheme, host) = (self.scheme.unwrap_or(scheme), self.host.as_ref().map_or(checked.host(), |it| &it.0));
         let port = port.filter(|port| *port != scheme.port()).map(|port| format!(":{port}")).unwrap_or_default();
         let location = format!("{}://{host}{port}{target}", scheme.name());
         HeaderValue::from_bytes(location.as_bytes()).map_err(|_| Reason::BadPath)
+    }
+
+    /// The new path, query and fragment. The client's query follows the redirect's own.
+    fn target(&self, matched: Matched<'_>, uri: &Uri) -> Result<String, Reason> {
+        let sent = if uri.path().starts_with('/') { uri.path() } else { "/" };
+        let template = self.path.as_ref().map_or("", |template| &template.0);
+        let (template, fragment) = template.split_at(template.find('#').unwrap_or(template.len()));
+        let (template, own_query) = template.split_at(template.find('?').unwrap_or(template.len()));
+
+        let mut target = match (&self.path, &self.prefix) {
+            (Some(_), _) => new_path(sent, |path| matched.expand(template, path))?,
+            (None, Some(prefix)) => new_path(sent, |path| matched.replace_prefix(&prefix.0, path))?,
+            (None, None) => sent.to_owned(),
+        };
+
+        target += &matched.expand(own_query, sent);
+        if let Some(query) = uri.query() {
+            target.push(if own_query.is_empty() { '?' } else { '&' });
+            target += query;
+        }
+        Ok(target + &matched.expand(fragment, sent))
     }
 }
 
@@ -171,9 +248,18 @@ pub struct HeaderChanges {
 }
 
 impl HeaderChanges {
+    /// The headers whose value seems to have a variable of another proxy, such as `$remote_addr` or `{remote_host}`.
+    pub fn with_variables(&self) -> impl Iterator<Item = &Field> {
+        let is_variable = |start: &[u8]| matches!(start, [b'$' | b'{', b'a'..=b'z'] | [b'%', b'{' | b'[']);
+        let all = self.set.iter().chain(&self.add);
+        all.filter(move |(_, value)| value.0.as_bytes().windows(2).any(is_variable)).map(|(name, _)| name)
+    }
+
     /// Removes, sets and adds, in this order.
     pub fn apply(&self, headers: &mut HeaderMap) {
-        self.remove.iter().for_each(|name| _ = headers.remove(&name.0));
+        if !self.remove.is_empty() {
+            remove_where(headers, |name| self.remove.iter().any(|removed| removed.0 == name));
+        }
         self.set.iter().for_each(|(name, value)| _ = headers.insert(&name.0, value.0.clone()));
         self.add.iter().for_each(|(name, value)| _ = headers.append(&name.0, value.0.clone()));
     }
@@ -223,5 +309,12 @@ mod tests {
         assert_eq!(location(json!({ "host": "new" })), "http://new:8080/a?b");
         assert_eq!(location(json!({ "scheme": "https" })), "https://shop/a?b");
         assert_eq!(location(json!({ "scheme": "https", "port": 8443, "path": "/" })), "https://shop:8443/?b");
+    }
+
+    #[test]
+    fn variables_of_other_proxies_are_recognised() {
+        let values = json!({ "a": "$remote_addr", "b": "{remote_host}", "c": "$5", "d": r#"{"a":1}"# });
+        let changes: HeaderChanges = read(json!({ "set": values })).unwrap();
+        assert_eq!(changes.with_variables().map(|name| name.0.as_str()).collect::<Vec<_>>(), ["a", "b"]);
     }
 }

@@ -4,6 +4,7 @@
 //! does not have itself. The site's own `to` or `redirect` becomes a last rule that takes everything.
 
 mod definition;
+mod form;
 
 use std::collections::BTreeSet;
 
@@ -13,9 +14,11 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use self::definition::Definition;
+use self::form::Dependence;
 use crate::keys::keyed;
 use crate::limit::RateLimit;
 use crate::matching::{Index, RegexOrder};
+use crate::normalise::Paths;
 use crate::reason::Reason;
 use crate::rule::Rule;
 use crate::values::{Certificates, Invalid, Target};
@@ -36,6 +39,7 @@ pub struct Site {
     /// Whether the last rule is made of the site's own `to` or `redirect`.
     has_default: bool,
     index: Index,
+    dependence: Dependence,
 }
 
 keyed! {
@@ -57,6 +61,8 @@ keyed! {
         pub passthrough: bool => Connection Single,
         /// The limits on all its requests together.
         pub rate_limit: Vec<RateLimit> => Request List,
+        /// The form in which its instances get paths; that of its proxy if absent.
+        pub normalise_paths: Option<Paths> => Request Single,
     }
 }
 
@@ -181,7 +187,10 @@ impl Site {
             shared.check()?;
             rules.push(shared);
         }
-        Ok(Self { settings, has_default, ..Self::of_rules(rules, RegexOrder::Ranked) })
+
+        let mut site = Self { settings, has_default, ..Self::of_rules(rules, RegexOrder::Ranked) };
+        site.dependence.add_limits(&site.settings.rate_limit);
+        Ok(site)
     }
 
     /// A site that has nothing but rules.
@@ -190,6 +199,7 @@ impl Site {
         Self {
             settings: Settings::default(),
             index: Index::new(&rules, order),
+            dependence: Dependence::of(&rules),
             rules: rules.into(),
             has_default: false,
         }
@@ -205,7 +215,7 @@ impl Site {
 
     /// Whether a server could take a request that no rule matches for one of a guarded rule.
     pub(crate) fn is_evaded_by(&self, head: &Parts) -> bool {
-        self.index.evades(&self.rules, head, None)
+        self.index.is_evaded_by(&self.rules, head)
     }
 
     /// The name or the number of a rule.

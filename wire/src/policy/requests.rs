@@ -57,6 +57,18 @@ impl Requests {
         Some(Self { paths: list(word, is_path)?, ..self })
     }
 
+    /// Whether it covers only some methods.
+    #[must_use]
+    pub fn depends_on_method(&self) -> bool {
+        !self.methods.is_empty()
+    }
+
+    /// Whether it covers only some paths.
+    #[must_use]
+    pub fn depends_on_path(&self) -> bool {
+        !self.paths.is_empty() && self.paths.iter().all(|path| path != "/")
+    }
+
     /// Whether a rule with this action covers a request whose path is normalised. A rule that refuses ignores the path's case,
     /// because some servers do.
     #[must_use]

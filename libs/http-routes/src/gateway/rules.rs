@@ -2,6 +2,8 @@
 
 use std::sync::{Arc, OnceLock};
 
+use serde_json::Value;
+
 use super::{Backend, Entry, SitePlan};
 use crate::matching::RegexOrder;
 use crate::rule::{Limits, Rule};
@@ -25,7 +27,7 @@ pub struct RouteRule {
     pub limit_owners: Vec<String>,
     /// Whether it only keeps other rules from taking the requests of a refused Ingress.
     pub is_refused: bool,
-    /// Whether backends get `X-Real-IP`.
+    /// Whether backends get `X-Real-IP` even from a proxy before 0.4.0.
     pub sends_real_ip: bool,
 }
 
@@ -52,8 +54,17 @@ impl RouteRule {
     }
 
     fn to_entry(&self) -> Entry {
+        let mut rule = self.rule.to_table();
+        let mut redirect_suffix = String::new();
+        if let Some(Value::String(path)) = rule.get_mut("redirect").and_then(|redirect| redirect.get_mut("path"))
+            && let Some(start) = path.find(['?', '#'])
+        {
+            redirect_suffix = path.split_off(start);
+        }
+
         Entry {
-            rule: self.rule.to_table(),
+            rule,
+            redirect_suffix,
             backends: self.backends.clone(),
             mirrors: self.mirrors.clone(),
             auth: self.auth.as_deref().cloned(),

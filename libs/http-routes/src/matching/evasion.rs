@@ -12,7 +12,7 @@ use super::guard_set::Guards;
 use super::{Index, miss, parameter, rank};
 use crate::access::METHOD_OVERRIDES;
 use crate::forwarded::is_alike;
-use crate::normalise::{decoded, other_readings};
+use crate::normalise::decoded;
 use crate::rule::Rule;
 use crate::values::Pattern;
 
@@ -59,8 +59,20 @@ impl Evasion {
         evasion
     }
 
-    /// Whether a request that has the rule `found`, or none, would get around a guard.
-    pub(super) fn evades(&self, index: &Index, rules: &[Rule], head: &Parts, found: Option<usize>) -> bool {
+    pub(super) fn stricter_than(&self, found: Option<usize>) -> impl Iterator<Item = usize> {
+        let own = found.map(|at| self.guards[at].clone()).unwrap_or_default();
+        (0..self.guards.len()).filter(move |at| self.guards[*at].exceed(&own))
+    }
+
+    /// Whether a request that has the rule `found`, or none, would get around a guard with one of these paths.
+    pub(super) fn evades<'a>(
+        &self,
+        index: &Index,
+        rules: &[Rule],
+        head: &Parts,
+        paths: impl Iterator<Item = &'a str>,
+        found: Option<usize>,
+    ) -> bool {
         if found.is_some() && !self.is_uneven && !self.tests_method {
             return false;
         }
@@ -68,10 +80,9 @@ impl Evasion {
         let unguarded = Guards::default();
         let own = found.map_or(&unguarded, |at| &self.guards[at]);
 
-        let mut paths = other_readings(head.uri.path()).unwrap_or_default();
-        paths.push(head.uri.path().to_owned());
-        for request in others.iter().chain([head]) {
-            for path in &paths {
+        for path in paths {
+            let loose_matches = self.loosely_matching(rules, path);
+            for request in others.iter().chain([head]) {
                 let strict = index.find_for(rules, request, path);
                 // A site that lists its methods has no rule for the others.
                 if found.is_some() && strict.is_none() && request.method != head.method {
@@ -80,7 +91,7 @@ impl Evasion {
                 let would_win = |at: &usize| {
                     miss(&rules[*at], request).is_none() && strict.is_none_or(|strict| beats(rules, *at, strict))
                 };
-                let mut rivals = self.loosely_matching(rules, path).into_iter().filter(would_win).chain(strict);
+                let mut rivals = loose_matches.iter().copied().filter(would_win).chain(strict);
                 if rivals.any(|at| self.guards[at].exceed(own)) {
                     return true;
                 }

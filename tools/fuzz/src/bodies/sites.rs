@@ -18,17 +18,30 @@ pub fn request(bytes: &[u8]) {
     let Ok(request) = fields.fold(builder, |it, (name, value)| it.header(name, value)).body(()) else { return };
     let mut head = request.into_parts().0;
     let _ = forwarded::origin(&head.headers, [10, 0, 0, 1].into(), &[]);
+    let site = Site::parse("a.test", SITE).expect("the site is valid");
+    route_as_sent(&site, head.clone());
+
     let Ok(checked) = normalise::request(&mut head) else { return };
     assert_eq!(head.headers.get_all("host").iter().collect::<Vec<_>>(), [&checked.authority]);
     assert!(!head.headers.contains_key("connection") && !head.headers.contains_key("transfer-encoding"));
     let mut again = head.clone();
     assert_eq!(normalise::request(&mut again).map(|it| it.authority), Ok(checked.authority));
     assert_eq!((&again.uri, &again.headers), (&head.uri, &head.headers));
-    let site = Site::parse("a.test", SITE).expect("the site is valid");
     let Ok(rule) = site.find(&head).map(|at| &site.rules[at]) else { return };
     assert_eq!(rule.prefix() == "/admin", head.uri.path().split('/').nth(1) == Some("admin"));
     if let Some(Ok(target)) = rule.rewrite.as_ref().map(|rewrite| rewrite.apply(rule.matched(), &head.uri)) {
         assert!(target.path().starts_with("/files/"), "{target}");
+    }
+}
+
+/// A path that is forwarded belongs to its rule both as it stands and in its normal form.
+fn route_as_sent(site: &Site, mut head: http::request::Parts) {
+    let Ok(mut checked) = normalise::framing(&mut head) else { return };
+    let Ok(at) = site.route(&mut head, &mut checked, normalise::Paths::AsSent) else { return };
+
+    let normal = normalise::path(head.uri.path());
+    for path in normal.as_deref().into_iter().chain([head.uri.path()]) {
+        assert_eq!(site.rules[at].prefix() == "/admin", path.split('/').nth(1) == Some("admin"));
     }
 }
 

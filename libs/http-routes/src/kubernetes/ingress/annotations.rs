@@ -53,7 +53,7 @@ fn settings(reader: &mut Reader<'_>) -> Result<Settings, Refusal> {
     let mut settings = Settings {
         rule: rule::read(reader)?,
         rewrite_target: reader.parsed("rewrite-target", "a path in which only $1 to $9 are variables", template)?,
-        app_root: reader.parsed("app-root", "a path", |value| template(value).filter(|path| path.0 == value))?,
+        app_root: reader.parsed("app-root", "a path", app_root)?,
         redirects_with_tls: reader.flag("ssl-redirect")?.unwrap_or(true),
         redirects_always: reader.is_on("force-ssl-redirect")?,
         redirects_www: reader.is_on("from-to-www-redirect")?,
@@ -147,6 +147,13 @@ fn canary_matches(reader: &mut Reader<'_>) -> Result<Vec<CanaryMatch>, Invalid> 
         add(&header, cookie("never")?, Destination::Main);
     }
     Ok(matches)
+}
+
+fn app_root(text: &str) -> Option<Template> {
+    if text.starts_with("//") || text.contains('$') {
+        return None;
+    }
+    Template::for_redirect(text).ok()
 }
 
 /// A replacement of nginx as a rule's template. nginx takes only one digit after `$`.

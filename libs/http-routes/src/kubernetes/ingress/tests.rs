@@ -31,6 +31,13 @@ fn matches(ingress: &Ingress, path: &str) -> bool {
 }
 
 #[test]
+fn redirects_keep_their_query_and_fragment() {
+    let settings = settings(&[("app-root", "/web/#/home"), ("permanent-redirect", "https://a.test/b?c#d")]);
+    assert_eq!(settings.app_root.unwrap().0, "/web/#/home");
+    assert_eq!(settings.rule.redirect.unwrap().path.unwrap().0, "/b?c#d");
+}
+
+#[test]
 fn protection_that_cannot_be_honoured_refuses_the_ingress() {
     for annotations in [
         &[("configuration-snippet", "deny all;")][..],

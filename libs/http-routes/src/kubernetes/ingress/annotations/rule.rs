@@ -11,7 +11,7 @@ use crate::cors::Cors;
 use crate::kubernetes::fields::{parse, parse_list, parse_optional};
 use crate::kubernetes::ingress::Refusal;
 use crate::limit::{By, RateLimit};
-use crate::rewrite::{HeaderChanges, Redirect, Rewrite};
+use crate::rewrite::{HeaderChanges, Redirect, Rewrite, Template};
 use crate::rule::{CookieName, Rule};
 use crate::values::{Field, Range, Size};
 
@@ -124,6 +124,8 @@ fn cors(reader: &mut Reader<'_>) -> Result<Option<Cors>, Refusal> {
 
 struct RedirectTarget {
     url: Uri,
+    /// The URL's query and fragment.
+    suffix: String,
     /// Whether the request's own path follows the URL.
     keeps_path: bool,
     status: u16,
@@ -132,11 +134,15 @@ struct RedirectTarget {
 fn redirect(reader: &mut Reader<'_>) -> Result<Option<Redirect>, Refusal> {
     let temporary = redirect_target(reader, "temporal-redirect", 302)?;
     let permanent = redirect_target(reader, "permanent-redirect", 301)?;
-    let Some(RedirectTarget { url, keeps_path, status }) = temporary.or(permanent) else { return Ok(None) };
+    let Some(RedirectTarget { url, suffix, keeps_path, status }) = temporary.or(permanent) else { return Ok(None) };
 
     Ok(Some(Redirect {
         host: parse_optional("redirect.host", url.host().map(str::to_ascii_lowercase).as_deref())?,
-        path: if keeps_path { None } else { Some(parse("redirect.path", url.path())?) },
+        path: if keeps_path {
+            None
+        } else {
+            Some(Template(parse::<Template>("redirect.path", url.path())?.0 + &suffix))
+        },
         scheme: parse_optional("redirect.scheme", url.scheme_str())?,
         port: url.port_u16(),
         prefix: None,
@@ -154,16 +160,18 @@ fn redirect_target(
         _ => default_status,
     };
 
-    reader.parsed(name, "a URL without a query, in which only a final $request_uri is a variable", |value| {
+    reader.parsed(name, "a URL in which only a final $request_uri is a variable", |value| {
         let start = value.strip_suffix("$request_uri");
         let keeps_path = start.is_some();
-        let url: Uri = start.unwrap_or(value).parse().ok()?;
+        let text = start.unwrap_or(value);
+        let url: Uri = text.parse().ok()?;
+        let suffix = text.find(['?', '#']).map_or("", |at| &text[at..]).to_owned();
 
         let is_absolute = url.scheme().is_some() && url.host().is_some();
-        let is_literal = url.query().is_none() && !url.to_string().contains('$');
+        let is_literal = !url.to_string().contains('$');
         // A rule can replace the matched prefix, but cannot put anything before it.
-        let prepends = keeps_path && url.path() != "/";
-        (is_absolute && is_literal && !prepends).then_some(RedirectTarget { url, keeps_path, status })
+        let prepends = keeps_path && (url.path() != "/" || url.query().is_some());
+        (is_absolute && is_literal && !prepends).then_some(RedirectTarget { url, suffix, keeps_path, status })
     })
 }
 

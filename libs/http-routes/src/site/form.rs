@@ -1,0 +1,163 @@
+//! Routes a request as it was sent, and normalises or refuses only the parts that the site's rules depend on.
+
+use http::request::Parts;
+use http::{HeaderName, Method, header};
+
+use super::Site;
+use crate::access::METHOD_OVERRIDES;
+use crate::forwarded::is_alike;
+use crate::limit::{By, RateLimit};
+use crate::normalise::{self, Checked, HostForm, Paths};
+use crate::readings;
+use crate::reason::Reason;
+use crate::rule::Rule;
+
+/// The parts of a request that any rule of a site reads.
+#[derive(Debug, Default)]
+pub(super) struct Dependence {
+    on_path: bool,
+    on_method: bool,
+    on_headers: Vec<HeaderName>,
+}
+
+impl Dependence {
+    pub(super) fn of(rules: &[Rule]) -> Self {
+        let mut dependence = Self::default();
+        for rule in rules {
+            dependence.on_path |= rule.exact.is_some() || rule.regex.is_some() || !rule.prefix().is_empty();
+            dependence.on_method |= !rule.method.is_empty();
+            dependence.add_limits(&rule.rate_limit);
+
+            for name in rule.header.keys() {
+                dependence.add_header(&name.0);
+            }
+            if rule.authenticates() {
+                dependence.add_header(&header::AUTHORIZATION);
+            }
+            if rule.affinity.is_some() || rule.forward_auth.is_some() {
+                dependence.add_header(&header::COOKIE);
+            }
+        }
+        dependence
+    }
+
+    pub(super) fn add_limits(&mut self, limits: &[RateLimit]) {
+        for limit in limits {
+            if let By::Header(name) = &limit.by {
+                self.add_header(name);
+            }
+        }
+    }
+
+    fn add_header(&mut self, name: &HeaderName) {
+        if !self.on_headers.contains(name) {
+            self.on_headers.push(name.clone());
+        }
+    }
+}
+
+impl Site {
+    /// Returns the position of a request's rule, and leaves the request in the form in which it may be forwarded.
+    /// `paths` is the setting of the proxy.
+    ///
+    /// # Errors
+    /// When no rule matches, or servers could take the request for one of another rule.
+    pub fn route(&self, head: &mut Parts, checked: &mut Checked, paths: Paths) -> Result<usize, Reason> {
+        if self.dependence.on_method {
+            normalise::check_method(&head.method)?;
+        }
+        if self.dependence.on_path && checked.host_form == HostForm::Invalid {
+            return Err(Reason::BadHost);
+        }
+        if self.dependence.on_headers.contains(&header::COOKIE) {
+            normalise::join_cookies(&mut head.headers)?;
+        }
+
+        let paths = self.settings.normalise_paths.unwrap_or(paths);
+        let found = self.find_in_form(head, paths);
+
+        let is_tunnel = checked.upgrade.is_some() || head.method == Method::CONNECT;
+        if is_tunnel && self.tunnel_could_evade(found.ok()) {
+            checked.allow_only_websocket(&head.method)?;
+        }
+
+        let rule = &self.rules[found?];
+        if self.dependence.on_path || rule.rewrite.is_some() {
+            normalise::to_origin_form(&mut head.uri)?;
+        }
+        if rule.cache || paths == Paths::Normalised {
+            checked.normalise_host(&mut head.headers);
+        }
+        if rule.forward_auth.is_some() {
+            normalise_for_authentication(head, checked)?;
+        }
+        found
+    }
+
+    /// Whether a rule reads this header, or one that servers confuse with it.
+    #[must_use]
+    pub fn reads_header(&self, name: &HeaderName) -> bool {
+        let is_like = |other: &str| is_alike(name.as_str(), other);
+        self.dependence.on_headers.iter().map(HeaderName::as_str).any(is_like)
+            || self.dependence.on_method && METHOD_OVERRIDES.iter().copied().any(is_like)
+    }
+
+    /// Keeps the path if its readings agree on the rule, and otherwise tries its normal form, which has fewer.
+    fn find_in_form(&self, head: &mut Parts, paths: Paths) -> Result<usize, Reason> {
+        // `OPTIONS *` and `CONNECT host:port` belong to the rule that takes any path.
+        if !head.uri.path().starts_with('/') {
+            return self.index.find_for_all(&self.rules, head, &["/*"]);
+        }
+
+        if paths == Paths::AsSent {
+            let found = self.find_as_sent(head);
+            if found != Err(Reason::BadPath) {
+                return found;
+            }
+        }
+        head.uri = normalise::target(&head.uri)?;
+        self.find(head)
+    }
+
+    fn find_as_sent(&self, head: &Parts) -> Result<usize, Reason> {
+        if !self.dependence.on_path {
+            return self.index.find_for_all(&self.rules, head, &["/"]);
+        }
+
+        if normalise::is_normal(head.uri.path()) {
+            let found = self.find(head);
+            if found != Err(Reason::BadPath) {
+                return found;
+            }
+        }
+        let readings = readings::of(head.uri.path()).ok_or(Reason::BadPath)?;
+        self.index.find_for_all(&self.rules, head, &readings)
+    }
+
+    /// Whether requests inside a tunnel of the rule `found` could get around another rule's guard.
+    fn tunnel_could_evade(&self, found: Option<usize>) -> bool {
+        let mut stricter = self.index.stricter_than(found).map(|at| &self.rules[at]);
+        stricter.any(|guarded| found.is_none_or(|at| protects_service_of(guarded, &self.rules[at])))
+    }
+}
+
+/// A rule that answers by itself may be there to hide a path of any service.
+fn protects_service_of(guarded: &Rule, other: &Rule) -> bool {
+    let is_shared = |service: &str| other.to.0.iter().any(|(target, _)| target.service == service);
+    guarded.to.0.is_empty() || guarded.to.0.iter().any(|(target, _)| is_shared(&target.service))
+}
+
+/// An authentication service has rules of its own, which may depend on any part of a request.
+fn normalise_for_authentication(head: &mut Parts, checked: &mut Checked) -> Result<(), Reason> {
+    checked.allow_only_websocket(&head.method)?;
+    normalise::check_method(&head.method)?;
+
+    checked.require_host()?;
+    checked.normalise_host(&mut head.headers);
+
+    head.uri = normalise::target(&head.uri)?;
+    normalise::other_readings(head.uri.path()).map(drop)
+}
+
+#[cfg(test)]
+mod tests;
