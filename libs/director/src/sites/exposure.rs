@@ -1,6 +1,6 @@
 //! Warnings about definitions that protect less than they seem to, and about changes that remove a protection.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay_control::api::{Problem, ProxyRun};
@@ -103,8 +103,12 @@ pub(super) fn notes(
             continue;
         }
 
-        let Some((old_key, old)) = in_charge(key, before) else { continue };
         let Some((new_key, new)) = in_charge(key, after) else { continue };
+        if new_key == *key {
+            notes.extend(variable_warning(name, &new));
+        }
+
+        let Some((old_key, old)) = in_charge(key, before) else { continue };
         let cause = if old_key == new_key {
             String::new()
         } else {
@@ -127,6 +131,21 @@ pub(super) fn notes(
         }
     }
     notes
+}
+
+fn variable_warning(name: &str, site: &Site) -> Option<String> {
+    let changes = site.rules.iter().flat_map(|rule| rule.request_headers.iter().chain(&rule.response_headers));
+    let fields = changes.flat_map(|changes| changes.with_variables());
+    let headers: BTreeSet<String> = fields.map(|field| field.0.to_string()).collect();
+    if headers.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "warning: headers have no variables, so {name} sends {} as written; \
+         a site's instances already get X-Real-IP and X-Forwarded-For, -Host, -Port and -Proto",
+        first_names(headers)
+    ))
 }
 
 /// The definition that has the requests for a name: its own, or else the narrowest that covers it.
