@@ -11,8 +11,10 @@ use serde_json::{Value, json};
 pub(super) const FEED_PORT: u16 = 9823;
 const VARIABLE: &str = "OVERLAY_GATEWAY";
 /// The keys of a proxy's definition that mean something in a pod.
-const PROXY_KEYS: [&str; 8] = [
+const PROXY_KEYS: [&str; 10] = [
     "trusted",
+    "keep_forwarded",
+    "normalise_paths",
     "proxy_protocol",
     "access_log",
     "otlp",

@@ -3,12 +3,13 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use hyper::header::{HeaderMap, HeaderValue};
+use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
+use overlay_routes::headers::remove_where;
 use overlay_routes::normalise::Checked;
 use overlay_routes::rewrite::Scheme;
 use overlay_routes::values::is_in;
-use overlay_routes::{Rule, forwarded};
+use overlay_routes::{Rule, access, forwarded};
 use tokio::time::Instant;
 
 use super::caller::Caller;
@@ -35,6 +36,10 @@ pub(super) struct Client {
     pub(super) scheme: Scheme,
     /// The value of `X-Forwarded-For`.
     forwarded_for: HeaderValue,
+    /// The value of `X-Real-IP`, if the client is not the peer.
+    real_ip: Option<HeaderValue>,
+    /// Whether the `X-Forwarded-` headers of a trusted proxy are passed on.
+    pub(super) keeps_forwarded: bool,
 }
 
 /// The result of routing. It keeps its site alive, so a change of the tables does not affect the request.
@@ -94,15 +99,22 @@ impl Client {
         let peer = caller.ends.client.ip();
         let scheme = if caller.tls.is_some() { Scheme::Https } else { Scheme::Http };
         if !is_in(&tables.settings.trusted, peer) {
-            return Self { address: peer, scheme, forwarded_for: caller.address.clone() };
+            let forwarded_for = caller.address.clone();
+            return Self { address: peer, scheme, forwarded_for, real_ip: None, keeps_forwarded: false };
         }
 
         let origin = forwarded::origin(headers, peer, &tables.settings.trusted);
         let scheme = if origin.is_https == Some(true) { Scheme::Https } else { scheme };
-        Self { address: origin.client, scheme, forwarded_for: origin.chain }
+        Self {
+            address: origin.client,
+            scheme,
+            forwarded_for: origin.chain,
+            real_ip: HeaderValue::try_from(origin.client.to_string()).ok(),
+            keeps_forwarded: tables.settings.keep_forwarded,
+        }
     }
 
-    /// Adds the headers that tell a backend about the client.
+    /// Adds the headers that tell a backend about the client. A host and a port that routing has left there are a trusted proxy's.
     pub(super) fn add_forwarded_headers(&self, route: &Route, headers: &mut HeaderMap) {
         let scheme = match self.scheme {
             Scheme::Https => const { HeaderValue::from_static("https") },
@@ -110,12 +122,24 @@ impl Client {
         };
         headers.insert(forwarded::FOR, self.forwarded_for.clone());
         headers.insert(forwarded::PROTO, scheme);
-        headers.insert(forwarded::HOST, route.checked.authority.clone());
+        let host = headers.entry(forwarded::HOST).or_insert_with(|| route.checked.authority.clone());
 
-        if route.plan().sends_real_ip
-            && let Ok(address) = HeaderValue::try_from(self.address.to_string())
-        {
-            headers.insert(forwarded::REAL_IP, address);
+        if !route.adds_header(&forwarded::PORT) {
+            let port = self.called_port(host);
+            headers.entry(forwarded::PORT).or_insert(port);
+        }
+        if !route.adds_header(&forwarded::REAL_IP) {
+            headers.insert(forwarded::REAL_IP, self.real_ip.as_ref().unwrap_or(&self.forwarded_for).clone());
+        }
+    }
+
+    /// The port in the client's URL. The listener may have another, behind a public address or a load balancer.
+    fn called_port(&self, host: &HeaderValue) -> HeaderValue {
+        let named = host.to_str().ok().and_then(|host| host.rsplit_once(':')?.1.parse().ok());
+        match named.unwrap_or(self.scheme.port()) {
+            80 => const { HeaderValue::from_static("80") },
+            443 => const { HeaderValue::from_static("443") },
+            port => port.into(),
         }
     }
 }
@@ -129,10 +153,68 @@ impl Route {
         &self.compiled.plans[self.rule_index]
     }
 
+    /// Returns a filter for the request's trailers. Some servers merge them into the headers, so it removes the fields
+    /// that the proxy sets, removes or matches on.
+    #[cfg_attr(not(test), expect(dead_code))]
+    pub(super) fn screen_trailers(&self) -> impl Fn(&mut HeaderMap) + Send + Sync + 'static + use<> {
+        let compiled = Arc::clone(&self.compiled);
+        let rule_index = self.rule_index;
+        let mesh_overrides = match &self.mode {
+            Mode::Mesh(resolved) => Some(access::overrides(&resolved.info().checks)),
+            Mode::Site(_) | Mode::Gateway { .. } => None,
+        };
+
+        move |trailers| {
+            match mesh_overrides {
+                Some(overrides) => forwarded::remove_alike(trailers, overrides),
+                None => forwarded::remove_claims(trailers, &[]),
+            }
+            if compiled.authenticates {
+                forwarded::remove_alike(trailers, &[forwarded::USER]);
+            }
+
+            forwarded::remove_framing(trailers);
+            forwarded::remove_alike(trailers, &compiled.identity);
+            forwarded::remove_alike(trailers, &compiled.plans[rule_index].protected);
+            remove_where(trailers, |name| compiled.site.reads_header(name));
+        }
+    }
+
+    /// Whether the rule adds a value of its own, which a second one from the proxy would spoil.
+    fn adds_header(&self, name: &HeaderName) -> bool {
+        self.rule().request_headers.as_ref().is_some_and(|changes| changes.add.keys().any(|added| added.0 == name))
+    }
+
     fn client_pool(&self) -> Option<&ClientPool> {
         match &self.mode {
             Mode::Mesh(resolved) => Some(&resolved.ticket.client_pool),
             Mode::Site(_) | Mode::Gateway { .. } => None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::mode::Network;
+    use crate::testing::{Kind, serve};
+
+    #[tokio::test(start_paused = true)]
+    async fn trailers_cannot_forge_what_the_proxy_sets_or_matches() {
+        let (proxy, _backend) = serve(Kind::Site, "request_headers.set.x-tier = 'a'\n[[rule]]\nheader.x-beta = '1'");
+        let (mut head, ()) = hyper::Request::new(()).into_parts();
+        let route = Route {
+            mode: Mode::Site(Network::Host),
+            compiled: Arc::clone(proxy.shared.tables.load().sites.find("web").unwrap()),
+            rule_index: 1,
+            checked: overlay_routes::normalise::framing(&mut head).unwrap(),
+        };
+
+        let mut trailers = HeaderMap::new();
+        for name in ["host", "content-length", "x_real_ip", "x-tier", "x_beta", "x-checksum"] {
+            trailers.insert(name, 1.into());
+        }
+        route.screen_trailers()(&mut trailers);
+        assert_eq!(trailers.keys().collect::<Vec<_>>(), ["x-checksum"]);
     }
 }

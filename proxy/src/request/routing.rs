@@ -1,12 +1,13 @@
-//! Steps 1 to 3: normalises a request, and lets its mode find the site and the rule.
+//! Steps 1 to 3: checks a request's framing, and lets its mode find the site and the rule.
 
 mod gateway;
+mod health;
 pub(super) mod mesh;
 mod site;
 
 use hyper::header;
-use overlay_routes::Reason;
 use overlay_routes::normalise::{self, Checked};
+use overlay_routes::{Reason, forwarded};
 
 use super::context::{RequestContext, Route};
 use super::mode::Mode;
@@ -23,31 +24,55 @@ pub(super) fn route(
     tables: &Tables,
     mode: Result<Mode<ResolvedTicket>, Reason>,
 ) -> Result<Route, EarlyResponse> {
-    let normalised = normalise(context);
-    match mode? {
-        Mode::Site(network) => site::route(context, tables, network, normalised?),
-        Mode::Gateway { port } => gateway::route(context, &tables.listeners, port, normalised?),
-        Mode::Mesh(resolved) => mesh::route(context, &tables.mesh, resolved, normalised),
+    let checked = match mode {
+        Ok(Mode::Site(_) | Mode::Gateway { .. }) => normalise::for_site(&mut context.head),
+        Ok(Mode::Mesh(_)) | Err(_) => normalise::framing(&mut context.head),
+    };
+    record_request(context, checked.as_ref().ok());
+
+    let routed = match (mode?, checked) {
+        (Mode::Mesh(resolved), checked) => return mesh::route(context, tables, resolved, checked),
+        (Mode::Site(network), Ok(checked)) => site::route(context, tables, network, checked),
+        (Mode::Gateway { port }, Ok(checked)) => gateway::route(context, tables, port, checked),
+        (_, Err(reason)) => Err(reason.into()),
+    };
+    let route = routed.map_err(|refusal| health::intercept_probe(context, refusal))?;
+
+    // A stored response or a permission holds for the URL that the proxy knows, and these headers could name another.
+    if context.client.keeps_forwarded && (route.rule().cache || route.rule().forward_auth.is_some()) {
+        forwarded::remove_claims(&mut context.head.headers, &[]);
+    }
+    Ok(route)
+}
+
+/// Removes the headers that a client of this site could have forged, so that no rule can match them.
+fn remove_claims(context: &mut RequestContext<'_>, compiled: &CompiledSite) {
+    let headers = &mut context.head.headers;
+    if !context.client.keeps_forwarded {
+        forwarded::remove_claims(headers, &compiled.identity);
+        return;
+    }
+
+    forwarded::remove_claims_except_forwarded(headers, &compiled.identity);
+    if compiled.authenticates {
+        forwarded::remove_alike(headers, &[forwarded::USER]);
     }
 }
 
-/// Brings the request into the form that is matched and forwarded, and records it even if it is refused.
-fn normalise(context: &mut RequestContext<'_>) -> Result<Checked, Reason> {
+/// Records the request as it was sent, even if it is refused.
+fn record_request(context: &mut RequestContext<'_>, checked: Option<&Checked>) {
     let RequestContext { head, client, record, .. } = context;
-    let normalised = normalise::request(head);
-
     record.describe(|line| {
         line.client = Some(client.address);
         line.scheme = client.scheme.name().to_owned();
         line.protocol = format!("{:?}", head.version);
         line.method = truncated(head.method.as_str().as_bytes());
         line.path = truncated(head.uri.path().as_bytes());
-        line.host = normalised.as_ref().map_or("", Checked::host).to_owned();
+        line.host = checked.map_or("", Checked::host).to_owned();
         if let Some(user_agent) = head.headers.get(header::USER_AGENT) {
             line.user_agent = truncated(user_agent.as_bytes());
         }
     });
-    normalised
 }
 
 fn truncated(text: &[u8]) -> String {

@@ -73,18 +73,12 @@ fn describe_client(context: &mut RequestContext<'_>, route: &Route, identity: He
     let headers = &mut context.head.headers;
     let protected = &route.plan().protected;
 
+    if !protected.is_empty() {
+        forwarded::remove_alike(headers, protected);
+    }
     match route.mode {
-        Mode::Site(_) | Mode::Gateway { .. } => {
-            if !protected.is_empty() {
-                forwarded::remove_claims(headers, protected);
-            }
-            context.client.add_forwarded_headers(route, headers);
-        }
-        Mode::Mesh(_) => {
-            if !protected.is_empty() {
-                forwarded::remove_alike(headers, protected);
-            }
-        }
+        Mode::Site(_) | Mode::Gateway { .. } => context.client.add_forwarded_headers(route, headers),
+        Mode::Mesh(_) => {}
     }
 
     if !identity.is_empty() {

@@ -60,7 +60,6 @@ pub(crate) struct RulePlan {
     pub(crate) forward_auth: Option<Box<Backend>>,
     /// The response to all its requests.
     pub(crate) refusal: Option<Reason>,
-    pub(crate) sends_real_ip: bool,
     /// The headers that clients cannot send under this rule.
     pub(crate) protected: Box<[HeaderName]>,
     /// One for each of the site's rate limits and then the rule's. It lasts for as long as the limit and the rule's conditions.
@@ -196,7 +195,7 @@ impl RulePlan {
         let limit_ids = site_limits.chain(rule_limits).map(|limit| digest::short(&[&text.name, &limit])).collect();
 
         let protected = rule.changed_fields().cloned().collect();
-        Ok(Self { backends, mirrors, forward_auth, refusal: None, sends_real_ip: false, protected, limit_ids })
+        Ok(Self { backends, mirrors, forward_auth, refusal: None, protected, limit_ids })
     }
 
     fn of_entry(
@@ -228,7 +227,6 @@ impl RulePlan {
             mirrors,
             forward_auth,
             refusal: entry.refusal(),
-            sends_real_ip: entry.sends_real_ip,
             protected: protected.into(),
             limit_ids: limit_ids.collect(),
         })

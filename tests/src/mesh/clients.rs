@@ -24,11 +24,11 @@ pub fn call(view: &View, to: SocketAddr) -> Result<Wire> {
     connect(view, &to.ip().to_string(), to.port())
 }
 
-/// Whether a connection to a backend passes a proxy. That adds no header, but it normalises the path.
+/// Whether a connection to a backend passes a proxy. That adds no header, but it removes those of the connection.
 pub fn is_proxied(wire: &mut Wire) -> Result<bool> {
-    let answer = wire.ask("GET any/items/./a", &[])?;
+    let answer = wire.ask("GET any/items/a", &["Connection: x-hop", "X-Hop: 1"])?;
     ensure!(answer.status() == 200, "{}", answer.head);
-    Ok(answer.echoed().target() == "/items/a")
+    Ok(answer.echoed().header("x-hop").is_empty())
 }
 
 /// Clients that send POSTs, which nobody may repeat, until they are finished.

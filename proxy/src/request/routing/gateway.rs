@@ -4,26 +4,27 @@
 
 use std::sync::Arc;
 
+use overlay_routes::Reason;
 use overlay_routes::gateway::{self, Mode as ListenerProtocol};
-use overlay_routes::normalise::Checked;
-use overlay_routes::{Reason, forwarded};
+use overlay_routes::normalise::{Checked, Paths};
 
-use super::record_match;
+use super::{record_match, remove_claims};
 use crate::request::caller::Caller;
 use crate::request::context::{RequestContext, Route};
 use crate::request::mode::Mode;
 use crate::response::EarlyResponse;
-use crate::tables::{CompiledSite, GatewayListener, Listeners, PortKey};
+use crate::tables::{CompiledSite, GatewayListener, Listeners, PortKey, Tables};
 
 pub(super) fn route(
     context: &mut RequestContext<'_>,
-    listeners: &Listeners,
+    tables: &Tables,
     port: u16,
-    checked: Checked,
+    mut checked: Checked,
 ) -> Result<Route, EarlyResponse> {
+    let listeners = &tables.listeners;
     let listener = listeners.find(PortKey::Tcp(port), checked.host()).ok_or(Reason::NoSite)?;
     check_connection(context.caller, listeners, port, listener)?;
-    let (compiled, rule_index) = choose_rule(context, listener, checked.host())?;
+    let (compiled, rule_index) = choose_rule(context, listener, &mut checked, tables.settings.normalise_paths)?;
 
     Ok(Route { mode: Mode::Gateway { port }, compiled, rule_index, checked })
 }
@@ -51,14 +52,18 @@ fn check_connection(
 fn choose_rule(
     context: &mut RequestContext<'_>,
     listener: &GatewayListener,
-    host: &str,
+    checked: &mut Checked,
+    paths: Paths,
 ) -> Result<(Arc<CompiledSite>, usize), Reason> {
+    let as_received = checked.clone();
+    let host = as_received.host();
     for compiled in listener.sites.covering(host) {
-        forwarded::remove_claims(&mut context.head.headers, &compiled.identity);
+        remove_claims(context, compiled);
     }
 
     let candidates = listener.sites.covering(host);
-    let found = gateway::find(candidates, |compiled| (&compiled.site, compiled.falls_through), &context.head);
+    let head = &mut context.head;
+    let found = gateway::route(candidates, |compiled| (&compiled.site, compiled.falls_through), head, checked, paths);
     let (compiled, rule_index) = found.ok_or(Reason::NoSite)?;
     record_match(context, compiled, &rule_index);
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_routes::access::{self, Access};
-use overlay_routes::normalise::Checked;
+use overlay_routes::normalise::{Checked, Paths};
 use overlay_routes::{Reason, forwarded};
 use overlay_wire::mesh::Side;
 
@@ -16,7 +16,7 @@ use crate::request::context::{RequestContext, Route};
 use crate::request::mode::Mode;
 use crate::response::EarlyResponse;
 use crate::shared::Shared;
-use crate::tables::{CompiledSite, Mesh};
+use crate::tables::{CompiledSite, Mesh, Tables};
 use crate::tickets::{ResolvedTicket, Ticket};
 
 /// Finds the current meaning of a connection's ticket. Without one, the connection ends after this request.
@@ -36,14 +36,14 @@ pub(in crate::request) async fn identify(
     Err(if shared.is_daemon_away.load(Relaxed) { Reason::DaemonAway } else { Reason::NotInMesh })
 }
 
-/// The ticket chooses the service, so even a request that failed normalisation is counted under it.
+/// The ticket chooses the service, so even a request with bad framing is counted under it.
 pub(super) fn route(
     context: &mut RequestContext<'_>,
-    mesh: &Mesh,
+    tables: &Tables,
     resolved: ResolvedTicket,
-    normalised: Result<Checked, Reason>,
+    checked: Result<Checked, Reason>,
 ) -> Result<Route, EarlyResponse> {
-    let compiled = choose_site(mesh, &resolved, context.caller)?;
+    let compiled = choose_site(&tables.mesh, &resolved, context.caller)?;
     context.record.count_under(&resolved.series(&compiled.name, &context.shared.observers));
     context.record.describe(|line| {
         line.side = Some(resolved.ticket.side);
@@ -51,9 +51,13 @@ pub(super) fn route(
         line.site = Some(resolved.service(&compiled.name).to_owned());
     });
 
-    let checked = normalised?;
-    check_policy(context, &resolved)?;
-    let rule_index = choose_rule(context, compiled, resolved.ticket.side)?;
+    let mut checked = checked?;
+    let paths = tables.settings.normalise_paths;
+    check_policy(context, &resolved, &mut checked, paths)?;
+    let rule_index = choose_rule(context, compiled, &mut checked, paths)?;
+    if resolved.ticket.side == Side::Client {
+        context.record.describe(|line| line.rule = Some(compiled.site.rule_name(rule_index)));
+    }
 
     Ok(Route { mode: Mode::Mesh(resolved), compiled: Arc::clone(compiled), rule_index, checked })
 }
@@ -83,9 +87,18 @@ fn choose_site<'a>(
     entrance.ok_or(Reason::NotInMesh)?.rules_for(info.namespace.as_deref()).ok_or(Reason::NoBackend)
 }
 
-fn check_policy(context: &mut RequestContext<'_>, resolved: &ResolvedTicket) -> Result<(), Reason> {
+fn check_policy(
+    context: &mut RequestContext<'_>,
+    resolved: &ResolvedTicket,
+    checked: &mut Checked,
+    paths: Paths,
+) -> Result<(), Reason> {
     let checks = &resolved.info().checks;
-    match access::judge(checks, &context.head) {
+    if checks.is_empty() {
+        return Ok(());
+    }
+
+    match access::admit(checks, &mut context.head, checked, paths) {
         Access::Allowed(_) => {}
         Access::Audited(rule) => {
             context.record.series().count(Event::Audited);
@@ -98,22 +111,19 @@ fn check_policy(context: &mut RequestContext<'_>, resolved: &ResolvedTicket) -> 
         }
     }
 
-    access::remove_overrides(checks, &mut context.head.headers);
     Ok(())
 }
 
-fn choose_rule(context: &mut RequestContext<'_>, compiled: &CompiledSite, side: Side) -> Result<usize, Reason> {
-    // The server's side has one rule, and only the policy may find a path ambiguous.
-    if side == Side::Server {
-        return Ok(0);
-    }
-
+fn choose_rule(
+    context: &mut RequestContext<'_>,
+    compiled: &CompiledSite,
+    checked: &mut Checked,
+    paths: Paths,
+) -> Result<usize, Reason> {
     if !compiled.identity.is_empty() {
         forwarded::remove_alike(&mut context.head.headers, &compiled.identity);
     }
-    let rule_index = compiled.site.find(&context.head)?;
-    context.record.describe(|line| line.rule = Some(compiled.site.rule_name(rule_index)));
-    Ok(rule_index)
+    compiled.site.route(&mut context.head, checked, paths)
 }
 
 #[cfg(test)]

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use hyper::header;
+use overlay_routes::Reason;
 use overlay_routes::normalise::Checked;
 use overlay_routes::rewrite::{Matched, Redirect, Scheme};
 use overlay_routes::site::{Plain, Source as CertificateSource};
-use overlay_routes::{Reason, forwarded};
 
-use super::record_match;
+use super::{record_match, remove_claims};
 use crate::request::context::{RequestContext, Route};
 use crate::request::mode::{Mode, Network};
 use crate::response::{EarlyResponse, Source, local_response, local_response_with};
@@ -21,13 +21,13 @@ pub(super) fn route(
     context: &mut RequestContext<'_>,
     tables: &Tables,
     network: Network,
-    checked: Checked,
+    mut checked: Checked,
 ) -> Result<Route, EarlyResponse> {
     intercept_challenge(context, checked.host())?;
 
     let compiled = choose_site(tables, network, checked.host())?;
-    let rule_index =
-        check_connection(context, tables, network, compiled, &checked).and_then(|()| choose_rule(context, compiled));
+    let rule_index = check_connection(context, tables, network, compiled, &checked)
+        .and_then(|()| choose_rule(context, tables, compiled, &mut checked));
     record_match(context, compiled, &rule_index);
 
     Ok(Route { mode: Mode::Site(network), rule_index: rule_index?, compiled: Arc::clone(compiled), checked })
@@ -88,8 +88,12 @@ fn check_connection(
     Ok(())
 }
 
-/// Forged headers are removed first, so that no rule can match them.
-fn choose_rule(context: &mut RequestContext<'_>, compiled: &CompiledSite) -> Result<usize, EarlyResponse> {
-    forwarded::remove_claims(&mut context.head.headers, &compiled.identity);
-    Ok(compiled.site.find(&context.head)?)
+fn choose_rule(
+    context: &mut RequestContext<'_>,
+    tables: &Tables,
+    compiled: &CompiledSite,
+    checked: &mut Checked,
+) -> Result<usize, EarlyResponse> {
+    remove_claims(context, compiled);
+    Ok(compiled.site.route(&mut context.head, checked, tables.settings.normalise_paths)?)
 }

@@ -1,5 +1,7 @@
 //! Ambiguous requests, and the choice of site and rule.
 
+mod form;
+
 use overlay_routes::rewrite::Scheme;
 
 use crate::request::Network;
@@ -28,12 +30,17 @@ async fn ambiguous_request_is_refused_and_reaches_no_backend() {
         (format!("{GET}X-A: b\r\n c\r\n\r\n"), 400),
         ("get / HTTP/1.1\r\nHost: web\r\n\r\n".to_owned(), 400),
         (format!("{GET}X-A: {}\r\n\r\n", "x".repeat(70_000)), 431),
-        (format!("{GET}{}\r\n", "X-A: b\r\n".repeat(101)), 431),
+        (format!("{GET}{}\r\n", "X-A: b\r\n".repeat(1025)), 431),
         (format!("GET /{} HTTP/1.1\r\nHost: web\r\n\r\n", "x".repeat(17_000)), 414),
         ("CONNECT web:80 HTTP/1.1\r\nHost: web:80\r\n\r\n".to_owned(), 405),
     ];
 
-    in_every_mode("protocol = 'http1'", async |proxy, backend| {
+    // These rules depend on method and path.
+    let guarded = "[[rule]]\npath = '/admin'\nmethod = 'GET'\nsources = '198.51.100.0/24'";
+    let route = "regex = '/.*'\nmethod = ['GET', 'POST']";
+
+    for (kind, rule) in [(Kind::Site, guarded), (Kind::Gateway, route), (Kind::Mesh, guarded)] {
+        let (proxy, backend) = serve(kind, &format!("protocol = 'http1'\n{rule}"));
         for (request, status) in &cases {
             let mut wire = proxy.connect();
             assert_eq!(wire.send(request).await.status(), *status, "{request:.200}");
@@ -44,8 +51,7 @@ async fn ambiguous_request_is_refused_and_reaches_no_backend() {
             assert!(!body.starts_with("GET"), "{body}");
         }
         assert_eq!(backend.requests(), 0);
-    })
-    .await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -88,7 +94,7 @@ async fn upload_that_is_reset_without_an_error_does_not_look_whole() {
 
 #[tokio::test(start_paused = true)]
 async fn backend_gets_the_head_that_was_matched() {
-    let (proxy, _backend) = serve(Kind::Site, "");
+    let (proxy, _backend) = serve(Kind::Site, "normalise_paths = true");
 
     let seen = proxy.request("GET web/a/b/%2e%2e/.//c%2Fd?e=%2e#f", &[]).await.echoed();
     assert_eq!(seen.target(), "/a/c%2Fd?e=%2e");
@@ -102,7 +108,7 @@ async fn backend_gets_the_head_that_was_matched() {
     assert_eq!(seen.header("upgrade"), "");
 
     let seen = http2::request(proxy.connect(), &[("cookie", "a=1"), ("cookie", "b=2")]).await;
-    assert!(seen.contains("cookie: a=1; b=2\r\n"), "{seen}");
+    assert!(seen.to_lowercase().contains("cookie: a=1; b=2\r\n"), "{seen}");
 }
 
 #[tokio::test(start_paused = true)]

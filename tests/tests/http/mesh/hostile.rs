@@ -37,7 +37,7 @@ fn refused() -> Vec<(String, u16)> {
     all.extend(spellings.into_iter().chain(["/items/../admin", "/items/%2e%2e/admin"]).map(|it| (to(it), 403)));
     let ambiguous =
         ["/items/..%2Fadmin", "/items/..%5cadmin", "/items/..\\admin", "/items/..;/admin", "/items/%252e%252e/admin"];
-    all.extend(ambiguous.into_iter().chain(["/items/a/%2e%2e/..//items/b%2Fc"]).map(|it| (to(it), 400)));
+    all.extend(ambiguous.into_iter().chain(["/items/a/%2e%2e/..//admin/b%2Fc"]).map(|it| (to(it), 400)));
     all
 }
 

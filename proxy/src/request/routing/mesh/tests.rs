@@ -27,7 +27,23 @@ async fn denied_request_reaches_no_backend_in_any_spelling() {
     assert_eq!(backend.requests(), 0);
 
     let seen = wire.request("GET web/items", &["X_Original_Url: /admin"]).await.echoed();
-    assert_eq!(seen.head, "GET /items HTTP/1.1\r\nhost: web");
+    assert_eq!(seen.head.to_lowercase(), "get /items http/1.1\r\nhost: web");
+}
+
+#[tokio::test(start_paused = true)]
+async fn rule_on_audit_or_without_paths_leaves_the_request_alone() {
+    let audited = RequestCheck { is_audited: true, ..deny("GET /admin") };
+    let allow_all = RequestCheck { action: Action::Allow, ..deny("any") };
+
+    for check in [audited, allow_all, deny("DELETE")] {
+        let (proxy, backend) = serve(Kind::Mesh, "");
+        let mut wire = proxy.connect_by_ticket(Side::Server, CLIENT, backend.address, vec![check]);
+
+        for path in ["/api/queues/%2f/q", "/admin/..//a", "/100%", "/../a"] {
+            let request = format!("GET {path} HTTP/1.1\r\nhost: A,b\r\nx-original-url: /a");
+            assert_eq!(wire.send(format!("{request}\r\n\r\n")).await.echoed().head, request);
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
