@@ -14,6 +14,7 @@ use overlay_routes::rewrite::Scheme;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 
+use super::settings::GatewaySettings;
 use super::state::{Controller, Shared, State};
 use crate::admission::tls::{receive, send};
 
@@ -45,7 +46,8 @@ async fn respond(controller: &Controller, request: Request) -> Result<Response, 
         Request::Site(SiteRequest::Gateways { host, port, is_secure }) => {
             let state = controller.state.borrow();
             let scheme = if is_secure { Scheme::Https } else { Scheme::Http };
-            let ways = state.published.keys().filter_map(|key| trace(&state, key, scheme, &host, port));
+            let ways =
+                state.published.keys().filter_map(|key| trace(&state, &controller.settings, key, scheme, &host, port));
             Ok(Response::GatewayWays(Some(ways.collect())))
         }
         Request::Site(SiteRequest::Figures) => {
@@ -74,7 +76,14 @@ async fn respond(controller: &Controller, request: Request) -> Result<Response, 
 }
 
 /// The listener, sites and instances that one set of proxies has for an origin.
-fn trace(state: &State, key: &Key, scheme: Scheme, host: &str, port: u16) -> Option<GatewayWay> {
+fn trace(
+    state: &State,
+    settings: &GatewaySettings,
+    key: &Key,
+    scheme: Scheme,
+    host: &str,
+    port: u16,
+) -> Option<GatewayWay> {
     let proxies = state.outcome.proxies.get(key).filter(|proxies| !proxies.ports.is_empty())?;
     let published = state.published.get(key)?;
     let listener = find_listener(&published.plan, scheme, host, port)?;
@@ -98,6 +107,7 @@ fn trace(state: &State, key: &Key, scheme: Scheme, host: &str, port: u16) -> Opt
         listener: listener.name.clone(),
         secrets: certificates.map(|certificate| certificate.origin.clone()).collect(),
         is_passthrough: listener.mode == Mode::Passthrough,
+        normalises_paths: settings.normalises_paths(),
         pools: pools.map(|(pool, instances)| (pool.clone(), instances.clone())).collect(),
         sites: sites.iter().map(|(name, site)| ((*name).clone(), site.text().to_owned())).collect(),
     })

@@ -57,6 +57,10 @@ impl GatewaySettings {
         Ok(settings)
     }
 
+    pub(super) fn normalises_paths(&self) -> bool {
+        self.proxy.get("normalise_paths") == Some(&Value::Bool(true))
+    }
+
     /// The definition that every proxy gets.
     pub(super) fn proxy_text(&self) -> String {
         text(self.proxy.clone().into_iter().chain([("hosts".to_owned(), json!("pod"))]).collect())

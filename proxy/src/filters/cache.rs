@@ -62,9 +62,9 @@ impl SharedCache {
 /// The facts about a request that decide which responses it may share.
 #[derive(Debug)]
 pub(crate) struct CacheKey {
-    /// `AUTHORITY/TARGET`, as the client has asked for it.
+    /// `AUTHORITY/TARGET`, with the normal form of the client's path.
     pub(crate) url: String,
-    /// A hash of the site's definition, the rule and the scheme.
+    /// A hash of the site's definition, the rule, the scheme and the path's spelling.
     pub(crate) rule_id: u64,
     pub(crate) audience: Audience,
 }

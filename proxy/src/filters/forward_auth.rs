@@ -87,6 +87,7 @@ fn subrequest(
     let (mut head, ()) = Request::new(()).into_parts();
     head.uri = auth.path.0.clone();
     head.headers = request.headers.clone();
+    head.headers.remove(header::EXPECT);
 
     // A conditional or partial response would be taken for a refusal.
     for name in [header::CONTENT_LENGTH, header::TE, header::IF_NONE_MATCH, header::IF_MODIFIED_SINCE, header::RANGE] {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use h2::{Reason, SendStream};
 use hyper::body::{Body, Frame};
 use hyper::header::{self, HeaderMap, HeaderName};
-use overlay_routes::normalise::strip_hop_by_hop;
+use overlay_routes::headers::remove_connection_headers;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -104,7 +104,7 @@ impl BodySender {
     }
 
     pub(crate) async fn send_trailers(&mut self, mut trailers: HeaderMap) -> Result<(), Interruption> {
-        strip_hop_by_hop(&mut trailers);
+        remove_connection_headers(&mut trailers);
         self.stream.send_trailers(trailers)?;
         self.finish().await
     }

@@ -13,7 +13,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{self, HeaderMap};
 use hyper::{Request, Response, StatusCode, Version};
-use overlay_routes::normalise::strip_hop_by_hop;
+use overlay_routes::headers::remove_connection_headers;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -114,7 +114,7 @@ impl Requester {
             self.awaits_continue.store(false, Relaxed);
         }
 
-        strip_hop_by_hop(&mut headers);
+        remove_connection_headers(&mut headers);
         headers.remove(header::CONTENT_LENGTH);
         let mut response = Response::new(());
         *response.status_mut() = status;

@@ -155,7 +155,6 @@ impl Route {
 
     /// Returns a filter for the request's trailers. Some servers merge them into the headers, so it removes the fields
     /// that the proxy sets, removes or matches on.
-    #[cfg_attr(not(test), expect(dead_code))]
     pub(super) fn screen_trailers(&self) -> impl Fn(&mut HeaderMap) + Send + Sync + 'static + use<> {
         let compiled = Arc::clone(&self.compiled);
         let rule_index = self.rule_index;

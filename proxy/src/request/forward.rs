@@ -1,5 +1,6 @@
 //! Step 6: gets the response from the cache or from an instance, unless a fault or the size of the body prevents it.
 
+use std::hash::BuildHasher as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use hyper::StatusCode;
 use hyper::body::Body as _;
 use hyper::header::{self, HeaderValue};
 use overlay_routes::cache::{self, Audience};
+use overlay_routes::normalise;
 use overlay_routes::rewrite::Scheme;
 use overlay_routes::rule::Fault;
 use overlay_routes::{Reason, Rule};
@@ -129,7 +131,7 @@ pub(super) fn accept_body(context: &RequestContext<'_>, route: &Route, body: Req
     if body.is_end_stream() {
         return Ok(Content::NONE);
     }
-    Ok(Content::Upload(Upload::new(body, Box::new(|_| {}), max_bytes, context.record.started)))
+    Ok(Content::Upload(Upload::new(body, Box::new(route.screen_trailers()), max_bytes, context.record.started)))
 }
 
 /// The request's key, if any rule of its site caches. It must be taken before the rule changes URL or credentials.
@@ -138,9 +140,14 @@ pub(super) fn cache_key(context: &RequestContext<'_>, route: &Route) -> Option<C
         return None;
     }
 
-    let url = format!("{}{}", String::from_utf8_lossy(route.checked.authority.as_bytes()), context.head.uri);
+    // A change to a URL outdates all its spellings. Each still has its own response, because servers may tell them apart.
+    let sent = &context.head.uri;
+    let normal = normalise::target(sent).unwrap_or_else(|_| sent.clone());
+    let spelling = if normal == *sent { 0 } else { context.shared.secret.hash_one(sent.path()) };
+
+    let url = format!("{}{normal}", String::from_utf8_lossy(route.checked.authority.as_bytes()));
     let is_https = context.client.scheme == Scheme::Https;
-    let rule_id = route.compiled.id ^ ((route.rule_index as u64) << 1 | u64::from(is_https));
+    let rule_id = route.compiled.id ^ spelling ^ ((route.rule_index as u64) << 1 | u64::from(is_https));
     let audience = if route.rule().cache && has_user(context, route) { Audience::User } else { Audience::Anybody };
     Some(CacheKey { url, rule_id, audience })
 }

@@ -4,7 +4,7 @@
 //!
 //! | Step | Function |
 //! | --- | --- |
-//! | 1. Normalise, and choose the site | `normalise` in [`routing`], then the mode's `choose_site` or listener |
+//! | 1. Check the framing, and choose the site | [`routing::route`], then the mode's `choose_site` or listener |
 //! | 2. Check the connection | the mode's `check_connection`, or in the mesh `check_policy` |
 //! | 3. Choose the rule | the mode's `choose_rule` |
 //! | 4. Apply the guards | [`guard::check`] |

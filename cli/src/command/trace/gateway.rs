@@ -22,7 +22,8 @@ pub(super) fn follow(
     let parse = |it: &GatewayWay| {
         it.sites.iter().filter_map(|(name, text)| Some((name.clone(), SitePlan::parse(text).ok()?))).collect::<Vec<_>>()
     };
-    let has_rule = |it: &GatewayWay| parse(it).iter().any(|(_, (_, site))| site.find(&asked.head).is_ok());
+    let takes_request = |site: &Site| site.route(&mut asked.head.clone(), &mut checked.clone(), asked.paths).is_ok();
+    let has_rule = |it: &GatewayWay| parse(it).iter().any(|(_, (_, site))| takes_request(site));
     all.sort_by_cached_key(|it| (!has_rule(it), it.sites.first().is_none_or(|(name, _)| name.starts_with('*'))));
     let Some(chosen) = all.first() else {
         let next = Some("see `kubectl get gateways,ingresses --all-namespaces`".to_owned());
@@ -54,7 +55,14 @@ pub(super) fn follow(
         way.pass("certificate", format!("from {from}"));
     }
     let sites = is_up.then(|| parse(chosen))?;
-    let found = gateway::find(&sites, |(_, (plan, site))| (site, plan.falls_through), &asked.head);
+    asked.paths = chosen.normalises_paths.into();
+    let found = gateway::route(
+        &sites,
+        |(_, (plan, site))| (site, plan.falls_through),
+        &mut asked.head,
+        &mut checked.clone(),
+        asked.paths,
+    );
     let ((name, (plan, site)), _) = found.or_else(|| way.refuse("site", Reason::NoSite, "", None))?;
     way.pass("site", name.clone());
     let to = through_plan(way, (asked, checked), (plan, site))?;
@@ -67,11 +75,11 @@ pub(super) fn through_plan(
     (asked, checked): (&mut Asked, &Checked),
     (plan, site): (&SitePlan, &Site),
 ) -> Option<String> {
-    let (rule, entry) = (choose_rule(way, site, &asked.head)?, &plan.entries[site.find(&asked.head).ok()?]);
-    if let Some(reason) = entry.refusal() {
+    let at = choose_rule(way, site, asked, checked)?;
+    if let Some(reason) = plan.entries[at].refusal() {
         return way.refuse("rule", reason, "", None);
     }
-    let to = serve(way, (asked, checked), (site, rule))?;
+    let to = serve(way, (asked, checked), (site, &site.rules[at]))?;
     if to.service.is_empty() {
         return way.refuse("service", Reason::NoBackend, "", None);
     }

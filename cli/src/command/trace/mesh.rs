@@ -7,8 +7,9 @@ use http::request::Parts;
 use overlay_control::api::{MESH_STEP, MeshRules, MeshService, MeshTables, Trace, TraceOutcome, call, pool_key};
 use overlay_control::codes::Code;
 use overlay_routes::gateway::SitePlan;
+use overlay_routes::normalise::Paths;
 use overlay_routes::rewrite::Scheme;
-use overlay_routes::{Invalid, Reason, Rule, Site, forwarded, normalise};
+use overlay_routes::{Invalid, Reason, Rule, Site, forwarded, mesh, normalise};
 
 use super::gateway::{SHOW_ENDPOINTS, through_plan};
 use super::source;
@@ -70,7 +71,8 @@ pub(super) fn follow(
     head: Parts,
     mut connection: Trace,
 ) -> Result<Trace, Failure> {
-    let mut asked = Asked { head, scheme: Scheme::Http, client: connection.from, is_inside: true };
+    let mut asked =
+        Asked { head, scheme: Scheme::Http, client: connection.from, is_inside: true, paths: Paths::default() };
     let mut trace = Trace {
         port: connection.port,
         names: connection.names.clone(),
@@ -106,14 +108,18 @@ fn route(
     (tables, service): (&MeshTables, &MeshService),
     namespace: Option<&str>,
 ) -> Option<SocketAddr> {
+    if let Some(Ok(settings)) = tables.settings.as_deref().map(mesh::settings) {
+        asked.paths = settings.normalise_paths;
+    }
+
     let checked =
-        normalise::request(&mut asked.head).map_or_else(|reason| way.refuse("request", reason, "", None), Some)?;
+        normalise::framing(&mut asked.head).map_or_else(|reason| way.refuse("request", reason, "", None), Some)?;
     let (pool, next) = match &service.rules {
         MeshRules::Site(rules) => {
             let site = readable(way, Site::parse(&rules.name, &rules.text))?;
             let identity: Vec<_> = site.rules.iter().flat_map(Rule::identity_fields).cloned().collect();
             forwarded::remove_alike(&mut asked.head.headers, &identity);
-            let rule = choose_rule(way, &site, &asked.head)?;
+            let rule = &site.rules[choose_rule(way, &site, asked, &checked)?];
             let to = serve(way, (asked, &checked), (&site, rule))?;
             (pool_key(to, &rules.scope), format!("see `overlayctl service show {}`", to.service))
         }

@@ -10,7 +10,7 @@ use overlay_control::api::{
     call,
 };
 use overlay_control::codes::Code;
-use overlay_routes::normalise::{self, Checked};
+use overlay_routes::normalise::{self, Checked, Paths};
 use overlay_routes::rewrite::Scheme;
 use overlay_routes::site::{Plain, Source};
 use overlay_routes::values::is_in;
@@ -125,7 +125,7 @@ fn through_site(
     port: u16,
     mut connection: Option<Connection>,
 ) -> Result<Trace, Failure> {
-    let checked = normalise::request(&mut head);
+    let checked = normalise::for_site(&mut head);
     let detail = match checked.as_ref().map(|it| context.call(call::site::Show { name: it.host().to_owned() })) {
         Ok(Err(Failure::Api(error))) if error.code == Code::NotFound.name() => None,
         found => found.ok().transpose()?,
@@ -148,7 +148,7 @@ fn through_site(
         (_, None) => context.call(packet(words, &words.from, (&own.to_string(), port)))?.from,
     };
 
-    let mut asked = Asked { head, scheme, client, is_inside: cluster.has(client) };
+    let mut asked = Asked { head, scheme, client, is_inside: cluster.has(client), paths: Paths::default() };
     let mut way = Way { host: cluster.status.host.name.clone(), steps: Vec::new() };
     let mut trace = begin(words, &asked, own);
     match connection {
@@ -178,7 +178,9 @@ fn through_site(
     };
     way.host.clone_from(&host.name);
     way.pass("proxy", cluster.describe(proxy));
-    if let Some(client) = forwarded_client(context, proxy, &asked) {
+    let settings = read_settings(context, proxy).unwrap_or_default();
+    asked.paths = settings.normalise_paths;
+    if let Some(client) = receive_claims(&settings, &mut asked) {
         way.pass("client", format!("{} is trusted, and speaks for {client}", asked.client));
         asked.client = client;
     }
@@ -188,12 +190,24 @@ fn through_site(
     }
 }
 
-/// The client that a trusted load balancer names.
-fn forwarded_client(context: &mut Context<'_>, proxy: &ProxyInfo, asked: &Asked) -> Option<IpAddr> {
-    asked.head.headers.get(forwarded::FOR)?;
+fn read_settings(context: &mut Context<'_>, proxy: &ProxyInfo) -> Option<ProxyDefinition> {
     let definition = context.call(call::site::Read { only: Some((Subject::Proxy, proxy.name.clone())) }).ok()?.pop()?;
-    let trusted = ProxyDefinition::parse(&definition.text?).ok()?.trusted;
-    is_in(&trusted, asked.client).then(|| forwarded::origin(&asked.head.headers, asked.client, &trusted).client)
+    ProxyDefinition::parse(&definition.text?).ok()
+}
+
+/// Removes the headers that the sender may not set, and returns the client that a trusted load balancer names.
+fn receive_claims(settings: &ProxyDefinition, asked: &mut Asked) -> Option<IpAddr> {
+    let headers = &mut asked.head.headers;
+    let is_trusted = is_in(&settings.trusted, asked.client);
+    let names_client = is_trusted && headers.contains_key(forwarded::FOR);
+    let client = names_client.then(|| forwarded::origin(headers, asked.client, &settings.trusted).client);
+
+    if is_trusted && settings.keep_forwarded {
+        forwarded::remove_claims_except_forwarded(headers, &[]);
+    } else {
+        forwarded::remove_claims(headers, &[]);
+    }
+    client
 }
 
 /// The trace that the controller of a cluster's Gateways allows. It knows no packets.
@@ -207,11 +221,11 @@ fn through_gateways(words: &Words, (head, scheme): (Parts, Scheme), ways: Vec<Ga
             next,
         )
     })?;
-    let mut asked = Asked { head, scheme, client, is_inside: false };
+    let mut asked = Asked { head, scheme, client, is_inside: false, paths: Paths::default() };
     let mut way = Way { host: GATEWAY_CONTROLLER.to_owned(), steps: Vec::new() };
     let mut trace = begin(words, &asked, Ipv4Addr::UNSPECIFIED.into());
     let checked =
-        normalise::request(&mut asked.head).map_or_else(|reason| way.refuse("request", reason, "", None), Some);
+        normalise::for_site(&mut asked.head).map_or_else(|reason| way.refuse("request", reason, "", None), Some);
     if let Some(to) = checked.and_then(|checked| gateway::follow(&mut way, &mut asked, &checked, ways)) {
         (trace.to, trace.port) = (to.ip(), to.port());
         let next = format!("overlayctl trace NAMESPACE/PROXY-POD {} --dport {}", to.ip(), to.port());
@@ -266,8 +280,8 @@ fn follow(
     way.pass("site", format!("{}, {origin}", detail.info.name));
     certificate(way, asked.scheme, &site, detail)?;
     let identity: Vec<_> = site.rules.iter().flat_map(Rule::identity_fields).cloned().collect();
-    forwarded::remove_claims(&mut asked.head.headers, &identity);
-    let rule = choose_rule(way, &site, &asked.head)?;
+    forwarded::remove_alike(&mut asked.head.headers, &identity);
+    let rule = &site.rules[choose_rule(way, &site, asked, &checked)?];
     if detail.is_inner && !asked.is_inside && rule.sources.is_empty() {
         return way.deny(asked.client);
     }

@@ -7,7 +7,7 @@ use overlay_control::api::{PoolInstance, Trace, TraceOutcome, TraceRequest, Trac
 use overlay_control::codes::Code;
 use overlay_routes::access::{self, Access};
 use overlay_routes::matching::{describe, why_not};
-use overlay_routes::normalise::{self, Checked};
+use overlay_routes::normalise::{self, Checked, Paths};
 use overlay_routes::rewrite::Scheme;
 use overlay_routes::values::Target;
 use overlay_routes::{Reason, Rule, Site, cors};
@@ -105,9 +105,12 @@ impl Way {
     }
 
     fn judge(&mut self, checks: &[RequestCheck], head: &mut Parts) -> Option<()> {
-        normalise::request(head).map_or_else(|reason| self.refuse("request", reason, "", None), Some)?;
+        let mut checked =
+            normalise::framing(head).map_or_else(|reason| self.refuse("request", reason, "", None), Some)?;
+        let access = access::admit(checks, head, &mut checked, Paths::AsSent);
+
         let request = format!("{} {}", head.method, head.uri.path());
-        let text = match access::judge(checks, head) {
+        let text = match access {
             Access::Allowed(Some(rule)) => format!("{request} is allowed by {rule}"),
             Access::Allowed(None) => format!("no rule refuses {request}"),
             Access::Audited(rule) => format!("{request} passes on audit; it would be refused by {rule}"),
@@ -171,6 +174,8 @@ pub(super) struct Asked {
     pub(super) client: IpAddr,
     /// Whether the client is a container or a host of the overlay.
     pub(super) is_inside: bool,
+    /// The setting of the proxy that has the request.
+    pub(super) paths: Paths,
 }
 
 /// Follows a request from its rule to the service that gets most such requests, and rewrites it as the rule does.
@@ -235,10 +240,18 @@ fn inject(way: &mut Way, rule: &Rule) -> Option<()> {
     Some(())
 }
 
-pub(super) fn choose_rule<'a>(way: &mut Way, site: &'a Site, head: &Parts) -> Option<&'a Rule> {
-    let found = site.find(head);
+/// Routes a request, and returns the position of its rule.
+pub(super) fn choose_rule(way: &mut Way, site: &Site, asked: &mut Asked, checked: &Checked) -> Option<usize> {
+    let found = site.route(&mut asked.head, &mut checked.clone(), asked.paths);
+    if let Err(reason) = found
+        && reason != Reason::NoRule
+    {
+        return way.refuse("rule", reason, "", None);
+    }
+
+    let head = &asked.head;
     let winner = found.ok().map(|at| &site.rules[at]);
-    let losers = site.rules.iter().enumerate().filter(|(at, _)| found != Ok(*at) && found != Err(Reason::BadPath));
+    let losers = site.rules.iter().enumerate().filter(|(at, _)| found != Ok(*at));
     let mut losers: Vec<_> = losers.map(|(at, rule)| (at, rule, why_not(rule, winner, head))).collect();
     // Those with the right path come first, because they are what people wonder about.
     losers.sort_by_key(|(.., (_, has_path))| !has_path);
@@ -251,7 +264,7 @@ pub(super) fn choose_rule<'a>(way: &mut Way, site: &'a Site, head: &Parts) -> Op
     if losers.len() > MAX_LOSERS {
         way.pass("other rule", format!("{} more lose too", losers.len() - MAX_LOSERS));
     }
-    winner.or_else(|| way.refuse("rule", found.err()?, "", None))
+    found.ok().or_else(|| way.refuse("rule", Reason::NoRule, "", None))
 }
 
 /// Names the filters whose outcome only a real request shows.

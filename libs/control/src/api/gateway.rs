@@ -73,6 +73,9 @@ pub struct GatewayWay {
     pub secrets: Vec<String>,
     /// Whether the instances end TLS.
     pub is_passthrough: bool,
+    /// Whether its proxies have `normalise_paths`.
+    #[serde(default)]
+    pub normalises_paths: bool,
     /// The names and texts of the sites that cover the host, the narrowest first.
     pub sites: Vec<(String, String)>,
     /// The instances of their pools.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use hyper::Version;
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{self, HeaderMap};
-use overlay_routes::normalise::strip_hop_by_hop;
+use overlay_routes::headers::remove_connection_headers;
 
 use super::control::Control;
 use super::emit_fields;
@@ -103,7 +103,7 @@ impl<B: Body<Data = Bytes, Error = BodyError> + Unpin> Body for Outbound<B> {
 
 fn last_chunk(mut trailers: HeaderMap) -> Vec<u8> {
     // A recipient that merges trailers into the head must not find framing there.
-    strip_hop_by_hop(&mut trailers);
+    remove_connection_headers(&mut trailers);
     trailers.remove(header::CONTENT_LENGTH);
 
     let mut bytes = b"0\r\n".to_vec();

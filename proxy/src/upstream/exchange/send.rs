@@ -8,7 +8,8 @@ use std::error::Error;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode, Version};
 use overlay_routes::Reason;
-use overlay_routes::normalise::{strip_hop_by_hop, tokens};
+use overlay_routes::headers::remove_connection_headers;
+use overlay_routes::normalise::tokens;
 use overlay_routes::rule::Protocol;
 
 use super::failure::{AttemptResult, Failure};
@@ -71,7 +72,7 @@ fn normalise_response(call: &Call<'_>, response: &mut Response<Inbound>) -> Resu
     settle_framing(headers)?;
 
     let protocols = if names_protocols { headers.get(header::UPGRADE).cloned() } else { None };
-    strip_hop_by_hop(headers);
+    remove_connection_headers(headers);
     if let Some(protocols) = protocols {
         headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
         headers.insert(header::UPGRADE, protocols);

@@ -156,3 +156,18 @@ async fn health_probe_is_answered_only_where_no_application_would_be() {
         assert_eq!(proxy.request("GET 192.0.2.1/healthz", &[]).await.verdict(), OK);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn spellings_of_a_url_are_cached_apart_and_outdated_together() {
+    let (proxy, backend) = serve(Kind::Site, "cache = true");
+    let lasting = ["X-Respond: Cache-Control: max-age=60"];
+
+    for path in ["/a/b", "/a//b", "/a/b", "/a//b"] {
+        assert_eq!(proxy.request(&format!("GET web{path}"), &lasting).await.echoed().target(), path);
+    }
+    assert_eq!(backend.requests(), 2);
+
+    proxy.request("PUT web/a/%62", &[]).await;
+    proxy.request("GET web/a/b", &lasting).await;
+    assert_eq!(backend.requests(), 4);
+}
