@@ -6,7 +6,7 @@ mod support;
 
 use std::process::{Command, Stdio};
 
-use overlay_control::api::{ApiError, Request, Response};
+use overlay_control::api::{ApiError, Request, Response, SiteInfo, SiteList, SiteRequest};
 use overlay_control::codes::Code;
 use support::{Daemon, code, ctl, stderr, stdout};
 
@@ -231,4 +231,22 @@ fn generated_key_has_mode_0600_and_the_public_half_that_is_printed() {
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).expect("chmod");
     let output = ctl(&none, &["key", "public", "--kind", "wireguard", file.to_str().expect("text")]);
     assert_eq!(stdout(&output), "hSDwCYkwp1R0i33ctD73Wg2/Og0mOBr066SpjqqbTmo=\n");
+}
+
+#[test]
+fn setting_a_claimed_site_names_the_command_for_its_delegation() {
+    let daemon = Daemon::current(|request| {
+        if *request != Request::Site(SiteRequest::List) {
+            return Ok(vec![Response::SiteDefinitions(Vec::new())]);
+        }
+        let site = SiteInfo { name: "a.test".into(), claimed_under: Some("*.test".into()), ..SiteInfo::default() };
+        let delegations = [("*.test".into(), vec!["h1".into(), "h2".into()])].into();
+        Ok(vec![Response::Sites(SiteList { sites: vec![site], delegations, ..SiteList::default() })])
+    });
+
+    let command = "`overlayctl site allow '*.test' --hosts h1,h2 --set timeout=5m`";
+    for (name, words) in [("A.test", command), ("*.test", command), ("b.test", "there is no site")] {
+        let error = stderr(&daemon.ctl(&["site", "set", name, "--set", "timeout=5m"]));
+        assert!(error.contains(words), "{error}");
+    }
 }

@@ -13,7 +13,7 @@ use overlay_control::api::{
 };
 use overlay_control::codes::Code;
 use overlay_wire::gossip::sites::Subject;
-use overlay_wire::service::MESH_META;
+use overlay_wire::service::{MESH_META, Span};
 use serde_json::{Value, json};
 use support::{Answer, Daemon, code, stderr, stdout};
 
@@ -88,6 +88,18 @@ fn answer(request: &Request) -> Answer {
     }
 }
 
+/// A service that has `--affinity`, and is not in the mesh.
+fn sticky_service() -> Answer {
+    let mut responses = answers::answer(&Request::Service(ServiceRequest::List))?;
+    if let Some(Response::Service(answer)) = responses.first_mut()
+        && let ServiceResponse::Services(services) = &mut **answer
+    {
+        services[0].name = "sticky".to_owned();
+        services[0].definition.affinity.timeout = Span::from_secs(60);
+    }
+    Ok(responses)
+}
+
 /// The client `stranger` finds the proxy down. Instances allow only `GET /items`.
 fn packets(TraceRequest { from, to, port, .. }: &TraceRequest) -> Answer {
     let step = |host, step, outcome| json!({ "host": host, "step": step, "outcome": outcome, "text": "text" });
@@ -121,6 +133,8 @@ fn changes(command: &str, text: &str) -> (Vec<String>, String) {
             Request::Service(ServiceRequest::Define { definition, .. }) if definition.connect_retries == 9 => {
                 return refused(Code::Invalid);
             }
+            Request::Service(ServiceRequest::Show { name }) if name == "sticky" => return sticky_service(),
+            Request::Service(ServiceRequest::List) => return sticky_service(),
             Request::Service(ServiceRequest::Define { .. }) => told("define".to_owned()),
             Request::Service(ServiceRequest::Remove { name }) if name != "web" => return refused(Code::NotFound),
             Request::Service(ServiceRequest::Remove { .. }) => told("remove".to_owned()),
@@ -242,4 +256,39 @@ fn trace_follows_a_request_through_both_hosts() {
         assert!(in_order.is_some() && code(&output) == exit, "{command}: {}\n{text}{}", code(&output), stderr(&output));
         assert_eq!(text.contains("delivery"), exit == 0, "{text}");
     }
+}
+
+#[test]
+fn settings_that_the_mesh_breaks_or_ignores_cause_a_warning() {
+    for (command, warning) in [
+        ("service add new --http --port 80", ""),
+        ("service add new --http --port 80 --port 5432", "the ports 80, 5432 of new must all speak HTTP"),
+        ("service add new --http-set ports=80 --port 80 --port 5432", ""),
+        ("service add new --port 80 --port 5432 --affinity 1m", ""),
+        ("service add new --http --affinity 1m", "--affinity does not apply"),
+        ("service add new --http-set affinity=id --affinity 1m", ""),
+        ("service set web --affinity 1m", "--affinity does not apply"),
+        ("service add old --lb source_hash", "--lb source_hash does not apply"),
+        ("service set sticky --http", "--affinity does not apply"),
+        ("site apply FILE", "service set sticky --http-set affinity"),
+    ] {
+        let (changes, output) = changes(command, "[service.sticky]");
+        assert!(!changes.is_empty() && output.contains(warning), "{command}: {output}");
+        assert_eq!(output.contains("warning"), !warning.is_empty(), "{command}: {output}");
+    }
+}
+
+#[test]
+fn injected_fault_shows_in_the_status_of_the_mesh() {
+    let daemon = Daemon::current(|request| {
+        let mut responses = answer(request)?;
+        if let Some(Response::Status(status)) = responses.first_mut() {
+            let fault = json!({ "code": "MESH_FAULT_INJECTED", "what": "web fails on purpose", "why": "", "next": "" });
+            status.fallbacks.push(serde_json::from_value(fault).expect("a problem"));
+        }
+        Ok(responses)
+    });
+
+    let output = daemon.ctl(&["mesh", "status"]);
+    assert!(code(&output) == 0 && stdout(&output).contains("web fails on purpose"), "{output:?}");
 }

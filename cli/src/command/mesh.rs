@@ -1,7 +1,10 @@
 //! `overlayctl mesh`, and the part of `overlayctl service` that concerns the mesh.
 
+mod warnings;
+
 use std::path::Path;
 
+use overlay_control::ProblemCode;
 use overlay_control::api::{
     ApiError, Done, MESH_NAME, MeshRun, MeshServiceInfo, MeshStatus, Request, ServiceInfo, SiteDefinition, SiteRequest,
     call,
@@ -12,7 +15,7 @@ use overlay_routes::site::Table as Keys;
 use overlay_routes::{Invalid, file};
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::sites::Subject;
-use overlay_wire::service::MESH_META;
+use overlay_wire::service::{Definition, MESH_META};
 use serde_json::json;
 
 use super::Context;
@@ -46,10 +49,13 @@ pub(super) fn run(context: &mut Context<'_>, verb: Mesh) -> Outcome {
 fn status(context: &mut Context<'_>) -> Result<(), Failure> {
     let status = context.call(call::mesh::Status)?;
     let settings = Draft::find(context, Subject::Mesh, mesh::NAME)?.filter(|draft| !draft.table.is_empty());
+    let mut faults = context.call(call::Status)?.fallbacks;
+    faults.retain(|fallback| fallback.code == ProblemCode::MeshFaultInjected.name());
+
     let output = &mut *context.output;
     if output.json {
         let settings = settings.map(|draft| draft.table).unwrap_or_default();
-        return output.object("mesh-status", &json!({ "mesh": status, "settings": settings }));
+        return output.object("mesh-status", &json!({ "mesh": status, "settings": settings, "faults": faults }));
     }
     let rules = if status.has_request_rules { "has rules about requests" } else { "has no rule about requests" };
     let fields = [
@@ -64,6 +70,10 @@ fn status(context: &mut Context<'_>) -> Result<(), Failure> {
         table.row(vec![name, port.to_string(), source, units::list(&to), instances.to_string(), notes.join("; ")]);
     }
     output.table(&table, "no service is in the mesh; `overlayctl service set NAME --http` adds one")?;
+    for fault in faults {
+        output.line("")?;
+        output.fields(&fault.what, &[("why", fault.why), ("next", fault.next)])?;
+    }
     settings.map_or(Ok(()), |draft| output.text(&format!("\n{}", draft.to_toml())))
 }
 
@@ -95,6 +105,42 @@ pub(super) fn ports(context: &mut Context<'_>) -> Vec<MeshServiceInfo> {
 pub(super) fn rules(context: &mut Context<'_>, service: &str) -> Option<Draft> {
     let answer = Draft::find(context, Subject::Service, service);
     or_nothing(context, answer)
+}
+
+/// The warnings for a service, if its `rules` or its labels put it into the mesh.
+///
+/// A new definition takes a moment to show in `service`, so the command passes the one that it has `written`.
+pub(super) fn warnings(
+    name: &str,
+    rules: Option<&str>,
+    service: Option<&ServiceInfo>,
+    written: Option<&Definition>,
+) -> Vec<String> {
+    let text = match rules {
+        Some(text) => text,
+        None if service.is_some_and(is_labelled) => "{}",
+        None => return Vec::new(),
+    };
+    let Ok(rules) = ServiceRules::parse(name, text) else { return Vec::new() };
+    let Some(definition) = written.or(service.map(|service| &service.definition)) else { return Vec::new() };
+
+    let ports = service.map_or(&[][..], |service| &service.ports);
+    warnings::all(name, definition, ports, &rules)
+}
+
+/// The warnings for all services that a file puts into the mesh.
+pub(super) fn warnings_for_file(context: &mut Context<'_>, file: &file::Definitions) -> Result<Vec<String>, Failure> {
+    let mut all = Vec::new();
+    if file.keys().all(|(subject, _)| *subject != Subject::Service) {
+        return Ok(all);
+    }
+
+    for service in context.call(call::service::List)? {
+        if let Some(rules) = file.get(&(Subject::Service, service.name.clone())) {
+            all.extend(warnings(&service.name, Some(rules), Some(&service), None));
+        }
+    }
+    Ok(all)
 }
 
 /// A checked change of a service's rules.
@@ -131,6 +177,11 @@ impl<'a> RulesChange<'a> {
             (Some(_), None) => format!("the rules of service {name} are removed"),
         };
         definition::send(context, vec![self.after.clone()], self.words.confirm, &done)
+    }
+
+    /// The new rules; `None` if the service has none.
+    pub(super) fn text(&self) -> Option<&str> {
+        self.after.text.as_deref()
     }
 
     /// The requests that take it back.

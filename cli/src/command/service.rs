@@ -6,7 +6,7 @@ use overlay_control::api::{
 };
 use overlay_control::codes::{Code, exit};
 use overlay_wire::edge::{EdgeDefinition, Purpose};
-use overlay_wire::service::{CheckSpec, Probe, Registration, ServiceMode, ServicePort};
+use overlay_wire::service::{CheckSpec, Definition, Probe, Registration, ServiceMode, ServicePort};
 use serde::Serialize;
 
 use super::definition::{self, Draft};
@@ -96,11 +96,19 @@ pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
     }
 }
 
+/// The result of changing a service's definition.
+struct Defined {
+    answer: Done,
+    /// The words for an answer without notes.
+    done: String,
+    definition: Definition,
+}
+
 /// Changes a service's rules for requests, and then lets `define` change the rest: both or neither.
 fn change(
     context: &mut Context<'_>,
     words: &ServiceWords,
-    define: impl FnOnce(&mut Context<'_>) -> Result<Option<(Done, String)>, Failure>,
+    define: impl FnOnce(&mut Context<'_>) -> Result<Option<Defined>, Failure>,
 ) -> Outcome {
     let name = &words.name;
     if words.mesh.confirm.is_some() && (words.are_about_definition() || words.public.are_given()) {
@@ -114,23 +122,42 @@ fn change(
         .into());
     }
     if !words.mesh.are_given() {
-        return define(context)?.map_or(Ok(exit::OK), |(answer, done)| context.print_change(answer, &done));
+        let Some(defined) = define(context)? else { return Ok(exit::OK) };
+        return print_defined(context, name, defined);
     }
+
     let rules = RulesChange::prepare(context, name, &words.mesh)?;
     let mut answer = rules.apply(context)?;
     let defined = define(context).map_err(|failure| context.roll_back("service", name, rules.undo(), failure))?;
-    let is_defined = defined.is_some();
-    if let Some((Done { changed: true, notes }, done)) = defined {
+    let written = defined.as_ref().map(|defined| defined.definition.clone());
+    if let Some(Defined { answer: Done { changed: true, notes }, done, .. }) = defined {
         answer.changed = true;
         answer.notes.splice(..0, if notes.is_empty() { vec![done] } else { notes });
     }
     // A new definition takes a moment to show.
     let service = find(context, name)?;
-    if let Some(caveat) = rules.caveat(service.as_ref()).filter(|_| service.is_some() || !is_defined) {
+    if let Some(caveat) = rules.caveat(service.as_ref()).filter(|_| service.is_some() || written.is_none()) {
         context.output.remark(&caveat);
         answer.notes.extend(context.output.json.then_some(caveat));
     }
+
+    answer.notes.extend(mesh::warnings(name, rules.text(), service.as_ref(), written.as_ref()));
     context.print_change(answer, "")
+}
+
+/// Prints a change that has left the rules for requests as they are.
+fn print_defined(context: &mut Context<'_>, name: &str, defined: Defined) -> Outcome {
+    let Defined { mut answer, done, definition } = defined;
+    let rules = mesh::rules(context, name).and_then(|draft| draft.definition().text);
+    // The change is in force, so a failed lookup must not fail the command.
+    let service = find(context, name).unwrap_or_default();
+
+    let warnings = mesh::warnings(name, rules.as_deref(), service.as_ref(), Some(&definition));
+    if answer.changed && answer.notes.is_empty() && !warnings.is_empty() {
+        answer.notes.push(done.clone());
+    }
+    answer.notes.extend(warnings);
+    context.print_change(answer, &done)
 }
 
 /// Removes a service's definition, and its rules for requests.
@@ -159,12 +186,8 @@ fn find(context: &mut Context<'_>, name: &str) -> Result<Option<ServiceInfo>, Fa
     }
 }
 
-/// Changes a service's definition and its public address. Returns the daemon's answer, and the words for an answer without notes.
-fn define(
-    context: &mut Context<'_>,
-    words: &ServiceWords,
-    before: Option<ServiceInfo>,
-) -> Result<(Done, String), Failure> {
+/// Changes a service's definition and its public address.
+fn define(context: &mut Context<'_>, words: &ServiceWords, before: Option<ServiceInfo>) -> Result<Defined, Failure> {
     let (before, public) = before.map_or((None, None), |service| (Some(service.definition), service.public));
     let public = words.public.are_given().then(|| words.public.request(&words.name, public)).transpose()?;
     let mut definition = before.clone().unwrap_or_default();
@@ -189,8 +212,8 @@ fn define(
     let name = &words.name;
     let done = format!("service {name} is defined; `overlayctl service show {name}` shows its address");
     let is_same = before.as_ref() == Some(&definition);
-    let define = call::service::Define { name: name.clone(), definition: Box::new(definition) };
-    let Some(public) = public else { return Ok((context.call(define)?, done)) };
+    let define = call::service::Define { name: name.clone(), definition: Box::new(definition.clone()) };
+    let Some(public) = public else { return Ok(Defined { answer: context.call(define)?, done, definition }) };
     let done = format!("service {name} has no public address any more");
     let set_public = |context: &mut Context<'_>| match public {
         Some(define) => context.call(define),
@@ -198,11 +221,12 @@ fn define(
     };
     // A service that has only instances stays undefined, so that it keeps following their ports.
     if is_same {
-        return Ok((set_public(context)?, done));
+        return Ok(Defined { answer: set_public(context)?, done, definition });
     }
     let undo = requests_to_restore(context, name)?;
     context.call(define)?;
-    Ok((set_public(context).map_err(|failure| context.roll_back("service", name, undo, failure))?, done))
+    let answer = set_public(context).map_err(|failure| context.roll_back("service", name, undo, failure))?;
+    Ok(Defined { answer, done, definition })
 }
 
 /// Returns the requests that bring a service back to its present state after a new definition.

@@ -1,5 +1,7 @@
 //! `overlayctl site`.
 
+mod claimed;
+
 use std::path::Path;
 
 use overlay_control::api::{ApiError, ProxyRun, SiteDefinition, SiteDetail, SiteList, call};
@@ -9,8 +11,8 @@ use overlay_routes::site::{self, Source, Table as Keys};
 use overlay_wire::gossip::sites::Subject;
 use serde_json::{Value, json};
 
-use super::Context;
 use super::definition::{self, Draft};
+use super::{Context, mesh, not_listed};
 use crate::args::{Site, SiteWords, TrialWords};
 use crate::output::{Failure, Outcome, Output};
 use crate::table::Table;
@@ -19,10 +21,12 @@ use crate::units;
 pub(super) fn run(context: &mut Context<'_>, verb: Site) -> Outcome {
     match verb {
         Site::Add(words) => define(context, Draft::new(Subject::Site, &words.name)?, &words),
-        Site::Set(words) => {
-            let draft = Draft::read(context, Subject::Site, &words.name)?;
-            define(context, draft, &words)
-        }
+        Site::Set(words) => match Draft::find(context, Subject::Site, &words.name)? {
+            Some(draft) => define(context, draft, &words),
+            None => {
+                Err(claimed::refusal(context, &words)?.map_or_else(|| not_listed("site", &words.name), Failure::from))
+            }
+        },
         Site::Rm { name, trial } => Draft::new(Subject::Site, &name)?.remove(context, &trial),
         Site::Allow { name, hosts, settings } => {
             let mut draft =
@@ -140,7 +144,12 @@ fn apply(context: &mut Context<'_>, wanted: Definitions, pruned: &[Subject], tri
         name: name.clone(),
         text,
     });
-    definition::write(context, changes.collect(), trial, "the file is in force")
+
+    let warnings = mesh::warnings_for_file(context, &wanted)?;
+    let done = "the file is in force";
+    let mut answer = definition::send(context, changes.collect(), trial.confirm, done)?;
+    answer.notes.extend(warnings);
+    context.print_change(answer, done)
 }
 
 fn print_list(output: &mut Output, list: &SiteList) -> Result<(), Failure> {

@@ -1,0 +1,45 @@
+//! Explains `site set` on a name whose keys come from a delegation.
+
+use overlay_control::api::{ApiError, SiteList, call};
+use overlay_control::codes::Code;
+
+use crate::args::{SettingWords, SiteWords};
+use crate::command::Context;
+use crate::output::Failure;
+
+/// The error with the command that works, if the name is claimed or is that of a delegation.
+pub(super) fn refusal(context: &mut Context<'_>, words: &SiteWords) -> Result<Option<ApiError>, Failure> {
+    let name = words.name.trim_end_matches('.').to_ascii_lowercase();
+    let SiteList { sites, delegations, .. } = &context.call(call::site::List)?;
+    let claimed_under = sites.iter().find(|site| site.name == name).and_then(|site| site.claimed_under.as_ref());
+    let delegation = claimed_under.unwrap_or(&name);
+    let Some(hosts) = delegations.get(delegation) else { return Ok(None) };
+
+    let hosts = if words.hosts.is_empty() { hosts } else { &words.hosts };
+    let options = options(hosts, &words.settings);
+    let next = if !words.to.is_empty() {
+        let command = format!("overlayctl site add {} --to {} {options}", quote(&name), quote(&words.to.join(",")));
+        format!("`{command}` defines a site in its place, without the delegation's keys")
+    } else {
+        // A narrower delegation would lack the guards of this one.
+        format!("`overlayctl site allow {} {options}` changes every name claimed under it", quote(delegation))
+    };
+
+    let what = format!("the site `{name}` has no definition of its own");
+    let why = format!("labels claim it, so its keys come from the delegation {delegation}");
+    Ok(Some(ApiError::new(Code::NotFound, what, why, next)))
+}
+
+fn options(hosts: &[String], settings: &SettingWords) -> String {
+    let mut options = vec![format!("--hosts {}", quote(&hosts.join(",")))];
+    options.extend(settings.set.iter().map(|setting| format!("--set {}", quote(setting))));
+    options.extend(settings.unset.iter().map(|key| format!("--unset {}", quote(key))));
+    options.extend(settings.trial.confirm.map(|time| format!("--confirm {}s", time.as_secs())));
+    options.join(" ")
+}
+
+/// Quotes a word for the shell, if it needs that.
+fn quote(word: &str) -> String {
+    let is_plain = word.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.,:/=@".contains(letter));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
