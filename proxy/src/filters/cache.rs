@@ -1,5 +1,7 @@
 //! Leads requests through the cache: responds from it, validates it, and fills it while a response goes to its client.
 
+mod spellings;
+
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -9,11 +11,13 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{self, HeaderMap, HeaderValue};
+use hyper::http::Extensions;
 use hyper::{StatusCode, Uri};
 use overlay_routes::cache::{Audience, CONDITIONS, Cache, Freshness, Stored, is_unchanged};
 use overlay_routes::normalise;
 use parking_lot::Mutex;
 
+use self::spellings::Spellings;
 use crate::clock::unix_ms;
 use crate::response::{ProxyResponse, Source};
 use crate::upstream::BodyError;
@@ -26,6 +30,7 @@ const GENERATIONS: usize = 32;
 #[derive(Debug, Default)]
 pub(crate) struct SharedCache {
     stored: Mutex<Cache>,
+    spellings: Spellings,
     capacity: AtomicUsize,
     /// The bytes of all bodies: stored ones, those that are still arriving, and evicted ones that clients still read.
     body_bytes: AtomicUsize,
@@ -123,6 +128,7 @@ impl Lookup {
         let stored = self.stored.take()?;
         if stored.is_fresh_for(request, self.requested_ms) {
             let mut response = stored_response(&stored, stored.headers.clone(), request);
+            *response.extensions_mut() = self.spelling_of(&stored);
             CacheStatus::Hit.mark(&mut response);
             response.headers_mut().insert(header::AGE, stored.age(self.requested_ms).into());
             return Some(response);
@@ -174,20 +180,33 @@ impl Lookup {
     /// Updates a stored response with the headers of a 304, and returns it.
     fn refresh(&self, stale: &Stored, request: &HeaderMap, not_modified: &HeaderMap) -> ProxyResponse {
         let headers = stale.updated(not_modified);
+        let spelling = self.spelling_of(stale);
         match self.entry(request, stale.status, &headers) {
-            Some(entry) => self.store(entry, stale.body.clone()),
+            Some(entry) => {
+                self.cache.spellings.insert(self.key.rule_id, &entry.headers, spelling.clone());
+                self.store(entry, stale.body.clone());
+            }
             None => self.cache.stored.lock().remove(&self.key.url),
         }
-        stored_response(stale, headers, &self.conditions)
+
+        let mut response = stored_response(stale, headers, &self.conditions);
+        *response.extensions_mut() = spelling;
+        response
+    }
+
+    fn spelling_of(&self, stored: &Stored) -> Extensions {
+        self.cache.spellings.find(self.key.rule_id, &stored.headers).unwrap_or_default()
     }
 
     /// Copies a response into the cache while it goes to the client.
     fn fill(self, request: &HeaderMap, response: &mut ProxyResponse) {
         let max_bytes = self.cache.capacity.load(Relaxed) / LARGEST_SHARE;
-        if response.body().size_hint().lower() > max_bytes as u64 {
+        // A hit would lack the trailers.
+        if response.body().size_hint().lower() > max_bytes as u64 || response.headers().contains_key(header::TRAILER) {
             return;
         }
         let Some(entry) = self.entry(request, response.status(), response.headers()) else { return };
+        self.cache.spellings.insert(self.key.rule_id, &entry.headers, response.extensions().clone());
 
         let mut filling = Filling {
             source: std::mem::take(response.body_mut()),

@@ -1,5 +1,6 @@
 //! The responses that the cache stores, and when it stops using them.
 
+use super::*;
 use crate::testing::{Backend, Kind, OK, Proxy, serve, sleep_secs, until_idle};
 
 const FRESH: &str = "X-Respond: Cache-Control: max-age=600";
@@ -48,6 +49,7 @@ async fn response_that_may_not_be_shared_is_not_stored() {
         ("GET web/other", &[FRESH][..]),
         ("GET web/kept/private", &["X-Respond: Cache-Control: private, max-age=600"]),
         ("GET web/kept/user", &["X-Respond: Cache-Control: max-age=600, must-revalidate", "Authorization: Bearer x"]),
+        ("GET web/kept/trailer", &[FRESH, "X-Respond: Trailer: X-Sum"]),
         ("GET web/kept/cookie", &[FRESH, "X-Respond: Set-Cookie: session=1"]),
     ] {
         assert!(!site.hits(line, headers).await, "{line}");
@@ -139,4 +141,27 @@ async fn cut_or_oversized_response_is_not_stored() {
         assert!(!site.hits("GET web", &[FRESH]).await);
         assert_eq!(site.hits("GET web", &[FRESH]).await, is_stored);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stored_response_keeps_its_extensions_across_a_validation() {
+    let cache: &SharedCache = Box::leak(Box::default());
+    cache.resize(1 << 20);
+    let mut request = HeaderMap::new();
+    let lookup = || {
+        let key = CacheKey { url: "web/".to_owned(), rule_id: 1, audience: Audience::Anybody };
+        Lookup::new(cache, key, &HeaderMap::new())
+    };
+
+    let builder = hyper::Response::builder().header("cache-control", "max-age=9").header("etag", "\"1\"");
+    lookup().finish(&request, &mut builder.extension("spelling").body(Source::default()).unwrap());
+    assert_eq!(lookup().fresh_response(&mut request).unwrap().extensions().get(), Some(&"spelling"));
+
+    sleep_secs(10).await;
+    let mut validation = lookup();
+    assert!(validation.fresh_response(&mut request).is_none());
+    let mut response = hyper::Response::builder().status(304).header("x-new", "1").body(Source::default()).unwrap();
+    validation.finish(&request, &mut response);
+    assert_eq!(response.extensions().get(), Some(&"spelling"));
+    assert_eq!(lookup().fresh_response(&mut request).unwrap().extensions().get(), Some(&"spelling"));
 }
