@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8};
 
 use arc_swap::ArcSwap;
+use overlay_control::api::Problem;
 use overlay_routes::limit::Limiter;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -14,10 +15,11 @@ use tokio_rustls::rustls::ServerConfig;
 use crate::board::Board;
 use crate::certificates::Store;
 use crate::clients::Clients;
-use crate::filters::{Issuers, Passwords, SharedCache};
+use crate::filters::{Issuers, Passwords, SharedCache, injected_faults};
 use crate::observe::Observers;
 use crate::tables::Tables;
 use crate::tickets::Tickets;
+use crate::tls::RefusedClients;
 use crate::upstream::Fetcher;
 
 /// The stages of the process.
@@ -40,6 +42,7 @@ pub(crate) struct Shared {
     pub(crate) certificates: Store,
     /// The TLS settings of the sites that ask for no client's certificate.
     pub(crate) tls: ServerConfig,
+    pub(crate) refused_clients: RefusedClients,
     pub(crate) clients: Clients,
     pub(crate) tickets: Tickets,
     pub(crate) limiter: Mutex<Limiter>,
@@ -64,6 +67,7 @@ impl Shared {
             is_daemon_away: AtomicBool::new(false),
             certificates: Store::default(),
             tls: crate::tls::for_clients(None)?,
+            refused_clients: RefusedClients::default(),
             clients: Clients::default(),
             tickets: Tickets::default(),
             limiter: Mutex::default(),
@@ -83,6 +87,13 @@ impl Shared {
     pub(crate) fn put_in_force(&self, tables: Arc<Tables>) {
         self.cache.resize(usize::try_from(tables.settings.cache_size.0).unwrap_or(usize::MAX));
         self.tables.store(tables);
+    }
+
+    /// The conditions that `status` shows although the host is healthy.
+    pub(crate) fn fallbacks(&self) -> Vec<Problem> {
+        let mut fallbacks = injected_faults(&self.tables.load());
+        fallbacks.extend(self.refused_clients.fallbacks());
+        fallbacks
     }
 
     /// Moves on to a stage, unless the process is past it.

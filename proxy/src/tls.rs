@@ -1,20 +1,31 @@
 //! The TLS settings towards clients and towards servers.
 
 pub(crate) mod certificate;
+mod failure;
+mod names;
+mod private_pki;
+mod refused;
+mod signatures;
 pub(crate) mod subject;
 mod verifiers;
 
 use std::sync::{Arc, LazyLock};
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context as _, Result, anyhow};
 use overlay_routes::gateway::{BackendTls, Trust, authorities};
 use overlay_routes::values::Certificates;
+use tokio_rustls::rustls::client::danger::ServerCertVerifier;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::{NoServerSessionStorage, ResolvesServerCertUsingSni, WantsServerCert};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
-use tokio_rustls::rustls::{ClientConfig, ConfigBuilder, RootCertStore, ServerConfig, WantsVerifier};
+use tokio_rustls::rustls::{CertificateError, ClientConfig, ConfigBuilder, RootCertStore, ServerConfig, WantsVerifier};
+use x509_parser::certificate::X509Certificate;
+
+use self::certificate::Certificate;
+pub(crate) use self::failure::{Failure, Peer};
+pub(crate) use self::refused::RefusedClients;
+use self::verifiers::{AnyServer, TrustStore, TrustedServer};
 
 pub(crate) const HTTP2: &[u8] = b"h2";
 pub(crate) const HTTP1: &[u8] = b"http/1.1";
@@ -23,14 +34,6 @@ pub(crate) const ACME: &[u8] = b"acme-tls/1";
 
 #[allow(deprecated, reason = "the other provider has post-quantum keys, but needs CMake and a second library in C")]
 pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(ring::default_provider()));
-
-static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
-    let mut roots = RootCertStore::empty();
-    if roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs).0 == 0 {
-        tracing::warn!("this system has no trusted certificates; install the package ca-certificates");
-    }
-    Arc::new(roots)
-});
 
 pub(crate) fn server_builder() -> ConfigBuilder<ServerConfig, WantsVerifier> {
     let builder = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER));
@@ -48,9 +51,16 @@ fn roots(given: &Certificates) -> Result<Arc<RootCertStore>> {
     Ok(Arc::new(roots))
 }
 
+fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertificateError> {
+    match x509_parser::parse_x509_certificate(der) {
+        Ok(([], certificate)) => Ok(certificate),
+        _ => Err(CertificateError::BadEncoding),
+    }
+}
+
 /// Whether a certificate is valid at a time, in Unix seconds.
 pub(crate) fn is_current(der: &[u8], unix_seconds: u64) -> bool {
-    x509_parser::parse_x509_certificate(der).is_ok_and(|(_, parsed)| {
+    parse(der).is_ok_and(|parsed| {
         let validity = parsed.validity();
         (validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&(unix_seconds as i64))
     })
@@ -60,7 +70,7 @@ pub(crate) fn is_current(der: &[u8], unix_seconds: u64) -> bool {
 pub(crate) fn for_clients(client_ca: Option<&Certificates>) -> Result<ServerConfig> {
     let builder = match client_ca {
         None => server_builder().with_no_client_auth(),
-        Some(ca) => server_builder().with_client_cert_verifier(Arc::new(verifiers::CurrentAuthorities::new(ca)?)),
+        Some(ca) => server_builder().with_client_cert_verifier(Arc::new(verifiers::TrustedClient::new(ca)?)),
     };
     let mut config = finish(builder);
     if client_ca.is_none() {
@@ -91,30 +101,40 @@ pub(crate) fn showing(base: &ServerConfig, key: Arc<CertifiedKey>) -> ServerConf
 
 /// The settings for calling a server whose certificate comes from these authorities, or from the system's.
 pub(crate) fn for_servers(ca: Option<&Certificates>, protocol: &[u8]) -> Result<Arc<ClientConfig>> {
-    let roots = ca.map_or_else(|| Ok(Arc::clone(&SYSTEM_ROOTS)), roots)?;
-    let mut config = client_builder().with_root_certificates(roots).with_no_client_auth();
-    config.alpn_protocols = vec![protocol.to_vec()];
-    Ok(Arc::new(config))
+    let verifier = TrustedServer { store: TrustStore::of(ca)?, names: None };
+    Ok(Arc::new(client_config(Arc::new(verifier), protocol)))
+}
+
+/// The settings for calling a server without checking its certificate.
+pub(crate) fn for_any_server(protocol: &[u8]) -> Arc<ClientConfig> {
+    Arc::new(client_config(Arc::new(AnyServer), protocol))
 }
 
 /// The settings for calling a Service of Kubernetes.
 pub(crate) fn for_backend(wanted: &BackendTls, protocol: &[u8]) -> Result<Arc<ClientConfig>> {
-    let roots = match &wanted.trust {
-        Trust::System => Some(Arc::clone(&SYSTEM_ROOTS)),
-        Trust::Given(pem) => Some(roots(&authorities(pem).map_err(|why| anyhow!(why))?)?),
-        Trust::Anybody => None,
-    };
-    let verifier = Arc::new(verifiers::OneOfNames { roots, names: wanted.names.clone() });
-    let builder = client_builder().dangerous().with_custom_certificate_verifier(verifier);
-    let mut config = match &wanted.client {
-        None => builder.with_no_client_auth(),
-        Some(own) => {
-            let chain = CertificateDer::pem_slice_iter(own.chain.as_bytes()).collect::<Result<_, _>>();
-            let pair = chain.ok().zip(PrivateKeyDer::from_pem_slice(own.key.as_bytes()).ok());
-            let (chain, key) = pair.ok_or_else(|| anyhow!("{} is not valid PEM", own.origin))?;
-            builder.with_client_auth_cert(chain, key)?
+    let names = Some(wanted.names.clone());
+    let verifier: Arc<dyn ServerCertVerifier> = match &wanted.trust {
+        Trust::System => Arc::new(TrustedServer { store: TrustStore::of(None)?, names }),
+        Trust::Given(pem) => {
+            let listed = authorities(pem).map_err(|why| anyhow!(why))?;
+            Arc::new(TrustedServer { store: TrustStore::of(Some(&listed))?, names })
         }
+        Trust::Anybody => Arc::new(AnyServer),
     };
-    config.alpn_protocols = vec![protocol.to_vec()];
+
+    let mut config = client_config(verifier, protocol);
+    if let Some(own) = &wanted.client {
+        let certificate = Certificate::of_pem(&own.chain, &own.key).with_context(|| own.origin.clone())?;
+        config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certificate.key));
+    }
     Ok(Arc::new(config))
 }
+
+fn client_config(verifier: Arc<dyn ServerCertVerifier>, protocol: &[u8]) -> ClientConfig {
+    let mut config = client_builder().dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
+    config.alpn_protocols = vec![protocol.to_vec()];
+    config
+}
+
+#[cfg(test)]
+mod tests;

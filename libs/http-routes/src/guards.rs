@@ -62,6 +62,10 @@ fn lost_keys(old: &Rule, new: &Rule) -> impl Iterator<Item = &'static str> {
         ("forward_auth", old.forward_auth.is_some() && new.forward_auth.is_none()),
         ("rate_limit", !old.rate_limit.is_empty() && new.rate_limit.is_empty()),
         ("tls", old.tls.is_some() && new.tls.is_none() && new.redirect.is_none()),
+        (
+            "tls.verify",
+            old.tls.as_ref().is_some_and(|tls| tls.verify) && new.tls.as_ref().is_some_and(|tls| !tls.verify),
+        ),
     ];
     keys.into_iter().filter(|(_, is_lost)| *is_lost).map(|(key, _)| key)
 }
@@ -87,6 +91,7 @@ mod tests {
             (&exception, &exception, ""),
             (admin, "", "`deny_sources` (path /admin)"),
             ("", admin, ""),
+            (r#","tls":{"name":"a"}"#, r#","tls":{"verify":false}"#, "`tls.verify` (any path)"),
             ("", r#","http":"serve""#, "the redirect to HTTPS"),
         ] {
             let site = |keys: &str| Site::parse("a.test", &format!(r#"{{"to":"a"{keys}}}"#)).unwrap();

@@ -190,12 +190,53 @@ pub struct Fault {
 
 /// TLS to the instances.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(try_from = "RawBackendTls", into = "RawBackendTls")]
 pub struct BackendTls {
-    /// The name that their certificates must have.
+    /// The name that their certificates must have. It can be empty if they are not verified.
     pub name: HostName,
-    /// The authorities that are trusted; those of the system if absent.
+    /// The trusted authorities, or the certificates themselves; those of the system if absent.
     pub ca: Option<Certificates>,
+    /// Whether their certificates are checked.
+    pub verify: bool,
+}
+
+impl BackendTls {
+    /// The server name that is sent, if there is one.
+    #[must_use]
+    pub fn server_name(&self) -> Option<&str> {
+        if self.name.0.is_empty() { None } else { Some(&self.name.0) }
+    }
+}
+
+/// The keys of `tls` as they are written.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table with `name`, `ca` or `verify`")]
+struct RawBackendTls {
+    name: Option<HostName>,
+    ca: Option<Certificates>,
+    /// Left out unless it is false, because older releases do not know it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    verify: Option<bool>,
+}
+
+impl TryFrom<RawBackendTls> for BackendTls {
+    type Error = &'static str;
+
+    fn try_from(raw: RawBackendTls) -> Result<Self, Self::Error> {
+        let verify = raw.verify.unwrap_or(true);
+        if verify && raw.name.is_none() {
+            return Err("give the `name` in the instances' certificates, or skip the check with `verify = false`");
+        }
+        Ok(Self { name: raw.name.unwrap_or(HostName(String::new())), ca: raw.ca, verify })
+    }
+}
+
+impl From<BackendTls> for RawBackendTls {
+    fn from(tls: BackendTls) -> Self {
+        let name = tls.server_name().map(|name| HostName(name.to_owned()));
+        let verify = if tls.verify { None } else { Some(false) };
+        Self { name, ca: tls.ca, verify }
+    }
 }
 
 /// Retries of requests that an instance has received.
@@ -254,7 +295,7 @@ parsed! {
 }
 
 parsed! {
-    /// A URL or a path, to which the client's URL is appended.
+    /// A URL to which the client's URL is appended, or a path to which its path and query are appended.
     SignIn(String), "a URL or a path, such as /oauth2/start?rd=",
     |text| text.parse::<http::Uri>().ok().filter(|it| it.scheme().is_some() || text.starts_with('/')).map(|_| text.to_owned())
 }

@@ -1,13 +1,15 @@
 //! The TLS handshake with a client. It pauses after the hello, so that the server name can decide how it goes on.
 
+use std::io;
 use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::header::{HeaderMap, HeaderValue};
-use overlay_routes::forwarded;
+use overlay_routes::{Reason, forwarded};
 use tokio::io::AsyncWriteExt as _;
+use tokio::time::Instant;
 use tokio_rustls::StartHandshake;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::server::{Accepted, Acceptor};
@@ -15,12 +17,15 @@ use tokio_rustls::rustls::server::{Accepted, Acceptor};
 use super::connection::{self, Protocol};
 use super::opening::Opening;
 use super::passthrough::RawConnection;
+use crate::observe::Record;
 use crate::request::{Caller, Mode, TlsSession};
+use crate::shared::Shared;
 use crate::stream::Stream;
 use crate::tables::ClientAuth;
 use crate::tickets::Ticket;
-use crate::tls;
 use crate::tls::certificate::Certificate;
+use crate::tls::{self, Failure, Peer};
+use crate::upstream::Ends;
 
 /// The largest hello, with the framing of its records.
 const MAX_HELLO_BYTES: usize = 32 * 1024;
@@ -85,7 +90,8 @@ impl Handshake {
     /// Finishes the handshake of a connection that carries no requests for this proxy.
     pub(super) async fn terminate(self, config: ServerConfig) -> Result<RawConnection> {
         let Opening { shared, socket, ends, permit, .. } = self.opening;
-        let stream = StartHandshake::from_parts(self.accepted, socket).into_stream(Arc::new(config)).await?;
+        let result = StartHandshake::from_parts(self.accepted, socket).into_stream(Arc::new(config)).await;
+        let stream = result.inspect_err(|error| report_refusal(shared, ends, self.server_name.as_deref(), error))?;
         Ok(RawConnection { shared, stream: Stream::Tls(Box::new(stream.into())), ends, permit })
     }
 
@@ -93,7 +99,8 @@ impl Handshake {
     pub(super) async fn serve_https(self, offer: Offer, mode: Mode<Arc<Ticket>>) -> Result<()> {
         let Opening { shared, socket, buffered, ends, permit, .. } = self.opening;
         drop(buffered);
-        let stream = StartHandshake::from_parts(self.accepted, socket).into_stream(Arc::new(offer.config)).await?;
+        let result = StartHandshake::from_parts(self.accepted, socket).into_stream(Arc::new(offer.config)).await;
+        let stream = result.inspect_err(|error| report_refusal(shared, ends, self.server_name.as_deref(), error))?;
 
         let (_, negotiated) = stream.get_ref();
         let protocol = if negotiated.alpn_protocol() == Some(tls::HTTP2) { Protocol::Http2 } else { Protocol::Http1 };
@@ -112,6 +119,31 @@ impl Handshake {
         connection::spawn(shared, Stream::Tls(Box::new(stream.into())), protocol, caller);
         Ok(())
     }
+}
+
+/// Reports a handshake that has failed through the client's certificate. It counts as one refused request.
+fn report_refusal(shared: &'static Shared, ends: Ends, server_name: Option<&str>, error: &io::Error) {
+    let Some(failure) = Failure::of_client(error) else { return };
+    let server_name = server_name.unwrap_or_default();
+    let tables = shared.tables.load();
+    let compiled = tables.sites.find(server_name);
+
+    let mut record = Record::new(&shared.observers, Instant::now(), tables.interest());
+    if let Some(compiled) = compiled {
+        record.count_under(compiled.series(&shared.observers));
+    }
+    record.describe(|line| {
+        line.client = Some(ends.client.ip());
+        line.scheme = "https".to_owned();
+        line.protocol = "TLS".to_owned();
+        line.host = server_name.to_owned();
+        line.site = compiled.map(|compiled| compiled.name.clone());
+        line.cause = Some(failure.explain(Peer::Client));
+    });
+    record.refuse(Reason::Unauthenticated);
+
+    let site = compiled.map_or("a listener", |compiled| &compiled.name);
+    shared.refused_clients.insert(site, ends.client.ip(), failure);
 }
 
 /// The headers that tell a backend about a client's certificate.

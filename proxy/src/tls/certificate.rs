@@ -11,7 +11,6 @@ use base64::engine::general_purpose::STANDARD;
 use instant_acme::CertificateIdentifier;
 use overlay_control::Timestamp;
 use serde::{Deserialize, Serialize};
-use tokio_rustls::rustls;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, Der, PrivateKeyDer};
 use tokio_rustls::rustls::sign::CertifiedKey;
@@ -102,7 +101,7 @@ impl Certificate {
             .map_err(|_| anyhow!("the certificate is not valid PEM"))?;
         let leaf = chain.first().context("there is no certificate in PEM")?.clone();
         let (_, parsed) = x509_parser::parse_x509_certificate(&leaf).context("the certificate cannot be read")?;
-        let key = certified_key(chain, &bundle.key)?;
+        let key = certified_key(chain, &parsed, &bundle.key)?;
 
         let not_before_ms = to_unix_ms(parsed.validity().not_before);
         let not_after_ms = to_unix_ms(parsed.validity().not_after);
@@ -153,15 +152,24 @@ impl fmt::Display for Expiry {
     }
 }
 
-fn certified_key(chain: Vec<CertificateDer<'static>>, key_pem: &str) -> Result<CertifiedKey> {
+fn certified_key(
+    chain: Vec<CertificateDer<'static>>,
+    leaf: &X509Certificate<'_>,
+    key_pem: &str,
+) -> Result<CertifiedKey> {
     ensure!(!key_pem.contains("ENCRYPTED"), "the key has a passphrase");
     let key =
         PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).map_err(|_| anyhow!("there is no private key in PEM"))?;
 
-    CertifiedKey::from_der(chain, key, &tls::PROVIDER).map_err(|error| match error {
-        rustls::Error::InconsistentKeys(_) => anyhow!("the key does not belong to the first certificate"),
-        other => anyhow!("{other}; RSA with 2,048 to 4,096 bits, P-256, P-384 and Ed25519 are supported"),
-    })
+    let key = tls::PROVIDER
+        .key_provider
+        .load_private_key(key)
+        .map_err(|error| anyhow!("{error}; RSA with 2,048 to 4,096 bits, P-256, P-384 and Ed25519 are supported"))?;
+
+    // The same check in rustls cannot read a version 1 certificate.
+    let is_pair = key.public_key().is_none_or(|public| *public == *leaf.public_key().raw);
+    ensure!(is_pair, "the key does not belong to the first certificate");
+    Ok(CertifiedKey::new(chain, key))
 }
 
 fn dns_names(certificate: &X509Certificate<'_>) -> Vec<String> {

@@ -1,11 +1,10 @@
-//! The checks of certificates that rustls does not have.
+//! Decides whether a peer's certificate passes. webpki judges first, and [`super::private_pki`] the kinds that it cannot.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use overlay_routes::values::Certificates;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use tokio_rustls::rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
@@ -14,7 +13,9 @@ use tokio_rustls::rustls::{
 };
 use x509_parser::extensions::GeneralName;
 
-use super::{PROVIDER, is_current, roots};
+use super::failure::Failure;
+use super::private_pki::{Purpose, Verification};
+use super::{PROVIDER, is_current, names, parse, roots, signatures};
 
 /// The methods that check that the peer has the key of its certificate.
 macro_rules! signatures {
@@ -25,7 +26,7 @@ macro_rules! signatures {
             certificate: &CertificateDer<'_>,
             signed: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls12_signature(message, certificate, signed, &PROVIDER.signature_verification_algorithms)
+            signatures::verify_tls12(message, certificate, signed)
         }
 
         fn verify_tls13_signature(
@@ -34,7 +35,7 @@ macro_rules! signatures {
             certificate: &CertificateDer<'_>,
             signed: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls13_signature(message, certificate, signed, &PROVIDER.signature_verification_algorithms)
+            signatures::verify_tls13(message, certificate, signed)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -43,35 +44,153 @@ macro_rules! signatures {
     };
 }
 
-/// Accepts a server whose certificate has one of some DNS names and URIs, whichever name was sent. Without roots it accepts any.
-#[derive(Debug)]
-pub(super) struct OneOfNames {
-    pub(super) roots: Option<Arc<RootCertStore>>,
-    pub(super) names: Vec<String>,
+/// The same methods for a peer that may show any certificate. Its signature proves nothing then, so any key will do.
+macro_rules! unchecked_signatures {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            _: &[u8],
+            _: &CertificateDer<'_>,
+            _: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            Ok(HandshakeSignatureValid::assertion())
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            _: &[u8],
+            _: &CertificateDer<'_>,
+            _: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            Ok(HandshakeSignatureValid::assertion())
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            let mut schemes = PROVIDER.signature_verification_algorithms.supported_schemes();
+            schemes.push(SignatureScheme::ECDSA_NISTP521_SHA512);
+            schemes
+        }
+    };
 }
 
-impl ServerCertVerifier for OneOfNames {
+/// The certificates by which servers are trusted.
+#[derive(Debug)]
+pub(super) struct TrustStore {
+    roots: Arc<RootCertStore>,
+    pinned: Vec<Vec<u8>>,
+    /// Empty for the system's store, so that public authorities are held to the rules of the web.
+    private_authorities: Vec<Vec<u8>>,
+}
+
+impl TrustStore {
+    /// The store of the listed certificates, or else the system's.
+    pub(super) fn of(listed: Option<&Certificates>) -> anyhow::Result<Arc<Self>> {
+        static SYSTEM: LazyLock<Arc<TrustStore>> = LazyLock::new(|| Arc::new(TrustStore::load_system()));
+
+        let Some(listed) = listed else { return Ok(Arc::clone(&SYSTEM)) };
+        Ok(Arc::new(Self { roots: roots(listed)?, pinned: listed.0.clone(), private_authorities: listed.0.clone() }))
+    }
+
+    fn load_system() -> Self {
+        let certificates = rustls_native_certs::load_native_certs().certs;
+        let pinned = certificates.iter().map(|der| der.to_vec()).collect();
+
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(certificates);
+        if roots.is_empty() {
+            tracing::warn!("this system has no trusted certificates; install the package ca-certificates");
+        }
+        Self { roots: Arc::new(roots), pinned, private_authorities: Vec::new() }
+    }
+}
+
+/// Accepts a server whose certificate is trusted and has the right name.
+#[derive(Debug)]
+pub(super) struct TrustedServer {
+    pub(super) store: Arc<TrustStore>,
+    /// The DNS names and URIs of which it needs one; the server name that was sent if absent.
+    pub(super) names: Option<Vec<String>>,
+}
+
+impl TrustedServer {
+    fn verify_by_webpki(
+        &self,
+        own: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        wanted: &[String],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let parsed = ParsedCertificate::try_from(own)?;
+        let algorithms = PROVIDER.signature_verification_algorithms.all;
+        verify_server_cert_signed_by_trust_anchor(&parsed, &self.store.roots, intermediates, now, algorithms)?;
+
+        let has_name = |name: &String| match ServerName::try_from(name.as_str()) {
+            Ok(name) => verify_server_name(&parsed, &name).is_ok(),
+            Err(_) => parse(own).is_ok_and(|leaf| {
+                let listed = names::alternative_names(&leaf);
+                listed.contains(&GeneralName::URI(name)) || listed.contains(&GeneralName::DNSName(name))
+            }),
+        };
+        if !wanted.iter().any(has_name) {
+            return Err(names::mismatch(&parse(own)?, wanted).into());
+        }
+        Ok(())
+    }
+}
+
+impl ServerCertVerifier for TrustedServer {
     fn verify_server_cert(
         &self,
         own: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
+        server_name: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
-        let (parsed, algorithms) = (ParsedCertificate::try_from(own)?, PROVIDER.signature_verification_algorithms.all);
-        verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, algorithms)?;
-        let (_, whole) = x509_parser::parse_x509_certificate(own).map_err(|_| CertificateError::BadEncoding)?;
-        let listed = whole.subject_alternative_name().ok().flatten().map_or(&[][..], |it| &it.value.general_names);
-        let has = |name: &String| match ServerName::try_from(name.as_str()) {
-            Ok(name) => verify_server_name(&parsed, &name).is_ok(),
-            Err(_) => listed.contains(&GeneralName::URI(name)) || listed.contains(&GeneralName::DNSName(name)),
+        let sent = [server_name.to_str().into_owned()];
+        let wanted = self.names.as_deref().unwrap_or(&sent);
+        let Err(refusal) = self.verify_by_webpki(own, intermediates, wanted, now) else {
+            return Ok(ServerCertVerified::assertion());
         };
-        self.names.iter().any(has).then(ServerCertVerified::assertion).ok_or(CertificateError::NotValidForName.into())
+
+        let leaf = parse(own)?;
+        let verification = Verification {
+            pinned: &self.store.pinned,
+            authorities: &self.store.private_authorities,
+            purpose: Purpose::Server,
+            now,
+        };
+        if !verification.applies_to(&leaf) {
+            return Err(refusal);
+        }
+
+        verification.verify(&leaf, intermediates)?;
+        if !wanted.iter().any(|name| names::covers(&leaf, name)) {
+            return Err(names::mismatch(&leaf, wanted).into());
+        }
+        Ok(ServerCertVerified::assertion())
     }
 
     signatures!();
+}
+
+/// Accepts every server.
+#[derive(Debug)]
+pub(super) struct AnyServer;
+
+impl ServerCertVerifier for AnyServer {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    unchecked_signatures!();
 }
 
 /// Asks clients for a certificate from these authorities, and accepts any or none.
@@ -96,32 +215,61 @@ impl ClientCertVerifier for AnyClient {
         Ok(ClientCertVerified::assertion())
     }
 
-    signatures!();
+    unchecked_signatures!();
 }
 
-/// Demands a client's certificate from an authority that is valid itself. webpki ignores the dates of trust anchors.
+/// Demands a client's certificate that is listed, or comes from a listed authority that is valid itself.
 #[derive(Debug)]
-pub(super) struct CurrentAuthorities {
-    subjects: Vec<DistinguishedName>,
-    /// Each authority in DER, with a verifier that trusts it alone.
-    authorities: Vec<(Vec<u8>, Arc<dyn ClientCertVerifier>)>,
+pub(super) struct TrustedClient {
+    /// The issuers by which a client chooses its certificate.
+    hints: Vec<DistinguishedName>,
+    listed: Vec<Vec<u8>>,
+    /// One for each listed certificate, because webpki neither checks the dates of a trust anchor nor names it.
+    verifiers: Vec<Arc<dyn ClientCertVerifier>>,
 }
 
-impl CurrentAuthorities {
-    pub(super) fn new(given: &Certificates) -> anyhow::Result<Self> {
-        let mut authorities = Vec::new();
-        for der in &given.0 {
+impl TrustedClient {
+    pub(super) fn new(listed: &Certificates) -> anyhow::Result<Self> {
+        let mut hints = roots(listed)?.subjects();
+        let mut verifiers = Vec::new();
+
+        for der in &listed.0 {
             let root = roots(&Certificates(vec![der.clone()]))?;
-            authorities
-                .push((der.clone(), WebPkiClientVerifier::builder_with_provider(root, Arc::clone(&PROVIDER)).build()?));
+            verifiers.push(WebPkiClientVerifier::builder_with_provider(root, Arc::clone(&PROVIDER)).build()?);
+
+            // Browsers offer a pinned certificate only if its issuer is named.
+            if let Ok(pinned) = parse(der)
+                && !pinned.is_ca()
+                && !hints.iter().any(|hint| hint.as_ref() == pinned.issuer().as_raw())
+            {
+                hints.push(pinned.issuer().as_raw().to_vec().into());
+            }
         }
-        Ok(Self { subjects: roots(given)?.subjects(), authorities })
+        Ok(Self { hints, listed: listed.0.clone(), verifiers })
+    }
+
+    fn verify_by_webpki(
+        &self,
+        own: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let mut refusal = CertificateError::UnknownIssuer.into();
+        for (authority, verifier) in self.listed.iter().zip(&self.verifiers) {
+            match verifier.verify_client_cert(own, intermediates, now) {
+                Ok(_) if is_current(authority, now.as_secs()) => return Ok(()),
+                Ok(_) => refusal = Failure::AuthorityExpired.into(),
+                Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {}
+                Err(other) => refusal = other,
+            }
+        }
+        Err(refusal)
     }
 }
 
-impl ClientCertVerifier for CurrentAuthorities {
+impl ClientCertVerifier for TrustedClient {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &self.subjects
+        &self.hints
     }
 
     fn verify_client_cert(
@@ -130,16 +278,19 @@ impl ClientCertVerifier for CurrentAuthorities {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let mut refusal = CertificateError::UnknownIssuer.into();
-        for (authority, verifier) in &self.authorities {
-            match verifier.verify_client_cert(own, intermediates, now) {
-                Ok(verified) if is_current(authority, now.as_secs()) => return Ok(verified),
-                Ok(_) => refusal = CertificateError::Expired.into(),
-                Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {}
-                Err(other) => refusal = other,
-            }
+        let Err(refusal) = self.verify_by_webpki(own, intermediates, now) else {
+            return Ok(ClientCertVerified::assertion());
+        };
+
+        let leaf = parse(own)?;
+        let verification =
+            Verification { pinned: &self.listed, authorities: &self.listed, purpose: Purpose::Client, now };
+        if !verification.applies_to(&leaf) {
+            return Err(refusal);
         }
-        Err(refusal)
+
+        verification.verify(&leaf, intermediates)?;
+        Ok(ClientCertVerified::assertion())
     }
 
     signatures!();

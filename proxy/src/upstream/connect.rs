@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::socket::Socket;
 use crate::stream::Stream;
+use crate::tls::{Failure, Peer};
 use crate::{digest, tls};
 
 /// The wait for a connection: long enough for two lost packets, and short enough to try another instance.
@@ -60,6 +61,7 @@ pub(crate) struct Transport {
 
 #[derive(Debug)]
 struct TlsSettings {
+    peer: Peer,
     server_name: ServerName<'static>,
     http1: Arc<ClientConfig>,
     http2: Arc<ClientConfig>,
@@ -80,8 +82,8 @@ impl Transports {
         }
 
         let settings = TlsSettings {
-            // An address is not sent as a server name.
-            server_name: wanted.server_name.clone().unwrap_or_else(|| "0.0.0.0".to_owned()).try_into()?,
+            peer: Peer::KubernetesBackend,
+            server_name: server_name(wanted.server_name.as_deref())?,
             http1: tls::for_backend(wanted, tls::HTTP1)?,
             http2: tls::for_backend(wanted, tls::HTTP2)?,
         };
@@ -101,13 +103,22 @@ impl Transport {
         let plain = Self { protocol: rule.protocol, sends_proxy_header: rule.proxy_protocol, ..Self::default() };
         let Some(wanted) = &rule.tls else { return Ok(plain) };
 
-        let settings = TlsSettings {
-            http1: tls::for_servers(wanted.ca.as_ref(), tls::HTTP1)?,
-            http2: tls::for_servers(wanted.ca.as_ref(), tls::HTTP2)?,
-            server_name: wanted.name.0.clone().try_into()?,
+        let config = |protocol| {
+            if wanted.verify {
+                tls::for_servers(wanted.ca.as_ref(), protocol)
+            } else {
+                Ok(tls::for_any_server(protocol))
+            }
         };
-        let roots: String = wanted.ca.iter().flat_map(|ca| &ca.0).map(|der| digest::fingerprint(der)).collect();
-        Ok(Self { id: digest::short(&[&wanted.name.0, &roots]), tls: Some(Arc::new(settings)), ..plain })
+        let settings = TlsSettings {
+            peer: Peer::Instance,
+            server_name: server_name(wanted.server_name())?,
+            http1: config(tls::HTTP1)?,
+            http2: config(tls::HTTP2)?,
+        };
+
+        let id = digest::short(&[&serde_json::to_string(wanted)?]);
+        Ok(Self { id, tls: Some(Arc::new(settings)), ..plain })
     }
 
     pub(super) fn is_secure(&self) -> bool {
@@ -131,8 +142,16 @@ impl Transport {
         let config = if protocol == Protocol::Http2 { &tls.http2 } else { &tls.http1 };
         secure(socket, config, tls.server_name.clone()).await.map_err(|error| {
             tracing::debug!(%address, %error, "the TLS handshake with an instance has failed");
-            ConnectError { reason: Reason::BackendTls, cause: error.to_string() }
+            ConnectError { reason: Reason::BackendTls, cause: Failure::of_server(&error).explain(tls.peer) }
         })
+    }
+}
+
+fn server_name(name: Option<&str>) -> anyhow::Result<ServerName<'static>> {
+    match name {
+        Some(name) => Ok(name.to_owned().try_into()?),
+        // An address is not sent as a server name.
+        None => Ok(Ipv4Addr::UNSPECIFIED.into()),
     }
 }
 

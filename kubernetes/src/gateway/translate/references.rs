@@ -10,7 +10,7 @@ use overlay_routes::kubernetes::ingress::SecretError;
 use overlay_routes::rule::User;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::sign::CertifiedKey;
+use tokio_rustls::rustls::{self, InconsistentKeys, RootCertStore};
 
 use crate::admission::tls::provider;
 use crate::gateway::kind::Kind;
@@ -124,12 +124,27 @@ fn certificate(objects: &Objects, secret: &Key) -> Result<Credential, SecretErro
 
     let not_pem = || SecretError::NotPem(secret.clone());
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain.as_bytes()).collect();
-    let certificates = certificates.ok().filter(|certificates| !certificates.is_empty()).ok_or_else(not_pem)?;
+    let leaf = certificates.unwrap_or_default().into_iter().next().ok_or_else(not_pem)?;
     let private_key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| not_pem())?;
 
-    CertifiedKey::from_der(certificates, private_key, &provider())
+    check_pair(leaf, private_key)
         .map_err(|error| SecretError::UnusableKey { secret: secret.clone(), why: error.to_string() })?;
     Ok(Credential { origin: secret.to_string(), chain, key, hosts: None })
+}
+
+/// Checks that a key is usable, and belongs to a certificate.
+fn check_pair(certificate: CertificateDer<'_>, key: PrivateKeyDer<'static>) -> Result<(), rustls::Error> {
+    let key = provider().key_provider.load_private_key(key)?;
+    let Some(public_key) = key.public_key() else { return Ok(()) };
+
+    // rustls reads a version 1 certificate only as a trust anchor, whose key lacks the outer DER header.
+    let mut store = RootCertStore::empty();
+    store.add(certificate)?;
+    let is_pair = store.roots.iter().any(|anchor| {
+        let mut header_lengths = 2..=4;
+        header_lengths.any(|length| public_key.get(length..) == Some(&anchor.subject_public_key_info))
+    });
+    if is_pair { Ok(()) } else { Err(InconsistentKeys::KeyMismatch.into()) }
 }
 
 /// One value of a Secret or a ConfigMap.
@@ -148,4 +163,27 @@ fn data(objects: &Objects, kind: Kind, key: &Key, field: DataKey) -> Result<Stri
 
 fn invalid_data(kind: Kind, key: &Key, field: DataKey, why: &'static str) -> SecretError {
     SecretError::Invalid { kind: kind.name(), object: key.clone(), field: field.name(), why }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_1_certificate_passes_only_with_its_own_key() {
+        let all = include_str!("../../../../proxy/src/tls/fixtures/certificates.pem");
+        let ec_key = include_bytes!("../../../../proxy/src/tls/fixtures/ec.key");
+        let rsa_key = include_bytes!("../../../../proxy/src/tls/fixtures/rsa.key");
+        let check = |name: &str, key: &[u8]| {
+            let (_, pem) = all.split_once(&format!("# {name}\n")).unwrap();
+            check_pair(
+                CertificateDer::from_pem_slice(pem.as_bytes()).unwrap(),
+                PrivateKeyDer::from_pem_slice(key).unwrap(),
+            )
+        };
+
+        assert_eq!(check("v1-by-ca", ec_key), Ok(()));
+        assert_eq!(check("rsa", rsa_key), Ok(()));
+        assert_eq!(check("v1-user", ec_key), Err(InconsistentKeys::KeyMismatch.into()));
+    }
 }

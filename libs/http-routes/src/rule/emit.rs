@@ -203,4 +203,12 @@ mod tests {
         let rule = Rule { retry: Some(Box::default()), ..Rule::default() };
         assert_eq!(Value::Object(rule.to_table()), json!({ "retry": {} }));
     }
+
+    #[test]
+    fn tls_needs_a_name_unless_it_is_not_verified() {
+        for written in [json!({ "tls": { "name": "a.test" } }), json!({ "tls": { "verify": false } })] {
+            assert_eq!(Value::Object(read::<Rule>(written.clone()).unwrap().to_table()), written);
+        }
+        assert!(read::<Rule>(json!({ "tls": {} })).is_err());
+    }
 }
