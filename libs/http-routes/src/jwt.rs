@@ -93,6 +93,39 @@ impl TryFrom<String> for Keys {
     }
 }
 
+/// The check that a token has failed. The messages fit into `error_description` (RFC 6750, section 3).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum Rejection {
+    #[error("the request has no bearer token")]
+    Missing,
+    #[error("the request has several Authorization headers")]
+    Repeated,
+    #[error("the token is not a signed JSON Web Token")]
+    Malformed,
+    #[error("the token needs an unsupported extension (crit)")]
+    CriticalExtension,
+    #[error("the token is neither an access token nor an ID token (typ, events)")]
+    Purpose,
+    #[error("the token's issuer (iss) is missing or wrong")]
+    Issuer,
+    #[error("the token's audience (aud) is missing or wrong")]
+    Audience,
+    #[error("the token has no expiry time (exp)")]
+    NoExpiry,
+    #[error("the token has expired (exp)")]
+    Expired,
+    #[error("the token is not valid yet (nbf)")]
+    NotValidYet,
+    #[error("the token's algorithm (alg) is not supported")]
+    Algorithm,
+    #[error("the issuer has no key for the token's key id (kid) and algorithm")]
+    UnknownKey,
+    #[error("the token's signature is wrong")]
+    Signature,
+}
+
 /// A token whose signature has not been verified.
 #[derive(Debug)]
 pub struct Token<'a> {
@@ -107,21 +140,38 @@ pub struct Token<'a> {
     claims: Value,
 }
 
+impl<'a> TryFrom<&'a str> for Token<'a> {
+    type Error = Rejection;
+
+    fn try_from(text: &'a str) -> Result<Self, Rejection> {
+        let decode = |part| URL_SAFE_NO_PAD.decode(part).map_err(|_| Rejection::Malformed);
+        let json = |part| serde_json::from_slice::<Value>(&decode(part)?).map_err(|_| Rejection::Malformed);
+        let (signed, signature) = text.rsplit_once('.').ok_or(Rejection::Malformed)?;
+        let (header, claims) = signed.split_once('.').ok_or(Rejection::Malformed)?;
+
+        let header = json(header)?;
+        if header.get("crit").is_some() {
+            return Err(Rejection::CriticalExtension);
+        }
+        if !may_grant_access(&header["typ"]) {
+            return Err(Rejection::Purpose);
+        }
+
+        Ok(Self {
+            algorithm: header["alg"].as_str().ok_or(Rejection::Malformed)?.to_owned(),
+            key_id: header["kid"].as_str().map(str::to_owned),
+            signed,
+            signature: decode(signature)?,
+            claims: json(claims)?,
+        })
+    }
+}
+
 impl<'a> Token<'a> {
     /// Parses the compact form.
     #[must_use]
     pub fn parse(text: &'a str) -> Option<Self> {
-        let (signed, signature) = text.rsplit_once('.')?;
-        let json = |part: &str| serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(part).ok()?).ok();
-        let (header, claims) = signed.split_once('.')?;
-        let header = json(header).filter(|header| header.get("crit").is_none() && may_grant_access(&header["typ"]))?;
-        Some(Self {
-            algorithm: header["alg"].as_str()?.to_owned(),
-            key_id: header["kid"].as_str().map(str::to_owned),
-            signed,
-            signature: URL_SAFE_NO_PAD.decode(signature).ok()?,
-            claims: json(claims)?,
-        })
+        Self::try_from(text).ok()
     }
 
     /// The keys that may have signed it.
@@ -138,13 +188,38 @@ impl Jwt {
     /// Whether a token's claims are acceptable at a time.
     #[must_use]
     pub fn accepts(&self, token: &Token<'_>, unix_seconds: u64) -> bool {
-        let (claims, now) = (&token.claims, unix_seconds as f64);
+        self.check_claims(token, unix_seconds).is_ok()
+    }
+
+    /// Checks a token's claims at a time.
+    ///
+    /// # Errors
+    /// The first check that fails.
+    pub fn check_claims(&self, token: &Token<'_>, unix_seconds: u64) -> Result<(), Rejection> {
+        let claims = &token.claims;
+        if claims["iss"] != *self.issuer {
+            return Err(Rejection::Issuer);
+        }
+        if claims["events"].get(LOGOUT_EVENT).is_some() {
+            return Err(Rejection::Purpose);
+        }
+
         let audiences = claims["aud"].as_array().map_or(std::slice::from_ref(&claims["aud"]), Vec::as_slice);
-        claims["iss"] == *self.issuer
-            && claims["events"].get(LOGOUT_EVENT).is_none()
-            && audiences.iter().any(|audience| *audience == *self.audience)
-            && claims["exp"].as_f64().is_some_and(|end| now < end + LEEWAY_SECONDS)
-            && claims.get("nbf").is_none_or(|start| start.as_f64().is_some_and(|start| now + LEEWAY_SECONDS >= start))
+        if !audiences.iter().any(|audience| *audience == *self.audience) {
+            return Err(Rejection::Audience);
+        }
+
+        let now = unix_seconds as f64;
+        let end = claims["exp"].as_f64().ok_or(Rejection::NoExpiry)?;
+        if now >= end + LEEWAY_SECONDS {
+            return Err(Rejection::Expired);
+        }
+        if let Some(start) = claims.get("nbf")
+            && start.as_f64().is_none_or(|start| now + LEEWAY_SECONDS < start)
+        {
+            return Err(Rejection::NotValidYet);
+        }
+        Ok(())
     }
 
     /// The headers that tell the backend a token's claims.

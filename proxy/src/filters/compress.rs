@@ -1,4 +1,7 @@
 //! Compresses text with gzip. Whatever the instance has sent is passed on as soon as it pauses.
+//!
+//! The `ETag` stays as it is, because clients send it back in `If-Match` and compare it with those in listings. Both
+//! encodings thus share a tag, which matters only to `If-Range`: see [`must_ask_for_whole`].
 
 use std::io::Write as _;
 use std::pin::Pin;
@@ -25,6 +28,8 @@ const MIN_BYTES: u64 = 256;
 const LEVEL: u32 = 2;
 /// The most bytes that are compressed before other requests get a turn.
 const TURN_BYTES: usize = 128 * 1024;
+/// The headers with a checksum of the encoded body, which compression would make wrong.
+const DIGESTS: [&str; 4] = ["content-digest", "repr-digest", "digest", "content-md5"];
 
 /// Compresses a response if its kind and the client allow that.
 pub(crate) fn compress(request: &Parts, response: &mut ProxyResponse) {
@@ -44,7 +49,6 @@ pub(crate) fn compress(request: &Parts, response: &mut ProxyResponse) {
     headers.remove(header::CONTENT_LENGTH);
     headers.remove(header::ACCEPT_RANGES);
     headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    weaken_etag(headers);
 
     let gzip = Gzip {
         source: std::mem::take(response.body_mut()),
@@ -56,6 +60,20 @@ pub(crate) fn compress(request: &Parts, response: &mut ProxyResponse) {
     *response.body_mut() = Source::Filtered(Box::pin(gzip));
 }
 
+/// Removes the range from a request that may resume a compressed download, and returns whether to send it again.
+///
+/// The instance's part is not compressed, so it would not fit the bytes that the client has.
+pub(crate) fn must_ask_for_whole(request: &mut HeaderMap, status: StatusCode, response: &HeaderMap) -> bool {
+    let is_resumed = status == StatusCode::PARTIAL_CONTENT && request.contains_key(header::IF_RANGE);
+    if !is_resumed || !accepts_gzip(request) || !may_encode(response) {
+        return false;
+    }
+
+    request.remove(header::IF_RANGE);
+    request.remove(header::RANGE);
+    true
+}
+
 fn is_compressible(request: &Parts, response: &ProxyResponse) -> bool {
     let headers = response.headers();
     let length = response.body().size_hint().exact();
@@ -63,18 +81,14 @@ fn is_compressible(request: &Parts, response: &ProxyResponse) -> bool {
     let is_whole =
         !matches!(response.status(), StatusCode::PARTIAL_CONTENT | StatusCode::NOT_MODIFIED | StatusCode::NO_CONTENT);
     let is_small = length.is_some_and(|bytes| bytes < MIN_BYTES) && request.method != Method::HEAD;
-    let is_fixed =
-        headers.contains_key(header::CONTENT_ENCODING) || has_token(headers, header::CACHE_CONTROL, "no-transform");
-    is_whole && !is_small && !is_fixed && is_text(headers)
+    is_whole && !is_small && may_encode(headers)
 }
 
-fn weaken_etag(headers: &mut HeaderMap) {
-    if let Some(tag) = headers.get_mut(header::ETAG)
-        && !tag.as_bytes().starts_with(b"W/")
-        && let Ok(weak) = HeaderValue::from_bytes(&[b"W/", tag.as_bytes()].concat())
-    {
-        *tag = weak;
-    }
+fn may_encode(response: &HeaderMap) -> bool {
+    is_text(response)
+        && !response.contains_key(header::CONTENT_ENCODING)
+        && !has_token(response, header::CACHE_CONTROL, "no-transform")
+        && !DIGESTS.iter().any(|name| response.contains_key(*name))
 }
 
 fn is_text(headers: &HeaderMap) -> bool {
@@ -151,3 +165,6 @@ impl Body for Gzip {
         self.encoder.is_none() && self.trailers.is_none()
     }
 }
+
+#[cfg(test)]
+mod tests;

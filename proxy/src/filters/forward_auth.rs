@@ -7,12 +7,13 @@ use http_body_util::{BodyExt as _, Limited};
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
-use overlay_routes::rule::ForwardAuth;
+use overlay_routes::rule::{ForwardAuth, SignIn};
 use overlay_routes::{Reason, Rule, forwarded};
 use overlay_wire::service::Span;
 use tokio::time::{Instant, timeout};
 
-use crate::response::{EarlyResponse, Source, append_cookies, local_response_with, with_reason};
+use super::refusal::Refusal;
+use crate::response::{Source, append_cookies, local_response_with, with_reason};
 use crate::tables::Backend;
 use crate::upstream::{Attempts, Call, Content, Download, Downstream};
 
@@ -38,7 +39,7 @@ pub(crate) async fn ask(
     request: &Parts,
     client_headers: HeaderMap,
     downstream: Downstream<'_>,
-) -> Result<Permission, EarlyResponse> {
+) -> Result<Permission, Refusal> {
     let url = original_url(request, &client_headers);
     let call = Call {
         pool: &backend.pool,
@@ -50,26 +51,47 @@ pub(crate) async fn ask(
         is_websocket: false,
         started: Instant::now(),
     };
-    let response = call.exchange(&mut Attempts::default()).await.map_err(|_| Reason::AuthUnavailable)?;
+
+    let mut attempts = Attempts::default();
+    let response = call.exchange(&mut attempts).await.map_err(|reason| {
+        let why = attempts.cause.as_deref().unwrap_or(reason.meaning());
+        Refusal::new(Reason::AuthUnavailable, format!("{} has not answered: {why}", backend.name))
+    })?;
 
     let status = response.status();
     if status.is_success() {
         return Ok(read_permission(auth, response).await);
     }
+
+    let cause = format!("{} has answered {status}", backend.name);
     if status.is_server_error() {
-        return Err(Reason::AuthUnavailable.into());
+        return Err(Refusal::new(Reason::AuthUnavailable, cause));
     }
 
     if status == StatusCode::UNAUTHORIZED
         && let Some(sign_in) = &auth.sign_in
     {
-        let return_to: String = form_urlencoded::byte_serialize(url.as_bytes()).collect();
-        let location = header_value(&format!("{}{return_to}", sign_in.0))?;
+        let location = sign_in_location(sign_in, &request.uri.to_string(), &url)?;
         let mut redirect = local_response_with(Reason::SignIn, header::LOCATION, location);
         append_cookies(&mut redirect, cookies(response.headers()));
-        return Err(redirect.into());
+        return Err(Refusal::new(redirect, cause));
     }
-    Err(with_reason(response.map(Source::Backend), Reason::AuthRefused).into())
+    Err(Refusal::new(with_reason(response.map(Source::Backend), Reason::AuthRefused), cause))
+}
+
+/// The sign-in page with the way back. A page at a path gets a path, because oauth2-proxy ignores a URL by default.
+fn sign_in_location(sign_in: &SignIn, target: &str, url: &str) -> Result<HeaderValue, Reason> {
+    let way_back = if is_local_path(&sign_in.0) && is_local_path(target) { target } else { url };
+    let encoded: String = form_urlencoded::byte_serialize(way_back.as_bytes()).collect();
+    header_value(&format!("{}{encoded}", sign_in.0))
+}
+
+/// Whether a reference stays on its host. Browsers read a host after `//` or `/\`, and they skip tabs and line breaks.
+/// The sign-in page may decode the reference once more.
+fn is_local_path(reference: &str) -> bool {
+    let Some(rest) = reference.strip_prefix('/') else { return false };
+    let rest = rest.to_ascii_uppercase();
+    !["/", "\\", "%2F", "%5C", "%09", "%0A", "%0D"].iter().any(|start| rest.starts_with(start))
 }
 
 fn original_url(request: &Parts, client_headers: &HeaderMap) -> String {

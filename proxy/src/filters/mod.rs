@@ -1,15 +1,19 @@
-//! The filters that need input, output or much memory: authentication, compression and the cache.
+//! The filters that need input, output or much memory: authentication, compression, the cache and reports of faults.
 
 mod cache;
 mod compress;
+mod faults;
 mod forward_auth;
 mod passwords;
+mod refusal;
 mod tokens;
 
 pub(crate) use cache::{CacheKey, CacheStatus, Lookup, SharedCache};
-pub(crate) use compress::compress;
+pub(crate) use compress::{compress, must_ask_for_whole};
+pub(crate) use faults::injected_faults;
 pub(crate) use forward_auth::{Permission, ask as ask_forward_auth};
 pub(crate) use passwords::Passwords;
+pub(crate) use refusal::Refusal;
 pub(crate) use tokens::Issuers;
 
 use hyper::HeaderMap;

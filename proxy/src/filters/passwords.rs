@@ -14,6 +14,7 @@ use overlay_routes::rule::User;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::refusal::Refusal;
 use crate::digest;
 
 /// The most checks that wait.
@@ -57,18 +58,23 @@ impl Passwords {
     pub(crate) async fn check(
         &self,
         users: &[User],
+        realm: &str,
         headers: &HeaderMap,
         client: IpAddr,
-    ) -> Result<HeaderValue, Reason> {
-        let encoded = super::credentials(headers, "Basic").ok_or(Reason::Unauthenticated)?;
-        let credentials = STANDARD.decode(encoded).map_err(|_| Reason::Unauthenticated)?;
-        let colon = credentials.iter().position(|byte| *byte == b':').ok_or(Reason::Unauthenticated)?;
+    ) -> Result<HeaderValue, Refusal> {
+        let missing = || Refusal::of_password(realm, "the request has no password, or several");
+        let malformed = || Refusal::of_password(realm, "the credentials are not NAME:PASSWORD in Base64");
+        let unknown_user = || Refusal::of_password(realm, "the user is not in `basic_auth`");
+
+        let encoded = super::credentials(headers, "Basic").ok_or_else(missing)?;
+        let credentials = STANDARD.decode(encoded).map_err(|_| malformed())?;
+        let colon = credentials.iter().position(|byte| *byte == b':').ok_or_else(malformed)?;
         let name = &credentials[..colon];
         let password = &credentials[colon + 1..];
 
         // An unknown user is checked against another's hash, so that it takes as long as a known one.
         let user = users.iter().find(|user| user.name.as_bytes() == name);
-        let hash = &user.or(users.first()).ok_or(Reason::Unauthenticated)?.hash;
+        let hash = &user.or(users.first()).ok_or_else(unknown_user)?.hash;
         let key = digest::fingerprint(&[hash.as_bytes(), &credentials].concat());
 
         if !self.is_known(&key) {
@@ -77,15 +83,16 @@ impl Passwords {
 
             // A request further up the queue may have had the same password.
             if !self.is_known(&key) {
-                let _worker = verify(password.to_vec(), hash.clone(), worker).await?;
+                let verified = verify(password.to_vec(), hash.clone(), worker).await;
                 if user.is_some() {
+                    let _worker = verified.ok_or_else(|| Refusal::of_password(realm, "the password is wrong"))?;
                     self.remember(key);
                 }
             }
         }
 
-        let user = user.ok_or(Reason::Unauthenticated)?;
-        HeaderValue::from_bytes(user.name.as_bytes()).map_err(|_| Reason::Unauthenticated)
+        let user = user.ok_or_else(unknown_user)?;
+        HeaderValue::from_bytes(user.name.as_bytes()).map_err(|_| malformed())
     }
 
     fn is_known(&self, key: &str) -> bool {
@@ -115,10 +122,11 @@ impl Passwords {
 }
 
 /// Runs bcrypt on another thread. That holds the permit meanwhile, so a client cannot free it by leaving.
-async fn verify(password: Vec<u8>, hash: String, worker: OwnedSemaphorePermit) -> Result<OwnedSemaphorePermit, Reason> {
+/// The permit comes back if the password is right.
+async fn verify(password: Vec<u8>, hash: String, worker: OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
     let task = tokio::task::spawn_blocking(move || match bcrypt::verify(password, &hash) {
-        Ok(true) => Ok(worker),
-        Ok(false) | Err(_) => Err(Reason::Unauthenticated),
+        Ok(true) => Some(worker),
+        Ok(false) | Err(_) => None,
     });
-    task.await.unwrap_or(Err(Reason::Unauthenticated))
+    task.await.ok()?
 }

@@ -5,14 +5,16 @@ use std::sync::Arc;
 
 use anyhow::anyhow;
 use hyper::HeaderMap;
+use hyper::header::AUTHORIZATION;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_routes::Reason;
-use overlay_routes::jwt::{Jwt, Key, KeyAge, Keys, Token};
+use overlay_routes::jwt::{Jwt, Key, KeyAge, Keys, Rejection, Token};
 use overlay_routes::values::Url;
 use parking_lot::Mutex;
 use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 
+use super::refusal::Refusal;
 use crate::board::problem;
 use crate::clock::{now_ms, unix_ms};
 use crate::upstream::{Fetcher, Trust};
@@ -23,6 +25,9 @@ const FETCH_EVERY_MS: u64 = 5000;
 const UNUSED_MS: u64 = 3_600_000;
 /// How long `status` shows a failed fetch.
 const FAILURE_SHOWN_MS: u64 = 60_000;
+/// The values of `alg` that [`is_signed_by`] knows.
+const ALGORITHMS: [&str; 10] =
+    ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA", "Ed25519"];
 
 /// The issuers' keys, by URL and by the servers that may supply them.
 #[derive(Debug, Default)]
@@ -47,24 +52,32 @@ impl Issuers {
     pub(crate) async fn check(
         &self,
         jwt: &Jwt,
+        realm: &str,
         hosts: Option<&[String]>,
         headers: &HeaderMap,
         fetcher: &'static Fetcher,
-    ) -> Result<HeaderMap, Reason> {
-        let token = super::credentials(headers, "Bearer").and_then(Token::parse);
-        let token = token.filter(|token| jwt.accepts(token, unix_ms() / 1000)).ok_or(Reason::Unauthenticated)?;
+    ) -> Result<HeaderMap, Refusal> {
+        let refuse = |rejection| Refusal::of_token(realm, rejection);
+        let token = bearer_token(headers).map_err(refuse)?;
+        jwt.check_claims(&token, unix_ms() / 1000).map_err(refuse)?;
 
         let fetched = match &jwt.keys_url {
-            Some(url) => self.keys(url, Trust::new(jwt.ca.as_ref(), hosts), &token, fetcher).await,
+            Some(url) => Some(self.keys(url, Trust::new(jwt.ca.as_ref(), hosts), &token, fetcher).await?),
             None => None,
         };
         let keys = jwt.keys.as_ref().or(fetched.as_deref()).ok_or(Reason::AuthUnavailable)?;
 
-        let is_signed = token.candidates(keys).any(|key| is_signed_by(&token, key));
-        is_signed.then(|| jwt.headers(&token).collect()).ok_or(Reason::Unauthenticated)
+        check_signature(&token, keys).map_err(refuse)?;
+        Ok(jwt.headers(&token).collect())
     }
 
-    async fn keys(&self, url: &Url, trust: Trust, token: &Token<'_>, fetcher: &'static Fetcher) -> Option<Arc<Keys>> {
+    async fn keys(
+        &self,
+        url: &Url,
+        trust: Trust,
+        token: &Token<'_>,
+        fetcher: &'static Fetcher,
+    ) -> Result<Arc<Keys>, Refusal> {
         let issuer = Arc::clone(self.0.lock().entry((url.0.to_string(), trust.clone())).or_default());
         let Known { keys, fetched_ms, tried_ms, .. } = issuer.known.lock().clone();
         let has_key = keys.as_ref().is_some_and(|keys| token.candidates(keys).next().is_some());
@@ -80,13 +93,20 @@ impl Issuers {
                 drop(fetching);
             });
         }
-        if has_key && age != KeyAge::Stale {
-            return keys;
+        if has_key
+            && age != KeyAge::Stale
+            && let Some(keys) = keys
+        {
+            return Ok(keys);
         }
 
         // The request waits for the fetch in flight, if there is one.
         drop(issuer.fetching.lock().await);
-        issuer.known.lock().keys.clone()
+        let Known { keys, failure, .. } = issuer.known.lock().clone();
+        keys.ok_or_else(|| Refusal {
+            response: Reason::AuthUnavailable.into(),
+            cause: failure.map(|why| format!("the keys cannot be fetched: {why}")),
+        })
     }
 
     /// The recent failures to fetch keys.
@@ -125,6 +145,26 @@ impl Issuer {
             known.fetched_ms = now_ms();
         }
     }
+}
+
+fn bearer_token(headers: &HeaderMap) -> Result<Token<'_>, Rejection> {
+    if headers.get_all(AUTHORIZATION).iter().count() > 1 {
+        return Err(Rejection::Repeated);
+    }
+    Token::try_from(super::credentials(headers, "Bearer").ok_or(Rejection::Missing)?)
+}
+
+fn check_signature(token: &Token<'_>, keys: &Keys) -> Result<(), Rejection> {
+    if !ALGORITHMS.contains(&token.algorithm.as_str()) {
+        return Err(Rejection::Algorithm);
+    }
+    if token.candidates(keys).next().is_none() {
+        return Err(Rejection::UnknownKey);
+    }
+    if !token.candidates(keys).any(|key| is_signed_by(token, key)) {
+        return Err(Rejection::Signature);
+    }
+    Ok(())
 }
 
 /// Whether a key has signed a token. The key's kind limits the algorithms, so `none` and HMAC never pass.

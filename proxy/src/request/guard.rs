@@ -2,7 +2,7 @@
 
 use std::hash::BuildHasher as _;
 
-use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
+use hyper::header::{self, HeaderMap, HeaderName};
 use overlay_routes::limit::{By, client_key};
 use overlay_routes::rewrite::{Redirect, Scheme};
 use overlay_routes::{Reason, cors, forwarded};
@@ -10,12 +10,12 @@ use overlay_routes::{Reason, cors, forwarded};
 use super::context::{RequestContext, Route};
 use super::mode::{Mode, Network};
 use crate::clock::now_ms;
-use crate::filters::{Permission, ask_forward_auth};
+use crate::filters::{Permission, Refusal, ask_forward_auth};
 use crate::response::{EarlyResponse, ProxyResponse, append_cookies, local_response_with};
 
 /// Applies the rule's guards. It returns a permission if the rule authenticates.
 pub(super) async fn check(
-    context: &RequestContext<'_>,
+    context: &mut RequestContext<'_>,
     route: &Route,
 ) -> Result<Option<Box<Permission>>, EarlyResponse> {
     let rule = route.rule();
@@ -33,7 +33,13 @@ pub(super) async fn check(
 
     let mut permission = None;
     if rule.authenticates() {
-        permission = Some(Box::new(Box::pin(authenticate(context, route)).await?));
+        match Box::pin(authenticate(context, route)).await {
+            Ok(granted) => permission = Some(Box::new(granted)),
+            Err(Refusal { response, cause }) => {
+                context.record.describe(|line| line.cause = cause);
+                return Err(response);
+            }
+        }
     }
 
     if let Some(redirect) = &rule.redirect {
@@ -110,22 +116,20 @@ fn limited_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Optio
 }
 
 /// Checks the password, the token and the authentication service. The request must pass all that the rule has.
-async fn authenticate(context: &RequestContext<'_>, route: &Route) -> Result<Permission, EarlyResponse> {
+async fn authenticate(context: &RequestContext<'_>, route: &Route) -> Result<Permission, Refusal> {
     let RequestContext { shared, caller, head, client, .. } = context;
     let rule = route.rule();
     let realm = &route.compiled.name;
     let mut identity = HeaderMap::new();
 
     if !rule.basic_auth.is_empty() {
-        let checked = shared.passwords.check(&rule.basic_auth, &head.headers, client.address).await;
-        let user = checked.map_err(|reason| refusal(reason, format!("Basic realm=\"{realm}\", charset=\"UTF-8\"")))?;
+        let user = shared.passwords.check(&rule.basic_auth, realm, &head.headers, client.address).await?;
         identity.insert(forwarded::USER, user);
     }
 
     if let Some(jwt) = &rule.jwt {
         let key_hosts = shared.tables.load().limits_servers().then_some(&route.compiled.site.settings.hosts[..]);
-        let checked = shared.issuers.check(jwt, key_hosts, &head.headers, &shared.fetcher).await;
-        let claims = checked.map_err(|reason| refusal(reason, format!("Bearer realm=\"{realm}\"")))?;
+        let claims = shared.issuers.check(jwt, realm, key_hosts, &head.headers, &shared.fetcher).await?;
         identity.extend(claims);
     }
 
@@ -140,16 +144,6 @@ async fn authenticate(context: &RequestContext<'_>, route: &Route) -> Result<Per
 
     permission.identity.extend(identity);
     Ok(permission)
-}
-
-/// The response to failed authentication. It carries the challenge only if other credentials could help.
-fn refusal(reason: Reason, challenge: String) -> EarlyResponse {
-    match HeaderValue::try_from(challenge) {
-        Ok(challenge) if reason == Reason::Unauthenticated => {
-            local_response_with(reason, header::WWW_AUTHENTICATE, challenge).into()
-        }
-        _ => reason.into(),
-    }
 }
 
 fn redirect_response(

@@ -2,6 +2,7 @@
 
 use tokio::time::Instant;
 
+use super::{SignIn, sign_in_location};
 use crate::testing::{Kind, serve};
 
 const RULE: &str = "forward_auth = { to = 'auth', path = '/auth', copy = ['x-email'], sign_in = '/start?rd=' }";
@@ -30,11 +31,12 @@ async fn request_without_approval_reaches_no_backend() {
     let auth = proxy.add_backend("auth");
 
     auth.behave("401");
-    assert_eq!(proxy.request("GET web/a", &[]).await.header("location"), "/start?rd=http%3A%2F%2Fweb%2Fa");
+    assert_eq!(proxy.request("GET web/a", &[]).await.header("location"), "/start?rd=%2Fa");
     auth.behave("403");
     assert_eq!(proxy.request("GET web", &[]).await.verdict(), (403, "auth_refused"));
     auth.behave("500");
     assert_eq!(proxy.request("GET web", &[]).await.verdict(), (503, "auth_unavailable"));
+    assert_eq!(proxy.last_logged().await.cause.unwrap(), "auth has answered 500 Internal Server Error");
 
     auth.behave("hold");
     let began = Instant::now();
@@ -59,4 +61,19 @@ async fn session_cookie_reaches_the_client_and_no_shared_cache() {
 
     auth.behave("401");
     assert_eq!(proxy.request("GET web", &cookie).await.header("set-cookie"), "s=1");
+}
+
+#[test]
+fn way_back_is_a_path_only_if_it_cannot_lead_to_another_host() {
+    for (page, target, way_back) in [
+        ("/start?rd=", "/a?b=1&c", "%2Fa%3Fb%3D1%26c"),
+        ("https://login.test/?rd=", "/a", "URL"),
+        ("//login.test/?rd=", "/a", "URL"),
+        ("/start?rd=", "//other.test", "URL"),
+        ("/start?rd=", "/\\other.test", "URL"),
+        ("/start?rd=", "/%2fother.test", "URL"),
+    ] {
+        let location = sign_in_location(&SignIn(page.to_owned()), target, "URL").unwrap();
+        assert_eq!(location, format!("{page}{way_back}"));
+    }
 }

@@ -97,8 +97,44 @@ async fn unreachable_issuer_closes_the_site_and_is_reported_for_a_minute() {
     require_tokens(&mut proxy, &key).kill().await;
 
     assert_eq!(status_with(&proxy, &key).await, 503);
+    assert!(proxy.last_logged().await.cause.unwrap().starts_with("the keys cannot be fetched"));
     assert_eq!(proxy.shared.issuers.problems().len(), 1);
 
     sleep_secs(60).await;
     assert!(proxy.shared.issuers.problems().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_token_names_the_failed_check_to_the_client_and_in_the_log() {
+    in_every_mode("", async |mut proxy, _backend| {
+        let key = SigningKey::new("a", 1);
+        let _issuer = require_tokens(&mut proxy, &key);
+        let with_claim = |name: &str, value: Value| {
+            let mut claims = claims();
+            claims[name] = value;
+            key.authorization(claims)
+        };
+
+        for (authorization, words) in [
+            (with_claim("aud", json!("bank")), "(aud)"),
+            (with_claim("iss", json!("other")), "(iss)"),
+            (with_claim("exp", json!(1000)), "has expired"),
+            (with_claim("exp", Value::Null), "no expiry"),
+            (with_claim("nbf", json!(3_900_000_000u64)), "(nbf)"),
+            (SigningKey::new("b", 1).authorization(claims()), "(kid)"),
+            (SigningKey::new("a", 2).authorization(claims()), "signature"),
+            ("Authorization: Bearer opaque".to_owned(), "not a signed"),
+        ] {
+            let response = proxy.request("GET web", &[&authorization]).await;
+            let cause = proxy.last_logged().await.cause.unwrap();
+            assert!(cause.contains(words), "{cause}");
+
+            let challenge = format!(r#"Bearer realm="web", error="invalid_token", error_description="{cause}""#);
+            assert_eq!(response.header("www-authenticate"), challenge);
+            assert_eq!(response.body, format!("unauthenticated: {cause}\n").as_bytes());
+        }
+
+        assert_eq!(proxy.request("GET web", &[]).await.header("www-authenticate"), r#"Bearer realm="web""#);
+    })
+    .await;
 }

@@ -140,3 +140,16 @@ async fn redirect_keeps_the_called_port_except_at_a_site() {
         assert_eq!(response.header("location"), location);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_the_log_tells_an_unknown_user_from_a_wrong_password() {
+    let (proxy, _backend) = serve(Kind::Site, BASIC_AUTH);
+
+    let known = proxy.request("GET web", &[&authorization("ann:open")]).await;
+    assert_eq!(proxy.last_logged().await.cause.unwrap(), "the password is wrong");
+    let unknown = proxy.request("GET web", &[&authorization("bob:open")]).await;
+    assert_eq!(proxy.last_logged().await.cause.unwrap(), "the user is not in `basic_auth`");
+
+    assert_eq!(known.body, unknown.body);
+    assert_eq!(known.header("www-authenticate"), unknown.header("www-authenticate"));
+}

@@ -162,6 +162,7 @@ fn retries_and_faults_reach_the_proxy_for_their_paths_only() -> Result<()> {
     let backend = mesh.backend(server, "shaky")?;
     let retry = "[[rule]]\npath = '/again'\nretry = { statuses = [500], attempts = 2 }";
     let fault = "[[rule]]\npath = '/broken'\nfault.status = 418";
+    mesh.lab.expect_problems(&["MESH_FAULT_INJECTED"]);
     mesh.route("shaky", &format!("{retry}\n{fault}"))?;
 
     let mut wire = call(&client.view, address)?;

@@ -73,6 +73,9 @@ fn advised_commands_add_what_is_missing_and_keep_the_rest() -> Result<()> {
         assert_eq!(follow_on_h1(code)?, ["edge.ports=[80,443]"]);
     }
 
+    edge.ctl("site set shop.test --set fault.status=500")?;
+    assert_eq!(follow_on_h1("SITE_FAULT_INJECTED")?, ["shop.test.fault"]);
+
     edge.ctl("service add many --lb random")?;
     for port in 1..=overlay_wire::service::MAX_PORTS as u16 + 1 {
         register("many", port, None)?;

@@ -1,0 +1,96 @@
+//! Reports the rules that have a `fault`, so that one left over from a test is noticed.
+
+use std::collections::BTreeMap;
+
+use overlay_control::ProblemCode;
+use overlay_control::api::Problem;
+use overlay_routes::rule::Fault;
+
+use crate::board::{MAX_SHOWN, problem};
+use crate::tables::{CompiledSite, Tables};
+
+/// One fallback for each site or service that injects faults, in the order of their names.
+pub(crate) fn injected_faults(tables: &Tables) -> Vec<Problem> {
+    let mut by_name = BTreeMap::new();
+
+    for compiled in tables.sites.values().chain(tables.listeners.sites()) {
+        if let Some(fallback) = fallback(compiled, Owner::Site) {
+            by_name.insert(&compiled.name, fallback);
+        }
+    }
+
+    let entrances = tables.mesh.entrances.values().filter(|entrance| !entrance.is_ending());
+    for compiled in entrances.flat_map(|entrance| entrance.sites()) {
+        if let Some(fallback) = fallback(compiled, Owner::Service) {
+            by_name.insert(&compiled.name, fallback);
+        }
+    }
+
+    by_name.into_values().take(MAX_SHOWN).collect()
+}
+
+#[derive(Clone, Copy)]
+enum Owner {
+    Site,
+    Service,
+}
+
+fn fallback(compiled: &CompiledSite, owner: Owner) -> Option<Problem> {
+    let CompiledSite { name, site, .. } = compiled;
+    // The default rule is the last, and the others may only have inherited its fault.
+    let index = site.rules.iter().rposition(|rule| rule.fault.as_deref().is_some_and(|fault| percent(fault) > 0.0))?;
+    let fault = site.rules[index].fault.as_deref()?;
+    let is_default = site.is_default_rule(index);
+
+    let code = match owner {
+        Owner::Site => ProblemCode::SiteFaultInjected,
+        Owner::Service => ProblemCode::MeshFaultInjected,
+    };
+    let remedy = match owner {
+        Owner::Site if is_default => format!("`overlayctl site set '{name}' --unset fault`"),
+        Owner::Service if is_default => format!("`overlayctl service set {name} --http-unset fault`"),
+        Owner::Site | Owner::Service => {
+            "remove `fault` from the rule, or in Kubernetes from its RoutePolicy".to_owned()
+        }
+    };
+
+    let what = format!("requests for {name} get {} on purpose", effect(fault)?);
+    let why = format!("the rule {} has a `fault` for {} % of its requests", site.rule_name(index), percent(fault));
+    Some(problem(code, what, why, format!("when the test is over, {remedy}")))
+}
+
+fn percent(fault: &Fault) -> f64 {
+    fault.percent.unwrap_or(100.0)
+}
+
+fn effect(fault: &Fault) -> Option<String> {
+    match (fault.delay, fault.status) {
+        (Some(delay), Some(status)) => Some(format!("a delay of {delay} and the status {status}")),
+        (Some(delay), None) => Some(format!("a delay of {delay}")),
+        (None, Some(status)) => Some(format!("the status {status}")),
+        (None, None) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Kind, serve};
+
+    #[tokio::test(start_paused = true)]
+    async fn fault_is_reported_until_it_is_removed() {
+        for (kind, keys, remedy) in [
+            (Kind::Site, "fault.status = 500", "site set 'web' --unset fault"),
+            (Kind::Site, "[[rule]]\npath = '/a'\nfault.status = 500", "from the rule"),
+            (Kind::Gateway, "fault.status = 500", "RoutePolicy"),
+            (Kind::Mesh, "fault.status = 500", "service set web --http-unset fault"),
+        ] {
+            let (mut proxy, _backend) = serve(kind, keys);
+            let [fallback] = &proxy.shared.fallbacks()[..] else { panic!("{kind:?} does not report {keys}") };
+            assert_eq!(fallback.what, "requests for web get the status 500 on purpose");
+            assert!(fallback.next.contains(remedy), "{fallback:?}");
+
+            proxy.define("web", "to = 'web'");
+            assert_eq!(proxy.shared.fallbacks(), []);
+        }
+    }
+}
