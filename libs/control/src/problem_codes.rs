@@ -364,6 +364,9 @@ problem_codes! {
     AesUnused "AES_UNUSED" Fallback Flows
         "Yes, with WireGuard's own cipher."
         "[Set `cipher` on both hosts](../guide/encryption.md#when-a-pair-stays-with-wireguard), or remove it.";
+    ClientCertificate "CLIENT_CERTIFICATE" Fallback Flows
+        "Yes, but a site has refused a client's certificate in the last five minutes."
+        "Nothing for a stranger. Otherwise see [which ones pass](proxy.md#certificates-of-clients-and-instances).";
     DnsUnguarded "DNS_UNGUARDED" Fallback Flows
         "Yes, but while the daemon is stopped a local user could answer containers' DNS queries."
         "Use a kernel with `nft_socket`.";
@@ -382,6 +385,9 @@ problem_codes! {
     JoiningRefused "JOINING_REFUSED" Fallback Flows
         "Yes, more slowly."
         "Update the kernel.";
+    MeshFaultInjected "MESH_FAULT_INJECTED" Fallback Flows
+        "Yes, but a service's `fault` delays or fails requests on purpose."
+        "Remove the key when the test is over.";
     NamesLeftOut "NAMES_LEFT_OUT" Fallback Flows
         "Yes, but other hosts do not find the named containers by some of their names."
         "Use fewer aliases, of letters, digits, dots and dashes.";
@@ -409,6 +415,9 @@ problem_codes! {
     ShortcutRefused "SHORTCUT_REFUSED" Fallback Flows
         "Yes, but the daemon carries what containers send, which is slower."
         "See the message from `nft`.";
+    SiteFaultInjected "SITE_FAULT_INJECTED" Fallback Flows
+        "Yes, but a site's `fault` delays or fails requests on purpose."
+        "Remove the key when the test is over.";
     TakeOverFailed "TAKE_OVER_FAILED" Fallback Flows
         "Yes, with the old release and the old settings."
         "Correct what the message names, and [upgrade](../guide/operations.md#upgrade) again.";

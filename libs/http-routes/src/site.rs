@@ -218,10 +218,16 @@ impl Site {
         self.index.is_evaded_by(&self.rules, head)
     }
 
+    /// Whether a rule is made of the site's own keys.
+    #[must_use]
+    pub fn is_default_rule(&self, at: usize) -> bool {
+        self.has_default && at + 1 == self.rules.len()
+    }
+
     /// The name or the number of a rule.
     #[must_use]
     pub fn rule_name(&self, at: usize) -> String {
-        let is_default = self.has_default && at + 1 == self.rules.len();
+        let is_default = self.is_default_rule(at);
         let name = self.rules.get(at).and_then(|rule| rule.name.clone());
         name.unwrap_or_else(|| if is_default { "default".to_owned() } else { (at + 1).to_string() })
     }

@@ -103,6 +103,7 @@ impl Subscriber for MeshSubscriber {
         self.shared.tickets.sweep(now_ms);
 
         self.shared.board.set_problems("issuers", self.shared.issuers.problems());
+        self.shared.board.set_problems("warnings", self.shared.fallbacks());
         let overload = self.shared.clients.problems(Deployment::Mesh, &self.shared.tables.load().settings);
         self.shared.board.set_problems("clients", overload);
     }

@@ -94,6 +94,7 @@ impl Subscriber for SitesSubscriber {
             board.set_problems("tables", self.compiler.problems(now_ms()));
         }
         board.set_problems("issuers", self.shared.issuers.problems());
+        board.set_problems("warnings", self.shared.fallbacks());
 
         let tables = self.shared.tables.load();
         board.set_problems(

@@ -136,7 +136,7 @@ impl Follower {
         self.compiler.sweep(now_ms());
 
         let problems = self.compiler.problems().chain(port_problems).chain(shared.issuers.problems());
-        let problems: Vec<_> = problems.take(MAX_SHOWN).collect();
+        let problems: Vec<_> = problems.chain(shared.fallbacks()).take(MAX_SHOWN).collect();
         shared.board.set_problems("tables", problems.clone());
 
         // Counts from before the controller asked for them are discarded.

@@ -18,7 +18,7 @@ use super::context::{RequestContext, Route};
 use super::destination::Destination;
 use super::mode::Mode;
 use super::{mirror, tunnel};
-use crate::filters::{CacheKey, CacheStatus, Lookup};
+use crate::filters::{CacheKey, CacheStatus, Lookup, must_ask_for_whole};
 use crate::observe::{Event, Record};
 use crate::protocol::{RequestBody, Requester};
 use crate::response::{EarlyResponse, ProxyResponse, Source, local_response};
@@ -51,6 +51,14 @@ pub(super) async fn fetch(
         if let Ok(response) = &result
             && let CacheUse::Lookup(lookup) = &mut cache_use
             && lookup.must_ask_again(&mut context.head.headers, response.status(), response.headers())
+        {
+            continue;
+        }
+        if let Ok(response) = &result
+            && route.rule().compress
+            && context.head.method.is_safe()
+            && content.upload().is_none()
+            && must_ask_for_whole(&mut context.head.headers, response.status(), response.headers())
         {
             continue;
         }

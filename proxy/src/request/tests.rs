@@ -140,7 +140,7 @@ async fn text_is_compressed_for_clients_that_accept_it() {
         let mut unpacked = String::new();
         GzDecoder::new(&response.body[..]).read_to_string(&mut unpacked).unwrap();
         assert_eq!(unpacked, page);
-        assert_eq!(response.header("etag"), "W/\"1\"");
+        assert_eq!(response.header("etag"), "\"1\"");
 
         let response = proxy.request("GET web", &[html, "Accept-Encoding: gzip;q=0"]).await;
         assert_eq!(response.body, page.as_bytes());

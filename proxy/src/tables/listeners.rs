@@ -48,6 +48,10 @@ impl Listeners {
         self.0.keys().copied()
     }
 
+    pub(crate) fn sites(&self) -> impl Iterator<Item = &Arc<CompiledSite>> {
+        self.0.values().flat_map(Names::values).flat_map(|listener| listener.sites.values())
+    }
+
     /// The listener with the narrowest name that covers a host. No other sees the host's requests.
     pub(crate) fn find(&self, port: PortKey, host: &str) -> Option<&GatewayListener> {
         self.0.get(&port)?.find(host)

@@ -46,6 +46,10 @@ impl Entrance {
         namespace.and_then(|namespace| self.sites.get(namespace)).or_else(|| self.sites.get(""))
     }
 
+    pub(crate) fn sites(&self) -> impl Iterator<Item = &Arc<CompiledSite>> {
+        self.sites.values()
+    }
+
     pub(crate) fn is_ending(&self) -> bool {
         self.service.is_ending
     }

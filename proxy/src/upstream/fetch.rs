@@ -100,7 +100,8 @@ impl Fetcher {
         let socket = dial_any(addresses).await?;
         let ca = trust.authorities.clone().map(Certificates);
         let config = tls::for_servers(ca.as_ref(), tls::HTTP1)?;
-        Ok(connect::secure(socket, &config, host.to_owned().try_into()?).await?)
+        let secured = connect::secure(socket, &config, host.to_owned().try_into()?).await;
+        secured.map_err(|error| anyhow!(tls::Failure::of_server(&error).explain(tls::Peer::OutsideServer)))
     }
 
     async fn locate(&self, host: &str, port: u16, trusted: Option<Vec<String>>) -> Result<Vec<SocketAddr>> {

@@ -38,12 +38,19 @@ impl ProxyKind {
     fn problem_codes(self) -> &'static [ProblemCode] {
         match self {
             Self::Sites => &[
+                ProblemCode::ClientCertificate,
+                ProblemCode::SiteFaultInjected,
                 ProblemCode::ProxyFault,
                 ProblemCode::SiteCertificate,
                 ProblemCode::SiteInvalid,
                 ProblemCode::SiteUnserved,
             ],
-            Self::Mesh => &[ProblemCode::ProxyFault, ProblemCode::SiteInvalid, ProblemCode::MeshUnserved],
+            Self::Mesh => &[
+                ProblemCode::MeshFaultInjected,
+                ProblemCode::ProxyFault,
+                ProblemCode::SiteInvalid,
+                ProblemCode::MeshUnserved,
+            ],
         }
     }
 

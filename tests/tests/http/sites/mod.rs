@@ -19,8 +19,8 @@ use std::sync::MutexGuard;
 static LAB: SharedLab<Edge> = SharedLab::new();
 const TOOLS: [(&str, &str); 3] =
     [("command -v dig", "bind9-dnsutils"), ("command -v curl", "curl"), ("command -v openssl", "openssl")];
-/// Tests leave their sites behind, without instances.
-const LEFT_BEHIND: [&str; 1] = ["SITE_UNSERVED"];
+/// Tests leave their sites behind without instances, and refused clients stay in `status`.
+const LEFT_BEHIND: [&str; 2] = ["SITE_UNSERVED", "CLIENT_CERTIFICATE"];
 
 /// The shared lab, with proxies on h1 and h2.
 fn edge() -> Option<MutexGuard<'static, Edge>> {

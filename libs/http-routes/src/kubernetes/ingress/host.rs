@@ -242,7 +242,7 @@ impl<'a> Builder<'a> {
                 _ => self.auth_on_same_host(auth)?,
             };
             route.auth = Some(backend.into());
-            route.rule.forward_auth = Some(auth.rule.clone().map_err(Refusal::InvalidRule)?.into());
+            route.rule.forward_auth = Some(auth.rule_for(&main.path.host).map_err(Refusal::InvalidRule)?.into());
         }
         Ok(route)
     }

@@ -1,5 +1,6 @@
 //! The settings that the annotations of an Ingress stand for.
 
+use crate::names::is_host_name;
 use crate::rewrite::Template;
 use crate::rule::{ForwardAuth, Protocol, Rule, ValueMatch};
 use crate::values::{Field, Invalid};
@@ -66,6 +67,24 @@ pub(crate) struct AuthService {
     pub(crate) path: String,
     /// The value of a rule's `forward_auth`. An invalid one closes the paths, but redirects to HTTPS still apply.
     pub(crate) rule: Result<ForwardAuth, Invalid>,
+    /// Whether `auth-signin` asks for the client's whole URL in `rd=`.
+    pub(crate) returns_to_url: bool,
+}
+
+impl AuthService {
+    /// The value of `forward_auth` on one host. A sign-in page gets the whole URL only if it is named with a host.
+    pub(crate) fn rule_for(&self, host: &str) -> Result<ForwardAuth, Invalid> {
+        let mut rule = self.rule.clone()?;
+        if self.returns_to_url
+            && is_host_name(host)
+            && let Some(page) = &mut rule.sign_in
+            && page.0.starts_with('/')
+            && !page.0.starts_with("//")
+        {
+            page.0 = format!("//{host}{}", page.0);
+        }
+        Ok(rule)
+    }
 }
 
 /// The requests of a canary.

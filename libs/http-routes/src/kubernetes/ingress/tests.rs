@@ -112,6 +112,18 @@ fn defaults_and_units_are_those_of_ingress_nginx() {
 }
 
 #[test]
+fn sign_in_that_asks_for_the_whole_url_is_named_with_its_host() {
+    for (way_back, page) in [("$request_uri", "/in?rd="), ("$scheme://$host$request_uri", "//a.test/in?rd=")] {
+        let sign_in = format!("https://$host/in?rd={way_back}");
+        let auth = settings(&[("auth-url", "https://$host/auth"), ("auth-signin", &sign_in)]).auth.unwrap();
+
+        let written = json!(auth.rule_for("a.test").unwrap());
+        assert_eq!(written["sign_in"], page);
+        assert!(crate::values::read::<crate::rule::ForwardAuth>(written).is_ok());
+    }
+}
+
+#[test]
 fn oauth2_proxy_on_the_same_host_is_understood() {
     let sign_in = ("auth-signin", "https://$host/oauth2/start?rd=$escaped_request_uri");
     let auth = settings(&[("auth-url", "https://$host/oauth2/auth"), sign_in]).auth.unwrap();

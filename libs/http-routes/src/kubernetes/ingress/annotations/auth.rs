@@ -33,7 +33,7 @@ pub(super) fn service(reader: &mut Reader<'_>) -> Result<Option<AuthService>, Re
         return Ok(None);
     };
     reader.keyword("auth-method", "GET")?;
-    let sign_in = reader.parsed("auth-signin", "a URL whose only variables are in a final rd=", sign_in_url)?;
+    let sign_in = reader.parsed("auth-signin", "a URL whose only variables are in a final rd=", sign_in_page)?;
     let copied_headers = reader.list("auth-response-headers", "");
 
     let is_secure = url.scheme_str() == Some("https");
@@ -42,7 +42,8 @@ pub(super) fn service(reader: &mut Reader<'_>) -> Result<Option<AuthService>, Re
         port: url.port_u16().unwrap_or(if is_secure { 443 } else { 80 }),
         is_secure,
         path: url.path().to_owned(),
-        rule: forward_auth(&url, &copied_headers, sign_in.as_deref()),
+        rule: forward_auth(&url, &copied_headers, sign_in.as_ref().map(|page| page.url.as_str())),
+        returns_to_url: sign_in.is_some_and(|page| page.returns_to_url),
     }))
 }
 
@@ -72,7 +73,17 @@ fn auth_url(value: &str) -> Option<Uri> {
     (is_valid_host && matches!(url.scheme_str(), Some("http" | "https"))).then_some(url)
 }
 
-/// The URL up to `rd=`, after which the proxy appends the client's URL.
+struct SignInPage {
+    url: String,
+    returns_to_url: bool,
+}
+
+fn sign_in_page(value: &str) -> Option<SignInPage> {
+    let returns_to_url = value.split_once("rd=").is_some_and(|(_, way_back)| way_back.contains("$host"));
+    Some(SignInPage { url: sign_in_url(value)?, returns_to_url })
+}
+
+/// The URL up to `rd=`, after which the proxy appends the way back.
 fn sign_in_url(value: &str) -> Option<String> {
     let mut url = replace_variables(value);
     for scheme in ["https", "http"] {
