@@ -48,7 +48,7 @@ pub(crate) async fn ask(
         head: &subrequest(auth, backend, request, client_headers, &url)?,
         content: &Content::NONE,
         downstream,
-        is_websocket: false,
+        is_tunnel: false,
         started: Instant::now(),
     };
 

@@ -216,7 +216,7 @@ fn call<'a>(context: &'a RequestContext<'_>, route: &'a Route, backend: &'a Back
         head: &context.head,
         content,
         downstream: context.downstream(route),
-        is_websocket: tunnel::is_requested(context, route),
+        is_tunnel: tunnel::is_requested(context, route),
         started: context.record.started,
     }
 }

@@ -79,7 +79,7 @@ impl MirrorRequest {
             head: &self.head,
             content: &self.content,
             downstream,
-            is_websocket: false,
+            is_tunnel: false,
             started: Instant::now(),
         };
         let Ok(response) = call.exchange(&mut Attempts::default()).await else { return };

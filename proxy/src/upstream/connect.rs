@@ -125,6 +125,13 @@ impl Transport {
         self.tls.is_some()
     }
 
+    /// Explains an instance's refusal of the proxy's certificate. In TLS 1.3, that arrives after the handshake.
+    pub(super) fn explain_late_refusal(&self, error: &io::Error) -> Option<String> {
+        let peer = self.tls.as_ref()?.peer;
+        let failure = tls::Failure::of_server(error);
+        (failure == tls::Failure::CertificateRequired).then(|| failure.explain(peer))
+    }
+
     /// Opens a connection on which nothing of a request has been sent.
     pub(crate) async fn open(
         &self,

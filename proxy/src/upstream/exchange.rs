@@ -36,7 +36,8 @@ pub(crate) struct Call<'a> {
     pub(crate) head: &'a Parts,
     pub(crate) content: &'a Content,
     pub(crate) downstream: Downstream<'a>,
-    pub(crate) is_websocket: bool,
+    /// Whether the request may turn its connection into a tunnel.
+    pub(crate) is_tunnel: bool,
     pub(crate) started: Instant,
 }
 
@@ -83,7 +84,7 @@ impl Attempt<'_> {
 
     /// A tunnel passes the close on by itself, after the client's last bytes.
     fn has_client_closed(&self) -> bool {
-        !self.call.is_websocket && self.requester.is_some_and(|requester| requester.has_closed())
+        !self.call.is_tunnel && self.requester.is_some_and(|requester| requester.has_closed())
     }
 
     /// Passes the result on to the request's record and to the instance's.
@@ -152,8 +153,12 @@ impl Call<'_> {
         }
     }
 
+    fn is_in_mesh(&self) -> bool {
+        self.downstream.client_pool.is_some()
+    }
+
     fn speaks_http2(&self) -> bool {
-        self.transport.protocol.is_http2_for(self.head.version) && !self.is_websocket
+        self.transport.protocol.is_http2_for(self.head.version) && !self.is_tunnel
     }
 
     fn first_instance(&self, preferred: Option<Arc<Instance>>) -> Result<Arc<Instance>, Reason> {

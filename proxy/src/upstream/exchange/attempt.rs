@@ -60,11 +60,10 @@ pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptResu
 
 /// Answers `Expect` for an instance that ignores it. In the mesh, the client copes with that as it does without one.
 fn invite_body(attempt: &Attempt<'_>) {
-    let is_in_mesh = attempt.call.downstream.client_pool.is_some();
     if let Some(requester) = attempt.requester
         && requester.awaits_continue()
         && attempt.is_sent.load(Relaxed)
-        && !is_in_mesh
+        && !attempt.call.is_in_mesh()
     {
         requester.invite_body();
     }

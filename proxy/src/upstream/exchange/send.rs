@@ -52,7 +52,7 @@ fn copy_request<B>(call: &Call<'_>, body: B) -> Request<B> {
 }
 
 /// The innermost cause of an error, which is the most specific.
-fn root_cause(mut error: &dyn Error) -> &dyn Error {
+fn root_cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
     while let Some(source) = error.source() {
         error = source;
     }
@@ -66,7 +66,7 @@ fn normalise_response(call: &Call<'_>, response: &mut Response<Inbound>) -> Resu
     *response.version_mut() = Version::HTTP_11;
 
     let headers = response.headers_mut();
-    if is_switching && !(call.is_websocket && was_offered(headers, &call.head.headers)) {
+    if is_switching && !(call.is_tunnel && was_offered(headers, &call.head.headers)) {
         return Err("it has switched to a protocol that the client did not offer");
     }
     settle_framing(headers)?;

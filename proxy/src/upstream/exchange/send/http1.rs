@@ -52,12 +52,12 @@ pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptRes
     });
 
     let response = result.await.map_err(|mut error| match error.take_message() {
-        Some(_) => Failure::Unsent,
+        Some(_) => explain_close(attempt, Failure::Unsent, error.error()),
         None if error.error().is_parse() => attempt.fail(Failure::InvalidResponse, explain_invalid(error.error())),
         None if attempt.has_client_closed() && failure_if_closed != Failure::Expired => {
             Failure::Client(Reason::ClientLeft)
         }
-        None => attempt.fail(failure_if_closed, root_cause(error.error())),
+        None => explain_close(attempt, failure_if_closed, error.error()),
     })?;
 
     // After a response in HTTP/1.0, hyper would send the next request without its chunked body.
@@ -66,7 +66,7 @@ pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptRes
     let may_have_skipped_body = call.content.upload().is_some()
         && call.head.headers.contains_key(header::EXPECT)
         && !attempt.requester.is_some_and(|requester| requester.was_invited_by_instance());
-    if is_pooled && is_persistent && !may_have_skipped_body && !call.is_websocket {
+    if is_pooled && is_persistent && !may_have_skipped_body && !call.is_tunnel {
         lease.last_use = Some(LastUse { transport_id, responded_ms: now_ms() });
     }
     lease.http1 = Some(connection);
@@ -116,4 +116,15 @@ fn explain_invalid(error: &hyper::Error) -> String {
         return "the head of its response exceeds 128 KiB or 1,024 fields".to_owned();
     }
     format!("its response is not HTTP/1.1 ({error}); if it speaks TLS or HTTP/2, set `tls` or `protocol`")
+}
+
+fn explain_close(attempt: &Attempt<'_>, failure: Failure, error: &hyper::Error) -> Failure {
+    let cause = root_cause(error);
+    match cause.downcast_ref().and_then(|error| attempt.call.transport.explain_late_refusal(error)) {
+        // A connection that has served a request before is past its handshake, so this one may have been received.
+        Some(refusal) if matches!(failure, Failure::Unsent | Failure::Broken) => {
+            attempt.fail(Failure::Unreachable(Reason::BackendTls), refusal)
+        }
+        _ => attempt.fail(failure, cause),
+    }
 }
