@@ -61,7 +61,7 @@ impl Default for ProxyDefinition {
             public: Vec::new(),
             acme: None,
             trusted: Vec::new(),
-            keep_forwarded: true,
+            keep_forwarded: false,
             normalise_paths: Paths::AsSent,
             proxy_protocol: Vec::new(),
             ports: [80, 443],

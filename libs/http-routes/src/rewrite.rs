@@ -118,6 +118,11 @@ fn new_path(sent: &str, change: impl Fn(&str) -> String) -> Result<String, Reaso
         return normalised;
     }
 
+    // To some servers a NUL ends the path, and with it the rest of a template.
+    if sent.contains("%00") {
+        return normalised;
+    }
+
     let as_sent = change(sent);
     let can_escape = |reading: &String| reading.starts_with("//") || reading.split('/').any(|segment| segment == "..");
     match readings::of(&as_sent) {

@@ -90,7 +90,7 @@ pub(crate) async fn handle(
     };
     transform::response(&context, route.rule(), allowed_origin, &mut response);
 
-    if tunnel::is_requested(&context, &route) && tunnel::is_granted(&context, response.status()) {
+    if tunnel::is_granted(&context, response.status()) && tunnel::is_requested(&context, &route) {
         record_response(&mut context, &mut response);
         return tunnel::open(context, &route, response);
     }
@@ -140,9 +140,7 @@ async fn respond(
     let content = forward::accept_body(context, route, body)?;
     let cache_key = forward::cache_key(context, route);
     transform::request(context, route, destination.backend, identity)?;
-    if let Some(protocols) = &route.checked.upgrade {
-        tunnel::offer(&mut context.head.headers, protocols);
-    }
+    tunnel::offer_upgrade(&mut context.head.headers, route, destination.backend);
 
     let fetched = forward::fetch(context, route, &destination, &requester, &content, cache_key, &mut cookies).await;
     let mut response = fetched.unwrap_or_else(EarlyResponse::into_response);

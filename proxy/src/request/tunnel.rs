@@ -11,6 +11,7 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::upgrade::{self, OnUpgrade};
 use hyper::{Method, Request, Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
+use overlay_routes::rule::Protocol;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};
 
@@ -21,6 +22,7 @@ use crate::protocol::http1::Io;
 use crate::response::{ProxyResponse, ResponseBody, Source};
 use crate::signal::Signal;
 use crate::stream::Stream;
+use crate::tables::Backend;
 use crate::upstream::{ENDED_GRACE, Instance};
 
 /// The buffer of each direction: one record of TLS.
@@ -28,15 +30,22 @@ const BUFFER_BYTES: usize = 16 * 1024;
 /// The longest silence after one side has closed, in protocols that have no use for that.
 pub(crate) const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Adds the headers that ask for an upgrade.
-pub(super) fn offer(headers: &mut HeaderMap, protocols: &HeaderValue) {
+/// Passes the client's wish for an upgrade on. An instance that speaks HTTP/2 may know no HTTP/1.1, so it is asked
+/// only for a WebSocket.
+pub(super) fn offer_upgrade(headers: &mut HeaderMap, route: &Route, backend: &Backend) {
+    let Some(protocols) = &route.checked.upgrade else { return };
+    if backend.transport.protocol == Protocol::Http2 && !route.checked.is_websocket {
+        return;
+    }
+
     headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(header::UPGRADE, protocols.clone());
 }
 
 /// Whether a request may turn its connection into a tunnel. Over HTTP/2, `CONNECT` is a stream like any other.
 pub(super) fn is_requested(context: &RequestContext<'_>, route: &Route) -> bool {
-    route.checked.upgrade.is_some() || context.head.method == Method::CONNECT && context.head.version != Version::HTTP_2
+    let is_upgrade = route.checked.upgrade.is_some() && context.head.headers.contains_key(header::UPGRADE);
+    is_upgrade || context.head.method == Method::CONNECT && context.head.version != Version::HTTP_2
 }
 
 /// Whether the response to such a request agrees.

@@ -138,6 +138,14 @@ impl Verification<'_> {
     }
 }
 
+/// Whether a certificate is plainly no authority. webpki would let it issue others once it is listed.
+pub(super) fn is_end_entity(der: &[u8]) -> bool {
+    parse(der).is_ok_and(|certificate| match certificate.basic_constraints() {
+        Ok(Some(constraints)) => !constraints.value.ca,
+        _ => certificate.subject().as_raw() != certificate.issuer().as_raw(),
+    })
+}
+
 fn may_issue(issuer: &X509Certificate<'_>, depth: usize) -> bool {
     // Version 1 cannot mark an authority. As in OpenSSL, only a root counts as one.
     if issuer.version() == X509Version::V1 {

@@ -241,3 +241,8 @@ async fn refused_clients_are_all_logged_but_reported_once_and_for_five_minutes()
     sleep_secs(300).await;
     assert_eq!(proxy.shared.fallbacks(), []);
 }
+
+#[tokio::test]
+async fn pinned_leaf_cannot_issue_certificates() {
+    assert!(failure("regular", identity("by-leaf")).await.is_some());
+}

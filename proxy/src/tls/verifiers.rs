@@ -14,7 +14,7 @@ use tokio_rustls::rustls::{
 use x509_parser::extensions::GeneralName;
 
 use super::failure::Failure;
-use super::private_pki::{Purpose, Verification};
+use super::private_pki::{Purpose, Verification, is_end_entity};
 use super::{PROVIDER, is_current, names, parse, roots, signatures};
 
 /// The methods that check that the peer has the key of its certificate.
@@ -88,7 +88,12 @@ impl TrustStore {
         static SYSTEM: LazyLock<Arc<TrustStore>> = LazyLock::new(|| Arc::new(TrustStore::load_system()));
 
         let Some(listed) = listed else { return Ok(Arc::clone(&SYSTEM)) };
-        Ok(Arc::new(Self { roots: roots(listed)?, pinned: listed.0.clone(), private_authorities: listed.0.clone() }))
+        let authorities = Certificates(listed.0.iter().filter(|der| !is_end_entity(der)).cloned().collect());
+        Ok(Arc::new(Self {
+            roots: roots(&authorities)?,
+            pinned: listed.0.clone(),
+            private_authorities: listed.0.clone(),
+        }))
     }
 
     fn load_system() -> Self {
@@ -257,6 +262,7 @@ impl TrustedClient {
         let mut refusal = CertificateError::UnknownIssuer.into();
         for (authority, verifier) in self.listed.iter().zip(&self.verifiers) {
             match verifier.verify_client_cert(own, intermediates, now) {
+                Ok(_) if is_end_entity(authority) => {}
                 Ok(_) if is_current(authority, now.as_secs()) => return Ok(()),
                 Ok(_) => refusal = Failure::AuthorityExpired.into(),
                 Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {}

@@ -53,7 +53,7 @@ pub(crate) struct Ends {
 pub(crate) struct Transport {
     /// Equal for transports that can share connections of one protocol.
     pub(super) id: u64,
-    pub(super) protocol: Protocol,
+    pub(crate) protocol: Protocol,
     tls: Option<Arc<TlsSettings>>,
     /// Whether a connection begins with a PROXY header, and so belongs to one client.
     pub(super) sends_proxy_header: bool,

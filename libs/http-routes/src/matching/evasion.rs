@@ -81,7 +81,12 @@ impl Evasion {
         let own = found.map_or(&unguarded, |at| &self.guards[at]);
 
         for path in paths {
-            let loose_matches = self.loosely_matching(rules, path);
+            let mut loose_matches = self.loosely_matching(rules, path);
+            // A server may ignore case, and still take `..` for a name.
+            if path.contains("..") {
+                loose_matches.extend(self.loosely_matching(rules, &path.replace("..", "__")));
+            }
+
             for request in others.iter().chain([head]) {
                 let strict = index.find_for(rules, request, path);
                 // A site that lists its methods has no rule for the others.

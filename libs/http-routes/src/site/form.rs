@@ -82,6 +82,9 @@ impl Site {
         }
 
         let rule = &self.rules[found?];
+        if head.method == Method::CONNECT && self.acts_on_each_request(rule) {
+            return Err(Reason::NoConnect);
+        }
         if self.dependence.on_path || rule.rewrite.is_some() {
             normalise::to_origin_form(&mut head.uri)?;
         }
@@ -132,6 +135,12 @@ impl Site {
         }
         let readings = readings::of(head.uri.path()).ok_or(Reason::BadPath)?;
         self.index.find_for_all(&self.rules, head, &readings)
+    }
+
+    /// Many servers answer any method with 200. After `CONNECT`, further requests would then pass such a rule unseen.
+    fn acts_on_each_request(&self, rule: &Rule) -> bool {
+        let is_limited = rule.max_body.is_some() || !rule.rate_limit.is_empty() || !self.settings.rate_limit.is_empty();
+        is_limited || rule.authenticates() || rule.rewrite.is_some() || rule.request_headers.is_some()
     }
 
     /// Whether requests inside a tunnel of the rule `found` could get around another rule's guard.

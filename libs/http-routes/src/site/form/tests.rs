@@ -20,9 +20,10 @@ const NAMES: &[&str] =
 const ENDINGS: &[&str] = &["", "", "", "", "", "", "", "", "", ";a", "%3B", "%00a", "%09", "%"];
 
 /// The path that each kind of server looks up.
-fn served(path: &str) -> [(&'static str, String); 8] {
+fn served(path: &str) -> [(&'static str, String); 9] {
     [
         ("literal", path.to_owned()),
+        ("Express", path.to_lowercase()),
         ("WSGI", decode(path)),
         ("RFC 3986", resolve(path)),
         ("nginx", resolve(&merge(&decode(path)))),
@@ -173,4 +174,19 @@ fn tunnel_is_allowed_unless_its_service_has_a_stricter_rule() {
             assert_eq!(route(line, ""), if is_allowed { Ok(None) } else { Err(Reason::NoConnect) }, "{rule}");
         }
     }
+}
+
+#[test]
+fn connect_is_refused_where_the_rule_acts_on_each_request() {
+    let site = site(json!([{ "rewrite": { "prefix": "/open" } }]));
+    let mut request = head("CONNECT /", &[("host", "a")]);
+    let mut checked = normalise::framing(&mut request).unwrap();
+    assert_eq!(site.route(&mut request, &mut checked, Paths::AsSent), Err(Reason::NoConnect));
+}
+
+#[test]
+fn nul_cannot_cut_the_suffix_of_a_rewrite() {
+    let rule = &site(json!([{ "regex": "/(.*)", "rewrite": { "path": "/$1.png" } }])).rules[0];
+    let rewritten = rule.rewrite.as_ref().unwrap().apply(rule.matched(), &"/a.key%00".parse().unwrap());
+    assert_eq!(rewritten, Err(Reason::BadPath));
 }

@@ -122,8 +122,8 @@ async fn only_a_trusted_proxy_describes_the_client() {
         "X_Forwarded_Host: a",
         "Proxy: a",
     ];
-    let trusted = format!("trusted = '{CLIENT}'");
-    let declined = format!("{trusted}\nkeep_forwarded = false");
+    let declined = format!("trusted = '{CLIENT}'");
+    let trusted = format!("{declined}\nkeep_forwarded = true");
 
     for kind in [Kind::Site, Kind::Gateway] {
         for (settings, rule, expected) in [
