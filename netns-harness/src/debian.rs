@@ -10,8 +10,9 @@ use std::process::Command;
 /// The script that maintainer scripts consult before they start a service.
 const POLICY: &str = "/usr/sbin/policy-rc.d";
 /// Packages that come with a service.
-const SERVICES: [(&str, &str); 11] = [
+const SERVICES: [(&str, &str); 12] = [
     ("containerd", "containerd.service"),
+    ("docker-registry", "docker-registry.service"),
     ("haproxy", "haproxy.service"),
     ("nginx-light", "nginx.service"),
     ("prometheus", "prometheus.service"),

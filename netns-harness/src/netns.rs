@@ -34,7 +34,7 @@ impl View {
     }
 
     /// The network namespace, with the files of `etc` in place of those in `/etc`. The directory need not exist.
-    pub(crate) fn with_etc(namespace: &str, etc: &Path) -> View {
+    pub fn with_etc(namespace: &str, etc: &Path) -> View {
         let etc_files = std::fs::read_dir(etc).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
         View { etc_files, ..View::of(namespace) }
     }

@@ -8,7 +8,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::packages::{cargo_program, conda_packages, conda_program, go_program, maven_libraries, python_with};
+use crate::packages::{
+    cargo_program, conda_packages, conda_program, go_program, install, installed, maven_libraries, python_with,
+};
 use crate::{cache, kubernetes, machine, newest, qemu, run, workspace};
 
 /// The release of boringtun's own program.
@@ -26,12 +28,13 @@ pub struct Download {
 }
 
 /// Every download of the system tests. Those that may install Debian packages come first.
-pub const DOWNLOADS: [Download; 15] = [
+pub const DOWNLOADS: [Download; 16] = [
     Download {
         name: "a kernel for qemu",
         users: &["interop_kernel", "interop_wireguard"],
         fetch: || qemu::Image::prepare().map(drop),
     },
+    Download { name: "HTTP applications", users: &["apps"], fetch: http_applications },
     Download { name: "Spring Cloud", users: &["discovery"], fetch: || spring_libraries().map(drop) },
     Download {
         name: "Kubernetes",
@@ -50,7 +53,7 @@ pub const DOWNLOADS: [Download; 15] = [
         fetch: || newest::unpacked().map(drop),
     },
     Download { name: "Python clients", users: &["discovery"], fetch: || py_consul().and(py_eureka()).map(drop) },
-    Download { name: "gRPC", users: &["sites", "mesh"], fetch: || grpc().map(drop) },
+    Download { name: "gRPC", users: &["sites", "mesh", "apps"], fetch: || grpc().map(drop) },
     Download {
         name: "the Gateway API",
         users: &["kubernetes"],
@@ -112,6 +115,49 @@ pub fn h2spec() -> Result<PathBuf> {
 /// A Python that has gRPC.
 pub fn grpc() -> Result<PathBuf> {
     python_with("grpcio", "1.86.1")
+}
+
+/// Fetches the servers and clients that are tested with the proxy between them.
+fn http_applications() -> Result<()> {
+    debian_http_applications()?;
+    for fetch in [minio, oauth2_proxy, boto3, gunicorn, requests] {
+        fetch()?;
+    }
+    Ok(())
+}
+
+/// Installs those of the HTTP servers and clients that come from Debian.
+pub fn debian_http_applications() -> Result<()> {
+    let mut missing =
+        vec!["apache2-bin", "curl", "docker-registry", "git", "litmus", "nginx-light", "openssl", "skopeo", "wget"];
+    missing.retain(|package| !installed(package));
+
+    if missing.is_empty() { Ok(()) } else { install(&missing) }
+}
+
+/// MinIO, an S3 server.
+pub fn minio() -> Result<PathBuf> {
+    Ok(conda_packages(&["minio-server"], "2025.01.20.14.49.07")?.join("bin/minio"))
+}
+
+/// The program `oauth2-proxy`.
+pub fn oauth2_proxy() -> Result<PathBuf> {
+    conda_program("oauth2-proxy", "7.15.1")
+}
+
+/// A Python that has the library boto3.
+pub fn boto3() -> Result<PathBuf> {
+    python_with("boto3", "1.45.11")
+}
+
+/// The program `gunicorn`.
+pub fn gunicorn() -> Result<PathBuf> {
+    Ok(python_with("gunicorn", "27.0.1")?.with_file_name("gunicorn"))
+}
+
+/// A Python that has the library requests.
+pub fn requests() -> Result<PathBuf> {
+    python_with("requests", "2.34.2")
 }
 
 /// `wstest` of the Autobahn suite, which needs Python 2.

@@ -240,7 +240,10 @@ mod tests {
     #[test]
     fn area_stands_for_its_modules_and_a_wrong_one_names_the_others() {
         let programs = Program::all(&crates().unwrap()).unwrap();
-        assert_eq!(area(&programs, "http").unwrap(), ["tests/mesh", "tests/page", "tests/sites", "tests/ways"]);
+        assert_eq!(
+            area(&programs, "http").unwrap(),
+            ["tests/apps", "tests/mesh", "tests/page", "tests/sites", "tests/ways"]
+        );
         assert!(area(&programs, "htp").unwrap_err().to_string().contains("engines, http, "));
     }
 
