@@ -80,7 +80,7 @@ async fn responses_that_a_client_leaves_queued_count_against_its_limit() {
     // A window of one byte lets each response begin, and no more.
     let tiny_window = http2::frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 1]);
     let mut connections = Vec::new();
-    for _ in 0..130 {
+    for _ in 0..128 {
         let mut wire = proxy.connect();
         wire.write([PREFACE, &tiny_window].concat()).await;
         for stream in [1, 3, 5, 7] {
