@@ -10,6 +10,7 @@ mod agent;
 mod api;
 mod daemon;
 mod edge;
+mod endpoint_state;
 mod events;
 mod gateway;
 mod issuer;

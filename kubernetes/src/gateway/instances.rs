@@ -6,10 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::PoolInstance;
 use overlay_routes::kubernetes::{Key, Plan, Source};
+use overlay_wire::kubernetes::EndpointState;
 
 use super::object::SERVICE_LABEL;
 use super::objects::Objects;
 use super::resources::builtin::{Endpoint, EndpointSlice};
+use crate::endpoint_state::endpoint_state;
 
 /// The instances of one set of proxies, by the keys of their pools.
 pub(super) type Instances = BTreeMap<String, Vec<PoolInstance>>;
@@ -77,7 +79,7 @@ impl<'a> Slices<'a> {
         // Terminating endpoints are the last resort.
         if endpoints.iter().all(|(instance, _)| instance.weight == 0) {
             for (instance, endpoint) in &mut endpoints {
-                instance.weight = (endpoint.conditions.terminating && endpoint.conditions.serving).into();
+                instance.weight = (endpoint_state(&endpoint.conditions) == EndpointState::Terminating).into();
             }
         }
         endpoints.into_iter().map(|(instance, _)| instance).collect()
@@ -90,6 +92,6 @@ fn instance(endpoint: &Endpoint, port: u16) -> Option<PoolInstance> {
         address: SocketAddr::new(address.parse().ok()?, port),
         host: endpoint.node_name.as_deref().unwrap_or("another machine").to_owned(),
         id: endpoint.target_ref.name.as_ref().unwrap_or(address).clone(),
-        weight: endpoint.conditions.ready.unwrap_or(true).into(),
+        weight: (endpoint_state(&endpoint.conditions) == EndpointState::Ready).into(),
     })
 }

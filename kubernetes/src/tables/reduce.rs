@@ -13,9 +13,7 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Resource;
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::{
-    Endpoint, EndpointSlice, EndpointState, Hint, Hints, Port, Service, ServiceProtocol, TrafficPolicy,
-};
+use overlay_wire::kubernetes::{Endpoint, EndpointSlice, Hint, Hints, Port, Service, ServiceProtocol, TrafficPolicy};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
@@ -23,6 +21,7 @@ use serde_json::Value;
 use super::flaw::Flaw;
 use super::pieces;
 use crate::api::outermost;
+use crate::endpoint_state::endpoint_state;
 use crate::problems::printable;
 use crate::settings::parse_ranges;
 
@@ -288,7 +287,7 @@ impl Reduce for discovery::EndpointSlice {
             }
             endpoints.push(Endpoint {
                 address,
-                state: state(&given.conditions.unwrap_or_default()),
+                state: endpoint_state(&given.conditions.unwrap_or_default()),
                 is_local: given.node_name.as_deref() == Some(node_name),
                 pod: pod.and_then(|target| target.name),
                 hints,
@@ -377,16 +376,6 @@ fn port(name: Option<String>, protocol_name: Option<String>, number: i32, flaws:
     };
     flaws.push(flaw);
     None
-}
-
-fn state(conditions: &discovery::EndpointConditions) -> EndpointState {
-    if conditions.ready.unwrap_or(true) {
-        EndpointState::Ready
-    } else if conditions.serving.unwrap_or(true) && conditions.terminating.unwrap_or(false) {
-        EndpointState::Terminating
-    } else {
-        EndpointState::NotReady
-    }
 }
 
 fn hints(given: &discovery::EndpointHints, node_name: &str) -> Hints {

@@ -79,8 +79,9 @@ pub use policy::{
     PolicyWritten,
 };
 pub use proxy::{
-    CertificateState, PROXY_NAME, PROXY_WANTED_FILE, PoolInstance, ProxyHost, ProxyPeer, ProxyReport, ProxyRequest,
-    ProxyRun, ProxyState, ProxyTables, RequestLine, STREAM_NAME, SiteFigure, SiteText, WAIT_BOUNDS_MS, pool_key,
+    CertificateState, FormerInstance, PROXY_NAME, PROXY_WANTED_FILE, PoolInstance, PoolShares, ProxyHost, ProxyPeer,
+    ProxyReport, ProxyRequest, ProxyRun, ProxyState, ProxyTables, RequestLine, STREAM_NAME, SiteFigure, SiteText,
+    WAIT_BOUNDS_MS, pool_key,
 };
 pub use request::{Answer, ConfigText, EncapsulationSetting, Request, Response};
 pub use request_log::RequestLog;

@@ -13,6 +13,7 @@ pub mod coordinator;
 mod director;
 mod edge;
 pub mod elections;
+mod former_instances;
 mod gates;
 mod inputs;
 mod install;

@@ -90,7 +90,7 @@ impl Member {
     }
 
     /// Whether it has not been taken out of service, regardless of its health.
-    fn is_offered(&self) -> bool {
+    pub(crate) fn is_offered(&self) -> bool {
         !self.instance.draining && self.instance.weight > 0
     }
 }
@@ -158,6 +158,10 @@ pub struct Catalogue {
     pub removed: BTreeMap<Arc<str>, u64>,
     /// How far each host is by measurement, while a service prefers near instances.
     pub distances: BTreeMap<Arc<str>, Distance>,
+    /// The instances whose [timers](crate::lifecycle::Timers) have run out, by host and id.
+    pub expired: BTreeSet<(Arc<str>, String)>,
+    /// On a Kubernetes node, the prefixes of the members that are down or have no data path.
+    pub down_prefixes: Vec<Prefix>,
 }
 
 impl Catalogue {
@@ -235,7 +239,7 @@ impl Catalogue {
             let service = shared(before.services.get(&name), service);
             (name, service)
         });
-        Self { nodes, services: services.collect(), removed, distances: BTreeMap::new() }
+        Self { nodes, services: services.collect(), removed, ..Self::default() }
     }
 
     /// When a service was last defined or removed, Unix time in milliseconds; 0 if it never was.

@@ -21,6 +21,7 @@ mod forward;
 mod guard;
 pub mod health;
 pub mod kubernetes;
+pub mod lifecycle;
 pub mod locality;
 mod networks;
 pub mod prometheus;

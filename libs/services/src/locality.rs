@@ -13,12 +13,23 @@ const SCALE: f64 = 4096.0;
 /// The instances eligible for a host's new connections, each with a share of at least 1.
 #[must_use]
 pub fn shares<'a>(service: &'a Service, catalogue: &Catalogue, own: &str) -> Vec<(&'a Member, u16)> {
+    shares_among(service, catalogue, own, |_| true)
+}
+
+/// Like [`shares`], for a client that may use only some of the instances. The others count as if they did not exist.
+#[must_use]
+pub fn shares_among<'a>(
+    service: &'a Service,
+    catalogue: &Catalogue,
+    own: &str,
+    is_eligible: impl Fn(&Member) -> bool,
+) -> Vec<(&'a Member, u16)> {
     // Weights are doubled so that they stay whole numbers when a warning halves them.
     let weight = |member: &Member| {
         let weight = u32::from(member.instance.weight.max(1));
         if member.health() == Health::Warning { weight } else { weight * 2 }
     };
-    let usable: Vec<&Member> = service.usable().collect();
+    let usable: Vec<&Member> = service.usable().filter(|member| is_eligible(member)).collect();
     let even = |members: &[&'a Member]| members.iter().map(|member| (*member, weight(member) as u16)).collect();
     let locality = &service.definition.locality;
     if locality.mode == LocalityMode::Off || usable.is_empty() {
@@ -48,7 +59,7 @@ pub fn shares<'a>(service: &'a Service, catalogue: &Catalogue, own: &str) -> Vec
     let mut loads = [0.0; 5];
     let mut rest = 1.0;
     for (at, load) in loads.iter_mut().enumerate() {
-        let total = service.members.iter().filter(|member| level(member) == at).count();
+        let total = service.members.iter().filter(|member| is_eligible(member) && level(member) == at).count();
         let healthy = usable.iter().filter(|member| level(member) == at).count();
         if healthy > 0 {
             *load = f64::min(rest, healthy as f64 / total as f64 * f64::from(locality.overprovision.0) / 100.0);

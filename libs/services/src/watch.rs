@@ -58,8 +58,11 @@ impl Watched {
         let changed: Vec<Arc<str>> = changed.map(|(name, _)| Arc::clone(name)).collect();
         let ended = before.services.keys().any(|name| !now.services.contains_key(name));
         let nodes = before.nodes != now.nodes;
-        if changed.is_empty() && !ended && !nodes && before.removed == now.removed && before.distances == now.distances
-        {
+        let is_rest_same = before.removed == now.removed
+            && before.distances == now.distances
+            && before.expired == now.expired
+            && before.down_prefixes == now.down_prefixes;
+        if changed.is_empty() && !ended && !nodes && is_rest_same {
             return None;
         }
         let index = self.index + 1;

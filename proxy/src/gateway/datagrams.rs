@@ -70,7 +70,7 @@ pub(super) async fn serve(shared: &'static Shared, socket: UdpSocket, port: u16)
     }
 }
 
-/// The session of a client. It is made anew when its instance has ended or the route has changed.
+/// The session of a client. It is made anew when its instance has left its Service or the route has changed.
 fn session_of<'a>(
     (shared, listener, port): (&Shared, &Arc<UdpSocket>, u16),
     sessions: &'a mut HashMap<SocketAddr, Session>,
@@ -80,7 +80,7 @@ fn session_of<'a>(
     let compiled = tables.listeners.nameless_site(PortKey::Udp(port))?;
     let rule = compiled.site.rules.first().filter(|rule| rule.admits(client.ip().to_canonical()))?;
     let plan = compiled.plans.first().filter(|plan| plan.refusal.is_none())?;
-    let is_current = |it: &Session| it.site == compiled.id && !it.instance.ended.is_raised();
+    let is_current = |it: &Session| it.site == compiled.id && it.instance.is_listed.load(Relaxed);
     if !sessions.get(&client).is_some_and(|it| is_current(it) && !it.replies.is_finished()) {
         let instance = plan.backends.get(rule.to.choose(fastrand::u32(..)))?.pool.choose(&[], now_ms).ok()?;
         if sessions.len() >= MAX_CLIENTS {

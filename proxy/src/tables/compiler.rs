@@ -1,12 +1,12 @@
 //! Turns the daemon's tables into those in force. Sites, pools and instances that have not changed are kept, with their connections.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_control::ProblemCode;
-use overlay_control::api::{PROXY_NAME, PoolInstance, Problem, ProxyTables, SiteText};
+use overlay_control::api::{FormerInstance, PROXY_NAME, PoolInstance, PoolShares, Problem, ProxyTables, SiteText};
 use overlay_routes::ProxyDefinition;
 use overlay_routes::names::Names;
 
@@ -40,8 +40,42 @@ struct KnownPool {
     pool: Arc<Pool>,
     /// Its instances, as the daemon last listed them.
     specs: Vec<PoolInstance>,
+    shares: Option<PoolShares>,
+    unlisted: Unlisted,
     /// Since when the daemon has not named it.
     orphaned_ms: Option<u64>,
+}
+
+/// The treatment of requests and streams to an instance that its pool no longer lists. It is that of the packet path.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Unlisted {
+    /// They are reset, unless the daemon says that the instance has not ended.
+    #[default]
+    Reset,
+    /// They go on. In Kubernetes, an endpoint can leave its Service and keep running.
+    Keep,
+}
+
+impl KnownPool {
+    fn fill(
+        &mut self,
+        specs: &[PoolInstance],
+        shares: Option<&PoolShares>,
+        instances: &mut BTreeMap<InstanceKey, Arc<Instance>>,
+    ) {
+        let mut members = Vec::new();
+        for spec in specs {
+            let instance = instances.entry(InstanceKey::of(spec)).or_insert_with(|| Arc::new(Instance::new(spec)));
+            if spec.weight > 0 {
+                let weight = shares.map_or(spec.weight, |shares| shares.get(&spec.address).copied().unwrap_or(0));
+                members.push(Member { instance: Arc::clone(instance), weight });
+            }
+        }
+
+        self.pool.members.store(Arc::new(members));
+        self.specs = specs.to_vec();
+        self.shares = shares.cloned();
+    }
 }
 
 impl InstanceKey {
@@ -63,7 +97,7 @@ impl Compiler {
             Some(texts) => self.compile_sites(texts, &snapshot.domain, before),
             None => Arc::clone(&before.sites),
         };
-        self.fill_pools(&snapshot.pools, now_ms);
+        self.update_pools(&snapshot.pools, &snapshot.shares, &snapshot.former, now_ms);
 
         let ProxyTables {
             host, domain, peers, certified_elsewhere, collector_hosts, revoked, streams, is_tapped, ..
@@ -91,7 +125,7 @@ impl Compiler {
         for text in texts {
             let mut compiled = before.sites.get(&text.name).cloned();
             if compiled.as_ref().is_none_or(|known| known.id != CompiledSite::id_of(text) || domain != before.domain) {
-                match CompiledSite::new(text, domain, |key| self.pool(key)) {
+                match CompiledSite::new(text, domain, |key| self.service_pool(key)) {
                     Ok(new) => compiled = Some(Arc::new(new)),
                     Err(why) => {
                         let what = format!("the newest definition of the site {} is not in force here", text.name);
@@ -106,12 +140,23 @@ impl Compiler {
         Arc::new(sites)
     }
 
-    /// Finds or makes the pool with a key.
+    /// Finds or makes a pool whose instances come from Kubernetes.
     pub(super) fn pool(&mut self, key: String) -> Arc<Pool> {
-        Arc::clone(&self.pools.entry(key).or_default().pool)
+        self.pool_for_rule(key, Unlisted::Keep)
     }
 
-    /// Gives the instances the numbers by which tickets lead to them, before [`Self::fill_pools`] puts them to use.
+    /// Finds or makes a pool of one of the overlay's own services.
+    pub(super) fn service_pool(&mut self, key: String) -> Arc<Pool> {
+        self.pool_for_rule(key, Unlisted::Reset)
+    }
+
+    fn pool_for_rule(&mut self, key: String, unlisted: Unlisted) -> Arc<Pool> {
+        let known = self.pools.entry(key).or_default();
+        known.unlisted = unlisted;
+        Arc::clone(&known.pool)
+    }
+
+    /// Gives the instances the numbers by which tickets lead to them, before [`Self::update_pools`] puts them to use.
     pub(super) fn number(&mut self, pools: &BTreeMap<String, Vec<PoolInstance>>, numbers: &BTreeMap<SocketAddr, u16>) {
         let used = pools.iter().filter(|(key, _)| self.pools.contains_key(*key));
         for spec in used.flat_map(|(_, specs)| specs) {
@@ -120,54 +165,70 @@ impl Compiler {
         }
     }
 
+    /// Updates the pools of a Gateway, whose controller sends only their instances.
     pub(super) fn fill_pools(&mut self, pools: &BTreeMap<String, Vec<PoolInstance>>, now_ms: u64) {
-        let mut replaced = BTreeSet::new();
+        self.update_pools(pools, &BTreeMap::new(), &[], now_ms);
+    }
+
+    /// Puts the listed instances to use, and ends the requests and streams of those that have ended.
+    pub(super) fn update_pools(
+        &mut self,
+        pools: &BTreeMap<String, Vec<PoolInstance>>,
+        shares: &BTreeMap<String, PoolShares>,
+        former: &[FormerInstance],
+        now_ms: u64,
+    ) {
+        // These have ended unless a pool still lists them.
+        let mut departed = BTreeSet::new();
+
         for (key, known) in &mut self.pools {
             let Some(specs) = pools.get(key) else {
                 known.orphaned_ms.get_or_insert(now_ms);
                 continue;
             };
+            let shares = shares.get(key);
             let was_orphaned = known.orphaned_ms.take().is_some();
-            if !was_orphaned && *specs == known.specs {
+            if !was_orphaned && *specs == known.specs && shares == known.shares.as_ref() {
                 continue;
             }
 
-            let mut members = Vec::new();
-            for spec in specs {
-                let instance =
-                    self.instances.entry(InstanceKey::of(spec)).or_insert_with(|| Arc::new(Instance::new(spec)));
-                if spec.weight > 0 {
-                    members.push(Member { instance: Arc::clone(instance), weight: spec.weight });
-                }
+            if known.unlisted == Unlisted::Reset {
+                departed.extend(known.specs.iter().map(InstanceKey::of));
             }
-            known.pool.members.store(Arc::new(members));
-
-            replaced.extend(known.specs.iter().map(InstanceKey::of));
-            known.specs.clone_from(specs);
+            known.fill(specs, shares, &mut self.instances);
         }
 
-        if !replaced.is_empty() {
-            self.remove_unlisted(replaced);
+        // An older daemon names no former instances, and a restarted one has forgotten them.
+        for FormerInstance { instance, has_ended } in former {
+            if *has_ended {
+                departed.insert(InstanceKey::of(instance));
+            } else {
+                departed.remove(&InstanceKey::of(instance));
+            }
         }
+        self.end_unlisted(&departed);
     }
 
-    /// Marks those of the candidates as gone that no pool lists any more, so that requests stop waiting for them.
-    fn remove_unlisted(&mut self, mut candidates: BTreeSet<InstanceKey>) {
+    /// Notes which instances a pool lists, and ends those of the `departed` that none does.
+    fn end_unlisted(&mut self, departed: &BTreeSet<InstanceKey>) {
         let current = self.pools.values().filter(|known| known.orphaned_ms.is_none());
-        for spec in current.flat_map(|known| &known.specs) {
-            candidates.remove(&InstanceKey::of(spec));
-        }
+        let listed: HashSet<_> =
+            current.flat_map(|known| &known.specs).map(|spec| (spec.address, &spec.host, &spec.id)).collect();
 
-        for key in candidates {
-            if let Some(instance) = self.instances.remove(&key) {
+        self.instances.retain(|key, instance| {
+            let is_listed = listed.contains(&(key.address, &key.host, &key.id));
+            instance.is_listed.store(is_listed, Relaxed);
+
+            let has_ended = !is_listed && departed.contains(key);
+            if has_ended {
                 instance.ended.raise();
             }
-        }
+            !has_ended
+        });
     }
 
     /// Closes idle connections, and forgets the pools and instances that no site uses.
     pub(crate) fn sweep(&mut self, now_ms: u64) {
-        let count_before = self.pools.len();
         self.pools.retain(|_, known| {
             let has_expired = known.orphaned_ms.is_some_and(|since_ms| now_ms >= since_ms + ORPHAN_MS);
             if has_expired {
@@ -178,10 +239,8 @@ impl Compiler {
             !has_expired || Arc::strong_count(&known.pool) > 1
         });
 
-        if self.pools.len() < count_before {
-            let listed: BTreeSet<_> = self.pools.values().flat_map(|known| &known.specs).map(InstanceKey::of).collect();
-            self.instances.retain(|key, _| listed.contains(key));
-        }
+        // A stream may outlast its site, and still has to end with its instance.
+        self.instances.retain(|_, instance| instance.is_listed.load(Relaxed) || Arc::strong_count(instance) > 1);
 
         for instance in self.instances.values() {
             instance.connections.sweep(now_ms);
@@ -206,3 +265,6 @@ fn unreachable_problem(instance: &Instance) -> Problem {
     );
     problem(ProblemCode::SiteUnserved, what, why, next)
 }
+
+#[cfg(test)]
+mod tests;

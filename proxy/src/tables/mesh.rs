@@ -85,7 +85,7 @@ impl MeshCompiler {
         }
 
         self.pools.number(&snapshot.pools, &snapshot.numbers);
-        self.pools.fill_pools(&snapshot.pools, now_ms);
+        self.pools.update_pools(&snapshot.pools, &snapshot.shares, &snapshot.former, now_ms);
 
         Ok(Tables {
             name: mesh::NAME.to_owned(),
@@ -114,14 +114,15 @@ impl MeshCompiler {
     }
 
     fn compile_sites(&mut self, service: &MeshService) -> Result<BTreeMap<String, Arc<CompiledSite>>> {
-        let mut pool = |key| self.pools.pool(key);
         let mut sites = BTreeMap::new();
 
         match &service.rules {
             MeshRules::Site(text) => {
-                sites.insert(String::new(), Arc::new(CompiledSite::new(text, "", pool)?));
+                let compiled = CompiledSite::new(text, "", |key| self.pools.service_pool(key))?;
+                sites.insert(String::new(), Arc::new(compiled));
             }
             MeshRules::Plans(plans) => {
+                let mut pool = |key| self.pools.pool(key);
                 for (namespace, text) in plans {
                     let compiled = CompiledSite::of_plan(&service.name, text, &mut self.transports, &mut pool)?;
                     sites.insert(namespace.clone(), Arc::new(compiled));

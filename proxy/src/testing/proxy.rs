@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_control::api::{
-    GatewayUpdate, MeshRules, MeshService, MeshTables, PoolInstance, ProxyTables, RequestLine, SiteText, TicketInfo,
-    pool_key,
+    FormerInstance, GatewayUpdate, MeshRules, MeshService, MeshTables, PoolInstance, PoolShares, ProxyTables,
+    RequestLine, SiteText, TicketInfo, pool_key,
 };
 use overlay_routes::file::parse_table;
 use overlay_routes::mesh::ServiceRules;
@@ -45,6 +45,9 @@ pub(crate) struct Proxy {
     pub(crate) shared: &'static Shared,
     /// The instances by service. Call [`Self::apply`] after a change.
     pub(crate) pools: BTreeMap<String, Vec<PoolInstance>>,
+    /// The shares by the pool's key, and the instances that have left the pools. A Gateway has neither.
+    pub(crate) shares: BTreeMap<String, PoolShares>,
+    pub(crate) former: Vec<FormerInstance>,
     /// The definitions by name, in TOML. Call [`Self::apply`] after a change.
     pub(crate) definitions: BTreeMap<String, String>,
     /// The tickets that the daemon knows.
@@ -201,6 +204,8 @@ impl Proxy {
             kind,
             shared,
             pools: BTreeMap::new(),
+            shares: BTreeMap::new(),
+            former: Vec::new(),
             definitions: BTreeMap::new(),
             tickets,
             settings: String::new(),
@@ -217,6 +222,8 @@ impl Proxy {
             domain: "overlay.internal".to_owned(),
             sites: Some(self.definitions.iter().map(|(name, keys)| site_text(name, to_json(keys))).collect()),
             pools: self.keyed_pools(),
+            shares: self.shares.clone(),
+            former: self.former.clone(),
             is_tapped: true,
             ..ProxyTables::default()
         };
@@ -261,6 +268,8 @@ impl Proxy {
             settings: Some(to_json(&self.settings)),
             services: services.collect(),
             pools: self.keyed_pools(),
+            shares: self.shares.clone(),
+            former: self.former.clone(),
             numbers: numbers.collect(),
             is_tapped: true,
             ..MeshTables::default()

@@ -24,6 +24,8 @@ pub(crate) struct Instance {
     pub(crate) health: Health,
     /// Raised when its connections are to be reset, which ends its requests and streams.
     pub(crate) ended: Signal,
+    /// Whether a pool of the tables in force lists it.
+    pub(crate) is_listed: AtomicBool,
     pub(crate) failures: Failures,
     /// Whether it has shown that a login holds for a whole connection.
     pub(super) binds_logins: AtomicBool,
@@ -41,6 +43,7 @@ impl Instance {
             token: format!("{:016x}", digest::short(&[&spec.host, &spec.id])),
             health: Health::default(),
             ended: Signal::default(),
+            is_listed: AtomicBool::new(true),
             failures: Failures::default(),
             binds_logins: AtomicBool::new(false),
             number: AtomicU16::new(spec.address.port()),
@@ -53,12 +56,13 @@ impl Instance {
 #[derive(Debug)]
 pub(crate) struct Member {
     pub(crate) instance: Arc<Instance>,
+    /// Its share; 0 for a standby, which gets only the requests that are bound to it or that no other can take.
     pub(crate) weight: u16,
 }
 
 impl Candidate for Member {
     fn weight(&self) -> u16 {
-        self.weight
+        self.weight.max(1)
     }
 
     fn health(&self) -> &Health {
@@ -90,7 +94,7 @@ impl Pool {
     }
 }
 
-/// Balances among the usable members, and returns to those that were tried only if no other is left.
+/// Balances among the usable members. Standbys come second, and those that were tried come last.
 pub(super) fn prefer_untried(
     members: &[Member],
     is_usable: impl Fn(&Member) -> bool,
@@ -99,7 +103,11 @@ pub(super) fn prefer_untried(
 ) -> Option<Arc<Instance>> {
     let is_untried = |member: &Member| is_usable(member) && !tried.contains(&member.instance.address);
 
-    let mut chosen = balance::choose(members, is_untried, fastrand::u64(..), now_ms);
+    let mut chosen =
+        balance::choose(members, |member| member.weight > 0 && is_untried(member), fastrand::u64(..), now_ms);
+    if chosen.is_none() {
+        chosen = balance::choose(members, is_untried, fastrand::u64(..), now_ms);
+    }
     if chosen.is_none() && !tried.is_empty() {
         chosen = balance::choose(members, is_usable, fastrand::u64(..), now_ms);
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use k8s_openapi::api::discovery::v1::EndpointConditions;
 use serde::Deserialize;
 
 use crate::tables::reduce::mesh::{ROUTES_KEY, SETTINGS_KEY};
@@ -73,14 +74,6 @@ pub(crate) struct Endpoint {
     pub(crate) conditions: EndpointConditions,
     pub(crate) target_ref: EndpointTarget,
     pub(crate) node_name: Option<String>,
-}
-
-#[derive(Debug, PartialEq, Deserialize)]
-pub(crate) struct EndpointConditions {
-    /// An endpoint whose readiness is unknown counts as ready.
-    pub(crate) ready: Option<bool>,
-    pub(crate) serving: bool,
-    pub(crate) terminating: bool,
 }
 
 #[derive(Debug, PartialEq, Deserialize)]

@@ -8,7 +8,7 @@ use overlay_wire::policy::RequestCheck;
 use serde::{Deserialize, Serialize};
 
 use super::Done;
-use super::proxy::{PoolInstance, ProxyReport, SiteFigure, SiteText};
+use super::proxy::{FormerInstance, PoolInstance, PoolShares, ProxyReport, SiteFigure, SiteText};
 use super::request_table::requests;
 use super::site::Tapped;
 
@@ -151,6 +151,10 @@ pub struct MeshTables {
     pub services: Vec<MeshService>,
     /// The instances, by the keys that the services name.
     pub pools: BTreeMap<String, Vec<PoolInstance>>,
+    /// The shares, for the pools in which they differ from the weights.
+    pub shares: BTreeMap<String, PoolShares>,
+    /// The instances that have left the pools.
+    pub former: Vec<FormerInstance>,
     /// The port of a ticket that leads to each instance.
     pub numbers: BTreeMap<SocketAddr, u16>,
     /// Whether somebody waits for its requests.

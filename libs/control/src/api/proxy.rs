@@ -81,6 +81,19 @@ pub struct PoolInstance {
     pub weight: u16,
 }
 
+/// The shares of a pool's instances by locality and health, which replace their weights. An instance without a share is a standby:
+/// it gets requests only when no other can take them.
+pub type PoolShares = BTreeMap<SocketAddr, u16>;
+
+/// An instance that no pool lists any more. The proxy may still have requests and streams to it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerInstance {
+    /// The instance, as it was last listed.
+    pub instance: PoolInstance,
+    /// Whether its connections are to be reset.
+    pub has_ended: bool,
+}
+
 /// A host of the same proxy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProxyPeer {
@@ -113,6 +126,10 @@ pub struct ProxyTables {
     pub sites: Option<Vec<SiteText>>,
     /// The instances, by [`pool_key`].
     pub pools: BTreeMap<String, Vec<PoolInstance>>,
+    /// The shares, for the pools in which they differ from the weights.
+    pub shares: BTreeMap<String, PoolShares>,
+    /// The instances that have left the pools.
+    pub former: Vec<FormerInstance>,
     /// All hosts of the proxy, this one included.
     pub peers: Vec<ProxyPeer>,
     /// The sites for which another of its hosts has a certificate file.

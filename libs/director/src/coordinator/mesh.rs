@@ -214,7 +214,12 @@ impl Feature for Mesh {
 
         let definitions = self.definitions.clone()?;
         let planner = take(&mut self.progress.planner);
-        Some(Job::PlanMesh(MeshPlanJob { planner, definitions, catalogue: Arc::clone(&turn.host.catalogue) }))
+        Some(Job::PlanMesh(MeshPlanJob {
+            planner,
+            definitions,
+            catalogue: Arc::clone(&turn.host.catalogue),
+            host: turn.host.config.node.name.clone(),
+        }))
     }
 
     fn open_way(&mut self, turn: &mut Turn<'_>) -> Option<Job> {
@@ -252,6 +257,8 @@ impl Feature for Mesh {
             && sent.settings == self.progress.settings
             && sent.services == plan.services
             && sent.pools == plan.pools
+            && sent.shares == plan.shares
+            && sent.former == plan.former
             && sent.numbers == plan.ways.numbers;
         if is_current {
             return;
@@ -265,6 +272,8 @@ impl Feature for Mesh {
             settings: self.progress.settings.clone(),
             services: plan.services.clone(),
             pools: plan.pools.clone(),
+            shares: plan.shares.clone(),
+            former: plan.former.clone(),
             numbers: plan.ways.numbers.clone(),
         });
         turn.actions.push_back(Action::SendMeshTables(Arc::clone(&self.tables)));

@@ -14,6 +14,7 @@ use overlay_routing::gossip::{Authority, DownReason, MemberState, MemberView};
 use overlay_routing::ownership::Owner;
 use overlay_routing::peering::Gateway;
 use overlay_services::Catalogue;
+use overlay_services::kubernetes::Tables;
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
@@ -46,7 +47,7 @@ pub(crate) struct Kubernetes {
     /// The podCIDRs that the tables list as still on flannel.
     pub(crate) unmoved: Option<Vec<Prefix>>,
     /// The prefixes of members that are down or have no data path, and those that the frontends were built with.
-    down: ProtectedNetworks,
+    pub(crate) down: ProtectedNetworks,
     avoided: ProtectedNetworks,
 }
 
@@ -82,11 +83,8 @@ impl Kubernetes {
         if std::mem::take(&mut self.is_loaded) {
             changed.extend(receiver.tables().keys().map(str::to_owned));
         }
-        // A node that has gone back to flannel is no member any more, and its pods still answer.
         let tables = receiver.tables();
-        let is_on_flannel = |prefix: &&Prefix| tables.unmoved().is_some_and(|unmoved| unmoved.contains(prefix));
-        let avoided: ProtectedNetworks = self.down.all().iter().filter(|it| !is_on_flannel(it)).copied().collect();
-        let before = std::mem::replace(&mut self.avoided, avoided);
+        let before = std::mem::replace(&mut self.avoided, avoided_prefixes(self.down.all(), tables));
         if before != self.avoided {
             let has_moved = |host: Prefix| before.covers(&host) != self.avoided.covers(&host);
             let is_touched = |key: &&str| {
@@ -171,4 +169,11 @@ impl Kubernetes {
         self.gateways = next;
         turn.agenda.mark(&[Step::Routes]);
     }
+}
+
+/// The prefixes whose endpoints get new connections only if there are no others.
+pub(crate) fn avoided_prefixes(down: &[Prefix], tables: &Tables) -> ProtectedNetworks {
+    // A node that has gone back to flannel is no member any more, and its pods still answer.
+    let on_flannel = tables.unmoved().unwrap_or_default();
+    down.iter().filter(|prefix| !on_flannel.contains(prefix)).copied().collect()
 }

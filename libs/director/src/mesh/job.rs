@@ -15,6 +15,8 @@ pub struct MeshPlanJob {
     pub(crate) planner: MeshPlanner,
     pub(crate) definitions: Arc<MeshDefinitions>,
     pub(crate) catalogue: Arc<Catalogue>,
+    /// This host's name.
+    pub(crate) host: String,
 }
 
 /// The planner with its result.
@@ -30,12 +32,14 @@ impl MeshPlanJob {
     /// Makes the plan. The Kubernetes tables are locked only while they are read.
     #[must_use]
     pub fn run(self, kubernetes: &Mutex<Receiver>, now_ms: u64) -> PlannedMesh {
-        let Self { mut planner, definitions, catalogue } = self;
-        let mut switched = Switched::default();
+        let Self { mut planner, definitions, catalogue, host } = self;
+        let mut switched = Switched { host, ..Switched::default() };
         switched.add_own(&definitions, &catalogue);
+        // The endpoints of Kubernetes are not followed, because they keep their connections.
+        switched.former = planner.former.update(&switched.pools, &catalogue, now_ms);
 
         let receiver = kubernetes.lock();
-        switched.add_kubernetes(receiver.tables());
+        switched.add_kubernetes_avoiding(receiver.tables(), &catalogue.down_prefixes);
         let settings = definitions.settings.clone().or_else(|| receiver.tables().cluster().mesh_settings.clone());
         drop(receiver);
 

@@ -1,14 +1,24 @@
 //! The ports of Kubernetes Services that routes have put into the mesh.
 
 use overlay_control::api::{MeshRules, MeshService, MeshServiceInfo, PoolInstance};
+use overlay_plumbing::protected::ProtectedNetworks;
 use overlay_services::kubernetes::{Share, Tables, Target};
+use overlay_wire::Prefix;
 use overlay_wire::kubernetes::ServiceProtocol;
 
 use super::switched::Switched;
+use crate::kubernetes::avoided_prefixes;
 
 impl Switched {
     /// Adds the Services that are the parents of routes. It looks at no others but their backends.
     pub fn add_kubernetes(&mut self, tables: &Tables) {
+        self.add_kubernetes_avoiding(tables, &[]);
+    }
+
+    /// The same, while the members with these prefixes are down.
+    pub(super) fn add_kubernetes_avoiding(&mut self, tables: &Tables, down: &[Prefix]) {
+        let avoided = avoided_prefixes(down, tables);
+
         for (key, routes) in tables.all_mesh_routes() {
             // Routes and Services come by different watches, so either may be ahead.
             let Some(service) = tables.service(key) else { continue };
@@ -16,7 +26,7 @@ impl Switched {
                 |number| service.ports.iter().any(|it| it.port == number && it.protocol == ServiceProtocol::Tcp);
             for routed in routes.ports.iter().filter(|it| exists(it.port)) {
                 for (pool, (backend, port_name)) in &routed.pools {
-                    self.pools.entry(pool.clone()).or_insert_with(|| instances(tables, backend, port_name));
+                    self.pools.entry(pool.clone()).or_insert_with(|| instances(tables, backend, port_name, &avoided));
                 }
                 let (name, port, pools) = (key.to_owned(), routed.port, Vec::from_iter(routed.pools.keys().cloned()));
                 let (source, to) = ("kubernetes".to_owned(), pools.clone());
@@ -30,12 +40,13 @@ impl Switched {
 
 /// The endpoints that a connection from this node to a Service's port could get. Those that get no new ones stay without weight, so that
 /// their requests under way are finished.
-fn instances(tables: &Tables, key: &str, port_name: &str) -> Vec<PoolInstance> {
+fn instances(tables: &Tables, key: &str, port_name: &str, avoided: &ProtectedNetworks) -> Vec<PoolInstance> {
     let Some(service) = tables.service(key) else { return Vec::new() };
     let port = service.ports.iter().find(|it| it.name == port_name && it.protocol == ServiceProtocol::Tcp);
     let Some(port) = port else { return Vec::new() };
+    let is_down = |address| avoided.covers(&Prefix::host(address));
     let targets =
-        service.addresses.iter().flat_map(|at| tables.targets(key, (*at, port), service.internal_traffic, |_| false));
+        service.addresses.iter().flat_map(|at| tables.targets(key, (*at, port), service.internal_traffic, is_down));
     let instance = |Target { address, pod, share }: Target<'_>| {
         let host = address.ip().to_string();
         let id = pod.map_or_else(|| host.clone(), str::to_owned);
@@ -76,5 +87,10 @@ mod tests {
         let pool: Vec<_> =
             switched.pools["a/next:81"].iter().map(|it| format!("{} {}", it.address, it.weight)).collect();
         assert_eq!(pool, ["10.42.1.5:8080 1", "10.42.1.6:8080 0", "[fd42::5]:8080 1"]);
+
+        let mut switched = Switched::default();
+        switched.add_kubernetes_avoiding(&tables, &["10.42.1.5/32".parse().unwrap()]);
+        let weights: Vec<_> = switched.pools["a/next:81"].iter().map(|instance| instance.weight).collect();
+        assert_eq!(weights, [0, 1, 1], "an endpoint on a member that is down is avoided");
     }
 }

@@ -14,11 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::ProblemCode;
-use overlay_control::api::{MeshService, MeshServiceInfo, PoolInstance, Problem};
+use overlay_control::api::{FormerInstance, MeshService, MeshServiceInfo, PoolInstance, PoolShares, Problem};
 
 pub use self::job::{MeshPlanJob, PlannedMesh};
 pub use self::pairs::Pairs;
 pub use self::switched::Switched;
+use crate::former_instances::FormerInstances;
 pub use crate::mesh_facts::{MeshFacts, Way, Ways};
 
 /// How long a port that has left the mesh still serves its connections. The proxy closes idle ones sooner.
@@ -39,6 +40,10 @@ pub struct MeshPlan {
     pub pools: BTreeMap<String, Vec<PoolInstance>>,
     /// The same for the packet path.
     pub ways: Ways,
+    /// The shares, for the pools in which they differ from the weights.
+    pub shares: BTreeMap<String, PoolShares>,
+    /// The instances that have left the pools.
+    pub former: Vec<FormerInstance>,
     /// The ports in brief.
     pub list: Vec<MeshServiceInfo>,
     /// Their problems.
@@ -53,6 +58,7 @@ pub struct MeshPlanner {
     ports: BTreeMap<(String, u16), Known>,
     pools: BTreeMap<String, Vec<PoolInstance>>,
     numbers: BTreeMap<SocketAddr, u16>,
+    former: FormerInstances,
 }
 
 #[derive(Debug)]
@@ -73,8 +79,11 @@ impl MeshPlanner {
 
     /// Works out everything that follows from the ports that are in the mesh now.
     pub fn plan(&mut self, switched: Switched, now_ms: u64) -> MeshPlan {
-        let Switched { ports, mut pools, left_out } = switched;
-        let (mut plan, mut before) = (MeshPlan::default(), std::mem::take(&mut self.ports));
+        let Switched { ports, mut pools, shares, former, left_out, .. } = switched;
+        self.forget_ended(&former);
+
+        let mut plan = MeshPlan { shares, former, ..MeshPlan::default() };
+        let mut before = std::mem::take(&mut self.ports);
         let taken: BTreeSet<SocketAddr> = ports.iter().flat_map(|(service, _)| addresses(service)).collect();
         for (service, mut info) in ports {
             let key = (service.name.clone(), service.port);
@@ -109,6 +118,16 @@ impl MeshPlanner {
         }
         (plan.ways.numbers, plan.pools, self.pools) = (self.numbers.clone(), pools.clone(), pools);
         plan
+    }
+
+    /// Removes the instances that have ended from the last plan's pools, which the ports that have left the mesh go on using.
+    fn forget_ended(&mut self, former: &[FormerInstance]) {
+        let ended = former.iter().filter(|former| former.has_ended);
+        let ended: BTreeSet<_> = ended.map(|former| (former.instance.address, &former.instance.id)).collect();
+
+        for instances in self.pools.values_mut() {
+            instances.retain(|instance| !ended.contains(&(instance.address, &instance.id)));
+        }
     }
 
     /// Gives each instance a number, and returns whether all have one. Numbers follow from addresses, so one that has just become free is

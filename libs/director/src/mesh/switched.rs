@@ -3,21 +3,29 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use overlay_control::api::{MeshRules, MeshService, MeshServiceInfo, PoolInstance, SiteText, pool_key};
+use overlay_control::api::{
+    FormerInstance, MeshRules, MeshService, MeshServiceInfo, PoolInstance, PoolShares, SiteText, pool_key,
+};
 use overlay_routes::values::Target;
 use overlay_services::Catalogue;
 use overlay_services::catalogue::Service;
 use overlay_wire::service::{MESH_META, PortProtocol};
 
-use crate::sites::{MeshDefinitions, ServiceOutline, instances_of};
+use crate::sites::{MeshDefinitions, ServiceOutline, pool_of};
 
 /// Ports of services, with their instances.
 #[derive(Debug, Default)]
 pub struct Switched {
+    /// This host's name, from which locality counts.
+    pub host: String,
     /// Each port as the proxy gets it, and as `status` shows it. The planner fills in the number of instances.
     pub ports: Vec<(MeshService, MeshServiceInfo)>,
     /// The instances, by the keys that the ports name.
     pub pools: BTreeMap<String, Vec<PoolInstance>>,
+    /// The shares, for the pools in which they differ from the weights.
+    pub shares: BTreeMap<String, PoolShares>,
+    /// The instances that have left the pools.
+    pub former: Vec<FormerInstance>,
     /// The services that were put into the mesh and have no port there, each with the reason.
     pub left_out: Vec<(String, String)>,
 }
@@ -58,12 +66,17 @@ impl Switched {
         let mut info = MeshServiceInfo { name: name.clone(), port, source: source.to_owned(), ..Default::default() };
         let mut pools = Vec::new();
         for target in &outline.targets {
-            let (instances, fault) = instances_of(catalogue, &at_port(target, port, catalogue));
+            let pool = pool_of(catalogue, &at_port(target, port, catalogue), &self.host);
             // A service that leads only to itself is merely stopped, which `service list` shows.
-            info.notes.extend(fault.filter(|_| target.service != name || target.port.is_some()));
+            if target.service != name || target.port.is_some() {
+                info.notes.extend(pool.fault);
+            }
             info.to.push(target.to_string());
-            pools.push(pool_key(target, &scope));
-            self.pools.insert(pool_key(target, &scope), instances);
+
+            let key = pool_key(target, &scope);
+            self.shares.extend(pool.shares.map(|shares| (key.clone(), shares)));
+            self.pools.insert(key.clone(), pool.instances);
+            pools.push(key);
         }
         let rules = MeshRules::Site(SiteText { name: name.clone(), text: outline.site_text.clone(), scope });
         self.ports

@@ -14,7 +14,7 @@ fn switched(name: &str, instances: &[&str]) -> Switched {
         is_ending: false,
     };
     let pools = [(name.to_owned(), instances.iter().map(instance).collect())].into();
-    Switched { ports: vec![(service, MeshServiceInfo::default())], pools, left_out: Vec::new() }
+    Switched { ports: vec![(service, MeshServiceInfo::default())], pools, ..Switched::default() }
 }
 
 #[test]
@@ -51,4 +51,16 @@ fn every_instance_has_its_own_number_also_after_a_restart_and_those_without_are_
     assert_eq!((numbers.len(), plan.pools["api"].len(), plan.problems.len()), (MAX_INSTANCES, MAX_INSTANCES, 1));
     let again = MeshPlanner::after(&plan.ways).plan(switched("api", &all[40_000..41_000]), 0);
     assert!(again.ways.numbers.iter().all(|(instance, number)| plan.ways.numbers[instance] == *number));
+}
+
+#[test]
+fn port_that_has_left_the_mesh_loses_an_instance_that_ends() {
+    let mut planner = MeshPlanner::default();
+    let first = planner.plan(switched("api", &["10.42.1.5:80"]), 0);
+
+    for has_ended in [false, true] {
+        let former = vec![FormerInstance { instance: first.pools["api"][0].clone(), has_ended }];
+        let plan = planner.plan(Switched { former, ..Switched::default() }, 1);
+        assert_eq!(plan.pools["api"].is_empty(), has_ended);
+    }
 }

@@ -104,8 +104,17 @@ impl Services {
             assembled.catalogue.distances =
                 members.iter().filter_map(|it| Some((it.name.as_str().into(), distance(it)?))).collect();
         }
+        self.balance(turn, &assembled.catalogue, &ranges);
+
+        // The proxies learn from the catalogue which instances the packet path has given up or avoids.
+        let balancer_ms = turn.host.balancer_ms(now);
+        assembled.catalogue.expired = self.tables.expired(balancer_ms);
+        assembled.catalogue.down_prefixes = kubernetes.down.all().to_vec();
+        if let Some(remaining) = self.tables.next_expiry(balancer_ms) {
+            turn.agenda.mark_at(Step::Catalogue, now + remaining);
+        }
+
         let catalogue = Arc::new(assembled.catalogue);
-        self.balance(turn, &catalogue, &ranges);
         turn.agenda.mark_if(replace(&mut self.served, turn.host.served(&catalogue)) != self.served, Step::Routes);
         turn.out.service_problems = has_heard_members.then(|| problems::find(turn, kubernetes, &catalogue));
         if let Some(next) = self.watched.next(catalogue) {

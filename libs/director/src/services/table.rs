@@ -5,16 +5,17 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use overlay_dataplane::service::{
     Backend, BackendState, Frontend, FrontendOptions, FrontendState, Outlier, ServiceCounts, ServiceTable,
 };
 use overlay_services::Catalogue;
 use overlay_services::catalogue::{Member, Presence, Service};
+use overlay_services::lifecycle::{Timers, keeps_flows};
 use overlay_services::locality::shares;
 use overlay_wire::Prefix;
 use overlay_wire::packet::protocol;
-use overlay_wire::service::{Health, OnFail, PortProtocol};
 use serde::{Deserialize, Serialize};
 
 /// A frontend by its address and protocol.
@@ -48,14 +49,10 @@ pub(crate) struct TableInput<'a> {
 #[derive(Debug)]
 struct Tracked {
     state: Arc<BackendState>,
-    /// Since when it is draining.
-    draining: Option<u64>,
-    /// Since when its host is gone.
-    away: Option<u64>,
+    timers: Timers,
+    /// When its connections are reset.
+    deadline_ms: Option<u64>,
 }
-
-/// How long connections to a host that is gone are kept, in milliseconds: it may be back from a restart.
-const AWAY_MS: u64 = 10_000;
 
 /// The key of a backend, and for how many milliseconds it has been usable, draining and away.
 #[derive(Debug, Serialize, Deserialize)]
@@ -74,7 +71,7 @@ pub(crate) struct TableBuilder {
 impl TableBuilder {
     pub(crate) fn save(&self, now_ms: u64) -> Vec<SavedBackend> {
         let save = |((service, host, id), it): (&BackendKey, &Tracked)| {
-            let times = [Some(it.state.since_ms.load(Relaxed)), it.draining, it.away];
+            let times = [Some(it.state.since_ms.load(Relaxed)), it.timers.draining_since_ms, it.timers.away_since_ms];
             let ages = times.map(|since| Some(now_ms.saturating_sub(since?)));
             SavedBackend([service.to_string(), host.to_string(), id.clone()], ages)
         };
@@ -86,17 +83,39 @@ impl TableBuilder {
             let [usable, draining, away] = ages.map(|age| Some(now_ms.saturating_sub(age?)));
             let state = Arc::new(BackendState::default());
             state.since_ms.store(usable.unwrap_or(now_ms), Relaxed);
-            ((service.into(), host.into(), id), Tracked { state, draining, away })
+            let timers = Timers { draining_since_ms: draining, away_since_ms: away };
+            ((service.into(), host.into(), id), Tracked { state, timers, deadline_ms: None })
         };
         Self { backends: saved.into_iter().map(load).collect(), ..Self::default() }
+    }
+
+    /// The instances whose connections the last table has reset by now, by host and id.
+    pub(crate) fn expired(&self, now_ms: u64) -> BTreeSet<(Arc<str>, String)> {
+        let expired = self
+            .backends
+            .iter()
+            .filter(|(_, tracked)| tracked.deadline_ms.is_some_and(|deadline_ms| deadline_ms <= now_ms));
+        expired.map(|((_, host, id), _)| (Arc::clone(host), id.clone())).collect()
+    }
+
+    /// The time until the next instance expires.
+    pub(crate) fn next_expiry(&self, now_ms: u64) -> Option<Duration> {
+        let deadlines = self.backends.values().filter_map(|tracked| tracked.deadline_ms);
+        let next_ms = deadlines.filter(|deadline_ms| *deadline_ms > now_ms).min()?;
+        Some(Duration::from_millis(next_ms - now_ms))
     }
 
     /// Makes the next table.
     pub(crate) fn build(&mut self, input: &TableInput<'_>) -> ServiceTable {
         let mut frontends = BTreeMap::new();
         let (mut backends, mut counts) = (HashMap::new(), HashMap::new());
-        for service in input.catalogue.services.values().filter(|service| !service.vips.is_empty()) {
+        for service in input.catalogue.services.values() {
+            // Sites also lead to services without a virtual address.
             self.keep(service, input.now_ms, &mut backends);
+            if service.vips.is_empty() {
+                continue;
+            }
+
             let counted = self.counts.remove(&service.name).unwrap_or_default();
             let chosen = shares(service, input.catalogue, input.own);
             for port in &service.ports {
@@ -106,8 +125,10 @@ impl TableBuilder {
                 });
                 // Those that finish what they have keep their place, and those that the nearer ones make unneeded.
                 let chosen = |member: &Member| chosen.iter().any(|(other, _)| std::ptr::eq(*other, member));
-                let keeps = port.protocol == PortProtocol::Tcp && service.definition.on_fail == OnFail::Keep;
-                let staying = service.members.iter().filter(|member| (keeps || stays(member)) && !chosen(member));
+                let staying = service
+                    .members
+                    .iter()
+                    .filter(|member| keeps_flows(service, member, port.protocol) && !chosen(member));
                 let staying = staying.filter_map(|member| Some((member, 0, service.target(port, &member.instance)?)));
                 let members: Vec<(&Member, u16, u16)> = members.chain(staying).collect();
                 for vip in &service.vips {
@@ -138,18 +159,17 @@ impl TableBuilder {
     fn keep(&mut self, service: &Service, now_ms: u64, to: &mut HashMap<BackendKey, Tracked>) {
         for member in &service.members {
             let key = (Arc::clone(&service.name), Arc::clone(&member.node), member.instance.id.clone());
-            let is_draining = member.instance.draining;
             let mut tracked = self.backends.remove(&key).unwrap_or_else(|| {
                 let state = BackendState::default();
                 state.since_ms.store(now_ms, Relaxed);
-                Tracked { state: Arc::new(state), draining: None, away: None }
+                Tracked { state: Arc::new(state), timers: Timers::default(), deadline_ms: None }
             });
             if !member.is_usable() {
                 // Its slow start begins again when it is back.
                 tracked.state.since_ms.store(now_ms, Relaxed);
             }
-            tracked.draining = if is_draining { tracked.draining.or(Some(now_ms)) } else { None };
-            tracked.away = (member.presence == Presence::Gone).then(|| tracked.away.unwrap_or(now_ms));
+            tracked.timers.update(member, now_ms);
+            tracked.deadline_ms = tracked.timers.deadline_ms(service);
             to.insert(key, tracked);
         }
     }
@@ -164,7 +184,6 @@ impl TableBuilder {
         input: &TableInput<'_>,
     ) -> Arc<Frontend> {
         let definition = &service.definition;
-        let drain = u64::from(definition.drain.as_millis());
         // Datagrams have no connection that is worth waiting for.
         let is_lost = |member: &Member| member.presence == Presence::Gone && key.1 != protocol::TCP;
         let backends = members
@@ -175,13 +194,12 @@ impl TableBuilder {
                 let name = (Arc::clone(&service.name), Arc::clone(&member.node), member.instance.id.clone());
                 let tracked = known.get(&name)?;
                 let address = member.instance.address;
-                let ends = [tracked.draining.map(|since| since + drain), tracked.away.map(|since| since + AWAY_MS)];
                 Some(Backend {
                     id: format!("{}/{}", member.node, member.instance.id).into(),
                     address: SocketAddr::new(address, *target),
                     weight: *share,
                     draining: *share == 0,
-                    drained_at: ends.into_iter().flatten().min().map_or(0, |end| end.max(1)),
+                    drained_at: tracked.deadline_ms.map_or(0, |end| end.max(1)),
                     bridged: input.bridged.iter().copied().find(|block| block.contains(address)),
                     host: input.catalogue.nodes.get(&member.node).and_then(|node| {
                         node.addresses.iter().copied().find(|host| host.is_ipv4() == address.is_ipv4())
@@ -222,16 +240,12 @@ impl TableBuilder {
     }
 }
 
-/// Whether an instance keeps the connections that it has, at least for a while.
-fn stays(member: &Member) -> bool {
-    member.instance.draining || member.instance.health != Health::Critical
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use overlay_services::catalogue::HostReport;
-    use overlay_wire::service::Registration;
+    use overlay_services::lifecycle::{AWAY_MS, Phase, phases};
+    use overlay_wire::service::{Health, OnFail, PortProtocol, Registration};
 
     /// A service with one instance on a host that is there or not; none without.
     fn catalogue(presence: Option<Presence>) -> Catalogue {
@@ -332,5 +346,42 @@ mod tests {
             table.is_virtual([10, 96, 0, 1].into())
         };
         assert_eq!([is_virtual(false, true), is_virtual(false, false), is_virtual(true, true)], [true, false, false]);
+    }
+
+    /// The service in every combination of its host's presence, its instance's state and `on_fail`.
+    fn all_states() -> Vec<Catalogue> {
+        let changes: [fn(&mut Service); 5] = [
+            |web| web.members[0].presence = Presence::Gone,
+            |web| web.members[0].instance.health = Health::Critical,
+            |web| web.members[0].instance.draining = true,
+            |web| web.members[0].instance.weight = 0,
+            |web| web.definition.on_fail = OnFail::Keep,
+        ];
+
+        let mut states = vec![catalogue(Some(Presence::Here))];
+        for change in changes {
+            for mut state in states.clone() {
+                change(Arc::make_mut(state.services.get_mut("web").unwrap()));
+                states.push(state);
+            }
+        }
+        states
+    }
+
+    #[test]
+    fn instance_in_any_state_ends_for_proxies_when_its_connections_are_reset() {
+        for mut catalogue in all_states() {
+            let mut builder = TableBuilder::default();
+            for now_ms in [1, AWAY_MS, AWAY_MS + 1, 30_000, 30_001] {
+                let table = table(&mut builder, &catalogue, now_ms, (true, false));
+                let backend = table.frontends().next().unwrap().backends().first();
+                let is_reset = backend.is_none_or(|backend| (1..=now_ms).contains(&backend.drained_at));
+
+                catalogue.expired = builder.expired(now_ms);
+                let (member, phase) = phases(&catalogue.services["web"], &catalogue).next().unwrap();
+                assert_eq!(phase == Phase::Ended, is_reset, "{member:?} at {now_ms}");
+                assert_eq!(phase == Phase::Serving, backend.is_some_and(|backend| backend.weight > 0));
+            }
+        }
     }
 }

@@ -36,9 +36,10 @@ pub use self::definitions::{MeshDefinitions, ServiceOutline};
 use self::exchange::Exchange;
 pub use self::inputs::{SiteInputs, SiteNews};
 pub use self::plan::Plan;
-pub(crate) use self::pools::instances_of;
+pub(crate) use self::pools::pool_of;
 pub use self::servers::trusted_servers;
 pub use self::store::{Checkpoint, PlannedSites, SavedSites, SiteStore};
+use crate::former_instances::FormerInstances;
 use crate::{ProxyListener, View};
 
 /// The definitions of sites, proxies and delegations.
@@ -89,6 +90,7 @@ pub struct Planner {
     pub own_addresses: Vec<IpAddr>,
     definitions: Definitions,
     exchange: Exchange,
+    former: FormerInstances,
     ways: ways::Ways,
 }
 
@@ -114,6 +116,7 @@ impl Planner {
         self.listeners = listeners::assemble(&proxies, &self.listeners, &self.own_addresses, here);
         plan.facts.listeners.clone_from(&self.listeners);
         plan.problems.extend(exposure::problems(&self.definitions, &proxies, here));
+        plan.tables.former = self.former.update(&plan.tables.pools, here.catalogue, here.now_ms);
         plan.mesh = self.definitions.mesh.clone();
         plan.published = exchange::published(book, presence.as_ref(), here);
 

@@ -113,7 +113,8 @@ impl Plan {
             let targets = if claim.is_some() { outline.targets.clone() } else { outline.services(here) };
             for target in &targets {
                 let key = pool_key(target, &scope.words());
-                let pool = plan.pools.entry(key.clone()).or_insert_with(|| Pool::new(here.catalogue, target, scope));
+                let pool =
+                    plan.pools.entry(key.clone()).or_insert_with(|| Pool::new(here.catalogue, target, scope, host));
                 for proxy in serving.iter().filter(|proxy| opened.insert((key.clone(), &proxy.name))) {
                     pool.destinations.iter().for_each(|to| ways.open(&proxy.name, to, here));
                 }
@@ -231,11 +232,15 @@ impl Plan {
         for target in &detail.targets {
             let key = pool_key(target, &detail.scope);
             let Some(pool) = self.pools.get(&key) else { continue };
-            if detail.outline.targets.contains(target) {
+            if detail.outline.targets.contains(target) && pool.fault.is_none() {
                 info.instances += pool.instances.iter().filter(|it| it.weight > 0).count() as u32;
             }
-            if is_served_here {
-                self.tables.pools.entry(key).or_insert_with(|| pool.instances.clone());
+            if is_served_here && !self.tables.pools.contains_key(&key) {
+                self.tables.shares.extend(pool.shares.clone().map(|shares| (key.clone(), shares)));
+                self.tables.pools.insert(key, pool.instances.clone());
+            }
+            if is_served_here && pool.exceeds_locality {
+                info.notes.push(format!("{target} has no instance within its strict locality, so distant ones serve"));
             }
             let (fault, ignored) = (pool.fault.clone(), pool.ignored.clone());
             let wider_hosts = Vec::from_iter(pool.wider_hosts.iter().cloned()).join(",");

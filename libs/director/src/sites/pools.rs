@@ -3,14 +3,18 @@
 //! Any member can register an instance of any service, and would then receive decrypted requests. So only instances on the hosts that
 //! a site names count.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::ptr::from_ref;
 use std::sync::Arc;
 
-use overlay_control::api::PoolInstance;
+use overlay_control::api::{PoolInstance, PoolShares};
 use overlay_routes::values::Target;
 use overlay_services::Catalogue;
-use overlay_services::catalogue::{Member, Presence, Service};
-use overlay_wire::service::{OnFail, PortProtocol, ServicePort, UDP_META};
+use overlay_services::catalogue::{Member, Service};
+use overlay_services::lifecycle::{Phase, phases};
+use overlay_services::locality::shares_among;
+use overlay_wire::service::{Health, LocalityMode, PortProtocol, ServicePort, UDP_META};
 
 use super::claims::{is_listed, names_of};
 use super::ways::Destination;
@@ -38,8 +42,13 @@ impl Scope<'_> {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Pool {
-    pub(super) instances: Vec<PoolInstance>,
+pub(crate) struct Pool {
+    /// The instances that have not ended, those with a share first.
+    pub(crate) instances: Vec<PoolInstance>,
+    /// Their shares, if those differ from their weights.
+    pub(crate) shares: Option<PoolShares>,
+    /// Whether distant instances serve despite a strict locality, because no near one does.
+    pub(super) exceeds_locality: bool,
     /// All trusted instances that have the port, whatever their health.
     pub(super) destinations: Vec<Destination>,
     pub(super) has_trusted: bool,
@@ -47,35 +56,54 @@ pub(super) struct Pool {
     pub(super) ignored: BTreeSet<Arc<str>>,
     /// The list of hosts that would trust those too; empty if it has all their names already.
     pub(super) wider_hosts: BTreeSet<String>,
-    /// The reason why no instance gets requests.
-    pub(super) fault: Option<String>,
+    /// The reason why no instance serves.
+    pub(crate) fault: Option<String>,
+}
+
+/// A trusted instance that has the wanted port.
+struct Candidate<'a> {
+    member: &'a Member,
+    phase: Phase,
+    address: SocketAddr,
 }
 
 impl Pool {
-    pub(super) fn new(catalogue: &Catalogue, target: &Target, scope: Scope<'_>) -> Self {
+    /// The pool of the proxy on the host `own`.
+    pub(super) fn new(catalogue: &Catalogue, target: &Target, scope: Scope<'_>, own: &str) -> Self {
         let Some(service) = catalogue.services.get(target.service.as_str()) else {
             return Self { fault: Some(format!("there is no service {}", target.service)), ..Self::default() };
         };
-        let usable: BTreeSet<*const Member> = service.usable().map(std::ptr::from_ref).collect();
-        let claims = |member: &&Member| scope.claim.is_none_or(|claim| names_of(member).any(|name| name == claim));
+        let claims = |member: &Member| scope.claim.is_none_or(|claim| names_of(member).any(|name| name == claim));
+
         let mut pool = Self::default();
-        for member in service.members.iter().filter(claims) {
+        let mut candidates = Vec::new();
+        for (member, phase) in phases(service, catalogue).filter(|(member, _)| claims(member)) {
             if !scope.trusts(&member.node) {
                 pool.ignored.insert(Arc::clone(&member.node));
                 continue;
             }
-            let (instance, is_usable) = (&member.instance, usable.contains(&std::ptr::from_ref(member)));
             pool.has_trusted = true;
+
             let Some(port) = port_of(service, target.port.as_deref(), member) else { continue };
-            let (host, id, address) = (Arc::clone(&member.node), instance.id.clone(), (instance.address, port).into());
-            pool.destinations.push(Destination { service: target.service.clone(), host, id, address });
-            let may_finish = instance.draining || instance.weight == 0 || service.definition.on_fail == OnFail::Keep;
-            if is_usable || may_finish && member.presence != Presence::Gone {
-                let (host, id, weight) =
-                    (member.node.to_string(), instance.id.clone(), if is_usable { instance.weight } else { 0 });
-                pool.instances.push(PoolInstance { address, host, id, weight });
-            }
+            let address = SocketAddr::new(member.instance.address, port);
+            pool.destinations.push(Destination {
+                service: target.service.clone(),
+                host: Arc::clone(&member.node),
+                id: member.instance.id.clone(),
+                address,
+            });
+            candidates.push(Candidate { member, phase, address });
         }
+
+        let is_served = candidates.iter().any(|candidate| candidate.phase == Phase::Serving);
+        if is_served {
+            pool.add_instances(&candidates, Phase::Serving);
+            pool.add_shares(&candidates, service, catalogue, own);
+        } else {
+            // Requests wait for a host that may be restarting.
+            pool.add_instances(&candidates, Phase::Away);
+        }
+
         if pool.ignored.iter().any(|host| !scope.hosts.iter().any(|listed| **listed == **host)) {
             let implied = scope.definers.iter().filter(|_| scope.hosts.is_empty()).map(ToString::to_string);
             pool.wider_hosts = implied
@@ -83,32 +111,64 @@ impl Pool {
                 .chain(pool.ignored.iter().map(ToString::to_string))
                 .collect();
         }
-        pool.fault = pool.instances.iter().all(|it| it.weight == 0).then(|| {
-            match (!pool.has_trusted, !pool.destinations.is_empty()) {
-                (true, _) if pool.ignored.is_empty() => format!("{} has no instance", target.service),
-                (true, _) => format!("{} has no instance on a host that the site names", target.service),
-                (false, false) => format!(
-                    "no instance of {} has {}",
-                    target.service,
-                    target.port.as_ref().map_or("a TCP port".to_owned(), |it| format!("the port {it}"))
-                ),
-                (false, true) => format!("{} has no healthy instance", target.service),
-            }
+        pool.fault = (!is_served).then(|| match (!pool.has_trusted, !pool.destinations.is_empty()) {
+            (true, _) if pool.ignored.is_empty() => format!("{} has no instance", target.service),
+            (true, _) => format!("{} has no instance on a host that the site names", target.service),
+            (false, false) => format!(
+                "no instance of {} has {}",
+                target.service,
+                target.port.as_ref().map_or("a TCP port".to_owned(), |it| format!("the port {it}"))
+            ),
+            (false, true) => format!("{} has no healthy instance", target.service),
         });
         pool
     }
+
+    /// Adds the candidates that have not ended. Only those in the `chosen` phase get new requests.
+    fn add_instances(&mut self, candidates: &[Candidate<'_>], chosen: Phase) {
+        for Candidate { member, phase, address } in
+            candidates.iter().filter(|candidate| candidate.phase != Phase::Ended)
+        {
+            self.instances.push(PoolInstance {
+                address: *address,
+                host: member.node.to_string(),
+                id: member.instance.id.clone(),
+                weight: if *phase == chosen { member.instance.weight } else { 0 },
+            });
+        }
+    }
+
+    /// Divides requests as the packet path divides connections.
+    fn add_shares(&mut self, candidates: &[Candidate<'_>], service: &Service, catalogue: &Catalogue, own: &str) {
+        let has_warning = candidates.iter().any(|candidate| candidate.member.health() == Health::Warning);
+        if service.definition.locality.mode == LocalityMode::Off && !has_warning {
+            return;
+        }
+
+        let addresses: BTreeMap<*const Member, SocketAddr> =
+            candidates.iter().map(|candidate| (from_ref(candidate.member), candidate.address)).collect();
+        let chosen = shares_among(service, catalogue, own, |member| addresses.contains_key(&from_ref(member)));
+        if chosen.is_empty() {
+            self.exceeds_locality = true;
+            return;
+        }
+
+        let shares: PoolShares =
+            chosen.into_iter().map(|(member, share)| (addresses[&from_ref(member)], share)).collect();
+        self.instances.sort_by_key(|instance| !shares.contains_key(&instance.address));
+        self.shares = Some(shares);
+    }
 }
 
-/// The instances of a service on all hosts, and the reason if none gets requests.
-pub(crate) fn instances_of(catalogue: &Catalogue, target: &Target) -> (Vec<PoolInstance>, Option<String>) {
+/// The pool of a service's instances on all hosts, for the proxy on the host `own`.
+pub(crate) fn pool_of(catalogue: &Catalogue, target: &Target, own: &str) -> Pool {
     let scope = Scope {
         hosts: &[overlay_routes::site::ALL_HOSTS.to_owned()],
         definers: &BTreeSet::new(),
         withheld: &BTreeSet::new(),
         claim: None,
     };
-    let Pool { instances, fault, .. } = Pool::new(catalogue, target, scope);
-    (instances, fault)
+    Pool::new(catalogue, target, scope, own)
 }
 
 /// The port of an instance. Without a wish it is the service's port `http`, or else 80, or else its first.

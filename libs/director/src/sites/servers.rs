@@ -26,7 +26,7 @@ pub fn trusted_servers(
 
     let mut names = [host.to_owned()].into_iter().chain(resolved.iter().map(ToString::to_string));
     if let Some(target) = names.find_map(|name| service_at(&name, port, here)) {
-        let instances = Pool::new(here.catalogue, &target, scope).instances;
+        let instances = Pool::new(here.catalogue, &target, scope, &here.config.node.name).instances;
         return instances.iter().filter(|instance| instance.weight > 0).map(|instance| instance.address).collect();
     }
 

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use overlay_control::ApiError;
 use overlay_control::api::SiteDefinition;
 use overlay_services::catalogue::{HostReport, Presence};
+use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::gossip::sites::{self, Subject};
-use overlay_wire::service::{HOSTS_META, Health, Instance};
+use overlay_wire::service::{Definition, HOSTS_META, Health, Instance, Locality, LocalityMode};
 
 use super::*;
 
@@ -20,6 +21,10 @@ struct Cluster {
     planner: Planner,
     /// Host, service and claimed name.
     instances: Vec<(&'static str, &'static str, Option<&'static str>)>,
+    /// The hosts that do not answer.
+    gone: Vec<&'static str>,
+    /// The definitions of services.
+    services: BTreeMap<String, TimedDefinition>,
     now_ms: u64,
 }
 
@@ -53,10 +58,10 @@ impl Cluster {
                 name: (*host).into(),
                 id: (*host).into(),
                 addresses: Vec::new(),
-                presence: Presence::Here,
+                presence: if self.gone.contains(host) { Presence::Gone } else { Presence::Here },
                 place: Default::default(),
                 instances: Vec::new(),
-                definitions: BTreeMap::new(),
+                definitions: self.services.clone(),
                 copies: BTreeSet::new(),
             };
             reports.entry(host).or_insert_with(report).instances.push(instance);
@@ -201,4 +206,72 @@ fn host_runs_one_proxy_and_must_be_a_member() {
             .why
             .contains("no member is called h9")
     );
+}
+
+/// A site whose service has one instance on each of these hosts.
+fn shop_on(hosts: &[&'static str]) -> Cluster {
+    let mut cluster = Cluster { instances: hosts.iter().map(|host| (*host, "shop", None)).collect(), ..Cluster::new() };
+    cluster.write(Subject::Site, "shop.test", r#"{"to":"shop"}"#, None).unwrap();
+    cluster
+}
+
+fn weights(plan: &Plan) -> Vec<u16> {
+    plan.tables.pools.values().flatten().map(|instance| instance.weight).collect()
+}
+
+fn locality(mode: LocalityMode) -> BTreeMap<String, TimedDefinition> {
+    let definition = Definition { locality: Locality { mode, ..Locality::default() }, ..Definition::default() };
+    [("shop".to_owned(), TimedDefinition { at_ms: 1, definition: Some(definition) })].into()
+}
+
+#[test]
+fn instance_on_an_absent_host_stays_and_gets_requests_only_as_the_last_resort() {
+    let mut cluster = shop_on(&["h2", "h3"]);
+
+    cluster.gone.push("h2");
+    assert_eq!(weights(&cluster.plan()), [0, 1]);
+
+    cluster.gone.push("h3");
+    assert_eq!(weights(&cluster.plan()), [1, 1]);
+    assert_eq!(cluster.codes(), ["SITE_UNSERVED"]);
+}
+
+#[test]
+fn instance_of_a_changed_site_is_followed_until_it_ends() {
+    let ends = |plan: Plan| Vec::from_iter(plan.tables.former.iter().map(|former| former.has_ended));
+    let mut cluster = shop_on(&["h2"]);
+    assert!(ends(cluster.plan()).is_empty());
+
+    cluster.write(Subject::Site, "shop.test", r#"{"to":"other"}"#, None).unwrap();
+    assert_eq!(ends(cluster.plan()), [false]);
+
+    cluster.instances.clear();
+    assert_eq!(ends(cluster.plan()), [true]);
+
+    cluster.now_ms += 60_000;
+    assert!(ends(cluster.plan()).is_empty());
+}
+
+#[test]
+fn locality_gives_a_share_only_to_the_near_instance() {
+    let mut cluster = shop_on(&["h2", "h1"]);
+    assert!(cluster.plan().tables.shares.is_empty());
+
+    cluster.services = locality(LocalityMode::Failover);
+    let plan = cluster.plan();
+    let near: Vec<_> = plan.tables.shares.values().flat_map(BTreeMap::keys).map(ToString::to_string).collect();
+    assert_eq!(near, ["10.42.1.5:80"]);
+    assert_eq!(weights(&plan), [1, 1]);
+}
+
+#[test]
+fn strict_locality_without_a_trusted_near_instance_is_served_with_a_note() {
+    let mut cluster = shop_on(&["h2", "h1"]);
+    cluster.write(Subject::Site, "shop.test", r#"{"to":"shop","hosts":["h2"]}"#, None).unwrap();
+    cluster.services = locality(LocalityMode::Strict);
+
+    let plan = cluster.plan();
+    assert_eq!(weights(&plan), [1]);
+    assert!(plan.tables.shares.is_empty());
+    assert!(plan.list.sites[0].notes[0].contains("strict locality"));
 }

@@ -1,0 +1,71 @@
+//! The instances that have left a proxy's pools.
+//!
+//! An instance leaves when it ends, but also when a site or a rule changes. Its streams go on in that case, so it is followed until
+//! it does end.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
+
+use overlay_control::api::{FormerInstance, PoolInstance};
+use overlay_services::Catalogue;
+use overlay_services::lifecycle::{Phase, phases};
+use overlay_wire::service::Instance;
+
+/// How long the end of an instance stays in the tables at least. A busy proxy skips revisions.
+const ENDED_MS: u64 = 30_000;
+
+/// The instances that a proxy has been told of, by address, host and id.
+#[derive(Debug, Default)]
+pub(crate) struct FormerInstances(BTreeMap<(SocketAddr, String, String), State>);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Listed,
+    Unlisted,
+    Ended { since_ms: u64 },
+}
+
+impl FormerInstances {
+    /// Takes the current pools, and returns the instances that only earlier ones have listed.
+    pub(crate) fn update(
+        &mut self,
+        pools: &BTreeMap<String, Vec<PoolInstance>>,
+        catalogue: &Catalogue,
+        now_ms: u64,
+    ) -> Vec<FormerInstance> {
+        self.0.retain(|_, state| !matches!(state, State::Ended { since_ms } if *since_ms + ENDED_MS <= now_ms));
+        for state in self.0.values_mut().filter(|state| **state == State::Listed) {
+            *state = State::Unlisted;
+        }
+        for instance in pools.values().flatten() {
+            self.0.insert((instance.address, instance.host.clone(), instance.id.clone()), State::Listed);
+        }
+
+        let mut live = None;
+        let mut former = Vec::new();
+        for ((address, host, id), state) in self.0.iter_mut().filter(|(_, state)| **state != State::Listed) {
+            let live = live.get_or_insert_with(|| live_instances(catalogue));
+            let has_ended =
+                live.get(&(host.as_str(), id.as_str())).is_none_or(|instance| !listens_at(instance, *address));
+            if has_ended && *state == State::Unlisted {
+                *state = State::Ended { since_ms: now_ms };
+            }
+
+            let instance = PoolInstance { address: *address, host: host.clone(), id: id.clone(), weight: 0 };
+            former.push(FormerInstance { instance, has_ended });
+        }
+        former
+    }
+}
+
+/// The instances that have not ended, by host and id.
+fn live_instances(catalogue: &Catalogue) -> HashMap<(&str, &str), &Instance> {
+    let all = catalogue.services.values().flat_map(|service| phases(service, catalogue));
+    let live = all.filter(|(_, phase)| *phase != Phase::Ended);
+    live.map(|(member, _)| ((&*member.node, member.instance.id.as_str()), &member.instance)).collect()
+}
+
+/// An instance without a port of its own has all those of its service.
+fn listens_at(instance: &Instance, address: SocketAddr) -> bool {
+    instance.address == address.ip() && (instance.port == 0 || instance.port == address.port())
+}

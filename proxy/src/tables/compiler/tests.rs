@@ -1,0 +1,80 @@
+//! The end of instances, and their shares.
+
+use overlay_control::api::{FormerInstance, pool_key};
+
+use crate::testing::{Backend, Kind, OK, Proxy, Wire, serve, sleep_secs, until_idle};
+
+const ENDED: (u16, &str) = (502, "backend_closed");
+
+async fn held_request(proxy: &Proxy) -> Wire {
+    let mut wire = proxy.connect();
+    wire.begin("POST web", &["X-Do: hold"]).await;
+    until_idle().await;
+    wire
+}
+
+async fn assert_verdict(mut held: Wire, backend: &Backend, verdict: (u16, &str)) {
+    sleep_secs(1).await;
+    backend.release();
+    assert_eq!(held.response().await.verdict(), verdict);
+}
+
+#[tokio::test(start_paused = true)]
+async fn instance_that_leaves_its_pool_has_ended_except_in_kubernetes() {
+    for (kind, verdict) in [(Kind::Site, ENDED), (Kind::Mesh, ENDED), (Kind::Gateway, OK)] {
+        let (mut proxy, backend) = serve(kind, "");
+        let held = held_request(&proxy).await;
+
+        proxy.pools.insert("web".to_owned(), Vec::new());
+        proxy.apply();
+        assert_verdict(held, &backend, verdict).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn instance_that_leaves_its_pool_alive_keeps_its_requests() {
+    for kind in [Kind::Site, Kind::Mesh] {
+        let (mut proxy, backend) = serve(kind, "");
+        let held = held_request(&proxy).await;
+
+        let instance = proxy.pools.get_mut("web").unwrap().remove(0);
+        proxy.former = vec![FormerInstance { instance, has_ended: false }];
+        proxy.apply();
+        assert_verdict(held, &backend, OK).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_that_outlasts_its_site_ends_only_with_its_instance() {
+    for kind in [Kind::Site, Kind::Mesh] {
+        for (has_ended, verdict) in [(false, OK), (true, ENDED)] {
+            let (mut proxy, backend) = serve(kind, "");
+            let held = held_request(&proxy).await;
+
+            let instance = proxy.pools.remove("web").unwrap().remove(0);
+            proxy.define("web", "to = 'other'");
+            sleep_secs(11).await;
+            proxy.sweep().await;
+
+            proxy.former = vec![FormerInstance { instance, has_ended }];
+            proxy.apply();
+            assert_verdict(held, &backend, verdict).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn instance_without_a_share_gets_requests_only_when_the_other_fails() {
+    for kind in [Kind::Site, Kind::Mesh] {
+        let (mut proxy, near) = serve(kind, "");
+        proxy.shares.insert(pool_key(&"web", ""), [(near.address, 2)].into());
+        let far = proxy.add_backend("web");
+
+        for expected in [near, far] {
+            for _ in 0..20 {
+                assert_eq!(proxy.request("POST web", &[]).await.header("x-instance"), expected.id);
+            }
+            expected.kill().await;
+        }
+    }
+}
