@@ -129,6 +129,7 @@ fn describe(line: &RequestLine) -> String {
             .map(|service| line.instance.iter().fold(format!("to {service}"), |text, it| format!("{text}: {it}"))),
         (line.attempts > 1).then(|| format!("{} attempts", line.attempts)),
         line.cache.as_ref().map(|word| format!("cache {word}")),
+        line.cause.as_ref().map(|cause| format!("cause: {cause}")),
     ];
     let address = units::or_dash(line.client);
     let client = line.client_name.as_ref().map_or(address.clone(), |name| format!("{name} ({address})"));

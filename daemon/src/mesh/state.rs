@@ -62,6 +62,7 @@ impl MeshState {
     pub(crate) fn status(&self, coordinator: &SharedCoordinator) -> MeshStatus {
         let facts = Arc::clone(&self.facts.borrow());
         let connections = coordinator.read().supervisor(ProxyKind::Mesh).connections();
+        let failures = coordinator.read().mesh_failures().to_vec();
 
         MeshStatus {
             proxy: facts.run,
@@ -69,6 +70,7 @@ impl MeshState {
             connections,
             has_request_rules: self.filter.borrow().has_request_rules,
             services: Vec::clone(&self.services.load()),
+            failures,
         }
     }
 

@@ -99,6 +99,7 @@ fn trace(
     let certificates =
         listener.certificates.iter().filter(|certificate| certificate.hosts.as_ref().is_none_or(covers_host));
     let addresses = state.objects.addresses(key).iter().cloned();
+    let sessions = state.sessions.get(key).into_iter().flat_map(|sessions| sessions.keys());
 
     Some(GatewayWay {
         gateway: proxies.owner.to_string(),
@@ -110,6 +111,7 @@ fn trace(
         normalises_paths: settings.normalises_paths(),
         pools: pools.map(|(pool, instances)| (pool.clone(), instances.clone())).collect(),
         sites: sites.iter().map(|(name, site)| ((*name).clone(), site.text().to_owned())).collect(),
+        failures: sessions.filter_map(|id| state.failures.get(id)).flatten().cloned().collect(),
     })
 }
 

@@ -12,7 +12,9 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
 use kube::api::PostParams;
 use kube::{Api, Client};
-use overlay_control::api::{GATEWAY_CONTROLLER, GatewayHello, GatewayNews, GatewayUpdate, MAX_NEWS_BYTES};
+use overlay_control::api::{
+    GATEWAY_CONTROLLER, GatewayHello, GatewayNews, GatewayUpdate, MAX_NEWS_BYTES, UpstreamFailure,
+};
 use overlay_routes::kubernetes::Key;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -105,6 +107,7 @@ impl Feed {
         tracing::debug!(%from, %error, "a proxy's connection has ended");
 
         self.controller.change(|state| {
+            state.failures.remove(&id);
             let had_session = state.sessions.values_mut().any(|sessions| sessions.remove(&id).is_some());
             state.sessions.retain(|_, sessions| !sessions.is_empty());
             if had_session { Stale::Writes } else { Stale::Nothing }
@@ -179,7 +182,7 @@ impl Feed {
             let has_changes = update.listeners.is_some() || !update.sites.is_empty() || !update.pools.is_empty();
             if has_changes || last_exchange.elapsed() >= heartbeat {
                 let report = timeout(UPDATE_TIMEOUT, exchange(stream, update)).await??;
-                self.handle_report(&account.key, report);
+                self.handle_report(&account.key, id, report);
                 last_exchange = Instant::now();
             }
 
@@ -221,7 +224,7 @@ impl Feed {
         Some(PendingUpdate { update, snapshot, revision: state.revision })
     }
 
-    fn handle_report(&self, proxies: &Key, report: GatewayNews) {
+    fn handle_report(&self, proxies: &Key, id: u64, report: GatewayNews) {
         let mut state = self.controller.state.borrow_mut();
         if state.counted_until.is_some() {
             state.requests.add_figures(&report.figures);
@@ -230,6 +233,7 @@ impl Feed {
             self.controller.has_lines.notify_waiters();
         }
         state.requests.add_lines(report.lines, report.lost_lines);
+        state.failures.insert(id, UpstreamFailure::bounded(&report.failures));
 
         let Some(proxies) = state.outcome.proxies.get(proxies) else { return };
         let Some(owner) = state.objects.metadata(proxies.owner.kind, &proxies.owner.key) else { return };

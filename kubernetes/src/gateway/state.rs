@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use overlay_control::api::RequestLog;
+use overlay_control::api::{RequestLog, UpstreamFailure};
 use overlay_routes::kubernetes::{Key, Plan, Source};
 use tokio::sync::{Notify, watch};
 
@@ -50,6 +50,8 @@ pub(super) struct State {
     pub(super) published: BTreeMap<Key, Published>,
     /// For each set of proxies, the revision that each connected one has in force.
     pub(super) sessions: BTreeMap<Key, BTreeMap<u64, u64>>,
+    /// The failures towards instances that each connected proxy has last reported, by its session.
+    pub(super) failures: BTreeMap<u64, Vec<UpstreamFailure>>,
     /// The error of the last write to an object, if that has failed.
     pub(super) write_errors: BTreeMap<ObjectId, String>,
     pub(super) requests: RequestLog,

@@ -81,7 +81,7 @@ pub use policy::{
 pub use proxy::{
     CertificateState, FormerInstance, PROXY_NAME, PROXY_WANTED_FILE, PoolInstance, PoolShares, ProxyHost, ProxyPeer,
     ProxyReport, ProxyRequest, ProxyRun, ProxyState, ProxyTables, RequestLine, STREAM_NAME, SiteFigure, SiteText,
-    WAIT_BOUNDS_MS, pool_key,
+    UpstreamFailure, WAIT_BOUNDS_MS, pool_key,
 };
 pub use request::{Answer, ConfigText, EncapsulationSetting, Request, Response};
 pub use request_log::RequestLog;

@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use overlay_control::api::{ProxyReport, ProxyState, SiteFigure, Tapped};
+use overlay_control::api::{ProxyReport, ProxyState, SiteFigure, Tapped, UpstreamFailure};
 
 use self::mesh::Mesh;
 pub use self::messages::{Action, HostState, Input, Job, JobResult, SavedMesh, WriteId};
@@ -172,6 +172,12 @@ impl Coordinator {
     /// Returns the counters of each client and service in the mesh.
     pub fn mesh_metrics(&self) -> impl Iterator<Item = SiteFigure> {
         self.mesh.metrics.figures()
+    }
+
+    /// Returns the mesh proxy's lasting failures towards instances.
+    #[must_use]
+    pub fn mesh_failures(&self) -> &[UpstreamFailure] {
+        if self.mesh.supervisor.is_serving() { &self.mesh.failures } else { &[] }
     }
 
     fn rounds(&mut self, kind: ProxyKind) -> &mut Rounds {

@@ -17,7 +17,7 @@ use super::follower::{Follower, Origin, Subscriber};
 use crate::clients::Deployment;
 use crate::clock::now_ms;
 use crate::shared::Shared;
-use crate::tables::MeshCompiler;
+use crate::tables::{FailureReport, MeshCompiler};
 use crate::tickets::TicketLookup;
 
 /// How long a lookup is repeated while the daemon is being replaced.
@@ -101,6 +101,8 @@ impl Subscriber for MeshSubscriber {
 
         self.compiler.sweep(now_ms);
         self.shared.tickets.sweep(now_ms);
+
+        FailureReport::of_mesh(&self.shared.tables.load(), now_ms).publish(&self.shared.board);
 
         self.shared.board.set_problems("issuers", self.shared.issuers.problems());
         self.shared.board.set_problems("warnings", self.shared.fallbacks());

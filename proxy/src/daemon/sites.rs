@@ -15,7 +15,7 @@ use crate::clients::Deployment;
 use crate::clock::now_ms;
 use crate::shared::{Shared, Stage};
 use crate::storage::Storage;
-use crate::tables::Compiler;
+use crate::tables::{Compiler, FailureReport};
 
 const FILE: &str = "tables";
 
@@ -90,8 +90,10 @@ impl Subscriber for SitesSubscriber {
         let board = &self.shared.board;
         if self.shared.is_daemon_away.load(Relaxed) {
             board.set_problems("tables", []);
+            FailureReport::default().publish(board);
         } else {
-            board.set_problems("tables", self.compiler.problems(now_ms()));
+            board.set_problems("tables", self.compiler.problems());
+            FailureReport::of_sites(&self.shared.tables.load(), now_ms()).publish(board);
         }
         board.set_problems("issuers", self.shared.issuers.problems());
         board.set_problems("warnings", self.shared.fallbacks());

@@ -21,7 +21,7 @@ use super::ports::Ports;
 use crate::board::MAX_SHOWN;
 use crate::clock::now_ms;
 use crate::shared::{Shared, Stage};
-use crate::tables::GatewayCompiler;
+use crate::tables::{FailureReport, GatewayCompiler};
 use crate::tls;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -135,8 +135,9 @@ impl Follower {
         shared.enter(Stage::Serving);
         self.compiler.sweep(now_ms());
 
+        let upstreams = FailureReport::of_gateway(&tables, now_ms());
         let problems = self.compiler.problems().chain(port_problems).chain(shared.issuers.problems());
-        let problems: Vec<_> = problems.chain(shared.fallbacks()).take(MAX_SHOWN).collect();
+        let problems: Vec<_> = problems.chain(shared.fallbacks()).chain(upstreams.problems).take(MAX_SHOWN).collect();
         shared.board.set_problems("tables", problems.clone());
 
         // Counts from before the controller asked for them are discarded.
@@ -144,7 +145,7 @@ impl Follower {
         metrics.truncate(if was_counted { MAX_SERIES } else { 0 });
         let (lines, lost_lines) = shared.observers.take_tapped();
 
-        GatewayNews { problems, figures: metrics, lines, lost_lines }
+        GatewayNews { problems, failures: upstreams.failures, figures: metrics, lines, lost_lines }
     }
 }
 

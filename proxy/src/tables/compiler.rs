@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_control::ProblemCode;
-use overlay_control::api::{FormerInstance, PROXY_NAME, PoolInstance, PoolShares, Problem, ProxyTables, SiteText};
+use overlay_control::api::{FormerInstance, PoolInstance, PoolShares, Problem, ProxyTables, SiteText};
 use overlay_routes::ProxyDefinition;
 use overlay_routes::names::Names;
 
@@ -247,23 +247,9 @@ impl Compiler {
         }
     }
 
-    pub(crate) fn problems(&self, now_ms: u64) -> impl Iterator<Item = Problem> {
-        let refused = self.refused_settings.iter().chain(&self.refused_sites).cloned();
-        let unreachable = self.instances.values().filter(move |instance| instance.health.is_unreachable(now_ms));
-        refused.chain(unreachable.map(|instance| unreachable_problem(instance)))
+    pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
+        self.refused_settings.iter().chain(&self.refused_sites).cloned()
     }
-}
-
-fn unreachable_problem(instance: &Instance) -> Problem {
-    let address = instance.address;
-    let what = format!("the proxy cannot connect to the instance {}", instance.name);
-    let why = format!("{address} refuses connections, or does not answer");
-    let next = format!(
-        "`overlayctl trace {PROXY_NAME} {} --dport {}` says whether a rule refuses it",
-        address.ip(),
-        address.port()
-    );
-    problem(ProblemCode::SiteUnserved, what, why, next)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The tables in force. They are immutable, and a request keeps the site with which it began.
 
 mod compiler;
+mod failure_report;
 mod gateway;
 mod listeners;
 mod mesh;
@@ -18,6 +19,7 @@ use crate::observe::{Collector, Interest};
 use crate::upstream::Trust;
 
 pub(crate) use compiler::Compiler;
+pub(crate) use failure_report::FailureReport;
 pub(crate) use gateway::GatewayCompiler;
 pub(crate) use listeners::{GatewayListener, Listeners, PortKey};
 pub(crate) use mesh::{Mesh, MeshCompiler};

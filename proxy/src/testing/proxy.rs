@@ -230,7 +230,7 @@ impl Proxy {
 
         let tables = self.site_compiler.compile(snapshot, &self.shared.tables.load(), now_ms());
         self.shared.put_in_force(Arc::new(tables));
-        assert_eq!(self.site_compiler.problems(now_ms()).next(), None);
+        assert_eq!(self.site_compiler.problems().next(), None);
     }
 
     fn apply_gateway(&mut self) {

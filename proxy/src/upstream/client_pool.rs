@@ -9,7 +9,7 @@ use overlay_routes::balance::Health;
 use parking_lot::Mutex;
 
 use super::connections::Connections;
-use super::pool::{Instance, Member, Pool, prefer_untried};
+use super::pool::{Instance, Member, Pool, find_restarting, prefer_untried};
 
 #[derive(Debug)]
 pub(crate) struct ClientPool {
@@ -75,6 +75,8 @@ impl ClientPool {
                 return Ok(Arc::clone(&member.instance));
             }
         }
-        Err(if members.iter().any(has_family) { Reason::CircuitOpen } else { Reason::NoInstance })
+
+        let reason = if members.iter().any(has_family) { Reason::CircuitOpen } else { Reason::NoInstance };
+        find_restarting(members.iter().filter(|member| has_family(member)), now_ms).ok_or(reason)
     }
 }

@@ -83,7 +83,9 @@ impl Pool {
     pub(crate) fn choose(&self, tried: &[SocketAddr], now_ms: u64) -> Result<Arc<Instance>, Reason> {
         let members = self.members.load();
         let reason = if members.is_empty() { Reason::NoInstance } else { Reason::CircuitOpen };
-        prefer_untried(&members, |_| true, tried, now_ms).ok_or(reason)
+        prefer_untried(&members, |_| true, tried, now_ms)
+            .or_else(|| find_restarting(members.iter(), now_ms))
+            .ok_or(reason)
     }
 
     /// The instance that a cookie leads to, if it is still usable.
@@ -112,6 +114,12 @@ pub(super) fn prefer_untried(
         chosen = balance::choose(members, is_usable, fastrand::u64(..), now_ms);
     }
     chosen.map(|member| Arc::clone(&member.instance))
+}
+
+/// An instance that is worth waiting for although it accepts no connections. A plain client would wait too.
+pub(super) fn find_restarting<'a>(members: impl Iterator<Item = &'a Member>, now_ms: u64) -> Option<Arc<Instance>> {
+    let restarting: Vec<_> = members.filter(|member| member.instance.failures.may_be_restarting(now_ms)).collect();
+    fastrand::choice(restarting).map(|member| Arc::clone(&member.instance))
 }
 
 #[cfg(test)]

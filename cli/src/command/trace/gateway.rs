@@ -65,6 +65,12 @@ pub(super) fn follow(
     );
     let ((name, (plan, site)), _) = found.or_else(|| way.refuse("site", Reason::NoSite, "", None))?;
     way.pass("site", name.clone());
+
+    // Another listener may have a site of the same name, with other backends.
+    let failures =
+        chosen.failures.iter().filter(|failure| failure.site == *name && chosen.pools.contains_key(&failure.service));
+    way.note_failures(failures.cloned());
+
     let to = through_plan(way, (asked, checked), (plan, site))?;
     way.instance(chosen.pools.get(&to), "", SHOW_ENDPOINTS.to_owned())
 }

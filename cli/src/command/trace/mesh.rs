@@ -4,7 +4,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use http::request::Parts;
-use overlay_control::api::{MESH_STEP, MeshRules, MeshService, MeshTables, Trace, TraceOutcome, call, pool_key};
+use overlay_control::api::{
+    MESH_STEP, MeshRules, MeshService, MeshTables, Trace, TraceOutcome, UpstreamFailure, call, pool_key,
+};
 use overlay_control::codes::Code;
 use overlay_routes::gateway::SitePlan;
 use overlay_routes::normalise::Paths;
@@ -80,7 +82,7 @@ pub(super) fn follow(
         ..begin(words, &asked, connection.to)
     };
     let host = connection.steps.first().map(|step| step.host.clone()).unwrap_or_default();
-    let mut way = Way { host, steps: Vec::new() };
+    let mut way = Way::new(host);
     // A connection reaches the proxy only if an instance would admit it.
     if connection.outcome != TraceOutcome::Pass || connection.steps.first().is_none_or(|step| step.step != MESH_STEP) {
         return Ok(way.carry(&mut asked, connection, trace));
@@ -90,7 +92,11 @@ pub(super) fn follow(
     let service = tables.services.iter().find(|it| it.port == connection.port && it.addresses.contains(&connection.to));
     let namespace = connection.names.source_pod.as_deref().and_then(|pod| Some(pod.split_once('/')?.0));
     let instance = match service {
-        Some(service) => route(&mut way, &mut asked, (&tables, service), namespace),
+        Some(service) => {
+            let failures = context.call(call::mesh::Status)?.failures;
+            way.note_failures(failures.into_iter().filter(|failure| concerns(failure, service, &tables)));
+            route(&mut way, &mut asked, (&tables, service), namespace)
+        }
         None => way.refuse("rule", Reason::NotInMesh, "", None),
     };
     // The rule may lead to another pod than the connection did.
@@ -99,6 +105,12 @@ pub(super) fn follow(
         Some(instance) => way.reach(context, (words, &mut asked), (connection.from, instance), trace),
         None => Ok(way.end(trace)),
     }
+}
+
+/// Whether a failure belongs to this port of a service.
+fn concerns(failure: &UpstreamFailure, service: &MeshService, tables: &MeshTables) -> bool {
+    let mut instances = service.pools.iter().filter_map(|key| tables.pools.get(key)).flatten();
+    failure.site == service.name && instances.any(|instance| instance.address == failure.address)
 }
 
 /// Follows a request through the client's proxy. Returns its instance, if it gets that far.

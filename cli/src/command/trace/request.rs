@@ -149,7 +149,7 @@ fn through_site(
     };
 
     let mut asked = Asked { head, scheme, client, is_inside: cluster.has(client), paths: Paths::default() };
-    let mut way = Way { host: cluster.status.host.name.clone(), steps: Vec::new() };
+    let mut way = Way::new(cluster.status.host.name.clone());
     let mut trace = begin(words, &asked, own);
     match connection {
         Some(Connection::Traced(connection)) if connection.outcome != TraceOutcome::Pass => {
@@ -222,7 +222,7 @@ fn through_gateways(words: &Words, (head, scheme): (Parts, Scheme), ways: Vec<Ga
         )
     })?;
     let mut asked = Asked { head, scheme, client, is_inside: false, paths: Paths::default() };
-    let mut way = Way { host: GATEWAY_CONTROLLER.to_owned(), steps: Vec::new() };
+    let mut way = Way::new(GATEWAY_CONTROLLER.to_owned());
     let mut trace = begin(words, &asked, Ipv4Addr::UNSPECIFIED.into());
     let checked =
         normalise::for_site(&mut asked.head).map_or_else(|reason| way.refuse("request", reason, "", None), Some);
@@ -278,6 +278,8 @@ fn follow(
         .as_ref()
         .map_or("defined".to_owned(), |under| format!("claimed by labels under {under}"));
     way.pass("site", format!("{}, {origin}", detail.info.name));
+    // The client's requests may have gone to another host of the proxy, which has the same rules and instances.
+    way.note_failures(detail.failures.values().flatten().cloned());
     certificate(way, asked.scheme, &site, detail)?;
     let identity: Vec<_> = site.rules.iter().flat_map(Rule::identity_fields).cloned().collect();
     forwarded::remove_alike(&mut asked.head.headers, &identity);

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use http::request::Parts;
-use overlay_control::api::{PoolInstance, Trace, TraceOutcome, TraceRequest, TraceStep, call};
+use overlay_control::api::{PoolInstance, Trace, TraceOutcome, TraceRequest, TraceStep, UpstreamFailure, call};
 use overlay_control::codes::Code;
 use overlay_routes::access::{self, Access};
 use overlay_routes::matching::{describe, why_not};
@@ -25,9 +25,22 @@ const MAX_LOSERS: usize = 12;
 pub(super) struct Way {
     pub(super) host: String,
     pub(super) steps: Vec<TraceStep>,
+    /// The failures that the proxy reports for the site, and later only those for the chosen rule.
+    failures: Vec<UpstreamFailure>,
+    /// The step at which requests have failed lately. It ends the trace, unless another step explains that.
+    failed_step: Option<TraceStep>,
 }
 
 impl Way {
+    pub(super) fn new(host: String) -> Self {
+        Self { host, steps: Vec::new(), failures: Vec::new(), failed_step: None }
+    }
+
+    /// Takes the failures that a proxy reports for the site.
+    pub(super) fn note_failures(&mut self, failures: impl IntoIterator<Item = UpstreamFailure>) {
+        self.failures.extend(failures);
+    }
+
     pub(super) fn add(&mut self, step: &str, outcome: TraceOutcome, text: String, permit: Option<String>) {
         self.steps.push(TraceStep { host: self.host.clone(), step: step.to_owned(), outcome, text, permit });
     }
@@ -63,7 +76,24 @@ impl Way {
         let instance = usable.first().or_else(|| self.refuse("instance", Reason::NoInstance, more, Some(next)))?;
         let others = if usable.len() > 1 { format!(", one of {}", usable.len()) } else { String::new() };
         self.pass("instance", format!("{} on {} at {}{others}", instance.id, instance.host, instance.address));
+        self.show_failure();
         Some(instance.address)
+    }
+
+    /// Shows the worst failure of the chosen rule.
+    fn show_failure(&mut self) {
+        let Some(failure) = self.failures.iter().min_by_key(|failure| failure.is_bypassed) else { return };
+        if failure.is_bypassed {
+            return self.pass("upstream", format!("other instances take over after {failure}"));
+        }
+
+        self.failed_step = Some(TraceStep {
+            host: self.host.clone(),
+            step: "upstream".to_owned(),
+            outcome: TraceOutcome::Dropped,
+            text: format!("the last request to {} failed with {failure}", failure.service),
+            permit: None,
+        });
     }
 
     /// Goes on with the packets from an address to an instance, and ends the trace.
@@ -127,7 +157,11 @@ impl Way {
     }
 
     /// The trace with these steps.
-    pub(super) fn end(self, trace: Trace) -> Trace {
+    pub(super) fn end(mut self, trace: Trace) -> Trace {
+        if self.steps.last().is_none_or(|step| step.outcome == TraceOutcome::Pass) {
+            self.steps.extend(self.failed_step);
+        }
+
         Trace { outcome: self.steps.last().map_or(TraceOutcome::Pass, |step| step.outcome), steps: self.steps, ..trace }
     }
 }
@@ -256,6 +290,7 @@ pub(super) fn choose_rule(way: &mut Way, site: &Site, asked: &mut Asked, checked
     // Those with the right path come first, because they are what people wonder about.
     losers.sort_by_key(|(.., (_, has_path))| !has_path);
     if let Ok(at) = found {
+        way.failures.retain(|failure| failure.rules.contains(&at));
         way.pass("rule", format!("{} wins: {}", site.rule_name(at), describe(&site.rules[at])));
     }
     losers.iter().take(MAX_LOSERS).for_each(|(at, rule, (why, _))| {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::error::Problem;
-use super::proxy::{PoolInstance, RequestLine, SiteFigure};
+use super::proxy::{PoolInstance, RequestLine, SiteFigure, UpstreamFailure};
 
 /// The name in the controller's certificate, and the audience of the proxies' tokens.
 pub const GATEWAY_CONTROLLER: &str = "overlay-gateway";
@@ -30,6 +30,9 @@ pub struct GatewayHello {
 pub struct GatewayNews {
     /// The parts of the updates so far that it cannot honour.
     pub problems: Vec<Problem>,
+    /// Its lasting failures towards instances.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failures: Vec<UpstreamFailure>,
     /// The growth of its counters, while somebody watches them.
     pub figures: Vec<SiteFigure>,
     /// The requests for a tap.
@@ -80,4 +83,7 @@ pub struct GatewayWay {
     pub sites: Vec<(String, String)>,
     /// The instances of their pools.
     pub pools: BTreeMap<String, Vec<PoolInstance>>,
+    /// The lasting failures of its proxies towards instances.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failures: Vec<UpstreamFailure>,
 }

@@ -8,7 +8,7 @@ use overlay_wire::policy::RequestCheck;
 use serde::{Deserialize, Serialize};
 
 use super::Done;
-use super::proxy::{FormerInstance, PoolInstance, PoolShares, ProxyReport, SiteFigure, SiteText};
+use super::proxy::{FormerInstance, PoolInstance, PoolShares, ProxyReport, SiteFigure, SiteText, UpstreamFailure};
 use super::request_table::requests;
 use super::site::Tapped;
 
@@ -105,6 +105,9 @@ pub struct MeshStatus {
     pub has_request_rules: bool,
     /// The ports of services that are in the mesh.
     pub services: Vec<MeshServiceInfo>,
+    /// The proxy's lasting failures towards instances.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failures: Vec<UpstreamFailure>,
 }
 
 /// One port of a service in the mesh, in brief.

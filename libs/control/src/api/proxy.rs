@@ -195,6 +195,59 @@ pub struct ProxyHost {
     pub addresses: Vec<IpAddr>,
 }
 
+/// A lasting failure of a proxy towards the instances of one service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpstreamFailure {
+    /// The site, or in the mesh the service that clients call.
+    pub site: String,
+    /// The positions of the first rules whose requests meet it.
+    pub rules: Vec<usize>,
+    /// The service that they lead to.
+    pub service: String,
+    /// One of the instances that fail, as `ID on HOST`.
+    pub instance: String,
+    /// Its address.
+    pub address: SocketAddr,
+    /// The number of further instances that fail.
+    pub more: usize,
+    /// The name of the reason, as in the proxy's own responses.
+    pub reason: String,
+    /// The cause, in words. It may quote the instance.
+    pub cause: String,
+    /// Whether other instances take the requests, so that clients see no error.
+    pub is_bypassed: bool,
+}
+
+impl UpstreamFailure {
+    /// The most that one proxy reports.
+    pub const MAX_REPORTED: usize = 32;
+    /// The most rules that one names.
+    pub const MAX_RULES: usize = 256;
+    /// The most bytes of text in one.
+    const MAX_TEXT_BYTES: usize = 4096;
+
+    /// Returns those of a report that are within the limits. A sound proxy sends no others.
+    #[must_use]
+    pub fn bounded(reported: &[Self]) -> Vec<Self> {
+        reported.iter().filter(|failure| failure.is_within_limits()).take(Self::MAX_REPORTED).cloned().collect()
+    }
+
+    fn is_within_limits(&self) -> bool {
+        let texts = [&self.site, &self.service, &self.instance, &self.reason, &self.cause];
+        self.rules.len() <= Self::MAX_RULES && texts.into_iter().map(String::len).sum::<usize>() <= Self::MAX_TEXT_BYTES
+    }
+}
+
+impl std::fmt::Display for UpstreamFailure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} at {} ({})", self.reason, self.instance, self.address)?;
+        if self.more > 0 {
+            write!(f, " and {} more", self.more)?;
+        }
+        write!(f, ": {}", self.cause)
+    }
+}
+
 /// The state of a proxy that other hosts learn.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -211,6 +264,9 @@ pub struct ProxyState {
     pub certificates: Vec<CertificateState>,
     /// The certificate of the inner authority, in PEM.
     pub authority: Option<String>,
+    /// Its lasting failures towards instances.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failures: Vec<UpstreamFailure>,
 }
 
 /// News from a proxy.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::answer::Done;
 use super::gateway::GatewayWay;
-use super::proxy::{CertificateState, PoolInstance, ProxyHost, RequestLine, SiteFigure};
+use super::proxy::{CertificateState, PoolInstance, ProxyHost, RequestLine, SiteFigure, UpstreamFailure};
 use super::request_table::requests;
 use crate::time::Timestamp;
 
@@ -118,6 +118,9 @@ pub struct SiteDetail {
     pub pools: BTreeMap<String, Vec<PoolInstance>>,
     /// Its certificate on each host whose proxy has or wants one.
     pub certificates: BTreeMap<String, CertificateState>,
+    /// The lasting failures towards its instances, by the host of the proxy.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub failures: BTreeMap<String, Vec<UpstreamFailure>>,
 }
 
 /// A proxy.

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_control::api::{MESH_NAME, MeshRun, MeshTables, Problem, ProxyReport};
+use overlay_control::api::{MESH_NAME, MeshRun, MeshTables, Problem, ProxyReport, UpstreamFailure};
 use overlay_plumbing::resident::Residents;
 
 use super::mesh_problems;
@@ -27,6 +27,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Mesh {
     pub(super) supervisor: ProxySupervisor,
     pub(super) metrics: Pairs,
+    /// The failures towards instances that the proxy has last reported.
+    pub(super) failures: Vec<UpstreamFailure>,
     /// `None` until this host has heard from the members.
     definitions: Option<Arc<MeshDefinitions>>,
     /// The director's facts.
@@ -60,6 +62,7 @@ impl Mesh {
         Self {
             supervisor: ProxySupervisor::new(ProxyKind::Mesh, saved.proxies),
             metrics: Pairs::default(),
+            failures: Vec::new(),
             definitions: None,
             facts: Arc::new(saved.facts),
             tables: Arc::default(),
@@ -123,6 +126,9 @@ impl Mesh {
             eligible.find(|(_, resident)| addresses.iter().any(|address| resident.addresses.contains(address)));
         let Some((name, resident)) = sender else { return Receipt::StateMissing };
 
+        if let Some((state, _)) = &report.state {
+            self.failures = UpstreamFailure::bounded(&state.failures);
+        }
         for growth in &report.figures {
             self.metrics.add(growth, now);
         }

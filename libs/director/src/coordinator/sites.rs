@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
-use overlay_control::api::{PROXY_NAME, Problem, ProxyReport, ProxyState, ProxyTables};
+use overlay_control::api::{PROXY_NAME, Problem, ProxyReport, ProxyState, ProxyTables, UpstreamFailure};
 use overlay_wire::HostId;
 use overlay_wire::gossip::sites::Parts;
 
@@ -135,7 +135,7 @@ impl Sites {
             config: Arc::clone(&host.config),
             view: Arc::clone(&host.view),
             catalogue: Arc::clone(&host.catalogue),
-            proxy: self.proxy_state(),
+            proxy: Box::new(self.proxy_state()),
             endpoint: host.residents.get(PROXY_NAME).map(|proxy| proxy.addresses.clone()).unwrap_or_default(),
             own_addresses: host.own_addresses.clone(),
             has_heard_members: self.has_heard_members,
@@ -306,6 +306,7 @@ impl Feature for Sites {
 
 /// Cuts a proxy's state down to the size that members store.
 fn bounded(mut state: ProxyState) -> ProxyState {
+    state.failures = UpstreamFailure::bounded(&state.failures);
     while serde_json::to_vec(&state).is_ok_and(|json| json.len() > MAX_STATE_BYTES) {
         state.authority.take_if(|certificate| certificate.len() >= OVERSIZED_AUTHORITY_BYTES);
         state.key = state.key.chars().take(MAX_KEY_CHARS).collect();

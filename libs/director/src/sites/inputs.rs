@@ -21,7 +21,7 @@ pub struct SiteInputs {
     pub(crate) config: Arc<Config>,
     pub(crate) view: Arc<View>,
     pub(crate) catalogue: Arc<Catalogue>,
-    pub(crate) proxy: ProxyState,
+    pub(crate) proxy: Box<ProxyState>,
     pub(crate) endpoint: Vec<IpAddr>,
     /// This host's addresses outside the overlay.
     pub(crate) own_addresses: Vec<IpAddr>,

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use overlay_control::api::{
-    CertificateState, Problem, ProxyTables, SiteDetail, SiteInfo, SiteList, SiteText, pool_key,
+    CertificateState, Problem, ProxyTables, SiteDetail, SiteInfo, SiteList, SiteText, UpstreamFailure, pool_key,
 };
 use overlay_control::{ProblemCode, Timestamp, first_names};
 use overlay_routes::names::{Names, certificate_names, is_below};
@@ -51,6 +51,8 @@ pub struct Plan {
     pub named_hosts: BTreeMap<String, BTreeSet<String>>,
     details: Names<Detail>,
     pools: BTreeMap<String, Pool>,
+    /// The failures that running proxies report, by site and host.
+    failures: BTreeMap<String, BTreeMap<String, Vec<UpstreamFailure>>>,
 }
 
 #[derive(Debug)]
@@ -77,6 +79,7 @@ impl Plan {
         let (host, mut plan) = (&here.config.node.name, Self::default());
         let own = proxies.iter().find(|proxy| proxy.hosts.iter().any(|it| it.id == Some(here.own)));
         plan.add_proxies(proxies, own, here);
+        plan.add_failures(proxies);
         let (mut before, definers) = (std::mem::take(&mut definitions.claimed), here.definer_names());
         for (name, claim) in claims.held.iter().chain(&claims.starting) {
             let Some(delegation) = definitions.delegations.get(&claim.delegation) else { continue };
@@ -224,6 +227,15 @@ impl Plan {
         }
     }
 
+    fn add_failures(&mut self, proxies: &[Proxy]) {
+        for host in proxies.iter().flat_map(Proxy::running) {
+            for failure in UpstreamFailure::bounded(&host.presence.state.failures) {
+                let by_host = self.failures.entry(failure.site.clone()).or_default();
+                by_host.entry(host.name.clone()).or_default().push(failure);
+            }
+        }
+    }
+
     fn add_site(&mut self, mut info: SiteInfo, detail: Detail, serving: &[&Proxy], is_served_here: bool) {
         let name = info.name.clone();
         if serving.is_empty() {
@@ -274,6 +286,9 @@ impl Plan {
                     );
                 }
             }
+        }
+        for (host, failures) in self.failures.get(&name).into_iter().flatten() {
+            info.notes.extend(failures.first().map(|failure| format!("the proxy on {host} reports {failure}")));
         }
         if let Some(label) = name.strip_suffix(&format!(".site.{}", self.tables.domain)) {
             let running = serving.iter().flat_map(|proxy| proxy.running());
@@ -333,12 +348,14 @@ impl Plan {
         let pool = |target| {
             Some((ToString::to_string(target), self.pools.get(&pool_key(target, &detail.scope))?.instances.clone()))
         };
+        let info = self.list.sites.get(detail.at)?;
         Some(SiteDetail {
-            info: self.list.sites.get(detail.at)?.clone(),
+            info: info.clone(),
             text: detail.outline.text.clone(),
             is_inner: detail.is_inner,
             pools: detail.outline.targets.iter().filter_map(pool).collect(),
             certificates: detail.certificates.clone(),
+            failures: self.failures.get(&info.name).cloned().unwrap_or_default(),
         })
     }
 

@@ -76,7 +76,8 @@ impl SiteStore {
             let checkpoint = Checkpoint {
                 holders: self.planner.holders.clone(),
                 facts: plan.facts.clone(),
-                proxy: inputs.proxy.clone(),
+                // Failures come and go too often to be saved.
+                proxy: ProxyState { failures: Vec::new(), ..ProxyState::clone(&inputs.proxy) },
             };
             self.is_unsaved |= checkpoint != self.checkpoint;
             self.checkpoint = checkpoint;

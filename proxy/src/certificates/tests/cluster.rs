@@ -155,7 +155,7 @@ impl Cluster {
 
             let mut compiler = Compiler::default();
             host.tables.store(Arc::new(compiler.compile(update, &host.tables.load(), now_ms())));
-            assert_eq!(compiler.problems(now_ms()).next(), None);
+            assert_eq!(compiler.problems().next(), None);
         }
     }
 }

@@ -1,5 +1,8 @@
 //! The reuse and expiry of connections, and the ejection of instances.
 
+use std::time::Duration;
+
+use crate::socket::memory;
 use crate::testing::{Backend, Kind, OK, OTHER_CLIENT, Proxy, in_every_mode, serve, sleep_secs, until_idle};
 
 /// Sends requests that are never retried once received, and returns how many have failed.
@@ -150,5 +153,28 @@ async fn login_on_a_connection_stays_with_its_client() {
             assert_eq!(proxy.request("GET web", &[]).await.status(), 401, "{login}");
             assert_eq!(user.request("GET web", &[]).await.header("x-user"), login);
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn silence_opens_the_circuit_only_when_it_outlasts_a_restart() {
+    for (silent_seconds, opens) in [(8, false), (30, true)] {
+        in_every_mode("", async |proxy, backend| {
+            memory::silence(backend.address);
+            let mut clients = Vec::new();
+            for _ in 0..silent_seconds * 4 {
+                let mut wire = proxy.connect();
+                wire.begin("POST web", &[]).await;
+                clients.push(wire);
+                tokio::time::sleep(Duration::from_millis(250)).await;
+            }
+
+            let mut has_opened = false;
+            for mut wire in clients {
+                has_opened |= wire.response().await.verdict() == (503, "circuit_open");
+            }
+            assert_eq!(has_opened, opens, "after {silent_seconds} s");
+        })
+        .await;
     }
 }

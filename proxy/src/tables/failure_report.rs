@@ -1,0 +1,195 @@
+//! Collects the lasting failures towards instances, for `status` and `trace`.
+//!
+//! It goes by the rules in force, so a failure disappears with the settings that have caused it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use overlay_control::ProblemCode;
+use overlay_control::api::{PROXY_NAME, Problem, UpstreamFailure};
+use overlay_routes::Reason;
+
+use super::Tables;
+use super::site::{Backend, CompiledSite};
+use crate::board::{Board, problem};
+use crate::upstream::{Instance, Pool};
+
+/// The failures of one proxy, in a stable order.
+#[derive(Debug, Default)]
+pub(crate) struct FailureReport {
+    pub(crate) failures: Vec<UpstreamFailure>,
+    pub(crate) problems: Vec<Problem>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Sites,
+    Gateway,
+    Mesh,
+}
+
+/// The instances of one pool that fail under one transport.
+#[derive(Debug, Clone)]
+struct Failing {
+    first: Arc<Instance>,
+    reason: Reason,
+    cause: String,
+    more: usize,
+    is_bypassed: bool,
+}
+
+/// The subject of one failure in the report.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Subject<'a> {
+    site: &'a str,
+    service: &'a str,
+    address: SocketAddr,
+    transport_id: u64,
+}
+
+#[derive(Debug)]
+struct Finding {
+    failing: Failing,
+    rules: Vec<usize>,
+}
+
+struct Collector<'a> {
+    role: Role,
+    now_ms: u64,
+    /// By pool and transport. Thousands of rules may share them.
+    checked: HashMap<(*const Pool, u64), Option<Failing>>,
+    findings: BTreeMap<Subject<'a>, Finding>,
+}
+
+impl FailureReport {
+    pub(crate) fn of_sites(tables: &Tables, now_ms: u64) -> Self {
+        Self::collect(Role::Sites, tables.sites.values(), now_ms)
+    }
+
+    pub(crate) fn of_gateway(tables: &Tables, now_ms: u64) -> Self {
+        let listeners = tables.listeners.0.values().flat_map(|listeners| listeners.values());
+        Self::collect(Role::Gateway, listeners.flat_map(|listener| listener.sites.values()), now_ms)
+    }
+
+    pub(crate) fn of_mesh(tables: &Tables, now_ms: u64) -> Self {
+        Self::collect(Role::Mesh, tables.mesh.entrances.values().flat_map(|entrance| entrance.sites()), now_ms)
+    }
+
+    /// Leaves it for the next report to the daemon.
+    pub(crate) fn publish(self, board: &Board) {
+        board.change_state(|state| state.failures = self.failures);
+        board.set_problems("upstreams", self.problems);
+    }
+
+    fn collect<'a>(role: Role, sites: impl Iterator<Item = &'a Arc<CompiledSite>>, now_ms: u64) -> Self {
+        let mut collector = Collector { role, now_ms, checked: HashMap::new(), findings: BTreeMap::new() };
+        for site in sites {
+            collector.check_site(site);
+        }
+
+        let mut report = Self::default();
+        for (subject, finding) in collector.findings.into_iter().take(UpstreamFailure::MAX_REPORTED) {
+            report.add(role, subject.site, subject.service, finding);
+        }
+        report
+    }
+
+    fn add(&mut self, role: Role, site: &str, service: &str, finding: Finding) {
+        let Finding { failing, mut rules } = finding;
+        rules.sort_unstable();
+        rules.dedup();
+        rules.truncate(UpstreamFailure::MAX_RULES);
+
+        let next = next_step(role, &failing);
+        let failure = UpstreamFailure {
+            site: site.to_owned(),
+            rules,
+            service: service.to_owned(),
+            instance: failing.first.name.clone(),
+            address: failing.first.address,
+            more: failing.more,
+            reason: failing.reason.name().to_owned(),
+            cause: failing.cause,
+            is_bypassed: failing.is_bypassed,
+        };
+
+        let code = if role == Role::Mesh { ProblemCode::MeshUnserved } else { ProblemCode::SiteUnserved };
+        let what = format!("requests for {site} fail at an instance of {service}");
+        self.problems.push(problem(code, what, &failure, next));
+        self.failures.push(failure);
+    }
+}
+
+impl<'a> Collector<'a> {
+    fn check_site(&mut self, site: &'a CompiledSite) {
+        for (rule, plan) in site.plans.iter().enumerate() {
+            // Mirrors are left out, because no client waits for them.
+            for backend in plan.backends.iter().chain(plan.forward_auth.as_deref()) {
+                self.check_backend(&site.name, rule, backend);
+            }
+        }
+    }
+
+    fn check_backend(&mut self, site: &'a str, rule: usize, backend: &'a Backend) {
+        let transport_id = backend.transport.settings_id();
+        let checked = self.checked.entry((Arc::as_ptr(&backend.pool), transport_id));
+        let Some(failing) =
+            checked.or_insert_with(|| find_failing(&backend.pool, transport_id, self.role, self.now_ms))
+        else {
+            return;
+        };
+
+        let subject = Subject { site, service: &backend.name, address: failing.first.address, transport_id };
+        let finding =
+            self.findings.entry(subject).or_insert_with(|| Finding { failing: failing.clone(), rules: Vec::new() });
+        finding.rules.push(rule);
+    }
+}
+
+fn find_failing(pool: &Pool, transport_id: u64, role: Role, now_ms: u64) -> Option<Failing> {
+    let members = pool.members.load();
+
+    let mut failing = Vec::new();
+    for member in members.iter() {
+        let mut streaks = member.instance.failures.lasting(now_ms);
+        streaks.retain(|streak| streak.transport_id == transport_id);
+        if role == Role::Mesh {
+            // Each client connects under its own address, so the policy may be refusing that one.
+            streaks.retain(|streak| !streak.is_unreachable());
+        }
+        failing.extend(streaks.pop().map(|streak| (&member.instance, streak)));
+    }
+
+    let count = failing.len();
+    let (first, streak) = failing.into_iter().min_by_key(|(_, streak)| streak.is_unreachable())?;
+    Some(Failing {
+        first: Arc::clone(first),
+        more: count - 1,
+        is_bypassed: streak.is_unreachable() && count < members.len(),
+        reason: streak.reason,
+        cause: streak.cause,
+    })
+}
+
+fn next_step(role: Role, failing: &Failing) -> String {
+    let address = failing.first.address;
+
+    let advice = match (failing.reason, role) {
+        (Reason::ConnectFailed | Reason::ConnectTimeout, _) => {
+            let proxy = if role == Role::Gateway { "NAMESPACE/PROXY-POD" } else { PROXY_NAME };
+            let trace = format!("overlayctl trace {proxy} {} --dport {}", address.ip(), address.port());
+            return format!("check that the instance listens there; `{trace}` says whether a rule refuses it");
+        }
+        (Reason::Timeout, _) => "read the instance's log, or raise the rule's timeout",
+        (Reason::BackendTls, Role::Gateway) => "compare its certificate with the BackendTLSPolicy or the annotations",
+        (Reason::BackendTls, _) => "compare the instance's certificate with the rule's `tls.name` and `tls.ca`",
+        (_, Role::Gateway) => "read the pod's log, and check that it speaks the `appProtocol` of its Service",
+        (_, Role::Mesh) => "read the instance's log, and check that this port speaks the clients' version of HTTP",
+        (_, Role::Sites) => "read the instance's log, and check that the rule's `protocol` and `tls` fit it",
+    };
+    advice.to_owned()
+}
+
+#[cfg(test)]
+mod tests;
