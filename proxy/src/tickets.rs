@@ -9,13 +9,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwapOption;
-use overlay_control::api::{PoolInstance, TicketInfo, caller_key};
+use overlay_control::api::{TicketInfo, caller_key};
 use overlay_wire::mesh::Side;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::observe::{Observers, Series};
-use crate::upstream::{ClientPool, Instance, Member, Pool};
+use crate::upstream::{ClientPool, LocalPools, Pool};
 
 /// How long a ticket without connections is kept, for a client that opens one for each request. It is far less
 /// than the time after which the daemon could give the address another meaning.
@@ -33,6 +33,7 @@ pub(crate) struct TicketLookup {
 #[derive(Debug, Default)]
 pub(crate) struct Tickets {
     table: Mutex<Table>,
+    pub(crate) local_pools: LocalPools,
     /// Counts the changes of the filter that the daemon has announced.
     filter_generation: AtomicU64,
     /// The queue of the thread that asks the daemon. It is bounded, because a ticket has one lookup at a time.
@@ -131,6 +132,10 @@ impl Tickets {
             return Some(ResolvedTicket { ticket: Arc::clone(ticket), resolution: first, is_last: true });
         }
 
+        if ticket.side == Side::Server {
+            ticket.pool.get_or_init(|| self.local_pools.for_ticket(&info.called_name, info.called));
+        }
+
         let resolution = Arc::new(Resolution { info, filter_generation });
         ticket.resolution.store(Some(Arc::clone(&resolution)));
         Some(ResolvedTicket { ticket: Arc::clone(ticket), resolution, is_last: false })
@@ -177,15 +182,7 @@ impl ResolvedTicket {
 
     /// On the server's side, a pool with the instance that was called.
     pub(crate) fn own_pool(&self) -> Option<&Arc<Pool>> {
-        let make = || {
-            let TicketInfo { called, called_name, .. } = self.info();
-            let instance =
-                PoolInstance { address: *called, host: "this host".to_owned(), id: called_name.clone(), weight: 1 };
-            let pool = Pool::default();
-            pool.members.store(Arc::new(vec![Member { instance: Arc::new(Instance::new(&instance)), weight: 1 }]));
-            Arc::new(pool)
-        };
-        (self.ticket.side == Side::Server).then(|| self.ticket.pool.get_or_init(make))
+        self.ticket.pool.get()
     }
 
     /// The name under which requests that a rule sends to a service are counted.

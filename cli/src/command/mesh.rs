@@ -70,6 +70,9 @@ fn status(context: &mut Context<'_>) -> Result<(), Failure> {
         table.row(vec![name, port.to_string(), source, units::list(&to), instances.to_string(), notes.join("; ")]);
     }
     output.table(&table, "no service is in the mesh; `overlayctl service set NAME --http` adds one")?;
+    for failure in &status.failures {
+        output.line(&format!("requests for {} fail with {failure}", failure.site))?;
+    }
     for fault in faults {
         output.line("")?;
         output.fields(&fault.what, &[("why", fault.why), ("next", fault.next)])?;

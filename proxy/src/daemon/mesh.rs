@@ -102,7 +102,8 @@ impl Subscriber for MeshSubscriber {
         self.compiler.sweep(now_ms);
         self.shared.tickets.sweep(now_ms);
 
-        FailureReport::of_mesh(&self.shared.tables.load(), now_ms).publish(&self.shared.board);
+        let local_pools = self.shared.tickets.local_pools.sweep(now_ms);
+        FailureReport::of_mesh(&self.shared.tables.load(), &local_pools, now_ms).publish(&self.shared.board);
 
         self.shared.board.set_problems("issuers", self.shared.issuers.problems());
         self.shared.board.set_problems("warnings", self.shared.fallbacks());

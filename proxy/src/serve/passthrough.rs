@@ -115,9 +115,9 @@ async fn connect(backend: &Backend, ends: Ends, record: &mut Record) -> Result<(
         let result = backend.transport.open(instance.address, Protocol::Http1, ends).await;
         instance.health.note(if result.is_ok() { Outcome::Answered } else { Outcome::Unreachable }, now_ms());
         match &result {
-            Ok(_) => instance.failures.note_response(0),
+            Ok(_) => instance.failures.note_response(backend.transport.settings_id()),
             Err(error) => {
-                instance.failures.note(0, error.reason, &error.cause);
+                instance.failures.note(backend.transport.settings_id(), error.reason, &error.cause);
                 record.describe(|line| line.cause = Some(error.cause.clone()));
             }
         }

@@ -11,6 +11,7 @@ use overlay_control::api::{PROXY_NAME, Problem, UpstreamFailure};
 use overlay_routes::Reason;
 
 use super::Tables;
+use super::mesh::Mesh;
 use super::site::{Backend, CompiledSite};
 use crate::board::{Board, problem};
 use crate::upstream::{Instance, Pool};
@@ -72,8 +73,20 @@ impl FailureReport {
         Self::collect(Role::Gateway, listeners.flat_map(|listener| listener.sites.values()), now_ms)
     }
 
-    pub(crate) fn of_mesh(tables: &Tables, now_ms: u64) -> Self {
-        Self::collect(Role::Mesh, tables.mesh.entrances.values().flat_map(|entrance| entrance.sites()), now_ms)
+    /// `local_pools` are those of the server's side, each with its name.
+    pub(crate) fn of_mesh(tables: &Tables, local_pools: &[(String, Arc<Pool>)], now_ms: u64) -> Self {
+        let sites = tables.mesh.entrances.values().flat_map(|entrance| entrance.sites());
+        let mut report = Self::collect(Role::Mesh, sites, now_ms);
+
+        let transport_id = Mesh::server_side().plans[0].backends[0].transport.settings_id();
+        for (name, pool) in local_pools {
+            if report.failures.len() < UpstreamFailure::MAX_REPORTED
+                && let Some(failing) = find_failing(pool, transport_id, Role::Mesh, now_ms)
+            {
+                report.add(Role::Mesh, name, name, Finding { failing, rules: Vec::new() });
+            }
+        }
+        report
     }
 
     /// Leaves it for the next report to the daemon.

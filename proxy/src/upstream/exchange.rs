@@ -20,6 +20,7 @@ use super::client_pool::ClientPool;
 use super::connect::{Ends, Transport};
 use super::connections::Reuse;
 use super::download::Download;
+use super::failures::printable;
 use super::lease::Lease;
 use super::logins::Session;
 use super::pool::{Instance, Pool};
@@ -89,10 +90,10 @@ impl Attempt<'_> {
 
     /// Passes the result on to the request's record and to the instance's.
     fn report(self, result: &AttemptResult, instance: &Instance, attempts: &mut Attempts) {
-        let transport_id = self.call.transport.id;
+        let transport_id = self.call.transport.settings_id();
         let Err(failure) = *result else { return instance.failures.note_response(transport_id) };
 
-        attempts.cause = self.cause.into_inner();
+        attempts.cause = self.cause.into_inner().as_deref().map(printable);
         attempts.reset = if let Failure::Reset(code) = failure { Some(code) } else { None };
         if failure::outcome(result).is_some() {
             let cause = attempts.cause.as_deref().unwrap_or(failure.reason().meaning());

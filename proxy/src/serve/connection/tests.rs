@@ -229,7 +229,8 @@ async fn quiet_grpc_call_lasts_until_its_own_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn streams_and_tunnels_end_with_their_instance() {
-    in_every_mode("", async |mut proxy, _backend| {
+    for kind in [Kind::Site, Kind::Mesh] {
+        let (mut proxy, _backend) = serve(kind, "");
         let mut tunnel = proxy.connect();
         tunnel.request("GET web", &["Connection: Upgrade", "Upgrade: websocket"]).await;
         let mut events = proxy.connect();
@@ -240,8 +241,7 @@ async fn streams_and_tunnels_end_with_their_instance() {
         proxy.apply();
         sleep_secs(1).await;
         assert!(tunnel.is_closed().await && events.is_closed().await);
-    })
-    .await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,17 +1,18 @@
 //! The failures that are reported, and how they end.
 
 use overlay_control::api::UpstreamFailure;
+use overlay_wire::mesh::Side;
 
 use super::FailureReport;
 use crate::clock::now_ms;
-use crate::testing::{Kind, OK, Proxy, in_every_mode, serve, sleep_secs};
+use crate::testing::{CLIENT, Kind, OK, Proxy, in_every_mode, serve, sleep_secs};
 
 fn failures(proxy: &Proxy) -> Vec<UpstreamFailure> {
     let tables = proxy.shared.tables.load();
     let report = match proxy.kind {
         Kind::Site => FailureReport::of_sites(&tables, now_ms()),
         Kind::Gateway => FailureReport::of_gateway(&tables, now_ms()),
-        Kind::Mesh => FailureReport::of_mesh(&tables, now_ms()),
+        Kind::Mesh => FailureReport::of_mesh(&tables, &proxy.shared.tickets.local_pools.sweep(now_ms()), now_ms()),
     };
 
     assert_eq!(report.problems.len(), report.failures.len());
@@ -85,4 +86,17 @@ async fn failed_handshake_of_one_rule_outlasts_the_success_of_another() {
     let failure = failures(&proxy).pop().unwrap();
     assert_eq!(failure.reason, "backend_tls");
     assert_eq!(failure.rules, [0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failure_on_the_servers_side_outlasts_its_ticket() {
+    let (mut proxy, backend) = serve(Kind::Mesh, "");
+
+    for (behaviour, expected) in [("garbage", 1), ("200", 0)] {
+        backend.behave(behaviour);
+        proxy.connect_by_ticket(Side::Server, CLIENT, backend.address, Vec::new()).request("GET web", &[]).await;
+        sleep_secs(10).await;
+        proxy.sweep().await;
+        assert_eq!(failures(&proxy).len(), expected);
+    }
 }
