@@ -8,6 +8,7 @@ mod lookup;
 mod membership;
 mod peers;
 mod policy;
+mod proxy_exits;
 mod proxy_link;
 mod routes;
 mod services;
@@ -44,6 +45,7 @@ use crate::requests::peers::pings::PingRequests;
 use crate::requests::policy::PolicyRequests;
 use crate::requests::policy::cluster_policy::ClusterPolicyRequests;
 use crate::requests::policy::limits::LimitRequests;
+use crate::requests::proxy_exits::ProxyExits;
 use crate::requests::routes::RouteRequests;
 use crate::requests::services::edge::EdgeRequests;
 use crate::requests::services::mesh::MeshRequests;
@@ -88,6 +90,7 @@ pub(crate) struct Api {
     pub(crate) service_requests: Arc<ServiceRequests>,
     site_requests: Arc<SiteRequests>,
     mesh_requests: Arc<MeshRequests>,
+    proxy_exits: Arc<ProxyExits>,
     pub(crate) coordinator_task: Arc<CoordinatorTask>,
     pub(crate) status_report: Arc<StatusReport>,
     pub(crate) tracer: Arc<Tracer>,
@@ -98,6 +101,8 @@ impl Backend for Api {
     type Batches = Reading;
 
     async fn handle(&self, caller: Caller, request: Request) -> Result<Response, ApiError> {
+        self.proxy_exits.watch(caller, &request);
+
         // A proxy, a tap and a watcher ask all the time, and change nothing.
         if request.is_change()
             && !matches!(

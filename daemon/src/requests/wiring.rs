@@ -40,6 +40,7 @@ use crate::requests::policy::PolicyRequests;
 use crate::requests::policy::cluster_policy::ClusterPolicyRequests;
 use crate::requests::policy::in_force::InForce;
 use crate::requests::policy::limits::LimitRequests;
+use crate::requests::proxy_exits::ProxyExits;
 use crate::requests::proxy_link::ProxyLink;
 use crate::requests::routes::RouteRequests;
 use crate::requests::services::edge::EdgeRequests;
@@ -245,6 +246,7 @@ impl Api {
             service_requests,
             site_requests,
             mesh_requests,
+            proxy_exits: ProxyExits::new(coordinator, &host_reader),
             coordinator_task,
             status_report,
             tracer,

@@ -202,6 +202,17 @@ impl ProxySupervisor {
         if process.has_reported_state { Receipt::Complete } else { Receipt::StateMissing }
     }
 
+    /// Counts the processes as stopped without waiting for their silence. One that is only known from the saved state may not have
+    /// reached this daemon yet.
+    pub(super) fn handle_exit(&mut self) {
+        for process in &mut self.processes {
+            if process.has_reported_state && process.is_serving() {
+                process.silent_ticks = MAX_SILENT_TICKS + 1;
+                self.has_news = true;
+            }
+        }
+    }
+
     pub(super) fn handle_tap(&mut self, from: Option<u64>, now: Instant) -> Tapped {
         self.has_news |= !self.requests.is_tapped();
         self.requests.tap(from, now)

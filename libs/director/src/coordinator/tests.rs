@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_config::Config;
-use overlay_control::api::{MESH_NAME, MeshRun, MeshTables, ProxyTables, SiteDefinition};
+use overlay_control::api::{MESH_NAME, MeshRun, MeshTables, PROXY_NAME, ProxyTables, SiteDefinition};
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::resident::Resident;
 use overlay_wire::HostId;
@@ -259,6 +259,21 @@ fn plan_begun_before_the_members_were_heard_reaches_no_proxy() {
 
     driver.run_for(Duration::ZERO);
     assert!(driver.seen.site_tables.proxy.is_some());
+}
+
+#[test]
+fn exit_stops_the_mesh_proxy_at_once_but_not_a_site_proxy_without_a_standby() {
+    let mut driver = Driver::busy();
+    let address = driver.attach(MESH_NAME, 9);
+    driver.attach(PROXY_NAME, 10);
+    driver.report_mesh(address, 0);
+    driver.coordinator.handle_site_report(serving(0));
+    driver.run_for(SECOND);
+
+    for kind in [ProxyKind::Sites, ProxyKind::Mesh] {
+        driver.coordinator.handle_proxy_exit(kind, &driver.host);
+        assert_eq!(driver.coordinator.supervisor(kind).is_serving(), kind == ProxyKind::Sites);
+    }
 }
 
 #[test]

@@ -1,10 +1,12 @@
 //! Hosts, daemons and proxies that go away, and the policy between a proxy and its instances.
 
 use anyhow::Result;
-use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{Container, wait_for};
+use overlay_netns_harness::timing::{self, MAX_WAIT};
+use overlay_netns_harness::{Container, netns, wait_for};
 use overlay_tests::Overlay;
 use overlay_tests::sites::{Backend, Edge, HOSTS, PUBLIC, connect};
+use std::net::{SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
 
 use crate::sites::own_edge;
 
@@ -36,6 +38,38 @@ fn site_survives_the_host_that_defined_it_and_held_its_address() -> Result<()> {
     lab.heal(&lost)?;
     edge.lan.rejoin(&lost)?;
     lab.wait_ready(MAX_WAIT * 2)
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn public_address_leaves_a_killed_proxy_at_once_and_stays_with_a_replaced_one() -> Result<()> {
+    const TARGET: Duration = Duration::from_secs(2);
+    const CONNECT_TIMEOUT: Duration = Duration::from_millis(50);
+
+    let Some(edge) = own_edge("sk") else { return Ok(()) };
+    let lab = edge.lab();
+    let public = SocketAddr::new(PUBLIC.parse()?, 80);
+    let accepts =
+        || netns::within(edge.outside.namespace(), || Ok(TcpStream::connect_timeout(&public, CONNECT_TIMEOUT)?)).ok();
+    let announcer = || lab.status("h3").ok()?.edge.into_iter().find(|address| !address.standbys.is_empty())?.announcer;
+    let (first, _) = wait_for("an announcer and a standby", MAX_WAIT, announcer)?;
+    let proxy = &edge.proxies[lab.host(&first)?.index()];
+
+    proxy.replace_or_end(libc::SIGHUP)?;
+    lab.take_over(&first)?;
+    proxy.replace_or_end(libc::SIGHUP)?;
+    edge.apply("")?;
+    wait_for("the address to answer", MAX_WAIT, accepts)?;
+    assert_eq!(wait_for("the announcer", MAX_WAIT, announcer)?.0, first);
+
+    let killed = Instant::now();
+    proxy.replace_or_end(libc::SIGKILL)?;
+    wait_for("the standby to answer", MAX_WAIT, accepts)?;
+    let took = killed.elapsed();
+    println!("the public address has moved after {took:.2?}");
+    timing::within("the move of the public address", TARGET, took);
+
+    lab.start_proxy(&first, &[]).map(drop)
 }
 
 #[test]

@@ -86,6 +86,18 @@ fn silent_proxy_is_revived_by_a_heartbeat_but_not_by_a_replaced_process() {
 }
 
 #[test]
+fn exit_stops_a_proxy_at_once_unless_it_has_never_reported() {
+    let mut supervisor = running(ProxyKind::Sites, Instant::now());
+    let mut restarted = ProxySupervisor::new(ProxyKind::Sites, supervisor.endpoints());
+
+    supervisor.handle_exit();
+    assert!(!supervisor.is_serving() && supervisor.has_news());
+
+    restarted.handle_exit();
+    assert!(restarted.is_serving());
+}
+
+#[test]
 fn saved_proxy_counts_as_serving_and_is_asked_for_its_state() {
     let saved = running(ProxyKind::Mesh, Instant::now()).endpoints();
     let mut supervisor = ProxySupervisor::new(ProxyKind::Mesh, saved);
