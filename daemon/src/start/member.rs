@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use overlay_config::Config;
 use overlay_control::ApiError;
-use overlay_control::api::TakeOver;
+use overlay_control::api::{MESH_WANTED_FILE, PROXY_WANTED_FILE, TakeOver};
 use overlay_routing::gossip::Presence;
 use sd_notify::NotifyState;
 use tokio::sync::watch;
@@ -166,9 +166,9 @@ async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<(
         parts.sites.erase();
         parts.policy_state.names.erase();
         parts.mesh.erase();
-        let _ = std::fs::remove_file(
-            parts.settings.config.load().paths.socket.with_file_name(overlay_control::api::PROXY_WANTED_FILE),
-        );
+        for wanted in [PROXY_WANTED_FILE, MESH_WANTED_FILE] {
+            let _ = std::fs::remove_file(parts.settings.config.load().paths.socket.with_file_name(wanted));
+        }
         fast_path::remove(&parts.settings.config.load().overlay.interface);
     }
     if leaves {
