@@ -264,6 +264,20 @@ impl<'a> Workload<'a> {
             "command": ["overlay-proxy", format!("--controller={}", self.controller.address)],
             "env": [{ "name": "OVERLAY_CONTROLLER_CERTIFICATE", "value": self.controller.certificate }],
             "terminationMessagePolicy": "FallbackToLogsOnError",
+            // The port opens with the first routes, and a restart would not bring those sooner.
+            "startupProbe": {
+                "tcpSocket": { "port": READY_PORT },
+                "periodSeconds": 1,
+                "timeoutSeconds": 5,
+                "failureThreshold": 86_400,
+            },
+            // The port has a short queue, so it stops answering when the proxy hangs.
+            "livenessProbe": {
+                "tcpSocket": { "port": READY_PORT },
+                "periodSeconds": 10,
+                "timeoutSeconds": 5,
+                "failureThreshold": 3,
+            },
             "readinessProbe": {
                 "tcpSocket": { "port": READY_PORT },
                 "periodSeconds": 2,

@@ -4,6 +4,7 @@ mod confine;
 mod options;
 mod sockets;
 mod successor;
+mod watchdog;
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -18,7 +19,6 @@ use anyhow::{Context as _, Result};
 use clap::{CommandFactory as _, FromArgMatches as _};
 use overlay_control::ProblemCode;
 use overlay_control::api::{MESH_NAME, PROXY_NAME, call};
-use rustix::process::Pid;
 use sd_notify::NotifyState;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
@@ -27,6 +27,8 @@ use tokio::sync::watch;
 
 use self::options::{Options, Role};
 use self::sockets::{HttpSockets, SiteSockets, Sockets};
+use self::successor::Successor;
+use self::watchdog::Watchdog;
 use crate::board::problem;
 use crate::certificates::{CertificateService, Parts};
 use crate::daemon::{self, Origin, Unneeded};
@@ -191,13 +193,18 @@ impl Process<'_> {
         tracing::info!(version, proxy = shared.tables.load().name, pid = std::process::id(), "overlay-proxy serves");
         let _ = if options.take_over { successor::report_ready() } else { sd_notify::notify(&[NotifyState::Ready]) };
 
+        let watchdog = Watchdog::start();
         let successor = loop {
             tokio::select! {
                 () = stop.next() => break None,
                 () = dismissed(&mut origin) => break None,
-                _ = reload.recv() => if let Some(pid) = self.upgrade().await { break Some(pid) },
+                _ = reload.recv() => if let Some(successor) = self.upgrade().await { break Some(successor) },
             }
         };
+        if let Some(successor) = successor {
+            tracing::info!(pid = successor.pid, "a successor has taken over");
+            watchdog.hand_over(successor).await;
+        }
 
         self.shut_down(successor, &mut stop).await;
         reporter.finish(shared).await;
@@ -225,7 +232,7 @@ impl Process<'_> {
     }
 
     /// Closes the listeners, and waits for the connections that are open.
-    async fn shut_down(self, successor: Option<Pid>, stop: &mut Stop) {
+    async fn shut_down(self, successor: Option<Successor>, stop: &mut Stop) {
         let shared = self.shared;
         let is_pod = self.options.role() == Role::MeshPod;
 
@@ -292,7 +299,7 @@ impl Process<'_> {
     }
 
     /// Starts a successor, and returns it if it has taken over.
-    async fn upgrade(&self) -> Option<Pid> {
+    async fn upgrade(&self) -> Option<Successor> {
         // An order that is cut off has to be placed again, and authorities limit that.
         let latest = Instant::now() + ORDERS_FINISH;
         while !self.shared.certificates.ordering.lock().is_empty() && Instant::now() < latest {
@@ -308,10 +315,7 @@ impl Process<'_> {
             started.as_ref().err().map(|why| problem(ProblemCode::ProxyFault, what, format!("{why:#}"), next)),
         );
 
-        let pid = started.ok()?;
-        tracing::info!(pid, "a successor has taken over");
-        let _ = sd_notify::notify(&[NotifyState::MainPid(pid)]);
-        Pid::from_raw(pid.cast_signed())
+        started.ok()
     }
 }
 
@@ -380,7 +384,7 @@ async fn dismissed(origin: &mut watch::Receiver<Origin>) {
 }
 
 /// Waits until the connections have ended, or their time is up.
-async fn drain(shared: &Shared, successor: Option<Pid>, timeout: Duration, stop: &mut Stop) {
+async fn drain(shared: &Shared, successor: Option<Successor>, timeout: Duration, stop: &mut Stop) {
     let mut deadline = Instant::now() + timeout;
     loop {
         tokio::select! {

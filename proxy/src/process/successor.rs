@@ -26,8 +26,18 @@ const FLAG: &str = "--take-over";
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const SPACE: usize = rustix::cmsg_space!(ScmRights(5));
 
-/// Starts a successor, waits until it serves, and returns its process id.
-pub(super) async fn start(program: &Path, sockets: &Sockets) -> Result<u32> {
+/// The byte by which a successor says that it serves and feeds the watchdog. Older releases send another, and accept any.
+const READY: u8 = b'2';
+
+/// A process that has taken over.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Successor {
+    pub(super) pid: u32,
+    pub(super) feeds_watchdog: bool,
+}
+
+/// Starts a successor, and waits until it serves.
+pub(super) async fn start(program: &Path, sockets: &Sockets) -> Result<Successor> {
     let (ours, theirs) = UnixStream::pair()?;
     let descriptors: Vec<_> = sockets.all().into_iter().map(TcpListener::as_fd).collect();
     let mut space = [MaybeUninit::uninit(); SPACE];
@@ -42,7 +52,7 @@ pub(super) async fn start(program: &Path, sockets: &Sockets) -> Result<u32> {
         command.env_remove("LISTEN_FDS").spawn().with_context(|| format!("cannot start {}", program.display()))?;
     drop(command);
     match tokio::time::timeout(START_TIMEOUT, ours.read_u8()).await {
-        Ok(Ok(_)) => Ok(child.id()),
+        Ok(Ok(byte)) => Ok(Successor { pid: child.id(), feeds_watchdog: byte == READY }),
         failed => {
             let _ = child.kill();
             let status = tokio::task::spawn_blocking(move || child.wait()).await??;
@@ -56,7 +66,8 @@ pub(super) async fn start(program: &Path, sockets: &Sockets) -> Result<u32> {
 }
 
 /// Whether a successor has ended with a fault. It is not reaped.
-pub(super) fn has_failed(pid: Pid) -> bool {
+pub(super) fn has_failed(successor: Successor) -> bool {
+    let Some(pid) = Pid::from_raw(successor.pid.cast_signed()) else { return false };
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     waitid(WaitId::Pid(pid), options).ok().flatten().is_some_and(|status| status.exit_status() != Some(0))
 }
@@ -73,5 +84,5 @@ pub(super) fn receive() -> Result<Vec<TcpListener>> {
 }
 
 pub(super) fn report_ready() -> io::Result<()> {
-    Ok(send(io::stdin(), b"1", SendFlags::NOSIGNAL).map(drop)?)
+    Ok(send(io::stdin(), &[READY], SendFlags::NOSIGNAL).map(drop)?)
 }

@@ -47,7 +47,10 @@ spec:
           command: [overlay-proxy, --mesh, --in-pod]
           terminationMessagePolicy: FallbackToLogsOnError
           # It opens this port once overlayd has given it its tables.
+          startupProbe: { tcpSocket: { port: 9822 }, periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 86400 }
           readinessProbe: { tcpSocket: { port: 9822 }, periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 5 }
+          # The port has a short queue, so it stops answering when the proxy hangs.
+          livenessProbe: { tcpSocket: { port: 9822 }, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 3 }
           resources: {{ toJson .Values.resources.mesh }}
           securityContext:
             allowPrivilegeEscalation: false

@@ -1,0 +1,42 @@
+//! Feeds systemd's watchdog (sd_notify(3)) from the threads that carry requests, so that a proxy is restarted when they hang.
+//!
+//! Releases before 0.4.0 do not feed it. It is switched off for such a successor, and on again by the next one that does.
+
+use std::time::Duration;
+
+use sd_notify::NotifyState;
+use tokio::task::JoinHandle;
+
+use super::successor::Successor;
+
+const FEED_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct Watchdog {
+    feeder: JoinHandle<()>,
+}
+
+impl Watchdog {
+    pub(super) fn start() -> Self {
+        Self { feeder: tokio::spawn(feed()) }
+    }
+
+    /// Makes a successor the unit's main process, which is the only one that systemd listens to.
+    pub(super) async fn hand_over(self, successor: Successor) {
+        self.feeder.abort();
+        let _ = self.feeder.await;
+
+        let watchdog = if successor.feeds_watchdog { NotifyState::Watchdog } else { NotifyState::WatchdogUsec(0) };
+        let _ = sd_notify::notify(&[watchdog, NotifyState::MainPid(successor.pid)]);
+    }
+}
+
+async fn feed() {
+    // `WATCHDOG_PID` is ignored, because it names the unit's first process.
+    let Ok(timeout_us) = std::env::var("WATCHDOG_USEC") else { return };
+    let switch_on = format!("WATCHDOG_USEC={timeout_us}");
+
+    loop {
+        tokio::time::sleep(FEED_INTERVAL).await;
+        let _ = sd_notify::notify(&[NotifyState::Custom(&switch_on), NotifyState::Watchdog]);
+    }
+}
