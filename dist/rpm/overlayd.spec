@@ -44,5 +44,6 @@ if [ "$1" = 0 ]; then set -- remove; else set -- upgrade; fi
 %files -f %{work}/files
 %defattr(-,root,root,0755)
 %dir /usr/lib/overlayd
+%config(noreplace) /etc/needrestart/conf.d/overlayd.conf
 %license /usr/share/licenses/overlayd
 %doc /usr/share/doc/overlayd

@@ -33,6 +33,8 @@ pub(super) fn build(stage: &Stage, out: &Path) -> Result<PathBuf> {
          IP-in-IP,\n learns subnets by signed gossip and filters every packet.\n"
     );
     write(&tree.join("DEBIAN/control"), control.as_bytes())?;
+    let conffiles = format!("/{}\n", find(&tree, "etc")?.join("\n/"));
+    write(&tree.join("DEBIAN/conffiles"), conffiles.as_bytes())?;
     for script in SCRIPTS {
         copy(&workspace().join("dist/debian").join(script), &tree.join("DEBIAN").join(script), 0o755)?;
     }

@@ -9,12 +9,16 @@ use std::process::Command;
 /// The packages for installing the RPM as the guide does.
 pub(super) const DNF: [&str; 1] = ["dnf"];
 
-/// Both sets of packages.
+/// The package that restarts outdated services after an upgrade.
+pub(super) const NEEDRESTART: [&str; 1] = ["needrestart"];
+
+/// All sets of packages.
 pub(crate) const DOWNLOAD: Download = Download {
     name: "packages for booted hosts",
     users: &["lab/overlay-lab"],
     fetch: || {
         fetched(&DNF)?;
+        fetched(&NEEDRESTART)?;
         fetched(&neighbours()?.split(' ').collect::<Vec<_>>()).map(drop)
     },
 };

@@ -28,11 +28,12 @@ pub(super) const UNITS: [&str; 10] = [
     "overlay-mesh-network.service",
 ];
 /// Files that configure the host's other programs, by their places below `dist/`, and where a package has them.
-pub(super) const SETTINGS: [(&str, &str); 4] = [
+pub(super) const SETTINGS: [(&str, &str); 5] = [
     ("sysctl.d/60-overlayd.conf", "usr/lib"),
     ("sysusers.d/overlayd.conf", "usr/lib"),
     ("networkd.conf.d/60-overlayd.conf", "usr/lib/systemd"),
     ("network/05-overlayd.network", "usr/lib/systemd"),
+    ("needrestart/conf.d/overlayd.conf", "etc"),
 ];
 /// The documentation and what it links to, as words for `find`. Measurement results are not packed.
 pub(super) const PAGES: &str = "*.md LICENSE-* docs examples dist/kubernetes ! -path 'docs/results/*'";

@@ -29,6 +29,19 @@ wait_active() {
     exit 1
 }
 
+# Repeats a command until it succeeds, for up to a minute.
+soon() {
+    latest=$(($(date +%s) + 60))
+    while [ "$(date +%s)" -lt $latest ]; do
+        ! eval "$1" >/dev/null 2>&1 || return 0
+        sleep 0.2
+    done
+    journalctl --no-pager --lines 20 --unit 'overlay-proxy*' --unit 'overlay-mesh*'
+    systemctl status --no-pager 'overlay-proxy*' 'overlay-mesh*' || true
+    overlayctl status
+    exit 1
+}
+
 # Runs the first line of a guide that begins with these words, as it stands there. Arguments: PAGE WORDS.
 documented() {
     line=$(grep -m 1 "^$2" "/package/guide/$1")

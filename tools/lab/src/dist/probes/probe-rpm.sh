@@ -18,6 +18,7 @@ fails rpm --install overlayd-*.rpm 2>/tmp/said
 for wanted in nftables iproute systemd; do grep -q "$wanted.* is needed" /tmp/said; done
 rpm --install --nodeps overlayd-*.rpm
 rpm --verify --nodeps overlayd
+rpm --query --configfiles overlayd | grep -q needrestart
 rpm --query --licensefiles overlayd | grep -q CRATES
 if ldd /usr/bin/overlayd | grep -q libc.so; then
     rpm --query --requires overlayd | grep -q 'libc.so.6(GLIBC_'

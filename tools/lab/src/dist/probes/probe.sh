@@ -101,17 +101,6 @@ fails test -e /etc/docker/daemon.json
 fails plugin Plugin.Activate ''
 
 # The proxy: a definition starts it, a reload replaces it, and it gives its ports back.
-soon() {
-    latest=$(($(date +%s) + 60))
-    while [ "$(date +%s)" -lt $latest ]; do
-        ! eval "$1" >/dev/null 2>&1 || return 0
-        sleep 0.2
-    done
-    journalctl --no-pager --lines 20 --unit 'overlay-proxy*' --unit 'overlay-mesh*'
-    systemctl status --no-pager 'overlay-proxy*' 'overlay-mesh*' || true
-    overlayctl status
-    exit 1
-}
 proxy() { systemctl show --property=MainPID --value overlay-proxy; }
 overlayctl site add old.example.com --set redirect.host=new.example.com
 overlayctl proxy add edge --hosts h1

@@ -39,6 +39,18 @@ fn debian_package_installs_upgrades_and_purges_without_a_trace() -> Result<()> {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
+fn proxies_survive_needrestart_a_hang_and_a_stopped_daemon() -> Result<()> {
+    if !can_boot(&[("/usr/bin/dpkg", "dpkg"), ("/usr/bin/curl", "curl")])? {
+        return Ok(());
+    }
+    boot(include_str!("../probes/probe-proxies.sh"), |package| {
+        pack(&[".deb"], package)?;
+        packages::fetch(&guests::NEEDRESTART, &package.join("debs"))
+    })
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rpm_package_installs_upgrades_and_is_erased() -> Result<()> {
     if !can_boot(&[])? {
         return Ok(());
