@@ -27,9 +27,12 @@ pub struct PacketPath {
 impl PacketPath {
     /// Puts a snapshot in force, for the workers and for the flows in the kernel.
     pub(crate) fn apply(&self, snapshot: Arc<Snapshot>) {
+        // A worker closes the connections that are older than such rules.
+        let has_request_rules = snapshot.tables.policy.has_request_rules();
+
         self.shared.snapshot.store(snapshot);
         self.offloader.revise();
-        if self.shared.waits_for_labels.load(Ordering::Relaxed) != 0 {
+        if has_request_rules || self.shared.waits_for_labels.load(Ordering::Relaxed) != 0 {
             self.workers.notify_tables_changed();
         }
     }

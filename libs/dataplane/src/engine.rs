@@ -16,7 +16,7 @@ use crate::fragment::{Fragments, Later};
 use crate::limiter::ReplyLimiter;
 use crate::note::{Notes, Recorder, Rehearsal, Silent, SizeNote, Stage};
 use crate::path::{Exit, Path, PathCache};
-use crate::policy::{RuleEvent, RuleLog, SightingBatch, Tuple};
+use crate::policy::{Inspection, RuleEvent, RuleLog, SightingBatch, Tuple};
 use crate::rate::Load;
 use crate::reason::{Counters, DropReason};
 use crate::reply::{self, Answer};
@@ -280,6 +280,11 @@ impl Engine {
         };
         match admission {
             Admission::Pass => Outcome::Go(*packet.path),
+            Admission::Drop(reason @ (DropReason::TcpNoFlow | DropReason::TcpState))
+                if is_unchecked_request(packet) =>
+            {
+                Outcome::Answer(reason, Answer::Rejected)
+            }
             Admission::Drop(reason) => Outcome::Drop(reason),
             Admission::PendingLabels(address) => Outcome::PendingLabels(address),
             Admission::Reject(reason) => Outcome::Answer(reason, Answer::Rejected),
@@ -536,6 +541,21 @@ fn is_with_ticket(input: &Input<'_>, reason: DropReason) -> bool {
         && tables.owner(ticket) == Some(Route::Local)
         && tables.proxies.contains(&other)
         && tables.is_own_container(other)
+}
+
+/// Whether a segment outside any tracked connection seems to be a request on one that is older than a rule about requests. Its
+/// client gets a reset, or it would wait in vain. It is usually this host, whose packets only such a rule leads here.
+#[cold]
+fn is_unchecked_request(packet: &Packet<'_>) -> bool {
+    let Packet { tables, headers, .. } = *packet;
+    let Some((src_port, dst_port)) = headers.ports() else { return false };
+    if !tables.policy.has_request_rules() || headers.payload_len() == 0 || !tables.is_own_container(headers.dst) {
+        return false;
+    }
+
+    let tuple = Tuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port };
+    tables.local.host.contains(&tuple.src)
+        || tables.inspection(&tuple) == Inspection::Enforced && tables.decide_again(&tuple).allows()
 }
 
 /// The peers a packet comes from and goes to.

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use overlay_dataplane::Addresses;
 use overlay_dataplane::policy::Guarded;
 use overlay_wire::Prefix;
 use overlay_wire::policy::PortRange;
@@ -195,6 +196,16 @@ pub fn rules(config: &PlumbingConfig) -> BTreeSet<RuleSpec> {
             entries.clone().map(|(priority, selector, table)| RuleSpec { family, priority, selector, table })
         })
         .collect()
+}
+
+/// Whether this host may have one of these addresses. It has none of those that are for containers alone.
+pub(crate) fn may_be_host(config: &PlumbingConfig, addresses: &Addresses) -> bool {
+    let Addresses::Prefixes(prefixes) = addresses else { return true };
+
+    prefixes.iter().any(|prefix| {
+        let is_in_overlay = config.pool.iter().chain(&config.own_prefixes).any(|range| range.covers(prefix));
+        !is_in_overlay || config.host_addresses.iter().any(|own| prefix.contains(*own))
+    })
 }
 
 /// The rules that lead the host's own calls to ports under rules about requests through the daemon. They outlast a flushed nft ruleset.

@@ -34,6 +34,8 @@ pub mod resident;
 mod service;
 pub mod sysctl;
 pub mod tables;
+mod tcp_sockets;
+mod unchecked;
 pub mod uplinks;
 mod watch;
 

@@ -271,7 +271,7 @@ impl Plumber {
             }
             None => outcome.report(&PlumbingError::InterfaceMissing(self.config.interface.clone())),
         }
-        self.routing.reconcile_rules(scope, self.guards.guarded(), outcome).await;
+        self.routing.reconcile_rules(scope, self.guards.guarded_for_host(), outcome).await;
         let script =
             self.shortcut.script(scope, self.routing.learned(), attachments, leases, tun.map(|tun| tun.index)).await;
         self.shortcut.note_devices(attachments, tun.map(|tun| tun.index));

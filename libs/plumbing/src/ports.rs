@@ -7,7 +7,7 @@ pub mod listeners;
 pub mod own;
 mod recent;
 pub mod table;
-mod tracked;
+pub(crate) mod tracked;
 
 pub use recent::{Ended, Recent};
 pub(crate) use tracked::forget_of_any_protocol;

@@ -5,6 +5,6 @@ pub mod bridge_guard;
 pub mod edge;
 pub mod external_ports;
 pub mod guard;
-mod guarded;
+pub(crate) mod guarded;
 pub mod host_policy;
 pub mod shortcut;

@@ -157,6 +157,7 @@ impl Conntrack {
         self.with_entry(tuple, now, |entry, now| {
             let slot = self.slot_of(entry).filter(|_| entry.slot == renewal.slot)?;
             entry.count_carried(renewal.carried, now);
+            entry.load_windows(slot);
             entry.is_steady().then(|| {
                 for (side, generation) in slot.0.iter().zip(renewal.generations) {
                     side.generation.store(generation, Release);
@@ -187,7 +188,7 @@ impl Conntrack {
         self.with_entry(&tuple.reversed(), now, |_, _| Some(())).is_some()
     }
 
-    fn with_entry<T>(
+    pub(super) fn with_entry<T>(
         &self,
         tuple: &Tuple,
         now: Instant,

@@ -9,6 +9,7 @@
 mod egress;
 mod entry;
 mod handover;
+mod idle;
 mod key;
 mod saved;
 pub(crate) mod sctp;
@@ -33,6 +34,7 @@ use overlay_wire::policy::Action;
 use parking_lot::Mutex;
 
 pub use handover::{FlowOrigins, Handover, Renewal, kernel_may_carry};
+pub use idle::Resets;
 pub use saved::{Cursor, FLOW_BYTES, Pass, Restored, SavedWhile};
 pub use snapshot::{FlowSelector, FlowSnapshot};
 

@@ -73,7 +73,7 @@ fn peer_of(entry: &Entry) -> Option<PeerIndex> {
     (entry.peer != u32::MAX).then_some(PeerIndex(entry.peer))
 }
 
-fn span(from: Tick, to: Tick) -> Duration {
+pub(super) fn span(from: Tick, to: Tick) -> Duration {
     Duration::from_millis(u64::from(to.saturating_sub(from)) * u64::from(1000 / TICKS_PER_SECOND))
 }
 

@@ -5,12 +5,14 @@
 //! inside the window passes, but only the exact sequence number ends the flow here. A super-packet is one segment with
 //! the payload of all.
 
+mod exchange;
 mod saved;
 mod shared;
 
 use overlay_wire::packet::{Tcp, TcpFlags};
 
 use crate::reason::DropReason;
+use exchange::Exchange;
 pub(crate) use saved::TCP_BYTES;
 
 /// Slack for acknowledgements that arrive late, in bytes: a window without scaling (van Rooij, section 4.4).
@@ -68,6 +70,8 @@ struct Side {
     fin_end: u32,
     scale: u8,
     marks: u8,
+    /// Only the server's is used. It fits here without making a flow larger.
+    exchange: Exchange,
 }
 
 impl Side {
@@ -93,6 +97,7 @@ impl Side {
             max_window: u32::from(tcp.window).max(1),
             scale: tcp.window_scale.unwrap_or(0),
             marks,
+            exchange: Exchange::NONE,
             ..Self::default()
         }
     }
@@ -418,6 +423,8 @@ impl TcpTrack {
         sender.max_window = sender.max_window.max(window);
         if after(end, sender.end) {
             sender.end = end;
+            let server = if direction == Direction::Reply { &mut *sender } else { &mut *receiver };
+            server.exchange.note_segment(direction, payload_len);
         }
         if tcp.flags.ack() && (!sender.has(Side::ACKED) || after(tcp.ack, sender.max_ack)) {
             sender.max_ack = tcp.ack;

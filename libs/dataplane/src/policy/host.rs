@@ -74,6 +74,8 @@ pub struct HostPolicy {
     /// For each [`Crossing`].
     groups: [Vec<PodGroup>; 3],
     guarded: Vec<Guarded>,
+    /// For each of those, the sources of its rule among which the host may be.
+    guarded_sources: Vec<Addresses>,
     public_ports: Vec<SocketAddr>,
     /// The containers to which those are closed by default.
     confined: Vec<Prefix>,
@@ -139,7 +141,12 @@ impl HostPolicy {
             warnings.clear();
             if rule.options.http.is_some() {
                 let perhaps = if is_label(&rule.to) { &awaited[..] } else { &[] };
-                policy.guard(rule, to.as_ref(), perhaps, containers);
+                let sources = match &from {
+                    _ if !from_host => Addresses::Prefixes(Vec::new()),
+                    Some(addresses) if !is_label(&rule.from) => addresses.clone(),
+                    _ => Addresses::Any,
+                };
+                policy.guard(rule, sources, to.as_ref(), perhaps, containers);
             }
             let (Some(from), Some(to)) = (from, to) else { continue };
             let mut lines = vec![(from.clone(), to.clone(), rule.action, rule.options.clone())];
@@ -186,7 +193,14 @@ impl HostPolicy {
     }
 
     /// Notes the ports that a rule about requests covers, at `to` and at the containers whose labels are awaited.
-    fn guard(&mut self, rule: &Rule, to: Option<&Addresses>, awaited: &[Prefix], containers: &[Prefix]) {
+    fn guard(
+        &mut self,
+        rule: &Rule,
+        sources: Addresses,
+        to: Option<&Addresses>,
+        awaited: &[Prefix],
+        containers: &[Prefix],
+    ) {
         let narrower = |prefix: &Prefix, own: &Prefix| if own.covers(prefix) { *prefix } else { *own };
         let mut covered = awaited.to_vec();
         match to {
@@ -200,6 +214,7 @@ impl HostPolicy {
             && !to.is_empty()
         {
             self.guarded.push(Guarded { to, ports: joined(&rule.ports), is_audited: rule.options.audit });
+            self.guarded_sources.push(sources);
         }
     }
 
@@ -207,6 +222,13 @@ impl HostPolicy {
     #[must_use]
     pub fn guarded(&self) -> &[Guarded] {
         &self.guarded
+    }
+
+    /// Those of them whose rules may cover the host's own calls. `may_be_host` says whether the host may have one of some addresses.
+    #[must_use]
+    pub fn guarded_for_host(&self, may_be_host: impl Fn(&Addresses) -> bool) -> Vec<Guarded> {
+        let rules = self.guarded.iter().zip(&self.guarded_sources);
+        rules.filter(|(_, sources)| may_be_host(sources)).map(|(guarded, _)| guarded.clone()).collect()
     }
 
     /// Appends rules for the ports of this host that registrations have opened. The ports stay closed to

@@ -8,7 +8,7 @@ use overlay_wire::mesh::is_ticket;
 use super::flows::{NatKey, Phase, SlotReader};
 use super::translator::{Translator, has_valid_backend};
 use super::{Scene, opening};
-use crate::policy::{Inspection, Tuple};
+use crate::policy::Tuple;
 use crate::slots::Slots;
 use crate::tables::Route;
 
@@ -101,11 +101,7 @@ impl Translator {
         let Some((_, flow)) = shard.find(&key, now_ms).filter(|(_, flow)| flow.is_inward() && flow.client == key.src)
         else {
             drop(shard);
-            let real = self.hidden_client(scene, &key, now_ms).map(|src| Tuple { src, ..*tuple });
-            let is_enforced = |tuple: &Tuple| scene.tables.inspection(tuple) == Inspection::Enforced;
-            let must_be_checked =
-                real.iter().chain([tuple]).any(is_enforced) && scene.tables.is_own_container(tuple.dst);
-            return (!must_be_checked).then_some(Translation::None);
+            return (!self.must_be_checked(scene, &key, now_ms)).then_some(Translation::None);
         };
         if flow.read_slot() {
             flow.touch(now_ms);

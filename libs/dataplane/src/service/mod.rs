@@ -21,6 +21,7 @@ mod saved;
 mod table;
 mod tickets;
 mod translator;
+mod unchecked;
 mod weights;
 mod witnesses;
 
@@ -41,6 +42,9 @@ pub use table::{
 };
 pub use tickets::Ticket;
 pub use translator::{Back, Ending, Translator, Way};
+pub use unchecked::{SweepResult, UncheckedSweep};
+
+pub use crate::conntrack::Resets;
 
 /// The tables that decide a packet to or from a virtual address.
 #[derive(Clone, Copy, Debug)]

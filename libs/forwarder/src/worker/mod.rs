@@ -42,7 +42,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
 use overlay_dataplane::pending::PendingQueue;
-use overlay_dataplane::service::ServiceTable;
+use overlay_dataplane::service::{ServiceTable, UncheckedSweep};
 use overlay_dataplane::{Engine, Reply};
 use overlay_wire::offload::VnetHeader;
 use overlay_wire::offload::coalesce::Joining;
@@ -153,6 +153,7 @@ pub struct Worker {
     /// Whether the services have changed since then, and the earliest time at which that starts the next check.
     services_changed: bool,
     next_orphan_check: Instant,
+    unchecked_sweep: UncheckedSweep,
     /// SYNs that an instance refused, to be sent to another one, and first fragments that the translator has released.
     connects: Vec<Box<[u8]>>,
 }
@@ -220,6 +221,7 @@ impl Worker {
             orphans_checked_at: now,
             services_changed: false,
             next_orphan_check: now,
+            unchecked_sweep: UncheckedSweep::default(),
             connects: Vec::new(),
         })
     }
@@ -275,6 +277,9 @@ impl Worker {
         if let Some(part) = self.orphan_check_shard {
             self.end_orphaned_flows(&snapshot, part, now);
         }
+        if self.is_first() {
+            self.close_unchecked_connections(&snapshot, now);
+        }
         self.report_introductions();
         self.turns.turns += 1;
         self.turns.received += received as u64;
@@ -323,6 +328,7 @@ impl Worker {
         // Sleeps end with a whole millisecond, and not before the time.
         let until = |due: Instant| due.saturating_duration_since(now) + Duration::from_millis(1);
         let longest = self.engine.sightings_due_at().map_or(longest, |due| until(due).min(longest));
+        let longest = self.unchecked_sweep.poll_timeout().map_or(longest, |due| until(due).min(longest));
         let next = self.deferred.next();
         let next = next.map(|next| next.saturating_duration_since(Instant::now()));
         let device = self.queue.as_ref().map(Queue::raw_fd);

@@ -13,6 +13,7 @@ use overlay_wire::rewrite::Sums;
 use super::Worker;
 use super::packet::{Segmentation, SuperPacket};
 use super::turn::Turn;
+use crate::shared::WorkerEvent;
 use crate::snapshot::Snapshot;
 
 /// The meaning of the checksum field under this device header.
@@ -51,6 +52,23 @@ impl Worker {
         for mut ending in endings {
             self.write_device(&VnetHeader::default(), &[IoSlice::new(&ending.to_client)]);
             self.inject(snapshot, &mut ending.to_backend, now);
+        }
+    }
+
+    /// Closes idle connections that are older than a rule about their requests, in one part of the table.
+    #[inline]
+    pub(super) fn close_unchecked_connections(&mut self, snapshot: &Snapshot, now: Instant) {
+        let scene = Scene { tables: &snapshot.tables, services: &self.services, conntrack: self.engine.conntrack() };
+        let Some(swept) = self.unchecked_sweep.step(&self.shared.translator, scene, now) else { return };
+
+        for mut resets in swept.resets {
+            self.engine.count_drop(DropReason::MeshBypass, 1);
+            self.inject(snapshot, &mut resets.to_client, now);
+            self.write_device(&VnetHeader::default(), &[IoSlice::new(&resets.to_server)]);
+        }
+        if !swept.wanted_labels.is_empty() {
+            // If the channel is full, the connection's next packet asks again.
+            let _ = self.shared.events.try_send(WorkerEvent::LabelsWanted(swept.wanted_labels));
         }
     }
 

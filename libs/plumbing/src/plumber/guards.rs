@@ -15,7 +15,9 @@ use crate::desired::Attachment;
 use crate::lease::Lease;
 use crate::nft::script::Script;
 use crate::nft::{Installation, Verification};
-use crate::tables::{bridge_guard, guard, host_policy};
+use crate::tables::host_policy::Diverted;
+use crate::tables::{bridge_guard, guard, guarded, host_policy};
+use crate::unchecked::UncheckedCalls;
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, UnderlayTracking};
 
 /// The guard, the bridge guard and the host policy.
@@ -32,6 +34,10 @@ pub(super) struct Guards {
     names_host_addresses: bool,
     /// The ports that neighbours on a bridge must not reach.
     guarded: Vec<Guarded>,
+    /// The ports that the host must reach through the daemon.
+    guarded_for_host: Vec<Guarded>,
+    diverted: Diverted,
+    unchecked_calls: UncheckedCalls,
 }
 
 /// The inputs of the guard's script, besides the configuration.
@@ -61,23 +67,31 @@ impl Guards {
             host_script: host_policy::script(&config, &HostPolicy::default()),
             names_host_addresses: false,
             guarded: Vec::new(),
+            guarded_for_host: Vec::new(),
+            diverted: Diverted::Never,
+            unchecked_calls: UncheckedCalls::default(),
             config,
         }
     }
 
     /// Sets the host policy for the next reconcile.
     pub(super) fn set_host_policy(&mut self, policy: &HostPolicy) {
-        self.keep(policy, host_policy::script(&self.config, policy));
+        self.keep(policy, host_policy::script_after(&self.config, policy, self.diverted));
     }
 
     fn keep(&mut self, policy: &HostPolicy, script: String) {
         (self.host_script, self.guarded) = (script, policy.guarded().to_vec());
         self.names_host_addresses = !policy.groups(Crossing::ToNode).is_empty();
+
+        self.guarded_for_host = guarded::for_host(&self.config, policy);
+        if !self.guarded_for_host.is_empty() {
+            self.diverted = Diverted::Earlier;
+        }
     }
 
-    /// Returns the ports that rules about requests cover.
-    pub(super) fn guarded(&self) -> &[Guarded] {
-        &self.guarded
+    /// Returns the ports at which rules about requests may cover the host's own calls.
+    pub(super) fn guarded_for_host(&self) -> &[Guarded] {
+        &self.guarded_for_host
     }
 
     /// Says whether the host policy lists the host's addresses. Some pods then cannot reach a new one until it has been noticed.
@@ -87,9 +101,10 @@ impl Guards {
 
     /// Applies a host policy now. If the kernel refuses it, nothing changes.
     pub(super) fn apply_host_policy(&mut self, policy: &HostPolicy) -> Result<(), PlumbingError> {
-        let script = host_policy::script(&self.config, policy);
+        let script = host_policy::script_after(&self.config, policy, self.diverted);
         self.host_policy.ensure(&script, Verification::Skip)?;
         self.keep(policy, script);
+        self.unchecked_calls.close_idle(&self.config, &self.guarded_for_host);
         Ok(())
     }
 
@@ -149,7 +164,9 @@ impl Guards {
         outcome.note_if_changed(result, || {
             format!("installed the policy between containers and this host in {}", host_policy::table(&self.config))
         });
-        if has_failed && self.host_policy.list().is_ok_and(|listing| listing.is_none()) {
+        if !has_failed {
+            self.unchecked_calls.close_idle(&self.config, &self.guarded_for_host);
+        } else if self.host_policy.list().is_ok_and(|listing| listing.is_none()) {
             let closed = host_policy::script(&self.config, &HostPolicy::closed());
             let result = self.host_policy.ensure(&closed, Verification::Skip).map(drop);
             outcome.note(result, || "closed the way between containers and this host".to_owned());

@@ -17,6 +17,7 @@ const DELETE: u16 = 1 << 8 | 2;
 /// Attributes of an entry.
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
+const MARK: u16 = 8;
 const ZONE: u16 = 18;
 /// Attributes inside a tuple, and inside its two parts.
 const TUPLE_IP: u16 = 1;
@@ -81,7 +82,9 @@ pub struct Flow {
     pub to: SocketAddr,
     /// The source of replies. It differs from `to` after DNAT.
     pub answers: SocketAddr,
-    protocol: u8,
+    pub(crate) from_port: u16,
+    pub(crate) mark: u32,
+    pub(crate) protocol: u8,
     /// The attributes by which the entry is deleted.
     key: Vec<u8>,
 }
@@ -115,6 +118,8 @@ impl Flow {
         }
         Some(Self {
             from: end(tuple, End::Source)?.ip(),
+            from_port: end(tuple, End::Source)?.port(),
+            mark: attribute(entry, MARK).and_then(<[u8]>::first_chunk).map_or(0, |mark| u32::from_be_bytes(*mark)),
             seen_as: end(reply, End::Destination)?.ip(),
             to: end(tuple, End::Destination)?,
             answers: end(reply, End::Source)?,

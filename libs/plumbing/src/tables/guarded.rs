@@ -2,12 +2,29 @@
 //!
 //! Two ways lead to a container without passing the daemon. The host's own packets are routed into the TUN instead, and those of a
 //! neighbour on a bridge are dropped.
+//!
+//! A connection cannot change its way. So one that the daemon has answered is marked in conntrack, and stays with the daemon
+//! whatever becomes of the rule. An older one stays direct under a rule on audit, and can only finish its response under any other.
+
+use std::ops::RangeInclusive;
 
 use overlay_dataplane::policy::{Guarded, HostPolicy};
 
 use crate::PlumbingConfig;
-use crate::desired::Mark;
+use crate::desired::{Mark, may_be_host};
 use crate::nft::line;
+
+/// The lengths of a TCP header, in words of four bytes.
+const TCP_HEADER_WORDS: RangeInclusive<u8> = 5..=15;
+const IPV4_HEADER_BYTES: u8 = 20;
+
+/// The ports at which the host's own calls must pass the daemon. A Kubernetes node always reaches its pods.
+pub(crate) fn for_host(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<Guarded> {
+    if policy.is_node() {
+        return Vec::new();
+    }
+    policy.guarded_for_host(|sources| may_be_host(config, sources))
+}
 
 /// The matches for packets to guarded ports. Lists are written out, because they are short and anonymous sets are slow to load.
 fn matches<'a>(guarded: impl Iterator<Item = &'a Guarded>) -> Vec<String> {
@@ -23,27 +40,64 @@ fn matches<'a>(guarded: impl Iterator<Item = &'a Guarded>) -> Vec<String> {
     all
 }
 
-/// Writes the chain that marks the host's packets, if it needs one. It comes after the translation of published ports.
+/// Writes the chains that mark the host's packets. They come after the translation of published ports.
 ///
-/// A Kubernetes node always reaches its pods. Health checks carry the daemon's mark, and go straight to the instance.
-pub(super) fn host_chain(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy) {
-    if policy.guarded().is_empty() || policy.is_node() {
-        return;
-    }
-    let (Mark { value, mask }, own) = (Mark::of_guarded(config), config.mark_socket);
+/// Health checks carry the daemon's mark, and go straight to the instance.
+pub(super) fn host_chains(text: &mut String, config: &PlumbingConfig, guarded: &[Guarded]) {
+    let Mark { value, mask } = Mark::of_guarded(config);
+    let divert = format!("meta mark set meta mark & 0x{:x} | 0x{value:x} accept", !mask);
+    enforced_chain(text, config, &divert);
+
     line(text, 1, format_args!("chain guarded {{"));
     line(text, 2, format_args!("type route hook output priority -90; policy accept;"));
-    line(text, 2, format_args!("meta mark 0x{own:x} accept"));
+    line(text, 2, format_args!("meta mark 0x{:x} accept", config.mark_socket));
     line(text, 2, format_args!("ct direction reply accept"));
-    for to in matches(policy.guarded().iter()) {
-        line(text, 2, format_args!("{to} meta mark set meta mark & 0x{:x} | 0x{value:x} accept", !mask));
+    line(text, 2, format_args!("ct mark & 0x{mask:x} == 0x{value:x} {divert}"));
+    for to in matches(guarded.iter().filter(|rule| !rule.is_audited)) {
+        line(text, 2, format_args!("{to} goto guarded_enforced"));
     }
+    for to in matches(guarded.iter().filter(|rule| rule.is_audited)) {
+        line(text, 2, format_args!("{to} tcp flags & syn == syn {divert}"));
+    }
+    line(text, 1, format_args!("}}"));
+
+    replies_chain(text, config);
+}
+
+/// Writes the chain that marks a connection when the daemon answers it in the name of a container of this host.
+fn replies_chain(text: &mut String, config: &PlumbingConfig) {
+    let Mark { value, mask } = Mark::of_guarded(config);
+
+    line(text, 1, format_args!("chain guarded_replies {{"));
+    line(text, 2, format_args!("type filter hook input priority filter; policy accept;"));
+    line(text, 2, format_args!("iifname != \"{}\" accept", config.interface));
+    let remember = format!("ct mark set ct mark & 0x{:x} | 0x{value:x}", !mask);
+    for own in &config.own_prefixes {
+        let family = if own.is_ipv4() { "ip" } else { "ip6" };
+        line(text, 2, format_args!("{family} saddr {own} meta l4proto 6 ct direction reply {remember}"));
+    }
+    line(text, 1, format_args!("}}"));
+}
+
+/// Writes the chain for new and older connections under an enforced rule. Segments without data get the daemon's mark, which
+/// exempts them from the routing rules for guarded ports.
+fn enforced_chain(text: &mut String, config: &PlumbingConfig, divert: &str) {
+    let exempt = format!("meta mark set 0x{:x} accept", config.mark_socket);
+
+    line(text, 1, format_args!("chain guarded_enforced {{"));
+    line(text, 2, format_args!("tcp flags & syn == syn {divert}"));
+    for words in TCP_HEADER_WORDS {
+        let header_bytes = 4 * words;
+        line(text, 2, format_args!("ip length {} tcp doff {words} {exempt}", IPV4_HEADER_BYTES + header_bytes));
+        line(text, 2, format_args!("ip6 length {header_bytes} tcp doff {words} {exempt}"));
+    }
+    line(text, 2, format_args!("{divert}"));
     line(text, 1, format_args!("}}"));
 }
 
 /// Writes the chain that drops a neighbour's packets on a bridge, if it needs one.
 pub(super) fn bridge_chain(text: &mut String, config: &PlumbingConfig, guarded: &[Guarded]) {
-    let enforced = matches(guarded.iter().filter(|it| !it.is_audited));
+    let enforced = matches(guarded.iter().filter(|rule| !rule.is_audited));
     if enforced.is_empty() {
         return;
     }

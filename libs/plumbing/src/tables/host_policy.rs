@@ -27,6 +27,8 @@ use overlay_dataplane::{Addresses, HostPolicy, HostRule, HostWay};
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, PortRange, Protocol};
 
+use super::guarded;
+use crate::desired::may_be_host;
 use crate::nft::line;
 use crate::ports::table::{NAMES_PORT, SERVICES_PORT};
 use crate::{PlumbingConfig, other_bridges};
@@ -103,9 +105,22 @@ pub fn table(config: &PlumbingConfig) -> String {
     format!("{}-host", config.nft_table)
 }
 
+/// Whether earlier rules about requests have led connections of the host through the daemon.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Diverted {
+    Never,
+    /// Some may still be open.
+    Earlier,
+}
+
 /// The whole script that installs the table.
 #[must_use]
 pub fn script(config: &PlumbingConfig, policy: &HostPolicy) -> String {
+    script_after(config, policy, Diverted::Never)
+}
+
+/// The same for a policy that replaces others.
+pub(crate) fn script_after(config: &PlumbingConfig, policy: &HostPolicy, diverted: Diverted) -> String {
     let name = table(config);
     let mut sets = Sets::default();
     let mut chains = String::new();
@@ -137,7 +152,10 @@ pub fn script(config: &PlumbingConfig, policy: &HostPolicy) -> String {
     }
     text.push_str(&chains);
     entrances(&mut text, config, policy);
-    super::guarded::host_chain(&mut text, config, policy);
+    let guarded = guarded::for_host(config, policy);
+    if !guarded.is_empty() || diverted == Diverted::Earlier {
+        guarded::host_chains(&mut text, config, &guarded);
+    }
     line(&mut text, 0, format_args!("}}"));
     text
 }
@@ -349,13 +367,7 @@ fn rule_chains(
 /// were asked for.
 fn bridge_chains(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, policy: &HostPolicy) {
     let overlay: Vec<Prefix> = config.pool.iter().chain(&config.own_prefixes).copied().collect();
-    // A rule about containers alone cannot name an address of this host.
-    let names_host = |rule: &&HostRule| match &rule.to {
-        Addresses::Any => true,
-        Addresses::Prefixes(to) => to.iter().any(|prefix| {
-            config.host_addresses.iter().any(|own| prefix.contains(*own)) || !overlay.iter().any(|it| it.covers(prefix))
-        }),
-    };
+    let names_host = |rule: &&HostRule| may_be_host(config, &rule.to);
     let rules: Vec<&HostRule> = policy.written_rules(HostWay::ToHost).iter().filter(names_host).collect();
     let first = rule_chains(text, "container_to_bridge", &rules, |text, rule| {
         rule_lines(text, sets, rule, &uncached(rule.action), ASKED_FOR);

@@ -70,7 +70,7 @@ fn await_verdict(wire: &mut Wire, line: &str, verdict: (u16, &str)) -> Result<()
 /// Checks that only a GET or HEAD of `/items` passes, and returns the client that the instance sees.
 fn check_items_only(from: &View, to: SocketAddr) -> Result<String> {
     let mut wire = call(from, to)?;
-    // A new rule cuts the idle connections of the client's proxy, which repeats a GET but no POST.
+    // The client's proxy may still have a connection from before the rule. It repeats a GET but no POST.
     for line in ["GET api/admin", "POST api/items", "GET api/itemsets"] {
         let answer = wire.ask(line, &[])?;
         ensure!(answer.verdict() == DENIED, "{line}: {}", answer.head);

@@ -8,6 +8,7 @@ use overlay_tests::mesh::{HOSTS, call};
 use overlay_tests::refusal::Denial;
 use overlay_tests::sites::{Backend, Wire, metric};
 use overlay_wire::service::Registration;
+use std::io::{BufRead as _, ErrorKind};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use crate::mesh::{DENIED, PASSED, await_verdict, check_items_only, mesh};
@@ -154,6 +155,96 @@ fn rule_is_audited_then_enforced_and_changed_under_open_connections() -> Result<
     put_in_force("GET /items")?;
     assert!(!posts(&mut of_host));
     Ok(())
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn older_connections_outlast_an_audit_and_are_closed_between_requests_when_it_ends() -> Result<()> {
+    let Some(mesh) = mesh() else { return Ok(()) };
+    let [[remote, _], [server, local]] = &mesh.containers;
+    let host = mesh.lab.host("h2")?.view();
+    let vips = mesh.service("older")?;
+    let backends = mesh.dual_backend(server, "older")?;
+    let rule = format!("allow tcp/{} from any to service:older http POST /items", backends[0].address.port());
+
+    let mut idle = Vec::new();
+    let mut waiting = Vec::new();
+    for from in [&remote.view, &local.view, host] {
+        for to in vips.into_iter().chain(backends.iter().map(|backend| backend.address)) {
+            idle.push(call(from, to)?);
+            waiting.push(call(from, to)?);
+        }
+    }
+
+    mesh.own_policy(&HOSTS, &format!("{rule} audit"))?;
+    for wire in &mut idle {
+        let response = wire.ask("POST older/items", &[]).with_context(|| format!("{wire:?}"))?;
+        assert_eq!(response.verdict(), PASSED);
+    }
+
+    // These responses need many acknowledgements.
+    let body = "x".repeat(500_000);
+    for backend in &backends {
+        backend.say(body.clone());
+    }
+    for wire in &waiting {
+        wire.write("POST /items HTTP/1.1\r\nHost: older\r\nX-Do: hold\r\n\r\n")?;
+    }
+    let sent = (idle.len() + waiting.len()) as u64;
+    let received = || backends.iter().map(Backend::requests).sum::<u64>();
+    wait_for("the requests to arrive", MAX_WAIT, || (received() == sent).then_some(()))?;
+
+    mesh.own_policy(&HOSTS, &rule)?;
+    for wire in &mut idle {
+        assert!(is_aborted(wire), "{wire:?} stays open");
+    }
+
+    for backend in &backends {
+        backend.behave("");
+    }
+    for wire in &mut waiting {
+        assert_eq!(wire.read().with_context(|| format!("{wire:?}"))?.body.len(), body.len());
+
+        let written = wire.write("GET /admin HTTP/1.1\r\nHost: older\r\n\r\n");
+        assert!(written.is_err() || is_aborted(wire), "{wire:?} hangs");
+    }
+    assert_eq!(received(), sent);
+    Ok(())
+}
+
+/// Waits for the connection to be reset by either end.
+fn is_aborted(wire: &mut Wire) -> bool {
+    wire.0
+        .fill_buf()
+        .is_err_and(|error| matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::ConnectionAborted))
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn host_keeps_its_connections_when_a_rule_goes_or_is_about_others() -> Result<()> {
+    let Some(mesh) = mesh() else { return Ok(()) };
+    let [[remote, _], [server, _]] = &mesh.containers;
+    let host = mesh.lab.host("h2")?.view();
+    let backend = mesh.backend(server, "kept")?;
+    let rule = |from: &str| format!("allow tcp/{} from {from} to service:kept http GET", backend.address.port());
+    let post = |wire: &mut Wire| wire.ask("POST kept", &[]).map(|response| response.status());
+
+    let mut direct = call(host, backend.address)?;
+    for others in ["role=web", &remote.v4.to_string()] {
+        mesh.own_policy(&HOSTS, &rule(others))?;
+        assert_eq!(post(&mut call(host, backend.address)?).context("a new connection")?, 200);
+        assert_eq!(post(&mut direct).context("an older connection")?, 200);
+    }
+
+    mesh.own_policy(&HOSTS, &format!("allow tcp from host:h2 to any\n{}", rule("any")))?;
+    assert_eq!(post(&mut call(host, backend.address)?).context("under an exception")?, 200);
+
+    mesh.own_policy(&HOSTS, &format!("{} audit", rule("any")))?;
+    let mut proxied = call(host, backend.address)?;
+    mesh.own_policy(&HOSTS, &rule("any"))?;
+    await_verdict(&mut proxied, "POST kept", DENIED)?;
+    mesh.own_policy(&HOSTS, "")?;
+    await_verdict(&mut proxied, "POST kept", PASSED)
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Saves a connection's state as bytes, and restores it after a restart.
 
-use super::{Side, TcpState, TcpTrack};
+use super::{Exchange, Side, TcpState, TcpTrack};
 
 /// Bytes of one connection: two sides, the state, the marks.
 pub(crate) const TCP_BYTES: usize = 2 * SIDE_BYTES + 2;
@@ -56,6 +56,7 @@ impl Side {
             fin_end: word(5)?,
             scale,
             marks,
+            exchange: Exchange::Unknown,
         })
     }
 }

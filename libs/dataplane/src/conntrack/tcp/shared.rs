@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_wire::packet::Tcp;
 
-use super::{Direction, LATE_ACK_WINDOW, Side, TcpState, TcpTrack, after, segment_end};
+use super::{Direction, Exchange, LATE_ACK_WINDOW, Side, TcpState, TcpTrack, after, segment_end};
 use crate::slots::{Slot, SlotSide};
 
 impl TcpTrack {
@@ -39,11 +39,21 @@ impl TcpTrack {
 
     /// Takes the windows from the slot.
     pub(crate) fn load(&mut self, slot: &Slot) {
+        let ends_before = self.sides.map(|side| side.end);
+
         for (side, shared) in self.sides.iter_mut().zip(&slot.0) {
             side.end = shared.end.load(Relaxed);
             side.max_end = shared.max_end.load(Relaxed);
             side.max_window = shared.max_window.load(Relaxed);
             side.max_ack = shared.max_ack.load(Relaxed);
+        }
+
+        let [from_client, from_server] = [0, 1].map(|side| self.sides[side].end.wrapping_sub(ends_before[side]));
+        let [_, server] = &mut self.sides;
+        if from_server > 0 {
+            server.exchange = Exchange::Unknown;
+        } else {
+            server.exchange.note_segment(Direction::Original, from_client);
         }
     }
 

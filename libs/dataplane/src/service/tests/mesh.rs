@@ -1,6 +1,7 @@
 //! Connections through the mesh's proxy, with translation and filter in the order of a worker.
 
 use overlay_routing::fib::Fib;
+use overlay_wire::icmp::tcp_reset;
 use overlay_wire::mesh::{PROXY_PORT, Side, ticket_ranges};
 
 use super::*;
@@ -60,8 +61,46 @@ impl Host {
     fn send(&mut self, (src, dst): Pair, flags: u8, is_reply: bool) -> Fate {
         let (seq, ack) = if is_reply { (5001, 1001) } else { (1001, 5001) };
         let (seq, ack) = (seq - u32::from(flags & SYN != 0), if flags & ACK == 0 { 0 } else { ack });
-        let bytes =
-            &mut segment(&src.ip().to_string(), src.port(), &dst.ip().to_string(), dst.port(), flags, seq, ack, 0);
+        self.carry(&mut segment(
+            &src.ip().to_string(),
+            src.port(),
+            &dst.ip().to_string(),
+            dst.port(),
+            flags,
+            seq,
+            ack,
+            0,
+        ))
+    }
+
+    /// Sends a segment of an open connection.
+    fn send_data(&mut self, ends: Pair, seq: u32, ack: u32, len: usize) -> Fate {
+        let (src, dst) = ends;
+        self.carry(&mut segment(
+            &src.ip().to_string(),
+            src.port(),
+            &dst.ip().to_string(),
+            dst.port(),
+            ACK,
+            seq,
+            ack,
+            len,
+        ))
+    }
+
+    /// Lets time pass, and returns the resets of a whole sweep.
+    fn sweep_after(&mut self, sweep: &mut UncheckedSweep, pause: Duration) -> Vec<Resets> {
+        self.advance(pause);
+        let mut resets = Vec::new();
+        while let Some(swept) = sweep.step(&self.translator, self.scene(), self.world.now) {
+            resets.extend(swept.resets);
+            self.advance(Duration::from_micros(100));
+        }
+        resets
+    }
+
+    fn carry(&mut self, bytes: &mut [u8]) -> Fate {
+        let (src, dst) = ends(bytes);
         let verdict = if self.world.tables.owner(src.ip()) == Some(Route::Peer(H2)) {
             self.world.from(H2, bytes)
         } else {
@@ -170,7 +209,7 @@ fn nothing_passes_unchecked_unless_the_rule_is_on_audit() {
     host.world.set_policy(&format!("{RULE} audit"));
     assert_eq!((host.send(old, ACK, false), host.send(new, SYN, false)), (Fate::ToDevice(old), Fate::ToDevice(new)));
     host.world.set_policy(RULE);
-    assert_eq!(host.send(old, ACK, false), Fate::Lost(DropReason::MeshBypass));
+    assert_eq!(host.send_data(old, 1001, 5001, 1), Fate::Lost(DropReason::MeshBypass));
     assert_eq!(host.send(new, SYN, false), Fate::Lost(DropReason::MeshDown));
     assert_eq!(host.send((at("10.42.1.5:40000"), at("10.96.0.1:80")), SYN, false), Fate::Lost(DropReason::MeshDown));
     let tuple = Tuple { src: old.0.ip(), dst: old.1.ip(), protocol: protocol::TCP, src_port: 40_000, dst_port: 8080 };
@@ -224,4 +263,67 @@ fn client_that_the_service_address_hides_is_checked_as_itself() {
     host.services = host.services.with_mesh(Some(Arc::new(MeshTable { entrances: [].into(), ..mesh() })));
     let (ticket, to) = host.open((at("10.42.1.5:40000"), at("10.96.0.1:80")));
     assert_eq!((host.translator.ticket(ticket.ip()).map(|it| it.client), to), (Some(ip(CLIENT)), proxy(PROXY_PORT)));
+}
+
+#[test]
+fn older_connection_finishes_its_response_and_is_then_closed() {
+    let client = at("10.42.2.5:40000");
+    let forth = (client, at(HERE));
+    let back = (at(HERE), client);
+    let mut sweep = UncheckedSweep::default();
+    let mut host = Host::meshed("default members", mesh());
+    host.open(forth);
+    host.send_data(forth, 1001, 5001, 100);
+    host.send_data(back, 5001, 1101, 0);
+
+    host.world.set_policy(RULE);
+    assert_eq!(host.sweep_after(&mut sweep, Duration::from_secs(60)), [], "the client waits");
+
+    host.send_data(back, 5001, 1101, 100);
+    assert_eq!(host.sweep_after(&mut sweep, Duration::from_secs(2)), [], "the response may be lost");
+
+    assert_eq!(host.send_data(forth, 1101, 5101, 0), Fate::ToDevice(forth));
+    let resets = Resets { to_client: tcp_reset(at(HERE), client, 5101), to_server: tcp_reset(client, at(HERE), 1101) };
+    assert_eq!(host.sweep_after(&mut sweep, Duration::from_millis(300)), [resets]);
+}
+
+#[test]
+fn sweep_spares_connections_that_are_audited_checked_or_not_covered() {
+    let pause = Duration::from_secs(2);
+    let mut sweep = UncheckedSweep::default();
+    let mut host = Host::meshed("default members", mesh());
+    host.open((at("10.42.2.5:40000"), at(HERE)));
+    host.open((at("10.42.2.5:40001"), at("10.42.1.6:8081")));
+
+    host.world.set_policy(&format!("{RULE} audit"));
+    host.open((at("10.42.2.5:40002"), at(HERE)));
+    assert_eq!(host.sweep_after(&mut sweep, pause), []);
+
+    host.world.set_policy(RULE);
+    let closed: Vec<Pair> = host.sweep_after(&mut sweep, pause).iter().map(|resets| ends(&resets.to_server)).collect();
+    assert_eq!(closed, [(at("10.42.2.5:40000"), at(HERE))]);
+}
+
+#[test]
+fn request_on_an_untracked_connection_is_reset_only_under_a_rule() {
+    let request = || segment("10.42.1.1", 40_000, "10.42.1.6", 8080, ACK, 1001, 5001, 100);
+    let mut host = Host::meshed("default members", mesh());
+    host.advance(Duration::from_secs(100));
+    assert_eq!(host.world.out(&mut request()), Verdict::Drop(DropReason::TcpNoFlow));
+
+    host.world.set_policy(RULE);
+    assert_eq!(host.world.out(&mut request()), Verdict::DropWithReply(DropReason::TcpNoFlow));
+}
+
+#[test]
+fn syn_that_is_repeated_after_its_answer_keeps_its_leg() {
+    let mut host = Host::meshed(RULE, mesh());
+    let called = (at("10.42.2.5:40000"), at(HERE));
+    let (ticket, proxy) = host.send(called, SYN, false).ends();
+    host.send((proxy, ticket), SYN | ACK, true).ends();
+
+    assert_eq!(host.send(called, SYN, false).ends(), (ticket, proxy));
+
+    let another = &mut segment("10.42.2.5", 40_000, "10.42.1.6", 8080, SYN, 900_000, 0, 0);
+    assert_ne!(host.carry(another).ends(), (ticket, proxy));
 }

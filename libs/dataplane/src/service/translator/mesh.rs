@@ -33,6 +33,9 @@ use super::{Back, Translator, Way, forward_ends, opens, quoted_ends};
 use crate::policy::{Inspection, Tuple};
 use crate::reason::DropReason;
 
+/// The most data by which a client can overtake a copy of its SYN: a window without scaling.
+const FIRST_WINDOW_BYTES: u32 = 65_535;
+
 impl Translator {
     /// The meaning of a ticket, while it is valid.
     #[must_use]
@@ -176,7 +179,7 @@ impl Translator {
         }
     }
 
-    /// Follows an inward flow with a packet from its client. A SYN ends an old flow with the same ends.
+    /// Follows an inward flow with a packet from its client. A new SYN ends an old flow with the same ends.
     fn inward_flow(
         &self,
         scene: Scene<'_>,
@@ -187,7 +190,7 @@ impl Translator {
         let mut shard = self.flows.shard(key.src);
         let (at, flow) = shard.find(key, now_ms).filter(|(_, flow)| flow.is_inward() && flow.client == key.src)?;
         let is_orphaned = matches!(flow.leg, Leg::ToProxy(_)) && !has_proxy(scene.services, flow);
-        if is_orphaned || opens(headers) && flow.phase != Phase::Opening {
+        if is_orphaned || opens(headers) && !is_own_syn(flow, headers) {
             shard.remove(at);
             return (!opens(headers)).then_some(Err(Back::Refused(DropReason::MeshDown)));
         }
@@ -210,13 +213,17 @@ impl Translator {
         let real = self.hidden_client(scene, key, now.ms).map(|src| Tuple { src, ..tuple });
         let real = real.filter(|it| tables.inspection(it) >= tables.inspection(&tuple)).unwrap_or(tuple);
         let inspection = tables.inspection(&real);
-        if inspection == Inspection::None || !tables.is_own_container(tuple.dst) {
+        let needs_proxy = inspection != Inspection::None || opens(headers) && is_diverted_from_host(scene, tuple.src);
+        if !needs_proxy || !tables.is_own_container(tuple.dst) {
             return Err(Back::Direct);
         }
         let unchecked = |back| if inspection == Inspection::Enforced { back } else { Back::Direct };
         if !opens(headers) {
-            let is_harmless =
-                headers.tcp().is_some_and(|tcp| tcp.flags.rst()) || scene.conntrack.awaits_reply(&tuple, now.at);
+            // Acknowledgements let a response finish that is under way.
+            let has_no_data = headers.payload_len() == 0 && !headers.is_partial();
+            let is_harmless = has_no_data
+                || headers.tcp().is_some_and(|tcp| tcp.flags.rst())
+                || scene.conntrack.awaits_reply(&tuple, now.at);
             return Err(if is_harmless { Back::Direct } else { unchecked(Back::Refused(DropReason::MeshBypass)) });
         }
         let mesh = scene.services.mesh();
@@ -235,8 +242,33 @@ impl Translator {
         opened.map_err(|reason| unchecked(Back::Dropped(reason)))
     }
 
+    /// Whether a connection goes straight to an instance of this host, although its requests must be checked.
+    pub(in crate::service) fn bypasses_proxy(&self, scene: Scene<'_>, tuple: &Tuple, now: Instant) -> bool {
+        let now_ms = self.now_ms(now);
+        let key = NatKey {
+            protocol: tuple.protocol,
+            src: (tuple.src, tuple.src_port).into(),
+            dst: (tuple.dst, tuple.dst_port).into(),
+        };
+        if !self.must_be_checked(scene, &key, now_ms) {
+            return false;
+        }
+
+        let mut shard = self.flows.shard(key.src);
+        !shard.find(&key, now_ms).is_some_and(|(_, flow)| flow.is_inward() && flow.client == key.src)
+    }
+
+    /// Whether this host enforces rules about a connection's requests.
+    pub(in crate::service) fn must_be_checked(&self, scene: Scene<'_>, key: &NatKey, now_ms: u64) -> bool {
+        let tuple = tuple_of(key);
+        let is_enforced_for = |src| scene.tables.inspection(&Tuple { src, ..tuple }) == Inspection::Enforced;
+
+        scene.tables.is_own_container(tuple.dst)
+            && (is_enforced_for(tuple.src) || self.hidden_client(scene, key, now_ms).is_some_and(is_enforced_for))
+    }
+
     /// The client of a connection that comes from this host's service address.
-    pub(in crate::service) fn hidden_client(&self, scene: Scene<'_>, key: &NatKey, now_ms: u64) -> Option<IpAddr> {
+    fn hidden_client(&self, scene: Scene<'_>, key: &NatKey, now_ms: u64) -> Option<IpAddr> {
         scene.services.mask(key.src.ip()).filter(|mask| *mask == key.src.ip())?;
         let mut shard = self.flows.shard(key.src);
         let (_, flow) = shard.find(&NatKey { src: key.dst, dst: key.src, ..*key }, now_ms)?;
@@ -299,6 +331,25 @@ impl Translator {
 /// Whether the proxy at the end of a flow still has its address.
 pub(super) fn has_proxy(services: &super::ServiceTable, flow: &Flow) -> bool {
     services.mesh().is_some_and(|mesh| mesh.proxies.contains(&flow.backend.ip()))
+}
+
+/// Whether a SYN belongs to this flow. A client repeats it if the answer is lost or late. On a new leg it would get another
+/// sequence number, and the connection would hang or be reset.
+fn is_own_syn(flow: &Flow, headers: &Headers) -> bool {
+    let [_, acknowledged] = flow.expects;
+    match flow.phase {
+        Phase::Opening => true,
+        Phase::Open => headers.tcp().is_some_and(|syn| acknowledged.wrapping_sub(syn.seq) <= FIRST_WINDOW_BYTES),
+        Phase::Resting | Phase::Closing => false,
+    }
+}
+
+/// Whether this host's own packet was routed here on its way to a container. The reply would not pass the filter, so such a
+/// connection needs the proxy even if no rule covers it.
+fn is_diverted_from_host(scene: Scene<'_>, source: IpAddr) -> bool {
+    let is_host = scene.tables.local.host.contains(&source)
+        || scene.services.mesh().is_some_and(|mesh| mesh.host_addresses.contains(&source));
+    is_host && !scene.tables.is_node
 }
 
 fn key_of(headers: &Headers, (src_port, dst_port): (u16, u16)) -> NatKey {

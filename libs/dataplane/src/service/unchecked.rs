@@ -1,0 +1,101 @@
+//! Closes the connections that are older than a rule about their requests, as soon as each is idle.
+//!
+//! Such a connection does not pass the proxy, so its next request would be refused. A client that finds it closed opens another.
+//! It gets a reset and no FIN, so that a response which had only paused is not taken for complete.
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use super::Scene;
+use super::translator::Translator;
+use crate::conntrack::Resets;
+
+/// The pause after a pass over the flow table.
+const PASS_PAUSE: Duration = Duration::from_millis(100);
+/// The pause for each connection that was looked at. It keeps the sweep of a large table to a small part of a worker's time.
+const CONNECTION_PAUSE: Duration = Duration::from_micros(4);
+
+/// The search for such connections. It looks at all shards when the tables change, and again at those where some remain.
+#[derive(Debug, Default)]
+pub struct UncheckedSweep {
+    /// The revision of the tables at the start of the last pass.
+    revision: Option<u64>,
+    /// The shards that this pass has yet to visit.
+    remaining: VecDeque<usize>,
+    /// The shards for the next pass.
+    unfinished: VecDeque<usize>,
+    next_step: Option<Instant>,
+}
+
+/// The result of sweeping one shard.
+#[derive(Debug, Default)]
+pub struct SweepResult {
+    /// The connections to close.
+    pub resets: Vec<Resets>,
+    /// The addresses whose labels decide whether a rule covers their connections.
+    pub wanted_labels: Vec<IpAddr>,
+}
+
+impl UncheckedSweep {
+    /// Sweeps the next shard, if that is due.
+    #[inline]
+    pub fn step(&mut self, translator: &Translator, scene: Scene<'_>, now: Instant) -> Option<SweepResult> {
+        if self.next_step.is_some_and(|next_step| now < next_step) {
+            return None;
+        }
+        self.next_step = None;
+        if !scene.tables.policy.has_request_rules() {
+            return None;
+        }
+
+        if self.remaining.is_empty() {
+            self.begin_pass(scene);
+        }
+        let shard = self.remaining.pop_front()?;
+        Some(self.sweep(shard, translator, scene, now))
+    }
+
+    /// Returns the time of the next step. Without one, only new tables call for another.
+    #[must_use]
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        self.next_step
+    }
+
+    fn begin_pass(&mut self, scene: Scene<'_>) {
+        std::mem::swap(&mut self.remaining, &mut self.unfinished);
+
+        if self.revision != Some(scene.tables.revision) {
+            self.revision = Some(scene.tables.revision);
+            self.remaining = (0..scene.conntrack.shard_count()).collect();
+        }
+    }
+
+    #[cold]
+    fn sweep(&mut self, shard: usize, translator: &Translator, scene: Scene<'_>, now: Instant) -> SweepResult {
+        let connections = scene.conntrack.steady_connections(shard);
+        let mut result = SweepResult::default();
+        let mut has_busy = false;
+
+        for tuple in connections.iter().filter(|tuple| translator.bypasses_proxy(scene, tuple, now)) {
+            let decision = scene.tables.decide_again(tuple);
+            if let Some(end) = decision.missing() {
+                result.wanted_labels.push(end.of(tuple));
+            } else if decision.allows() {
+                match scene.conntrack.resets_if_idle(tuple, now) {
+                    Some(resets) => result.resets.push(resets),
+                    None => has_busy = true,
+                }
+            }
+        }
+        result.wanted_labels.sort_unstable();
+        result.wanted_labels.dedup();
+
+        if has_busy {
+            self.unfinished.push_back(shard);
+        }
+        let pause = if self.remaining.is_empty() { PASS_PAUSE } else { CONNECTION_PAUSE * connections.len() as u32 };
+        self.next_step = Some(now + pause);
+        result
+    }
+}
