@@ -112,6 +112,14 @@ impl Coordinator {
         self.mesh.handle_report(addresses, report, host, now)
     }
 
+    /// Notes that the last process of a proxy has ended.
+    pub fn handle_proxy_exit(&mut self, kind: ProxyKind, host: &HostState) {
+        match kind {
+            ProxyKind::Sites => self.sites.handle_proxy_exit(host),
+            ProxyKind::Mesh => self.mesh.supervisor.handle_exit(),
+        }
+    }
+
     /// Starts or prolongs a tap, and returns the proxy's requests from a position on.
     pub fn handle_tap(&mut self, kind: ProxyKind, from: Option<u64>, now: Instant) -> Tapped {
         match kind {

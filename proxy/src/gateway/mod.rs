@@ -23,6 +23,8 @@ use crate::shared::{Shared, Stage};
 const LAST_CONNECTIONS: Duration = Duration::from_secs(2);
 /// How long its connections may then go on. The kubelet waits for 60 s in all.
 const DRAIN: Duration = Duration::from_secs(55);
+/// The kernel answers probes by itself until so many wait. A short queue makes them fail once the request threads hang.
+const PROBE_BACKLOG: i32 = 4;
 
 /// Serves until `stop` ends, and then finishes its connections.
 pub(crate) async fn run(
@@ -57,6 +59,7 @@ pub(crate) async fn run(
 pub(crate) async fn answer_probes(shared: &Shared) -> Result<()> {
     shared.reach(Stage::Serving).await;
     let listener = crate::serve::listen(SocketAddr::from((Ipv6Addr::UNSPECIFIED, READY_PORT)))?;
+    rustix::net::listen(&listener, PROBE_BACKLOG)?;
     listener.set_nonblocking(true)?;
     let listener = TcpListener::from_std(listener)?;
     loop {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
-use overlay_control::api::{PROXY_NAME, Problem, ProxyReport, ProxyState, ProxyTables, UpstreamFailure};
+use overlay_control::api::{PROXY_NAME, Problem, ProxyReport, ProxyRun, ProxyState, ProxyTables, UpstreamFailure};
 use overlay_wire::HostId;
 use overlay_wire::gossip::sites::Parts;
 
@@ -119,6 +119,19 @@ impl Sites {
 
         self.supervisor.requests.add_figures(&report.figures);
         self.supervisor.handle_report(PROXY_NAME, &[], report)
+    }
+
+    /// Gives way at once if another host runs the proxy. Otherwise this host keeps the public address for a few seconds,
+    /// because connections wait in systemd's sockets while the proxy restarts.
+    pub(super) fn handle_proxy_exit(&mut self, host: &HostState) {
+        let Some((name, _)) = &self.tables.proxy else { return };
+        let Some(proxy) = self.plan.list.proxies.iter().find(|proxy| proxy.name == *name) else { return };
+
+        let own_name = &host.config.node.name;
+        let has_standby = proxy.hosts.iter().any(|other| other.name != *own_name && other.state == ProxyRun::Running);
+        if has_standby {
+            self.supervisor.handle_exit();
+        }
     }
 
     pub(super) fn poll_mesh_definitions(&mut self) -> Option<MeshDefinitions> {
