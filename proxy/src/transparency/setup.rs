@@ -1,0 +1,78 @@
+//! The ways through the proxy, and the versions of HTTP on its two sides.
+
+use overlay_wire::mesh::Side;
+use overlay_wire::policy::{Action, RequestCheck};
+
+use crate::testing::{Backend, CLIENT, Kind, Proxy, Wire, serve};
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Setup {
+    pub(super) way: Way,
+    pub(super) protocols: Protocols,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Way {
+    Site,
+    Gateway,
+    /// The mesh on the client's host, for a service without rules.
+    Mesh,
+    /// The mesh on the instance's host, under a rule on audit.
+    Audit,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Protocols {
+    Http1,
+    Http2,
+    /// The client speaks HTTP/2 and the instance HTTP/1.1. The direct connection uses HTTP/2.
+    Http2ToHttp1,
+}
+
+impl Way {
+    pub(super) const ALL: [Self; 4] = [Self::Site, Self::Gateway, Self::Mesh, Self::Audit];
+
+    pub(super) fn is_mesh(self) -> bool {
+        matches!(self, Self::Mesh | Self::Audit)
+    }
+}
+
+/// A running proxy with one instance.
+pub(super) struct Deployment {
+    way: Way,
+    proxy: Proxy,
+    pub(super) backend: Backend,
+}
+
+impl Deployment {
+    /// Starts the proxy, with further keys of its rule in TOML.
+    pub(super) fn start(setup: Setup, keys: &str) -> Self {
+        let kind = match setup.way {
+            Way::Site => Kind::Site,
+            Way::Gateway => Kind::Gateway,
+            Way::Mesh | Way::Audit => Kind::Mesh,
+        };
+        let protocol = match setup.protocols {
+            Protocols::Http2 if kind != Kind::Mesh => "protocol = 'http2'",
+            Protocols::Http2ToHttp1 => "protocol = 'http1'",
+            Protocols::Http1 | Protocols::Http2 => "",
+        };
+
+        let (proxy, backend) = serve(kind, &format!("{protocol}\n{keys}"));
+        Self { way: setup.way, proxy, backend }
+    }
+
+    pub(super) fn connect(&self) -> Wire {
+        if self.way != Way::Audit {
+            return self.proxy.connect();
+        }
+
+        let check = RequestCheck {
+            by: "rule 1".to_owned(),
+            action: Action::Deny,
+            requests: Some("DELETE /admin".parse().unwrap()),
+            is_audited: true,
+        };
+        self.proxy.connect_by_ticket(Side::Server, CLIENT, self.backend.address, vec![check])
+    }
+}

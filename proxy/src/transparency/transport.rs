@@ -1,0 +1,42 @@
+//! The two directions of an exchange, which HTTP/1.1 and HTTP/2 each implement.
+
+use bytes::Bytes;
+
+use super::script::{Field, Framing, Head};
+
+/// Sends a message. Errors are ignored, because the transcript of the other end shows what is missing.
+pub(super) trait Sender {
+    async fn head(&mut self, head: &Head, framing: Framing);
+
+    async fn data(&mut self, data: Bytes);
+
+    async fn finish(&mut self, trailers: &[Field]);
+
+    /// Shuts down this direction of the connection, or resets the stream.
+    async fn close(&mut self);
+}
+
+pub(super) trait Receiver {
+    async fn head(&mut self) -> Result<Head, Failure>;
+
+    async fn next(&mut self) -> Result<Piece, Failure>;
+
+    /// Takes the rest of the connection as the body.
+    fn switch_protocols(&mut self) {}
+}
+
+/// The next piece of a body.
+pub(super) enum Piece {
+    Data(Bytes),
+    End { trailers: Vec<Field> },
+}
+
+/// The reason why a message is incomplete.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Failure {
+    Closed,
+    Reset(h2::Reason),
+    Malformed,
+    /// Nothing has arrived for longer than any script pauses.
+    Stalled,
+}
