@@ -28,6 +28,7 @@ pub mod sim;
 pub mod sites;
 mod snapshot;
 mod traffic;
+pub mod transport;
 mod wireguard;
 
 pub use certified::{Certified, POOL, TestJoiner, fresh_identity, is_published};

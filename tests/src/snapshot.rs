@@ -54,6 +54,11 @@ pub fn allocated_kib(pid: i32) -> Option<u64> {
     Some(status_kib(pid, "RssAnon:")? + status_kib(pid, "RssShmem:")?)
 }
 
+/// The most memory that a process has held in RAM.
+pub(crate) fn peak_resident_kib(pid: i32) -> Option<u64> {
+    status_kib(pid, "VmHWM:")
+}
+
 fn status_kib(pid: i32, field: &str) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find(|line| line.starts_with(field))?;

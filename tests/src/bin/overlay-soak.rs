@@ -1,7 +1,7 @@
 //! overlay-soak: measures one row of a set of figures per call. `cargo lab soak` starts it.
 
 use clap::{Parser, ValueEnum};
-use overlay_tests::{containers, figures, kubernetes, membership, mesh, reach, restart, services, sites};
+use overlay_tests::{containers, figures, kubernetes, membership, mesh, reach, restart, services, sites, transport};
 use std::process::ExitCode;
 
 /// Measure one row of figures on real daemons in namespaces.
@@ -24,6 +24,7 @@ enum Set {
     Restart,
     Services,
     Sites,
+    Transport,
 }
 
 fn main() -> ExitCode {
@@ -37,6 +38,7 @@ fn main() -> ExitCode {
         Set::Restart => restart::ROWS,
         Set::Services => services::ROWS,
         Set::Sites => sites::ROWS,
+        Set::Transport => transport::ROWS,
     };
     figures::program_with(rows, &arguments.selection)
 }

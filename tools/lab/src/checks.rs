@@ -162,6 +162,7 @@ pub(crate) fn figures_on_record() -> Result<()> {
         (&crate::rows::SERVICES, "services"),
         (&crate::rows::SITES, "sites"),
         (&crate::rows::MESH, "mesh"),
+        (&crate::rows::TRANSPORT, "transport"),
         (&crate::rows::KUBERNETES, "kubernetes"),
     ] {
         missing.extend(crate::rows::gaps(set, &read(name)));

@@ -36,6 +36,9 @@ pub(crate) const SITES: Set =
 
 pub(crate) const MESH: Set = Set { name: "mesh", rows: &["latency", "memory", "errors", "speed", "older"], open: &[] };
 
+pub(crate) const TRANSPORT: Set =
+    Set { name: "transport", rows: &["upload", "grpc", "keep-alive", "crowds", "buffers"], open: &[] };
+
 pub(crate) const MEMBERSHIP: Set = Set {
     name: "membership",
     rows: &[
@@ -147,7 +150,7 @@ pub(crate) fn run(set: &Set, only: Option<&str>, seed: u64, size: u64, json: Opt
     if set.name == REACH.name {
         packages::provide(packages::REACH)?;
     }
-    if set.name == SITES.name {
+    if set.name == SITES.name || set.name == TRANSPORT.name {
         packages::provide(packages::SITES)?;
     }
     println!("building the daemons and the scenarios (release)");

@@ -71,6 +71,8 @@ enum Name {
     Sites,
     /// The figures of the mesh, beside a pair of Envoy sidecars. Each row alone with `--row`.
     Mesh,
+    /// Sites and the mesh at a distance, at a server's idle timeout, and beside crowds. Each row alone with `--row`.
+    Transport,
     /// The figures of Kubernetes on real clusters. Each row alone with `--row`.
     Kubernetes,
 }
@@ -94,8 +96,8 @@ pub(crate) struct Options {
     /// With `upgrade`: write what the hosts of the older release leave on disk into this new directory, and stop there.
     #[arg(long)]
     record: Option<PathBuf>,
-    /// Only this row of `restart`, `reach`, `membership`, `containers`, `services`, `sites`, `mesh` or `kubernetes`; or of `packages` or `arm64`,
-    /// which then write no result.
+    /// Only this row of `restart`, `reach`, `membership`, `containers`, `services`, `sites`, `mesh`, `transport` or `kubernetes`;
+    /// or of `packages` or `arm64`, which then write no result.
     #[arg(long, alias = "only")]
     row: Option<String>,
 }
@@ -120,6 +122,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         Name::Services => Some(&rows::SERVICES),
         Name::Sites => Some(&rows::SITES),
         Name::Mesh => Some(&rows::MESH),
+        Name::Transport => Some(&rows::TRANSPORT),
         Name::Kubernetes => Some(&rows::KUBERNETES),
         _ => None,
     };
