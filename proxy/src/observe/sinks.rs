@@ -78,7 +78,9 @@ impl Observers {
 
 /// Writes one line of JSON for each request to standard output.
 fn write_log(lines: &Receiver<Box<RequestLine>>, unwritten: &AtomicU32, general: &Series) {
-    let mut out = BufWriter::new(io::stdout());
+    // The runner of unit tests does not capture this output.
+    let output: Box<dyn io::Write> = if cfg!(test) { Box::new(io::sink()) } else { Box::new(io::stdout()) };
+    let mut out = BufWriter::new(output);
     while let Ok(first) = lines.recv() {
         let mut count = 0;
         for line in std::iter::once(first).chain(lines.try_iter().take(MAX_LOG_LINES)) {

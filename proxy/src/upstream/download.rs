@@ -20,7 +20,7 @@ use crate::protocol::{BodyError, Inbound, InstanceEnded, Requester};
 
 /// How long a body may wait in all after its instance has ended. A slow client still gets the bytes that have arrived.
 pub(crate) const ENDED_GRACE: Duration = Duration::from_millis(250);
-/// The longest pause of an upload whose response has ended.
+/// The longest pause of an upload whose response has ended, outside the mesh.
 const UPLOAD_PAUSE: Duration = Duration::from_secs(60);
 
 pub(crate) struct Download {
@@ -154,16 +154,17 @@ impl Drop for Download {
             && let Some(sending) = self.lease.take_unfinished_task()
             && let Ok(runtime) = Handle::try_current()
         {
-            runtime.spawn(finish_upload(sending, upload, requester));
+            let max_pause = if self.lease.is_in_mesh() { self.idle_timeout } else { UPLOAD_PAUSE };
+            runtime.spawn(finish_upload(sending, upload, requester, max_pause));
         }
     }
 }
 
 /// Lets an upload go on after the response, for an instance that responds first and reads later.
-async fn finish_upload(sending: Task, upload: Upload, requester: Arc<Requester>) {
+async fn finish_upload(sending: Task, upload: Upload, requester: Arc<Requester>, max_pause: Duration) {
     let stalled = async {
-        while upload.progress().last_read.elapsed() < UPLOAD_PAUSE {
-            sleep_until(upload.progress().last_read + UPLOAD_PAUSE).await;
+        while upload.progress().last_read.elapsed() < max_pause {
+            sleep_until(upload.progress().last_read + max_pause).await;
         }
     };
     tokio::select! {

@@ -59,6 +59,10 @@ impl Lease {
         }
     }
 
+    pub(super) fn is_in_mesh(&self) -> bool {
+        self.client.is_some()
+    }
+
     /// The address at which a new connection is opened.
     pub(super) fn address(&self) -> SocketAddr {
         match &self.client {

@@ -95,6 +95,7 @@ async fn respond(
 ) -> Result<Response<Outbound<ResponseBody>>, Infallible> {
     let control = &message.control;
     let requester = Arc::clone(&request.body().requester);
+    let is_chunked = control.is_receiving() && request.body().size_hint().exact().is_none();
     let is_last_upload = control.is_receiving() && is_last(request.version(), request.headers());
     if requester.awaits_continue() {
         control.suppress_continue().await;
@@ -118,7 +119,8 @@ async fn respond(
 
     if control.is_receiving() && !response.body().is_tunnel() {
         // The client may still send the body that it has held back, or its next request. Nobody could tell which.
-        if requester.awaits_continue() {
+        // And on a connection that stays open, hyper never delivers trailers that arrive after the response.
+        if requester.awaits_continue() || is_chunked {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         // hyper would wait for the end of the request before it closes.
