@@ -12,8 +12,8 @@ use overlay_routes::Reason;
 
 use crate::clients::RequestPermit;
 use crate::observe::{Event, Record};
-use crate::protocol::grpc;
-use crate::upstream::{BodyError, Download};
+use crate::protocol::{BodyError, grpc};
+use crate::upstream::Download;
 
 /// The largest chunk of a body from memory, so that a slow client is seen to read on.
 const CHUNK_BYTES: usize = 64 * 1024;

@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 
 use self::spellings::Spellings;
 use crate::clock::unix_ms;
+use crate::protocol::BodyError;
 use crate::response::{ProxyResponse, Source};
-use crate::upstream::BodyError;
 
 /// The largest body is this fraction of the cache.
 const LARGEST_SHARE: usize = 8;

@@ -17,8 +17,8 @@ use hyper::{Method, StatusCode};
 use overlay_routes::normalise::{has_token, tokens};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::protocol::BodyError;
 use crate::response::{ProxyResponse, Source};
-use crate::upstream::BodyError;
 
 /// The responses that are compressed at a time, with about 300 KiB each. Further ones go out as they are.
 static ENCODERS: Semaphore = Semaphore::const_new(256);

@@ -19,6 +19,7 @@ use tokio_rustls::rustls::{ClientConnection, StreamOwned};
 
 use super::ports::Ports;
 use crate::board::MAX_SHOWN;
+use crate::clients::Deployment;
 use crate::clock::now_ms;
 use crate::shared::{Shared, Stage};
 use crate::tables::{FailureReport, GatewayCompiler};
@@ -136,7 +137,8 @@ impl Follower {
         self.compiler.sweep(now_ms());
 
         let upstreams = FailureReport::of_gateway(&tables, now_ms());
-        let problems = self.compiler.problems().chain(port_problems).chain(shared.issuers.problems());
+        let overload = shared.clients.problems(Deployment::Gateway, &tables.settings);
+        let problems = self.compiler.problems().chain(port_problems).chain(overload).chain(shared.issuers.problems());
         let problems: Vec<_> = problems.chain(shared.fallbacks()).chain(upstreams.problems).take(MAX_SHOWN).collect();
         shared.board.set_problems("tables", problems.clone());
 

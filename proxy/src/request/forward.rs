@@ -87,7 +87,7 @@ fn admit_to_service(
     let permit = &requester.permit;
     permit.pool_id.store(Arc::as_ptr(pool).addr(), Relaxed);
 
-    if crate::upstream::in_flight(pool) < max_requests.get()
+    if pool.in_flight.load(Relaxed) < max_requests.get()
         || context.shared.clients.make_room_at_service(permit, &backend.name, max_requests.get())
     {
         return Ok(());

@@ -26,11 +26,5 @@ pub(crate) use logins::{Logins, Session};
 pub(crate) use pool::{Instance, Member, Pool};
 pub(crate) use upload::{Content, Upload};
 
-pub(crate) use crate::protocol::BodyError;
-
 /// The most bytes of a response's head, and of one read of its body.
 const MAX_HEAD_BYTES: usize = 128 * 1024;
-
-pub(crate) fn in_flight(pool: &Pool) -> u32 {
-    pool.in_flight.load(std::sync::atomic::Ordering::Relaxed)
-}

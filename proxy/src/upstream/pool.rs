@@ -75,7 +75,7 @@ impl Candidate for Member {
 pub(crate) struct Pool {
     pub(crate) members: ArcSwap<Vec<Member>>,
     pub(super) budget: Budget,
-    pub(super) in_flight: AtomicU32,
+    pub(crate) in_flight: AtomicU32,
 }
 
 impl Pool {
