@@ -22,7 +22,7 @@ use crate::stream::Stream;
 use crate::tables::{Backend, CompiledSite};
 use crate::upstream::{Ends, Instance, dial};
 
-/// The most instances that are tried.
+/// The most attempts to connect.
 const MAX_ATTEMPTS: usize = 3;
 /// The longest silence of a stream. Its ends send keepalives far more often.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -129,7 +129,8 @@ async fn connect(backend: &Backend, ends: Ends, record: &mut Record) -> Result<(
         };
 
         instance = match backend.pool.choose(&tried, now_ms()) {
-            Ok(next) if !tried.contains(&next.address) => next,
+            // A silent host may only be restarting its daemon.
+            Ok(next) if !tried.contains(&next.address) || reason == Reason::ConnectTimeout => next,
             _ => return Err(reason),
         };
     }
