@@ -64,7 +64,7 @@ class Http2Client:
             length, kind, flags, stream = struct.unpack(">3sBBI", await reader.readexactly(9))
             self.handle_frame(kind, flags, stream, await reader.readexactly(int.from_bytes(length)))
             if self.behaviour == "upload":
-                self.fill_windows()
+                await self.fill_windows()
 
     def open_stream(self) -> None:
         fields = {":method": "GET", ":scheme": "http", ":authority": "web.test", ":path": f"/{self.behaviour}"}
@@ -97,7 +97,7 @@ class Http2Client:
             del self.in_flight[stream]
             asyncio.get_running_loop().call_later(RETRY_SECONDS, self.open_stream)
 
-    def fill_windows(self) -> None:
+    async def fill_windows(self) -> None:
         while self.in_flight:
             stream = min(self.in_flight, key=self.in_flight.__getitem__)
             length = min(MAX_FRAME_BYTES, self.connection_window, self.initial_window - self.in_flight[stream])
@@ -107,6 +107,7 @@ class Http2Client:
             self.send(DATA, 0, stream, bytes(length))
             self.connection_window -= length
             self.in_flight[stream] += length
+            await self.writer.drain()
 
     def send(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
         if not self.writer.is_closing():

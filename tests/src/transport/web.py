@@ -5,6 +5,7 @@ Any other request gets 200 once its body has arrived.
 """
 
 import asyncio
+import collections
 import contextlib
 import re
 import resource
@@ -12,6 +13,10 @@ import socket
 import sys
 
 BLOCK = bytes(256 * 1024)
+# More than the proxy has room for, and few enough for a limit of 20,000 open files.
+MAX_STALLED = 19_000
+
+stalled: collections.deque[asyncio.Event] = collections.deque()
 
 
 async def respond(connection: socket.socket) -> None:
@@ -23,7 +28,7 @@ async def respond(connection: socket.socket) -> None:
 
     match head.split()[1]:
         case b"/upload":
-            await asyncio.sleep(3600)
+            await stall()
         case b"/download":
             await loop.sock_sendall(connection, b"HTTP/1.1 200 OK\r\n\r\n")
             while True:
@@ -36,6 +41,17 @@ async def respond(connection: socket.socket) -> None:
             while remaining > 0:
                 remaining -= len(await receive(connection, min(remaining, len(BLOCK))))
             await loop.sock_sendall(connection, b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+
+
+async def stall() -> None:
+    """Holds a connection until there are too many. A server that does not read cannot see that its client has left."""
+    dismissed = asyncio.Event()
+    stalled.append(dismissed)
+    if len(stalled) > MAX_STALLED:
+        stalled.popleft().set()
+
+    await dismissed.wait()
+    raise EOFError
 
 
 async def receive(connection: socket.socket, max_bytes: int) -> bytes:
