@@ -41,6 +41,7 @@ impl ProxyKind {
                 ProblemCode::ClientCertificate,
                 ProblemCode::SiteFaultInjected,
                 ProblemCode::ProxyFault,
+                ProblemCode::ProxyOverloaded,
                 ProblemCode::SiteCertificate,
                 ProblemCode::SiteInvalid,
                 ProblemCode::SiteUnserved,
