@@ -55,7 +55,7 @@ pub(super) async fn serve(shared: &'static Shared, stream: Stream, caller: Arc<C
         builder.max_pending_accept_reset_streams(PUBLIC.max_streams as usize);
     }
 
-    let stream = Watched { stream, is_blocked: &caller.permit.is_blocked };
+    let stream = Watched::new(stream, &caller.permit.is_blocked);
     let mut handshake = Box::new(builder.handshake::<_, Bytes>(stream));
     let opening = Watchdog::new(shared, &caller, None).run(move |context, _| Pin::new(&mut *handshake).poll(context));
     let Some(Ok(mut connection)) = opening.await else { return };

@@ -1,21 +1,31 @@
-//! A client's socket that tells its permit whether writes are held up.
+//! A client's socket below HTTP/2. It tells its permit whether writes are held up, and takes turns with the others.
 
 use std::io::{self, IoSlice};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::stream::Stream;
 
+/// The bytes that a connection reads before other tasks run. h2 would read megabytes at a time, and a crowd of uploads
+/// would then starve both the other clients and the check of memory.
+const TURN_BYTES: usize = 128 * 1024;
+
 pub(super) struct Watched<'a> {
-    pub(super) stream: Stream,
-    pub(super) is_blocked: &'a AtomicBool,
+    stream: Stream,
+    is_blocked: &'a AtomicBool,
+    /// The bytes that it has read since it last waited.
+    turn_bytes: usize,
 }
 
-impl Watched<'_> {
+impl<'a> Watched<'a> {
+    pub(super) fn new(stream: Stream, is_blocked: &'a AtomicBool) -> Self {
+        Self { stream, is_blocked, turn_bytes: 0 }
+    }
+
     fn watch<T>(&mut self, write: impl FnOnce(Pin<&mut Stream>) -> Poll<T>) -> Poll<T> {
         let result = write(Pin::new(&mut self.stream));
         self.is_blocked.store(result.is_pending(), Relaxed);
@@ -29,7 +39,17 @@ impl AsyncRead for Watched<'_> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(context, buffer)
+        let turn_bytes = std::mem::take(&mut self.turn_bytes);
+        if turn_bytes >= TURN_BYTES {
+            // Unlike a plain wake-up, this also lets timers and other sockets be polled first.
+            let _ = pin!(tokio::task::yield_now()).poll(context);
+            return Poll::Pending;
+        }
+
+        let filled_before = buffer.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        self.turn_bytes = turn_bytes + buffer.filled().len() - filled_before;
+        Poll::Ready(Ok(()))
     }
 }
 
