@@ -21,7 +21,7 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// The origin of a body.
 pub(crate) enum Source {
     Memory(Bytes),
-    Backend(Download),
+    Backend(Box<Download>),
     /// Another source behind a filter.
     Filtered(Pin<Box<dyn Body<Data = Bytes, Error = BodyError> + Send>>),
 }

@@ -74,6 +74,10 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        // `send` costs less than `writev`, and TLS mostly has one record to write.
+        if let [only] = parts {
+            return self.poll_write(context, only);
+        }
         delegate!(self.poll_write_vectored(context, parts))
     }
 

@@ -78,12 +78,7 @@ impl AsyncWrite for Stream {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         // For a short message, copying it together and `send` cost less than `writev`.
-        if let [first, ..] = parts
-            && matches!(*self, Self::Plain(..))
-        {
-            if parts.len() == 1 {
-                return self.poll_write(context, first);
-            }
+        if parts.len() > 1 && matches!(*self, Self::Plain(..)) {
             let length: usize = parts.iter().map(|part| part.len()).sum();
             if length <= JOINED_BYTES {
                 let mut joined = Vec::with_capacity(length);

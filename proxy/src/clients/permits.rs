@@ -1,10 +1,13 @@
 //! The places of connections and requests within the limits. Each counts until it is dropped.
 
 use std::fmt;
+use std::future::poll_fn;
 use std::net::IpAddr;
+use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
+use std::task::{Poll, Waker};
 
 use hyper::Version;
 use overlay_routes::limit::client_key;
@@ -119,6 +122,7 @@ impl ConnectionPermit {
             pool_id: AtomicUsize::new(0),
             active_ms: AtomicU64::new(0),
             bodies: Mutex::default(),
+            task: OnceLock::new(),
             evicted: Signal::default(),
         });
         self.roster.insert(&permit);
@@ -209,11 +213,33 @@ pub(crate) struct RequestPermit {
     /// When it began, or one of its bodies last moved.
     pub(crate) active_ms: AtomicU64,
     bodies: Mutex<[Buffered; 2]>,
+    /// The task that handles it.
+    task: OnceLock<Waker>,
     /// Raised when it has to give way.
     pub(crate) evicted: Signal,
 }
 
 impl RequestPermit {
+    /// Has the current task woken for an eviction or an interim response.
+    pub(crate) async fn bind_to_task(&self) {
+        let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+        let _ = self.task.set(waker);
+    }
+
+    pub(crate) fn wake_task(&self) {
+        if let Some(task) = self.task.get() {
+            task.wake_by_ref();
+        }
+    }
+
+    /// Runs a future of that task; `None` if the request has to give way. This is cheaper than waiting for the signal.
+    pub(crate) fn unless_evicted<F: Future>(&self, mut future: Pin<&mut F>) -> impl Future<Output = Option<F::Output>> {
+        poll_fn(move |context| match future.as_mut().poll(context) {
+            Poll::Pending if self.evicted.is_raised() => Poll::Ready(None),
+            polled => polled.map(Some),
+        })
+    }
+
     pub(crate) fn update_buffered(&self, direction: Direction, update: impl FnOnce(&mut Buffered)) {
         update(&mut self.bodies.lock()[direction as usize]);
     }
@@ -226,6 +252,7 @@ impl RequestPermit {
     /// Ends the request. Over HTTP/1.1, that takes its connection along.
     pub(crate) fn evict(&self) {
         self.evicted.raise();
+        self.wake_task();
         if self.version != Version::HTTP_2 {
             self.connection.evicted.raise();
         }

@@ -129,7 +129,7 @@ fn subrequest(
     Ok(head)
 }
 
-async fn read_permission(auth: &ForwardAuth, response: Response<Download>) -> Permission {
+async fn read_permission(auth: &ForwardAuth, response: Response<Box<Download>>) -> Permission {
     let (head, body) = response.into_parts();
     let _ = timeout(DRAIN_TIMEOUT, Limited::new(body, MAX_DRAIN_BYTES).collect()).await;
 

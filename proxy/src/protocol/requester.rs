@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -49,8 +49,6 @@ struct Interim {
     has_continued: bool,
     /// Whether that 100 was the proxy's own.
     is_invited_by_proxy: bool,
-    /// The task that sends them.
-    sender: Option<Waker>,
 }
 
 impl Requester {
@@ -122,15 +120,7 @@ impl Requester {
 
         interim.queue.push_back(response);
         self.has_interim.store(true, Relaxed);
-        if let Some(sender) = &interim.sender {
-            sender.wake_by_ref();
-        }
-    }
-
-    /// Has the current task woken for each interim response.
-    pub(crate) async fn watch_interim(&self) {
-        let waker = std::future::poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-        self.interim.lock().sender = Some(waker);
+        self.permit.wake_task();
     }
 
     pub(crate) fn take_interim(&self) -> Option<Response<()>> {

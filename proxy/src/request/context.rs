@@ -120,6 +120,7 @@ impl Client {
             Scheme::Https => const { HeaderValue::from_static("https") },
             Scheme::Http => const { HeaderValue::from_static("http") },
         };
+        let _ = headers.try_reserve(5);
         headers.insert(forwarded::FOR, self.forwarded_for.clone());
         headers.insert(forwarded::PROTO, scheme);
         let host = headers.entry(forwarded::HOST).or_insert_with(|| route.checked.authority.clone());

@@ -64,7 +64,8 @@ pub(crate) async fn handle(
         Mode::Site(network) => Ok(Mode::Site(*network)),
         Mode::Gateway { port } => Ok(Mode::Gateway { port: *port }),
         Mode::Mesh(ticket) => {
-            let identified = permit.evicted.unless_raised(routing::mesh::identify(shared, caller, ticket)).await;
+            let identifying = pin!(routing::mesh::identify(shared, caller, ticket));
+            let identified = permit.unless_evicted(identifying).await;
             identified.unwrap_or(Err(Reason::ProxyBusy)).map(Mode::Mesh)
         }
     };
@@ -83,7 +84,10 @@ pub(crate) async fn handle(
 
     // The rule may change `Origin` on the way to the instance.
     let allowed_origin = route.rule().cors.as_ref().and_then(|cors| cors.allowed(&context.head.headers));
-    let result = permit.evicted.unless_raised(pin!(respond(&mut context, &route, body))).await;
+    let result = {
+        let responding = pin!(respond(&mut context, &route, body));
+        permit.unless_evicted(responding).await
+    };
     let mut response = match result {
         Some(result) => result.unwrap_or_else(EarlyResponse::into_response),
         None => local_response(Reason::ProxyBusy),

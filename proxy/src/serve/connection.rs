@@ -5,6 +5,7 @@ mod http2;
 mod watchdog;
 mod watched;
 
+use std::pin::Pin;
 use std::sync::Arc;
 
 pub(super) use self::watchdog::has_left_mesh;
@@ -27,6 +28,11 @@ pub(super) fn spawn(shared: &'static Shared, stream: Stream, protocol: Protocol,
         Protocol::Http1 => tokio::spawn(http1::serve(shared, stream, caller)),
         Protocol::Http2 => tokio::spawn(http2::serve(shared, stream, caller)),
     };
+}
+
+/// Builds a request's future in place. It has several KiB, which `Box::pin`, hyper and tokio would each copy.
+fn pin_on_heap<F>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
+    Box::into_pin(Box::write(Box::new_uninit(), make()))
 }
 
 #[cfg(test)]

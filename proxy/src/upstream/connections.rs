@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::http1::Http1Connection;
+use super::http1::{Http1Connection, NameCase};
 use super::http2::Http2Connection;
 use crate::clock::now_ms;
 
@@ -64,15 +64,18 @@ impl Connections {
     }
 
     /// Takes the newest connection. One that is too old is closed, because a new one will take its place.
-    pub(super) fn take_idle(&self, transport_id: u64, reuse: Reuse, now_ms: u64) -> Option<Idle> {
+    pub(super) fn take_idle(&self, transport_id: u64, name_case: NameCase, reuse: Reuse, now_ms: u64) -> Option<Idle> {
         let mut all = self.idle.lock();
         // Nobody sweeps private connections.
         if self.is_private {
             all.retain(|idle| idle.connection.is_open());
         }
 
-        let index =
-            all.iter().rposition(|idle| idle.last_use.transport_id == transport_id && idle.connection.is_open())?;
+        let index = all.iter().rposition(|idle| {
+            idle.last_use.transport_id == transport_id
+                && (idle.connection.name_case == name_case || self.is_private)
+                && idle.connection.is_open()
+        })?;
         let newest = all.remove(index);
         let is_usable = match reuse {
             Reuse::Any => !newest.has_expired(now_ms),

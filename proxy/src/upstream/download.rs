@@ -43,17 +43,18 @@ struct Watch {
 }
 
 impl Download {
+    /// It is boxed, because a response is moved many times.
     pub(super) fn new(
         mut source: Inbound,
         lease: Lease,
         upload: Option<Upload>,
         requester: Option<&Arc<Requester>>,
         idle_timeout: Duration,
-    ) -> Self {
+    ) -> Box<Self> {
         if let Some(requester) = requester {
             source.charge_to(&requester.permit, Direction::Download);
         }
-        Self { source, lease, upload, requester: requester.cloned(), idle_timeout, watch: None }
+        Box::new(Self { source, lease, upload, requester: requester.cloned(), idle_timeout, watch: None })
     }
 
     pub(crate) fn instance(&self) -> &Arc<Instance> {

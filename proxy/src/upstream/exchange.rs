@@ -104,7 +104,7 @@ impl Attempt<'_> {
 
 impl Call<'_> {
     /// Makes a call of the proxy's own.
-    pub(crate) async fn exchange(&self, attempts: &mut Attempts) -> Result<Response<Download>, Reason> {
+    pub(crate) async fn exchange(&self, attempts: &mut Attempts) -> Result<Response<Box<Download>>, Reason> {
         self.exchange_for(None, attempts).await
     }
 
@@ -113,7 +113,7 @@ impl Call<'_> {
         &self,
         requester: Option<&Arc<Requester>>,
         attempts: &mut Attempts,
-    ) -> Result<Response<Download>, Reason> {
+    ) -> Result<Response<Box<Download>>, Reason> {
         self.pool.budget.earn();
 
         let mut instance = self.first_instance(attempts.instance.take())?;

@@ -16,7 +16,7 @@ use overlay_routes::values::Certificates;
 use tokio::time::timeout;
 
 use super::connect;
-use super::http1::Http1Connection;
+use super::http1::{Http1Connection, NameCase};
 use super::upload::Payload;
 use crate::socket::Socket;
 use crate::stream::Stream;
@@ -81,7 +81,7 @@ impl Fetcher {
         request.headers_mut().insert(header::HOST, uri.authority().map_or("", Authority::as_str).try_into()?);
         request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
 
-        let mut connection = Http1Connection::open(stream).await?;
+        let mut connection = Http1Connection::open(stream, NameCase::Lower).await?;
         let request = connection.prepare(request.map(Payload::Whole));
         let (head, body) = connection.sender.send_request(request).await?.into_parts();
         let body = Limited::new(body, MAX_BODY_BYTES).collect().await.map_err(|error| anyhow!("{error}"))?;

@@ -13,21 +13,29 @@ use crate::protocol::MAX_FIELDS;
 use crate::protocol::http1::{Control, Io, OpenMessage, Outbound, Peer};
 use crate::stream::Stream;
 
+/// The names of a response's fields. Keeping their case takes time, and is of no use to a client of HTTP/2.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum NameCase {
+    Kept,
+    Lower,
+}
+
 /// The connection closes when this is dropped.
 #[derive(Debug)]
 pub(super) struct Http1Connection {
     pub(super) sender: SendRequest<Outbound<Payload>>,
     pub(super) control: Arc<Control>,
+    pub(super) name_case: NameCase,
     task: Task,
 }
 
 impl Http1Connection {
-    pub(super) async fn open(stream: Stream) -> hyper::Result<Self> {
+    pub(super) async fn open(stream: Stream, name_case: NameCase) -> hyper::Result<Self> {
         let control = Arc::new(Control::default());
         let (sender, connection) = Builder::new()
             .max_buf_size(MAX_HEAD_BYTES)
             .max_headers(MAX_FIELDS)
-            .preserve_header_case(true)
+            .preserve_header_case(name_case == NameCase::Kept)
             .title_case_headers(true)
             // A proxy repairs both (RFC 9112, sections 5.1 and 5.2).
             .allow_spaces_after_header_name_in_responses(true)
@@ -38,7 +46,7 @@ impl Http1Connection {
         let task = Task::spawn(async move {
             let _ = connection.with_upgrades().await;
         });
-        Ok(Self { sender, control, task })
+        Ok(Self { sender, control, name_case, task })
     }
 
     /// Readies a request for [`Self::sender`].

@@ -21,8 +21,8 @@ use overlay_routes::normalise::has_token;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};
 
-use super::MAX_HEAD_BYTES;
 use super::watchdog::{Verdict, Watchdog};
+use super::{MAX_HEAD_BYTES, pin_on_heap};
 use crate::observe::Record;
 use crate::protocol::http1::{Control, Io, OpenMessage, Outbound, Peer, emit_head};
 use crate::protocol::{Inbound, MAX_FIELDS, RequestBody, Requester};
@@ -47,8 +47,7 @@ pub(super) async fn serve(shared: &'static Shared, stream: Stream, caller: Arc<C
         }
         let request = Requester::receive(request.map(Inbound::http1), &caller.permit, Some(Arc::clone(&control)));
 
-        // The future is large, and hyper would copy it several times.
-        Box::pin(respond(shared, &caller, request, message))
+        pin_on_heap(|| respond(shared, &caller, request, message))
     });
     let mut connection = Builder::new()
         .max_buf_size(BUFFER_BYTES)
@@ -101,7 +100,7 @@ async fn respond(
         control.suppress_continue().await;
     }
 
-    requester.watch_interim().await;
+    requester.permit.bind_to_task().await;
     let mut handling = pin!(request::handle(shared, caller, request));
     let mut response = loop {
         let next = poll_fn(|context| match requester.take_interim() {

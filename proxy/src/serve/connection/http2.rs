@@ -14,9 +14,9 @@ use hyper::body::Body as _;
 use hyper::header::{self, HeaderValue};
 use hyper::{Request, Response};
 
-use super::MAX_HEAD_BYTES;
 use super::watchdog::{STALLED_MS, Verdict, Watchdog};
 use super::watched::Watched;
+use super::{MAX_HEAD_BYTES, pin_on_heap};
 use crate::clock::unix_ms;
 use crate::observe::Event;
 use crate::protocol::http2::{BodySender, Interruption, SEND_BUFFER_BYTES, remove_connection_fields, reset_code};
@@ -73,7 +73,7 @@ pub(super) async fn serve(shared: &'static Shared, stream: Stream, caller: Arc<C
             let (head, stream) = request.into_parts();
             let body = Inbound::http2(stream, &head.headers, &window.consumption);
             let request = Requester::receive(Request::from_parts(head, body), &caller.permit, None);
-            tokio::spawn(Box::pin(serve_stream(shared, Arc::clone(&caller), request, responder)));
+            tokio::spawn(pin_on_heap(|| serve_stream(shared, Arc::clone(&caller), request, responder)));
         }
         Poll::Ready(())
     });
@@ -87,7 +87,7 @@ async fn serve_stream(
     mut responder: SendResponse<Bytes>,
 ) {
     let requester = Arc::clone(&request.body().requester);
-    requester.watch_interim().await;
+    requester.permit.bind_to_task().await;
 
     let mut handling = pin!(request::handle(shared, &caller, request));
     let mut interim_count = 0;
@@ -108,7 +108,7 @@ async fn serve_stream(
     let Some(response) = response.await else { return };
 
     let sending = pin!(send_response(&caller, responder, response));
-    if let Some(Err(Interruption::Stalled)) = requester.permit.evicted.unless_raised(sending).await {
+    if let Some(Err(Interruption::Stalled)) = requester.permit.unless_evicted(sending).await {
         shared.observers.general.count(Event::SlowClient);
     }
 }

@@ -17,7 +17,7 @@ use crate::protocol::Inbound;
 use crate::upstream::connections::LastUse;
 use crate::upstream::exchange::Attempt;
 use crate::upstream::exchange::failure::{AttemptResult, Failure};
-use crate::upstream::http1::Http1Connection;
+use crate::upstream::http1::{Http1Connection, NameCase};
 use crate::upstream::lease::Lease;
 use crate::upstream::upload::Payload;
 
@@ -25,9 +25,13 @@ pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptRes
     let call = attempt.call;
     let transport_id = call.transport.id;
     let is_pooled = !call.transport.sends_proxy_header;
+    // The cache may give the response to a client of HTTP/1.1 later.
+    let name_case =
+        if call.head.version == Version::HTTP_2 && !call.rule.cache { NameCase::Lower } else { NameCase::Kept };
     let began_ms = ms_at(attempt.began);
 
-    let idle = if is_pooled { lease.connections().take_idle(transport_id, attempt.reuse, began_ms) } else { None };
+    let idle =
+        if is_pooled { lease.connections().take_idle(transport_id, name_case, attempt.reuse, began_ms) } else { None };
     let failure_if_closed = match &idle {
         Some(idle) if idle.is_fresh(began_ms) => Failure::Stale,
         Some(_) => Failure::Expired,
@@ -35,7 +39,7 @@ pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptRes
     };
     let mut connection = match idle {
         Some(idle) => idle.connection,
-        None => Box::pin(open(attempt, lease)).await?,
+        None => Box::pin(open(attempt, lease, name_case)).await?,
     };
     connection.sender.ready().await.map_err(|_| Failure::Unsent)?;
 
@@ -73,9 +77,9 @@ pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptRes
     Ok(response.map(Inbound::http1))
 }
 
-async fn open(attempt: &Attempt<'_>, lease: &Lease) -> Result<Http1Connection, Failure> {
+async fn open(attempt: &Attempt<'_>, lease: &Lease, name_case: NameCase) -> Result<Http1Connection, Failure> {
     let stream = connect(attempt, lease, Protocol::Http1).await?;
-    Http1Connection::open(stream).await.map_err(|_| Failure::Unsent)
+    Http1Connection::open(stream, name_case).await.map_err(|_| Failure::Unsent)
 }
 
 fn build_request(attempt: &Attempt<'_>) -> Request<Payload> {
