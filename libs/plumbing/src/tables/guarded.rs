@@ -8,7 +8,9 @@
 
 use std::ops::RangeInclusive;
 
+use overlay_dataplane::Addresses;
 use overlay_dataplane::policy::{Guarded, HostPolicy};
+use overlay_wire::Prefix;
 
 use crate::PlumbingConfig;
 use crate::desired::{Mark, may_be_host};
@@ -23,7 +25,14 @@ pub(crate) fn for_host(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<Guar
     if policy.is_node() {
         return Vec::new();
     }
-    policy.guarded_for_host(|sources| may_be_host(config, sources))
+    policy.guarded_for_host(|sources| may_be_host(config, sources) || may_be_gateway(config, sources))
+}
+
+/// Whether a range lies in this host's prefix. The host has the gateway's address of each engine's network there.
+fn may_be_gateway(config: &PlumbingConfig, sources: &Addresses) -> bool {
+    let Addresses::Prefixes(prefixes) = sources else { return true };
+    let mut ranges = prefixes.iter().filter(|prefix| **prefix != Prefix::host(prefix.addr()));
+    ranges.any(|range| config.own_prefixes.iter().any(|own| own.covers(range)))
 }
 
 /// The matches for packets to guarded ports. Lists are written out, because they are short and anonymous sets are slow to load.
