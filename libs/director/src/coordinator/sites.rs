@@ -324,6 +324,7 @@ fn bounded(mut state: ProxyState) -> ProxyState {
         state.authority.take_if(|certificate| certificate.len() >= OVERSIZED_AUTHORITY_BYTES);
         state.key = state.key.chars().take(MAX_KEY_CHARS).collect();
         state.certificates.truncate(state.certificates.len() / 2);
+        state.failures.truncate(state.failures.len() / 2);
     }
     state
 }
