@@ -105,8 +105,12 @@ pub(super) fn prefer_untried(
 ) -> Option<Arc<Instance>> {
     let is_untried = |member: &Member| is_usable(member) && !tried.contains(&member.instance.address);
 
-    let mut chosen =
-        balance::choose(members, |member| member.weight > 0 && is_untried(member), fastrand::u64(..), now_ms);
+    let is_fit = |member: &Member| is_untried(member) && !member.instance.health.is_ejected(now_ms);
+    let needs_standby = !members.iter().any(|member| member.weight > 0 && is_fit(member)) && members.iter().any(is_fit);
+    let is_preferred =
+        |member: &Member| if needs_standby { is_fit(member) } else { member.weight > 0 && is_untried(member) };
+
+    let mut chosen = balance::choose(members, is_preferred, fastrand::u64(..), now_ms);
     if chosen.is_none() {
         chosen = balance::choose(members, is_untried, fastrand::u64(..), now_ms);
     }
