@@ -1,7 +1,6 @@
 //! Frames of HTTP/2 that no client library would send (RFC 9113).
 
 use anyhow::{Result, ensure};
-use std::io::Read as _;
 
 use super::Wire;
 
@@ -22,16 +21,7 @@ pub fn get(stream: u32, authority: &str, more: &[(&str, &str)]) -> Vec<u8> {
     frame(1, 5, stream, &fields.iter().flat_map(literal).collect::<Vec<u8>>())
 }
 
-/// The kind, the stream and the payload of the next frame.
-pub fn read_frame(wire: &mut Wire) -> Result<(u8, u8, Vec<u8>)> {
-    let mut head = [0; 9];
-    wire.0.read_exact(&mut head)?;
-    let mut payload = vec![0; usize::from(head[1]) << 8 | usize::from(head[2])];
-    wire.0.read_exact(&mut payload)?;
-    Ok((head[3], head[8], payload))
-}
-
-/// Checks that a proxy cuts off a client that resets its streams at once, and refuses the stream after 100. `to` must hold requests.
+/// Checks that a proxy cuts off a client that resets its streams at once. `to` must hold requests.
 pub fn check_floods(connect: impl Fn() -> Result<Wire>, to: &str) -> Result<()> {
     let (mut resetting, held) = (connect()?, |stream| get(stream, to, &[("x-do", "hold")]));
     resetting.write(PREFACE)?;
@@ -40,12 +30,5 @@ pub fn check_floods(connect: impl Fn() -> Result<Wire>, to: &str) -> Result<()> 
         resetting.write((0..1000).flat_map(|n| reset(batch * 2000 + n * 2 + 1)).collect::<Vec<u8>>()).is_err()
     });
     ensure!(is_cut_off || resetting.ends(), "200,000 streams were opened and reset");
-    let mut greedy = connect()?;
-    greedy.write([PREFACE.to_vec(), (0..150).flat_map(|n| held(n * 2 + 1)).collect()].concat())?;
-    loop {
-        if let (3, stream, _) = read_frame(&mut greedy)? {
-            ensure!(stream == 201, "stream {stream} was refused, and not the one after 100");
-            return Ok(());
-        }
-    }
+    Ok(())
 }

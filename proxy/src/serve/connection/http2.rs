@@ -29,6 +29,9 @@ use crate::stream::Stream;
 /// The most interim responses of a request. They are not subject to flow control.
 const MAX_INTERIM: usize = 256;
 
+/// The requests that a program may cancel before the proxy has begun them. More count as a flood.
+const MESH_EARLY_RESETS: usize = 256;
+
 /// The limits of one connection.
 struct Limits {
     max_streams: u32,
@@ -51,8 +54,7 @@ pub(super) async fn serve(shared: &'static Shared, stream: Stream, caller: Arc<C
         .initial_window_size(Window::INITIAL_BYTES)
         .initial_connection_window_size(Window::CONNECTION_BYTES);
     if caller.is_in_mesh() {
-        // A program may cancel many calls at once.
-        builder.max_pending_accept_reset_streams(PUBLIC.max_streams as usize);
+        builder.max_pending_accept_reset_streams(MESH_EARLY_RESETS);
     }
 
     let stream = Watched::new(stream, &caller.permit.is_blocked);

@@ -283,3 +283,17 @@ async fn connection_on_which_a_body_was_not_invited_is_not_reused() {
     wire.request("GET web", &[]).await;
     assert_eq!(backend.accepted_connections(), 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn stream_beyond_the_announced_limit_is_refused() {
+    let (proxy, backend) = serve(Kind::Site, "");
+    let mut wire = proxy.connect();
+    wire.write(http2::PREFACE).await;
+    for index in 0..1025 {
+        wire.write(http2::get(2 * index + 1, &[("x-do", "hold")])).await;
+    }
+
+    assert_eq!(http2::read_data(&mut wire).await, None);
+    until_idle().await;
+    assert_eq!(backend.requests(), 1024);
+}

@@ -80,7 +80,7 @@ fn inner_name_resolves_and_every_proxy_has_the_same_authority() -> Result<()> {
     for address in addresses.lines() {
         let argv = ["curl", "-sS", "--noproxy", "*", "--cacert", &ca, "--connect-to", &format!("::{address}:"), &url];
         let (seen, _) = wait_for(address, MAX_WAIT, || run_in(&client.view, &argv).ok())?;
-        assert!(seen.contains(&format!("x-forwarded-for: {}\r\n", client.v4)), "{seen}");
+        assert!(seen.contains(&format!("X-Forwarded-For: {}\r\n", client.v4)), "{seen}");
     }
     assert_eq!(edge.ask(&format!("GET {name}"), &[])?.verdict(), (404, "no_site"));
     Ok(())

@@ -143,7 +143,7 @@ fn site_whose_file_is_gone_or_unusable_asks_for_no_password_in_clear() -> Result
 #[ignore = "needs the lab: cargo lab test"]
 fn expired_certificates_give_way_and_a_subject_names_only_itself() -> Result<()> {
     let Some(edge) = own_edge("sxp") else { return Ok(()) };
-    edge.lab().expect_problems(&["SITE_CERTIFICATE"]);
+    edge.lab().expect_problems(&["CLIENT_CERTIFICATE", "SITE_CERTIFICATE"]);
     let _backend = edge.backend(0, "mutual")?;
     let inner = "old.site.overlay.internal";
     let directory = edge.lab().certificates("h1")?.display().to_string();

@@ -4,6 +4,7 @@ use anyhow::Result;
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::wait_for;
 use overlay_tests::allocated_kib;
+use overlay_tests::sites::await_problem;
 use overlay_tests::sites::http2::check_floods;
 use overlay_tests::sites::{HOSTS, connect};
 
@@ -14,6 +15,8 @@ use crate::sites::own_edge;
 fn slow_and_flooding_clients_meet_limits_in_bounded_memory_beside_other_clients() -> Result<()> {
     let Some(edge) = own_edge("sf") else { return Ok(()) };
     let _backend = edge.backend(0, "web")?;
+    edge.lab().expect_problems(&["PROXY_OVERLOADED"]);
+    edge.ctl("proxy set edge --set max_connections=256")?;
     edge.site("web.test", "to = 'web'\n[[rule]]\npath = '/upload'\ntimeout = '1s'\nmax_body = '1KiB'")?;
     let memory_mib = || allocated_kib(edge.proxies[0].pids()[0]).unwrap() / 1024;
     let other_is_served =
@@ -39,6 +42,7 @@ fn slow_and_flooding_clients_meet_limits_in_bounded_memory_beside_other_clients(
         || edge.metric("h1", &["overlay_proxy_events", "connection_refused"]).ok().filter(|count| *count >= 44.0);
     wait_for("the connections beyond 256 to be refused", MAX_WAIT, refused)?;
     assert!(other_is_served()?);
+    assert!(await_problem(edge.lab(), "h1", "PROXY_OVERLOADED")?.contains("largest users"));
     assert!(memory_mib() < before + 64, "from {before} to {} MiB", memory_mib());
     assert!(slow.iter_mut().all(|wire| wire.ends()));
     assert_eq!(edge.ask("GET web.test", &[])?.status(), 200);

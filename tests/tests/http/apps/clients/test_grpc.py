@@ -22,7 +22,10 @@ def open_channel(service: str) -> grpc.Channel:
     options = [("grpc.use_local_subchannel_pool", 1)]
     if lab.WAY == "site":
         return grpc.secure_channel(lab.authority(service), grpc.ssl_channel_credentials(), options)
-    return grpc.insecure_channel(lab.authority(service), options)
+
+    # gRPC takes 443 for the default port, even without TLS.
+    authority = lab.authority(service)
+    return grpc.insecure_channel(authority if ":" in authority else f"{authority}:80", options)
 
 
 def echo(channel: grpc.Channel, message: bytes) -> bytes:
