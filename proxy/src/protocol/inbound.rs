@@ -19,6 +19,8 @@ use crate::clock::now_ms;
 
 /// The most bytes that a connection queues for writing.
 const QUEUE_BYTES: usize = 128 * 1024;
+/// A queued chunk keeps its whole read buffer alive, which is up to twice as large.
+const PINNING_FACTOR: usize = 2;
 /// The largest body that the fixed cost of a request covers.
 const UNMETERED_BYTES: u64 = 8 * 1024;
 
@@ -127,18 +129,24 @@ impl Body for Inbound {
 }
 
 impl Meter {
-    /// A reader that waits for more holds only its read buffer. One that has just got a chunk may never come back, and
-    /// then fills its queue, and the chunk behind that.
+    /// A reader that has just got a chunk may never come back, and then fills its queue and the chunk behind that. One
+    /// that waits for more has mostly emptied its queue, but a client can pause a large upload just short of filling it.
     fn update(&mut self, frame: &NextFrame) {
-        let mut unsent_bytes = self.last_chunk_bytes;
         if let Poll::Ready(Some(Ok(frame))) = frame
             && let Some(chunk) = frame.data_ref()
         {
             self.last_chunk_bytes = chunk.len();
             self.read_bytes = self.read_bytes.saturating_add(chunk.len());
             self.permit.active_ms.store(now_ms(), Relaxed);
-            unsent_bytes = self.read_bytes.min(QUEUE_BYTES) + 2 * chunk.len();
         }
+
+        let is_bulk_upload =
+            matches!(self.direction, Direction::Upload) && self.last_chunk_bytes as u64 > UNMETERED_BYTES;
+        let unsent_bytes = if frame.is_ready() || is_bulk_upload {
+            self.read_bytes.min(QUEUE_BYTES) * PINNING_FACTOR + self.last_chunk_bytes
+        } else {
+            self.last_chunk_bytes
+        };
         self.permit.update_buffered(self.direction, |buffered| buffered.unsent_bytes = unsent_bytes);
     }
 }
