@@ -56,11 +56,11 @@ pub fn remove_connection_headers(headers: &mut HeaderMap) {
 
 pub(crate) fn remove_connection_headers_except(headers: &mut HeaderMap, kept: &[HeaderName]) {
     // Nearly every response has this line, or none.
-if headers.get_all(header::CONNECTION).iter().all(|line| line == "keep-alive") {
-return remove_where(headers, |name| is_about_connection(name) && !kept.contains(name));
-}
+    if headers.get_all(header::CONNECTION).iter().all(|line| line == "keep-alive") {
+        return remove_where(headers, |name| is_about_connection(name) && !kept.contains(name));
+    }
 
-let mut named = BTreeSet::new();
+    let mut named = BTreeSet::new();
     for token in tokens(headers, header::CONNECTION) {
         if !token.eq_ignore_ascii_case("keep-alive") && headers.contains_key(token) {
             named.insert(token.to_ascii_lowercase());
