@@ -7,6 +7,7 @@
 
 mod cluster;
 mod crypto;
+pub mod definitions;
 pub mod fib;
 pub mod gossip;
 pub mod identities;

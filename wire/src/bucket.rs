@@ -87,6 +87,11 @@ impl<T: Timestamp> TokenBucket<T> {
         has_enough
     }
 
+    /// Gives back `tokens` that were taken.
+    pub fn refund(&mut self, tokens: u64) {
+        self.level = self.level.saturating_add(Self::level_of(tokens));
+    }
+
     /// Says whether there are `tokens`, without taking them.
     #[inline]
     pub fn has(&mut self, rate: Rate, tokens: u64, now: T) -> bool {

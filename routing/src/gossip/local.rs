@@ -4,6 +4,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use x25519_dalek::{PublicKey, StaticSecret};
 
+use crate::definitions::SigningKey;
 use crate::identity::IdentityKey;
 
 pub(super) struct LocalHost {
@@ -24,6 +25,10 @@ impl LocalHost {
     /// The key of this host's first record of a kind.
     pub(super) fn key(&self, kind: RecordKind) -> RecordKey {
         RecordKey { owner: self.host, kind, shard: 0 }
+    }
+
+    pub(super) fn signing_key(&self) -> SigningKey<'_> {
+        SigningKey { host: self.host, identity: &self.identity, cluster: &self.cluster }
     }
 
     /// Makes a record with this host's signature.

@@ -52,6 +52,7 @@ mod reissued;
 mod relaying;
 mod remainders;
 mod renewal;
+mod replication;
 mod reunion;
 mod saved;
 mod services;
@@ -84,6 +85,7 @@ pub use paths::DataPath;
 pub use presence::{Presence, PresenceCheck, Witness};
 pub use reflexive::{ReflexiveUse, is_private, is_reachable_from_elsewhere};
 pub use relaying::{RelaySettings, StreamTarget};
+pub use replication::{Delivery, Mirror};
 pub use saved::{SavedGossip, SentRecords};
 pub use services::{DEFINING_RIGHT, ReceivedServices, SERVICES_LABEL, VIRTUAL_HOST_KEYS, ungranted_name};
 pub use view::{Authority, DownReason, GossipCounters, GossipEvent, MemberState, MemberView, Sharing, Standing};
@@ -100,6 +102,7 @@ use policy::CurrentPolicy;
 use publish::Publisher;
 use reflexive::Reflexive;
 use renewal::Renewal;
+use replication::Replication;
 use services::ServiceCache;
 use sharing::Sharer;
 use sources::Sources;
@@ -134,6 +137,7 @@ pub struct Gossip {
     /// The bodies that this host has published of each sharded kind.
     shards: BTreeMap<RecordKind, Placed<Vec<u8>>>,
     documents: Documents,
+    replication: Replication,
     spreader: Spreader,
     verdicts: VerdictPoller,
     trust: Trust,
@@ -184,6 +188,7 @@ impl Gossip {
             publisher: Publisher::new(Arc::clone(&local), config.own),
             shards: BTreeMap::new(),
             documents: Documents::new(now),
+            replication: Replication::new(Arc::clone(&local), now),
             spreader: Spreader::new(now),
             verdicts: VerdictPoller::new(now),
             trust: Trust::new(Arc::clone(&local)),

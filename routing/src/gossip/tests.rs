@@ -4,6 +4,7 @@ mod attack;
 mod certified;
 mod check;
 mod cluster;
+mod definitions;
 mod documents;
 mod forgery;
 mod identities;

@@ -302,6 +302,8 @@ pub enum GossipEvent {
     },
     /// The cluster's policy changed.
     PolicyChanged(Box<ClusterPolicy>),
+    /// The cluster's definitions have changed, or the part of them that this host publishes for older members.
+    DefinitionsChanged,
     /// This host started or stopped suspecting its clock, which it does when too many certificates are invalid at once.
     ClockSuspected {
         /// Whether the clock is now suspect.

@@ -60,6 +60,8 @@ pub const FEATURE_MESH: u64 = 65_536;
 pub const FEATURE_AES: u64 = 131_072;
 /// Feature bit: the host answers queries about its flows and checks.
 pub const FEATURE_QUERIES: u64 = 262_144;
+/// Feature bit: the host stores and exchanges signed definitions.
+pub const FEATURE_DEFINITIONS: u64 = 524_288;
 
 /// The body of a HOST record, in which a host describes itself.
 #[derive(Clone, PartialEq, Eq, Debug)]

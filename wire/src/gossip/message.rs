@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::codec::{DecodeError, Reader, put_optional_socket_addr, put_prefix};
+use crate::definition::message::DefinitionMessage;
 use crate::gossip::document::PieceMessage;
 use crate::gossip::label_message::LabelMessage;
 use crate::gossip::pod_message::PodMessage;
@@ -201,6 +202,8 @@ pub enum Message {
     Reach(ReachMessage),
     /// A question about flows or checks, or a piece of its answer. Sent only to hosts with the feature.
     Query(QueryMessage),
+    /// A message about definitions. Sent only to hosts with the feature.
+    Definitions(DefinitionMessage),
 }
 
 impl Message {
@@ -249,6 +252,7 @@ impl Message {
             Self::Labels(message) => message.encode(out),
             Self::Reach(message) => message.encode(out),
             Self::Query(message) => message.encode(out),
+            Self::Definitions(message) => message.encode(out),
             Self::VerdictRequest { version } => out.extend_from_slice(&version.to_be_bytes()),
             Self::Verdicts { version, entries } => {
                 out.extend_from_slice(&version.to_be_bytes());
@@ -356,6 +360,7 @@ impl Message {
             24 => Self::Pieces(PieceMessage::decode(&mut reader)?),
             25 => Self::Reach(ReachMessage::decode(&mut reader)?),
             26 => Self::Query(QueryMessage::decode(&mut reader)?),
+            27 => Self::Definitions(DefinitionMessage::decode(&mut reader)?),
             kind => return Err(DecodeError::UnknownMessage(kind)),
         };
         reader.finish()?;
@@ -392,6 +397,7 @@ impl Message {
             Self::Pieces(_) => "pieces",
             Self::Reach(_) => "reach",
             Self::Query(_) => "query",
+            Self::Definitions(_) => "definitions",
         }
     }
 
@@ -423,6 +429,7 @@ impl Message {
             Self::Pieces(_) => 24,
             Self::Reach(_) => 25,
             Self::Query(_) => 26,
+            Self::Definitions(_) => 27,
         }
     }
 

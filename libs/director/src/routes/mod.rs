@@ -213,6 +213,7 @@ fn matters(event: &GossipEvent) -> bool {
         | GossipEvent::CertificateRequested { .. }
         | GossipEvent::RegrantRequested { .. }
         | GossipEvent::PolicyChanged(_)
+        | GossipEvent::DefinitionsChanged
         | GossipEvent::ClockSuspected { .. } => false,
     }
 }

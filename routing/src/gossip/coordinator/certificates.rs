@@ -8,6 +8,7 @@ use overlay_wire::gossip::{Message, Record, RecordKey, RecordKind};
 use overlay_wire::membership::certificate::certificate_body;
 use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
 
+use crate::definitions::Editor;
 use crate::gossip::config::GossipError;
 use crate::gossip::documents::document_key;
 use crate::gossip::membership::{Introduction, Membership};
@@ -72,6 +73,11 @@ impl Gossip {
     /// Sets the wall clock, in Unix seconds. Call it at least once a minute and whenever the clock jumps. It decides
     /// which certificates and policy revisions are valid.
     pub fn set_unix_time(&mut self, unix_now: u64, now: Instant) {
+        // After a jump this may be a snapshot of the machine's memory, which must not continue the branches of its original.
+        if self.trust.unix_now(now).is_some_and(|expected| expected.abs_diff(unix_now) > 2) {
+            self.replication.editor = Editor::default();
+        }
+
         self.trust.set_unix_time(unix_now, now);
         // A reissued certificate may have become valid by now, or its key or issuer may have become known.
         for key in reissued::stored_keys(&self.transport.peers, &self.store, self.local.host) {

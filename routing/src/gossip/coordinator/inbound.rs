@@ -13,6 +13,7 @@ use crate::crypto::Sealed;
 use crate::gossip::bypass_state::{Aim, Bypass, Path};
 use crate::gossip::contact::FirstContact;
 use crate::gossip::join_origin::{JoinOrigin, Way};
+use crate::gossip::replication::Budget;
 use crate::gossip::spread::VersionList;
 use crate::gossip::view::{DownReason, GossipEvent, MemberState};
 use crate::gossip::{Gossip, bypass, detect, paths, punch, sources, spread, verdicts};
@@ -73,12 +74,12 @@ impl Gossip {
             }
         }
         match message {
-            Ok(message) => self.handle_message(host, from, message, now),
+            Ok(message) => self.handle_message(host, from, message, sealed.len(), now),
             Err(_) => self.transport.outbox.counters.unknown_message += 1,
         }
     }
 
-    fn handle_message(&mut self, host: HostId, from: Path, message: Message, now: Instant) {
+    fn handle_message(&mut self, host: HostId, from: Path, message: Message, datagram_bytes: usize, now: Instant) {
         let is_answer = matches!(message, Message::Ack { .. } | Message::PathAck { .. });
         let transport = &mut self.transport;
         match message {
@@ -129,6 +130,13 @@ impl Gossip {
             Message::Labels(message) => self.handle_label_message(host, message, now),
             Message::Pods(message) => self.pods.handle_message(transport, &self.store, host, message, now),
             Message::Pieces(message) => self.handle_piece_message(host, message, now),
+            Message::Definitions(message) => {
+                if self.handle_definition_message(host, message, now) == Budget::Transfer
+                    && let Some(peer) = self.transport.peers.get_mut(&host)
+                {
+                    peer.bucket.refund(datagram_bytes as u64);
+                }
+            }
             Message::PathProbe { nonce } => self.handle_path_probe(host, from, nonce, now),
             Message::PathAck { nonce, observed } => self.handle_path_ack(host, from, (nonce, observed), now),
             Message::Reach(message) => self.handle_reach_message(host, message, now),
@@ -287,6 +295,7 @@ impl Gossip {
         let Some(was) = detect::mark_up(&mut self.transport, host, now) else { return };
         self.trust.hand_over_authority(&mut self.transport, &self.store, host);
         self.spreader.greet(&mut self.transport, &self.store, host, now);
+        self.replication.greet(&mut self.transport, host, now);
         if was == MemberState::Down {
             self.contacts.seek_others(&mut self.transport, now);
         }

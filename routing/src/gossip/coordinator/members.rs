@@ -75,6 +75,10 @@ impl Gossip {
         self.transport.remove_member(host);
         self.store.remove_owner(host);
         self.documents.forget(host);
+        self.replication.forget(host);
+        if self.replication.replica.signers().contains(host) {
+            self.refresh_signers();
+        }
         self.detector.forget(host);
         self.questions.forget(host);
         self.reflexive.forget(host);

@@ -4,6 +4,7 @@
 
 mod certificates;
 mod containers;
+mod definitions;
 mod documents;
 mod edge;
 mod in_memory;

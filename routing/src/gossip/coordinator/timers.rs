@@ -50,6 +50,9 @@ impl Gossip {
         if due(self.documents.poll_timeout()) {
             self.retry_documents(now);
         }
+        if due(self.replication.poll_timeout()) {
+            self.advance_replication(now);
+        }
         if self.next_tick <= now {
             self.tick(now);
         }
@@ -69,6 +72,7 @@ impl Gossip {
             self.verdicts.poll_timeout(),
             self.subscriptions.poll_timeout(),
             self.pods.poll_timeout(),
+            self.replication.poll_timeout(),
             self.documents.poll_timeout(),
             self.tables.poll_timeout(),
             Some(self.next_tick),
@@ -84,6 +88,7 @@ impl Gossip {
         spread::digest_tick(&mut self.transport, &self.store);
         self.verdicts.tick(&mut self.transport, &self.publisher, now);
         self.refresh_standings(now);
+        self.definitions_tick(now);
         self.refresh_sharing(now);
         self.move_displaced_to_documents(now);
         self.pods.tick(&mut self.transport, now);

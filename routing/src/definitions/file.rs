@@ -1,0 +1,69 @@
+//! The contents of the state file.
+//!
+//! ```text
+//! cluster id (32) | flags u8 | { length u32 | version with signature }*
+//! ```
+//!
+//! Signatures were verified on arrival, and are not verified again.
+
+use std::sync::Arc;
+
+use overlay_wire::codec::{DecodeError, Reader};
+
+use super::Definitions;
+use super::entry::Entry;
+
+const HAS_OLDER_MEMBERS: u8 = 1;
+
+/// The reason why saved definitions were not loaded.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FileError {
+    /// They are left over from another cluster.
+    #[error("they belong to another cluster")]
+    OtherCluster,
+    /// They cannot be read.
+    #[error(transparent)]
+    Malformed(#[from] DecodeError),
+}
+
+impl Definitions {
+    /// Returns the contents of the state file.
+    #[must_use]
+    pub fn encode(&self, cluster: &[u8; 32]) -> Vec<u8> {
+        let mut out = cluster.to_vec();
+        out.push(if self.has_older_members { HAS_OLDER_MEMBERS } else { 0 });
+
+        for entry in self.entries() {
+            let bytes = entry.encode();
+            out.extend((bytes.len() as u32).to_be_bytes());
+            out.extend(bytes);
+        }
+        out
+    }
+
+    /// Reads the contents of the state file.
+    ///
+    /// # Errors
+    /// When they are malformed, or belong to another cluster.
+    pub fn decode(bytes: &[u8], cluster: &[u8; 32]) -> Result<Self, FileError> {
+        let mut reader = Reader::new(bytes);
+        if reader.array("cluster id")? != *cluster {
+            return Err(FileError::OtherCluster);
+        }
+
+        let has_older_members = reader.u8("flags")? & HAS_OLDER_MEMBERS != 0;
+        let mut definitions = Self { has_older_members, ..Self::default() };
+        while !reader.rest().is_empty() {
+            let length = reader.u32("version length")?;
+            let entry = Entry::decode(reader.bytes("version", length as usize)?)?;
+            definitions.extend([Arc::new(entry)]);
+        }
+        Ok(definitions)
+    }
+
+    /// Returns the definitions of a host without the file. It may just have been upgraded, so it expects older members.
+    #[must_use]
+    pub fn without_file() -> Self {
+        Self { has_older_members: true, ..Self::default() }
+    }
+}

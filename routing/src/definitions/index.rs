@@ -1,0 +1,67 @@
+//! The signed versions by id, with the digests by which two members find their differences.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use overlay_wire::definition::VersionId;
+use overlay_wire::definition::message::{Digest, MAX_LISTED, Response, Subtree};
+
+use super::entry::Entry;
+
+#[derive(Debug, Default)]
+pub(crate) struct Index {
+    entries: BTreeMap<VersionId, Arc<Entry>>,
+    /// The digests by the first byte of the ids, so that no request makes this host visit all entries.
+    digests: BTreeMap<u8, u128>,
+}
+
+impl Index {
+    pub(crate) fn get(&self, id: VersionId) -> Option<&Arc<Entry>> {
+        self.entries.get(&id)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(crate) fn digest(&self, subtree: Subtree) -> Digest {
+        let ids = subtree.ids();
+        let digest = if subtree.depth() <= 2 {
+            self.digests.range(ids.start().0[0]..=ids.end().0[0]).fold(0, |sum, (_, digest)| sum ^ digest)
+        } else {
+            self.entries.range(ids).fold(0, |sum, (id, _)| sum ^ u128::from_be_bytes(id.0))
+        };
+        digest.to_be_bytes()
+    }
+
+    /// Describes a subtree to a member.
+    pub(crate) fn list(&self, subtree: Subtree) -> Response {
+        let ids: Vec<VersionId> = self.entries.range(subtree.ids()).map(|(id, _)| *id).take(MAX_LISTED + 1).collect();
+        if ids.len() <= MAX_LISTED {
+            return Response::Ids(ids);
+        }
+
+        let mut digests = Box::<[Digest; 16]>::default();
+        for (digest, child) in digests.iter_mut().zip(subtree.children()) {
+            *digest = self.digest(child);
+        }
+        Response::Digests(digests)
+    }
+
+    pub(super) fn insert(&mut self, entry: Arc<Entry>) {
+        let id = entry.id();
+        if self.entries.insert(id, entry).is_none() {
+            self.toggle(id);
+        }
+    }
+
+    pub(super) fn remove(&mut self, id: VersionId) {
+        if self.entries.remove(&id).is_some() {
+            self.toggle(id);
+        }
+    }
+
+    fn toggle(&mut self, id: VersionId) {
+        *self.digests.entry(id.0[0]).or_default() ^= u128::from_be_bytes(id.0);
+    }
+}

@@ -1,0 +1,238 @@
+//! Merging, losses and the horizon, on replicas without a network.
+
+use overlay_wire::definition::{Author, Content, Trial};
+use proptest::prelude::*;
+use rand_chacha::ChaCha20Rng;
+use rand_core::SeedableRng as _;
+
+use super::replica::{MAX_REMOVALS, MIN_REMOVAL_AGE_MS};
+use super::*;
+use crate::identity::IdentityKey;
+
+const CLUSTER: [u8; 32] = [7; 32];
+
+fn site() -> Key {
+    Key::new(Kind::SITE, "a.test")
+}
+
+fn content(text: &str) -> Content {
+    Content { text: Some(text.to_owned()), trial: None }
+}
+
+fn identity(number: u8) -> IdentityKey {
+    IdentityKey::from_bytes(&[number; 32])
+}
+
+fn signing_key(identity: &IdentityKey) -> SigningKey<'_> {
+    SigningKey { host: identity.host_id(), identity, cluster: &CLUSTER }
+}
+
+fn author() -> Author {
+    Author { host: identity(0).host_id(), name: "h1".to_owned() }
+}
+
+struct Host {
+    identity: IdentityKey,
+    replica: Replica,
+    editor: Editor,
+    rng: ChaCha20Rng,
+}
+
+impl Host {
+    fn new(number: u8) -> Self {
+        let signer = |key: IdentityKey| (key.host_id(), Signer { identity: key.public(), scope: Scope::Certified });
+        let mut replica = Replica::default();
+        replica.set_signers(Signers((0..3).map(identity).map(signer).collect()));
+        Self {
+            identity: identity(number),
+            replica,
+            editor: Editor::default(),
+            rng: ChaCha20Rng::seed_from_u64(number.into()),
+        }
+    }
+
+    fn sign(&mut self, edit: Edit, now_ms: u64) -> Result<Vec<Arc<Entry>>, EditError> {
+        let version = self.editor.version_for(edit, self.replica.definitions(), author(), now_ms, &mut self.rng)?;
+        self.replica.sign(vec![version], signing_key(&self.identity), now_ms)
+    }
+
+    fn put(&mut self, key: Key, content: Content, now_ms: u64) -> Arc<Entry> {
+        let base = self.replica.definitions().current(&key).map(|entry| entry.id());
+        let mut entries = self.sign(Edit::Write { key, base, content }, now_ms).unwrap();
+        self.replica.merge(entries.clone());
+        entries.remove(0)
+    }
+
+    fn write(&mut self, text: &str, now_ms: u64) -> Arc<Entry> {
+        self.put(site(), content(text), now_ms)
+    }
+
+    fn import(&mut self, text: &str, rank: u64) {
+        self.replica.import(Import { key: site(), rank, content: content(text), author: author() }, rank);
+    }
+
+    fn text(&self) -> Option<&str> {
+        self.replica.definitions().text(&site(), 0)
+    }
+
+    fn lost(&self) -> Vec<&str> {
+        self.replica.definitions().lost(0).filter_map(|entry| entry.text_at(0)).collect()
+    }
+}
+
+#[test]
+fn edit_from_an_outdated_version_is_refused() {
+    let mut host = Host::new(0);
+    let first = host.write("one", 1);
+    host.write("two", 2);
+
+    for base in [None, Some(first.id())] {
+        let edit = Edit::Write { key: site(), base, content: content("three") };
+        assert_eq!(host.sign(edit, 3), Err(EditError::Stale(site())));
+    }
+}
+
+#[test]
+fn loss_outlasts_later_changes_until_it_is_accepted() {
+    let mut host = Host::new(0);
+    let overwritten = host.write("deny", 1);
+    host.replica.merge([Host::new(1).write("compress", 2)]);
+    host.write("third", 3);
+    host.write("fourth", 4);
+    assert_eq!(host.lost(), ["deny"]);
+
+    let dismissal = host.sign(Edit::Dismiss { key: site(), version: overwritten.id() }, 5).unwrap();
+    host.replica.merge(dismissal);
+    assert_eq!((host.text(), host.lost()), (Some("fourth"), vec![]));
+
+    host.write("fifth", 6);
+    host.replica.merge([overwritten]);
+    assert_eq!(host.replica.definitions().entries().count(), 1);
+}
+
+#[test]
+fn author_on_a_snapshot_does_not_hide_what_it_has_forgotten() {
+    let mut host = Host::new(0);
+    let snapshot = host.write("one", 1);
+    let forgotten = host.write("two", 2);
+
+    let mut restored = Host { rng: ChaCha20Rng::seed_from_u64(99), ..Host::new(0) };
+    restored.replica.merge([snapshot]);
+    restored.write("three", 3);
+    restored.write("four", 4);
+    restored.replica.merge([forgotten]);
+    assert_eq!(restored.lost(), ["two"]);
+
+    restored.write("two", 5);
+    restored.write("five", 6);
+    assert!(restored.lost().is_empty());
+}
+
+#[test]
+fn version_from_hundreds_of_changes_ago_is_no_loss() {
+    let [mut one, mut other] = [0, 1].map(Host::new);
+    let first = one.write("first", 1);
+    for round in 2..200 {
+        other.replica.merge([one.write("one", round)]);
+        one.replica.merge([other.write("other", round)]);
+    }
+
+    one.replica.merge([first]);
+    assert!(one.lost().is_empty());
+}
+
+#[test]
+fn change_by_a_slow_clock_still_replaces_its_base() {
+    let mut host = Host::new(0);
+    host.write("early", 1_000_000);
+    host.write("late", 1);
+    assert_eq!((host.text(), host.lost()), (Some("late"), vec![]));
+}
+
+#[test]
+fn older_release_replaces_by_time_and_its_echo_changes_nothing() {
+    let mut host = Host::new(0);
+    let first = host.write("new", 10);
+    host.import("old", 20);
+    assert_eq!((host.text(), host.lost()), (Some("old"), vec![]));
+
+    let trial = Some(Trial { until_ms: 40, before: Some("old".to_owned()) });
+    let tried = host.put(site(), Content { trial, ..content("tried") }, 30);
+    host.import("tried", tried.plain_timestamp(30));
+    host.import("old", tried.plain_timestamp(40));
+    host.replica.merge([first]);
+    assert_eq!(host.replica.definitions().entries_of(&site()), [tried]);
+}
+
+#[test]
+fn forgotten_removal_cannot_be_undone_by_a_replay() {
+    let mut host = Host::new(0);
+    let kept = host.put(Key::new(Kind::SITE, "kept.test"), content("kept"), 1);
+    let removed = host.write("removed", 1);
+    let removal = Content { text: None, trial: None };
+    host.put(site(), removal.clone(), 2);
+    for number in 0..MAX_REMOVALS as u64 {
+        let key = Key::new(Kind::SITE, number.to_string());
+        host.replica.import(Import { key, rank: 3 + number, content: removal.clone(), author: author() }, number);
+    }
+    assert_eq!(host.replica.next_horizon(MIN_REMOVAL_AGE_MS), None);
+
+    let now_ms = 2 * MIN_REMOVAL_AGE_MS;
+    let horizon = host.sign(host.replica.next_horizon(now_ms).unwrap(), now_ms).unwrap();
+    host.replica.move_horizon(horizon, signing_key(&host.identity), now_ms);
+
+    assert_eq!(host.replica.definitions().register(&site()), None);
+    assert!(!host.replica.admits(&removed, 0, now_ms));
+    assert!(host.replica.admits(host.replica.index().get(kept.id()).unwrap(), 0, now_ms));
+
+    let mut returning = Host::new(1);
+    returning.replica.merge([Arc::clone(&removed), kept]);
+    returning.replica.load(host.replica.definitions());
+    returning.replica.endorse(signing_key(&returning.identity), now_ms);
+    assert_eq!(returning.replica.unconfirmed(now_ms).collect::<Vec<_>>(), [&removed]);
+}
+
+#[test]
+fn file_loads_as_it_was_and_only_in_its_cluster() {
+    let mut host = Host::new(0);
+    host.write("one", 1);
+    host.replica.merge([Host::new(1).write("two", 2)]);
+    host.put(Key::new(Kind(200), "later"), content("of a later release"), 3);
+
+    let bytes = host.replica.definitions().encode(&CLUSTER);
+    assert_eq!(&Definitions::decode(&bytes, &CLUSTER).unwrap(), host.replica.definitions());
+    assert_eq!(Definitions::decode(&bytes, &[8; 32]), Err(FileError::OtherCluster));
+    assert!(Definitions::decode(&bytes[..bytes.len() - 1], &CLUSTER).is_err());
+}
+
+proptest! {
+    /// Each step is a change if its two hosts are the same, and otherwise a transfer between them.
+    #[test]
+    fn every_change_is_built_upon_or_in_force_or_reported(
+        steps in proptest::collection::vec((0..3usize, 0..3usize, 0..50u64), 1..40),
+    ) {
+        let mut hosts = [0, 1, 2].map(Host::new);
+        let mut heads = Vec::new();
+        let mut written = Vec::new();
+
+        for (number, (from, to, now_ms)) in steps.into_iter().enumerate() {
+            if from == to {
+                heads.retain(|text: &String| Some(text.as_str()) != hosts[to].text());
+                heads.push(format!("{number:02}"));
+                written.push(hosts[to].write(&format!("{number:02}"), now_ms));
+            } else {
+                let definitions = hosts[from].replica.definitions().clone();
+                hosts[to].replica.load(&definitions);
+            }
+        }
+
+        for host in &mut hosts {
+            written.reverse();
+            host.replica.merge(written.clone());
+            let mut known: Vec<&str> = host.lost().into_iter().chain(host.text()).collect();
+            known.sort_unstable();
+            prop_assert_eq!(&known, &heads);
+        }
+        prop_assert!(hosts.iter().all(|host| host.replica.definitions() == hosts[0].replica.definitions()));
+    }
+}

@@ -1,0 +1,263 @@
+//! The driver's interface to the cluster's definitions.
+//!
+//! A change takes these steps: [`Gossip::request_write_lock`], wait for [`Gossip::may_write`], check the change against
+//! [`Gossip::definitions`], [`Gossip::sign_edits`], save, [`Gossip::commit_definitions`], wait for [`Gossip::deliveries`], and
+//! [`Gossip::release_write_lock`]. A host makes one change at a time.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_wire::HostId;
+use overlay_wire::definition::message::DefinitionMessage;
+use overlay_wire::definition::{Author, Key};
+
+use crate::definitions::{Definitions, Edit, EditError, Entry, Import, Scope, Signer, Signers};
+use crate::gossip::Gossip;
+use crate::gossip::replication::{Budget, COMPACTION_INTERVAL, Delivery, Mirror, is_older};
+use crate::gossip::view::GossipEvent;
+
+/// The number of hosts that publish all definitions for older releases.
+const MIRRORS: usize = 3;
+/// The longest that a change waits for members that supply nothing.
+const CONSULTATION_TIME: Duration = Duration::from_secs(2);
+/// The longest that it waits while versions are arriving.
+const CATCH_UP_TIME: Duration = Duration::from_secs(20);
+
+impl Gossip {
+    /// Returns the definitions. [`GossipEvent::DefinitionsChanged`] reports their changes.
+    #[must_use]
+    pub fn definitions(&self) -> &Definitions {
+        self.replication.replica.definitions()
+    }
+
+    /// Returns a number that grows whenever the definitions have to be saved.
+    #[must_use]
+    pub fn definitions_generation(&self) -> u64 {
+        self.replication.replica.generation()
+    }
+
+    /// Adds the definitions of an earlier run. Set the membership first.
+    pub fn load_definitions(&mut self, saved: &Definitions, now: Instant) {
+        self.refresh_signers();
+        self.replication.replica.load(saved);
+        self.refresh_mirror();
+        self.advance_replication(now);
+    }
+
+    /// Notes that a generation is on disk, so that authors get their receipts.
+    pub fn handle_definitions_saved(&mut self, generation: u64, now: Instant) {
+        self.replication.receipts.saved = generation;
+        self.advance_replication(now);
+    }
+
+    /// Notes that a generation could not be written.
+    pub fn handle_definitions_unsaved(&mut self, generation: u64, now: Instant) {
+        self.replication.receipts.unsaved = generation;
+        self.advance_replication(now);
+    }
+
+    /// Asks for this host's turn to change definitions.
+    pub fn request_write_lock(&mut self, now: Instant) {
+        self.refresh_signers();
+        self.replication.lock.request(&mut self.transport, now);
+        self.advance_replication(now);
+    }
+
+    /// Whether it is this host's turn, and it has the newest versions. This becomes true in time even if no member responds.
+    #[must_use]
+    pub fn may_write(&self, now: Instant) -> bool {
+        let puller = &self.replication.puller;
+        let patience = if puller.is_receiving() { CATCH_UP_TIME } else { CONSULTATION_TIME };
+        self.replication.lock.held_since().is_some_and(|since| !puller.is_consulting() || now >= since + patience)
+    }
+
+    /// Ends this host's turn, or withdraws its request.
+    pub fn release_write_lock(&mut self) {
+        self.replication.lock.release(&mut self.transport);
+    }
+
+    /// Makes signed versions of edits, at most one write for each key. They do not count until they are committed.
+    ///
+    /// # Errors
+    /// When this host lacks the right, an edit is stale, or there is no room.
+    pub fn sign_edits(&mut self, edits: Vec<Edit>, now_ms: u64) -> Result<Vec<Arc<Entry>>, EditError> {
+        self.refresh_signers();
+        let author = Author { host: self.local.host, name: self.publisher.own().name.clone() };
+        let replica = &self.replication.replica;
+
+        let mut versions = Vec::new();
+        for edit in edits {
+            let rng = &mut self.transport.rng;
+            versions.push(self.replication.editor.version_for(
+                edit,
+                replica.definitions(),
+                author.clone(),
+                now_ms,
+                rng,
+            )?);
+        }
+        replica.sign(versions, self.local.signing_key(), now_ms)
+    }
+
+    /// Puts the result of [`Self::sign_edits`] in force, and offers it to all members.
+    pub fn commit_definitions(&mut self, entries: Vec<Arc<Entry>>, now: Instant) {
+        self.replication.replica.merge(entries);
+        self.replication.deliveries.begin(&mut self.transport, now);
+        self.advance_replication(now);
+    }
+
+    /// Returns the fate of the last commit on each member, once all have responded or a few seconds have passed.
+    #[must_use]
+    pub fn deliveries(&self) -> Option<BTreeMap<HostId, Delivery>> {
+        let deliveries = &self.replication.deliveries;
+        deliveries
+            .is_over()
+            .then(|| self.transport.peers.values().map(|peer| (peer.host, deliveries.of(peer))).collect())
+    }
+
+    /// Whether definitions are arriving that are not in force yet.
+    #[must_use]
+    pub fn is_receiving_definitions(&self) -> bool {
+        self.replication.puller.is_receiving()
+    }
+
+    /// Returns the time since which members have offered definitions that this host could not get or accept.
+    #[must_use]
+    pub fn lacks_definitions_since(&self) -> Option<Instant> {
+        self.replication.puller.behind_since()
+    }
+
+    /// Returns the versions in force here that this host cannot pass on, although a host that could endorse them is there.
+    #[must_use]
+    pub fn unconfirmed_definitions(&self, now_ms: u64) -> Vec<Arc<Entry>> {
+        let replica = &self.replication.replica;
+        let has_author = replica.signers().contains(self.local.host)
+            || self.replication.other_authors(&self.transport).next().is_some();
+        if has_author { replica.unconfirmed(now_ms).cloned().collect() } else { Vec::new() }
+    }
+
+    /// Drops such versions on this host, which then has those of the other members.
+    pub fn discard_unconfirmed(&mut self, keys: &[Key], now: Instant) {
+        for key in keys {
+            self.replication.replica.discard_unsigned(key);
+        }
+        self.advance_replication(now);
+    }
+
+    /// Whether a member's definitions have to be imported from its records: it has the right, and runs an older release.
+    #[must_use]
+    pub fn is_older_author(&self, host: HostId) -> bool {
+        self.transport.peers.get(&host).is_some_and(is_older) && self.may_define_services(host)
+    }
+
+    /// Adds versions from an older author's records, as far as they are news and not [early](Import::is_early).
+    pub fn import_definitions(&mut self, imports: impl IntoIterator<Item = Import>, now_ms: u64, now: Instant) {
+        for import in imports {
+            self.replication.replica.import(import, now_ms);
+        }
+        self.advance_replication(now);
+    }
+
+    /// Returns the definitions to publish for older members. [`GossipEvent::DefinitionsChanged`] reports a change of this too.
+    #[must_use]
+    pub fn mirror(&self) -> Mirror {
+        self.replication.mirror
+    }
+
+    pub(super) fn handle_definition_message(
+        &mut self,
+        host: HostId,
+        message: DefinitionMessage,
+        now: Instant,
+    ) -> Budget {
+        // The tick does this too, but not for an empty store, and a right that has just been given must not wait for it.
+        let replica = &self.replication.replica;
+        let is_first_offer =
+            replica.is_empty() && matches!(message, DefinitionMessage::Offer(digest, _) if digest != [0; 16]);
+        if is_first_offer || self.may_define_services(host) != replica.signers().contains(host) {
+            self.refresh_signers();
+        }
+
+        let budget = self.replication.handle_message(&mut self.transport, &self.trust, host, message, now);
+        self.advance_replication(now);
+        budget
+    }
+
+    pub(super) fn definitions_tick(&mut self, now: Instant) {
+        if !self.replication.replica.is_empty() {
+            self.refresh_signers();
+            self.refresh_mirror();
+
+            let now_ms = self.trust.unix_now(now).unwrap_or(0).saturating_mul(1000);
+            self.replication.replica.endorse(self.local.signing_key(), now_ms);
+            self.forget_old_removals(now_ms, now);
+            self.replication.tick(&mut self.transport);
+        }
+        self.advance_replication(now);
+    }
+
+    pub(super) fn advance_replication(&mut self, now: Instant) {
+        if self.replication.advance(&mut self.transport, now) {
+            self.refresh_mirror();
+            self.transport.outbox.emit(GossipEvent::DefinitionsChanged);
+        }
+    }
+
+    pub(super) fn refresh_signers(&mut self) {
+        let members = self.transport.peers.values().map(|peer| (peer.host, peer.member.identity));
+
+        let mut signers = Signers::default();
+        for (host, identity) in members.chain([(self.local.host, self.local.identity.public())]) {
+            if self.has_policy_right(host) {
+                signers.0.insert(host, Signer { identity, scope: Scope::Certified });
+            } else if self.may_define_services(host) {
+                signers.0.insert(host, Signer { identity, scope: Scope::Configured });
+            }
+        }
+        self.replication.replica.set_signers(signers);
+    }
+
+    fn refresh_mirror(&mut self) {
+        let peers = &self.transport.peers;
+        let older_members = peers.values().filter(|peer| is_older(peer)).count();
+        if older_members > 0 || peers.values().all(|peer| peer.pair.is_some()) {
+            self.replication.replica.set_older_members(older_members);
+        }
+
+        let own = self.local.host;
+        let mirror = if !self.replication.replica.has_older_members() || !self.may_define_services(own) {
+            Mirror::Nothing
+        } else if self.replication.other_authors(&self.transport).nth(MIRRORS - 1).is_some_and(|last| last < own) {
+            Mirror::Own
+        } else {
+            Mirror::All
+        };
+
+        if std::mem::replace(&mut self.replication.mirror, mirror) != mirror {
+            self.transport.outbox.emit(GossipEvent::DefinitionsChanged);
+        }
+    }
+
+    /// Moves the horizon if there are too many removals. The first author does that, and only while it reaches most members.
+    fn forget_old_removals(&mut self, now_ms: u64, now: Instant) {
+        if now < self.replication.compact_at {
+            return;
+        }
+        self.replication.compact_at = now + COMPACTION_INTERVAL;
+
+        let peers = &self.transport.peers;
+        let reaches_most = 2 * peers.values().filter(|peer| peer.state.is_reachable()).count() >= peers.len();
+        let is_first = self.replication.other_authors(&self.transport).all(|other| self.local.host < other);
+        let is_up_to_date = !self.is_receiving_definitions() && self.lacks_definitions_since().is_none();
+
+        if reaches_most
+            && is_first
+            && is_up_to_date
+            && let Some(edit) = self.replication.replica.next_horizon(now_ms)
+            && let Ok(horizon) = self.sign_edits(vec![edit], now_ms)
+        {
+            self.replication.replica.move_horizon(horizon, self.local.signing_key(), now_ms);
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! Keeps the members' [definitions](crate::definitions) the same.
+//!
+//! Hosts offer each other a digest: to a random member every second, to a few after a change, and to all after a change of their own.
+//! A host with another digest pulls the versions that it lacks. Nothing is pushed, so a change costs only its own size.
+
+mod delivery;
+mod lock;
+mod pull;
+mod puller;
+mod server;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_wire::HostId;
+use overlay_wire::definition::message::{DefinitionMessage, Reply, Subtree};
+use overlay_wire::gossip::Message;
+use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
+
+pub use self::delivery::Delivery;
+use self::delivery::{Deliveries, Receipts};
+use self::lock::WriteLock;
+use self::puller::Puller;
+use self::server::Server;
+use super::limiter::{Bucket, Rate};
+use super::local::LocalHost;
+use super::peer::Peer;
+use super::transport::Transport;
+use super::trust::Trust;
+use super::view::MemberState;
+use crate::definitions::{Editor, Replica};
+
+/// The number of members that hear of a change at once, or that are consulted before one.
+const FAN_OUT: usize = 3;
+/// Offers to members that have come up. The regular offer catches the rest.
+const GREETING_RATE: Rate = Rate { per_second: 4, burst: 16 };
+/// The time after a start in which a change waits for first contact with the members.
+const FIRST_CONTACT_TIME: Duration = Duration::from_secs(2);
+/// The interval at which removals are counted.
+pub(super) const COMPACTION_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The definitions that this host also publishes in the records of older releases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mirror {
+    /// None, because no member needs them or this host lacks the right.
+    Nothing,
+    /// Those that were written on this host.
+    Own,
+    /// All. A few hosts do this, so that older members also get the definitions of absent authors.
+    All,
+}
+
+/// The budget that a received datagram counts against.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Budget {
+    /// The member's budget for all gossip.
+    Gossip,
+    /// The transfer's own limits, so that a large transfer never displaces probes.
+    Transfer,
+}
+
+pub(super) struct Replication {
+    pub(super) replica: Replica,
+    pub(super) editor: Editor,
+    pub(super) deliveries: Deliveries,
+    pub(super) receipts: Receipts,
+    pub(super) lock: WriteLock,
+    pub(super) puller: Puller,
+    server: Server,
+    greetings: Bucket,
+    started: Instant,
+    /// The next look at the number of removals.
+    pub(super) compact_at: Instant,
+    pub(super) mirror: Mirror,
+    /// The generation that the last event reported.
+    announced: u64,
+}
+
+impl Replication {
+    pub(super) fn new(local: Arc<LocalHost>, now: Instant) -> Self {
+        Self {
+            replica: Replica::default(),
+            editor: Editor::default(),
+            deliveries: Deliveries::default(),
+            receipts: Receipts::default(),
+            lock: WriteLock::default(),
+            puller: Puller::new(local),
+            server: Server::new(now),
+            greetings: Bucket::full(GREETING_RATE, now),
+            started: now,
+            compact_at: now + COMPACTION_INTERVAL,
+            mirror: Mirror::Nothing,
+            announced: 0,
+        }
+    }
+
+    /// Handles a member's message. [`Self::advance`] must follow.
+    pub(super) fn handle_message(
+        &mut self,
+        transport: &mut Transport,
+        trust: &Trust,
+        host: HostId,
+        message: DefinitionMessage,
+        now: Instant,
+    ) -> Budget {
+        match message {
+            DefinitionMessage::Offer(digest, reply) => {
+                if reply == Reply::Offer && digest != self.replica.index().digest(Subtree::ROOT) {
+                    offer(transport, &self.replica, host, Reply::None);
+                }
+                self.puller.handle_offer(&self.replica, host, digest, reply);
+            }
+            DefinitionMessage::Receipt(number, receipt) => self.deliveries.handle_receipt(host, number, receipt),
+            DefinitionMessage::Requests(nonce, requests) => {
+                return self.server.respond(transport, self.replica.index(), host, nonce, &requests, now);
+            }
+            DefinitionMessage::Responses(nonce, responses) => {
+                return self.puller.handle_responses(&self.replica, trust, host, nonce, responses, now);
+            }
+            DefinitionMessage::Lock(nonce) if self.replica.signers().contains(host) => {
+                self.lock.handle_lock(transport, host, nonce, now);
+            }
+            DefinitionMessage::Lock(_) => {}
+            DefinitionMessage::Queued(nonce) => self.lock.handle_queued(nonce, now),
+            DefinitionMessage::Granted(nonce) => self.lock.handle_granted(transport, host, nonce),
+            DefinitionMessage::Unlock(nonce) => self.lock.handle_unlock(transport, host, nonce),
+        }
+        Budget::Gossip
+    }
+
+    /// Does all that is due. Returns whether the definitions have changed since the last call.
+    pub(super) fn advance(&mut self, transport: &mut Transport, now: Instant) -> bool {
+        if self.lock.is_due(now) {
+            let arbiter = self.arbiter(transport, now);
+            self.lock.renew(transport, arbiter, now);
+        }
+        if self.lock.poll_granted(now) {
+            self.consult_members(transport);
+        }
+
+        self.puller.advance(transport, &mut self.replica, now);
+        while let Some(merged) = self.puller.poll_merged() {
+            self.receipts.owe(merged, self.replica.generation());
+        }
+        self.receipts.send_due(transport);
+        self.deliveries.advance(transport, &self.replica, now);
+
+        if self.announced == self.replica.generation() {
+            return false;
+        }
+        self.announced = self.replica.generation();
+        self.offer_to_some(transport, FAN_OUT, Reply::None);
+        true
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        [self.puller.poll_timeout(), self.deliveries.poll_timeout(), self.lock.poll_timeout()]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// Compares with one member. A cluster without definitions sends nothing.
+    pub(super) fn tick(&mut self, transport: &mut Transport) {
+        self.offer_to_some(transport, 1, Reply::Offer);
+    }
+
+    /// Compares with a member that has come up.
+    pub(super) fn greet(&mut self, transport: &mut Transport, host: HostId, now: Instant) {
+        if transport.peers.get(&host).is_some_and(takes_part) && self.greetings.take(GREETING_RATE, 1, now) {
+            offer(transport, &self.replica, host, Reply::Offer);
+        }
+    }
+
+    pub(super) fn forget(&mut self, host: HostId) {
+        self.puller.forget(host);
+        self.server.forget(host);
+    }
+
+    /// Returns the reachable members that may change definitions, by id.
+    pub(super) fn other_authors(&self, transport: &Transport) -> impl Iterator<Item = HostId> {
+        self.replica.signers().0.keys().copied().filter(|host| transport.peers.get(host).is_some_and(takes_part))
+    }
+
+    /// Returns the host that grants the write lock, or `None` while it is too early to tell.
+    fn arbiter(&self, transport: &Transport, now: Instant) -> Option<HostId> {
+        let is_starting = now < self.started + FIRST_CONTACT_TIME;
+        if is_starting && transport.peers.values().any(|peer| peer.state == MemberState::New) {
+            return None;
+        }
+        self.other_authors(transport).take(1).chain([transport.host()]).min()
+    }
+
+    /// Pulls from the arbiter and some others, so that a change starts from the newest versions. Members without the right are
+    /// asked too, because they may have what a lone author has forgotten.
+    fn consult_members(&mut self, transport: &mut Transport) {
+        let mut members: Vec<HostId> = self.other_authors(transport).take(FAN_OUT).collect();
+        members.extend(random_members(transport, FAN_OUT - members.len()));
+        self.puller.consult(members);
+    }
+
+    fn offer_to_some(&self, transport: &mut Transport, count: usize, reply: Reply) {
+        if !self.replica.index().is_empty() {
+            for host in random_members(transport, count) {
+                offer(transport, &self.replica, host, reply);
+            }
+        }
+    }
+}
+
+/// Whether a member is known to run a release without the store.
+pub(super) fn is_older(peer: &Peer) -> bool {
+    peer.pair.is_some() && peer.features & FEATURE_DEFINITIONS == 0
+}
+
+/// Whether a member has the store and is reachable.
+fn takes_part(peer: &Peer) -> bool {
+    peer.features & FEATURE_DEFINITIONS != 0 && peer.state.is_reachable()
+}
+
+fn random_members(transport: &mut Transport, count: usize) -> Vec<HostId> {
+    // Draw more than needed, because some may run an older release.
+    let drawn = transport.random_reachable(4 * count, transport.host());
+    drawn.into_iter().filter(|host| transport.peers.get(host).is_some_and(takes_part)).take(count).collect()
+}
+
+fn offer(transport: &mut Transport, replica: &Replica, host: HostId, reply: Reply) {
+    send(transport, host, DefinitionMessage::Offer(replica.index().digest(Subtree::ROOT), reply));
+}
+
+fn send(transport: &mut Transport, host: HostId, message: DefinitionMessage) {
+    transport.send(host, &Message::Definitions(message));
+}

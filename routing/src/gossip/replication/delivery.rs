@@ -1,0 +1,145 @@
+//! Receipts: an author learns which members have stored its change, and a member confirms once it has written its disk.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use overlay_wire::HostId;
+use overlay_wire::definition::message::{DefinitionMessage, Receipt, Reply};
+use rand_core::RngCore as _;
+
+use super::puller::Merged;
+use super::{is_older, offer, send, takes_part};
+use crate::definitions::Replica;
+use crate::gossip::peer::Peer;
+use crate::gossip::transport::Transport;
+
+/// The time for which an author asks for receipts. Regular comparisons do the rest.
+const DELIVERY_TIME: Duration = Duration::from_secs(3);
+/// The pause between two batches of offers.
+const BATCH_INTERVAL: Duration = Duration::from_millis(100);
+/// Offers in one batch, so that the requests of a large cluster do not arrive all at once.
+const BATCH_SIZE: usize = 128;
+
+/// The fate of this host's last change on a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Delivery {
+    /// The member has responded.
+    Confirmed(Receipt),
+    /// It seems reachable, but has not responded.
+    Unconfirmed,
+    /// It is not reachable.
+    Unreachable,
+    /// It is reachable, and runs an older release that sends no receipts.
+    Older,
+}
+
+/// The author's side.
+#[derive(Default)]
+pub(in crate::gossip) struct Deliveries {
+    number: u64,
+    receipts: BTreeMap<HostId, Receipt>,
+    /// The members that have yet to confirm, in the order of their next offer.
+    pending: VecDeque<HostId>,
+    next_batch: Option<Instant>,
+    deadline: Option<Instant>,
+}
+
+impl Deliveries {
+    pub(in crate::gossip) fn begin(&mut self, transport: &mut Transport, now: Instant) {
+        *self = Self {
+            number: transport.rng.next_u64(),
+            receipts: BTreeMap::new(),
+            pending: transport.peers.values().filter(|peer| takes_part(peer)).map(|peer| peer.host).collect(),
+            next_batch: Some(now),
+            deadline: Some(now + DELIVERY_TIME),
+        };
+    }
+
+    pub(in crate::gossip) fn is_over(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    pub(in crate::gossip) fn of(&self, peer: &Peer) -> Delivery {
+        match self.receipts.get(&peer.host) {
+            Some(receipt) => Delivery::Confirmed(*receipt),
+            None if !peer.state.is_reachable() => Delivery::Unreachable,
+            None if is_older(peer) => Delivery::Older,
+            None => Delivery::Unconfirmed,
+        }
+    }
+
+    pub(super) fn handle_receipt(&mut self, host: HostId, number: u64, receipt: Receipt) {
+        if number != self.number {
+            return;
+        }
+
+        self.receipts.insert(host, receipt);
+        // A member that refuses may be about to learn of this host's right.
+        if receipt != Receipt::Refused {
+            self.pending.retain(|pending| *pending != host);
+        }
+    }
+
+    pub(super) fn advance(&mut self, transport: &mut Transport, replica: &Replica, now: Instant) {
+        if self.poll_timeout().is_none_or(|due| now < due) {
+            return;
+        }
+        if self.deadline.is_some_and(|deadline| deadline <= now) {
+            self.pending.clear();
+        }
+        self.pending.retain(|host| transport.peers.get(host).is_some_and(takes_part));
+
+        let count = self.pending.len().min(BATCH_SIZE);
+        for host in self.pending.range(..count) {
+            offer(transport, replica, *host, Reply::Receipt(self.number));
+        }
+        self.pending.rotate_left(count);
+        self.next_batch = Some(now + BATCH_INTERVAL);
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        if self.is_over() { None } else { self.next_batch }
+    }
+}
+
+/// The member's side.
+#[derive(Default)]
+pub(in crate::gossip) struct Receipts {
+    owed: BTreeMap<HostId, Owed>,
+    /// The newest generation on disk.
+    pub(in crate::gossip) saved: u64,
+    /// The newest generation that could not be written.
+    pub(in crate::gossip) unsaved: u64,
+}
+
+struct Owed {
+    merged: Merged,
+    /// The generation that has to be on disk.
+    generation: u64,
+}
+
+impl Receipts {
+    pub(super) fn owe(&mut self, merged: Merged, generation: u64) {
+        // A repeated offer must not postpone its receipt.
+        if self.owed.get(&merged.host).is_none_or(|owed| owed.merged.number != merged.number) {
+            self.owed.insert(merged.host, Owed { merged, generation });
+        }
+    }
+
+    pub(super) fn send_due(&mut self, transport: &mut Transport) {
+        self.owed.retain(|host, owed| {
+            let receipt = if owed.merged.has_refused {
+                Receipt::Refused
+            } else if owed.generation <= self.saved {
+                Receipt::Saved
+            } else if owed.generation <= self.unsaved {
+                Receipt::Unsaved
+            } else {
+                return true;
+            };
+
+            send(transport, *host, DefinitionMessage::Receipt(owed.merged.number, receipt));
+            false
+        });
+    }
+}

@@ -1,0 +1,306 @@
+//! Decides from which members to pull, verifies what arrives, and merges it.
+//!
+//! Versions are staged until a pull ends, so that the changes of one command come into force together.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_wire::HostId;
+use overlay_wire::definition::VersionId;
+use overlay_wire::definition::message::{Digest, Reply, Request, Response, Subtree};
+use rand_core::RngCore as _;
+
+use super::pull::{Pull, Step};
+use super::{Budget, send};
+use crate::definitions::{Entry, MAX_STORED_BYTES, Replica};
+use crate::gossip::local::LocalHost;
+use crate::gossip::transport::Transport;
+use crate::gossip::trust::Trust;
+
+/// Concurrent pulls from members with the right, and as many from the others. So those cannot keep a change from arriving.
+const MAX_PULLS: usize = 3;
+/// The time for which a digest that has been pulled is not pulled again.
+const PULLED_MEMORY: Duration = Duration::from_secs(20);
+/// The datagrams that a pull may receive at full speed until its next genuine version. The largest takes 1,100.
+const FREE_DATAGRAMS: usize = 2048;
+/// The longest round trip that timeouts allow for.
+const MAX_ROUND_TRIP: Duration = Duration::from_secs(1);
+
+/// An offer that has been dealt with, and whose sender wants a receipt.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Merged {
+    pub(super) host: HostId,
+    pub(super) number: u64,
+    pub(super) has_refused: bool,
+}
+
+/// The reasons to pull from a member.
+#[derive(Debug, Clone, Copy, Default)]
+struct Demand {
+    /// The digest that it has offered; `None` if this host consults it.
+    digest: Option<Digest>,
+    /// The number of the receipt that it wants.
+    receipt: Option<u64>,
+    is_consultation: bool,
+}
+
+struct Session {
+    pull: Pull,
+    demand: Demand,
+    trust_epoch: u64,
+    has_refused: bool,
+    /// The datagrams that may still arrive without counting against the member's budget.
+    free_datagrams: usize,
+}
+
+/// The last pull from a member that left nothing to fetch.
+struct Pulled {
+    digest: Digest,
+    trust_epoch: u64,
+    at: Instant,
+    has_refused: bool,
+}
+
+pub(in crate::gossip) struct Puller {
+    local: Arc<LocalHost>,
+    demands: BTreeMap<HostId, Demand>,
+    /// The keys of `demands` in the order of their arrival.
+    waiting: VecDeque<HostId>,
+    sessions: BTreeMap<HostId, Session>,
+    pulled: BTreeMap<HostId, Pulled>,
+    staged: BTreeMap<VersionId, Arc<Entry>>,
+    staged_bytes: usize,
+    merged: Vec<Merged>,
+    /// The members that a change on this host waits for.
+    consulted: BTreeSet<HostId>,
+    /// The time since which no pull has brought all that was offered.
+    behind_since: Option<Instant>,
+}
+
+impl Puller {
+    pub(super) fn new(local: Arc<LocalHost>) -> Self {
+        Self {
+            local,
+            demands: BTreeMap::new(),
+            waiting: VecDeque::new(),
+            sessions: BTreeMap::new(),
+            pulled: BTreeMap::new(),
+            staged: BTreeMap::new(),
+            staged_bytes: 0,
+            merged: Vec::new(),
+            consulted: BTreeSet::new(),
+            behind_since: None,
+        }
+    }
+
+    /// Whether genuine versions have arrived that are not in force yet.
+    pub(in crate::gossip) fn is_receiving(&self) -> bool {
+        !self.staged.is_empty()
+    }
+
+    pub(in crate::gossip) fn is_consulting(&self) -> bool {
+        !self.consulted.is_empty()
+    }
+
+    pub(in crate::gossip) fn behind_since(&self) -> Option<Instant> {
+        self.behind_since
+    }
+
+    pub(super) fn handle_offer(&mut self, replica: &Replica, host: HostId, digest: Digest, reply: Reply) {
+        if digest == replica.index().digest(Subtree::ROOT) {
+            self.behind_since = None;
+        }
+
+        let demand = self.demand(host);
+        demand.digest = Some(digest);
+        if let Reply::Receipt(number) = reply {
+            demand.receipt = Some(number);
+        }
+    }
+
+    /// Pulls from these members, whatever they have offered.
+    pub(super) fn consult(&mut self, members: Vec<HostId>) {
+        for session in self.sessions.values_mut() {
+            session.demand.is_consultation = false;
+        }
+        for host in &members {
+            self.demand(*host).is_consultation = true;
+        }
+        self.consulted = members.into_iter().collect();
+    }
+
+    pub(super) fn handle_responses(
+        &mut self,
+        replica: &Replica,
+        trust: &Trust,
+        host: HostId,
+        nonce: u32,
+        responses: Vec<(Request, Response)>,
+        now: Instant,
+    ) -> Budget {
+        let Some(session) = self.sessions.get_mut(&host).filter(|session| session.pull.nonce == nonce) else {
+            return Budget::Gossip;
+        };
+        let now_ms = trust.unix_now(now).unwrap_or(0).saturating_mul(1000);
+
+        for (request, response) in responses {
+            if !session.pull.awaits(&request) {
+                continue;
+            }
+            let Some(entry) = session.pull.handle_response(replica.index(), request, response) else { continue };
+
+            let has_room = self.staged_bytes < MAX_STORED_BYTES && replica.admits(&entry, self.staged_bytes, now_ms);
+            match authenticate(entry, host, replica, trust, &self.local.cluster) {
+                Some(entry) if has_room => {
+                    session.pull.note_progress(now);
+                    session.free_datagrams = FREE_DATAGRAMS;
+                    self.staged_bytes += entry.bytes();
+                    self.staged.insert(entry.id(), Arc::new(entry));
+                }
+                _ => {
+                    session.has_refused = true;
+                    session.free_datagrams = 0;
+                }
+            }
+        }
+
+        if session.free_datagrams == 0 {
+            return Budget::Gossip;
+        }
+        session.free_datagrams -= 1;
+        Budget::Transfer
+    }
+
+    pub(super) fn advance(&mut self, transport: &mut Transport, replica: &mut Replica, now: Instant) {
+        self.run_sessions(transport, replica, now);
+        if !self.waiting.is_empty() {
+            self.start_sessions(transport, replica, now);
+            self.run_sessions(transport, replica, now);
+        }
+    }
+
+    pub(super) fn poll_merged(&mut self) -> Option<Merged> {
+        self.merged.pop()
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.sessions.values().map(|session| session.pull.poll_timeout()).min()
+    }
+
+    /// Forgets a former member. A pull from it ends by its silence.
+    pub(super) fn forget(&mut self, host: HostId) {
+        self.pulled.remove(&host);
+    }
+
+    fn demand(&mut self, host: HostId) -> &mut Demand {
+        self.demands.entry(host).or_insert_with(|| {
+            self.waiting.push_back(host);
+            Demand::default()
+        })
+    }
+
+    fn start_sessions(&mut self, transport: &mut Transport, replica: &Replica, now: Instant) {
+        let own_digest = replica.index().digest(Subtree::ROOT);
+
+        for host in std::mem::take(&mut self.waiting) {
+            let Some(demand) = self.demands.remove(&host) else { continue };
+            let is_same = demand.digest == Some(own_digest);
+            let pulled = self.pulled.get(&host).filter(|pulled| {
+                demand.digest == Some(pulled.digest)
+                    && pulled.trust_epoch == replica.trust_epoch()
+                    && now < pulled.at + PULLED_MEMORY
+            });
+
+            if !demand.is_consultation && (is_same || pulled.is_some()) {
+                let has_refused = !is_same && pulled.is_some_and(|pulled| pulled.has_refused);
+                self.merged.extend(demand.receipt.map(|number| Merged { host, number, has_refused }));
+            } else if self.may_start(replica, host) {
+                let session = Session {
+                    pull: Pull::new(transport.rng.next_u32(), now),
+                    demand,
+                    trust_epoch: replica.trust_epoch(),
+                    has_refused: false,
+                    free_datagrams: if replica.signers().contains(host) { FREE_DATAGRAMS } else { 0 },
+                };
+                self.sessions.insert(host, session);
+            } else {
+                *self.demand(host) = demand;
+            }
+        }
+    }
+
+    fn may_start(&self, replica: &Replica, host: HostId) -> bool {
+        let has_right = |host: HostId| replica.signers().contains(host);
+        let rivals = self.sessions.keys().filter(|other| has_right(**other) == has_right(host));
+        !self.sessions.contains_key(&host) && rivals.count() < MAX_PULLS
+    }
+
+    fn run_sessions(&mut self, transport: &mut Transport, replica: &mut Replica, now: Instant) {
+        for (host, mut session) in std::mem::take(&mut self.sessions) {
+            let round_trip = transport.peers.get(&host).and_then(|peer| peer.rtt).unwrap_or_default();
+            let has = |id| replica.index().get(id).is_some() || self.staged.contains_key(&id);
+
+            match session.pull.poll_step(has, round_trip.min(MAX_ROUND_TRIP), now) {
+                Step::Wait => {}
+                Step::Send(requests) => send(transport, host, requests),
+                Step::Finished if !session.pull.is_outdated => {
+                    self.finish(replica, host, &session, now);
+                    continue;
+                }
+                // The member offers again, and the staged versions are not fetched twice.
+                Step::Finished | Step::Failed => {
+                    self.behind_since.get_or_insert(now);
+                    self.end_consultation(host, &session);
+                    continue;
+                }
+            }
+            self.sessions.insert(host, session);
+        }
+
+        // No member is left that could supply the rest.
+        if self.sessions.is_empty() && self.waiting.is_empty() {
+            self.merge_staged(replica);
+        }
+    }
+
+    fn finish(&mut self, replica: &mut Replica, host: HostId, session: &Session, now: Instant) {
+        let Session { demand, trust_epoch, has_refused, .. } = *session;
+        self.merge_staged(replica);
+        self.end_consultation(host, session);
+
+        self.behind_since = if has_refused { self.behind_since.or(Some(now)) } else { None };
+        self.merged.extend(demand.receipt.map(|number| Merged { host, number, has_refused }));
+        if let Some(digest) = demand.digest {
+            self.pulled.insert(host, Pulled { digest, trust_epoch, at: now, has_refused });
+        }
+    }
+
+    fn end_consultation(&mut self, host: HostId, session: &Session) {
+        if session.demand.is_consultation {
+            self.consulted.remove(&host);
+        }
+    }
+
+    fn merge_staged(&mut self, replica: &mut Replica) {
+        if self.is_receiving() {
+            self.staged_bytes = 0;
+            replica.merge(std::mem::take(&mut self.staged).into_values());
+        }
+    }
+}
+
+/// Returns the entry to store for one that a member has sent, if it counts.
+///
+/// Configured members need not all know each other. So a sender with the right also vouches for an unknown signer, and the entry is
+/// then stored without the signature that could not be verified.
+fn authenticate(entry: Entry, sender: HostId, replica: &Replica, trust: &Trust, cluster: &[u8; 32]) -> Option<Entry> {
+    let signers = replica.signers();
+    if signers.verify(&entry, cluster) {
+        return Some(entry);
+    }
+
+    let signer = entry.signature()?.signer;
+    let is_unknown = !signers.contains(signer) && !trust.revoked().contains(&signer);
+    (is_unknown && signers.may_sign(sender, entry.key().kind)).then(|| Entry::new(entry.version().clone(), None))
+}

@@ -1,0 +1,194 @@
+//! The exchange of definitions between certified members. Only the first two have the right.
+
+use std::sync::Arc;
+
+use overlay_wire::definition::message::Receipt;
+use overlay_wire::definition::{Content, Key, Kind, Version};
+use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
+use overlay_wire::membership::Rights;
+
+use super::certified::{NOW, SECOND, all_know_all, bare, ca, certify, issuer, membership, revoke, said};
+use super::sim::{Sim, address, own_host};
+use crate::definitions::{Edit, EditError, Entry, Replica};
+use crate::gossip::{Delivery, OwnHost};
+
+fn join(sim: &mut Sim) {
+    let index = sim.nodes.len();
+    let mut certificate = said(index);
+    if index == 1 {
+        certificate.rights = Rights::POLICY;
+    }
+
+    let mut gossip = bare(index, index as u8 + 1, sim.now, 1000);
+    gossip.set_own_host(OwnHost { features: FEATURE_DEFINITIONS, ..own_host(index) }, sim.now).unwrap();
+    gossip.set_membership(membership(index, certify(&ca(1), certificate), &[0]), sim.now).unwrap();
+    sim.push(gossip, address(index));
+}
+
+fn cluster(count: usize) -> Sim {
+    let mut sim = Sim::new(0, 1);
+    (0..count).for_each(|_| join(&mut sim));
+    sim.run_until(20 * SECOND, all_know_all);
+    sim
+}
+
+fn site(number: usize) -> Key {
+    Key::new(Kind::SITE, format!("{number}.test"))
+}
+
+fn write(
+    sim: &mut Sim,
+    node: usize,
+    sites: std::ops::Range<usize>,
+    text: Option<&str>,
+) -> Result<Arc<Entry>, EditError> {
+    let now_ms = NOW * 1000 + (sim.now - sim.start).as_millis() as u64;
+    let gossip = &mut sim.nodes[node].gossip;
+    let edits = sites.map(site).map(|key| Edit::Write {
+        base: gossip.definitions().current(&key).map(|entry| entry.id()),
+        key,
+        content: Content { text: text.map(str::to_owned), trial: None },
+    });
+
+    let mut entries = gossip.sign_edits(edits.collect(), now_ms)?;
+    gossip.commit_definitions(entries.clone(), sim.now);
+    Ok(entries.remove(0))
+}
+
+fn text(sim: &Sim, node: usize) -> Option<&str> {
+    sim.nodes[node].gossip.definitions().text(&site(0), 0)
+}
+
+/// Makes a member offer this entry and nothing else.
+fn plant(sim: &mut Sim, node: usize, entry: Arc<Entry>) {
+    let replica = &mut sim.nodes[node].gossip.replication.replica;
+    let signers = replica.signers().clone();
+    *replica = Replica::default();
+    replica.set_signers(signers);
+    sim.nodes[node].gossip.commit_definitions(vec![entry], sim.now);
+}
+
+#[test]
+fn member_without_rights_passes_a_definition_on_after_its_author_has_died() {
+    let mut sim = cluster(4);
+    sim.partition(&[0, 2], &[1, 3]);
+    write(&mut sim, 0, 0..1, Some("shop")).unwrap();
+    sim.run_until(SECOND, |sim| text(sim, 2).is_some());
+
+    sim.nodes[0].alive = false;
+    sim.nodes[1].alive = false;
+    sim.cut.clear();
+    sim.run_until(20 * SECOND, |sim| text(sim, 3) == Some("shop"));
+}
+
+#[test]
+fn member_without_rights_can_neither_forge_nor_bring_back() {
+    let mut sim = cluster(4);
+    assert_eq!(write(&mut sim, 2, 0..1, Some("own")), Err(EditError::NoRight(site(0))));
+    let removed = write(&mut sim, 0, 0..1, Some("shop")).unwrap();
+    write(&mut sim, 0, 0..1, None).unwrap();
+    sim.run_for(SECOND);
+
+    let newer = Version { rank: removed.version().rank + 1000, ..removed.version().clone() };
+    let forged = Arc::new(Entry::new(newer, removed.signature().copied()));
+    for entry in [removed, forged] {
+        plant(&mut sim, 2, entry);
+        sim.run_for(5 * SECOND);
+        assert_eq!([0, 1, 3].map(|node| text(&sim, node)), [None; 3]);
+    }
+
+    let deliveries = sim.nodes[2].gossip.deliveries().unwrap();
+    assert_eq!(deliveries[&sim.id(3)], Delivery::Confirmed(Receipt::Refused));
+}
+
+#[test]
+fn revoked_author_s_definitions_reach_a_new_member_but_its_later_ones_do_not() {
+    let mut sim = cluster(3);
+    write(&mut sim, 1, 0..1, Some("before")).unwrap();
+    sim.run_for(SECOND);
+
+    sim.partition(&[0], &[1, 2]);
+    let mut issuer = issuer(&sim);
+    revoke(&mut sim, &mut issuer, 1);
+    write(&mut sim, 1, 0..1, Some("after")).unwrap();
+    sim.run_for(SECOND);
+    sim.cut.clear();
+    join(&mut sim);
+    sim.run_for(30 * SECOND);
+    assert_eq!([0, 2, 3].map(|node| text(&sim, node)), ["before", "after", "before"].map(Some));
+
+    assert_eq!(sim.nodes[2].gossip.unconfirmed_definitions(0).len(), 1);
+    sim.nodes[2].gossip.discard_unconfirmed(&[site(0)], sim.now);
+    assert_eq!(text(&sim, 2), Some("before"));
+}
+
+#[test]
+fn thousands_of_definitions_arrive_together_and_one_change_costs_little() {
+    let mut sim = cluster(2);
+    write(&mut sim, 0, 0..5000, Some(&"x".repeat(150))).unwrap();
+    sim.run_until(10 * SECOND, |sim| text(sim, 1).is_some());
+    assert_eq!(sim.nodes[1].gossip.definitions().of_kind(Kind::SITE).count(), 5000);
+    assert_eq!(sim.nodes[1].gossip.transport.outbox.counters.rate_limited, 0);
+
+    sim.run_for(5 * SECOND);
+    sim.sent.clear();
+    write(&mut sim, 0, 0..1, Some("changed")).unwrap();
+    sim.run_until(SECOND, |sim| text(sim, 1) == Some("changed"));
+    assert!(sim.sent.iter().map(|(.., bytes)| bytes.len()).sum::<usize>() < 5000);
+}
+
+#[test]
+fn largest_definition_arrives_under_loss() {
+    let mut sim = cluster(3);
+    sim.loss_percent = 20;
+    sim.duplicate_percent = 10;
+    let large = "x".repeat(1 << 20);
+    write(&mut sim, 0, 0..1, Some(&large)).unwrap();
+    sim.run_until(30 * SECOND, |sim| text(sim, 2) == Some(&large));
+}
+
+#[test]
+fn author_learns_who_has_saved_its_change() {
+    let mut sim = cluster(5);
+    sim.nodes[4].alive = false;
+    sim.run_for(20 * SECOND);
+    write(&mut sim, 0, 0..1, Some("shop")).unwrap();
+    sim.run_for(SECOND);
+
+    sim.nodes[1].gossip.handle_definitions_saved(u64::MAX, sim.now);
+    sim.nodes[2].gossip.handle_definitions_unsaved(u64::MAX, sim.now);
+    sim.run_until(5 * SECOND, |sim| sim.nodes[0].gossip.deliveries().is_some());
+
+    let deliveries = sim.nodes[0].gossip.deliveries().unwrap();
+    let expected = [
+        Delivery::Confirmed(Receipt::Saved),
+        Delivery::Confirmed(Receipt::Unsaved),
+        Delivery::Unconfirmed,
+        Delivery::Unreachable,
+    ];
+    assert_eq!([1, 2, 3, 4].map(|node| deliveries[&sim.id(node)]), expected);
+}
+
+#[test]
+fn authors_take_turns_and_a_dead_holder_blocks_nobody() {
+    for holder in [0, 1] {
+        let waiter = 1 - holder;
+        let may_write = |sim: &Sim, node: usize| sim.nodes[node].gossip.may_write(sim.now);
+        let mut sim = cluster(3);
+
+        sim.nodes[holder].gossip.request_write_lock(sim.now);
+        sim.run_until(SECOND, |sim| may_write(sim, holder));
+        sim.nodes[waiter].gossip.request_write_lock(sim.now);
+        sim.run_for(10 * SECOND);
+        assert!(!may_write(&sim, waiter));
+
+        write(&mut sim, holder, 0..1, Some("first")).unwrap();
+        sim.nodes[holder].gossip.release_write_lock();
+        sim.run_until(SECOND, |sim| may_write(sim, waiter));
+        assert_eq!(text(&sim, waiter), Some("first"));
+
+        sim.nodes[waiter].alive = false;
+        sim.nodes[holder].gossip.request_write_lock(sim.now);
+        sim.run_until(6 * SECOND, |sim| may_write(sim, holder));
+    }
+}

@@ -1,0 +1,122 @@
+//! The kinds and names of definitions.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::gossip::sites::Subject;
+
+/// The kind of a definition. Hosts keep and pass on kinds that they do not know.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub struct Kind(pub u8);
+
+impl Kind {
+    /// The time before which signatures no longer count, so that old removals can be forgotten.
+    pub const HORIZON: Self = Self(0);
+    /// The cluster's policy. Its name is empty.
+    pub const POLICY: Self = Self(1);
+    /// A network's options.
+    pub const NETWORK: Self = Self(2);
+    /// A service's ports and settings.
+    pub const SERVICE: Self = Self(3);
+    /// The public addresses of a service.
+    pub const PUBLIC_ADDRESS: Self = Self(4);
+    /// An egress rule.
+    pub const EGRESS: Self = Self(5);
+    /// The permission for a member to announce a network.
+    pub const GRANT: Self = Self(6);
+    /// A proxy.
+    pub const PROXY: Self = Self(7);
+    /// A site.
+    pub const SITE: Self = Self(8);
+    /// The permission for labels to claim names.
+    pub const DELEGATION: Self = Self(9);
+    /// The rules for requests to a service.
+    pub const SERVICE_RULES: Self = Self(10);
+    /// The settings of the mesh's proxies.
+    pub const MESH: Self = Self(11);
+
+    /// The kinds that administrators define.
+    pub const ALL: [Self; 11] = [
+        Self::POLICY,
+        Self::NETWORK,
+        Self::SERVICE,
+        Self::PUBLIC_ADDRESS,
+        Self::EGRESS,
+        Self::GRANT,
+        Self::PROXY,
+        Self::SITE,
+        Self::DELEGATION,
+        Self::SERVICE_RULES,
+        Self::MESH,
+    ];
+
+    /// Returns its name in commands and JSON.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::POLICY => "policy",
+            Self::NETWORK => "network",
+            Self::SERVICE => "service",
+            Self::PUBLIC_ADDRESS => "public",
+            Self::EGRESS => "egress",
+            Self::GRANT => "grant",
+            Self::PROXY => "proxy",
+            Self::SITE => "site",
+            Self::DELEGATION => "delegation",
+            Self::SERVICE_RULES => "rules",
+            Self::MESH => "mesh",
+            _ => "definition",
+        }
+    }
+
+    /// Returns the subject under which sites and the mesh know this kind.
+    #[must_use]
+    pub fn subject(self) -> Option<Subject> {
+        match self {
+            Self::PROXY => Some(Subject::Proxy),
+            Self::SITE => Some(Subject::Site),
+            Self::DELEGATION => Some(Subject::Delegation),
+            Self::SERVICE_RULES => Some(Subject::Service),
+            Self::MESH => Some(Subject::Mesh),
+            _ => None,
+        }
+    }
+
+    /// Returns the kind of a subject. A proxy's state has none, because it is no definition.
+    #[must_use]
+    pub fn of_subject(subject: Subject) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.subject() == Some(subject))
+    }
+}
+
+/// A definition's kind and name. It is displayed as a noun phrase, such as `the site shop.example.com`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub struct Key {
+    /// The kind.
+    pub kind: Kind,
+    /// The name.
+    pub name: String,
+}
+
+impl Key {
+    /// Creates a key.
+    pub fn new(kind: Kind, name: impl Into<String>) -> Self {
+        Self { kind, name: name.into() }
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = &self.name;
+        match self.kind {
+            Kind::POLICY => write!(f, "the policy"),
+            Kind::MESH => write!(f, "the mesh's configuration"),
+            Kind::PUBLIC_ADDRESS => write!(f, "the public address of {name}"),
+            Kind::EGRESS => write!(f, "the egress rule {name}"),
+            Kind::GRANT => write!(f, "the route grant {name}"),
+            Kind::SERVICE_RULES => write!(f, "the rule set of {name}"),
+            kind => write!(f, "the {} {name}", kind.name()),
+        }
+    }
+}
