@@ -41,6 +41,12 @@ pub struct Definitions {
 }
 
 impl Definitions {
+    /// Whether nothing was ever defined.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.registers().next().is_none()
+    }
+
     /// Returns the versions of a key.
     #[must_use]
     pub fn register(&self, key: &Key) -> Option<&Register> {

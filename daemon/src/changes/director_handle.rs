@@ -8,8 +8,10 @@ use overlay_config::Config;
 use overlay_control::ApiError;
 pub use overlay_director::sites::SiteNews;
 use overlay_director::{Input, PolicyChange, Revision};
+use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_routing::gossip::{Introduction, MemberView};
 use overlay_wire::HostId;
+use overlay_wire::definition::Key;
 use overlay_wire::gossip::sites::Parts;
 use overlay_wire::gossip::{Labels, QueryMessage, Record, TraceAnswer, TracedPacket};
 use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
@@ -44,6 +46,8 @@ pub enum Change {
     Membership(MembershipChange),
     /// Publish a revision of the cluster's policy.
     Policy(PolicyChange, oneshot::Sender<Result<Revision, ApiError>>),
+    /// A request about the cluster's definitions.
+    Definitions(StoreRequest),
     /// Pass an input on.
     Input(Box<Input>),
     /// Announce the networks that the plumbing has now.
@@ -72,6 +76,29 @@ pub enum Change {
     SearchLabels(Labels, oneshot::Sender<usize>),
     /// Save the driver's state for a successor.
     Save(Occasion, oneshot::Sender<Box<SavedDriver>>),
+}
+
+/// A request to the store of definitions.
+#[derive(Debug)]
+pub enum StoreRequest {
+    /// Take the cluster's write lock, and reply with the newest definitions.
+    Lock(oneshot::Sender<Definitions>),
+    /// Give the lock up.
+    Unlock,
+    /// Sign edits. Changes nothing.
+    Sign(Vec<Edit>, oneshot::Sender<Result<Vec<Arc<Entry>>, EditError>>),
+    /// Store signed versions, and reply once the director has acted on them.
+    Commit(Vec<Arc<Entry>>, oneshot::Sender<()>),
+    /// Wait for the members' receipts, and reply with notes about those that are missing.
+    AwaitReceipts(oneshot::Sender<Vec<String>>),
+    /// This generation is on disk.
+    Saved(u64),
+    /// This generation could not be written.
+    Unsaved(u64),
+    /// Get the versions that only this host has. Changes nothing.
+    Unconfirmed(oneshot::Sender<Vec<Arc<Entry>>>),
+    /// Drop such versions.
+    Discard(Vec<Key>, oneshot::Sender<()>),
 }
 
 /// A request about membership, from the issuer or the API.

@@ -259,6 +259,7 @@ async fn serve<B: Backend>(
             | Request::Nat(_)
             | Request::Site(_)
             | Request::Network(_)
+            | Request::Definition(_)
             | Request::Limit(_) => CHANGE_DEADLINE,
             _ => REQUEST_DEADLINE,
         };

@@ -26,6 +26,7 @@ impl Driver {
         match change {
             Change::Apply(config, done) => _ = done.send(self.apply_config(*config)),
             Change::Reload(done) => _ = done.send(self.reload()),
+            Change::Definitions(request) => self.handle_store_request(request, now),
             Change::Input(input) => self.feed(*input),
             Change::Rebuild(done) => {
                 self.feed(Input::Host);
@@ -108,7 +109,7 @@ impl Driver {
     }
 
     /// Replies once these steps, and all that are stale, are in force.
-    fn reply_after<T>(&mut self, steps: &[Step], done: oneshot::Sender<T>, outcome: T) {
+    pub(super) fn reply_after<T>(&mut self, steps: &[Step], done: oneshot::Sender<T>, outcome: T) {
         self.director.request(steps);
         self.turn();
         let _ = done.send(outcome);

@@ -8,7 +8,7 @@ use overlay_routing::identity::IdentityPublic;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::RouteAnnouncement;
 use overlay_wire::gossip::body::{
-    FEATURE_AES, FEATURE_BYPASS, FEATURE_CLOCK, FEATURE_COPIES, FEATURE_DOCUMENTS, FEATURE_EDGE,
+    FEATURE_AES, FEATURE_BYPASS, FEATURE_CLOCK, FEATURE_COPIES, FEATURE_DEFINITIONS, FEATURE_DOCUMENTS, FEATURE_EDGE,
     FEATURE_LABEL_REQUESTS, FEATURE_MESH, FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_PODS, FEATURE_QUERIES,
     FEATURE_RELAYS, FEATURE_SHARING, FEATURE_TRACE, FEATURE_UNFINISHED_UDP, FEATURE_USES_RELAYS,
 };
@@ -72,6 +72,7 @@ pub(crate) fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[Soc
             | FEATURE_SHARING
             | FEATURE_MESH
             | FEATURE_QUERIES
+            | FEATURE_DEFINITIONS
             | FEATURE_BYPASS
             | if offers_aes(config) { FEATURE_AES } else { 0 }
             | if config.relay.uses { FEATURE_USES_RELAYS } else { 0 }

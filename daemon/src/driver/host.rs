@@ -37,6 +37,7 @@ use crate::mesh::MeshState;
 use crate::sites::SiteState;
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::coordinator::SharedCoordinator;
+use crate::state::definitions::DefinitionState;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::{HostFacts, offers_aes};
 use crate::state::limits::Limits;
@@ -46,6 +47,7 @@ use crate::state::settings::Settings;
 /// The parts that the driver reads and publishes to.
 #[derive(Debug)]
 pub(crate) struct DriverParts {
+    pub(crate) definitions: Arc<DefinitionState>,
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) edge: Arc<EdgeState>,
     pub(crate) events: EventLog,

@@ -6,6 +6,7 @@
 mod apply;
 mod changes;
 mod configured;
+mod definitions;
 mod echoes;
 mod endpoints;
 mod feeds;
@@ -78,6 +79,7 @@ struct IoState {
     neighbours: Option<Neighbours>,
     log: gossip_log::GossipLog,
     listeners: Listeners,
+    store: definitions::StoreLink,
     /// The requests that wait until the gates are in force.
     gate_requests: Vec<oneshot::Sender<Option<u64>>>,
     loop_reported_at: Option<Instant>,
@@ -156,6 +158,7 @@ impl Driver {
         let now = now();
         self.feeds.deliver(&self.parts, |input| self.director.handle_input(input, now.instant));
         let outputs = self.director.recompute(&mut self.gossip, &self.parts, now);
+        self.publish_definitions(now.instant);
         self.apply(outputs, now.instant);
         self.director.end_turn(now.instant, now.instant.elapsed());
         self.transmit();
@@ -191,6 +194,7 @@ impl Driver {
                 Chore::Probe => {
                     echoes::probe(&self.parts, &mut self.gossip, &mut self.director, |_| true);
                     shortfalls::report(&self.parts, &self.gossip);
+                    self.report_definitions();
                 }
                 Chore::CheckPaths => self.check_paths(),
                 Chore::ScanUnderlay => {

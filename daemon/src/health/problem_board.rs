@@ -39,6 +39,10 @@ pub(crate) enum Reporter {
     FlowLog,
     /// Entries that gossip cannot spread, or has not received.
     Gossip,
+    /// Definitions that were overwritten, or have not arrived.
+    Definitions,
+    /// Saving the definitions.
+    DefinitionFile,
     /// Public addresses and egress rules.
     Edge,
     /// Sites, and this host's proxy.

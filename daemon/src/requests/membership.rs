@@ -1,7 +1,5 @@
 //! Membership on a host that is a member: tokens, certificates, revocation, the authority's key, leaving.
 
-pub(super) mod clock_skew;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,7 @@
 //! Dispatches requests from the control socket to their handlers.
 
 mod change;
+mod definitions;
 mod endpoints;
 mod health;
 mod kubernetes;
@@ -15,6 +16,7 @@ mod services;
 mod trace;
 mod traffic;
 mod wiring;
+mod writing;
 
 use std::sync::Arc;
 
@@ -31,6 +33,7 @@ use crate::coordinator::CoordinatorTask;
 use crate::health::events::EventLog;
 use crate::process::upgrades::Upgrades;
 use crate::requests::change::ConfigRequests;
+use crate::requests::definitions::DefinitionRequests;
 use crate::requests::endpoints::EndpointRequests;
 use crate::requests::endpoints::dns::DnsRequests;
 use crate::requests::endpoints::engines::EngineRequests;
@@ -54,6 +57,7 @@ use crate::requests::trace::Tracer;
 use crate::requests::traffic::capture::CaptureRequests;
 use crate::requests::traffic::flows::FlowRequests;
 use crate::requests::traffic::queries::MemberQueries;
+use crate::requests::writing::DefinitionSaver;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 use traffic::capture::Reading;
@@ -69,6 +73,8 @@ pub(crate) struct Api {
     pub(crate) captures: Arc<CaptureRequests>,
     pub(crate) cluster_requests: Arc<ClusterPolicyRequests>,
     pub(crate) configuration: Arc<ConfigRequests>,
+    definition_requests: Arc<DefinitionRequests>,
+    pub(crate) definition_saver: Arc<DefinitionSaver>,
     pub(crate) edge_requests: Arc<EdgeRequests>,
     pub(crate) endpoint_requests: Arc<EndpointRequests>,
     pub(crate) engine_requests: Arc<EngineRequests>,
@@ -166,6 +172,7 @@ impl Backend for Api {
             Request::AddressList => self.endpoint_requests.address_list().await,
             Request::Nat(request) => self.ports.nat(request).await,
             Request::Dns(request) => self.name_requests.dns(request).await,
+            Request::Definition(request) => self.definition_requests.handle(request).await,
             Request::Service(request) => self.service_requests.service(request).await,
             Request::Edge(request) => self.edge_requests.handle(request).await,
             Request::Site(request) => self.site_requests.site(request).await,

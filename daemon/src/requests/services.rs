@@ -25,9 +25,9 @@ use crate::discovery::services::{Actor, Attachment, Origin, Registry, RegistryEr
 use crate::health::events::EventLog;
 use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
-use crate::requests::membership::clock_skew::check_clocks;
 use crate::requests::peers::ask::Prober;
 use crate::requests::services::edge::EdgeRequests;
+use crate::requests::writing::clock_skew::check_clocks;
 use crate::requests::{done, not_found};
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;

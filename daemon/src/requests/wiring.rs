@@ -23,6 +23,7 @@ use crate::mesh::MeshState;
 use crate::process::upgrades::Upgrades;
 use crate::requests::Api;
 use crate::requests::change::ConfigRequests;
+use crate::requests::definitions::DefinitionRequests;
 use crate::requests::endpoints::EndpointRequests;
 use crate::requests::endpoints::dns::DnsRequests;
 use crate::requests::endpoints::networks::NetworkRequests;
@@ -50,10 +51,12 @@ use crate::requests::trace::Tracer;
 use crate::requests::traffic::capture::CaptureRequests;
 use crate::requests::traffic::flows::FlowRequests;
 use crate::requests::traffic::queries::MemberQueries;
+use crate::requests::writing::{Area, DefinitionSaver, DefinitionWriter};
 use crate::requests::{MetricsPage, ServiceRequests};
 use crate::sites::SiteState;
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::coordinator::SharedCoordinator;
+use crate::state::definitions::DefinitionState;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::limits::Limits;
@@ -72,6 +75,7 @@ pub(crate) struct Parts {
     pub(crate) policy_state: Arc<ClusterPolicy>,
     pub(crate) service_state: Arc<ServiceState>,
     pub(crate) name_state: Arc<NameState>,
+    pub(crate) definitions: Arc<DefinitionState>,
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) peer_table: Arc<PeerTable>,
     pub(crate) problem_board: Arc<ProblemBoard>,
@@ -100,6 +104,7 @@ impl Api {
     /// Makes the handlers.
     pub(crate) fn new(parts: &Parts) -> Self {
         let Parts {
+            definitions,
             director,
             edge,
             events,
@@ -128,6 +133,9 @@ impl Api {
         let peer_report = handler! { PeerReport: gossip_view, host_facts, packet_path, peer_table, settings };
         let prober = handler! { Prober:
             director, gossip_view, host_facts, packet_path, peer_table, settings, peer_report
+        };
+        let writer = handler! { DefinitionWriter:
+            definitions, director, prober, service_state; queue: Arc::default()
         };
         let configuration = handler! { ConfigRequests:
             director, gossip_view, host_facts, packet_path, plumbing, policy_state, settings, layer_editor
@@ -185,6 +193,7 @@ impl Api {
             link: ProxyLink::new(ProxyKind::Sites, coordinator), defining: tokio::sync::Mutex::new(()),
             lookups: Arc::new(tokio::sync::Semaphore::new(8))
         };
+        let areas: Vec<Arc<dyn Area>> = vec![];
         let tracer = handler! { Tracer:
             containers, edge, director, gossip_view, host_facts, kubernetes, packet_path, peer_table, plumbing,
             settings, sites, peer_report, service_requests
@@ -210,6 +219,8 @@ impl Api {
             captures,
             cluster_requests,
             configuration,
+            definition_requests: handler! { DefinitionRequests: areas, director, writer },
+            definition_saver: handler! { DefinitionSaver: definitions, director, problem_board },
             edge_requests,
             endpoint_requests,
             engine_requests,

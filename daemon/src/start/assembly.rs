@@ -57,6 +57,7 @@ use crate::process::errors::{internal, key_remedy, plumbing_error};
 use crate::requests::{Api, Parts};
 use crate::sites::SiteState;
 use crate::state::cluster_policy::restore_policy;
+use crate::state::definitions::DefinitionState;
 use crate::state::fast_path::Offloader;
 use crate::state::host_facts::plumbing_config;
 use crate::state::limits::Limits;
@@ -176,6 +177,8 @@ pub(super) async fn assemble_member(
     ports.grow(&config, run.map_or(workers, |run| workers.min(run.workers.into())), &process.descriptors)?;
     let (queue, found) = (&ports.queues[0], ports.found);
 
+    let cluster = cluster_id(&config.overlay.cluster);
+    let definitions = DefinitionState::open(process.store.directory(), cluster).map_err(|error| error.to_api())?;
     let saved_policy = membership.as_ref().map(|membership| membership.cluster_policy.clone()).unwrap_or_default();
     let policy = restore_policy(saved_policy, Instant::now());
     let events = process.events.clone();
@@ -220,6 +223,7 @@ pub(super) async fn assemble_member(
         sites,
         rule_names: RuleNames::open(process.store.directory()).map_err(|error| error.to_api())?,
         edge: EdgeState::open(process.store.directory()).map_err(|error| error.to_api())?,
+        definitions,
         events,
         plumbing: plumbing.clone(),
         kubernetes,
@@ -515,6 +519,7 @@ fn gossip(
         enter(&mut gossip, membership, is_issuer, now)?;
         publish(&parts.member_state, &gossip);
     }
+    gossip.load_definitions(&parts.definitions.current(), now);
     gossip.announce(announcements(&config), now).map_err(refused)?;
     if let Err(error) = gossip.publish_networks(&parts.plumbing.own_networks(), now) {
         tracing::error!(cause = %error, "the networks of this host cannot be announced");
@@ -530,6 +535,7 @@ fn driver(
     (gossip, director): (Gossip, Option<SavedDirector>),
 ) -> Result<Driver, ApiError> {
     let parts = DriverParts {
+        definitions: parts.definitions.clone(),
         director: parts.director.clone(),
         edge: parts.edge.clone(),
         events: parts.events.clone(),

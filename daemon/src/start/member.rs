@@ -162,6 +162,7 @@ async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<(
         learned_file(&parts).finish(&parts.packet_path.shared.learned, &parts.events).await;
     }
     if has_left {
+        parts.definitions.erase().await;
         parts.edge.erase();
         parts.sites.erase();
         parts.policy_state.names.erase();

@@ -31,6 +31,7 @@ use crate::requests::Parts;
 use crate::sites::SiteState;
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::coordinator::SharedCoordinator;
+use crate::state::definitions::DefinitionState;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::limits::Limits;
@@ -53,6 +54,7 @@ pub(super) struct Ingredients {
     pub(super) registry: Arc<Registry>,
     pub(super) changes: mpsc::Sender<Change>,
     pub(super) limits: Limits,
+    pub(super) definitions: DefinitionState,
     pub(super) edge: EdgeState,
     pub(super) sites: SiteState,
     pub(super) rule_names: RuleNames,
@@ -79,6 +81,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
         registry,
         changes,
         limits,
+        definitions,
         edge,
         sites,
         rule_names,
@@ -147,6 +150,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
         peer_table: Arc::default(),
         problem_board: Arc::default(),
         limits: Arc::new(limits),
+        definitions: Arc::new(definitions),
         edge: Arc::new(edge),
         sites: Arc::new(sites),
         mesh: Arc::new(mesh),

@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster_policy;
 pub(crate) mod coordinator;
+pub(crate) mod definitions;
 pub(crate) mod fast_path;
 pub mod gossip_view;
 pub mod host_facts;

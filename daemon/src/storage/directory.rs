@@ -163,7 +163,7 @@ impl StateDir {
     }
 
     /// The path of a file in it, for messages.
-    pub(super) fn file(&self, name: &str) -> PathBuf {
+    pub(crate) fn file(&self, name: &str) -> PathBuf {
         if name.is_empty() { self.path.clone() } else { self.path.join(name) }
     }
 

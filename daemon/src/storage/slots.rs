@@ -23,8 +23,8 @@ const HASH_BYTES: usize = 32;
 /// Magic, version, generation, length.
 const HASHED_HEAD_BYTES: usize = 22;
 const HEAD_BYTES: usize = HASHED_HEAD_BYTES + HASH_BYTES;
-/// The largest file read, in bytes: a thousand members with their certificates take less than 1 MiB.
-const MAX_BYTES: u64 = 16 << 20;
+/// The largest file read, in bytes: the definitions take at most 96 MiB.
+const MAX_BYTES: u64 = 128 << 20;
 
 enum Slot {
     Absent,

@@ -6,6 +6,7 @@ pub mod call;
 mod capture;
 mod container;
 mod custody;
+mod definition;
 mod dns;
 mod edge;
 mod endpoint;
@@ -39,6 +40,10 @@ pub use capture::{CaptureRequest, CaptureVerdict, Captured, CapturedPacket, MAX_
 pub use container::{ContainerEnds, ContainerMatch, display_name, short_id};
 pub use custody::{
     Contact, CustodyRequest, CustodyResponse, Ledger, LedgerNode, Lending, NodeFacts, NodeMembership, NodeStanding,
+};
+pub use definition::{
+    Base, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, DefinitionInfo, DefinitionList,
+    DefinitionRequest, LostVersion, NetworkDefinition, VersionSummary,
 };
 pub use dns::{DnsRequest, DnsStatus};
 pub use edge::{EdgeAddress, EdgePart, EdgeReport, EdgeRequest, EgressInfo};

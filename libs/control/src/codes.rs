@@ -96,6 +96,8 @@ codes! {
         "Use the matching `list` command.";
     Conflict "CONFLICT" CONFLICT "The change conflicts with another setting."
         "Remove one of the two.";
+    Stale "STALE" CONFLICT "Another command changed the same definition meanwhile."
+        "Run the command again.";
     RestartNeeded "RESTART_NEEDED" CONFLICT "These changes cannot be reloaded."
         "Run `overlayctl upgrade`, restart the daemon, or undo them.";
     ReadOnly "READ_ONLY" CONFLICT "The configuration file sets this."

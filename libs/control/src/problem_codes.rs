@@ -106,6 +106,15 @@ problem_codes! {
     Clock "CLOCK" Host Flows
         "Yes, but an issuer cannot admit hosts."
         "Set the clock, or [renew the certificates](../guide/operations.md#other-failures).";
+    DefinitionLocal "DEFINITION_LOCAL" Host Flows
+        "Yes, but this host follows a definition that the others do not have."
+        "Run `overlayctl changes lost` here.";
+    DefinitionLost "DEFINITION_LOST" Host Flows
+        "Yes, but a change was overwritten by one that did not know of it."
+        "Run `overlayctl changes lost`, then restore or accept it.";
+    DefinitionsBehind "DEFINITIONS_BEHIND" Host MayStop
+        "Yes, by the definitions that this host had before."
+        "Run `overlayctl doctor`, and check the certificates with `overlayctl cert list`.";
     Dns "DNS" Host MayStop
         "Yes, but DNS is down here."
         "See the message, or restart the daemon.";

@@ -10,6 +10,7 @@
 
 mod agenda;
 pub mod coordinator;
+pub mod definitions;
 mod director;
 mod edge;
 pub mod elections;

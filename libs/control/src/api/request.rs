@@ -11,6 +11,7 @@ use super::address::{AddressBook, HeldAddress};
 use super::answer::{Done, Flows, Killed, PingStarted, Ready};
 use super::capture::{CaptureRequest, Captured};
 use super::custody::CustodyResponse;
+use super::definition::{ChangeReport, DefinitionList, DefinitionRequest, LostVersion};
 use super::dns::{DnsRequest, DnsStatus};
 use super::edge::{EdgeReport, EdgeRequest};
 use super::endpoint::{EndpointInfo, EndpointLease, EndpointRequest, LabelChange};
@@ -191,6 +192,8 @@ requests! {
         Nat(request: NatRequest) => changes: request.is_change(),
         /// Names of containers.
         Dns(request: DnsRequest) => changes: request.is_change(),
+        /// The cluster's definitions of every kind.
+        Definition(request: DefinitionRequest) => changes: request.is_change(),
         /// Services.
         Service(request: ServiceRequest) => changes: request.is_change(),
         /// Public addresses and egress rules.
@@ -284,6 +287,12 @@ requests! {
         PublishedPorts(Vec<PublishedPort>),
         /// The server of names.
         Dns(DnsStatus),
+        /// Definitions.
+        Definitions(DefinitionList),
+        /// The effect of changes to them.
+        DefinitionChanges(ChangeReport),
+        /// Their lost versions.
+        LostVersions(Vec<LostVersion>),
         /// Services, checks, choices.
         Service(Box<ServiceResponse>),
         /// Public addresses and egress rules.

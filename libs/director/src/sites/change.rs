@@ -12,6 +12,7 @@ use overlay_wire::gossip::sites::{EntryKey, Subject, Trial, Version};
 
 use super::definitions::Outline;
 use super::{SiteBook, Surroundings, exposure};
+pub use crate::definitions::Verdict;
 
 /// The most bytes of all definitions together. Three hosts publish them all, and every host stores those copies.
 const MAX_BYTES: usize = 4 << 20;
@@ -20,15 +21,6 @@ const ENTRY_BYTES: usize = 64;
 /// The shortest and the longest trial, in milliseconds.
 const TRIAL_MS: (u64, u64) = (1000, 24 * 3600 * 1000);
 const UNCHANGED: &str = "nothing was changed";
-
-/// The end of all trials.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
-    /// The changes stay.
-    Confirm,
-    /// They are taken back.
-    Rollback,
-}
 
 /// The versions to write for a request.
 #[derive(Debug, Default)]

@@ -1,0 +1,161 @@
+//! Requests about definitions of every kind: reading, changing, trials and lost versions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use overlay_control::api::{
+    Base, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionInfo, DefinitionList, DefinitionRequest,
+    Done, LostVersion, Response, VersionSummary,
+};
+use overlay_control::{ApiError, Timestamp};
+use overlay_director::definitions::{Review, Verdict};
+use overlay_routing::definitions::{Definitions, Edit, Entry};
+use overlay_wire::definition::{Key, VersionId};
+
+use crate::changes::director_handle::{Change, DirectorHandle, StoreRequest};
+use crate::process::clock::unix_ms;
+use crate::requests::writing::{Area, DefinitionWriter};
+use crate::requests::{done, not_found};
+
+#[derive(Debug)]
+pub(crate) struct DefinitionRequests {
+    pub(crate) areas: Vec<Arc<dyn Area>>,
+    pub(crate) director: Arc<DirectorHandle>,
+    pub(crate) writer: Arc<DefinitionWriter>,
+}
+
+impl DefinitionRequests {
+    pub(crate) async fn handle(&self, request: DefinitionRequest) -> Result<Response, ApiError> {
+        let areas = self.areas();
+        let reply = |answer: Done| done(answer.changed, answer.notes);
+
+        match request {
+            DefinitionRequest::Read { only } => Ok(Response::Definitions(self.read(only))),
+            DefinitionRequest::Check(changes) => {
+                let Review { edits, faults, notes } =
+                    DefinitionWriter::review(&areas, &self.writer.current(), changes).await?;
+                let changed = edits.iter().map(|edit| edit.key().clone()).collect();
+                Ok(Response::DefinitionChanges(ChangeReport { changed, faults, notes }))
+            }
+            DefinitionRequest::Write(changes) => {
+                self.writer.write(&areas, changes).await.map(Response::DefinitionChanges)
+            }
+            DefinitionRequest::Confirm => self.writer.end_trials(&areas, Verdict::Confirm).await.map(reply),
+            DefinitionRequest::Rollback => self.writer.end_trials(&areas, Verdict::Rollback).await.map(reply),
+            DefinitionRequest::Lost => self.lost().await.map(Response::LostVersions),
+            DefinitionRequest::Accept { versions } => self.accept(versions.into_iter().collect()).await.map(reply),
+            DefinitionRequest::Restore { versions } => self.restore(versions.into_iter().collect()).await.map(reply),
+        }
+    }
+
+    fn read(&self, only: Option<Vec<Key>>) -> DefinitionList {
+        let current = self.writer.current();
+        let now_ms = unix_ms();
+        let mut texts = BTreeMap::new();
+        let mut notes = Vec::new();
+
+        if let Some(keys) = only {
+            let keys: BTreeSet<Key> = keys.into_iter().collect();
+            for entry in keys.iter().filter_map(|key| current.current(key)) {
+                texts.extend(self.plain_text(entry).map(|text| (entry.key().clone(), text)));
+            }
+        } else {
+            for area in &self.areas {
+                texts.extend(area.export(&current, now_ms));
+                notes.extend(area.export_notes(&current, now_ms));
+            }
+        }
+
+        let definitions = texts.into_iter().map(|(key, text)| {
+            let base = current.current(&key).map_or(Base::Absent, |entry| Base::Version(entry.id()));
+            DefinitionInfo { key, text, base }
+        });
+        DefinitionList { definitions: definitions.collect(), notes }
+    }
+
+    async fn lost(&self) -> Result<Vec<LostVersion>, ApiError> {
+        let unconfirmed = self.unconfirmed().await?;
+        let current = self.writer.current();
+
+        let describe = |entry: &Arc<Entry>| {
+            let winner = current.current(entry.key()).filter(|winner| winner.id() != entry.id());
+            LostVersion {
+                key: entry.key().clone(),
+                lost: self.summary(entry),
+                overwritten_by: winner.map(|winner| self.summary(winner)),
+            }
+        };
+        Ok(current.lost(unix_ms()).chain(&unconfirmed).map(describe).collect())
+    }
+
+    /// Accepts losses. Dropping a version that only this host has needs no right in the cluster.
+    async fn accept(&self, mut versions: BTreeSet<VersionId>) -> Result<Done, ApiError> {
+        let mut local = self.unconfirmed().await?;
+        local.retain(|entry| versions.remove(&entry.id()));
+        let mut answer = Done { changed: !local.is_empty(), notes: Vec::new() };
+
+        if !versions.is_empty() {
+            let transaction = self.writer.begin().await?;
+            let edits = find_lost(&transaction.current, versions)?.iter().map(|entry| dismissal(entry)).collect();
+            answer = self.writer.commit(transaction, &[], Review { edits, ..Review::default() }).await?.into_done()?;
+        }
+
+        let keys = local.iter().map(|entry| entry.key().clone()).collect();
+        self.director.call(|done| Change::Definitions(StoreRequest::Discard(keys, done))).await?;
+        Ok(answer)
+    }
+
+    /// Writes lost versions again. They pass the same checks as any change.
+    async fn restore(&self, versions: BTreeSet<VersionId>) -> Result<Done, ApiError> {
+        let areas = self.areas();
+        let transaction = self.writer.begin().await?;
+        let lost = find_lost(&transaction.current, versions)?;
+
+        let changes = lost.iter().map(|entry| DefinitionChange {
+            key: entry.key().clone(),
+            base: Base::Any,
+            text: self.plain_text(entry),
+        });
+        let request = ChangeSet { changes: changes.collect(), trial_ms: None, source: ChangeSource::File };
+        let mut review = DefinitionWriter::review(&areas, &transaction.current, request).await?;
+        review.edits.extend(lost.iter().map(|entry| dismissal(entry)));
+
+        self.writer.commit(transaction, &areas, review).await?.into_done()
+    }
+
+    async fn unconfirmed(&self) -> Result<Vec<Arc<Entry>>, ApiError> {
+        self.director.call(|done| Change::Definitions(StoreRequest::Unconfirmed(done))).await
+    }
+
+    fn summary(&self, entry: &Entry) -> VersionSummary {
+        VersionSummary {
+            id: entry.id(),
+            author: entry.version().author.name.clone(),
+            written: Timestamp::from_unix_ms(entry.version().at_ms),
+            text: self.plain_text(entry),
+        }
+    }
+
+    fn plain_text(&self, entry: &Entry) -> Option<String> {
+        match self.areas.iter().find(|area| area.kinds().contains(&entry.key().kind)) {
+            Some(area) => area.plain_text(entry, unix_ms()),
+            None => entry.text_at(unix_ms()).map(str::to_owned),
+        }
+    }
+
+    fn areas(&self) -> Vec<&dyn Area> {
+        self.areas.iter().map(Arc::as_ref).collect()
+    }
+}
+
+fn find_lost(current: &Definitions, mut versions: BTreeSet<VersionId>) -> Result<Vec<Arc<Entry>>, ApiError> {
+    let found = current.lost(unix_ms()).filter(|entry| versions.remove(&entry.id())).cloned().collect();
+    match versions.first() {
+        Some(unknown) => Err(not_found("overwritten version", &unknown.to_string(), "overlayctl changes lost")),
+        None => Ok(found),
+    }
+}
+
+fn dismissal(entry: &Entry) -> Edit {
+    Edit::Dismiss { key: entry.key().clone(), version: entry.id() }
+}

@@ -1,0 +1,50 @@
+//! The interface between the shared handling of definitions and the code that knows what some kinds of them mean.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::pin::Pin;
+
+use overlay_control::ApiError;
+use overlay_director::definitions::{Proposal, Review, Verdict, end_trials};
+use overlay_routing::definitions::{Definitions, Entry};
+use overlay_wire::definition::{Key, Kind};
+
+/// The future of an asynchronous method of [`Area`].
+pub(crate) type AreaFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, ApiError>> + Send + 'a>>;
+
+/// The code that is responsible for some kinds of definition.
+pub(crate) trait Area: Debug + Send + Sync {
+    fn kinds(&self) -> &'static [Kind];
+
+    /// Checks the proposal's changes of its kinds against the state after the whole proposal, and names every mistake.
+    /// It changes nothing.
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review>;
+
+    /// Waits until committed changes of its kinds are in force on this host, and returns notes about them.
+    fn settle<'a>(&'a self, _changed: &'a [Key]) -> AreaFuture<'a, Vec<String>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    /// Returns the edits that end its running trials.
+    fn end_trials<'a>(&'a self, current: &'a Definitions, verdict: Verdict, now_ms: u64) -> AreaFuture<'a, Review> {
+        Box::pin(async move {
+            Ok(Review { edits: end_trials(current, self.kinds(), verdict, now_ms), ..Review::default() })
+        })
+    }
+
+    /// Returns a version's text in the plain form that requests use, or `None` for a removal.
+    fn plain_text(&self, entry: &Entry, now_ms: u64) -> Option<String> {
+        entry.text_at(now_ms).map(str::to_owned)
+    }
+
+    /// Returns the plain texts of all its definitions that belong in the cluster's file.
+    fn export(&self, current: &Definitions, now_ms: u64) -> BTreeMap<Key, String> {
+        let entries = self.kinds().iter().flat_map(|kind| current.of_kind(*kind));
+        entries.filter_map(|entry| Some((entry.key().clone(), self.plain_text(entry, now_ms)?))).collect()
+    }
+
+    /// Returns remarks about anything that [`Self::export`] leaves out.
+    fn export_notes(&self, _current: &Definitions, _now_ms: u64) -> Vec<String> {
+        Vec::new()
+    }
+}

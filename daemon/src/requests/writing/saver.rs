@@ -1,0 +1,67 @@
+//! The task that saves the definitions that arrive from members.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_control::api::Problem;
+use overlay_control::{ApiError, ProblemCode};
+use tokio::sync::watch;
+
+use crate::changes::director_handle::{Change, DirectorHandle, StoreRequest};
+use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::state::definitions::{DefinitionState, Snapshot};
+
+/// The pause after a failed write.
+const RETRY: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub(crate) struct DefinitionSaver {
+    pub(crate) definitions: Arc<DefinitionState>,
+    pub(crate) director: Arc<DirectorHandle>,
+    pub(crate) problem_board: Arc<ProblemBoard>,
+}
+
+impl DefinitionSaver {
+    /// Saves after every change, and once more when `stop` is set.
+    pub(crate) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
+        let mut changes = self.definitions.latest.subscribe();
+        let mut is_stopping = false;
+
+        loop {
+            let file = self.definitions.lock_file().await;
+            let Snapshot { definitions, generation } = changes.borrow_and_update().clone();
+            let failure = file.save(definitions).await.err();
+            self.report(failure.as_ref());
+            if is_stopping {
+                return;
+            }
+
+            let news =
+                if failure.is_none() { StoreRequest::Saved(generation) } else { StoreRequest::Unsaved(generation) };
+            // The driver may have ended.
+            let _ = self.director.changes.send(Change::Definitions(news)).await;
+
+            tokio::select! {
+                _ = stop.changed() => is_stopping = true,
+                _ = changes.changed() => {}
+                () = tokio::time::sleep(RETRY), if failure.is_some() => {}
+            }
+        }
+    }
+
+    fn report(&self, failure: Option<&ApiError>) {
+        let problem = failure.map(|error| Problem {
+            code: ProblemCode::StateNotSaved.into(),
+            what: "the cluster's definitions cannot be saved, so this host would restart with older ones".to_owned(),
+            why: error.why.clone(),
+            next: error.next.clone(),
+        });
+
+        let before = self.problem_board.set(Reporter::DefinitionFile, problem);
+        if before.is_empty()
+            && let Some(error) = failure
+        {
+            tracing::warn!(cause = %error.why, "the definitions are in force but not saved yet");
+        }
+    }
+}

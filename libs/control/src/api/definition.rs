@@ -1,0 +1,192 @@
+//! The cluster's definitions of every kind, as `overlayctl` reads and changes them.
+//!
+//! Texts are in their *plain* form, which has only what an administrator wrote:
+//!
+//! | Kind | Name | Text |
+//! | --- | --- | --- |
+//! | Policy | Empty | The rules |
+//! | Network | The network | [`NetworkDefinition`] as JSON |
+//! | Service | The service | [`overlay_wire::service::Definition`] as JSON |
+//! | Public address | The service | [`overlay_wire::edge::Public`] as JSON |
+//! | Egress | The rule | The content of [`overlay_wire::edge::EdgeDefinition::Egress`] as JSON |
+//! | Grant | `PREFIX to HOST` | `{}` |
+//! | The kinds of sites and the mesh | As in their file | Their table as JSON |
+
+use overlay_wire::Prefix;
+use overlay_wire::definition::{Key, VersionId};
+use overlay_wire::gossip::NetworkMode;
+use serde::{Deserialize, Serialize};
+
+use super::answer::Done;
+use super::error::ApiError;
+use super::request_table::requests;
+use crate::time::Timestamp;
+
+requests! {
+    /// Requests about definitions.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum DefinitionRequest, mod calls {
+        /// The definitions in force.
+        Read {
+            /// Only these.
+            only: Option<Vec<Key>>,
+        } => changes: false; answer: DefinitionList,
+        /// The effect that changes would have. It needs no right in the cluster.
+        Check(request: ChangeSet) => changes: false; answer: ChangeReport,
+        /// Makes all of these changes, or none.
+        Write(request: ChangeSet) => changes: true; answer: ChangeReport,
+        /// Keeps all changes on trial.
+        Confirm => changes: true; answer: Done,
+        /// Takes them back now.
+        Rollback => changes: true; answer: Done,
+        /// The versions that the cluster has lost.
+        Lost => changes: false; answer: Vec<LostVersion>,
+        /// Accepts the loss of versions.
+        Accept {
+            /// The versions.
+            versions: Vec<VersionId>,
+        } => changes: true; answer: Done,
+        /// Puts lost versions back in force.
+        Restore {
+            /// The versions, at most one of each definition.
+            versions: Vec<VersionId>,
+        } => changes: true; answer: Done,
+    }
+}
+
+/// The definitions in force.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DefinitionList {
+    /// The definitions, by key.
+    pub definitions: Vec<DefinitionInfo>,
+    /// Remarks about anything that a full list leaves out.
+    pub notes: Vec<String>,
+}
+
+/// A definition in force.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DefinitionInfo {
+    /// Its kind and name.
+    pub key: Key,
+    /// Its text.
+    pub text: String,
+    /// The base for a change of it.
+    pub base: Base,
+}
+
+/// The state of a definition that a change was made from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Base {
+    /// The change replaces whatever is in force.
+    Any,
+    /// There was no such definition.
+    Absent,
+    /// This version was in force.
+    Version(VersionId),
+}
+
+/// Changes that belong together.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeSet {
+    /// The changes. If the base of one is outdated, the request fails with `STALE`.
+    pub changes: Vec<DefinitionChange>,
+    /// The time after which they are taken back unless confirmed, in milliseconds.
+    pub trial_ms: Option<u64>,
+    /// The source of the texts.
+    pub source: ChangeSource,
+}
+
+/// The source of changed texts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ChangeSource {
+    /// A command for one kind. The daemon may complete a text from the present state, as with the hosts of a new site.
+    #[default]
+    Command,
+    /// The cluster's file, or a restored version. Texts count as they are, and a host that is missing only causes a note.
+    File,
+}
+
+/// A new text for a definition.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DefinitionChange {
+    /// Its kind and name.
+    pub key: Key,
+    /// The state that the change was made from.
+    pub base: Base,
+    /// The text; `None` for a removal.
+    pub text: Option<String>,
+}
+
+/// The effect of a [`ChangeSet`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeReport {
+    /// The definitions that change.
+    pub changed: Vec<Key>,
+    /// The mistakes. If there are any, nothing was changed.
+    pub faults: Vec<DefinitionFault>,
+    /// Messages for the user, including the hosts that were not reached.
+    pub notes: Vec<String>,
+}
+
+impl ChangeReport {
+    /// Converts it to the answer of an ordinary command.
+    ///
+    /// # Errors
+    /// With its first fault.
+    pub fn into_done(self) -> Result<Done, ApiError> {
+        match self.faults.into_iter().next() {
+            Some(fault) => Err(fault.error),
+            None => Ok(Done { changed: !self.changed.is_empty(), notes: self.notes }),
+        }
+    }
+}
+
+/// A mistake in one definition.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DefinitionFault {
+    /// The definition.
+    pub key: Key,
+    /// The key inside it, such as `hosts`, if the mistake has one.
+    pub field: Option<String>,
+    /// The refusal.
+    pub error: ApiError,
+}
+
+/// A version that the cluster has lost.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostVersion {
+    /// The definition.
+    pub key: Key,
+    /// The lost version.
+    pub lost: VersionSummary,
+    /// The version that overwrote it. Without one, it is still in force on this host, but the other members do not accept it.
+    pub overwritten_by: Option<VersionSummary>,
+}
+
+/// One version of a definition.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VersionSummary {
+    /// Its id.
+    pub id: VersionId,
+    /// The host on which it was written.
+    pub author: String,
+    /// The time of writing.
+    pub written: Timestamp,
+    /// Its text; `None` for a removal.
+    pub text: Option<String>,
+}
+
+/// The options of a network that an administrator has defined.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NetworkDefinition {
+    /// The way in which its containers are linked.
+    pub mode: NetworkMode,
+    /// Whether there is no way to the outside.
+    pub internal: bool,
+    /// The ranges that its blocks must lie in, if any.
+    pub pool: Vec<Prefix>,
+}

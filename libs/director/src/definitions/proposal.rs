@@ -1,0 +1,164 @@
+//! Proposed changes, and their review by the code of each kind.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use overlay_control::api::{ChangeSet, ChangeSource, DefinitionFault};
+use overlay_control::{ApiError, Code};
+use overlay_routing::definitions::{Definitions, Edit, EditError};
+use overlay_wire::definition::{Content, Key, Kind, Trial};
+
+/// The length of a trial, in milliseconds.
+const TRIAL_MS: RangeInclusive<u64> = 1000..=24 * 3600 * 1000;
+const UNCHANGED: &str = "nothing was changed";
+
+/// Changes that are to be made together.
+#[derive(Debug, Clone)]
+pub struct Proposal {
+    /// The definitions in force.
+    pub current: Definitions,
+    /// The new texts in their plain form; `None` for a removal.
+    pub changes: BTreeMap<Key, Option<String>>,
+    /// The length of their trial, in milliseconds.
+    pub trial_ms: Option<u64>,
+    /// The source of the texts.
+    pub source: ChangeSource,
+    /// The present, in Unix milliseconds.
+    pub now_ms: u64,
+}
+
+impl Proposal {
+    /// Creates the proposal for a request. The bases of its changes are not checked.
+    ///
+    /// # Errors
+    /// When the trial is too short or too long, or a definition is named twice.
+    pub fn new(current: Definitions, request: ChangeSet, now_ms: u64) -> Result<Self, ApiError> {
+        if request.trial_ms.is_some_and(|trial_ms| !TRIAL_MS.contains(&trial_ms)) {
+            let why = "a trial lasts from 1 second to 24 hours";
+            return Err(ApiError::new(Code::Invalid, UNCHANGED, why, "give --confirm such a time"));
+        }
+
+        let mut changes = BTreeMap::new();
+        for change in request.changes {
+            if changes.insert(change.key.clone(), change.text).is_some() {
+                let why = format!("the request has {} twice", change.key);
+                return Err(ApiError::new(Code::Invalid, UNCHANGED, why, "leave one out"));
+            }
+        }
+        Ok(Self { current, changes, trial_ms: request.trial_ms, source: request.source, now_ms })
+    }
+
+    /// Returns the changes of one kind.
+    pub fn of_kind(&self, kind: Kind) -> impl Iterator<Item = (&Key, Option<&str>)> {
+        let changes = self.changes.range(Key::new(kind, "")..).take_while(move |(key, _)| key.kind == kind);
+        changes.map(|(key, text)| (key, text.as_deref()))
+    }
+
+    /// Returns the texts of one kind by name, as they would be afterwards.
+    #[must_use]
+    pub fn outcome(&self, kind: Kind) -> BTreeMap<&str, &str> {
+        let kept = self.current.of_kind(kind).filter(|entry| !self.changes.contains_key(entry.key()));
+        let all = kept.map(|entry| (entry.key(), entry.text_at(self.now_ms))).chain(self.of_kind(kind));
+        all.filter_map(|(key, text)| Some((key.name.as_str(), text?))).collect()
+    }
+
+    /// Returns the edit that stores a text with this proposal's trial, unless that is no change.
+    ///
+    /// Writing the text on trial again without a trial confirms it. A second trial goes back to the text before both.
+    #[must_use]
+    pub fn edit(&self, key: &Key, text: Option<String>) -> Option<Edit> {
+        let current = self.current.current(key);
+        let current_text = self.current.text(key, self.now_ms);
+        let running = current.and_then(|entry| entry.version().content.trial_at(self.now_ms));
+        if text.as_deref() == current_text && (running.is_none() || self.trial_ms.is_some()) {
+            return None;
+        }
+
+        let before = running.map_or(current_text, |trial| trial.before.as_deref());
+        let trial =
+            self.trial_ms.map(|trial_ms| Trial { until_ms: self.now_ms + trial_ms, before: before.map(str::to_owned) });
+        Some(Edit::Write { key: key.clone(), base: current.map(|entry| entry.id()), content: Content { text, trial } })
+    }
+}
+
+/// The findings about a proposal.
+#[derive(Debug, Default)]
+pub struct Review {
+    /// The edits that carry it out.
+    pub edits: Vec<Edit>,
+    /// Its mistakes. If there are any, no edit is made.
+    pub faults: Vec<DefinitionFault>,
+    /// Messages for the user.
+    pub notes: Vec<String>,
+}
+
+impl Review {
+    /// Records a mistake in a definition, or in one of its fields.
+    pub fn refuse(&mut self, key: &Key, field: Option<&str>, error: ApiError) {
+        self.faults.push(DefinitionFault { key: key.clone(), field: field.map(str::to_owned), error });
+    }
+
+    /// Adds the findings about other kinds.
+    pub fn append(&mut self, other: Self) {
+        self.edits.extend(other.edits);
+        self.faults.extend(other.faults);
+        self.notes.extend(other.notes);
+    }
+}
+
+/// The end of all trials.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// The changes stay.
+    Confirm,
+    /// They are taken back.
+    Rollback,
+}
+
+/// Returns the edits that end the running trials of these kinds.
+#[must_use]
+pub fn end_trials(definitions: &Definitions, kinds: &[Kind], verdict: Verdict, now_ms: u64) -> Vec<Edit> {
+    let mut edits = Vec::new();
+    for entry in kinds.iter().flat_map(|kind| definitions.of_kind(*kind)) {
+        let content = &entry.version().content;
+        let Some(trial) = content.trial_at(now_ms) else { continue };
+
+        let text = match verdict {
+            Verdict::Confirm => content.text.clone(),
+            Verdict::Rollback => trial.before.clone(),
+        };
+        edits.push(Edit::Write {
+            key: entry.key().clone(),
+            base: Some(entry.id()),
+            content: Content { text, trial: None },
+        });
+    }
+    edits
+}
+
+/// Explains why the store has refused edits.
+#[must_use]
+pub fn refusal(error: &EditError) -> ApiError {
+    let why = error.to_string();
+    match error {
+        EditError::NoRight(_) => no_right(),
+        EditError::Stale(_) => ApiError::new(Code::Stale, UNCHANGED, why, "run the command again"),
+        EditError::TooLarge(_) => {
+            ApiError::new(Code::Invalid, UNCHANGED, why, "shorten it; see docs/reference/limits.md")
+        }
+        EditError::Full { .. } => {
+            ApiError::new(Code::Busy, UNCHANGED, why, "remove some; `overlayctl export` shows them")
+        }
+    }
+}
+
+/// Returns the refusal on a host without the right `policy`.
+#[must_use]
+pub fn no_right() -> ApiError {
+    ApiError::new(
+        Code::Permission,
+        UNCHANGED,
+        "this host's certificate does not give it the right to write for the whole cluster",
+        "run this on a host with the right `policy`: `overlayctl cert list` shows them",
+    )
+}
