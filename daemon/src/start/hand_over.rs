@@ -7,9 +7,11 @@ use futures_util::FutureExt as _;
 use overlay_config::{Config, durable};
 use overlay_control::api::TakeOver;
 use overlay_control::{ApiError, Code};
+use overlay_director::View;
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::probe::DataState;
 use overlay_forwarder::shared::HandshakeMessage;
+use overlay_routing::gossip::Bypass;
 use overlay_wire::HostId;
 
 use super::ports::Ports;
@@ -80,13 +82,17 @@ pub(super) async fn take(
     inheritance: &mut Inheritance,
     (mut ports, inputs): (Ports, ThreadInputs),
 ) -> Result<(Threads, TakeOver), ApiError> {
-    let silent = inheritance.make_sessions(&parts.peer_table, ports.sockets.first()).await?;
+    let view_before = parts.gossip_view.view.load_full();
+    let mut silent = inheritance.make_sessions(&parts.peer_table, ports.sockets.first()).await?;
     let refused = inheritance.copy_flows(&parts.packet_path).await?;
     if refused > 0 {
         let why = format!("{refused} flows have no room in the new tables; raise limits.conntrack_entries");
         parts.events.warn("flows-not-restored", None, why);
     }
     driver.load(inheritance.state().await?);
+    // Handshakes that went to an outdated key or relay say nothing about this daemon. The trial still tests those members.
+    let view = parts.gossip_view.view.load_full();
+    silent.retain(|member| way_to(*member, &view_before) == way_to(*member, &view));
     inheritance.excuse(&silent)?;
     if process.signals.stop().now_or_never().is_some() {
         return Err(failure("the successor was told to stop", "a signal came before the switch"));
@@ -107,6 +113,23 @@ pub(super) async fn take(
         tracing::warn!(cause = %error, "the predecessor's program goes on encapsulating");
     }
     Ok((threads, took_over))
+}
+
+/// The facts that a handshake with a member depends on.
+#[derive(PartialEq, Eq)]
+struct Way {
+    boot_epoch: Option<u64>,
+    bypass: Option<Bypass>,
+    relay_boot_epoch: Option<u64>,
+}
+
+fn way_to(host: HostId, view: &View) -> Way {
+    let member = |host: HostId| view.members.iter().find(|member| member.host == host);
+    let boot_epoch = |host: HostId| Some(member(host)?.host_record.as_ref()?.boot_epoch);
+
+    let bypass = member(host).and_then(|member| member.bypass);
+    let relay_boot_epoch = if let Some(Bypass::Relay(relay)) = bypass { boot_epoch(relay) } else { None };
+    Way { boot_epoch: boot_epoch(host), bypass, relay_boot_epoch }
 }
 
 /// The members that data probes come back from.

@@ -266,7 +266,8 @@ fn receive_state(link: &Link) -> Result<SavedDriver, LinkError> {
 
 /// The error of a successor that misses members.
 pub(super) fn reaches_fewer(why: String) -> ApiError {
-    let next = "check what has changed in the configuration, and `overlayctl doctor` for those members; then try again";
+    let next =
+        "try again, as those members may have failed just then; otherwise run `overlayctl config diff` and `doctor`";
     ApiError::new(Code::TakeOver, "the successor reaches fewer peers", why, next)
 }
 

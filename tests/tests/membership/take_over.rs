@@ -138,6 +138,36 @@ fn successor_that_hangs_or_reaches_fewer_peers_leaves_the_host_to_the_old_daemon
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
+fn member_that_restarts_during_the_handshakes_does_not_fail_the_take_over() {
+    let Some(overlay) = overlay("tcrash") else { return };
+    let lab = &overlay.lab;
+    let _logs = lab.logs_on_failure();
+    let _connection = converse(&overlay);
+
+    // h1 answers no handshake until it has crashed.
+    let h1 = lab.host("h1").unwrap().view();
+    let rule =
+        "table inet deaf { chain in { type filter hook input priority 0; udp dport 51821 @th,64,8 1 counter drop; }; }";
+    nft(h1.namespace(), rule).unwrap();
+
+    std::thread::scope(|scope| {
+        let take_over = scope.spawn(|| lab.take_over("h2"));
+        let has_dropped = || {
+            let listing =
+                lab.command("h1", &["nft", "list", "table", "inet", "deaf"]).unwrap().output().unwrap().stdout;
+            (!String::from_utf8_lossy(&listing).contains("packets 0 ")).then_some(())
+        };
+        wait_for("the successor's handshake", MAX_WAIT, has_dropped).unwrap();
+
+        lab.kill_daemon("h1").unwrap();
+        nft(h1.namespace(), "delete table inet deaf").unwrap();
+        lab.start_daemon("h1").unwrap();
+        take_over.join().unwrap().unwrap();
+    });
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn daemons_that_cannot_run_side_by_side_follow_each_other() {
     let Some(overlay) = overlay("tstop") else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
