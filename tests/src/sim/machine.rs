@@ -19,12 +19,13 @@ use overlay_forwarder::underlay::route::UnderlayRoute;
 use overlay_forwarder::wireguard::{Keys, Tunnel};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::tables::edge::EdgeRules;
+use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::Gossip;
 use overlay_routing::peering::WireguardKey;
 use overlay_services::edge::{Announcer, Book, Candidacy};
 use overlay_services::kubernetes::{Receiver, Tables};
 use overlay_services::{Catalogue, Watched};
-use overlay_wire::gossip::body::FEATURE_EDGE;
+use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_EDGE};
 use overlay_wire::gossip::networks::NetworkEntry;
 use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::service::Instance;
@@ -39,6 +40,8 @@ use super::cast;
 const NFT_TIME: Duration = Duration::from_millis(30);
 /// The number of the one interface.
 pub(super) const LAN: u32 = 1;
+/// The cluster id in state files.
+const CLUSTER: [u8; 32] = [0; 32];
 
 /// A host's configuration, containers and saved state. They survive a crash.
 #[derive(Debug)]
@@ -63,6 +66,10 @@ pub(crate) struct HostConfig {
     pub(crate) policies: NodePolicies,
     /// The Kubernetes Services that it finds at a start.
     pub(crate) services: Tables,
+    /// The state file of the cluster's definitions, once there is one.
+    pub(crate) definitions_file: Option<Vec<u8>>,
+    /// Whether writes of that file fail.
+    pub(crate) is_disk_full: bool,
 }
 
 impl HostConfig {
@@ -81,7 +88,7 @@ impl HostConfig {
             encapsulation: Encapsulation::Wireguard,
             trusted_underlay: Vec::new(),
             wireguard_key: cast::own_host(index).wireguard_key,
-            features: FEATURE_EDGE,
+            features: FEATURE_EDGE | FEATURE_DEFINITIONS,
             pool: Vec::new(),
             networks: BTreeMap::new(),
             instances: BTreeMap::new(),
@@ -91,6 +98,8 @@ impl HostConfig {
             containers: OwnLabels::default(),
             policies: NodePolicies::default(),
             services: Tables::default(),
+            definitions_file: None,
+            is_disk_full: false,
         }
     }
 
@@ -102,6 +111,20 @@ impl HostConfig {
         config.overlay.trusted_underlay.clone_from(&self.trusted_underlay);
         (config.members, config.services.cidr) = (self.members.clone(), vec![cast::service_range()]);
         Arc::new(config)
+    }
+
+    /// Returns the definitions on its disk.
+    pub(crate) fn saved_definitions(&self) -> Definitions {
+        let Some(bytes) = &self.definitions_file else { return Definitions::without_file() };
+        Definitions::decode(bytes, &CLUSTER).expect("the file is never damaged")
+    }
+
+    /// Writes definitions to its disk, and returns whether there was room.
+    pub(crate) fn save_definitions(&mut self, definitions: &Definitions) -> bool {
+        if !self.is_disk_full {
+            self.definitions_file = Some(definitions.encode(&CLUSTER));
+        }
+        !self.is_disk_full
     }
 
     fn start(&self, at: Instant) -> Start {
@@ -118,6 +141,8 @@ pub(crate) struct Machine {
     pub(crate) announcer: Announcer,
     memory: Memory,
     outcomes: Outcomes,
+    /// The generation of the definitions on disk; `None` until they are loaded.
+    saved_generation: Option<u64>,
     /// Rules on their way into the kernel, and when they arrive.
     installing: Option<(Instant, Arc<EdgeRules>)>,
     pub(crate) kernel: Arc<EdgeRules>,
@@ -154,6 +179,7 @@ impl Machine {
                 rng,
             },
             outcomes: Outcomes::new(),
+            saved_generation: None,
             installing: None,
             kernel: Arc::default(),
             snapshot: Arc::default(),
@@ -171,6 +197,10 @@ impl Machine {
         (own.wireguard_key, own.encapsulation) = (config.wireguard_key, config.encapsulation);
         own.features |= config.features;
         gossip.set_own_host(own, now).expect("the record is short");
+        if self.saved_generation.is_none() {
+            gossip.load_definitions(&config.saved_definitions(), now);
+            self.saved_generation = Some(0);
+        }
         if !config.networks.is_empty() {
             gossip.publish_networks(&config.networks, now).expect("the networks are few");
         }
@@ -216,7 +246,22 @@ impl Machine {
         let mut out = self.director.recompute(gossip, &Answers(config, &self.memory), clocks);
         self.director.end_turn(now, Duration::ZERO);
         self.apply(&mut out, config, now);
+        self.save_definitions(config, gossip, now);
         out
+    }
+
+    fn save_definitions(&mut self, config: &mut HostConfig, gossip: &mut Gossip, now: Instant) {
+        let generation = gossip.definitions_generation();
+        if self.saved_generation == Some(generation) {
+            return;
+        }
+
+        if config.save_definitions(gossip.definitions()) {
+            self.saved_generation = Some(generation);
+            gossip.handle_definitions_saved(generation, now);
+        } else {
+            gossip.handle_definitions_unsaved(generation, now);
+        }
     }
 
     fn apply(&mut self, out: &mut Outputs, config: &mut HostConfig, now: Instant) {
