@@ -156,8 +156,8 @@ impl Driver {
             state.may_define.store(self.gossip.may_define_services(own), Relaxed);
             state.grant.store(self.gossip.service_patterns(own).map(|text| Arc::new(text.to_owned())));
         }
-        if !out.copies.is_empty() {
-            state.registry.keep_copies(std::mem::take(&mut out.copies));
+        if let Some((definitions, copies)) = out.service_definitions.take() {
+            state.registry.set_definitions(definitions, copies);
         }
         if let Some(catalogue) = out.catalogue.take() {
             state.registry.note_index(catalogue.index(&Part::All));

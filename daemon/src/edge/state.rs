@@ -5,10 +5,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use arc_swap::ArcSwap;
 use overlay_control::api::EdgeReport;
-use overlay_services::edge::{Book, DefinitionKey};
-use overlay_wire::edge::EdgeDefinition;
+use overlay_director::edge_imports;
+use overlay_services::edge::Book;
+use overlay_wire::definition::Author;
 use parking_lot::Mutex;
 
+use crate::state::definitions::DefinitionState;
 use crate::storage::{Slots, StateDir, StateError};
 
 const FILE: &str = "edge";
@@ -16,7 +18,7 @@ const VERSION: u16 = 1;
 
 #[derive(Debug)]
 pub(crate) struct EdgeState {
-    /// The definitions. Every host saves them, so that egress rules hold from its first packet after a start.
+    /// The director's copy of the definitions in force. It is saved for releases up to 0.3.0.
     pub(crate) book: Mutex<Book>,
     /// Whether the book has changed since it was saved.
     pub(crate) is_unsaved: AtomicBool,
@@ -29,19 +31,26 @@ pub(crate) struct EdgeState {
 }
 
 impl EdgeState {
-    /// Loads the saved definitions.
+    /// Loads the file, and imports it into the cluster's definitions. `host` is this host.
     ///
     /// # Errors
     /// When the file is newer, damaged beyond repair, foreign or unreadable.
-    pub(crate) fn open(directory: &Arc<StateDir>) -> Result<Self, StateError> {
+    pub(crate) fn open(
+        directory: &Arc<StateDir>,
+        definitions: &DefinitionState,
+        host: &Author,
+    ) -> Result<Self, StateError> {
         let (file, loaded) = Slots::open(directory, FILE, VERSION)?;
         let saved = loaded.map_or(Ok(Vec::new()), |loaded| serde_json::from_slice(&loaded.payload));
         let saved = saved.unwrap_or_else(|error| {
             tracing::error!(cause = %error, "the saved edge addresses cannot be read; members will tell them again");
             Vec::new()
         });
+        let book = Book::load(saved);
+        definitions.import(edge_imports(&book, host));
+
         Ok(Self {
-            book: Mutex::new(Book::load(saved)),
+            book: Mutex::new(book),
             is_unsaved: AtomicBool::new(false),
             report: ArcSwap::default(),
             takeovers: AtomicU64::new(0),
@@ -49,26 +58,7 @@ impl EdgeState {
         })
     }
 
-    /// Saves a definition or a removal and then enters it. Returns false if there is no room. It waits for the disk.
-    ///
-    /// # Errors
-    /// When it cannot be saved; then nothing has changed.
-    pub(crate) fn write(
-        &self,
-        key: DefinitionKey,
-        definition: Option<EdgeDefinition>,
-        now_ms: u64,
-    ) -> Result<bool, StateError> {
-        let mut file = self.file.lock();
-        let mut next = self.book.lock().clone();
-        if !next.write(key.clone(), definition.clone(), now_ms) {
-            return Ok(false);
-        }
-        store(file.as_mut(), &next)?;
-        Ok(self.book.lock().write(key, definition, now_ms))
-    }
-
-    /// Saves the definitions received from members. It waits for the disk.
+    /// Saves the book. It waits for the disk.
     pub(crate) fn save(&self) {
         let mut file = self.file.lock();
         let book = self.book.lock().clone();

@@ -1,5 +1,6 @@
 //! Handles `overlay_control::api::ServiceRequest`.
 
+pub(super) mod definitions;
 pub(super) mod edge;
 pub(super) mod mesh;
 pub(super) mod sites;
@@ -17,17 +18,14 @@ use overlay_dataplane::service::{Frontend, ServiceTable};
 use overlay_plumbing::PlumbingHandle;
 use overlay_services::catalogue::{Author, Member, Presence, Service};
 use overlay_wire::edge::{EdgeDefinition, Purpose};
-use overlay_wire::gossip::services::next_definition_time;
-use overlay_wire::service::{Definition, Registration};
+use overlay_wire::service::Registration;
 
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::discovery::services::{Actor, Attachment, Origin, Registry, RegistryError, ServiceState, UnnamedChecks};
 use crate::health::events::EventLog;
-use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
-use crate::requests::peers::ask::Prober;
+use crate::requests::services::definitions::ServiceDefinitions;
 use crate::requests::services::edge::EdgeRequests;
-use crate::requests::writing::clock_skew::check_clocks;
 use crate::requests::{done, not_found};
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
@@ -60,9 +58,9 @@ pub(crate) struct ServiceRequests {
     pub(super) events: EventLog,
     pub(super) packet_path: Arc<PacketPath>,
     pub(super) plumbing: PlumbingHandle,
+    pub(super) service_definitions: Arc<ServiceDefinitions>,
     pub(super) service_state: Arc<ServiceState>,
     pub(super) settings: Arc<Settings>,
-    pub(super) prober: Arc<Prober>,
 }
 
 impl ServiceRequests {
@@ -87,17 +85,10 @@ impl ServiceRequests {
             ServiceRequest::Explain { name, client } => {
                 return Ok(Response::Service(Box::new(ServiceResponse::Choice(self.explain(&name, client)?))));
             }
-            ServiceRequest::Define { name, definition } => self.define(&name, Some(*definition)).await?,
-            ServiceRequest::Remove { name } => {
-                let watched = self.service_state.catalogue.load();
-                let is_defined = watched.catalogue.services.get(name.as_str()).is_some_and(|it| it.author.is_some());
-                let was_public = self.edge_requests.write(Purpose::Public, &name, None).await?;
-                if is_defined {
-                    self.define(&name, None).await?;
-                } else if !was_public {
-                    return Err(not_found("defined service", &name, "overlayctl service list"));
-                }
+            ServiceRequest::Define { name, definition } => {
+                return self.service_definitions.define(&name, &definition).await;
             }
+            ServiceRequest::Remove { name } => return self.service_definitions.remove(&name).await,
             ServiceRequest::Register(registration) => {
                 self.may_register(&registration)?;
                 let whole = move |registry: &Registry| registry.register(*registration, Origin::Cli, UnnamedChecks::Go);
@@ -143,52 +134,6 @@ impl ServiceRequests {
         let registry = Arc::clone(&self.service_state.registry);
         let changed = tokio::task::spawn_blocking(move || change(&registry)).await;
         Ok(changed.map_err(|_| ended("registry of services"))??)
-    }
-
-    /// Defines a service, superseding every known definition.
-    pub(crate) async fn define(&self, name: &str, mut definition: Option<Definition>) -> Result<(), ApiError> {
-        if !self.service_state.may_define.load(Relaxed) {
-            return Err(ApiError::new(
-                Code::Permission,
-                "the service was not changed",
-                "this host's certificate does not give it the right to write for the whole cluster",
-                "run this on a host with the right `policy`: `overlayctl cert list` shows them",
-            ));
-        }
-        check_clocks(&self.prober.ask_clocks().await)?;
-        let watched = self.service_state.catalogue.load();
-        let known = watched.catalogue.services.get(name).filter(|service| service.author.is_some());
-        if let Some(definition) = &mut definition {
-            let ranges = &self.settings.config.load().services.cidr;
-            let is_inside = |ip: &IpAddr| ranges.iter().any(|range| range.contains(*ip));
-            // A change to another setting repeats the address, which may date from before the ranges changed.
-            let is_old = |ip: &IpAddr| known.is_some_and(|known| known.definition.vip.contains(ip));
-            definition.vip.retain(|ip| is_inside(ip) || !is_old(ip));
-            if let Some(ip) = definition.vip.iter().find(|ip| !is_inside(ip)) {
-                return Err(ApiError::new(
-                    Code::Invalid,
-                    "the service was not changed",
-                    format!("{ip} is outside services.cidr"),
-                    "leave the address out to be given one, or take one from `overlayctl config show`",
-                ));
-            }
-        }
-        let definition = definition.map(|definition| match known {
-            Some(known) if known.definition == definition => definition,
-            _ => watched.catalogue.with_stable_vips(name, definition, &self.settings.config.load().services.cidr),
-        });
-        let is_same = known.map(|known| &known.definition) == definition.as_ref();
-        let own = self.service_state.registry.definitions().0.remove(name);
-        if is_same && own.is_none_or(|own| own.definition == definition) {
-            return Ok(());
-        }
-        // A repeated definition keeps its timestamp, because the older definition wins an address conflict.
-        let at_ms = match known.and_then(|known| known.author.as_ref()) {
-            Some(author) if is_same => author.at_ms,
-            _ => next_definition_time(watched.catalogue.said_at(name), unix_ms()),
-        };
-        let name = name.to_owned();
-        self.in_registry(move |registry| registry.define(&name, definition, at_ms)).await
     }
 
     /// Registers the instances that run in a container. A refused one becomes an event, and affects neither the others nor

@@ -44,6 +44,7 @@ use crate::requests::policy::limits::LimitRequests;
 use crate::requests::proxy_exits::ProxyExits;
 use crate::requests::proxy_link::ProxyLink;
 use crate::requests::routes::RouteRequests;
+use crate::requests::services::definitions::ServiceDefinitions;
 use crate::requests::services::edge::EdgeRequests;
 use crate::requests::services::mesh::MeshRequests;
 use crate::requests::services::sites::SiteRequests;
@@ -172,11 +173,11 @@ impl Api {
         let ports = handler! { PortRequests: director, events, plumbing };
         let route_requests = handler! { RouteRequests: gossip_view, settings, layer_editor, member_requests };
         let edge_requests = handler! { EdgeRequests:
-            director, gossip_view, prober, service_state, settings; defining: tokio::sync::Mutex::new(()),
-            state: edge.clone()
+            director, gossip_view, service_state, settings, writer; state: edge.clone()
         };
+        let service_definitions = handler! { ServiceDefinitions: edge_requests, service_state, settings, writer };
         let service_requests = handler! { ServiceRequests:
-            edge_requests, director, events, packet_path, plumbing, service_state, settings, prober
+            edge_requests, director, events, packet_path, plumbing, service_definitions, service_state, settings
         };
         let host_reader = handler! { HostReader:
             gossip_view, host_facts, kubernetes, mesh, packet_path, plumbing, service_state, settings
@@ -193,7 +194,7 @@ impl Api {
             link: ProxyLink::new(ProxyKind::Sites, coordinator), defining: tokio::sync::Mutex::new(()),
             lookups: Arc::new(tokio::sync::Semaphore::new(8))
         };
-        let areas: Vec<Arc<dyn Area>> = vec![];
+        let areas: Vec<Arc<dyn Area>> = vec![service_definitions, edge_requests.clone()];
         let tracer = handler! { Tracer:
             containers, edge, director, gossip_view, host_facts, kubernetes, packet_path, peer_table, plumbing,
             settings, sites, peer_report, service_requests

@@ -28,6 +28,7 @@ use overlay_plumbing::{Beginning, PlumbingHandle};
 use overlay_routing::gossip::{Gossip, GossipConfig, cluster_id};
 use overlay_routing::identity::IdentityKey;
 use overlay_services::Catalogue;
+use overlay_wire::definition::Author;
 use overlay_wire::{Encapsulation, HostId, Mtu};
 use rand_core::{OsRng, RngCore};
 use tokio::sync::{mpsc, watch};
@@ -222,7 +223,7 @@ pub(super) async fn assemble_member(
         mesh,
         sites,
         rule_names: RuleNames::open(process.store.directory()).map_err(|error| error.to_api())?,
-        edge: EdgeState::open(process.store.directory()).map_err(|error| error.to_api())?,
+        edge: open_edge(process, &config, &identity, &definitions)?,
         definitions,
         events,
         plumbing: plumbing.clone(),
@@ -340,6 +341,16 @@ fn open_registry(
         events.warn("services", None, format!("those of the file are not on disk yet: {error}"));
     }
     Ok(Arc::new(registry))
+}
+
+fn open_edge(
+    process: &Process,
+    config: &Config,
+    identity: &IdentityKey,
+    definitions: &DefinitionState,
+) -> Result<EdgeState, ApiError> {
+    let host = Author { host: identity.public().host_id(), name: config.node.name.clone() };
+    EdgeState::open(process.store.directory(), definitions, &host).map_err(|error| error.to_api())
 }
 
 /// The tables of Kubernetes that the last run saved, or none.

@@ -164,6 +164,7 @@ async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<(
     if has_left {
         parts.definitions.erase().await;
         parts.edge.erase();
+        parts.service_state.registry.erase_definitions();
         parts.sites.erase();
         parts.policy_state.names.erase();
         parts.mesh.erase();

@@ -24,7 +24,7 @@ pub enum Step {
     Labels,
     /// Publishes their names.
     Names,
-    /// Publishes this host's instances and definitions.
+    /// Publishes this host's instances.
     Instances,
     /// Builds the frontends of Kubernetes Services.
     Frontends,

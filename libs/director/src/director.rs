@@ -97,7 +97,7 @@ impl Parts {
     }
 
     fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) {
-        Services::handle_event(event, turn);
+        self.services.handle_event(event, turn);
         ZoneBuilder::handle_event(event, turn);
         self.gates.handle_event(event, turn);
         self.routes.handle_event(event, turn);

@@ -115,11 +115,11 @@ pub trait Host {
     fn peers(&self) -> &PeerTable;
     /// The Kubernetes tables.
     fn kubernetes(&self) -> &Mutex<Receiver>;
-    /// The definitions of edge addresses, into which the director merges those of members.
+    /// A copy of the definitions of edge addresses, which the director keeps up to date.
     fn edge_book(&self) -> &Mutex<Book>;
     /// The instances to publish, by id.
     fn instances(&self) -> BTreeMap<String, Instance>;
-    /// The service definitions to publish, and which of them are copies.
+    /// The service definitions in the registry's file, and which of them were written on other hosts.
     fn definitions(&self) -> (BTreeMap<String, TimedDefinition>, BTreeSet<String>);
     /// The ports at which programs of the host itself serve instances of this catalogue.
     fn served(&self, catalogue: &Catalogue) -> BTreeSet<SocketAddr>;

@@ -50,8 +50,8 @@ pub struct Outputs {
     pub view: Option<Arc<View>>,
     /// The catalogue.
     pub catalogue: Option<Watched>,
-    /// By service, the copy of a definition to store, or `None` for one to remove.
-    pub copies: BTreeMap<String, Option<TimedDefinition>>,
+    /// The next answer to [`Host::definitions`](crate::Host::definitions). It has to be saved.
+    pub service_definitions: Option<(BTreeMap<String, TimedDefinition>, BTreeSet<String>)>,
     /// The problems of services.
     pub service_problems: Option<Vec<Problem>>,
     /// The DNS zone.

@@ -1,7 +1,7 @@
 //! How the services of all hosts become one catalogue.
 //!
 //! [`Catalogue`] merges what the hosts publish. This module decides what goes into the merge: which hosts count as present, which
-//! definitions count yet, and which addresses are in their cooldown. It also decides which copies this host stores for others.
+//! definitions count yet, and which addresses are in their cooldown.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,8 +13,7 @@ use overlay_wire::gossip::services::{HostZone, MAX_SKEW, TimedDefinition, takes_
 use overlay_wire::service::Instance;
 use serde::{Deserialize, Serialize};
 
-use crate::catalogue::{Catalogue, Cooldown, HostReport, Presence};
-use crate::copies;
+use crate::catalogue::{Catalogue, Cooldown, HostReport, Presence, StoredService};
 use crate::guard::{Guard, SavedGuard};
 
 /// One host's records about services.
@@ -60,19 +59,10 @@ pub struct Input<'a> {
     pub ranges: &'a [Prefix],
     /// The catalogue that has been in force until now.
     pub previous: &'a Catalogue,
-    /// Whether this host has run long enough to have heard from the others. Until then it does not change its copies.
-    pub has_heard_members: bool,
+    /// The services in the cluster's store, by name.
+    pub stored: BTreeMap<String, StoredService>,
     /// The wall clock, in milliseconds since 1970.
     pub unix_ms: u64,
-}
-
-/// The result of one assembly.
-#[derive(Debug)]
-pub struct Assembled {
-    /// The new catalogue.
-    pub catalogue: Catalogue,
-    /// Changes to the copies that this host stores and publishes, by service; `None` removes a definition.
-    pub copy_changes: BTreeMap<String, Option<TimedDefinition>>,
 }
 
 /// Builds each catalogue from the one before and from what the hosts publish now.
@@ -109,15 +99,13 @@ impl Assembler {
     }
 
     /// Builds the catalogue. Call it whenever the input changes, and at [`Self::poll_timeout`].
-    pub fn handle_input(&mut self, input: Input<'_>, now: Instant) -> Assembled {
-        let Input { mut own, members, ranges, previous, has_heard_members, unix_ms } = input;
+    pub fn handle_input(&mut self, input: Input<'_>, now: Instant) -> Catalogue {
+        let Input { mut own, members, ranges, previous, stored, unix_ms } = input;
         if !own.may_define {
             own.definitions.clear();
             own.copies.clear();
         }
         let reachable = || members.iter().filter(|member| member.is_reachable).map(|member| &member.host);
-        let definers = reachable().chain([&own]).filter(|host| host.may_define);
-        let definers: BTreeSet<Arc<str>> = definers.map(|host| Arc::clone(&host.id)).collect();
         let present: BTreeSet<String> = reachable().map(|host| host.name.to_string()).collect();
         members.iter().filter(|member| member.has_left).for_each(|member| self.guard.handle_left(&member.host.name));
         let doubted = self.guard.handle_present(present.clone(), now);
@@ -132,10 +120,7 @@ impl Assembler {
             self.remove_early(&mut host.definitions, unix_ms, now);
             reports.push(host.into_report(presence));
         }
-        let copy_changes =
-            if has_heard_members { copies::changes(&reports, &definers, unix_ms) } else { BTreeMap::new() };
-        let catalogue = Catalogue::following(&reports, ranges, previous, &mut self.cooldown, now);
-        Assembled { catalogue, copy_changes }
+        Catalogue::following(&reports, stored, ranges, previous, &mut self.cooldown, now)
     }
 
     /// When the same input may give another catalogue.
@@ -172,6 +157,7 @@ mod tests {
     use overlay_wire::service::Definition;
 
     use super::*;
+    use crate::catalogue::Author;
 
     const NOW_MS: u64 = 1_000_000;
 
@@ -189,7 +175,7 @@ mod tests {
     }
 
     fn input(own: HostServices, members: Vec<MemberServices>, previous: &Catalogue) -> Input<'_> {
-        Input { own, members, ranges: &[], previous, has_heard_members: true, unix_ms: NOW_MS }
+        Input { own, members, ranges: &[], previous, stored: BTreeMap::new(), unix_ms: NOW_MS }
     }
 
     #[test]
@@ -197,7 +183,7 @@ mod tests {
         let (mut assembler, empty, now) = (Assembler::default(), Catalogue::default(), Instant::now());
         let mut assemble = |unix_ms| {
             let input = Input { unix_ms, ..input(host("a"), vec![up(defining("b", NOW_MS + 200_000))], &empty) };
-            let count = assembler.handle_input(input, now).catalogue.services.len();
+            let count = assembler.handle_input(input, now).services.len();
             (count, assembler.poll_timeout().map(|deadline| (deadline - now).as_secs()))
         };
         assert_eq!(assemble(NOW_MS), (0, Some(60)), "the clock may be corrected in the meantime");
@@ -209,8 +195,8 @@ mod tests {
     fn own_definition_counts_at_once_but_only_with_the_right() {
         for (may_define, count) in [(true, 1), (false, 0)] {
             let (own, empty) = (HostServices { may_define, ..defining("a", NOW_MS + 200_000) }, Catalogue::default());
-            let assembled = Assembler::default().handle_input(input(own, Vec::new(), &empty), Instant::now());
-            assert_eq!(assembled.catalogue.services.len(), count);
+            let catalogue = Assembler::default().handle_input(input(own, Vec::new(), &empty), Instant::now());
+            assert_eq!(catalogue.services.len(), count);
         }
     }
 
@@ -221,7 +207,7 @@ mod tests {
             let member =
                 |name| MemberServices { host: host(name), is_reachable, has_left: !is_reachable && name == "f" };
             let members = ["b", "c", "d", "e", "f"].map(member).to_vec();
-            let catalogue = assembler.handle_input(input(host("a"), members, &empty), now).catalogue;
+            let catalogue = assembler.handle_input(input(host("a"), members, &empty), now);
             (["a", "b", "f"].map(|name| catalogue.nodes[name].presence), assembler.poll_timeout())
         };
         let end = start + Duration::from_secs(60);
@@ -231,11 +217,17 @@ mod tests {
     }
 
     #[test]
-    fn only_a_settled_host_with_the_right_stores_a_copy() {
-        for (has_heard_members, may_define, count) in [(true, true, 1), (false, true, 0), (true, false, 0)] {
-            let (own, empty) = (HostServices { may_define, ..host("a") }, Catalogue::default());
-            let input = Input { has_heard_members, ..input(own, vec![up(defining("b", NOW_MS))], &empty) };
-            assert_eq!(Assembler::default().handle_input(input, Instant::now()).copy_changes.len(), count);
-        }
+    fn stored_definition_is_in_force_and_a_differing_report_is_its_rival() {
+        let definition = Definition { connect_retries: 7, ..Definition::default() };
+        let author = Author { node: "gone".into(), at_ms: NOW_MS };
+        let stored = StoredService { definition: Some(definition.clone()), author: author.clone(), rivals: Vec::new() };
+        let empty = Catalogue::default();
+        let mut input = input(host("a"), vec![up(defining("b", 5))], &empty);
+        input.stored.insert("web".to_owned(), stored);
+
+        let web = &Assembler::default().handle_input(input, Instant::now()).services["web"];
+        assert_eq!(web.definition, definition);
+        assert_eq!(web.author, Some(author));
+        assert_eq!(web.rivals, [Author { node: "b".into(), at_ms: 5 }]);
     }
 }

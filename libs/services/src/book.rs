@@ -1,5 +1,6 @@
 //! Cluster-wide definitions that this host knows. For each name the newest is in force, whoever wrote it.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use overlay_wire::gossip::services::{Timed, next_definition_time, takes_effect_in};
@@ -49,6 +50,14 @@ impl<K: Ord + Clone, V: Definable<K>> Book<K, V> {
     pub fn load(saved: Vec<Saved<K, V>>) -> Self {
         let valid = saved.into_iter().filter(|entry| V::is_valid(&entry.key, &entry.timed));
         Self(valid.take(V::MAX_ENTRIES).map(|entry| (entry.key.clone(), entry)).collect())
+    }
+
+    /// Returns the book with these versions. If they are too many, the oldest removals are left out.
+    pub fn from_versions(versions: BTreeMap<K, Timed<V>>, is_own: impl Fn(&K) -> bool) -> Self {
+        let mut saved: Vec<_> =
+            versions.into_iter().map(|(key, timed)| Saved { is_own: is_own(&key), key, timed }).collect();
+        saved.sort_by_key(|entry| (entry.timed.definition.is_none(), Reverse(entry.timed.at_ms)));
+        Self::load(saved)
     }
 
     /// Its entries, to be saved.

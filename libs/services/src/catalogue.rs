@@ -13,10 +13,13 @@ use overlay_wire::gossip::services::{HostZone, TimedDefinition};
 use overlay_wire::service::{Definition, Health, Instance, PortProtocol, ServiceMode, ServicePort, UDP_META};
 
 mod distance;
+mod versions;
 mod vip;
 
 pub use distance::Distance;
+pub use versions::StoredService;
 pub(crate) use vip::Cooldown;
+pub use vip::virtual_addresses;
 
 /// Whether a host is reachable, as this host sees it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -44,7 +47,7 @@ pub struct HostReport {
     pub place: HostZone,
     /// Its instances, limited to addresses that it has the right to publish.
     pub instances: Vec<Instance>,
-    /// Its service definitions; empty if it has no right to define services.
+    /// The service definitions that it has outside the cluster's store; empty if it has no right to define services.
     pub definitions: BTreeMap<String, TimedDefinition>,
     /// The definitions that are copies stored for another host.
     pub copies: BTreeSet<String>,
@@ -169,37 +172,38 @@ impl Catalogue {
     /// shared.
     #[must_use]
     pub fn new(reports: &[HostReport], ranges: &[Prefix], before: &Self) -> Self {
-        Self::merge(reports, ranges, before, |_| BTreeSet::new())
+        Self::merge(reports, BTreeMap::new(), ranges, before, |_| BTreeSet::new())
     }
 
-    /// The same, given that `before` was in force until `now`: addresses of removed services enter their cooldown.
+    /// The same with the stored definitions. `before` was in force until `now`, so the addresses of removed services enter their
+    /// cooldown.
     #[must_use]
     pub(crate) fn following(
         reports: &[HostReport],
+        stored: BTreeMap<String, StoredService>,
         ranges: &[Prefix],
         before: &Self,
         cooldown: &mut Cooldown,
         now: Instant,
     ) -> Self {
-        Self::merge(reports, ranges, before, |services| cooldown.handle_services(&before.services, services, now))
+        Self::merge(reports, stored, ranges, before, |services| {
+            cooldown.handle_services(&before.services, services, now)
+        })
     }
 
     fn merge(
         reports: &[HostReport],
+        stored: BTreeMap<String, StoredService>,
         ranges: &[Prefix],
         before: &Self,
         cooldown: impl FnOnce(&BTreeMap<Arc<str>, Service>) -> BTreeSet<IpAddr>,
     ) -> Self {
         let mut nodes = BTreeMap::new();
-        let mut versions: BTreeMap<&str, Vec<(&HostReport, &TimedDefinition)>> = BTreeMap::new();
         let mut members: BTreeMap<&str, Vec<Member>> = BTreeMap::new();
         for report in reports {
             let HostReport { name, id, addresses, presence, place, .. } = report.clone();
             let node = Node { name, id, addresses, presence, place };
             nodes.insert(Arc::clone(&report.name), shared(before.nodes.get(&report.name), node));
-            for (name, said) in &report.definitions {
-                versions.entry(name).or_default().push((report, said));
-            }
             for said in &report.instances {
                 let (node, instance) = (Arc::clone(&report.name), said.clone());
                 members.entry(&said.service).or_default().push(Member { node, instance, presence: report.presence });
@@ -207,26 +211,12 @@ impl Catalogue {
         }
         let mut services: BTreeMap<Arc<str>, Service> = BTreeMap::new();
         let mut removed = BTreeMap::new();
-        for (name, mut versions) in versions {
-            // The newest version wins, and the larger one breaks a tie. Its author is the host that has the original.
-            let is_copy = |report: &HostReport| report.copies.contains(name);
-            versions.sort_by(|(a, x), (b, y)| {
-                (y.at_ms, &y.definition, is_copy(a), &b.id).cmp(&(x.at_ms, &x.definition, is_copy(b), &a.id))
-            });
-            let Some(((author, said), rest)) = versions.split_first() else { continue };
-            let by = |report: &HostReport, said: &TimedDefinition| Author {
-                node: Arc::clone(&report.name),
-                at_ms: said.at_ms,
-            };
-            let Some(definition) = &said.definition else {
-                removed.insert(name.into(), said.at_ms);
+        for (name, StoredService { definition, author, rivals }) in versions::with_reported(stored, reports) {
+            let Some(definition) = definition else {
+                removed.insert(name.into(), author.at_ms);
                 continue;
             };
-            let rivals = rest.iter().filter(|(report, other)| {
-                !is_copy(report) && other.definition.is_some() && other.definition != said.definition
-            });
-            let rivals = rivals.map(|(report, said)| by(report, said)).collect();
-            let service = Service::new(name, definition.clone(), Some(by(author, said)), rivals, members.remove(name));
+            let service = Service::new(&name, definition, Some(author), rivals, members.remove(name.as_str()));
             services.insert(Arc::clone(&service.name), service);
         }
         for (name, members) in members {
@@ -280,15 +270,22 @@ impl Service {
     ) -> Self {
         let mut members = members.unwrap_or_default();
         members.sort_by(|a, b| (&a.node, &a.instance.id).cmp(&(&b.node, &b.instance.id)));
-        let mut ports = definition.ports.clone();
-        if ports.is_empty() {
-            let port = |(port, is_udp)| {
-                let protocol = if is_udp { PortProtocol::Udp } else { PortProtocol::Tcp };
-                ServicePort { name: String::new(), port, target: 0, protocol }
-            };
-            ports = instance_ports(&members).into_iter().take(overlay_wire::service::MAX_PORTS).map(port).collect();
+        let ports = definition.ports.clone();
+        let mut service = Self { name: name.into(), definition, author, rivals, vips: Vec::new(), ports, members };
+        if service.ports.is_empty() {
+            service.ports = service.ports_of_instances();
         }
-        Self { name: name.into(), definition, author, rivals, vips: Vec::new(), ports, members }
+        service
+    }
+
+    /// Returns the ports that it has if its definition names none.
+    #[must_use]
+    pub fn ports_of_instances(&self) -> Vec<ServicePort> {
+        let port = |(port, is_udp)| {
+            let protocol = if is_udp { PortProtocol::Udp } else { PortProtocol::Tcp };
+            ServicePort { name: String::new(), port, target: 0, protocol }
+        };
+        instance_ports(&self.members).into_iter().take(overlay_wire::service::MAX_PORTS).map(port).collect()
     }
 
     /// The tags of its instances, each once.

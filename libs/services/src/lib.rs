@@ -14,7 +14,6 @@ pub mod assembly;
 pub mod book;
 pub mod catalogue;
 pub mod consul;
-mod copies;
 pub mod edge;
 pub mod eureka;
 mod forward;

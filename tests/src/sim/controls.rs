@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_director::edge_key;
 use overlay_wire::edge::{EdgeDefinition, Egress, Exit, Purpose};
 use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::service::Definition;
@@ -267,10 +268,9 @@ fn with_egress() -> World {
     let (addresses, gateways) = (vec![[198, 18, 200, 1].into()], vec!["h1".to_owned(), "h3".to_owned()]);
     let rule =
         Egress { labels: [("a".into(), "b".into())].into(), exit: Exit { addresses, gateways, ..Exit::default() } };
-    let now_ms = world.unix_ms(1);
     let define = |config: &mut HostConfig| {
         config.containers.known.insert(cast::container(1, 0), Arc::new(rule.labels.clone()));
-        config.edge_book.lock().write((Purpose::Egress, "mail".into()), Some(EdgeDefinition::Egress(rule)), now_ms);
+        config.define(edge_key(Purpose::Egress, "mail"), Some(&EdgeDefinition::Egress(rule)));
     };
     world.configure(1, define).expect("nothing wrong yet");
     world.require_agreement().expect("one gateway is elected");

@@ -11,7 +11,9 @@ use overlay_control::api::EdgeReport;
 use overlay_dataplane::RateTable;
 use overlay_dataplane::service::MeshTable;
 use overlay_director::elections::{Outcome, Outcomes};
-use overlay_director::{Director, Host, Input, NodePolicies, Now, Outputs, PeerTable, PolicyState, Start, Step};
+use overlay_director::{
+    Director, Host, Input, NodePolicies, Now, Outputs, PeerTable, PolicyState, Start, Step, StoredText,
+};
 use overlay_forwarder::peers::{Peer, PeerKind, TunnelSettings, Unread};
 use overlay_forwarder::snapshot::{PathPeer, Snapshot};
 use overlay_forwarder::underlay::Destination;
@@ -19,12 +21,13 @@ use overlay_forwarder::underlay::route::UnderlayRoute;
 use overlay_forwarder::wireguard::{Keys, Tunnel};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::tables::edge::EdgeRules;
-use overlay_routing::definitions::Definitions;
+use overlay_routing::definitions::{Definitions, Edit};
 use overlay_routing::gossip::Gossip;
 use overlay_routing::peering::WireguardKey;
 use overlay_services::edge::{Announcer, Book, Candidacy};
 use overlay_services::kubernetes::{Receiver, Tables};
 use overlay_services::{Catalogue, Watched};
+use overlay_wire::definition::{Content, Key};
 use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_EDGE};
 use overlay_wire::gossip::networks::NetworkEntry;
 use overlay_wire::gossip::services::TimedDefinition;
@@ -58,9 +61,11 @@ pub(crate) struct HostConfig {
     pub(crate) pool: Vec<Prefix>,
     pub(crate) networks: BTreeMap<String, NetworkEntry>,
     pub(crate) instances: BTreeMap<String, Instance>,
+    /// The services of its configuration file, each with the time of its last change.
     pub(crate) definitions: BTreeMap<String, TimedDefinition>,
-    /// Which of the definitions it stores for other hosts.
-    pub(crate) copies: BTreeSet<String>,
+    /// The changes that it is about to write to the cluster's store.
+    pub(crate) writes: BTreeMap<Key, Content>,
+    /// The director's copy of the edge definitions in force.
     pub(crate) edge_book: Mutex<Book>,
     pub(crate) containers: OwnLabels,
     pub(crate) policies: NodePolicies,
@@ -93,7 +98,7 @@ impl HostConfig {
             networks: BTreeMap::new(),
             instances: BTreeMap::new(),
             definitions: BTreeMap::new(),
-            copies: BTreeSet::new(),
+            writes: BTreeMap::new(),
             edge_book: Mutex::default(),
             containers: OwnLabels::default(),
             policies: NodePolicies::default(),
@@ -110,7 +115,15 @@ impl HostConfig {
         config.overlay.encapsulation = self.encapsulation;
         config.overlay.trusted_underlay.clone_from(&self.trusted_underlay);
         (config.members, config.services.cidr) = (self.members.clone(), vec![cast::service_range()]);
+        for (name, version) in &self.definitions {
+            config.services.definitions.extend(version.definition.clone().map(|definition| (name.clone(), definition)));
+        }
         Arc::new(config)
+    }
+
+    /// Has the host write a definition or a removal in its next turn.
+    pub(crate) fn define(&mut self, key: Key, definition: Option<&impl StoredText>) {
+        self.writes.insert(key, Content { text: definition.map(StoredText::to_text), trial: None });
     }
 
     /// Returns the definitions on its disk.
@@ -232,6 +245,7 @@ impl Machine {
     /// One turn, as the daemon's driver makes it. Returns the outputs that are left to the referee.
     pub(crate) fn turn(&mut self, config: &mut HostConfig, gossip: &mut Gossip, clocks: Now) -> Outputs {
         let now = clocks.instant;
+        commit_writes(config, gossip, clocks);
         // No packets are carried here, and the underlay never changes.
         while self.director.poll_chore(now).is_some() {}
         if let Some((_, rules)) = self.installing.take_if(|(at, _)| *at <= now) {
@@ -264,7 +278,7 @@ impl Machine {
         }
     }
 
-    fn apply(&mut self, out: &mut Outputs, config: &mut HostConfig, now: Instant) {
+    fn apply(&mut self, out: &mut Outputs, config: &HostConfig, now: Instant) {
         if let Some(snapshot) = out.snapshot.take() {
             for (host, path) in paths(&snapshot) {
                 self.tunnels.remove(&host);
@@ -294,16 +308,20 @@ impl Machine {
                 orders.addresses.iter().map(|(address, it)| (*address, Candidacy { link: LAN, mac, turn: it.turn }));
             self.announcer.set_candidacies(&wanted.collect(), orders.reach, now);
         }
-        for (name, copy) in std::mem::take(&mut out.copies) {
-            if let Some(definition) = copy {
-                config.definitions.insert(name.clone(), definition);
-                config.copies.insert(name);
-            } else {
-                config.definitions.remove(&name);
-                config.copies.remove(&name);
-            }
-            self.director.handle_input(Input::Registry, now);
-        }
+    }
+}
+
+/// Commits a host's pending changes without asking for the write lock.
+fn commit_writes(config: &mut HostConfig, gossip: &mut Gossip, now: Now) {
+    let mut edits = Vec::new();
+    for (key, content) in std::mem::take(&mut config.writes) {
+        let base = gossip.definitions().current(&key).map(|entry| entry.id());
+        edits.push(Edit::Write { key, base, content });
+    }
+
+    if !edits.is_empty() {
+        let entries = gossip.sign_edits(edits, now.unix_ms).expect("the host has the right");
+        gossip.commit_definitions(entries, now.instant);
     }
 }
 
@@ -336,7 +354,7 @@ impl Host for Answers<'_> {
     }
 
     fn definitions(&self) -> (BTreeMap<String, TimedDefinition>, BTreeSet<String>) {
-        (self.0.definitions.clone(), self.0.copies.clone())
+        (self.0.definitions.clone(), BTreeSet::new())
     }
 
     fn served(&self, _: &Catalogue) -> BTreeSet<SocketAddr> {

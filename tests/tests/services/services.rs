@@ -187,20 +187,20 @@ fn connection_to_an_instance_that_is_taken_away_is_reset_at_once() {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
-fn two_words_about_one_service_have_one_winner_and_the_loser_is_named() {
+fn definition_from_another_host_replaces_the_first_without_a_conflict() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
     overlay.lab.ctl_ok("h1", &["service", "add", "torn", "-p", "80"]).unwrap();
     vips(&overlay, "h2", "torn", 0);
     overlay.lab.ctl_ok("h2", &["service", "add", "torn", "-p", "81"]).unwrap();
     for host in ["h1", "h2"] {
-        wait_for("the newer word to count", MAX_WAIT, || {
+        wait_for("the newer definition to count", MAX_WAIT, || {
             let service = service(&overlay.lab, host, "torn").ok()?;
             let by = service["defined_by"]["host"].as_str()?.to_owned();
-            (service["ports"][0]["port"] == 81 && by == "h2" && service["conflicts"][0]["host"] == "h1").then_some(())
+            (service["ports"][0]["port"] == 81 && by == "h2").then_some(())
         })
         .unwrap();
-        assert!(overlay.lab.ctl_ok(host, &["service", "conflicts"]).unwrap().contains("torn"));
+        assert!(!overlay.lab.ctl_ok(host, &["service", "conflicts"]).unwrap().contains("torn"));
     }
     overlay.lab.ctl_ok("h1", &["service", "rm", "torn"]).unwrap();
     wait_for("it to be gone everywhere", MAX_WAIT, || {

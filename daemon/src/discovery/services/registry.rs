@@ -1,5 +1,7 @@
-//! This host's registry: instances, their checks, and this host's service definitions. It is saved on disk, so a
-//! restart loses neither a registration nor the remaining time of a TTL check.
+//! This host's registry of instances and their checks. It is saved on disk, so a restart loses neither a registration nor the
+//! remaining time of a TTL check.
+//!
+//! Its file also dates the services of the configuration, and has a copy of the cluster's services for releases up to 0.3.0.
 
 mod attached;
 mod guests;
@@ -19,7 +21,7 @@ use overlay_services::Catalogue;
 use overlay_services::consul::NODE_MAINTENANCE;
 use overlay_services::health::Change;
 use overlay_wire::gossip::services::{TimedDefinition, next_definition_time};
-use overlay_wire::service::{CheckSpec, Definition, Health, Instance, Probe, Registration, SpecError};
+use overlay_wire::service::{CheckSpec, Health, Instance, Probe, Registration, SpecError};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -207,8 +209,7 @@ impl Registry {
                 state.entries.remove(&new.registration.id);
             }
             state.entries.extend(displaced);
-            (state.definitions, state.copies) = (before.definitions, before.copies);
-            (state.of_file, state.maintenance) = (before.of_file, before.maintenance);
+            state.maintenance = before.maintenance;
             drop(state);
             // A reader may have seen the change.
             self.notify_changed();
@@ -371,47 +372,24 @@ impl Registry {
         }
     }
 
-    /// Defines a service, or removes its definition. `at_ms` must be later than all its known definitions.
-    ///
-    /// # Errors
-    /// When a value is invalid, the configuration file defines the service, or saving fails.
-    pub fn define(&self, name: &str, definition: Option<Definition>, at_ms: u64) -> Result<(), RegistryError> {
-        if !overlay_wire::service::is_service_name(name) {
-            return Err(SpecError { field: "service", why: SpecError::name(name) }.into());
-        }
-        definition.as_ref().map_or(Ok(()), Definition::check)?;
-        self.change(|state| {
-            if state.of_file.contains(name) {
-                return Err(RegistryError::OfFile { what: "service", name: name.to_owned() });
-            }
-            state.define(name, TimedDefinition { at_ms, definition });
-            Ok(())
-        })
+    /// Replaces the result of [`Self::definitions`]. It is saved later.
+    pub(crate) fn set_definitions(&self, definitions: BTreeMap<String, TimedDefinition>, copies: BTreeSet<String>) {
+        let mut state = self.state.lock();
+        state.definitions = definitions;
+        state.copies = copies;
+        self.is_unsaved.store(true, Relaxed);
     }
 
-    /// Updates the definitions kept for other hosts; `None` drops one that is no longer needed. They are saved later, since gossip
-    /// brings lost ones back.
-    pub(crate) fn keep_copies(&self, changes: BTreeMap<String, Option<TimedDefinition>>) {
-        let mut state = self.state.lock();
-        for (name, copy) in changes {
-            // The service may have been defined locally meanwhile.
-            let is_own = !state.copies.contains(&name);
-            match (copy, state.definitions.get(&name)) {
-                (Some(_), Some(_)) if is_own => {}
-                (None, Some(said)) if is_own && said.definition.is_some() => {}
-                (Some(said), _) => {
-                    state.definitions.insert(name.clone(), said);
-                    state.copies.insert(name);
-                }
-                (None, _) => {
-                    state.definitions.remove(&name);
-                    state.copies.remove(&name);
-                }
-            }
+    /// Removes the cluster's services from the file, so that they do not reach another cluster.
+    pub(crate) fn erase_definitions(&self) {
+        let erased = self.change(|state| {
+            state.definitions.retain(|name, _| state.of_file.contains(name));
+            state.copies.clear();
+            Ok(())
+        });
+        if let Err(error) = erased {
+            tracing::error!(cause = %error, "the saved services remain; remove them before this host joins again");
         }
-        drop(state);
-        self.is_unsaved.store(true, Relaxed);
-        self.notify_changed();
     }
 
     /// Applies the configuration file. Changed definitions supersede those in `heard`.
@@ -450,7 +428,7 @@ impl Registry {
         state.instances().map(|(id, entry)| (id.clone(), entry.instance(&of_host))).collect()
     }
 
-    /// This host's service definitions, and the names of those that it keeps for other hosts.
+    /// The service definitions in the file, and the names of those that were written on other hosts.
     #[must_use]
     pub fn definitions(&self) -> (BTreeMap<String, TimedDefinition>, BTreeSet<String>) {
         let state = self.state.lock();
@@ -536,16 +514,16 @@ impl State {
             let entry = Entry::new(instance.clone(), Origin::File, before, now);
             self.entries.insert(instance.id.clone(), entry);
         }
-        let gone =
-            std::mem::take(&mut self.of_file).into_iter().filter(|name| !services.definitions.contains_key(name));
+        let before = std::mem::take(&mut self.of_file);
+        let gone = before.iter().filter(|name| !services.definitions.contains_key(*name));
         for name in gone {
-            let at_ms = self.next_timestamp(&name, heard, now_ms);
-            self.define(&name, TimedDefinition { at_ms, definition: None });
+            let at_ms = self.next_timestamp(name, heard, now_ms);
+            self.define(name, TimedDefinition { at_ms, definition: None });
         }
         for (name, definition) in &services.definitions {
             let known = self.definitions.get(name).and_then(|said| said.definition.as_ref());
             // An unchanged definition keeps its timestamp, so that a restart overrides no other host.
-            if known != Some(definition) {
+            if known != Some(definition) || !before.contains(name) {
                 let at_ms = self.next_timestamp(name, heard, now_ms);
                 self.define(name, TimedDefinition { at_ms, definition: Some(definition.clone()) });
             }

@@ -1,24 +1,25 @@
 //! Requests about public addresses and egress rules.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use overlay_control::api::{EdgeAddress, EdgePart, EdgeReport, EdgeRequest, Response};
-use overlay_control::{ApiError, Code};
-use overlay_director::{address_user, common_hosts};
-use overlay_wire::edge::{EdgeDefinition, MAX_ADDRESSES, Purpose};
-use overlay_wire::gossip::body::FEATURE_SHARING;
+use overlay_control::ApiError;
+use overlay_control::api::{
+    Base, ChangeSet, ChangeSource, DefinitionChange, Done, EdgeAddress, EdgePart, EdgeReport, EdgeRequest, Response,
+};
+use overlay_director::definitions::{Proposal, Review, no_right};
+use overlay_director::{EdgeReviewer, StoredText as _, edge_key};
+use overlay_routing::definitions::{Definitions, Entry};
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::edge::{EdgeDefinition, Purpose};
 
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::discovery::services::ServiceState;
 use crate::edge::EdgeState;
 use crate::process::clock::unix_ms;
-use crate::process::errors::ended;
-use crate::requests::peers::ask::Prober;
-use crate::requests::writing::clock_skew::check_clocks;
+use crate::requests::writing::{Area, AreaFuture, DefinitionWriter};
 use crate::requests::{done, not_found};
 use crate::state::gossip_view::GossipView;
 use crate::state::settings::Settings;
@@ -26,18 +27,15 @@ use crate::state::settings::Settings;
 /// The timeout and poll interval for the election of a new address.
 const ELECTION: Duration = Duration::from_secs(4);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-const UNCHANGED: &str = "nothing was changed";
 
 #[derive(Debug)]
 pub(crate) struct EdgeRequests {
-    /// Held from the check of a definition until it is in force, so that two requests cannot take the same address.
-    pub(crate) defining: tokio::sync::Mutex<()>,
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) gossip_view: Arc<GossipView>,
-    pub(crate) prober: Arc<Prober>,
     pub(crate) service_state: Arc<ServiceState>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) state: Arc<EdgeState>,
+    pub(crate) writer: Arc<DefinitionWriter>,
 }
 
 impl EdgeRequests {
@@ -45,166 +43,129 @@ impl EdgeRequests {
         match request {
             EdgeRequest::List => Ok(Response::Edge(EdgeReport::clone(&self.state.report.load()))),
             EdgeRequest::Define { name, definition } => {
-                let turn = self.defining.lock().await;
-                self.check(&name, &definition)?;
-                let addresses = definition.addresses().to_vec();
-                let has_changed = self.write(definition.purpose(), &name, Some(*definition)).await?;
-                drop(turn);
-                Ok(done(has_changed, self.await_election(&addresses).await))
-            }
-            EdgeRequest::Remove { purpose, name } => match (self.write(purpose, &name, None).await?, purpose) {
-                (false, Purpose::Egress) => {
-                    let mut error = not_found("egress rule", &name, "overlayctl egress list");
-                    error.why =
-                        "no rule of this name was added with `egress add`; use kubectl to delete an EgressAddress"
-                            .to_owned();
-                    Err(error)
+                let mut answer = self.write(edge_key(definition.purpose(), &name), Some(definition.to_text())).await?;
+                if !answer.changed {
+                    answer.notes = self.await_election(definition.addresses()).await;
                 }
-                (has_changed, _) => Ok(done(has_changed, Vec::new())),
-            },
-        }
-    }
-
-    /// Puts a definition or a removal in force, and returns whether that is a change.
-    pub(crate) async fn write(
-        &self,
-        purpose: Purpose,
-        name: &str,
-        definition: Option<EdgeDefinition>,
-    ) -> Result<bool, ApiError> {
-        if self.state.book.lock().get(purpose, name) == definition.as_ref() {
-            return Ok(false);
-        }
-        if !self.service_state.may_define.load(Relaxed) {
-            return Err(may_not_define());
-        }
-        check_clocks(&self.prober.ask_clocks().await).map_err(|error| ApiError { what: UNCHANGED.into(), ..error })?;
-        let (state, key) = (Arc::clone(&self.state), (purpose, name.to_owned()));
-        let written = tokio::task::spawn_blocking(move || state.write(key, definition, unix_ms())).await;
-        if !written.map_err(|_| ended("writer of edge addresses"))?.map_err(|error| error.to_api())? {
-            return Err(too_many());
-        }
-        self.director.call(Change::Edge).await?;
-        Ok(true)
-    }
-
-    pub(crate) fn check(&self, name: &str, definition: &EdgeDefinition) -> Result<(), ApiError> {
-        if let Err(error) = definition.check(name) {
-            return Err(ApiError::new(Code::Invalid, UNCHANGED, error.to_string(), "correct the value and try again"));
-        }
-        self.check_hosts(name, definition)?;
-        self.check_addresses(name, definition)
-    }
-
-    fn check_hosts(&self, name: &str, definition: &EdgeDefinition) -> Result<(), ApiError> {
-        let config = self.settings.config.load();
-        let view = self.gossip_view.view.load();
-        let is_known = |host: &String| *host == config.node.name || view.members.iter().any(|it| it.name == *host);
-        // A host that has left the cluster must not block other changes.
-        let is_listed = |host: &String| {
-            self.state.book.lock().in_force().iter().any(|(user, known)| user == name && known.hosts().contains(host))
-        };
-        if let Some(host) = definition.hosts().iter().find(|host| !is_known(host) && !is_listed(host)) {
-            let next = "name other hosts, as with --hosts; `overlayctl peer list` shows the members".to_owned();
-            return Err(ApiError { next, ..not_found("member", host, "overlayctl peer list") });
-        }
-        Ok(())
-    }
-
-    /// Checks a valid definition against the cluster's other addresses.
-    pub(crate) fn check_addresses(&self, name: &str, definition: &EdgeDefinition) -> Result<(), ApiError> {
-        let refuse = |why: String, next: &str| Err(ApiError::new(Code::Invalid, UNCHANGED, why, next));
-        let config = self.settings.config.load();
-        let report = self.state.report.load();
-        let is_other = |it: &&EdgeAddress| (it.purpose, it.name.as_str()) != (definition.purpose(), name);
-        let others: Vec<&EdgeAddress> = report.addresses.iter().filter(is_other).collect();
-        let next = "choose a free address in the hosts' own network; `overlayctl edge list` shows those in use";
-        for address in definition.addresses() {
-            let mut overlay = config.overlay.pool.iter().chain(&config.node.prefixes).chain(&config.services.cidr);
-            if let Some(range) = overlay.find(|range| range.contains(*address)) {
-                return refuse(format!("{address} lies in {range}, which belongs to the overlay"), next);
+                Ok(done(answer.changed, answer.notes))
             }
-            let mut hosts = definition.hosts().to_vec();
-            for other in others.iter().filter(|other| other.address == *address) {
-                let why = match self.why_not_shared(name, definition, other, &hosts) {
-                    Ok(common) => {
-                        hosts = common;
-                        continue;
-                    }
-                    Err(why) => why,
-                };
-                return refuse(
-                    format!("{address} is the {} address of {}, and {why}", other.purpose, other.name),
-                    next,
-                );
+            EdgeRequest::Remove { purpose, name } => {
+                let answer = self.write(edge_key(purpose, &name), None).await?;
+                if !answer.changed && purpose == Purpose::Egress {
+                    let why =
+                        "no rule of this name was added with `egress add`; use kubectl to delete an EgressAddress";
+                    return Err(ApiError {
+                        why: why.to_owned(),
+                        ..not_found("egress rule", &name, "overlayctl egress list")
+                    });
+                }
+                Ok(done(answer.changed, answer.notes))
             }
         }
-        let all: BTreeSet<&IpAddr> = others.iter().map(|other| &other.address).chain(definition.addresses()).collect();
-        if all.len() > MAX_ADDRESSES { Err(too_many()) } else { Ok(()) }
     }
 
-    /// Checks that a definition can share an address with its other user. Returns those of `hosts` that may announce it for both.
-    fn why_not_shared(
+    /// Checks a valid definition against the cluster's other addresses after a proposal. A proxy goes by its `address_user`.
+    pub(crate) fn check_addresses(
         &self,
+        proposal: &Proposal,
         name: &str,
         definition: &EdgeDefinition,
-        other: &EdgeAddress,
-        hosts: &[String],
-    ) -> Result<Vec<String>, String> {
-        if [name, &other.name].iter().any(|name| name.starts_with(&address_user(""))) {
-            return Err("a proxy shares no address".to_owned());
+    ) -> Result<(), ApiError> {
+        self.with_reviewer(proposal, |reviewer| reviewer.check_addresses(name, definition))
+    }
+
+    /// Writes a definition or a removal. Only an actual change needs the right.
+    async fn write(&self, key: Key, text: Option<String>) -> Result<Done, ApiError> {
+        let request =
+            ChangeSet { changes: vec![DefinitionChange { key, base: Base::Any, text }], ..ChangeSet::default() };
+        if self.writer.has_right() {
+            return self.writer.write(&[self], request).await?.into_done();
         }
-        let theirs = self.state.book.lock().get(other.purpose, &other.name).cloned();
-        let theirs = theirs.ok_or("Kubernetes shares no address")?;
-        if let Some(old) = self.gossip_view.view.load().members.iter().find(|it| it.lacks(FEATURE_SHARING)) {
-            return Err(format!("{} runs a release that cannot share an address", old.name));
+
+        let Review { edits, faults, notes } =
+            DefinitionWriter::review(&[self], &self.writer.current(), request).await?;
+        match faults.into_iter().next() {
+            Some(fault) => Err(fault.error),
+            None if edits.is_empty() => Ok(Done { changed: false, notes }),
+            None => Err(no_right()),
         }
-        let services = &self.service_state.catalogue.load().catalogue.services;
-        let ports =
-            |name: &str| services.get(name).into_iter().flat_map(|it| &it.ports).map(|it| (it.port, it.protocol));
-        match (definition.purpose(), other.purpose) {
-            (Purpose::Egress, Purpose::Egress) => return Err("an address has one egress rule".to_owned()),
-            (Purpose::Public, Purpose::Public) => {
-                if let Some((port, _)) = ports(name).find(|port| ports(&other.name).any(|theirs| theirs == *port)) {
-                    return Err(format!("both services have port {port}"));
-                }
-            }
-            _ => {}
-        }
-        common_hosts(hosts, theirs.hosts()).ok_or_else(|| "no host is named for both".to_owned())
+    }
+
+    fn with_reviewer<T>(&self, proposal: &Proposal, check: impl FnOnce(EdgeReviewer<'_>) -> T) -> T {
+        check(EdgeReviewer {
+            proposal,
+            config: &self.settings.config.load(),
+            members: &self.gossip_view.view.load().members,
+            catalogue: &self.service_state.catalogue.load().catalogue,
+            in_use: &self.state.report.load().addresses,
+        })
     }
 
     /// Waits until the addresses are announced or blocked, and says what has become of each.
     async fn await_election(&self, addresses: &[IpAddr]) -> Vec<String> {
-        let current = || {
-            let report = self.state.report.load();
-            report.addresses.iter().filter(|it| addresses.contains(&it.address)).cloned().collect::<Vec<_>>()
-        };
+        let is_decided = |address: &EdgeAddress| address.announcer.is_some() || address.here == EdgePart::Blocked;
         let elected = async {
-            while !current().iter().all(|it| it.announcer.is_some() || it.here == EdgePart::Blocked) {
+            while !self.reported(addresses).iter().all(is_decided) {
                 tokio::time::sleep(LOOK_EVERY).await;
             }
         };
         let _ = tokio::time::timeout(ELECTION, elected).await;
-        let note = |EdgeAddress { address, purpose, name, announcer, note, .. }: EdgeAddress| match announcer {
-            Some(host) => format!("{host} announces {address}, the {purpose} address of {name}"),
-            None => format!("{address} is the {purpose} address of {name}, but no host announces it: {note}"),
-        };
-        current().into_iter().map(note).collect()
+        self.reported(addresses).iter().map(election_note).collect()
+    }
+
+    fn reported(&self, addresses: &[IpAddr]) -> Vec<EdgeAddress> {
+        let report = self.state.report.load();
+        report.addresses.iter().filter(|reported| addresses.contains(&reported.address)).cloned().collect()
     }
 }
 
-fn too_many() -> ApiError {
-    let why = format!("a cluster has at most {MAX_ADDRESSES} edge addresses");
-    ApiError::new(Code::Busy, UNCHANGED, why, "remove some that are not used; `overlayctl edge list` shows them")
+impl Area for EdgeRequests {
+    fn kinds(&self) -> &'static [Kind] {
+        EdgeDefinition::KINDS
+    }
+
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
+        let mut review = self.with_reviewer(proposal, |reviewer| reviewer.review());
+
+        // A command that repeats an address also learns where it is.
+        if proposal.source == ChangeSource::Command && review.edits.is_empty() {
+            let keys = proposal.changes.keys().filter(|key| self.kinds().contains(&key.kind));
+            review.notes.extend(self.reported(&addresses_of(&proposal.current, keys)).iter().map(election_note));
+        }
+        Box::pin(async { Ok(review) })
+    }
+
+    fn settle<'a>(&'a self, changed: &'a [Key]) -> AreaFuture<'a, Vec<String>> {
+        Box::pin(async {
+            self.director.call(Change::Edge).await?;
+            let addresses = addresses_of(&self.writer.current(), changed.iter());
+            Ok(self.await_election(&addresses).await)
+        })
+    }
+
+    fn export(&self, current: &Definitions, now_ms: u64) -> BTreeMap<Key, String> {
+        let keys = self.kinds().iter().flat_map(|kind| current.of_kind(*kind)).map(|entry| entry.key());
+        keys.filter_map(|key| Some((key.clone(), EdgeDefinition::in_force(current, key, now_ms)?.to_text()))).collect()
+    }
+
+    fn is_exported(&self, entry: &Entry, now_ms: u64) -> bool {
+        entry.text_at(now_ms).is_some_and(|text| EdgeDefinition::parse(entry.key(), text).is_ok())
+    }
+
+    fn export_notes(&self, current: &Definitions, now_ms: u64) -> Vec<String> {
+        Vec::from_iter(EdgeDefinition::unreadable_note(current, now_ms))
+    }
 }
 
-/// The refusal on a host without the right `policy`.
-pub(crate) fn may_not_define() -> ApiError {
-    ApiError::new(
-        Code::Permission,
-        UNCHANGED,
-        "this host's certificate does not give it the right to write for the whole cluster",
-        "run this on a host with the right `policy`: `overlayctl cert list` shows them",
-    )
+fn addresses_of<'a>(current: &Definitions, keys: impl Iterator<Item = &'a Key>) -> Vec<IpAddr> {
+    let definitions = keys.filter_map(|key| EdgeDefinition::in_force(current, key, unix_ms()));
+    definitions.flat_map(|definition| definition.addresses().to_vec()).collect()
+}
+
+fn election_note(reported: &EdgeAddress) -> String {
+    let EdgeAddress { address, purpose, name, announcer, note, .. } = reported;
+    match announcer {
+        Some(host) => format!("{host} announces {address}, the {purpose} address of {name}"),
+        None => format!("{address} is the {purpose} address of {name}, but no host announces it: {note}"),
+    }
 }

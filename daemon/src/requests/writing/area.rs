@@ -43,6 +43,11 @@ pub(crate) trait Area: Debug + Send + Sync {
         entries.filter_map(|entry| Some((entry.key().clone(), self.plain_text(entry, now_ms)?))).collect()
     }
 
+    /// Whether [`Self::export`] has a version.
+    fn is_exported(&self, entry: &Entry, now_ms: u64) -> bool {
+        self.plain_text(entry, now_ms).is_some()
+    }
+
     /// Returns remarks about anything that [`Self::export`] leaves out.
     fn export_notes(&self, _current: &Definitions, _now_ms: u64) -> Vec<String> {
         Vec::new()

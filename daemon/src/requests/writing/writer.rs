@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use overlay_control::api::{Base, ChangeReport, ChangeSet, Done};
+use overlay_control::api::{Base, ChangeReport, ChangeSet, ChangeSource, Done};
 use overlay_control::{ApiError, Code, first_names};
 use overlay_director::definitions::{Proposal, Review, Verdict, no_right, refusal};
 use overlay_routing::definitions::{Definitions, Edit, EditError};
@@ -197,6 +197,10 @@ fn check_bases(areas: &[&dyn Area], current: &Definitions, request: &ChangeSet) 
         let entry = current.current(&change.key);
         let is_current = match change.base {
             Base::Any => true,
+            // The changes of a file are made from the export.
+            Base::Absent if request.source == ChangeSource::File => {
+                entry.is_none_or(|entry| !area.is_exported(entry, unix_ms()))
+            }
             Base::Absent => entry.and_then(|entry| area.plain_text(entry, unix_ms())).is_none(),
             Base::Version(id) => entry.is_some_and(|entry| entry.id() == id),
         };

@@ -2,8 +2,10 @@
 //! the elections, the packet path, the kernel and the members what follows from them.
 
 mod egress;
+mod older_releases;
 mod public;
 mod report;
+mod review;
 mod wanted;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,26 +13,31 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_control::ProblemCode;
 use overlay_control::api::EdgeReport;
 use overlay_dataplane::egress::{EgressTable, Gateway};
 use overlay_plumbing::tables::edge::EdgeRules;
-use overlay_routing::gossip::{Gossip, GossipEvent, MemberView};
+use overlay_routing::gossip::{Gossip, GossipEvent, MemberView, Mirror};
 use overlay_routing::ownership::Owner;
 use overlay_services::edge::{Candidate, DefinitionKey, Placement, Standing, plan};
-use overlay_wire::edge::{Exit, Purpose, Stance};
-use overlay_wire::gossip::body::{FEATURE_EDGE, FEATURE_NAT};
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::edge::{EdgeDefinition, Exit, Purpose, Stance};
+use overlay_wire::gossip::body::FEATURE_NAT;
 use overlay_wire::gossip::edge::{EdgeDefinitions, EgressSources, Stances, Table as _, TimedEdgeDefinition};
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
 use self::egress::{Choice, Rule, Sources};
+pub use self::older_releases::edge_imports;
 use self::public::PublicPorts;
 use self::report::Reporting;
+pub use self::review::EdgeReviewer;
 pub use self::wanted::common_hosts;
 use self::wanted::{Surroundings, WantedAddresses};
 use crate::elections::{Order, Orders, Outcome, Outcomes};
 use crate::gates::OwnPods;
 use crate::services::Services;
+use crate::stored::ParsedDefinitions;
 use crate::turn::Turn;
 use crate::view::announced_in_use;
 use crate::{Step, View};
@@ -41,8 +48,6 @@ const GATHER: Duration = Duration::from_millis(20);
 const SOURCES_EVERY: Duration = Duration::from_millis(250);
 /// How often everything is looked at while there are edge addresses.
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
-/// How many hosts publish all definitions.
-const KEEPERS: usize = 3;
 /// How often clients are prompted after a change of gateway.
 const PROMPT_ROUNDS: u8 = 2;
 
@@ -82,6 +87,9 @@ pub(crate) struct Edge {
     is_loaded: bool,
     /// How often this host had met a rival for each address at the last refresh.
     rivals: BTreeMap<IpAddr, u32>,
+    definitions: ParsedDefinitions<EdgeDefinition>,
+    /// The share of them that was last published for older hosts.
+    mirror: Option<Mirror>,
     own: Records,
     members: BTreeMap<HostId, Records>,
     /// The members whose records have changed since they were read.
@@ -101,6 +109,10 @@ pub(crate) struct Edge {
 
 impl Edge {
     pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) {
+        if matches!(event, GossipEvent::DefinitionsChanged) {
+            let has_changed = self.definitions.is_outdated(turn.gossip.definitions(), turn.unix_ms);
+            turn.agenda.mark_if(has_changed || self.mirror != Some(turn.gossip.mirror()), Step::Edge);
+        }
         if let GossipEvent::RecordChanged { key } = event
             && [Stances::KIND, EgressSources::KIND, EdgeDefinitions::KIND].contains(&key.kind)
             && key.owner != turn.gossip.host_id()
@@ -163,6 +175,11 @@ impl Edge {
 
     /// Brings everything about edge addresses up to date. It costs next to nothing in a cluster without any.
     pub(crate) fn refresh(&mut self, turn: &mut Turn<'_>, view: &View, services: &Services, pods: Option<&OwnPods>) {
+        // A public address must not come into force before its service's definition, which may close ports.
+        if services.definitions.is_outdated(turn.gossip.definitions(), turn.unix_ms) {
+            return turn.agenda.mark(&[Step::Catalogue, Step::Edge]);
+        }
+
         let config = &turn.facts.config;
         let inputs = turn.inputs;
         let members = &*view.listed_members();
@@ -171,8 +188,8 @@ impl Edge {
         if let Some(at) = self.sources_due.filter(|_| !self.changed_sources.is_empty()) {
             turn.agenda.mark_at(Step::Edge, at);
         }
-        self.exchange_definitions(turn, members);
-        let definitions = turn.host.edge_book().lock().in_force();
+        self.refresh_definitions(turn, members);
+        let definitions = self.definitions_in_force(services);
         let (mut wanted, rules) = {
             let receiver = turn.host.kubernetes().lock();
             let tables = receiver.tables();
@@ -184,6 +201,7 @@ impl Edge {
             let rules = egress::rules(tables.cluster(), &definitions, &wanted);
             (wanted, rules)
         };
+        wanted.problems.extend(self.definitions.problem(ProblemCode::AddressInvalid));
         let is_in_use = !wanted.usable.is_empty() || !wanted.problems.is_empty() || !rules.is_empty();
         if is_in_use {
             turn.agenda.mark_at(Step::Edge, turn.now + REFRESH_EVERY);
@@ -239,33 +257,39 @@ impl Edge {
         turn.out.edge = Some((EdgeReport { addresses, egress: plan.choice.infos(&plan.rules) }, problems));
     }
 
-    /// Takes in newer definitions and publishes this host's share of them.
-    fn exchange_definitions(&mut self, turn: &mut Turn<'_>, members: &[MemberView]) {
-        let (own, now_ms, mut book) = (turn.gossip.host_id(), turn.unix_ms, turn.host.edge_book().lock());
-        let mut has_changed = false;
-        for (host, records) in self.members.iter().filter(|(_, records)| !records.definitions.is_empty()) {
-            has_changed |= turn.gossip.may_define_services(*host) && book.merge(&records.definitions, now_ms);
+    /// Follows the store, and exchanges definitions with older releases.
+    fn refresh_definitions(&mut self, turn: &mut Turn<'_>, members: &[MemberView]) {
+        let mut has_changed = self.definitions.refresh(turn, Step::Edge);
+        for member in members {
+            if let Some(records) = self.members.get(&member.host) {
+                older_releases::import(turn, &self.definitions, member, &records.definitions);
+            }
         }
-        book.expire(now_ms);
-        let could_keep = |member: &&MemberView| {
-            member.host < own
-                && member.state.is_reachable()
-                && member.host_record.as_ref().is_some_and(|record| record.features & FEATURE_EDGE != 0)
-                && turn.gossip.may_define_services(member.host)
-        };
-        let published = if book.is_empty() || !turn.gossip.may_define_services(own) {
-            BTreeMap::new()
-        } else if turn.has_heard_members() && members.iter().filter(could_keep).nth(KEEPERS - 1).is_none() {
-            book.all()
-        } else {
-            book.own()
-        };
-        drop(book);
-        turn.out.has_new_edge_definitions |= has_changed;
-        if self.is_loaded || published != self.own.definitions {
-            turn.gossip.publish_table::<EdgeDefinitions>(&published, &[], turn.now);
-            self.own.definitions = published;
+        has_changed |= self.definitions.refresh(turn, Step::Edge);
+
+        let mirror = Some(turn.gossip.mirror());
+        if has_changed || mirror != self.mirror {
+            older_releases::export(turn, &self.definitions);
+            self.mirror = mirror;
         }
+    }
+
+    /// Returns the definitions with their names, the oldest first.
+    ///
+    /// A service whose definition is unreadable gets no public address here, because that would open its instances' own ports.
+    fn definitions_in_force(&self, services: &Services) -> Vec<(String, EdgeDefinition)> {
+        let is_unreadable =
+            |service: &str| services.definitions.unreadable.contains_key(&Key::new(Kind::SERVICE, service));
+
+        let mut versions: Vec<_> = self.definitions.versions.iter().collect();
+        versions.retain(|(key, version)| {
+            version.timed.definition.is_some() && (key.kind == Kind::EGRESS || !is_unreadable(&key.name))
+        });
+        versions.sort_by_key(|(_, version)| version.timed.at_ms);
+        versions
+            .into_iter()
+            .filter_map(|(key, version)| Some((key.name.clone(), version.timed.definition.clone()?)))
+            .collect()
     }
 
     /// Notes where this host must not announce: nowhere while it cannot forward, and not for an address that another member has.

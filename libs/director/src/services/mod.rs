@@ -1,6 +1,9 @@
 //! Services: publishes those of this host, merges them with the members' into the catalogue, and builds their frontends.
 
+mod export;
+mod older_releases;
 mod problems;
+mod review;
 mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,21 +13,27 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_config::Config;
+use overlay_control::ProblemCode;
 use overlay_dataplane::service::ServiceTable;
 use overlay_forwarder::probe::DataState;
+use overlay_routing::definitions::Entry;
 use overlay_routing::gossip::{Bypass, DownReason, GossipEvent, MemberView, ungranted_name};
 use overlay_services::assembly::{Assembler, HostServices, Input, MemberServices, SavedAssembler};
-use overlay_services::catalogue::Distance;
+use overlay_services::catalogue::{Author, Distance, StoredService};
 use overlay_services::{Catalogue, Watched};
 use overlay_wire::gossip::services::HostZone;
 use overlay_wire::gossip::{NetworkMode, RecordKind};
 use overlay_wire::policy::{PolicySet, Selector};
-use overlay_wire::service::{Instance, LocalityMode};
+use overlay_wire::service::{Definition, Instance, LocalityMode};
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
+pub use self::export::{configured_services, exported_services};
+use self::older_releases::{OlderReleases, PlainServices, own_versions};
+pub use self::review::review_services;
 use self::table::{SavedBackend, TableBuilder, TableInput};
 use crate::kubernetes::Kubernetes;
+use crate::stored::ParsedDefinitions;
 use crate::turn::Turn;
 use crate::{Host, Step, host_addresses};
 
@@ -36,6 +45,8 @@ const RESTART_TIME: Duration = Duration::from_secs(15);
 #[derive(Debug, Default)]
 pub(crate) struct Services {
     assembler: Assembler,
+    pub(crate) definitions: ParsedDefinitions<Definition>,
+    older_releases: OlderReleases,
     pub(crate) watched: Watched,
     /// The ports at which programs of the host itself serve instances.
     pub(crate) served: BTreeSet<SocketAddr>,
@@ -63,7 +74,11 @@ impl Services {
         Self { watched, ..Self::default() }
     }
 
-    pub(crate) fn handle_event(event: &GossipEvent, turn: &mut Turn<'_>) {
+    pub(crate) fn handle_event(&self, event: &GossipEvent, turn: &mut Turn<'_>) {
+        if matches!(event, GossipEvent::DefinitionsChanged) {
+            let has_changed = self.definitions.is_outdated(turn.gossip.definitions(), turn.unix_ms);
+            turn.agenda.mark_if(has_changed || self.older_releases.is_outdated(turn.gossip), Step::Catalogue);
+        }
         if concerns(event) || matches!(event, GossipEvent::PathChanged { .. }) {
             turn.agenda.mark_at(Step::Catalogue, turn.now + GATHER);
         }
@@ -86,37 +101,42 @@ impl Services {
         kubernetes.follow_gateways(turn, &members, &self.lost);
         kubernetes.follow_members(turn, &members, &self.lost);
         let (ranges, has_heard_members) = (kubernetes.free_ranges(config), turn.has_heard_members());
+
+        let own_versions = self.refresh_definitions(turn, &members);
         let input = Input {
-            own: own_services(turn),
+            own: own_services(turn, own_versions),
             members: member_services(turn, &members),
             ranges: &ranges,
             previous: &self.watched.catalogue,
-            has_heard_members,
+            stored: self.stored_services(turn),
             unix_ms: turn.unix_ms,
         };
-        let mut assembled = self.assembler.handle_input(input, now);
-        turn.out.copies.extend(assembled.copy_changes);
-        if prefers_near(&assembled.catalogue) {
+        let mut catalogue = self.assembler.handle_input(input, now);
+        if prefers_near(&catalogue) {
             let distance = |member: &MemberView| match member.bypass {
                 Some(Bypass::Relay(_)) => Some(Distance::Relayed),
                 _ => self.distances.get(&member.host).copied(),
             };
-            assembled.catalogue.distances =
+            catalogue.distances =
                 members.iter().filter_map(|it| Some((it.name.as_str().into(), distance(it)?))).collect();
         }
-        self.balance(turn, &assembled.catalogue, &ranges);
+        self.balance(turn, &catalogue, &ranges);
 
         // The proxies learn from the catalogue which instances the packet path has given up or avoids.
         let balancer_ms = turn.host.balancer_ms(now);
-        assembled.catalogue.expired = self.tables.expired(balancer_ms);
-        assembled.catalogue.down_prefixes = kubernetes.down.all().to_vec();
+        catalogue.expired = self.tables.expired(balancer_ms);
+        catalogue.down_prefixes = kubernetes.down.all().to_vec();
         if let Some(remaining) = self.tables.next_expiry(balancer_ms) {
             turn.agenda.mark_at(Step::Catalogue, now + remaining);
         }
 
-        let catalogue = Arc::new(assembled.catalogue);
+        let catalogue = Arc::new(catalogue);
         turn.agenda.mark_if(replace(&mut self.served, turn.host.served(&catalogue)) != self.served, Step::Routes);
-        turn.out.service_problems = has_heard_members.then(|| problems::find(turn, kubernetes, &catalogue));
+        if has_heard_members {
+            let mut problems = problems::find(turn, kubernetes, &catalogue);
+            problems.extend(self.definitions.problem(ProblemCode::ServiceRefused));
+            turn.out.service_problems = Some(problems);
+        }
         if let Some(next) = self.watched.next(catalogue) {
             turn.agenda.mark_if(has_moved(policy, &self.watched.catalogue, &next.catalogue), Step::Routes);
             turn.agenda.mark(&[Step::Zone]);
@@ -130,6 +150,33 @@ impl Services {
         for deadline in deadlines.chain((!has_heard_members).then_some(turn.facts.listening_until + GATHER)) {
             turn.agenda.mark_at(Step::Catalogue, deadline);
         }
+    }
+
+    /// Follows the store, and exchanges definitions with older releases. Returns the versions that this host has beside the store.
+    fn refresh_definitions(&mut self, turn: &mut Turn<'_>, members: &[MemberView]) -> PlainServices {
+        let saved = PlainServices::saved(turn);
+        self.definitions.refresh(turn, Step::Catalogue);
+        self.older_releases.import(turn, &self.definitions, &saved, members);
+
+        self.definitions.refresh(turn, Step::Catalogue);
+        self.older_releases.export(turn, &self.definitions, &saved, own_zone(&turn.facts.config));
+        own_versions(turn, &saved)
+    }
+
+    fn stored_services(&self, turn: &Turn<'_>) -> BTreeMap<String, StoredService> {
+        let author = |entry: &Arc<Entry>| Author {
+            node: entry.version().author.name.as_str().into(),
+            at_ms: entry.plain_timestamp(turn.unix_ms),
+        };
+
+        let mut services = BTreeMap::new();
+        for (key, version) in &self.definitions.versions {
+            let register = turn.gossip.definitions().register(key);
+            let rivals = register.into_iter().flat_map(|register| register.lost(turn.unix_ms)).map(author).collect();
+            let definition = version.timed.definition.clone();
+            services.insert(key.name.clone(), StoredService { definition, author: author(&version.entry), rivals });
+        }
+        services
     }
 
     fn balance(&mut self, turn: &mut Turn<'_>, catalogue: &Catalogue, ranges: &[Prefix]) {
@@ -168,12 +215,10 @@ impl Services {
     }
 }
 
-/// Publishes this host's instances and definitions.
+/// Publishes this host's instances.
 pub(crate) fn publish(turn: &mut Turn<'_>) {
     let instances = own_instances(turn).into_iter().map(|instance| (instance.id.clone(), instance)).collect();
     turn.gossip.publish_services(&instances, turn.now);
-    let (definitions, copies) = turn.host.definitions();
-    turn.gossip.publish_definitions(&own_zone(&turn.facts.config), &definitions, &copies, turn.now);
 }
 
 fn prefers_near(catalogue: &Catalogue) -> bool {
@@ -189,8 +234,9 @@ fn own_instances(turn: &Turn<'_>) -> Vec<Instance> {
     turn.host.instances().into_values().filter(|it| ungranted_name(granted, &it.service, &it.meta).is_none()).collect()
 }
 
-fn own_services(turn: &Turn<'_>) -> HostServices {
-    let (id, (definitions, copies)) = (turn.gossip.host_id(), turn.host.definitions());
+fn own_services(turn: &Turn<'_>, versions: PlainServices) -> HostServices {
+    let id = turn.gossip.host_id();
+    let PlainServices { definitions, copies } = versions;
     HostServices {
         name: turn.facts.config.node.name.as_str().into(),
         id: id.to_string().into(),
@@ -208,13 +254,15 @@ fn member_services(turn: &mut Turn<'_>, members: &[MemberView]) -> Vec<MemberSer
     let one = |member: &MemberView| {
         let heard = heard.get(&member.host).cloned().unwrap_or_default();
         let record = member.host_record.as_ref();
+        // The records of newer members only repeat the store.
+        let is_older = turn.gossip.is_older_author(member.host);
         let host = HostServices {
             name: member.name.as_str().into(),
             id: member.host.to_string().into(),
             addresses: record.map(|record| host_addresses(&record.prefixes)).unwrap_or_default(),
             place: heard.place.clone(),
             instances: heard.instances.clone(),
-            definitions: heard.definitions.clone(),
+            definitions: if is_older { heard.definitions.clone() } else { BTreeMap::new() },
             copies: heard.copies.clone(),
             may_define: turn.gossip.may_define_services(member.host),
         };

@@ -90,6 +90,21 @@ pub(crate) fn assign(services: &mut BTreeMap<Arc<str>, Service>, ranges: &[Prefi
     }
 }
 
+/// Returns the addresses that services would get. Each comes with its name, and with the time of its definition.
+pub fn virtual_addresses<'a>(
+    definitions: impl Iterator<Item = (&'a str, &'a Definition, u64)>,
+    ranges: &[Prefix],
+) -> BTreeMap<Arc<str>, Vec<IpAddr>> {
+    let mut services = BTreeMap::new();
+    for (name, definition, at_ms) in definitions {
+        let author = Author { node: Arc::default(), at_ms };
+        services.insert(name.into(), Service::new(name, definition.clone(), Some(author), Vec::new(), None));
+    }
+
+    assign(&mut services, ranges, &BTreeSet::new());
+    services.into_iter().map(|(name, service)| (name, service.vips)).collect()
+}
+
 impl Catalogue {
     /// Adjusts a service's new definition so that it keeps its addresses. It requests them explicitly if, being the
     /// newest definition, it would lose them to another service whose name hashes to the same ones.
@@ -131,6 +146,8 @@ fn free(name: &str, range: &Prefix, taken: &mut BTreeSet<IpAddr>, cooldown: &BTr
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::Cooldown;
     use crate::catalogue::tests::{instance, report};
     use crate::catalogue::{Catalogue, HostReport};
@@ -183,7 +200,7 @@ mod tests {
         let mut vips = |names: &[&str], seconds: u64| {
             let instances = names.iter().map(|name| instance(name, "10.42.1.4", 80, Health::Passing)).collect();
             let now = start + Duration::from_secs(seconds);
-            last = Catalogue::following(&[report("a", instances)], &ranges, &last, &mut cooldown, now);
+            last = Catalogue::following(&[report("a", instances)], BTreeMap::new(), &ranges, &last, &mut cooldown, now);
             last.services.values().map(|service| service.vips[0]).collect::<Vec<_>>()
         };
         let home = |name: &str| {
@@ -210,7 +227,14 @@ mod tests {
         let mut last = Catalogue::default();
         for round in 0..3 {
             let instances = (0..3).map(|n| instance(&format!("r{round}-{n}"), "10.42.1.4", 80, Health::Passing));
-            last = Catalogue::following(&[report("a", instances.collect())], &ranges, &last, &mut cooldown, now);
+            last = Catalogue::following(
+                &[report("a", instances.collect())],
+                BTreeMap::new(),
+                &ranges,
+                &last,
+                &mut cooldown,
+                now,
+            );
             assert!(last.services.values().all(|service| service.vips.len() == 1), "{round}");
         }
     }

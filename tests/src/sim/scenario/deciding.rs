@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_director::edge_key;
+use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Egress, Exit, Public};
-use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::service::{Definition, Health, Registration};
 use overlay_wire::{Encapsulation, Prefix};
 use rand_chacha::ChaCha8Rng;
@@ -142,7 +143,8 @@ pub(super) fn run_catalogue(request: &Request) -> Result<Outcome, Box<Violation>
             wrong += usize::from(usable != request.nodes || !is_newest);
         }
     }
-    let copies: usize = cluster.world.directors().map(|(_, config, _)| config.copies.len()).sum();
+    let saved = cluster.world.directors().map(|(_, config, _)| config.saved_definitions());
+    let copies: usize = saved.map(|definitions| definitions.of_kind(Kind::SERVICE).count()).sum();
     let rows = vec![
         Row::limited("catalogues that lack an instance or a definition", wrong as f64, "", 0.0),
         Row::shown("copies of definitions", copies as f64, ""),
@@ -163,12 +165,11 @@ fn change_services(
     let address = cast::subnet(host).nth(4).expect("a /24 has this address");
     let registration = Registration { id: "i".to_owned(), ..Registration::new(&served, address, 8080) };
     let definition = Definition { panic_threshold: below(rng, 100) as u8, ..Definition::default() };
-    let said = TimedDefinition { at_ms: world.unix_ms(host), definition: (below(rng, 4) > 0).then_some(definition) };
-    newest.insert(defined.clone(), said.definition.clone());
+    let definition = (below(rng, 4) > 0).then_some(definition);
+    newest.insert(defined.clone(), definition.clone());
     world.configure(host, |config| {
         config.instances.insert(registration.id.clone(), registration.instance(|_| Health::Passing));
-        config.copies.remove(&defined);
-        config.definitions.insert(defined, said);
+        config.define(Key::new(Kind::SERVICE, defined), definition.as_ref());
     })
 }
 
@@ -215,13 +216,13 @@ fn change_edge(
     } else {
         EdgeDefinition::Public(Public { addresses, hosts, ..Public::default() })
     };
-    let (key, now_ms) = ((definition.purpose(), name.clone()), world.unix_ms(host));
+    let key = edge_key(definition.purpose(), &name);
     let definition = (below(rng, 5) > 0).then_some(definition);
     newest.remove(&name);
     newest.extend(definition.clone().map(|it| (name, it)));
     world.configure(host, |config| {
         config.containers.known.insert(cast::container(host, 0), Arc::new(team(below(rng, 4))));
-        config.edge_book.lock().write(key, definition, now_ms);
+        config.define(key, definition.as_ref());
     })
 }
 
@@ -247,3 +248,6 @@ pub(super) fn run_network_policies(request: &Request) -> Result<Outcome, Box<Vio
         vec![Row::shown("flows admitted", f64::from(admitted), ""), Row::shown("flows denied", f64::from(denied), "")];
     Ok(cluster.outcome(request, "network-policies", rows))
 }
+
+#[cfg(test)]
+mod tests;

@@ -137,8 +137,7 @@ impl World {
         replace: impl FnOnce(&mut Machine, &HostConfig, Instant),
     ) -> Result<(), Box<Violation>> {
         let observe = |world: &mut Self| -> Result<_, Box<Violation>> {
-            // The second turn publishes the copies that the first has stored.
-            (0..2).try_for_each(|_| world.configure(index, |_| ()))?;
+            world.configure(index, |_| ())?;
             let node = &world.nodes[index];
             Ok(node.engine().zip(node.machine.as_ref()).map(|(gossip, it)| {
                 // Contents count, not versions: a withdrawal from an earlier run may be signed again.

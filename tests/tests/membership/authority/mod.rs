@@ -4,6 +4,7 @@ mod documents;
 mod gateways;
 mod grants;
 mod restored;
+mod services;
 
 use overlay_control::api::DataState;
 use overlay_netns_harness::timing::MAX_WAIT;

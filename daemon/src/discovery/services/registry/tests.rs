@@ -4,7 +4,7 @@ use std::future::{pending, ready};
 use std::net::{IpAddr, Ipv4Addr};
 
 use futures_util::FutureExt as _;
-use overlay_wire::service::Span;
+use overlay_wire::service::{Definition, Span};
 
 use super::*;
 use crate::discovery::services::check_queue::CheckQueue;
@@ -84,6 +84,20 @@ fn what_the_file_says_is_in_force_also_where_the_disk_takes_nothing() {
     std::fs::remove_dir(&in_the_way).unwrap();
     registry.flush();
     assert_eq!(open().definitions().0["web"].at_ms, 1000);
+}
+
+#[test]
+fn host_that_leaves_keeps_only_the_services_of_its_configuration() {
+    let (registry, _place) = empty();
+    let version = TimedDefinition { at_ms: 5, definition: Some(Definition::default()) };
+    registry.set_definitions([("shop".to_owned(), version)].into(), ["shop".to_owned()].into());
+    let file = Services { definitions: [("web".to_owned(), Definition::default())].into(), ..Services::default() };
+    registry.apply(&file, &Catalogue::default(), 1000).unwrap();
+
+    registry.erase_definitions();
+    let (definitions, copies) = registry.definitions();
+    assert_eq!(Vec::from_iter(definitions.into_keys()), ["web"]);
+    assert!(copies.is_empty());
 }
 
 #[test]

@@ -1,0 +1,99 @@
+//! Changes and exports the definitions of services.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use overlay_control::api::{Base, ChangeSet, DefinitionChange, Done, Response};
+use overlay_control::{ApiError, first_names};
+use overlay_director::definitions::{Proposal, Review, no_right};
+use overlay_director::{StoredText as _, configured_services, exported_services, is_configured, review_services};
+use overlay_routing::definitions::{Definitions, Entry};
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::service::Definition;
+
+use super::edge::EdgeRequests;
+use crate::discovery::services::ServiceState;
+use crate::process::clock::unix_ms;
+use crate::process::errors::ended;
+use crate::requests::writing::{Area, AreaFuture, DefinitionWriter};
+use crate::requests::{done, not_found};
+use crate::state::settings::Settings;
+
+#[derive(Debug)]
+pub(crate) struct ServiceDefinitions {
+    pub(crate) edge_requests: Arc<EdgeRequests>,
+    pub(crate) service_state: Arc<ServiceState>,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) writer: Arc<DefinitionWriter>,
+}
+
+impl ServiceDefinitions {
+    /// Defines a service. The response reports a change even if the definition was the same.
+    pub(super) async fn define(&self, name: &str, definition: &Definition) -> Result<Response, ApiError> {
+        let change =
+            DefinitionChange { key: Key::new(Kind::SERVICE, name), base: Base::Any, text: Some(definition.to_text()) };
+        Ok(done(true, self.write(vec![change]).await?.notes))
+    }
+
+    /// Removes a service's definition together with its public addresses.
+    pub(super) async fn remove(&self, name: &str) -> Result<Response, ApiError> {
+        let keys = [Kind::SERVICE, Kind::PUBLIC_ADDRESS].map(|kind| Key::new(kind, name));
+        let current = self.writer.current();
+        let is_known = keys.iter().any(|key| current.text(key, unix_ms()).is_some());
+
+        // The writer first fetches any versions that this host lacks.
+        if is_known || self.writer.has_right() {
+            let removals = keys.map(|key| DefinitionChange { key, base: Base::Any, text: None });
+            let answer = self.write(removals.into()).await?;
+            if answer.changed {
+                return Ok(done(true, answer.notes));
+            }
+        }
+        Err(not_found("defined service", name, "overlayctl service list"))
+    }
+
+    async fn write(&self, changes: Vec<DefinitionChange>) -> Result<Done, ApiError> {
+        if !self.writer.has_right() {
+            return Err(ApiError { what: "the service was not changed".to_owned(), ..no_right() });
+        }
+        let request = ChangeSet { changes, ..ChangeSet::default() };
+        self.writer.write(&[self, &*self.edge_requests], request).await?.into_done()
+    }
+}
+
+impl Area for ServiceDefinitions {
+    fn kinds(&self) -> &'static [Kind] {
+        Definition::KINDS
+    }
+
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
+        let proposal = proposal.clone();
+        let config = self.settings.config.load_full();
+        let watched = self.service_state.catalogue.load();
+        let review = move || review_services(&proposal, &config.services, &watched.catalogue);
+        Box::pin(async { tokio::task::spawn_blocking(review).await.map_err(|_| ended("review of services")) })
+    }
+
+    fn plain_text(&self, entry: &Entry, now_ms: u64) -> Option<String> {
+        let text = entry.text_at(now_ms)?;
+        Some(Definition::parse(entry.key(), text).map_or_else(|_| text.to_owned(), |definition| definition.to_text()))
+    }
+
+    fn export(&self, current: &Definitions, now_ms: u64) -> BTreeMap<Key, String> {
+        let services = exported_services(current, &self.settings.config.load().services.cidr, now_ms);
+        services.into_iter().map(|(key, definition)| (key, definition.to_text())).collect()
+    }
+
+    fn is_exported(&self, entry: &Entry, now_ms: u64) -> bool {
+        entry.text_at(now_ms).is_some_and(|text| !is_configured(text) && Definition::parse(entry.key(), text).is_ok())
+    }
+
+    fn export_notes(&self, current: &Definitions, now_ms: u64) -> Vec<String> {
+        let mut notes = Vec::from_iter(Definition::unreadable_note(current, now_ms));
+        let names = first_names(configured_services(current, now_ms).map(|key| key.name.clone()));
+        if !names.is_empty() {
+            notes.push(format!("services from a host's overlayd.toml are left out: {names}"));
+        }
+        notes
+    }
+}

@@ -1,0 +1,193 @@
+//! Service definitions in the records and the state file of releases up to 0.3.0.
+//!
+//! That file also has the services of this host's configuration, each with the time of its last change. They are imported with
+//! that time, so a restart overrides nobody.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use overlay_routing::definitions::Import;
+use overlay_routing::gossip::{Gossip, MemberView, Mirror};
+use overlay_wire::definition::{Author, Key, Kind};
+use overlay_wire::gossip::services::{HostZone, TimedDefinition};
+use overlay_wire::service::Definition;
+
+use crate::stored::{ParsedDefinitions, configured_text, import_of, is_configured, is_news, plain_versions};
+use crate::turn::Turn;
+
+/// Service definitions in the older formats.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct PlainServices {
+    pub(super) definitions: BTreeMap<String, TimedDefinition>,
+    /// The names of those that were written on other hosts.
+    pub(super) copies: BTreeSet<String>,
+}
+
+impl PlainServices {
+    /// Returns those of this host's state file. They count only while the host has the right.
+    pub(super) fn saved(turn: &Turn<'_>) -> Self {
+        if !turn.gossip.may_define_services(turn.gossip.host_id()) {
+            return Self::default();
+        }
+        let (definitions, copies) = turn.host.definitions();
+        Self { definitions, copies }
+    }
+
+    /// Takes over the selected versions of another set.
+    fn adopt(&mut self, other: &Self, is_selected: impl Fn(&str, &TimedDefinition) -> bool) {
+        for (name, version) in other.definitions.iter().filter(|(name, version)| is_selected(name, version)) {
+            self.definitions.insert(name.clone(), version.clone());
+            self.copies.remove(name);
+            self.copies.extend(other.copies.get(name).cloned());
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct OlderReleases {
+    /// `None` before the first publication.
+    mirror: Option<Mirror>,
+    place: HostZone,
+    published: PlainServices,
+}
+
+impl OlderReleases {
+    /// Whether this host has to publish more or less than before.
+    pub(super) fn is_outdated(&self, gossip: &Gossip) -> bool {
+        self.mirror != Some(gossip.mirror())
+    }
+
+    /// Imports the news from older members and from this host's state file.
+    pub(super) fn import(
+        &self,
+        turn: &mut Turn<'_>,
+        known: &ParsedDefinitions<Definition>,
+        saved: &PlainServices,
+        members: &[MemberView],
+    ) {
+        let own = Author { host: turn.gossip.host_id(), name: turn.facts.config.node.name.clone() };
+        let mut originals = configured_imports(turn, known, saved, &own);
+        let mut copies = Vec::new();
+
+        let records = turn.gossip.services();
+        for member in members {
+            let Some(records) = records.get(&member.host) else { continue };
+            let is_older = turn.gossip.is_older_author(member.host);
+            // After a take-over from an older release, the records of newer members are all that this host has of their services.
+            if !is_older && self.mirror.is_some() {
+                continue;
+            }
+
+            let author = Author { host: member.host, name: member.name.clone() };
+            for import in news(known, &records.definitions, &author) {
+                if is_older || turn.gossip.definitions().current(&import.key).is_none() {
+                    let list = if records.copies.contains(&import.key.name) { &mut copies } else { &mut originals };
+                    list.push(import);
+                }
+            }
+        }
+
+        for import in news(known, &saved.definitions, &own) {
+            if !saved.copies.contains(&import.key.name) {
+                originals.push(import);
+            } else if turn.has_heard_members() || known.versions.contains_key(&import.key) {
+                copies.push(import);
+            }
+        }
+
+        // A copy does not name its author, so the original gets the first chance.
+        if !originals.is_empty() || !copies.is_empty() {
+            turn.gossip.import_definitions(originals.into_iter().chain(copies), turn.unix_ms, turn.now);
+        }
+    }
+
+    /// Publishes and saves the definitions in force in the older formats.
+    pub(super) fn export(
+        &mut self,
+        turn: &mut Turn<'_>,
+        known: &ParsedDefinitions<Definition>,
+        saved: &PlainServices,
+        place: HostZone,
+    ) {
+        let own = turn.gossip.host_id();
+        let mut all = PlainServices::default();
+
+        if turn.gossip.may_define_services(own) {
+            for version in plain_versions(known, turn.unix_ms) {
+                let name = &version.entry.key().name;
+                all.definitions.insert(name.clone(), version.timed.clone());
+                if version.entry.version().author.host != own {
+                    all.copies.insert(name.clone());
+                }
+            }
+            all.adopt(saved, |name, version| awaits_import(turn, name, version));
+
+            let mut file = all.clone();
+            file.adopt(saved, |name, _| turn.facts.config.services.definitions.contains_key(name));
+            turn.out.service_definitions = (file != *saved).then_some((file.definitions, file.copies));
+        }
+
+        self.publish(turn, &all, place);
+    }
+
+    fn publish(&mut self, turn: &mut Turn<'_>, all: &PlainServices, place: HostZone) {
+        let mirror = turn.gossip.mirror();
+        let mut published = PlainServices::default();
+        published.adopt(all, |name, _| match mirror {
+            Mirror::Nothing => false,
+            Mirror::Own => !all.copies.contains(name),
+            Mirror::All => true,
+        });
+
+        if self.mirror.is_none() || published != self.published || place != self.place {
+            turn.gossip.publish_definitions(&place, &published.definitions, &published.copies, turn.now);
+        }
+        *self = Self { mirror: Some(mirror), place, published };
+    }
+}
+
+/// Returns the saved versions that do not merely repeat the store: those of the configuration, and those not imported yet.
+pub(super) fn own_versions(turn: &Turn<'_>, saved: &PlainServices) -> PlainServices {
+    let configured = &turn.facts.config.services.definitions;
+    let mut own = PlainServices::default();
+    own.adopt(saved, |name, version| configured.contains_key(name) || awaits_import(turn, name, version));
+    own
+}
+
+fn awaits_import(turn: &Turn<'_>, name: &str, version: &TimedDefinition) -> bool {
+    match turn.gossip.definitions().current(&Key::new(Kind::SERVICE, name)) {
+        Some(entry) => version.at_ms > entry.version().rank.max(entry.plain_timestamp(u64::MAX)),
+        None => !version.is_expired(turn.unix_ms),
+    }
+}
+
+fn news(
+    known: &ParsedDefinitions<Definition>,
+    versions: &BTreeMap<String, TimedDefinition>,
+    author: &Author,
+) -> Vec<Import> {
+    let keyed = versions.iter().map(|(name, version)| (Key::new(Kind::SERVICE, name), version));
+    let news = keyed.filter(|(key, version)| is_news(known, key, version));
+    news.map(|(key, version)| import_of(key, version, author.clone())).collect()
+}
+
+/// Returns the services of the configuration that the store lacks, or has not marked as such.
+fn configured_imports(
+    turn: &Turn<'_>,
+    known: &ParsedDefinitions<Definition>,
+    saved: &PlainServices,
+    own: &Author,
+) -> Vec<Import> {
+    let mut imports = Vec::new();
+    for name in turn.facts.config.services.definitions.keys() {
+        let Some(version) = saved.definitions.get(name) else { continue };
+        let key = Key::new(Kind::SERVICE, name);
+        let is_marked = turn.gossip.definitions().text(&key, turn.unix_ms).is_some_and(is_configured);
+
+        if !is_marked || is_news(known, &key, version) {
+            let mut import = import_of(key, version, own.clone());
+            import.content.text = version.definition.as_ref().map(configured_text);
+            imports.push(import);
+        }
+    }
+    imports
+}

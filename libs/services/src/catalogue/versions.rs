@@ -1,0 +1,51 @@
+//! The version of each service's definition that is in force, and the hosts that have another.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use overlay_wire::service::Definition;
+
+use super::{Author, HostReport};
+
+/// A service as the cluster's store has it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StoredService {
+    /// The definition in force; `None` for a removal.
+    pub definition: Option<Definition>,
+    /// Its author.
+    pub author: Author,
+    /// The authors of versions that it has overwritten, newest first.
+    pub rivals: Vec<Author>,
+}
+
+/// Adds the hosts that report another definition as rivals. The newest report stands in for a service that is not stored yet.
+pub(super) fn with_reported(
+    mut services: BTreeMap<String, StoredService>,
+    reports: &[HostReport],
+) -> BTreeMap<String, StoredService> {
+    let mut versions = Vec::new();
+    for report in reports {
+        versions.extend(report.definitions.iter().map(|(name, version)| (name, version, report)));
+    }
+    versions.sort_by_key(|&(name, version, report)| {
+        (name, Reverse(version), report.copies.contains(name), Reverse(&report.id))
+    });
+
+    for (name, version, report) in versions {
+        let author = Author { node: Arc::clone(&report.name), at_ms: version.at_ms };
+        let Some(service) = services.get_mut(name) else {
+            services.insert(
+                name.clone(),
+                StoredService { definition: version.definition.clone(), author, rivals: Vec::new() },
+            );
+            continue;
+        };
+
+        if !report.copies.contains(name) && version.definition.is_some() && version.definition != service.definition {
+            service.rivals.push(author);
+            service.rivals.sort_by_key(|rival| Reverse(rival.at_ms));
+        }
+    }
+    services
+}
