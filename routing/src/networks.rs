@@ -4,6 +4,9 @@
 //! announcements therefore agree, except about a network that a host has closed locally. When hosts define a name
 //! differently, the stricter definition wins; if any of them may write for the whole cluster, only those are
 //! considered.
+//!
+//! A network that an administrator has defined exists without any host, and its definition outranks the announcements. But a host that
+//! made the network on its own does not lose its protection to a definition.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -69,6 +72,41 @@ impl Network {
     }
 }
 
+/// A network in the store of definitions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DefinedNetwork {
+    /// Its options. Their creation time stays the same through changes, and hosts copy it when they join.
+    pub options: NetworkOptions,
+    /// Whether the definition had an earlier version.
+    pub is_revised: bool,
+    /// The host on which it was written.
+    pub author: HostId,
+}
+
+impl DefinedNetwork {
+    /// Whether a host's options are only a copy of this network's, and so have to follow its changes.
+    #[must_use]
+    pub fn governs(&self, claimed: &NetworkOptions) -> bool {
+        // Two hosts can make a network in the same second, so a first version opens nothing.
+        let would_open = claimed.internal && !self.options.internal || claimed.mode < self.options.mode;
+        let is_copy = claimed.created_unix == self.options.created_unix && (self.is_revised || !would_open);
+        is_copy || claimed.agrees_with(&self.options)
+    }
+
+    fn effective_options(&self, claims: &[NetworkClaim]) -> NetworkOptions {
+        let mut options = self.options.clone();
+        for claim in claims.iter().filter(|claim| !self.governs(&claim.options)) {
+            if claim.decides || claim.host.is_none() {
+                options.internal |= claim.options.internal;
+            }
+            if claim.decides {
+                options.mode = options.mode.min(claim.options.mode);
+            }
+        }
+        options
+    }
+}
+
 /// One host's announced networks.
 #[derive(Debug, Clone)]
 pub struct Announcement {
@@ -86,6 +124,7 @@ pub struct Announcement {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Networks {
     networks: BTreeMap<String, Network>,
+    defined: BTreeMap<String, DefinedNetwork>,
     /// The prefixes of members and of this host, without the blocks of networks.
     rest: Vec<Prefix>,
     /// The addresses of the hosts themselves, which are in no network.
@@ -129,7 +168,33 @@ impl Networks {
         taken.sort_unstable();
         let rest = all.iter().flat_map(|prefix| without(*prefix, &taken)).collect();
         let networks = said.into_iter().map(|(name, said)| (name, Network::new(said))).collect();
-        Self { networks, rest, hosts }
+        Self { networks, defined: BTreeMap::new(), rest, hosts }
+    }
+
+    /// Adds the networks that administrators have defined.
+    #[must_use]
+    pub fn with_definitions(mut self, defined: BTreeMap<String, DefinedNetwork>) -> Self {
+        for (name, definition) in &defined {
+            let network = self.networks.entry(name.clone()).or_insert_with(|| Network::new(Vec::new()));
+            network.options = definition.effective_options(&network.said);
+        }
+        Self { defined, ..self }
+    }
+
+    /// The definition of a network, if it has one.
+    #[must_use]
+    pub fn definition(&self, name: &str) -> Option<&DefinedNetwork> {
+        self.defined.get(name)
+    }
+
+    /// Whether the hosts of a network disagree with each other, or with its definition.
+    #[must_use]
+    pub fn is_disputed(&self, name: &str) -> bool {
+        let Some(network) = self.get(name) else { return false };
+        match self.definition(name) {
+            Some(definition) => network.said.iter().any(|claim| !claim.options.agrees_with(&definition.options)),
+            None => network.is_disputed(),
+        }
     }
 
     /// A network by name; the default one is not among them.
@@ -243,6 +308,21 @@ mod tests {
         let network = Network::new(vec![open, closed]);
         assert!(network.options.internal, "its own containers get no way out because another host wants one");
         assert_eq!(network.options.mode, NetworkMode::Bridge);
+    }
+
+    #[test]
+    fn definition_opens_copies_of_itself_but_no_network_that_a_host_closed_on_its_own() {
+        let first = DefinedNetwork {
+            options: options(5, false, NetworkMode::Routed),
+            is_revised: false,
+            author: HostId([1; 16]),
+        };
+        let revised = DefinedNetwork { is_revised: true, ..first.clone() };
+        let closed_at = |created_unix| [said(2, options(created_unix, true, NetworkMode::Routed))];
+
+        assert!(!revised.effective_options(&closed_at(5)).internal);
+        assert!(revised.effective_options(&closed_at(4)).internal);
+        assert!(first.effective_options(&closed_at(5)).internal);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Decides which policy is in force on this host: the newest cluster policy that it could apply, or the previous one.
 //!
-//! Gossip determines the newest document; this module decides what to do with it. A document's rules may not be in
+//! The store determines the newest document; this module decides what to do with it. A document's rules may not be in
 //! force for three reasons: it cannot be parsed or applied here (the last good rules stay), its trial ended without
 //! confirmation (the previous rules return), or it is still being applied.
 //!
@@ -9,6 +9,8 @@
 //! trial began receives the document late, and must not try rules that all the others have already rolled back. A
 //! document older than its trial period plus [`CLOCK_TOLERANCE`] is therefore not tried. A wrong clock can end a trial
 //! early on that host, which is safe, but can never extend it.
+
+pub mod stored;
 
 use std::time::{Duration, Instant};
 
@@ -284,9 +286,23 @@ impl PolicyTracker {
     pub fn handle_policy(&mut self, policy: ClusterPolicy, unix_now: u64, now: Instant) {
         let newest = self.newest.as_ref();
         let is_newer = newest.is_none_or(|newest| rank(&newest.policy, unix_now) < rank(&policy, unix_now));
-        if !is_newer {
-            return;
+        if is_newer {
+            self.replace_newest(policy, unix_now, now);
         }
+    }
+
+    /// Takes the store's current version as the newest document, whatever its revision. Returns whether that is a change.
+    pub fn follow(&mut self, policy: &ClusterPolicy, unix_now: u64, now: Instant) -> bool {
+        if self.newest().is_some_and(|newest| newest.revision == policy.revision && newest.hash == policy.hash) {
+            return false;
+        }
+
+        self.history.retain(|past| past.revision < policy.revision);
+        self.replace_newest(policy.clone(), unix_now, now);
+        true
+    }
+
+    fn replace_newest(&mut self, policy: ClusterPolicy, unix_now: u64, now: Instant) {
         let document = read(&policy);
         let in_force = self.in_force.as_ref();
         let is_in_force = |trial: &Revision| in_force.is_some_and(|rules| trial.has(rules));
@@ -429,9 +445,8 @@ impl PolicyTracker {
         PolicyDocument { made, rules, trial }
     }
 
-    /// The document with which another writer republishes the newest policy after its author lost the right, so that
-    /// hosts that join later still get it. It contains only what all writers know, so they all produce the same
-    /// document.
+    /// The document with which a writer of an older release republishes the newest policy after its author lost the right.
+    /// It contains only what all writers know, so they all produce the same document.
     #[must_use]
     pub fn adoption(&self) -> Option<PolicyDocument> {
         let newest = self.newest.as_ref()?;

@@ -1,12 +1,14 @@
 //! `overlayctl network`: networks of the cluster.
 
-use overlay_control::api::{NetworkCreate, NetworkInfo, call};
+use overlay_control::api::{Done, NetworkCreate, NetworkInfo, call};
 use overlay_control::codes::exit;
+use overlay_control::{Call, Code};
+use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
 use super::Context;
 use super::endpoint::containers::Containers;
 use crate::args::Network;
-use crate::output::Outcome;
+use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
 
@@ -17,7 +19,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Network) -> Outcome {
             let done = format!("network {} made", words.name);
             let mode = words.mode.map(Into::into);
             let create = NetworkCreate { name: words.name, pool: words.pool, internal: words.internal, mode };
-            let code = context.change(call::network::Create(create), &done)?;
+            let code = change(context, call::network::Define(create.clone()), call::network::Create(create), &done)?;
             if let Some(text) = warning {
                 context.output.remark(&text);
             }
@@ -25,7 +27,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Network) -> Outcome {
         }
         Network::Rm { name } => {
             let done = format!("network {name} removed");
-            context.change(call::network::Remove { name }, &done)
+            change(context, call::network::Delete { name: name.clone() }, call::network::Remove { name }, &done)
         }
         Network::List => {
             let networks = context.call(call::network::List)?;
@@ -50,6 +52,21 @@ pub(super) fn run(context: &mut Context<'_>, verb: Network) -> Outcome {
     }
 }
 
+/// Requests a change. A daemon that does not know the request gets the older one.
+fn change(
+    context: &mut Context<'_>,
+    request: impl Call<Answer = Done>,
+    older: impl Call<Answer = Done>,
+    done: &str,
+) -> Outcome {
+    let answer = match context.call(request) {
+        // That daemon has closed the connection.
+        Err(Failure::Api(error)) if error.code == Code::BadFrame.name() => context.another()?.call(older)?,
+        answer => answer?,
+    };
+    context.print_change(answer, done)
+}
+
 /// The warning for a new network whose name differs from another's only in case.
 fn lookalike(known: &[NetworkInfo], name: &str) -> Option<String> {
     let other = &known.iter().find(|network| network.name.eq_ignore_ascii_case(name))?.name;
@@ -65,7 +82,13 @@ fn kind(network: &NetworkInfo) -> String {
 
 fn hosts(network: &NetworkInfo) -> String {
     let names: Vec<&str> = network.hosts.iter().map(|host| host.host.as_str()).collect();
-    if names.is_empty() { "all".to_owned() } else { names.join(", ") }
+    if network.name == DEFAULT_NETWORK {
+        "all".to_owned()
+    } else if names.is_empty() {
+        "none".to_owned()
+    } else {
+        names.join(", ")
+    }
 }
 
 fn table(networks: &[NetworkInfo]) -> Table {
@@ -83,7 +106,7 @@ fn table(networks: &[NetworkInfo]) -> Table {
     table
 }
 
-fn show(context: &mut Context<'_>, network: &NetworkInfo) -> Result<(), crate::output::Failure> {
+fn show(context: &mut Context<'_>, network: &NetworkInfo) -> Result<(), Failure> {
     let mut text = format!("network {}: {}\n", network.name, kind(network));
     if !network.pool.is_empty() {
         text.push_str(&format!("  pool       {}\n", units::list(&network.pool)));

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use overlay_config::Config;
 use overlay_control::ApiError;
+use overlay_director::Input;
 pub use overlay_director::sites::SiteNews;
-use overlay_director::{Input, PolicyChange, Revision};
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_routing::gossip::{Introduction, MemberView};
 use overlay_wire::HostId;
@@ -44,8 +44,6 @@ pub enum Change {
     Rebuild(oneshot::Sender<()>),
     /// A request about membership.
     Membership(MembershipChange),
-    /// Publish a revision of the cluster's policy.
-    Policy(PolicyChange, oneshot::Sender<Result<Revision, ApiError>>),
     /// A request about the cluster's definitions.
     Definitions(StoreRequest),
     /// Pass an input on.

@@ -53,10 +53,6 @@ impl Driver {
                 self.director.request(&[]);
                 self.io.gate_requests.push(done);
             }
-            Change::Policy(change, done) => {
-                let outcome = self.director.change_policy(change, &mut self.gossip, super::now());
-                self.reply_after(&[], done, outcome);
-            }
             Change::Networks(done) => {
                 let outcome = self.gossip.publish_networks(&self.parts.plumbing.own_networks(), now).map_err(|error| {
                     let next = "remove networks that are not used: `overlayctl network list`";

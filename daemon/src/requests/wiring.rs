@@ -27,6 +27,7 @@ use crate::requests::definitions::DefinitionRequests;
 use crate::requests::endpoints::EndpointRequests;
 use crate::requests::endpoints::dns::DnsRequests;
 use crate::requests::endpoints::networks::NetworkRequests;
+use crate::requests::endpoints::networks::defined::DefinedNetworks;
 use crate::requests::endpoints::pod_admission::PodAdmission;
 use crate::requests::endpoints::ports::PortRequests;
 use crate::requests::health::doctor::Examiner;
@@ -150,7 +151,10 @@ impl Api {
             pace: Default::default(), outputs: Default::default()
         };
         let rates = handler! { LimitRequests: containers, director, limits, packet_path, plumbing };
-        let network_requests = handler! { NetworkRequests: director, events, gossip_view, plumbing, settings };
+        let defined_networks = handler! { DefinedNetworks:
+            director, events, gossip_view, plumbing, settings, writer; correcting: Default::default()
+        };
+        let network_requests = handler! { NetworkRequests: defined_networks, director, events, gossip_view, plumbing };
         let in_force = handler! { InForce: director, packet_path, plumbing; confirmed: Default::default() };
         let engine_requests =
             Arc::new(crate::requests::endpoints::engines::EngineRequests::open(plumbing.clone(), settings));
@@ -162,7 +166,7 @@ impl Api {
             director, gossip_view, packet_path, policy_state, service_state, settings
         };
         let cluster_requests = handler! { ClusterPolicyRequests:
-            director, gossip_view, host_facts, member_state, peer_table, policy_state, settings, policy_requests
+            writer, gossip_view, host_facts, member_state, peer_table, policy_state, settings, policy_requests
         };
         let name_requests = handler! { DnsRequests: host_facts, name_state, plumbing, problem_board, settings };
         let named_hosts = handler! { NamedHosts: edge, policy_state, settings, sites };
@@ -194,7 +198,8 @@ impl Api {
             link: ProxyLink::new(ProxyKind::Sites, coordinator), defining: tokio::sync::Mutex::new(()),
             lookups: Arc::new(tokio::sync::Semaphore::new(8))
         };
-        let areas: Vec<Arc<dyn Area>> = vec![service_definitions, edge_requests.clone()];
+        let areas: Vec<Arc<dyn Area>> =
+            vec![cluster_requests.clone(), defined_networks, service_definitions, edge_requests.clone()];
         let tracer = handler! { Tracer:
             containers, edge, director, gossip_view, host_facts, kubernetes, packet_path, peer_table, plumbing,
             settings, sites, peer_report, service_requests

@@ -181,7 +181,7 @@ pub(super) async fn assemble_member(
     let cluster = cluster_id(&config.overlay.cluster);
     let definitions = DefinitionState::open(process.store.directory(), cluster).map_err(|error| error.to_api())?;
     let saved_policy = membership.as_ref().map(|membership| membership.cluster_policy.clone()).unwrap_or_default();
-    let policy = restore_policy(saved_policy, Instant::now());
+    let policy = restore_policy(saved_policy, &definitions.current(), Instant::now());
     let events = process.events.clone();
     let kubernetes = restored_kubernetes(process, identity.public().host_id(), &events);
     let (sites, site_checkpoint) = SiteState::open(process.store.directory()).map_err(|error| error.to_api())?;

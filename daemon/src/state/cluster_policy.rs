@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use overlay_director::{PolicyState, PolicyStatuses};
-use overlay_routing::policy::{PolicyTracker, SavedPolicy, read_rules};
+use overlay_routing::definitions::Definitions;
+use overlay_routing::policy::{PolicyTracker, SavedPolicy, rank, read_rules, stored};
 use overlay_wire::policy::PolicySet;
 
 use crate::process::clock::unix_now;
@@ -13,8 +14,19 @@ use crate::state::rule_names::RuleNames;
 use crate::state::settings::Settings;
 
 /// Loads the saved policy, so that it is in force before the first packet.
-pub(crate) fn restore_policy(saved: SavedPolicy, now: Instant) -> PolicyState {
-    let tracker = PolicyTracker::restore(saved, unix_now(), now);
+pub(crate) fn restore_policy(saved: SavedPolicy, definitions: &Definitions, now: Instant) -> PolicyState {
+    let mut tracker = PolicyTracker::restore(saved, unix_now(), now);
+
+    // The two files are written one by one, so after a crash the store can be ahead.
+    if let Some(policy) = stored::current(definitions)
+        && tracker.newest().is_none_or(|newest| rank(newest, unix_now()) < rank(&policy, unix_now()))
+    {
+        tracker.follow(&policy, unix_now(), now);
+        if let Some(rules) = tracker.poll_rules() {
+            tracker.handle_outcome(rules, Ok(()), now);
+        }
+    }
+
     // Rules that this release cannot read were refused at once when they came, unless a newer release ran here.
     let in_force = tracker.in_force().and_then(|rules| rules.text.as_deref());
     let rules = in_force.and_then(|text| match read_rules(text) {

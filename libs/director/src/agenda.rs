@@ -26,6 +26,8 @@ pub enum Step {
     Names,
     /// Publishes this host's instances.
     Instances,
+    /// Puts the defined networks in force.
+    Networks,
     /// Builds the frontends of Kubernetes Services.
     Frontends,
     /// Chooses the Kubernetes gateway, and assembles the catalogue in the ranges that Kubernetes leaves free.

@@ -18,6 +18,7 @@ use crate::inputs::{Facts, Inputs, LISTENING_TIME};
 use crate::install::{Installer, Revisions};
 use crate::kubernetes::{Kubernetes, SavedGateway};
 use crate::memory::Memory;
+use crate::networks::NetworkFeed;
 use crate::policy::Policy;
 use crate::proxy_facts::Extended;
 use crate::routes::Routes;
@@ -50,6 +51,7 @@ struct Parts {
     installer: Installer,
     policy: Policy,
     extended: Extended,
+    networks: NetworkFeed,
 }
 
 /// The state that a successor cannot recompute from gossip, the inputs and [`Start`]. Times count from the moment of saving.
@@ -68,7 +70,7 @@ pub struct SavedDirector {
 
 impl Parts {
     fn run(&mut self, step: Step, turn: &mut Turn<'_>) {
-        let Self { kubernetes, services, zone, gates, routes, edge, installer, policy, extended } = self;
+        let Self { kubernetes, services, zone, gates, routes, edge, installer, policy, extended, networks: _ } = self;
         let mut in_force = || extended.of(policy.in_force(turn.facts), &turn.inputs.proxies.rules);
         match step {
             Step::Labels => {
@@ -77,6 +79,7 @@ impl Parts {
             }
             Step::Names => turn.gossip.publish_names(turn.inputs.names.clone(), turn.now),
             Step::Instances => services::publish(turn),
+            Step::Networks => NetworkFeed::publish(turn),
             Step::Frontends => kubernetes.update_frontends(turn),
             Step::Catalogue => {
                 let in_force = in_force();
@@ -99,6 +102,7 @@ impl Parts {
     fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) {
         self.services.handle_event(event, turn);
         ZoneBuilder::handle_event(event, turn);
+        self.networks.handle_event(event, turn);
         self.gates.handle_event(event, turn);
         self.routes.handle_event(event, turn);
         self.edge.handle_event(event, turn);
@@ -118,7 +122,7 @@ impl Director {
             Parts { services: Services::new(catalogue), gates, policy: Policy::new(policy), ..Parts::default() };
         let mut agenda = Agenda::new(at);
         agenda.mark(&[Step::Labels, Step::Names, Step::Instances, Step::Frontends, Step::Catalogue]);
-        agenda.mark(&[Step::Zone, Step::Routes, Step::Policy]);
+        agenda.mark(&[Step::Networks, Step::Zone, Step::Routes, Step::Policy]);
         Self { facts, inputs: Inputs::default(), agenda, out: Outputs::default(), parts }
     }
 
@@ -205,7 +209,7 @@ impl Director {
         self.agenda.hurry();
     }
 
-    /// Publishes a new revision of the cluster's policy.
+    /// Commits a new revision of the cluster's policy at once. A driver that locks and saves first uses [`crate::policy_edit`].
     ///
     /// # Errors
     /// When this host lacks the right, or the request does not fit the revisions that there are.
@@ -291,8 +295,18 @@ impl Director {
     /// The state for a successor.
     #[must_use]
     pub fn save(&self, host: &dyn Host, now: Instant) -> SavedDirector {
-        let Parts { kubernetes, services, zone, gates, routes: _, edge, installer, policy: _, extended: _ } =
-            &self.parts;
+        let Parts {
+            kubernetes,
+            services,
+            zone,
+            gates,
+            routes: _,
+            edge,
+            installer,
+            policy: _,
+            extended: _,
+            networks: _,
+        } = &self.parts;
         SavedDirector {
             listening_for: self.facts.listening_until.saturating_duration_since(now),
             gateway: kubernetes.save(now),

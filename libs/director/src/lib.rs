@@ -23,6 +23,7 @@ mod memory;
 pub mod mesh;
 mod mesh_facts;
 mod name_memory;
+pub mod networks;
 mod node_policies;
 mod outputs;
 mod peer_table;
@@ -48,7 +49,10 @@ pub use name_memory::NameMemory;
 pub use node_policies::NodePolicies;
 pub use outputs::{Census, Event, Outputs, PolicyState, PolicyStatuses, PolicyTrial};
 pub use peer_table::PeerTable;
-pub use policy::{PolicyChange, Revision, describe_origin};
+pub use policy::{
+    PolicyChange, PolicyEdit, Revision, describe_origin, end_policy_trial, no_policy_right, plain_policy, policy_edit,
+    review_policy,
+};
 pub use proxy_facts::{ProxyFacts, ProxyListener, PublicProxy, address_user, policy_warnings};
 pub use routes::{foreign_address, move_path};
 pub use services::{configured_services, exported_services, review_services};

@@ -105,6 +105,16 @@ impl Ledger {
         self.save(next).map(|()| true)
     }
 
+    /// Replaces the options and blocks of a network that this host takes part in.
+    ///
+    /// # Errors
+    /// When the network is unknown, or the file cannot be written; then nothing has changed.
+    pub fn replace(&mut self, name: &str, network: NetworkEntry) -> Result<(), PlumbingError> {
+        let mut next = self.content.clone();
+        *next.networks.get_mut(name).ok_or_else(|| PlumbingError::NetworkUnknown(name.to_owned()))? = network;
+        self.save(next)
+    }
+
     /// Leaves a network and releases its blocks. Returns whether this host was in it.
     ///
     /// # Errors

@@ -625,6 +625,20 @@ impl Plumber {
         self.addresses.join_network(name, options)
     }
 
+    /// Gives a network other options.
+    ///
+    /// # Errors
+    /// When this host takes no part in it, or the change cannot be saved.
+    pub fn set_network_options(&mut self, name: &str, options: NetworkOptions) -> Result<(), PlumbingError> {
+        self.addresses.set_network_options(name, options, self.endpoints.leases())
+    }
+
+    /// Whether an endpoint or an engine on this host has addresses in a network.
+    #[must_use]
+    pub fn uses_network(&self, name: &str) -> bool {
+        self.addresses.uses_network(name, self.endpoints.leases())
+    }
+
     /// Leaves a network. Returns whether this host was in it.
     ///
     /// # Errors

@@ -487,10 +487,8 @@ fn policy_outlives_its_author_also_for_hosts_that_join_later() {
     wait_in_force(&lab, &["h1", "h2"], 1);
     assert_eq!(status(&lab, "h1")["author"], "h2");
     lab.lab.ctl_ok("h1", &["cert", "revoke", "h2"]).unwrap();
-    wait_in_force(&lab, &["h1"], 2);
-    assert_eq!(status(&lab, "h1")["author"], "h1");
     lab.join("h3", "h1").unwrap();
-    wait_in_force(&lab, &["h3"], 2);
+    wait_in_force(&lab, &["h1", "h3"], 1);
     lab.lab.add_container("h3", "c1").unwrap();
     assert_eq!(connect_host(&lab, "h3c1", "h3", 7900, MAX_WAIT), Ok(()));
     check_closed(&lab, "h3c1", "h3", 7901).expect("the control");
@@ -499,22 +497,8 @@ fn policy_outlives_its_author_also_for_hosts_that_join_later() {
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn two_writers_at_once_end_in_one_policy() {
-    if !can_make_namespaces("poltwo") {
-        return;
-    }
-    let lab = Certified::standby(&lab_name("poltwo"), Binaries::for_tests().unwrap(), 3).unwrap();
+    let Some(lab) = with_two_writers("poltwo") else { return };
     let _logs = lab.lab.logs_on_failure();
-    lab.init("h1").unwrap();
-    let token = lab.invite("h1", &["--allow-policy"]).unwrap();
-    lab.lab.ctl_ok("h2", &["join", &token, "--name", "h2", "--timeout", "20s"]).unwrap();
-    lab.join("h3", "h1").unwrap();
-    lab.lab.wait_ready(MAX_WAIT).unwrap();
-    let is_connected = |host: &str, other: &str| {
-        lab.peer(host, other).is_some_and(|peer| peer.control == overlay_control::api::ControlState::Up)
-    };
-    for (host, other) in [("h1", "h2"), ("h1", "h3"), ("h2", "h3")] {
-        wait_for("all to be connected", MAX_WAIT, || is_connected(host, other).then_some(())).unwrap();
-    }
     for round in 0..5 {
         let outcomes = std::thread::scope(|scope| {
             let writers = ["h1", "h2"].map(|host| {
@@ -539,4 +523,88 @@ fn two_writers_at_once_end_in_one_policy() {
         })
         .unwrap();
     }
+    assert_eq!(status(&lab, "h1")["revision"], 10, "the writers took turns");
+}
+
+/// Three connected hosts, of which the first two may change the policy.
+fn with_two_writers(subject: &str) -> Option<Certified> {
+    if !can_make_namespaces(subject) {
+        return None;
+    }
+    let lab = Certified::standby(&lab_name(subject), Binaries::for_tests().unwrap(), 3).unwrap();
+    lab.init("h1").unwrap();
+    let token = lab.invite("h1", &["--allow-policy"]).unwrap();
+    lab.lab.ctl_ok("h2", &["join", &token, "--name", "h2", "--timeout", "20s"]).unwrap();
+    lab.join("h3", "h1").unwrap();
+    lab.lab.wait_ready(MAX_WAIT).unwrap();
+    let is_connected = |host: &str, other: &str| {
+        lab.peer(host, other).is_some_and(|peer| peer.control == overlay_control::api::ControlState::Up)
+    };
+    for (host, other) in [("h1", "h2"), ("h1", "h3"), ("h2", "h3")] {
+        wait_for("all to be connected", MAX_WAIT, || is_connected(host, other).then_some(())).unwrap();
+    }
+    Some(lab)
+}
+
+/// Waits until all hosts enforce the same policy under this revision, and name a lost one.
+fn wait_for_agreement_and_loss(lab: &Certified, revision: u64) {
+    let agrees = |host: &&str| {
+        let status = status(lab, host);
+        status["in_force"] == revision
+            && ALL.iter().all(|other| state_of(&status, other) == "in_force")
+            && lab.status(host).unwrap().problems.iter().any(|problem| problem.code == "DEFINITION_LOST")
+    };
+    wait_for("one policy and a named loss", MAX_WAIT * 2, || ALL.iter().all(agrees).then_some(())).unwrap();
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn author_restored_from_a_snapshot_ends_with_the_same_policy_as_the_others() {
+    let Some(lab) = cluster("polsnap", 3) else { return };
+    let _logs = lab.lab.logs_on_failure();
+    lab.lab.expect_problems(&["DEFINITION_LOST"]);
+    applied(&lab, "h1", "deny tcp/7700 from any to any\n", &[]);
+    wait_in_force(&lab, &ALL, 1);
+    let events = lab.lab.ctl_ok("h1", &["events"]).unwrap();
+    assert!(events.contains("h1 published revision 1"), "{events}");
+
+    let directory = lab.lab.host("h1").unwrap().path("/var/lib/overlay");
+    let files = ["membership.a", "membership.b", "definitions.a", "definitions.b"].map(|name| directory.join(name));
+    lab.lab.stop_daemon("h1").unwrap();
+    let snapshot = files.each_ref().map(|file| std::fs::read(file).unwrap());
+    lab.lab.start_daemon("h1").unwrap();
+    applied(&lab, "h1", "deny tcp/7701 from any to any\n", &[]);
+    wait_in_force(&lab, &ALL, 2);
+
+    lab.lab.cut("h1").unwrap();
+    lab.lab.kill_daemon("h1").unwrap();
+    for (file, bytes) in files.iter().zip(snapshot) {
+        std::fs::write(file, bytes).unwrap();
+    }
+    lab.lab.start_daemon("h1").unwrap();
+    assert_eq!(applied(&lab, "h1", "deny tcp/7702 from any to any\n", &[]), 2);
+
+    lab.lab.heal("h1").unwrap();
+    wait_for_agreement_and_loss(&lab, 2);
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn deny_that_a_healed_partition_overwrites_is_named() {
+    let Some(lab) = with_two_writers("polheal") else { return };
+    let _logs = lab.lab.logs_on_failure();
+    lab.lab.expect_problems(&["DEFINITION_LOST"]);
+    applied(&lab, "h1", "default members\n", &[]);
+    wait_in_force(&lab, &ALL, 1);
+
+    lab.lab.cut("h2").unwrap();
+    let output = apply(&lab, "h1", "deny tcp/7710 from any to any\n", &[]);
+    assert!(String::from_utf8_lossy(&output.stdout).contains("could not reach h2"), "{output:?}");
+    applied(&lab, "h2", "allow tcp/7711 from any to any\n", &[]);
+    applied(&lab, "h2", "allow tcp/7712 from any to any\n", &[]);
+
+    lab.lab.heal("h2").unwrap();
+    wait_for_agreement_and_loss(&lab, 3);
+    let history = &status(&lab, "h1")["history"];
+    assert!(history[1]["made"].as_str().unwrap().contains("overwritten"), "{history}");
 }

@@ -1,5 +1,6 @@
 //! Networks: one by its name on all hosts, apart from each other on one host and across hosts, and the addresses of each.
 
+use overlay_control::api::{DefinitionRequest, Request, Response};
 use overlay_netns_harness::netns::View;
 use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{Binaries, Container, HostSpec, Lab, ip, netns, ping, wait_for};
@@ -159,6 +160,38 @@ fn networks_are_one_by_name_and_apart_from_each_other() {
     wait_reaches(&h1c1, &h2c1);
 }
 
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn defined_network_outlasts_its_maker_and_goes_when_it_is_pruned() {
+    if !can_make_namespaces("netslast") {
+        return;
+    }
+    let certified = Certified::cluster(&lab_name("netslast"), Binaries::for_tests().unwrap(), 2).unwrap();
+    let lab = &certified.lab;
+    let _logs = lab.logs_on_failure();
+    lab.ctl_ok("h1", &["network", "create", "kept"]).unwrap();
+    let before = lab.ctl_ok("h1", &["export"]).unwrap();
+    std::fs::write(lab.host("h1").unwrap().path("/run/overlay/before.toml"), before).unwrap();
+
+    lab.ctl_ok("h1", &["network", "create", "vault", "--internal"]).unwrap();
+    let is_defined = || lab.ctl_ok("h2", &["export"]).unwrap().contains("internal = true").then_some(());
+    wait_for("h2 to have the definition", MAX_WAIT, is_defined).unwrap();
+    lab.kill_daemon("h1").unwrap();
+    lab.stop_daemon("h2").unwrap();
+    lab.start_daemon("h2").unwrap();
+    assert_eq!(show(lab, "h2", "vault").unwrap()["internal"], true);
+    attach(lab, "h2", "h2vault", &["--network", "vault"]);
+
+    lab.start_daemon("h1").unwrap();
+    wait_for_block(lab, "h1", "vault", "h2");
+    lab.ctl_ok("h1", &["apply", "/run/overlay/before.toml", "--prune"]).unwrap();
+    assert_eq!(knows(lab, "h2", "vault")["internal"], true, "it stays closed while it is used");
+
+    lab.ctl_ok("h2", &["endpoint", "rm", "h2vault"]).unwrap();
+    let is_gone = || HOSTS.iter().all(|host| show(lab, host, "vault").is_none()).then_some(());
+    wait_for("the network to end", MAX_WAIT, is_gone).unwrap();
+}
+
 fn static_hosts(subject: &str) -> Option<impl std::ops::Deref<Target = Overlay>> {
     let make = |name: &str, binaries| Overlay::start(name, binaries, &HostSpec::numbered(2), 1, "wireguard", |_| {});
     STATIC.lease(subject, make, |overlay| &overlay.lab)
@@ -267,6 +300,15 @@ fn hosts_that_disagree_are_listed_and_all_follow_the_stricter() {
             && show(lab, host, "split").is_some_and(|shown| shown["internal"] == true && shown["hosts"][1].is_object())
     };
     wait_for("the conflict to end", MAX_WAIT, || ["h1", "h2"].into_iter().all(is_settled).then_some(())).unwrap();
+
+    // The definition of h1 was overwritten.
+    let ask = |request| overlay.ask("h1", Request::Definition(request)).unwrap();
+    let lost = || match ask(DefinitionRequest::Lost) {
+        Response::LostVersions(versions) => versions.first().map(|version| version.lost.id),
+        other => panic!("{}", other.name()),
+    };
+    let (version, _) = wait_for("the lost definition", MAX_WAIT, lost).unwrap();
+    ask(DefinitionRequest::Accept { versions: vec![version] });
 
     lab.ctl_ok("h1", &["network", "rm", "split"]).unwrap();
     lab.ctl_ok("h2", &["network", "rm", "split"]).unwrap();

@@ -1,18 +1,22 @@
 //! Networks of the cluster: `overlayctl network`.
 
+pub(crate) mod defined;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_control::ProblemCode;
-use overlay_control::api::{NetworkCreate, NetworkHost, NetworkInfo, NetworkRequest, Problem, Response};
+use overlay_control::api::{Done, NetworkCreate, NetworkHost, NetworkInfo, NetworkRequest, Problem, Response};
 use overlay_control::{ApiError, Code};
+use overlay_director::networks::{StoredNetwork, check_name, check_pool};
 use overlay_plumbing::PlumbingHandle;
-use overlay_routing::networks::Network;
+use overlay_routing::networks::{Network, Networks};
 use overlay_wire::Prefix;
-use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_POOL_PREFIXES, is_network_name};
+use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use overlay_wire::gossip::{NetworkMode, NetworkOptions};
 use tokio::time::Instant;
 
+use self::defined::DefinedNetworks;
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::discovery::names::NameState;
 use crate::health::events::EventLog;
@@ -28,17 +32,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
 pub(crate) struct NetworkRequests {
+    pub(crate) defined_networks: Arc<DefinedNetworks>,
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) events: EventLog,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) plumbing: PlumbingHandle,
-    pub(crate) settings: Arc<Settings>,
 }
 
 impl NetworkRequests {
     pub(crate) async fn network(&self, request: NetworkRequest) -> Result<Response, ApiError> {
+        let reply = |answer: Done| done(answer.changed, answer.notes);
+
         match request {
-            NetworkRequest::Create(create) => self.network_create(create).await,
+            NetworkRequest::Create(create) => self.network_create(create).await.map(reply),
+            NetworkRequest::Define(create) => self.network_define(create).await.map(reply),
+            NetworkRequest::Delete { name } => self.network_delete(&name).await.map(reply),
             NetworkRequest::List => Ok(Response::Networks(self.networks(|_| true).await?)),
             NetworkRequest::Show { name } => {
                 let found = self.networks(|other| other == name).await?;
@@ -47,29 +55,55 @@ impl NetworkRequests {
                 }
                 Ok(Response::Networks(found))
             }
-            NetworkRequest::Remove { name } => self.network_remove(name).await,
+            NetworkRequest::Remove { name } => self.network_remove(&name).await.map(reply),
         }
     }
 
-    async fn network_create(&self, create: NetworkCreate) -> Result<Response, ApiError> {
-        let invalid = |what: String, why: &str, next: &str| ApiError::new(Code::Invalid, what, why, next);
+    /// Takes part in a network, and defines it for the cluster if that is possible.
+    async fn network_define(&self, create: NetworkCreate) -> Result<Done, ApiError> {
+        let name = create.name.clone();
+        let mut answer = self.network_create(create).await?;
+
+        match self.defined_networks.define(&name).await {
+            Ok(defined) => {
+                answer.changed |= defined.changed;
+                answer.notes.extend(defined.notes);
+            }
+            Err(ApiError { why, next, .. }) => {
+                answer
+                    .notes
+                    .push(format!("it is not defined for the cluster, and ends with its last host: {why}; {next}"));
+            }
+        }
+        Ok(answer)
+    }
+
+    /// Leaves a network, and ends its definition unless another host can do that later.
+    async fn network_delete(&self, name: &str) -> Result<Done, ApiError> {
+        if !matches!(self.defined_networks.stored(name), StoredNetwork::Defined(_)) {
+            return self.network_remove(name).await;
+        }
+        if !self.plumbing.own_networks().contains_key(name) && self.other_hosts(name).is_empty() {
+            return self.defined_networks.end(name).await;
+        }
+
+        let mut answer = self.network_remove(name).await?;
+        // Of two hosts that leave at once, at least one must see that it is the last.
+        self.members_aware().await;
+        match self.defined_networks.end(name).await {
+            Ok(ended) => answer.notes.extend(ended.notes),
+            Err(ApiError { why, next, .. }) => answer.notes.push(format!("it stays defined: {why}; {next}")),
+        }
+        Ok(answer)
+    }
+
+    async fn network_create(&self, create: NetworkCreate) -> Result<Done, ApiError> {
         let NetworkCreate { name, mut pool, internal, mode } = create;
-        if name == DEFAULT_NETWORK {
-            let why = "it is there from the start: every endpoint without another network is in it";
-            return Err(ApiError::new(
-                Code::Conflict,
-                "the network `default` cannot be made",
-                why,
-                "choose another name",
-            ));
-        }
-        if !is_network_name(&name) {
-            let next = "use letters, digits, dot, dash and underscore, first a letter or digit, at most 63";
-            return Err(invalid(format!("`{name}` is no name for a network"), "rules and records name it", next));
-        }
+        check_name(&name)?;
         pool.sort_unstable();
         pool.dedup();
-        self.check_pool(&pool)?;
+        check_pool(&pool, &self.defined_networks.overlay_ranges())?;
+
         let known = self.gossip_view.view.load().networks.get(&name).map(|network| network.options.clone());
         if let Some(known) = &known {
             let differs = (!pool.is_empty() && pool != known.pool)
@@ -79,12 +113,17 @@ impl NetworkRequests {
                 return Err(self.disagreement(&name, &pool, internal, mode));
             }
         }
-        let options = known.unwrap_or(NetworkOptions {
+        let mut options = known.unwrap_or(NetworkOptions {
             created_unix: unix_now(),
             mode: mode.unwrap_or_default(),
             internal,
             pool,
         });
+        if let StoredNetwork::Removed { at_unix } = self.defined_networks.stored(&name) {
+            // Hosts leave a network that is older than its removal.
+            options.created_unix = options.created_unix.max(at_unix + 1);
+        }
+
         let plumbing = &self.plumbing;
         let network = name.clone();
         let changed = plumbing
@@ -101,34 +140,13 @@ impl NetworkRequests {
         if !others.is_empty() {
             notes.push(format!("it is the network of {} too", others.join(", ")));
         }
-        Ok(done(changed, notes))
-    }
-
-    /// Checks that blocks can be allocated from a pool.
-    fn check_pool(&self, pool: &[Prefix]) -> Result<(), ApiError> {
-        let invalid = |what: String, why: &str, next: &str| Err(ApiError::new(Code::Invalid, what, why, next));
-        if pool.len() > MAX_POOL_PREFIXES {
-            let next = "name fewer, wider prefixes";
-            return invalid(format!("{} prefixes are too many for a pool", pool.len()), "at most 4 are possible", next);
-        }
-        if let Some(pair) = pool.windows(2).find(|pair| pair[0].overlaps(&pair[1])) {
-            let what = format!("{} and {} overlap", pair[0], pair[1]);
-            return invalid(what, "a pool names each part once", "leave one of them out");
-        }
-        let config = self.settings.config.load();
-        let overlay: Vec<&Prefix> = config.overlay.pool.iter().chain(&config.node.prefixes).collect();
-        if let Some(part) = pool.iter().find(|part| !overlay.iter().any(|prefix| prefix.overlaps(part))) {
-            let what = format!("{part} is outside the overlay");
-            let why = "each host carves its block of a network from its own prefix";
-            return invalid(what, why, "choose a part of the overlay's pool: `overlayctl status`");
-        }
-        Ok(())
+        Ok(Done { changed, notes })
     }
 
     fn disagreement(&self, name: &str, pool: &[Prefix], internal: bool, mode: Option<NetworkMode>) -> ApiError {
         let wanted = NetworkOptions { created_unix: 0, mode: mode.unwrap_or_default(), internal, pool: pool.to_vec() };
         let view = self.gossip_view.view.load();
-        let said = view.networks.get(name).map(|network| said(network).join("; ")).unwrap_or_default();
+        let said = said(&view.networks, name);
         ApiError::new(
             Code::Conflict,
             format!("network {name} exists and is not {}", words(&wanted)),
@@ -139,7 +157,7 @@ impl NetworkRequests {
         )
     }
 
-    async fn network_remove(&self, name: String) -> Result<Response, ApiError> {
+    async fn network_remove(&self, name: &str) -> Result<Done, ApiError> {
         if name == DEFAULT_NETWORK {
             let why = "endpoints without another network are in it";
             return Err(ApiError::new(
@@ -149,13 +167,13 @@ impl NetworkRequests {
                 "leave it alone",
             ));
         }
-        let network = name.clone();
+        let network = name.to_owned();
         let left =
             self.plumbing.change(async move |plumber| plumber.leave_network(&network)).await.map_err(ApiError::from)?;
-        let others = self.other_hosts(&name);
+        let others = self.other_hosts(name);
         if !left {
             if others.is_empty() {
-                return Err(not_found("network", &name, "overlayctl network list"));
+                return Err(not_found("network", name, "overlayctl network list"));
             }
             return Err(ApiError::new(
                 Code::Conflict,
@@ -165,12 +183,12 @@ impl NetworkRequests {
             ));
         }
         self.announce_networks().await?;
-        self.events.info("network-removed", Some(&name), "asked for");
+        self.events.info("network-removed", Some(name), "asked for");
         let mut notes = vec![format!("network {name} is no longer this host's")];
         if !others.is_empty() {
             notes.push(format!("it stays the network of {}: run the same command there to end it", others.join(", ")));
         }
-        Ok(done(true, notes))
+        Ok(Done { changed: true, notes })
     }
 
     /// Asks the director to announce the plumbing's networks, and waits until they are in force here.
@@ -229,7 +247,7 @@ impl NetworkRequests {
 /// Networks that hosts disagree about, and a missing upstream DNS server, for `status`.
 pub(crate) fn problems(gossip_view: &GossipView, name_state: &NameState, settings: &Settings) -> Vec<Problem> {
     let view = gossip_view.view.load();
-    let disputed = view.networks.iter().filter(|(_, network)| network.is_disputed());
+    let disputed = view.networks.iter().filter(|(name, _)| view.networks.is_disputed(name));
     let is_here = |network: &Network| network.said.iter().any(|said| said.host.is_none());
     let unfiltered =
         view.networks.iter().filter(|(_, network)| network.options.mode == NetworkMode::Bridge && is_here(network));
@@ -242,7 +260,7 @@ pub(crate) fn problems(gossip_view: &GossipView, name_state: &NameState, setting
     let disputed = disputed.map(|(name, network)| Problem {
         code: ProblemCode::NetworkConflict.into(),
         what: format!("hosts want different things of network {name}; it is {}", words(&network.options)),
-        why: said(network).join("; "),
+        why: said(&view.networks, name),
         next: format!(
             "on the hosts that differ: `overlayctl network rm {name}` and `overlayctl network create {name}`"
         ),
@@ -259,8 +277,13 @@ fn hosts(network: &Network) -> Vec<NetworkHost> {
     network.said.iter().map(host).collect()
 }
 
-fn said(network: &Network) -> Vec<String> {
-    network.said.iter().map(|said| format!("{} wants it {}", said.name, words(&said.options))).collect()
+/// Lists the options that the hosts and the definition give to a network.
+fn said(networks: &Networks, name: &str) -> String {
+    let claims = networks.get(name).into_iter().flat_map(|network| &network.said);
+    let mut said: Vec<String> =
+        claims.map(|claim| format!("{} wants it {}", claim.name, words(&claim.options))).collect();
+    said.extend(networks.definition(name).map(|defined| format!("it is defined as {}", words(&defined.options))));
+    said.join("; ")
 }
 
 fn notes(network: &Network) -> Vec<String> {

@@ -1,4 +1,4 @@
-//! The policy of the whole cluster: changes are passed to the director; status is put together from what it published.
+//! The policy of the whole cluster: changes are written to the store; status is put together from what the director published.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -10,20 +10,26 @@ use overlay_control::api::{
     ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyRequest, PolicyRevision, PolicyStage, PolicyTexts,
     PolicyWritten, Problem, Response,
 };
-use overlay_control::{ApiError, Code};
-use overlay_director::{PeerTable, PolicyChange, describe_origin};
-use overlay_routing::gossip::MemberState;
-use overlay_routing::policy::PastPolicy;
-use overlay_routing::policy::read_rules;
+use overlay_control::{ApiError, Code, first_names};
+use overlay_director::definitions::{Proposal, Review, Verdict};
+use overlay_director::{
+    Now, PeerTable, PolicyChange, PolicyEdit, describe_origin, end_policy_trial, no_policy_right, plain_policy,
+    policy_edit, review_policy,
+};
+use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::gossip::{MemberState, MemberView};
+use overlay_routing::policy::{PastPolicy, read_rules, stored};
 use overlay_wire::HostId;
-use overlay_wire::membership::PolicyOutcome;
+use overlay_wire::definition::{Key, Kind};
 use overlay_wire::membership::document::MAX_TRIAL_SECS;
+use overlay_wire::membership::{PolicyDocument, PolicyOutcome};
 use overlay_wire::policy::{DefaultPolicy, PolicyFile, PolicyFileError, PolicySet, published_text, written_text};
 
-use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::membership::MembershipState;
+use crate::process::clock::unix_ms;
 use crate::requests::policy::PolicyRequests;
-use crate::requests::policy::policy_notes::lost_protection;
+use crate::requests::policy::policy_notes::{lost_protection, older_hosts};
+use crate::requests::writing::{Area, AreaFuture, DefinitionWriter};
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
@@ -31,6 +37,12 @@ use crate::state::settings::Settings;
 
 /// The shortest trial. It leaves time to type and deliver a confirmation.
 const MIN_TRIAL_SECS: u32 = 5;
+/// The time after which a reachable host should have a revision. The largest takes some 20 s to reach an older release.
+const SPREAD_TIME: Duration = Duration::from_secs(30);
+/// The longest that a change from the cluster's file waits for this host's kernel.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// The poll interval of that wait.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 fn hex(hash: &[u8; 32]) -> String {
     hash.iter().take(6).fold(String::new(), |mut text, byte| {
@@ -62,7 +74,6 @@ fn widened(before: DefaultPolicy) -> Option<String> {
 
 #[derive(Debug)]
 pub(crate) struct ClusterPolicyRequests {
-    pub(crate) director: Arc<DirectorHandle>,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) host_facts: Arc<HostFacts>,
     pub(crate) member_state: Arc<MembershipState>,
@@ -70,18 +81,12 @@ pub(crate) struct ClusterPolicyRequests {
     pub(crate) policy_state: Arc<ClusterPolicy>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) policy_requests: Arc<PolicyRequests>,
+    pub(crate) writer: Arc<DefinitionWriter>,
 }
 
 impl ClusterPolicyRequests {
     pub(crate) async fn cluster_policy(&self, request: PolicyRequest) -> Result<Response, ApiError> {
-        if self.settings.config.load().role != Role::Certified {
-            return Err(ApiError::new(
-                Code::Unsupported,
-                "this cluster has no policy for all hosts",
-                "its members stand in the files of the hosts, and a policy for all is signed with a right in a certificate",
-                "`overlayctl policy apply FILE --local` on each host, or found a cluster with `overlayctl init`",
-            ));
-        }
+        self.check_role()?;
         match request {
             PolicyRequest::Apply { text, confirm_s } => {
                 check_trial(confirm_s)?;
@@ -117,9 +122,48 @@ impl ClusterPolicyRequests {
         }
     }
 
+    fn check_role(&self) -> Result<(), ApiError> {
+        if self.settings.config.load().role != Role::Certified {
+            return Err(ApiError::new(
+                Code::Unsupported,
+                "this cluster has no policy for all hosts",
+                "its members stand in the files of the hosts, and a policy for all is signed with a right in a certificate",
+                "`overlayctl policy apply FILE --local` on each host, or found a cluster with `overlayctl init`",
+            ));
+        }
+        Ok(())
+    }
+
     async fn write_policy(&self, notes: Vec<String>, change: PolicyChange) -> Result<Response, ApiError> {
-        let (revision, hash) = self.director.call(|done| Change::Policy(change, done)).await??;
-        Ok(Response::PolicyWritten(PolicyWritten { revision, hash: hex(&hash), notes }))
+        let edit_from = |current: &Definitions| {
+            let now = Now { instant: Instant::now(), unix_ms: unix_ms() };
+            policy_edit(change, &self.policy_state.state.load().tracker, current, now)
+        };
+        if !self.writer.has_right() {
+            // A mistake in the request is named first.
+            edit_from(&self.writer.current())?;
+            return Err(no_policy_right(&self.gossip_view.view.load().members));
+        }
+
+        let transaction = self.writer.begin().await?;
+        let PolicyEdit { edit, revision: (revision, hash) } = edit_from(&transaction.current)?;
+        // The client follows the progress on all hosts, so no area has to settle.
+        let report =
+            self.writer.commit(transaction, &[], Review { edits: vec![edit], notes, ..Review::default() }).await?;
+        Ok(Response::PolicyWritten(PolicyWritten { revision, hash: hex(&hash), notes: report.notes }))
+    }
+
+    /// Returns the warnings about new rules in the cluster's file. Names are not looked up, because the same file may define them.
+    fn file_notes(&self, text: Option<&str>) -> Vec<String> {
+        let before = self.policy_state.in_force(&self.settings);
+        let Some(Ok(file)) = text.map(str::parse::<PolicyFile>) else {
+            return Vec::from_iter(lost_protection(&before, &self.settings.config.load().policy));
+        };
+
+        let mut notes: Vec<String> = file.policy.doubts().iter().map(ToString::to_string).collect();
+        notes.extend(older_hosts(&file.policy, &self.gossip_view.view.load().members));
+        notes.extend(lost_protection(&before, &file.policy));
+        notes
     }
 
     fn rollback_notes(&self, revision: u64) -> Vec<String> {
@@ -147,10 +191,15 @@ impl ClusterPolicyRequests {
             (Some(_), Some(_)) => PolicyStage::OnTrial,
             (Some(_), None) => PolicyStage::Settled,
         };
+        let overwritten = stored::overwritten_revisions(&self.writer.current(), tracker.history());
         let past = |past: &PastPolicy| PolicyRevision {
             revision: past.revision,
             author: self.policy_author(past.author),
-            made: describe_origin(past.made),
+            made: if overwritten.contains(&past.revision) {
+                format!("{}; overwritten by a concurrent change", describe_origin(past.made))
+            } else {
+                describe_origin(past.made)
+            },
             seen: (UNIX_EPOCH + Duration::from_secs(past.seen)).into(),
             rules: past.rules.as_ref().map(|text| text.parse::<PolicySet>().map_or(0, |policy| policy.rules.len())),
         };
@@ -210,11 +259,34 @@ impl ClusterPolicyRequests {
         own.chain(members).map(host).collect()
     }
 
-    /// Problems with the cluster's policy on this host, and on the others if this host published it.
+    /// Names the members that have been reachable for long without reporting the newest revision.
+    fn lagging_hosts(&self) -> Option<Problem> {
+        let heard = self.policy_state.heard.load();
+        let (own, known_since) = heard.get(&self.host_facts.id)?;
+        let is_lagging = |member: &&MemberView| {
+            let has_it = heard
+                .get(&member.host)
+                .is_some_and(|(theirs, _)| theirs.revision == own.revision && theirs.hash == own.hash);
+            let had_time = member.state == MemberState::Up && member.since.max(*known_since).elapsed() >= SPREAD_TIME;
+            let has_just_changed = heard.get(&member.host).is_some_and(|(_, since)| since.elapsed() < SPREAD_TIME);
+            !has_it && had_time && !has_just_changed && member.authority.certificate().is_some()
+        };
+
+        let names =
+            first_names(self.gossip_view.view.load().members.iter().filter(is_lagging).map(|member| &member.name));
+        (own.revision > 0 && !names.is_empty()).then(|| Problem {
+            code: ProblemCode::PolicyNotEverywhere.into(),
+            what: format!("revision {} of the cluster's policy is not in force on {names}", own.revision),
+            why: format!("these hosts answer, but have had another policy for over {} s", SPREAD_TIME.as_secs()),
+            next: "compare `overlayctl policy status` here and there, and apply the policy again".to_owned(),
+        })
+    }
+
+    /// Problems with the cluster's policy. Only its author names the hosts that have refused it.
     pub(crate) fn policy_problems(&self) -> Vec<Problem> {
         let state = self.policy_state.state.load();
         let Some(newest) = state.tracker.newest() else { return Vec::new() };
-        let mut problems = Vec::new();
+        let mut problems = Vec::from_iter(self.lagging_hosts());
         if let Some(refusal) = state.tracker.refusal() {
             let in_force = match state.tracker.in_force().filter(|rules| rules.text.is_some()) {
                 Some(rules) => format!("revision {} stays in force", rules.revision),
@@ -252,6 +324,58 @@ impl ClusterPolicyRequests {
             }
         }
         problems
+    }
+}
+
+impl Area for ClusterPolicyRequests {
+    fn kinds(&self) -> &'static [Kind] {
+        &[Kind::POLICY]
+    }
+
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
+        Box::pin(async move {
+            let mut review = review_policy(proposal, &self.policy_state.state.load().tracker, Instant::now());
+            if review.edits.is_empty() {
+                return Ok(review);
+            }
+
+            let key = stored::key();
+            match self.check_role() {
+                Ok(()) => review.notes.extend(self.file_notes(proposal.changes.get(&key).and_then(Option::as_deref))),
+                Err(error) => review.refuse(&key, None, error),
+            }
+            Ok(review)
+        })
+    }
+
+    fn settle<'a>(&'a self, _changed: &'a [Key]) -> AreaFuture<'a, Vec<String>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + SETTLE_TIME;
+            while self.policy_state.state.load().tracker.status().is_none() {
+                if Instant::now() >= deadline {
+                    return Ok(vec!["the policy is not in force here yet; see `overlayctl policy status`".to_owned()]);
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            Ok(self.policy_problems().iter().map(|problem| format!("{}: {}", problem.what, problem.why)).collect())
+        })
+    }
+
+    fn end_trials<'a>(&'a self, current: &'a Definitions, verdict: Verdict, now_ms: u64) -> AreaFuture<'a, Review> {
+        Box::pin(async move {
+            let now = Now { instant: Instant::now(), unix_ms: now_ms };
+            let edit = end_policy_trial(&self.policy_state.state.load().tracker, current, verdict, now)?;
+            Ok(Review { edits: Vec::from_iter(edit), ..Review::default() })
+        })
+    }
+
+    fn plain_text(&self, entry: &Entry, now_ms: u64) -> Option<String> {
+        plain_policy(entry, &self.policy_state.state.load().tracker, now_ms)
+    }
+
+    fn export_notes(&self, current: &Definitions, _now_ms: u64) -> Vec<String> {
+        let error = stored::current(current).and_then(|policy| PolicyDocument::parse(&policy.text).err());
+        Vec::from_iter(error.map(|error| format!("the policy is left out, because {error}")))
     }
 }
 

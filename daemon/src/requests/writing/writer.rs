@@ -1,6 +1,7 @@
 //! Carries out a change of definitions: lock, review, sign, save, commit, and wait for the members' receipts.
 //!
 //! A change is on this host's disk before it is in force anywhere. So whatever a command has acknowledged outlasts a crash.
+//! The exception is a change of the policy alone: it may be needed to stop an attack, so a full disk only causes a note.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -179,11 +180,22 @@ async fn store(state: Arc<DefinitionState>, lock: WriteLock, edits: Vec<Edit>) -
     let mut next = state.current();
     next.extend(entries.iter().cloned());
     // After a failure one copy may have the refused change, so the saver is woken to write the old state again.
-    let file = file.save(next).await.inspect_err(|_| state.latest.send_modify(|_| ()))?;
+    let saved = file.save(next).await.inspect_err(|_| state.latest.send_modify(|_| ()));
+
+    let mut notes = Vec::new();
+    let file = match saved {
+        Ok(file) => Some(file),
+        Err(error) if entries.iter().all(|entry| entry.key().kind == Kind::POLICY) => {
+            notes.push(format!("this host could not save the change, and would restart without it: {}", error.why));
+            None
+        }
+        Err(error) => return Err(error),
+    };
 
     director.call(|done| Change::Definitions(StoreRequest::Commit(entries, done))).await?;
     drop(file);
-    director.call(|done| Change::Definitions(StoreRequest::AwaitReceipts(done))).await
+    notes.extend(director.call(|done| Change::Definitions(StoreRequest::AwaitReceipts(done))).await?);
+    Ok(notes)
 }
 
 /// Refuses a request that was made from other versions than those in force, or that has a kind which no area knows.

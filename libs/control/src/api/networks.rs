@@ -16,6 +16,13 @@ requests! {
     pub enum NetworkRequest, mod calls {
         /// Makes a network, or takes part in one that others made.
         Create(request: NetworkCreate) => changes: true; answer: Done,
+        /// Like `Create`, for an administrator: the network is also defined for the cluster, if this host can do that.
+        Define(request: NetworkCreate) => changes: true; answer: Done,
+        /// Like `Remove`, for an administrator: the last host also removes the definition.
+        Delete {
+            /// Its name.
+            name: String,
+        } => changes: true; answer: Done,
         /// Every network of the cluster.
         List => changes: false; answer: Vec<NetworkInfo>,
         /// One network.
@@ -23,7 +30,7 @@ requests! {
             /// Its name.
             name: String,
         } => changes: false; answer: Vec<NetworkInfo>,
-        /// Takes this host out of a network; the last host ends it.
+        /// Takes this host out of a network; the last host ends it, unless it is defined.
         Remove {
             /// Its name.
             name: String,

@@ -78,6 +78,28 @@ impl Addresses {
         joined
     }
 
+    /// Gives a network other options. With another pool it gives up its blocks, unless it is in use.
+    pub(super) fn set_network_options(
+        &mut self,
+        name: &str,
+        options: NetworkOptions,
+        leases: &LeaseStore,
+    ) -> Result<(), PlumbingError> {
+        let before = self.ledger.network(name).ok_or_else(|| PlumbingError::NetworkUnknown(name.to_owned()))?;
+        let keeps_blocks = before.options.pool == options.pool || self.uses_network(name, leases);
+        let blocks = if keeps_blocks { before.blocks.clone() } else { Vec::new() };
+
+        self.ledger.replace(name, NetworkEntry { options, blocks })?;
+        self.publish_ledger();
+        Ok(())
+    }
+
+    /// Whether an endpoint or an engine has addresses in a network.
+    pub(super) fn uses_network(&self, name: &str, leases: &LeaseStore) -> bool {
+        leases.all_live().any(|lease| lease.network_name() == name)
+            || self.plugin_reservations.assigned_networks().contains(name)
+    }
+
     /// Leaves a network that no endpoint uses. Returns whether this host was in it.
     pub(super) fn leave_network(&mut self, name: &str, leases: &LeaseStore) -> Result<bool, PlumbingError> {
         let users = leases.all_live().filter(|lease| lease.network_name() == name);

@@ -38,11 +38,13 @@ impl Gossip {
         if !membership.remembered.is_empty() || !membership.introductions.is_empty() {
             self.issuer.start_catch_up(now);
         }
-        self.policy.restore(membership.policy);
         self.publish(self.local.key(RecordKind::HOST), body, now);
         self.publish_certificate(now);
         self.refresh_trust(now);
         self.remember(membership.remembered, now);
+        if let Some(policy) = &membership.policy {
+            self.import_policy(policy);
+        }
         for introduction in membership.introductions {
             self.introduce_member(introduction, now);
         }

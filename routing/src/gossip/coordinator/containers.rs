@@ -7,15 +7,16 @@ use std::time::Instant;
 use overlay_wire::HostId;
 use overlay_wire::gossip::networks::MAX_NETWORK_SHARDS;
 use overlay_wire::gossip::services::{HostZone, TimedDefinition};
-use overlay_wire::gossip::{DefinitionsBody, NetworkEntry, NetworksBody, RecordKind, ServicesBody};
+use overlay_wire::gossip::{DefinitionsBody, NetworkEntry, RecordKind, ServicesBody};
 use overlay_wire::service::Instance;
 
 use crate::gossip::config::GossipError;
 use crate::gossip::remainders::{MoreTags, Remainders, shorten_instance};
+use crate::gossip::replication::Mirror;
 use crate::gossip::services::ReceivedServices;
 use crate::gossip::sources::Sources;
 use crate::gossip::{Gossip, services};
-use crate::networks::Networks;
+use crate::networks::{DefinedNetwork, Networks};
 
 impl Gossip {
     /// Announces the networks this host takes part in, and its blocks of them.
@@ -27,10 +28,26 @@ impl Gossip {
         networks: &BTreeMap<String, NetworkEntry>,
         now: Instant,
     ) -> Result<(), GossipError> {
-        self.replace_shards(RecordKind::NETWORKS, NetworksBody::pack(networks)?, MAX_NETWORK_SHARDS, now);
+        self.replace_shards(RecordKind::NETWORKS, self.tables.networks.bodies(networks)?, MAX_NETWORK_SHARDS, now);
         self.tables.networks.set_own(networks);
         self.rebuild_tables();
         Ok(())
+    }
+
+    /// Puts the defined networks in force, and announces them to older members as [`Self::mirror`] says. The caller has checked them.
+    pub fn set_defined_networks(&mut self, defined: BTreeMap<String, DefinedNetwork>, now: Instant) {
+        let mirror = self.mirror();
+        let own = self.local.host;
+        let is_mirrored =
+            |network: &DefinedNetwork| mirror == Mirror::All || mirror == Mirror::Own && network.author == own;
+        if !self.tables.networks.set_defined(defined, is_mirrored) {
+            return;
+        }
+
+        let bodies = self.tables.networks.bodies(self.tables.networks.own()).expect("they were announced before");
+        self.replace_shards(RecordKind::NETWORKS, bodies, MAX_NETWORK_SHARDS, now);
+        self.tables.invalidate();
+        self.rebuild_tables();
     }
 
     /// The networks of the cluster.

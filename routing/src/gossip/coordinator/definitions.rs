@@ -192,6 +192,7 @@ impl Gossip {
             let now_ms = self.trust.unix_now(now).unwrap_or(0).saturating_mul(1000);
             self.replication.replica.endorse(self.local.signing_key(), now_ms);
             self.forget_old_removals(now_ms, now);
+            self.mirror_policy(now);
             self.replication.tick(&mut self.transport);
         }
         self.advance_replication(now);
@@ -200,6 +201,7 @@ impl Gossip {
     pub(super) fn advance_replication(&mut self, now: Instant) {
         if self.replication.advance(&mut self.transport, now) {
             self.refresh_mirror();
+            self.follow_stored_policy(now);
             self.transport.outbox.emit(GossipEvent::DefinitionsChanged);
         }
     }

@@ -175,6 +175,8 @@ impl Gossip {
                 }
             }
             RecordKind::POLICY => self.refresh_policy(),
+            // The member may have gone back to an older release.
+            RecordKind::HOST if self.has_policy_right(key.owner) => self.refresh_policy(),
             RecordKind::DOCUMENT => self.note_document(key, now),
             RecordKind::REACH => self.note_reach(key, now),
             RecordKind::REISSUED => self.note_reissued(key, now),

@@ -12,7 +12,7 @@ use super::sim::{Sim, address, own_host};
 use crate::definitions::{Edit, EditError, Entry, Replica};
 use crate::gossip::{Delivery, OwnHost};
 
-fn join(sim: &mut Sim) {
+pub(super) fn join(sim: &mut Sim) {
     let index = sim.nodes.len();
     let mut certificate = said(index);
     if index == 1 {
@@ -25,7 +25,7 @@ fn join(sim: &mut Sim) {
     sim.push(gossip, address(index));
 }
 
-fn cluster(count: usize) -> Sim {
+pub(super) fn cluster(count: usize) -> Sim {
     let mut sim = Sim::new(0, 1);
     (0..count).for_each(|_| join(&mut sim));
     sim.run_until(20 * SECOND, all_know_all);

@@ -11,10 +11,10 @@ use overlay_wire::{Encapsulation, Mtu};
 
 use super::certified::{NOW, SECOND, all_know_all, bare, ca, certify, cluster, membership, said};
 use super::sim::{address, key};
-use crate::gossip::policy::policy_hash;
 use crate::gossip::{Authority, Gossip, MAX_MEMBERS, Membership, cluster_id};
 use crate::identity::IdentityKey;
 use crate::membership::ca_id;
+use crate::policy::stored::policy_hash;
 
 fn signed(key: &IdentityKey, owner: HostId, kind: RecordKind, shard: u16, version: u64, body: Vec<u8>) -> Record {
     let mut record = Record { key: RecordKey { owner, kind, shard }, version, body, signature: [0; 64] };

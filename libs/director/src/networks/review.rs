@@ -1,0 +1,188 @@
+//! Checks changes of networks.
+
+use std::collections::BTreeSet;
+
+use overlay_control::api::NetworkDefinition;
+use overlay_control::{ApiError, Code, first_names};
+use overlay_routing::networks::{NetworkClaim, Networks};
+use overlay_wire::Prefix;
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::gossip::NetworkOptions;
+use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_POOL_PREFIXES, is_network_name};
+
+use super::stored::{MAX_DEFINED_NETWORKS, defined_networks, options_of, stored_text};
+use crate::definitions::{Proposal, Review};
+
+/// The facts beside the store that a review depends on.
+#[derive(Debug)]
+pub struct Surroundings<'a> {
+    /// The networks in force.
+    pub networks: &'a Networks,
+    /// The networks that have endpoints on this host.
+    pub used_here: BTreeSet<String>,
+    /// The overlay's ranges.
+    pub overlay: Vec<Prefix>,
+}
+
+impl Surroundings<'_> {
+    /// Names the hosts that may run containers in a network. Of other hosts, only the blocks are known.
+    fn users(&self, name: &str) -> Option<String> {
+        let is_user = |claim: &&NetworkClaim| match claim.host {
+            Some(_) => !claim.blocks.is_empty(),
+            None => self.used_here.contains(name),
+        };
+        let users = first_names(self.networks.get(name)?.said.iter().filter(is_user).map(|claim| &claim.name));
+        (!users.is_empty()).then_some(users)
+    }
+}
+
+/// Reviews a proposal's changes of networks.
+#[must_use]
+pub fn review(proposal: &Proposal, surroundings: &Surroundings<'_>) -> Review {
+    let mut reviewer = Reviewer { proposal, surroundings, review: Review::default() };
+    for (key, text) in proposal.of_kind(Kind::NETWORK) {
+        match text.map(serde_json::from_str) {
+            Some(Ok(definition)) => reviewer.define(key, definition),
+            Some(Err(error)) => {
+                let next = "give only `mode`, `internal` and `pool`";
+                let error = ApiError::new(Code::Invalid, format!("{key} cannot be read"), error.to_string(), next);
+                reviewer.review.refuse(key, None, error);
+            }
+            None => reviewer.remove(key),
+        }
+    }
+
+    reviewer.check_count();
+    reviewer.review
+}
+
+/// Checks the name of a new network.
+///
+/// # Errors
+/// When no network can be made under it.
+pub fn check_name(name: &str) -> Result<(), ApiError> {
+    if name == DEFAULT_NETWORK {
+        let why = "it is there from the start: every endpoint without another network is in it";
+        return Err(ApiError::new(Code::Conflict, "the network `default` cannot be made", why, "choose another name"));
+    }
+    if !is_network_name(name) {
+        let what = format!("`{name}` is no name for a network");
+        let next = "use letters, digits, dot, dash and underscore, first a letter or digit, at most 63";
+        return Err(ApiError::new(Code::Invalid, what, "rules and records name it", next));
+    }
+    Ok(())
+}
+
+/// Checks a sorted pool against the overlay's ranges.
+///
+/// # Errors
+/// When blocks cannot be allocated from it.
+pub fn check_pool(pool: &[Prefix], overlay: &[Prefix]) -> Result<(), ApiError> {
+    let invalid = |what: String, why: &str, next: &str| Err(ApiError::new(Code::Invalid, what, why, next));
+    if pool.len() > MAX_POOL_PREFIXES {
+        let next = "name fewer, wider prefixes";
+        return invalid(format!("{} prefixes are too many for a pool", pool.len()), "at most 4 are possible", next);
+    }
+    if let Some(pair) = pool.windows(2).find(|pair| pair[0].overlaps(&pair[1])) {
+        let what = format!("{} and {} overlap", pair[0], pair[1]);
+        return invalid(what, "a pool names each part once", "leave one of them out");
+    }
+    if let Some(part) = pool.iter().find(|part| !overlay.iter().any(|prefix| prefix.overlaps(part))) {
+        let what = format!("{part} is outside the overlay");
+        let why = "each host carves its block of a network from its own prefix";
+        return invalid(what, why, "choose a part of the overlay's pool: `overlayctl status`");
+    }
+    Ok(())
+}
+
+struct Reviewer<'a> {
+    proposal: &'a Proposal,
+    surroundings: &'a Surroundings<'a>,
+    review: Review,
+}
+
+impl Reviewer<'_> {
+    fn define(&mut self, key: &Key, definition: NetworkDefinition) {
+        let Proposal { current, now_ms, .. } = self.proposal;
+        let stored = current.current(key).and_then(|entry| options_of(entry, *now_ms));
+        let in_force = self.surroundings.networks.get(&key.name).map(|network| &network.options);
+
+        let NetworkDefinition { mode, internal, mut pool } = definition;
+        pool.sort_unstable();
+        pool.dedup();
+        let created_unix = stored.as_ref().or(in_force).map_or(now_ms / 1000, |known| known.created_unix);
+        let wanted = NetworkOptions { created_unix, mode, internal, pool };
+
+        if stored.as_ref() == Some(&wanted) {
+            // The stored text may have settings of a later release.
+            self.review.edits.extend(self.proposal.edit(key, current.text(key, *now_ms).map(str::to_owned)));
+            return;
+        }
+
+        if let Err(error) = check_name(&key.name) {
+            self.review.refuse(key, None, error);
+        }
+        if let Err(error) = check_pool(&wanted.pool, &self.surroundings.overlay) {
+            self.review.refuse(key, Some("pool"), error);
+        }
+        if let Some(in_force) = in_force {
+            self.check_change(key, in_force, &wanted);
+        }
+        self.review.edits.extend(self.proposal.edit(key, Some(stored_text(&wanted))));
+    }
+
+    fn check_change(&mut self, key: &Key, in_force: &NetworkOptions, wanted: &NetworkOptions) {
+        if in_force.internal && !wanted.internal {
+            self.review.notes.push(match self.proposal.current.current(key) {
+                Some(_) => format!("this removes protection: {key} is no longer internal"),
+                None => format!("{key} stays internal until the hosts that made it so have left it"),
+            });
+        }
+
+        let Some(users) = self.surroundings.users(&key.name) else { return };
+        let mut refuse = |field: &str| {
+            let what = format!("the {field} of {key} cannot change");
+            let why = format!("running containers keep their links and addresses, and it has addresses on {users}");
+            let next = format!("remove its containers there, and run `overlayctl network rm {}`", key.name);
+            self.review.refuse(key, Some(field), ApiError::new(Code::Conflict, what, why, next));
+        };
+        if wanted.mode != in_force.mode {
+            refuse("mode");
+        }
+        if wanted.pool != in_force.pool {
+            refuse("pool");
+        }
+    }
+
+    fn remove(&mut self, key: &Key) {
+        let Some(edit) = self.proposal.edit(key, None) else { return };
+        self.review.edits.push(edit);
+
+        if let Some(users) = self.surroundings.users(&key.name) {
+            self.review.notes.push(format!("{key} stays on {users} as long as containers or an engine use it there"));
+        }
+    }
+
+    fn check_count(&mut self) {
+        let before = defined_networks(&self.proposal.current, self.proposal.now_ms);
+        let mut count = before.len();
+        let mut last_added = None;
+        for (key, text) in self.proposal.of_kind(Kind::NETWORK) {
+            let exists = before.contains_key(&key.name);
+            if exists && text.is_none() {
+                count -= 1;
+            } else if !exists && text.is_some() {
+                count += 1;
+                last_added = Some(key);
+            }
+        }
+
+        if count > MAX_DEFINED_NETWORKS
+            && let Some(key) = last_added
+        {
+            let what = format!("{count} networks are too many");
+            let why = format!("a cluster can define {MAX_DEFINED_NETWORKS}");
+            self.review.refuse(key, None, ApiError::new(Code::Invalid, what, why, "leave some out"));
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! The policy as one definition among others: its plain text, the review of a new text, and the end of a trial.
+
+use std::time::Instant;
+
+use overlay_control::{ApiError, Code};
+use overlay_routing::definitions::{Definitions, Edit, Entry};
+use overlay_routing::policy::{PolicyTracker, stored};
+use overlay_wire::definition::Kind;
+use overlay_wire::membership::{PolicyDocument, PolicyMade};
+use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet, PolicySetError, published_text, written_text};
+
+use super::change::{PolicyChange, caught_up, document_edit, policy_edit};
+use crate::Now;
+use crate::definitions::{Proposal, Review, Verdict};
+
+const UNCHANGED: &str = "nothing was changed";
+/// The most wrong lines that one review names.
+const MAX_MISTAKES: usize = 100;
+
+/// Returns a version's rules as they were written. After a trial that has lapsed, these are the rules before it.
+#[must_use]
+pub fn plain_policy(entry: &Entry, tracker: &PolicyTracker, now_ms: u64) -> Option<String> {
+    let policy = stored::read(entry);
+    let PolicyDocument { mut rules, trial, .. } = PolicyDocument::parse(&policy.text).ok()?;
+
+    if let Some(trial) = trial {
+        let has_lapsed = if tracker.newest().is_some_and(|newest| newest.hash == policy.hash) {
+            tracker.has_lapsed()
+        } else {
+            now_ms / 1000 >= trial.written.saturating_add(trial.seconds.into())
+        };
+        if has_lapsed {
+            rules = trial.previous.map(|previous| previous.rules);
+        }
+    }
+    rules.as_deref().map(canonical)
+}
+
+/// Reviews a proposal's change of the policy. The rules in force are no change, except that they confirm a trial.
+#[must_use]
+pub fn review_policy(proposal: &Proposal, tracker: &PolicyTracker, instant: Instant) -> Review {
+    let now = Now { instant, unix_ms: proposal.now_ms };
+    let tracker = caught_up(tracker, &proposal.current, now);
+    let mut review = Review::default();
+
+    for (key, text) in proposal.of_kind(Kind::POLICY) {
+        if *key != stored::key() {
+            review.refuse(key, None, ApiError::new(Code::Invalid, UNCHANGED, "the policy has no name", "leave it out"));
+            continue;
+        }
+
+        match change_to(text, proposal, &tracker) {
+            Ok(None) => {}
+            Ok(Some(change)) => match policy_edit(change, &tracker, &proposal.current, now) {
+                Ok(made) => review.edits.push(made.edit),
+                Err(error) => review.refuse(key, None, error),
+            },
+            Err(first) => {
+                for why in mistakes(text.unwrap_or_default(), &first) {
+                    review.refuse(key, None, ApiError::new(Code::Policy, UNCHANGED, why, "correct the policy's rules"));
+                }
+            }
+        }
+    }
+    review
+}
+
+/// Returns the edit that ends the policy's trial, if one is running.
+///
+/// # Errors
+/// When the rules are too long.
+pub fn end_policy_trial(
+    tracker: &PolicyTracker,
+    current: &Definitions,
+    verdict: Verdict,
+    now: Now,
+) -> Result<Option<Edit>, ApiError> {
+    let tracker = caught_up(tracker, current, now);
+    let Some(trial) = tracker.document().and_then(|document| document.trial.as_ref()) else { return Ok(None) };
+    if tracker.has_lapsed() {
+        return Ok(None);
+    }
+
+    let made = match verdict {
+        Verdict::Confirm => policy_edit(PolicyChange::Confirm, &tracker, current, now)?,
+        // This host's history may lack the previous revision, but the trial has its rules.
+        Verdict::Rollback => {
+            let previous = trial.previous.as_ref();
+            let document = PolicyDocument {
+                made: PolicyMade::RolledBack(previous.map_or(0, |previous| previous.revision)),
+                rules: previous.map(|previous| previous.rules.clone()),
+                trial: None,
+            };
+            document_edit(&document, current)?
+        }
+    };
+    Ok(Some(made.edit))
+}
+
+fn change_to(
+    text: Option<&str>,
+    proposal: &Proposal,
+    tracker: &PolicyTracker,
+) -> Result<Option<PolicyChange>, PolicyFileError> {
+    let entry = proposal.current.current(&stored::key());
+    let in_force = entry.and_then(|entry| plain_policy(entry, tracker, proposal.now_ms));
+    let wanted = text.map(canonical);
+    if wanted.as_deref().map(str::trim_end) == in_force.as_deref().map(str::trim_end) {
+        let confirms = tracker.deadline().is_some() && proposal.trial_ms.is_none();
+        return Ok(confirms.then_some(PolicyChange::Confirm));
+    }
+
+    let trial_secs = proposal.trial_ms.map(|trial_ms| u32::try_from(trial_ms.div_ceil(1000)).unwrap_or(u32::MAX));
+    Ok(Some(match text {
+        Some(text) => PolicyChange::Apply(published_text(&text.parse::<PolicyFile>()?.text), trial_secs),
+        None => PolicyChange::Rollback(0, trial_secs),
+    }))
+}
+
+/// Returns rules in the form in which a file's rules are stored. Older releases published them as they came, even empty ones.
+fn canonical(rules: &str) -> String {
+    match rules.parse::<PolicyFile>() {
+        Ok(file) => file.text,
+        Err(PolicyFileError::Empty) => PolicySet::default().to_string(),
+        Err(PolicyFileError::Line(_)) => written_text(rules),
+    }
+}
+
+/// Describes the first mistake of a text, and the wrong lines after it.
+fn mistakes(text: &str, first: &PolicyFileError) -> Vec<String> {
+    let mistake_in = |(line, words): (usize, &str)| match words.parse::<PolicyFile>() {
+        Err(PolicyFileError::Line(PolicySetError::Rule { source, .. })) => Some(PolicySetError::Rule { line, source }),
+        Err(PolicyFileError::Line(PolicySetError::Default { source, .. })) => {
+            Some(PolicySetError::Default { line, source })
+        }
+        _ => None,
+    };
+
+    let others =
+        (1..).zip(text.lines()).filter_map(mistake_in).map(PolicyFileError::Line).filter(|other| other != first);
+    std::iter::once(first.clone()).chain(others).take(MAX_MISTAKES).map(|mistake| mistake.to_string()).collect()
+}

@@ -1,0 +1,77 @@
+//! Changes of the policy that come from the cluster's file.
+
+use std::time::Instant;
+
+use overlay_control::api::ChangeSource;
+use overlay_routing::definitions::{Definitions, Edit, Import};
+use overlay_routing::policy::{PolicyTracker, stored};
+use overlay_wire::HostId;
+use overlay_wire::definition::Author;
+
+use super::{end_policy_trial, plain_policy, review_policy};
+use crate::Now;
+use crate::definitions::{Proposal, Review, Verdict};
+
+const NOW_MS: u64 = 1_800_000_000_000;
+const RULES: &str = "# ours\nallow tcp/80 from any to service:api http GET /items\ndefault deny\n";
+
+fn review(current: &Definitions, text: Option<&str>, trial_ms: Option<u64>) -> Review {
+    let changes = [(stored::key(), text.map(str::to_owned))].into();
+    let proposal = Proposal { current: current.clone(), changes, trial_ms, source: ChangeSource::File, now_ms: NOW_MS };
+    review_policy(&proposal, &PolicyTracker::default(), Instant::now())
+}
+
+fn commit(current: &mut Definitions, edits: impl IntoIterator<Item = Edit>) {
+    for edit in edits {
+        let Edit::Write { key, content, .. } = edit else { panic!("{edit:?}") };
+        let rank = current.current(&key).map_or(1, |entry| entry.version().rank + 1);
+        let author = Author { host: HostId([1; 16]), name: "h1".to_owned() };
+        current.import([Import { key, rank, content, author }], NOW_MS);
+    }
+}
+
+fn with_rules() -> Definitions {
+    let mut current = Definitions::default();
+    commit(&mut current, review(&Definitions::default(), Some(RULES), None).edits);
+    current
+}
+
+fn exported(current: &Definitions, now_ms: u64) -> Option<String> {
+    plain_policy(current.current(&stored::key())?, &PolicyTracker::default(), now_ms)
+}
+
+#[test]
+fn same_rules_are_no_change_however_an_editor_saved_them() {
+    let current = with_rules();
+    assert_eq!(exported(&current, NOW_MS).as_deref(), Some(RULES));
+
+    for text in [RULES, RULES.trim_end(), &RULES.replace('\n', "\r\n")] {
+        let review = review(&current, Some(text), Some(60_000));
+        assert!(review.edits.is_empty() && review.faults.is_empty(), "{review:?}");
+    }
+    assert!(review(&Definitions::default(), None, None).edits.is_empty());
+}
+
+#[test]
+fn removal_on_trial_ends_by_verdict_or_by_time() {
+    let mut on_trial = with_rules();
+    commit(&mut on_trial, review(&with_rules(), None, Some(2000)).edits);
+    assert_eq!(exported(&on_trial, NOW_MS), None);
+    assert_eq!(exported(&on_trial, NOW_MS + 2000).as_deref(), Some(RULES));
+    assert_eq!(review(&on_trial, None, None).edits.len(), 1, "the same text confirms");
+
+    let now = Now { instant: Instant::now(), unix_ms: NOW_MS };
+    for (verdict, expected) in [(Verdict::Confirm, None), (Verdict::Rollback, Some(RULES))] {
+        let mut current = on_trial.clone();
+        commit(&mut current, end_policy_trial(&PolicyTracker::default(), &on_trial, verdict, now).unwrap());
+        assert_eq!(exported(&current, NOW_MS + 2000).as_deref(), expected);
+        assert_eq!(end_policy_trial(&PolicyTracker::default(), &current, verdict, now), Ok(None));
+    }
+}
+
+#[test]
+fn several_wrong_lines_are_all_named() {
+    let review = review(&with_rules(), Some("permit all\ndeny any from any to any\ndefault maybe\n"), None);
+    let lines: Vec<&str> = review.faults.iter().map(|fault| &fault.error.why[..6]).collect();
+    assert_eq!(lines, ["line 1", "line 3"]);
+}

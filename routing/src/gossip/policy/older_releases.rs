@@ -1,0 +1,113 @@
+//! The POLICY records, in which releases without the store exchange the cluster's policy.
+//!
+//! For them, the greatest (revision, hash) whose pieces have all arrived wins, whichever host with the right has published it.
+//!
+//! A text that is too long for the records travels in a document. The records then hold a notice with its hash, under the same revision.
+//! Releases without documents refuse the notice as a policy of a newer format, keep their rules, and say so.
+
+use blake2::{Blake2s256, Digest};
+use overlay_wire::HostId;
+use overlay_wire::gossip::body::BodyError;
+use overlay_wire::gossip::record::MAX_BODY_BYTES;
+use overlay_wire::gossip::{RecordKey, RecordKind};
+use overlay_wire::membership::document::MAX_DOCUMENT_BYTES;
+use overlay_wire::membership::policy::MAX_POLICY_SHARDS;
+use overlay_wire::membership::{MAX_POLICY_BYTES, PolicyShard, PolicyStatus};
+
+use crate::gossip::store::Store;
+use crate::policy::stored::{hex, policy_hash};
+use crate::policy::{ClusterPolicy, NOTICE};
+
+/// Splits a policy into record bodies.
+pub(in crate::gossip) fn bodies(revision: u64, text: &str) -> Result<Vec<Vec<u8>>, BodyError> {
+    if text.len() > MAX_DOCUMENT_BYTES {
+        return Err(BodyError::TooLarge { bytes: text.len(), max: MAX_DOCUMENT_BYTES });
+    }
+
+    let notice = notice(&policy_hash(text));
+    let pieces = cut(text);
+    let in_records = if pieces.is_empty() { text } else { &notice };
+    let shards = PolicyShard::cut(revision, policy_hash(in_records), in_records.as_bytes())?;
+
+    let mut bodies: Vec<Vec<u8>> = shards.iter().map(PolicyShard::encode).collect();
+    if !pieces.is_empty() {
+        bodies.resize(MAX_POLICY_SHARDS, Vec::new());
+        bodies.extend(pieces);
+    }
+    Ok(bodies)
+}
+
+/// Maps the status that an older release reports for a notice to the policy that the notice names.
+pub(super) fn translate(status: PolicyStatus, policy: &ClusterPolicy) -> PolicyStatus {
+    if status.hash == policy.hash || status.hash != policy_hash(&notice(&policy.hash)) {
+        return status;
+    }
+
+    let reason = format!("its release takes no policy above {MAX_POLICY_BYTES} bytes: upgrade it");
+    PolicyStatus { hash: policy.hash, reason, ..status }
+}
+
+/// Whether an owner's first record belongs to this policy.
+pub(in crate::gossip) fn is_published_by(store: &Store, owner: HostId, policy: &ClusterPolicy) -> bool {
+    let Some(first) = piece(store, owner, 0) else { return false };
+    first.revision == policy.revision && (first.hash == policy.hash || first.piece == notice(&policy.hash).as_bytes())
+}
+
+/// Whether an owner's records may hold a policy that outranks this one.
+pub(in crate::gossip) fn may_outrank(store: &Store, owner: HostId, policy: &ClusterPolicy) -> bool {
+    piece(store, owner, 0).is_some_and(|first| first.revision >= policy.revision)
+        && !is_published_by(store, owner, policy)
+}
+
+fn piece(store: &Store, owner: HostId, shard: u16) -> Option<PolicyShard> {
+    let record = store.get(&RecordKey { owner, kind: RecordKind::POLICY, shard })?;
+    PolicyShard::decode(&record.body, shard).ok()
+}
+
+/// The whole text an owner published, if every piece of it is here.
+pub(in crate::gossip) fn complete_policy(store: &Store, owner: HostId) -> Option<ClusterPolicy> {
+    let first = piece(store, owner, 0)?;
+    let mut bytes = Vec::new();
+    for shard in 0..u16::from(first.count) {
+        let part = piece(store, owner, shard)?;
+        if (part.revision, part.hash, part.count) != (first.revision, first.hash, first.count) {
+            return None;
+        }
+        bytes.extend_from_slice(&part.piece);
+    }
+    let text = String::from_utf8(bytes).ok()?;
+    let is_whole = policy_hash(&text) == first.hash;
+    let policy =
+        is_whole.then_some(ClusterPolicy { revision: first.revision, hash: first.hash, author: owner, text })?;
+    if !policy.is_notice() {
+        return Some(policy);
+    }
+    let pieces = store.of_kind(owner, RecordKind::POLICY).filter(|it| usize::from(it.key.shard) >= MAX_POLICY_SHARDS);
+    let text = String::from_utf8(pieces.flat_map(|record| &record.body).copied().collect()).ok()?;
+    let hash = policy_hash(&text);
+    (text.len() <= MAX_DOCUMENT_BYTES && notice(&hash) == policy.text).then_some(ClusterPolicy { hash, text, ..policy })
+}
+
+/// The placeholder text in the records of a policy that travels in a document.
+fn notice(hash: &[u8; 32]) -> String {
+    format!("{NOTICE}{}\n\n", hex(hash))
+}
+
+/// Cuts a text that is too long for the records into pieces of 512 to 1,024 bytes; a shorter text gives none. The content of a line
+/// decides whether a piece ends after it, so that texts with the same lines have the same pieces wherever those lines stand.
+pub(super) fn cut(text: &str) -> Vec<Vec<u8>> {
+    if text.len() <= MAX_POLICY_BYTES {
+        return Vec::new();
+    }
+    let mut rest = text.as_bytes();
+    let mut pieces = Vec::new();
+    while !rest.is_empty() {
+        let most = rest.len().min(MAX_BODY_BYTES);
+        let line_ends = (MAX_BODY_BYTES / 2..=most).filter(|end| rest[end - 1] == b'\n');
+        let end = line_ends.min_by_key(|end| Blake2s256::digest(&rest[end - 256..*end])).unwrap_or(most);
+        let (piece, after) = rest.split_at(end);
+        pieces.push(piece.to_vec());
+        rest = after;
+    }
+    pieces
+}

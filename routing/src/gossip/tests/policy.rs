@@ -1,0 +1,119 @@
+//! The cluster's policy in the store, and beside older releases. The first two members have the right.
+
+use overlay_wire::gossip::RecordKind;
+use overlay_wire::membership::{PolicyDocument, PolicyMade};
+
+use super::certified::{NOW, SECOND, issuer, revoke};
+use super::definitions::{cluster, join};
+use super::sim::{Sim, own_host};
+use crate::definitions::{Edit, Editor, Replica};
+use crate::gossip::GossipEvent;
+use crate::gossip::policy::older_releases::complete_policy;
+use crate::policy::{PolicyTracker, stored};
+
+fn document(port: u16) -> String {
+    let rules = Some(format!("deny tcp/{port} from any to any\n"));
+    PolicyDocument { made: PolicyMade::Applied, rules, trial: None }.emit().unwrap()
+}
+
+fn apply(sim: &mut Sim, node: usize, port: u16) {
+    let gossip = &mut sim.nodes[node].gossip;
+    let base = gossip.definitions().current(&stored::key()).map(|entry| entry.id());
+    let edit = Edit::Write { key: stored::key(), base, content: stored::content(&document(port)) };
+
+    let entries = gossip.sign_edits(vec![edit], NOW * 1000).unwrap();
+    gossip.commit_definitions(entries, sim.now);
+    sim.run_for(SECOND);
+}
+
+fn has(sim: &Sim, node: usize, revision: u64, port: u16) -> bool {
+    sim.nodes[node].gossip.policy().is_some_and(|policy| policy.revision == revision && policy.text == document(port))
+}
+
+#[test]
+fn author_that_forgot_a_revision_converges_on_the_greater_hash() {
+    for ports in [[1, 2], [2, 1]] {
+        let mut sim = cluster(3);
+        apply(&mut sim, 0, ports[0]);
+        sim.partition(&[0], &[1, 2]);
+        sim.nodes[0].gossip.replication.replica = Replica::default();
+        sim.nodes[0].gossip.replication.editor = Editor::default();
+        sim.run_for(SECOND);
+        apply(&mut sim, 0, ports[1]);
+        sim.cut.clear();
+
+        let winner = ports.into_iter().max_by_key(|port| stored::policy_hash(&document(*port))).unwrap();
+        let is_settled =
+            |sim: &Sim, node| has(sim, node, 1, winner) && sim.nodes[node].gossip.definitions().lost(0).count() == 1;
+        sim.run_until(30 * SECOND, |sim| (0..3).all(|node| is_settled(sim, node)));
+        assert!(sim.nodes[2].gossip.records().all(|record| record.key.kind != RecordKind::POLICY));
+    }
+}
+
+#[test]
+fn healed_partition_marks_only_the_losing_sides_revisions_as_overwritten() {
+    let mut sim = cluster(2);
+    apply(&mut sim, 0, 1);
+    sim.partition(&[0], &[1]);
+    (2..=3).for_each(|port| apply(&mut sim, 0, port));
+    (12..=14).for_each(|port| apply(&mut sim, 1, port));
+    sim.cut.clear();
+    sim.run_for(30 * SECOND);
+
+    let overwritten = |node: usize| {
+        let mut tracker = PolicyTracker::default();
+        for (_, event) in &sim.nodes[node].events {
+            if let GossipEvent::PolicyChanged(policy) = event {
+                tracker.follow(policy, NOW, sim.now);
+            }
+        }
+        stored::overwritten_revisions(sim.nodes[node].gossip.definitions(), tracker.history())
+    };
+    assert_eq!(overwritten(0), [2, 3].into());
+    assert!(overwritten(1).is_empty());
+}
+
+#[test]
+fn policy_of_a_revoked_author_reaches_newer_and_older_members_under_its_revision() {
+    let mut sim = cluster(3);
+    sim.nodes[2].gossip.set_own_host(own_host(2), sim.now).unwrap();
+    apply(&mut sim, 1, 1);
+    let is_mirrored_by = |sim: &Sim, node| {
+        let mirrored = complete_policy(&sim.nodes[2].gossip.store, sim.id(node));
+        mirrored.is_some_and(|policy| policy.revision == 1 && policy.text == document(1))
+    };
+    sim.run_until(10 * SECOND, |sim| is_mirrored_by(sim, 1));
+
+    let mut issuer = issuer(&sim);
+    revoke(&mut sim, &mut issuer, 1);
+    join(&mut sim);
+    sim.run_until(20 * SECOND, |sim| is_mirrored_by(sim, 0) && has(sim, 3, 1, 1));
+}
+
+#[test]
+fn revision_of_an_older_author_is_imported_unless_it_is_impossible() {
+    let mut sim = cluster(3);
+    sim.nodes[1].gossip.set_own_host(own_host(1), sim.now).unwrap();
+    for (revision, port) in [(7, 1), (1 << 50, 2)] {
+        sim.nodes[1].gossip.publish_policy(revision, &document(port), sim.now).unwrap();
+        sim.run_for(5 * SECOND);
+        assert!(has(&sim, 2, 7, 1));
+    }
+
+    apply(&mut sim, 0, 3);
+    assert!(has(&sim, 2, 8, 3));
+    assert_eq!(sim.nodes[2].gossip.definitions().lost(0).count(), 0);
+}
+
+#[test]
+fn dropping_the_only_version_ends_the_policy() {
+    let mut sim = cluster(3);
+    sim.nodes[0].alive = false;
+    sim.nodes[1].gossip.set_own_host(own_host(1), sim.now).unwrap();
+    sim.nodes[1].gossip.publish_policy(1, &document(1), sim.now).unwrap();
+    sim.run_until(5 * SECOND, |sim| has(sim, 2, 1, 1));
+
+    let gossip = &mut sim.nodes[2].gossip;
+    gossip.discard_unconfirmed(&[stored::key()], sim.now);
+    assert_eq!(PolicyDocument::parse(&gossip.policy().unwrap().text).unwrap().rules, None);
+}
