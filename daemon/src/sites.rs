@@ -6,12 +6,15 @@ use arc_swap::ArcSwap;
 use overlay_control::ApiError;
 use overlay_control::api::ProxyTables;
 use overlay_director::ProxyFacts;
-use overlay_director::sites::{Checkpoint, Decision, Plan, SavedSites, SiteStore};
+use overlay_director::sites::{Checkpoint, Plan, Planner, SavedSites};
+use overlay_wire::HostId;
+use overlay_wire::definition::Author;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
+use crate::state::definitions::DefinitionState;
 use crate::storage::{Slots, StateDir, StateError};
 
 const FILE: &str = "sites";
@@ -23,60 +26,62 @@ pub(crate) struct SiteState {
     pub(crate) plan: ArcSwap<Plan>,
     /// The director's input.
     pub(crate) facts: watch::Sender<Arc<ProxyFacts>>,
-    /// The proxy's tables. Their revision is 0 until this host has heard from the members.
+    /// The proxy's tables. Their revision is 0 until the first complete plan.
     pub(crate) tables: watch::Sender<Arc<ProxyTables>>,
     /// Only blocking threads lock it, because it is held while planning and saving.
-    store: Mutex<SiteStore>,
+    planner: Mutex<Planner>,
+    own: HostId,
     /// `None` once the host has left its cluster.
     file: Mutex<Option<Slots>>,
 }
 
 impl SiteState {
-    /// Loads the saved state, and returns the coordinator's part of it too.
+    /// Loads the saved state, imports its definitions, and returns the coordinator's part of it too. `own` is this host.
     ///
     /// # Errors
     /// When the file is newer, damaged beyond repair, foreign or unreadable.
-    pub(crate) fn open(directory: &Arc<StateDir>) -> Result<(Self, Checkpoint), StateError> {
+    pub(crate) fn open(
+        directory: &Arc<StateDir>,
+        definitions: &DefinitionState,
+        own: &Author,
+    ) -> Result<(Self, Checkpoint), StateError> {
         let (file, loaded) = Slots::open(directory, FILE, VERSION)?;
         let parsed = loaded.map_or(Ok(SavedSites::default()), |loaded| serde_json::from_slice(&loaded.payload));
-        let saved = parsed.unwrap_or_else(|error| {
+        let mut saved = parsed.unwrap_or_else(|error| {
             tracing::error!(cause = %error, "the saved sites cannot be read; members will tell them again");
             SavedSites::default()
         });
 
-        let checkpoint = saved.checkpoint.clone();
+        definitions.import(saved.take_imports(own));
+
+        let checkpoint = saved.checkpoint;
         let state = Self {
             plan: ArcSwap::default(),
             facts: watch::Sender::new(Arc::new(checkpoint.facts.clone())),
             tables: watch::Sender::default(),
-            store: Mutex::new(SiteStore::load(saved)),
+            planner: Mutex::new(Planner::load(checkpoint.clone())),
+            own: own.host,
             file: Mutex::new(Some(file)),
         };
         Ok((state, checkpoint))
     }
 
-    /// Works with the store on a blocking thread. `worker` names that thread in the error if it is lost.
-    pub(crate) async fn with_store<T: Send + 'static>(
+    /// Works with the planner on a blocking thread. `worker` names that thread in the error if it is lost.
+    pub(crate) async fn with_planner<T: Send + 'static>(
         self: &Arc<Self>,
         worker: &str,
-        work: impl FnOnce(&mut SiteStore) -> T + Send + 'static,
+        work: impl FnOnce(&mut Planner) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
         let state = Arc::clone(self);
-        let thread = tokio::task::spawn_blocking(move || work(&mut state.store.lock()));
+        let thread = tokio::task::spawn_blocking(move || work(&mut state.planner.lock()));
         thread.await.map_err(|_| ended(worker))
     }
 
-    /// Saves a request's versions and adds them to the store. If saving fails, nothing has changed.
-    pub(crate) async fn write(self: &Arc<Self>, decision: Decision) -> Result<(), ApiError> {
-        let state = Arc::clone(self);
-        let write = move |store: &mut SiteStore| store.write(decision, unix_ms(), |saved| state.persist(saved));
-        self.with_store("writer of sites", write).await?
-    }
-
-    /// Saves the store.
+    /// Saves the planner's state.
     pub(crate) async fn save(self: &Arc<Self>) -> Result<(), ApiError> {
         let state = Arc::clone(self);
-        self.with_store("writer of sites", move |store| store.save(|saved| state.persist(saved))).await?
+        let save = move |planner: &mut Planner| planner.save(state.own, unix_ms(), |saved| state.persist(saved));
+        self.with_planner("writer of sites", save).await?
     }
 
     /// Removes the file, so that the definitions do not reach another cluster.

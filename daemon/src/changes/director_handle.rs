@@ -7,12 +7,12 @@ use std::sync::Arc;
 use overlay_config::Config;
 use overlay_control::ApiError;
 use overlay_director::Input;
+use overlay_director::coordinator::Publication;
 pub use overlay_director::sites::SiteNews;
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_routing::gossip::{Introduction, MemberView};
 use overlay_wire::HostId;
 use overlay_wire::definition::Key;
-use overlay_wire::gossip::sites::Parts;
 use overlay_wire::gossip::{Labels, QueryMessage, Record, TraceAnswer, TracedPacket};
 use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -58,8 +58,8 @@ pub enum Change {
     Turn(oneshot::Sender<()>),
     /// Read these members' documents about sites. Changes nothing.
     ReadSites(BTreeSet<HostId>, oneshot::Sender<SiteNews>),
-    /// Publish this host's, first to these members. The reply comes once the facts about proxies are in force.
-    PublishSites(Parts, Vec<HostId>, oneshot::Sender<()>),
+    /// Publish this host's, and import older members' definitions. The reply comes once the facts about proxies are in force.
+    PublishSites(Publication, oneshot::Sender<()>),
     /// Put the Kubernetes tables in force, and reply once the packet path has them.
     Kubernetes(oneshot::Sender<()>),
     /// Put the compiled network policies in force. The reply is as for `Labels`.

@@ -27,14 +27,14 @@ impl JobRunner {
             Job::PlanSites { inputs, unread } => {
                 let news = self.director.call(|done| Change::ReadSites(unread, done)).await?;
                 let planning =
-                    self.sites.with_store("planner of sites", move |store| store.plan(&inputs, &news, unix_ms()));
+                    self.sites.with_planner("planner of sites", move |planner| planner.plan(&inputs, &news, unix_ms()));
                 Ok(JobResult::SitesPlanned(Box::new(planning.await?)))
             }
-            Job::OpenSiteWays { facts, document, first_to } => {
+            Job::OpenSiteWays { facts, publication } => {
                 if let Some(facts) = facts {
                     self.sites.facts.send_replace(facts);
                 }
-                self.director.call(|done| Change::PublishSites(document, first_to, done)).await?;
+                self.director.call(|done| Change::PublishSites(publication, done)).await?;
                 Ok(JobResult::WayOpened(ProxyKind::Sites))
             }
             Job::SaveSites => Ok(JobResult::Saved(ProxyKind::Sites, self.sites.save().await)),

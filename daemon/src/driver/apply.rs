@@ -80,6 +80,12 @@ impl Driver {
             {
                 self.parts.coordinator.notify(coordinator::Input::Document(key.owner));
             }
+            GossipEvent::DefinitionsChanged => {
+                let gossip = &self.gossip;
+                self.parts
+                    .coordinator
+                    .update(|coordinator| coordinator.handle_definitions(gossip.definitions(), gossip.mirror()));
+            }
             GossipEvent::OwnIdentityElsewhere { .. } => {
                 self.parts.problem_board.set_duplicate_identity("another machine of this cluster");
             }

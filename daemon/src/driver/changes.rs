@@ -10,7 +10,6 @@ use overlay_dataplane::RuleEvent;
 use overlay_director::{Input, Step};
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::shared::WorkerEvent;
-use overlay_wire::gossip::sites::Sites;
 use tokio::sync::oneshot;
 
 use super::{Driver, announcements, endpoints, foreign_prefixes, own_endpoints, own_host, static_members};
@@ -39,8 +38,8 @@ impl Driver {
                 let view = self.parts.gossip_view.view.load();
                 let _ = done.send(SiteNews::read(&self.gossip, &view, &members));
             }
-            Change::PublishSites(parts, waiting, done) => {
-                self.gossip.publish_table::<Sites>(&parts, &waiting, now);
+            Change::PublishSites(publication, done) => {
+                publication.apply(&mut self.gossip, super::now());
                 self.reply_after(&[], done, ());
             }
             Change::Kubernetes(done) => {

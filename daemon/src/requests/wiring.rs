@@ -194,12 +194,16 @@ impl Api {
             coordinator, host_reader, mesh, packet_path; link: ProxyLink::new(ProxyKind::Mesh, coordinator)
         };
         let site_requests = handler! { SiteRequests:
-            coordinator, director, edge_requests, host_reader, prober, service_state, settings, sites;
-            link: ProxyLink::new(ProxyKind::Sites, coordinator), defining: tokio::sync::Mutex::new(()),
-            lookups: Arc::new(tokio::sync::Semaphore::new(8))
+            coordinator, director, edge_requests, host_reader, service_state, settings, sites, writer;
+            link: ProxyLink::new(ProxyKind::Sites, coordinator), lookups: Arc::new(tokio::sync::Semaphore::new(8))
         };
-        let areas: Vec<Arc<dyn Area>> =
-            vec![cluster_requests.clone(), defined_networks, service_definitions, edge_requests.clone()];
+        let areas: Vec<Arc<dyn Area>> = vec![
+            site_requests.clone(),
+            cluster_requests.clone(),
+            defined_networks,
+            service_definitions,
+            edge_requests.clone(),
+        ];
         let tracer = handler! { Tracer:
             containers, edge, director, gossip_view, host_facts, kubernetes, packet_path, peer_table, plumbing,
             settings, sites, peer_report, service_requests

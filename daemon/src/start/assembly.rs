@@ -179,12 +179,14 @@ pub(super) async fn assemble_member(
     let (queue, found) = (&ports.queues[0], ports.found);
 
     let cluster = cluster_id(&config.overlay.cluster);
+    let author = Author { host: identity.public().host_id(), name: config.node.name.clone() };
     let definitions = DefinitionState::open(process.store.directory(), cluster).map_err(|error| error.to_api())?;
     let saved_policy = membership.as_ref().map(|membership| membership.cluster_policy.clone()).unwrap_or_default();
     let policy = restore_policy(saved_policy, &definitions.current(), Instant::now());
     let events = process.events.clone();
     let kubernetes = restored_kubernetes(process, identity.public().host_id(), &events);
-    let (sites, site_checkpoint) = SiteState::open(process.store.directory()).map_err(|error| error.to_api())?;
+    let (sites, site_checkpoint) =
+        SiteState::open(process.store.directory(), &definitions, &author).map_err(|error| error.to_api())?;
     let beginning = match run {
         Some(run) => Beginning::Held(run.edge_addresses.clone()),
         None => Beginning::Reconcile(Box::new(remembered_host_policy(process, &config, &policy, &kubernetes, &sites)?)),

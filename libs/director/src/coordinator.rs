@@ -20,9 +20,11 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use overlay_control::api::{ProxyReport, ProxyState, SiteFigure, Tapped, UpstreamFailure};
+use overlay_routing::definitions::Definitions;
+use overlay_routing::gossip::Mirror;
 
 use self::mesh::Mesh;
-pub use self::messages::{Action, HostState, Input, Job, JobResult, SavedMesh, WriteId};
+pub use self::messages::{Action, HostState, Input, Job, JobResult, Publication, SavedMesh, WriteId};
 use self::round::{Feature as _, Rounds, Turn};
 use self::sites::Sites;
 pub use self::supervisor::{Demand, ProxyKind, ProxySupervisor, Receipt};
@@ -73,10 +75,13 @@ impl Coordinator {
         self.mesh.handle_input(input);
     }
 
+    /// Notes that gossip's definitions have changed. Other kinds than those of sites and the mesh cause no round.
+    pub fn handle_definitions(&mut self, definitions: &Definitions, mirror: Mirror) {
+        self.sites.handle_definitions(definitions, mirror);
+    }
+
     /// Notes that a request has written definitions to the store. [`Action::AcknowledgeWrites`] says when they are in force.
     pub fn handle_write(&mut self) -> WriteId {
-        // A write saves the whole store.
-        self.site_rounds.clear_save_error();
         self.sites.handle_write()
     }
 
@@ -133,7 +138,7 @@ impl Coordinator {
         let mut turn = Turn { host, now, actions: &mut self.actions };
 
         self.site_rounds.advance(&mut self.sites, &mut turn);
-        // The mesh's definitions are stored and exchanged with those of sites.
+        // The mesh's definitions are read with those of sites.
         if let Some(definitions) = self.sites.poll_mesh_definitions() {
             self.mesh.handle_definitions(definitions);
         }

@@ -5,9 +5,11 @@
 
 use std::time::Duration;
 
-use overlay_control::ApiError;
 use overlay_control::api::SiteDefinition;
-use overlay_director::sites::{Decision, Verdict, Writing};
+use overlay_director::Now;
+use overlay_director::definitions::{Proposal, Review};
+use overlay_director::sites::{KINDS, Surroundings, Verdict, change_set, review, review_verdict};
+use overlay_routing::definitions::Definitions;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::body::{FEATURE_DOCUMENTS, FEATURE_MESH};
 use overlay_wire::gossip::networks::NetworkEntry;
@@ -56,7 +58,7 @@ impl HttpCluster {
 
         let mut definitions = routes_to(SERVICES[0]);
         definitions.push(definition(Subject::Delegation, "*.apps.test", &json!({ "hosts": "all" })));
-        cluster.write(0, |writing| writing.write(definitions, None))?;
+        cluster.define(0, definitions, None)?;
         cluster.expect_live(0);
         cluster.place_proxy(0, &[0, 1])?;
 
@@ -74,20 +76,20 @@ impl HttpCluster {
         let proxy = definition(Subject::Proxy, "edge", &json!({ "hosts": names }));
 
         self.expected.proxy_hosts = hosts.iter().copied().collect();
-        self.write(author, |writing| writing.write(vec![proxy], None))
+        self.define(author, vec![proxy], None)
     }
 
     /// Switches the site and the mesh to the other service, on trial.
     pub(crate) fn begin_trial(&mut self, author: usize) -> Result<(), Box<Violation>> {
         let definitions = routes_to(SERVICES[1 - self.live]);
-        self.write(author, |writing| writing.write(definitions, Some(TRIAL.as_millis() as u64)))
+        self.define(author, definitions, Some(TRIAL.as_millis() as u64))
     }
 
     pub(crate) fn end_trial(&mut self, author: usize, verdict: Verdict) -> Result<(), Box<Violation>> {
         if verdict == Verdict::Confirm {
             self.expect_live(1 - self.live);
         }
-        self.write(author, |writing| writing.end_trials(verdict))
+        self.write(author, |current, here| review_verdict(current, verdict, here))
     }
 
     /// Gives a host's backend another address.
@@ -123,11 +125,13 @@ impl HttpCluster {
 
     /// Waits until these hold and no news is under way, and returns how long that took.
     pub(crate) fn require_agreement(&mut self) -> Result<Duration, Box<Violation>> {
-        let agree = |world: &World| world.same_records() && self.expected.check(&observe(world)).is_ok();
+        let agree = |world: &World| {
+            world.same_records() && has_same_definitions(world) && self.expected.check(&observe(world)).is_ok()
+        };
         let took = self.world.run_to(AGREEMENT_TIMEOUT, Duration::from_millis(250), agree)?;
 
         self.check_agreement().map_err(|broken| self.world.violation(broken))?;
-        took.ok_or_else(|| self.world.violation(("S3", "the hosts have different records".to_owned())))
+        took.ok_or_else(|| self.world.violation(("S3", "the hosts have different records or definitions".to_owned())))
     }
 
     fn expect_live(&mut self, live: usize) {
@@ -142,20 +146,43 @@ impl HttpCluster {
         self.world.configure(host, |config| _ = config.instances.insert(registration.id, instance))
     }
 
+    fn define(
+        &mut self,
+        author: usize,
+        definitions: Vec<SiteDefinition>,
+        trial_ms: Option<u64>,
+    ) -> Result<(), Box<Violation>> {
+        let request = change_set(definitions, trial_ms).expect("the names are valid");
+        self.write(author, |current, here| {
+            let proposal = Proposal::new(current.clone(), request, here.now_ms).expect("the request is valid");
+            review(&proposal, here)
+        })
+    }
+
     fn write(
         &mut self,
         author: usize,
-        decide: impl FnOnce(Writing<'_>) -> Result<Decision, ApiError>,
+        decide: impl FnOnce(&Definitions, &Surroundings<'_>) -> Review,
     ) -> Result<(), Box<Violation>> {
-        let now_ms = self.world.unix_ms(author);
+        let instant = self.world.nodes[author].clock(self.world.base, self.world.now);
+        let now = Now { instant, unix_ms: self.world.unix_ms(author) };
         let Node { role: Role::Honest(gossip), http: Some(http), .. } = &mut self.world.nodes[author] else {
             panic!("definitions are written only on running hosts");
         };
-        http.write(gossip, now_ms, decide);
+        http.write(gossip, now, decide);
 
         self.world.trace.push(self.world.now, Line::Fault(format!("h{} changes definitions", author + 1)));
         self.world.drain(author)
     }
+}
+
+fn has_same_definitions(world: &World) -> bool {
+    let running = world.nodes.iter().filter_map(|node| match &node.role {
+        Role::Honest(gossip) => Some(gossip.definitions()),
+        _ => None,
+    });
+    let stores: Vec<&Definitions> = running.collect();
+    stores.windows(2).all(|pair| KINDS.into_iter().all(|kind| pair[0].has_same(pair[1], kind)))
 }
 
 fn observe(world: &World) -> Vec<Observed<'_>> {

@@ -32,7 +32,7 @@ pub(crate) const REACH: Set = Set {
 };
 
 pub(crate) const SITES: Set =
-    Set { name: "sites", rows: &["changes", "acme", "h2spec", "autobahn", "cache"], open: &[] };
+    Set { name: "sites", rows: &["changes", "thousands", "acme", "h2spec", "autobahn", "cache"], open: &[] };
 
 pub(crate) const MESH: Set = Set { name: "mesh", rows: &["latency", "memory", "errors", "speed", "older"], open: &[] };
 

@@ -3,14 +3,16 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
-use overlay_control::api::{ProxyRequest, ProxyTables, Response, SiteRequest};
+use overlay_control::api::{ProxyRequest, ProxyTables, Response, SiteDefinition, SiteRequest};
 use overlay_control::{ApiError, Code};
 use overlay_director::address_user;
 use overlay_director::coordinator::Coordinator;
-use overlay_director::sites::{Decision, SiteStore, Surroundings, Verdict, Writing, trusted_servers};
-use overlay_wire::edge::EdgeDefinition;
+use overlay_director::definitions::{Proposal, Review, Verdict, no_right};
+use overlay_director::sites::{self, Surroundings, trusted_servers};
+use overlay_routing::definitions::Definitions;
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::edge::{EdgeDefinition, Public};
 use tokio::time::timeout;
 
 use crate::changes::director_handle::{Change, DirectorHandle};
@@ -18,10 +20,9 @@ use crate::coordinator::HostReader;
 use crate::discovery::services::ServiceState;
 use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
-use crate::requests::peers::ask::Prober;
 use crate::requests::proxy_link::{ProxyLink, WATCH_TIMEOUT};
 use crate::requests::services::edge::EdgeRequests;
-use crate::requests::writing::clock_skew::check_clocks;
+use crate::requests::writing::{Area, AreaFuture, DefinitionWriter};
 use crate::requests::{done, not_found};
 use crate::sites::SiteState;
 use crate::state::coordinator::SharedCoordinator;
@@ -31,8 +32,6 @@ const UNCHANGED: &str = "nothing was changed";
 
 #[derive(Debug)]
 pub(crate) struct SiteRequests {
-    /// Held from the check of a change until it is in force.
-    pub(crate) defining: tokio::sync::Mutex<()>,
     /// A lookup keeps its thread after a timeout, so their number is bounded.
     pub(crate) lookups: Arc<tokio::sync::Semaphore>,
     pub(crate) coordinator: Arc<SharedCoordinator>,
@@ -40,10 +39,39 @@ pub(crate) struct SiteRequests {
     pub(crate) edge_requests: Arc<EdgeRequests>,
     pub(crate) host_reader: Arc<HostReader>,
     pub(crate) link: ProxyLink,
-    pub(crate) prober: Arc<Prober>,
     pub(crate) service_state: Arc<ServiceState>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) sites: Arc<SiteState>,
+    pub(crate) writer: Arc<DefinitionWriter>,
+}
+
+impl Area for SiteRequests {
+    fn kinds(&self) -> &'static [Kind] {
+        &sites::KINDS
+    }
+
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
+        Box::pin(async move {
+            let copy = proposal.clone();
+            let mut review = self.consult(proposal.now_ms, move |here| sites::review(&copy, here)).await?;
+
+            for (key, public) in sites::public_addresses(&review.edits) {
+                if let Err(error) = self.check_public(proposal, &key.name, public) {
+                    review.refuse(&key, Some("public"), error);
+                }
+            }
+            Ok(review)
+        })
+    }
+
+    fn settle<'a>(&'a self, _changed: &'a [Key]) -> AreaFuture<'a, Vec<String>> {
+        Box::pin(async { self.coordinator.apply_write().await.map(|()| Vec::new()) })
+    }
+
+    fn end_trials<'a>(&'a self, current: &'a Definitions, verdict: Verdict, now_ms: u64) -> AreaFuture<'a, Review> {
+        let current = current.clone();
+        Box::pin(self.consult(now_ms, move |here| sites::review_verdict(&current, verdict, here)))
+    }
 }
 
 impl SiteRequests {
@@ -57,14 +85,11 @@ impl SiteRequests {
             }
             SiteRequest::Gateways { .. } => Ok(Response::GatewayWays(None)),
             SiteRequest::Read { only } => {
-                let read = move |store: &mut SiteStore| store.definitions(only.as_ref(), unix_ms());
-                self.sites.with_store("reader of sites", read).await.map(Response::SiteDefinitions)
+                Ok(Response::SiteDefinitions(sites::in_force(&self.writer.current(), only.as_ref(), unix_ms())))
             }
-            SiteRequest::Write { changes, trial_ms } => {
-                self.change(move |writing| writing.write(changes, trial_ms)).await
-            }
-            SiteRequest::Confirm => self.change(|writing| writing.end_trials(Verdict::Confirm)).await,
-            SiteRequest::Rollback => self.change(|writing| writing.end_trials(Verdict::Rollback)).await,
+            SiteRequest::Write { changes, trial_ms } => self.write(changes, trial_ms).await,
+            SiteRequest::Confirm => self.give_verdict(Verdict::Confirm).await,
+            SiteRequest::Rollback => self.give_verdict(Verdict::Rollback).await,
             SiteRequest::Figures => {
                 self.check_proxy()?;
                 Ok(Response::SiteFigures(self.coordinator.read().site_metrics().cloned().collect()))
@@ -76,46 +101,41 @@ impl SiteRequests {
         }
     }
 
-    async fn change(
-        &self,
-        decide: impl FnOnce(Writing<'_>) -> Result<Decision, ApiError> + Send + 'static,
-    ) -> Result<Response, ApiError> {
-        if !self.service_state.may_define.load(Relaxed) {
-            return Err(crate::requests::services::edge::may_not_define());
+    async fn write(&self, changes: Vec<SiteDefinition>, trial_ms: Option<u64>) -> Result<Response, ApiError> {
+        if !self.writer.has_right() {
+            return Err(no_right());
         }
 
-        let _turn = self.defining.lock().await;
-        let mut decision = self.consult(|store, here| decide(store.writing(here))).await??;
-        if decision.versions.is_empty() {
-            return Ok(done(false, Vec::new()));
-        }
-
-        for (name, public) in &decision.public {
-            let definition = EdgeDefinition::Public(public.clone());
-            definition.check(name).map_err(|error| {
-                ApiError::new(Code::Invalid, UNCHANGED, error.to_string(), "correct the value and try again")
-            })?;
-            self.edge_requests.check_addresses(&address_user(name), &definition)?;
-        }
-        check_clocks(&self.prober.ask_clocks().await).map_err(|error| ApiError { what: UNCHANGED.into(), ..error })?;
-
-        let notes = std::mem::take(&mut decision.notes);
-        self.sites.write(decision).await?;
-        self.coordinator.apply_write().await?;
-        Ok(done(true, notes))
+        let request = sites::change_set(changes, trial_ms)?;
+        let answer = self.writer.write(&[self], request).await?.into_done()?;
+        Ok(done(answer.changed, answer.notes))
     }
 
-    /// Answers a question about the definitions and the cluster, on a blocking thread.
+    async fn give_verdict(&self, verdict: Verdict) -> Result<Response, ApiError> {
+        let answer = self.writer.end_trials(&[self], verdict).await?;
+        Ok(done(answer.changed, answer.notes))
+    }
+
+    fn check_public(&self, proposal: &Proposal, proxy: &str, public: Public) -> Result<(), ApiError> {
+        let definition = EdgeDefinition::Public(public);
+        definition.check(proxy).map_err(|error| {
+            ApiError::new(Code::Invalid, UNCHANGED, error.to_string(), "correct the value and try again")
+        })?;
+        self.edge_requests.check_addresses(proposal, &address_user(proxy), &definition)
+    }
+
+    /// Answers a question about the cluster, on a blocking thread.
     async fn consult<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&SiteStore, &Surroundings<'_>) -> T + Send + 'static,
+        now_ms: u64,
+        question: impl FnOnce(&Surroundings<'_>) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
         let host = self.host_reader.read();
         let inputs = self.coordinator.read().site_inputs(&host);
         let news = self.director.call(|done| Change::ReadSites(BTreeSet::new(), done)).await?;
 
-        let ask = move |store: &mut SiteStore| question(store, &inputs.surroundings(&news, unix_ms()));
-        self.sites.with_store("planner of sites", ask).await
+        let thread = tokio::task::spawn_blocking(move || question(&inputs.surroundings(&news, now_ms)));
+        thread.await.map_err(|_| ended("planner of sites"))
     }
 
     /// Refuses on a host without a proxy.
@@ -169,7 +189,8 @@ impl SiteRequests {
             Err(_) => self.lookup(host.clone()).await,
         };
         let addresses = resolved.clone().unwrap_or_default();
-        let servers = self.consult(move |_, here| trusted_servers(&host, port, &addresses, &trusted, here)).await?;
+        let servers =
+            self.consult(unix_ms(), move |here| trusted_servers(&host, port, &addresses, &trusted, here)).await?;
         if !servers.is_empty() {
             return Ok(servers);
         }

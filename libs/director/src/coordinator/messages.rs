@@ -9,15 +9,17 @@ use overlay_control::ApiError;
 use overlay_control::api::{MeshServiceInfo, MeshTables, Problem, ProxyTables};
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_plumbing::resident::Residents;
+use overlay_routing::definitions::Import;
+use overlay_routing::gossip::Gossip;
 use overlay_services::Catalogue;
 use overlay_wire::HostId;
-use overlay_wire::gossip::sites::Parts;
+use overlay_wire::gossip::sites::{Parts, Sites};
 use serde::{Deserialize, Serialize};
 
 use super::supervisor::{Demand, ProxyEndpoint, ProxyKind};
 use crate::mesh::{MeshFacts, MeshPlanJob, PlannedMesh};
 use crate::sites::{Plan, PlannedSites, SiteInputs};
-use crate::{ProxyFacts, View};
+use crate::{Now, ProxyFacts, View};
 
 /// The host as it is now. The driver reads it afresh for every turn.
 #[derive(Debug, Clone)]
@@ -53,7 +55,7 @@ pub enum Input {
     Filter,
     /// A member's document about sites has changed.
     Document(HostId),
-    /// The host has run long enough to have heard from the members. Until then, proxies keep the tables that they have.
+    /// The host has run long enough to have heard from the members. Until then, nothing counts as gone.
     MembersHeard,
 }
 
@@ -87,7 +89,7 @@ pub enum Action {
 /// Work that takes time. Sites and the mesh each have at most one job in flight.
 #[derive(Debug)]
 pub enum Job {
-    /// Read documents from gossip, and call [`SiteStore::plan`](crate::sites::SiteStore::plan).
+    /// Read the definitions and documents from gossip, and call [`Planner::plan`](crate::sites::Planner::plan).
     PlanSites {
         /// The inputs of the plan.
         inputs: SiteInputs,
@@ -98,12 +100,10 @@ pub enum Job {
     OpenSiteWays {
         /// The facts, if they have changed.
         facts: Option<Arc<ProxyFacts>>,
-        /// The document.
-        document: Parts,
-        /// The members that should get it first.
-        first_to: Vec<HostId>,
+        /// The changes for gossip.
+        publication: Publication,
     },
-    /// Call [`SiteStore::save`](crate::sites::SiteStore::save).
+    /// Call [`Planner::save`](crate::sites::Planner::save).
     SaveSites,
     /// Call [`MeshPlanJob::run`].
     PlanMesh(MeshPlanJob),
@@ -111,6 +111,27 @@ pub enum Job {
     OpenMeshWays(Arc<MeshFacts>),
     /// Save this state.
     SaveMesh(SavedMesh),
+}
+
+/// The changes that a plan of sites makes in gossip.
+#[derive(Debug)]
+pub struct Publication {
+    /// This host's document, if it has changed.
+    pub(super) document: Option<Parts>,
+    /// The members that should get it first.
+    pub(super) first_to: Vec<HostId>,
+    /// The versions from older members that the store lacks.
+    pub(super) imports: Vec<Import>,
+}
+
+impl Publication {
+    /// Makes the changes.
+    pub fn apply(self, gossip: &mut Gossip, now: Now) {
+        if let Some(document) = &self.document {
+            gossip.publish_table::<Sites>(document, &self.first_to, now.instant);
+        }
+        gossip.import_definitions(self.imports, now.unix_ms, now.instant);
+    }
 }
 
 /// The result of a [`Job`].

@@ -133,10 +133,6 @@ impl Rounds {
         self.handle_job_done();
     }
 
-    pub(super) fn clear_save_error(&mut self) {
-        self.save_error = None;
-    }
-
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         self.deadline
     }

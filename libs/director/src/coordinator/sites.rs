@@ -9,14 +9,16 @@ use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
 use overlay_control::api::{PROXY_NAME, Problem, ProxyReport, ProxyRun, ProxyState, ProxyTables, UpstreamFailure};
+use overlay_routing::definitions::{Definitions, Import};
+use overlay_routing::gossip::Mirror;
 use overlay_wire::HostId;
 use overlay_wire::gossip::sites::Parts;
 
-use super::messages::{Action, HostState, Input, Job, WriteId};
+use super::messages::{Action, HostState, Input, Job, Publication, WriteId};
 use super::round::{Due, Feature, Turn};
 use super::supervisor::{Demand, Phase, ProxyEndpoint, ProxyKind, ProxySupervisor, Receipt};
 use crate::ProxyFacts;
-use crate::sites::{Checkpoint, MeshDefinitions, Plan, PlannedSites, SiteInputs, has_claims};
+use crate::sites::{Checkpoint, MeshDefinitions, Plan, PlannedSites, SiteInputs, has_claims, has_same_sites};
 
 /// The most bytes of a proxy's state, which every member stores.
 const MAX_STATE_BYTES: usize = 500_000;
@@ -34,11 +36,14 @@ pub(super) struct Sites {
     /// The members whose documents have changed since they were read.
     unread: BTreeSet<HostId>,
     last_write: WriteId,
+    /// The definitions at their last change, and the part of them that older members need.
+    definitions: Definitions,
+    mirror: Mirror,
     /// The plan in force, without its tables and document.
     plan: Arc<Plan>,
     /// The director's facts.
     facts: Arc<ProxyFacts>,
-    /// The proxy's tables. Their revision is 0 until this host has heard from the members.
+    /// The proxy's tables. Their revision is 0 until the first complete plan.
     tables: Arc<ProxyTables>,
     progress: Progress,
 }
@@ -47,6 +52,7 @@ pub(super) struct Sites {
 #[derive(Debug, Default)]
 struct Progress {
     has_news: bool,
+    has_new_definitions: bool,
     is_in_use: bool,
     /// The inputs of the newest plan.
     inputs: Option<SiteInputs>,
@@ -54,6 +60,10 @@ struct Progress {
     planned_write: WriteId,
     /// A plan whose way is not open yet.
     pending_plan: Option<Plan>,
+    /// Whether the packet path and the proxy may act on the newest plan.
+    is_plan_complete: bool,
+    /// The versions from older members that gossip has not been given yet.
+    imports: Vec<Import>,
     /// This host's document, as gossip has it.
     document: Option<Parts>,
     /// Definitions that the mesh has not been given yet.
@@ -72,6 +82,8 @@ impl Sites {
             has_heard_members: false,
             unread: BTreeSet::new(),
             last_write: WriteId::default(),
+            definitions: Definitions::default(),
+            mirror: Mirror::Nothing,
             plan: Arc::default(),
             facts: Arc::new(saved.facts),
             tables: Arc::default(),
@@ -102,6 +114,16 @@ impl Sites {
         }
     }
 
+    pub(super) fn handle_definitions(&mut self, definitions: &Definitions, mirror: Mirror) {
+        if mirror != self.mirror || !has_same_sites(definitions, &self.definitions) {
+            self.progress.has_new_definitions = true;
+            self.progress.has_news = true;
+        }
+
+        self.definitions = definitions.clone();
+        self.mirror = mirror;
+    }
+
     pub(super) fn handle_write(&mut self) -> WriteId {
         self.last_write.0 += 1;
         self.last_write
@@ -109,6 +131,8 @@ impl Sites {
 
     pub(super) fn handle_plan(&mut self, planned: PlannedSites) {
         self.progress.pending_plan = Some(planned.plan);
+        self.progress.is_plan_complete = planned.is_complete;
+        self.progress.imports = planned.imports;
         self.progress.must_save = planned.must_save;
     }
 
@@ -161,38 +185,37 @@ impl Sites {
 
     fn is_plan_outdated(&self, inputs: &SiteInputs, now_ms: u64) -> bool {
         let has_expired = self.plan.due_ms.is_some_and(|due_ms| due_ms <= now_ms);
-        if has_expired || self.has_unplanned_write() || !self.unread.is_empty() {
+        if has_expired || self.progress.has_new_definitions || self.has_unplanned_write() || !self.unread.is_empty() {
             return true;
         }
         if self.progress.inputs.as_ref().is_some_and(|planned| planned.is_same(inputs)) {
             return false;
         }
 
-        let needs_first_tables = self.has_heard_members && !self.has_tables();
+        let needs_first_tables = self.has_heard_members && !self.was_planned_after_hearing();
         self.progress.is_in_use || needs_first_tables || has_claims(&inputs.catalogue)
     }
 
-    /// Whether the newest plan was made after hearing from the members. An earlier one lacks their instances, so neither the
-    /// packet path nor the proxy may act on it.
-    fn is_plan_complete(&self) -> bool {
+    fn was_planned_after_hearing(&self) -> bool {
         self.progress.inputs.as_ref().is_some_and(|inputs| inputs.has_heard_members)
     }
 
     fn put_in_force(&mut self, mut plan: Plan, turn: &mut Turn<'_>) {
         let tables = take(&mut plan.tables);
-        if self.is_plan_complete() {
+        if self.progress.is_plan_complete {
             self.send_tables(tables, turn);
-            self.progress.mesh_definitions = Some(plan.mesh.clone());
             self.supervisor.requests.figures.retain(|(site, _), _| site.is_empty() || plan.has_site(site));
+
+            // An earlier plan has only waited for the instances of sites.
+            if self.was_planned_after_hearing() {
+                self.progress.mesh_definitions = Some(plan.mesh.clone());
+            }
         }
 
-        let document = take(&mut plan.published);
         self.progress.is_in_use = !plan.list.sites.is_empty()
             || !plan.list.proxies.is_empty()
             || !plan.list.delegations.is_empty()
-            || !plan.problems.is_empty()
-            || !document.is_empty();
-        self.progress.document = Some(document);
+            || !plan.problems.is_empty();
 
         self.plan = Arc::new(plan);
         turn.actions.push_back(Action::ShowSites(Arc::clone(&self.plan)));
@@ -256,24 +279,36 @@ impl Feature for Sites {
 
         self.progress.inputs = Some(inputs.clone());
         self.progress.planned_write = self.last_write;
+        self.progress.has_new_definitions = false;
         Some(Job::PlanSites { inputs, unread: take(&mut self.unread) })
     }
 
     fn open_way(&mut self, _: &mut Turn<'_>) -> Option<Job> {
-        let plan = self.progress.pending_plan.as_ref()?;
-        let has_new_facts = self.is_plan_complete() && plan.facts != *self.facts;
-        let has_new_document = self.progress.document.as_ref() != Some(&plan.published);
-        if !has_new_facts && !has_new_document {
-            return None;
+        let progress = &mut self.progress;
+        let plan = progress.pending_plan.as_mut()?;
+
+        let mut facts = None;
+        if progress.is_plan_complete && plan.facts != *self.facts {
+            self.facts = Arc::new(plan.facts.clone());
+            facts = Some(Arc::clone(&self.facts));
         }
 
-        if has_new_facts {
-            self.facts = Arc::new(plan.facts.clone());
+        // The members keep the document of the last run until this host is sure that it has none.
+        let planned = take(&mut plan.published);
+        let is_sure = progress.is_plan_complete || !planned.is_empty();
+        let mut document = None;
+        if is_sure && progress.document.as_ref() != Some(&planned) {
+            progress.document = Some(planned.clone());
+            document = Some(planned);
+        }
+
+        let imports = take(&mut progress.imports);
+        if facts.is_none() && document.is_none() && imports.is_empty() {
+            return None;
         }
         Some(Job::OpenSiteWays {
-            facts: has_new_facts.then(|| Arc::clone(&self.facts)),
-            document: plan.published.clone(),
-            first_to: plan.waiting.clone(),
+            facts,
+            publication: Publication { document, first_to: plan.waiting.clone(), imports },
         })
     }
 

@@ -1,6 +1,5 @@
 //! The coordinator of one host, under a driver that lets each test decide when a job finishes.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,12 +7,16 @@ use overlay_config::Config;
 use overlay_control::api::{MESH_NAME, MeshRun, MeshTables, PROXY_NAME, ProxyTables, SiteDefinition};
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::resident::Resident;
+use overlay_routing::definitions::Import;
 use overlay_wire::HostId;
+use overlay_wire::definition::{Author, Content, Key, Kind};
 use overlay_wire::gossip::sites::Subject;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::sites::{SavedSites, SiteNews, SiteStore};
+use crate::definitions::Proposal;
+use crate::sites::tests::commit;
+use crate::sites::{Planner, SavedSites, SiteNews, change_set, review};
 
 const OWN: HostId = HostId([1; 16]);
 const CONFIG: &str =
@@ -22,7 +25,8 @@ const SECOND: Duration = Duration::from_secs(1);
 
 struct Driver {
     coordinator: Coordinator,
-    store: SiteStore,
+    planner: Planner,
+    store: Definitions,
     host: HostState,
     now: Now,
     disk: Result<(), ApiError>,
@@ -61,8 +65,17 @@ impl Driver {
         let mut coordinator = Coordinator::new(sites.checkpoint.clone(), mesh);
         coordinator.handle_start(&host, now.instant);
 
-        let store = SiteStore::load(sites);
-        Self { coordinator, store, host, now, disk: Ok(()), jobs: Vec::new(), seen: Seen::default() }
+        let planner = Planner::load(sites.checkpoint);
+        Self {
+            coordinator,
+            planner,
+            store: Definitions::default(),
+            host,
+            now,
+            disk: Ok(()),
+            jobs: Vec::new(),
+            seen: Seen::default(),
+        }
     }
 
     /// A host without definitions that has heard from the members.
@@ -92,12 +105,15 @@ impl Driver {
 
     fn define(&mut self, subject: Subject, name: &str, text: &str, trial_ms: Option<u64>) -> WriteId {
         let inputs = self.coordinator.site_inputs(&self.host);
-        let news = news();
+        let news = SiteNews::alone(OWN, &self.store);
         let here = inputs.surroundings(&news, self.now.unix_ms);
         let change = SiteDefinition { subject, name: name.into(), text: Some(text.into()) };
 
-        let decision = self.store.writing(&here).write(vec![change], trial_ms).unwrap();
-        self.store.write(decision, self.now.unix_ms, |_| Ok(())).unwrap();
+        let request = change_set(vec![change], trial_ms).unwrap();
+        let proposal = Proposal::new(self.store.clone(), request, here.now_ms).unwrap();
+        commit(&mut self.store, review(&proposal, &here), here.now_ms).unwrap();
+
+        self.coordinator.handle_definitions(&self.store, Mirror::Nothing);
         self.coordinator.handle_write()
     }
 
@@ -149,10 +165,13 @@ impl Driver {
             Job::PlanSites { inputs, .. } => {
                 self.seen.site_plans += 1;
                 assert!(self.seen.site_plans < 100, "the coordinator plans without end");
-                JobResult::SitesPlanned(Box::new(self.store.plan(&inputs, &news(), self.now.unix_ms)))
+                let news = SiteNews::alone(OWN, &self.store);
+                JobResult::SitesPlanned(Box::new(self.planner.plan(&inputs, &news, self.now.unix_ms)))
             }
             Job::OpenSiteWays { .. } => JobResult::WayOpened(ProxyKind::Sites),
-            Job::SaveSites => JobResult::Saved(ProxyKind::Sites, self.store.save(|_| self.disk.clone())),
+            Job::SaveSites => {
+                JobResult::Saved(ProxyKind::Sites, self.planner.save(OWN, self.now.unix_ms, |_| self.disk.clone()))
+            }
             Job::PlanMesh(job) => JobResult::MeshPlanned(Box::new(job.run(&Mutex::default(), self.now.unix_ms))),
             Job::OpenMeshWays(facts) => {
                 self.seen.mesh_run = facts.run;
@@ -194,10 +213,6 @@ impl Driver {
     }
 }
 
-fn news() -> SiteNews {
-    SiteNews { documents: Vec::new(), definers: [OWN].into(), revoked: BTreeSet::new() }
-}
-
 fn serving(connections: u32) -> ProxyReport {
     let state = ProxyState { is_serving: true, ..ProxyState::default() };
     ProxyReport { state: Some((state, Vec::new())), connections: Some(connections), ..ProxyReport::default() }
@@ -224,6 +239,21 @@ fn unused_cluster_has_no_timer_and_plans_no_sites() {
 
     assert_eq!(driver.seen.site_plans, 1);
     assert_eq!(driver.coordinator.poll_timeout(), None);
+}
+
+#[test]
+fn changed_definition_causes_a_plan_only_if_it_concerns_sites() {
+    let mut driver = Driver::busy();
+    for (kind, plans) in [(Kind::NETWORK, 0), (Kind::SITE, 1)] {
+        let content = Content { text: Some("{}".to_owned()), trial: None };
+        let author = Author { host: OWN, name: "h1".to_owned() };
+        driver.store.import([Import { key: Key::new(kind, "a"), rank: 1, content, author }], driver.now.unix_ms);
+        driver.seen.site_plans = 0;
+
+        driver.coordinator.handle_definitions(&driver.store, Mirror::Nothing);
+        driver.run_for(Duration::ZERO);
+        assert_eq!(driver.seen.site_plans, plans);
+    }
 }
 
 #[test]

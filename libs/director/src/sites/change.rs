@@ -1,239 +1,302 @@
-//! Checks a request to change definitions, and works out the versions to write.
+//! Reviews proposed changes of proxies, sites, delegations and the mesh's definitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_control::api::SiteDefinition;
+use overlay_control::api::{Base, ChangeSet, ChangeSource, DefinitionChange, SiteDefinition};
 use overlay_control::{ApiError, Code, Timestamp, first_names};
-use overlay_routes::site::{self, ALL_HOSTS};
+use overlay_routes::site::{self, ALL_HOSTS, Table};
 use overlay_routes::{Invalid, ProxyDefinition, file};
+use overlay_routing::definitions::{Definitions, Edit};
+use overlay_wire::definition::{Content, Key, Kind};
 use overlay_wire::edge::Public;
 use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
-use overlay_wire::gossip::sites::{EntryKey, Subject, Trial, Version};
+use overlay_wire::gossip::sites::Subject;
+use serde_json::Value;
 
 use super::definitions::Outline;
-use super::{SiteBook, Surroundings, exposure};
-pub use crate::definitions::Verdict;
+use super::kinds::{self, KINDS};
+use super::{Surroundings, exposure};
+use crate::definitions::{Proposal, Review, Verdict, end_trials};
 
-/// The most bytes of all definitions together. Three hosts publish them all, and every host stores those copies.
+/// The most definitions. Hosts of 0.3.0 have room for no more.
+const MAX_DEFINITIONS: usize = 16_384;
+/// The most bytes of all definitions together, which must fit one document for those hosts.
 const MAX_BYTES: usize = 4 << 20;
 /// The memory that an entry takes beside its name and text.
 const ENTRY_BYTES: usize = 64;
-/// The shortest and the longest trial, in milliseconds.
-const TRIAL_MS: (u64, u64) = (1000, 24 * 3600 * 1000);
 const UNCHANGED: &str = "nothing was changed";
+const SHRINK: &str = "remove some sites, or use wildcards";
 
-/// The versions to write for a request.
-#[derive(Debug, Default)]
-pub struct Decision {
-    /// The versions, without those that are in force already.
-    pub versions: BTreeMap<EntryKey, Option<Version>>,
-    /// The public addresses of the proxies among them, which still have to be checked.
-    pub public: Vec<(String, Public)>,
-    /// Messages for the user.
-    pub notes: Vec<String>,
-}
-
-/// A request's view of the definitions.
-#[derive(Debug, Clone, Copy)]
-pub struct Writing<'a> {
-    /// The definitions.
-    pub book: &'a SiteBook,
-    /// The cluster.
-    pub here: &'a Surroundings<'a>,
-}
-
-impl Writing<'_> {
-    /// Checks changes.
-    ///
-    /// # Errors
-    /// For the first that is refused.
-    pub fn write(self, changes: Vec<SiteDefinition>, trial_ms: Option<u64>) -> Result<Decision, ApiError> {
-        if trial_ms.is_some_and(|ms| !(TRIAL_MS.0..=TRIAL_MS.1).contains(&ms)) {
-            return Err(ApiError::new(
-                Code::Invalid,
-                UNCHANGED,
-                "a trial lasts from 1 second to 24 hours",
-                "give --confirm such a time",
-            ));
+/// Converts a request that names no versions. Of two changes to one definition, the later counts.
+///
+/// # Errors
+/// When a name is invalid.
+pub fn change_set(definitions: Vec<SiteDefinition>, trial_ms: Option<u64>) -> Result<ChangeSet, ApiError> {
+    let mut texts = BTreeMap::new();
+    for SiteDefinition { subject, name, text } in definitions {
+        let name = file::name(subject, &name).map_err(|fault| invalid(subject, &name, &fault))?;
+        if let Some(kind) = Kind::of_subject(subject) {
+            texts.insert(Key::new(kind, name), text);
         }
-        let (now_ms, mut decision, definers) = (self.here.now_ms, Decision::default(), self.here.definer_names());
-        for SiteDefinition { subject, name, text } in changes {
-            let refuse = |fault: Invalid| {
-                let what = format!("the {} {name} was refused, and nothing was changed", subject.noun());
-                ApiError::new(
-                    Code::Invalid,
-                    what,
-                    fault.to_string(),
-                    "correct it; docs/reference/sites.md describes every key",
-                )
-            };
-            let key = (subject, file::name(subject, &name).map_err(refuse)?);
-            let known = self.book.definition(&key);
-            let (current, running) =
-                (known.and_then(|it| it.text_at(now_ms)), known.and_then(|it| it.trial_at(now_ms)));
-            let text = match text {
-                Some(text) => Some(self.complete(&key, (&text, current), &definers, &mut decision).map_err(refuse)?),
-                None if current.is_none() => {
-                    let (what, next) = (
-                        format!("there is no {} `{name}`", subject.noun()),
-                        "`overlayctl site export` shows all definitions",
-                    );
-                    return Err(ApiError::new(
-                        Code::NotFound,
-                        what,
-                        "nothing of this name is defined; a claimed name goes with its label",
-                        next,
-                    ));
-                }
-                None => None,
-            };
-            if text.as_deref() == current && (running.is_none() || trial_ms.is_some()) {
-                continue;
-            }
-            let before = running.map_or_else(|| current.map(str::to_owned), |trial| trial.before.clone());
-            let trial = trial_ms.map(|ms| Trial { until_ms: now_ms + ms, before });
-            decision.versions.insert(key, (text.is_some() || trial.is_some()).then_some(Version { text, trial }));
-        }
-        if !decision.versions.is_empty() {
-            // A new definition whose trial has run out would otherwise take room for ever.
-            let is_void = |it: &Version| {
-                it.text_at(now_ms).is_none() && it.trial.as_ref().is_some_and(|it| it.until_ms + TRIAL_MS.1 < now_ms)
-            };
-            for (key, ..) in self.book.definitions().filter(|(_, version, _)| is_void(version)) {
-                decision.versions.entry(key.clone()).or_default();
-            }
-        }
-        self.check_whole(&mut decision)?;
-        decision.notes.extend(exposure::notes(self.book, &decision.versions, self.here));
-        if let Some(ms) = trial_ms.filter(|_| !decision.versions.is_empty()) {
-            let until = Timestamp::from_unix_ms(now_ms + ms).to_short_string();
-            decision.notes.push(format!("this is taken back at {until} unless you run `overlayctl site confirm`"));
-        }
-        Ok(decision)
     }
 
-    /// Ends all trials.
-    ///
-    /// # Errors
-    /// When there is none, perhaps because it has run out.
-    pub fn end_trials(self, verdict: Verdict) -> Result<Decision, ApiError> {
-        let mut decision = Decision::default();
-        for (key, version, _) in self.book.definitions() {
-            let Some(trial) = version.trial_at(self.here.now_ms) else { continue };
-            let text = if verdict == Verdict::Confirm { &version.text } else { &trial.before };
-            decision.versions.insert(key.clone(), text.clone().map(|text| Version { text: Some(text), trial: None }));
+    let changes = texts.into_iter().map(|(key, text)| DefinitionChange { key, base: Base::Any, text });
+    Ok(ChangeSet { changes: changes.collect(), trial_ms, source: ChangeSource::Command })
+}
+
+/// Checks a proposal's changes of these kinds, except for the proxies' [`public_addresses`].
+#[must_use]
+pub fn review(proposal: &Proposal, here: &Surroundings<'_>) -> Review {
+    let mut reviewer =
+        Reviewer { proposal, here, definers: here.definer_names(), noted: BTreeSet::new(), review: Review::default() };
+    for (key, text) in &proposal.changes {
+        let Some(subject) = key.kind.subject() else { continue };
+        match text {
+            Some(text) => reviewer.write(subject, key, text),
+            None => reviewer.remove(subject, key),
         }
-        if decision.versions.is_empty() {
-            let why = "no change is on trial; one whose time has run out was taken back";
-            return Err(ApiError::new(
-                Code::Conflict,
-                UNCHANGED,
-                why,
-                "see what is in force with `overlayctl site export`",
-            ));
-        }
-        let done = if verdict == Verdict::Confirm { "confirmed" } else { "taken back" };
-        decision.notes.push(format!("{done}: {}", first_names(decision.versions.keys().map(|(_, name)| name))));
-        decision.notes.extend(exposure::notes(self.book, &decision.versions, self.here));
-        Ok(decision)
+    }
+    reviewer.check_limits();
+    reviewer.check_shared_hosts();
+
+    let mut review = reviewer.review;
+    if review.edits.is_empty() {
+        review.notes.clear();
+        return review;
     }
 
-    /// Checks a definition, and returns the text to store. A site without `hosts` keeps those that it had.
-    fn complete(
-        self,
-        (subject, name): &EntryKey,
-        (text, current): (&str, Option<&str>),
-        definers: &BTreeSet<&str>,
-        decision: &mut Decision,
-    ) -> Result<String, Invalid> {
-        file::check(*subject, name, text)?;
-        let (mut table, before) = (site::table(text)?, current.and_then(|text| site::table(text).ok()));
-        if *subject == Subject::Site && !table.contains_key("hosts") {
-            match before {
-                Some(mut before) => table.extend(before.remove_entry("hosts")),
-                None => {
-                    let targets = Outline::parse(name, text)?.services(self.here);
-                    let services =
-                        targets.iter().filter_map(|it| self.here.catalogue.services.get(it.service.as_str()));
-                    let hosts: BTreeSet<&str> = services
-                        .flat_map(|it| &it.members)
-                        .map(|member| &*member.node)
-                        .filter(|host| *host != ALL_HOSTS)
-                        .collect();
-                    if !hosts.is_subset(definers) {
-                        let list = hosts.iter().copied().collect::<Vec<_>>();
-                        decision.notes.push(format!(
-                            "instances on {} may serve {name}; change that with --hosts",
-                            list.join(", ")
-                        ));
-                        table.insert("hosts".to_owned(), list.into());
-                    }
-                }
-            }
-        } else {
-            let listed = |table: &site::Table| match table.get("hosts") {
-                Some(serde_json::Value::Array(hosts)) => hosts.clone(),
-                other => other.into_iter().cloned().collect(),
-            };
-            // A host that has left the cluster must not block other changes.
-            let known = before.as_ref().map(listed).unwrap_or_default();
-            let hosts = listed(&table);
-            for host in
-                hosts.iter().filter_map(|host| host.as_str()).filter(|host| self.here.view.withheld.contains(*host))
-            {
-                decision.notes.push(format!("{host} counts for {name} only after `overlayctl node grant {host}`"));
-            }
-            let mut new = hosts.iter().filter(|host| !known.contains(host)).filter_map(|host| host.as_str());
-            new.try_for_each(|host| self.check_host(*subject, host))?;
+    review.notes.extend(exposure::notes(&proposal.current, &review.edits, here));
+    if let Some(trial_ms) = proposal.trial_ms
+        && proposal.source == ChangeSource::Command
+    {
+        let until = Timestamp::from_unix_ms(proposal.now_ms + trial_ms).to_short_string();
+        review.notes.push(format!("this is taken back at {until} unless you run `overlayctl site confirm`"));
+    }
+    review
+}
+
+/// Returns the edits that end the running trials, with warnings about protection that this removes.
+#[must_use]
+pub fn review_verdict(current: &Definitions, verdict: Verdict, here: &Surroundings<'_>) -> Review {
+    let edits = end_trials(current, &KINDS, verdict, here.now_ms);
+    Review { notes: exposure::notes(current, &edits, here), edits, faults: Vec::new() }
+}
+
+/// Returns the public addresses of the proxies that these edits write.
+#[must_use]
+pub fn public_addresses(edits: &[Edit]) -> BTreeMap<Key, Public> {
+    let mut found = BTreeMap::new();
+    for (key, content) in written(edits) {
+        if key.kind == Kind::PROXY
+            && let Some(Ok(proxy)) = content.text.as_deref().map(ProxyDefinition::parse)
+            && !proxy.public.is_empty()
+        {
+            found.insert(key.clone(), Public { addresses: proxy.public, hosts: proxy.hosts, ..Public::default() });
+        }
+    }
+    found
+}
+
+struct Reviewer<'a> {
+    proposal: &'a Proposal,
+    here: &'a Surroundings<'a>,
+    /// The names of the hosts whose instances serve a site without `hosts`.
+    definers: BTreeSet<&'a str>,
+    /// The objections to hosts that have a note already.
+    noted: BTreeSet<String>,
+    review: Review,
+}
+
+impl<'a> Reviewer<'a> {
+    fn write(&mut self, subject: Subject, key: &Key, text: &str) {
+        match self.text_to_store(subject, key, text) {
+            Ok(text) => self.review.edits.extend(self.proposal.edit(key, Some(text))),
+            Err(fault) => self.refuse(subject, key, &fault),
+        }
+    }
+
+    fn remove(&mut self, subject: Subject, key: &Key) {
+        if self.current_text(key).is_some() || self.proposal.source == ChangeSource::File {
+            self.review.edits.extend(self.proposal.edit(key, None));
+            return;
+        }
+
+        let what = format!("there is no {} `{}`", subject.noun(), key.name);
+        let why = "nothing of this name is defined; a claimed name goes with its label";
+        let next = "`overlayctl site export` shows all definitions";
+        self.review.refuse(key, None, ApiError::new(Code::NotFound, what, why, next));
+    }
+
+    fn text_to_store(&mut self, subject: Subject, key: &Key, text: &str) -> Result<String, Invalid> {
+        // An exported text passes even if a later release wrote it.
+        if self.proposal.source == ChangeSource::File && self.current_text(key) == Some(text) {
+            return Ok(text.to_owned());
+        }
+
+        let name = file::name(subject, &key.name)?;
+        if name != key.name {
+            return Err(Invalid::new("", format!("write its name as {name}")));
+        }
+        file::check(subject, &name, text)?;
+
+        let mut table = site::table(text)?;
+        let before = self.current_text(key).and_then(|text| site::table(text).ok());
+        if subject != Subject::Site || table.contains_key("hosts") {
+            self.check_hosts(subject, key, &table, before.as_ref());
+        } else if let Some(hosts) = self.implied_hosts(&name, text, before)? {
+            table.insert("hosts".to_owned(), hosts);
         }
         Ok(site::text(table))
     }
 
-    fn check_host(self, subject: Subject, host: &str) -> Result<(), Invalid> {
-        let why = match self.here.view.members.iter().find(|member| member.name == host) {
-            None if host == self.here.config.node.name || host == ALL_HOSTS && subject != Subject::Proxy => {
-                return Ok(());
-            }
-            None => format!("no member is called {host}; `overlayctl peer list` shows them"),
-            Some(member) if subject == Subject::Proxy && member.lacks(FEATURE_DOCUMENTS) => {
-                format!("{host} runs a release without the proxy; upgrade it first")
-            }
-            Some(_) => return Ok(()),
-        };
-        Err(Invalid::new("hosts", why))
+    /// Returns the `hosts` for a site that names none. A command keeps those that it had, or takes those of a new site's
+    /// instances. A file counts as it is.
+    fn implied_hosts(&mut self, name: &str, text: &str, before: Option<Table>) -> Result<Option<Value>, Invalid> {
+        if self.proposal.source == ChangeSource::Command
+            && let Some(mut before) = before
+        {
+            return Ok(before.remove("hosts"));
+        }
+
+        let targets = Outline::parse(name, text)?.services(self.here);
+        let services = targets.iter().filter_map(|target| self.here.catalogue.services.get(target.service.as_str()));
+        let mut hosts: BTreeSet<&str> =
+            services.flat_map(|service| &service.members).map(|member| &*member.node).collect();
+        hosts.remove(ALL_HOSTS);
+        if hosts.is_subset(&self.definers) {
+            return Ok(None);
+        }
+
+        if self.proposal.source == ChangeSource::File {
+            let ignored = first_names(hosts.difference(&self.definers));
+            self.review.notes.push(format!("instances on {ignored} get no requests for {name}; set its `hosts`"));
+            return Ok(None);
+        }
+
+        let hosts = Vec::from_iter(hosts);
+        self.review.notes.push(format!("instances on {} may serve {name}; change that with --hosts", hosts.join(", ")));
+        Ok(Some(hosts.into()))
     }
 
-    /// Checks all definitions together, as they would be.
-    fn check_whole(self, decision: &mut Decision) -> Result<(), ApiError> {
-        let kept = self.book.definitions().filter(|(key, ..)| !decision.versions.contains_key(*key));
-        let written = decision.versions.iter().filter_map(|(key, version)| Some((key, version.as_ref()?)));
-        let all: Vec<(&EntryKey, &Version)> = kept.map(|(key, version, _)| (key, version)).chain(written).collect();
-        let bytes: usize = all.iter().map(|((_, name), version)| ENTRY_BYTES + name.len() + version.bytes()).sum();
-        if bytes > MAX_BYTES && decision.versions.values().any(Option::is_some) {
-            let why = format!("all definitions would take {bytes} bytes, and a cluster has room for {MAX_BYTES}");
-            return Err(ApiError::new(Code::Busy, UNCHANGED, why, "remove some sites, or use wildcards"));
-        }
-        let mut runs = BTreeMap::new();
-        for (key @ (_, name), version) in all.into_iter().filter(|((subject, _), _)| *subject == Subject::Proxy) {
-            let Some(Ok(proxy)) = version.text_at(self.here.now_ms).map(ProxyDefinition::parse) else { continue };
-            let is_written = decision.versions.contains_key(key);
-            for host in &proxy.hosts {
-                if let Some(other) = runs.insert(host.clone(), name).filter(|_| is_written) {
-                    let why = format!("{host} runs the proxy {other}, and a host has one port 443");
-                    return Err(ApiError::new(
-                        Code::Conflict,
-                        UNCHANGED,
-                        why,
-                        format!("choose other hosts, or change it with `overlayctl proxy set {other}`"),
-                    ));
+    fn check_hosts(&mut self, subject: Subject, key: &Key, table: &Table, before: Option<&Table>) {
+        let name = &key.name;
+        let known: BTreeSet<&str> = before.into_iter().flat_map(listed_hosts).collect();
+
+        for host in listed_hosts(table) {
+            if self.here.view.withheld.contains(host) {
+                self.review.notes.push(format!("{host} counts for {name} only after `overlayctl node grant {host}`"));
+            }
+
+            // A host that has left the cluster must not block other changes.
+            if !known.contains(host)
+                && let Some(why) = self.why_unfit(subject, host)
+            {
+                match self.proposal.source {
+                    ChangeSource::Command => self.refuse(subject, key, &Invalid::new("hosts", why)),
+                    ChangeSource::File => self.note_unfit_host(key, why),
                 }
             }
-            if is_written && !proxy.public.is_empty() {
-                decision
-                    .public
-                    .push((name.clone(), Public { addresses: proxy.public, hosts: proxy.hosts, ..Public::default() }));
+        }
+    }
+
+    /// Thousands of sites may name the same host, so only the first gets a note.
+    fn note_unfit_host(&mut self, key: &Key, why: String) {
+        let note = format!("in the hosts of {key}, {why}");
+        if self.noted.insert(why) {
+            self.review.notes.push(note);
+        }
+    }
+
+    fn why_unfit(&self, subject: Subject, host: &str) -> Option<String> {
+        match self.here.view.members.iter().find(|member| member.name == host) {
+            None if host == self.here.config.node.name || host == ALL_HOSTS && subject != Subject::Proxy => None,
+            None => Some(format!("no member is called {host}; `overlayctl peer list` shows them")),
+            Some(member) if subject == Subject::Proxy && member.lacks(FEATURE_DOCUMENTS) => {
+                Some(format!("{host} runs a release without the proxy; upgrade it first"))
+            }
+            Some(_) => None,
+        }
+    }
+
+    /// Checks the number and size of all definitions, as they would be. Removals always pass.
+    fn check_limits(&mut self) {
+        let takes_room = |content: &Content| !kinds::is_void(content, self.proposal.now_ms);
+        let written = written(&self.review.edits);
+        let Some((last, _)) = written.iter().rfind(|(_, content)| takes_room(content)) else { return };
+        let last = Key::clone(last);
+
+        let current = kinds::entries(&self.proposal.current).map(|(_, entry)| (entry.key(), &entry.version().content));
+        let mut all: BTreeMap<&Key, &Content> = current.filter(|(_, content)| takes_room(content)).collect();
+        let count_before = all.len();
+        all.extend(written);
+        all.retain(|_, content| takes_room(content));
+
+        let bytes: usize = all.iter().map(|(key, content)| ENTRY_BYTES + key.name.len() + content.bytes()).sum();
+        let why = if bytes > MAX_BYTES {
+            format!("all definitions would take {bytes} bytes, and a cluster has room for {MAX_BYTES}")
+        } else if all.len() > MAX_DEFINITIONS.max(count_before) {
+            "a cluster has at most 16,384 sites, proxies and delegations".to_owned()
+        } else {
+            return;
+        };
+        self.review.refuse(&last, None, ApiError::new(Code::Busy, UNCHANGED, why, SHRINK));
+    }
+
+    /// Looks for hosts that two proxies name. Such a host runs the first by name, so a cluster and its file can have them.
+    fn check_shared_hosts(&mut self) {
+        let proxies = self.review.edits.iter().map(Edit::key).filter(|key| key.kind == Kind::PROXY);
+        let changed: BTreeSet<String> = proxies.map(|key| key.name.clone()).collect();
+        if changed.is_empty() {
+            return;
+        }
+
+        let mut proxy_by_host = BTreeMap::new();
+        for (name, text) in self.proposal.outcome(Kind::PROXY) {
+            let Ok(proxy) = ProxyDefinition::parse(text) else { continue };
+            for host in proxy.hosts {
+                let first = *proxy_by_host.entry(host.clone()).or_insert(name);
+                if first == name {
+                    continue;
+                }
+
+                let why = format!("{host} runs the proxy {first}, and a host has one port 443");
+                if changed.contains(name) && self.proposal.source == ChangeSource::Command {
+                    let next = format!("choose other hosts, or change it with `overlayctl proxy set {first}`");
+                    let error = ApiError::new(Code::Conflict, UNCHANGED, why, next);
+                    self.review.refuse(&Key::new(Kind::PROXY, name), Some("hosts"), error);
+                } else if changed.contains(name) || changed.contains(first) {
+                    self.review.notes.push(format!("warning: {why}, so {name} does not run there"));
+                }
             }
         }
-        Ok(())
     }
+
+    fn current_text(&self, key: &Key) -> Option<&'a str> {
+        self.proposal.current.text(key, self.proposal.now_ms)
+    }
+
+    fn refuse(&mut self, subject: Subject, key: &Key, fault: &Invalid) {
+        let field = Some(fault.key.as_str()).filter(|field| !field.is_empty());
+        self.review.refuse(key, field, invalid(subject, &key.name, fault));
+    }
+}
+
+fn written(edits: &[Edit]) -> BTreeMap<&Key, &Content> {
+    let writes = edits.iter().filter_map(|edit| match edit {
+        Edit::Write { key, content, .. } => Some((key, content)),
+        Edit::Dismiss { .. } => None,
+    });
+    writes.collect()
+}
+
+fn listed_hosts(table: &Table) -> Vec<&str> {
+    match table.get("hosts") {
+        Some(Value::Array(hosts)) => hosts.iter().filter_map(Value::as_str).collect(),
+        single => single.and_then(Value::as_str).into_iter().collect(),
+    }
+}
+
+fn invalid(subject: Subject, name: &str, fault: &Invalid) -> ApiError {
+    let what = format!("the {} {name} was refused, and nothing was changed", subject.noun());
+    ApiError::new(Code::Invalid, what, fault.to_string(), "correct it; docs/reference/sites.md describes every key")
 }

@@ -148,9 +148,8 @@ impl Holders {
             let refusal = || Refusal { name: name.into(), service: service.into(), host: host.into(), why, next };
             claims.refused.extend((claims.refused.len() < MAX_REFUSED).then(refusal));
         }
+        self.0.retain(|name, _| delegated.find(name).is_some_and(|(pattern, _)| rival_site(name, pattern).is_none()));
         if here.has_heard_members {
-            self.0
-                .retain(|name, _| delegated.find(name).is_some_and(|(pattern, _)| rival_site(name, pattern).is_none()));
             self.follow(&valid, proxies, here);
         }
         let claim = |name: &str, service: &str, speaks_http2| {

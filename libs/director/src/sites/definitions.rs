@@ -9,9 +9,10 @@ use overlay_routes::names::Names;
 use overlay_routes::site::{self, Settings};
 use overlay_routes::values::Target;
 use overlay_routes::{Invalid, ProxyDefinition, Site, file};
+use overlay_routing::definitions::Definitions as Store;
 use overlay_wire::gossip::sites::{EntryKey, Subject};
 
-use super::{SiteBook, Surroundings};
+use super::{Surroundings, kinds};
 
 /// The parts of a site that concern the daemon.
 #[derive(Debug)]
@@ -85,20 +86,31 @@ pub(super) struct Definitions {
     /// The ends of the sites' trials, and the first end of any.
     pub(super) trials: BTreeMap<String, u64>,
     pub(super) due_ms: Option<u64>,
+    /// The snapshot that they were read from.
+    pub(super) source: Store,
 }
 
 impl Definitions {
-    pub(super) fn read(&mut self, book: &SiteBook, now_ms: u64) {
+    pub(super) fn read(&mut self, store: &Store, now_ms: u64) {
+        let has_trial_ended = self.due_ms.is_some_and(|due_ms| due_ms <= now_ms);
+        if kinds::has_same_sites(store, &self.source) && !has_trial_ended {
+            return;
+        }
+
         let mut before = std::mem::take(self);
         self.claimed = std::mem::take(&mut before.claimed);
-        for (key @ (subject, name), version, _) in book.definitions() {
+        self.source = store.clone();
+
+        for (subject, entry) in kinds::entries(store) {
+            let name = &entry.key().name;
+            let version = &entry.version().content;
             if let Some(trial) = version.trial_at(now_ms) {
                 self.due_ms = self.due_ms.into_iter().chain([trial.until_ms]).min();
-                self.trials.extend((*subject == Subject::Site).then(|| (name.clone(), trial.until_ms)));
+                self.trials.extend((subject == Subject::Site).then(|| (name.clone(), trial.until_ms)));
             }
             let Some(text) = version.text_at(now_ms) else { continue };
             let is_same = |known: &Outline| known.text == text;
-            let read = match (subject, file::name(*subject, name)) {
+            let read = match (subject, file::name(subject, name)) {
                 (_, Err(fault)) => Err(fault),
                 (Subject::Site, _) => {
                     carry((&mut before.sites, &mut self.sites), name, is_same, || Outline::parse(name, text))
@@ -123,7 +135,7 @@ impl Definitions {
                     carry((&mut before.proxies, &mut self.proxies), name, |known| known.0 == text, parse)
                 }
             };
-            self.faults.extend(read.err().map(|fault| (key.clone(), fault)));
+            self.faults.extend(read.err().map(|fault| ((subject, name.clone()), fault)));
         }
     }
 

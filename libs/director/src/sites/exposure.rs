@@ -9,12 +9,13 @@ use overlay_routes::mesh::ServiceRules;
 use overlay_routes::site::{self, ALL_HOSTS};
 use overlay_routes::values::Range;
 use overlay_routes::{ProxyDefinition, Site, guards};
-use overlay_wire::gossip::sites::{EntryKey, Subject, Version};
+use overlay_routing::definitions::{Definitions as Store, Edit};
+use overlay_wire::gossip::sites::{EntryKey, Subject};
 
 use super::definitions::Definitions;
 use super::listeners::takes_containers;
 use super::proxies::Proxy;
-use super::{SiteBook, Surroundings};
+use super::{Surroundings, kinds};
 
 const NAME_BALANCERS: &str = "list only the addresses of your load balancers";
 
@@ -77,19 +78,22 @@ fn wide_trust(proxy: &ProxyDefinition, here: &Surroundings<'_>) -> Vec<String> {
     keys.into_iter().filter_map(warning).collect()
 }
 
-/// The warnings for the author of these versions.
-pub(super) fn notes(
-    book: &SiteBook,
-    versions: &BTreeMap<EntryKey, Option<Version>>,
-    here: &Surroundings<'_>,
-) -> Vec<String> {
-    let before = |key: &EntryKey| book.definition(key)?.text_at(here.now_ms);
-    let after = |key: &EntryKey| {
-        versions.get(key).map_or_else(|| before(key), |version| version.as_ref()?.text_at(here.now_ms))
-    };
+/// The warnings for the author of these edits.
+pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> Vec<String> {
+    let mut written = BTreeMap::new();
+    for edit in edits {
+        if let Edit::Write { key, content, .. } = edit
+            && let Some(subject) = key.kind.subject()
+        {
+            written.insert((subject, key.name.clone()), content.text.as_deref());
+        }
+    }
+
+    let before = |key: &EntryKey| store.text(&kinds::store_key(key)?, here.now_ms);
+    let after = |key: &EntryKey| written.get(key).copied().unwrap_or_else(|| before(key));
 
     let mut notes = Vec::new();
-    for key @ (subject, name) in versions.keys() {
+    for key @ (subject, name) in written.keys() {
         if *subject == Subject::Proxy {
             let [old, new] = [before(key), after(key)].map(|text| ProxyDefinition::parse(text?).ok());
             let Some(new) = new else { continue };

@@ -6,9 +6,11 @@ use std::sync::Arc;
 
 use overlay_config::Config;
 use overlay_control::api::ProxyState;
-use overlay_routing::gossip::Gossip;
+use overlay_routing::definitions::Definitions;
+use overlay_routing::gossip::{Gossip, Mirror};
 use overlay_services::Catalogue;
 use overlay_wire::HostId;
+use overlay_wire::gossip::RecordKind;
 use overlay_wire::gossip::sites::{Parts, Sites};
 
 use super::Surroundings;
@@ -31,6 +33,13 @@ pub struct SiteInputs {
 /// The inputs that come from gossip.
 #[derive(Debug)]
 pub struct SiteNews {
+    pub(crate) definitions: Definitions,
+    pub(crate) is_receiving_definitions: bool,
+    pub(crate) mirror: Mirror,
+    /// The members whose documents have definitions to import.
+    pub(crate) older_authors: BTreeSet<HostId>,
+    /// The members whose instances are in a document that is still arriving.
+    pub(crate) sending_instances: BTreeSet<HostId>,
     pub(crate) documents: Vec<(HostId, Parts)>,
     /// The hosts that may write for the whole cluster.
     pub(crate) definers: BTreeSet<HostId>,
@@ -68,15 +77,40 @@ impl SiteInputs {
 }
 
 impl SiteNews {
-    /// Reads the rights of all hosts, and the documents of the `unread` members.
+    /// Reads the definitions, the rights of all hosts, and the documents of the `unread` members.
     #[must_use]
     pub fn read(gossip: &Gossip, view: &View, unread: &BTreeSet<HostId>) -> Self {
         let hosts = view.members.iter().map(|member| member.host).chain([gossip.host_id()]);
 
+        let mut downloads = gossip.shortfalls().missing;
+        downloads.retain(|document| document.kind == RecordKind::SERVICES && document.has_room);
+
         Self {
+            definitions: gossip.definitions().clone(),
+            is_receiving_definitions: gossip.is_receiving_definitions(),
+            mirror: gossip.mirror(),
+            older_authors: hosts.clone().filter(|host| gossip.is_older_author(*host)).collect(),
+            sending_instances: downloads.iter().map(|document| document.owner).collect(),
             documents: unread.iter().map(|member| (*member, gossip.table_of::<Sites>(*member))).collect(),
             definers: hosts.filter(|host| gossip.may_define_services(*host)).collect(),
             revoked: gossip.revoked().clone(),
+        }
+    }
+}
+
+#[cfg(test)]
+impl SiteNews {
+    /// The news of a host that has the right, and no members.
+    pub(crate) fn alone(own: HostId, definitions: &Definitions) -> Self {
+        Self {
+            definitions: definitions.clone(),
+            is_receiving_definitions: false,
+            mirror: Mirror::Nothing,
+            older_authors: BTreeSet::new(),
+            sending_instances: BTreeSet::new(),
+            documents: Vec::new(),
+            definers: [own].into(),
+            revoked: BTreeSet::new(),
         }
     }
 }

@@ -6,17 +6,20 @@
 mod change;
 mod claims;
 mod definitions;
-mod exchange;
 mod exposure;
 mod inputs;
+mod kinds;
 mod listeners;
+mod older_releases;
 mod plan;
+mod planner;
 mod pools;
+mod presence;
 mod proxies;
+mod recovery;
 mod servers;
-mod store;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod ways;
 
 use std::collections::BTreeSet;
@@ -29,20 +32,20 @@ use overlay_services::book::Book;
 use overlay_wire::HostId;
 use overlay_wire::gossip::sites::{EntryKey, Version};
 
-pub use self::change::{Decision, Verdict, Writing};
+pub use self::change::{change_set, public_addresses, review, review_verdict};
 pub use self::claims::{Holders, has_claims};
-use self::definitions::Definitions;
 pub use self::definitions::{MeshDefinitions, ServiceOutline};
-use self::exchange::Exchange;
 pub use self::inputs::{SiteInputs, SiteNews};
+pub(crate) use self::kinds::has_same_sites;
+pub use self::kinds::{KINDS, in_force};
 pub use self::plan::Plan;
+pub use self::planner::{Checkpoint, PlannedSites, Planner, SavedSites};
 pub(crate) use self::pools::pool_of;
 pub use self::servers::trusted_servers;
-pub use self::store::{Checkpoint, PlannedSites, SavedSites, SiteStore};
-use crate::former_instances::FormerInstances;
-use crate::{ProxyListener, View};
+use crate::View;
+pub use crate::definitions::Verdict;
 
-/// The definitions of sites, proxies and delegations.
+/// The definitions of sites, proxies and delegations, as 0.3.0 keeps them.
 pub type SiteBook = Book<EntryKey, Version>;
 
 /// The state of the cluster and of this host.
@@ -76,54 +79,5 @@ impl Surroundings<'_> {
         let members = self.view.members.iter().map(|member| (member.host, member.name.as_str()));
         let all = members.chain([(self.own, self.config.node.name.as_str())]);
         all.filter(|(host, _)| self.definers.contains(host)).map(|(_, name)| name).collect()
-    }
-}
-
-/// The state that lasts from one plan to the next.
-#[derive(Debug, Default)]
-pub struct Planner {
-    /// The holders of claimed names. They have to be saved.
-    pub holders: Holders,
-    /// The listeners of the last plan, which stand in for hosts that are not heard.
-    pub listeners: Vec<ProxyListener>,
-    /// This host's addresses outside the overlay.
-    pub own_addresses: Vec<IpAddr>,
-    definitions: Definitions,
-    exchange: Exchange,
-    former: FormerInstances,
-    ways: ways::Ways,
-}
-
-impl Planner {
-    /// Takes the document of a member.
-    pub fn handle_parts(&mut self, host: HostId, parts: &overlay_wire::gossip::sites::Parts) {
-        self.exchange.handle_parts(host, parts);
-    }
-
-    /// Merges the members' definitions into the book, and returns whether it has changed.
-    pub fn merge(&mut self, book: &mut SiteBook, here: &Surroundings<'_>) -> bool {
-        self.exchange.merge(book, here)
-    }
-
-    /// Works out everything that follows from the definitions.
-    pub fn plan(&mut self, book: &SiteBook, here: &Surroundings<'_>) -> Plan {
-        self.definitions.read(book, here.now_ms);
-        let proxies = proxies::assemble(&self.definitions, &self.exchange, &self.own_addresses, here);
-        let claims = self.holders.assign_names(&self.definitions, &proxies, here);
-        let mut plan = Plan::new((&mut self.definitions, &mut self.ways), &proxies, claims, here);
-        let own = proxies.iter().flat_map(|proxy| &proxy.hosts).find(|host| host.id == Some(here.own));
-        let presence = own.map(|own| exchange::Presence { holders: self.holders.contested(), ..own.presence.clone() });
-        self.listeners = listeners::assemble(&proxies, &self.listeners, &self.own_addresses, here);
-        plan.facts.listeners.clone_from(&self.listeners);
-        plan.problems.extend(exposure::problems(&self.definitions, &proxies, here));
-        plan.tables.former = self.former.update(&plan.tables.pools, here.catalogue, here.now_ms);
-        plan.mesh = self.definitions.mesh.clone();
-        plan.published = exchange::published(book, presence.as_ref(), here);
-
-        // Names expire only once the members have been heard.
-        let holders_due_ms = if here.has_heard_members { self.holders.due_ms() } else { None };
-        let due = [self.definitions.due_ms, holders_due_ms, self.ways.due_ms(), self.exchange.due_ms(here.now_ms)];
-        plan.due_ms = due.into_iter().flatten().min();
-        plan
     }
 }

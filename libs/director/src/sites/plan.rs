@@ -8,12 +8,13 @@ use overlay_control::api::{
     CertificateState, Problem, ProxyTables, SiteDetail, SiteInfo, SiteList, SiteText, UpstreamFailure, pool_key,
 };
 use overlay_control::{ProblemCode, Timestamp, first_names};
+use overlay_routes::Invalid;
 use overlay_routes::names::{Names, certificate_names, is_below};
 use overlay_routes::site::{self, Source, Supply};
 use overlay_routes::values::Target;
 use overlay_wire::HostId;
 use overlay_wire::edge::Public;
-use overlay_wire::gossip::sites::Parts;
+use overlay_wire::gossip::sites::{Parts, Subject};
 
 use super::Surroundings;
 use super::claims::Claims;
@@ -93,8 +94,9 @@ impl Plan {
                 |it| it.text == text,
                 || Outline::parse(name, &text),
             );
-            let key = (overlay_wire::gossip::sites::Subject::Site, name.clone());
-            definitions.faults.extend(parsed.err().map(|fault| (key, fault)));
+            if let Err(fault) = parsed {
+                plan.report_invalid(Subject::Site, name, &fault);
+            }
         }
         let hosts = proxies.iter().flat_map(|proxy| &proxy.hosts);
         let held = hosts.flat_map(|host| {
@@ -317,9 +319,7 @@ impl Plan {
     fn add_faults(&mut self, definitions: &Definitions, claims: Claims) {
         let runs_proxy = self.tables.proxy.is_some();
         for ((subject, name), fault) in &definitions.faults {
-            let what = format!("the newest definition of the {} {name} is not in force here", subject.noun());
-            let next = "upgrade this host if a later release wrote it, or define it again".to_owned();
-            self.report(ProblemCode::SiteInvalid, what, fault.to_string(), next);
+            self.report_invalid(*subject, name, fault);
         }
         for refusal in claims.refused {
             let what = format!("{} on {} does not get the name {}", refusal.service, refusal.host, refusal.name);
@@ -330,6 +330,12 @@ impl Plan {
                 self.report(ProblemCode::SiteClaimRefused, what, refusal.why, refusal.next);
             }
         }
+    }
+
+    fn report_invalid(&mut self, subject: Subject, name: &str, fault: &Invalid) {
+        let what = format!("the newest definition of the {} {name} is not in force here", subject.noun());
+        let next = "upgrade this host if a later release wrote it, or define it again".to_owned();
+        self.report(ProblemCode::SiteInvalid, what, fault.to_string(), next);
     }
 
     fn report(&mut self, code: ProblemCode, what: String, why: String, next: String) {

@@ -88,7 +88,7 @@ impl Pool {
             let address = SocketAddr::new(member.instance.address, port);
             pool.destinations.push(Destination {
                 service: target.service.clone(),
-                host: Arc::clone(&member.node),
+                host: member.node.to_string(),
                 id: member.instance.id.clone(),
                 address,
             });

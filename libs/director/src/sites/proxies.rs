@@ -6,12 +6,11 @@ use std::net::IpAddr;
 use overlay_control::api::{ProxyHost, ProxyInfo, ProxyPeer, ProxyRun};
 use overlay_routes::ProxyDefinition;
 use overlay_routes::site::{Settings, Source};
-use overlay_routing::ownership::Owner;
 use overlay_wire::HostId;
 
 use super::Surroundings;
 use super::definitions::Definitions;
-use super::exchange::{Exchange, Presence};
+use super::presence::{MAX_ADDRESSES, Presence, Presences};
 
 #[derive(Debug)]
 pub(super) struct Proxy {
@@ -32,7 +31,7 @@ pub(super) struct Host {
 /// All proxies. A host that two of them name runs the first.
 pub(super) fn assemble(
     definitions: &Definitions,
-    heard: &Exchange,
+    presences: &Presences,
     own_addresses: &[IpAddr],
     here: &Surroundings<'_>,
 ) -> Vec<Proxy> {
@@ -52,14 +51,10 @@ pub(super) fn assemble(
             )
         } else {
             let member = here.view.members.iter().find(|member| member.name == *name);
-            let presence = member.and_then(|member| heard.presence(member.host)).cloned().unwrap_or_default();
+            let presence = member.map(|member| presences.of(member, here)).unwrap_or_default();
             (member.map(|member| member.host), member.is_some_and(|member| member.state.is_reachable()), presence)
         };
-        // Rules are made for these addresses, so a host can name only its own.
-        presence
-            .addresses
-            .retain(|at| id == Some(here.own) || id.is_some() && here.view.rib.owner(*at) == id.map(Owner::Member));
-        presence.addresses.truncate(2);
+        presence.addresses.truncate(MAX_ADDRESSES);
         let run = match (is_reachable, presence.state.is_serving && !presence.addresses.is_empty()) {
             (false, _) => ProxyRun::Unreachable,
             (true, false) => ProxyRun::Stopped,

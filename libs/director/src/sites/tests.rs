@@ -1,23 +1,37 @@
 //! Plans for a host h1 that may define sites, beside hosts that may not.
 
+mod changes;
+mod older_releases;
+mod restarts;
+
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use overlay_control::ApiError;
-use overlay_control::api::SiteDefinition;
+use overlay_control::api::{ChangeSet, SiteDefinition};
+use overlay_routing::definitions::{Definitions, Edit, Import};
+use overlay_routing::gossip::Mirror;
 use overlay_services::catalogue::{HostReport, Presence};
+use overlay_wire::definition::Author;
 use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::gossip::sites::{self, Subject};
 use overlay_wire::service::{Definition, HOSTS_META, Health, Instance, Locality, LocalityMode};
 
 use super::*;
+use crate::definitions::{Proposal, Review};
 
 const OWN: HostId = HostId([1; 16]);
+/// A host that may define sites, and runs an older release.
+const OLDER: HostId = HostId([2; 16]);
 const CONFIG: &str =
     "[node]\nname = 'h1'\nprefixes = ['10.42.1.0/24']\n[overlay]\ncluster = 'c'\npool = ['10.42.0.0/16']";
 
 #[derive(Default)]
 struct Cluster {
-    book: SiteBook,
+    store: Definitions,
+    proxy: ProxyState,
+    /// Whether the host has only just started.
+    is_listening: bool,
     planner: Planner,
     /// Host, service and claimed name.
     instances: Vec<(&'static str, &'static str, Option<&'static str>)>,
@@ -28,6 +42,24 @@ struct Cluster {
     now_ms: u64,
 }
 
+/// Puts a review's edits in force, without signatures.
+pub(crate) fn commit(store: &mut Definitions, review: Review, now_ms: u64) -> Result<(), ApiError> {
+    if let Some(fault) = review.faults.into_iter().next() {
+        return Err(fault.error);
+    }
+
+    for edit in review.edits {
+        let Edit::Write { key, content, .. } = edit else { continue };
+        let rank = store.current(&key).map_or(now_ms, |current| current.version().rank + 2);
+        store.import([Import { key, rank, content, author: author() }], now_ms);
+    }
+    Ok(())
+}
+
+fn author() -> Author {
+    Author { host: OWN, name: "h1".to_owned() }
+}
+
 impl Cluster {
     fn new() -> Self {
         let mut cluster = Self::default();
@@ -35,7 +67,7 @@ impl Cluster {
         cluster
     }
 
-    fn with<T>(&mut self, work: impl FnOnce(&mut SiteBook, &mut Planner, &Surroundings<'_>) -> T) -> T {
+    fn inputs(&self) -> SiteInputs {
         let mut reports: BTreeMap<&str, HostReport> = BTreeMap::new();
         for ((host, service, name), last) in self.instances.iter().zip(4..) {
             let meta = name.iter().map(|name| (HOSTS_META.to_owned(), name.to_string())).collect();
@@ -66,37 +98,69 @@ impl Cluster {
             };
             reports.entry(host).or_insert_with(report).instances.push(instance);
         }
-        let here = Surroundings {
+
+        SiteInputs {
             own: OWN,
-            config: &Config::parse(CONFIG, "file").unwrap(),
-            view: &View::default(),
-            catalogue: &Catalogue::new(&reports.into_values().collect::<Vec<_>>(), &[], &Catalogue::default()),
-            definers: &[OWN, HostId([2; 16])].into(),
-            revoked: &BTreeSet::new(),
-            proxy: &ProxyState::default(),
-            endpoint: &[],
-            has_heard_members: true,
-            now_ms: self.now_ms,
-        };
-        work(&mut self.book, &mut self.planner, &here)
+            config: Arc::new(Config::parse(CONFIG, "file").unwrap()),
+            view: Arc::default(),
+            catalogue: Arc::new(Catalogue::new(&reports.into_values().collect::<Vec<_>>(), &[], &Catalogue::default())),
+            proxy: Box::new(self.proxy.clone()),
+            endpoint: Vec::new(),
+            own_addresses: Vec::new(),
+            has_heard_members: !self.is_listening,
+        }
     }
 
-    fn decide(&mut self, decide: impl FnOnce(Writing<'_>) -> Result<Decision, ApiError>) -> Result<(), ApiError> {
-        self.with(|book, _, here| {
-            let decision = decide(Writing { book, here })?;
-            decision.versions.into_iter().for_each(|(key, version)| assert!(book.write(key, version, here.now_ms)));
-            Ok(())
-        })
+    fn news(&self) -> SiteNews {
+        SiteNews { definers: [OWN, OLDER].into(), older_authors: [OLDER].into(), ..SiteNews::alone(OWN, &self.store) }
+    }
+
+    fn review(&self, request: ChangeSet) -> Review {
+        let proposal = Proposal::new(self.store.clone(), request, self.now_ms).unwrap();
+        review(&proposal, &self.inputs().surroundings(&self.news(), self.now_ms))
     }
 
     fn write(&mut self, subject: Subject, name: &str, text: &str, trial_ms: Option<u64>) -> Result<(), ApiError> {
-        self.decide(|it| {
-            it.write(vec![SiteDefinition { subject, name: name.into(), text: Some(text.into()) }], trial_ms)
-        })
+        let change = SiteDefinition { subject, name: name.into(), text: Some(text.into()) };
+        let review = self.review(change_set(vec![change], trial_ms)?);
+        commit(&mut self.store, review, self.now_ms)
+    }
+
+    /// Confirms the running trials, and returns their number.
+    fn confirm(&mut self) -> usize {
+        let review =
+            review_verdict(&self.store, Verdict::Confirm, &self.inputs().surroundings(&self.news(), self.now_ms));
+        let count = review.edits.len();
+        commit(&mut self.store, review, self.now_ms).unwrap();
+        count
+    }
+
+    fn plan_with(&mut self, news: &SiteNews) -> PlannedSites {
+        self.planner.plan(&self.inputs(), news, self.now_ms)
     }
 
     fn plan(&mut self) -> Plan {
-        self.with(|book, planner, here| planner.plan(book, here))
+        self.plan_with(&self.news()).plan
+    }
+
+    /// Returns the state file.
+    fn save(&mut self) -> serde_json::Value {
+        self.plan();
+
+        let mut file = serde_json::Value::Null;
+        let persist = |saved: &SavedSites| {
+            file = serde_json::to_value(saved).unwrap();
+            Ok(())
+        };
+        self.planner.save(OWN, self.now_ms, persist).unwrap();
+        file
+    }
+
+    fn restart(&mut self) {
+        let mut saved: SavedSites = serde_json::from_value(self.save()).unwrap();
+        self.store.import(saved.take_imports(&author()), self.now_ms);
+        self.planner = Planner::load(saved.checkpoint);
+        self.is_listening = true;
     }
 
     /// The services of a site, and the hosts of their instances.
@@ -156,7 +220,7 @@ fn holder_keeps_its_name_through_a_restart_but_not_for_ever() {
 }
 
 #[test]
-fn trial_goes_back_to_before_both_changes_and_a_late_confirmation_is_refused() {
+fn trial_goes_back_to_before_both_changes_and_a_late_confirmation_changes_nothing() {
     let mut cluster = Cluster::new();
     for (to, trial_ms) in [("a", None), ("b", Some(5000)), ("c", Some(5000))] {
         cluster.write(Subject::Site, "s.test", &format!(r#"{{"to":"{to}"}}"#), trial_ms).unwrap();
@@ -164,9 +228,9 @@ fn trial_goes_back_to_before_both_changes_and_a_late_confirmation_is_refused() {
     assert_eq!((cluster.served("s.test"), cluster.plan().due_ms), ("c".to_owned(), Some(5000)));
     cluster.now_ms = 5000;
     assert_eq!(cluster.served("s.test"), "a");
-    assert_eq!(cluster.decide(|it| it.end_trials(Verdict::Confirm)).unwrap_err().code, "CONFLICT");
+    assert_eq!(cluster.confirm(), 0);
     cluster.write(Subject::Site, "s.test", r#"{"to":"d"}"#, Some(5000)).unwrap();
-    cluster.decide(|it| it.end_trials(Verdict::Confirm)).unwrap();
+    assert_eq!(cluster.confirm(), 1);
     cluster.now_ms = 99_000;
     assert_eq!(cluster.served("s.test"), "d");
 }
@@ -186,10 +250,10 @@ fn member_without_the_right_defines_nothing_and_an_unreadable_site_leaves_the_ol
             Some(Version { text: Some(text.into()), trial: None }),
             cluster.now_ms,
         );
-        cluster.with(|book, planner, here| {
-            planner.handle_parts(HostId([host; 16]), &sites::emit(&theirs.all()));
-            planner.merge(book, here)
-        });
+        cluster.planner.handle_parts(HostId([host; 16]), &sites::emit(&theirs.all()));
+        let imports = cluster.plan_with(&cluster.news()).imports;
+        cluster.store.import(imports, cluster.now_ms);
+
         assert_eq!(cluster.served("s.test"), expected);
         assert_eq!(cluster.codes().contains(&"SITE_INVALID".to_owned()), text.contains("later"));
     }

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 
 use overlay_routing::ownership::Owner;
 use overlay_wire::policy::Rule;
+use serde::{Deserialize, Serialize};
 
 use super::Surroundings;
 use super::proxies::Proxy;
@@ -19,10 +19,10 @@ const LINGER_MS: u64 = 3_600_000;
 pub(super) const MAX_RULES: usize = 4096;
 
 /// An instance at one of its ports.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Destination {
     pub(super) service: String,
-    pub(super) host: Arc<str>,
+    pub(super) host: String,
     pub(super) id: String,
     pub(super) address: SocketAddr,
 }
@@ -31,14 +31,33 @@ pub(super) struct Destination {
 #[derive(Debug, Default)]
 pub(super) struct Ways(BTreeMap<(Destination, String), Option<u64>>);
 
+/// A way as it is saved.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SavedWay {
+    to: Destination,
+    proxy: String,
+    unused_ms: Option<u64>,
+}
+
 impl Ways {
+    pub(super) fn load(saved: Vec<SavedWay>) -> Self {
+        Self(saved.into_iter().map(|way| ((way.to, way.proxy), way.unused_ms)).collect())
+    }
+
+    /// Returns the ways that end on this host, or begin at its proxy.
+    pub(super) fn save(&self, host: &str, own_proxy: Option<&String>) -> Vec<SavedWay> {
+        let own = self.0.iter().filter(|((to, proxy), _)| to.host == host || Some(proxy) == own_proxy);
+        own.map(|((to, proxy), unused_ms)| SavedWay { to: to.clone(), proxy: proxy.clone(), unused_ms: *unused_ms })
+            .collect()
+    }
+
     /// Notes that no way is in use, until [`Ways::open`] says so again.
     pub(super) fn begin_plan(&mut self, here: &Surroundings<'_>) {
         self.0.retain(|(to, _), unused_ms| {
             let members = here.catalogue.services.get(to.service.as_str()).map_or(&[][..], |it| &it.members);
-            let at = members.binary_search_by(|it| (&it.node, &it.instance.id).cmp(&(&to.host, &to.id)));
-            at.is_ok_and(|at| members[at].instance.address == to.address.ip())
-                && here.now_ms < *unused_ms.get_or_insert(here.now_ms) + LINGER_MS
+            let at = members.binary_search_by(|it| (&*it.node, &it.instance.id).cmp(&(&to.host, &to.id)));
+            let may_exist = at.map_or(!here.has_heard_members, |at| members[at].instance.address == to.address.ip());
+            may_exist && here.now_ms < *unused_ms.get_or_insert(here.now_ms) + LINGER_MS
         });
     }
 

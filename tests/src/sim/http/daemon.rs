@@ -7,12 +7,13 @@ use std::time::Instant;
 use overlay_control::ApiError;
 use overlay_control::api::Problem;
 use overlay_director::coordinator::{Coordinator, HostState, Input, Job, JobResult, ProxyKind, SavedMesh};
-use overlay_director::sites::{Decision, Plan, SavedSites, SiteNews, SiteStore, Writing};
+use overlay_director::definitions::Review;
+use overlay_director::sites::{Plan, Planner, SavedSites, SiteNews, Surroundings};
 use overlay_director::{Director, Input as DirectorInput, Now, Outputs};
+use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::{Gossip, GossipEvent};
 use overlay_routing::networks::Networks;
 use overlay_wire::gossip::RecordKind;
-use overlay_wire::gossip::sites::Sites;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -45,7 +46,9 @@ impl File {
 #[derive(Debug)]
 pub(super) struct Daemon {
     pub(super) coordinator: Coordinator,
-    pub(super) store: SiteStore,
+    planner: Planner,
+    /// Gossip's definitions, as the coordinator knows them.
+    pub(super) definitions: Definitions,
     pub(super) host: HostState,
     /// The jobs in flight, each with the time at which it takes effect.
     pub(super) jobs: Vec<(Instant, Job)>,
@@ -72,7 +75,8 @@ impl Daemon {
 
         Self {
             coordinator,
-            store: SiteStore::load(sites),
+            planner: Planner::load(sites.checkpoint),
+            definitions: Definitions::default(),
             host,
             jobs: Vec::new(),
             planned_networks: Arc::default(),
@@ -124,13 +128,16 @@ impl Daemon {
             let result = match job {
                 Job::PlanSites { inputs, unread } => {
                     let news = SiteNews::read(gossip, &self.host.view, &unread);
-                    JobResult::SitesPlanned(Box::new(self.store.plan(&inputs, &news, now.unix_ms)))
+                    JobResult::SitesPlanned(Box::new(self.planner.plan(&inputs, &news, now.unix_ms)))
                 }
-                Job::OpenSiteWays { facts, document, first_to } => {
-                    gossip.publish_table::<Sites>(&document, &first_to, now.instant);
+                Job::OpenSiteWays { facts, publication } => {
+                    publication.apply(gossip, now);
                     self.open_way(ProxyKind::Sites, facts.map(DirectorInput::Proxies), director, now)
                 }
-                Job::SaveSites => JobResult::Saved(ProxyKind::Sites, self.store.save(|saved| files.sites.save(saved))),
+                Job::SaveSites => {
+                    let outcome = self.planner.save(self.host.id, now.unix_ms, |saved| files.sites.save(saved));
+                    JobResult::Saved(ProxyKind::Sites, outcome)
+                }
                 Job::PlanMesh(job) => JobResult::MeshPlanned(Box::new(job.run(&Mutex::default(), now.unix_ms))),
                 Job::OpenMeshWays(facts) => {
                     self.open_way(ProxyKind::Mesh, Some(DirectorInput::Mesh(facts)), director, now)
@@ -141,21 +148,26 @@ impl Daemon {
         }
     }
 
-    /// Handles an administrator's request to change definitions.
+    pub(super) fn follow_definitions(&mut self, gossip: &Gossip) {
+        self.definitions = gossip.definitions().clone();
+        self.coordinator.handle_definitions(&self.definitions, gossip.mirror());
+    }
+
+    /// Handles an administrator's request to change definitions, which must be valid. The machine saves them in its next turn.
     pub(super) fn write(
         &mut self,
-        files: &mut Files,
-        gossip: &Gossip,
-        now_ms: u64,
-        decide: impl FnOnce(Writing<'_>) -> Result<Decision, ApiError>,
-    ) -> Result<(), ApiError> {
+        gossip: &mut Gossip,
+        now: Now,
+        decide: impl FnOnce(&Definitions, &Surroundings<'_>) -> Review,
+    ) {
         let inputs = self.coordinator.site_inputs(&self.host);
         let news = SiteNews::read(gossip, &self.host.view, &BTreeSet::new());
-        let decision = decide(self.store.writing(&inputs.surroundings(&news, now_ms)))?;
+        let review = decide(gossip.definitions(), &inputs.surroundings(&news, now.unix_ms));
+        assert_eq!(review.faults, []);
 
-        self.store.write(decision, now_ms, |saved| files.sites.save(saved))?;
+        let entries = gossip.sign_edits(review.edits, now.unix_ms).expect("every host has the right");
+        gossip.commit_definitions(entries, now.instant);
         self.coordinator.handle_write();
-        Ok(())
     }
 
     fn open_way(&self, kind: ProxyKind, facts: Option<DirectorInput>, director: &mut Director, now: Now) -> JobResult {

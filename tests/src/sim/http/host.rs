@@ -4,13 +4,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_control::ApiError;
 use overlay_control::api::{MESH_NAME, MeshTables, PROXY_NAME, ProxyTables};
 use overlay_dataplane::Tuple;
 use overlay_director::coordinator::{Action, HostState, ProxyKind};
-use overlay_director::sites::{Decision, Writing};
+use overlay_director::definitions::Review;
+use overlay_director::sites::Surroundings;
 use overlay_director::{Director, Now, Outputs};
 use overlay_plumbing::resident::Resident;
+use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::Gossip;
 use overlay_routing::networks::Networks;
 use overlay_wire::packet::protocol;
@@ -61,12 +62,11 @@ impl HttpHost {
     /// Changes definitions. The daemon must run, and the change must be valid.
     pub(crate) fn write(
         &mut self,
-        gossip: &Gossip,
-        now_ms: u64,
-        decide: impl FnOnce(Writing<'_>) -> Result<Decision, ApiError>,
+        gossip: &mut Gossip,
+        now: Now,
+        decide: impl FnOnce(&Definitions, &Surroundings<'_>) -> Review,
     ) {
-        let daemon = self.daemon.as_mut().expect("the daemon runs");
-        daemon.write(&mut self.files, gossip, now_ms, decide).expect("the change is valid");
+        self.daemon.as_mut().expect("the daemon runs").write(gossip, now, decide);
     }
 
     /// Gives the director its inputs: the saved facts after a start, and later those of finished jobs.
@@ -79,6 +79,7 @@ impl HttpHost {
     ) {
         if let Some(daemon) = &mut self.daemon {
             daemon.finish_jobs(&mut self.files, director, gossip, now);
+            daemon.follow_definitions(gossip);
             return;
         }
 

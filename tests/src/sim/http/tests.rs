@@ -1,5 +1,6 @@
-//! Controls for S14 to S18: each invariant is broken on purpose, and the referee must see it.
+//! Controls for S14 to S18: each invariant is broken on purpose, and the referee must see it. Restarts are tested here too.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use overlay_director::coordinator::ProxyKind;
@@ -115,4 +116,42 @@ fn contest_that_no_proxy_has_witnessed_breaks_s14_until_a_proxy_is_back() {
 
     cluster.world.apply(Fault::Boot(2)).unwrap();
     cluster.require_agreement().expect("all hosts follow the proxy");
+}
+
+/// The rules that a host's filter has for proxies.
+fn proxy_rules(world: &World, host: usize) -> BTreeSet<String> {
+    let machine = world.nodes[host].machine.as_ref().unwrap();
+    machine.snapshot.tables.policy.rules().iter().map(ToString::to_string).collect()
+}
+
+/// Restarts a daemon, and checks that its rules for proxies stay as they are.
+fn assert_restart_keeps_rules(cluster: &mut HttpCluster, host: usize) {
+    let before = proxy_rules(&cluster.world, host);
+    assert!(!before.is_empty());
+
+    cluster.world.apply(Fault::Crash(host, Damage::None)).unwrap();
+    cluster.world.apply(Fault::Boot(host)).unwrap();
+
+    let has_changed = |world: &World| proxy_rules(world, host) != before;
+    assert_eq!(cluster.world.run_to(2 * A_WHILE, Duration::from_millis(10), has_changed).unwrap(), None);
+}
+
+#[test]
+fn restarted_host_admits_the_proxies_whose_presence_has_not_arrived() {
+    let mut cluster = cluster_of(3);
+    cluster.world.run_for(A_WHILE).unwrap();
+    cluster.world.apply(Fault::Partition(vec![0, 0, 1])).unwrap();
+
+    assert_restart_keeps_rules(&mut cluster, 2);
+}
+
+#[test]
+fn restart_keeps_the_ways_that_only_older_connections_use() {
+    let mut cluster = cluster_of(3);
+    cluster.begin_trial(0).unwrap();
+    cluster.end_trial(0, Verdict::Confirm).unwrap();
+    cluster.world.run_for(A_WHILE).unwrap();
+
+    assert_restart_keeps_rules(&mut cluster, 0);
+    assert_restart_keeps_rules(&mut cluster, 2);
 }

@@ -1,0 +1,135 @@
+//! Definitions in the formats of 0.3.0: the members' SITES documents, and the list in the state file.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use overlay_routing::definitions::{Definitions, Entry, Import};
+use overlay_routing::gossip::Mirror;
+use overlay_services::book::Definable;
+use overlay_wire::HostId;
+use overlay_wire::definition::{Author, Content};
+use overlay_wire::gossip::services::Timed;
+use overlay_wire::gossip::sites::{Entries, EntryKey};
+use serde::{Deserialize, Serialize};
+
+use super::{Surroundings, kinds};
+
+/// How often versions that cannot be imported yet are looked at.
+const RETRY_MS: u64 = 5000;
+/// The file does not say which other host wrote a version.
+const UNKNOWN_HOST: HostId = HostId([0; 16]);
+const REMOVAL: Content = Content { text: None, trial: None };
+
+/// A version as an older release keeps it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct OlderEntry {
+    key: EntryKey,
+    timed: Timed<Content>,
+    /// Whether it was written on this host.
+    is_own: bool,
+}
+
+impl OlderEntry {
+    pub(super) fn into_import(self, own: &Author) -> Option<Import> {
+        let host = if self.is_own { own.host } else { UNKNOWN_HOST };
+        import(&self.key, self.timed, Author { host, name: own.name.clone() })
+    }
+}
+
+/// The versions in members' documents that the store lacks. They wait while they are dated in the future, or while their
+/// publisher is not known as an older author.
+#[derive(Debug, Default)]
+pub(super) struct Importer(BTreeMap<HostId, Vec<Import>>);
+
+impl Importer {
+    pub(super) fn handle_entries(&mut self, host: HostId, entries: Entries) {
+        let author = Author { host, name: String::new() };
+        let imports = entries.into_iter().filter_map(|(key, timed)| import(&key, timed, author.clone()));
+        self.0.insert(host, imports.take(Content::MAX_ENTRIES).collect());
+    }
+
+    /// Takes the versions that can be imported now.
+    pub(super) fn poll_imports(
+        &mut self,
+        store: &Definitions,
+        older_authors: &BTreeSet<HostId>,
+        here: &Surroundings<'_>,
+    ) -> Vec<Import> {
+        let mut ready = Vec::new();
+        for (host, pending) in &mut self.0 {
+            pending.retain(|import| is_newer(import, store));
+            if !older_authors.contains(host) {
+                continue;
+            }
+
+            let name = here.view.member(*host).map_or_else(|| host.to_string(), |member| member.name.clone());
+            for mut import in pending.extract_if(.., |import| !import.is_early(here.now_ms)) {
+                import.author.name.clone_from(&name);
+                ready.push(import);
+            }
+        }
+
+        self.0.retain(|host, pending| !pending.is_empty() && !here.revoked.contains(host));
+        ready
+    }
+
+    pub(super) fn due_ms(&self, now_ms: u64) -> Option<u64> {
+        (!self.0.is_empty()).then_some(now_ms + RETRY_MS)
+    }
+}
+
+/// Returns the definitions for this host's document.
+pub(super) fn mirrored(store: &Definitions, mirror: Mirror, own: HostId, now_ms: u64) -> Entries {
+    if mirror == Mirror::Nothing {
+        return Entries::new();
+    }
+
+    let published = copies(store, own, now_ms).into_iter().filter(|entry| entry.is_own || mirror == Mirror::All);
+    published.map(|entry| (entry.key, entry.timed)).collect()
+}
+
+/// Returns the definitions, and as many of the latest removals as an older release has room for.
+pub(super) fn copies(store: &Definitions, own: HostId, now_ms: u64) -> Vec<OlderEntry> {
+    let mut entries: Vec<_> = kinds::entries(store).filter(|(_, entry)| !is_forgotten(entry, now_ms)).collect();
+    if entries.len() > Content::MAX_ENTRIES {
+        entries.sort_by_key(|(_, entry)| (is_removed(entry, now_ms), Reverse(entry.version().rank)));
+        entries.truncate(Content::MAX_ENTRIES);
+    }
+
+    let copies = entries.into_iter().map(|(subject, entry)| {
+        let version = entry.version();
+        let definition = (version.content != REMOVAL).then(|| version.content.clone());
+        OlderEntry {
+            key: (subject, version.key.name.clone()),
+            timed: Timed { at_ms: version.rank, definition },
+            is_own: version.author.host == own,
+        }
+    });
+    copies.collect()
+}
+
+fn import(key: &EntryKey, timed: Timed<Content>, author: Author) -> Option<Import> {
+    if !Content::is_valid(key, &timed) {
+        return None;
+    }
+    Some(Import {
+        key: kinds::store_key(key)?,
+        rank: timed.at_ms,
+        content: timed.definition.unwrap_or(REMOVAL),
+        author,
+    })
+}
+
+fn is_newer(import: &Import, store: &Definitions) -> bool {
+    let current = store.current(&import.key).map(|entry| entry.version());
+    current.is_none_or(|current| (import.rank, &import.content) > (current.rank, &current.content))
+}
+
+fn is_removed(entry: &Entry, now_ms: u64) -> bool {
+    kinds::is_void(&entry.version().content, now_ms)
+}
+
+fn is_forgotten(entry: &Entry, now_ms: u64) -> bool {
+    let removal: Timed<Content> = Timed { at_ms: entry.version().rank, definition: None };
+    is_removed(entry, now_ms) && removal.is_expired(now_ms)
+}

@@ -1,0 +1,215 @@
+//! The planner of sites, and the contents of its state file.
+//!
+//! Every operation here takes longer with more sites, so the planner is no part of the coordinator. Its driver owns it.
+
+use std::collections::BTreeMap;
+
+use overlay_control::ApiError;
+use overlay_control::api::ProxyState;
+use overlay_routing::definitions::Import;
+use overlay_wire::HostId;
+use overlay_wire::definition::Author;
+use overlay_wire::gossip::sites::{self, Parts};
+use serde::{Deserialize, Serialize};
+
+use super::claims::Holders;
+use super::definitions::Definitions;
+use super::inputs::{SiteInputs, SiteNews};
+use super::older_releases::{self, Importer, OlderEntry};
+use super::plan::Plan;
+use super::presence::{Presence, Presences};
+use super::proxies::{self, Proxy};
+use super::recovery::{Dependencies, Recovery};
+use super::ways::{SavedWay, Ways};
+use super::{Surroundings, exposure, kinds, listeners};
+use crate::ProxyFacts;
+use crate::former_instances::FormerInstances;
+
+/// How often a host looks whether the download that delays its first tables has ended.
+const DOWNLOAD_POLL_MS: u64 = 1000;
+
+/// The state that lasts from one plan to the next.
+#[derive(Debug, Default)]
+pub struct Planner {
+    /// The holders of claimed names.
+    pub holders: Holders,
+    definitions: Definitions,
+    presences: Presences,
+    importer: Importer,
+    former: FormerInstances,
+    ways: Ways,
+    recovery: Recovery,
+    checkpoint: Checkpoint,
+    is_unsaved: bool,
+}
+
+/// The state file of sites.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct SavedSites {
+    /// A copy of the definitions, for going back to 0.3.0.
+    definitions: Vec<OlderEntry>,
+    /// The results of the last plan.
+    #[serde(default, rename = "beside")]
+    pub checkpoint: Checkpoint,
+}
+
+/// The results that a restarted daemon relies on until it has heard from the members and from its proxy.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Checkpoint {
+    holders: Holders,
+    /// The facts that were in force.
+    pub facts: ProxyFacts,
+    pub(crate) proxy: ProxyState,
+    presences: BTreeMap<HostId, Presence>,
+    ways: Vec<SavedWay>,
+    dependencies: Option<Dependencies>,
+}
+
+/// A plan on its way to the coordinator.
+#[derive(Debug)]
+pub struct PlannedSites {
+    pub(crate) plan: Plan,
+    /// Whether the host knew enough. Otherwise neither the packet path nor the proxy may act on the plan.
+    pub(crate) is_complete: bool,
+    /// The versions from older members that the store lacks.
+    pub(crate) imports: Vec<Import>,
+    /// Whether the state file is outdated.
+    pub(crate) must_save: bool,
+}
+
+impl SavedSites {
+    /// Takes the file's definitions, which an older release may have changed. `own` is this host.
+    pub fn take_imports(&mut self, own: &Author) -> Vec<Import> {
+        self.definitions.drain(..).filter_map(|entry| entry.into_import(own)).collect()
+    }
+}
+
+impl Planner {
+    /// Creates a planner that goes on from an earlier run.
+    #[must_use]
+    pub fn load(checkpoint: Checkpoint) -> Self {
+        let mut planner =
+            Self { holders: checkpoint.holders.clone(), ways: Ways::load(checkpoint.ways.clone()), ..Self::default() };
+        planner.remember(checkpoint);
+        planner
+    }
+
+    /// Takes the document of a member.
+    pub fn handle_parts(&mut self, host: HostId, parts: &Parts) {
+        let mut document = sites::parse(parts);
+        self.presences.handle_document(host, &mut document);
+        self.importer.handle_entries(host, document);
+    }
+
+    /// Works out everything that follows from the definitions.
+    pub fn plan(&mut self, inputs: &SiteInputs, news: &SiteNews, now_ms: u64) -> PlannedSites {
+        let mut here = inputs.surroundings(news, now_ms);
+        self.recovery.advance(self.checkpoint.dependencies.as_ref(), news, &here);
+        let is_complete = self.recovery == Recovery::Complete;
+        here.has_heard_members &= is_complete;
+
+        self.read(news, &here);
+        let imports = self.importer.poll_imports(&news.definitions, &news.older_authors, &here);
+
+        let proxies = proxies::assemble(&self.definitions, &self.presences, &inputs.own_addresses, &here);
+        let claims = self.holders.assign_names(&self.definitions, &proxies, &here);
+        let mut plan = Plan::new((&mut self.definitions, &mut self.ways), &proxies, claims, &here);
+        plan.facts.listeners =
+            listeners::assemble(&proxies, &self.checkpoint.facts.listeners, &inputs.own_addresses, &here);
+        plan.problems.extend(exposure::problems(&self.definitions, &proxies, &here));
+        plan.tables.former = self.former.update(&plan.tables.pools, here.catalogue, now_ms);
+        plan.mesh = self.definitions.mesh.clone();
+        plan.published = self.document(&proxies, news, &here);
+        plan.due_ms = self.due_ms(inputs, now_ms);
+
+        if is_complete {
+            let checkpoint = self.checkpoint_of(&plan, &proxies, &here);
+            if checkpoint != self.checkpoint {
+                self.remember(checkpoint);
+                self.is_unsaved = true;
+            }
+        }
+        PlannedSites { plan, is_complete, imports, must_save: self.is_unsaved }
+    }
+
+    /// Hands the contents of the file to `persist`. `own` is this host.
+    ///
+    /// # Errors
+    /// When `persist` fails. The next plan then asks for another attempt.
+    pub fn save(
+        &mut self,
+        own: HostId,
+        now_ms: u64,
+        persist: impl FnOnce(&SavedSites) -> Result<(), ApiError>,
+    ) -> Result<(), ApiError> {
+        let definitions = older_releases::copies(&self.definitions.source, own, now_ms);
+        persist(&SavedSites { definitions, checkpoint: self.checkpoint.clone() })?;
+
+        self.is_unsaved = false;
+        Ok(())
+    }
+
+    fn read(&mut self, news: &SiteNews, here: &Surroundings<'_>) {
+        for (member, document) in &news.documents {
+            self.handle_parts(*member, document);
+        }
+        self.presences.forget_revoked(here);
+
+        self.is_unsaved |= !kinds::has_same_sites(&news.definitions, &self.definitions.source);
+        self.definitions.read(&news.definitions, here.now_ms);
+    }
+
+    fn document(&self, proxies: &[Proxy], news: &SiteNews, here: &Surroundings<'_>) -> Parts {
+        let mut document = older_releases::mirrored(&news.definitions, news.mirror, here.own, here.now_ms);
+
+        let mut hosts = proxies.iter().flat_map(|proxy| &proxy.hosts);
+        if let Some(own) = hosts.find(|host| host.id == Some(here.own)) {
+            Presence { holders: self.holders.contested(), ..own.presence.clone() }.add_to(&mut document);
+        }
+        sites::emit(&document)
+    }
+
+    fn due_ms(&self, inputs: &SiteInputs, now_ms: u64) -> Option<u64> {
+        let mut due = vec![self.definitions.due_ms, self.ways.due_ms(), self.importer.due_ms(now_ms)];
+
+        // Names expire only once the members have been heard.
+        if inputs.has_heard_members {
+            due.push(match self.recovery {
+                Recovery::Complete => self.holders.due_ms(),
+                Recovery::Starting | Recovery::Waiting { .. } => Some(now_ms + DOWNLOAD_POLL_MS),
+            });
+        }
+        due.into_iter().flatten().min()
+    }
+
+    fn checkpoint_of(&self, plan: &Plan, proxies: &[Proxy], here: &Surroundings<'_>) -> Checkpoint {
+        // Failures come and go too often to be saved.
+        let mut proxy = here.proxy.clone();
+        proxy.failures.clear();
+
+        let mut presences = BTreeMap::new();
+        for host in proxies.iter().flat_map(|proxy| &proxy.hosts) {
+            let Some(member) = host.id.filter(|id| *id != here.own) else { continue };
+            let mut presence = host.presence.clone();
+            presence.state.failures.clear();
+            presences.insert(member, presence);
+        }
+
+        let own_proxy = plan.tables.proxy.as_ref().map(|(name, _)| name);
+        Checkpoint {
+            holders: self.holders.clone(),
+            facts: plan.facts.clone(),
+            proxy,
+            presences,
+            ways: self.ways.save(&here.config.node.name, own_proxy),
+            dependencies: (!proxies.is_empty()).then(|| Dependencies::of(proxies, &plan.tables, here.own)),
+        }
+    }
+
+    fn remember(&mut self, checkpoint: Checkpoint) {
+        self.presences.remembered.clone_from(&checkpoint.presences);
+        self.presences.remembered_addresses.clone_from(&checkpoint.facts.addresses);
+        self.checkpoint = checkpoint;
+    }
+}

@@ -1,0 +1,96 @@
+//! The state of each proxy's host, which that host publishes in its SITES document.
+//!
+//! The last presence of a host stays in force until the next arrives, also across a restart of either host.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::OnceLock;
+
+use overlay_control::api::ProxyState;
+use overlay_routing::gossip::MemberView;
+use overlay_routing::ownership::Owner;
+use overlay_wire::HostId;
+use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
+use overlay_wire::gossip::services::Timed;
+use overlay_wire::gossip::sites::{Entries, Subject, Version};
+use serde::{Deserialize, Serialize};
+
+use super::Surroundings;
+
+/// An endpoint has one address of each family.
+pub(super) const MAX_ADDRESSES: usize = 2;
+/// The most bytes of a presence: the daemon's limit on its proxy's state, and room for the holders.
+const MAX_PRESENCE_BYTES: usize = 1 << 20;
+
+/// The state of a host's proxy, as the host signs it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Presence {
+    pub(super) state: ProxyState,
+    /// The addresses of its endpoint.
+    pub(super) addresses: Vec<IpAddr>,
+    /// The host's addresses outside the overlay; absent from releases that keep the proxy's ports closed to containers.
+    pub(super) host_addresses: Option<Vec<IpAddr>>,
+    /// The service that had each contested name first, as this host has seen it.
+    pub(super) holders: BTreeMap<String, String>,
+}
+
+impl Presence {
+    pub(super) fn add_to(&self, document: &mut Entries) {
+        let definition = Some(Version { text: serde_json::to_string(self).ok(), trial: None });
+        document.insert((Subject::Presence, String::new()), Timed { at_ms: 0, definition });
+    }
+}
+
+/// The presences of the members.
+#[derive(Debug, Default)]
+pub(super) struct Presences {
+    /// A text is parsed only once a proxy names its host, because any member can publish one.
+    published: BTreeMap<HostId, (String, OnceLock<Option<Presence>>)>,
+    /// The presences in the last plan that was put in force.
+    pub(super) remembered: BTreeMap<HostId, Presence>,
+    /// The addresses of all proxies in that plan. The state file of 0.3.0 has only these.
+    pub(super) remembered_addresses: Vec<IpAddr>,
+}
+
+impl Presences {
+    /// Takes the presence out of a member's document.
+    pub(super) fn handle_document(&mut self, host: HostId, document: &mut Entries) {
+        // An empty document says nothing: it has not arrived yet, or an older release has withdrawn it at a restart.
+        if document.is_empty() {
+            self.published.remove(&host);
+            return;
+        }
+
+        let text = document.remove(&(Subject::Presence, String::new())).and_then(|timed| timed.definition?.text);
+        let text = text.filter(|text| text.len() <= MAX_PRESENCE_BYTES).unwrap_or_default();
+        self.published.insert(host, (text, OnceLock::new()));
+    }
+
+    pub(super) fn forget_revoked(&mut self, here: &Surroundings<'_>) {
+        self.published.retain(|host, _| !here.revoked.contains(host));
+    }
+
+    /// Returns the newest presence of a member.
+    pub(super) fn of(&self, member: &MemberView, here: &Surroundings<'_>) -> Presence {
+        if member.lacks(FEATURE_DOCUMENTS) || here.revoked.contains(&member.host) {
+            return Presence::default();
+        }
+
+        let remembered = self.remembered.get(&member.host);
+        let mut presence = match (self.published.get(&member.host), remembered) {
+            (Some((text, parsed)), _) => {
+                parsed.get_or_init(|| serde_json::from_str(text).ok()).clone().unwrap_or_default()
+            }
+            (None, Some(remembered)) => remembered.clone(),
+            (None, None) => Presence { addresses: self.remembered_addresses.clone(), ..Presence::default() },
+        };
+
+        // Rules are made for these addresses, so a host can name only its own. Its routes may not have arrived yet.
+        presence.addresses.retain(|address| match here.view.rib.owner(*address) {
+            Some(owner) => owner == Owner::Member(member.host),
+            None => remembered.is_some_and(|remembered| remembered.addresses.contains(address)),
+        });
+        presence
+    }
+}

@@ -1,0 +1,59 @@
+//! The documents and the state file that 0.3.0 reads and writes.
+
+use super::*;
+
+/// A cluster with a proxy, a site on trial, and a removed site.
+fn varied() -> Cluster {
+    let mut cluster = shop_on(&["h1"]);
+    cluster.write(Subject::Site, "trial.test", r#"{"to":"shop"}"#, Some(5000)).unwrap();
+
+    let removal = SiteDefinition { subject: Subject::Site, name: "shop.test".to_owned(), text: None };
+    let review = cluster.review(change_set(vec![removal], None).unwrap());
+    commit(&mut cluster.store, review, 0).unwrap();
+    cluster
+}
+
+#[test]
+fn document_has_definitions_only_for_older_members_and_its_echo_is_no_news() {
+    let mut cluster = varied();
+    let keys = Vec::from_iter(sites::parse(&cluster.plan().published).into_keys());
+    assert_eq!(keys, [(Subject::Presence, String::new())]);
+
+    let document = cluster.plan_with(&SiteNews { mirror: Mirror::All, ..cluster.news() }).plan.published;
+    assert_eq!(sites::parse(&document).len(), 4);
+
+    cluster.planner.handle_parts(OLDER, &document);
+    assert_eq!(cluster.plan_with(&cluster.news()).imports, []);
+}
+
+#[test]
+fn state_file_has_all_definitions_in_the_older_format() {
+    let mut cluster = varied();
+    let file = cluster.save();
+    let book = SiteBook::load(serde_json::from_value(file["definitions"].clone()).unwrap());
+    assert_eq!(book.own().len(), 3);
+    assert_eq!(book.definitions().count(), 2);
+
+    let mut imported = Definitions::default();
+    imported.import(serde_json::from_value::<SavedSites>(file).unwrap().take_imports(&author()), 0);
+    cluster.restart();
+    assert_eq!(cluster.store, imported);
+}
+
+#[test]
+fn version_waits_for_its_time_and_for_the_right_of_its_publisher() {
+    const LATER_MS: u64 = 24 * 3600 * 1000;
+
+    let mut cluster = Cluster::new();
+    let mut theirs = SiteBook::default();
+    theirs.write((Subject::Proxy, "edge".to_owned()), None, LATER_MS);
+    cluster.planner.handle_parts(OLDER, &sites::emit(&theirs.all()));
+    assert_eq!(cluster.plan_with(&cluster.news()).imports, []);
+
+    cluster.now_ms = LATER_MS;
+    let waiting = cluster.plan_with(&SiteNews::alone(OWN, &cluster.store));
+    assert_eq!(waiting.imports, []);
+    assert!(waiting.plan.due_ms.is_some());
+
+    assert_eq!(cluster.plan_with(&cluster.news()).imports.len(), 1);
+}
