@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::gossip::{Record, RecordKey, RecordKind, RouteAnnouncement};
 
 use crate::gossip::config::{GossipError, OwnHost};
+use crate::gossip::documents::document_key;
 use crate::gossip::publish::Returned;
 use crate::gossip::store::{Freshness, Merge, Store};
 use crate::gossip::validation::is_valid_body;
@@ -179,6 +180,12 @@ impl Gossip {
     /// versions continue above it.
     fn own_record_came_back(&mut self, record: Record, now: Instant) {
         let key = record.key;
+
+        // Sites are planned apart, so their first document comes late. A withdrawal meanwhile would cut this host's proxy off.
+        if key == document_key(key.owner, RecordKind::SITES) && !self.shards.contains_key(&RecordKind::SITES) {
+            return;
+        }
+
         match self.publisher.handle_returned(&mut self.store, &mut self.transport.outbox, record, now) {
             Returned::Done => {}
             Returned::Restored => {

@@ -11,6 +11,7 @@ use overlay_wire::gossip::edge::{EgressSources, Stances};
 use overlay_wire::gossip::identities::{Identities, MAX_LABELS};
 use overlay_wire::gossip::names::ContainerNames;
 use overlay_wire::gossip::services::{HostZone, TimedDefinition};
+use overlay_wire::gossip::sites::{Parts, Sites};
 use overlay_wire::gossip::{IdentitiesBody, Labels, Message, RecordKind};
 use overlay_wire::membership::document::MAX_RULES_BYTES;
 use overlay_wire::membership::{PolicyDocument, PolicyMade, PolicyShard, PolicyTrial, PreviousPolicy};
@@ -244,4 +245,22 @@ fn largest_policy_on_trial_reaches_all_and_older_releases_get_a_revision_that_th
     converge(&mut sim);
     assert!(sim.nodes.iter().all(|node| node.gossip.policy().is_some_and(|it| it.text == "small")));
     assert_eq!(sim.nodes[0].gossip.shortfalls(), Shortfalls::default());
+}
+
+#[test]
+fn sites_of_a_restarted_host_stay_until_it_publishes_again() {
+    let mut sim = started(2);
+    let owner = sim.id(0);
+    let parts = Parts::from([((1, 0), vec![7])]);
+    sim.nodes[0].gossip.publish_table::<Sites>(&parts, &[], sim.now);
+    converge(&mut sim);
+
+    sim.restart(0);
+    upgrade(&mut sim, &[0]);
+    sim.run_for(SECOND * 10);
+    assert_eq!(sim.nodes[1].gossip.table_of::<Sites>(owner), parts);
+
+    sim.nodes[0].gossip.publish_table::<Sites>(&Parts::new(), &[], sim.now);
+    converge(&mut sim);
+    assert_eq!(sim.nodes[1].gossip.table_of::<Sites>(owner), Parts::new());
 }
