@@ -1,5 +1,6 @@
 //! Describes the certificates and their problems, for `status`, `site show` and the other hosts.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use overlay_control::api::{CertificateState, Problem};
@@ -13,14 +14,22 @@ use crate::board::{Board, MAX_SHOWN, problem};
 use crate::tables::Tables;
 use crate::tls::certificate::{Certificate, INNER_AUTHORITY};
 
-/// The most names from files that are reported. Every member stores their state.
+/// The most names from files that are reported in full. Every member stores their state.
 const MAX_REPORTED_FILES: usize = 512;
+/// The room for further names, which are reported with only their expiry. It is enough for about 7,000.
+const MAX_FURTHER_BYTES: usize = 256 * 1024;
+/// The JSON of such an entry, without its name.
+const FURTHER_ENTRY_BYTES: usize = 14;
+/// The most names whose file is reported as missing. The whole report must fit one request.
+const MAX_REPORTED_MISSING: usize = 1024;
 const ORDER_ADVICE: &str =
     "check that the name leads to the proxy's ports 80 and 443 from the internet; the order is repeated by itself";
 
 #[derive(Debug, Default)]
 pub(super) struct Report {
     certificates: Vec<CertificateState>,
+    further_files: BTreeMap<String, u64>,
+    unlisted: usize,
     problems: Vec<Problem>,
 }
 
@@ -66,7 +75,11 @@ impl Report {
                      it serves plain HTTP only if you set its `certificate` to `none`"
                 );
                 self.add_problem(&missing, reason.explanation(), &next);
-                self.certificates.push(state(name, Source::Files, None));
+                if self.certificates.len() < MAX_REPORTED_MISSING {
+                    self.certificates.push(state(name, Source::Files, None));
+                } else {
+                    self.unlisted += 1;
+                }
             }
             SiteFault::ExpiringFile(expiry) => self.add_problem(
                 &format!("the certificate of {name} {expiry}"),
@@ -100,12 +113,24 @@ impl Report {
         for (name, certificate) in files.iter().take(MAX_REPORTED_FILES) {
             self.certificates.push(state(name, Source::Files, Some(certificate)));
         }
+
+        let mut bytes = 0;
+        for (name, certificate) in files.iter().skip(MAX_REPORTED_FILES) {
+            bytes += FURTHER_ENTRY_BYTES + name.len();
+            if bytes <= MAX_FURTHER_BYTES {
+                self.further_files.insert(name.clone(), certificate.valid_ms.end / 1000);
+            } else {
+                self.unlisted += 1;
+            }
+        }
     }
 
     pub(super) fn publish(self, board: &Board, inner_authority: Option<&Certificate>) {
         board.set_problems("certificates", self.problems);
         board.change_state(|state| {
             state.certificates = self.certificates;
+            state.further_files = self.further_files;
+            state.unlisted_certificates = self.unlisted;
             state.authority = inner_authority.map(|authority| authority.bundle.chain.clone());
         });
     }
@@ -124,5 +149,28 @@ fn state(name: &str, source: Source, certificate: Option<&Certificate>) -> Certi
         fingerprint: certificate.map(|certificate| certificate.fingerprint.clone()).unwrap_or_default(),
         expires: certificate.map(|certificate| Timestamp::from_unix_ms(certificate.valid_ms.end)),
         failures: 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::tls::certificate::Bundle;
+
+    #[test]
+    fn thousands_of_files_are_listed_or_counted() {
+        let key = rcgen::KeyPair::generate().unwrap();
+        let signed = rcgen::CertificateParams::new(["a.test".to_owned()]).unwrap().self_signed(&key).unwrap();
+        let certificate = Arc::new(Certificate::new(Bundle::generated("a.test", &signed, &key)).unwrap());
+        let files = (0..10_000).map(|number| (format!("site-{number}.example.com"), Arc::clone(&certificate)));
+
+        let mut report = Report::default();
+        report.add_files(&files.collect());
+
+        let listed = report.certificates.len() + report.further_files.len();
+        assert!((7000..10_000).contains(&listed));
+        assert_eq!(listed + report.unlisted, 10_000);
     }
 }

@@ -262,6 +262,11 @@ pub struct ProxyState {
     pub key: String,
     /// Its certificates.
     pub certificates: Vec<CertificateState>,
+    /// The names that further certificate files cover, each with only its expiry, in Unix seconds.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub further_files: BTreeMap<String, u64>,
+    /// The number of certificates for which neither list has room.
+    pub unlisted_certificates: usize,
     /// The certificate of the inner authority, in PEM.
     pub authority: Option<String>,
     /// Its lasting failures towards instances.

@@ -352,15 +352,27 @@ impl Feature for Sites {
     }
 }
 
-/// Cuts a proxy's state down to the size that members store.
+/// Cuts a proxy's state down to the size that members store, and counts the certificates that it loses.
 fn bounded(mut state: ProxyState) -> ProxyState {
     state.failures = UpstreamFailure::bounded(&state.failures);
+    let listed = |state: &ProxyState| state.certificates.len() + state.further_files.len();
+    let listed_before = listed(&state);
+
     while serde_json::to_vec(&state).is_ok_and(|json| json.len() > MAX_STATE_BYTES) {
         state.authority.take_if(|certificate| certificate.len() >= OVERSIZED_AUTHORITY_BYTES);
         state.key = state.key.chars().take(MAX_KEY_CHARS).collect();
-        state.certificates.truncate(state.certificates.len() / 2);
         state.failures.truncate(state.failures.len() / 2);
+
+        // The other proxies need the first list to share certificates, so it goes last.
+        if state.further_files.is_empty() {
+            state.certificates.truncate(state.certificates.len() / 2);
+        } else {
+            let kept = state.further_files.len() / 2;
+            state.further_files = state.further_files.into_iter().take(kept).collect();
+        }
     }
+
+    state.unlisted_certificates = state.unlisted_certificates.saturating_add(listed_before - listed(&state));
     state
 }
 

@@ -511,3 +511,14 @@ fn write_that_saves_the_sites_ends_the_report_of_a_failed_save() {
     driver.run_for(SECOND);
     assert!(!is_reported(&driver));
 }
+
+#[test]
+fn oversized_state_counts_the_certificates_that_it_loses() {
+    let mut driver = Driver::busy();
+    let state = ProxyState { certificates: vec![Default::default(); 10_000], ..ProxyState::default() };
+    driver.coordinator.handle_site_report(ProxyReport { state: Some((state, Vec::new())), ..serving(0) });
+
+    let kept = driver.coordinator.site_proxy_state();
+    assert_eq!(kept.certificates.len(), 5000);
+    assert_eq!(kept.unlisted_certificates, 5000);
+}

@@ -28,6 +28,8 @@ use crate::{ProxyFacts, PublicProxy, host_addresses};
 const MAX_SHOWN: usize = 10;
 /// The most sites in `status`.
 const MAX_IN_STATUS: usize = 100;
+/// The source that is shown if a proxy has more certificates than it can list.
+const UNKNOWN_SOURCE: &str = "unknown";
 
 /// The result of planning.
 #[derive(Debug, Default)]
@@ -204,6 +206,7 @@ impl Plan {
                 format!("`overlayctl proxy set {name} --set 'ports=[{http}, {https}]'`"),
             );
         }
+        self.report_unlisted(here.proxy.unlisted_certificates);
         let mut collector_hosts = own.definition.otlp_hosts.clone();
         if collector_hosts.is_empty() {
             collector_hosts.extend(here.definer_names().into_iter().map(str::to_owned));
@@ -332,6 +335,17 @@ impl Plan {
         }
     }
 
+    fn report_unlisted(&mut self, certificates: usize) {
+        if certificates == 0 {
+            return;
+        }
+
+        let what = format!("`site show` and the other hosts do not know {certificates} certificates of this host");
+        let why = "its proxy uses more than its report has room for".to_owned();
+        let next = "remove the files that no site needs, or use wildcard certificates".to_owned();
+        self.report(ProblemCode::SiteCertificate, what, why, next);
+    }
+
     fn report_invalid(&mut self, subject: Subject, name: &str, fault: &Invalid) {
         let what = format!("the newest definition of the {} {name} is not in force here", subject.noun());
         let next = "upgrade this host if a later release wrote it, or define it again".to_owned();
@@ -399,8 +413,9 @@ fn describe_certificate(info: &mut SiteInfo, detail: &mut Detail, serving: &[&Pr
             |source: Source, name: &str| held.get(&(host.name.as_str(), source.name(), name)).map(|it| (*it).clone());
         // A proxy also reports a file that it misses, without a date.
         let is_valid = |state: &CertificateState| state.expires.is_some_and(|end| now_ms < end.unix_ms());
-        let file =
-            certificate_names(name).filter_map(|name| find(Source::Files, &name)).min_by_key(|state| !is_valid(state));
+        let file = certificate_names(name)
+            .filter_map(|name| find(Source::Files, &name).or_else(|| host.further_file(&name)))
+            .min_by_key(|state| !is_valid(state));
         let supply = Supply {
             has_file: file.as_ref().is_some_and(is_valid),
             is_inner: detail.is_inner,
@@ -418,7 +433,14 @@ fn describe_certificate(info: &mut SiteInfo, detail: &mut Detail, serving: &[&Pr
             Source::None => None,
         };
         let is_running = host.run == overlay_control::api::ProxyRun::Running;
-        sources.extend((is_running || proxy.running().next().is_none()).then_some(source.name()));
+        let is_shown = is_running || proxy.running().next().is_none();
+        let may_have_one = Source::of(name, settings, Supply { has_file: true, ..supply }) != Source::None;
+        if state.is_none() && may_have_one && host.presence.state.unlisted_certificates > 0 {
+            sources.extend(is_shown.then_some(UNKNOWN_SOURCE));
+            continue;
+        }
+
+        sources.extend(is_shown.then_some(source.name()));
         let expires = state.as_ref().and_then(|state| state.expires);
         lacking.extend((is_running && source != Source::None && expires.is_none()).then_some(&host.name));
         info.expires = info.expires.into_iter().chain(expires.filter(|_| is_running)).min();

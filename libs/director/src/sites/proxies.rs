@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use overlay_control::api::{ProxyHost, ProxyInfo, ProxyPeer, ProxyRun};
+use overlay_control::Timestamp;
+use overlay_control::api::{CertificateState, ProxyHost, ProxyInfo, ProxyPeer, ProxyRun};
 use overlay_routes::ProxyDefinition;
 use overlay_routes::site::{Settings, Source};
 use overlay_wire::HostId;
@@ -11,6 +12,9 @@ use overlay_wire::HostId;
 use super::Surroundings;
 use super::definitions::Definitions;
 use super::presence::{MAX_ADDRESSES, Presence, Presences};
+
+/// The end of the year 9999, which is the latest date in a certificate (RFC 5280, 4.1.2.5).
+const LATEST_EXPIRY_S: u64 = 253_402_300_799;
 
 #[derive(Debug)]
 pub(super) struct Proxy {
@@ -95,6 +99,17 @@ impl Proxy {
 impl Host {
     fn info(&self) -> ProxyHost {
         ProxyHost { name: self.name.clone(), state: self.run, addresses: self.presence.addresses.clone() }
+    }
+
+    /// Returns a certificate file of which only the expiry is known.
+    pub(super) fn further_file(&self, name: &str) -> Option<CertificateState> {
+        let expires_s = *self.presence.state.further_files.get(name)?;
+        Some(CertificateState {
+            name: name.to_owned(),
+            source: Source::Files.name().to_owned(),
+            expires: Some(Timestamp::from_unix_ms(expires_s.min(LATEST_EXPIRY_S) * 1000)),
+            ..CertificateState::default()
+        })
     }
 
     pub(super) fn peer(&self) -> ProxyPeer {

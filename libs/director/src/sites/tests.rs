@@ -339,3 +339,16 @@ fn strict_locality_without_a_trusted_near_instance_is_served_with_a_note() {
     assert!(plan.tables.shares.is_empty());
     assert!(plan.list.sites[0].notes[0].contains("strict locality"));
 }
+
+#[test]
+fn certificate_beyond_the_full_list_is_never_shown_as_none() {
+    let mut cluster = shop_on(&["h1"]);
+    assert_eq!(cluster.plan().list.sites[0].certificate, "none");
+
+    cluster.proxy.unlisted_certificates = 1;
+    assert_eq!(cluster.plan().list.sites[0].certificate, "unknown");
+    assert_eq!(cluster.codes(), ["SITE_CERTIFICATE"]);
+
+    cluster.proxy.further_files.insert("shop.test".to_owned(), u64::MAX);
+    assert_eq!(cluster.plan().list.sites[0].certificate, "files");
+}
