@@ -8,6 +8,7 @@ mod edge;
 pub mod http2;
 mod message;
 mod suites;
+mod thousands;
 
 use crate::figures::Row;
 pub use acme::pebble_script;
@@ -22,6 +23,7 @@ pub const ROWS: &[Row] = &[
         about: "new sites work at once, and changes and upgrades fail no request",
         run: changes::run,
     },
+    Row { name: "thousands", about: "with 5,000 sites, changes spread and crashes pass quickly", run: thousands::run },
     Row { name: "acme", about: "three proxies order each name once, and renew with any one down", run: acme::run },
     Row { name: "h2spec", about: "the proxy conforms to HTTP/2", run: suites::h2spec },
     Row { name: "autobahn", about: "WebSockets pass the proxy unharmed", run: suites::autobahn },

@@ -40,6 +40,7 @@ overlay_tests::figure_tests! {
     // These two need Python 2 and Node.js, and take minutes.
     ROWS, besides ["autobahn", "cache"];
     changes_and_upgrades_fail_no_request => "changes",
+    crashed_daemons_keep_their_sites_in_force => "thousands",
     names_are_ordered_once_and_renewed_with_a_host_down => "acme",
     http2_conforms => "h2spec",
 }
