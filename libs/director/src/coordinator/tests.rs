@@ -323,7 +323,8 @@ fn slow_plan_of_sites_does_not_delay_the_mesh() {
 #[test]
 fn write_during_a_round_is_acknowledged_by_the_next() {
     let mut driver = Driver::busy();
-    let first = driver.define_site("a.test", None);
+    // An inner name changes the facts, so its round has a way to open.
+    let first = driver.define_site("a.site.overlay.internal", None);
     driver.run_except(opens_way);
 
     let second = driver.define_site("b.test", None);
