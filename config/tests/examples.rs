@@ -10,8 +10,8 @@ fn every_example_is_accepted() {
     let mut checked = 0;
     for entry in std::fs::read_dir(&directory).expect("examples exist") {
         let path = entry.expect("an entry").path();
-        // That one is for `overlayctl site apply`.
-        if path.extension().is_none_or(|extension| extension != "toml") || path.ends_with("sites.toml") {
+        let is_for_overlayctl = path.ends_with("sites.toml") || path.ends_with("cluster.toml");
+        if path.extension().is_none_or(|extension| extension != "toml") || is_for_overlayctl {
             continue;
         }
         if let Err(problems) = Config::load_file(&path) {

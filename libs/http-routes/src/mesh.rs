@@ -47,8 +47,8 @@ impl ServiceRules {
         table.entry("timeout").or_insert(TIMEOUT.into());
         let text = site::text(table);
         let site = Site::parse(service, &text)?;
-        if site.rules.iter().any(|rule| rule.cache) {
-            return Err(at_edge("cache"));
+        if let Some(index) = site.rules.iter().position(|rule| rule.cache) {
+            return Err(at_edge("cache").below(&format!("rule {}", index + 1)));
         }
         Ok(Self { ports, text, site })
     }

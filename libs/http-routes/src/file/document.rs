@@ -1,0 +1,298 @@
+//! A TOML document as a tree in which every value knows its line.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize as _;
+use serde::de::IntoDeserializer as _;
+use serde_json::Value;
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+use super::MAX_FILE_BYTES;
+use crate::values::Invalid;
+
+/// The deepest nesting of tables and lists. No valid value lies deeper than 9.
+const MAX_DEPTH: usize = 16;
+/// The most `[headers]`: eight for each of the most sites. They are counted before parsing, which takes 1 KiB for each.
+const MAX_HEADERS: usize = 131_072;
+/// The largest file in which parsing goes on after a syntax error. Any byte can be a further error.
+const MAX_RECOVERY_BYTES: usize = 2 << 20;
+/// The most dots inside one key of a fault's path.
+const MAX_DOTS_IN_KEY: usize = 16;
+
+/// A mistake in a file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Mistake {
+    /// Its line, counted from 1; `None` if it concerns the whole file.
+    pub line: Option<usize>,
+    /// Its key and cause.
+    pub fault: Invalid,
+}
+
+impl Mistake {
+    pub(super) fn new(line: usize, key: impl Into<String>, why: impl Into<String>) -> Self {
+        Self { line: Some(line), fault: Invalid::new(key, why) }
+    }
+
+    pub(super) fn of_file(why: impl Into<String>) -> Self {
+        Self { line: None, fault: Invalid::new("", why) }
+    }
+
+    pub(super) fn below(self, parent: &str) -> Self {
+        Self { line: self.line, fault: self.fault.below(parent) }
+    }
+}
+
+impl From<Mistake> for Invalid {
+    fn from(mistake: Mistake) -> Self {
+        let Mistake { line, fault } = mistake;
+        match line {
+            None => fault,
+            Some(line) if fault.key.is_empty() => Self::new(format!("line {line}"), fault.why),
+            Some(line) => Self::new(fault.key, format!("{} (line {line})", fault.why)),
+        }
+    }
+}
+
+/// A value with its line.
+#[derive(Debug, Clone)]
+pub(super) struct Node {
+    pub(super) line: usize,
+    pub(super) content: Content,
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum Content {
+    Scalar(Value),
+    /// A string whose lines are lines of the file too.
+    Lines {
+        text: String,
+        first_line: usize,
+    },
+    List(Vec<Node>),
+    Table(BTreeMap<String, Node>),
+}
+
+/// One step from a node to a child.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Step {
+    Key(String),
+    Index(usize),
+}
+
+/// The deepest existing node on the path of a fault.
+pub(super) struct Location<'a> {
+    pub(super) steps: Vec<Step>,
+    pub(super) line: usize,
+    /// The rest of the path, which the file does not have.
+    pub(super) missing: &'a str,
+}
+
+impl Node {
+    /// Creates a tree that stands on one line.
+    pub(super) fn new(line: usize, value: Value) -> Self {
+        let content = match value {
+            Value::Array(items) => Content::List(items.into_iter().map(|item| Self::new(line, item)).collect()),
+            Value::Object(table) => {
+                Content::Table(table.into_iter().map(|(key, child)| (key, Self::new(line, child))).collect())
+            }
+            scalar => Content::Scalar(scalar),
+        };
+        Self { line, content }
+    }
+
+    pub(super) fn to_json(&self) -> Value {
+        match &self.content {
+            Content::Scalar(value) => value.clone(),
+            Content::Lines { text, .. } => text.as_str().into(),
+            Content::List(items) => items.iter().map(Self::to_json).collect(),
+            Content::Table(table) => table.iter().map(|(key, child)| (key.clone(), child.to_json())).collect(),
+        }
+    }
+
+    pub(super) fn json_bytes(&self) -> usize {
+        self.to_json().to_string().len()
+    }
+
+    pub(super) fn as_str(&self) -> Option<&str> {
+        match &self.content {
+            Content::Scalar(Value::String(text)) | Content::Lines { text, .. } => Some(text),
+            _ => None,
+        }
+    }
+
+    pub(super) fn as_table(&self) -> Option<&BTreeMap<String, Self>> {
+        if let Content::Table(table) = &self.content { Some(table) } else { None }
+    }
+
+    pub(super) fn as_list(&self) -> Option<&[Self]> {
+        if let Content::List(items) = &self.content { Some(items) } else { None }
+    }
+
+    pub(super) fn get(&self, key: &str) -> Option<&Self> {
+        self.as_table()?.get(key)
+    }
+
+    /// Sets a key, if this is a table.
+    pub(super) fn insert(&mut self, key: &str, child: Self) {
+        if let Content::Table(table) = &mut self.content {
+            table.insert(key.to_owned(), child);
+        }
+    }
+
+    pub(super) fn descend(&mut self, steps: &[Step]) -> Option<&mut Self> {
+        steps.iter().try_fold(self, |node, step| match (&mut node.content, step) {
+            (Content::Table(table), Step::Key(key)) => table.get_mut(key),
+            (Content::List(items), Step::Index(index)) => items.get_mut(*index),
+            _ => None,
+        })
+    }
+
+    pub(super) fn remove(&mut self, steps: &[Step]) -> Option<Self> {
+        let (last, parents) = steps.split_last()?;
+        match (&mut self.descend(parents)?.content, last) {
+            (Content::Table(table), Step::Key(key)) => table.remove(key),
+            (Content::List(items), Step::Index(index)) if *index < items.len() => Some(items.remove(*index)),
+            _ => None,
+        }
+    }
+
+    /// Follows the path of a fault, such as `rule 2.retry.statuses[0]`, as far as it exists.
+    pub(super) fn locate<'a>(&self, path: &'a str) -> Location<'a> {
+        let mut node = self;
+        let mut steps = Vec::new();
+        let mut missing = path;
+
+        while let Some((step, child, rest)) = node.first_step(missing) {
+            steps.push(step);
+            node = child;
+            missing = rest;
+
+            // One value may stand for a list of one.
+            if node.as_list().is_none() {
+                missing = missing.strip_prefix("[0]").unwrap_or(missing);
+            }
+            missing = missing.strip_prefix('.').unwrap_or(missing);
+        }
+        Location { steps, line: node.line, missing }
+    }
+
+    /// Returns the first step of a path, the child that it leads to, and the rest of the path.
+    fn first_step<'a>(&self, path: &'a str) -> Option<(Step, &Self, &'a str)> {
+        if let Some(items) = self.as_list() {
+            let (index, rest) = split_index(path)?;
+            return Some((Step::Index(index), items.get(index)?, rest));
+        }
+
+        let ends = path.match_indices(['.', '[', ' ']).map(|(end, _)| end).take(MAX_DOTS_IN_KEY);
+        std::iter::once(path.len()).chain(ends).find_map(|end| {
+            let (key, rest) = path.split_at(end);
+            self.get(key).map(|child| (Step::Key(key.to_owned()), child, rest))
+        })
+    }
+}
+
+/// Splits a position off a path. Rules are numbered from 1 after a space, and other items from 0 in brackets.
+fn split_index(path: &str) -> Option<(usize, &str)> {
+    if let Some(numbered) = path.strip_prefix(' ') {
+        let (number, rest) = numbered.split_once('.').unwrap_or((numbered, ""));
+        return Some((number.parse::<usize>().ok()?.checked_sub(1)?, rest));
+    }
+
+    let (index, rest) = path.strip_prefix('[')?.split_once(']')?;
+    Some((index.parse().ok()?, rest))
+}
+
+/// Parses a document into its top-level keys, or returns its syntax errors.
+pub(super) fn parse(text: &str) -> Result<BTreeMap<String, Node>, Vec<Mistake>> {
+    check_size(text).map_err(|mistake| vec![mistake])?;
+
+    let line_ends = text.match_indices('\n').map(|(offset, _)| offset).collect();
+    let mut builder = Builder { text, line_ends, mistakes: Vec::new() };
+
+    let root = DeTable::parse(text).map_err(|first| builder.syntax_errors(first))?;
+    let root = builder.table(root.into_inner(), 0);
+    if builder.mistakes.is_empty() { Ok(root) } else { Err(builder.mistakes) }
+}
+
+fn check_size(text: &str) -> Result<(), Mistake> {
+    if text.len() > MAX_FILE_BYTES {
+        return Err(Mistake::of_file(format!("it is larger than {} MiB", MAX_FILE_BYTES >> 20)));
+    }
+    if text.contains('\0') {
+        return Err(Mistake::of_file("it has zero bytes, so it is not text; save it as UTF-8"));
+    }
+
+    let headers = text.lines().filter(|line| line.starts_with('[') && !line.starts_with("[[")).count();
+    if headers > MAX_HEADERS {
+        return Err(Mistake::of_file(format!("it has {headers} tables, and {MAX_HEADERS} are allowed")));
+    }
+    Ok(())
+}
+
+/// Turns the parser's offsets into lines.
+struct Builder<'a> {
+    text: &'a str,
+    line_ends: Vec<usize>,
+    mistakes: Vec<Mistake>,
+}
+
+impl Builder<'_> {
+    fn line_at(&self, offset: usize) -> usize {
+        self.line_ends.partition_point(|end| *end < offset) + 1
+    }
+
+    /// Returns the first error of each line.
+    fn syntax_errors(&self, first: toml::de::Error) -> Vec<Mistake> {
+        let mut errors = vec![first];
+        if self.text.len() <= MAX_RECOVERY_BYTES {
+            errors.extend(DeTable::parse_recoverable(self.text).1);
+        }
+
+        let mut by_line = BTreeMap::new();
+        for error in errors {
+            let line = error.span().map(|span| self.line_at(span.start));
+            by_line.entry(line).or_insert_with(|| Mistake { line, fault: Invalid::new("", error.message()) });
+        }
+        by_line.into_values().collect()
+    }
+
+    fn table(&mut self, table: DeTable<'_>, depth: usize) -> BTreeMap<String, Node> {
+        table.into_iter().map(|(key, value)| (key.into_inner().into_owned(), self.node(value, depth + 1))).collect()
+    }
+
+    fn node(&mut self, value: Spanned<DeValue<'_>>, depth: usize) -> Node {
+        let span = value.span();
+        let line = self.line_at(span.start);
+        if depth > MAX_DEPTH {
+            return self.refuse(line, &format!("tables and lists are nested more than {MAX_DEPTH} deep"));
+        }
+
+        let content = match value.into_inner() {
+            DeValue::Table(table) => Content::Table(self.table(table, depth)),
+            DeValue::Array(items) => Content::List(items.into_iter().map(|item| self.node(item, depth + 1)).collect()),
+            DeValue::String(text) => string(text.into_owned(), self.text.get(span).unwrap_or_default(), line),
+            scalar => match Value::deserialize(Spanned::new(span, scalar).into_deserializer()) {
+                Ok(value) => Content::Scalar(value),
+                Err(error) => return self.refuse(line, error.message()),
+            },
+        };
+        Node { line, content }
+    }
+
+    fn refuse(&mut self, line: usize, why: &str) -> Node {
+        self.mistakes.push(Mistake::new(line, "", why));
+        Node::new(line, Value::Null)
+    }
+}
+
+fn string(text: String, source: &str, line: usize) -> Content {
+    // TOML drops a line break that follows the opening quotes.
+    let dropped = usize::from(source.starts_with("\"\"\"\n") || source.starts_with("'''\n"));
+
+    if source.matches('\n').count() == text.matches('\n').count() + dropped {
+        Content::Lines { text, first_line: line + dropped }
+    } else {
+        Content::Scalar(text.into())
+    }
+}

@@ -1,0 +1,151 @@
+//! Writes definitions as TOML. The output depends on nothing but the definitions, and is safe to print on a terminal.
+
+use overlay_wire::definition::Key;
+use serde_json::Value;
+
+use super::section::{FIRST_LINE, FORMAT, FORMAT_KEY, LAST_LINE, Section};
+use super::{PlainTexts, forms, secrets};
+use crate::site::Table;
+use crate::values::Invalid;
+
+/// The most bytes of headers for each byte of a site's rules. Beyond that, rules are written inline to bound the file's size.
+const MAX_HEADER_RATIO: usize = 5;
+
+/// A cluster file, and everything that it leaves out.
+#[derive(Debug, Default)]
+pub struct Export {
+    /// The file.
+    pub text: String,
+    /// The variables that stand for secrets, for each definition that has any.
+    pub secrets: Vec<(Key, Vec<String>)>,
+    /// The definitions that this release cannot read.
+    pub unreadable: Vec<(Key, Invalid)>,
+}
+
+/// Writes a cluster file.
+#[must_use]
+pub fn export(definitions: &PlainTexts) -> Export {
+    let mut export = Export::default();
+    let mut paragraphs = vec![format!("{FIRST_LINE}\n{FORMAT_KEY} = {FORMAT}\n")];
+
+    for (key, text) in definitions {
+        match forms::to_table(key, text) {
+            Ok(mut table) => {
+                let variables = secrets::hide(key, &mut table);
+                if !variables.is_empty() {
+                    export.secrets.push((key.clone(), variables));
+                }
+                paragraphs.push(definition(key, table));
+            }
+            Err(fault) => export.unreadable.push((key.clone(), fault)),
+        }
+    }
+
+    paragraphs.push(format!("{LAST_LINE}\n"));
+    export.text = paragraphs.join("\n");
+    export
+}
+
+/// Writes one plain text as [`export`] does. An unreadable one becomes a comment.
+#[must_use]
+pub fn show(key: &Key, text: &str) -> String {
+    let Ok(mut table) = forms::to_table(key, text) else { return format!("# This release cannot read {key}.\n") };
+    secrets::hide(key, &mut table);
+    definition(key, table)
+}
+
+/// Whether [`export`] can write a plain text.
+#[must_use]
+pub fn is_exportable(key: &Key, text: &str) -> bool {
+    forms::to_table(key, text).is_ok()
+}
+
+/// Whether two plain texts give the same table, secrets included.
+#[must_use]
+pub fn is_same(key: &Key, one: &str, other: &str) -> bool {
+    one == other || forms::to_table(key, one).is_ok_and(|table| forms::to_table(key, other) == Ok(table))
+}
+
+/// Whether a character is a control character, a line or paragraph separator, or changes the direction of text (the
+/// property `Bidi_Control` of Unicode).
+#[must_use]
+pub fn steers_terminal(character: char) -> bool {
+    character.is_control()
+        || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Writes a definition's table, followed by those of its rules.
+pub(super) fn definition(key: &Key, mut table: Table) -> String {
+    let section = Section::of(key.kind).expect("only known kinds have tables");
+    // Site files quote all names.
+    let name = if key.kind.subject().is_some() { one_line_string(&key.name) } else { key_text(&key.name) };
+    let rule_header = format!("\n[[{}.rule]]\n", section.path(&name));
+
+    let has_rule_tables = table.get("rule").is_some_and(|rules| suits_headers(rules, &rule_header));
+    let rules = if has_rule_tables { table.remove("rule") } else { None };
+
+    let mut text = format!("{}\n{}", section.header(&name), lines(&table));
+    for rule in rules.iter().filter_map(Value::as_array).flatten().filter_map(Value::as_object) {
+        text += &rule_header;
+        text += &lines(rule);
+    }
+    text
+}
+
+fn suits_headers(rules: &Value, header: &str) -> bool {
+    let Value::Array(list) = rules else { return false };
+    let is_compact = list.len() * header.len() <= MAX_HEADER_RATIO * rules.to_string().len();
+    is_compact && !list.is_empty() && list.iter().all(Value::is_object)
+}
+
+fn lines(table: &Table) -> String {
+    assignments(table).map(|assignment| assignment + "\n").collect()
+}
+
+fn assignments(table: &Table) -> impl Iterator<Item = String> {
+    table.iter().map(|(key, value)| format!("{} = {}", key_text(key), value_text(value)))
+}
+
+fn key_text(key: &str) -> String {
+    let is_bare = !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    if is_bare { key.to_owned() } else { one_line_string(key) }
+}
+
+fn value_text(value: &Value) -> String {
+    match value {
+        // TOML has no null and JSON has no NaN, so each is read as the other.
+        Value::Null => "nan".to_owned(),
+        Value::Bool(_) | Value::Number(_) => value.to_string(),
+        Value::String(text) => string(text),
+        Value::Array(items) => format!("[{}]", items.iter().map(value_text).collect::<Vec<_>>().join(", ")),
+        Value::Object(table) if table.is_empty() => "{}".to_owned(),
+        Value::Object(table) => format!("{{ {} }}", assignments(table).collect::<Vec<_>>().join(", ")),
+    }
+}
+
+fn string(text: &str) -> String {
+    // A line inside a string must not look like a header, because the reader counts those before it parses.
+    if text.contains('\n') && !text.lines().any(|line| line.starts_with('[')) {
+        let lines: Vec<String> = text.split('\n').map(escaped).collect();
+        return format!("\"\"\"\n{}\"\"\"", lines.join("\n"));
+    }
+
+    let suits_literal = text.contains(['"', '\\']) && !text.contains('\'') && !text.contains(steers_terminal);
+    if suits_literal { format!("'{text}'") } else { one_line_string(text) }
+}
+
+fn one_line_string(text: &str) -> String {
+    format!("\"{}\"", escaped(text))
+}
+
+fn escaped(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        match character {
+            '"' | '\\' | '\n' | '\r' | '\t' => escaped.extend(character.escape_default()),
+            _ if steers_terminal(character) => escaped += &format!("\\u{:04X}", u32::from(character)),
+            _ => escaped.push(character),
+        }
+    }
+    escaped
+}

@@ -1,0 +1,286 @@
+//! Reads a file into definitions: first its syntax, then its limits, and only then each table.
+
+use std::collections::BTreeMap;
+
+use overlay_wire::definition::{Key, Kind, MAX_KEY_BYTES};
+use overlay_wire::gossip::networks::is_network_name;
+use overlay_wire::service::{SpecError, is_service_name};
+
+use super::document::{self, Content, Mistake, Node};
+use super::secrets::{self, Secrets};
+use super::section::{FIRST_LINE, FORMAT, FORMAT_KEY, LAST_LINE, SECTIONS, Section, Shape};
+use super::{PlainTexts, encoding, forms, policy, search};
+use crate::keys::Keyed as _;
+use crate::rule::Rule;
+use crate::site::Settings;
+use crate::values::{Invalid, quoted};
+
+/// The most definitions of one kind, as in the daemon. The kinds of sites and the mesh count together.
+const MAX_DEFINITIONS: usize = 16_384;
+/// The most bytes of the kinds of sites and the mesh, as compact JSON.
+const MAX_SITE_BYTES: usize = 4 << 20;
+
+/// The contents of a cluster file.
+#[derive(Debug, Default)]
+pub struct ClusterFile {
+    /// Its valid definitions.
+    pub definitions: PlainTexts,
+    /// Its mistakes, by line. A file that has any must not be applied.
+    pub mistakes: Vec<Mistake>,
+    /// The tables of all definitions with a valid name.
+    entries: BTreeMap<Key, Entry>,
+}
+
+/// A definition as it is written.
+#[derive(Debug)]
+struct Entry {
+    section: Section,
+    name: String,
+    table: Node,
+}
+
+#[derive(Clone, Copy)]
+enum Scope<'a> {
+    Sites,
+    Cluster(Secrets<'a>),
+}
+
+impl ClusterFile {
+    /// Parses and checks a cluster file.
+    #[must_use]
+    pub fn parse(text: &str, secrets: Secrets<'_>) -> Self {
+        Self::parse_within(text, Scope::Cluster(secrets))
+    }
+
+    /// Whether it has a table for a definition, valid or not.
+    #[must_use]
+    pub fn has(&self, key: &Key) -> bool {
+        self.entries.contains_key(key)
+    }
+
+    /// Finds the line for a fault in a plain text. `field` is the path of a key, or `line N` in the policy.
+    #[must_use]
+    pub fn locate(&self, key: &Key, field: Option<&str>, why: String) -> Mistake {
+        let Some(entry) = self.entries.get(key) else {
+            return Mistake::of_file(format!("{key}, which is not in the file: {why}"));
+        };
+        let field = forms::key_of_field(key.kind, field.unwrap_or_default());
+        let number = field.strip_prefix("line ").and_then(|number| number.parse().ok());
+
+        let mistake = match (entry.table.get(policy::RULES), number) {
+            (Some(rules), Some(number)) => policy::mistake_in_line(rules, number, why),
+            _ => Mistake::new(entry.table.locate(field).line, field, why),
+        };
+        mistake.below(&entry.path())
+    }
+
+    pub(super) fn parse_site_file(text: &str) -> Self {
+        Self::parse_within(text, Scope::Sites)
+    }
+
+    fn parse_within(text: &str, scope: Scope<'_>) -> Self {
+        let text = encoding::normalise(text);
+        let mut file = Self::default();
+
+        if let Err(mistake) = file.read(&text, scope) {
+            file.mistakes.push(mistake);
+        }
+        file.mistakes.sort_by_key(|mistake| mistake.line);
+        file.mistakes.dedup();
+        file
+    }
+
+    /// Fails with a mistake that makes further checks pointless.
+    fn read(&mut self, text: &str, scope: Scope<'_>) -> Result<(), Mistake> {
+        check_whole(text)?;
+        let mut root = match document::parse(text) {
+            Ok(root) => root,
+            Err(mistakes) => {
+                self.mistakes = mistakes;
+                return Ok(());
+            }
+        };
+
+        if matches!(scope, Scope::Sites) {
+            refuse_cluster_file(&root)?;
+        }
+        let format = root.remove(FORMAT_KEY);
+        if let Some(format) = format.as_ref().filter(|format| format.to_json() != FORMAT) {
+            return Err(Mistake::new(format.line, FORMAT_KEY, format!("this release reads only format {FORMAT}")));
+        }
+
+        let mut entries = Vec::new();
+        for (name, node) in root {
+            match split_section(&name, node, scope) {
+                Ok(more) => entries.extend(more),
+                Err(mistake) => self.mistakes.push(mistake),
+            }
+        }
+        check_limits(&entries)?;
+
+        let is_blank = entries.is_empty() && format.is_none() && self.mistakes.is_empty();
+        if is_blank && matches!(scope, Scope::Cluster(_)) {
+            let why = "it has no definition, and a failed export would look the same";
+            return Err(Mistake::of_file(format!(
+                "{why}; write `{FORMAT_KEY} = {FORMAT}` into it if that is intended"
+            )));
+        }
+
+        entries.sort_by_key(|entry| entry.table.line);
+        for entry in entries {
+            let path = entry.path();
+            let mistakes = self.insert(entry, scope);
+            self.mistakes.extend(mistakes.into_iter().map(|mistake| mistake.below(&path)));
+        }
+        Ok(())
+    }
+
+    /// Checks and inserts one definition, and returns its mistakes.
+    fn insert(&mut self, mut entry: Entry, scope: Scope<'_>) -> Vec<Mistake> {
+        let line = entry.table.line;
+        if entry.has_split_name() {
+            return vec![Mistake::new(line, "", "put a name with dots in quotes, as in [site.\"shop.example.com\"]")];
+        }
+
+        let key = match entry.key() {
+            Ok(key) => key,
+            Err(fault) => return entry.mistakes_beside(fault),
+        };
+        if let Some(first) = self.entries.get(&key) {
+            let why = format!("the file has this name twice, first on line {}", first.table.line);
+            return vec![Mistake::new(line, "", why)];
+        }
+
+        let mut mistakes = match scope {
+            Scope::Sites => Vec::new(),
+            Scope::Cluster(secrets) => secrets.fill(&key, &mut entry.table),
+        };
+        match entry.plain_text(&key) {
+            Ok(text) if mistakes.is_empty() => _ = self.definitions.insert(key.clone(), text),
+            Ok(_) => {}
+            Err(more) => mistakes.extend(more),
+        }
+
+        self.entries.insert(key, entry);
+        mistakes
+    }
+}
+
+impl Entry {
+    fn path(&self) -> String {
+        let name: String = self.name.chars().take(MAX_KEY_BYTES).collect();
+        self.section.path(&format!("\"{name}\""))
+    }
+
+    fn key(&self) -> Result<Key, Invalid> {
+        let kind = self.section.kind;
+        if let Some(subject) = kind.subject() {
+            return Ok(Key::new(kind, super::name(subject, &self.name)?));
+        }
+
+        match kind {
+            Kind::GRANT => Ok(Key::new(kind, forms::grant_name(self.table.to_json())?)),
+            Kind::NETWORK if !is_network_name(&self.name) => {
+                let advice = "use letters, digits and `._-`, and not `default`";
+                Err(Invalid::new("", format!("{} cannot name a network: {advice}", quoted(&self.name))))
+            }
+            Kind::SERVICE | Kind::PUBLIC_ADDRESS | Kind::EGRESS if !is_service_name(&self.name) => {
+                Err(Invalid::new("", SpecError::name(&self.name)))
+            }
+            _ => Ok(Key::new(kind, &self.name)),
+        }
+    }
+
+    /// Whether TOML has read the dots in a site's name as nested tables.
+    fn has_split_name(&self) -> bool {
+        let Some(table) = self.table.as_table() else { return false };
+        let is_known = |key: &str| key == "rule" || Rule::key(key).is_some() || Settings::key(key).is_some();
+
+        matches!(self.section.kind, Kind::SITE | Kind::DELEGATION)
+            && !self.name.contains('.')
+            && !table.is_empty()
+            && table.iter().all(|(key, value)| value.as_table().is_some() && !is_known(key))
+    }
+
+    fn plain_text(&self, key: &Key) -> Result<String, Vec<Mistake>> {
+        if key.kind == Kind::POLICY {
+            return policy::read(&self.table);
+        }
+
+        forms::to_plain(key, self.table.to_json()).map_err(|first| {
+            let mut mistakes = search::all_mistakes(key, &self.table, first);
+            secrets::redact(key, &self.table, &mut mistakes);
+            mistakes
+        })
+    }
+
+    /// Returns the fault of its name, and the mistakes that it would have under a valid one.
+    fn mistakes_beside(&self, in_name: Invalid) -> Vec<Mistake> {
+        let mut mistakes = self.plain_text(&Key::new(self.section.kind, "any")).err().unwrap_or_default();
+        // The name of a grant is made of its keys, whose mistakes are listed already.
+        if self.section.shape == Shape::Named {
+            mistakes.push(Mistake { line: Some(self.table.line), fault: in_name });
+        }
+        mistakes
+    }
+}
+
+/// Refuses an export that was cut off. It could be valid TOML, and lack definitions or the guards of its last site.
+fn check_whole(text: &str) -> Result<(), Mistake> {
+    if text.starts_with(FIRST_LINE) && !text.lines().rev().any(|line| line.trim() == LAST_LINE) {
+        let why = format!("the export was cut off; if nothing is missing, add the line `{LAST_LINE}`");
+        return Err(Mistake::new(text.lines().count(), "", why));
+    }
+    Ok(())
+}
+
+fn refuse_cluster_file(root: &BTreeMap<String, Node>) -> Result<(), Mistake> {
+    const WHY: &str = "only a cluster file has this; use `overlayctl diff` and `overlayctl apply`";
+
+    for (name, node) in root {
+        if name == FORMAT_KEY || Section::named(name).is_some_and(|section| section.kind.subject().is_none()) {
+            return Err(Mistake::new(node.line, name, WHY));
+        }
+    }
+    Ok(())
+}
+
+fn split_section(name: &str, node: Node, scope: Scope<'_>) -> Result<Vec<Entry>, Mistake> {
+    let line = node.line;
+    let Some(section) = Section::named(name) else {
+        let is_allowed = |section: &Section| matches!(scope, Scope::Cluster(_)) || section.kind.subject().is_some();
+        let patterns: Vec<String> = SECTIONS.into_iter().filter(is_allowed).map(Section::pattern).collect();
+        return Err(Mistake::new(line, name, format!("the tables of this file are {}", patterns.join(", "))));
+    };
+
+    let unnamed = |table| Entry { section, name: String::new(), table };
+    match (section.shape, node.content) {
+        (Shape::Single, content @ Content::Table(_)) => Ok(vec![unnamed(Node { line, content })]),
+        (Shape::List, Content::List(tables)) => Ok(tables.into_iter().map(unnamed).collect()),
+        (Shape::Named, Content::Table(tables)) => {
+            Ok(tables.into_iter().map(|(name, table)| Entry { section, name, table }).collect())
+        }
+        _ => Err(Mistake::new(line, name, format!("write this as {}", section.pattern()))),
+    }
+}
+
+fn check_limits(entries: &[Entry]) -> Result<(), Mistake> {
+    const SITES: &str = "sites, delegations, proxies and rules of services";
+
+    let check = |count: usize, limit: usize, unit: &str| {
+        if count > limit {
+            return Err(Mistake::of_file(format!("it has {count} {unit}, and a cluster has room for {limit}")));
+        }
+        Ok(())
+    };
+
+    let sites = || entries.iter().filter(|entry| entry.section.kind.subject().is_some());
+    check(sites().count(), MAX_DEFINITIONS, SITES)?;
+    for section in SECTIONS {
+        let count = entries.iter().filter(|entry| entry.section.kind == section.kind).count();
+        check(count, MAX_DEFINITIONS, &format!("tables {}", section.pattern()))?;
+    }
+
+    let bytes = sites().map(|entry| entry.name.len() + secrets::least_bytes(&entry.table)).sum();
+    check(bytes, MAX_SITE_BYTES, &format!("bytes of {SITES}"))
+}

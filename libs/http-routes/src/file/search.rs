@@ -1,0 +1,164 @@
+//! Finds all mistakes in a definition with a check that stops at the first.
+//!
+//! The search removes the faulty value, or supplies the missing one, and checks again. It does not report faults that these
+//! repairs cause. Rules are checked one at a time, so that the work grows in step with their number.
+
+use overlay_wire::definition::{Key, Kind};
+use serde_json::{Value, json};
+
+use super::document::{Content, Location, Mistake, Node, Step};
+use super::forms;
+use crate::values::Invalid;
+
+/// The bytes that a search may check, as a multiple of the definition's size.
+const EFFORT: usize = 128;
+const RULE: &str = "rule";
+const ONLY_RULE: &str = "rule 1";
+
+/// Returns the mistakes of a table whose check has failed with `first`.
+pub(super) fn all_mistakes(key: &Key, table: &Node, first: Invalid) -> Vec<Mistake> {
+    let budget_bytes = EFFORT * table.json_bytes();
+    let mut search = Search { key, table: table.clone(), removed: Vec::new(), budget_bytes, mistakes: Vec::new() };
+
+    let has_rules = matches!(key.kind, Kind::SITE | Kind::DELEGATION | Kind::SERVICE_RULES);
+    match table.get(RULE).and_then(Node::as_list) {
+        // A fault of the list itself, such as its length, would be lost among the single rules.
+        Some(rules) if has_rules && first.key != RULE && !first.key.is_empty() => search.check_rules(rules),
+        _ => _ = search.repair(),
+    }
+
+    let mut mistakes = search.mistakes;
+    if mistakes.is_empty() {
+        mistakes.push(Mistake::new(table.locate(&first.key).line, first.key, first.why));
+    }
+    if search.budget_bytes == 0 {
+        mistakes.push(Mistake::new(table.line, "", "this table has too many mistakes to name them all"));
+    }
+    mistakes
+}
+
+struct Search<'a> {
+    key: &'a Key,
+    table: Node,
+    /// The paths of the values that were taken out.
+    removed: Vec<Vec<Step>>,
+    budget_bytes: usize,
+    mistakes: Vec<Mistake>,
+}
+
+impl Search<'_> {
+    fn check_rules(&mut self, rules: &[Node]) {
+        // The site's own keys come first. A valid rule stands in for the others, since a site with rules needs no `to`.
+        if let Some(first) = rules.first() {
+            self.set_rule(Node::new(first.line, json!({ "to": "any" })));
+        }
+        let is_valid = self.repair();
+        self.mistakes.retain(|mistake| !mistake.fault.key.starts_with(ONLY_RULE));
+        if !is_valid || self.table.get(RULE).is_none() {
+            return;
+        }
+
+        let removed_from_site = self.removed.len();
+        for (rule, number) in rules.iter().zip(1..) {
+            if self.budget_bytes == 0 {
+                return;
+            }
+            let known = self.mistakes.len();
+            self.removed.truncate(removed_from_site);
+            self.set_rule(rule.clone());
+            self.repair();
+
+            for mistake in &mut self.mistakes[known..] {
+                mistake.fault.key = mistake.fault.key.replacen(ONLY_RULE, &format!("rule {number}"), 1);
+            }
+        }
+    }
+
+    fn set_rule(&mut self, mut rule: Node) {
+        // `false` is valid only while the site has the key that it switches off.
+        if let Content::Table(keys) = &mut rule.content {
+            keys.retain(|key, value| {
+                !matches!(value.content, Content::Scalar(Value::Bool(false))) || !self.was_removed(&[], key)
+            });
+        }
+        self.table.insert(RULE, Node { line: rule.line, content: Content::List(vec![rule]) });
+    }
+
+    /// Records and repairs faults for as long as it can. Returns whether the table has become valid.
+    fn repair(&mut self) -> bool {
+        while self.budget_bytes > 0 {
+            let value = self.table.to_json();
+            self.budget_bytes = self.budget_bytes.saturating_sub(value.to_string().len());
+            let Err(fault) = forms::to_plain(self.key, value) else { return true };
+
+            let (path, location) = self.locate(&fault.key);
+            if !self.is_caused_by_repair(&location) {
+                self.mistakes.push(Mistake::new(location.line, without_indices(path), fault.why));
+            }
+            if !self.repair_at(location) {
+                break;
+            }
+        }
+        false
+    }
+
+    /// Returns a fault's path and location. A value that a rule has inherited is blamed on the site.
+    fn locate<'p>(&self, path: &'p str) -> (&'p str, Location<'p>) {
+        let location = self.table.locate(path);
+        if matches!(&location.steps[..], [Step::Key(key), Step::Index(_)] if key == RULE) {
+            let in_site = self.table.locate(location.missing);
+            if !in_site.steps.is_empty() {
+                return (location.missing, in_site);
+            }
+        }
+        (path, location)
+    }
+
+    fn is_caused_by_repair(&self, location: &Location<'_>) -> bool {
+        let steps = &location.steps;
+        match location.missing {
+            "" => self.removed.iter().any(|path| path.len() > steps.len() && path.starts_with(steps)),
+            "to" => {
+                ["to", "redirect", RULE].iter().any(|key| self.was_removed(steps, key) || self.was_removed(&[], key))
+            }
+            key => self.was_removed(steps, key),
+        }
+    }
+
+    fn was_removed(&self, parent: &[Step], key: &str) -> bool {
+        self.removed.iter().any(|path| matches!(path.strip_prefix(parent), Some([Step::Key(last)]) if last == key))
+    }
+
+    /// Returns whether anything could be changed.
+    fn repair_at(&mut self, location: Location<'_>) -> bool {
+        if let Some(value) = stand_in(location.missing)
+            && let Some(parent) = self.table.descend(&location.steps)
+            && parent.as_table().is_some()
+        {
+            parent.insert(location.missing, Node::new(location.line, value));
+            return true;
+        }
+
+        // The next item of a list moves into the gap, and must not be taken for one that was repaired.
+        self.removed.retain(|path| !path.starts_with(&location.steps));
+        let is_removed = self.table.remove(&location.steps).is_some();
+        let has_lost_last_rule = self.table.get(RULE).and_then(Node::as_list).is_some_and(<[Node]>::is_empty);
+        self.removed.push(location.steps);
+        is_removed && !has_lost_last_rule
+    }
+}
+
+/// Returns a valid value for a required key.
+fn stand_in(key: &str) -> Option<Value> {
+    match key {
+        "to" | "hosts" | "via" => Some("any".into()),
+        "address" => Some("192.0.2.1".into()),
+        "prefix" => Some("192.0.2.0/24".into()),
+        _ => None,
+    }
+}
+
+/// Leaves out positions in lists, which removals have shifted.
+fn without_indices(path: &str) -> String {
+    path.split('[').map(|part| part.split_once(']').map_or(part, |(_, rest)| rest)).collect()
+}
