@@ -8,19 +8,18 @@
 
 mod args;
 mod command;
+mod difference;
 mod output;
 mod pcapng;
 mod table;
 mod terminal;
 mod units;
 
-use std::io::{self, Write};
 use std::process::ExitCode;
 
-use overlay_control::api::ApiError;
-use overlay_control::codes::{Code, exit};
+use overlay_control::codes::exit;
 
-use crate::output::{Failure, Output};
+use crate::output::Output;
 
 fn main() -> ExitCode {
     let words: Vec<_> = std::env::args_os().collect();
@@ -32,47 +31,14 @@ fn main() -> ExitCode {
             let _ = error.print();
             return ExitCode::from(exit::OK);
         }
-        Err(error) => return fail(&args::usage_error(&error, &words), json_wanted),
+        Err(error) => {
+            let error = args::usage_error(&error, &words);
+            output::print_error_text(&if json_wanted { output::error_json(&error) } else { error.to_string() });
+            return ExitCode::from(error.exit());
+        }
     };
-    let mut output = Output::new(&args.global);
-    let json = args.global.json;
-    let ended = command::run(args, &mut output).and_then(|code| output.flush().map(|()| code));
-    match ended {
-        Ok(code) => ExitCode::from(code),
-        // The reader closed the pipe.
-        Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::from(exit::OK),
-        Err(Failure::Output(error)) => {
-            let error = ApiError::new(
-                Code::Io,
-                "cannot write the output",
-                error.to_string(),
-                "check where standard output goes",
-            );
-            fail(&error, json)
-        }
-        Err(Failure::Api(error)) => {
-            // Keep earlier output ahead of the error message.
-            let _ = output.flush();
-            fail(&error, json)
-        }
-        Err(Failure::Problems(problems)) => {
-            let _ = output.flush();
-            // One line per problem, or a single JSON object with all of them.
-            let text = if json {
-                let list: Vec<_> = problems.0.iter().map(output::problem_json).collect();
-                serde_json::json!({ "code": Code::Config.name(), "problems": list }).to_string()
-            } else {
-                output::printable_lines(&problems.to_string())
-            };
-            let _ = writeln!(io::stderr(), "{text}");
-            ExitCode::from(Code::Config.exit())
-        }
-    }
-}
 
-fn fail(error: &ApiError, json: bool) -> ExitCode {
-    let text = if json { output::error_json(error) } else { output::printable_lines(&error.to_string()) };
-    // If standard error is closed, there is nowhere left to report to.
-    let _ = writeln!(io::stderr(), "{text}");
-    ExitCode::from(error.exit())
+    let mut output = Output::new(&args.global);
+    let ended = command::run(args, &mut output).and_then(|code| output.flush().map(|()| code));
+    ExitCode::from(ended.unwrap_or_else(|failure| failure.report(&mut output)))
 }

@@ -1,10 +1,12 @@
 //! Command output: text for people, JSON for programs, and failures.
 
-use std::io::{self, BufWriter, Stdout, Write};
+use std::io::{self, BufWriter, Write};
 
 use overlay_config::{Problem, Problems};
 use overlay_control::ControlError;
 use overlay_control::api::ApiError;
+use overlay_control::codes::{Code, exit};
+use overlay_routes::file::steers_terminal;
 use serde::Serialize;
 
 use crate::args::Global;
@@ -20,6 +22,42 @@ pub(crate) enum Failure {
     Problems(Problems),
     /// Standard output failed.
     Output(io::Error),
+}
+
+impl Failure {
+    /// Prints it on standard error, and returns the exit code.
+    pub(crate) fn report(self, output: &mut Output) -> u8 {
+        // Keep earlier output ahead of the error message.
+        let _ = output.flush();
+        output.discard();
+
+        let error = match self {
+            // The reader closed the pipe.
+            Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => return exit::OK,
+            Self::Output(error) => ApiError::new(
+                Code::Io,
+                "cannot write the output",
+                error.to_string(),
+                "check where standard output goes",
+            ),
+            Self::Api(error) => error,
+            Self::Problems(problems) => return report_problems(output, &problems),
+        };
+
+        print_error_text(&if output.json { error_json(&error) } else { error.to_string() });
+        error.exit()
+    }
+}
+
+/// Prints one line for each problem, or a single JSON object with all of them.
+fn report_problems(output: &Output, problems: &Problems) -> u8 {
+    if output.json {
+        let list: Vec<_> = problems.0.iter().map(problem_json).collect();
+        print_error_object(&serde_json::json!({ "code": Code::Config.name(), "problems": list }));
+    } else {
+        print_error_text(&problems.to_string());
+    }
+    Code::Config.exit()
 }
 
 impl From<io::Error> for Failure {
@@ -54,7 +92,7 @@ pub(crate) struct Output {
     pub(crate) json: bool,
     pub(crate) quiet: bool,
     terminal: Terminal,
-    out: BufWriter<Stdout>,
+    out: BufWriter<Box<dyn Write + Send + Sync>>,
 }
 
 impl Output {
@@ -63,12 +101,17 @@ impl Output {
             json: global.json,
             quiet: global.quiet,
             terminal: Terminal::of_stdout(),
-            out: BufWriter::new(io::stdout()),
+            out: BufWriter::new(Box::new(io::stdout())),
         }
     }
 
     pub(crate) fn flush(&mut self) -> Result<(), Failure> {
         Ok(self.out.flush()?)
+    }
+
+    /// Drops all further output, so that a failure which was dealt with does not occur again.
+    pub(crate) fn discard(&mut self) {
+        *self.out.get_mut() = Box::new(io::sink());
     }
 
     /// Prints one line.
@@ -131,9 +174,13 @@ impl Output {
     /// Prints a warning on standard error for a command that succeeded, unless quiet or JSON.
     pub(crate) fn remark(&self, text: &str) {
         if !self.quiet && !self.json {
-            // If standard error is closed, there is nowhere left to report to.
-            let _ = writeln!(io::stderr(), "note: {}", printable(text));
+            self.warn(text);
         }
+    }
+
+    /// Prints such a warning even if quiet.
+    pub(crate) fn warn(&self, text: &str) {
+        print_error_line(&format!("note: {text}"));
     }
 
     /// Prints a table, or `empty` when it has no rows.
@@ -160,19 +207,28 @@ impl Output {
     }
 }
 
+/// Prints one line on standard error.
+pub(crate) fn print_error_line(text: &str) {
+    print_error_text(&printable(text));
+}
+
+/// Prints an object as one line of JSON on standard error.
+pub(crate) fn print_error_object(object: &serde_json::Value) {
+    print_error_text(&printable_json(&object.to_string()));
+}
+
+/// Prints text with its own line breaks on standard error.
+pub(crate) fn print_error_text(text: &str) {
+    // If standard error is closed, there is nowhere left to report to.
+    let _ = writeln!(io::stderr(), "{}", printable_lines(text));
+}
+
 fn with_schema(name: &str, value: &impl Serialize) -> Result<serde_json::Value, Failure> {
     let mut value = serde_json::to_value(value).map_err(io::Error::from)?;
     if let Some(object) = value.as_object_mut() {
         object.insert("schema".to_owned(), format!("overlay.{name}/v1").into());
     }
     Ok(value)
-}
-
-/// Whether a character is a control character, a line or paragraph separator, or changes the direction of text (the
-/// property `Bidi_Control` of Unicode).
-fn steers_terminal(c: char) -> bool {
-    c.is_control()
-        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Sanitises one line. Names come from other hosts and must not be able to control the terminal.
