@@ -1,26 +1,50 @@
 //! Limits concurrent connections, in total and per user. Read-only users must leave slots for those who may make
-//! changes, since without a slot no container can be attached and nothing can be repaired.
+//! changes, since without a slot no container can be attached and nothing can be repaired. For the same reason, only a part
+//! of the connections may wait to change definitions.
+
+use std::time::Duration;
 
 use overlay_control::api::ApiError;
 use overlay_control::codes::Code;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::timeout;
 
 use super::access::Right;
 use crate::net::quota::{Exceeded, Quota, Slot};
 
-/// Concurrent connections. Further callers get an error.
-const ALL: usize = 64;
+/// Concurrent connections, apart from those of the proxies. A script's 200 commands leave room for the plugins.
+pub(super) const ALL: usize = 256;
 /// Concurrent connections of all read-only users together.
 const READ_ONLY: usize = 48;
 /// Concurrent connections of one read-only user.
 const OF_ONE: usize = 24;
 /// Concurrent connections of each proxy. It has two or three, and so has each process that it has replaced and that still finishes requests.
 const PROXY: usize = 12;
+/// Concurrent changes of definitions, whether they run or wait.
+const WRITERS: usize = 64;
+/// The changes that run. They still take turns with those of other hosts, and must be so few that all meet their deadline.
+const RUNNING_WRITERS: usize = 8;
+/// The longest that another change waits to become one of them.
+const WRITER_WAIT: Duration = Duration::from_secs(20);
+/// Concurrent requests above 1 MiB, from read-only users and again from the others. Each user has one at a time.
+const LARGE_REQUESTS: usize = 2;
 
 /// The quotas of connections, by user id.
+#[derive(Debug)]
 pub(super) struct ConnectionLimits {
     all: Quota<u32>,
     read_only: Quota<u32>,
     proxy: Quota<u32>,
+    writers: Quota<u32>,
+    running_writers: Semaphore,
+    large_requests: Quota<u32>,
+    large_read_only_requests: Quota<u32>,
+}
+
+/// The permission to run one change of definitions.
+pub(super) struct WriterPermit<'a> {
+    _slot: Slot<u32>,
+    _running: SemaphorePermit<'a>,
 }
 
 /// A connection's slot in each quota that applies to its user.
@@ -32,24 +56,48 @@ impl ConnectionLimits {
             all: Quota::new(ALL, ALL),
             read_only: Quota::new(READ_ONLY, OF_ONE),
             proxy: Quota::new(2 * PROXY, PROXY),
+            writers: Quota::new(WRITERS, WRITERS),
+            running_writers: Semaphore::new(RUNNING_WRITERS),
+            large_requests: Quota::new(LARGE_REQUESTS, 1),
+            large_read_only_requests: Quota::new(LARGE_REQUESTS, 1),
         }
     }
 
     /// Takes a slot for a user, or returns the refusal to send.
     pub(super) fn take(&self, uid: u32, right: Right) -> Result<ConnectionSlot, ApiError> {
-        let slot = self.all.take(uid).ok_or_else(|| busy(ALL, "that is as many as the daemon allows"))?;
         if matches!(right, Right::Proxy | Right::Mesh) {
-            return Ok((
-                slot,
-                Some(self.proxy.take(uid).ok_or_else(|| busy(PROXY, "that is as many as the proxy may have"))?),
-            ));
+            let slot = self.proxy.take(uid).ok_or_else(|| busy(PROXY, "that is as many as the proxy may have"))?;
+            return Ok((slot, None));
         }
+
+        let slot = self.all.take(uid).ok_or_else(|| busy(ALL, "that is as many as the daemon allows"))?;
         match (right < Right::Change).then(|| self.read_only.take_units(uid, 1)).transpose() {
             Ok(read_only) => Ok((slot, read_only)),
             Err(Exceeded::Total) => Err(busy(READ_ONLY, "that is as many as users who may only look have together")),
             Err(Exceeded::PerClient) => Err(busy(OF_ONE, "that is as many as one user who may only look has")),
         }
     }
+
+    /// Waits until a change of definitions may run, or returns the refusal to send.
+    pub(super) async fn admit_writer(&self, uid: u32) -> Result<WriterPermit<'_>, ApiError> {
+        let slot = self.writers.take(uid).ok_or_else(too_many_writers)?;
+        match timeout(WRITER_WAIT, self.running_writers.acquire()).await {
+            Ok(Ok(running)) => Ok(WriterPermit { _slot: slot, _running: running }),
+            _ => Err(too_many_writers()),
+        }
+    }
+
+    /// Takes a slot for a request above 1 MiB, or returns the refusal to send.
+    pub(super) fn admit_large_request(&self, uid: u32, right: Right) -> Result<Slot<u32>, ApiError> {
+        let quota = if right == Right::Change { &self.large_requests } else { &self.large_read_only_requests };
+        quota.take(uid).ok_or_else(|| {
+            ApiError::new(Code::Busy, "the request was not read", "another large request is running", "try again")
+        })
+    }
+}
+
+pub(super) fn too_many_writers() -> ApiError {
+    ApiError::new(Code::Busy, "nothing was changed", "too many other changes are waiting", "try again")
 }
 
 fn busy(count: usize, why: &str) -> ApiError {
@@ -68,10 +116,42 @@ mod tests {
         let held: Vec<Vec<ConnectionSlot>> = (1000..1010).map(|uid| fill(uid, Right::Read)).collect();
         assert_eq!(held.iter().map(Vec::len).collect::<Vec<_>>(), [24, 24, 0, 0, 0, 0, 0, 0, 0, 0]);
         let root = fill(0, Right::Change);
-        assert_eq!(root.len(), 16);
+        assert_eq!(root.len(), ALL - READ_ONLY);
+        assert_eq!(fill(900, Right::Proxy).len(), PROXY);
         assert_eq!(limits.take(0, Right::Change).expect_err("full").code, "BUSY");
         drop((held, root));
         assert!(limits.all.is_unused() && limits.read_only.is_unused());
         assert_eq!(fill(0, Right::Change).len(), ALL);
+    }
+
+    #[tokio::test]
+    async fn few_writers_run_more_wait_and_the_rest_are_refused() {
+        let limits = ConnectionLimits::new();
+        let mut running = Vec::new();
+        let mut waiting = Vec::new();
+        for _ in 0..WRITERS {
+            let mut admission = Box::pin(limits.admit_writer(0));
+            match timeout(Duration::ZERO, &mut admission).await {
+                Ok(permit) => running.push(permit.expect("admitted")),
+                Err(_) => waiting.push(admission),
+            }
+        }
+        assert_eq!(running.len(), RUNNING_WRITERS);
+        assert!(matches!(timeout(Duration::ZERO, limits.admit_writer(0)).await, Ok(Err(_))));
+
+        running.clear();
+        for admission in waiting {
+            assert!(admission.await.is_ok());
+        }
+        assert!(limits.writers.is_unused());
+    }
+
+    #[test]
+    fn large_requests_of_read_only_users_are_bounded_and_keep_no_administrator_out() {
+        let limits = ConnectionLimits::new();
+        let held = [1000, 1000, 1001, 1002].map(|uid| limits.admit_large_request(uid, Right::Read));
+
+        assert_eq!(held.each_ref().map(Result::is_ok), [true, false, true, false]);
+        assert!(limits.admit_large_request(0, Right::Change).is_ok());
     }
 }

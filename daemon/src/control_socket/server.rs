@@ -13,8 +13,8 @@ use overlay_control::api::{
 };
 use overlay_control::codes::Code;
 use overlay_control::frame::{
-    self, FrameError, HEADER_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame,
-    RequestFrame,
+    self, FrameError, HEADER_BYTES, MAX_DEFINITION_REQUEST_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION,
+    Reply, ReplyFrame,
 };
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -23,8 +23,9 @@ use tokio::sync::{broadcast, watch};
 use tokio::time::timeout;
 
 use super::access::{Access, Caller, Right};
-use super::limits::ConnectionLimits;
+use super::limits::{ConnectionLimits, too_many_writers};
 use super::socket_file::{self, BindError};
+use crate::net::quota::Slot;
 use crate::process::descriptors::{Descriptors, Lifetime};
 use crate::process::halt::{Halt, halted};
 
@@ -74,6 +75,7 @@ pub(crate) trait Batches: Send {
 pub(crate) struct Server {
     listener: UnixListener,
     access: Access,
+    limits: ConnectionLimits,
     /// Connections that were between two requests at a gentle halt. The next backend serves them, in this process or in a successor.
     pub(crate) idle: Mutex<Vec<OwnedFd>>,
     /// The number of requests that are being answered.
@@ -89,7 +91,13 @@ impl Server {
         let listener = descriptors.listen_at(path, Lifetime::Daemon, || socket_file::bind(path, &access))?;
         let listener =
             UnixListener::from_std(listener).map_err(|error| BindError::Io { path: path.to_owned(), error })?;
-        Ok(Self { listener, access, idle: Mutex::default(), running: watch::Sender::new(0) })
+        Ok(Self {
+            listener,
+            access,
+            limits: ConnectionLimits::new(),
+            idle: Mutex::default(),
+            running: watch::Sender::new(0),
+        })
     }
 
     /// Waits for a moment without requests. One may depend on another, as a new pod's does on the agent's tables.
@@ -109,7 +117,6 @@ impl Server {
     pub(crate) async fn run<B: Backend>(self: Arc<Self>, backend: Arc<B>, halt: watch::Receiver<Halt>) {
         // Clients are told the process that last called `listen`, and the plugins look whether that is busy. It may be a predecessor.
         let _ = socket2::SockRef::from(&self.listener).listen(i32::MAX);
-        let limits = ConnectionLimits::new();
         let mut connections = tokio::task::JoinSet::new();
         let how = loop {
             let accepted = tokio::select! {
@@ -132,7 +139,7 @@ impl Server {
                 if right == Right::None {
                     return Err(forbidden("open to root and the groups overlay and overlay-admin"));
                 }
-                Ok((caller, right, limits.take(caller.uid, right)?))
+                Ok((caller, right, self.limits.take(caller.uid, right)?))
             });
             let (caller, right, slot) = match entered {
                 Ok(Ok(entered)) => entered,
@@ -198,8 +205,9 @@ async fn serve<B: Backend>(
                 Ok(have) => have?,
             },
         };
-        let request = match receive(&mut stream, header, have).await {
-            Ok(request) => request,
+        let (request, _large_slot) = match receive(&mut stream, &header[..have], &server.limits, caller, right).await {
+            Ok(Received::Request(request, slot)) => (*request, slot),
+            Ok(Received::NoRoom(refusal)) => return send(&mut stream, Reply::Error(refusal)).await,
             Err(error) => {
                 // The stream cannot be trusted to be at a frame boundary any more: say why, then close.
                 if let Some(answer) = explain(&error) {
@@ -247,36 +255,61 @@ async fn serve<B: Backend>(
                 captured = capture(&mut stream, batches) => captured,
             };
         }
-        let deadline = match &request {
-            Request::Doctor { .. } => DOCTOR_DEADLINE,
-            Request::Membership(request) if request.is_slow() => DOCTOR_DEADLINE,
-            Request::EndpointPrepare(_) => CHANGE_DEADLINE + MAX_POD_WAIT,
-            _ if request.is_change() => CHANGE_DEADLINE,
-            Request::EndpointList
-            | Request::AddressList
-            | Request::Engine(_)
-            | Request::Dns(_)
-            | Request::Nat(_)
-            | Request::Site(_)
-            | Request::Network(_)
-            | Request::Definition(_)
-            | Request::Limit(_) => CHANGE_DEADLINE,
-            _ => REQUEST_DEADLINE,
-        };
+
+        let mut permit = None;
+        if request.writes_definitions() {
+            let admission = tokio::select! {
+                biased;
+                admission = server.limits.admit_writer(caller.uid) => admission,
+                _ = halted(halt) => Err(too_many_writers()),
+            };
+            match admission {
+                Ok(granted) => permit = Some(granted),
+                Err(refusal) => return send(&mut stream, Reply::Error(refusal)).await,
+            }
+        }
+
         let running = Running::count(&server.running);
-        let outcome = timeout(deadline, backend.handle(caller, request)).await;
+        let reply = answer_in_time(backend, caller, request).await;
         drop(running);
-        let reply = match outcome {
-            Ok(Ok(response)) => Reply::Ok(Box::new(response)),
-            Ok(Err(error)) => Reply::Error(error),
-            Err(_) => Reply::Error(ApiError::new(
-                Code::Timeout,
-                format!("no answer within {} s", deadline.as_secs()),
-                "the daemon is busy with something that takes longer",
-                "try again; if it stays, read the daemon's journal",
-            )),
-        };
+        drop(permit);
         send(&mut stream, reply).await?;
+    }
+}
+
+async fn answer_in_time(backend: &impl Backend, caller: Caller, request: Request) -> Reply {
+    let deadline = deadline_of(&request);
+    let caveat = if request.writes_definitions() { "; the change may have been made" } else { "" };
+
+    match timeout(deadline, backend.handle(caller, request)).await {
+        Ok(Ok(response)) => Reply::Ok(Box::new(response)),
+        Ok(Err(error)) => Reply::Error(error),
+        Err(_) => Reply::Error(ApiError::new(
+            Code::Timeout,
+            format!("no answer within {} s{caveat}", deadline.as_secs()),
+            "the daemon is busy with something that takes longer",
+            "try again; if it stays, read the daemon's journal",
+        )),
+    }
+}
+
+fn deadline_of(request: &Request) -> Duration {
+    match request {
+        _ if request.writes_definitions() => CHANGE_DEADLINE,
+        Request::Doctor { .. } => DOCTOR_DEADLINE,
+        Request::Membership(request) if request.is_slow() => DOCTOR_DEADLINE,
+        Request::EndpointPrepare(_) => CHANGE_DEADLINE + MAX_POD_WAIT,
+        _ if request.is_change() => CHANGE_DEADLINE,
+        Request::EndpointList
+        | Request::AddressList
+        | Request::Engine(_)
+        | Request::Dns(_)
+        | Request::Nat(_)
+        | Request::Site(_)
+        | Request::Network(_)
+        | Request::Definition(_)
+        | Request::Limit(_) => CHANGE_DEADLINE,
+        _ => REQUEST_DEADLINE,
     }
 }
 
@@ -321,18 +354,43 @@ async fn capture(stream: &mut UnixStream, mut batches: impl Batches) -> Result<(
     }
 }
 
-/// Receives the rest of a request whose first `have` bytes are in `header`.
-async fn receive(stream: &mut UnixStream, mut header: [u8; HEADER_BYTES], have: usize) -> Result<Request, FrameError> {
+/// The result of reading a frame.
+enum Received {
+    /// A request. A large one keeps its slot until it has been answered.
+    Request(Box<Request>, Option<Slot<u32>>),
+    /// The refusal of a large request whose body was not read.
+    NoRoom(ApiError),
+}
+
+/// Receives the rest of a request whose header has `begun`.
+async fn receive(
+    stream: &mut UnixStream,
+    begun: &[u8],
+    limits: &ConnectionLimits,
+    caller: Caller,
+    right: Right,
+) -> Result<Received, FrameError> {
     let rest = async {
-        stream.read_exact(&mut header[have..]).await.map_err(truncated)?;
-        let length = frame::body_len(header, MAX_REQUEST_BYTES)?;
+        let mut header = [0; HEADER_BYTES];
+        begun.chain(&mut *stream).read_exact(&mut header).await.map_err(truncated)?;
+        let max_bytes = if right >= Right::Read { MAX_DEFINITION_REQUEST_BYTES } else { MAX_REQUEST_BYTES };
+        let length = frame::body_len(header, max_bytes)?;
+
+        let mut slot = None;
+        if length > MAX_REQUEST_BYTES {
+            match limits.admit_large_request(caller.uid, right) {
+                Ok(granted) => slot = Some(granted),
+                Err(refusal) => return Ok(Received::NoRoom(refusal)),
+            }
+        }
+
         // The buffer grows as data arrives, so a header alone cannot force a large allocation.
         let mut body = Vec::new();
         (&mut *stream).take(length as u64).read_to_end(&mut body).await?;
         if body.len() < length {
             return Err(FrameError::Truncated);
         }
-        frame::decode::<RequestFrame>(&body).map(|frame| frame.request)
+        Ok(Received::Request(Box::new(frame::decode_request(&body)?), slot))
     };
     timeout(REQUEST_DEADLINE, rest).await.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
 }
@@ -365,7 +423,8 @@ fn frame_of(reply: Reply) -> Result<Vec<u8>, FrameError> {
 fn refuse_at_once(stream: &UnixStream, error: &ApiError) {
     if let Ok(frame) = frame_of(Reply::Error(error.clone())) {
         // A fresh socket's buffer holds this frame; if not, the caller sees the connection close.
-        let _ = stream.try_write(&frame);
+        // tokio would not write before it has seen that the socket is ready.
+        let _ = socket2::SockRef::from(stream).send(&frame);
     }
 }
 

@@ -5,8 +5,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream as StdStream;
 use std::sync::Arc;
 
-use overlay_control::api::{ApiError, CaptureRequest, Event, Request, Response, Severity};
+use overlay_control::api::{ApiError, CaptureRequest, DefinitionRequest, Event, Request, Response, Severity};
+use overlay_control::frame::MAX_REQUEST_BYTES;
 use overlay_control::{Client, Code, ControlError, Timestamp};
+use overlay_wire::definition::{Key, Kind};
 use tokio::sync::{broadcast, watch};
 
 use super::access::Right;
@@ -110,7 +112,7 @@ fn second_daemon_is_refused_and_left_over_socket_replaced() {
 #[test]
 fn surplus_connection_is_told_so() {
     with_server(own(), |path, _| {
-        let mut held: Vec<Client> = (0..64).map(|_| Client::connect(path).expect("connects")).collect();
+        let mut held: Vec<Client> = (0..super::limits::ALL).map(|_| Client::connect(path).expect("connects")).collect();
         for client in &mut held {
             client.call(Request::Version).expect("answered");
         }
@@ -124,7 +126,7 @@ fn oversized_unreadable_and_foreign_version_frames_are_explained() {
     with_server(own(), |path, _| {
         let frame = |body: &[u8]| [&u32::try_from(body.len()).expect("fits").to_be_bytes(), body].concat();
         for (bytes, code) in [
-            ((1u32 << 21).to_be_bytes().to_vec(), "BAD_FRAME"),
+            ((1u32 << 25).to_be_bytes().to_vec(), "BAD_FRAME"),
             (frame(b"{}"), "BAD_FRAME"),
             (frame(b"\xff\xff"), "BAD_FRAME"),
             (frame(br#"{"version":9,"request":"new"}"#), "VERSION_SKEW"),
@@ -211,4 +213,16 @@ fn each_proxy_may_ask_only_for_its_own_tables() {
     assert_eq!(may(Right::Proxy), [true, false, false, false]);
     assert_eq!(may(Right::Mesh), [false, true, false, false]);
     assert_eq!(may(Right::Read), [false, false, true, false]);
+}
+
+#[test]
+fn large_requests_about_definitions_are_answered_one_after_the_other() {
+    with_server(own(), |path, _| {
+        let key = Key::new(Kind::SITE, "x".repeat(MAX_REQUEST_BYTES));
+        let request = Request::Definition(DefinitionRequest::Read { only: Some(vec![key]) });
+
+        let mut client = Client::connect(path).expect("connects");
+        client.call(request.clone()).expect("answered");
+        client.call(request).expect("the slot is free again");
+    });
 }

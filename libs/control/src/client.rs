@@ -11,7 +11,8 @@ use std::time::Duration;
 use crate::api::{Answer, ApiError, Captured, Event, Request, Response, Row};
 use crate::codes::Code;
 use crate::frame::{
-    self, FrameError, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame, RequestFrame,
+    self, FrameError, MAX_DEFINITION_REQUEST_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply,
+    ReplyFrame, RequestFrame,
 };
 
 /// The default timeout of a call; the daemon's own deadline is 5 s.
@@ -100,7 +101,10 @@ impl ControlError {
             ),
             Self::TooLarge(bytes) => error(
                 Code::Invalid,
-                format!("it has {bytes} bytes, and the daemon takes at most {MAX_REQUEST_BYTES}"),
+                format!(
+                    "it has {bytes} bytes, and the daemon takes at most {MAX_REQUEST_BYTES}, \
+                     or {MAX_DEFINITION_REQUEST_BYTES} of definitions"
+                ),
                 "check that you gave the right file, or ask for less at once",
             ),
             Self::Frame(cause) => {
@@ -175,6 +179,12 @@ impl Client {
         Ok(client)
     }
 
+    /// Returns how long each read and write may take.
+    #[must_use]
+    pub fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
     /// Sets how long each read and write may take.
     ///
     /// # Errors
@@ -214,15 +224,20 @@ impl Client {
     }
 
     fn send(&mut self, request: Request) -> Result<(), ControlError> {
+        let max_bytes = match request {
+            Request::Definition(_) => MAX_DEFINITION_REQUEST_BYTES,
+            _ => MAX_REQUEST_BYTES,
+        };
+
         let frame = RequestFrame { version: PROTOCOL_VERSION, request };
-        match frame::write(&mut self.stream, &frame, MAX_REQUEST_BYTES) {
+        match frame::write(&mut self.stream, &frame, max_bytes) {
             Ok(()) => Ok(()),
             Err(FrameError::TooLarge(bytes)) => Err(ControlError::TooLarge(bytes)),
-            // The daemon may have said why before it closed.
-            Err(FrameError::Io(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
-                Err(self.receive().err().unwrap_or(ControlError::Closed))
-            }
-            Err(error) => Err(self.classify(error)),
+            Err(error) => match self.classify(error) {
+                // The daemon may have said why before it closed.
+                ControlError::Closed => Err(self.receive().err().unwrap_or(ControlError::Closed)),
+                error => Err(error),
+            },
         }
     }
 

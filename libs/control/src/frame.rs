@@ -1,5 +1,5 @@
 //! Frames: a big-endian 32-bit length, then that many bytes of JSON: at most 1 MiB in a request, and 32 MiB in a reply, which
-//! may list every instance of a large cluster.
+//! may list every instance of a large cluster. A request about definitions may have 16 MiB.
 //!
 //! Decoding is total: any bytes give a frame, the need for more bytes, or an error; memory is bound by what arrived.
 
@@ -8,12 +8,14 @@ use std::io::{self, Read, Write};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::api::{ApiError, Request, Response};
+use crate::api::{ApiError, DefinitionRequest, Request, Response};
 
 /// The version of the protocol this release speaks.
 pub const PROTOCOL_VERSION: u32 = 1;
 /// The largest body of a request, in bytes.
 pub const MAX_REQUEST_BYTES: usize = 1 << 20;
+/// The largest body of a [`DefinitionRequest`], in bytes. It has room for all definitions of a cluster.
+pub const MAX_DEFINITION_REQUEST_BYTES: usize = 16 << 20;
 /// The largest body of a reply, in bytes.
 pub const MAX_REPLY_BYTES: usize = 32 << 20;
 /// The size of the length in front of a body, in bytes.
@@ -109,6 +111,32 @@ pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, FrameError> {
         return Err(FrameError::Version { theirs });
     }
     Ok(serde_json::from_slice(body)?)
+}
+
+/// Parses the body of a request.
+///
+/// # Errors
+/// As [`decode`], and when it exceeds [`MAX_REQUEST_BYTES`] without being a [`DefinitionRequest`].
+pub fn decode_request(body: &[u8]) -> Result<Request, FrameError> {
+    #[derive(serde::Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    enum LargeRequest {
+        Definition(DefinitionRequest),
+    }
+    #[derive(serde::Deserialize)]
+    struct LargeFrame {
+        request: LargeRequest,
+    }
+
+    if body.len() <= MAX_REQUEST_BYTES {
+        return decode::<RequestFrame>(body).map(|frame| frame.request);
+    }
+
+    match decode(body) {
+        Ok(LargeFrame { request: LargeRequest::Definition(request) }) => Ok(request.into()),
+        Err(FrameError::Json(_)) => Err(FrameError::TooLarge(body.len())),
+        Err(error) => Err(error),
+    }
 }
 
 /// A body and the bytes behind its frame.
@@ -215,6 +243,15 @@ mod tests {
         assert!(matches!(read(&mut frame.as_slice(), MAX_REQUEST_BYTES), Err(FrameError::TooLarge(_))));
         let body = read(&mut frame.as_slice(), MAX_REPLY_BYTES).expect("a frame").expect("not the end");
         assert_eq!(serde_json::from_slice::<Vec<String>>(&body).expect("a list"), lines);
+    }
+
+    #[test]
+    fn large_request_is_taken_only_if_it_is_about_definitions() {
+        let padded = |request| [&frame(request)[HEADER_BYTES..], &vec![b' '; MAX_REQUEST_BYTES]].concat();
+        let request = Request::Definition(DefinitionRequest::Lost);
+
+        assert_eq!(decode_request(&padded(request.clone())).expect("a request"), request);
+        assert!(matches!(decode_request(&padded(Request::Status)), Err(FrameError::TooLarge(_))));
     }
 
     #[test]

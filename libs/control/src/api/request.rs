@@ -383,6 +383,22 @@ impl Row for Request {
     }
 }
 
+impl Request {
+    /// Whether it may change the cluster's definitions. Such requests wait for each other, also across hosts.
+    #[must_use]
+    pub fn writes_definitions(&self) -> bool {
+        match self {
+            // Plugins send these, which concern only this host's part in a network.
+            Self::Network(NetworkRequest::Create(_) | NetworkRequest::Remove { .. }) => false,
+            Self::Definition(_) | Self::ClusterPolicy(_) | Self::Edge(_) | Self::Network(_) => self.is_change(),
+            Self::Service(ServiceRequest::Define { .. } | ServiceRequest::Remove { .. })
+            | Self::Site(SiteRequest::Write { .. } | SiteRequest::Confirm | SiteRequest::Rollback)
+            | Self::Membership(MembershipRequest::RouteGrant { .. } | MembershipRequest::RouteRevoke { .. }) => true,
+            _ => false,
+        }
+    }
+}
+
 impl Response {
     /// The name of the variant, as in the JSON.
     #[must_use]
