@@ -1,6 +1,7 @@
 //! The command line as `clap` parses it.
 
 mod capture;
+mod changes;
 mod cluster_access;
 mod dns;
 mod edge;
@@ -32,6 +33,7 @@ pub(crate) use nat::{HostPort, Nat, Target};
 pub(crate) use plugin::{Cni, CniOptions, Docker, DockerParts, Plugin, Podman, PodmanOptions};
 
 pub(crate) use capture::{Capture, CaptureVerdictWord, Trace};
+pub(crate) use changes::{Changes, LostChoice};
 pub(crate) use cluster_access::{ClusterAccess, NodeChoice};
 pub(crate) use flow::{FlowWatch, VerdictWord};
 pub(crate) use kubernetes::{Kubernetes, KubernetesPolicy, PolicyTry, Removal};
@@ -151,6 +153,9 @@ pub(crate) enum Command {
     Tap(Tap),
     /// Rates, errors and waits of the sites on this host, and of each pair of client and service in the mesh.
     Top(Top),
+    /// Changes of the cluster's definitions that are on trial or were overwritten.
+    #[command(subcommand)]
+    Changes(Changes),
     /// Limits on rates.
     #[command(subcommand)]
     Limit(Limit),

@@ -2,6 +2,7 @@
 
 mod authority;
 mod capture;
+mod changes;
 mod cluster_policy;
 mod config;
 mod deferred;
@@ -30,6 +31,7 @@ mod plumbing;
 mod policy;
 mod proxy;
 mod report;
+mod retry;
 mod route;
 mod selftest;
 mod service;
@@ -83,7 +85,8 @@ impl Context<'_> {
 
     /// Sends a request to the daemon.
     pub(crate) fn call<C: Call>(&mut self, request: C) -> Result<C::Answer, Failure> {
-        Ok(self.client()?.call(request)?)
+        let response = retry::send(self, &request.into_request())?;
+        Ok(overlay_control::client::answer(response)?)
     }
 
     /// Requests a change and prints what changed.
@@ -162,6 +165,7 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
         Some(Command::Mesh(verb)) => mesh::run(context, verb),
         Some(Command::Tap(words)) => tap::run(context, &words),
         Some(Command::Top(words)) => top::run(context, &words),
+        Some(Command::Changes(verb)) => changes::run(context, verb),
         Some(Command::Limit(verb)) => limit::run(context, verb),
         Some(Command::Nat(verb)) => nat::run(context, verb),
         Some(Command::Network(verb)) => network::run(context, verb),

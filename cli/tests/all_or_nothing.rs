@@ -36,13 +36,14 @@ fn shown(before: Before) -> Answer {
     Ok(responses)
 }
 
-/// Runs the verb against a daemon that refuses the changes at the given positions. Returns the changes and the error.
+/// Runs the verb against an older daemon that refuses the changes at the given positions. Returns the changes and the error.
 fn run(verb: &str, before: Before, refusals: &'static [usize]) -> (Vec<String>, String) {
     let (sender, changes) = mpsc::channel();
     let count = std::cell::Cell::new(0_usize);
-    let daemon = Daemon::current(move |request| {
+    let daemon = Daemon::older(move |request| {
         let change = match request {
             Request::Service(ServiceRequest::Show { .. }) => return shown(before),
+            Request::Site(_) => return Ok(vec![Response::SiteDefinitions(Vec::new())]),
             Request::Service(ServiceRequest::Define { definition, .. }) => format!("ports {}", definition.ports.len()),
             Request::Service(ServiceRequest::Remove { .. }) => "remove".to_owned(),
             Request::Edge(EdgeRequest::Define { definition, .. }) => format!("public {}", definition.addresses()[0]),

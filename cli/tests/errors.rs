@@ -235,7 +235,7 @@ fn generated_key_has_mode_0600_and_the_public_half_that_is_printed() {
 
 #[test]
 fn setting_a_claimed_site_names_the_command_for_its_delegation() {
-    let daemon = Daemon::current(|request| {
+    let daemon = Daemon::older(|request| {
         if *request != Request::Site(SiteRequest::List) {
             return Ok(vec![Response::SiteDefinitions(Vec::new())]);
         }

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::sync::mpsc;
 
 use overlay_control::api::{
-    ApiError, MeshRequest, Request, Response, ServiceRequest, ServiceResponse, SiteDefinition, SiteRequest,
+    ApiError, MeshRequest, Request, Response, SaidBy, ServiceRequest, ServiceResponse, SiteDefinition, SiteRequest,
     TraceRequest,
 };
 use overlay_control::codes::Code;
@@ -60,6 +60,8 @@ fn answer(request: &Request) -> Answer {
             if let Some(Response::Service(answer)) = responses.first_mut()
                 && let ServiceResponse::Services(services) = &mut **answer
             {
+                services[0].public = None;
+                services[0].defined_by = Some(SaidBy { host: "h1".into(), at_ms: 1 });
                 services[0].vips = vec![[10, 96, 0, 7].into()];
                 services[0]
                     .instances
@@ -120,10 +122,11 @@ fn packets(TraceRequest { from, to, port, .. }: &TraceRequest) -> Answer {
     }}))
 }
 
-/// Runs a command, in which `FILE` stands for a file with this text. Returns the changes that it has asked for, and all its output.
+/// Runs a command against a daemon of 0.3.0. `FILE` stands for a file with this text.
+/// Returns the changes that it has asked for, and all its output.
 fn changes(command: &str, text: &str) -> (Vec<String>, String) {
     let (sender, changes) = mpsc::channel();
-    let daemon = Daemon::current(move |request| {
+    let daemon = Daemon::older(move |request| {
         let told = |change: String| sender.send(change).expect("the test listens");
         match request {
             Request::Site(SiteRequest::Write { changes, trial_ms }) => changes.iter().for_each(|it| {
@@ -199,8 +202,8 @@ fn services_show_their_part_in_the_mesh_and_do_without_on_an_older_daemon() {
     assert!(stdout(&daemon.ctl(&["service", "list"])).contains("MESH"));
     let status = stdout(&daemon.ctl(&["mesh", "status"]));
     assert!(status.contains("host: running") && status.contains("web, next"), "{status}");
-    let older = Daemon::current(|request| match request {
-        Request::Mesh(_) | Request::Site(_) => refused(Code::Invalid),
+    let older = Daemon::older(|request| match request {
+        Request::Mesh(_) | Request::Site(_) => refused(Code::BadFrame),
         _ => answer(request),
     });
     for words in [&["service", "list"][..], &["service", "show", "web"], &["service", "rm", "web"]] {

@@ -1,27 +1,33 @@
-//! Edits the definition of a site, a proxy, a delegation or the mesh with options, and sends it to the daemon.
+//! Changes definitions, and edits those of a site, a proxy, a delegation or the mesh with options.
+
+mod current;
+mod older_releases;
+mod update;
 
 use std::io::Read as _;
 use std::path::Path;
-use std::time::Duration;
 
-use overlay_control::api::{ApiError, Done, SiteDefinition, call};
+use overlay_control::api::{ApiError, Done, ServiceInfo, call};
 use overlay_control::codes::Code;
 use overlay_routes::site::{self, Table};
 use overlay_routes::{Invalid, file};
+use overlay_wire::definition::{Key, Kind};
 use overlay_wire::gossip::sites::Subject;
 use serde_json::Value;
 
+pub(super) use self::current::{Current, to_json};
+pub(super) use self::update::{Updated, update};
 use super::{Context, not_listed};
-use crate::args::{SettingWords, TrialWords};
+use crate::args::TrialWords;
 use crate::output::{Failure, Outcome};
 
 /// The largest file that is read.
 const MAX_FILE_BYTES: u64 = 8 << 20;
 
-/// A definition that is being edited.
+/// A definition with its keys.
 pub(super) struct Draft {
     subject: Subject,
-    pub(super) name: String,
+    name: String,
     pub(super) table: Table,
 }
 
@@ -33,14 +39,6 @@ pub(super) fn usage(subject: Subject, fault: Invalid) -> ApiError {
 }
 
 impl Draft {
-    pub(super) fn new(subject: Subject, name: &str) -> Result<Self, Failure> {
-        Ok(Self {
-            subject,
-            name: file::name(subject, name).map_err(|fault| usage(subject, fault))?,
-            table: Table::new(),
-        })
-    }
-
     /// The definition in force.
     pub(super) fn read(context: &mut Context<'_>, subject: Subject, name: &str) -> Result<Self, Failure> {
         Self::find(context, subject, name)?.ok_or_else(|| not_listed(subject.noun(), name))
@@ -48,53 +46,10 @@ impl Draft {
 
     /// The definition in force, if there is one.
     pub(super) fn find(context: &mut Context<'_>, subject: Subject, name: &str) -> Result<Option<Self>, Failure> {
-        let draft = Self::new(subject, name)?;
-        let found = context.call(call::site::Read { only: Some((subject, draft.name.clone())) })?;
+        let name = key(subject, name)?.name;
+        let found = context.call(call::site::Read { only: Some((subject, name.clone())) })?;
         let Some(text) = found.into_iter().find_map(|it| it.text) else { return Ok(None) };
-        Ok(Some(Self { table: site::table(&text).map_err(|fault| usage(subject, fault))?, ..draft }))
-    }
-
-    /// Sets a list, unless it is empty.
-    pub(super) fn set_list(&mut self, key: &str, values: &[impl ToString]) {
-        self.table
-            .extend((!values.is_empty()).then(|| (key.to_owned(), values.iter().map(ToString::to_string).collect())));
-    }
-
-    /// Applies the general options, and puts the result in force.
-    pub(super) fn write(mut self, context: &mut Context<'_>, words: &SettingWords, done: &str) -> Outcome {
-        self.edit("--set", &words.set, &words.unset)?;
-        write(context, vec![self.definition()], &words.trial, done)
-    }
-
-    /// Takes keys away, and then sets those that were given with `option`.
-    pub(super) fn edit(&mut self, option: &str, set: &[String], unset: &[String]) -> Result<(), ApiError> {
-        for key in unset {
-            if key == "hosts" && !matches!(self.subject, Subject::Service | Subject::Mesh) {
-                return Err(usage(
-                    self.subject,
-                    Invalid::new(key, "it cannot be taken away; name other hosts with --hosts"),
-                ));
-            }
-            let (parents, last) = key.rsplit_once('.').unwrap_or(("", key));
-            let mut parents = parents.split('.').filter(|parent| !parent.is_empty());
-            parents
-                .try_fold(&mut self.table, |table, parent| table.get_mut(parent)?.as_object_mut())
-                .map(|table| table.remove(last));
-        }
-        for setting in set {
-            merge(&mut self.table, parse_setting(self.subject, option, setting)?);
-        }
-        Ok(())
-    }
-
-    /// The definition as the daemon gets it.
-    pub(super) fn definition(&self) -> SiteDefinition {
-        SiteDefinition { subject: self.subject, name: self.name.clone(), text: Some(site::text(self.table.clone())) }
-    }
-
-    pub(super) fn remove(self, context: &mut Context<'_>, trial: &TrialWords) -> Outcome {
-        let done = format!("the {} {} is removed", self.subject.noun(), self.name);
-        write(context, vec![SiteDefinition { subject: self.subject, name: self.name, text: None }], trial, &done)
+        Ok(Some(Self { subject, name, table: site::table(&text).map_err(|fault| usage(subject, fault))? }))
     }
 
     /// The definition as TOML.
@@ -103,26 +58,98 @@ impl Draft {
     }
 }
 
+/// The options that set keys and take them away. Files that they name have been read.
+pub(super) struct Settings<'a> {
+    set: Vec<Table>,
+    unset: &'a [String],
+}
+
+impl<'a> Settings<'a> {
+    /// Parses them. `option` is the one that has given `set`.
+    pub(super) fn parse(subject: Subject, option: &str, set: &[String], unset: &'a [String]) -> Result<Self, ApiError> {
+        if unset.iter().any(|key| key == "hosts") && !matches!(subject, Subject::Service | Subject::Mesh) {
+            let why = "it cannot be taken away; name other hosts with --hosts";
+            return Err(usage(subject, Invalid::new("hosts", why)));
+        }
+
+        let set = set.iter().map(|setting| parse_setting(subject, option, setting)).collect::<Result<_, _>>()?;
+        Ok(Self { set, unset })
+    }
+
+    /// Takes keys away, then sets the others, and returns the definition's text.
+    pub(super) fn apply(&self, mut table: Table) -> String {
+        for key in self.unset {
+            let (parents, last) = key.rsplit_once('.').unwrap_or(("", key));
+            let mut parents = parents.split('.').filter(|parent| !parent.is_empty());
+            if let Some(parent) = parents.try_fold(&mut table, |table, parent| table.get_mut(parent)?.as_object_mut()) {
+                parent.remove(last);
+            }
+        }
+
+        for setting in &self.set {
+            merge(&mut table, setting.clone());
+        }
+        site::text(table)
+    }
+}
+
+/// The starting point of a command's edit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Start {
+    /// An empty definition, as with `add`.
+    Empty,
+    /// The definition in force, as with `set`.
+    InForce,
+}
+
+/// Returns the key for a name as the user has written it.
+pub(super) fn key(subject: Subject, name: &str) -> Result<Key, ApiError> {
+    let name = file::name(subject, name).map_err(|fault| usage(subject, fault))?;
+    Ok(Key::new(Kind::of_subject(subject).expect("only definitions have a valid name"), name))
+}
+
+/// Sets a list, unless it is empty.
+pub(super) fn set_list(table: &mut Table, key: &str, values: &[impl ToString]) {
+    if !values.is_empty() {
+        table.insert(key.to_owned(), values.iter().map(ToString::to_string).collect());
+    }
+}
+
+/// Gives one definition the text that `edit` returns, and prints the outcome. See [`update()`].
 pub(super) fn write(
     context: &mut Context<'_>,
-    changes: Vec<SiteDefinition>,
+    key: &Key,
     trial: &TrialWords,
     done: &str,
+    edit: impl Fn(&mut Context<'_>, &Current) -> Result<Option<String>, Failure>,
 ) -> Outcome {
-    let answer = send(context, changes, trial.confirm, done)?;
+    let updated = update(context, std::slice::from_ref(key), trial.confirm, |context, current| {
+        Ok(vec![current.change(key, edit(context, current)?)])
+    })?;
+    context.print_change(updated.into_done(done), done)
+}
+
+pub(super) fn remove(context: &mut Context<'_>, subject: Subject, name: &str, trial: &TrialWords) -> Outcome {
+    let key = key(subject, name)?;
+    let done = format!("the {} {} is removed", subject.noun(), key.name);
+    write(context, &key, trial, &done, |_, _| Ok(None))
+}
+
+/// Prints an answer whose notes follow the line of success instead of replacing it.
+pub(super) fn print_with_notes(context: &mut Context<'_>, mut answer: Done, done: &str) -> Outcome {
+    if answer.changed && !answer.notes.is_empty() {
+        answer.notes.insert(0, done.to_owned());
+    }
     context.print_change(answer, done)
 }
 
-/// Puts changes in force. If that changes anything, `done` is the first note of the answer.
-pub(super) fn send(
-    context: &mut Context<'_>,
-    changes: Vec<SiteDefinition>,
-    trial: Option<Duration>,
-    done: &str,
-) -> Result<Done, Failure> {
-    let trial_ms = trial.map(|time| time.as_millis() as u64);
-    let Done { changed, notes } = context.call(call::site::Write { changes, trial_ms })?;
-    Ok(Done { changed, notes: changed.then(|| done.to_owned()).into_iter().chain(notes).collect() })
+/// Returns a service if it has a definition or instances.
+pub(super) fn find_service(context: &mut Context<'_>, name: &str) -> Result<Option<ServiceInfo>, Failure> {
+    match context.call(call::service::Show { name: name.to_owned() }) {
+        Ok(known) => Ok(known.into_iter().next()),
+        Err(Failure::Api(error)) if error.code == Code::NotFound.name() => Ok(None),
+        Err(failure) => Err(failure),
+    }
 }
 
 /// Parses `KEY=VALUE`. A value that is no TOML is a text.

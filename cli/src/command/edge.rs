@@ -1,12 +1,14 @@
 //! `overlayctl edge` and `egress`, and the public addresses of `service`.
 
-use overlay_control::api::{ApiError, EdgeAddress, EdgePart, EdgeReport, EgressInfo, call};
+use overlay_control::api::{ApiError, Done, EdgeAddress, EdgePart, EdgeReport, EgressInfo, call};
 use overlay_control::codes::{Code, exit};
-use overlay_wire::edge::{self, EdgeDefinition, Exit, Public, Purpose, TrafficPolicy};
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::edge::{self, Exit, Public, Purpose, TrafficPolicy};
 
+use super::definition::{self, to_json};
 use super::{Context, endpoint, not_listed};
 use crate::args::{Edge, Egress, EgressWords, PublicWords};
-use crate::output::Outcome;
+use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
 
@@ -42,13 +44,12 @@ pub(super) fn egress(context: &mut Context<'_>, verb: Egress) -> Outcome {
         Egress::Add(words) => {
             let EgressWords { name, labels, addresses, via, to, except } = *words;
             let exit = Exit { addresses, gateways: via, to, except };
-            let definition = Box::new(EdgeDefinition::Egress(edge::Egress { labels: endpoint::labels(labels)?, exit }));
-            return context.change(call::edge::Define { name, definition }, "the rule is in force");
+            let rule = edge::Egress { labels: endpoint::labels(labels)?, exit };
+            // The daemon's first note names the gateway, which is the line of success.
+            let answer = write_rule(context, &name, Some(&rule))?;
+            return context.print_change(answer, "the rule is in force");
         }
-        Egress::Rm { name } => {
-            let done = format!("the egress rule {name} is removed");
-            return context.change(call::edge::Remove { purpose: Purpose::Egress, name }, &done);
-        }
+        Egress::Rm { name } => return remove_rule(context, &name),
         Egress::List => {
             let report = context.call(call::edge::List)?;
             if context.output.json {
@@ -85,15 +86,33 @@ pub(super) fn egress(context: &mut Context<'_>, verb: Egress) -> Outcome {
     Ok(exit::OK)
 }
 
+fn write_rule(context: &mut Context<'_>, name: &str, rule: Option<&edge::Egress>) -> Result<Done, Failure> {
+    let key = Key::new(Kind::EGRESS, name);
+    let updated = definition::update(context, std::slice::from_ref(&key), None, |_, current| {
+        Ok(vec![current.change(&key, rule.map(to_json))])
+    })?;
+    Ok(Done { changed: !updated.changed.is_empty(), notes: updated.notes })
+}
+
+fn remove_rule(context: &mut Context<'_>, name: &str) -> Outcome {
+    let answer = write_rule(context, name, None)?;
+    if !answer.changed {
+        let what = format!("there is no egress rule `{name}`");
+        let why = "no rule of this name was added with `egress add`; use kubectl to delete an EgressAddress";
+        return Err(ApiError::new(Code::NotFound, what, why, "see what there is with `overlayctl egress list`").into());
+    }
+
+    definition::print_with_notes(context, answer, &format!("the egress rule {name} is removed"))
+}
+
 impl PublicWords {
     /// Whether any of them is given.
     pub(super) fn are_given(&self) -> bool {
         self.no_public || !self.public.is_empty() || !self.public_hosts.is_empty() || self.public_traffic.is_some()
     }
 
-    /// The request that changes a service's public address from what it was; `None` if the address is to be removed.
-    pub(super) fn request(&self, name: &str, before: Option<Public>) -> Result<Option<call::edge::Define>, ApiError> {
-        let name = name.to_owned();
+    /// Applies them to a service's public address. Returns `None` if the address is to be removed.
+    pub(super) fn apply(&self, name: &str, before: Option<Public>) -> Result<Option<Public>, ApiError> {
         if self.no_public {
             return Ok(None);
         }
@@ -109,7 +128,7 @@ impl PublicWords {
             let why = format!("{name} has no public address");
             return Err(ApiError::new(Code::Usage, "nothing was changed", why, "give it one with --public ADDRESS"));
         }
-        Ok(Some(call::edge::Define { name, definition: Box::new(EdgeDefinition::Public(public)) }))
+        Ok(Some(public))
     }
 }
 

@@ -6,20 +6,20 @@ use std::path::Path;
 
 use overlay_control::ProblemCode;
 use overlay_control::api::{
-    ApiError, Done, MESH_NAME, MeshRun, MeshServiceInfo, MeshStatus, Request, ServiceInfo, SiteDefinition, SiteRequest,
-    call,
+    ApiError, DefinitionChange, MESH_NAME, MeshRun, MeshServiceInfo, MeshStatus, ServiceInfo, call,
 };
 use overlay_control::codes::{Code, exit};
 use overlay_routes::mesh::{self, ServiceRules};
 use overlay_routes::site::Table as Keys;
 use overlay_routes::{Invalid, file};
+use overlay_wire::definition::Key;
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::sites::Subject;
 use overlay_wire::service::{Definition, MESH_META};
 use serde_json::json;
 
 use super::Context;
-use super::definition::{self, Draft};
+use super::definition::{self, Current, Draft, Settings, Updated};
 use super::proxy::{self, Home, REUSE_PORTS};
 use crate::args::{HttpWords, Mesh};
 use crate::output::{Failure, Outcome};
@@ -30,10 +30,11 @@ pub(super) fn run(context: &mut Context<'_>, verb: Mesh) -> Outcome {
     match verb {
         Mesh::Status => status(context)?,
         Mesh::Set { set, unset, trial } => {
-            let known = Draft::find(context, Subject::Mesh, mesh::NAME)?;
-            let mut draft = known.map_or_else(|| Draft::new(Subject::Mesh, mesh::NAME), Ok)?;
-            draft.edit("--set", &set, &unset)?;
-            return definition::write(context, vec![draft.definition()], &trial, "the mesh's settings are in force");
+            let key = definition::key(Subject::Mesh, mesh::NAME)?;
+            let settings = Settings::parse(Subject::Mesh, "--set", &set, &unset)?;
+            return definition::write(context, &key, &trial, "the mesh's settings are in force", |_, current| {
+                Ok(Some(settings.apply(current.parse(&key)?.unwrap_or_default())))
+            });
         }
         Mesh::Attach { netns } => {
             proxy::attach(
@@ -146,62 +147,64 @@ pub(super) fn warnings_for_file(context: &mut Context<'_>, file: &file::Definiti
     Ok(all)
 }
 
-/// A checked change of a service's rules.
-pub(super) struct RulesChange<'a> {
+/// The options about a service's rules. Files that they name have been read.
+pub(super) struct RulesEdit<'a> {
+    key: Key,
     words: &'a HttpWords,
-    before: Option<String>,
-    after: SiteDefinition,
+    replacement: Option<Keys>,
+    settings: Settings<'a>,
 }
 
-impl<'a> RulesChange<'a> {
+impl<'a> RulesEdit<'a> {
+    pub(super) fn parse(name: &str, words: &'a HttpWords) -> Result<Self, ApiError> {
+        Ok(Self {
+            key: definition::key(Subject::Service, name)?,
+            words,
+            replacement: words.rules.as_deref().map(read_rules).transpose()?,
+            settings: Settings::parse(Subject::Service, "--http-set", &words.http_set, &words.http_unset)?,
+        })
+    }
+
     /// Applies the options to the rules in force, and checks the result.
-    pub(super) fn prepare(context: &mut Context<'_>, name: &str, words: &'a HttpWords) -> Result<Self, Failure> {
-        let known = Draft::find(context, Subject::Service, name)?;
-        let before = known.as_ref().and_then(|draft| draft.definition().text);
-        let mut draft = known.map_or_else(|| Draft::new(Subject::Service, name), Ok)?;
-        if let Some(path) = &words.rules {
-            draft.table = read_rules(path)?;
+    pub(super) fn change(&self, current: &Current) -> Result<Option<DefinitionChange>, ApiError> {
+        if current.text(&self.key).is_none() && !self.words.turns_on() {
+            return Ok(None);
         }
-        draft.edit("--http-set", &words.http_set, &words.http_unset)?;
-        let mut after = draft.definition();
-        after.text.take_if(|_| words.no_http || before.is_none() && !words.turns_on());
-        if let Some(text) = &after.text {
-            ServiceRules::parse(name, text).map_err(|fault| definition::usage(Subject::Service, fault))?;
+        if self.words.no_http {
+            return Ok(Some(current.change(&self.key, None)));
         }
-        Ok(Self { words, before, after })
-    }
 
-    pub(super) fn apply(&self, context: &mut Context<'_>) -> Result<Done, Failure> {
-        let name = &self.after.name;
-        let done = match (&self.before, &self.after.text) {
-            (None, None) => return Ok(Done { changed: false, notes: Vec::new() }),
-            (None, Some(_)) => format!("service {name} is in the mesh"),
-            (Some(_), Some(_)) => format!("the rules of service {name} are in force"),
-            (Some(_), None) => format!("the rules of service {name} are removed"),
+        let table = match &self.replacement {
+            Some(table) => table.clone(),
+            None => current.parse(&self.key)?.unwrap_or_default(),
         };
-        definition::send(context, vec![self.after.clone()], self.words.confirm, &done)
+        let text = self.settings.apply(table);
+        ServiceRules::parse(&self.key.name, &text).map_err(|fault| definition::usage(Subject::Service, fault))?;
+        Ok(Some(current.change(&self.key, Some(text))))
     }
 
-    /// The new rules; `None` if the service has none.
-    pub(super) fn text(&self) -> Option<&str> {
-        self.after.text.as_deref()
-    }
+    /// The line of success, if the rules have changed.
+    pub(super) fn done(&self, updated: &Updated) -> Option<String> {
+        if !updated.changed.contains(&self.key) {
+            return None;
+        }
 
-    /// The requests that take it back.
-    pub(super) fn undo(&self) -> Vec<Request> {
-        let changes = vec![SiteDefinition { text: self.before.clone(), ..self.after.clone() }];
-        let is_changed = self.before != self.after.text;
-        is_changed.then_some(Request::Site(SiteRequest::Write { changes, trial_ms: None })).into_iter().collect()
+        let name = &self.key.name;
+        Some(match updated.before.text(&self.key) {
+            None => format!("service {name} is in the mesh"),
+            Some(_) if self.words.no_http => format!("the rules of service {name} are removed"),
+            Some(_) => format!("the rules of service {name} are in force"),
+        })
     }
 
     /// The reason why the service is not where the options have asked for, if there is one.
-    pub(super) fn caveat(&self, service: Option<&ServiceInfo>) -> Option<String> {
-        let name = &self.after.name;
+    pub(super) fn caveat(&self, updated: &Updated, service: Option<&ServiceInfo>) -> Option<String> {
+        let name = &self.key.name;
         match service {
             Some(service) if self.words.no_http && is_labelled(service) => Some(format!(
                 "{name} stays in the mesh, because all its instances have the label overlay.service.http=true"
             )),
-            _ if self.after.text.is_none() => None,
+            _ if updated.requested_text(&self.key).is_none() => None,
             None => {
                 Some(format!("there is no service {name} yet; this counts from its first instance or `service add` on"))
             }

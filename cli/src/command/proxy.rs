@@ -5,11 +5,12 @@ use std::process::Command;
 use overlay_control::api::{ApiError, EndpointRequest, EndpointState, PROXY_NAME, ProxyInfo, call};
 use overlay_control::codes::{Code, exit};
 use overlay_plugins::attach::Namespace;
+use overlay_routes::site::Table as Keys;
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::sites::Subject;
 use serde_json::json;
 
-use super::definition::Draft;
+use super::definition::{self, Draft, Settings, Start};
 use super::{Context, endpoint, not_listed};
 use crate::args::{Proxy, ProxyWords};
 use crate::output::{Failure, Outcome};
@@ -32,12 +33,9 @@ pub(super) struct Home<'a> {
 
 pub(super) fn run(context: &mut Context<'_>, verb: Proxy) -> Outcome {
     match verb {
-        Proxy::Add(words) => return define(context, Draft::new(Subject::Proxy, &words.name)?, &words),
-        Proxy::Set(words) => {
-            let draft = Draft::read(context, Subject::Proxy, &words.name)?;
-            return define(context, draft, &words);
-        }
-        Proxy::Rm { name, trial } => return Draft::new(Subject::Proxy, &name)?.remove(context, &trial),
+        Proxy::Add(words) => return define(context, Start::Empty, &words),
+        Proxy::Set(words) => return define(context, Start::InForce, &words),
+        Proxy::Rm { name, trial } => return definition::remove(context, Subject::Proxy, &name, &trial),
         Proxy::List => {
             let proxies = context.call(call::site::List)?.proxies;
             if context.output.json {
@@ -85,14 +83,23 @@ pub(super) fn run(context: &mut Context<'_>, verb: Proxy) -> Outcome {
     Ok(exit::OK)
 }
 
-fn define(context: &mut Context<'_>, mut draft: Draft, words: &ProxyWords) -> Outcome {
-    draft.set_list("hosts", &words.hosts);
-    draft.set_list("public", &words.public);
-    if words.acme && !draft.table.get("acme").is_some_and(serde_json::Value::is_object) {
-        draft.table.insert("acme".to_owned(), json!({}));
-    }
-    let done = format!("the proxy {} is defined; `overlayctl proxy list` shows where it runs", draft.name);
-    draft.write(context, &words.settings, &done)
+fn define(context: &mut Context<'_>, start: Start, words: &ProxyWords) -> Outcome {
+    let key = definition::key(Subject::Proxy, &words.name)?;
+    let settings = Settings::parse(Subject::Proxy, "--set", &words.settings.set, &words.settings.unset)?;
+    let done = format!("the proxy {} is defined; `overlayctl proxy list` shows where it runs", key.name);
+
+    definition::write(context, &key, &words.settings.trial, &done, |_, current| {
+        let mut table = match start {
+            Start::Empty => Keys::new(),
+            Start::InForce => current.parse(&key)?.ok_or_else(|| not_listed("proxy", &words.name))?,
+        };
+        definition::set_list(&mut table, "hosts", &words.hosts);
+        definition::set_list(&mut table, "public", &words.public);
+        if words.acme && !table.get("acme").is_some_and(serde_json::Value::is_object) {
+            table.insert("acme".to_owned(), json!({}));
+        }
+        Ok(Some(settings.apply(table)))
+    })
 }
 
 fn table(proxies: &[ProxyInfo]) -> Table {

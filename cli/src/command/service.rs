@@ -1,18 +1,15 @@
 //! `overlayctl service`, `instance`, `check` and `lb`.
 
-use overlay_control::api::{
-    ApiError, Done, EdgeRequest, InstanceInfo, MeshServiceInfo, Request, ServiceInfo, ServiceRequest, SiteDefinition,
-    SiteRequest, call,
-};
+mod change;
+
+use overlay_control::api::{ApiError, InstanceInfo, MeshServiceInfo, ServiceInfo, call};
 use overlay_control::codes::{Code, exit};
-use overlay_wire::edge::{EdgeDefinition, Purpose};
-use overlay_wire::service::{CheckSpec, Definition, Probe, Registration, ServiceMode, ServicePort};
+use overlay_wire::service::{CheckSpec, Probe, Registration, ServicePort};
 use serde::Serialize;
 
-use super::definition::{self, Draft};
-use super::mesh::{self, RulesChange};
-use super::{Context, not_listed};
-use crate::args::{Check, Instance, InstanceWords, Lb, Service, ServiceWords};
+use super::definition::{Draft, Start};
+use super::{Context, mesh, not_listed};
+use crate::args::{Check, Instance, InstanceWords, Lb, Service};
 use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
@@ -43,15 +40,9 @@ impl<'a> Shown<'a> {
 
 pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
     match verb {
-        Service::Add(words) => change(context, &words, |context| define(context, &words, None).map(Some)),
-        Service::Set(words) => change(context, &words, |context| {
-            if words.mesh.are_given() && !words.are_about_definition() && !words.public.are_given() {
-                return Ok(None);
-            }
-            let known = context.call(call::service::Show { name: words.name.clone() })?;
-            define(context, &words, known.into_iter().next()).map(Some)
-        }),
-        Service::Rm { name } => remove(context, &name),
+        Service::Add(words) => change::define(context, Start::Empty, &words),
+        Service::Set(words) => change::define(context, Start::InForce, &words),
+        Service::Rm { name } => change::remove(context, &name),
         Service::List => {
             let (list, ports) = (context.call(call::service::List)?, mesh::ports(context));
             let list: Vec<Shown<'_>> = list.iter().map(|service| Shown::new(service, &ports, None)).collect();
@@ -94,158 +85,6 @@ pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
             Ok(exit::OK)
         }
     }
-}
-
-/// The result of changing a service's definition.
-struct Defined {
-    answer: Done,
-    /// The words for an answer without notes.
-    done: String,
-    definition: Definition,
-}
-
-/// Changes a service's rules for requests, and then lets `define` change the rest: both or neither.
-fn change(
-    context: &mut Context<'_>,
-    words: &ServiceWords,
-    define: impl FnOnce(&mut Context<'_>) -> Result<Option<Defined>, Failure>,
-) -> Outcome {
-    let name = &words.name;
-    if words.mesh.confirm.is_some() && (words.are_about_definition() || words.public.are_given()) {
-        let why = "--confirm takes back only the rules for requests";
-        return Err(ApiError::new(
-            Code::Usage,
-            "nothing was changed",
-            why,
-            "give the other options in a command of their own",
-        )
-        .into());
-    }
-    if !words.mesh.are_given() {
-        let Some(defined) = define(context)? else { return Ok(exit::OK) };
-        return print_defined(context, name, defined);
-    }
-
-    let rules = RulesChange::prepare(context, name, &words.mesh)?;
-    let mut answer = rules.apply(context)?;
-    let defined = define(context).map_err(|failure| context.roll_back("service", name, rules.undo(), failure))?;
-    let written = defined.as_ref().map(|defined| defined.definition.clone());
-    if let Some(Defined { answer: Done { changed: true, notes }, done, .. }) = defined {
-        answer.changed = true;
-        answer.notes.splice(..0, if notes.is_empty() { vec![done] } else { notes });
-    }
-    // A new definition takes a moment to show.
-    let service = find(context, name)?;
-    if let Some(caveat) = rules.caveat(service.as_ref()).filter(|_| service.is_some() || written.is_none()) {
-        context.output.remark(&caveat);
-        answer.notes.extend(context.output.json.then_some(caveat));
-    }
-
-    answer.notes.extend(mesh::warnings(name, rules.text(), service.as_ref(), written.as_ref()));
-    context.print_change(answer, "")
-}
-
-/// Prints a change that has left the rules for requests as they are.
-fn print_defined(context: &mut Context<'_>, name: &str, defined: Defined) -> Outcome {
-    let Defined { mut answer, done, definition } = defined;
-    let rules = mesh::rules(context, name).and_then(|draft| draft.definition().text);
-    // The change is in force, so a failed lookup must not fail the command.
-    let service = find(context, name).unwrap_or_default();
-
-    let warnings = mesh::warnings(name, rules.as_deref(), service.as_ref(), Some(&definition));
-    if answer.changed && answer.notes.is_empty() && !warnings.is_empty() {
-        answer.notes.push(done.clone());
-    }
-    answer.notes.extend(warnings);
-    context.print_change(answer, &done)
-}
-
-/// Removes a service's definition, and its rules for requests.
-fn remove(context: &mut Context<'_>, name: &str) -> Outcome {
-    let (request, done) = (call::service::Remove { name: name.to_owned() }, format!("service {name} is no more"));
-    let Some(rules) = mesh::rules(context, name) else { return context.change(request, &done) };
-    let (before, gone) = (rules.definition(), format!("the rules of service {name} are removed"));
-    let removal = SiteDefinition { text: None, ..before.clone() };
-    let mut answer = definition::send(context, vec![removal], None, &gone)?;
-    match context.call(request) {
-        Ok(_) => answer.notes.insert(0, done),
-        Err(Failure::Api(error)) if error.code == Code::NotFound.name() => {}
-        Err(failure) => {
-            let undo = SiteRequest::Write { changes: vec![before], trial_ms: None };
-            return Err(context.roll_back("service", name, vec![Request::Site(undo)], failure));
-        }
-    }
-    context.print_change(answer, &gone)
-}
-
-fn find(context: &mut Context<'_>, name: &str) -> Result<Option<ServiceInfo>, Failure> {
-    match context.call(call::service::Show { name: name.to_owned() }) {
-        Ok(known) => Ok(known.into_iter().next()),
-        Err(Failure::Api(error)) if error.code == Code::NotFound.name() => Ok(None),
-        Err(failure) => Err(failure),
-    }
-}
-
-/// Changes a service's definition and its public address.
-fn define(context: &mut Context<'_>, words: &ServiceWords, before: Option<ServiceInfo>) -> Result<Defined, Failure> {
-    let (before, public) = before.map_or((None, None), |service| (Some(service.definition), service.public));
-    let public = words.public.are_given().then(|| words.public.request(&words.name, public)).transpose()?;
-    let mut definition = before.clone().unwrap_or_default();
-    if !words.ports.is_empty() {
-        definition.ports.clone_from(&words.ports);
-    }
-    if words.headless {
-        (definition.mode, definition.vip) = (ServiceMode::Headless, Vec::new());
-    }
-    if !words.vip.is_empty() {
-        (definition.mode, definition.vip) = (ServiceMode::Vip, words.vip.clone());
-    }
-    definition.lb = words.lb.unwrap_or(definition.lb);
-    definition.affinity.timeout = words.affinity.unwrap_or(definition.affinity.timeout);
-    definition.locality.mode = words.locality.map_or(definition.locality.mode, Into::into);
-    definition.drain = words.drain.unwrap_or(definition.drain);
-    definition.on_fail = words.on_fail.map_or(definition.on_fail, Into::into);
-    definition.connect_retries = words.connect_retries.unwrap_or(definition.connect_retries);
-    let limits = &mut definition.limits;
-    limits.max_connections = words.max_connections.unwrap_or(limits.max_connections);
-    limits.connects_per_sec = words.connects_per_sec.unwrap_or(limits.connects_per_sec);
-    let name = &words.name;
-    let done = format!("service {name} is defined; `overlayctl service show {name}` shows its address");
-    let is_same = before.as_ref() == Some(&definition);
-    let define = call::service::Define { name: name.clone(), definition: Box::new(definition.clone()) };
-    let Some(public) = public else { return Ok(Defined { answer: context.call(define)?, done, definition }) };
-    let done = format!("service {name} has no public address any more");
-    let set_public = |context: &mut Context<'_>| match public {
-        Some(define) => context.call(define),
-        None => context.call(call::edge::Remove { purpose: Purpose::Public, name: name.clone() }),
-    };
-    // A service that has only instances stays undefined, so that it keeps following their ports.
-    if is_same {
-        return Ok(Defined { answer: set_public(context)?, done, definition });
-    }
-    let undo = requests_to_restore(context, name)?;
-    context.call(define)?;
-    let answer = set_public(context).map_err(|failure| context.roll_back("service", name, undo, failure))?;
-    Ok(Defined { answer, done, definition })
-}
-
-/// Returns the requests that bring a service back to its present state after a new definition.
-fn requests_to_restore(context: &mut Context<'_>, name: &str) -> Result<Vec<Request>, Failure> {
-    let present = find(context, name)?;
-    let name = name.to_owned();
-    let public = match present {
-        Some(ServiceInfo { defined_by: Some(_), definition, .. }) => {
-            return Ok(vec![Request::Service(ServiceRequest::Define { name, definition: Box::new(definition) })]);
-        }
-        undefined => undefined.and_then(|service| service.public),
-    };
-    let mut requests = vec![Request::Service(ServiceRequest::Remove { name: name.clone() })];
-    // Removing a service removes its public address too.
-    if let Some(public) = public {
-        let definition = Box::new(EdgeDefinition::Public(public));
-        requests.push(Request::Edge(EdgeRequest::Define { name, definition }));
-    }
-    Ok(requests)
 }
 
 fn table(services: &[Shown<'_>]) -> Table {

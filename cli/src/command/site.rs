@@ -2,44 +2,34 @@
 
 mod claimed;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
-use overlay_control::api::{ApiError, ProxyRun, SiteDefinition, SiteDetail, SiteList, call};
+use overlay_control::api::{ApiError, ProxyRun, SiteDetail, SiteList, call};
 use overlay_control::codes::{Code, exit};
 use overlay_routes::file::{self, Definitions};
 use overlay_routes::site::{self, Source, Table as Keys};
 use overlay_wire::gossip::sites::Subject;
 use serde_json::{Value, json};
 
-use super::definition::{self, Draft};
+use super::definition::{self, Settings, Start};
 use super::{Context, mesh, not_listed};
-use crate::args::{Site, SiteWords, TrialWords};
+use crate::args::{SettingWords, Site, SiteWords, TrialWords};
 use crate::output::{Failure, Outcome, Output};
 use crate::table::Table;
 use crate::units;
 
 pub(super) fn run(context: &mut Context<'_>, verb: Site) -> Outcome {
     match verb {
-        Site::Add(words) => define(context, Draft::new(Subject::Site, &words.name)?, &words),
-        Site::Set(words) => match Draft::find(context, Subject::Site, &words.name)? {
-            Some(draft) => define(context, draft, &words),
-            None => {
-                Err(claimed::refusal(context, &words)?.map_or_else(|| not_listed("site", &words.name), Failure::from))
-            }
-        },
-        Site::Rm { name, trial } => Draft::new(Subject::Site, &name)?.remove(context, &trial),
-        Site::Allow { name, hosts, settings } => {
-            let mut draft =
-                Draft::read(context, Subject::Delegation, &name).or_else(|_| Draft::new(Subject::Delegation, &name))?;
-            draft.set_list("hosts", &hosts);
-            let done = format!("labels on {} may claim {}", units::list(&hosts), draft.name);
-            draft.write(context, &settings, &done)
-        }
-        Site::Disallow { name, trial } => Draft::new(Subject::Delegation, &name)?.remove(context, &trial),
+        Site::Add(words) => define(context, Start::Empty, &words),
+        Site::Set(words) => define(context, Start::InForce, &words),
+        Site::Rm { name, trial } => definition::remove(context, Subject::Site, &name, &trial),
+        Site::Allow { name, hosts, settings } => allow(context, &name, &hosts, &settings),
+        Site::Disallow { name, trial } => definition::remove(context, Subject::Delegation, &name, &trial),
         Site::Apply { file, prune, trial } => {
             let wanted = read_file(&file)?;
             let pruned = if prune { kinds_to_prune(&wanted) } else { Vec::new() };
-            apply(context, wanted, &pruned, &trial)
+            apply(context, &wanted, &pruned, &trial)
         }
         Site::Check { file } => {
             let count = read_file(&file)?.len();
@@ -71,19 +61,36 @@ pub(super) fn run(context: &mut Context<'_>, verb: Site) -> Outcome {
     }
 }
 
-fn define(context: &mut Context<'_>, mut draft: Draft, words: &SiteWords) -> Outcome {
-    let weighted = |word: &String| {
-        let (service, weight) = word.split_once('=').unwrap_or((word, "1"));
-        (service.to_owned(), weight.parse::<u64>().map_or_else(|_| Value::from(weight), Value::from))
-    };
-    match &words.to[..] {
-        [] => None,
-        [one] if !one.contains('=') => draft.table.insert("to".to_owned(), one.as_str().into()),
-        several => draft.table.insert("to".to_owned(), several.iter().map(weighted).collect::<Keys>().into()),
-    };
-    draft.set_list("hosts", &words.hosts);
-    let name = draft.name.clone();
-    let code = draft.write(context, &words.settings, &format!("the site {name} is in force"))?;
+fn allow(context: &mut Context<'_>, name: &str, hosts: &[String], words: &SettingWords) -> Outcome {
+    let key = definition::key(Subject::Delegation, name)?;
+    let settings = Settings::parse(Subject::Delegation, "--set", &words.set, &words.unset)?;
+    let done = format!("labels on {} may claim {}", units::list(hosts), key.name);
+
+    definition::write(context, &key, &words.trial, &done, |_, current| {
+        let mut table = current.parse(&key)?.unwrap_or_default();
+        definition::set_list(&mut table, "hosts", hosts);
+        Ok(Some(settings.apply(table)))
+    })
+}
+
+fn define(context: &mut Context<'_>, start: Start, words: &SiteWords) -> Outcome {
+    let key = definition::key(Subject::Site, &words.name)?;
+    let settings = Settings::parse(Subject::Site, "--set", &words.settings.set, &words.settings.unset)?;
+    let name = &key.name;
+    let done = format!("the site {name} is in force");
+
+    let code = definition::write(context, &key, &words.settings.trial, &done, |context, current| {
+        let mut table = match start {
+            Start::Empty => Keys::new(),
+            Start::InForce => current.parse(&key)?.ok_or_else(|| undefined(context, words))?,
+        };
+        if let Some(targets) = targets(&words.to) {
+            table.insert("to".to_owned(), targets);
+        }
+        definition::set_list(&mut table, "hosts", &words.hosts);
+        Ok(Some(settings.apply(table)))
+    })?;
+
     if let Ok(SiteDetail { info, .. }) = context.call(call::site::Show { name: name.clone() }).map(|it| *it) {
         // A new site has no certificate yet, which is not worth a remark.
         let expected = info.certificate_note();
@@ -97,6 +104,28 @@ fn define(context: &mut Context<'_>, mut draft: Draft, words: &SiteWords) -> Out
         }
     }
     Ok(code)
+}
+
+/// The error of `site set` for a name without a definition.
+fn undefined(context: &mut Context<'_>, words: &SiteWords) -> Failure {
+    match claimed::refusal(context, words) {
+        Ok(Some(refusal)) => refusal.into(),
+        Ok(None) => not_listed("site", &words.name),
+        Err(failure) => failure,
+    }
+}
+
+/// The value of the key `to`, if `--to` is given.
+fn targets(words: &[String]) -> Option<Value> {
+    let weighted = |word: &String| {
+        let (service, weight) = word.split_once('=').unwrap_or((word, "1"));
+        (service.to_owned(), weight.parse::<u64>().map_or_else(|_| Value::from(weight), Value::from))
+    };
+    match words {
+        [] => None,
+        [one] if !one.contains('=') => Some(one.as_str().into()),
+        several => Some(several.iter().map(weighted).collect::<Keys>().into()),
+    }
 }
 
 fn read_file(path: &Path) -> Result<Definitions, ApiError> {
@@ -128,26 +157,29 @@ fn kinds_to_prune(wanted: &Definitions) -> Vec<Subject> {
 }
 
 /// Applies a file, and removes the definitions of the `pruned` kinds that it lacks.
-fn apply(context: &mut Context<'_>, wanted: Definitions, pruned: &[Subject], trial: &TrialWords) -> Outcome {
-    let known = context.call(call::site::Read { only: None })?.into_iter();
-    let known: Definitions = known.filter_map(|it| Some(((it.subject, it.name), it.text?))).collect();
-    let removed =
-        known.keys().filter(|key| pruned.contains(&key.0) && !wanted.contains_key(*key)).map(|key| (key, None));
-    // Of a large file only what differs is sent, so that it fits a request. What is equal may still be on trial.
-    let is_small = wanted.iter().map(|((_, name), text)| name.len() + 2 * text.len() + 64).sum::<usize>() < 900_000;
-    let differing = wanted
-        .iter()
-        .filter(|(key, text)| is_small || known.get(*key) != Some(*text))
-        .map(|(key, text)| (key, Some(text.clone())));
-    let changes = differing.chain(removed).map(|((subject, name), text)| SiteDefinition {
-        subject: *subject,
-        name: name.clone(),
-        text,
-    });
+fn apply(context: &mut Context<'_>, wanted: &Definitions, pruned: &[Subject], trial: &TrialWords) -> Outcome {
+    let mut texts = BTreeMap::new();
+    if !pruned.is_empty() {
+        for known in context.call(call::site::Read { only: None })? {
+            if pruned.contains(&known.subject) {
+                texts.insert(definition::key(known.subject, &known.name)?, None);
+            }
+        }
+    }
+    for ((subject, name), text) in wanted {
+        texts.insert(definition::key(*subject, name)?, Some(text));
+    }
+    let warnings = mesh::warnings_for_file(context, wanted)?;
 
-    let warnings = mesh::warnings_for_file(context, &wanted)?;
+    let keys: Vec<_> = texts.keys().cloned().collect();
+    let updated = definition::update(context, &keys, trial.confirm, |_, current| {
+        // Another command may have removed a definition meanwhile.
+        let needed = texts.iter().filter(|(key, text)| text.is_some() || current.text(key).is_some());
+        Ok(needed.map(|(key, text)| current.change(key, text.cloned())).collect())
+    })?;
+
     let done = "the file is in force";
-    let mut answer = definition::send(context, changes.collect(), trial.confirm, done)?;
+    let mut answer = updated.into_done(done);
     answer.notes.extend(warnings);
     context.print_change(answer, done)
 }

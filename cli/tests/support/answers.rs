@@ -3,8 +3,8 @@
 use overlay_config::{Applies, Change, Origin, OriginLayer, PublicKey, Setting};
 use overlay_control::Timestamp;
 use overlay_control::api::{
-    AddressState, IpamAddress, IpamFinding, IpamRequest, IpamResponse, IpamUsage, NetworkHost, NetworkInfo,
-    NetworkRequest,
+    AddressState, DefinitionRequest, IpamAddress, IpamFinding, IpamRequest, IpamResponse, IpamUsage, LostVersion,
+    NetworkHost, NetworkInfo, NetworkRequest, VersionSummary,
 };
 use overlay_control::api::{
     ApiError, ControlState, DataState, EndpointInfo, EndpointState, Event, Finding, FindingStatus, Flow, FlowUse,
@@ -22,6 +22,7 @@ use overlay_control::api::{
 use overlay_control::api::{DnsRequest, DnsStatus, NatRequest, PortProtocol, PublishedPort};
 use overlay_control::api::{LimitInfo, LimitRate, Trace, TraceOutcome, TraceStep};
 use overlay_control::codes::Code;
+use overlay_wire::definition::{Key, Kind, VersionId};
 use overlay_wire::gossip::NetworkMode;
 use overlay_wire::{Encapsulation, HostId, Prefix, service};
 
@@ -400,6 +401,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
             changed: true,
             notes: vec!["0.0.0.0:8080/tcp to 10.42.1.4:80 is not published any more".into()],
         },
+        Request::Definition(DefinitionRequest::Lost) => Response::LostVersions(lost_versions()),
         Request::Edge(_) => Response::Edge(edge()),
         Request::Dns(DnsRequest::Status) => Response::Dns(DnsStatus {
             cluster_domain: None,
@@ -698,4 +700,34 @@ fn cluster_policy(request: &PolicyRequest) -> Response {
                 .expect("a policy"),
         })),
     }
+}
+
+/// Two lost versions of a site, one of the policy, and a version that only this host has.
+fn lost_versions() -> Vec<LostVersion> {
+    let version = |id: u8, author: &str, text: Option<&str>| VersionSummary {
+        id: VersionId([id; 16]),
+        author: author.into(),
+        written: time(u64::from(id) * 1000),
+        text: text.map(str::to_owned),
+    };
+    let of_site = |lost| LostVersion {
+        key: Key::new(Kind::SITE, "a.test"),
+        lost,
+        overwritten_by: Some(version(0x33, "h2", Some(r#"{"compress":true,"to":"web"}"#))),
+    };
+
+    vec![
+        of_site(version(0x11, "h1", Some(r#"{"sources":["203.0.113.0/24"],"to":"web"}"#))),
+        of_site(version(0x22, "h3", None)),
+        LostVersion {
+            key: Key::new(Kind::POLICY, ""),
+            lost: version(0x44, "h1", Some("default members\ndeny tcp/22 from any to any\n")),
+            overwritten_by: Some(version(0x55, "h2", Some("default members\n"))),
+        },
+        LostVersion {
+            key: Key::new(Kind::SERVICE_RULES, "web"),
+            lost: version(0x66, "h4", Some(r#"{"timeout":"2s"}"#)),
+            overwritten_by: None,
+        },
+    ]
 }

@@ -9,6 +9,7 @@ use std::process::{Command, Output};
 use std::thread;
 
 use overlay_control::api::{ApiError, Request, Response};
+use overlay_control::codes::Code;
 use overlay_control::frame::{self, PROTOCOL_VERSION, Reply, ReplyFrame, RequestFrame};
 
 /// Answers requests on a socket in a directory of its own until dropped.
@@ -17,7 +18,7 @@ pub(crate) struct Daemon {
     _directory: tempfile::TempDir,
 }
 
-/// What a request is answered with.
+/// The answer to a request. Without any response, the connection is closed.
 pub(crate) type Answer = Result<Vec<Response>, ApiError>;
 
 impl Daemon {
@@ -30,11 +31,16 @@ impl Daemon {
         thread::spawn(move || {
             for stream in listener.incoming() {
                 let Ok(mut stream) = stream else { return };
-                while let Ok(Some(body)) = frame::read(&mut stream, frame::MAX_REQUEST_BYTES) {
+                while let Ok(Some(body)) = frame::read(&mut stream, frame::MAX_DEFINITION_REQUEST_BYTES) {
                     let Ok(asked) = frame::decode::<RequestFrame>(&body) else { break };
                     let replies = match answer(&asked.request) {
                         Ok(responses) => responses.into_iter().map(|response| Reply::Ok(Box::new(response))).collect(),
                         Err(error) => vec![Reply::Error(error)],
+                    };
+                    let closes = match replies.first() {
+                        Some(Reply::Error(error)) => error.code == Code::BadFrame.name() || *error == no_room(),
+                        Some(Reply::Ok(_)) => false,
+                        None => true,
                     };
                     for reply in replies {
                         let bytes =
@@ -42,6 +48,9 @@ impl Daemon {
                         if stream.write_all(&bytes).is_err() {
                             break;
                         }
+                    }
+                    if closes {
+                        break;
                     }
                 }
             }
@@ -54,10 +63,23 @@ impl Daemon {
         Self::new(PROTOCOL_VERSION, answer)
     }
 
+    /// A daemon of 0.3.0, which has only the requests for each single kind of definition.
+    pub(crate) fn older(answer: impl Fn(&Request) -> Answer + Send + 'static) -> Self {
+        Self::current(move |request| match request {
+            Request::Definition(_) => Err(ApiError::new(Code::BadFrame, "unreadable request", "unknown variant", "")),
+            _ => answer(request),
+        })
+    }
+
     /// Runs `overlayctl` against this daemon.
     pub(crate) fn ctl(&self, arguments: &[&str]) -> Output {
         ctl(&self.socket, arguments)
     }
+}
+
+/// The refusal of a daemon that has too many callers. It closes the connection afterwards.
+pub(crate) fn no_room() -> ApiError {
+    ApiError::new(Code::Busy, "too many connections are open", "", "")
 }
 
 /// Runs `overlayctl` with a socket.

@@ -8,8 +8,8 @@ use overlay_control::api::{
     Done, LostVersion, Response, VersionSummary,
 };
 use overlay_control::{ApiError, Timestamp};
-use overlay_director::definitions::{Review, Verdict};
-use overlay_routing::definitions::{Definitions, Edit, Entry};
+use overlay_director::definitions::{Review, Verdict, refusal};
+use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_wire::definition::{Key, VersionId};
 
 use crate::changes::director_handle::{Change, DirectorHandle, StoreRequest};
@@ -44,7 +44,9 @@ impl DefinitionRequests {
             DefinitionRequest::Rollback => self.writer.end_trials(&areas, Verdict::Rollback).await.map(reply),
             DefinitionRequest::Lost => self.lost().await.map(Response::LostVersions),
             DefinitionRequest::Accept { versions } => self.accept(versions.into_iter().collect()).await.map(reply),
-            DefinitionRequest::Restore { versions } => self.restore(versions.into_iter().collect()).await.map(reply),
+            DefinitionRequest::Restore { versions, replaces } => {
+                self.restore(versions.into_iter().collect(), replaces.into_iter().collect()).await.map(reply)
+            }
         }
     }
 
@@ -106,10 +108,15 @@ impl DefinitionRequests {
     }
 
     /// Writes lost versions again. They pass the same checks as any change.
-    async fn restore(&self, versions: BTreeSet<VersionId>) -> Result<Done, ApiError> {
+    async fn restore(&self, versions: BTreeSet<VersionId>, replaces: BTreeSet<VersionId>) -> Result<Done, ApiError> {
         let areas = self.areas();
         let transaction = self.writer.begin().await?;
         let lost = find_lost(&transaction.current, versions)?;
+
+        let mut in_force = lost.iter().filter_map(|entry| transaction.current.current(entry.key()));
+        if let Some(unseen) = in_force.find(|entry| !replaces.contains(&entry.id())) {
+            return Err(refusal(&EditError::Stale(unseen.key().clone())));
+        }
 
         let changes = lost.iter().map(|entry| DefinitionChange {
             key: entry.key().clone(),

@@ -1,20 +1,15 @@
 //! Faults around a running container: a full disk, namespaces that are gone, input that is not what it should be, and rules that
 //! somebody flushes. Each gets an answer in the client's own format in time, nothing is left, and the container goes on.
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use overlay_control::api::{Request, Response};
 use overlay_netns_harness::{Cluster, HostSpec, Lab, Pings, Topology, netns, run_in, wait_for};
-use std::io::Write as _;
-use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use super::pod::{Pod, Reply};
 use super::{Bound, Figure, LIMIT, Run};
-use crate::lab_name;
+use crate::{Disk, lab_name};
 
-/// The state directory's own file system, in bytes.
-const DISK: u64 = 4 << 20;
 /// More input than any engine sends.
 const LARGE: usize = 1 << 20;
 
@@ -156,39 +151,5 @@ pub(super) fn attached(lab: &Lab) -> Result<usize> {
     match lab.control("h1")?.call(Request::EndpointList)? {
         Response::Endpoints(endpoints) => Ok(endpoints.len()),
         other => bail!("an answer of the wrong kind: {}", other.name()),
-    }
-}
-
-/// A small file system in memory, mounted over a directory until this is dropped.
-struct Disk(PathBuf);
-
-impl Disk {
-    fn mount(directory: &Path) -> Result<Disk> {
-        std::fs::create_dir_all(directory)?;
-        let options = format!("size={DISK},mode=0700");
-        let words = ["-t", "tmpfs", "-o", &options, "overlay-faults"];
-        let status = Command::new("mount").args(words).arg(directory).status()?;
-        ensure!(status.success(), "mounting a small file system: {status}");
-        Ok(Disk(directory.to_owned()))
-    }
-
-    /// Takes all room.
-    fn fill(&self) -> Result<()> {
-        let mut file = std::fs::File::create(self.0.join("filler")).context("no room for a file to fill the disk")?;
-        for size in [4096, 512, 1] {
-            while file.write_all(&vec![7; size]).is_ok() {}
-        }
-        Ok(())
-    }
-
-    fn free(&self) -> Result<()> {
-        std::fs::remove_file(self.0.join("filler")).context("freeing the disk")
-    }
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        // Daemons that are still there keep it until they end.
-        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
     }
 }

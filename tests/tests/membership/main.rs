@@ -6,6 +6,7 @@ mod authority;
 mod cluster_policy;
 mod copies;
 mod crash;
+mod definitions;
 mod gossip;
 mod join;
 mod membership;

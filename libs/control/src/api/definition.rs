@@ -51,6 +51,8 @@ requests! {
         Restore {
             /// The versions, at most one of each definition.
             versions: Vec<VersionId>,
+            /// The versions that they replace. If others are in force, the request fails with `STALE`.
+            replaces: Vec<VersionId>,
         } => changes: true; answer: Done,
     }
 }

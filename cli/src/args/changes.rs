@@ -1,0 +1,27 @@
+//! Arguments of `overlayctl changes`.
+
+use clap::Subcommand;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Changes {
+    /// The versions that were overwritten, as after a partition, and how they differ from those in force.
+    Lost,
+    /// Give lost versions up, so that `status` no longer reports them.
+    Accept(LostChoice),
+    /// Put lost versions back. Each replaces the whole definition in force.
+    Restore(LostChoice),
+    /// Keep all changes that are on trial.
+    Confirm,
+    /// Take all changes that are on trial back now.
+    Rollback,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct LostChoice {
+    /// An id from `changes lost`, or the definition's name, or its kind, such as `policy`. Each must fit one lost version.
+    #[arg(value_name = "ID|NAME|KIND")]
+    pub(crate) versions: Vec<String>,
+    /// Every lost version.
+    #[arg(long, conflicts_with = "versions")]
+    pub(crate) all: bool,
+}

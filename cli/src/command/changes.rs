@@ -1,0 +1,134 @@
+//! `overlayctl changes`: ends trials, and shows, accepts or restores the versions that the cluster has lost.
+
+mod choice;
+
+use overlay_control::api::{Done, LostVersion, VersionSummary, call};
+use overlay_control::codes::exit;
+use overlay_control::first_names;
+use serde_json::{Value, json};
+
+use self::choice::{check_restorable, choose, short_id};
+use super::{Context, definition};
+use crate::args::{Changes, LostChoice};
+use crate::difference::{self, Line};
+use crate::output::{Failure, Outcome, Output};
+
+pub(super) fn run(context: &mut Context<'_>, verb: Changes) -> Outcome {
+    match verb {
+        Changes::Lost => list(context),
+        Changes::Accept(choice) => accept(context, &choice),
+        Changes::Restore(choice) => restore(context, &choice),
+        Changes::Confirm => context.change(call::definition::Confirm, "confirmed"),
+        Changes::Rollback => context.change(call::definition::Rollback, "taken back"),
+    }
+}
+
+fn list(context: &mut Context<'_>) -> Outcome {
+    let lost = context.call(call::definition::Lost)?;
+    let output = &mut *context.output;
+
+    if output.json {
+        let versions: Vec<_> = lost.iter().map(to_json).collect();
+        output.object("changes-lost", &json!({ "versions": versions }))?;
+        return Ok(exit::OK);
+    }
+
+    if lost.is_empty() {
+        output.note("no change was lost")?;
+    }
+    for (index, version) in lost.iter().enumerate() {
+        if index > 0 {
+            output.line("")?;
+        }
+        print_loss(output, version)?;
+        print_advice(output, version)?;
+    }
+    Ok(exit::OK)
+}
+
+fn accept(context: &mut Context<'_>, choice: &LostChoice) -> Outcome {
+    let lost = context.call(call::definition::Lost)?;
+    let chosen = choose(&lost, choice)?;
+
+    let versions = chosen.iter().map(|version| version.lost.id).collect();
+    let answer = context.call(call::definition::Accept { versions })?;
+    definition::print_with_notes(context, answer, &format!("the loss is accepted for {}", names(&chosen)))
+}
+
+fn restore(context: &mut Context<'_>, choice: &LostChoice) -> Outcome {
+    let lost = context.call(call::definition::Lost)?;
+    let chosen = choose(&lost, choice)?;
+    check_restorable(&chosen)?;
+
+    // The cluster keeps no copy of the replaced versions, so they are printed first, in case the answer is lost.
+    if !context.output.json && !context.output.quiet {
+        for version in &chosen {
+            print_loss(context.output, version)?;
+        }
+    }
+
+    let versions = chosen.iter().map(|version| version.lost.id).collect();
+    let replaces = chosen.iter().flat_map(|version| &version.overwritten_by).map(|in_force| in_force.id).collect();
+    let answer = context.call(call::definition::Restore { versions, replaces })?;
+
+    if context.output.json {
+        let Done { changed, notes } = answer;
+        let versions: Vec<_> = chosen.into_iter().map(to_json).collect();
+        context.output.object("change", &json!({ "changed": changed, "notes": notes, "versions": versions }))?;
+        return Ok(exit::OK);
+    }
+
+    let done = format!("restored {}; the lines with - are no longer in force", names(&chosen));
+    definition::print_with_notes(context, answer, &done)
+}
+
+/// Prints a lost version as the difference that restoring it makes.
+fn print_loss(output: &mut Output, version: &LostVersion) -> Result<(), Failure> {
+    let LostVersion { key, lost, overwritten_by } = version;
+    let fields = match overwritten_by {
+        Some(in_force) => vec![("in force (-)", origin(in_force)), ("lost (+)", origin(lost))],
+        None => vec![("only on this host (+)", origin(lost))],
+    };
+    output.fields(&key.to_string(), &fields)?;
+    output.line("")?;
+
+    difference::print(output, &difference_of(version))?;
+    output.line("")
+}
+
+fn print_advice(output: &mut Output, version: &LostVersion) -> Result<(), Failure> {
+    let id = short_id(version.lost.id);
+    if version.overwritten_by.is_none() {
+        output.note("to keep it: define it again, on a host with the right `policy`")?;
+        return output.note(&format!("to drop it: overlayctl changes accept {id}"));
+    }
+
+    output.note(&format!("to put the lost version back: overlayctl changes restore {id}"))?;
+    output.note(&format!("to keep the version in force: overlayctl changes accept {id}"))
+}
+
+fn difference_of(version: &LostVersion) -> Vec<Line> {
+    let in_force = version.overwritten_by.as_ref().and_then(|in_force| in_force.text.as_deref());
+    difference::of_definition(&version.key, in_force, version.lost.text.as_deref())
+}
+
+fn origin(version: &VersionSummary) -> String {
+    let verb = if version.text.is_some() { "written" } else { "removed" };
+    format!("{}, {verb} on {} at {}", short_id(version.id), version.author, version.written.to_short_string())
+}
+
+fn names(versions: &[&LostVersion]) -> String {
+    first_names(versions.iter().map(|version| version.key.to_string()))
+}
+
+fn to_json(version: &LostVersion) -> Value {
+    // The texts may hold secrets, which the difference hides.
+    let summary = |VersionSummary { id, author, written, text }: &VersionSummary| json!({ "id": id.to_string(), "author": author, "written": written, "is_removal": text.is_none() });
+    json!({
+        "kind": version.key.kind.name(),
+        "name": version.key.name,
+        "lost": summary(&version.lost),
+        "overwritten_by": version.overwritten_by.as_ref().map(summary),
+        "difference": difference_of(version),
+    })
+}

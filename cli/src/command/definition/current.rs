@@ -1,0 +1,43 @@
+//! The definitions that a command has read, and from which it makes its changes.
+
+use std::collections::BTreeMap;
+
+use overlay_control::api::{ApiError, Base, DefinitionChange, DefinitionInfo};
+use overlay_control::codes::Code;
+use overlay_wire::definition::Key;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// Some of the definitions in force.
+pub(crate) struct Current(BTreeMap<Key, DefinitionInfo>);
+
+impl Current {
+    pub(super) fn new(definitions: Vec<DefinitionInfo>) -> Self {
+        Self(definitions.into_iter().map(|definition| (definition.key.clone(), definition)).collect())
+    }
+
+    pub(crate) fn text(&self, key: &Key) -> Option<&str> {
+        self.0.get(key).map(|definition| definition.text.as_str())
+    }
+
+    pub(crate) fn parse<T: DeserializeOwned>(&self, key: &Key) -> Result<Option<T>, ApiError> {
+        self.text(key).map(|text| from_json(key, text)).transpose()
+    }
+
+    /// Returns the change to a new text, or the removal for `None`. It names the version that was read.
+    pub(crate) fn change(&self, key: &Key, text: Option<String>) -> DefinitionChange {
+        let base = self.0.get(key).map_or(Base::Absent, |definition| definition.base);
+        DefinitionChange { key: key.clone(), base, text }
+    }
+}
+
+pub(super) fn from_json<T: DeserializeOwned>(key: &Key, text: &str) -> Result<T, ApiError> {
+    serde_json::from_str(text).map_err(|error| {
+        let next = "use the newest overlayctl of the cluster, or replace the definition with `add`";
+        ApiError::new(Code::Invalid, format!("cannot read {key}"), error.to_string(), next)
+    })
+}
+
+pub(crate) fn to_json(definition: &impl Serialize) -> String {
+    serde_json::to_string(definition).expect("the maps of a definition have text keys")
+}

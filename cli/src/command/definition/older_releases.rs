@@ -1,0 +1,127 @@
+//! Reads and writes definitions with the requests of releases up to 0.3.0.
+//!
+//! Each of those requests is about one kind, and names no version. So concurrent changes can overwrite each other.
+
+use std::collections::BTreeSet;
+
+use overlay_control::Call;
+use overlay_control::api::{
+    ApiError, Base, ChangeReport, ChangeSet, DefinitionChange, DefinitionInfo, Done, EdgeRequest, Request,
+    ServiceRequest, SiteDefinition, SiteRequest, call,
+};
+use overlay_control::client::answer;
+use overlay_control::codes::Code;
+use overlay_control::frame::MAX_REQUEST_BYTES;
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::edge::{EdgeDefinition, Purpose};
+
+use super::current::{Current, from_json, to_json};
+use crate::command::Context;
+use crate::output::Failure;
+
+/// The room that a request needs beside its changes.
+const ENVELOPE_BYTES: usize = 1024;
+
+/// Sends a request, and returns `None` if the daemon does not know it.
+pub(super) fn call_if_known<C: Call>(context: &mut Context<'_>, request: C) -> Result<Option<C::Answer>, Failure> {
+    match context.call(request) {
+        Err(Failure::Api(error)) if error.code == Code::BadFrame.name() => {
+            context.disconnect();
+            Ok(None)
+        }
+        answer => answer.map(Some),
+    }
+}
+
+/// Reads at least these definitions. Egress rules are left out, because no command edits one.
+pub(super) fn read(context: &mut Context<'_>, keys: &[Key]) -> Result<Current, Failure> {
+    let mut definitions = Vec::new();
+    let mut found =
+        |kind, name: &str, text| definitions.push(DefinitionInfo { key: Key::new(kind, name), text, base: Base::Any });
+
+    if keys.iter().any(|key| key.kind.subject().is_some()) {
+        for site in call_if_known(context, call::site::Read { only: None })?.unwrap_or_default() {
+            if let Some(kind) = Kind::of_subject(site.subject)
+                && let Some(text) = site.text
+            {
+                found(kind, &site.name, text);
+            }
+        }
+    }
+
+    for key in keys.iter().filter(|key| key.kind == Kind::SERVICE) {
+        let Some(service) = super::find_service(context, &key.name)? else { continue };
+        if service.defined_by.is_some() {
+            found(Kind::SERVICE, &key.name, to_json(&service.definition));
+        }
+        if let Some(public) = &service.public {
+            found(Kind::PUBLIC_ADDRESS, &key.name, to_json(public));
+        }
+    }
+    Ok(Current::new(definitions))
+}
+
+/// Makes changes in their order. If one is refused, those before it are taken back.
+pub(super) fn write(context: &mut Context<'_>, before: &Current, request: &ChangeSet) -> Result<ChangeReport, Failure> {
+    let mut changes = request.changes.clone();
+    // An equal text confirms a trial, so it is left out only to make a large file fit.
+    if to_json(&changes).len() + ENVELOPE_BYTES > MAX_REQUEST_BYTES {
+        changes.retain(|change| before.text(&change.key) != change.text.as_deref());
+    }
+
+    let mut report = ChangeReport::default();
+    for batch in changes.chunk_by(|one, next| one.key.kind.subject().is_some() && next.key.kind.subject().is_some()) {
+        let done: Done = match context.call(translate(batch, request.trial_ms)?) {
+            Ok(response) => answer(response)?,
+            Err(failure) => {
+                // Only the commands of a service need several requests.
+                let undo = requests_to_restore(before, &report.changed)?;
+                return Err(context.roll_back("service", &batch[0].key.name, undo, failure));
+            }
+        };
+
+        if done.changed {
+            report.changed.extend(batch.iter().map(|change| change.key.clone()));
+        }
+        report.notes.extend(done.notes);
+    }
+    Ok(report)
+}
+
+fn requests_to_restore(before: &Current, changed: &[Key]) -> Result<Vec<Request>, ApiError> {
+    let mut keys: BTreeSet<Key> = changed.iter().cloned().collect();
+    // Removing a service removes its public address too.
+    for service in changed.iter().filter(|key| key.kind == Kind::SERVICE && before.text(key).is_none()) {
+        let public = Key::new(Kind::PUBLIC_ADDRESS, &service.name);
+        if before.text(&public).is_some() {
+            keys.insert(public);
+        }
+    }
+
+    keys.iter().map(|key| translate(&[before.change(key, before.text(key).map(str::to_owned))], None)).collect()
+}
+
+/// Returns the request for one change, or for several of sites and the mesh.
+fn translate(batch: &[DefinitionChange], trial_ms: Option<u64>) -> Result<Request, ApiError> {
+    let DefinitionChange { key, text, .. } = &batch[0];
+    let name = key.name.clone();
+    let define_edge = |definition| EdgeRequest::Define { name: key.name.clone(), definition: Box::new(definition) };
+
+    Ok(match (key.kind, text) {
+        (Kind::SERVICE, Some(text)) => ServiceRequest::Define { name, definition: from_json(key, text)? }.into(),
+        (Kind::SERVICE, None) => ServiceRequest::Remove { name }.into(),
+        (Kind::PUBLIC_ADDRESS, Some(text)) => define_edge(EdgeDefinition::Public(from_json(key, text)?)).into(),
+        (Kind::PUBLIC_ADDRESS, None) => EdgeRequest::Remove { purpose: Purpose::Public, name }.into(),
+        (Kind::EGRESS, Some(text)) => define_edge(EdgeDefinition::Egress(from_json(key, text)?)).into(),
+        (Kind::EGRESS, None) => EdgeRequest::Remove { purpose: Purpose::Egress, name }.into(),
+        _ => SiteRequest::Write { changes: batch.iter().filter_map(site_definition).collect(), trial_ms }.into(),
+    })
+}
+
+fn site_definition(change: &DefinitionChange) -> Option<SiteDefinition> {
+    Some(SiteDefinition {
+        subject: change.key.kind.subject()?,
+        name: change.key.name.clone(),
+        text: change.text.clone(),
+    })
+}

@@ -1,0 +1,107 @@
+//! The one way in which commands change definitions: read, edit, write, and start again if another change came first.
+
+use std::time::Duration;
+
+use overlay_control::api::{ChangeReport, ChangeSet, ChangeSource, DefinitionChange, Done, call};
+use overlay_control::codes::Code;
+use overlay_wire::definition::Key;
+
+use super::current::Current;
+use super::older_releases;
+use crate::command::Context;
+use crate::command::retry::{Backoff, CHANGE_PATIENCE};
+use crate::output::Failure;
+
+/// The result of the attempt that succeeded.
+pub(crate) struct Updated {
+    /// The definitions that it was made from.
+    pub(crate) before: Current,
+    /// The changes that it asked for.
+    pub(crate) requested: Vec<DefinitionChange>,
+    /// The definitions that have changed.
+    pub(crate) changed: Vec<Key>,
+    /// The daemon's notes, such as the hosts that it did not reach.
+    pub(crate) notes: Vec<String>,
+}
+
+impl Updated {
+    /// Returns the new text that was asked for, if any.
+    pub(crate) fn requested_text(&self, key: &Key) -> Option<&str> {
+        self.requested.iter().find(|change| change.key == *key)?.text.as_deref()
+    }
+
+    /// Converts it to a command's answer. If anything has changed, `done` is the first note.
+    pub(crate) fn into_done(mut self, done: &str) -> Done {
+        let changed = !self.changed.is_empty();
+        if changed {
+            self.notes.insert(0, done.to_owned());
+        }
+        Done { changed, notes: self.notes }
+    }
+}
+
+/// Reads the definitions with these keys, and makes all changes that `edit` returns, or none.
+///
+/// `edit` runs once for each attempt, so it must neither read files nor print.
+pub(crate) fn update(
+    context: &mut Context<'_>,
+    keys: &[Key],
+    trial: Option<Duration>,
+    edit: impl Fn(&mut Context<'_>, &Current) -> Result<Vec<DefinitionChange>, Failure>,
+) -> Result<Updated, Failure> {
+    let trial_ms = trial.map(|time| time.as_millis() as u64);
+    let mut backoff = Backoff::new(CHANGE_PATIENCE);
+
+    loop {
+        let (daemon, before) = read(context, keys)?;
+        let request = ChangeSet { changes: edit(context, &before)?, trial_ms, source: ChangeSource::Command };
+
+        match write(context, daemon, &before, &request) {
+            Ok(ChangeReport { changed, faults, notes }) => {
+                if let Some(fault) = faults.into_iter().next() {
+                    return Err(fault.error.into());
+                }
+                return Ok(Updated { before, requested: request.changes, changed, notes });
+            }
+            Err(Failure::Api(error)) if error.code == Code::Stale.name() => backoff.pause(context, error)?,
+            Err(failure) => return Err(failure),
+        }
+    }
+}
+
+/// The release of the daemon, as far as it matters here.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Daemon {
+    WithVersions,
+    Older,
+}
+
+fn read(context: &mut Context<'_>, keys: &[Key]) -> Result<(Daemon, Current), Failure> {
+    match older_releases::call_if_known(context, call::definition::Read { only: Some(keys.to_vec()) })? {
+        Some(list) => Ok((Daemon::WithVersions, Current::new(list.definitions))),
+        None => Ok((Daemon::Older, older_releases::read(context, keys)?)),
+    }
+}
+
+fn write(
+    context: &mut Context<'_>,
+    daemon: Daemon,
+    before: &Current,
+    request: &ChangeSet,
+) -> Result<ChangeReport, Failure> {
+    if request.changes.is_empty() {
+        return Ok(ChangeReport::default());
+    }
+    if daemon == Daemon::Older {
+        return older_releases::write(context, before, request);
+    }
+
+    let changes_nothing = request.changes.iter().all(|change| before.text(&change.key) == change.text.as_deref());
+    match context.call(call::definition::Write(request.clone())) {
+        // Any host may repeat an edge address that is in force. Only the requests for a single kind allow that.
+        Err(Failure::Api(error)) if error.code == Code::Permission.name() && changes_nothing => {
+            older_releases::write(context, before, request)
+        }
+        report => report,
+    }
+}

@@ -1,0 +1,92 @@
+//! Repeats requests for which the daemon had no room, and paces all such repetitions.
+
+use std::time::{Duration, Instant};
+
+use overlay_control::api::{ApiError, Request, Response, call};
+use overlay_control::client::DEFAULT_TIMEOUT;
+use overlay_control::codes::Code;
+use overlay_control::{Client, ControlError};
+use rand_core::{OsRng, RngCore as _};
+
+use super::Context;
+use crate::output::Failure;
+
+/// The timeout of a request about definitions. The daemon lets one wait for 20 s, and then run for 60 s.
+const DEFINITION_TIMEOUT: Duration = Duration::from_secs(90);
+/// The time for which a change is tried again. Hundreds of others may be ahead of it.
+pub(super) const CHANGE_PATIENCE: Duration = Duration::from_secs(15 * 60);
+/// The time after which the user is told about the wait.
+const SILENT_WAIT: Duration = Duration::from_secs(30);
+/// The upper bound of the first pause, which is about the duration of one change.
+const FIRST_WINDOW: Duration = Duration::from_millis(50);
+/// The upper bound of any pause. With it, 200 waiting commands make 80 attempts per second.
+const MAX_WINDOW: Duration = Duration::from_secs(5);
+
+/// Exponential backoff with full jitter.
+pub(super) struct Backoff {
+    started: Instant,
+    patience: Duration,
+    window: Duration,
+    has_told_user: bool,
+}
+
+impl Backoff {
+    pub(super) fn new(patience: Duration) -> Self {
+        Self { started: Instant::now(), patience, window: FIRST_WINDOW, has_told_user: false }
+    }
+
+    /// Closes the connection and waits for the next attempt. Fails with `refusal` once the time is up.
+    pub(super) fn pause(&mut self, context: &mut Context<'_>, refusal: ApiError) -> Result<(), ApiError> {
+        context.disconnect();
+
+        let waited = self.started.elapsed();
+        if waited >= self.patience {
+            return Err(refusal);
+        }
+        if waited >= SILENT_WAIT && !self.has_told_user {
+            context.output.remark(&format!("still trying; {}: {}", refusal.what, refusal.why));
+            self.has_told_user = true;
+        }
+
+        let share = f64::from(OsRng.next_u32()) / f64::from(u32::MAX);
+        std::thread::sleep(self.window.mul_f64(share));
+        self.window = (self.window * 2).min(MAX_WINDOW);
+        Ok(())
+    }
+}
+
+/// Sends a request, and sends it again for as long as the daemon turns it away unhandled.
+pub(super) fn send(context: &mut Context<'_>, request: &Request) -> Result<Response, Failure> {
+    let is_about_definitions = request.writes_definitions() || matches!(request, Request::Definition(_));
+    let timeout = if is_about_definitions { DEFINITION_TIMEOUT } else { context.client()?.timeout() };
+    let mut backoff = Backoff::new(if is_about_definitions { CHANGE_PATIENCE } else { DEFAULT_TIMEOUT });
+
+    loop {
+        let client = context.client()?;
+        client.set_timeout(timeout)?;
+
+        match client.call(request.clone()) {
+            Err(ControlError::Api(refusal)) if was_turned_away(client, &refusal) => backoff.pause(context, refusal)?,
+            Err(error @ (ControlError::Timeout(_) | ControlError::Closed | ControlError::Frame(_)))
+                if request.writes_definitions() =>
+            {
+                return Err(unknown_outcome(&error).into());
+            }
+            answer => return Ok(answer?),
+        }
+    }
+}
+
+/// `BUSY` also stands for a full table, where waiting does not help. In that case the daemon keeps the connection open.
+fn was_turned_away(client: &mut Client, refusal: &ApiError) -> bool {
+    refusal.code == Code::Busy.name() && matches!(client.call(call::Version), Err(ControlError::Closed))
+}
+
+fn unknown_outcome(error: &ControlError) -> ApiError {
+    let error = error.to_api();
+    ApiError {
+        what: format!("{}; the change may have been made", error.what),
+        next: format!("see what is in force with `overlayctl export`; {}", error.next),
+        ..error
+    }
+}

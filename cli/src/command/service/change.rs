@@ -1,0 +1,231 @@
+//! `overlayctl service add`, `set` and `rm`. They change a service's definition, its public address and its rules together.
+
+use overlay_control::api::{ApiError, DefinitionChange, Done, call};
+use overlay_control::codes::Code;
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::service::{Definition, ServiceMode};
+
+use crate::args::ServiceWords;
+use crate::command::Context;
+use crate::command::definition::{self, Current, Start, Updated, to_json};
+use crate::command::mesh::{self, RulesEdit};
+use crate::output::{Failure, Outcome};
+
+pub(super) fn define(context: &mut Context<'_>, start: Start, words: &ServiceWords) -> Outcome {
+    if words.mesh.confirm.is_some() && (words.are_about_definition() || words.public.are_given()) {
+        let why = "--confirm takes back only the rules for requests";
+        let next = "give the other options in a command of their own";
+        return Err(ApiError::new(Code::Usage, "nothing was changed", why, next).into());
+    }
+
+    let rules = if words.mesh.are_given() { Some(RulesEdit::parse(&words.name, &words.mesh)?) } else { None };
+    let edit = ServiceEdit { keys: ServiceKeys::of(&words.name), start, words, rules };
+    let updated = edit.write(context)?;
+    edit.print(context, &updated)
+}
+
+pub(super) fn remove(context: &mut Context<'_>, name: &str) -> Outcome {
+    let keys = ServiceKeys::of(name);
+    let updated = definition::update(context, &keys.all(), None, |_, current| {
+        let mut present = keys.all();
+        present.retain(|key| current.text(key).is_some());
+        // The daemon has the last word: it may not have shown everything, or be about to hear of the service.
+        if present.is_empty() {
+            present.push(keys.service.clone());
+        }
+        Ok(present.iter().map(|key| current.change(key, None)).collect())
+    })?;
+
+    if updated.changed.is_empty() {
+        let what = format!("there is no defined service `{name}`");
+        let why = "no defined service of this name is known here";
+        return Err(ApiError::new(Code::NotFound, what, why, "see what there is with `overlayctl service list`").into());
+    }
+
+    let mut answer = Done { changed: true, notes: updated.notes };
+    if updated.changed.contains(&keys.rules) {
+        answer.notes.insert(0, format!("the rules of service {name} are removed"));
+    }
+    if updated.changed == [keys.rules] {
+        return context.print_change(answer, "");
+    }
+    definition::print_with_notes(context, answer, &format!("service {name} is no more"))
+}
+
+/// The keys of the definitions that make up a service.
+struct ServiceKeys {
+    rules: Key,
+    service: Key,
+    public: Key,
+}
+
+impl ServiceKeys {
+    fn of(name: &str) -> Self {
+        Self {
+            rules: Key::new(Kind::SERVICE_RULES, name),
+            service: Key::new(Kind::SERVICE, name),
+            public: Key::new(Kind::PUBLIC_ADDRESS, name),
+        }
+    }
+
+    fn all(&self) -> Vec<Key> {
+        vec![self.rules.clone(), self.service.clone(), self.public.clone()]
+    }
+}
+
+/// The options of `add` or `set`.
+struct ServiceEdit<'a> {
+    keys: ServiceKeys,
+    start: Start,
+    words: &'a ServiceWords,
+    rules: Option<RulesEdit<'a>>,
+}
+
+impl ServiceEdit<'_> {
+    fn write(&self, context: &mut Context<'_>) -> Result<Updated, Failure> {
+        let keys = self.keys.all();
+        let trial = self.words.mesh.confirm;
+
+        let mut updated = definition::update(context, &keys, trial, |context, current| {
+            let mut changes = Vec::new();
+            if let Some(rules) = &self.rules {
+                changes.extend(rules.change(current)?);
+            }
+            if trial.is_none() {
+                changes.extend(self.lasting_changes(context, current)?);
+            }
+            Ok(changes)
+        })?;
+
+        // A trial covers a whole set of changes, but `add --confirm` defines the service for good.
+        if trial.is_some() && self.start == Start::Empty {
+            let outcome =
+                definition::update(context, &keys, None, |context, current| self.lasting_changes(context, current));
+            let mut lasting = outcome.map_err(|failure| self.changed_in_part(failure))?;
+            lasting.notes.retain(|note| !updated.notes.contains(note));
+            updated.notes.extend(lasting.notes);
+            updated.changed.extend(lasting.changed);
+            updated.requested.extend(lasting.requested);
+        }
+        Ok(updated)
+    }
+
+    fn changed_in_part(&self, failure: Failure) -> Failure {
+        let Failure::Api(error) = failure else { return failure };
+        let what = format!("the rules of service {} are on trial, but defining it failed", self.words.name);
+        ApiError { what, ..error }.into()
+    }
+
+    /// Returns the changes of the definition and the public address, which are never on trial.
+    fn lasting_changes(&self, context: &mut Context<'_>, current: &Current) -> Result<Vec<DefinitionChange>, Failure> {
+        let Self { keys, words, .. } = self;
+        let is_only_about_rules = words.mesh.are_given() && !words.are_about_definition() && !words.public.are_given();
+        let before = match self.start {
+            Start::Empty => None,
+            Start::InForce if is_only_about_rules => return Ok(Vec::new()),
+            Start::InForce => Some(self.definition_in_force(context, current)?),
+        };
+
+        let mut changes = Vec::new();
+        let definition = with_options(before.clone().unwrap_or_default(), words);
+        // A service that has only instances stays undefined when it gets an address, so that it keeps following their ports.
+        if !words.public.are_given() || before.as_ref() != Some(&definition) {
+            changes.push(current.change(&keys.service, Some(to_json(&definition))));
+        }
+
+        if words.public.are_given() {
+            let before = if self.start == Start::InForce { current.parse(&keys.public)? } else { None };
+            let public = words.public.apply(&words.name, before)?;
+            changes.push(current.change(&keys.public, public.as_ref().map(to_json)));
+        }
+        Ok(changes)
+    }
+
+    /// Returns the stored definition, or else the one that follows from the service's instances.
+    fn definition_in_force(&self, context: &mut Context<'_>, current: &Current) -> Result<Definition, Failure> {
+        if let Some(definition) = current.parse(&self.keys.service)? {
+            return Ok(definition);
+        }
+
+        let mut shown = context.call(call::service::Show { name: self.words.name.clone() })?;
+        Ok(shown.pop().map(|service| service.definition).unwrap_or_default())
+    }
+
+    fn print(&self, context: &mut Context<'_>, updated: &Updated) -> Outcome {
+        let name = &self.words.name;
+        let written: Option<Definition> =
+            updated.requested_text(&self.keys.service).and_then(|text| serde_json::from_str(text).ok());
+        // The change is in force, so a failed lookup must not fail the command.
+        let service = definition::find_service(context, name).unwrap_or_default();
+
+        let mut notes = Vec::from_iter(self.rules.as_ref().and_then(|rules| rules.done(updated)));
+        notes.extend_from_slice(&updated.notes);
+
+        // A new definition takes a moment to show.
+        let is_pending = service.is_none() && written.is_some();
+        if !is_pending
+            && let Some(caveat) = self.rules.as_ref().and_then(|rules| rules.caveat(updated, service.as_ref()))
+        {
+            context.output.remark(&caveat);
+            if context.output.json {
+                notes.push(caveat);
+            }
+        }
+
+        let rules_text = match self.rules {
+            Some(_) => updated.requested_text(&self.keys.rules),
+            None => updated.before.text(&self.keys.rules),
+        };
+        notes.extend(mesh::warnings(name, rules_text, service.as_ref(), written.as_ref()));
+
+        match self.done(updated) {
+            Some(done) => definition::print_with_notes(context, Done { changed: true, notes }, &done),
+            None => {
+                let answer = Done { changed: !updated.changed.is_empty(), notes };
+                context.print_change(answer, &format!("service {name} has a public address"))
+            }
+        }
+    }
+
+    /// The line of success for the lasting changes. For a new public address, that is the daemon's note about its announcer.
+    fn done(&self, updated: &Updated) -> Option<String> {
+        let name = &self.words.name;
+        if updated.changed.contains(&self.keys.public) {
+            return self.words.public.no_public.then(|| format!("service {name} has no public address any more"));
+        }
+
+        let is_defined = if self.words.public.are_given() {
+            updated.changed.contains(&self.keys.service)
+        } else {
+            // Scripts may rely on a repeated definition being reported like a new one.
+            updated.requested_text(&self.keys.service).is_some()
+        };
+        is_defined.then(|| format!("service {name} is defined; `overlayctl service show {name}` shows its address"))
+    }
+}
+
+fn with_options(mut definition: Definition, words: &ServiceWords) -> Definition {
+    if !words.ports.is_empty() {
+        definition.ports.clone_from(&words.ports);
+    }
+    if words.headless {
+        definition.mode = ServiceMode::Headless;
+        definition.vip.clear();
+    }
+    if !words.vip.is_empty() {
+        definition.mode = ServiceMode::Vip;
+        definition.vip.clone_from(&words.vip);
+    }
+
+    definition.lb = words.lb.unwrap_or(definition.lb);
+    definition.affinity.timeout = words.affinity.unwrap_or(definition.affinity.timeout);
+    definition.locality.mode = words.locality.map_or(definition.locality.mode, Into::into);
+    definition.drain = words.drain.unwrap_or(definition.drain);
+    definition.on_fail = words.on_fail.map_or(definition.on_fail, Into::into);
+    definition.connect_retries = words.connect_retries.unwrap_or(definition.connect_retries);
+
+    let limits = &mut definition.limits;
+    limits.max_connections = words.max_connections.unwrap_or(limits.max_connections);
+    limits.connects_per_sec = words.connects_per_sec.unwrap_or(limits.connects_per_sec);
+    definition
+}
