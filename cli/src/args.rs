@@ -3,6 +3,7 @@
 mod capture;
 mod changes;
 mod cluster_access;
+mod cluster_file;
 mod dns;
 mod edge;
 mod flow;
@@ -35,6 +36,7 @@ pub(crate) use plugin::{Cni, CniOptions, Docker, DockerParts, Plugin, Podman, Po
 pub(crate) use capture::{Capture, CaptureVerdictWord, Trace};
 pub(crate) use changes::{Changes, LostChoice};
 pub(crate) use cluster_access::{ClusterAccess, NodeChoice};
+pub(crate) use cluster_file::{Apply, Diff};
 pub(crate) use flow::{FlowWatch, VerdictWord};
 pub(crate) use kubernetes::{Kubernetes, KubernetesPolicy, PolicyTry, Removal};
 pub(crate) use limit::{Limit, LimitDirection};
@@ -95,6 +97,14 @@ pub(crate) enum Command {
         #[arg(long)]
         keep_identity: bool,
     },
+    /// Print all definitions of the cluster as one file, without secrets.
+    Export,
+    /// Compare a cluster file with the definitions in force.
+    ///
+    /// It exits with 0 if they are the same, with 1 if they differ, and with a higher code after an error.
+    Diff(Diff),
+    /// Put the definitions of a cluster file in force: all of them, or none.
+    Apply(Apply),
     /// Tokens of this issuer.
     #[command(subcommand)]
     Token(Token),

@@ -3,6 +3,7 @@
 mod authority;
 mod capture;
 mod changes;
+mod cluster_file;
 mod cluster_policy;
 mod config;
 mod deferred;
@@ -144,6 +145,9 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
         Some(Command::Invite(words)) => membership::invite(context, words),
         Some(Command::Join(words)) => membership::join(context, words),
         Some(Command::Leave { keep_identity }) => membership::leave(context, keep_identity),
+        Some(Command::Export) => cluster_file::export(context),
+        Some(Command::Diff(words)) => cluster_file::diff(context, &words),
+        Some(Command::Apply(words)) => cluster_file::apply(context, &words),
         Some(Command::Token(verb)) => membership::token(context, verb),
         Some(Command::Cert(verb)) => authority::cert(context, verb),
         Some(Command::Node(verb)) => node::run(context, verb),

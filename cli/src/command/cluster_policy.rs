@@ -11,6 +11,7 @@ use overlay_wire::policy::PolicySet;
 use serde::Serialize;
 
 use super::Context;
+use crate::difference::{self, Sign};
 use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
@@ -80,31 +81,29 @@ pub(super) fn diff(context: &mut Context<'_>, file: Option<PolicySet>) -> Outcom
         None => ("local", local),
     };
     let cluster = match cluster.map(|text| text.parse::<PolicySet>()) {
-        Some(Ok(policy)) => lines(&policy),
+        Some(Ok(policy)) => policy.to_string(),
         Some(Err(error)) => {
             let next = "use the overlayctl of the release of the host that published it";
             return Err(
                 ApiError::new(Code::Policy, "the cluster's policy cannot be read", error.to_string(), next).into()
             );
         }
-        None => Vec::new(),
+        None => String::new(),
     };
-    let changes = differences(&cluster, &lines(&wanted));
+    let changes = difference::of_texts(&cluster, &wanted.to_string());
     if context.output.json {
-        let listed: Vec<_> =
-            changes.iter().map(|(sign, line)| serde_json::json!({ "sign": sign, "line": line })).collect();
-        let object = serde_json::json!({ "revision": revision, "with": with, "lines": listed });
+        let object = serde_json::json!({ "revision": revision, "with": with, "lines": changes });
         context.output.object("policy-diff", &object)?;
         return Ok(exit::OK);
     }
-    if changes.iter().all(|(sign, _)| *sign == ' ') {
+    if changes.iter().all(|line| line.sign == Sign::Same) {
         context.output.note("no difference")?;
         return Ok(exit::OK);
     }
     let other = if with == "file" { "the file" } else { "this host's own policy" };
     context.output.line(&format!("--- the cluster's policy, revision {revision}"))?;
     context.output.line(&format!("+++ {other}"))?;
-    changes.iter().try_for_each(|(sign, line)| context.output.line(&format!("{sign} {line}")))?;
+    changes.iter().try_for_each(|line| context.output.line(&line.to_string()))?;
     Ok(exit::OK)
 }
 
@@ -195,68 +194,4 @@ fn show_hosts(context: &mut Context<'_>, hosts: &[PolicyHost]) -> Result<(), Fai
         ]);
     }
     context.output.table(&table, "")
-}
-
-fn lines(policy: &PolicySet) -> Vec<String> {
-    policy.to_string().lines().map(str::to_owned).collect()
-}
-
-/// Diffs by longest common subsequence. The order of rules matters, so a moved rule shows as one removed and one added.
-fn differences(old: &[String], new: &[String]) -> Vec<(char, String)> {
-    let head = old.iter().zip(new).take_while(|(old, new)| old == new).count();
-    let (old_rest, new_rest) = (old.get(head..).unwrap_or_default(), new.get(head..).unwrap_or_default());
-    let tail = old_rest.iter().rev().zip(new_rest.iter().rev()).take_while(|(old, new)| old == new).count();
-    let old_middle = old_rest.get(..old_rest.len() - tail).unwrap_or_default();
-    let new_middle = new_rest.get(..new_rest.len() - tail).unwrap_or_default();
-    let mut out: Vec<(char, String)> = old.iter().take(head).map(|line| (' ', line.clone())).collect();
-    // Row by row from the end: how many lines are common from here on.
-    let width = new_middle.len() + 1;
-    let mut common = vec![0_u16; (old_middle.len() + 1) * width];
-    for i in (0..old_middle.len()).rev() {
-        for j in (0..new_middle.len()).rev() {
-            common[i * width + j] = if old_middle[i] == new_middle[j] {
-                common[(i + 1) * width + j + 1].saturating_add(1)
-            } else {
-                common[(i + 1) * width + j].max(common[i * width + j + 1])
-            };
-        }
-    }
-    let (mut i, mut j) = (0, 0);
-    while i < old_middle.len() || j < new_middle.len() {
-        if i < old_middle.len() && j < new_middle.len() && old_middle[i] == new_middle[j] {
-            out.push((' ', old_middle[i].clone()));
-            (i, j) = (i + 1, j + 1);
-        } else if j == new_middle.len()
-            || (i < old_middle.len() && common[(i + 1) * width + j] >= common[i * width + j + 1])
-        {
-            out.push(('-', old_middle[i].clone()));
-            i += 1;
-        } else {
-            out.push(('+', new_middle[j].clone()));
-            j += 1;
-        }
-    }
-    out.extend(old.iter().skip(old.len() - tail).map(|line| (' ', line.clone())));
-    out
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn shown(old: &str, new: &str) -> String {
-        let words = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
-        let signed = differences(&words(old), &words(new));
-        signed.iter().map(|(sign, line)| format!("{sign}{line}")).collect::<Vec<_>>().join(",")
-    }
-
-    #[test]
-    fn differences_keep_what_is_common_in_order() {
-        assert_eq!(shown("a b c", "a b c"), " a, b, c");
-        assert_eq!(shown("", "a"), "+a");
-        assert_eq!(shown("a", ""), "-a");
-        assert_eq!(shown("a b c d", "a c x d"), " a,-b, c,+x, d");
-        assert_eq!(shown("a b c", "c a b"), "+c, a, b,-c");
-        assert_eq!(shown("a a", "a"), " a,-a");
-    }
 }

@@ -22,7 +22,7 @@ use crate::args::TrialWords;
 use crate::output::{Failure, Outcome};
 
 /// The largest file that is read.
-const MAX_FILE_BYTES: u64 = 8 << 20;
+const MAX_FILE_BYTES: u64 = file::MAX_FILE_BYTES as u64;
 
 /// A definition with its keys.
 pub(super) struct Draft {
@@ -186,9 +186,9 @@ pub(super) fn read_text(path: &Path) -> Result<String, ApiError> {
         false => std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)),
     };
     if read.map_err(|error| refused(error.to_string(), "check the path"))? as u64 > MAX_FILE_BYTES {
-        return Err(refused("it is larger than 8 MiB".to_owned(), "split it"));
+        return Err(refused(format!("it is larger than {} MiB", MAX_FILE_BYTES >> 20), "split it"));
     }
-    String::from_utf8(bytes).map_err(|error| refused(error.to_string(), "save it as UTF-8 text"))
+    file::decode(bytes).map_err(|error| refused(error.to_string(), "save it as UTF-8 text"))
 }
 
 #[cfg(test)]
