@@ -66,7 +66,7 @@ impl Store {
             if change.text.as_ref().is_some_and(|text| text.contains(TAKEN)) {
                 report.faults.push(DefinitionFault {
                     key,
-                    field: Some("addresses".to_owned()),
+                    field: Some("address".to_owned()),
                     error: error(Code::Conflict),
                 });
             } else if change.text.as_ref() != self.texts.get(&key) || self.trial_ms.is_some() {
@@ -143,7 +143,7 @@ fn run(command: &mut Command, input: &[u8]) -> Output {
 
 #[test]
 fn export_changes_nothing_here_and_gives_the_same_bytes_elsewhere() {
-    let cluster = Cluster::with(EXAMPLE);
+    let cluster = Cluster::with(&format!("{EXAMPLE}sample_percent = 33.333333333333336\n"));
     let exported = cluster.export();
 
     assert_eq!(stderr(&cluster.daemon.ctl(&["export"])), "note: a remark\n");
@@ -181,7 +181,7 @@ fn file_on_trial_is_no_difference_and_is_confirmed_by_applying_it() {
     assert_eq!(cluster.store.lock().unwrap().trial_ms, Some(120_000));
 
     cluster.expect(0, "diff -", "[network.a]");
-    assert_eq!(cluster.expect(0, "apply -", "[network.a]"), "confirmed the network a\n");
+    assert!(cluster.expect(0, "apply -", "[network.a]").starts_with("confirmed the network a\n"));
 }
 
 #[test]

@@ -78,6 +78,10 @@ pub(super) fn apply(context: &mut Context<'_>, words: &Apply) -> Outcome {
         ));
     }
 
+    if words.confirm.is_none() && accepted.effects.values().any(|effect| *effect == Effect::Confirmed) {
+        notes.push("if the trial has also removed something, keep that with `overlayctl changes confirm`".to_owned());
+    }
+
     print_applied(context.output, &accepted, &notes)?;
     Ok(exit::OK)
 }
@@ -92,6 +96,10 @@ fn compare(context: &mut Context<'_>, words: &Diff) -> Outcome {
 
     accepted.effects.retain(|_, effect| *effect != Effect::Confirmed);
     accepted.effects.extend(accepted.kept.drain(..).map(|key| (key, Effect::Removed)));
+    // The daemon only notes a definition that it cannot add yet, such as a grant to a host that is missing.
+    let absent = accepted.wanted.keys().filter(|key| !accepted.before.contains_key(key));
+    accepted.effects.extend(absent.map(|key| (key.clone(), Effect::Added)));
+
     let code = if accepted.effects.is_empty() { exit::OK } else { DIFFERENT };
 
     match print_differences(context.output, &accepted).and_then(|()| context.output.flush()) {

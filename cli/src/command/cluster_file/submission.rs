@@ -104,6 +104,12 @@ impl InForce {
 
     fn change(&self, key: &Key, text: Option<&String>) -> DefinitionChange {
         let base = self.bases.get(key).copied().unwrap_or(Base::Absent);
+
+        // The daemon compares the kinds of sites by their texts, in which an export may have rounded a number.
+        let text = match (self.texts.get(key), text) {
+            (Some(old), Some(new)) if key.kind.subject().is_some() && file::is_same(key, old, new) => Some(old),
+            _ => text,
+        };
         DefinitionChange { key: key.clone(), base, text: text.cloned() }
     }
 

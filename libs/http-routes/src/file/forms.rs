@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::policy::RULES;
 use crate::site::{self, ALL_HOSTS, Table};
-use crate::values::{Invalid, quoted, read};
+use crate::values::{Invalid, read};
 
 /// The word between the prefix and the member in the name of a grant.
 const GRANTED_TO: &str = " to ";
@@ -95,19 +95,21 @@ pub(super) fn to_table(key: &Key, text: &str) -> Result<Table, Invalid> {
             let (prefix, member) = key.name.split_once(GRANTED_TO).unwrap_or_default();
             Ok(without_defaults(&GrantTable { prefix: read(prefix.into())?, member: member.to_owned() }))
         }
-        kind if kind.subject().is_some() => site::table(text),
+        kind if kind.subject().is_some() => {
+            let mut table = site::table(text)?;
+            table.values_mut().for_each(round_percentages);
+            Ok(table)
+        }
         _ => Err(unknown_kind()),
     }
 }
 
-/// Returns the file's key for a field of a plain text.
+/// Returns the file's key for the field that a [`SpecError`] names.
 pub(super) fn key_of_field(kind: Kind, field: &str) -> &str {
-    match (kind, field.trim_start_matches("exit.")) {
-        (Kind::PUBLIC_ADDRESS | Kind::EGRESS, "addresses") => "address",
-        (Kind::PUBLIC_ADDRESS | Kind::EGRESS, "definition") => "",
+    match (kind, field) {
+        (_, "definition") => "",
         (Kind::EGRESS, "gateways" | "hosts") => "via",
-        (Kind::GRANT, "host") => "member",
-        (_, field) => field,
+        _ => field,
     }
 }
 
@@ -120,6 +122,20 @@ pub(super) fn grant_name(table: Value) -> Result<String, Invalid> {
         return Err(Invalid::new("member", "give the name of the host that may announce the network"));
     }
     Ok(format!("{prefix}{GRANTED_TO}{member}"))
+}
+
+/// Rounds to 12 decimal places. `serde_json` reads longer numbers inexactly, so they could change with each export.
+fn round_percentages(value: &mut Value) {
+    const SCALE: f64 = 1e12;
+
+    match value {
+        Value::Number(number) if number.is_f64() => {
+            *value = json!(number.as_f64().map(|percent| (percent * SCALE).round() / SCALE))
+        }
+        Value::Array(items) => items.iter_mut().for_each(round_percentages),
+        Value::Object(table) => table.values_mut().for_each(round_percentages),
+        _ => {}
+    }
 }
 
 fn read_service(mut table: Table) -> Result<String, Invalid> {
@@ -176,10 +192,10 @@ fn refuse_service_definition(rules: &Table) -> Result<(), Invalid> {
     if let Some(key) = OWN_KEYS.into_iter().find(|key| rules.contains_key(*key)) {
         return Err(Invalid::new(key, WHY));
     }
-    match rules.get("ports").and_then(|ports| ports.get(0)?.as_str()) {
-        Some(port) => Err(Invalid::new("ports", format!("{} is not a number: {WHY}", quoted(port)))),
-        None => Ok(()),
+    if rules.get("ports").and_then(|ports| ports.get(0)).is_some_and(|port| !port.is_number()) {
+        return Err(Invalid::new("ports", format!("give numbers, because {WHY}")));
     }
+    Ok(())
 }
 
 fn read_public(key: &Key, mut table: Table) -> Result<String, Invalid> {

@@ -25,9 +25,9 @@ pub(super) fn read(table: &Node) -> Result<String, Vec<Mistake>> {
 }
 
 /// Returns a mistake in one line of the rules, counted from 1.
-pub(super) fn mistake_in_line(rules: &Node, number: usize, why: String) -> Mistake {
+fn mistake_in_line(rules: &Node, number: usize, why: String) -> Mistake {
     match rules.content {
-        Content::Lines { first_line, .. } => Mistake::new(number.saturating_add(first_line - 1), RULES, why),
+        Content::Lines { first_line, .. } => Mistake::new(first_line + number - 1, RULES, why),
         _ => Mistake::new(rules.line, RULES, format!("line {number} of the text: {why}")),
     }
 }

@@ -58,20 +58,14 @@ impl ClusterFile {
         self.entries.contains_key(key)
     }
 
-    /// Finds the line for a fault in a plain text. `field` is the path of a key, or `line N` in the policy.
+    /// Finds the line for a fault in a plain text. `field` is the path of a key.
     #[must_use]
     pub fn locate(&self, key: &Key, field: Option<&str>, why: String) -> Mistake {
         let Some(entry) = self.entries.get(key) else {
             return Mistake::of_file(format!("{key}, which is not in the file: {why}"));
         };
         let field = forms::key_of_field(key.kind, field.unwrap_or_default());
-        let number = field.strip_prefix("line ").and_then(|number| number.parse().ok());
-
-        let mistake = match (entry.table.get(policy::RULES), number) {
-            (Some(rules), Some(number)) => policy::mistake_in_line(rules, number, why),
-            _ => Mistake::new(entry.table.locate(field).line, field, why),
-        };
-        mistake.below(&entry.path())
+        Mistake::new(entry.table.locate(field).line, field, why).below(&entry.path())
     }
 
     pub(super) fn parse_site_file(text: &str) -> Self {

@@ -281,6 +281,12 @@ fn awkward_text() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
+    fn any_percentage_is_exported_alike_by_a_rebuilt_cluster(percent in 0.0..100.0) {
+        let exported = export(&valid(read(&format!("mesh.sample_percent = {percent}")))).text;
+        prop_assert_eq!(export(&valid(read(&exported))).text, exported);
+    }
+
+    #[test]
     fn any_text_and_number_survives_an_export(
         query in prop::collection::btree_map(awkward_text(), awkward_text(), 0..4),
         comment in "[ -~\u{200f}\u{202e}\u{1b}]{0,20}",
