@@ -36,6 +36,8 @@ pub const TARGETS: &[(&str, Body)] = &[
     ("control", bodies::text::control),
     ("request", bodies::sites::request),
     ("sites", bodies::sites::sites),
+    ("cluster_file", bodies::definitions::cluster_file),
+    ("definition", bodies::definitions::version),
     ("dataplane", bodies::dataplane::engine),
     ("flows", bodies::dataplane::saved_flows),
     ("dns", bodies::dns::message),
@@ -58,7 +60,7 @@ pub const TARGETS: &[(&str, Body)] = &[
 pub fn cost(name: &str) -> u64 {
     match name {
         "gossip_machine" | "gossip_certified" | "issuer" => 50,
-        "sites" | "lanes_machine" => 16,
+        "sites" | "cluster_file" | "lanes_machine" => 16,
         "fib" | "dataplane" | "config" | "request" => 4,
         _ => 1,
     }

@@ -24,6 +24,7 @@ use overlay_wire::packet::{Headers, protocol};
 use overlay_wire::relay::{Leg, RelayHeader, ShortId, hello};
 use overlay_wire::{Encapsulation, HostId, Mtu, Prefix, checksum, icmp};
 
+mod definitions;
 mod discovery;
 mod membership;
 
@@ -65,6 +66,9 @@ pub fn all() -> Vec<Seed> {
     add(&mut seeds, "lanes_machine", vec![("life", steps.to_vec())]);
     add(&mut seeds, "gossip_envelope", envelopes());
     add(&mut seeds, "gossip_message", messages());
+    add(&mut seeds, "gossip_message", definitions::messages());
+    add(&mut seeds, "definition", definitions::versions());
+    add(&mut seeds, "cluster_file", definitions::files());
     add(&mut seeds, "gossip_record", records());
     add(&mut seeds, "policy", policies());
     add(&mut seeds, "config", configs());

@@ -1,6 +1,7 @@
 //! The bodies, by area.
 
 pub mod dataplane;
+pub mod definitions;
 pub mod discovery;
 pub mod dns;
 pub mod docker;
