@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn keys_of_the_edge_are_refused() {
-        for (text, key) in [(r#"{"hosts":"a"}"#, "hosts"), (r#"{"rule":[{"cache":true}]}"#, "cache")] {
+        for (text, key) in [(r#"{"hosts":"a"}"#, "hosts"), (r#"{"rule":[{"cache":true}]}"#, "rule 1.cache")] {
             assert_eq!(ServiceRules::parse("api", text).unwrap_err().key, key);
         }
         assert_eq!(settings(r#"{"acme":true}"#).unwrap_err().key, "acme");

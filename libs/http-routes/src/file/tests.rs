@@ -49,7 +49,8 @@ fn example_is_valid_and_survives_being_written_out() {
 
 #[test]
 fn every_faulty_definition_is_named() {
-    let text = "[site.shop.example.com]\nto = 'a'\n[site.'A.com']\nto = 'a'\n[site.'a.com']\nto = 'a'\n[allow.'*.b.com']\n[sites]";
+    let text = "[site.shop.example.com]\nto = 'a'\n[site.'A.com']\nto = 'a'\n\
+                [site.'a.com']\nto = 'a'\n[allow.'*.b.com']\n[sites]";
     let faults: Vec<String> = parse(text).unwrap_err().iter().map(ToString::to_string).collect();
     for words in ["in quotes", "this name twice", "allow.\"*.b.com\".hosts", "sites: the tables"] {
         assert!(faults.iter().any(|fault| fault.contains(words)), "{words}: {faults:#?}");
