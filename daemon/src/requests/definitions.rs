@@ -8,7 +8,7 @@ use overlay_control::api::{
     Done, LostVersion, Response, VersionSummary,
 };
 use overlay_control::{ApiError, Timestamp};
-use overlay_director::definitions::{Review, Verdict, refusal};
+use overlay_director::definitions::{Review, Verdict, base_of, refusal};
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_wire::definition::{Key, VersionId};
 
@@ -69,7 +69,7 @@ impl DefinitionRequests {
         }
 
         let definitions = texts.into_iter().map(|(key, text)| {
-            let base = current.current(&key).map_or(Base::Absent, |entry| Base::Version(entry.id()));
+            let base = current.current(&key).map_or(Base::Absent, |entry| base_of(entry, now_ms));
             DefinitionInfo { key, text, base }
         });
         DefinitionList { definitions: definitions.collect(), notes }

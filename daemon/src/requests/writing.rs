@@ -1,7 +1,7 @@
 //! The one way in which definitions of any kind are changed and saved.
 
 mod area;
-pub(super) mod clock_skew;
+mod clock_skew;
 mod saver;
 mod writer;
 

@@ -4,5 +4,5 @@
 mod proposal;
 mod report;
 
-pub use self::proposal::{Proposal, Review, Verdict, end_trials, no_right, refusal};
+pub use self::proposal::{Proposal, Review, Verdict, base_of, end_trials, no_right, refusal};
 pub use self::report::{DefinitionMonitor, delivery_notes};

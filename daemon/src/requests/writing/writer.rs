@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_control::api::{Base, ChangeReport, ChangeSet, ChangeSource, Done};
 use overlay_control::{ApiError, Code, first_names};
-use overlay_director::definitions::{Proposal, Review, Verdict, no_right, refusal};
+use overlay_director::definitions::{Proposal, Review, Verdict, base_of, no_right, refusal};
 use overlay_routing::definitions::{Definitions, Edit, EditError};
 use overlay_wire::definition::{Key, Kind};
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -214,7 +214,7 @@ fn check_bases(areas: &[&dyn Area], current: &Definitions, request: &ChangeSet) 
                 entry.is_none_or(|entry| !area.is_exported(entry, unix_ms()))
             }
             Base::Absent => entry.and_then(|entry| area.plain_text(entry, unix_ms())).is_none(),
-            Base::Version(id) => entry.is_some_and(|entry| entry.id() == id),
+            Base::Version(_) | Base::Lapsed(_) => entry.is_some_and(|entry| base_of(entry, unix_ms()) == change.base),
         };
         if !is_current {
             return Err(refusal(&EditError::Stale(change.key.clone())));

@@ -87,6 +87,8 @@ pub enum Base {
     Absent,
     /// This version was in force.
     Version(VersionId),
+    /// This version was in force, and its trial had run out.
+    Lapsed(VersionId),
 }
 
 /// Changes that belong together.

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use overlay_control::api::{ChangeSet, ChangeSource, DefinitionFault};
+use overlay_control::api::{Base, ChangeSet, ChangeSource, DefinitionFault};
 use overlay_control::{ApiError, Code};
-use overlay_routing::definitions::{Definitions, Edit, EditError};
+use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_wire::definition::{Content, Key, Kind, Trial};
 
 /// The length of a trial, in milliseconds.
@@ -136,6 +136,17 @@ pub fn end_trials(definitions: &Definitions, kinds: &[Kind], verdict: Verdict, n
     edits
 }
 
+/// Returns the base for a change of a version. The end of a trial changes the text, so it changes the base too.
+#[must_use]
+pub fn base_of(entry: &Entry, now_ms: u64) -> Base {
+    let trial = entry.version().content.trial.as_ref();
+    if trial.is_some_and(|trial| trial.until_ms <= now_ms) {
+        Base::Lapsed(entry.id())
+    } else {
+        Base::Version(entry.id())
+    }
+}
+
 /// Explains why the store has refused edits.
 #[must_use]
 pub fn refusal(error: &EditError) -> ApiError {
@@ -161,4 +172,26 @@ pub fn no_right() -> ApiError {
         "this host's certificate does not give it the right to write for the whole cluster",
         "run this on a host with the right `policy`: `overlayctl cert list` shows them",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_routing::definitions::Import;
+    use overlay_wire::HostId;
+    use overlay_wire::definition::Author;
+
+    use super::*;
+
+    #[test]
+    fn change_that_was_read_during_a_trial_is_stale_after_its_end() {
+        let key = Key::new(Kind::SITE, "a.test");
+        let content = Content { text: Some("tried".to_owned()), trial: Some(Trial { until_ms: 10, before: None }) };
+        let author = Author { host: HostId([1; 16]), name: "h1".to_owned() };
+        let mut definitions = Definitions::default();
+        definitions.import([Import { key: key.clone(), rank: 1, content, author }], 1);
+
+        let entry = definitions.current(&key).unwrap();
+        assert_eq!(base_of(entry, 1), base_of(entry, 9));
+        assert_ne!(base_of(entry, 9), base_of(entry, 10));
+    }
 }
