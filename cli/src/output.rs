@@ -6,7 +6,7 @@ use overlay_config::{Problem, Problems};
 use overlay_control::ControlError;
 use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
-use overlay_routes::file::steers_terminal;
+use overlay_routes::printable::{printable_json, steers_terminal};
 use serde::Serialize;
 
 use crate::args::Global;
@@ -234,19 +234,6 @@ fn with_schema(name: &str, value: &impl Serialize) -> Result<serde_json::Value, 
 /// Sanitises one line. Names come from other hosts and must not be able to control the terminal.
 fn printable(text: &str) -> String {
     text.replace(steers_terminal, "?")
-}
-
-/// Like `printable`, for JSON. It uses escapes, so programs read the same values.
-fn printable_json(json: &str) -> String {
-    let mut text = String::with_capacity(json.len());
-    for c in json.chars() {
-        if c != '\n' && steers_terminal(c) {
-            text.push_str(&format!("\\u{:04x}", u32::from(c)));
-        } else {
-            text.push(c);
-        }
-    }
-    text
 }
 
 /// Like `printable`, for multi-line text. Errors quote names that anyone can choose, including process names.

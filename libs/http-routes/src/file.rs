@@ -22,7 +22,7 @@ use overlay_wire::gossip::sites::{EntryKey, Subject};
 use overlay_wire::service::is_service_name;
 
 pub use self::document::Mistake;
-pub use self::emitter::{Export, export, is_exportable, is_same, show, steers_terminal};
+pub use self::emitter::{Export, export, is_exportable, is_same, show};
 pub use self::encoding::decode;
 pub use self::reader::ClusterFile;
 pub use self::secrets::{SECRET_PREFIX, Secrets, changed_secrets};

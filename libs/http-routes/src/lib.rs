@@ -29,6 +29,7 @@ pub mod matching;
 pub mod mesh;
 pub mod names;
 pub mod normalise;
+pub mod printable;
 pub mod proxy;
 pub mod proxy_protocol;
 mod readings;

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 
 use overlay_control::api::RequestLine;
+use overlay_routes::printable::printable_json;
 use parking_lot::Mutex;
 
 use super::event::Event;
@@ -85,11 +86,29 @@ fn write_log(lines: &Receiver<Box<RequestLine>>, unwritten: &AtomicU32, general:
         let mut count = 0;
         for line in std::iter::once(first).chain(lines.try_iter().take(MAX_LOG_LINES)) {
             // A whole line in one write, because two processes share the output during an upgrade.
-            let text = serde_json::to_string(&line).unwrap_or_default() + "\n";
+            let text = log_line(&line);
             general.add(Event::LogLineLost, out.write_all(text.as_bytes()).is_err().into());
             count += 1;
         }
         let _ = out.flush();
         unwritten.fetch_sub(count, Relaxed);
+    }
+}
+
+fn log_line(request: &RequestLine) -> String {
+    printable_json(&serde_json::to_string(request).unwrap_or_default()) + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_cannot_steer_the_terminal_that_shows_the_log() {
+        let request = RequestLine { path: "/\u{9b}\u{202e}\u{2028}".to_owned(), ..RequestLine::default() };
+        let line = log_line(&request);
+
+        assert!(line.is_ascii(), "{line:?}");
+        assert_eq!(serde_json::from_str::<RequestLine>(&line).unwrap().path, request.path);
     }
 }

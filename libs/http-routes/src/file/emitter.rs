@@ -5,6 +5,7 @@ use serde_json::Value;
 
 use super::section::{FIRST_LINE, FORMAT, FORMAT_KEY, LAST_LINE, Section};
 use super::{PlainTexts, forms, secrets};
+use crate::printable::steers_terminal;
 use crate::site::Table;
 use crate::values::Invalid;
 
@@ -64,14 +65,6 @@ pub fn is_exportable(key: &Key, text: &str) -> bool {
 #[must_use]
 pub fn is_same(key: &Key, one: &str, other: &str) -> bool {
     one == other || forms::to_table(key, one).is_ok_and(|table| forms::to_table(key, other) == Ok(table))
-}
-
-/// Whether a character is a control character, a line or paragraph separator, or changes the direction of text (the
-/// property `Bidi_Control` of Unicode).
-#[must_use]
-pub fn steers_terminal(character: char) -> bool {
-    character.is_control()
-        || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Writes a definition's table, followed by those of its rules.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use overlay_routes::file::{self, ClusterFile, PlainTexts, Secrets};
+use overlay_routes::printable::steers_terminal;
 use overlay_wire::definition::Version;
 
 /// A cluster file. Its mistakes have lines that exist, and its valid definitions survive an export.
@@ -20,7 +21,7 @@ pub fn cluster_file(bytes: &[u8]) {
     }
 
     let exported = file::export(&first.definitions).text;
-    assert!(!exported.replace('\n', "").contains(file::steers_terminal));
+    assert!(!exported.replace('\n', "").contains(steers_terminal));
 
     let second = read(&exported, &first.definitions);
     assert_eq!(second.mistakes, []);
