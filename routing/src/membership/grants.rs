@@ -52,22 +52,15 @@ pub fn grants_after(
     action: GrantAction,
     taken: &Taken<'_>,
 ) -> Result<Vec<Grant>, GrantRefusal> {
-    if prefix.is_default_route() {
-        return Err(GrantRefusal::DefaultRoute);
-    }
-    // This also keeps a member's own subnets from being taken away.
-    if let Some(range) = taken.overlay.iter().find(|range| range.overlaps(&prefix)) {
-        return Err(GrantRefusal::Overlay(*range));
-    }
+    check_network(prefix, action, &taken.overlay)?;
+
     let overlap = |grants: &[Grant]| grants.iter().map(Grant::prefix).find(|granted| granted.overlaps(&prefix));
     let mut grants = held.grants.clone();
     if action == GrantAction::End {
         grants.retain(|grant| grant.prefix() != prefix);
         return overlap(&grants).map_or(Ok(grants), |left| Err(GrantRefusal::Partly(left)));
     }
-    if prefix.is_reserved() {
-        return Err(GrantRefusal::Reserved);
-    }
+
     if grants.iter().any(|grant| grant.permits(&prefix)) {
         return Ok(grants);
     }
@@ -83,4 +76,19 @@ pub fn grants_after(
     grants.sort_unstable();
     Certificate { grants: grants.clone(), ..held.clone() }.check().map_err(|_| GrantRefusal::Full)?;
     Ok(grants)
+}
+
+/// Refuses a prefix that cannot be a network behind any member.
+pub(super) fn check_network(prefix: Prefix, action: GrantAction, overlay: &[Prefix]) -> Result<(), GrantRefusal> {
+    if prefix.is_default_route() {
+        return Err(GrantRefusal::DefaultRoute);
+    }
+    // This also keeps a member's own subnets from being taken away.
+    if let Some(range) = overlay.iter().find(|range| range.overlaps(&prefix)) {
+        return Err(GrantRefusal::Overlay(*range));
+    }
+    if action == GrantAction::Give && prefix.is_reserved() {
+        return Err(GrantRefusal::Reserved);
+    }
+    Ok(())
 }

@@ -7,6 +7,7 @@
 
 mod ca;
 mod export;
+mod grant_table;
 mod grants;
 mod issuer;
 pub(crate) mod join_keys;
@@ -21,6 +22,7 @@ mod token;
 pub use ca::{CaKey, CertificateError, ca_id, verify_certificate};
 pub(crate) use ca::{is_older, supersedes};
 pub use export::{ExportError, KdfCost};
+pub use grant_table::{CertificateSigner, GrantDifference, GrantName, GrantObstacle, GrantPlan, GrantTable, Remedy};
 pub use grants::{GrantRefusal, Taken, grants_after};
 pub use issuer::{
     ClusterState, Forgotten, Gateways, Issuer, IssuerError, JoinContext, JoinDecision, JoinSilence, Node, Noticed,

@@ -1,0 +1,66 @@
+//! Decides whether the certificate or the store is right when they disagree about a grant.
+//!
+//! The store wins against a certificate from before its version. A later certificate is the mistake of an issuer that had not heard of
+//! the version, a change by an older release, or the result of a version that this host lacks. Its signer tells these apart.
+
+use std::sync::Arc;
+
+use overlay_wire::membership::Regrant;
+
+use crate::definitions::Entry;
+
+/// The time that an author has to put a version into the certificate. Certificates are dated in seconds, so until then one from just
+/// before the version could pass for a later change.
+const SETTLING_MS: u64 = 5000;
+
+/// A grant about which a certificate and the store disagree.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GrantDifference {
+    /// The change that makes the certificate agree.
+    pub request: Regrant,
+    /// The version in the store.
+    pub version: Arc<Entry>,
+    /// The time at which the version was written or its trial lapsed, in Unix milliseconds.
+    pub in_force_since_ms: u64,
+    /// The time at which the certificate was signed, in Unix seconds.
+    pub signed_at: u64,
+}
+
+/// The issuer that has signed a certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CertificateSigner {
+    /// It has no version that this host could still get: it is this host, has just been consulted, or is no longer an issuer.
+    Consulted,
+    /// It does not respond, and may have a newer version.
+    Unreachable,
+    /// It runs a release that changes certificates without the store.
+    OlderRelease,
+}
+
+/// The way to end a difference.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Remedy {
+    /// Have an issuer carry out [`GrantDifference::request`].
+    Reissue,
+    /// Store what the certificate says.
+    Record,
+    /// Change nothing yet.
+    Wait,
+}
+
+impl GrantDifference {
+    /// Returns the way to end it. Hold the write lock, so that the store has the versions of all reachable members.
+    #[must_use]
+    pub fn remedy(&self, signer: CertificateSigner, now_ms: u64) -> Remedy {
+        if self.signed_at < self.in_force_since_ms / 1000 {
+            return Remedy::Reissue;
+        }
+
+        let has_settled = now_ms >= self.in_force_since_ms.saturating_add(SETTLING_MS);
+        match signer {
+            CertificateSigner::Consulted => Remedy::Reissue,
+            CertificateSigner::OlderRelease if has_settled => Remedy::Record,
+            CertificateSigner::OlderRelease | CertificateSigner::Unreachable => Remedy::Wait,
+        }
+    }
+}
