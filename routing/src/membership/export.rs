@@ -1,14 +1,16 @@
-//! The exported authority: one file, sealed with a passphrase (Argon2id, XChaCha20-Poly1305).
+//! Passes the authority on: to a member, or into a file that is sealed with a passphrase (Argon2id, XChaCha20-Poly1305).
 
 use std::collections::BTreeMap;
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use chacha20poly1305::aead::{Aead as _, KeyInit as _, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
+use overlay_wire::Prefix;
 use overlay_wire::gossip::codec::Reader;
 use zeroize::Zeroizing;
 
-use super::issuer::{Issuer, IssuerError, Pending};
+use super::issuer::{Issuer, IssuerError, Pending, SLOTS};
+use super::slice::{Family, Slice};
 use super::state::{State, StateError};
 
 /// The cost of deriving an export's key.
@@ -71,29 +73,9 @@ impl Issuer {
             return Err(ExportError::Passphrase);
         }
         let mut next = self.next(0);
-        let (slot, end) = next.slots;
-        let middle = u16::from(slot) + (end - u16::from(slot)) / 2;
-        let given = u8::try_from(middle).ok().filter(|given| *given != slot).ok_or(IssuerError::NothingToSplit)?;
-        let lens = (next.config.subnet_v4, next.config.subnet_v6);
-        let slice = next.slice.split(lens);
-        if slice.is_empty() {
-            return Err(IssuerError::NothingToSplit.into());
-        }
-        next.slots.1 = middle;
+        let exported = split_off(&mut next)?;
         next.exports = next.exports.saturating_add(1);
-        let exported = State {
-            generation: 1,
-            slots: (given, end),
-            next_serial: 1,
-            slice,
-            tokens: BTreeMap::new(),
-            issued: BTreeMap::new(),
-            given: BTreeMap::new(),
-            freeing: Vec::new(),
-            // The importer repeats in its own records what is revoked, so that it is known even if this host is lost.
-            exports: 0,
-            ..(*next).clone()
-        };
+
         let mut file = MAGIC.to_vec();
         file.push(FORMAT);
         file.extend_from_slice(&cost.memory_kib.to_be_bytes());
@@ -106,6 +88,58 @@ impl Issuer {
         let sealed = cipher.encrypt(XNonce::from_slice(nonce), payload).map_err(|_| ExportError::Sealed)?;
         file.extend_from_slice(&sealed);
         Ok(Pending::new(next, file))
+    }
+
+    /// Splits off an issuer for a running member, as [`Self::export`] does. The result is for [`Self::restore`], and is not encrypted.
+    ///
+    /// It lacks the revoked hosts, which a member knows already.
+    ///
+    /// # Errors
+    /// When there is nothing left to split.
+    pub fn split(&self) -> Result<Pending<Zeroizing<Vec<u8>>>, IssuerError> {
+        let mut next = self.next(0);
+        let state = State { revoked: Vec::new(), ..split_off(&mut next)? };
+        Ok(Pending::new(next, state.encode()))
+    }
+
+    /// Takes over the free blocks of an issuer that has given up its key.
+    pub fn reclaim(&self, blocks: &[Prefix]) -> Pending<()> {
+        let mut next = self.next(0);
+        let is_in_pool = |block: &&Prefix| self.settings().pool.iter().any(|range| range.covers(block));
+        for block in blocks.iter().filter(is_in_pool) {
+            next.slice.release(*block);
+        }
+
+        for subnet in next.given.values().flatten().chain(next.freeing.iter().map(|(_, subnet)| subnet)) {
+            next.slice.exclude(subnet);
+        }
+        Pending::new(next, ())
+    }
+
+    /// Turns an imported backup into the first issuer of a cluster that has lost all its hosts. It has the whole pool.
+    #[must_use]
+    pub fn rebuilt(&self, unix_now: u64) -> Self {
+        Self::new(State {
+            slots: (0, SLOTS),
+            // This is beyond the serials of the lost cluster, and of an earlier attempt with the same backup.
+            next_serial: unix_now,
+            slice: Slice::new(&self.settings().pool),
+            ..self.state().clone()
+        })
+    }
+
+    /// Returns a subnet of each family from the largest free blocks.
+    ///
+    /// No host of a lost cluster had those of its backup. Subnets are given out next to those in use, so a rebuilt cluster that begins
+    /// with them comes to the subnets of the old hosts last.
+    #[must_use]
+    pub fn spare_subnets(&self) -> Vec<Prefix> {
+        let config = &self.state().config;
+        let spare = |family: Family, len: u8| {
+            let largest = self.slice().free().filter(|block| Family::of(block) == family).min_by_key(Prefix::len)?;
+            Slice::new(&[largest]).take(family, len)
+        };
+        spare(Family::V4, config.subnet_v4).into_iter().chain(spare(Family::V6, config.subnet_v6)).collect()
     }
 
     /// Creates an issuer from an exported file. Save [`Self::state_bytes`] before using it, and import each file only
@@ -138,6 +172,33 @@ impl Issuer {
             StateError::Damaged => ExportError::Malformed,
         })
     }
+}
+
+/// Moves half of the slots and of the slice into the state of a new issuer.
+fn split_off(next: &mut State) -> Result<State, IssuerError> {
+    let (slot, end) = next.slots;
+    let middle = u16::from(slot) + (end - u16::from(slot)) / 2;
+    let given = u8::try_from(middle).ok().filter(|given| *given != slot).ok_or(IssuerError::NothingToSplit)?;
+    let lens = (next.config.subnet_v4, next.config.subnet_v6);
+    let slice = next.slice.split(lens);
+    if slice.is_empty() {
+        return Err(IssuerError::NothingToSplit);
+    }
+    next.slots.1 = middle;
+
+    Ok(State {
+        generation: 1,
+        slots: (given, end),
+        next_serial: 1,
+        slice,
+        tokens: BTreeMap::new(),
+        issued: BTreeMap::new(),
+        given: BTreeMap::new(),
+        freeing: Vec::new(),
+        // The importer repeats in its own records what is revoked, so that it is known even if this host is lost.
+        exports: 0,
+        ..next.clone()
+    })
 }
 
 fn derive(passphrase: &[u8], salt: &[u8], cost: KdfCost) -> Result<Zeroizing<[u8; 32]>, ExportError> {

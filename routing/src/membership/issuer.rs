@@ -123,7 +123,7 @@ const MAX_TTL_SECS: u64 = 365 * 24 * 3600;
 /// A name of maximum length, used to test whether a certificate would fit.
 const LONGEST_NAME: &str = "nnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnn";
 /// The number of issuer slots. Each slot has its own revocation records.
-const SLOTS: u16 = 256;
+pub(super) const SLOTS: u16 = 256;
 
 /// The issuer of one host.
 pub struct Issuer {

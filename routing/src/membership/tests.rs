@@ -16,9 +16,11 @@ use proptest::prelude::*;
 use super::*;
 use crate::identity::{IdentityKey, IdentityPublic};
 
+mod grant_table;
 mod heard;
 mod limits;
 mod nodes;
+mod succession;
 
 const NOW: u64 = 1_800_000_000;
 const CHEAP: KdfCost = KdfCost { memory_kib: 8, passes: 1 };

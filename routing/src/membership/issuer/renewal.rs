@@ -32,6 +32,21 @@ impl Issuer {
         self.reissue(host, certificate, unix_now)
     }
 
+    /// Renews a member's certificate without some rights.
+    ///
+    /// # Errors
+    /// As [`Self::renew`].
+    pub fn renew_without(
+        &self,
+        held: &SignedCertificate,
+        withdrawn: Rights,
+        unix_now: u64,
+    ) -> Result<Pending<SignedCertificate>, IssuerError> {
+        let (host, mut certificate) = self.newest(held, unix_now)?;
+        certificate.rights = Rights(certificate.rights.0 & !withdrawn.0);
+        self.reissue(host, certificate, unix_now)
+    }
+
     /// Reissues a member's certificate to add or remove a network behind it.
     ///
     /// # Errors
