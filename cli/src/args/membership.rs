@@ -12,9 +12,10 @@ use super::{duration, lifetime};
 #[derive(Debug, clap::Args)]
 pub(crate) struct Init {
     /// The cluster's name.
-    pub(crate) cluster: String,
+    #[arg(required_unless_present = "restore")]
+    pub(crate) cluster: Option<String>,
     /// The prefixes that all subnets come from: one of IPv4, and one of IPv6 where wanted. Each host takes a /24 and a /64.
-    #[arg(long, value_name = "PREFIX", value_delimiter = ',', required = true)]
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',', required_unless_present = "restore")]
     pub(crate) pool: Vec<Prefix>,
     /// This host's name; default: the machine's.
     #[arg(long)]
@@ -31,6 +32,21 @@ pub(crate) struct Init {
     /// Take the pool also where it overlaps a network of this host, which nobody reaches any more from the addresses that both have.
     #[arg(long)]
     pub(crate) force: bool,
+    /// Rebuild a cluster that has lost all its hosts, from a file that `ca export` wrote. It has the name, pool and settings.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["cluster", "pool", "encapsulation", "policy"])]
+    pub(crate) restore: Option<PathBuf>,
+    /// With --restore: a file of mode 0600 with the passphrase; default: ask on the terminal.
+    #[arg(long, value_name = "PATH", requires = "restore", conflicts_with = "cluster")]
+    pub(crate) passphrase_file: Option<PathBuf>,
+    /// With --restore: this host's subnet, one per family; default: ones that the backup has reserved.
+    #[arg(
+        long = "subnet",
+        value_name = "PREFIX",
+        value_delimiter = ',',
+        requires = "restore",
+        conflicts_with = "cluster"
+    )]
+    pub(crate) subnets: Vec<Prefix>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -135,6 +151,19 @@ pub(crate) enum Node {
     },
     /// Give a member the rights that sites, proxies, addresses and rules give to its name; run it on an issuer.
     Grant {
+        /// The member's name or host id.
+        member: String,
+    },
+    /// Make a member an issuer that can change the whole cluster; run it on an issuer.
+    Promote {
+        /// The member's name or host id.
+        member: String,
+        /// Give it only the right `policy`: it can change definitions, but cannot admit or remove hosts.
+        #[arg(long)]
+        policy_only: bool,
+    },
+    /// Take the right `policy` and the authority's key from a member; run it on an issuer.
+    Demote {
         /// The member's name or host id.
         member: String,
     },

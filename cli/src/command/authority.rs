@@ -102,14 +102,8 @@ pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
             Ok(exit::OK)
         }
         Ca::Import { file, passphrase_file } => {
-            let mut export = String::new();
-            let read = File::open(&file).and_then(|opened| opened.take(MAX_EXPORT_BYTES).read_to_string(&mut export));
-            read.map_err(|error| {
-                let what = format!("cannot read {}", file.display());
-                ApiError::new(Code::Io, what, error.to_string(), "give the file that `overlayctl ca export` wrote")
-            })?;
+            let export = read_export(&file)?;
             let passphrase = passphrase::read(passphrase_file.as_deref(), Use::Known)?;
-            let export = SecretText::new(export.trim().to_owned());
             let request = call::membership::CaImport { export, passphrase };
             context.change_membership(request, "this host is an issuer now")
         }
@@ -140,6 +134,17 @@ fn show_authority(context: &mut Context<'_>) -> Outcome {
         context.output.fields("authority", &fields)?;
     }
     Ok(exit::OK)
+}
+
+/// Reads a file that `ca export` wrote.
+pub(super) fn read_export(file: &Path) -> Result<SecretText, ApiError> {
+    let mut export = String::new();
+    let read = File::open(file).and_then(|opened| opened.take(MAX_EXPORT_BYTES).read_to_string(&mut export));
+    read.map_err(|error| {
+        let what = format!("cannot read {}", file.display());
+        ApiError::new(Code::Io, what, error.to_string(), "give the file that `overlayctl ca export` wrote")
+    })?;
+    Ok(SecretText::new(export.trim().to_owned()))
 }
 
 /// Creates the file for an export and reserves disk space for it.

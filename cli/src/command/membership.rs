@@ -6,15 +6,18 @@ mod silence;
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use overlay_control::Call;
 use overlay_control::api::{
-    ApiError, DataState, Done, InitRequest, InviteRequest, Joined, SecretText, Status, TokenInfo, call,
+    ApiError, DataState, Done, InitRequest, InviteRequest, Joined, RestoreRequest, SecretText, Status, TokenInfo, call,
 };
 use overlay_control::codes::{Code, exit};
 
+use super::authority::read_export;
+use super::passphrase::{self, Use};
 use super::{Context, not_listed};
 use crate::args::{Init, Invite, Join, Token};
 use crate::output::{Failure, Outcome};
@@ -46,7 +49,12 @@ impl Context<'_> {
 }
 
 pub(super) fn init(context: &mut Context<'_>, words: Init) -> Outcome {
-    let Init { cluster, pool, name, trusted_underlay, encapsulation, policy, force } = words;
+    if let Some(backup) = words.restore.clone() {
+        return restore(context, &backup, words);
+    }
+
+    let Init { cluster, pool, name, trusted_underlay, encapsulation, policy, force, .. } = words;
+    let cluster = cluster.expect("the parser requires a name without --restore");
     let is_named = name.is_some();
     let request = InitRequest { cluster, name, pool: pool.clone(), trusted_underlay, encapsulation, policy, force };
     let joined = joined(context, call::membership::Init(request), is_named)?;
@@ -62,6 +70,22 @@ pub(super) fn init(context: &mut Context<'_>, words: Init) -> Outcome {
     let next =
         "`overlayctl invite` makes a token for the next host, `overlayctl ca export FILE` a backup of the authority";
     report(context, &joined, next)
+}
+
+fn restore(context: &mut Context<'_>, backup: &Path, words: Init) -> Outcome {
+    let Init { name, subnets, trusted_underlay, force, passphrase_file, .. } = words;
+    let export = read_export(backup)?;
+    let passphrase = passphrase::read(passphrase_file.as_deref(), Use::Known)?;
+
+    let is_named = name.is_some();
+    let request = RestoreRequest { export, passphrase, name, subnets, trusted_underlay, force };
+    let joined = joined(context, call::membership::Restore(request), is_named)?;
+    await_member(context, INIT_LIMIT, Wait::Ready)?;
+
+    let pool = context.call(call::AddressList).map(|book| book.pool).unwrap_or_default();
+    engines::pool_warnings(&pool).iter().for_each(|warning| context.output.remark(warning));
+    context.output.remark("the lost hosts' certificates still count; `overlayctl ca rotate` and `--finish` end them");
+    report(context, &joined, "`overlayctl invite --name NAME` for each host, then `overlayctl apply FILE`")
 }
 
 pub(super) fn join(context: &mut Context<'_>, words: Join) -> Outcome {

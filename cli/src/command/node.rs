@@ -1,7 +1,7 @@
 //! `overlayctl node`: the members of the cluster, this host included.
 
 use overlay_config::PublicKey;
-use overlay_control::api::{ControlState, PeerKind, call};
+use overlay_control::api::{ControlState, PeerKind, Promotion, call};
 use overlay_control::codes::exit;
 use overlay_wire::{HostId, Prefix};
 use serde::Serialize;
@@ -40,6 +40,15 @@ pub(super) fn run(context: &mut Context<'_>, verb: Node) -> Outcome {
         Node::Grant { member } => {
             let done = format!("{member} has the rights that go by its name");
             context.change_membership(call::membership::NodeGrant { member }, &done)
+        }
+        Node::Promote { member, policy_only } => {
+            let promotion = if policy_only { Promotion::PolicyOnly } else { Promotion::Issuer };
+            let done = format!("{member} can change the cluster");
+            context.change_membership(call::membership::NodePromote { member, promotion }, &done)
+        }
+        Node::Demote { member } => {
+            let done = format!("{member} can no longer change the cluster");
+            context.change_membership(call::membership::NodeDemote { member }, &done)
         }
         Node::Forget { member } => {
             let done = format!("{member} is cut off for good");

@@ -48,6 +48,12 @@ pub(crate) fn run(context: &mut Context<'_>, check: Check, view: View) -> Outcom
             output.line("")?;
             explain(output, (Style::Warning, &format!("fallback[{}]: ", fallback.code)), fallback)?;
         }
+        if view == View::Full {
+            for warning in &status.warnings {
+                output.line("")?;
+                explain(output, (Style::Warning, &format!("warning[{}]: ", warning.code)), warning)?;
+            }
+        }
     }
     Ok(match (check, status.health) {
         (Check::Off, _) | (Check::On, Health::Healthy) => exit::OK,

@@ -172,6 +172,7 @@ fn status() -> Status {
             ..problem("CLOCK")
         }],
         fallbacks: vec![problem("PATH_MTU")],
+        warnings: Vec::new(),
         service_traffic: Some(service_traffic()),
         edge: edge().addresses,
         sites: None,

@@ -43,6 +43,8 @@ pub(crate) enum Reporter {
     Definitions,
     /// Saving the definitions.
     DefinitionFile,
+    /// Route grants that certificates do not follow.
+    Grants,
     /// Public addresses and egress rules.
     Edge,
     /// Sites, and this host's proxy.

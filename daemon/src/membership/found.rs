@@ -1,15 +1,18 @@
-//! Founding a cluster: a new authority, and this host as its first member and issuer.
+//! Founding a cluster: a new authority or one from a backup, and this host as its first member and issuer.
 
 use overlay_config::PublicKey;
-use overlay_control::api::InitRequest;
+use overlay_control::api::{InitRequest, RestoreRequest};
 use overlay_control::{ApiError, Code};
 use overlay_routing::identity::IdentityKey;
-use overlay_routing::membership::{CaKey, DEFAULT_VALIDITY_SECS, Family, Issuer, IssuerConfig, Slice, TokenRequest};
+use overlay_routing::membership::{
+    CaKey, DEFAULT_VALIDITY_SECS, Family, Issuer, IssuerConfig, IssuerError, Slice, TokenRequest,
+};
 use overlay_wire::Prefix;
 use overlay_wire::codec::{MAX_NAME_BYTES, is_name};
 use overlay_wire::membership::{ClusterSettings, Labels, Rights};
 use rand_core::OsRng;
 
+use super::backup::{decode_export, open_export};
 use super::saved::SavedMembership;
 use crate::process::clock::unix_now;
 
@@ -54,29 +57,61 @@ pub(crate) fn found(
         policy_default: request.policy,
         mtu: None,
     };
-    let config = IssuerConfig {
-        settings: settings.clone(),
-        subnet_v4: SUBNET_V4,
-        subnet_v6: SUBNET_V6,
-        validity_secs: DEFAULT_VALIDITY_SECS,
-    };
+    let config =
+        IssuerConfig { settings, subnet_v4: SUBNET_V4, subnet_v6: SUBNET_V6, validity_secs: DEFAULT_VALIDITY_SECS };
     let mut issuer = Issuer::found(CaKey::generate(&mut OsRng), config).map_err(|error| invalid(error.to_string()))?;
+    let mut saved =
+        admit_founder(&mut issuer, identity, name, Vec::new()).map_err(|error| invalid(error.to_string()))?;
+    saved.trusted_underlay.clone_from(&request.trusted_underlay);
+    Ok((saved, issuer))
+}
+
+/// Makes a lost cluster again from its authority's backup; nothing is stored yet.
+///
+/// # Errors
+/// When the backup cannot be opened, or its authority refuses this host.
+pub(crate) async fn restore(
+    request: RestoreRequest,
+    identity: &IdentityKey,
+    name: &str,
+) -> Result<(SavedMembership, Issuer), ApiError> {
+    let backup = open_export(decode_export(&request.export)?, request.passphrase).await?;
+    let mut subnets = backup.spare_subnets();
+    subnets.retain(|spare| request.subnets.iter().all(|wanted| Family::of(wanted) != Family::of(spare)));
+    subnets.extend(request.subnets);
+
+    let mut issuer = backup.rebuilt(unix_now());
+    let mut saved = admit_founder(&mut issuer, identity, name, subnets).map_err(|error| {
+        let next = match error {
+            IssuerError::Revoked => "remove this host's identity.key, and run the command again",
+            _ => "correct --subnet or --name; nothing was changed",
+        };
+        ApiError::new(Code::Invalid, "the cluster cannot be rebuilt", error.to_string(), next)
+    })?;
+    saved.trusted_underlay = request.trusted_underlay;
+    Ok((saved, issuer))
+}
+
+fn admit_founder(
+    issuer: &mut Issuer,
+    identity: &IdentityKey,
+    name: &str,
+    subnets: Vec<Prefix>,
+) -> Result<SavedMembership, IssuerError> {
     let own = TokenRequest {
         uses: 1,
         ttl_secs: 1,
         labels: Labels::new(),
         rights: Rights(Rights::ISSUER.0 | Rights::POLICY.0),
         name: None,
-        subnets: Vec::new(),
+        subnets,
         allow: Vec::new(),
     };
-    let pending =
-        issuer.admit(&identity.public(), name, &own, unix_now()).map_err(|error| invalid(error.to_string()))?;
-    let certificate = issuer.commit(pending).map_err(|error| invalid(error.to_string()))?;
+    let pending = issuer.admit(&identity.public(), name, &own, unix_now())?;
+    let certificate = issuer.commit(pending).expect("no other change was prepared");
+
     let authorities = issuer.trusted().iter().map(|key| PublicKey(*key.as_bytes())).collect();
-    let mut saved = SavedMembership::new(&settings, authorities, &certificate);
-    saved.trusted_underlay.clone_from(&request.trusted_underlay);
-    Ok((saved, issuer))
+    Ok(SavedMembership::new(issuer.settings(), authorities, &certificate))
 }
 
 /// Refuses a pool that has no subnet for a host in one of its families.

@@ -7,7 +7,7 @@
 mod follow;
 mod keys;
 mod lent;
-mod refusals;
+mod rights;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -27,6 +27,7 @@ use overlay_routing::membership::{
 };
 use overlay_wire::HostId;
 use overlay_wire::gossip::Record;
+use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::gossip::reach::MAX_TOKENS;
 use overlay_wire::membership::join::MAX_ISSUER_ENDPOINTS;
 use overlay_wire::membership::{GrantAction, Regrant, Rights, SignedCertificate};
@@ -34,7 +35,8 @@ use rand_core::{OsRng, RngCore};
 use tokio::sync::{mpsc, watch};
 
 use super::custody;
-use super::messages::{IssuerRequest, IssuerView, Unrenewed, Work};
+use super::messages::{IssuerRequest, IssuerView, RightsWork, Unrenewed, Work};
+use super::refusals::{clock_doubted, followed, left_to, not_issuer, private_only, refused, retired};
 use super::store::Store;
 use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange};
 use crate::health::events::EventLog;
@@ -45,7 +47,7 @@ use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::settings::Settings;
 use lent::Custody;
-use refusals::{clock_doubted, followed, left_to, not_issuer, private_only, refused, retired};
+use rights::Transfers;
 
 /// Interval at which an idle issuer checks gossip for news for its ledger.
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
@@ -71,6 +73,7 @@ pub(crate) struct IssuerTask {
     pub(crate) lags: bool,
     /// The loan of the state, on a Kubernetes node.
     pub(crate) custody: Custody,
+    pub(crate) transfers: Transfers,
 }
 
 /// One change is made at a time, so this is a bug.
@@ -117,7 +120,9 @@ impl IssuerTask {
                 if has_news || self.lags {
                     self.follow().await;
                 }
-            } else if self.issuer.is_some() || matches!(work, Some(Work::Ask(IssuerRequest::Import(..), _))) {
+            } else if self.issuer.is_some()
+                || matches!(work, Some(Work::Ask(IssuerRequest::Import(..), _) | Work::Rights(RightsWork::Accept(..))))
+            {
                 let has_news = news.has_changed().unwrap_or(false) || !*news.borrow();
                 // The ledger may be an old copy, so sign nothing until gossip has caught up.
                 tokio::select! {
@@ -142,6 +147,11 @@ impl IssuerTask {
                     self.events.warn("certificate-refused", Some(&held.certificate.name), error.why);
                 }
             }
+            Work::Rights(work) => self.change_rights(work).await,
+            // The member asks again if the request is lost.
+            Work::Regrant(asker, request) if self.is_older(asker) => {
+                _ = self.member_state.older_regrants.send((asker, request))
+            }
             Work::Regrant(asker, request) => {
                 if let Err(error) = self.regrant(asker, request).await {
                     self.events.warn("grant-refused", Some(&request.prefix.to_string()), error.why);
@@ -154,6 +164,11 @@ impl IssuerTask {
                 let _ = done.send(self.ask(request).await);
             }
         }
+    }
+
+    /// Whether a member runs a release that does not store the grants which it asks for.
+    fn is_older(&self, host: HostId) -> bool {
+        self.gossip_view.view.load().member(host).is_some_and(|member| member.lacks(FEATURE_DEFINITIONS))
     }
 
     /// Publishes a new [`IssuerView`].
@@ -346,6 +361,14 @@ impl IssuerTask {
         Ok(())
     }
 
+    /// Saves a member's changed certificate, and puts it in force.
+    async fn reissue(&mut self, pending: Pending<SignedCertificate>) -> Result<(), ApiError> {
+        let certificate = self.commit(pending).await?;
+        self.send_to_director(MembershipChange::Reissued(Box::new(certificate))).await;
+        self.listen().await;
+        Ok(())
+    }
+
     async fn regrant(&mut self, asker: HostId, request: Regrant) -> Result<(), ApiError> {
         let Regrant { member, serial, prefix, action } = request;
         let held = self
@@ -358,9 +381,7 @@ impl IssuerTask {
         }
         self.clock_is_believed()?;
         let pending = self.signer()?.regrant(&held, prefix, action, unix_now()).map_err(|error| refused(&error))?;
-        let certificate = self.commit(pending).await?;
-        self.send_to_director(MembershipChange::Reissued(Box::new(certificate))).await;
-        self.listen().await;
+        self.reissue(pending).await?;
         let kind = match action {
             GrantAction::Give => "route-granted",
             GrantAction::End => "route-revoked",
@@ -383,9 +404,7 @@ impl IssuerTask {
         self.clock_is_believed()?;
         let pending =
             self.signer()?.renew_with(&held, Rights::NAME_GRANTED, unix_now()).map_err(|error| refused(&error))?;
-        let certificate = self.commit(pending).await?;
-        self.send_to_director(MembershipChange::Reissued(Box::new(certificate))).await;
-        self.listen().await;
+        self.reissue(pending).await?;
 
         let name = &held.certificate.name;
         self.events.info("name-granted", Some(name), format!("{host} has the rights that go by this name"));
@@ -466,8 +485,8 @@ impl IssuerTask {
             IssuerRequest::GrantName(host) => self.grant_name(host).await,
             IssuerRequest::Rotate => self.rotate().await,
             IssuerRequest::FinishRotation(unrenewed) => self.finish_rotation(unrenewed).await,
-            IssuerRequest::Regrant(request) => {
-                self.regrant(self.host_facts.id, request).await?;
+            IssuerRequest::Regrant(asker, request) => {
+                self.regrant(asker, request).await?;
                 Ok(done("the certificate is reissued"))
             }
             IssuerRequest::Custody(request) => self.custody(request).await.map(custody::answer),

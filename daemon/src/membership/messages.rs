@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use overlay_control::ApiError;
 use overlay_control::api::{CustodyRequest, InviteRequest, Problem, Response, SecretText};
-use overlay_wire::HostId;
-use overlay_wire::membership::{Regrant, SignedCertificate, TokenId};
+use overlay_wire::membership::{Regrant, Rights, SignedCertificate, TokenId};
+use overlay_wire::{HostId, Prefix};
+use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use super::loan::Loan;
@@ -51,8 +52,8 @@ pub(crate) enum IssuerRequest {
     Rotate,
     /// Retire the previous key.
     FinishRotation(Unrenewed),
-    /// Change a member's grants.
-    Regrant(Regrant),
+    /// Change a member's grants at the request of a host.
+    Regrant(HostId, Regrant),
     /// Give a member the rights that go by its name.
     GrantName(HostId),
     /// A request of the issuer's pod.
@@ -77,6 +78,36 @@ pub(crate) enum Work {
     Renew { host: HostId, nonce: u64, held: Box<SignedCertificate> },
     /// A member with the right `policy` asks to change a member's grants.
     Regrant(HostId, Regrant),
+    /// A step in promoting or demoting a member.
+    Rights(RightsWork),
     /// A request from the control socket.
     Ask(IssuerRequest, oneshot::Sender<Result<Response, ApiError>>),
+}
+
+pub(crate) type Reply<T> = oneshot::Sender<Result<T, ApiError>>;
+
+/// A step in promoting or demoting a member.
+#[derive(Debug)]
+pub(crate) enum RightsWork {
+    /// Check that this host can sign certificates now.
+    Check(Reply<()>),
+    /// Split off an issuer for a member. Until it has got the right `issuer`, the reply stays the same.
+    Split(HostId, Reply<Vec<AuthorityPiece>>),
+    /// Add rights to a member's certificate.
+    Add(HostId, Rights, Reply<()>),
+    /// Take the rights `policy` and `issuer` from a member, and the free blocks that it has given up.
+    Withdraw(HostId, Vec<Prefix>, Reply<()>),
+    /// Accept a piece from another issuer. The last one makes this host an issuer.
+    Accept(HostId, AuthorityPiece, Reply<()>),
+    /// Delete the authority's key, and reply with the free blocks.
+    Resign(Reply<Vec<Prefix>>),
+}
+
+/// A part of a new issuer's state that fits into a query.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct AuthorityPiece {
+    pub(crate) index: u8,
+    pub(crate) count: u8,
+    /// The bytes, in base64.
+    pub(crate) data: SecretText,
 }

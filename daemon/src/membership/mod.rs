@@ -1,6 +1,7 @@
 //! Certificate-based membership: the saved state, founding and joining a cluster, and the issuer, which makes every
 //! change durable before announcing it.
 
+mod backup;
 pub(crate) mod copies;
 pub(crate) mod custody;
 mod found;
@@ -13,16 +14,18 @@ mod loan;
 mod messages;
 mod name;
 mod named_hosts;
+mod refusals;
 mod saved;
 mod state;
 mod store;
 
-pub(crate) use found::found;
+pub(crate) use backup::decode_export;
+pub(crate) use found::{found, restore};
 pub(crate) use issuer::IssuerTask;
 pub(crate) use join::{OtherWays, is_refusal, join};
 pub(crate) use keeper::{keep, save_epoch};
 pub(crate) use leave::leave;
-pub(crate) use messages::{IssuerRequest, IssuerView, Unrenewed, Work};
+pub(crate) use messages::{AuthorityPiece, IssuerRequest, IssuerView, RightsWork, Unrenewed, Work};
 pub(crate) use name::{host_name, identity_or_new};
 pub(crate) use named_hosts::NamedHosts;
 pub(crate) use saved::{Bytes, SavedMembership, SavedPeer};

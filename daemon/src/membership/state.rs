@@ -7,11 +7,13 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use overlay_config::Config;
 use overlay_control::ApiError;
 use overlay_routing::identity::IdentityPublic;
-use overlay_wire::membership::SignedCertificate;
+use overlay_wire::membership::{Regrant, SignedCertificate};
 use overlay_wire::{HostId, Prefix};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Mutex, broadcast, mpsc, oneshot, watch};
 
+use super::messages::{Reply, RightsWork};
 use super::{IssuerView, Store, Work, custody};
+use crate::process::errors::ended;
 use crate::state::gossip_view::GossipView;
 
 /// This host's certificate, trusted keys and issuer.
@@ -30,6 +32,10 @@ pub(crate) struct MembershipState {
     pub(crate) issuer_news: watch::Sender<bool>,
     /// The queue of the issuer's task.
     pub(crate) work: mpsc::Sender<Work>,
+    /// Requests of older members to change a grant. The issuer passes them on, because they have to be stored too.
+    pub(crate) older_regrants: broadcast::Sender<(HostId, Regrant)>,
+    /// Held while this host promotes or demotes a member.
+    pub(crate) rights_change: Mutex<()>,
     pub(crate) store: Store,
     /// Set when this host leaves the cluster.
     pub(crate) leave: watch::Sender<bool>,
@@ -50,6 +56,13 @@ impl MembershipState {
             return self.certificate();
         }
         gossip_view.view.load().member(host)?.authority.certificate().cloned()
+    }
+
+    /// Has the issuer's task take one step of a promotion or demotion.
+    pub(crate) async fn change_rights<T>(&self, step: impl FnOnce(Reply<T>) -> RightsWork) -> Result<T, ApiError> {
+        let (reply, outcome) = oneshot::channel();
+        self.work.send(Work::Rights(step(reply))).await.map_err(|_| ended("issuer"))?;
+        outcome.await.map_err(|_| ended("issuer"))?
     }
 
     /// Gives up this node's membership for one with these subnets, and sends the daemon to standby.

@@ -135,6 +135,14 @@ impl Store {
         issuer.store(state)
     }
 
+    /// Removes the issuer's state, and with it the authority's key.
+    ///
+    /// # Errors
+    /// When a file cannot be removed.
+    pub(crate) fn erase_issuer(&self) -> Result<(), StateError> {
+        self.0.issuer.lock().erase()
+    }
+
     /// Saves the membership durably, if it has changed.
     ///
     /// # Errors

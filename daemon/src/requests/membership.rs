@@ -1,13 +1,13 @@
 //! Membership on a host that is a member: tokens, certificates, revocation, the authority's key, leaving.
 
+mod promotion;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use overlay_config::{PublicKey, Role};
-use overlay_control::api::{CertificateInfo, MembershipRequest, MembershipResponse, Response, SecretText, Validity};
+use overlay_control::api::{CertificateInfo, MembershipRequest, MembershipResponse, Response, Validity};
 use overlay_control::{ApiError, Code, Timestamp};
 use overlay_director::PeerTable;
 use overlay_routing::gossip::{Authority, Standing};
@@ -18,9 +18,11 @@ use tokio::sync::oneshot;
 
 use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange};
 use crate::membership::NamedHosts;
-use crate::membership::{IssuerRequest, MembershipState, Unrenewed, Work, custody};
+use crate::membership::{IssuerRequest, MembershipState, Unrenewed, Work, custody, decode_export};
 use crate::process::clock::unix_now;
 use crate::process::errors::ended;
+use crate::requests::traffic::queries::MemberQueries;
+use crate::requests::writing::DefinitionWriter;
 use crate::requests::{done, not_found};
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
@@ -41,12 +43,16 @@ pub(crate) struct MembershipRequests {
     pub(super) named_hosts: Arc<NamedHosts>,
     pub(super) peer_table: Arc<PeerTable>,
     pub(super) settings: Arc<Settings>,
+    pub(super) member_queries: Arc<MemberQueries>,
+    pub(super) writer: Arc<DefinitionWriter>,
 }
 
 impl MembershipRequests {
     pub(super) async fn membership(&self, request: MembershipRequest) -> Result<Response, ApiError> {
         match request {
-            MembershipRequest::Init(_) | MembershipRequest::Join { .. } => Err(self.already_member()),
+            MembershipRequest::Init(_) | MembershipRequest::Restore(_) | MembershipRequest::Join { .. } => {
+                Err(self.already_member())
+            }
             MembershipRequest::Leave { keep_identity } => self.leave(keep_identity),
             MembershipRequest::Invite(request) => self.ask_issuer(IssuerRequest::Invite(request)).await,
             MembershipRequest::TokenList => self.ask_issuer(IssuerRequest::Tokens).await,
@@ -67,6 +73,8 @@ impl MembershipRequests {
                 let host = CertificateInfo::find(&self.certificates(), &member)?.ok_or_else(unknown)?.id;
                 self.ask_issuer(IssuerRequest::GrantName(host)).await
             }
+            MembershipRequest::NodePromote { member, promotion } => self.promote(&member, promotion).await,
+            MembershipRequest::NodeDemote { member } => self.demote(&member).await,
             MembershipRequest::NodeForget { member } => {
                 let host = self.host_to_cut_off(&member)?;
                 self.ask_issuer(IssuerRequest::Forget(host)).await
@@ -78,7 +86,9 @@ impl MembershipRequests {
                 Err(custody::kept_in_secret())
             }
             MembershipRequest::CaExport { passphrase } => self.ask_issuer(IssuerRequest::Export(passphrase)).await,
-            MembershipRequest::CaImport { export, passphrase } => self.import(&export, passphrase).await,
+            MembershipRequest::CaImport { export, passphrase } => {
+                self.ask_issuer(IssuerRequest::Import(decode_export(&export)?, passphrase)).await
+            }
             MembershipRequest::CaRotate { finish: false, .. } => self.ask_issuer(IssuerRequest::Rotate).await,
             MembershipRequest::CaRotate { finish: true, force } => {
                 let unrenewed = if force { Unrenewed::CutOff } else { Unrenewed::Refuse };
@@ -199,18 +209,6 @@ impl MembershipRequests {
             ));
         }
         Ok(host)
-    }
-
-    async fn import(&self, export: &SecretText, passphrase: SecretText) -> Result<Response, ApiError> {
-        let file = STANDARD.decode(export.reveal()).map_err(|error| {
-            ApiError::new(
-                Code::Invalid,
-                "this is not an export",
-                error.to_string(),
-                "give the file that `overlayctl ca export` wrote, whole",
-            )
-        })?;
-        self.ask_issuer(IssuerRequest::Import(file, passphrase)).await
     }
 
     /// All known certificates: this host's first, then by name.

@@ -50,6 +50,7 @@ use crate::requests::policy::cluster_policy::ClusterPolicyRequests;
 use crate::requests::policy::limits::LimitRequests;
 use crate::requests::proxy_exits::ProxyExits;
 use crate::requests::routes::RouteRequests;
+use crate::requests::routes::grants::GrantReconciler;
 use crate::requests::services::edge::EdgeRequests;
 use crate::requests::services::mesh::MeshRequests;
 use crate::requests::services::sites::SiteRequests;
@@ -80,6 +81,7 @@ pub(crate) struct Api {
     pub(crate) engine_requests: Arc<EngineRequests>,
     pub(crate) examiner: Arc<Examiner>,
     pub(crate) flows: Arc<FlowRequests>,
+    pub(crate) grant_reconciler: Arc<GrantReconciler>,
     pub(crate) kubernetes: KubernetesRequests,
     pub(crate) layer_editor: Arc<LayerEditor>,
     pub(crate) member_queries: Arc<MemberQueries>,

@@ -45,6 +45,7 @@ use crate::requests::policy::limits::LimitRequests;
 use crate::requests::proxy_exits::ProxyExits;
 use crate::requests::proxy_link::ProxyLink;
 use crate::requests::routes::RouteRequests;
+use crate::requests::routes::grants::{GrantArea, GrantReconciler};
 use crate::requests::services::definitions::ServiceDefinitions;
 use crate::requests::services::edge::EdgeRequests;
 use crate::requests::services::mesh::MeshRequests;
@@ -171,8 +172,9 @@ impl Api {
         let name_requests = handler! { DnsRequests: host_facts, name_state, plumbing, problem_board, settings };
         let named_hosts = handler! { NamedHosts: edge, policy_state, settings, sites };
         let member_requests = handler! { MembershipRequests:
-            director, gossip_view, host_facts, member_state, named_hosts, peer_table, settings
+            director, gossip_view, host_facts, member_state, named_hosts, peer_table, settings, member_queries, writer
         };
+        let grant_area = handler! { GrantArea: member_requests };
         let pings = handler! { PingRequests: gossip_view, host_facts, packet_path, settings, peer_report };
         let ports = handler! { PortRequests: director, events, plumbing };
         let route_requests = handler! { RouteRequests: gossip_view, settings, layer_editor, member_requests };
@@ -198,6 +200,7 @@ impl Api {
             link: ProxyLink::new(ProxyKind::Sites, coordinator), lookups: Arc::new(tokio::sync::Semaphore::new(8))
         };
         let areas: Vec<Arc<dyn Area>> = vec![
+            grant_area,
             site_requests.clone(),
             cluster_requests.clone(),
             defined_networks,
@@ -230,6 +233,7 @@ impl Api {
             cluster_requests,
             configuration,
             definition_requests: handler! { DefinitionRequests: areas, director, writer },
+            grant_reconciler: handler! { GrantReconciler: events, member_requests, problem_board },
             definition_saver: handler! { DefinitionSaver: definitions, director, problem_board },
             edge_requests,
             endpoint_requests,

@@ -7,4 +7,4 @@ mod writer;
 
 pub(crate) use self::area::{Area, AreaFuture};
 pub(crate) use self::saver::DefinitionSaver;
-pub(crate) use self::writer::DefinitionWriter;
+pub(crate) use self::writer::{DefinitionWriter, Transaction};

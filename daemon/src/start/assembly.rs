@@ -483,6 +483,7 @@ fn issuer(parts: &Parts, identity: &IdentityKey, work: mpsc::Receiver<Work>) -> 
         was_restored: false,
         lags: false,
         custody: Default::default(),
+        transfers: Default::default(),
     })
 }
 

@@ -124,6 +124,8 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
             is_clock_suspect: Default::default(),
             issuer: Default::default(),
             issuer_news: watch::Sender::new(false),
+            older_regrants: tokio::sync::broadcast::Sender::new(32),
+            rights_change: Default::default(),
             work,
             store: process.store.clone(),
             leave,

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use overlay_config::{Applies, Config, PublicKey, Role};
 use overlay_control::api::{
     CaptureRequest, Event, InitRequest, Joined, KubernetesRequest, KubernetesStatus, MembershipRequest,
-    MembershipResponse, Problem, Request, Response, SecretText, VersionInfo,
+    MembershipResponse, Problem, Request, Response, RestoreRequest, SecretText, VersionInfo,
 };
 use overlay_control::frame::PROTOCOL_VERSION;
 use overlay_control::{ApiError, Code, ProblemCode, Timestamp};
@@ -24,7 +24,7 @@ use tokio::sync::{Mutex, broadcast, mpsc, watch};
 
 use crate::control_socket::{Backend, Caller, NoBatches};
 use crate::health::events::EventLog;
-use crate::membership::{OtherWays, SavedMembership, Store, found, host_name, identity_or_new, join, leave};
+use crate::membership::{OtherWays, SavedMembership, Store, found, host_name, identity_or_new, join, leave, restore};
 use crate::process::errors::{config_error, on_one_line};
 use crate::process::halt::Halt;
 use crate::process::signals::{SignalAction, notify};
@@ -246,13 +246,18 @@ impl Standby {
         ))
     }
 
-    async fn init(&self, request: InitRequest) -> Result<Response, ApiError> {
-        let mut text = self.text.lock().await;
+    /// Reads the file again for a host that is about to become the first member and issuer.
+    fn read_for_founder(&self, text: &mut String) -> Result<Config, ApiError> {
         self.refuse_second()?;
         if self.store.issuer().map_err(|error| error.to_api())?.is_some() {
             return Err(authority_in_the_way());
         }
-        let config = self.read_for_member(&mut text)?;
+        self.read_for_member(text)
+    }
+
+    async fn init(&self, request: InitRequest) -> Result<Response, ApiError> {
+        let mut text = self.text.lock().await;
+        let config = self.read_for_founder(&mut text)?;
         let name = host_name(request.name.as_deref())?;
         let identity = identity_or_new(&config.node.identity_file)?;
         let (saved, issuer) = found(&request, &identity, &name, config.overlay.listen_port)?;
@@ -263,20 +268,34 @@ impl Standby {
         );
         leaves_services(&config, &saved.pool, &next)?;
         let config = self.check(&text, &saved)?;
-        if !request.encapsulation.is_encrypted() && config.overlay.trusted_underlay.is_empty() {
-            return Err(ApiError::new(
-                Code::Invalid,
-                "the cluster cannot be founded",
-                format!("{} is neither encrypted nor authenticated, and no underlay is trusted", request.encapsulation),
-                "give --trusted-underlay PREFIX that holds the hosts' underlay addresses; nothing was changed",
-            ));
-        }
+        check_encapsulation(&saved, &config)?;
         if !request.force {
             let next = "choose another --pool, one that no network of your hosts uses; or add --force, where nobody there needs to \
                         reach this host; nothing was changed";
             leaves_host_networks(&config, next).await?;
         }
         // Save the issuer first: without its authority, the cluster could not be extended.
+        self.on_disk(move |store| store.save_issuer(&issuer.state_bytes())).await?;
+        self.become_member(saved, &identity).await
+    }
+
+    async fn restore(&self, request: RestoreRequest) -> Result<Response, ApiError> {
+        let mut text = self.text.lock().await;
+        let config = self.read_for_founder(&mut text)?;
+        let name = host_name(request.name.as_deref())?;
+        let identity = identity_or_new(&config.node.identity_file)?;
+        let is_forced = request.force;
+        let (saved, issuer) = restore(request, &identity, &name).await?;
+
+        let next = format!("write the cluster's `cidr` under [services] in {}", self.config_path.display());
+        leaves_services(&config, &saved.pool, &next)?;
+        let config = self.check(&text, &saved)?;
+        check_encapsulation(&saved, &config)?;
+        if !is_forced {
+            let next = "give that network other addresses, or add --force if nobody there needs to reach this host";
+            leaves_host_networks(&config, next).await?;
+        }
+
         self.on_disk(move |store| store.save_issuer(&issuer.state_bytes())).await?;
         self.become_member(saved, &identity).await
     }
@@ -365,6 +384,19 @@ fn authority_in_the_way() -> ApiError {
     )
 }
 
+/// Refuses to found a cluster with a plain encapsulation unless an underlay is trusted.
+fn check_encapsulation(saved: &SavedMembership, config: &Config) -> Result<(), ApiError> {
+    if saved.encapsulation.is_encrypted() || !config.overlay.trusted_underlay.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        Code::Invalid,
+        "the cluster cannot be founded",
+        format!("{} is neither encrypted nor authenticated, and no underlay is trusted", saved.encapsulation),
+        "give --trusted-underlay PREFIX that holds the hosts' underlay addresses; nothing was changed",
+    ))
+}
+
 /// Refuses a pool that overlaps the virtual addresses of services, which have a range even if no file names one.
 fn leaves_services(config: &Config, pool: &[Prefix], next: &str) -> Result<(), ApiError> {
     for range in &config.services.cidr {
@@ -435,6 +467,11 @@ impl Backend for Standby {
             Request::EventsFollow => Ok(Response::Done { changed: false, notes: Vec::new() }),
             Request::EventList => Ok(Response::Events(self.events.history())),
             Request::Membership(MembershipRequest::Init(request)) => self.init(request).await,
+            Request::Membership(MembershipRequest::Restore(request)) => self.restore(request).await,
+            Request::Membership(MembershipRequest::CaImport { .. }) if self.store.saved_membership().is_none() => {
+                let next = "join the cluster first; if it has lost all its hosts, run `overlayctl init --restore FILE`";
+                Err(ApiError { next: next.to_owned(), ..self.refusal() })
+            }
             Request::Membership(MembershipRequest::Join { token, name, trusted_underlay, force, at, proxy }) => {
                 let other_ways = OtherWays { at, proxy: proxy.and_then(|url| url.reveal().parse().ok()) };
                 let overlap = if force { Overlap::Accept } else { Overlap::Refuse };

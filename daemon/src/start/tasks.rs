@@ -164,6 +164,7 @@ impl Running {
         };
         let mut others = vec![
             tokio::spawn(keeper),
+            tokio::spawn(Arc::clone(&backend.grant_reconciler).run(stopped.clone())),
             tokio::spawn(Arc::clone(&backend.network_requests.defined_networks).run(stopped.clone())),
             tokio::spawn(Arc::clone(&backend.definition_saver).run(stopped.clone())),
             tokio::spawn(kubernetes.run(stopped.clone())),

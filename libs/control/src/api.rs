@@ -63,7 +63,7 @@ pub use kubernetes::{
 pub use limit::{LimitInfo, LimitRate, LimitRequest};
 pub use membership::{
     CertificateInfo, Export, InitRequest, Invitation, InviteRequest, Joined, MembershipRequest, MembershipResponse,
-    TokenInfo, Validity,
+    Promotion, RestoreRequest, TokenInfo, Validity,
 };
 pub use mesh::{
     MESH_NAME, MESH_WANTED_FILE, MeshFigure, MeshNews, MeshProxyRequest, MeshRequest, MeshRules, MeshRun, MeshService,

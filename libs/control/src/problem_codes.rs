@@ -145,6 +145,9 @@ problem_codes! {
     ForwardDropped "FORWARD_DROPPED" Host MayStop
         "Not for containers: another [firewall](../guide/firewalls.md#allow-forwarding) drops them."
         "Run the commands shown.";
+    GrantPending "GRANT_PENDING" Host Flows
+        "Yes, but a member's certificate does not follow the last change of a route grant."
+        "Start the issuers, or repeat `overlayctl route grant` or `route revoke` on one.";
     HostNetwork "HOST_NETWORK" Host MayStop
         "Between containers, but one of [the host's networks](../internals/host-plumbing.md#the-hosts-own-networks) \
          overlaps the overlay."
@@ -255,6 +258,9 @@ problem_codes! {
     NoOffload "NO_OFFLOAD" Host Flows
         "Yes, several times slower."
         "Use a newer kernel.";
+    OneAdministrator "ONE_ADMINISTRATOR" Host Flows
+        "Yes. It is listed under `warnings`, and `status --check` exits with 0."
+        "Run `overlayctl node promote NAME` on the issuer.";
     Plumbing "PLUMBING" Host MayStop
         "Perhaps not: a route, rule or link is missing."
         "Run `overlayctl doctor`.";

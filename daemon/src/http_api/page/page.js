@@ -198,7 +198,7 @@ function drawProblems() {
       told.push(problem(levelOfPeer(peer), one, peer.name, names && `The same with ${names}${more}.`));
     }
     const advice = status.problems.filter(({ code }) => ADVICE.has(code));
-    told.push(...[...status.fallbacks, ...advice].map((one) => problem('warn', one)));
+    told.push(...[...status.fallbacks, ...advice, ...(status.warnings ?? [])].map((one) => problem('warn', one)));
   }
   told.sort((one, other) => other.classList.contains('bad') - one.classList.contains('bad'));
   show('problems', told);

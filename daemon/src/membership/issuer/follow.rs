@@ -8,8 +8,8 @@ use overlay_wire::membership::CaId;
 use tokio::sync::oneshot;
 
 use super::IssuerTask;
-use super::refusals::{refused, retired};
 use crate::changes::director_handle::MembershipChange;
+use crate::membership::refusals::{refused, retired};
 
 impl IssuerTask {
     /// The cluster's state according to gossip, after the director has applied all earlier changes.

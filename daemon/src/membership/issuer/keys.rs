@@ -14,10 +14,13 @@ use overlay_wire::membership::Rights;
 use rand_core::{OsRng, RngCore};
 use tokio::sync::mpsc;
 
-use super::refusals::{export_refused, followed, imported_by, issuer_silent, not_issuer, not_renewed, refused};
 use super::{IssuerTask, Unrenewed, done, not_committed};
 use crate::changes::asking::{MemberAnswer, Question};
 use crate::changes::director_handle::{Change, MembershipChange};
+use crate::membership::backup::open_export;
+use crate::membership::refusals::{
+    export_refused, followed, imported_by, issuer_silent, not_issuer, not_renewed, refused,
+};
 use crate::process::clock::unix_now;
 
 /// Attempts to reach another issuer, and the timeout of each.
@@ -60,15 +63,12 @@ impl IssuerTask {
                 "import the authority on another member",
             ));
         }
-        let opened = tokio::task::spawn_blocking(move || Issuer::import(&file, passphrase.reveal().as_bytes())).await;
-        let mut issuer = match opened {
-            Ok(Ok(issuer)) => issuer,
-            Ok(Err(error)) => return Err(export_refused(&error)),
-            Err(_) => {
-                let next = "try again";
-                return Err(ApiError::new(Code::Internal, "nothing was imported", "the thread ended", next));
-            }
-        };
+        self.become_issuer(open_export(file, passphrase).await?).await?;
+        Ok(done("this host is an issuer now; `overlayctl invite` works here"))
+    }
+
+    /// Makes this host an issuer, if the state has the newest key of this cluster's authority.
+    pub(super) async fn become_issuer(&mut self, mut issuer: Issuer) -> Result<(), ApiError> {
         let own = self.member_state.certificate().ok_or_else(not_issuer)?;
         let trusted = issuer.trusted();
         if issuer.cluster() != self.settings.cluster() || !trusted.iter().any(|key| self.member_state.trusts(key)) {
@@ -102,7 +102,7 @@ impl IssuerTask {
         self.send_to_director(MembershipChange::BecomeIssuer).await;
         self.follow().await;
         self.events.info("issuer", None, "this host holds the authority's key now");
-        Ok(done("this host is an issuer now; `overlayctl invite` works here"))
+        Ok(())
     }
 
     pub(super) async fn rotate(&mut self) -> Result<Response, ApiError> {
@@ -159,7 +159,7 @@ impl IssuerTask {
     }
 
     /// Asks these members now, and returns those that do not answer: gossip takes seconds to notice that one is gone.
-    async fn silent_among(&self, mut hosts: BTreeSet<HostId>) -> BTreeSet<HostId> {
+    pub(super) async fn silent_among(&self, mut hosts: BTreeSet<HostId>) -> BTreeSet<HostId> {
         for _ in 0..REACH_ATTEMPTS {
             if hosts.is_empty() {
                 break;

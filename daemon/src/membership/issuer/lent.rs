@@ -17,10 +17,10 @@ use overlay_wire::membership::{Rights, SignedCertificate};
 use rand_core::{OsRng, RngCore};
 
 use super::IssuerTask;
-use super::refusals::refused;
 use crate::changes::director_handle::MembershipChange;
 use crate::membership::custody::{self, node_refused, not_lent};
 use crate::membership::loan::Loan;
+use crate::membership::refusals::refused;
 use crate::process::clock::unix_now;
 
 /// New identities allowed per Node, and the period in seconds. Each costs a permanent revocation.

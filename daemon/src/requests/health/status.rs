@@ -260,6 +260,7 @@ impl StatusReport {
             peers,
             problems,
             fallbacks,
+            warnings: self.member_requests.sole_administrator_warning().into_iter().collect(),
             service_traffic: *self.kubernetes.traffic.lock(),
         }
     }

@@ -1,11 +1,20 @@
 //! Grants of networks behind members, in a cluster with an authority.
+//!
+//! The store remembers grants, and certificates enforce them. A command changes the certificate first and then the store, both under
+//! the write lock, so an issuer's refusal leaves nothing behind.
+
+mod area;
+mod reconciler;
 
 use std::time::Duration;
 
 use overlay_control::ProblemCode;
-use overlay_control::api::{CertificateInfo, Problem, Response};
+use overlay_control::api::{CertificateInfo, Done, Problem, Response};
 use overlay_control::{ApiError, Code};
-use overlay_routing::membership::{GrantRefusal, Taken, grants_after};
+use overlay_director::definitions::Review;
+use overlay_routing::definitions::Definitions;
+use overlay_routing::gossip::MemberView;
+use overlay_routing::membership::{GrantRefusal, GrantTable, Taken, grants_after};
 use overlay_routing::ownership::Owner;
 use overlay_routing::rib::{Claim, Refusal};
 use overlay_wire::gossip::body::FEATURE_SHARING;
@@ -14,10 +23,14 @@ use overlay_wire::{HostId, Prefix};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+pub(crate) use self::area::GrantArea;
+pub(crate) use self::reconciler::GrantReconciler;
 use crate::changes::director_handle::{Change, MembershipChange};
 use crate::membership::IssuerRequest;
+use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
 use crate::requests::membership::MembershipRequests;
+use crate::requests::writing::Transaction;
 use crate::requests::{done, not_found};
 
 /// The number of requests to an issuer, and the timeout of each.
@@ -31,13 +44,84 @@ impl MembershipRequests {
         self.may_grant()?;
         let unknown = || not_found("member", name, "overlayctl cert list");
         let member = CertificateInfo::find(&self.certificates(), name)?.ok_or_else(unknown)?.id;
+
+        let transaction = self.writer.begin().await?;
+        let earlier = self.held_by(member).map_err(|_| unknown())?;
+        let is_reissued = self.change_certificate(member, prefix, action).await?;
+        let stored = self.store_grant(transaction, member, prefix, &earlier).await?;
+
+        let notes = [self.outcome(member, &earlier.name, prefix, action), stored.notes].concat();
+        Ok(done(is_reissued || stored.changed, notes))
+    }
+
+    /// Stores a change that was made to the `earlier` certificate. If that fails, the change is taken back.
+    async fn store_grant(
+        &self,
+        transaction: Transaction,
+        member: HostId,
+        prefix: Prefix,
+        earlier: &Certificate,
+    ) -> Result<Done, ApiError> {
+        let edits = self.grant_table(&transaction.current, unix_ms()).record(member, prefix, &earlier.grants);
+        let mut error = match self.writer.commit(transaction, &[], Review { edits, ..Review::default() }).await {
+            Ok(report) => return report.into_done(),
+            Err(error) => error,
+        };
+
+        if self.take_back(member, prefix, earlier).await.is_err() {
+            error.what = format!("the certificate of {} was changed, but the change is not stored", earlier.name);
+        }
+        Err(error)
+    }
+
+    async fn take_back(&self, member: HostId, prefix: Prefix, earlier: &Certificate) -> Result<(), ApiError> {
+        if !earlier.grants.iter().any(|grant| grant.permits(&prefix)) {
+            self.change_certificate(member, prefix, GrantAction::End).await?;
+        }
+        for grant in earlier.grants.iter().filter(|grant| prefix.covers(&grant.prefix())) {
+            self.change_certificate(member, grant.prefix(), GrantAction::Give).await?;
+        }
+        Ok(())
+    }
+
+    fn grant_table(&self, definitions: &Definitions, now_ms: u64) -> GrantTable {
+        GrantTable::new(definitions, self.certificates_in_force(), &self.settings.config.load().overlay.pool, now_ms)
+    }
+
+    fn certificates_in_force(&self) -> Vec<(HostId, Certificate)> {
+        let view = self.gossip_view.view.load();
+        let members = view
+            .members
+            .iter()
+            .filter_map(|member| Some((member.host, member.authority.certificate()?.certificate.clone())));
+        let own = self.member_state.certificate().map(|own| (self.host_facts.id, own.certificate));
+        members.chain(own).collect()
+    }
+
+    fn held_by(&self, member: HostId) -> Result<Certificate, ApiError> {
+        let held = self.member_state.certificate_of(member, &self.gossip_view).map(|signed| signed.certificate);
+        held.ok_or_else(|| not_found("member", &member.to_string(), "overlayctl cert list"))
+    }
+
+    /// Whether this host is an issuer or reaches one.
+    fn reaches_issuer(&self) -> bool {
+        let is_running_issuer =
+            |member: &MemberView| member.authority.has(Rights::ISSUER) && member.state.is_reachable();
+        self.member_state.issuer.load().is_some() || self.gossip_view.view.load().members.iter().any(is_running_issuer)
+    }
+
+    /// Has an issuer change a certificate, and waits until it is in force here. Returns whether it had to be changed.
+    async fn change_certificate(&self, member: HostId, prefix: Prefix, action: GrantAction) -> Result<bool, ApiError> {
+        let name = self.held_by(member)?.name;
         for attempt in 0..=ATTEMPTS.0 {
-            let held = self.member_state.certificate_of(member, &self.gossip_view).ok_or_else(unknown)?.certificate;
-            if !self.would_change(&held, prefix, action).map_err(|why| refused(prefix, &held.name, action, &why))? {
-                return Ok(done(attempt > 0, self.outcome(member, &held.name, prefix, action)));
+            let held = self.held_by(member)?;
+            if !self.would_change(&held, prefix, action).map_err(|why| refused(prefix, &name, action, &why))? {
+                return Ok(attempt > 0);
             }
+
             if action == GrantAction::Give {
-                self.check_second_gateway(member, prefix)?;
+                let others = self.other_gateways(member, prefix).into_iter().map(|(host, _)| host);
+                self.check_gateways(prefix, &others.chain([member]).collect::<Vec<_>>())?;
             }
             if attempt < ATTEMPTS.0 {
                 self.request(Regrant { member, serial: held.serial, prefix, action }, attempt).await?;
@@ -95,21 +179,21 @@ impl MembershipRequests {
 
     /// The members other than `member` that hold a grant of this very prefix.
     fn other_gateways(&self, member: HostId, prefix: Prefix) -> Vec<(HostId, String)> {
-        let (view, own) = (self.gossip_view.view.load(), self.member_state.certificate());
-        let members = view.members.iter().filter_map(|it| Some((it.host, it.authority.certificate()?)));
-        let all = members.chain(own.as_ref().map(|own| (self.host_facts.id, own)));
-        let holders =
-            all.filter(|(host, it)| *host != member && it.certificate.grants.iter().any(|it| it.prefix() == prefix));
-        holders.map(|(host, it)| (host, it.certificate.name.clone())).collect()
+        let mut holders = self.certificates_in_force();
+        holders.retain(|(host, held)| *host != member && held.grants.iter().any(|grant| grant.prefix() == prefix));
+        holders.into_iter().map(|(host, held)| (host, held.name)).collect()
     }
 
     /// Refuses a second gateway if one of the gateways has an older release, which would give the network up.
-    fn check_second_gateway(&self, member: HostId, prefix: Prefix) -> Result<(), ApiError> {
-        let others = self.other_gateways(member, prefix);
-        let is_gateway =
-            |host| !others.is_empty() && (host == member || others.iter().any(|(other, _)| *other == host));
+    fn check_gateways(&self, prefix: Prefix, gateways: &[HostId]) -> Result<(), ApiError> {
+        if gateways.len() < 2 {
+            return Ok(());
+        }
+
         let view = self.gossip_view.view.load();
-        let Some(old) = view.members.iter().find(|it| is_gateway(it.host) && it.lacks(FEATURE_SHARING)) else {
+        let Some(old) =
+            view.members.iter().find(|member| gateways.contains(&member.host) && member.lacks(FEATURE_SHARING))
+        else {
             return Ok(());
         };
         Err(ApiError::new(
@@ -129,12 +213,7 @@ impl MembershipRequests {
                 "its certificate lacks the right `policy`",
                 "run the command on a host that has it; `overlayctl cert list` shows the rights",
             )),
-            None => Err(ApiError::new(
-                Code::NotIssuer,
-                "this cluster has no authority that could grant a network",
-                "each host's file says what the members may announce",
-                "change `allow` in the [[member]] entry on every host, and run `overlayctl config reload` there",
-            )),
+            None => Err(no_authority()),
         }
     }
 
@@ -154,7 +233,7 @@ impl MembershipRequests {
     /// Asks one issuer, and gives it time to answer.
     async fn request(&self, request: Regrant, attempt: usize) -> Result<(), ApiError> {
         if self.member_state.issuer.load().is_some() {
-            return self.ask_issuer(IssuerRequest::Regrant(request)).await.map(drop);
+            return self.ask_issuer(IssuerRequest::Regrant(self.host_facts.id, request)).await.map(drop);
         }
         let (sent, was_sent) = oneshot::channel();
         let change = Change::Membership(MembershipChange::RequestRegrant { request, attempt, sent });
@@ -225,4 +304,13 @@ fn refused(prefix: Prefix, name: &str, action: GrantAction, why: &GrantRefusal) 
         GrantAction::End => format!("{prefix} cannot be taken from {name}"),
     };
     ApiError::new(code, what, why.to_string(), next)
+}
+
+fn no_authority() -> ApiError {
+    ApiError::new(
+        Code::NotIssuer,
+        "this cluster has no authority that could grant a network",
+        "each host's file says what the members may announce",
+        "change `allow` in the [[member]] entry on every host, and run `overlayctl config reload` there",
+    )
 }

@@ -1,4 +1,6 @@
-//! Questions to other members about their flows and checks, and the answers to theirs. Both are JSON, and answers are deflated.
+//! Questions to other members about their flows, checks and the authority's key, and the answers to theirs.
+//!
+//! Both are JSON, and answers are deflated.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::Read as _;
@@ -9,12 +11,13 @@ use flate2::Compression;
 use flate2::read::{DeflateDecoder, DeflateEncoder};
 use futures_util::future::BoxFuture;
 use overlay_control::api::CheckInfo;
+use overlay_control::{ApiError, Code};
 use overlay_routing::gossip::{MemberView, Standing};
-use overlay_wire::HostId;
 use overlay_wire::gossip::body::FEATURE_QUERIES;
 use overlay_wire::gossip::query::{MAX_PIECE_BYTES, MAX_PIECES};
 use overlay_wire::membership::{Certificate, Rights};
 use overlay_wire::service::Health;
+use overlay_wire::{HostId, Prefix};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -23,7 +26,7 @@ use tokio::sync::oneshot;
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::discovery::services::ServiceState;
 use crate::flow_watch::{FlowWatch, Page, PageRequest};
-use crate::membership::MembershipState;
+use crate::membership::{AuthorityPiece, MembershipState, RightsWork};
 use crate::requests::lookup::label_lookup;
 use crate::state::gossip_view::GossipView;
 
@@ -55,6 +58,10 @@ pub(crate) enum Question {
     Flows(PageRequest),
     /// The answer is the output of each check that does not pass, by its id.
     FailingChecks,
+    /// An issuer promotes this host. The answer is a `Result<(), ApiError>`.
+    AcceptAuthority(AuthorityPiece),
+    /// An issuer demotes it. The answer is a `Result` with the free blocks of its slice.
+    ResignAuthority,
 }
 
 #[derive(Debug)]
@@ -155,6 +162,12 @@ impl MemberQueries {
         }
         let question =
             serde_json::from_slice(question).map_err(|_| refusal("its release does not know this question"))?;
+        let is_issuer =
+            self.gossip_view.view.load().member(host).is_some_and(|member| member.authority.has(Rights::ISSUER));
+        if matches!(question, Question::AcceptAuthority(_) | Question::ResignAuthority) && !is_issuer {
+            return Err(refusal("it does not know this host as an issuer"));
+        }
+
         let this = Arc::clone(self);
         Ok(Box::pin(async move {
             match question {
@@ -165,11 +178,25 @@ impl MemberQueries {
                     }
                     deflated(&this.own_page(request, SURE_ROOM).await, Compression::none())
                 }
+                Question::AcceptAuthority(piece) => {
+                    let outcome = this.member_state.change_rights(|reply| RightsWork::Accept(host, piece, reply)).await;
+                    deflated(&Ok::<_, ()>(outcome), Compression::none())
+                }
+                Question::ResignAuthority => deflated(&Ok::<_, ()>(this.resign().await), Compression::fast()),
                 Question::FailingChecks => {
                     deflated(&Ok::<_, ()>(failing(this.service_state.registry.checks())), Compression::fast())
                 }
             }
         }))
+    }
+
+    async fn resign(&self) -> Result<Vec<Prefix>, ApiError> {
+        // Two issuers that demote each other at once would both delete the key.
+        let Ok(_turn) = self.member_state.rights_change.try_lock() else {
+            let why = "it is promoting or demoting a member itself";
+            return Err(ApiError::new(Code::Busy, "it keeps the authority's key", why, "run the command again"));
+        };
+        self.member_state.change_rights(RightsWork::Resign).await
     }
 
     /// A page of this host's own flows.

@@ -35,6 +35,33 @@ pub struct InitRequest {
     pub force: bool,
 }
 
+/// The first host of a cluster that is rebuilt from the authority's backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreRequest {
+    /// The backup, in base64.
+    pub export: SecretText,
+    /// The passphrase that it was encrypted with.
+    pub passphrase: SecretText,
+    /// This host's name; absent: the machine's.
+    pub name: Option<String>,
+    /// Its subnets, at most one per family; empty: ones that the backup has reserved.
+    pub subnets: Vec<Prefix>,
+    /// Underlay prefixes inside which unencrypted encapsulations are acceptable, for this host.
+    pub trusted_underlay: Vec<Prefix>,
+    /// Whether a pool that overlaps a network of this host is taken; otherwise it is refused.
+    pub force: bool,
+}
+
+/// The rights that a promoted member gets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Promotion {
+    /// The right `policy`, and the authority's key.
+    Issuer,
+    /// The right `policy` alone.
+    PolicyOnly,
+}
+
 /// The terms of an invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InviteRequest {
@@ -59,6 +86,8 @@ requests! {
     pub enum MembershipRequest, mod calls {
         /// Founds a cluster with this host as its first issuer.
         Init(request: InitRequest) => changes: true; answer: Joined,
+        /// Founds a lost cluster again, with this host as its first issuer.
+        Restore(request: RestoreRequest) => changes: true; answer: Joined,
         /// Becomes a member with a token.
         Join {
             /// The token.
@@ -107,6 +136,18 @@ requests! {
         } => changes: true; answer: Done,
         /// Gives a member the rights that go by its name.
         NodeGrant {
+            /// Its name or host id.
+            member: String,
+        } => changes: true; answer: Done,
+        /// Lets a member change the cluster.
+        NodePromote {
+            /// Its name or host id.
+            member: String,
+            /// The rights that it gets.
+            promotion: Promotion,
+        } => changes: true; answer: Done,
+        /// Takes the rights `policy` and `issuer` from a member.
+        NodeDemote {
             /// Its name or host id.
             member: String,
         } => changes: true; answer: Done,

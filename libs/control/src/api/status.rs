@@ -260,6 +260,9 @@ pub struct Status {
     /// Faults of the kernel, a network card or a path that the daemon works around. Packets flow, so they leave the health as it is.
     #[serde(default)]
     pub fallbacks: Vec<Problem>,
+    /// Risks in the way that the cluster is set up. Nothing has failed, so they leave the health as it is.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<Problem>,
     /// The handler of each kind of traffic for the Services of Kubernetes; absent on a host that is not a node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_traffic: Option<super::ServiceTraffic>,

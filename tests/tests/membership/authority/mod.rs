@@ -3,8 +3,11 @@
 mod documents;
 mod gateways;
 mod grants;
+mod promotion;
+mod rebuilt;
 mod restored;
 mod services;
+mod stored_grants;
 
 use overlay_control::api::DataState;
 use overlay_netns_harness::timing::MAX_WAIT;

@@ -1,0 +1,170 @@
+//! The issuer's steps in promoting and demoting a member, on both of the hosts.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use overlay_control::api::SecretText;
+use overlay_control::{ApiError, Code};
+use overlay_routing::membership::{Issuer, IssuerError};
+use overlay_wire::membership::{CaId, Rights, SignedCertificate};
+use overlay_wire::{HostId, Prefix};
+use zeroize::Zeroizing;
+
+use super::{IssuerTask, not_committed};
+use crate::changes::director_handle::MembershipChange;
+use crate::membership::custody;
+use crate::membership::messages::{AuthorityPiece, RightsWork};
+use crate::membership::refusals::refused;
+use crate::process::clock::unix_now;
+use crate::process::errors::ended;
+
+/// The bytes of a piece. In base64 and JSON they fit a question of 1 KiB.
+const PIECE_BYTES: usize = 600;
+
+/// The states of new issuers that are on their way.
+#[derive(Default)]
+pub(crate) struct Transfers {
+    /// The state that was split off for a member, under a key. A second attempt reuses it, because each takes half of the slice.
+    outgoing: BTreeMap<(HostId, CaId), Vec<AuthorityPiece>>,
+    /// The pieces that each issuer has sent so far, in order.
+    incoming: BTreeMap<HostId, Vec<SecretText>>,
+    /// The free blocks that this host has given up, in case its answer is lost.
+    returned: Vec<Prefix>,
+}
+
+impl Transfers {
+    fn forget(&mut self, host: HostId) {
+        self.outgoing.retain(|(receiver, _), _| *receiver != host);
+    }
+}
+
+impl IssuerTask {
+    pub(super) async fn change_rights(&mut self, work: RightsWork) {
+        // The caller may be gone; the change stays.
+        match work {
+            RightsWork::Check(reply) => _ = reply.send(self.signer().and_then(|_| self.clock_is_believed())),
+            RightsWork::Split(host, reply) => _ = reply.send(self.split(host).await),
+            RightsWork::Add(host, rights, reply) => _ = reply.send(self.add_rights(host, rights).await),
+            RightsWork::Withdraw(host, blocks, reply) => _ = reply.send(self.withdraw_rights(host, &blocks).await),
+            RightsWork::Accept(sender, piece, reply) => _ = reply.send(self.accept_piece(sender, piece).await),
+            RightsWork::Resign(reply) => _ = reply.send(self.resign().await),
+        }
+    }
+
+    async fn split(&mut self, host: HostId) -> Result<Vec<AuthorityPiece>, ApiError> {
+        let transfer = (host, self.signer()?.ca());
+        if let Some(pieces) = self.transfers.outgoing.get(&transfer) {
+            return Ok(pieces.clone());
+        }
+
+        let name = self.held_by(host)?.certificate.name;
+        let what = format!("{name} was not made an issuer");
+        if !self.silent_among([host].into()).await.is_empty() {
+            return Err(ApiError::new(
+                Code::NotReady,
+                what,
+                "it does not answer",
+                "start it, or promote another member",
+            ));
+        }
+
+        let pending = self.signer()?.split().map_err(|error| {
+            let next = format!("import a backup there, or run `overlayctl node promote {name} --policy-only`");
+            ApiError::new(Code::Conflict, what, error.to_string(), next)
+        })?;
+        let state = self.commit(pending).await?;
+
+        let chunks = state.chunks(PIECE_BYTES);
+        let count = u8::try_from(chunks.len()).map_err(|_| refused(&IssuerError::Full("free blocks")))?;
+        let piece = |(index, bytes)| AuthorityPiece { index, count, data: SecretText::new(STANDARD.encode(bytes)) };
+        let pieces: Vec<AuthorityPiece> = (0..count).zip(chunks).map(piece).collect();
+        self.transfers.outgoing.insert(transfer, pieces.clone());
+        Ok(pieces)
+    }
+
+    async fn add_rights(&mut self, host: HostId, rights: Rights) -> Result<(), ApiError> {
+        if rights.contains(Rights::ISSUER) {
+            self.transfers.forget(host);
+        }
+
+        let held = self.held_by(host)?;
+        let pending = self.signer()?.renew_with(&held, rights, unix_now()).map_err(|error| refused(&error))?;
+        self.reissue(pending).await?;
+        self.events.info("member-promoted", Some(&held.certificate.name), format!("it has the rights {rights:?}"));
+        Ok(())
+    }
+
+    async fn withdraw_rights(&mut self, host: HostId, blocks: &[Prefix]) -> Result<(), ApiError> {
+        if !blocks.is_empty() {
+            self.transfers.forget(host);
+            let pending = self.issuer()?.reclaim(blocks);
+            self.commit(pending).await?;
+        }
+
+        let held = self.held_by(host)?;
+        let rights = Rights::ISSUER | Rights::POLICY;
+        let pending = self.signer()?.renew_without(&held, rights, unix_now()).map_err(|error| refused(&error))?;
+        self.reissue(pending).await?;
+        self.events.info("member-demoted", Some(&held.certificate.name), "it can no longer change the cluster");
+        Ok(())
+    }
+
+    async fn accept_piece(&mut self, sender: HostId, piece: AuthorityPiece) -> Result<(), ApiError> {
+        self.refuse_on_node()?;
+        // The sender repeats a piece whose answer was lost.
+        if self.signer().is_ok() {
+            return Ok(());
+        }
+
+        let received = self.transfers.incoming.entry(sender).or_default();
+        received.truncate(piece.index.into());
+        if received.len() != usize::from(piece.index) {
+            return Err(unusable("a piece of it is missing"));
+        }
+        received.push(piece.data);
+        if received.len() < piece.count.into() {
+            return Ok(());
+        }
+
+        let mut state = Zeroizing::new(Vec::with_capacity(received.len() * PIECE_BYTES));
+        for data in self.transfers.incoming.remove(&sender).unwrap_or_default() {
+            STANDARD.decode_vec(data.reveal(), &mut state).map_err(|_| unusable("it is not base64"))?;
+        }
+        let mut issuer = Issuer::restore(&state).map_err(|error| unusable(&error.to_string()))?;
+
+        // Its own backups have to list the revoked hosts.
+        let pending = issuer.revoke_all(&self.revoked()).map_err(|error| refused(&error))?;
+        issuer.commit(pending).map_err(not_committed)?;
+        self.become_issuer(issuer).await
+    }
+
+    async fn resign(&mut self) -> Result<Vec<Prefix>, ApiError> {
+        self.refuse_on_node()?;
+        let store = self.store.clone();
+        let erased = tokio::task::spawn_blocking(move || store.erase_issuer()).await.map_err(|_| ended("issuer"))?;
+        erased.map_err(|error| error.to_api())?;
+
+        if let Some(issuer) = self.issuer.take() {
+            self.transfers = Transfers { returned: issuer.slice().free().collect(), ..Transfers::default() };
+            self.was_restored = false;
+            self.publish();
+            self.send_to_director(MembershipChange::StopIssuing).await;
+            self.send_to_director(MembershipChange::Tokens(Vec::new())).await;
+            self.events.info("issuer-ended", None, "another issuer has demoted this host");
+        }
+        Ok(self.transfers.returned.clone())
+    }
+
+    fn refuse_on_node(&self) -> Result<(), ApiError> {
+        if custody::is_node(&self.held_by(self.host_facts.id)?) { Err(custody::kept_in_secret()) } else { Ok(()) }
+    }
+
+    fn held_by(&self, host: HostId) -> Result<SignedCertificate, ApiError> {
+        self.member_state.certificate_of(host, &self.gossip_view).ok_or_else(|| refused(&IssuerError::Unknown))
+    }
+}
+
+fn unusable(why: &str) -> ApiError {
+    ApiError::new(Code::Invalid, "the authority's state cannot be used", why, "run the command again")
+}

@@ -1,0 +1,197 @@
+//! `node promote` and `node demote`, and the warning about a cluster that only one host can change.
+
+use std::time::Duration;
+
+use overlay_control::api::{CertificateInfo, Problem, Promotion, Response};
+use overlay_control::{ApiError, Code, ProblemCode};
+use overlay_routing::gossip::MemberView;
+use overlay_wire::HostId;
+use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
+use overlay_wire::membership::{Certificate, Rights};
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep};
+
+use super::{MembershipRequests, POLL};
+use crate::changes::director_handle::{Change, MembershipChange};
+use crate::membership::{RightsWork, custody};
+use crate::requests::traffic::queries::Question;
+use crate::requests::{done, not_found};
+
+/// The time that a member has to answer. One that has just started catches up first.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(12);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// The time that a member has to show its new certificate.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl MembershipRequests {
+    pub(super) async fn promote(&self, name: &str, promotion: Promotion) -> Result<Response, ApiError> {
+        let _turn = self.member_state.rights_change.lock().await;
+        let (host, held) = self.member_to_change(name).await?;
+        let name = &held.name;
+        let (rights, outcome) = match promotion {
+            Promotion::Issuer => (Rights::ISSUER | Rights::POLICY, "is an issuer, and can change the cluster"),
+            Promotion::PolicyOnly => (Rights::POLICY, "has the right `policy`"),
+        };
+        let mut notes = vec![format!("{name} {outcome}")];
+        if held.rights.contains(rights) {
+            return Ok(done(false, notes));
+        }
+
+        if promotion == Promotion::Issuer {
+            self.send_authority(host, name).await?;
+            let room = self.member_state.issuer.load().as_ref().map_or(0, |issuer| issuer.room);
+            notes.push(format!("it got half of the free subnets; this host can admit {room} more hosts"));
+        }
+        self.member_state.change_rights(|reply| RightsWork::Add(host, rights, reply)).await?;
+
+        notes.extend(self.await_adoption(host, name).await?);
+        Ok(done(true, notes))
+    }
+
+    pub(super) async fn demote(&self, name: &str) -> Result<Response, ApiError> {
+        let _turn = self.member_state.rights_change.lock().await;
+        let (host, held) = self.member_to_change(name).await?;
+        let name = &held.name;
+        if host == self.host_facts.id {
+            let why = "the cluster could be left without an issuer";
+            let next = format!("run `overlayctl node demote {name}` on another issuer");
+            return Err(ApiError::new(Code::Invalid, "this host cannot demote itself", why, next));
+        }
+
+        let mut notes = vec![format!("{name} cannot change the cluster")];
+        let mut blocks = Vec::new();
+        if held.rights.contains(Rights::ISSUER) {
+            let next = format!("start or upgrade it; if it is gone, run `overlayctl node forget {name}`");
+            self.check_release(host, name, &next)?;
+            blocks = self.ask_member(host, name, &Question::ResignAuthority, &next).await?;
+            notes
+                .push("it has deleted the authority's key; if a copy may exist, run `overlayctl ca rotate`".to_owned());
+        } else if !held.rights.contains(Rights::POLICY) {
+            return Ok(done(false, notes));
+        }
+        self.member_state.change_rights(|reply| RightsWork::Withdraw(host, blocks, reply)).await?;
+
+        notes.extend(self.await_adoption(host, name).await?);
+        Ok(done(true, notes))
+    }
+
+    /// Returns a warning if the cluster has several members, and only one of them has the right `policy`.
+    pub(crate) fn sole_administrator_warning(&self) -> Option<Problem> {
+        let own = self.member_state.certificate()?;
+        let view = self.gossip_view.view.load();
+        let others = view.members.iter().filter_map(|member| member.authority.certificate());
+        let mut administrators =
+            others.chain([&own]).filter(|signed| signed.certificate.rights.contains(Rights::POLICY));
+        let sole = administrators.next()?;
+        if administrators.next().is_some() || custody::is_node(sole) {
+            return None;
+        }
+
+        let promote = if *sole == own {
+            let candidates = view.members.iter().filter(|member| member.authority.certificate().is_some());
+            let best =
+                candidates.min_by_key(|member| (!member.state.is_reachable(), is_older(member), &member.name))?;
+            let option = if is_older(best) { " --policy-only" } else { "" };
+            format!("overlayctl node promote {}{option}", best.name)
+        } else {
+            format!("overlayctl node promote {}", own.certificate.name)
+        };
+
+        let name = &sole.certificate.name;
+        let needs_upgrade = view.members.iter().any(|member| member.name == *name && is_older(member));
+        let first = if needs_upgrade { format!("upgrade {name}, then ") } else { String::new() };
+        Some(Problem {
+            code: ProblemCode::OneAdministrator.into(),
+            what: format!("only {name} can change the cluster"),
+            why: "while it is down, nobody can change definitions, or admit and remove hosts".to_owned(),
+            next: format!("{first}run `{promote}` on {name}"),
+        })
+    }
+
+    /// Finds a member whose rights this host can change.
+    async fn member_to_change(&self, name: &str) -> Result<(HostId, Certificate), ApiError> {
+        self.need_certificate()?;
+        self.member_state.change_rights(RightsWork::Check).await?;
+
+        let unknown = || not_found("member", name, "overlayctl node list");
+        let host = CertificateInfo::find(&self.certificates(), name)?.ok_or_else(unknown)?.id;
+        let held = self.member_state.certificate_of(host, &self.gossip_view).ok_or_else(unknown)?;
+        if custody::is_node(&held) {
+            return Err(ApiError::new(
+                Code::Conflict,
+                format!("{name} is a Kubernetes node"),
+                "the rights of nodes move with the pod of deployment/overlay-issuer",
+                "name a member outside Kubernetes",
+            ));
+        }
+        Ok((host, held.certificate))
+    }
+
+    async fn send_authority(&self, host: HostId, name: &str) -> Result<(), ApiError> {
+        let policy_only = format!("run `overlayctl node promote {name} --policy-only`");
+        if self.is_node() {
+            return Err(ApiError { next: policy_only, ..custody::kept_in_secret() });
+        }
+        self.check_release(host, name, &format!("upgrade it, use `overlayctl ca import` there, or {policy_only}"))?;
+
+        for piece in self.member_state.change_rights(|reply| RightsWork::Split(host, reply)).await? {
+            self.ask_member::<()>(host, name, &Question::AcceptAuthority(piece), "run the command again").await?;
+        }
+        Ok(())
+    }
+
+    fn check_release(&self, host: HostId, name: &str, next: &str) -> Result<(), ApiError> {
+        if !self.gossip_view.view.load().member(host).is_some_and(is_older) {
+            return Ok(());
+        }
+        let what = format!("{name} cannot take or give up the authority's key on request");
+        Err(ApiError::new(Code::Conflict, what, "it runs a release before 0.4.0", next))
+    }
+
+    /// Repeats a question until the member answers. `next` is the advice if it does not.
+    async fn ask_member<T: DeserializeOwned>(
+        &self,
+        host: HostId,
+        name: &str,
+        question: &Question,
+        next: &str,
+    ) -> Result<T, ApiError> {
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        loop {
+            let view = self.gossip_view.view.load_full();
+            let member = view.member(host).ok_or_else(|| not_found("member", name, "overlayctl node list"))?;
+
+            match self.member_queries.ask::<Result<T, ApiError>>(member, question).await {
+                Ok(answer) => {
+                    return answer.map_err(|error| ApiError { what: format!("{name}: {}", error.what), ..error });
+                }
+                Err(why) if Instant::now() >= deadline => {
+                    return Err(ApiError::new(
+                        Code::Timeout,
+                        format!("{name} has not confirmed the change"),
+                        why,
+                        next,
+                    ));
+                }
+                Err(_) => sleep(RETRY_PAUSE).await,
+            }
+        }
+    }
+
+    /// Waits until a member shows its new certificate. Returns a note if it does not.
+    async fn await_adoption(&self, host: HostId, name: &str) -> Result<Option<String>, ApiError> {
+        let deadline = Instant::now() + ADOPTION_TIMEOUT;
+        while Instant::now() < deadline {
+            let heard = self.director.call(|reply| Change::Membership(MembershipChange::Hear(reply))).await?;
+            if heard.outdated.iter().all(|(member, _)| *member != host) {
+                return Ok(None);
+            }
+            sleep(POLL).await;
+        }
+        Ok(Some(format!("{name} has not taken its new certificate yet; the other members go by it already")))
+    }
+}
+
+fn is_older(member: &MemberView) -> bool {
+    member.lacks(FEATURE_DEFINITIONS)
+}

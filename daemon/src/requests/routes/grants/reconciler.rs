@@ -1,0 +1,225 @@
+//! Keeps certificates and the stored grants in agreement.
+//!
+//! The task works on every host with the right `policy`, so that it also drives issuers of an older release. It acts under the write
+//! lock: it then has the newest versions, and no two hosts act at once.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_control::api::Problem;
+use overlay_control::{ApiError, ProblemCode};
+use overlay_director::definitions::Review;
+use overlay_routing::membership::{CertificateSigner, ClusterState, GrantDifference, GrantName, Remedy};
+use overlay_wire::HostId;
+use overlay_wire::definition::{Key, Kind, VersionId};
+use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
+use overlay_wire::membership::Regrant;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::changes::director_handle::{Change, MembershipChange};
+use crate::health::events::EventLog;
+use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::membership::IssuerRequest;
+use crate::process::clock::{unix_ms, unix_now};
+use crate::requests::membership::MembershipRequests;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after a failure, unless the differences change.
+const RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// The time after which a round asks for no more certificates, so that commands get the write lock.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(5);
+/// The age at which `status` shows a difference.
+const REPORT_AFTER: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub(crate) struct GrantReconciler {
+    pub(crate) events: EventLog,
+    pub(crate) member_requests: Arc<MembershipRequests>,
+    pub(crate) problem_board: Arc<ProblemBoard>,
+}
+
+/// The differences at the last check.
+struct Backlog {
+    differences: Vec<GrantDifference>,
+    since: Instant,
+    retry_at: Instant,
+    failure: Option<ApiError>,
+}
+
+impl Backlog {
+    fn new(differences: Vec<GrantDifference>) -> Self {
+        let now = Instant::now();
+        Self { differences, since: now, retry_at: now, failure: None }
+    }
+}
+
+/// The versions that this host had written before its start.
+///
+/// If it has signed a later certificate against one of them before that start, it was running an older release.
+struct EarlierRuns {
+    ended_at: u64,
+    written: BTreeSet<VersionId>,
+}
+
+impl GrantReconciler {
+    /// Runs until `stop` changes.
+    pub(crate) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
+        tokio::select! {
+            _ = stop.changed() => {}
+            () = self.watch_certificates() => {}
+            () = self.serve_older_members() => {}
+        }
+    }
+
+    async fn watch_certificates(&self) {
+        let requests = &self.member_requests;
+        let earlier = self.earlier_runs();
+        let mut backlog = Backlog::new(Vec::new());
+
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let current = requests.writer.current();
+            let has_caught_up = *requests.member_state.issuer_news.borrow();
+            if !has_caught_up || !requests.writer.has_right() || current.of_kind(Kind::GRANT).next().is_none() {
+                self.problem_board.set(Reporter::Grants, None);
+                continue;
+            }
+
+            let table = requests.grant_table(&current, unix_ms());
+            let differences = table.differences();
+            if differences != backlog.differences {
+                // The other half of the change is usually on its way.
+                backlog = Backlog::new(differences);
+            } else if !differences.is_empty()
+                && Instant::now() >= backlog.retry_at
+                && let Err(error) = self.reconcile(&differences, &earlier).await
+            {
+                backlog.failure = Some(error);
+                backlog.retry_at = Instant::now() + RETRY_PAUSE;
+            }
+            self.report(&backlog, table.unreadable());
+        }
+    }
+
+    fn earlier_runs(&self) -> EarlierRuns {
+        let current = self.member_requests.writer.current();
+        let own = self.member_requests.host_facts.id;
+        let written = current.of_kind(Kind::GRANT).filter(|entry| entry.version().author.host == own);
+        EarlierRuns { ended_at: unix_now(), written: written.map(|entry| entry.id()).collect() }
+    }
+
+    async fn reconcile(&self, seen: &[GrantDifference], earlier: &EarlierRuns) -> Result<(), ApiError> {
+        let requests = &self.member_requests;
+        let heard = requests.director.call(|reply| Change::Membership(MembershipChange::Hear(reply))).await?;
+        let remedy = |difference: &GrantDifference| match difference
+            .remedy(self.signer(difference, &heard, earlier), unix_ms())
+        {
+            Remedy::Reissue if !requests.reaches_issuer() => Remedy::Wait,
+            remedy => remedy,
+        };
+
+        // A new certificate would hide who signed the present one, so all differences of a member wait together.
+        let waiting = seen.iter().filter(|difference| remedy(difference) == Remedy::Wait);
+        let waiting: BTreeSet<HostId> = waiting.map(|difference| difference.request.member).collect();
+        let due: Vec<_> = seen.iter().filter(|difference| !waiting.contains(&difference.request.member)).collect();
+        if due.is_empty() {
+            return Ok(());
+        }
+
+        let transaction = requests.writer.begin().await?;
+        let table = requests.grant_table(&transaction.current, unix_ms());
+        if table.differences() != seen {
+            return Ok(());
+        }
+
+        if let Some(difference) = due.iter().find(|difference| remedy(difference) == Remedy::Record) {
+            let Regrant { member, prefix, .. } = difference.request;
+            let edits = table.record(member, prefix, &requests.held_by(member)?.grants);
+            requests.writer.commit(transaction, &[], Review { edits, ..Review::default() }).await?;
+
+            let cause = "an issuer of an older release has changed it in the certificate";
+            self.events.info("grant-recorded", Some(&difference.version.key().name), cause);
+            return Ok(());
+        }
+
+        let deadline = Instant::now() + ROUND_TIMEOUT;
+        let mut outcome = Ok(());
+        for GrantDifference { request, .. } in due {
+            if Instant::now() < deadline {
+                let changed = requests.change_certificate(request.member, request.prefix, request.action).await;
+                outcome = outcome.and(changed.map(drop));
+            }
+        }
+        outcome
+    }
+
+    fn signer(&self, difference: &GrantDifference, heard: &ClusterState, earlier: &EarlierRuns) -> CertificateSigner {
+        let slot = difference.request.serial.slot();
+        if heard.own.as_ref().is_some_and(|(_, own)| u16::from(own.slot) == slot) {
+            let knew_version =
+                difference.signed_at <= earlier.ended_at && earlier.written.contains(&difference.version.id());
+            return if knew_version { CertificateSigner::OlderRelease } else { CertificateSigner::Consulted };
+        }
+
+        let view = self.member_requests.gossip_view.view.load();
+        let issuer = heard.issuers.iter().find(|(_, issuer)| u16::from(issuer.slot) == slot);
+        match issuer.and_then(|(host, _)| view.member(*host)) {
+            Some(member) if member.lacks(FEATURE_DEFINITIONS) => CertificateSigner::OlderRelease,
+            Some(member) if !member.state.is_reachable() => CertificateSigner::Unreachable,
+            _ => CertificateSigner::Consulted,
+        }
+    }
+
+    fn report(&self, backlog: &Backlog, unreadable: &[Key]) {
+        let mut problems: Vec<Problem> =
+            unreadable.iter().map(|key| pending(key, "this release cannot read it")).collect();
+
+        if backlog.since.elapsed() >= REPORT_AFTER {
+            let why = match &backlog.failure {
+                Some(error) => format!("{}: {}", error.what, error.why),
+                None => "the issuer that signed the certificate does not answer".to_owned(),
+            };
+            problems.extend(backlog.differences.iter().map(|difference| pending(difference.version.key(), &why)));
+        }
+        self.problem_board.set(Reporter::Grants, problems);
+    }
+
+    /// Carries out and stores the changes that members of an older release ask this issuer for.
+    async fn serve_older_members(&self) {
+        let mut queue = self.member_requests.member_state.older_regrants.subscribe();
+        loop {
+            // A member asks again if its request was pushed out of the queue.
+            if let Ok((asker, request)) = queue.recv().await
+                && let Err(error) = self.regrant_for(asker, request).await
+            {
+                self.events.warn("grant-refused", Some(&request.prefix.to_string()), error.why);
+            }
+        }
+    }
+
+    async fn regrant_for(&self, asker: HostId, request: Regrant) -> Result<(), ApiError> {
+        let requests = &self.member_requests;
+        let transaction = requests.writer.begin().await?;
+        let earlier = requests.held_by(request.member)?;
+        if earlier.serial != request.serial {
+            return Ok(());
+        }
+
+        requests.ask_issuer(IssuerRequest::Regrant(asker, request)).await?;
+        requests.store_grant(transaction, request.member, request.prefix, &earlier).await.map(drop)
+    }
+}
+
+fn pending(key: &Key, why: &str) -> Problem {
+    let next = match GrantName::parse(key) {
+        Some(GrantName { prefix, member }) => {
+            let arguments = format!("{prefix} {member}");
+            format!("on an issuer, run `overlayctl route grant {arguments}` or `overlayctl route revoke {arguments}`")
+        }
+        None => "upgrade this host".to_owned(),
+    };
+    let what = format!("the last change of {key} is not in force");
+    Problem { code: ProblemCode::GrantPending.into(), what, why: why.to_owned(), next }
+}
