@@ -163,7 +163,9 @@ impl Editor {
 
 /// Returns a version that replaces all versions of its key, except those that stay lost. Its own branch is still missing.
 fn successor(key: Key, content: Content, known: &Definitions, author: Author, now_ms: u64) -> Version {
-    let lost = known.register(&key).into_iter().flat_map(|register| register.lost(now_ms));
+    // A version that only equals the text on trial is lost unless the trial is confirmed.
+    let lost =
+        known.register(&key).into_iter().flat_map(|register| register.lost(now_ms).chain(register.lost(u64::MAX)));
     let is_restored = |entry: &Entry| content.trial.is_none() && entry.text_at(now_ms) == content.text.as_deref();
     let still_lost: Vec<VersionId> = lost.filter(|entry| !is_restored(entry)).map(|entry| entry.id()).collect();
     let replaced = known.entries_of(&key).iter().rev().filter(|entry| !still_lost.contains(&entry.id()));

@@ -42,11 +42,15 @@ impl Register {
         candidates.sort_by(|a, b| b.precedence().cmp(&a.precedence()).then_with(|| signed_at(b).cmp(&signed_at(a))));
         candidates.dedup_by_key(|entry| entry.id());
 
-        let is_obsolete = |entry: &Entry| {
-            candidates.iter().any(|other| other.supersedes(entry) && (is_signed(other) || !is_signed(entry)))
-        };
-        let mut entries = candidates.clone();
-        entries.retain(|entry| !is_obsolete(entry));
+        // Only a version that stays pushes others out. The imported echo of a version claims to replace more than the version does.
+        let mut entries: Vec<Arc<Entry>> = Vec::new();
+        for candidate in candidates {
+            let is_obsolete =
+                entries.iter().any(|kept| kept.supersedes(&candidate) && (is_signed(kept) || !is_signed(&candidate)));
+            if !is_obsolete {
+                entries.push(candidate);
+            }
+        }
 
         while entries.len() > MAX_VERSIONS {
             let dismissed = (1..entries.len()).rfind(|&index| entries[index].version().is_dismissed);

@@ -104,6 +104,11 @@ impl Replica {
         has_room && entry.version().rank <= max_rank && !self.is_before_horizon(entry)
     }
 
+    /// Whether a signed version has replaced this one, so that merging it would change nothing.
+    pub(crate) fn is_obsolete(&self, entry: &Entry) -> bool {
+        self.definitions.entries_of(entry.key()).iter().any(|known| known.supersedes(entry) && self.is_signed(known))
+    }
+
     /// Merges versions whose signatures, if they have any, are genuine.
     pub(crate) fn merge(&mut self, entries: impl IntoIterator<Item = Arc<Entry>>) {
         for entry in entries {
@@ -174,14 +179,17 @@ impl Replica {
         self.merge(endorsed);
     }
 
-    /// Returns the versions in force that are not signed, and that differ from what the other members can know.
+    /// Returns the versions that are not signed, and that make this host differ from the other members. They are in force or lost.
     pub(crate) fn unconfirmed(&self, now_ms: u64) -> impl Iterator<Item = &Arc<Entry>> {
-        let registers = self.unsigned.iter().filter_map(|key| self.definitions.register(key));
-        let differing = registers.filter(move |register| {
+        let mut unconfirmed = Vec::new();
+        for register in self.unsigned.iter().filter_map(|key| self.definitions.register(key)) {
             let signed = register.entries().iter().find(|entry| self.is_signed(entry));
-            signed.and_then(|entry| entry.text_at(now_ms)) != register.current().text_at(now_ms)
-        });
-        differing.map(Register::current)
+            if signed.and_then(|entry| entry.text_at(now_ms)) != register.current().text_at(now_ms) {
+                unconfirmed.push(register.current());
+            }
+            unconfirmed.extend(register.lost(now_ms).filter(|entry| !self.is_signed(entry)));
+        }
+        unconfirmed.into_iter()
     }
 
     /// Drops the versions of a key that are not signed.

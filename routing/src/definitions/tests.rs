@@ -165,6 +165,46 @@ fn older_release_replaces_by_time_and_its_echo_changes_nothing() {
 }
 
 #[test]
+fn rollback_of_a_trial_names_a_concurrent_change_with_the_same_text() {
+    let mut host = Host::new(0);
+    let trial = Some(Trial { until_ms: 100, before: Some("allow".to_owned()) });
+    host.put(site(), Content { trial, ..content("deny") }, 2);
+    host.replica.merge([Host::new(1).write("deny", 1)]);
+
+    host.write("allow", 3);
+    assert_eq!(host.lost(), ["deny"]);
+}
+
+#[test]
+fn endorsed_echo_of_the_winner_does_not_hide_a_loss() {
+    let mut host = Host::new(0);
+    host.write("deny", 1);
+    host.replica.merge([Host::new(1).write("compress", 2)]);
+
+    let mut importer = Host::new(2);
+    importer.import("compress", 2);
+    importer.replica.endorse(signing_key(&importer.identity), 3);
+
+    host.replica.load(importer.replica.definitions());
+    assert_eq!(host.lost(), ["deny"]);
+}
+
+#[test]
+fn overwritten_version_of_a_former_author_can_be_dropped_without_the_right() {
+    let mut host = Host::new(0);
+    let stranded = Host::new(1).write("stranded", 1);
+    host.replica.merge([Arc::clone(&stranded), Host::new(2).write("defined again", 2)]);
+
+    let mut signers = host.replica.signers().clone();
+    signers.0.retain(|signer, _| *signer == identity(2).host_id());
+    host.replica.set_signers(signers);
+    assert_eq!(host.replica.unconfirmed(3).collect::<Vec<_>>(), [&stranded]);
+
+    host.replica.discard_unsigned(&site());
+    assert!(host.lost().is_empty());
+}
+
+#[test]
 fn forgotten_removal_cannot_be_undone_by_a_replay() {
     let mut host = Host::new(0);
     let kept = host.put(Key::new(Kind::SITE, "kept.test"), content("kept"), 1);
