@@ -4,10 +4,12 @@
 //! A host with another digest pulls the versions that it lacks. Nothing is pushed, so a change costs only its own size.
 
 mod delivery;
+mod lag;
 mod lock;
 mod pull;
 mod puller;
 mod server;
+mod staging;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -128,7 +128,7 @@ impl Gossip {
         self.replication.puller.behind_since()
     }
 
-    /// Returns the versions in force here that this host cannot pass on, although a host that could endorse them is there.
+    /// Returns the versions, in force or lost, that this host cannot pass on, although a host that could endorse them is there.
     #[must_use]
     pub fn unconfirmed_definitions(&self, now_ms: u64) -> Vec<Arc<Entry>> {
         let replica = &self.replication.replica;
@@ -195,6 +195,8 @@ impl Gossip {
             self.mirror_policy(now);
             self.replication.tick(&mut self.transport);
         }
+
+        self.replication.puller.retry_failed(&self.transport, now);
         self.advance_replication(now);
     }
 

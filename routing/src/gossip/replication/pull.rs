@@ -96,7 +96,12 @@ impl Pull {
         self.progress_at = now;
     }
 
-    pub(super) fn poll_step(&mut self, has: impl Fn(VersionId) -> bool, round_trip: Duration, now: Instant) -> Step {
+    pub(super) fn poll_step(
+        &mut self,
+        mut has: impl FnMut(VersionId) -> bool,
+        round_trip: Duration,
+        now: Instant,
+    ) -> Step {
         if !self.in_flight.is_empty() && now < self.retry_at {
             return Step::Wait;
         }

@@ -1,17 +1,16 @@
 //! Decides from which members to pull, verifies what arrives, and merges it.
-//!
-//! Versions are staged until a pull ends, so that the changes of one command come into force together.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::definition::VersionId;
 use overlay_wire::definition::message::{Digest, Reply, Request, Response, Subtree};
 use rand_core::RngCore as _;
 
+use super::lag::Lags;
 use super::pull::{Pull, Step};
+use super::staging::Staging;
 use super::{Budget, send};
 use crate::definitions::{Entry, MAX_STORED_BYTES, Replica};
 use crate::gossip::local::LocalHost;
@@ -38,7 +37,7 @@ pub(super) struct Merged {
 /// The reasons to pull from a member.
 #[derive(Debug, Clone, Copy, Default)]
 struct Demand {
-    /// The digest that it has offered; `None` if this host consults it.
+    /// The digest that it has offered; `None` if its present one is unknown.
     digest: Option<Digest>,
     /// The number of the receipt that it wants.
     receipt: Option<u64>,
@@ -69,13 +68,11 @@ pub(in crate::gossip) struct Puller {
     waiting: VecDeque<HostId>,
     sessions: BTreeMap<HostId, Session>,
     pulled: BTreeMap<HostId, Pulled>,
-    staged: BTreeMap<VersionId, Arc<Entry>>,
-    staged_bytes: usize,
+    staging: Staging,
     merged: Vec<Merged>,
     /// The members that a change on this host waits for.
     consulted: BTreeSet<HostId>,
-    /// The time since which no pull has brought all that was offered.
-    behind_since: Option<Instant>,
+    lags: Lags,
 }
 
 impl Puller {
@@ -86,17 +83,16 @@ impl Puller {
             waiting: VecDeque::new(),
             sessions: BTreeMap::new(),
             pulled: BTreeMap::new(),
-            staged: BTreeMap::new(),
-            staged_bytes: 0,
+            staging: Staging::default(),
             merged: Vec::new(),
             consulted: BTreeSet::new(),
-            behind_since: None,
+            lags: Lags::default(),
         }
     }
 
     /// Whether genuine versions have arrived that are not in force yet.
     pub(in crate::gossip) fn is_receiving(&self) -> bool {
-        !self.staged.is_empty()
+        !self.staging.is_empty()
     }
 
     pub(in crate::gossip) fn is_consulting(&self) -> bool {
@@ -104,18 +100,30 @@ impl Puller {
     }
 
     pub(in crate::gossip) fn behind_since(&self) -> Option<Instant> {
-        self.behind_since
+        self.lags.since()
     }
 
     pub(super) fn handle_offer(&mut self, replica: &Replica, host: HostId, digest: Digest, reply: Reply) {
         if digest == replica.index().digest(Subtree::ROOT) {
-            self.behind_since = None;
+            self.lags.note_success(host, replica.signers());
         }
 
         let demand = self.demand(host);
-        demand.digest = Some(digest);
-        if let Reply::Receipt(number) = reply {
-            demand.receipt = Some(number);
+        match reply {
+            Reply::Receipt(number) => {
+                demand.digest = Some(digest);
+                demand.receipt = Some(number);
+            }
+            // This offer may be older than the one that asked for the receipt, so only a pull can tell.
+            _ if demand.receipt.is_some() && demand.digest != Some(digest) => demand.digest = None,
+            _ => demand.digest = Some(digest),
+        }
+    }
+
+    /// Pulls again from a member whose last pull has failed, if one is due.
+    pub(in crate::gossip) fn retry_failed(&mut self, transport: &Transport, now: Instant) {
+        if let Some(host) = self.lags.poll_retry(transport, now) {
+            self.demand(host);
         }
     }
 
@@ -150,13 +158,21 @@ impl Puller {
             }
             let Some(entry) = session.pull.handle_response(replica.index(), request, response) else { continue };
 
-            let has_room = self.staged_bytes < MAX_STORED_BYTES && replica.admits(&entry, self.staged_bytes, now_ms);
+            // Any member can replay old versions. They must not cost a verification, or make a change on this host wait.
+            if replica.is_obsolete(&entry) {
+                if !session.has_refused {
+                    session.free_datagrams = FREE_DATAGRAMS;
+                }
+                continue;
+            }
+
+            let staged_bytes = self.staging.bytes();
+            let has_room = staged_bytes < MAX_STORED_BYTES && replica.admits(&entry, staged_bytes, now_ms);
             match authenticate(entry, host, replica, trust, &self.local.cluster) {
                 Some(entry) if has_room => {
                     session.pull.note_progress(now);
                     session.free_datagrams = FREE_DATAGRAMS;
-                    self.staged_bytes += entry.bytes();
-                    self.staged.insert(entry.id(), Arc::new(entry));
+                    self.staging.insert(host, entry);
                 }
                 _ => {
                     session.has_refused = true;
@@ -239,7 +255,7 @@ impl Puller {
     fn run_sessions(&mut self, transport: &mut Transport, replica: &mut Replica, now: Instant) {
         for (host, mut session) in std::mem::take(&mut self.sessions) {
             let round_trip = transport.peers.get(&host).and_then(|peer| peer.rtt).unwrap_or_default();
-            let has = |id| replica.index().get(id).is_some() || self.staged.contains_key(&id);
+            let has = |id| replica.index().get(id).is_some() || self.staging.note_listed(host, id);
 
             match session.pull.poll_step(has, round_trip.min(MAX_ROUND_TRIP), now) {
                 Step::Wait => {}
@@ -250,7 +266,8 @@ impl Puller {
                 }
                 // The member offers again, and the staged versions are not fetched twice.
                 Step::Finished | Step::Failed => {
-                    self.behind_since.get_or_insert(now);
+                    self.staging.handle_pull_failed(host);
+                    self.lags.note_failure(host, now);
                     self.end_consultation(host, &session);
                     continue;
                 }
@@ -260,16 +277,21 @@ impl Puller {
 
         // No member is left that could supply the rest.
         if self.sessions.is_empty() && self.waiting.is_empty() {
-            self.merge_staged(replica);
+            self.staging.merge_into(replica);
         }
     }
 
     fn finish(&mut self, replica: &mut Replica, host: HostId, session: &Session, now: Instant) {
         let Session { demand, trust_epoch, has_refused, .. } = *session;
-        self.merge_staged(replica);
+        self.staging.handle_pull_finished(replica, host);
         self.end_consultation(host, session);
 
-        self.behind_since = if has_refused { self.behind_since.or(Some(now)) } else { None };
+        if has_refused {
+            self.lags.note_failure(host, now);
+        } else {
+            self.lags.note_success(host, replica.signers());
+        }
+
         self.merged.extend(demand.receipt.map(|number| Merged { host, number, has_refused }));
         if let Some(digest) = demand.digest {
             self.pulled.insert(host, Pulled { digest, trust_epoch, at: now, has_refused });
@@ -279,13 +301,6 @@ impl Puller {
     fn end_consultation(&mut self, host: HostId, session: &Session) {
         if session.demand.is_consultation {
             self.consulted.remove(&host);
-        }
-    }
-
-    fn merge_staged(&mut self, replica: &mut Replica) {
-        if self.is_receiving() {
-            self.staged_bytes = 0;
-            replica.merge(std::mem::take(&mut self.staged).into_values());
         }
     }
 }

@@ -1,9 +1,11 @@
 //! The exchange of definitions between certified members. Only the first two have the right.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use overlay_wire::definition::message::Receipt;
+use overlay_wire::definition::message::{DefinitionMessage, Receipt, Reply, Subtree};
 use overlay_wire::definition::{Content, Key, Kind, Version};
+use overlay_wire::gossip::Message;
 use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::membership::Rights;
 
@@ -68,6 +70,17 @@ fn plant(sim: &mut Sim, node: usize, entry: Arc<Entry>) {
     sim.nodes[node].gossip.commit_definitions(vec![entry], sim.now);
 }
 
+/// Returns a newer version with the signature of the original.
+fn forge(original: &Entry) -> Arc<Entry> {
+    let newer = Version { rank: original.version().rank + 1000, ..original.version().clone() };
+    Arc::new(Entry::new(newer, original.signature().copied()))
+}
+
+fn send(sim: &mut Sim, from: usize, to: usize, message: DefinitionMessage) {
+    let receiver = sim.id(to);
+    sim.nodes[from].gossip.transport.send(receiver, &Message::Definitions(message));
+}
+
 #[test]
 fn member_without_rights_passes_a_definition_on_after_its_author_has_died() {
     let mut sim = cluster(4);
@@ -89,8 +102,7 @@ fn member_without_rights_can_neither_forge_nor_bring_back() {
     write(&mut sim, 0, 0..1, None).unwrap();
     sim.run_for(SECOND);
 
-    let newer = Version { rank: removed.version().rank + 1000, ..removed.version().clone() };
-    let forged = Arc::new(Entry::new(newer, removed.signature().copied()));
+    let forged = forge(&removed);
     for entry in [removed, forged] {
         plant(&mut sim, 2, entry);
         sim.run_for(5 * SECOND);
@@ -191,4 +203,79 @@ fn authors_take_turns_and_a_dead_holder_blocks_nobody() {
         sim.nodes[holder].gossip.request_write_lock(sim.now);
         sim.run_until(6 * SECOND, |sim| may_write(sim, holder));
     }
+}
+
+#[test]
+fn delayed_offer_causes_no_receipt_for_a_change_that_has_not_arrived() {
+    let mut sim = cluster(2);
+    sim.delay = (SECOND / 50, SECOND / 50);
+    sim.nodes[1].gossip.handle_definitions_saved(u64::MAX, sim.now);
+    let old_digest = sim.nodes[0].gossip.replication.replica.index().digest(Subtree::ROOT);
+
+    write(&mut sim, 0, 0..1, Some(&"x".repeat(1 << 20))).unwrap();
+    sim.run_for(SECOND / 4);
+    send(&mut sim, 0, 1, DefinitionMessage::Offer(old_digest, Reply::None));
+
+    sim.run_until(5 * SECOND, |sim| sim.nodes[0].gossip.deliveries().is_some());
+    assert!(text(&sim, 1).is_some());
+}
+
+#[test]
+fn pull_that_brings_nothing_does_not_put_half_a_command_in_force() {
+    let mut sim = cluster(3);
+    write(&mut sim, 0, 0..500, Some("shop")).unwrap();
+    sim.run_until(SECOND, |sim| sim.nodes[1].gossip.is_receiving_definitions());
+    send(&mut sim, 2, 1, DefinitionMessage::Offer([1; 16], Reply::None));
+
+    sim.run_until(SECOND, |sim| !sim.nodes[1].gossip.definitions().is_empty());
+    assert_eq!(sim.nodes[1].gossip.definitions().of_kind(Kind::SITE).count(), 500);
+}
+
+#[test]
+fn replayed_versions_do_not_count_as_arriving() {
+    let mut sim = cluster(3);
+    write(&mut sim, 0, 0..200, Some("old")).unwrap();
+    let old: Vec<Arc<Entry>> = sim.nodes[0].gossip.definitions().of_kind(Kind::SITE).cloned().collect();
+    write(&mut sim, 0, 0..200, Some("new")).unwrap();
+    sim.run_for(SECOND);
+
+    plant(&mut sim, 2, Arc::clone(&old[0]));
+    sim.nodes[2].gossip.commit_definitions(old, sim.now);
+    sim.run_until(5 * SECOND, |sim| {
+        assert!(!sim.nodes[0].gossip.is_receiving_definitions());
+        sim.nodes[2].gossip.deliveries().is_some()
+    });
+}
+
+#[test]
+fn death_of_the_only_other_member_does_not_leave_a_host_behind() {
+    let mut sim = cluster(2);
+    send(&mut sim, 1, 0, DefinitionMessage::Offer([1; 16], Reply::None));
+    sim.run_for(Duration::ZERO);
+    sim.nodes[1].alive = false;
+
+    sim.run_until(10 * SECOND, |sim| sim.nodes[0].gossip.lacks_definitions_since().is_some());
+    sim.run_until(30 * SECOND, |sim| sim.nodes[0].gossip.lacks_definitions_since().is_none());
+}
+
+#[test]
+fn members_that_agree_with_each_other_stay_behind_an_author_but_not_behind_a_forger() {
+    let is_behind = |sim: &Sim| {
+        let since = sim.nodes[3].gossip.lacks_definitions_since();
+        since.is_some_and(|since| sim.now >= since + 25 * SECOND)
+    };
+    let mut sim = cluster(4);
+    let genuine = write(&mut sim, 0, 0..1, Some("shop")).unwrap();
+    sim.run_for(SECOND);
+
+    plant(&mut sim, 2, forge(&genuine));
+    sim.run_for(30 * SECOND);
+    assert!(!is_behind(&sim));
+
+    plant(&mut sim, 1, forge(&genuine));
+    sim.run_for(30 * SECOND);
+    assert!(is_behind(&sim));
+
+    plant(&mut sim, 1, genuine);
+    sim.run_until(SECOND, |sim| !is_behind(sim));
 }
