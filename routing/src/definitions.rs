@@ -94,6 +94,11 @@ impl Definitions {
     /// Adds versions from the state files of an older release, as far as they are news.
     pub fn import(&mut self, imports: impl IntoIterator<Item = Import>, now_ms: u64) {
         for import in imports {
+            // The file's copy of the version in force may lack the settings of a later release.
+            if self.current(&import.key).is_some_and(|current| import.rank <= current.version().rank) {
+                continue;
+            }
+
             let entry = import.into_entry(self, now_ms);
             self.extend(entry.map(Arc::new));
         }

@@ -158,8 +158,9 @@ fn older_release_replaces_by_time_and_its_echo_changes_nothing() {
 
     let trial = Some(Trial { until_ms: 40, before: Some("old".to_owned()) });
     let tried = host.put(site(), Content { trial, ..content("tried") }, 30);
-    host.import("tried", tried.plain_timestamp(30));
-    host.import("old", tried.plain_timestamp(40));
+    host.replica
+        .import(Import { key: site(), rank: 30, content: tried.version().content.clone(), author: author() }, 30);
+
     host.replica.merge([first]);
     assert_eq!(host.replica.definitions().entries_of(&site()), [tried]);
 }
@@ -202,6 +203,29 @@ fn overwritten_version_of_a_former_author_can_be_dropped_without_the_right() {
 
     host.replica.discard_unsigned(&site());
     assert!(host.lost().is_empty());
+}
+
+#[test]
+fn version_right_after_a_trial_is_an_echo_only_in_formats_without_trials() {
+    for (kind, expected) in [(Kind::SERVICE, "tried"), (Kind::SITE, "old")] {
+        let key = Key::new(kind, "a");
+        let mut host = Host::new(0);
+        let trial = Some(Trial { until_ms: 40, before: Some("old".to_owned()) });
+        let rank = host.put(key.clone(), Content { trial, ..content("tried") }, 30).plain_timestamp(40);
+
+        host.replica.import(Import { key: key.clone(), rank, content: content("old"), author: author() }, 30);
+        assert_eq!(host.replica.definitions().text(&key, 30), Some(expected));
+    }
+}
+
+#[test]
+fn copy_in_an_older_file_does_not_strip_unknown_settings() {
+    let mut host = Host::new(0);
+    let rank = host.write(r#"{"a":1,"later":2}"#, 1).version().rank;
+
+    let mut definitions = host.replica.definitions().clone();
+    definitions.import([Import { key: site(), rank, content: content(r#"{"a":1}"#), author: author() }], 2);
+    assert_eq!(&definitions, host.replica.definitions());
 }
 
 #[test]

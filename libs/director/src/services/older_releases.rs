@@ -11,7 +11,9 @@ use overlay_wire::definition::{Author, Key, Kind};
 use overlay_wire::gossip::services::{HostZone, TimedDefinition};
 use overlay_wire::service::Definition;
 
-use crate::stored::{ParsedDefinitions, configured_text, import_of, is_configured, is_news, plain_versions};
+use crate::stored::{
+    ParsedDefinitions, ParsedVersion, configured_text, import_of, is_configured, is_news, plain_versions,
+};
 use crate::turn::Turn;
 
 /// Service definitions in the older formats.
@@ -89,7 +91,10 @@ impl OlderReleases {
         for import in news(known, &saved.definitions, &own) {
             if !saved.copies.contains(&import.key.name) {
                 originals.push(import);
-            } else if turn.has_heard_members() || known.versions.contains_key(&import.key) {
+            } else if import.content.text.is_none()
+                || turn.has_heard_members()
+                || known.versions.contains_key(&import.key)
+            {
                 copies.push(import);
             }
         }
@@ -112,7 +117,7 @@ impl OlderReleases {
         let mut all = PlainServices::default();
 
         if turn.gossip.may_define_services(own) {
-            for version in plain_versions(known, turn.unix_ms) {
+            for version in plain_versions(known, turn.unix_ms).into_iter().chain(contested_versions(turn, known)) {
                 let name = &version.entry.key().name;
                 all.definitions.insert(name.clone(), version.timed.clone());
                 if version.entry.version().author.host != own {
@@ -133,8 +138,8 @@ impl OlderReleases {
         let mirror = turn.gossip.mirror();
         let mut published = PlainServices::default();
         published.adopt(all, |name, _| match mirror {
-            Mirror::Nothing => false,
-            Mirror::Own => !all.copies.contains(name),
+            // A member that goes back to an older release has no services in its file, and needs these records at once.
+            Mirror::Nothing | Mirror::Own => !all.copies.contains(name),
             Mirror::All => true,
         });
 
@@ -151,6 +156,21 @@ pub(super) fn own_versions(turn: &Turn<'_>, saved: &PlainServices) -> PlainServi
     let mut own = PlainServices::default();
     own.adopt(saved, |name, version| configured.contains_key(name) || awaits_import(turn, name, version));
     own
+}
+
+/// Returns the versions of the services that older authors still define. Their removals must not expire until those hosts go.
+fn contested_versions<'a>(
+    turn: &mut Turn<'_>,
+    known: &'a ParsedDefinitions<Definition>,
+) -> Vec<&'a ParsedVersion<Definition>> {
+    let mut versions = Vec::new();
+    for (host, records) in turn.gossip.services() {
+        if turn.gossip.is_older_author(host) {
+            let defined = records.definitions.iter().filter(|(_, version)| version.definition.is_some());
+            versions.extend(defined.filter_map(|(name, _)| known.versions.get(&Key::new(Kind::SERVICE, name))));
+        }
+    }
+    versions
 }
 
 fn awaits_import(turn: &Turn<'_>, name: &str, version: &TimedDefinition) -> bool {
