@@ -32,6 +32,9 @@ pub struct SavedGossip {
     /// Records as on the wire, one after another.
     pub(super) records: Blob,
     pub(super) documents: Vec<SavedDocument>,
+    /// The definitions, if they are newer than their file and than those sent before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) definitions: Option<Blob>,
     pub(super) members: Vec<SavedMember>,
     pub(super) reflexive: SavedReflexive,
     pub(super) shares_on_request: bool,
@@ -58,6 +61,7 @@ impl std::fmt::Debug for SavedGossip {
 pub struct SentRecords {
     pub(super) records: BTreeMap<RecordKey, u64>,
     pub(super) documents: BTreeMap<(HostId, RecordKind), u64>,
+    pub(super) definitions_generation: u64,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -13,6 +13,7 @@ use overlay_wire::gossip::{IdentitiesBody, NamesBody, Record, RecordKind};
 use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
 
+use crate::definitions::Definitions;
 use crate::gossip::bypass_state::Bypass;
 use crate::gossip::config::{GossipConfig, GossipError};
 use crate::gossip::documents::document_key;
@@ -25,6 +26,10 @@ use crate::gossip::{Gossip, punch};
 impl Gossip {
     /// Saves this run for a successor. Records and documents that `sent` already has are left out.
     pub fn save(&self, sent: &mut SentRecords, now: Instant) -> SavedGossip {
+        let generation = self.definitions_generation();
+        let has_news = generation > sent.definitions_generation.max(self.replication.receipts.saved);
+        sent.definitions_generation = generation;
+
         let mut records = Vec::new();
         for record in self.store.iter().filter(|it| sent.records.insert(it.key, it.version) != Some(it.version)) {
             record.encode(&mut records);
@@ -46,6 +51,7 @@ impl Gossip {
             sequence: self.transport.highest_sequence(),
             introduce_counter: self.contacts.introduce_counter,
             records: Blob(records),
+            definitions: has_news.then(|| Blob(self.definitions().encode(&self.local.cluster))),
             documents: self.store.documents().filter_map(document).collect(),
             members: self.transport.peers.values().map(|peer| self.save_member(peer, now)).collect(),
             reflexive: self.reflexive.save(now),
@@ -114,6 +120,9 @@ impl Gossip {
         }
         self.subscriptions.load(saved.label_subscriptions, now);
         self.pods.load(saved.pods, &mut self.transport.outbox, now);
+        if let Some(Ok(definitions)) = saved.definitions.map(|blob| Definitions::decode(&blob.0, &self.local.cluster)) {
+            self.load_definitions(&definitions, now);
+        }
         self.refresh_policy();
         self.transport.peers.reindex_timers();
     }

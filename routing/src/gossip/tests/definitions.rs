@@ -12,7 +12,7 @@ use overlay_wire::membership::Rights;
 use super::certified::{NOW, SECOND, all_know_all, bare, ca, certify, issuer, membership, revoke, said};
 use super::sim::{Sim, address, own_host};
 use crate::definitions::{Edit, EditError, Entry, Replica};
-use crate::gossip::{Delivery, OwnHost};
+use crate::gossip::{Delivery, OwnHost, SentRecords};
 
 pub(super) fn join(sim: &mut Sim) {
     let index = sim.nodes.len();
@@ -147,6 +147,17 @@ fn thousands_of_definitions_arrive_together_and_one_change_costs_little() {
     write(&mut sim, 0, 0..1, Some("changed")).unwrap();
     sim.run_until(SECOND, |sim| text(sim, 1) == Some("changed"));
     assert!(sim.sent.iter().map(|(.., bytes)| bytes.len()).sum::<usize>() < 5000);
+}
+
+#[test]
+fn successor_gets_the_definitions_that_are_not_saved_yet() {
+    let mut sim = cluster(2);
+    write(&mut sim, 0, 0..1, Some("shop")).unwrap();
+    sim.run_until(SECOND, |sim| text(sim, 1).is_some());
+
+    let mut successor = bare(1, 9, sim.now, 1000);
+    successor.load(sim.nodes[1].gossip.save(&mut SentRecords::default(), sim.now), sim.now);
+    assert_eq!(successor.definitions().text(&site(0), 0), Some("shop"));
 }
 
 #[test]
