@@ -5,6 +5,10 @@ use overlay_control::{ApiError, Code};
 
 use crate::membership::Store;
 use crate::process::errors::config_error;
+use crate::storage::Slots;
+
+/// The state files with the cluster's definitions, which must not reach the next cluster.
+const CLUSTER_FILES: [&str; 3] = ["definitions", "edge", "sites"];
 
 /// Removes the saved membership and the settings that depend on it.
 ///
@@ -13,6 +17,10 @@ use crate::process::errors::config_error;
 pub(crate) fn leave(store: &Store, config: &Config, keep_identity: bool) -> Result<(), ApiError> {
     forget_encapsulations(config)?;
     store.erase().map_err(|error| error.to_api())?;
+    for name in CLUSTER_FILES {
+        Slots::remove(store.directory(), name).map_err(|error| error.to_api())?;
+    }
+
     if keep_identity {
         return Ok(());
     }

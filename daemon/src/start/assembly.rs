@@ -178,7 +178,8 @@ pub(super) async fn assemble_member(
     ports.grow(&config, run.map_or(workers, |run| workers.min(run.workers.into())), &process.descriptors)?;
     let (queue, found) = (&ports.queues[0], ports.found);
 
-    let cluster = cluster_id(&config.overlay.cluster);
+    // Clusters can share a name, and an older release leaves this file behind at `leave`. The next identity tells them apart.
+    let cluster = cluster_id(&format!("{} {}", config.overlay.cluster, identity.host_id()));
     let author = Author { host: identity.public().host_id(), name: config.node.name.clone() };
     let definitions = DefinitionState::open(process.store.directory(), cluster).map_err(|error| error.to_api())?;
     let saved_policy = membership.as_ref().map(|membership| membership.cluster_policy.clone()).unwrap_or_default();

@@ -23,6 +23,7 @@ use overlay_wire::Prefix;
 use tokio::sync::{Mutex, broadcast, mpsc, watch};
 
 use crate::control_socket::{Backend, Caller, NoBatches};
+use crate::discovery::services::Registry;
 use crate::health::events::EventLog;
 use crate::membership::{OtherWays, SavedMembership, Store, found, host_name, identity_or_new, join, leave, restore};
 use crate::process::errors::{config_error, on_one_line};
@@ -482,6 +483,12 @@ impl Backend for Standby {
             {
                 let config = self.config().await?;
                 leave(&self.store, &config, keep_identity)?;
+                if let Ok(registry) =
+                    Registry::open(self.store.directory(), self.events.clone(), std::time::Instant::now())
+                {
+                    registry.erase_definitions();
+                }
+
                 clear_host(&config.paths.state_dir).await;
                 *self.failure.lock() = None;
                 Ok(Response::Done { changed: true, notes: vec!["this host is a member no more".to_owned()] })

@@ -136,9 +136,12 @@ impl Slots {
     /// # Errors
     /// When the system refuses.
     pub fn erase(&mut self) -> Result<(), StateError> {
-        ["a.new", "b.new", "a", "b"]
-            .iter()
-            .try_for_each(|letter| self.directory.remove(&format!("{}.{letter}", self.name)))
+        Self::remove(&self.directory, self.name)
+    }
+
+    /// Like [`Self::erase`], for a file that is not open and may be damaged.
+    pub(crate) fn remove(directory: &StateDir, name: &str) -> Result<(), StateError> {
+        ["a.new", "b.new", "a", "b"].iter().try_for_each(|letter| directory.remove(&format!("{name}.{letter}")))
     }
 
     fn encode(&self, payload: &[u8]) -> Zeroizing<Vec<u8>> {
