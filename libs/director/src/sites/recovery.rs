@@ -101,7 +101,10 @@ fn knows_enough(saved: Option<&Dependencies>, news: &SiteNews, here: &Surroundin
 
     let awaited = saved.awaited_hosts(here);
     if !here.has_heard_members {
-        return awaited.is_empty() && saved.are_proxy_hosts_back(here);
+        // A site may have got a guard while this host was down.
+        let has_contact =
+            here.view.members.is_empty() || here.view.members.iter().any(|member| member.state.is_reachable());
+        return has_contact && !news.is_receiving_definitions && awaited.is_empty() && saved.are_proxy_hosts_back(here);
     }
 
     let mut senders = news.sending_instances.iter().filter_map(|host| here.view.member(*host));
