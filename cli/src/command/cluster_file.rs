@@ -78,10 +78,6 @@ pub(super) fn apply(context: &mut Context<'_>, words: &Apply) -> Outcome {
         ));
     }
 
-    if words.confirm.is_none() && accepted.effects.values().any(|effect| *effect == Effect::Confirmed) {
-        notes.push("if the trial has also removed something, keep that with `overlayctl changes confirm`".to_owned());
-    }
-
     print_applied(context.output, &accepted, &notes)?;
     Ok(exit::OK)
 }

@@ -135,6 +135,7 @@ impl ClusterPolicyRequests {
     }
 
     async fn write_policy(&self, notes: Vec<String>, change: PolicyChange) -> Result<Response, ApiError> {
+        let is_confirmation = matches!(change, PolicyChange::Confirm);
         let edit_from = |current: &Definitions| {
             let now = Now { instant: Instant::now(), unix_ms: unix_ms() };
             policy_edit(change, &self.policy_state.state.load().tracker, current, now)
@@ -145,7 +146,8 @@ impl ClusterPolicyRequests {
             return Err(no_policy_right(&self.gossip_view.view.load().members));
         }
 
-        let transaction = self.writer.begin().await?;
+        let transaction =
+            if is_confirmation { self.writer.begin_urgently().await? } else { self.writer.begin().await? };
         let PolicyEdit { edit, revision: (revision, hash) } = edit_from(&transaction.current)?;
         // The client follows the progress on all hosts, so no area has to settle.
         let report =

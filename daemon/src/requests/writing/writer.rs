@@ -1,8 +1,9 @@
 //! Carries out a change of definitions: lock, review, sign, save, commit, and wait for the members' receipts.
 //!
 //! A change is on this host's disk before it is in force anywhere. So whatever a command has acknowledged outlasts a crash.
-//! The exception is a change of the policy alone: it may be needed to stop an attack, so a full disk only causes a note.
+//! The exception is a change of only the policy or grants: it may be needed to stop an attack, so a full disk only causes a note.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -76,7 +77,12 @@ impl DefinitionWriter {
         check_bases(areas, &self.current(), &request)?;
 
         let transaction = self.lock(place).await?;
-        let review = Self::review(areas, &transaction.current, request).await?;
+        let source = request.source;
+        let mut review = Self::review(areas, &transaction.current, request).await?;
+        if source == ChangeSource::File {
+            review.notes.extend(note_on_earlier_trials(areas, &transaction.current, &review.edits).await?);
+        }
+
         self.commit(transaction, areas, review).await
     }
 
@@ -103,6 +109,12 @@ impl DefinitionWriter {
     /// Waits for this host's turn.
     pub(crate) async fn begin(&self) -> Result<Transaction, ApiError> {
         self.lock(self.enter_queue().await?).await
+    }
+
+    /// Begins a change without waiting for other hosts. A confirmation does that, because its trial could end meanwhile.
+    pub(crate) async fn begin_urgently(&self) -> Result<Transaction, ApiError> {
+        let lock = WriteLock { director: Arc::clone(&self.director), place: Some(self.enter_queue().await?) };
+        Ok(Transaction { current: self.current(), lock })
     }
 
     /// Has each area check its part of a request. This changes nothing.
@@ -185,7 +197,7 @@ async fn store(state: Arc<DefinitionState>, lock: WriteLock, edits: Vec<Edit>) -
     let mut notes = Vec::new();
     let file = match saved {
         Ok(file) => Some(file),
-        Err(error) if entries.iter().all(|entry| entry.key().kind == Kind::POLICY) => {
+        Err(error) if entries.iter().all(|entry| matches!(entry.key().kind, Kind::POLICY | Kind::GRANT)) => {
             notes.push(format!("this host could not save the change, and would restart without it: {}", error.why));
             None
         }
@@ -196,6 +208,28 @@ async fn store(state: Arc<DefinitionState>, lock: WriteLock, edits: Vec<Edit>) -
     drop(file);
     notes.extend(director.call(|done| Change::Definitions(StoreRequest::AwaitReceipts(done))).await?);
     Ok(notes)
+}
+
+/// Names the definitions whose trial goes on, because these edits do not touch them.
+async fn note_on_earlier_trials(
+    areas: &[&dyn Area],
+    current: &Definitions,
+    edits: &[Edit],
+) -> Result<Option<String>, ApiError> {
+    let edited: BTreeSet<&Key> = edits.iter().map(Edit::key).collect();
+    let mut names = Vec::new();
+    for area in areas {
+        let trials = area.end_trials(current, Verdict::Confirm, unix_ms()).await?.edits;
+        names.extend(trials.iter().map(Edit::key).filter(|key| !edited.contains(key)).map(Key::to_string));
+    }
+
+    if names.is_empty() {
+        return Ok(None);
+    }
+    let names = first_names(names);
+    Ok(Some(format!(
+        "an earlier trial of {names} still ends at its own time, unless you run `overlayctl changes confirm`"
+    )))
 }
 
 /// Refuses a request that was made from other versions than those in force, or that has a kind which no area knows.

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use overlay_control::api::NetworkDefinition;
 use overlay_control::{ApiError, Code, first_names};
+use overlay_routing::definitions::Edit;
 use overlay_routing::networks::{NetworkClaim, Networks};
 use overlay_wire::Prefix;
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{Content, Key, Kind};
 use overlay_wire::gossip::NetworkOptions;
 use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_POOL_PREFIXES, is_network_name};
 
@@ -110,7 +111,12 @@ impl Reviewer<'_> {
         let NetworkDefinition { mode, internal, mut pool } = definition;
         pool.sort_unstable();
         pool.dedup();
-        let created_unix = stored.as_ref().or(in_force).map_or(now_ms / 1000, |known| known.created_unix);
+        let mut created_unix = stored.as_ref().or(in_force).map_or(now_ms / 1000, |known| known.created_unix);
+        // Under its own date, a later version of the definition would open a network that its hosts have closed.
+        if current.current(key).is_none() && in_force.is_some_and(|options| options.internal && !internal) {
+            created_unix = created_unix.saturating_add(1).max(now_ms / 1000);
+        }
+
         let wanted = NetworkOptions { created_unix, mode, internal, pool };
 
         if stored.as_ref() == Some(&wanted) {
@@ -128,7 +134,16 @@ impl Reviewer<'_> {
         if let Some(in_force) = in_force {
             self.check_change(key, in_force, &wanted);
         }
-        self.review.edits.extend(self.proposal.edit(key, Some(stored_text(&wanted))));
+
+        let mut edit = self.proposal.edit(key, Some(stored_text(&wanted)));
+        // A network that its hosts had made outlasts the trial, with its former options.
+        if stored.is_none()
+            && let Some(Edit::Write { content: Content { trial: Some(trial), .. }, .. }) = &mut edit
+            && trial.before.is_none()
+        {
+            trial.before = in_force.map(stored_text);
+        }
+        self.review.edits.extend(edit);
     }
 
     fn check_change(&mut self, key: &Key, in_force: &NetworkOptions, wanted: &NetworkOptions) {

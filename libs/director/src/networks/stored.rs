@@ -57,7 +57,8 @@ impl StoredNetwork {
 
         // An overwritten version keeps the network closed until somebody accepts the loss.
         options.internal |= register.lost(now_ms).filter_map(|lost| options_of(lost, now_ms)).any(|lost| lost.internal);
-        let is_revised = !matches!(version.history[..], [only] if only.length == 1);
+        let has_lapsed = version.content.trial.as_ref().is_some_and(|trial| trial.until_ms <= now_ms);
+        let is_revised = has_lapsed || !matches!(version.history[..], [only] if only.length == 1);
         Self::Defined(DefinedNetwork { options, is_revised, author: version.author.host })
     }
 

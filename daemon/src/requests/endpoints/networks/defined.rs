@@ -47,7 +47,10 @@ impl DefinedNetworks {
         let mut reported = Vec::new();
 
         loop {
-            let failures = self.follow_store().await;
+            let failures = tokio::select! {
+                failures = self.follow_store() => failures,
+                _ = stop.changed() => return,
+            };
             for failure in failures.iter().filter(|failure| !reported.contains(*failure)) {
                 self.events.warn("network-behind", None, failure.clone());
             }
