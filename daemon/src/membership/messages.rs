@@ -100,7 +100,7 @@ pub(crate) enum RightsWork {
     /// Accept a piece from another issuer. The last one makes this host an issuer.
     Accept(HostId, AuthorityPiece, Reply<()>),
     /// Delete the authority's key, and reply with the free blocks.
-    Resign(Reply<Vec<Prefix>>),
+    Resign(HostId, Reply<Vec<Prefix>>),
 }
 
 /// A part of a new issuer's state that fits into a query.

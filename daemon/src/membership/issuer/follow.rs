@@ -22,6 +22,7 @@ impl IssuerTask {
     /// Passes the cluster's current state to the issuer.
     pub(super) async fn listen(&mut self) {
         let heard = self.heard().await;
+        self.transfers.forget_delivered(&heard);
         if let Some(issuer) = &mut self.issuer {
             issuer.hear(heard);
         }

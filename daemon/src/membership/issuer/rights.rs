@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_control::api::SecretText;
 use overlay_control::{ApiError, Code};
-use overlay_routing::membership::{Issuer, IssuerError};
+use overlay_routing::membership::{ClusterState, Issuer, IssuerError};
 use overlay_wire::membership::{CaId, Rights, SignedCertificate};
 use overlay_wire::{HostId, Prefix};
 use zeroize::Zeroizing;
@@ -29,11 +29,18 @@ pub(crate) struct Transfers {
     outgoing: BTreeMap<(HostId, CaId), Vec<AuthorityPiece>>,
     /// The pieces that each issuer has sent so far, in order.
     incoming: BTreeMap<HostId, Vec<SecretText>>,
-    /// The free blocks that this host has given up, in case its answer is lost.
-    returned: Vec<Prefix>,
+    /// The free blocks that this host has given to an issuer, in case its answer is lost.
+    returned: BTreeMap<HostId, Vec<Prefix>>,
 }
 
 impl Transfers {
+    /// Forgets the states that have arrived. Sending one again later would hand out its blocks twice.
+    pub(super) fn forget_delivered(&mut self, heard: &ClusterState) {
+        for (issuer, body) in &heard.issuers {
+            self.outgoing.remove(&(*issuer, body.ca));
+        }
+    }
+
     fn forget(&mut self, host: HostId) {
         self.outgoing.retain(|(receiver, _), _| *receiver != host);
     }
@@ -48,7 +55,7 @@ impl IssuerTask {
             RightsWork::Add(host, rights, reply) => _ = reply.send(self.add_rights(host, rights).await),
             RightsWork::Withdraw(host, blocks, reply) => _ = reply.send(self.withdraw_rights(host, &blocks).await),
             RightsWork::Accept(sender, piece, reply) => _ = reply.send(self.accept_piece(sender, piece).await),
-            RightsWork::Resign(reply) => _ = reply.send(self.resign().await),
+            RightsWork::Resign(asker, reply) => _ = reply.send(self.resign(asker).await),
         }
     }
 
@@ -102,6 +109,13 @@ impl IssuerTask {
             self.commit(pending).await?;
         }
 
+        // The certificates that it has reissued count only while it is an issuer, so this host publishes them too.
+        for (member, _) in self.heard().await.outdated {
+            if let Ok(held) = self.held_by(member) {
+                self.send_to_director(MembershipChange::Reissued(Box::new(held))).await;
+            }
+        }
+
         let held = self.held_by(host)?;
         let rights = Rights::ISSUER | Rights::POLICY;
         let pending = self.signer()?.renew_without(&held, rights, unix_now()).map_err(|error| refused(&error))?;
@@ -139,21 +153,22 @@ impl IssuerTask {
         self.become_issuer(issuer).await
     }
 
-    async fn resign(&mut self) -> Result<Vec<Prefix>, ApiError> {
+    async fn resign(&mut self, asker: HostId) -> Result<Vec<Prefix>, ApiError> {
         self.refuse_on_node()?;
         let store = self.store.clone();
         let erased = tokio::task::spawn_blocking(move || store.erase_issuer()).await.map_err(|_| ended("issuer"))?;
         erased.map_err(|error| error.to_api())?;
 
         if let Some(issuer) = self.issuer.take() {
-            self.transfers = Transfers { returned: issuer.slice().free().collect(), ..Transfers::default() };
+            self.transfers = Transfers::default();
+            self.transfers.returned.insert(asker, issuer.slice().free().collect());
             self.was_restored = false;
             self.publish();
             self.send_to_director(MembershipChange::StopIssuing).await;
             self.send_to_director(MembershipChange::Tokens(Vec::new())).await;
             self.events.info("issuer-ended", None, "another issuer has demoted this host");
         }
-        Ok(self.transfers.returned.clone())
+        Ok(self.transfers.returned.get(&asker).cloned().unwrap_or_default())
     }
 
     fn refuse_on_node(&self) -> Result<(), ApiError> {

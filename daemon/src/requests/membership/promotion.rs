@@ -27,13 +27,19 @@ impl MembershipRequests {
     pub(super) async fn promote(&self, name: &str, promotion: Promotion) -> Result<Response, ApiError> {
         let _turn = self.member_state.rights_change.lock().await;
         let (host, held) = self.member_to_change(name).await?;
+        if held.is_name_withheld() {
+            let why = "it has picked a name that has rights, and nobody has confirmed that it is that host";
+            let next = format!("if it is, run `overlayctl node grant {name}` first");
+            return Err(ApiError::new(Code::Conflict, format!("{name} was not promoted"), why, next));
+        }
+
         let name = &held.name;
         let (rights, outcome) = match promotion {
             Promotion::Issuer => (Rights::ISSUER | Rights::POLICY, "is an issuer, and can change the cluster"),
             Promotion::PolicyOnly => (Rights::POLICY, "has the right `policy`"),
         };
         let mut notes = vec![format!("{name} {outcome}")];
-        if held.rights.contains(rights) {
+        if held.rights.contains(rights) && (promotion == Promotion::PolicyOnly || !self.has_other_key(host).await?) {
             return Ok(done(false, notes));
         }
 
@@ -104,7 +110,7 @@ impl MembershipRequests {
             code: ProblemCode::OneAdministrator.into(),
             what: format!("only {name} can change the cluster"),
             why: "while it is down, nobody can change definitions, or admit and remove hosts".to_owned(),
-            next: format!("{first}run `{promote}` on {name}"),
+            next: format!("{first}run `{promote}` on {name}, or name another host that you trust as much"),
         })
     }
 
@@ -125,6 +131,13 @@ impl MembershipRequests {
             ));
         }
         Ok((host, held.certificate))
+    }
+
+    /// Whether another issuer has missed a rotation of the authority's key.
+    async fn has_other_key(&self, host: HostId) -> Result<bool, ApiError> {
+        let heard = self.director.call(|reply| Change::Membership(MembershipChange::Hear(reply))).await?;
+        let Some((_, own)) = &heard.own else { return Ok(false) };
+        Ok(heard.issuers.iter().any(|(issuer, body)| *issuer == host && body.ca != own.ca))
     }
 
     async fn send_authority(&self, host: HostId, name: &str) -> Result<(), ApiError> {

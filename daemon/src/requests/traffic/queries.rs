@@ -182,7 +182,7 @@ impl MemberQueries {
                     let outcome = this.member_state.change_rights(|reply| RightsWork::Accept(host, piece, reply)).await;
                     deflated(&Ok::<_, ()>(outcome), Compression::none())
                 }
-                Question::ResignAuthority => deflated(&Ok::<_, ()>(this.resign().await), Compression::fast()),
+                Question::ResignAuthority => deflated(&Ok::<_, ()>(this.resign(host).await), Compression::fast()),
                 Question::FailingChecks => {
                     deflated(&Ok::<_, ()>(failing(this.service_state.registry.checks())), Compression::fast())
                 }
@@ -190,13 +190,13 @@ impl MemberQueries {
         }))
     }
 
-    async fn resign(&self) -> Result<Vec<Prefix>, ApiError> {
+    async fn resign(&self, asker: HostId) -> Result<Vec<Prefix>, ApiError> {
         // Two issuers that demote each other at once would both delete the key.
         let Ok(_turn) = self.member_state.rights_change.try_lock() else {
             let why = "it is promoting or demoting a member itself";
             return Err(ApiError::new(Code::Busy, "it keeps the authority's key", why, "run the command again"));
         };
-        self.member_state.change_rights(RightsWork::Resign).await
+        self.member_state.change_rights(|reply| RightsWork::Resign(asker, reply)).await
     }
 
     /// A page of this host's own flows.
