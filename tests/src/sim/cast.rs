@@ -21,6 +21,8 @@ use super::disk::WALL_CLOCK_START;
 
 /// The name of every simulated cluster.
 pub(crate) const CLUSTER: &str = "simulated";
+/// The number of hosts that may change definitions, in a cluster that has any. They come first.
+pub(crate) const AUTHORS: usize = 3;
 /// The shared UDP port.
 const PORT: u16 = 51821;
 
@@ -141,15 +143,20 @@ pub(crate) fn issuer() -> Issuer {
 
 /// A host's certificate; it permits the same as the configuration.
 pub(crate) fn certificate(index: usize) -> SignedCertificate {
-    certify(index, Labels::new())
+    certify(index, Labels::new(), Rights::NONE)
 }
 
 /// The certificate of a host that is a Kubernetes node.
 pub(crate) fn node_certificate(index: usize) -> SignedCertificate {
-    certify(index, [(NODE_LABEL.to_owned(), format!("{index:016x}"))].into())
+    certify(index, [(NODE_LABEL.to_owned(), format!("{index:016x}"))].into(), Rights::NONE)
 }
 
-fn certify(index: usize, labels: Labels) -> SignedCertificate {
+/// The certificate of a host that may change definitions.
+pub(crate) fn author_certificate(index: usize) -> SignedCertificate {
+    certify(index, Labels::new(), Rights::POLICY)
+}
+
+fn certify(index: usize, labels: Labels, rights: Rights) -> SignedCertificate {
     let member = member(index);
     let mut grants = member.allow;
     grants.sort_unstable();
@@ -163,7 +170,7 @@ fn certify(index: usize, labels: Labels) -> SignedCertificate {
         grants,
         max_prefixes: 64,
         labels,
-        rights: if index == 0 { Rights::ISSUER } else { Rights::NONE },
+        rights: if index == 0 { Rights(rights.0 | Rights::ISSUER.0) } else { rights },
         not_before: start - 300,
         not_after: start + DEFAULT_VALIDITY_SECS,
     };

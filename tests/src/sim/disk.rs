@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use overlay_wire::gossip::Record;
+
 /// The damage to the file at a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Damage {
@@ -17,10 +19,12 @@ pub(crate) enum Damage {
 /// The wall clock of a host when the simulation begins, in milliseconds.
 pub(crate) const WALL_CLOCK_START: u64 = 1_800_000_000_000;
 
-/// The state file.
+/// The state files.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Disk {
     epoch: Option<u64>,
+    /// The records about members and authorities, in the scenarios that save them.
+    pub(crate) records: Vec<Record>,
 }
 
 impl Disk {

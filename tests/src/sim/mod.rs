@@ -8,6 +8,7 @@ mod calm;
 mod cast;
 #[cfg(test)]
 mod controls;
+mod definitions;
 mod disk;
 mod edge_model;
 mod errors;

@@ -37,6 +37,8 @@ pub(crate) struct Node {
     pub(crate) disk: Disk,
     /// Its configuration, if it runs a director. Most scenarios measure gossip alone.
     pub(crate) config: Option<HostConfig>,
+    /// Whether it uses that only for its file of definitions, and runs no director.
+    pub(crate) is_store_only: bool,
     pub(crate) machine: Option<Machine>,
     /// Its proxies and their coordinator, in the scenario that has them.
     pub(crate) http: Option<HttpHost>,
@@ -61,6 +63,7 @@ impl Node {
             role,
             disk,
             config: None,
+            is_store_only: false,
             machine: None,
             http: None,
             ahead: Duration::ZERO,

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use overlay_routing::gossip::{Gossip, GossipConfig, Introduction, Membership, cluster_id};
+use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use rand_core::RngCore as _;
 
 use super::cast;
@@ -69,8 +70,16 @@ impl World {
     /// A state machine with empty tables.
     pub(super) fn engine(&self, index: usize, seed: [u8; 32], epoch: u64, clock: Instant) -> Gossip {
         let is_node = self.settings.members == Members::Nodes;
-        let certificate = if is_node { cast::node_certificate } else { cast::certificate };
+        let certificate = |host: usize| match self.settings.members {
+            Members::Nodes => cast::node_certificate(host),
+            Members::WithAuthors if host < cast::AUTHORS => cast::author_certificate(host),
+            _ => cast::certificate(host),
+        };
+
         let mut own = if is_node { cast::own_node(index) } else { cast::own_host(index) };
+        if self.settings.members == Members::WithAuthors {
+            own.features |= FEATURE_DEFINITIONS;
+        }
         if let Some(config) = self.nodes.get(index).and_then(|node| node.config.as_ref()) {
             (own.wireguard_key, own.encapsulation) = (config.wireguard_key, config.encapsulation);
         }
@@ -89,6 +98,7 @@ impl World {
                 trusted: vec![cast::authority().public()],
                 certificate: Some(certificate(index)),
                 introductions: vec![issuer],
+                remembered: self.nodes.get(index).map(|node| node.disk.records.clone()).unwrap_or_default(),
                 is_issuer: index == 0,
                 ..Membership::default()
             };

@@ -56,6 +56,8 @@ pub enum Members {
     Certified,
     /// The same, and the certificates are those of Kubernetes nodes.
     Nodes,
+    /// Certified hosts that store definitions. The first three may change them.
+    WithAuthors,
 }
 
 /// The settings of a run.
@@ -151,7 +153,7 @@ impl World {
             trace: Trace::default(),
             members: match settings.members {
                 Members::Configured => (0..nodes).map(cast::member).collect(),
-                Members::Certified | Members::Nodes => Vec::new(),
+                Members::Certified | Members::Nodes | Members::WithAuthors => Vec::new(),
             },
             issuer: cast::issuer(),
             hash: 0xcbf2_9ce4_8422_2325,
@@ -488,10 +490,15 @@ impl World {
         if self.nats.kind(index).is_some() {
             engine.set_local_addresses([cast::address(index).ip()].into(), ReflexiveUse::Publish, clock);
         }
+        if let Node { config: Some(config), is_store_only: true, .. } = &self.nodes[index] {
+            engine.load_definitions(&config.saved_definitions(), clock);
+        }
         self.referee.started(index, &engine).map_err(|broken| self.violation(broken))?;
         self.nodes[index].role = Role::Honest(Box::new(engine));
         self.nodes[index].wake = None;
-        if self.nodes[index].config.is_some() { self.configure(index, |_| ()) } else { self.drain(index) }
+
+        let node = &self.nodes[index];
+        if node.config.is_some() && !node.is_store_only { self.configure(index, |_| ()) } else { self.drain(index) }
     }
 
     fn crash(&mut self, index: usize, damage: Damage) {

@@ -156,6 +156,21 @@ fn proxies_with_the_same_seed_give_the_same_run() {
 }
 
 #[test]
+fn definitions_keep_their_contract_whatever_the_faults() {
+    let outcome = hold("definitions", Request { runs: Some(24), ..request(6, 10.0, 1) });
+
+    // The control: every case that the scenario counts has occurred.
+    let mut counts = outcome.rows.iter().filter(|row| row.limit.is_none());
+    assert!(counts.all(|row| row.value > 0.0), "{outcome}");
+}
+
+#[test]
+fn definitions_with_the_same_seed_give_the_same_run() {
+    let fingerprint = || outcome("definitions", request(6, 10.0, 3)).fingerprint;
+    assert_eq!(fingerprint(), fingerprint());
+}
+
+#[test]
 fn nodes_have_the_labels_that_they_need_while_pods_come_and_go() {
     for scenario in ["pods", "pods-no-rules"] {
         let outcome = hold(scenario, Request { runs: Some(20), minutes: Some(0.5), ..request(40, 5.0, 1) });

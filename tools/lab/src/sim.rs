@@ -46,7 +46,7 @@ pub(crate) struct Part {
 }
 
 /// Every full form. Each part takes minutes of one processor; `sim-false-deaths` is the longest.
-pub(crate) const PARTS: [Part; 10] = [
+pub(crate) const PARTS: [Part; 11] = [
     Part {
         name: "sim-spread",
         is_demanded: true,
@@ -98,6 +98,11 @@ pub(crate) const PARTS: [Part; 10] = [
         name: "sim-pods",
         is_demanded: true,
         cases: &[Case { scenario: "pods-no-rules", nodes: 1000, loss: 1.0, size: Size::Minutes(0.5) }],
+    },
+    Part {
+        name: "sim-definitions",
+        is_demanded: true,
+        cases: &[Case { scenario: "definitions", nodes: 6, loss: 10.0, size: Size::Runs(1000) }],
     },
     Part {
         name: "sim-starts",

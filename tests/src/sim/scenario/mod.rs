@@ -10,6 +10,7 @@ mod chaos;
 mod churning;
 mod death;
 mod deciding;
+mod defining;
 mod figures;
 mod healing;
 mod proxying;
@@ -74,7 +75,7 @@ pub struct Scenario {
 }
 
 /// Every scenario.
-pub const SCENARIOS: [Scenario; 21] = [
+pub const SCENARIOS: [Scenario; 22] = [
     Scenario {
         name: "convergence",
         about: "one host changes its routes: how long until all others use them",
@@ -130,6 +131,11 @@ pub const SCENARIOS: [Scenario; 21] = [
         name: "proxies",
         about: "sites and the mesh through partitions and crashes: hosts must agree on names, trials and backends",
         run: proxying::run,
+    },
+    Scenario {
+        name: "definitions",
+        about: "all kinds of definition through crashes, full disks, partitions and snapshots, on 6 hosts or more; --runs counts seeds",
+        run: defining::run,
     },
     Scenario {
         name: "pods",

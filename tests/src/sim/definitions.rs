@@ -1,0 +1,27 @@
+//! A simulated cluster whose administrators change definitions, and the contract that it has to keep.
+//!
+//! - S19: no host has a forged version, or gives one up except for a change that was built upon it.
+//! - S20: without faults, all concurrent commands count.
+//! - S21: exactly the overwritten changes are named as lost, and no acknowledged change vanishes.
+//! - S22: a change is on the disk of every host that its command does not name.
+//! - S23: all hosts end with the same definitions, and without a problem once the losses are accepted.
+//! - S24: a host starts with the definitions that it has saved.
+//! - S25: one change costs few bytes.
+
+mod checks;
+mod cluster;
+mod command;
+mod forger;
+mod model;
+#[cfg(test)]
+mod tests;
+mod texts;
+
+pub(crate) use self::checks::{
+    AGREEMENT_TIMEOUT, MAX_CHANGE_BYTES, require_agreement, require_all_count, require_cheap_change,
+};
+pub(crate) use self::cluster::{DefinitionCluster, FORGER, MIN_HOSTS, Snapshot};
+pub(crate) use self::command::Intent;
+pub(crate) use self::forger::attack;
+pub(crate) use self::model::Case;
+pub(crate) use self::texts::key_of;

@@ -1,0 +1,160 @@
+//! Controls: each part of the contract is broken on purpose, and the checks must see it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::gossip::Gossip;
+use overlay_wire::definition::{Key, Kind};
+
+use super::checks::{many_sites, measure_change, wait_until_idle};
+use super::forger::forge;
+use super::*;
+use crate::sim::fault::Fault;
+use crate::sim::violation::Violation;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn site() -> Key {
+    key_of(Kind::SITE)
+}
+
+/// Returns a cluster in which all hosts have one definition of each kind.
+fn cluster() -> DefinitionCluster {
+    let mut cluster = DefinitionCluster::start(MIN_HOSTS, 1).unwrap();
+    run(&mut cluster, 0, Intent::Increase(Kind::ALL.map(key_of).to_vec(), 1));
+    cluster
+}
+
+/// Runs a command, and returns the author's version of the site afterwards.
+fn run(cluster: &mut DefinitionCluster, author: usize, intent: Intent) -> Arc<Entry> {
+    cluster.submit(author, intent);
+    wait_until_idle(cluster).unwrap();
+    Arc::clone(gossip(cluster, author).definitions().current(&site()).unwrap())
+}
+
+fn increase(amount: u8) -> Intent {
+    Intent::Increase(vec![site()], amount)
+}
+
+fn gossip(cluster: &mut DefinitionCluster, host: usize) -> &mut Gossip {
+    cluster.world.nodes[host].engine_mut().unwrap()
+}
+
+fn isolate_second_author(cluster: &mut DefinitionCluster) {
+    cluster.world.apply(Fault::Partition(vec![0, 1])).unwrap();
+}
+
+#[track_caller]
+fn assert_breaks<T: std::fmt::Debug>(result: Result<T, Box<Violation>>, invariant: &str, words: &str) {
+    let violation = result.unwrap_err();
+    assert!(violation.invariant == invariant && violation.what.contains(words), "{violation}");
+}
+
+#[test]
+fn accepted_forgery_breaks_s19() {
+    let mut cluster = cluster();
+    let forged = forge(&run(&mut cluster, 0, increase(1)));
+
+    let now = cluster.now(1).instant;
+    gossip(&mut cluster, 1).commit_definitions(vec![forged], now);
+    assert_breaks(cluster.run_for(SECOND), "S19", "forged");
+}
+
+#[test]
+fn return_of_a_removed_definition_breaks_s19() {
+    let mut cluster = cluster();
+    let defined = gossip(&mut cluster, 0).definitions().clone();
+    run(&mut cluster, 0, Intent::Remove(vec![site()]));
+    let removed = gossip(&mut cluster, 0).definitions().clone();
+
+    assert_eq!(cluster.model.check_step(&defined, &removed, 0), Ok(()));
+    assert_eq!(cluster.model.check_step(&removed, &defined, 0).unwrap_err().0, "S19");
+}
+
+#[test]
+fn authors_that_cannot_take_turns_break_s20() {
+    let mut cluster = cluster();
+    require_all_count(&mut cluster, &site()).unwrap();
+
+    isolate_second_author(&mut cluster);
+    assert_breaks(require_all_count(&mut cluster, &site()), "S20", "shop.test");
+}
+
+#[test]
+fn loss_of_a_change_that_was_built_upon_breaks_s21() {
+    let mut cluster = cluster();
+    isolate_second_author(&mut cluster);
+    let loser = run(&mut cluster, 0, increase(1));
+    let winner = run(&mut cluster, 1, increase(2));
+
+    cluster.model.changes.get_mut(&winner.id()).unwrap().replaces.insert(loser.id());
+    cluster.world.apply(Fault::Heal).unwrap();
+    assert_breaks(require_agreement(&mut cluster), "S21", "false loss");
+}
+
+#[test]
+fn loss_that_nobody_accepted_and_no_host_names_breaks_s21() {
+    let mut cluster = cluster();
+    isolate_second_author(&mut cluster);
+    run(&mut cluster, 0, increase(1));
+    run(&mut cluster, 1, increase(2));
+    cluster.world.apply(Fault::Heal).unwrap();
+    require_agreement(&mut cluster).unwrap();
+
+    cluster.model.changes.values_mut().for_each(|change| change.is_acceptance = false);
+    cluster.crash(1).unwrap();
+    assert_breaks(cluster.boot(1), "S21", "does not name");
+}
+
+#[test]
+fn change_that_vanishes_without_a_snapshot_breaks_s21() {
+    let mut cluster = cluster();
+    let snapshot = cluster.snapshot(1);
+    isolate_second_author(&mut cluster);
+    run(&mut cluster, 1, increase(1));
+    cluster.go_back(1, snapshot).unwrap();
+    cluster.world.apply(Fault::Heal).unwrap();
+    require_agreement(&mut cluster).unwrap();
+
+    cluster.hosts[1].destroyed.clear();
+    assert_breaks(require_agreement(&mut cluster), "S21", "silently lost");
+}
+
+#[test]
+fn receipt_from_a_full_disk_breaks_s22() {
+    let mut cluster = cluster();
+    cluster.disk(1).is_disk_full = true;
+    run(&mut cluster, 0, increase(1));
+
+    let now = cluster.now(1).instant;
+    gossip(&mut cluster, 1).handle_definitions_saved(u64::MAX, now);
+    cluster.submit(0, increase(1));
+    assert_breaks(wait_until_idle(&mut cluster), "S22", "h2 has not saved");
+}
+
+#[test]
+fn lasting_partition_breaks_s23() {
+    let mut cluster = cluster();
+    isolate_second_author(&mut cluster);
+    run(&mut cluster, 0, increase(1));
+    assert_breaks(require_agreement(&mut cluster), "S23", "h2 has other versions");
+}
+
+#[test]
+fn start_without_the_saved_definitions_breaks_s24() {
+    let mut cluster = cluster();
+    cluster.crash(1).unwrap();
+    let saved = cluster.disk(1).saved_definitions();
+
+    cluster.disk(1).save_definitions(&Definitions::default());
+    cluster.world.apply(Fault::Boot(1)).unwrap();
+    assert_breaks(cluster.check_start(1, saved), "S24", "h2");
+}
+
+#[test]
+fn sending_all_sites_again_breaks_s25() {
+    let mut cluster = cluster();
+    require_cheap_change(&mut cluster).unwrap();
+    assert_breaks(measure_change(&mut cluster, many_sites()), "S25", "bytes");
+}

@@ -1,0 +1,68 @@
+//! One valid definition of each kind. Its text holds a number, which commands read and increase.
+
+use std::net::IpAddr;
+
+use overlay_control::api::NetworkDefinition;
+use overlay_wire::Prefix;
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::edge::{Egress, Exit, Public};
+use overlay_wire::service::Definition;
+use serde::Serialize;
+use serde_json::json;
+
+use crate::sim::cast;
+
+/// Numbers wrap around here, so that they are valid as percentages and in addresses.
+pub(super) const MODULUS: u8 = 100;
+
+pub(crate) fn key_of(kind: Kind) -> Key {
+    match kind {
+        Kind::POLICY => Key::new(kind, ""),
+        Kind::MESH => Key::new(kind, "mesh"),
+        Kind::GRANT => Key::new(kind, "192.168.7.0/24 to h2"),
+        Kind::SITE => Key::new(kind, "shop.test"),
+        Kind::DELEGATION => Key::new(kind, "*.apps.test"),
+        _ => Key::new(kind, "shop"),
+    }
+}
+
+/// Returns the text that holds a number. A grant has no settings, so its text is always the same.
+pub(super) fn text_of(kind: Kind, number: u8) -> String {
+    let hosts = vec![cast::own_host(0).name];
+    match kind {
+        Kind::POLICY => format!("default members\ndeny tcp/{} from any to role=db\n", 1000 + u16::from(number)),
+        Kind::NETWORK => {
+            to_json(&NetworkDefinition { pool: vec![network_pool(number)], ..NetworkDefinition::default() })
+        }
+        Kind::SERVICE => to_json(&Definition { panic_threshold: number, ..Definition::default() }),
+        Kind::PUBLIC_ADDRESS => {
+            to_json(&Public { addresses: vec![edge_address(kind, number)], hosts, ..Public::default() })
+        }
+        Kind::EGRESS => to_json(&Egress {
+            labels: [("team".to_owned(), "shop".to_owned())].into(),
+            exit: Exit { addresses: vec![edge_address(kind, number)], gateways: hosts, ..Exit::default() },
+        }),
+        Kind::GRANT => "{}".to_owned(),
+        Kind::PROXY | Kind::DELEGATION => json!({ "hosts": [cast::own_host(number.into()).name] }).to_string(),
+        Kind::SITE => json!({ "hosts": "all", "to": format!("shop-{number}") }).to_string(),
+        Kind::SERVICE_RULES => json!({ "to": format!("shop-{number}") }).to_string(),
+        _ => json!({ "max_connections": 1000 + u16::from(number) }).to_string(),
+    }
+}
+
+/// Returns the number that a text holds.
+pub(super) fn number_in(kind: Kind, text: &str) -> u8 {
+    (0..MODULUS).find(|number| text_of(kind, *number) == text).expect("hosts hold only texts that commands wrote")
+}
+
+pub(super) fn network_pool(number: u8) -> Prefix {
+    cast::subnet(number.into())
+}
+
+pub(super) fn edge_address(kind: Kind, number: u8) -> IpAddr {
+    [198, 18, 200 + kind.0, 1 + number].into()
+}
+
+fn to_json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("definitions are JSON")
+}
