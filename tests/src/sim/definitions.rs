@@ -7,11 +7,13 @@
 //! - S23: all hosts end with the same definitions, and without a problem once the losses are accepted.
 //! - S24: a host starts with the definitions that it has saved.
 //! - S25: one change costs few bytes.
+//! - S26: the director has in force what the store says, also right after a start.
 
 mod checks;
 mod cluster;
 mod command;
 mod forger;
+mod in_force;
 mod model;
 #[cfg(test)]
 mod tests;

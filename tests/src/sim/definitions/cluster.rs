@@ -16,8 +16,9 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng as _;
 
 use super::command::{Command, Intent, Progress};
+use super::in_force::{DirectorCheck, OBSERVER};
 use super::model::{Case, Model, current_versions};
-use crate::sim::cast::{self, AUTHORS};
+use crate::sim::cast;
 use crate::sim::disk::Damage;
 use crate::sim::errors::REVOKED;
 use crate::sim::fault::Fault;
@@ -28,8 +29,6 @@ use crate::sim::trace::Line;
 use crate::sim::violation::{Broken, Violation};
 use crate::sim::world::{Members, Settings, Start, World};
 
-/// The host that runs a director. One is enough, and keeps a seed cheap.
-pub(super) const OBSERVER: usize = AUTHORS;
 pub(crate) const FORGER: usize = OBSERVER + 1;
 pub(crate) const MIN_HOSTS: usize = FORGER + 2;
 
@@ -63,6 +62,7 @@ pub(super) struct Daemon {
     commands: VecDeque<Command>,
     saved_generation: u64,
     checked_generation: u64,
+    director_check: DirectorCheck,
     /// The definitions at the last check.
     pub(super) checked: Definitions,
 }
@@ -121,6 +121,7 @@ impl DefinitionCluster {
                 self.advance_command(host)?;
                 self.save(host)?;
             }
+            self.check_director()?;
         }
         Ok(())
     }
@@ -210,7 +211,21 @@ impl DefinitionCluster {
         }
 
         self.hosts[host].daemon.checked = saved;
-        self.check(host)
+        self.check(host)?;
+
+        // The director takes a second turn when the kernel has accepted the policy.
+        self.world.drain(host)?;
+        self.check_director()
+    }
+
+    fn check_director(&mut self) -> Result<(), Box<Violation>> {
+        let Node { role: Role::Honest(gossip), machine: Some(machine), .. } = &self.world.nodes[OBSERVER] else {
+            return Ok(());
+        };
+
+        let check = &mut self.hosts[OBSERVER].daemon.director_check;
+        let checked = check.run(gossip, machine, self.world.now(), self.world.unix_ms(OBSERVER));
+        checked.map_err(|broken| self.blame(OBSERVER, broken))
     }
 
     fn check(&mut self, host: usize) -> Result<(), Box<Violation>> {

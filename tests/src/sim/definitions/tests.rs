@@ -9,6 +9,7 @@ use overlay_wire::definition::{Key, Kind};
 
 use super::checks::{many_sites, measure_change, wait_until_idle};
 use super::forger::forge;
+use super::in_force::{DirectorCheck, OBSERVER};
 use super::*;
 use crate::sim::fault::Fault;
 use crate::sim::violation::Violation;
@@ -157,4 +158,29 @@ fn sending_all_sites_again_breaks_s25() {
     let mut cluster = cluster();
     require_cheap_change(&mut cluster).unwrap();
     assert_breaks(measure_change(&mut cluster, many_sites()), "S25", "bytes");
+}
+
+#[test]
+fn director_with_an_older_definition_than_the_store_breaks_s26() {
+    for kind in [Kind::POLICY, Kind::NETWORK] {
+        let mut cluster = cluster();
+        isolate_second_author(&mut cluster);
+        run(&mut cluster, 1, Intent::Increase(vec![key_of(kind)], 1));
+
+        let nodes = &cluster.world.nodes;
+        let machine = nodes[OBSERVER].machine.as_ref().unwrap();
+        let compare_with =
+            |host: usize| DirectorCheck::default().run(nodes[host].engine().unwrap(), machine, SECOND, 0);
+        assert_eq!(compare_with(OBSERVER), Ok(()));
+        assert!(compare_with(1).unwrap_err().1.contains(&key_of(kind).to_string()));
+    }
+}
+
+#[test]
+fn catalogue_without_a_stored_service_breaks_s26() {
+    let mut cluster = cluster();
+    cluster.run_for(5 * SECOND).unwrap();
+
+    cluster.world.nodes[OBSERVER].machine.as_mut().unwrap().catalogue = Arc::default();
+    assert_breaks(cluster.run_for(2 * SECOND), "S26", "the service shop");
 }

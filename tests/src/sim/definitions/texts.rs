@@ -2,10 +2,12 @@
 
 use std::net::IpAddr;
 
-use overlay_control::api::NetworkDefinition;
+use overlay_routing::policy::stored;
 use overlay_wire::Prefix;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{Egress, Exit, Public};
+use overlay_wire::gossip::NetworkOptions;
+use overlay_wire::membership::{PolicyDocument, PolicyMade};
 use overlay_wire::service::Definition;
 use serde::Serialize;
 use serde_json::json;
@@ -30,10 +32,8 @@ pub(crate) fn key_of(kind: Kind) -> Key {
 pub(super) fn text_of(kind: Kind, number: u8) -> String {
     let hosts = vec![cast::own_host(0).name];
     match kind {
-        Kind::POLICY => format!("default members\ndeny tcp/{} from any to role=db\n", 1000 + u16::from(number)),
-        Kind::NETWORK => {
-            to_json(&NetworkDefinition { pool: vec![network_pool(number)], ..NetworkDefinition::default() })
-        }
+        Kind::POLICY => policy_text(number),
+        Kind::NETWORK => to_json(&NetworkOptions { pool: vec![network_pool(number)], ..NetworkOptions::default() }),
         Kind::SERVICE => to_json(&Definition { panic_threshold: number, ..Definition::default() }),
         Kind::PUBLIC_ADDRESS => {
             to_json(&Public { addresses: vec![edge_address(kind, number)], hosts, ..Public::default() })
@@ -61,6 +61,16 @@ pub(super) fn network_pool(number: u8) -> Prefix {
 
 pub(super) fn edge_address(kind: Kind, number: u8) -> IpAddr {
     [198, 18, 200 + kind.0, 1 + number].into()
+}
+
+pub(super) fn denied_port(number: u8) -> u16 {
+    1000 + u16::from(number)
+}
+
+fn policy_text(number: u8) -> String {
+    let rules = format!("default members\ndeny tcp/{} from any to any\n", denied_port(number));
+    let document = PolicyDocument { made: PolicyMade::Applied, rules: Some(rules), trial: None };
+    stored::content(&document.emit().expect("the rules are short")).text.expect("a document is no removal")
 }
 
 fn to_json(value: &impl Serialize) -> String {

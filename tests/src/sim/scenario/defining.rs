@@ -140,7 +140,8 @@ impl Scenario {
         let amount = 1 + self.below(3) as u8;
         match self.below(14) {
             0 | 1 => Intent::Remove(keys),
-            2..=4 => Intent::Try(keys, amount),
+            // The policy has its trials inside its text, where the store does not see them.
+            2..=4 if !keys.contains(&key_of(Kind::POLICY)) => Intent::Try(keys, amount),
             5 => Intent::EndTrials(Verdict::Confirm),
             6 => Intent::EndTrials(Verdict::Rollback),
             7 => Intent::Accept,
