@@ -87,7 +87,9 @@ impl DefinitionRequests {
                 overwritten_by: winner.map(|winner| self.summary(winner)),
             }
         };
-        Ok(current.lost(unix_ms()).chain(&unconfirmed).map(describe).collect())
+        let local: BTreeSet<VersionId> = unconfirmed.iter().map(|entry| entry.id()).collect();
+        let shared = current.lost(unix_ms()).filter(|entry| !local.contains(&entry.id()));
+        Ok(shared.chain(&unconfirmed).map(describe).collect())
     }
 
     /// Accepts losses. Dropping a version that only this host has needs no right in the cluster.
