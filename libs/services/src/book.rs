@@ -1,4 +1,4 @@
-//! Cluster-wide definitions that this host knows. For each name the newest is in force, whoever wrote it.
+//! Definitions as releases up to 0.3.0 save and merge them. For each name the newest is in force, whoever wrote it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

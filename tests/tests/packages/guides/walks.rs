@@ -97,7 +97,7 @@ walks! {
     names_and_services_work_as_written: "gs",
         walk(&[FIRST_SERVICE, ("docs/guide/names.md", &[]), ("docs/guide/services.md", &[])]);
     networks_work_as_written: "gn", walk(&[FIRST_SERVICE, ("docs/guide/networks.md", &[])]);
-    policy_works_as_written: "gp", walk(&[FIRST_SERVICE, ("docs/guide/policy.md", &[])]);
+    policy_works_as_written: "gp", walk(&[FIRST_SERVICE, ("docs/guide/policy.md", &[]), ("docs/guide/changes.md", &[])]);
     edge_addresses_work_as_written: "ge", Walk {
         parts: &[FIRST_SERVICE, (PUBLIC_ADDRESSES, &[]), ("docs/guide/egress.md", &[])],
         tools: &[],
