@@ -82,8 +82,10 @@ impl Replica {
 
     /// Adds the definitions of an earlier run.
     pub(crate) fn load(&mut self, saved: &Definitions) {
-        self.definitions.has_older_members |= saved.has_older_members;
         self.merge(saved.entries().cloned());
+
+        // A host without definitions has published none, so it can wait until it meets an older member.
+        self.definitions.has_older_members |= saved.has_older_members && !self.is_empty();
     }
 
     pub(crate) fn set_signers(&mut self, signers: Signers) {

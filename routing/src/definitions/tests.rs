@@ -257,6 +257,17 @@ fn forgotten_removal_cannot_be_undone_by_a_replay() {
 }
 
 #[test]
+fn host_without_the_file_expects_older_members_only_if_it_has_imported_something() {
+    let mut host = Host::new(0);
+    host.replica.load(&Definitions::without_file());
+    assert!(!host.replica.has_older_members());
+
+    host.import("old", 1);
+    host.replica.load(&Definitions::without_file());
+    assert!(host.replica.has_older_members());
+}
+
+#[test]
 fn file_loads_as_it_was_and_only_in_its_cluster() {
     let mut host = Host::new(0);
     host.write("one", 1);
