@@ -22,8 +22,8 @@ mod texts;
 pub(crate) use self::checks::{
     AGREEMENT_TIMEOUT, MAX_CHANGE_BYTES, require_agreement, require_all_count, require_cheap_change,
 };
-pub(crate) use self::cluster::{DefinitionCluster, FORGER, MIN_HOSTS, Snapshot};
+pub(crate) use self::cluster::{DefinitionCluster, MIN_HOSTS, Snapshot};
 pub(crate) use self::command::Intent;
-pub(crate) use self::forger::attack;
+pub(crate) use self::forger::{attack, reinstall_forger};
 pub(crate) use self::model::Case;
 pub(crate) use self::texts::key_of;

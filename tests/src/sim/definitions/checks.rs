@@ -67,6 +67,9 @@ pub(crate) fn require_agreement(cluster: &mut DefinitionCluster) -> Result<Durat
 
 /// Adds more sites than one message lists, and returns the bytes per host that a change of one definition then costs (S25).
 pub(crate) fn require_cheap_change(cluster: &mut DefinitionCluster) -> Result<u64, Box<Violation>> {
+    // Hosts that are still catching up would add to the cost.
+    cluster.world.require_settled(cluster.honest().count())?;
+
     cluster.submit(0, Intent::Increase(many_sites(), 1));
     wait_until_idle(cluster)?;
     measure_change(cluster, vec![key_of(Kind::SITE)])

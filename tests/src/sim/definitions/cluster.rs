@@ -29,7 +29,7 @@ use crate::sim::trace::Line;
 use crate::sim::violation::{Broken, Violation};
 use crate::sim::world::{Members, Settings, Start, World};
 
-pub(crate) const FORGER: usize = OBSERVER + 1;
+pub(super) const FORGER: usize = OBSERVER + 1;
 pub(crate) const MIN_HOSTS: usize = FORGER + 2;
 
 /// The time between two steps of a command.
@@ -50,7 +50,7 @@ pub(super) struct Host {
     pub(super) id: HostId,
     /// Whether it lies, so that nothing is checked on it.
     pub(super) is_hostile: bool,
-    /// The definitions that its disk had each time it went back to a snapshot.
+    /// The definitions that its disk had each time it was replaced.
     pub(super) destroyed: Vec<Definitions>,
     pub(super) daemon: Daemon,
 }

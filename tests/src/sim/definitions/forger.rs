@@ -8,7 +8,7 @@ use std::sync::Arc;
 use overlay_routing::definitions::{Definitions, Entry};
 use overlay_wire::definition::{Content, Version};
 
-use super::cluster::{DefinitionCluster, FORGER};
+use super::cluster::{DefinitionCluster, FORGER, Snapshot};
 use super::texts::{MODULUS, text_of};
 use crate::sim::link::below;
 use crate::sim::violation::Violation;
@@ -35,10 +35,19 @@ pub(crate) fn attack(cluster: &mut DefinitionCluster) -> Result<(), Box<Violatio
     }
 
     cluster.crash(FORGER)?;
+    let destroyed = cluster.disk(FORGER).saved_definitions();
+    cluster.hosts[FORGER].destroyed.push(destroyed);
     cluster.hosts[FORGER].is_hostile = true;
+
     cluster.disk(FORGER).is_disk_full = false;
     cluster.disk(FORGER).save_definitions(&planted);
     cluster.boot(FORGER)
+}
+
+/// Makes the forger an honest member again, with an empty disk.
+pub(crate) fn reinstall_forger(cluster: &mut DefinitionCluster) -> Result<(), Box<Violation>> {
+    cluster.hosts[FORGER].is_hostile = false;
+    cluster.go_back(FORGER, Snapshot::default())
 }
 
 /// Returns a version with another text that claims to replace the original.

@@ -11,8 +11,8 @@ use overlay_wire::definition::{Key, Kind};
 use super::Request;
 use crate::sim::cast::AUTHORS;
 use crate::sim::definitions::{
-    AGREEMENT_TIMEOUT, Case, DefinitionCluster, FORGER, Intent, MAX_CHANGE_BYTES, MIN_HOSTS, Snapshot, attack, key_of,
-    require_agreement, require_all_count, require_cheap_change,
+    AGREEMENT_TIMEOUT, Case, DefinitionCluster, Intent, MAX_CHANGE_BYTES, MIN_HOSTS, Snapshot, attack, key_of,
+    reinstall_forger, require_agreement, require_all_count, require_cheap_change,
 };
 use crate::sim::fault::Fault;
 use crate::sim::link::{below, fraction};
@@ -165,7 +165,10 @@ impl Scenario {
                 self.cluster.boot(author)?;
             }
             8 => self.restart_without_authors()?,
-            9 => self.cluster.disk(host).is_disk_full = true,
+            9 => {
+                self.cluster.disk(host).is_disk_full = true;
+                self.cluster.disk(author).is_disk_full = true;
+            }
             10 => self.cluster.go_back(host, self.snapshots[host].clone())?,
             11 => self.cluster.go_back(author, self.snapshots[author].clone())?,
             12 if !self.cluster.world.referee.is_revoked(REVOKED_AUTHOR) => {
@@ -223,7 +226,7 @@ impl Scenario {
     fn end_faults(self) -> Result<DefinitionCluster, Box<Violation>> {
         let mut cluster = self.cluster;
         cluster.world.apply(Fault::Calm)?;
-        cluster.go_back(FORGER, Snapshot::default())?;
+        reinstall_forger(&mut cluster)?;
 
         for host in 0..self.snapshots.len() {
             cluster.disk(host).is_disk_full = false;
