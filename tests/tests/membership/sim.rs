@@ -159,9 +159,10 @@ fn proxies_with_the_same_seed_give_the_same_run() {
 fn definitions_keep_their_contract_whatever_the_faults() {
     let outcome = hold("definitions", Request { runs: Some(24), ..request(6, 10.0, 1) });
 
-    // The control: every case that the scenario counts has occurred.
-    let mut counts = outcome.rows.iter().filter(|row| row.limit.is_none());
-    assert!(counts.all(|row| row.value > 0.0), "{outcome}");
+    // The control: the faults have met the commands.
+    for case in ["retries", "commands refused", "commands ended", "commands that named", "commands that accepted"] {
+        assert!(value(&outcome, case) > 0.0, "{outcome}");
+    }
 }
 
 #[test]

@@ -20,7 +20,7 @@ use super::in_force::{DirectorCheck, OBSERVER};
 use super::model::{Case, Model, current_versions};
 use crate::sim::cast;
 use crate::sim::disk::Damage;
-use crate::sim::errors::REVOKED;
+use crate::sim::errors::{IDENTITY_CLONED, REVOKED};
 use crate::sim::fault::Fault;
 use crate::sim::link::{chance, fraction};
 use crate::sim::machine::HostConfig;
@@ -81,6 +81,8 @@ impl DefinitionCluster {
         let mut world =
             World::new(Settings { nodes, loss: 0.0, seed, start, liars: 0, members: Members::WithAuthors })?;
         world.referee.expect_error(REVOKED);
+        // Hosts can restart twice within milliseconds here, and a delayed first contact then looks like that of a clone.
+        world.referee.expect_error(IDENTITY_CLONED);
 
         let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 19);
         let mut hosts = Vec::new();
