@@ -57,6 +57,8 @@ enum Name {
     SimServices,
     /// A thousand Kubernetes nodes whose pods come and go, simulated: what gossip costs each.
     SimPods,
+    /// A thousand seeds of changes to definitions, simulated with crashes, full disks, partitions and snapshots.
+    SimDefinitions,
     /// Hundreds of hosts, simulated: all start at once.
     SimStarts,
     /// Simulated: a random part of all faults.

@@ -5,9 +5,10 @@ use overlay_routing::definitions::{Definitions, Edit, Import};
 use overlay_routing::networks::{Announcement, Networks};
 use overlay_routing::rib::Rib;
 use overlay_wire::HostId;
-use overlay_wire::definition::{Author, Key, Kind};
+use overlay_wire::definition::{Author, Content, Key, Kind, Trial};
 use overlay_wire::gossip::{NetworkEntry, NetworkOptions};
 
+use super::stored::stored_text;
 use super::{Correction, StoredNetwork, Surroundings, plain_text, review};
 use crate::definitions::{Proposal, Review};
 
@@ -72,11 +73,22 @@ fn pruned_or_lapsed_network_is_left_unless_it_was_made_again() {
     commit(&mut pruned, propose(&closed(None), None, None).edits);
     let made_again = NetworkOptions { created_unix: NOW_MS / 1000 + 3, ..own() };
 
-    for current in [pruned, closed(Some(2000))] {
+    let mut tried = Definitions::default();
+    let content =
+        Content { text: Some(stored_text(&own())), trial: Some(Trial { until_ms: NOW_MS + 2000, before: None }) };
+    commit(&mut tried, [Edit::Write { key: key(), base: None, content }]);
+
+    for current in [pruned, tried] {
         let stored = StoredNetwork::read(&current, "web", NOW_MS + 2000);
         assert_eq!(stored.clone().correction(&own()), Some(Correction::Leave));
         assert_eq!(stored.correction(&made_again), None);
     }
+}
+
+#[test]
+fn network_from_before_a_trial_gets_its_options_back() {
+    let stored = StoredNetwork::read(&closed(Some(2000)), "web", NOW_MS + 2000);
+    assert_eq!(stored.correction(&NetworkOptions { internal: true, ..own() }), Some(Correction::Follow(own())));
 }
 
 #[test]
