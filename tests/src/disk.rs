@@ -1,4 +1,4 @@
-//! A disk that a test can fill or make read-only.
+//! A disk that a test can fill.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -30,13 +30,6 @@ impl Disk {
         for size in [4096, 512, 1] {
             while file.write_all(&vec![7; size]).is_ok() {}
         }
-        Ok(())
-    }
-
-    /// Changes an option of the file system, such as `ro`.
-    pub fn remount(&self, option: &str) -> Result<()> {
-        let status = Command::new("mount").args(["-o", &format!("remount,{option}")]).arg(&self.0).status()?;
-        ensure!(status.success(), "remounting with {option}: {status}");
         Ok(())
     }
 

@@ -16,8 +16,14 @@ impl Cluster {
             return None;
         }
         let cluster = Certified::cluster(&lab_name(subject), Binaries::for_tests().unwrap(), 2).unwrap();
-        // No proxies and no instances run here.
-        cluster.lab.expect_problems(&["PROXY_DOWN", "SITE_UNSERVED", "MESH_DOWN", "MESH_UNSERVED"]);
+        // No proxies and no instances run here, and the hosts share no LAN.
+        cluster.lab.expect_problems(&[
+            "PROXY_DOWN",
+            "SITE_UNSERVED",
+            "MESH_DOWN",
+            "MESH_UNSERVED",
+            "ADDRESS_UNANNOUNCED",
+        ]);
         Some(Self(cluster))
     }
 

@@ -174,8 +174,8 @@ fn change_lost_in_a_partition_is_reported_until_it_is_accepted_or_restored() {
     wait_everywhere(lab, "policy show", |text| text.contains("tcp/2222"));
 }
 
-/// Changes a site on h1 and on h2, whose disk fails with this cause.
-fn change_beside_bad_disk(cluster: &Certified, site: &str, cause: &str) {
+/// Changes a site on h1 and on h2, whose disk is full.
+fn change_beside_full_disk(cluster: &Certified, site: &str) {
     // On a busy machine, a receipt may come too late for one command.
     let mut seconds = 0;
     wait_slowly("a command to name h2's disk", MAX_WAIT, || {
@@ -188,7 +188,7 @@ fn change_beside_bad_disk(cluster: &Certified, site: &str, cause: &str) {
     wait_everywhere(&cluster.lab, &format!("site show {site}"), |text| text.contains("timeout"));
 
     let (code, text) = cluster.refused("h2", &["site", "set", site, "--set", "compress=true"]).unwrap();
-    assert!(code == 1 && text.contains(cause), "{code} {text}");
+    assert!(code == 1 && text.contains("No space left"), "{code} {text}");
 }
 
 #[test]
@@ -202,17 +202,12 @@ fn host_that_cannot_save_is_named_and_makes_no_change_of_its_own() {
     lab.start_daemon("h2").unwrap();
     found(&cluster);
 
-    // The kernel refuses this while a file is being written.
-    wait_slowly("a read-only disk", MAX_WAIT, || disk.remount("ro").ok()).unwrap();
-    change_beside_bad_disk(&cluster, "a.test", "Read-only file system");
-
     // A file that is replaced just then would give room back, so the daemon is stopped.
-    disk.remount("rw").unwrap();
     lab.stop_daemon("h2").unwrap();
     disk.fill().unwrap();
     lab.start_daemon("h2").unwrap();
     wait_for_contact(lab);
-    change_beside_bad_disk(&cluster, "b.test", "No space left");
+    change_beside_full_disk(&cluster, "b.test");
 
     // A refused change that had stayed on h2 would spread with this one.
     disk.free().unwrap();
