@@ -15,6 +15,10 @@ use crate::values::Invalid;
 const MAX_DEPTH: usize = 16;
 /// The most `[headers]`: eight for each of the most sites. They are counted before parsing, which takes 1 KiB for each.
 const MAX_HEADERS: usize = 131_072;
+/// The most opening brackets and braces, of which a rule or an inline table costs as much. The shortest rules fill a cluster with fewer.
+const MAX_BRACKETS: usize = 600_000;
+/// The most commas, dots and equals signs. A cluster that is full of addresses has half as many.
+const MAX_SEPARATORS: usize = 3_000_000;
 /// The largest file in which parsing goes on after a syntax error. Any byte can be a further error.
 const MAX_RECOVERY_BYTES: usize = 2 << 20;
 /// The most dots inside one key of a fault's path.
@@ -226,6 +230,9 @@ fn check_size(text: &str) -> Result<(), Mistake> {
     let headers = text.lines().filter(|line| line.starts_with('[') && !line.starts_with("[[")).count();
     if headers > MAX_HEADERS {
         return Err(Mistake::of_file(format!("it has {headers} tables, and {MAX_HEADERS} are allowed")));
+    }
+    if text.matches(['[', '{']).count() > MAX_BRACKETS || text.matches([',', '.', '=']).count() > MAX_SEPARATORS {
+        return Err(Mistake::of_file("it has more tables, lists or values than a cluster has room for"));
     }
     Ok(())
 }
