@@ -175,13 +175,14 @@ fn change_lost_in_a_partition_is_reported_until_it_is_accepted_or_restored() {
 }
 
 /// Changes a site on h1 and on h2, whose disk is full.
-fn change_beside_full_disk(cluster: &Certified, site: &str) {
-    // On a busy machine, a receipt may come too late for one command.
+fn change_beside_full_disk(cluster: &Certified, disk: &Disk, site: &str) {
+    // On a busy machine, a receipt may come too late for one command. A file that is replaced may also give room back.
     let mut seconds = 0;
     wait_slowly("a command to name h2's disk", MAX_WAIT, || {
+        disk.fill().unwrap();
         seconds += 1;
         let text = run(&cluster.lab, "h1", &format!("site set {site} --set timeout={seconds}s"));
-        assert!(text.contains("is in force") && text.contains("h2"), "{text}");
+        assert!(text.contains("is in force"), "{text}");
         text.contains("h2 could not save the change").then_some(())
     })
     .unwrap();
@@ -202,12 +203,7 @@ fn host_that_cannot_save_is_named_and_makes_no_change_of_its_own() {
     lab.start_daemon("h2").unwrap();
     found(&cluster);
 
-    // A file that is replaced just then would give room back, so the daemon is stopped.
-    lab.stop_daemon("h2").unwrap();
-    disk.fill().unwrap();
-    lab.start_daemon("h2").unwrap();
-    wait_for_contact(lab);
-    change_beside_full_disk(&cluster, "b.test");
+    change_beside_full_disk(&cluster, &disk, "b.test");
 
     // A refused change that had stayed on h2 would spread with this one.
     disk.free().unwrap();
