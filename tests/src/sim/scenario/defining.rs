@@ -27,6 +27,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(4);
 const PATIENCE: Duration = Duration::from_secs(5);
 /// The time that an undisturbed command takes, so that a fault can meet each of its steps.
 const COMMAND_TIME: Duration = Duration::from_millis(400);
+/// The time for which hosts go on pushing the records of a restart, which would count as the cost of a change.
+const PUSH_TIME: Duration = Duration::from_secs(3);
 const REVOKED_AUTHOR: usize = AUTHORS - 1;
 
 pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
@@ -44,6 +46,7 @@ pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
         let mut cluster = scenario.end_faults()?;
 
         slowest = slowest.max(require_agreement(&mut cluster)?);
+        cluster.run_for(PUSH_TIME)?;
         most_bytes = most_bytes.max(require_cheap_change(&mut cluster)?);
         cases.append(&mut cluster.model.cases);
         virtual_seconds += cluster.world.now().as_secs_f64();
