@@ -11,7 +11,6 @@ pub mod checksum;
 pub mod codec;
 pub mod crc32c;
 mod datagram;
-pub mod definition;
 mod dns_label;
 pub mod dns_relay;
 pub mod ecn;
@@ -42,5 +41,6 @@ pub mod service;
 pub mod ttl;
 
 pub use encapsulation::{Cipher, Encapsulation, Mtu};
+pub use gossip::definition;
 pub use id::{HostId, PeerIndex};
 pub use prefix::Prefix;

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::codec::{DecodeError, Reader, put_optional_socket_addr, put_prefix};
-use crate::definition::message::DefinitionMessage;
+use crate::gossip::definition::message::DefinitionMessage;
 use crate::gossip::document::PieceMessage;
 use crate::gossip::label_message::LabelMessage;
 use crate::gossip::pod_message::PodMessage;

@@ -3,6 +3,7 @@
 //! Everything is fixed-order big-endian binary with one encoding per value: decoding accepts exactly what encoding emits.
 
 pub mod body;
+pub mod definition;
 pub mod document;
 pub mod edge;
 pub mod envelope;
