@@ -18,6 +18,8 @@ use zeroize::Zeroizing;
 
 /// Separates the hash that makes a host id from every other hash of a public key.
 const HOST_ID_DOMAIN: &[u8] = b"overlay host id v1\0";
+/// Separates the hash that makes the key towards devices. Their files hold its public half, so it must never change.
+const DEVICE_KEY_DOMAIN: &[u8] = b"overlay device key v1\0";
 
 /// The long-lived Ed25519 secret of a host.
 pub struct IdentityKey(SigningKey);
@@ -56,6 +58,13 @@ impl IdentityKey {
     #[must_use]
     pub fn sign(&self, message: &[u8]) -> [u8; 64] {
         self.0.sign(message).to_bytes()
+    }
+
+    /// The host's WireGuard secret towards devices. It lasts as long as the identity, and reveals nothing about it.
+    #[must_use]
+    pub fn device_secret(&self) -> Zeroizing<[u8; 32]> {
+        let hash = Blake2s256::new().chain_update(DEVICE_KEY_DOMAIN).chain_update(self.0.as_bytes());
+        Zeroizing::new(hash.finalize().into())
     }
 
     /// The X25519 secret that belongs to this identity, used for first contact only.
@@ -236,5 +245,10 @@ mod tests {
     fn debug_does_not_show_the_secret() {
         let key = key(1);
         assert_eq!(format!("{key:?}"), format!("IdentityKey({})", key.public()));
+    }
+
+    #[test]
+    fn key_towards_devices_never_changes() {
+        assert_eq!(IdentityKey::from_bytes(&[7; 32]).device_secret()[..8], [101, 165, 5, 166, 54, 163, 148, 248]);
     }
 }

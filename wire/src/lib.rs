@@ -11,6 +11,7 @@ pub mod checksum;
 pub mod codec;
 pub mod crc32c;
 mod datagram;
+pub mod device;
 mod dns_label;
 pub mod dns_relay;
 pub mod ecn;

@@ -38,6 +38,9 @@ pub struct SavedDriver {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SavedPeer {
     pub(crate) kind: SavedPeerKind,
+    /// Whether a WireGuard peer is a device. An older successor could not read a kind of its own for that.
+    #[serde(default)]
+    pub(crate) is_device: bool,
     pub(crate) name: String,
     /// The upper 24 bits of the predecessor's receiver indexes.
     pub(crate) receiver: u32,

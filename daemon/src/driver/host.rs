@@ -11,7 +11,7 @@ use overlay_control::api::Problem;
 use overlay_dataplane::RateTable;
 use overlay_director::{Host, PeerTable};
 use overlay_forwarder::aes::{Own, Party};
-use overlay_forwarder::peers::{Peer, TunnelSettings, Unread};
+use overlay_forwarder::peers::{Peer, PeerKind, TunnelSettings, Unread};
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::underlay::Destination;
 use overlay_forwarder::underlay::route::{UnderlayRoute, interface_to, route_to};
@@ -145,7 +145,9 @@ impl Host for DriverParts {
     }
 
     fn tunnel(&self, peer: &Peer, public_key: &[u8; 32], settings: &TunnelSettings) -> Tunnel {
-        Tunnel::new(&self.host_facts.keys, public_key, settings.preshared, settings.keepalive, peer.receiver)
+        let is_device = matches!(peer.kind, PeerKind::Device(_));
+        let keys = if is_device { &self.host_facts.device_keys } else { &self.host_facts.keys };
+        Tunnel::new(keys, public_key, settings.preshared, settings.keepalive, peer.receiver)
     }
 
     fn aes(&self) -> Option<Own> {

@@ -130,6 +130,7 @@ impl SavedPeer {
     pub(crate) fn kind(&self) -> PeerKind {
         match self.kind {
             SavedPeerKind::Member(host) => PeerKind::Member(host),
+            SavedPeerKind::Wireguard(key) if self.is_device => PeerKind::Device(key),
             SavedPeerKind::Wireguard(key) => PeerKind::ForeignWireguard(key),
             SavedPeerKind::Plain(address, encapsulation) => PeerKind::ForeignPlain(address, encapsulation),
         }
@@ -157,9 +158,10 @@ fn save_peer(peer: &Arc<Peer>) -> SavedPeer {
     SavedPeer {
         kind: match peer.kind {
             PeerKind::Member(host) => SavedPeerKind::Member(host),
-            PeerKind::ForeignWireguard(key) => SavedPeerKind::Wireguard(key),
+            PeerKind::ForeignWireguard(key) | PeerKind::Device(key) => SavedPeerKind::Wireguard(key),
             PeerKind::ForeignPlain(address, encapsulation) => SavedPeerKind::Plain(address, encapsulation),
         },
+        is_device: matches!(peer.kind, PeerKind::Device(_)),
         name: peer.name.clone(),
         receiver: peer.receiver,
         path,

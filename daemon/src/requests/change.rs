@@ -62,11 +62,17 @@ impl ConfigRequests {
     }
 
     pub(super) async fn peer_remove(&self, name: &str) -> Result<Response, ApiError> {
+        let mut notes = vec![format!("peer {name} is removed")];
         let changed = self
             .layer_editor
             .change_layer(|layer, config| {
                 if let Some(place) = layer.peers.iter().position(|peer| peer.name == name) {
-                    layer.peers.remove(place);
+                    let removed = layer.peers.remove(place);
+                    for prefix in removed.allowed_ips.iter().filter(|prefix| config.node.announce.contains(prefix)) {
+                        notes.push(format!(
+                            "this host still announces {prefix}, and now sends its traffic by its own routes; to end that: overlayctl route rm {prefix}"
+                        ));
+                    }
                     return Ok(true);
                 }
                 let in_file = config.peers.iter().any(|peer| peer.name == name)
@@ -82,7 +88,7 @@ impl ConfigRequests {
                 Err(not_found("peer", name, "overlayctl peer list"))
             })
             .await?;
-        Ok(done(changed, vec![format!("peer {name} is removed")]))
+        Ok(done(changed, notes))
     }
 
     pub(super) async fn peer_set(

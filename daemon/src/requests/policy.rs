@@ -70,7 +70,7 @@ impl PolicyRequests {
         let services = &self.service_state.catalogue.load().catalogue;
         let known =
             Known { rib: &view.rib, networks: &view.networks, identities: &view.identities, services, kind: view.kind };
-        let names = Names::new(&config, known);
+        let names = Names::new(&config, known).with_devices(Arc::clone(&view.devices));
         let compiled = CompiledPolicy::compile(policy, &names);
         let doubts = policy.doubts();
         let warnings = compiled.warnings().iter().map(ToString::to_string);

@@ -212,6 +212,7 @@ pub(super) async fn assemble_member(
         packet_path,
         identity: identity.public(),
         keys: keys.clone(),
+        device_keys: Keys::from_secret(*identity.device_secret()),
         mtu,
         kernel_tunnels,
         offload: queue.offload(),

@@ -82,6 +82,7 @@ impl Threads {
         }
 
         let thread = HandshakeThread::new(Arc::clone(shared), keys, handshake_messages, sockets.first())
+            .with_device_keys(parts.host_facts.device_keys.clone())
             .with_workers(workers.len());
         let handshakes = std::thread::Builder::new()
             .name("handshakes".into())

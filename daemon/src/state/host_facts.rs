@@ -69,6 +69,8 @@ pub struct HostFacts {
     pub(crate) identity: IdentityPublic,
     /// Our WireGuard keys.
     pub(crate) keys: Keys,
+    /// Our WireGuard keys towards devices, which outlast a restart.
+    pub(crate) device_keys: Keys,
     /// MTU of the TUN.
     pub(crate) mtu: Mtu,
     /// Our overlay addresses.

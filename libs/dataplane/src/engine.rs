@@ -250,6 +250,7 @@ impl Engine {
             notes.reached = Stage::Path;
             notes.source = Some(tables.owner(headers.src));
             notes.target = Some(tables.owner(headers.dst));
+            notes.spoke = tables.spoke(headers.src).or_else(|| tables.spoke(headers.dst));
         });
         let mut found = self.paths.find(tables, origin, headers.src, headers.dst);
         if !tables.egress.is_empty() && !link_local.contains(&headers.src) && !link_local.contains(&headers.dst) {
@@ -263,7 +264,7 @@ impl Engine {
         recorder.note(|notes| notes.way(&path));
         let peer = match (origin, path.exit) {
             (Origin::Peer(peer), _) | (_, Exit::Peer(peer)) => Some(peer),
-            (Origin::Tun, Exit::Tun) => None,
+            (Origin::Tun, Exit::Tun) => tables.spoke(headers.src).or_else(|| tables.spoke(headers.dst)),
         };
         let packet_of_flow = Packet { tables, headers, path: &path, peer, segments, now };
         if headers.is_partial() {
@@ -354,7 +355,7 @@ impl Engine {
             if !tables.rates.is_empty() {
                 tables.rates.charge(
                     (headers.src, headers.dst),
-                    peers(freed.origin, &freed.path),
+                    peers(tables, &headers, freed.origin, &freed.path),
                     Load::of(&headers, 1),
                     now,
                 );
@@ -560,9 +561,9 @@ fn is_unchecked_request(packet: &Packet<'_>) -> bool {
 
 /// The peers a packet comes from and goes to.
 #[inline]
-fn peers(origin: Origin, path: &Path) -> (Option<PeerIndex>, Option<PeerIndex>) {
-    let from = if let Origin::Peer(peer) = origin { Some(peer) } else { None };
-    let to = if let Exit::Peer(peer) = path.exit { Some(peer) } else { None };
+fn peers(tables: &Tables, headers: &Headers, origin: Origin, path: &Path) -> (Option<PeerIndex>, Option<PeerIndex>) {
+    let from = if let Origin::Peer(peer) = origin { Some(peer) } else { tables.spoke(headers.src) };
+    let to = if let Exit::Peer(peer) = path.exit { Some(peer) } else { tables.spoke(headers.dst) };
     (from, to)
 }
 
@@ -570,7 +571,8 @@ fn limit<R: Recorder>(recorder: &mut R, input: &Input<'_>, path: &Path) -> Resul
     recorder.note(|notes| notes.reached = Stage::Rate);
     let Input { tables, origin, headers, segments, now, .. } = *input;
     let load = Load::of(headers, segments);
-    let checked = tables.rates.check((headers.src, headers.dst), peers(origin, path), load, R::IS_REAL, now);
+    let checked =
+        tables.rates.check((headers.src, headers.dst), peers(tables, headers, origin, path), load, R::IS_REAL, now);
     checked.map_err(|(reason, place)| {
         recorder.note(|notes| notes.limit = Some(place));
         reason

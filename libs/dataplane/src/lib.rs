@@ -59,5 +59,5 @@ pub use policy::{
 pub use rate::{Limit, MAX_RATE, MIN_BURST, MIN_RATE, Rate, RateTable};
 pub use reason::{Counters, DropReason, Traffic};
 pub use step::{Outcome, Step};
-pub use tables::{LocalAddresses, PeerInfo, Route, Tables};
+pub use tables::{LocalAddresses, PeerInfo, Route, Spoke, SpokeKind, Tables};
 pub use verdict::{Origin, Released, Reply, Verdict};

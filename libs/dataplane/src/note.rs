@@ -75,6 +75,8 @@ pub struct Notes {
     pub source: Option<Option<Route>>,
     /// The owner of the destination, once looked up.
     pub target: Option<Option<Route>>,
+    /// The spoke that sent it, or else the one that it is for.
+    pub spoke: Option<overlay_wire::PeerIndex>,
     /// The classes of source and destination, if there is a path.
     pub ends: Option<(End, End)>,
     /// The flow it belongs to; `None` for the first packet of a flow.

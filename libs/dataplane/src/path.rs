@@ -3,6 +3,8 @@
 //! From the TUN the source must be this host's, or nobody's on its way to a local address (forwarded by the host). From a
 //! peer the owner of the source must be exactly that peer and the destination must be here: nothing is ever passed on
 //! for another owner. Egress gateways are the one exception, and `engine::egress` has it.
+//!
+//! The addresses of spokes count as this host's, but only towards the cluster.
 
 use std::net::IpAddr;
 
@@ -37,14 +39,14 @@ pub(crate) struct Path {
 pub(crate) fn find(tables: &Tables, origin: Origin, src: IpAddr, dst: IpAddr) -> Result<Path, DropReason> {
     let source = tables.owner(src);
     let target = tables.owner(dst);
-    let path = |exit| Path {
-        exit,
-        from: end(tables, source, src),
-        to: end(tables, target, dst),
-        labels: label_use(tables, [source, target]),
+    let path = |exit| {
+        let ((from, to), labels) = classes(tables, (source, src), (target, dst));
+        Path { exit, from, to, labels }
     };
     match origin {
         Origin::Tun => match (source, target) {
+            _ if tables.spoke(src).is_some() && is_beyond_cluster(tables, target, dst) => Err(DropReason::Transit),
+            (None, _) if tables.spoke(dst).is_some() => Err(DropReason::SpoofedSource),
             (Some(Route::Local), Some(Route::Peer(peer))) => {
                 if tables.peer(peer).is_none() {
                     return Err(DropReason::UnknownPeer);
@@ -64,12 +66,32 @@ pub(crate) fn find(tables: &Tables, origin: Origin, src: IpAddr, dst: IpAddr) ->
             if source != Some(Route::Peer(peer)) {
                 return Err(DropReason::ForeignSource);
             }
-            if target != Some(Route::Local) {
+            if target != Some(Route::Local) || tables.spoke(dst).is_some() && is_beyond_cluster(tables, source, src) {
                 return Err(DropReason::Transit);
             }
             Ok(path(Exit::Tun))
         }
     }
+}
+
+/// Whether an address is outside, or belongs to a foreign peer that is no spoke.
+fn is_beyond_cluster(tables: &Tables, owner: Option<Route>, address: IpAddr) -> bool {
+    match owner {
+        Some(Route::Local) => false,
+        Some(Route::Peer(peer)) => !tables.peer(peer).is_some_and(|peer| peer.member),
+        None => !tables.in_pool(address),
+    }
+}
+
+/// Classifies two addresses by their owners.
+#[inline]
+fn classes(
+    tables: &Tables,
+    (source, src): (Option<Route>, IpAddr),
+    (target, dst): (Option<Route>, IpAddr),
+) -> ((End, End), LabelUse) {
+    let hops = if tables.spokes.is_empty() { [source, target] } else { [tables.next_hop(src), tables.next_hop(dst)] };
+    ((end(tables, source, src), end(tables, target, dst)), label_use(tables, hops))
 }
 
 /// Whether label rules apply between these owners. They do not for an unauthenticated peer.
@@ -89,6 +111,7 @@ pub(crate) fn end(tables: &Tables, owner: Option<Route>, address: IpAddr) -> End
     let of_member = || if tables.in_pool(address) { End::Member } else { End::Behind };
     match owner {
         Some(Route::Local) if tables.local.host.contains(&address) => End::Host,
+        Some(Route::Local) if tables.is_foreign_spoke(address) => End::Foreign,
         Some(Route::Local) => of_member(),
         Some(Route::Peer(peer)) if tables.peer(peer).is_some_and(|peer| peer.member) => of_member(),
         Some(Route::Peer(_)) => End::Foreign,
@@ -128,8 +151,7 @@ impl Tables {
     }
 
     fn ends_of(&self, tuple: &Tuple) -> ((End, End), LabelUse) {
-        let (source, target) = (self.owner(tuple.src), self.owner(tuple.dst));
-        ((end(self, source, tuple.src), end(self, target, tuple.dst)), label_use(self, [source, target]))
+        classes(self, (self.owner(tuple.src), tuple.src), (self.owner(tuple.dst), tuple.dst))
     }
 }
 

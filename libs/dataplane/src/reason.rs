@@ -58,7 +58,7 @@ drop_reasons! {
         SpoofedSource => "spoofed_source",
             "A local packet with another host's source address. An unowned source may reach only local containers.";
         ForeignSource => "foreign_source", "The peer does not own the source address.";
-        Transit => "transit", "A peer's packet is not for this host.";
+        Transit => "transit", "A peer's packet is not for this host. Devices and announced foreign networks may also send to other hosts, but no further.";
         NoOwner => "no_owner", "Nobody owns this overlay destination.";
         UnknownPeer => "unknown_peer", "The peer is not in the tables.";
         PolicyDeny => "policy_deny", "A rule denies the packet.";

@@ -18,6 +18,24 @@ pub enum Route {
     Peer(PeerIndex),
 }
 
+/// A peer for whose addresses this host speaks in the cluster. It is like a local container whose link is a tunnel.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Spoke {
+    /// The peer.
+    pub peer: PeerIndex,
+    /// Its kind.
+    pub kind: SpokeKind,
+}
+
+/// The kind of a [`Spoke`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SpokeKind {
+    /// A device.
+    Device,
+    /// A foreign peer's network that this host announces.
+    Network,
+}
+
 /// The packet path's view of one peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerInfo {
@@ -53,6 +71,8 @@ pub struct LocalAddresses {
 pub struct Tables {
     /// The claim on each overlay address; [`Tables::owner`] gives the actual owner.
     pub owners: Fib<Route>,
+    /// The prefixes of spokes. `owners` has their peers too.
+    pub spokes: Fib<Spoke>,
     /// The networks that this host reaches without the overlay. Outside the pool no peer owns an address in them.
     pub protected: Fib<()>,
     /// The packet filter.
@@ -79,11 +99,36 @@ pub struct Tables {
 }
 
 impl Tables {
-    /// The owner of an address; `None` for the outside.
+    /// The owner of an address; `None` for the outside. The addresses of spokes are this host's.
     #[inline]
     #[must_use]
     pub fn owner(&self, address: IpAddr) -> Option<Route> {
+        if self.spoke(address).is_some() { Some(Route::Local) } else { self.next_hop(address) }
+    }
+
+    /// The same with the peers of spokes.
+    #[inline]
+    pub(crate) fn next_hop(&self, address: IpAddr) -> Option<Route> {
         self.owners.lookup(address).copied().filter(|route| *route == Route::Local || !self.is_protected(address))
+    }
+
+    /// The peer behind an address, if it is a spoke.
+    #[inline]
+    #[must_use]
+    pub fn spoke(&self, address: IpAddr) -> Option<PeerIndex> {
+        if self.spokes.is_empty() { None } else { self.find_spoke(address).map(|spoke| spoke.peer) }
+    }
+
+    /// Whether an address is in a foreign peer's network that this host announces.
+    #[inline]
+    pub(crate) fn is_foreign_spoke(&self, address: IpAddr) -> bool {
+        !self.spokes.is_empty() && self.find_spoke(address).is_some_and(|spoke| spoke.kind == SpokeKind::Network)
+    }
+
+    /// A more specific prefix of another owner, or a network of the host itself, takes addresses away from a spoke.
+    #[inline(never)]
+    fn find_spoke(&self, address: IpAddr) -> Option<Spoke> {
+        self.spokes.lookup(address).copied().filter(|spoke| self.next_hop(address) == Some(Route::Peer(spoke.peer)))
     }
 
     /// Whether the host's own routes lead to an address, whichever peer claims it.

@@ -116,6 +116,7 @@ pub(crate) fn tables(rules: &str) -> Tables {
         member,
     };
     Tables {
+        spokes: Fib::default(),
         spare_pool: Vec::new(),
         link_local: Vec::new(),
         is_node: false,

@@ -11,6 +11,7 @@
 mod agenda;
 pub mod coordinator;
 pub mod definitions;
+pub mod devices;
 mod director;
 mod edge;
 pub mod elections;

@@ -17,6 +17,7 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::NetworkEntry;
 use overlay_wire::policy::{Action, PolicySet, Rule, Selector};
 
+use crate::devices::Devices;
 use crate::{HostKind, NameMemory, ProxyFacts};
 
 /// The facts about the overlay's addresses.
@@ -46,6 +47,7 @@ pub struct Names<'a> {
     further: HashMap<String, Vec<Prefix>>,
     memory: Arc<NameMemory>,
     withheld: BTreeSet<String>,
+    devices: Arc<Devices>,
 }
 
 impl<'a> Names<'a> {
@@ -70,6 +72,7 @@ impl<'a> Names<'a> {
             further: HashMap::new(),
             memory: Arc::default(),
             withheld: BTreeSet::new(),
+            devices: Arc::default(),
         }
     }
 
@@ -81,6 +84,12 @@ impl<'a> Names<'a> {
             self.further.insert(name.to_owned(), further_addresses(&instances, containers));
         }
         self
+    }
+
+    /// Adds the devices. The kernel's part of a policy needs none, because their packets always pass the daemon.
+    #[must_use]
+    pub fn with_devices(self, devices: Arc<Devices>) -> Self {
+        Self { devices, ..self }
     }
 
     /// Adds the last known prefixes on other hosts.
@@ -133,6 +142,10 @@ impl HostResolver for Names<'_> {
             instances.chain(self.further.get(name).into_iter().flatten().copied()).collect()
         });
         self.with_remembered(&Selector::Service(name.to_owned()), known)
+    }
+
+    fn device(&self, name: &str) -> Option<Vec<Prefix>> {
+        self.devices.prefixes(name)
     }
 
     fn identities(&self) -> Option<&Identities> {

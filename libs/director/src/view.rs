@@ -15,6 +15,7 @@ use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::Certificate;
 use overlay_wire::{HostId, Prefix};
 
+use crate::devices::Devices;
 use crate::{NameMemory, PeerTable};
 
 /// The state of gossip at the last rebuild.
@@ -52,6 +53,8 @@ pub struct View {
     pub kind: HostKind,
     /// The gateways of a Kubernetes cluster.
     pub gateways: Gateways,
+    /// The devices of the cluster.
+    pub devices: Arc<Devices>,
 }
 
 /// A host's role in Kubernetes.

@@ -87,7 +87,7 @@ impl Choice {
         if self.dropped.is_some_and(|dropped| dropped != verdict.drop_reason().is_some()) {
             return false;
         }
-        if self.peer.is_some() && self.peer != peer_of(origin, notes) {
+        if self.peer.is_some() && ![peer_of(origin, notes), notes.spoke].contains(&self.peer) {
             return false;
         }
         let Some(headers) = headers else {
@@ -102,7 +102,7 @@ impl Choice {
 pub fn peer_of(origin: Origin, notes: &Notes) -> Option<PeerIndex> {
     match (origin, notes.target.flatten()) {
         (Origin::Peer(peer), _) | (_, Some(overlay_dataplane::Route::Peer(peer))) => Some(peer),
-        _ => None,
+        _ => notes.spoke,
     }
 }
 

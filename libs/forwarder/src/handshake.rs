@@ -30,6 +30,8 @@ const LANE_MESSAGES: usize = 128;
 pub struct HandshakeThread {
     shared: SharedRef,
     front: Front,
+    /// The front for the key that devices know.
+    device_front: Option<Front>,
     local: LocalHost,
     messages: Receiver<HandshakeMessage>,
     sockets: [Option<Arc<OwnedFd>>; 2],
@@ -48,6 +50,7 @@ impl HandshakeThread {
     ) -> Self {
         Self {
             front: Front::new(keys, Instant::now()),
+            device_front: None,
             local: LocalHost::new(1),
             shared,
             messages,
@@ -61,6 +64,12 @@ impl HandshakeThread {
     #[must_use]
     pub fn with_workers(self, workers: usize) -> Self {
         Self { local: LocalHost::new(workers), ..self }
+    }
+
+    /// Sets this host's keys towards devices.
+    #[must_use]
+    pub fn with_device_keys(self, keys: Keys) -> Self {
+        Self { device_front: Some(Front::new(keys, Instant::now())), ..self }
     }
 
     /// Runs until it is stopped.
@@ -115,7 +124,15 @@ impl HandshakeThread {
         }
         let (mut out, header) = ([0; HANDSHAKE_MAX], datagram.answer_header);
         let back = Way { destination: Destination { to: datagram.from, source: datagram.local, tos: 0 }, header };
-        let path = match self.front.admit(datagram.from, &datagram.bytes, now, &mut out) {
+        let mut admission = self.front.admit(datagram.from, &datagram.bytes, now, &mut out);
+        let is_from_device = admission == Admission::WRONG_KEY;
+        if is_from_device && let Some(front) = &mut self.device_front {
+            admission = front.admit(datagram.from, &datagram.bytes, now, &mut out);
+        }
+        let path = match admission {
+            Admission::Initiation(public) if is_from_device => {
+                snapshot.peers.iter().find(|path| path.peer.kind == PeerKind::Device(public))
+            }
             Admission::Initiation(public) => by_key(snapshot, &public),
             Admission::Answer(index) => snapshot.by_receiver.get(&index).and_then(|index| snapshot.peer(*index)),
             Admission::Cookie(len) => {
@@ -285,7 +302,7 @@ impl HandshakeThread {
 }
 
 fn by_key<'s>(snapshot: &'s Snapshot, public: &PublicKeyBytes) -> Option<&'s PathPeer> {
-    snapshot.peers.iter().find(|path| {
+    snapshot.peers.iter().filter(|path| !matches!(path.peer.kind, PeerKind::Device(_))).find(|path| {
         matches!(&path.peer.kind, PeerKind::ForeignWireguard(key) if key == public)
             || path.peer.state.lock().public_key.as_ref() == Some(public)
     })

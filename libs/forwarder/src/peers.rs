@@ -37,6 +37,8 @@ pub enum PeerKind {
     ForeignWireguard(PublicKeyBytes),
     /// A `[[peer]]` entry that speaks IPIP or GRE, by underlay address: one of each kind may be there.
     ForeignPlain(IpAddr, Encapsulation),
+    /// A laptop or phone, by public key. It knows this host by another key than the other peers do.
+    Device(PublicKeyBytes),
 }
 
 impl PeerKind {

@@ -248,6 +248,9 @@ pub fn routes(
         let source = source_for(config, Family::of(address));
         put(config.tables.local, Prefix::host(address), Target::Interface(interface), source);
     }
+    for device in learned.spokes.iter().filter(|spoke| config.own_prefixes.iter().any(|own| own.covers(spoke))) {
+        put(config.tables.local, *device, Target::Interface(interface), source_for(config, Family::of(device.addr())));
+    }
     for attachment in attachments {
         let Some(index) = attachment.index else { continue };
         for address in &attachment.addresses {
@@ -303,7 +306,8 @@ pub fn overlay_destinations(config: &PlumbingConfig, learned: &LearnedRoutes) ->
 #[must_use]
 pub fn learned_destinations(config: &PlumbingConfig, learned: &LearnedRoutes) -> BTreeSet<Prefix> {
     let is_led = |prefix: &&Prefix| {
-        let mut others = config.pool.iter().chain(&config.own_prefixes).chain(&learned.announced);
+        let behind = if learned.spokes.contains(prefix) { &[] } else { &learned.announced[..] };
+        let mut others = config.pool.iter().chain(&config.own_prefixes).chain(behind);
         !prefix.is_default_route() && !others.any(|wide| wide.covers(prefix))
     };
     learned.remote.iter().filter(is_led).copied().collect()

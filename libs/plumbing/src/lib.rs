@@ -158,6 +158,8 @@ pub struct LearnedRoutes {
     pub unmasqueraded_members: Vec<IpAddr>,
     /// Prefixes behind this host that it announces to the others; never routed into the overlay here.
     pub announced: Vec<Prefix>,
+    /// The addresses of this host's devices, and the networks of foreign peers that it announces.
+    pub spokes: Vec<Prefix>,
     /// The networks that the cluster has agreed on.
     pub networks: BTreeMap<String, NetworkOptions>,
     /// The ranges of virtual addresses, while there are any.

@@ -786,10 +786,15 @@ impl Plumber {
         self.publisher.forget_earlier_servers();
     }
 
+    pub(crate) fn device_addresses(&self) -> BTreeMap<IpAddr, String> {
+        self.addresses.plugin_reservations().of_devices()
+    }
+
     fn restrictions(&self) -> Restrictions {
         Restrictions {
             internal: self.addresses.internal_prefixes(&self.endpoints),
             dns_blocked: self.foreign_bridges.dns_blocked().clone(),
+            spokes: self.routing.learned().spokes.clone(),
         }
     }
 }

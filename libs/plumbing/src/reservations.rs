@@ -17,6 +17,8 @@ use crate::ipam::Holder;
 use crate::lease::{COOLDOWN, unix, write_durably};
 
 const VERSION: u32 = 1;
+/// The kind of owner under which the addresses of devices are reserved, as in `device/laptop`.
+pub const DEVICE_OWNER: &str = "device";
 
 /// Whether an address is in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -213,6 +215,15 @@ impl PluginReservations {
             self.remove(*address)?;
         }
         Ok(over)
+    }
+
+    /// Returns the name of the device for each address that is reserved for one.
+    pub(crate) fn of_devices(&self) -> BTreeMap<IpAddr, String> {
+        let device = |entry: &Reservation| match entry.owner.split_once('/') {
+            Some((DEVICE_OWNER, name)) => Some((entry.address, name.to_owned())),
+            _ => None,
+        };
+        self.known.values().filter(|entry| entry.state == ReservationState::Reserved).filter_map(device).collect()
     }
 
     /// Lists the addresses that are reserved now.

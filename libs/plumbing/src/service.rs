@@ -98,6 +98,8 @@ pub struct Openings {
     pub protected: ProtectedNetworks,
     /// The host's addresses outside the overlay.
     pub addresses: Vec<std::net::IpAddr>,
+    /// The addresses that are reserved for devices, each with the name of its device.
+    pub devices: std::collections::BTreeMap<std::net::IpAddr, String>,
 }
 
 /// A handle to the plumbing thread; clones share it. Dropping all handles ends the thread and leaves the host as it is.
@@ -632,6 +634,7 @@ impl Outputs {
                 published: plumber.openings(),
                 protected: plumber.protected().clone(),
                 addresses: plumber.underlay_addresses().to_vec(),
+                devices: plumber.device_addresses(),
             },
         );
         send_if_changed(&self.shortcut, plumber.shortcut_fallback());

@@ -212,9 +212,12 @@ fn collect(input: &RibInput) -> Vec<Claim> {
         refusal: None,
     };
     claims.extend(input.local.prefixes.iter().map(|prefix| local(*prefix, ClaimSource::OwnPrefix, 0)));
-    claims.extend(
-        input.local.announced.iter().map(|route| local(route.prefix, ClaimSource::OwnAnnouncement, route.metric)),
-    );
+    // A host announces a foreign peer's network on that peer's behalf, so the two are no rivals.
+    let is_of_peer = |prefix: &Prefix| {
+        !prefix.is_default_route() && input.foreign.iter().any(|peer| peer.allowed_ips.contains(prefix))
+    };
+    let behind = input.local.announced.iter().filter(|route| !is_of_peer(&route.prefix));
+    claims.extend(behind.map(|route| local(route.prefix, ClaimSource::OwnAnnouncement, route.metric)));
     for (peer, index) in input.foreign.iter().zip(0u32..) {
         claims.extend(peer.allowed_ips.iter().map(|prefix| Claim {
             prefix: *prefix,

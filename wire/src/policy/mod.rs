@@ -5,7 +5,7 @@
 //! ```
 //!
 //! `PROTOCOL` is `any`, `tcp`, `udp`, `icmp`, `icmpv6` or a number; `SELECTOR` is `any`, a prefix or address,
-//! `label=value`, `host:NAME`, `net:NAME` or `service:NAME`. Printing a rule gives the canonical text, which parses back
+//! `label=value`, `host:NAME`, `net:NAME`, `service:NAME` or `device:NAME`. Printing a rule gives the canonical text, which parses back
 //! to an equal value. Parsing is total and bounded: a rule holds at most [`MAX_RULE_BYTES`] bytes and [`MAX_PORT_RANGES`]
 //! ranges.
 
@@ -55,6 +55,12 @@ impl Rule {
     #[must_use]
     pub fn leaves_connections(&self) -> bool {
         self.options.http.is_some() && self.action != Action::Allow
+    }
+
+    /// Whether one of its selectors is a device.
+    #[must_use]
+    pub fn names_device(&self) -> bool {
+        matches!(self.from, Selector::Device(_)) || matches!(self.to, Selector::Device(_))
     }
 }
 
@@ -170,6 +176,8 @@ pub enum Selector {
     Network(String),
     /// The backends of a service.
     Service(String),
+    /// A laptop or phone.
+    Device(String),
 }
 
 /// The words after a rule's selectors.

@@ -11,7 +11,7 @@ use super::{
 use crate::Prefix;
 use crate::prefix::PrefixError;
 
-const SELECTOR: &str = "any, a prefix, an address, label=value, host:NAME, net:NAME or service:NAME";
+const SELECTOR: &str = "any, a prefix, an address, label=value, host:NAME, net:NAME, service:NAME or device:NAME";
 const PROTOCOL: &str = "any, tcp, udp, icmp, icmpv6 or a protocol number from 0 to 255";
 const OPTION: &str = "http METHODS, log, count, audit, name NAME or the end of the rule";
 
@@ -204,6 +204,9 @@ fn selector(words: &mut Words<'_>) -> Result<Selector, RuleError> {
     if let Some(name) = word.strip_prefix("service:") {
         return named(words, name, "service:NAME with letters, digits, dot, dash and underscore")
             .map(Selector::Service);
+    }
+    if let Some(name) = word.strip_prefix("device:") {
+        return named(words, name, "device:NAME with letters, digits, dot, dash and underscore").map(Selector::Device);
     }
     if let Some((key, value)) = word.split_once('=') {
         if !is_label(key) || !is_label(value) {

@@ -44,6 +44,7 @@ impl fmt::Display for Selector {
             Self::Host(name) => write!(f, "host:{name}"),
             Self::Network(name) => write!(f, "net:{name}"),
             Self::Service(name) => write!(f, "service:{name}"),
+            Self::Device(name) => write!(f, "device:{name}"),
         }
     }
 }

@@ -157,6 +157,10 @@ fn stand_in(rule: &Rule) -> String {
 
 fn stand_in_for(line: &str) -> Option<String> {
     let rule: Rule = line.split('#').next()?.parse().ok()?;
+    // An older host cannot read a rule about a device, and needs none: the device's own host enforces it.
+    if rule.names_device() {
+        return Some(String::new());
+    }
     rule.options.http.is_some().then(|| stand_in(&rule))
 }
 
@@ -211,6 +215,15 @@ mod tests {
         for rule in ["allow udp/53 from any to any http GET", "allow tcp from any to any http GET"] {
             assert_eq!(rule.parse::<Rule>(), Err(super::super::RuleError::HttpWithoutPort { position: 7 }));
         }
+    }
+
+    #[test]
+    fn rule_about_a_device_is_a_comment_to_an_older_host() {
+        let text = "allow tcp/22 from device:laptop to any\ndeny tcp/80 from device:laptop to any http POST\n";
+        let published = published_text(text);
+        assert!(published.lines().all(|line| line.starts_with('#')), "{published}");
+        assert_eq!(written_text(&published), text);
+        assert_eq!(published.parse::<PolicySet>().unwrap().rules.len(), 2);
     }
 
     #[test]

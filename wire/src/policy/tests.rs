@@ -116,6 +116,7 @@ pub(crate) fn any_selector() -> impl Strategy<Value = Selector> {
         ("[a-z][a-z/]{0,9}", name).prop_map(|(key, value)| Selector::Label { key, value }),
         name.prop_map(Selector::Host),
         name.prop_map(Selector::Network),
+        name.prop_map(Selector::Device),
         name.prop_map(Selector::Service),
     ]
 }

@@ -47,6 +47,9 @@ pub struct Renewal {
 /// The origin of each direction, if the tables allow the flow and it needs no per-packet handling.
 #[must_use]
 pub fn kernel_may_carry(tables: &Tables, tuple: &Tuple) -> Option<FlowOrigins> {
+    if tables.spoke(tuple.src).is_some() || tables.spoke(tuple.dst).is_some() {
+        return None;
+    }
     let origin = |address| match tables.owner(address) {
         Some(Route::Peer(peer)) => Origin::Peer(peer),
         Some(Route::Local) | None => Origin::Tun,

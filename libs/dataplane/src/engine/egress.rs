@@ -25,7 +25,7 @@ pub(super) fn path(conntrack: &Conntrack, input: &Input<'_>, bytes: &[u8]) -> Op
     } else {
         (headers.dst, (End::Outside, End::Member))
     };
-    let owner = tables.owner(container)?;
+    let owner = tables.owner(container).filter(|_| tables.spoke(container).is_none())?;
     let path = |exit| Ok(Path { exit, from, to, labels: label_use(tables, [Some(owner), None]) });
     // A later fragment goes wherever the first one went.
     let is_later = headers.is_later_fragment();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use overlay_routing::fib::Fib;
 use overlay_wire::Prefix;
-use overlay_wire::policy::{Protocol, Rule, Selector};
+use overlay_wire::policy::{Action, Protocol, Rule, Selector};
 
 use super::bits::RuleBits;
 use super::labels::LabelIndex;
@@ -26,6 +26,15 @@ struct Resolved<'a> {
 impl Resolved<'_> {
     fn shadows(&self, later: &Self) -> bool {
         let (own, theirs) = (self.rule, later.rule);
+        let misses_device = |earlier: &Selector, later: &Selector| {
+            let is_broad_refusal =
+                matches!(earlier, Selector::Any | Selector::Prefix(_)) && own.action != Action::Allow;
+            matches!(later, Selector::Device(_)) && earlier != later && !is_broad_refusal
+        };
+        if misses_device(&own.from, &theirs.from) || misses_device(&own.to, &theirs.to) {
+            return false;
+        }
+
         let protocol = own.protocol == Protocol::Any || own.protocol == theirs.protocol;
         let ports = own.ports.is_empty()
             || (!theirs.ports.is_empty()

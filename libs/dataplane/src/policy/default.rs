@@ -46,6 +46,18 @@ pub enum Grounds {
     Mesh,
     /// An HTTP proxy serves sites at the port, and no rule says otherwise.
     Proxy,
+    /// A device connects to a container of one of its networks.
+    DeviceNetwork,
+    /// A device pings its host, or asks it for names.
+    DeviceHost,
+    /// A device connects to something outside its networks.
+    DeviceConfined,
+    /// The destination is a device.
+    DeviceClosed,
+    /// One end is a device that has expired; no rule can allow it.
+    DeviceExpired,
+    /// The destination's host would have to check a device's requests, and its release knows no devices.
+    DeviceUnknownThere,
 }
 
 impl fmt::Display for Grounds {
@@ -69,6 +81,14 @@ impl fmt::Display for Grounds {
             Self::OwnNode => "pods may connect to their own node",
             Self::Exposed => "the outside may connect to the pods that a Service leads it to",
             Self::Mesh => "the mesh's proxy carries a connection that is judged by its real ends",
+            Self::DeviceNetwork => "the destination is in one of the device's networks",
+            Self::DeviceHost => "a device may ping its host and ask it for names",
+            Self::DeviceConfined => {
+                "the destination is in none of the device's networks, and no rule about the device allows it"
+            }
+            Self::DeviceClosed => "a device is closed to the cluster unless a rule about it opens it",
+            Self::DeviceExpired => "the device has expired",
+            Self::DeviceUnknownThere => "the destination's host needs release 0.4.0 to check a device's requests",
         })
     }
 }

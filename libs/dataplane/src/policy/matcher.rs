@@ -6,6 +6,7 @@ use std::sync::Arc;
 use overlay_routing::fib::Fib;
 
 use super::bits::{RuleBits, Union, lowest_common};
+use super::devices::DeviceFlow;
 use super::labels::{LabelClass, LabelIndex, LabelUse, WITHOUT};
 use super::{FlowEnd, Tuple};
 
@@ -22,6 +23,7 @@ pub(super) struct Matches<'a> {
     sets: [Union<'a>; 3],
     source: &'a LabelClass,
     destination: &'a LabelClass,
+    device_flow: Option<&'a DeviceFlow<'a>>,
 }
 
 /// An index from addresses to matching rules.
@@ -81,15 +83,27 @@ impl Matcher {
             self.destinations.lookup(tuple.dst, &destination.to),
             self.traffic.lookup(tuple.protocol, tuple.dst_port),
         ];
-        Matches { sets, source, destination }
+        Matches { sets, source, destination, device_flow: None }
     }
 }
 
-impl Matches<'_> {
+impl<'a> Matches<'a> {
+    /// Leaves out the rules that are not meant for the flow's devices.
+    #[inline]
+    pub(super) fn for_devices(self, device_flow: Option<&'a DeviceFlow<'a>>) -> Self {
+        Self { device_flow, ..self }
+    }
+
     /// The first rule from this one on that matches or might match.
     #[inline]
-    pub(super) fn first(&self, from: u32) -> Option<u32> {
-        lowest_common(&self.sets, from)
+    pub(super) fn first(&self, mut from: u32) -> Option<u32> {
+        loop {
+            let rule = lowest_common(&self.sets, from)?;
+            if self.device_flow.is_none_or(|flow| flow.obeys(rule)) {
+                return Some(rule);
+            }
+            from = rule + 1;
+        }
     }
 
     /// The same for any protocol and port.

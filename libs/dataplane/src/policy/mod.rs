@@ -7,6 +7,7 @@
 mod bits;
 mod compile;
 mod default;
+mod devices;
 pub mod gates;
 mod host;
 mod labels;
@@ -37,6 +38,7 @@ use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Rule, Selector};
 
 pub use default::Grounds;
+pub use devices::{DeviceAccess, DeviceTable};
 pub use host::{Guarded, HostPolicy, HostRule, HostWay};
 pub use labels::LabelUse;
 pub use node::Node;
@@ -214,6 +216,14 @@ pub enum Warning {
         /// The name.
         name: String,
     },
+    /// There is no device of this name.
+    #[error("rule {}: there is no device `{name}`, so the rule matches nothing", rule + 1)]
+    UnknownDevice {
+        /// The rule's place, counted from 0.
+        rule: usize,
+        /// The name.
+        name: String,
+    },
     /// Source and destination have no address family in common.
     #[error("rule {}: source and destination have no address family in common, so the rule matches nothing", rule + 1)]
     Families {
@@ -253,6 +263,12 @@ pub trait HostResolver {
         None
     }
 
+    /// The addresses of the device `name`; `None` when there is no such device.
+    fn device(&self, name: &str) -> Option<Vec<Prefix>> {
+        let _ = name;
+        None
+    }
+
     /// The labels by address, if they are known.
     fn identities(&self) -> Option<&Identities> {
         None
@@ -278,6 +294,7 @@ pub struct CompiledPolicy {
     published: Published,
     served: Served,
     proxies: ProxyPorts,
+    devices: DeviceTable,
     hosts: HashSet<IpAddr>,
     node: Option<Node>,
     gates: Option<Arc<Gates>>,
@@ -454,7 +471,7 @@ impl CompiledPolicy {
     /// Whether the refusal of a flow depends on what other hosts announce: which networks, services and prefixes exist.
     pub(crate) fn leans_on_others(&self, tuple: &Tuple, refusal: Decision) -> bool {
         let decides = match refusal.by {
-            DecidedBy::Default(Grounds::Apart) => return true,
+            DecidedBy::Default(Grounds::Apart | Grounds::DeviceConfined) => return true,
             // An internal network must stay isolated, even while records are missing.
             DecidedBy::Default(Grounds::Internal) => return false,
             DecidedBy::Default(_) | DecidedBy::Gate(_) | DecidedBy::PodLabels(_) => None,
@@ -496,7 +513,7 @@ impl CompiledPolicy {
     #[must_use]
     pub fn decide_aged(&self, tuple: &Tuple, ends: (End, End), labels: LabelUse, age: FlowAge) -> Decision {
         let mut decision = self.decide_connection(tuple, ends, labels, age);
-        if !decision.allows() && !self.proxies.ports.is_empty() {
+        if !decision.allows() && !self.proxies.ports.is_empty() && self.device_name(tuple.src).is_none() {
             decision = self.proxies.overrule(self, tuple, ends, labels, decision.by).unwrap_or(decision);
         }
         if ends.1 == End::Host && decision.allows() {
@@ -534,9 +551,14 @@ impl CompiledPolicy {
         {
             return Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Mesh) };
         }
+        let device_flow = self.device_flow(tuple, to);
+        if let Some(decision) = device_flow.and_then(|flow| flow.fixed) {
+            return decision;
+        }
+        let by_default = || device_flow.map_or_else(|| self.by_default(tuple, from, to), |flow| flow.by_default);
         let decision_of = |rule: Option<u32>| match rule {
             Some(rule) => Decision { action: self.action(rule), by: DecidedBy::Rule(rule) },
-            None => self.stopped_at_gate(tuple, age).unwrap_or_else(|| self.by_default(tuple, from, to)),
+            None => self.stopped_at_gate(tuple, age).unwrap_or_else(by_default),
         };
         let is_echo = matches!(tuple.protocol, protocol::ICMP | protocol::ICMPV6);
         if is_echo && self.hosts.contains(&tuple.src) && self.hosts.contains(&tuple.dst) {
@@ -548,7 +570,7 @@ impl CompiledPolicy {
         if let Some(grounds) = self.networks.forbids(tuple, from, to) {
             return Decision { action: Action::Reject, by: DecidedBy::Default(grounds) };
         }
-        let matches = self.matcher.lookup(tuple, labels);
+        let matches = self.matcher.lookup(tuple, labels).for_devices(device_flow.as_ref());
         let mut next = 0;
         let mut open: Option<(Decision, Action)> = None;
         for _ in 0..MAX_OPEN_RULES {

@@ -138,7 +138,9 @@ impl CompiledPolicy {
         {
             return;
         }
-        let (matches, mut next, mut is_admitted) = (self.matcher.lookup(tuple, labels), 0, false);
+        let device_flow = self.device_flow(tuple, to);
+        let matches = self.matcher.lookup(tuple, labels).for_devices(device_flow.as_ref());
+        let (mut next, mut is_admitted) = (0, false);
         while let Some((number, rule)) = matches.first(next).and_then(|it| Some((it, self.rule(it)?))) {
             let (unknown, requests) = (matches.unknown(number), rule.options.http.as_deref());
             let is_audited = rule.options.audit && requests.is_some();

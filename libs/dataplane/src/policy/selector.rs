@@ -72,9 +72,9 @@ impl ResolvedNames {
     }
 }
 
-/// Whether a selector names a host, a network or a service.
+/// Whether a selector names a host, a network, a service or a device.
 pub(super) fn is_name(selector: &Selector) -> bool {
-    matches!(selector, Selector::Host(_) | Selector::Network(_) | Selector::Service(_))
+    matches!(selector, Selector::Host(_) | Selector::Network(_) | Selector::Service(_) | Selector::Device(_))
 }
 
 /// Whether a rule would allow something to a host that has not been granted its name. It matches nothing then.
@@ -91,6 +91,7 @@ fn look_up(selector: &Selector, hosts: &impl HostResolver) -> Option<Vec<Prefix>
         Selector::Host(name) => hosts.prefixes(name),
         Selector::Network(name) => hosts.network(name),
         Selector::Service(name) => hosts.service(name),
+        Selector::Device(name) => hosts.device(name),
         Selector::Any | Selector::Prefix(_) | Selector::Label { .. } => None,
     }
 }
@@ -125,6 +126,13 @@ pub(super) fn resolve(
             let carrying = hosts.identities().into_iter().flat_map(|identities| identities.carrying(key, value));
             Some(Addresses::Prefixes(carrying.map(Prefix::host).collect()))
         }
+        Selector::Device(name) => match hosts.device(name) {
+            Some(prefixes) => (!prefixes.is_empty()).then_some(Addresses::Prefixes(prefixes)),
+            None => {
+                warnings.push(Warning::UnknownDevice { rule, name: name.clone() });
+                None
+            }
+        },
         Selector::Service(name) => match hosts.service(name) {
             // A service without instances does not deserve a warning.
             Some(prefixes) => (!prefixes.is_empty()).then_some(Addresses::Prefixes(prefixes)),

@@ -17,6 +17,7 @@ use super::outlier::note_failure;
 use super::table::{Backend, Clients, Frontend};
 use super::tickets::Leg;
 use crate::end::End;
+use crate::path::label_use;
 use crate::policy::gates::TRANSLATOR_PORTS;
 use crate::policy::{Decision, Tuple};
 use crate::reason::DropReason;
@@ -262,6 +263,8 @@ impl Scene<'_> {
     pub fn stand_in(&self, frontend: &Frontend, client: SocketAddr, backend: SocketAddr) -> Option<IpAddr> {
         let (src, dst, protocol) = (client.ip(), backend.ip(), frontend.protocol);
         let is_masked = match frontend.clients {
+            // The gateway address has rights that a spoke lacks.
+            _ if self.tables.spoke(src).is_some() => false,
             Clients::OutsideMasked => true,
             Clients::InsideAtExternalAddress => {
                 let tuple = Tuple { src, dst, protocol, src_port: client.port(), dst_port: backend.port() };
@@ -327,7 +330,7 @@ impl Scene<'_> {
         let (from, address) = (client.ip(), backend.ip());
         let is_host = |address: IpAddr| self.tables.local.host.contains(&address);
         let is_served_here = self.tables.policy.is_served_here(backend);
-        let owner = self.tables.owner(address);
+        let owner = self.tables.next_hop(address);
         // The kernel would not forward a packet from the TUN that has one of its own addresses as source.
         if owner.is_none() && is_host(from) {
             return true;
@@ -343,7 +346,12 @@ impl Scene<'_> {
 
 /// The filter's verdict on a client, by its real address, that connects to a backend on this host itself.
 fn ask(scene: Scene<'_>, protocol: u8, client: SocketAddr, backend: SocketAddr) -> Decision {
-    scene.tables.policy.decide(&Tuple::between(protocol, client, backend), End::Member, End::Host)
+    let tuple = Tuple::between(protocol, client, backend);
+    if scene.tables.is_foreign_spoke(tuple.src) {
+        let labels = label_use(scene.tables, [scene.tables.next_hop(tuple.src), None]);
+        return scene.tables.policy.decide_with(&tuple, End::Foreign, End::Host, labels);
+    }
+    scene.tables.policy.decide(&tuple, End::Member, End::Host)
 }
 
 /// Rechecks a flow that was admitted under other tables, and returns the reason if it must end. Only this code knows

@@ -151,7 +151,7 @@ impl Translator {
         if !scene.services.is_virtual(headers.dst) {
             return Way::Direct;
         }
-        if scene.tables.owners.lookup(headers.src) != Some(&Route::Local) && !scene.is_outside_client(headers.src) {
+        if scene.tables.owner(headers.src) != Some(Route::Local) && !scene.is_outside_client(headers.src) {
             return Way::Dropped(DropReason::SpoofedSource);
         }
         if scene.services.mesh().is_some() && is_ticket(headers.dst) {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use overlay_config::{Config, ForeignKind, ForeignPeer};
 use overlay_dataplane::probing::{ProbedPath, Runs};
-use overlay_dataplane::{LocalAddresses, PeerInfo, Route, Tables};
+use overlay_dataplane::{LocalAddresses, PeerInfo, Route, Spoke, SpokeKind, Tables};
 use overlay_forwarder::aes::{Own, Parties, Party};
 use overlay_forwarder::peers::{Peer, PeerKind, PeerState, TunnelSettings, Way};
 use overlay_forwarder::probe::ProbeState;
@@ -23,12 +23,14 @@ use overlay_routing::gossip::MemberView;
 use overlay_routing::ownership::Owner;
 use overlay_routing::peering::{KeyHolders, Negotiation, PlainRules, Underlay};
 use overlay_routing::rib::Rib;
+use overlay_wire::device::{DEVICE_MTU, Device};
 use overlay_wire::gossip::PlainStatus;
 use overlay_wire::gossip::body::{FEATURE_AES, FEATURE_UNFINISHED_UDP};
 use overlay_wire::relay::{HEADER_BYTES, StreamId};
-use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex};
+use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex, Prefix};
 
 use super::flannel;
+use crate::devices::Devices;
 use crate::inputs::Facts;
 use crate::kubernetes::Kubernetes;
 use crate::turn::Turn;
@@ -62,7 +64,12 @@ pub(super) struct Built {
 }
 
 /// Builds all peers again. Tunnels are kept unless the peer's key changed.
-pub(super) fn build(turn: &mut Turn<'_>, members: &[MemberInput<'_>], kubernetes: &Kubernetes) -> Built {
+pub(super) fn build(
+    turn: &mut Turn<'_>,
+    members: &[MemberInput<'_>],
+    devices: &Devices,
+    kubernetes: &Kubernetes,
+) -> Built {
     let (facts, host, rib) = (turn.facts, turn.host, turn.gossip.rib());
     let (config, has_kernel_tunnels) = (&*facts.config, facts.has_kernel_tunnels);
     let underlay = Underlay { trusted: &config.overlay.trusted_underlay, has_kernel_tunnels };
@@ -81,6 +88,7 @@ pub(super) fn build(turn: &mut Turn<'_>, members: &[MemberInput<'_>], kubernetes
         plain: BTreeMap::new(),
         owners: HashMap::new(),
         hosts: Vec::new(),
+        spokes: Vec::new(),
         // The kernel encrypts what leaves a raw socket, and not what a program redirects.
         may_redirect: config.overlay.offload && config.may_send_plain() && !host.has_ipsec_policies(),
         untested: sending_where_untested(host.peers(), members),
@@ -92,6 +100,9 @@ pub(super) fn build(turn: &mut Turn<'_>, members: &[MemberInput<'_>], kubernetes
     }
     for (index, foreign) in config.peers.iter().enumerate() {
         builder.foreign(index as u32, foreign);
+    }
+    for (name, device) in devices.served_here() {
+        builder.device(name, device);
     }
     let sending = if config.overlay.udp_segmentation { builder.untested } else { Sending::OneByOne };
     let mut built = builder.finish(&rib, kubernetes, members);
@@ -123,7 +134,7 @@ fn sending_where_untested(peer_table: &PeerTable, members: &[MemberInput<'_>]) -
 struct Builder<'a> {
     facts: &'a Facts,
     /// The ranges of the mesh's tickets, which are this host's.
-    tickets: Vec<overlay_wire::Prefix>,
+    tickets: Vec<Prefix>,
     host: &'a dyn Host,
     out: &'a mut Outputs,
     config: &'a Config,
@@ -136,6 +147,7 @@ struct Builder<'a> {
     owners: HashMap<Owner, PeerIndex>,
     /// The addresses that members say their hosts have.
     hosts: Vec<(IpAddr, PeerIndex)>,
+    spokes: Vec<(Prefix, Spoke)>,
     /// Whether plain packets may go past the kernel's output.
     may_redirect: bool,
     /// How datagrams leave on paths that were not probed.
@@ -228,6 +240,22 @@ impl Builder<'_> {
         self.owners.insert(Owner::Foreign(index), peer.index);
         let path = PathPeer { encapsulation, accepts_plain, plain, gre, ..PathPeer::of(peer) };
         self.add(path, &foreign.name, asked.map(|to| (to.ip(), route)), None);
+    }
+
+    fn device(&mut self, name: &str, device: &Device) {
+        // A member or a foreign peer may have the same name.
+        let name = format!("device:{name}");
+        let peer = self.host.peers().peer(&PeerKind::Device(device.public_key), &name, || self.host.random());
+        self.tunnel(&peer, &device.public_key, None, TunnelSettings::default());
+
+        let spoke = Spoke { peer: peer.index, kind: SpokeKind::Device };
+        self.spokes.extend(device.addresses.iter().map(|address| (Prefix::host(*address), spoke)));
+        self.add(PathPeer::of(peer), &name, None, Some(DEVICE_MTU));
+    }
+
+    /// Whether this host announces a foreign peer's prefix. A default route says nothing about any particular network.
+    fn announces(&self, prefix: &Prefix) -> bool {
+        self.config.node.announce.iter().any(|announced| !announced.is_default_route() && announced.covers(prefix))
     }
 
     /// Builds a peer's tunnel, or keeps the one it has when nothing it was built from changed.
@@ -327,13 +355,16 @@ impl Builder<'_> {
 
     fn finish(mut self, rib: &Rib, kubernetes: &Kubernetes, members: &[MemberInput<'_>]) -> Built {
         let gateways = &kubernetes.gateways;
-        let mut routes = Vec::new();
+        let mut routes: Vec<_> = self.spokes.iter().map(|(device, spoke)| (*device, Route::Peer(spoke.peer))).collect();
         let mut remote = Vec::new();
         for claim in rib.best() {
             let route = match claim.owner {
                 Owner::Local => Route::Local,
                 other => match self.owners.get(&other) {
                     Some(index) => {
+                        if matches!(other, Owner::Foreign(_)) && self.announces(&claim.prefix) {
+                            self.spokes.push((claim.prefix, Spoke { peer: *index, kind: SpokeKind::Network }));
+                        }
                         remote.push(claim.prefix);
                         Route::Peer(*index)
                     }
@@ -369,6 +400,7 @@ impl Builder<'_> {
         let learned = LearnedRoutes {
             remote,
             announced: announced_in_use(rib),
+            spokes: self.spokes.iter().map(|(prefix, _)| *prefix).collect(),
             underlay: self.claimed_underlay(&owners, members),
             unmasqueraded_members: self.unmasqueraded(members),
             translated: gateways.translated.clone(),
@@ -379,6 +411,7 @@ impl Builder<'_> {
         let mut snapshot = Snapshot {
             tables: Tables {
                 owners,
+                spokes: Fib::build(std::mem::take(&mut self.spokes)),
                 spare_pool,
                 link_local: self.config.plumbing.link_local.clone(),
                 is_node: self.config.node.is_kubernetes_node,

@@ -25,6 +25,7 @@ use overlay_wire::relay::RelayHeader;
 
 pub use self::builder::foreign_address;
 use self::builder::{Built, MemberInput};
+use crate::devices::DeviceFeed;
 use crate::kubernetes::Kubernetes;
 use crate::memory::Memory;
 use crate::rules::{Known, Names, host_policy};
@@ -42,6 +43,7 @@ pub(crate) struct Routes {
     pub(crate) host_policy: HostPolicy,
     pub(crate) view: Arc<View>,
     pub(crate) memory: Memory,
+    devices: DeviceFeed,
     /// The new endpoints of members that have moved.
     moved: BTreeMap<HostId, SocketAddr>,
 }
@@ -54,6 +56,8 @@ impl Routes {
         match event {
             GossipEvent::EndpointChanged { host, endpoint } => _ = self.moved.insert(*host, *endpoint),
             GossipEvent::MemberRevoked { .. } => turn.agenda.hurry(),
+            // The removal of a device must not wait for the budget.
+            GossipEvent::DefinitionsChanged if self.devices.is_outdated(turn) => turn.agenda.mark(&[Step::Routes]),
             GossipEvent::RecordChanged { key }
                 if key.kind == RecordKind::NAMES && self.memory.depends_on(key.owner) =>
             {
@@ -71,15 +75,16 @@ impl Routes {
         policy: &Arc<PolicySet>,
     ) {
         let (config, members) = (&turn.facts.config, turn.gossip.members());
+        let devices = Arc::new(self.devices.refresh(turn, &members));
         let Built { mut snapshot, plain, learned, hosts } =
-            builder::build(turn, &member_inputs(turn, &members), kubernetes);
+            builder::build(turn, &member_inputs(turn, &members), &devices, kubernetes);
         self.memory.update(turn, &members, policy, &services.watched.catalogue);
         let withheld = self.memory.withheld(turn, &members);
-        let gossip = &mut *turn.gossip;
+        let gossip = &*turn.gossip;
         let (rib, networks, identities) = (gossip.rib(), gossip.networks(), gossip.identities());
         let (kind, catalogue) = (HostKind::in_gossip(gossip), &services.watched.catalogue);
         let known = Known { rib: &rib, networks: &networks, identities: &identities, services: catalogue, kind };
-        let Openings { published, protected, addresses } = turn.inputs.openings.clone();
+        let Openings { published, protected, addresses, .. } = turn.inputs.openings.clone();
         let names = Names::new(config, known)
             .without(&protected, config)
             .with_containers(policy, &turn.inputs.containers)
@@ -88,18 +93,22 @@ impl Routes {
         let served = Served::new(services.served.clone(), policy, &names);
         self.host_policy = host_policy(config, policy, &names, &served, &turn.inputs.proxies);
         let node = (kind == HostKind::Node).then(|| Node { pods: config.node.prefixes.clone(), addresses });
+        let names = names.with_devices(Arc::clone(&devices));
+        let device_table = devices.table(turn, &members, policy, &names);
         let before = &self.snapshot.tables.policy;
         let filter = before.recompile(policy, &names).with_published(published).with_served(served);
         snapshot.tables.policy = filter
             .with_node(node)
             .with_networks(&networks)
             .with_hosts(hosts)
+            .with_devices(device_table)
             .with_proxies(turn.inputs.proxies.ports(config, &self.memory.current));
         snapshot.tables.proxies = [&turn.inputs.proxies.addresses[..], &turn.inputs.mesh.proxies].concat();
         // A peer's default route must not lead to that peer's metadata service.
         let link_local = config.plumbing.link_local.iter().copied().map(overlay_wire::Prefix::host);
         let kept = protected.all().iter().copied().chain(link_local);
         snapshot.tables.protected = Fib::build(kept.map(|network| (network, ())).collect());
+        let gossip = &mut *turn.gossip;
         for (host, status) in plain {
             gossip.set_plain_status(host, status, turn.now);
         }
@@ -131,6 +140,7 @@ impl Routes {
             memory: Arc::clone(&self.memory.current),
             kind,
             gateways: kubernetes.gateways.clone(),
+            devices,
         });
         turn.out.view = Some(Arc::clone(&self.view));
         turn.agenda.mark(&[Step::Edge, Step::Snapshot, Step::Plumbing]);

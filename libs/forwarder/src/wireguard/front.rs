@@ -36,6 +36,11 @@ pub enum Admission {
     Drop(&'static str),
 }
 
+impl Admission {
+    /// The verdict on a message that was not made for our key.
+    pub(crate) const WRONG_KEY: Self = Self::Drop("handshake_mac");
+}
+
 /// The front of the handshake path.
 pub struct Front {
     keys: Keys,
@@ -81,7 +86,7 @@ impl Front {
         match self.macs.verify(self.bound_to_port(from), datagram, out) {
             Ok(None) => {}
             Ok(Some(len)) => return Admission::Cookie(len),
-            Err(()) => return Admission::Drop("handshake_mac"),
+            Err(()) => return Admission::WRONG_KEY,
         }
         // A cookie reply has no MACs, and its tunnel takes it only with the right tag.
         if expected != 64 {

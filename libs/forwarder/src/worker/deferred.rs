@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_dataplane::Origin;
-use overlay_wire::offload::{Segments, VnetHeader};
+use overlay_wire::offload::VnetHeader;
 use overlay_wire::packet::Headers;
 use overlay_wire::{Mtu, PeerIndex};
 
@@ -191,13 +191,10 @@ impl Worker {
             count += 1;
             let bytes = packet.bytes_mut();
             match target {
-                Target::Device => self.write_device(&vnet, &[IoSlice::new(bytes)]),
+                Target::Device => self.write_local(&mut turn, &vnet, &[IoSlice::new(bytes)]),
                 Target::Peer(peer, index, mtu) => {
                     if let (Some(index), Ok(headers)) = (current_index(snapshot, &peer, index), Headers::parse(bytes)) {
-                        let segmentation = Segments::new(&*bytes, &headers, &vnet).map_or_else(
-                            |_| Segmentation::single(&headers),
-                            |cut| Segmentation { vnet, segment_len: cut.segment_len(), segments: cut.count() as u32 },
-                        );
+                        let segmentation = Segmentation::of(bytes, &headers, vnet);
                         let mut packet = SuperPacket::contiguous(Origin::Tun, bytes, &headers, segmentation);
                         self.forward(&mut turn, &mut packet, index, mtu);
                     }

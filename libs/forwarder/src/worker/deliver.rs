@@ -9,6 +9,7 @@ use overlay_wire::packet::Headers;
 
 use super::Worker;
 use super::packet::{MAX_PARTS, SuperPacket};
+use super::turn::Turn;
 use crate::counters::PathDrop;
 use crate::device;
 
@@ -26,12 +27,12 @@ impl Worker {
         self.joining = self.shared.offload_faults.allow(offered, || self.shared.millis(now));
     }
 
-    /// Writes an accepted packet to the device, straight from where its parts lie.
+    /// Writes an accepted packet to its receiver on this host, straight from where its parts lie.
     #[inline]
-    pub(super) fn deliver(&mut self, packet: &SuperPacket<'_>) {
+    pub(super) fn deliver(&mut self, turn: &mut Turn<'_>, packet: &SuperPacket<'_>) {
         let vnet = &packet.segmentation.vnet;
         if packet.is_contiguous() {
-            return self.write_device(vnet, &[IoSlice::new(packet.head())]);
+            return self.write_local(turn, vnet, &[IoSlice::new(packet.head())]);
         }
         let mut parts = [IoSlice::new(&[]); MAX_PARTS];
         let mut count = 0;
@@ -39,7 +40,7 @@ impl Worker {
             *slot = IoSlice::new(part);
             count += 1;
         }
-        self.write_device(vnet, &parts[..count]);
+        self.write_local(turn, vnet, &parts[..count]);
     }
 
     /// Writes one packet or super-packet to the device; drops and counts when it is down or gone.

@@ -439,22 +439,36 @@ impl Worker {
         let mut turn = Turn::new(snapshot, now);
         for entry in coalescer.entries() {
             let mut packet = SuperPacket::joined(entry, &mut arena);
+            let peer = PeerIndex(entry.tag);
+            if snapshot.tables.spoke(entry.headers.src) == Some(peer) {
+                if !self.ends_on_arrival(&turn, peer, &packet) {
+                    self.receive_from_spoke(&mut turn, peer, &mut packet);
+                }
+                continue;
+            }
+
             let verdict = self.decide(&turn, &mut packet);
-            // These two checks concern only packets that have just arrived, not those that waited for labels.
-            if verdict == Verdict::Deliver {
-                if self.consume_probe(&turn, PeerIndex(entry.tag), &packet) {
-                    continue;
-                }
-                if self.exceeds_share(packet.headers, now) {
-                    self.shared.counters.add(PathDrop::Share, entry.segments.into());
-                    continue;
-                }
+            if verdict == Verdict::Deliver && self.ends_on_arrival(&turn, peer, &packet) {
+                continue;
             }
             self.carry_out(&mut turn, &mut packet, verdict);
         }
         self.inbound.arena = arena;
         self.inbound.coalescer = coalescer;
         self.inbound.clear();
+    }
+
+    /// Runs the checks that concern only packets that have just arrived, not those that waited for labels.
+    #[inline]
+    fn ends_on_arrival(&mut self, turn: &Turn<'_>, peer: PeerIndex, packet: &SuperPacket<'_>) -> bool {
+        if self.consume_probe(turn, peer, packet) {
+            return true;
+        }
+        let is_dropped = self.exceeds_share(packet.headers, turn.now);
+        if is_dropped {
+            self.shared.counters.add(PathDrop::Share, packet.segmentation.segments.into());
+        }
+        is_dropped
     }
 
     /// Whether to drop a packet because the worker is overloaded and its source has used up its share. TCP is exempt: its senders

@@ -27,6 +27,7 @@ mod pending;
 mod polling;
 mod progress;
 mod relay;
+mod spokes;
 mod succession;
 #[cfg(test)]
 mod testing;
@@ -60,6 +61,7 @@ pub use handle::{WorkerHandle, Workers};
 use inbound::{Inbound, Ready};
 use pending::PendingPacket;
 pub use progress::Progress;
+use spokes::SpokeBuffers;
 use transmit::Transmitter;
 pub(crate) use transmit::needs_fragments;
 pub use transmit::{Outgoing, SendSockets};
@@ -135,6 +137,7 @@ pub struct Worker {
     /// A super-packet that is being cut for the device, and one of its segments.
     gathered: Vec<u8>,
     segment_buffer: Vec<u8>,
+    spoke_buffers: SpokeBuffers,
     reply: Reply,
     /// An underlay socket is full. All peers share it, so nothing is sent to any of them (docs/internals/performance.md has what fills it).
     blocked: bool,
@@ -157,7 +160,8 @@ pub struct Worker {
     services_changed: bool,
     next_orphan_check: Instant,
     unchecked_sweep: UncheckedSweep,
-    /// SYNs that an instance refused, to be sent to another one, and first fragments that the translator has released.
+    /// SYNs that an instance refused, to be sent to another one, first fragments that the translator has released, and errors in
+    /// the name of spokes.
     connects: Vec<Box<[u8]>>,
 }
 
@@ -211,6 +215,7 @@ impl Worker {
             joining: Joining::Off,
             gathered: Vec::with_capacity(MAX_PACKET),
             segment_buffer: Vec::with_capacity(MAX_PACKET),
+            spoke_buffers: SpokeBuffers::default(),
             reply: Reply::new(),
             blocked: false,
             has_read_all: false,

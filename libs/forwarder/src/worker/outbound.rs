@@ -70,7 +70,15 @@ impl Worker {
     pub(super) fn inject(&mut self, snapshot: &Snapshot, packet: &mut [u8], now: Instant) {
         let mut turn = Turn::new(snapshot, now);
         turn.may_leave_main_session = false;
-        self.outbound(&mut turn, packet, VnetHeader::default());
+        self.send_for_client(&mut turn, packet, VnetHeader::default());
+    }
+
+    /// Takes a packet through all stages that did not come from the device, and so may have a spoke's source.
+    pub(super) fn send_for_client(&mut self, turn: &mut Turn<'_>, bytes: &mut [u8], vnet: VnetHeader) {
+        match Headers::parse(bytes) {
+            Ok(headers) => self.translate_and_decide(turn, bytes, &headers, vnet),
+            Err(error) => _ = self.engine.malformed(&error),
+        }
     }
 
     /// Takes one packet or super-packet from the device through all stages.
@@ -87,9 +95,17 @@ impl Worker {
             let _ = self.shared.events.try_send(WorkerEvent::Loop);
             return;
         }
-        let Some(segmentation) = self.check_offload(bytes, &headers, &vnet) else { return };
+        if turn.snapshot.tables.spoke(headers.src).is_some() {
+            self.engine.count_drop(DropReason::SpoofedSource, 1);
+            return self.engine.note_drop(&headers, DropReason::SpoofedSource, turn.now);
+        }
+        self.translate_and_decide(turn, bytes, &headers, vnet);
+    }
+
+    fn translate_and_decide(&mut self, turn: &mut Turn<'_>, bytes: &mut [u8], headers: &Headers, vnet: VnetHeader) {
+        let Some(segmentation) = self.check_offload(bytes, headers, &vnet) else { return };
         let translated;
-        let mut packet = SuperPacket::contiguous(Origin::Tun, bytes, &headers, segmentation);
+        let mut packet = SuperPacket::contiguous(Origin::Tun, bytes, headers, segmentation);
         if self.services.may_translate() {
             let Some(headers) = self.translate_outbound(turn, &mut packet) else { return };
             translated = headers;

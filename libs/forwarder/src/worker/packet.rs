@@ -4,8 +4,8 @@ use std::iter;
 
 use overlay_dataplane::Origin;
 use overlay_wire::PeerIndex;
-use overlay_wire::offload::VnetHeader;
 use overlay_wire::offload::coalesce::Entry;
+use overlay_wire::offload::{Segments, VnetHeader};
 use overlay_wire::packet::Headers;
 
 /// Most parts of a super-packet: the first packet and the payloads of 64 more.
@@ -27,6 +27,14 @@ impl Segmentation {
     #[inline]
     pub(super) fn single(headers: &Headers) -> Self {
         Self { vnet: VnetHeader::default(), segment_len: headers.total_len.into(), segments: 1 }
+    }
+
+    /// A contiguous packet or super-packet whose device header has been checked before.
+    pub(super) fn of(packet: &[u8], headers: &Headers, vnet: VnetHeader) -> Self {
+        match Segments::new(packet, headers, &vnet) {
+            Ok(cut) => Self { vnet, segment_len: cut.segment_len(), segments: cut.count() as u32 },
+            Err(_) => Self::single(headers),
+        }
     }
 }
 

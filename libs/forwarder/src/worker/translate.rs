@@ -50,7 +50,7 @@ impl Worker {
         };
         self.orphan_check_shard = Some(part + 1);
         for mut ending in endings {
-            self.write_device(&VnetHeader::default(), &[IoSlice::new(&ending.to_client)]);
+            self.write_local(&mut Turn::new(snapshot, now), &VnetHeader::default(), &[IoSlice::new(&ending.to_client)]);
             self.inject(snapshot, &mut ending.to_backend, now);
         }
     }
@@ -64,7 +64,7 @@ impl Worker {
         for mut resets in swept.resets {
             self.engine.count_drop(DropReason::MeshBypass, 1);
             self.inject(snapshot, &mut resets.to_client, now);
-            self.write_device(&VnetHeader::default(), &[IoSlice::new(&resets.to_server)]);
+            self.write_local(&mut Turn::new(snapshot, now), &VnetHeader::default(), &[IoSlice::new(&resets.to_server)]);
         }
         if !swept.wanted_labels.is_empty() {
             // If the channel is full, the connection's next packet asks again.
@@ -74,7 +74,7 @@ impl Worker {
 
     /// Translates a packet for a virtual address to one for an instance, and keeps direct flows from colliding with translated
     /// ones. Returns the packet's new headers, or `None` if it was dropped, kept or answered here.
-    pub(super) fn translate_outbound(&mut self, turn: &Turn<'_>, packet: &mut SuperPacket<'_>) -> Option<Headers> {
+    pub(super) fn translate_outbound(&mut self, turn: &mut Turn<'_>, packet: &mut SuperPacket<'_>) -> Option<Headers> {
         let (tables, now, headers) = (&turn.snapshot.tables, turn.now, packet.headers);
         let Segmentation { vnet, segments, .. } = packet.segmentation;
         let bytes = packet.head_mut();
@@ -98,13 +98,13 @@ impl Worker {
                 reason
             }
             Way::Refused(reason) => {
-                if reason == DropReason::NoService && self.answer_echo(headers, bytes) {
+                if reason == DropReason::NoService && self.answer_echo(turn, headers, bytes) {
                     return None;
                 }
                 let verdict = self.engine.refuse(tables, headers, bytes, segments, reason, now, &mut self.reply);
                 // The packet was not translated, so neither is the reply.
                 if let Verdict::DropWithReply(_) = verdict {
-                    self.write_reply();
+                    self.write_reply(turn);
                 }
                 reason
             }
@@ -124,14 +124,14 @@ impl Worker {
     }
 
     /// Answers a ping to an address that a service has.
-    fn answer_echo(&mut self, headers: &Headers, packet: &[u8]) -> bool {
+    fn answer_echo(&mut self, turn: &mut Turn<'_>, headers: &Headers, packet: &[u8]) -> bool {
         if !matches!(headers.transport, Transport::Icmp(_)) || !self.services.has_address(headers.dst) {
             return false;
         }
         let mut buffer = std::mem::take(&mut self.fragment_buffer);
         let len = icmp::build_echo_reply(packet, headers, &mut buffer);
         if len > 0 {
-            self.write_device(&VnetHeader::default(), &[IoSlice::new(&buffer[..len])]);
+            self.write_local(turn, &VnetHeader::default(), &[IoSlice::new(&buffer[..len])]);
         }
         self.fragment_buffer = buffer;
         len > 0
@@ -187,12 +187,12 @@ impl Worker {
 
     /// Delivers a first fragment that has passed the filter, and then waited in the translator for the last.
     #[cold]
-    fn deliver_first_fragment(&mut self, turn: &Turn<'_>, mut first: Box<[u8]>) {
+    fn deliver_first_fragment(&mut self, turn: &mut Turn<'_>, mut first: Box<[u8]>) {
         let Ok(headers) = Headers::parse(&first) else { return };
         let translator = &self.shared.translator;
         let back = translator.backward(self.scene(turn), &headers, &mut first, Sums::Complete, false, turn.now);
         if back == Back::Translated {
-            self.write_device(&VnetHeader::default(), &[IoSlice::new(&first)]);
+            self.write_local(turn, &VnetHeader::default(), &[IoSlice::new(&first)]);
         }
     }
 

@@ -70,7 +70,7 @@ impl Worker {
             self.engine.note_drop(packet.headers, reason, turn.now);
         }
         match verdict {
-            // A host never relays between peers. The engine does not ask for it either.
+            // Only spokes send through this host, and their packets count as the TUN's.
             Verdict::Forward(_) | Verdict::ForwardFragmented(..) if packet.origin != Origin::Tun => None,
             Verdict::Forward(peer) => Some(NextHop::Peer(peer, None)),
             Verdict::ForwardFragmented(peer, mtu) => Some(NextHop::Peer(peer, Some(mtu))),
@@ -104,7 +104,7 @@ impl Worker {
     #[inline]
     fn send(&mut self, turn: &mut Turn<'_>, packet: &mut SuperPacket<'_>, hop: NextHop) {
         match hop {
-            NextHop::Device => self.deliver(packet),
+            NextHop::Device => self.deliver(turn, packet),
             NextHop::Peer(peer, mtu) => self.forward(turn, packet, peer, mtu),
         }
     }
@@ -131,7 +131,7 @@ impl Worker {
         match origin {
             Origin::Tun => {
                 self.translate_own_reply(turn);
-                self.write_reply();
+                self.write_reply(turn);
             }
             Origin::Peer(peer) => {
                 let mtu = inner_mtu(turn.snapshot, peer);
@@ -143,9 +143,9 @@ impl Worker {
     }
 
     /// Writes the engine's reply to the device as it is.
-    pub(super) fn write_reply(&mut self) {
+    pub(super) fn write_reply(&mut self, turn: &mut Turn<'_>) {
         let reply = std::mem::take(&mut self.reply);
-        self.write_device(&VnetHeader::default(), &[IoSlice::new(reply.packet())]);
+        self.write_local(turn, &VnetHeader::default(), &[IoSlice::new(reply.packet())]);
         self.reply = reply;
     }
 

@@ -57,6 +57,8 @@ pub(super) struct Restrictions {
     pub(super) internal: Vec<Prefix>,
     /// The bridges whose DNS queries are not answered.
     pub(super) dns_blocked: BTreeSet<String>,
+    /// The only peers whose DNS queries are answered.
+    pub(super) spokes: Vec<Prefix>,
 }
 
 /// The host's addresses, and the sockets that listen with the protocol of a request.
@@ -307,7 +309,8 @@ impl Publisher {
     fn install(&mut self, verification: Verification, restrictions: &Restrictions) -> Result<bool, PlumbingError> {
         let ports = self.ports.iter().map(|one| &one.port);
         let script =
-            table::script(&self.config, &self.own_servers, &restrictions.internal, &restrictions.dns_blocked, ports);
+            table::script(&self.config, &self.own_servers, &restrictions.internal, &restrictions.dns_blocked, ports)
+                + &own::spokes_script(&self.config, &restrictions.spokes);
         let named: Vec<_> =
             self.own_servers.iter().filter(|server| server.asked == table::NAMES_PORT).copied().collect();
         if !self.knows_servers {

@@ -8,11 +8,12 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsFd;
 
+use overlay_wire::Prefix;
 use socket2::SockRef;
 
 use super::table::{NAMES_PORT, OwnServer, table};
 use crate::PlumbingConfig;
-use crate::nft::line;
+use crate::nft::{line, prefix_set};
 
 /// Marks a socket as one of this daemon, before packets are led to it.
 ///
@@ -43,6 +44,31 @@ pub(crate) fn starting_script(config: &PlumbingConfig) -> String {
     }
     line(&mut text, 1, format_args!("}}"));
     line(&mut text, 0, format_args!("}}"));
+    text
+}
+
+/// Chains that lead the DNS queries of spokes to the daemon.
+///
+/// A device may use port 53 without a rule, so it must meet no other server there. A foreign network keeps a published one.
+pub(crate) fn spokes_script(config: &PlumbingConfig, spokes: &[Prefix]) -> String {
+    let is_device = |spoke: &Prefix| config.own_prefixes.iter().any(|own| own.covers(spoke));
+    let (devices, networks): (Vec<Prefix>, Vec<Prefix>) = spokes.iter().copied().partition(is_device);
+    let queries = format!("iifname \"{}\" meta l4proto {{ 6, 17 }} th dport {NAMES_PORT}", config.interface);
+
+    let mut text = String::new();
+    for (name, sources, priority) in [("devices", devices, "dstnat - 6"), ("foreign", networks, "dstnat + 5")] {
+        if sources.is_empty() {
+            continue;
+        }
+        line(&mut text, 0, format_args!("table inet {} {{", table(config)));
+        prefix_set(&mut text, name, sources.into_iter());
+        line(&mut text, 1, format_args!("chain names_for_{name} {{"));
+        line(&mut text, 2, format_args!("type nat hook prerouting priority {priority}; policy accept;"));
+        line(&mut text, 2, format_args!("ip saddr @{name}4 {queries} jump servers"));
+        line(&mut text, 2, format_args!("ip6 saddr @{name}6 {queries} jump servers"));
+        line(&mut text, 1, format_args!("}}"));
+        line(&mut text, 0, format_args!("}}"));
+    }
     text
 }
 

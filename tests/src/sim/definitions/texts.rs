@@ -2,13 +2,15 @@
 
 use std::net::IpAddr;
 
+use overlay_director::StoredText;
 use overlay_routing::policy::stored;
-use overlay_wire::Prefix;
 use overlay_wire::definition::{Key, Kind};
+use overlay_wire::device::Device;
 use overlay_wire::edge::{Egress, Exit, Public};
 use overlay_wire::gossip::NetworkOptions;
 use overlay_wire::membership::{PolicyDocument, PolicyMade};
 use overlay_wire::service::Definition;
+use overlay_wire::{HostId, Prefix};
 use serde::Serialize;
 use serde_json::json;
 
@@ -41,6 +43,13 @@ pub(super) fn text_of(kind: Kind, number: u8) -> String {
         Kind::EGRESS => to_json(&Egress {
             labels: [("team".to_owned(), "shop".to_owned())].into(),
             exit: Exit { addresses: vec![edge_address(kind, number)], gateways: hosts, ..Exit::default() },
+        }),
+        Kind::DEVICE => StoredText::to_text(&Device {
+            host: HostId([1; 16]),
+            public_key: [9; 32],
+            addresses: vec![network_pool(number).host_address()],
+            networks: ["shop".to_owned()].into(),
+            expires_unix: None,
         }),
         Kind::GRANT => "{}".to_owned(),
         Kind::PROXY | Kind::DELEGATION => json!({ "hosts": [cast::own_host(number.into()).name] }).to_string(),

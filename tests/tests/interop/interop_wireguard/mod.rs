@@ -1,5 +1,6 @@
 //! Foreign WireGuard peers: the daemon against other implementations.
 
+mod announced;
 mod cookie;
 mod exchange;
 mod headers;

@@ -199,6 +199,7 @@ fn tables(revision: u64, policy: &str) -> Tables {
     let set: PolicySet = policy.parse().expect("a fixed policy parses");
     let own = ["10.42.1.0/24", "fd42:0:0:1::/64"].map(prefix);
     Tables {
+        spokes: Fib::default(),
         spare_pool: Vec::new(),
         link_local: Vec::new(),
         is_node: false,

@@ -35,9 +35,11 @@ impl Kind {
     pub const SERVICE_RULES: Self = Self(10);
     /// The settings of the mesh's proxies.
     pub const MESH: Self = Self(11);
+    /// A laptop or phone.
+    pub const DEVICE: Self = Self(12);
 
     /// The kinds that administrators define.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::POLICY,
         Self::NETWORK,
         Self::SERVICE,
@@ -49,6 +51,7 @@ impl Kind {
         Self::DELEGATION,
         Self::SERVICE_RULES,
         Self::MESH,
+        Self::DEVICE,
     ];
 
     /// Returns its name in commands and JSON.
@@ -66,6 +69,7 @@ impl Kind {
             Self::DELEGATION => "delegation",
             Self::SERVICE_RULES => "rules",
             Self::MESH => "mesh",
+            Self::DEVICE => "device",
             _ => "definition",
         }
     }

@@ -1,0 +1,163 @@
+//! The rights of devices. A device has an address of its host's subnet, but none of the rights that containers have there.
+//!
+//! It reaches its networks, and whatever a rule allows it by name. So a broad allowance never widens its access, while a broad refusal
+//! still holds.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_routing::fib::Fib;
+use overlay_wire::packet::protocol;
+use overlay_wire::policy::{Action, Rule, Selector};
+
+use super::{CompiledPolicy, DecidedBy, Decision, Grounds, Tuple};
+use crate::end::End;
+
+const DNS_PORT: u16 = 53;
+/// The ports at which a proxy serves sites on its own address.
+const SITE_PORTS: [u16; 2] = [80, 443];
+
+/// The filter's view of one device.
+#[derive(Clone, Debug)]
+pub struct DeviceAccess {
+    /// Its name.
+    pub name: Arc<str>,
+    /// The prefixes of each of its networks.
+    pub networks: Vec<Arc<Fib<()>>>,
+    /// The overlay addresses of this host, if the device's tunnel ends here.
+    pub host_addresses: Vec<IpAddr>,
+    /// Whether its time is over.
+    pub is_expired: bool,
+}
+
+/// The cluster's devices.
+#[derive(Clone, Debug, Default)]
+pub struct DeviceTable {
+    /// The devices, under each of their addresses.
+    pub by_address: BTreeMap<IpAddr, Arc<DeviceAccess>>,
+    /// The addresses of the proxies for sites.
+    pub proxies: Vec<IpAddr>,
+    /// The prefixes of the hosts whose release takes a device for a container.
+    pub on_older_hosts: Fib<()>,
+    /// Whether a rule about requests names a device. Those hosts would not enforce it.
+    pub has_request_rules: bool,
+    /// Whether this host's DNS server is off, so that another program may have its port.
+    pub is_dns_off: bool,
+}
+
+/// A flow with a device at one end, or at both.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DeviceFlow<'a> {
+    rules: &'a [Rule],
+    is_from_device: bool,
+    is_to_device: bool,
+    /// The decision that no rule can change.
+    pub(super) fixed: Option<Decision>,
+    /// The decision where no rule matches.
+    pub(super) by_default: Decision,
+}
+
+impl DeviceFlow<'_> {
+    /// Whether a rule that matches the flow's addresses is meant for it.
+    pub(super) fn obeys(&self, number: u32) -> bool {
+        let Some(rule) = self.rules.get(number as usize) else { return false };
+        let includes_device = |end: &Selector| match end {
+            Selector::Device(_) => true,
+            Selector::Any | Selector::Prefix(_) => rule.action != Action::Allow || self.by_default.allows(),
+            Selector::Label { .. } | Selector::Host(_) | Selector::Network(_) | Selector::Service(_) => false,
+        };
+        (!self.is_from_device || includes_device(&rule.from)) && (!self.is_to_device || includes_device(&rule.to))
+    }
+}
+
+impl CompiledPolicy {
+    /// The policy with the cluster's devices.
+    #[must_use]
+    pub fn with_devices(self, devices: DeviceTable) -> Self {
+        Self { devices, ..self }
+    }
+
+    /// The name of the device that has an address.
+    #[must_use]
+    pub fn device_name(&self, address: IpAddr) -> Option<&Arc<str>> {
+        self.devices.by_address.get(&address).map(|device| &device.name)
+    }
+
+    /// The addresses of a device; none if there is no such device.
+    #[must_use]
+    pub fn device_addresses(&self, name: &str) -> Vec<IpAddr> {
+        let named = self.devices.by_address.iter().filter(|(_, device)| *device.name == *name);
+        named.map(|(address, _)| *address).collect()
+    }
+
+    /// Classifies a flow; `None` if neither end is a device.
+    #[inline]
+    pub(super) fn device_flow(&self, tuple: &Tuple, to: End) -> Option<DeviceFlow<'_>> {
+        if self.devices.by_address.is_empty() { None } else { self.classify(tuple, to) }
+    }
+
+    fn classify(&self, tuple: &Tuple, to: End) -> Option<DeviceFlow<'_>> {
+        let source = self.devices.by_address.get(&tuple.src);
+        let destination = self.devices.by_address.get(&tuple.dst);
+        let by_default = match (source, destination) {
+            (None, None) => return None,
+            (_, Some(_)) => reject(Grounds::DeviceClosed),
+            (Some(device), None) => self.default_for(device, tuple, to),
+        };
+
+        let is_dns = matches!(tuple.protocol, protocol::UDP | protocol::TCP)
+            && tuple.dst_port == DNS_PORT
+            && !self.devices.is_dns_off;
+        let fixed = if source.into_iter().chain(destination).any(|device| device.is_expired) {
+            Some(reject(Grounds::DeviceExpired))
+        } else if is_dns && source.is_some_and(|device| device.host_addresses.contains(&tuple.dst)) {
+            Some(allow(Grounds::DeviceHost))
+        } else if self.devices.has_request_rules && self.devices.on_older_hosts.lookup(tuple.dst).is_some() {
+            Some(reject(Grounds::DeviceUnknownThere))
+        } else {
+            None
+        };
+
+        Some(DeviceFlow {
+            rules: &self.set.rules,
+            is_from_device: source.is_some(),
+            is_to_device: destination.is_some(),
+            fixed,
+            by_default,
+        })
+    }
+
+    fn default_for(&self, device: &DeviceAccess, tuple: &Tuple, to: End) -> Decision {
+        let is_echo = matches!(tuple.protocol, protocol::ICMP | protocol::ICMPV6);
+        if is_echo && device.host_addresses.contains(&tuple.dst) {
+            return allow(Grounds::DeviceHost);
+        }
+        if to != End::Member || self.hosts.contains(&tuple.dst) {
+            return reject(Grounds::DeviceConfined);
+        }
+
+        if self.devices.proxies.contains(&tuple.dst) {
+            // The proxy has to keep the device from the sites of other networks.
+            if self.devices.on_older_hosts.lookup(tuple.dst).is_some() {
+                return reject(Grounds::DeviceUnknownThere);
+            }
+            let is_for_site = tuple.protocol == protocol::TCP && SITE_PORTS.contains(&tuple.dst_port);
+            return if is_for_site { allow(Grounds::Proxy) } else { reject(Grounds::DeviceConfined) };
+        }
+
+        let is_in_network = device.networks.iter().any(|network| network.lookup(tuple.dst).is_some());
+        if is_in_network { allow(Grounds::DeviceNetwork) } else { reject(Grounds::DeviceConfined) }
+    }
+}
+
+fn allow(grounds: Grounds) -> Decision {
+    Decision { action: Action::Allow, by: DecidedBy::Default(grounds) }
+}
+
+fn reject(grounds: Grounds) -> Decision {
+    Decision { action: Action::Reject, by: DecidedBy::Default(grounds) }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,194 @@
+//! The cluster's devices: which of them are in force, and the filter's table of them.
+//!
+//! A definition counts only while its host owns its addresses. That host also needs them reserved, so that no container has them.
+
+mod text;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_dataplane::policy::{DeviceAccess, DeviceTable, HostResolver};
+use overlay_plumbing::ipam::RESERVED;
+use overlay_routing::fib::Fib;
+use overlay_routing::gossip::MemberView;
+use overlay_routing::ownership::Owner;
+use overlay_routing::rib::{ClaimSource, Rib};
+use overlay_wire::Prefix;
+use overlay_wire::definition::Key;
+use overlay_wire::device::Device;
+use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
+use overlay_wire::policy::PolicySet;
+use overlay_wire::service::SpecError;
+
+use crate::Step;
+use crate::stored::ParsedDefinitions;
+use crate::turn::Turn;
+
+/// The longest sleep before an expiry. The wall clock may be set meanwhile.
+const MAX_SLEEP: Duration = Duration::from_secs(30);
+
+/// The devices of the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Devices {
+    /// The readable ones.
+    pub by_name: BTreeMap<String, KnownDevice>,
+    /// The definitions that this release cannot read.
+    pub unreadable: BTreeMap<Key, SpecError>,
+}
+
+/// A device as this host sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KnownDevice {
+    /// Its definition.
+    pub device: Device,
+    /// The name of its host, if that is a member.
+    pub host_name: Option<String>,
+    /// Whether its tunnel ends at this host.
+    pub is_here: bool,
+    /// Whether it is in force.
+    pub state: DeviceState,
+}
+
+/// Whether a device is in force.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DeviceState {
+    /// It is.
+    Active,
+    /// Its time is over. It keeps its addresses.
+    Expired,
+    /// Its host is no member, or does not own its addresses.
+    HostGone,
+    /// This host has not reserved its addresses, or another device has one of them or its key.
+    Unreserved,
+}
+
+impl Devices {
+    /// The devices to which this host has a tunnel.
+    pub(crate) fn served_here(&self) -> impl Iterator<Item = (&str, &Device)> {
+        let served = self.by_name.iter().filter(|(_, known)| known.is_here && known.state == DeviceState::Active);
+        served.map(|(name, known)| (name.as_str(), &known.device))
+    }
+
+    /// The addresses that `device:NAME` stands for; `None` when there is no such device.
+    pub(crate) fn prefixes(&self, name: &str) -> Option<Vec<Prefix>> {
+        let known = self.by_name.get(name)?;
+        let addresses = if known.has_addresses() { &known.device.addresses[..] } else { &[] };
+        Some(addresses.iter().copied().map(Prefix::host).collect())
+    }
+
+    /// Builds the filter's table.
+    pub(crate) fn table(
+        &self,
+        turn: &Turn<'_>,
+        members: &[MemberView],
+        policy: &PolicySet,
+        names: &impl HostResolver,
+    ) -> DeviceTable {
+        let mut table = DeviceTable::default();
+        if self.by_name.is_empty() {
+            return table;
+        }
+
+        let mut indexes: BTreeMap<&str, Arc<Fib<()>>> = BTreeMap::new();
+        for (name, known) in self.by_name.iter().filter(|(_, known)| known.has_addresses()) {
+            let mut networks = Vec::new();
+            for network in &known.device.networks {
+                let build = || Arc::new(index(names.network(network).unwrap_or_default()));
+                networks.push(Arc::clone(indexes.entry(network).or_insert_with(build)));
+            }
+            let access = Arc::new(DeviceAccess {
+                name: name.as_str().into(),
+                networks,
+                host_addresses: if known.is_here { turn.facts.addresses.clone() } else { Vec::new() },
+                is_expired: known.state == DeviceState::Expired,
+            });
+            table.by_address.extend(known.device.addresses.iter().map(|address| (*address, Arc::clone(&access))));
+        }
+
+        let older = members.iter().filter(|member| member.lacks(FEATURE_DEFINITIONS));
+        let older: BTreeSet<Owner> = older.map(|member| Owner::Member(member.host)).collect();
+        let rib = turn.gossip.rib();
+        table.on_older_hosts = index(rib.best().filter(|claim| older.contains(&claim.owner)).map(|claim| claim.prefix));
+        table.has_request_rules = policy.rules.iter().any(|rule| rule.names_device() && rule.options.http.is_some());
+        table.is_dns_off = !turn.facts.config.dns.enabled;
+        table.proxies.clone_from(&turn.inputs.proxies.addresses);
+        table
+    }
+}
+
+impl KnownDevice {
+    fn has_addresses(&self) -> bool {
+        matches!(self.state, DeviceState::Active | DeviceState::Expired)
+    }
+}
+
+fn index(prefixes: impl IntoIterator<Item = Prefix>) -> Fib<()> {
+    Fib::build(prefixes.into_iter().map(|prefix| (prefix, ())).collect())
+}
+
+/// The part of the director that follows the definitions of devices.
+#[derive(Debug, Default)]
+pub(crate) struct DeviceFeed {
+    definitions: ParsedDefinitions<Device>,
+}
+
+impl DeviceFeed {
+    pub(crate) fn is_outdated(&self, turn: &Turn<'_>) -> bool {
+        self.definitions.is_outdated(turn.gossip.definitions(), turn.unix_ms)
+    }
+
+    /// Returns the devices as they are now, and has the routes built again when one expires.
+    pub(crate) fn refresh(&mut self, turn: &mut Turn<'_>, members: &[MemberView]) -> Devices {
+        self.definitions.refresh(turn, Step::Routes);
+        let rib = turn.gossip.rib();
+        let mut by_name = BTreeMap::new();
+        // The two sides of a partition may have defined devices that collide.
+        let mut taken_addresses = BTreeSet::new();
+        let mut taken_keys = BTreeSet::new();
+
+        for (key, version) in &self.definitions.versions {
+            let Some(device) = version.timed.definition.clone() else { continue };
+            let is_here = device.host == turn.gossip.host_id();
+            let (owner, host_name) = if is_here {
+                (Owner::Local, Some(turn.facts.config.node.name.clone()))
+            } else {
+                let member = members.iter().find(|member| member.host == device.host);
+                (Owner::Member(device.host), member.map(|member| member.name.clone()))
+            };
+
+            let is_reserved = |address| !is_here || turn.inputs.openings.devices.get(address) == Some(&key.name);
+            let state = if !device.addresses.iter().all(|address| may_assign(&rib, owner, *address)) {
+                DeviceState::HostGone
+            } else if !device.addresses.iter().all(|address| taken_addresses.insert(*address) && is_reserved(address)) {
+                DeviceState::Unreserved
+            } else if device.is_expired(turn.unix_ms) {
+                DeviceState::Expired
+            } else if taken_keys.insert((device.host, device.public_key)) {
+                DeviceState::Active
+            } else {
+                DeviceState::Unreserved
+            };
+
+            if let Some(end) = device.expires_unix.filter(|_| state == DeviceState::Active) {
+                let remaining = Duration::from_secs(end).saturating_sub(Duration::from_millis(turn.unix_ms));
+                // The device's own host closes the tunnel, so the others need not watch the clock as closely.
+                let longest = if is_here { MAX_SLEEP } else { MAX_SLEEP * 120 };
+                turn.agenda.mark_at(Step::Routes, turn.now + remaining.min(longest));
+            }
+            by_name.insert(key.name.clone(), KnownDevice { device, host_name, is_here, state });
+        }
+        Devices { by_name, unreadable: self.definitions.unreadable.clone() }
+    }
+}
+
+/// Whether an address is in a subnet of a host, and none of those that the host keeps for itself.
+fn may_assign(rib: &Rib, host: Owner, address: IpAddr) -> bool {
+    rib.best().any(|claim| {
+        claim.owner == host
+            && matches!(claim.source, ClaimSource::OwnPrefix | ClaimSource::HostRecord { .. })
+            && claim.prefix.contains(address)
+            && claim.prefix.nth(RESERVED).is_some_and(|first| address >= first)
+    })
+}
