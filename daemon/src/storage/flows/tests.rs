@@ -41,6 +41,7 @@ fn filled(flows: u16) -> Arc<Conntrack> {
         spare_pool: Vec::new(),
         link_local: Vec::new(),
         is_node: false,
+        spokes: Fib::default(),
         proxies: Vec::new(),
         protected: Fib::default(),
         owners: Fib::build(vec![
