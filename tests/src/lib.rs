@@ -4,6 +4,7 @@ mod certified;
 pub mod cipher;
 pub mod containers;
 mod cookies;
+mod device;
 mod disk;
 pub mod figures;
 mod foreign;
@@ -34,6 +35,7 @@ mod wireguard;
 
 pub use certified::{Certified, POOL, TestJoiner, fresh_identity, is_published};
 pub use cookies::{Bursts, Cookies, Flood};
+pub use device::Laptop;
 pub use disk::Disk;
 pub use foreign::{FOREIGN_V4, FOREIGN_V6, Foreign, make_key};
 pub use forge::{ipv4, udp};
