@@ -125,6 +125,12 @@ impl Output {
         Ok(writeln!(self.out, "{line}")?)
     }
 
+    /// Prints one line of a picture. Its colours carry its meaning, so they depend neither on the theme nor on a terminal.
+    pub(crate) fn white_on_black(&mut self, line: &str) -> Result<(), Failure> {
+        // Themes redefine only the first 16 colours.
+        Ok(writeln!(self.out, "\u{1b}[38;5;231;48;5;16m{}\u{1b}[0m", printable(line))?)
+    }
+
     /// Prints a label and its text. On a terminal the text is broken into lines that are indented by `indent`. Elsewhere
     /// it stays on one line, so that `grep` finds all of it.
     pub(crate) fn paragraph(&mut self, label: (Style, &str), text: &str, indent: usize) -> Result<(), Failure> {

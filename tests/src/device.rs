@@ -52,7 +52,8 @@ impl Laptop {
         fs::write(etc.join("nsswitch.conf"), "hosts: dns\n")?;
         fs::write(directory.path().join("run/wg0.conf"), file)?;
 
-        let addresses = Laptop::setting(file, "Address")?.split(", ").filter_map(|prefix| prefix.split('/').next());
+        let addresses =
+            Laptop::setting(file, "Address")?.split(',').filter_map(|prefix| prefix.trim().split('/').next());
         let addresses = addresses.map(str::parse).collect::<Result<_, _>>()?;
 
         let tools = View::with_private(namespace, directory.path());
@@ -64,8 +65,8 @@ impl Laptop {
 
     /// The value of a key in a file.
     pub fn setting<'a>(file: &'a str, key: &str) -> Result<&'a str> {
-        let value = file.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(" = "));
-        value.with_context(|| format!("the file has no {key}"))
+        let value = file.lines().find_map(|line| line.strip_prefix(key)?.trim_start().strip_prefix('='));
+        value.map(str::trim).with_context(|| format!("the file has no {key}"))
     }
 
     /// Its network namespace.

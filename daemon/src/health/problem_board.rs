@@ -45,6 +45,8 @@ pub(crate) enum Reporter {
     DefinitionFile,
     /// Route grants that certificates do not follow.
     Grants,
+    /// Devices that cannot connect.
+    Devices,
     /// Public addresses and egress rules.
     Edge,
     /// Sites, and this host's proxy.

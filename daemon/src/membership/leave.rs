@@ -5,7 +5,7 @@ use overlay_control::{ApiError, Code};
 
 use crate::membership::Store;
 use crate::process::errors::config_error;
-use crate::storage::Slots;
+use crate::storage::{DEVICE_CONTACTS, Slots};
 
 /// The state files with the cluster's definitions, which must not reach the next cluster.
 const CLUSTER_FILES: [&str; 3] = ["definitions", "edge", "sites"];
@@ -20,6 +20,7 @@ pub(crate) fn leave(store: &Store, config: &Config, keep_identity: bool) -> Resu
     for name in CLUSTER_FILES {
         Slots::remove(store.directory(), name).map_err(|error| error.to_api())?;
     }
+    store.directory().remove(DEVICE_CONTACTS).map_err(|error| error.to_api())?;
 
     if keep_identity {
         return Ok(());

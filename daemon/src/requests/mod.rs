@@ -2,6 +2,7 @@
 
 mod change;
 mod definitions;
+mod devices;
 mod endpoints;
 mod health;
 mod kubernetes;
@@ -34,6 +35,7 @@ use crate::health::events::EventLog;
 use crate::process::upgrades::Upgrades;
 use crate::requests::change::ConfigRequests;
 use crate::requests::definitions::DefinitionRequests;
+use crate::requests::devices::DeviceRequests;
 use crate::requests::endpoints::EndpointRequests;
 use crate::requests::endpoints::dns::DnsRequests;
 use crate::requests::endpoints::engines::EngineRequests;
@@ -76,6 +78,7 @@ pub(crate) struct Api {
     pub(crate) configuration: Arc<ConfigRequests>,
     definition_requests: Arc<DefinitionRequests>,
     pub(crate) definition_saver: Arc<DefinitionSaver>,
+    pub(crate) device_requests: Arc<DeviceRequests>,
     pub(crate) edge_requests: Arc<EdgeRequests>,
     pub(crate) endpoint_requests: Arc<EndpointRequests>,
     pub(crate) engine_requests: Arc<EngineRequests>,
@@ -175,6 +178,7 @@ impl Backend for Api {
             Request::Nat(request) => self.ports.nat(request).await,
             Request::Dns(request) => self.name_requests.dns(request).await,
             Request::Definition(request) => self.definition_requests.handle(request).await,
+            Request::Device(request) => self.device_requests.handle(request).await,
             Request::Service(request) => self.service_requests.service(request).await,
             Request::Edge(request) => self.edge_requests.handle(request).await,
             Request::Site(request) => self.site_requests.site(request).await,

@@ -24,6 +24,7 @@ use crate::process::upgrades::Upgrades;
 use crate::requests::Api;
 use crate::requests::change::ConfigRequests;
 use crate::requests::definitions::DefinitionRequests;
+use crate::requests::devices::{Contacts, DeviceArea, DeviceKeeper, DeviceRequests, Reservations};
 use crate::requests::endpoints::EndpointRequests;
 use crate::requests::endpoints::dns::DnsRequests;
 use crate::requests::endpoints::networks::NetworkRequests;
@@ -199,6 +200,23 @@ impl Api {
             coordinator, director, edge_requests, host_reader, service_state, settings, sites, writer;
             link: ProxyLink::new(ProxyKind::Sites, coordinator), lookups: Arc::new(tokio::sync::Semaphore::new(8))
         };
+        let reservations = handler! { Reservations:
+            definitions, director, host_facts, plumbing; changing: Default::default()
+        };
+        let contacts = handler! { Contacts:
+            events, gossip_view, packet_path, peer_table;
+            directory: member_state.store.directory().clone(), book: Default::default()
+        };
+        let device_keeper = handler! { DeviceKeeper:
+            contacts, gossip_view, problem_board, reservations, writer; wake: Default::default()
+        };
+        let device_area = handler! { DeviceArea:
+            device_keeper, gossip_view, host_facts, member_state, plumbing, settings
+        };
+        let device_requests = handler! { DeviceRequests:
+            contacts, device_area, device_keeper, events, gossip_view, host_facts, name_requests, reservations,
+            settings, writer
+        };
         let areas: Vec<Arc<dyn Area>> = vec![
             grant_area,
             site_requests.clone(),
@@ -206,6 +224,7 @@ impl Api {
             defined_networks,
             service_definitions,
             edge_requests.clone(),
+            device_area,
         ];
         let tracer = handler! { Tracer:
             containers, edge, director, gossip_view, host_facts, kubernetes, packet_path, peer_table, plumbing,
@@ -235,6 +254,7 @@ impl Api {
             definition_requests: handler! { DefinitionRequests: areas, director, writer },
             grant_reconciler: handler! { GrantReconciler: events, member_requests, problem_board },
             definition_saver: handler! { DefinitionSaver: definitions, director, problem_board },
+            device_requests,
             edge_requests,
             endpoint_requests,
             engine_requests,

@@ -167,6 +167,7 @@ impl Running {
             tokio::spawn(Arc::clone(&backend.grant_reconciler).run(stopped.clone())),
             tokio::spawn(Arc::clone(&backend.network_requests.defined_networks).run(stopped.clone())),
             tokio::spawn(Arc::clone(&backend.definition_saver).run(stopped.clone())),
+            tokio::spawn(Arc::clone(&backend.device_requests.device_keeper).run(stopped.clone())),
             tokio::spawn(kubernetes.run(stopped.clone())),
             tokio::spawn(learned.run(stopped.clone())),
             tokio::spawn(backend.kubernetes.history.clone().run(stopped.clone())),

@@ -7,6 +7,7 @@ mod capture;
 mod container;
 mod custody;
 mod definition;
+mod device;
 mod dns;
 mod edge;
 mod endpoint;
@@ -44,6 +45,10 @@ pub use custody::{
 pub use definition::{
     Base, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, DefinitionInfo, DefinitionList,
     DefinitionRequest, LostVersion, NetworkDefinition, VersionSummary,
+};
+pub use device::{
+    DeviceAdded, DeviceDefinition, DeviceExpiry, DeviceInfo, DeviceList, DeviceRequest, DeviceStatus, DeviceTunnel,
+    NewDevice,
 };
 pub use dns::{DnsRequest, DnsStatus};
 pub use edge::{EdgeAddress, EdgePart, EdgeReport, EdgeRequest, EgressInfo};

@@ -115,6 +115,9 @@ problem_codes! {
     DefinitionsBehind "DEFINITIONS_BEHIND" Host MayStop
         "Yes, by the definitions that this host had before."
         "Run `overlayctl doctor`, and check the certificates with `overlayctl cert list`.";
+    DeviceUnusable "DEVICE_UNUSABLE" Host Flows
+        "Yes, but a device cannot connect: its address or key is taken, its host has gone, or its definition is unreadable."
+        "See the message. Usually, remove the device and add it again.";
     Dns "DNS" Host MayStop
         "Yes, but DNS is down here."
         "See the message, or restart the daemon.";

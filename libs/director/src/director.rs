@@ -85,7 +85,7 @@ impl Parts {
                 let in_force = in_force();
                 services.assemble(turn, kubernetes, &in_force);
             }
-            Step::Zone => zone.build(turn, services),
+            Step::Zone => zone.build(turn, services, &routes.view.devices),
             Step::Gates => gates.build(turn),
             Step::Routes => {
                 let in_force = in_force();

@@ -7,6 +7,7 @@ use overlay_services::Zone;
 use overlay_wire::gossip::RecordKind;
 use serde::{Deserialize, Serialize};
 
+use crate::devices::Devices;
 use crate::services::{Services, is_restarting};
 use crate::turn::Turn;
 use crate::{Step, host_addresses};
@@ -40,7 +41,7 @@ impl ZoneBuilder {
         }
     }
 
-    pub(crate) fn build(&mut self, turn: &mut Turn<'_>, services: &Services) {
+    pub(crate) fn build(&mut self, turn: &mut Turn<'_>, services: &Services, devices: &Devices) {
         let config = &turn.facts.config;
         let prefixes = config.overlay.pool.iter().chain(&config.node.prefixes).chain(&config.services.cidr);
         let prefixes: Vec<_> = prefixes.copied().collect();
@@ -55,6 +56,7 @@ impl ZoneBuilder {
             network.blocks().for_each(|block| zone.add_block(&name, block));
         }
         turn.inputs.linked.iter().for_each(|addresses| zone.add_linked(addresses));
+        devices.served_here().for_each(|(_, device)| zone.add_device(&device.addresses, &device.networks));
         zone.add_host(&config.node.name, &turn.facts.addresses);
         let published = turn.gossip.names();
         let (members, now) = (turn.gossip.members(), turn.now);

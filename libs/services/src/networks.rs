@@ -16,6 +16,8 @@ pub(crate) struct Networks {
     blocks: BTreeMap<IpAddr, (Prefix, Arc<str>)>,
     /// The addresses of containers that have several links, by each of them.
     linked: BTreeMap<IpAddr, Arc<[IpAddr]>>,
+    /// The networks of devices, which their addresses do not show.
+    devices: BTreeMap<IpAddr, BTreeSet<String>>,
 }
 
 impl Networks {
@@ -26,6 +28,17 @@ impl Networks {
     pub(crate) fn add_linked(&mut self, addresses: &[IpAddr]) {
         let all: Arc<[IpAddr]> = addresses.into();
         self.linked.extend(addresses.iter().map(|ip| (*ip, Arc::clone(&all))));
+    }
+
+    pub(crate) fn add_device(&mut self, addresses: &[IpAddr], networks: &BTreeSet<String>) {
+        self.devices.extend(addresses.iter().map(|address| (*address, networks.clone())));
+    }
+
+    /// The networks of the container or device that has this address.
+    pub(crate) fn of_client<'a>(&'a self, address: &'a IpAddr) -> impl Iterator<Item = &'a str> {
+        let of_device = self.devices.get(address);
+        let links = if of_device.is_some() { &[] } else { self.links_of(address) };
+        of_device.into_iter().flatten().map(String::as_str).chain(links.iter().map(|link| self.of(*link)))
     }
 
     /// The network that an address inside the overlay belongs to.
@@ -41,7 +54,7 @@ impl Networks {
 
     /// The addresses that share a network with the container that sent the query; `None` if there are none.
     pub(crate) fn near(&self, asker: IpAddr, addresses: &Addresses) -> Option<Addresses> {
-        let own: BTreeSet<&str> = self.links_of(&asker).iter().map(|ip| self.of(*ip)).collect();
+        let own: BTreeSet<&str> = self.of_client(&asker).collect();
         Some(addresses.only(|ip| own.contains(self.of(ip)))).filter(|near| !near.is_empty())
     }
 }

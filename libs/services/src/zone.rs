@@ -201,6 +201,11 @@ impl Zone {
         self.networks.add_linked(addresses);
     }
 
+    /// Adds a device, which finds names as a container in these networks does.
+    pub fn add_device(&mut self, addresses: &[IpAddr], networks: &BTreeSet<String>) {
+        self.networks.add_device(addresses, networks);
+    }
+
     fn add(
         to: &mut BTreeMap<Label, Addresses>,
         names: &mut BTreeMap<IpAddr, Holder>,

@@ -4,6 +4,7 @@
 
 mod bit_exact;
 mod coexistence;
+mod devices;
 mod interop_kernel;
 mod interop_wireguard;
 mod uapi;

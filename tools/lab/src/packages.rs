@@ -57,6 +57,7 @@ pub const AREAS: &[Need] = &[
     ("podman", "podman"),
     ("crun", "crun"),
     ("tshark", "tshark"),
+    ("zbarimg", "zbar-tools"),
     ("musl-gcc", "musl-tools"),
     ("dnsmasq", "dnsmasq-base"),
     ("haproxy", "haproxy"),

@@ -44,7 +44,7 @@ impl DnsRequests {
         }
     }
 
-    fn dns_status(&self) -> DnsStatus {
+    pub(crate) fn dns_status(&self) -> DnsStatus {
         let (config, zone, counters) =
             (self.settings.config.load(), self.name_state.zone.load(), &self.name_state.counters);
         let (hosts, containers) = zone.count();

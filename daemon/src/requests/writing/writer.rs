@@ -1,7 +1,8 @@
 //! Carries out a change of definitions: lock, review, sign, save, commit, and wait for the members' receipts.
 //!
 //! A change is on this host's disk before it is in force anywhere. So whatever a command has acknowledged outlasts a crash.
-//! The exception is a change of only the policy or grants: it may be needed to stop an attack, so a full disk only causes a note.
+//! The exception is a change of only the policy or grants, or the removal of a device: it may be needed to stop an attack,
+//! so a full disk only causes a note.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use overlay_control::api::{Base, ChangeReport, ChangeSet, ChangeSource, Done};
 use overlay_control::{ApiError, Code, first_names};
 use overlay_director::definitions::{Proposal, Review, Verdict, base_of, no_right, refusal};
-use overlay_routing::definitions::{Definitions, Edit, EditError};
+use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_wire::definition::{Key, Kind};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -149,7 +150,7 @@ impl DefinitionWriter {
 
         let changed: Vec<Key> = edits.iter().map(|edit| edit.key().clone()).collect();
         // Older releases go by the time of writing alone, except for these kinds.
-        if changed.iter().any(|key| !matches!(key.kind, Kind::POLICY | Kind::NETWORK | Kind::GRANT)) {
+        if changed.iter().any(|key| !matches!(key.kind, Kind::POLICY | Kind::NETWORK | Kind::GRANT | Kind::DEVICE)) {
             check_clocks(&self.prober.ask_clocks().await)
                 .map_err(|error| ApiError { what: UNCHANGED.into(), ..error })?;
         }
@@ -197,7 +198,7 @@ async fn store(state: Arc<DefinitionState>, lock: WriteLock, edits: Vec<Edit>) -
     let mut notes = Vec::new();
     let file = match saved {
         Ok(file) => Some(file),
-        Err(error) if entries.iter().all(|entry| matches!(entry.key().kind, Kind::POLICY | Kind::GRANT)) => {
+        Err(error) if entries.iter().all(|entry| may_stop_an_attack(entry)) => {
             notes.push(format!("this host could not save the change, and would restart without it: {}", error.why));
             None
         }
@@ -208,6 +209,13 @@ async fn store(state: Arc<DefinitionState>, lock: WriteLock, edits: Vec<Edit>) -
     drop(file);
     notes.extend(director.call(|done| Change::Definitions(StoreRequest::AwaitReceipts(done))).await?);
     Ok(notes)
+}
+
+fn may_stop_an_attack(entry: &Entry) -> bool {
+    match entry.key().kind {
+        Kind::DEVICE => entry.version().content.text.is_none(),
+        kind => matches!(kind, Kind::POLICY | Kind::GRANT),
+    }
 }
 
 /// Names the definitions whose trial goes on, because these edits do not touch them.

@@ -1,6 +1,7 @@
 //! One type per request, which determines the type of its answer: `client.call(call::RouteList)` returns the routes.
 
 pub use super::definition::calls as definition;
+pub use super::device::calls as device;
 pub use super::dns::calls as dns;
 pub use super::edge::calls as edge;
 pub use super::kubernetes::calls as kubernetes;

@@ -10,6 +10,7 @@
 //! | Public address | The service | [`overlay_wire::edge::Public`] as JSON |
 //! | Egress | The rule | The content of [`overlay_wire::edge::EdgeDefinition::Egress`] as JSON |
 //! | Grant | `PREFIX to HOST` | `{}` |
+//! | Device | The device | [`DeviceDefinition`](super::DeviceDefinition) as JSON |
 //! | The kinds of sites and the mesh | As in their file | Their table as JSON |
 
 use overlay_wire::Prefix;

@@ -12,6 +12,7 @@ use super::answer::{Done, Flows, Killed, PingStarted, Ready};
 use super::capture::{CaptureRequest, Captured};
 use super::custody::CustodyResponse;
 use super::definition::{ChangeReport, DefinitionList, DefinitionRequest, LostVersion};
+use super::device::{DeviceAdded, DeviceList, DeviceRequest, DeviceTunnel};
 use super::dns::{DnsRequest, DnsStatus};
 use super::edge::{EdgeReport, EdgeRequest};
 use super::endpoint::{EndpointInfo, EndpointLease, EndpointRequest, LabelChange};
@@ -194,6 +195,8 @@ requests! {
         Dns(request: DnsRequest) => changes: request.is_change(),
         /// The cluster's definitions of every kind.
         Definition(request: DefinitionRequest) => changes: request.is_change(),
+        /// Laptops and phones.
+        Device(request: DeviceRequest) => changes: request.is_change(),
         /// Services.
         Service(request: ServiceRequest) => changes: request.is_change(),
         /// Public addresses and egress rules.
@@ -293,6 +296,12 @@ requests! {
         DefinitionChanges(ChangeReport),
         /// Their lost versions.
         LostVersions(Vec<LostVersion>),
+        /// Devices.
+        Devices(DeviceList),
+        /// A new device.
+        DeviceAdded(DeviceAdded),
+        /// This host's side of their tunnels.
+        DeviceTunnel(DeviceTunnel),
         /// Services, checks, choices.
         Service(Box<ServiceResponse>),
         /// Public addresses and egress rules.
@@ -390,7 +399,9 @@ impl Request {
         match self {
             // Plugins send these, which concern only this host's part in a network.
             Self::Network(NetworkRequest::Create(_) | NetworkRequest::Remove { .. }) => false,
-            Self::Definition(_) | Self::ClusterPolicy(_) | Self::Edge(_) | Self::Network(_) => self.is_change(),
+            Self::Definition(_) | Self::ClusterPolicy(_) | Self::Device(_) | Self::Edge(_) | Self::Network(_) => {
+                self.is_change()
+            }
             Self::Service(ServiceRequest::Define { .. } | ServiceRequest::Remove { .. })
             | Self::Site(SiteRequest::Write { .. } | SiteRequest::Confirm | SiteRequest::Rollback)
             | Self::Membership(MembershipRequest::RouteGrant { .. } | MembershipRequest::RouteRevoke { .. }) => true,

@@ -2,9 +2,11 @@
 //!
 //! Tables use the words of the commands' options, and leave default values out. The table of a site is its plain text already.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use overlay_wire::Prefix;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Egress, Exit, MAX_RANGES, Public, TrafficPolicy};
@@ -55,6 +57,16 @@ struct GrantTable {
     member: String,
 }
 
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct DeviceTable {
+    host: String,
+    public_key: String,
+    addresses: BTreeSet<IpAddr>,
+    networks: BTreeSet<String>,
+    expires: Option<String>,
+}
+
 /// Checks the table of any definition but the policy, and returns its plain text or its first fault.
 pub(super) fn to_plain(key: &Key, table: Value) -> Result<String, Invalid> {
     let Value::Object(table) = table else { return Err(Invalid::new("", "this must be a table")) };
@@ -65,6 +77,7 @@ pub(super) fn to_plain(key: &Key, table: Value) -> Result<String, Invalid> {
         Kind::PUBLIC_ADDRESS => read_public(key, table),
         Kind::EGRESS => read_egress(key, table),
         Kind::GRANT => grant_name(table.into()).map(|_| "{}".to_owned()),
+        Kind::DEVICE => read_device(table),
         kind => {
             if kind == Kind::SERVICE_RULES {
                 refuse_service_definition(&table)?;
@@ -95,6 +108,7 @@ pub(super) fn to_table(key: &Key, text: &str) -> Result<Table, Invalid> {
             let (prefix, member) = key.name.split_once(GRANTED_TO).unwrap_or_default();
             Ok(without_defaults(&GrantTable { prefix: read(prefix.into())?, member: member.to_owned() }))
         }
+        Kind::DEVICE => Ok(without_defaults(&parse::<DeviceTable>(text)?)),
         kind if kind.subject().is_some() => {
             let mut table = site::table(text)?;
             table.values_mut().for_each(round_percentages);
@@ -220,6 +234,22 @@ fn read_egress(key: &Key, table: Table) -> Result<String, Invalid> {
     let text = json!(egress).to_string();
     EdgeDefinition::Egress(egress).check(&key.name).map_err(|error| fault(key.kind, error))?;
     Ok(text)
+}
+
+fn read_device(table: Table) -> Result<String, Invalid> {
+    const KEY_BYTES: usize = 32;
+
+    let device: DeviceTable = read_with_lists(table, &["addresses", "networks"])?;
+    if !is_name(&device.host) {
+        return Err(Invalid::new("host", "give the name of the host that the device connects to"));
+    }
+    if device.addresses.is_empty() {
+        return Err(Invalid::new("addresses", "give the device's addresses, from its host's subnet"));
+    }
+    if !STANDARD.decode(&device.public_key).is_ok_and(|key| key.len() == KEY_BYTES) {
+        return Err(Invalid::new("public_key", "give the 44 characters that `wg pubkey` prints"));
+    }
+    Ok(json!(device).to_string())
 }
 
 fn read_with_lists<T: DeserializeOwned>(mut table: Table, lists: &[&str]) -> Result<T, Invalid> {

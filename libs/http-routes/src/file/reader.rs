@@ -178,7 +178,7 @@ impl Entry {
                 let advice = "use letters, digits and `._-`, and not `default`";
                 Err(Invalid::new("", format!("{} cannot name a network: {advice}", quoted(&self.name))))
             }
-            Kind::SERVICE | Kind::PUBLIC_ADDRESS | Kind::EGRESS if !is_service_name(&self.name) => {
+            Kind::SERVICE | Kind::PUBLIC_ADDRESS | Kind::EGRESS | Kind::DEVICE if !is_service_name(&self.name) => {
                 Err(Invalid::new("", SpecError::name(&self.name)))
             }
             _ => Ok(Key::new(kind, &self.name)),

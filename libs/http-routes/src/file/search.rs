@@ -151,8 +151,8 @@ impl Search<'_> {
 /// Returns a valid value for a required key.
 fn stand_in(key: &str) -> Option<Value> {
     match key {
-        "to" | "hosts" | "via" => Some("any".into()),
-        "address" => Some("192.0.2.1".into()),
+        "to" | "host" | "hosts" | "via" => Some("any".into()),
+        "address" | "addresses" => Some("192.0.2.1".into()),
         "prefix" => Some("192.0.2.0/24".into()),
         _ => None,
     }

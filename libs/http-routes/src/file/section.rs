@@ -28,13 +28,14 @@ pub(super) enum Shape {
     List,
 }
 
-pub(super) const SECTIONS: [Section; 11] = [
+pub(super) const SECTIONS: [Section; 12] = [
     Section { name: "policy", kind: Kind::POLICY, shape: Shape::Single },
     Section { name: "network", kind: Kind::NETWORK, shape: Shape::Named },
     Section { name: "service_definition", kind: Kind::SERVICE, shape: Shape::Named },
     Section { name: "public", kind: Kind::PUBLIC_ADDRESS, shape: Shape::Named },
     Section { name: "egress", kind: Kind::EGRESS, shape: Shape::Named },
     Section { name: "grant", kind: Kind::GRANT, shape: Shape::List },
+    Section { name: "device", kind: Kind::DEVICE, shape: Shape::Named },
     Section { name: "proxy", kind: Kind::PROXY, shape: Shape::Named },
     Section { name: "site", kind: Kind::SITE, shape: Shape::Named },
     Section { name: "allow", kind: Kind::DELEGATION, shape: Shape::Named },

@@ -30,9 +30,8 @@ impl Zone {
         let name = joined(labels)?;
         let near = self.containers.get(&*name).and_then(|all| self.networks.near(client, all));
         near.or_else(|| {
-            let mut links = self.networks.links_of(&client).iter();
-            links.find_map(|link| {
-                self.beside(&self.containers, without_network(&name, self.networks.of(*link).as_bytes())?, *link)
+            self.networks.of_client(&client).find_map(|network| {
+                self.in_network(&self.containers, without_network(&name, network.as_bytes())?, network)
             })
         })
     }

@@ -1,0 +1,227 @@
+//! Requests about devices.
+
+mod area;
+mod contacts;
+mod endpoint;
+mod keeper;
+mod reservations;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use overlay_config::PublicKey;
+use overlay_control::api::{
+    Base, ChangeSet, DefinitionChange, DeviceAdded, DeviceExpiry, DeviceInfo, DeviceList, DeviceRequest, DeviceStatus,
+    DeviceTunnel, Done, NewDevice, Response,
+};
+use overlay_control::{ApiError, Code};
+use overlay_director::devices::{DeviceState, KnownDevice, check_name};
+use overlay_director::{HostKind, StoredText as _};
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::device::Device;
+
+pub(crate) use self::{area::DeviceArea, contacts::Contacts, keeper::DeviceKeeper, reservations::Reservations};
+use crate::health::events::EventLog;
+use crate::process::clock::unix_ms;
+use crate::requests::endpoints::dns::DnsRequests;
+use crate::requests::writing::{Area as _, DefinitionWriter, Transaction};
+use crate::requests::{done, not_found};
+use crate::state::gossip_view::GossipView;
+use crate::state::host_facts::HostFacts;
+use crate::state::settings::Settings;
+
+const UNCHANGED: &str = "nothing was changed";
+
+#[derive(Debug)]
+pub(crate) struct DeviceRequests {
+    pub(crate) contacts: Arc<Contacts>,
+    pub(crate) device_area: Arc<DeviceArea>,
+    pub(crate) device_keeper: Arc<DeviceKeeper>,
+    pub(crate) events: EventLog,
+    pub(crate) gossip_view: Arc<GossipView>,
+    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) name_requests: Arc<DnsRequests>,
+    pub(crate) reservations: Arc<Reservations>,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) writer: Arc<DefinitionWriter>,
+}
+
+impl DeviceRequests {
+    pub(crate) async fn handle(&self, request: DeviceRequest) -> Result<Response, ApiError> {
+        match request {
+            DeviceRequest::List => Ok(Response::Devices(self.list())),
+            DeviceRequest::Tunnel => Ok(Response::DeviceTunnel(self.tunnel())),
+            DeviceRequest::Add(device) => self.add(device).await.map(Response::DeviceAdded),
+            DeviceRequest::Set { name, networks, expiry } => self.set(&name, networks, expiry).await,
+            DeviceRequest::Remove { name, public_key } => self.remove(&name, public_key).await,
+        }
+    }
+
+    async fn add(&self, wanted: NewDevice) -> Result<DeviceAdded, ApiError> {
+        let NewDevice { name, public_key, networks, expiry } = wanted;
+        self.check_host()?;
+        check_name(&name)?;
+
+        let key = Key::new(Kind::DEVICE, &name);
+        let transaction = self.writer.begin().await?;
+        if transaction.current.text(&key, unix_ms()).is_some() {
+            let why = "a new key would lock the present device out";
+            let next = format!("change it with `overlayctl device set`, or run `overlayctl device rm {name}` first");
+            return Err(ApiError::new(Code::Conflict, format!("{key} exists already"), why, next));
+        }
+
+        // If this request fails or is abandoned, the keeper gets the lock next and releases the addresses.
+        let changing = self.reservations.changing.lock().await;
+        self.device_keeper.wake.notify_one();
+        let device = Device {
+            host: self.host_facts.id,
+            public_key: public_key.0,
+            addresses: self.reservations.allocate(&name).await?,
+            networks,
+            expires_unix: end_of(expiry),
+        };
+        let answer = self.commit(transaction, &key, Some(&device)).await?;
+        drop(changing);
+
+        let notes = self.finish(key, answer, "added").await?;
+        Ok(DeviceAdded { device: self.device_area.plain(&device), notes })
+    }
+
+    async fn set(
+        &self,
+        name: &str,
+        networks: Option<BTreeSet<String>>,
+        expiry: Option<DeviceExpiry>,
+    ) -> Result<Response, ApiError> {
+        let key = Key::new(Kind::DEVICE, name);
+        let transaction = self.writer.begin().await?;
+        let mut device = Device::in_force(&transaction.current, &key, unix_ms()).ok_or_else(|| unknown(name))?;
+
+        if let Some(networks) = networks {
+            device.networks = networks;
+        }
+        if let Some(expiry) = expiry {
+            device.expires_unix = end_of(expiry);
+        }
+
+        let answer = self.commit(transaction, &key, Some(&device)).await?;
+        Ok(done(answer.changed, self.finish(key, answer, "changed").await?))
+    }
+
+    async fn remove(&self, name: &str, public_key: Option<PublicKey>) -> Result<Response, ApiError> {
+        let key = Key::new(Kind::DEVICE, name);
+        let transaction = self.writer.begin().await?;
+
+        // A device whose removal is on trial would come back, so it can be removed for good.
+        let entry = transaction.current.current(&key);
+        let exists = entry.is_some_and(|entry| reservations::possible_texts(entry, unix_ms()).next().is_some());
+        let its_key = Device::in_force(&transaction.current, &key, unix_ms()).map(|it| PublicKey(it.public_key));
+        if !exists || public_key.is_some() && public_key != its_key {
+            return Err(unknown(name));
+        }
+
+        let answer = self.commit(transaction, &key, None).await?;
+        Ok(done(answer.changed, self.finish(key, answer, "removed").await?))
+    }
+
+    /// Reviews and stores a change. It leaves the reservations alone, whose lock the caller may hold.
+    async fn commit(&self, transaction: Transaction, key: &Key, device: Option<&Device>) -> Result<Done, ApiError> {
+        let text = device.map(|device| self.device_area.text_of(device));
+        let changes = vec![DefinitionChange { key: key.clone(), base: Base::Any, text }];
+        let request = ChangeSet { changes, ..ChangeSet::default() };
+
+        let review = DefinitionWriter::review(&[&*self.device_area], &transaction.current, request).await?;
+        self.writer.commit(transaction, &[], review).await?.into_done()
+    }
+
+    /// Waits until a stored change is in force here, and returns all notes about it.
+    async fn finish(&self, key: Key, answer: Done, verb: &str) -> Result<Vec<String>, ApiError> {
+        let mut notes = answer.notes;
+        if answer.changed {
+            self.events.info("device-changed", Some(&key.name), format!("it was {verb}"));
+            notes.insert(0, format!("{verb} {key}"));
+            notes.extend(self.device_area.settle(&[key]).await?);
+        }
+        Ok(notes)
+    }
+
+    /// Checks that this host can take a new device.
+    fn check_host(&self) -> Result<(), ApiError> {
+        self.device_area.check_authority()?;
+
+        if self.gossip_view.view.load().kind == HostKind::Node {
+            let next = "join a host outside Kubernetes to the cluster, and add the device there";
+            return Err(ApiError::new(Code::Unsupported, UNCHANGED, "a Kubernetes node takes no devices", next));
+        }
+        if !self.writer.has_right() {
+            let why = "a device is added on the host that it connects to, and this host lacks the right `policy`";
+            let promote = format!("overlayctl node promote {} --policy-only", self.settings.config.load().node.name);
+            let next = format!("add it on an issuer, through which it reaches this host too; or run `{promote}` there");
+            return Err(ApiError::new(Code::Permission, UNCHANGED, why, next));
+        }
+        Ok(())
+    }
+
+    fn tunnel(&self) -> DeviceTunnel {
+        let config = self.settings.config.load();
+        let dns = self.name_requests.dns_status();
+        let (endpoint, endpoint_note) = endpoint::choose(&config, &self.gossip_view).unzip();
+
+        let mut ranges = [&config.overlay.pool[..], &config.services.cidr].concat();
+        ranges.retain(|range| config.node.prefixes.iter().any(|own| own.is_ipv4() == range.is_ipv4()));
+
+        DeviceTunnel {
+            public_key: PublicKey(self.host_facts.device_keys.public()),
+            listen_port: config.overlay.listen_port,
+            endpoint,
+            endpoint_note: endpoint_note.flatten(),
+            ranges,
+            dns_search: vec![format!("svc.{}", dns.domain), dns.search_domain()],
+            dns_servers: dns.servers,
+        }
+    }
+
+    fn list(&self) -> DeviceList {
+        let devices = &self.gossip_view.view.load().devices;
+        DeviceList {
+            devices: devices.by_name.iter().map(|(name, known)| self.info(name, known)).collect(),
+            unreadable: devices.unreadable.keys().map(|key| key.name.clone()).collect(),
+        }
+    }
+
+    fn info(&self, name: &str, known: &KnownDevice) -> DeviceInfo {
+        let peer = self.contacts.peer(known);
+        let contact = self.contacts.last(known);
+        let state = match known.state {
+            DeviceState::Expired => DeviceStatus::Expired,
+            DeviceState::HostGone | DeviceState::Unreserved => DeviceStatus::Unusable,
+            DeviceState::Active if !known.is_here => DeviceStatus::Remote,
+            DeviceState::Active if self.contacts.is_connected(known) => DeviceStatus::Connected,
+            DeviceState::Active => DeviceStatus::Idle,
+        };
+
+        DeviceInfo {
+            name: name.to_owned(),
+            definition: self.device_area.plain(&known.device),
+            local: known.is_here,
+            state,
+            endpoint: contact.map(|contact| contact.endpoint),
+            last_seen: contact.map(|contact| contact.seen),
+            rx_bytes: peer.as_ref().map(|peer| peer.counters.rx_bytes.load(Relaxed)),
+            tx_bytes: peer.as_ref().map(|peer| peer.counters.tx_bytes.load(Relaxed)),
+        }
+    }
+}
+
+/// Returns the time of an expiry, in seconds since 1970.
+fn end_of(expiry: DeviceExpiry) -> Option<u64> {
+    match expiry {
+        DeviceExpiry::Never => None,
+        DeviceExpiry::AfterSeconds(seconds) => Some(unix_ms().div_ceil(1000).saturating_add(seconds)),
+    }
+}
+
+fn unknown(name: &str) -> ApiError {
+    not_found("device", name, "overlayctl device list")
+}

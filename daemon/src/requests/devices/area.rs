@@ -1,0 +1,126 @@
+//! Devices as a kind of definition: their review, and their plain form.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_config::{ForeignKind, Role};
+use overlay_control::api::{AddressState, DeviceDefinition};
+use overlay_control::{ApiError, Code};
+use overlay_director::definitions::{Proposal, Review};
+use overlay_director::devices::{self, DeviceHosts, Surroundings};
+use overlay_director::{HostKind, StoredText as _, View};
+use overlay_forwarder::wireguard::PublicKeyBytes;
+use overlay_plumbing::PlumbingHandle;
+use overlay_routing::definitions::{Definitions, Entry};
+use overlay_wire::HostId;
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::device::Device;
+
+use super::UNCHANGED;
+use super::keeper::DeviceKeeper;
+use super::reservations::device_of;
+use crate::membership::MembershipState;
+use crate::requests::writing::{Area, AreaFuture};
+use crate::state::gossip_view::GossipView;
+use crate::state::host_facts::HostFacts;
+use crate::state::settings::Settings;
+
+#[derive(Debug)]
+pub(crate) struct DeviceArea {
+    pub(crate) device_keeper: Arc<DeviceKeeper>,
+    pub(crate) gossip_view: Arc<GossipView>,
+    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) member_state: Arc<MembershipState>,
+    pub(crate) plumbing: PlumbingHandle,
+    pub(crate) settings: Arc<Settings>,
+}
+
+impl DeviceArea {
+    pub(super) fn plain(&self, device: &Device) -> DeviceDefinition {
+        self.hosts(&self.settings.config.load().node.name, &self.gossip_view.view.load()).plain(device)
+    }
+
+    pub(super) fn text_of(&self, device: &Device) -> String {
+        serde_json::json!(self.plain(device)).to_string()
+    }
+
+    pub(super) fn check_authority(&self) -> Result<(), ApiError> {
+        if self.settings.config.load().role == Role::Certified {
+            return Ok(());
+        }
+        let why = "devices need a cluster with an authority, and this host's members come from its configuration file";
+        let next = "connect the machine as a foreign peer instead, with `overlayctl peer add`";
+        Err(ApiError::new(Code::Unsupported, UNCHANGED, why, next))
+    }
+
+    fn hosts<'a>(&self, own_name: &'a str, view: &'a View) -> DeviceHosts<'a> {
+        DeviceHosts { own: self.host_facts.id, own_name, members: &view.members }
+    }
+
+    fn nodes(&self, view: &View) -> Vec<HostId> {
+        let is_node = |host: &HostId| {
+            let signed = self.member_state.certificate_of(*host, &self.gossip_view);
+            HostKind::of(signed.as_ref().map(|signed| &signed.certificate)) == HostKind::Node
+        };
+        view.members.iter().map(|member| member.host).chain([self.host_facts.id]).filter(is_node).collect()
+    }
+
+    async fn used_addresses(&self) -> Result<Vec<IpAddr>, ApiError> {
+        let mut taken = self.plumbing.read(|plumber| plumber.addresses()).await?;
+        taken.retain(|entry| {
+            entry.state != AddressState::Resting && entry.owner.as_deref().and_then(device_of).is_none()
+        });
+        Ok(taken.iter().map(|entry| entry.address).collect())
+    }
+
+    fn used_keys(&self) -> Vec<PublicKeyBytes> {
+        let mut keys = vec![self.host_facts.keys.public(), self.host_facts.device_keys.public()];
+        for peer in &self.settings.config.load().peers {
+            if let ForeignKind::Wireguard { public_key, .. } = &peer.kind {
+                keys.push(public_key.0);
+            }
+        }
+        keys
+    }
+}
+
+impl Area for DeviceArea {
+    fn kinds(&self) -> &'static [Kind] {
+        Device::KINDS
+    }
+
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
+        Box::pin(async move {
+            self.check_authority()?;
+            let used_addresses = self.used_addresses().await?;
+
+            let config = self.settings.config.load();
+            let view = self.gossip_view.view.load();
+            let surroundings = Surroundings {
+                hosts: self.hosts(&config.node.name, &view),
+                nodes: self.nodes(&view),
+                rib: &view.rib,
+                networks: &view.networks,
+                used_addresses,
+                used_keys: self.used_keys(),
+            };
+            Ok(devices::review(proposal, &surroundings))
+        })
+    }
+
+    fn settle<'a>(&'a self, changed: &'a [Key]) -> AreaFuture<'a, Vec<String>> {
+        Box::pin(async move {
+            let faults = self.device_keeper.follow_store().await;
+            let note = |key: &Key| Some(format!("{key} cannot connect yet: {}", faults.get(&key.name)?.why));
+            Ok(changed.iter().filter_map(note).collect())
+        })
+    }
+
+    fn plain_text(&self, entry: &Entry, now_ms: u64) -> Option<String> {
+        Device::parse(entry.key(), entry.text_at(now_ms)?).ok().map(|device| self.text_of(&device))
+    }
+
+    fn export_notes(&self, current: &Definitions, now_ms: u64) -> Vec<String> {
+        Device::unreadable_note(current, now_ms).into_iter().collect()
+    }
+}

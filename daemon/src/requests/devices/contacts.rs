@@ -1,0 +1,189 @@
+//! The place and time at which each of this host's devices was last heard, and `devices.json` in the state directory.
+//!
+//! A restart loses all sessions, which a WireGuard client notices only after 15 s without an answer. So this host starts the
+//! handshake itself, at the saved endpoint. The file is a cache.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use overlay_config::PublicKey;
+use overlay_control::Timestamp;
+use overlay_director::PeerTable;
+use overlay_director::devices::KnownDevice;
+use overlay_forwarder::peers::{Peer, PeerKind};
+use overlay_forwarder::shared::HandshakeMessage;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::health::events::EventLog;
+use crate::process::clock::unix_ms;
+use crate::state::gossip_view::GossipView;
+use crate::state::packet_path::PacketPath;
+use crate::storage::{DEVICE_CONTACTS, StateDir, StateError};
+
+/// The most that a saved time may lag. A new endpoint is saved at once.
+pub(super) const SAVE_INTERVAL: Duration = Duration::from_secs(10 * 60);
+const VERSION: u32 = 1;
+/// Several times the size that the most devices need.
+const MAX_FILE_BYTES: u64 = 1 << 20;
+/// WireGuard's `REJECT_AFTER_TIME`. A client that sends keepalives makes a new handshake within it.
+const SESSION_LIFETIME: Duration = Duration::from_secs(180);
+
+#[derive(Debug)]
+pub(crate) struct Contacts {
+    pub(crate) directory: Arc<StateDir>,
+    pub(crate) events: EventLog,
+    pub(crate) gossip_view: Arc<GossipView>,
+    pub(crate) packet_path: Arc<PacketPath>,
+    pub(crate) peer_table: Arc<PeerTable>,
+    pub(crate) book: Mutex<ContactBook>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct ContactBook {
+    latest: BTreeMap<PublicKey, Contact>,
+    saved: BTreeMap<PublicKey, Contact>,
+    has_failed_to_save: bool,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Contact {
+    pub(super) endpoint: SocketAddr,
+    /// The address of this host that the device used. Its NAT admits no other.
+    source: Option<IpAddr>,
+    pub(super) seen: Timestamp,
+}
+
+#[derive(Serialize, Deserialize)]
+struct ContactFile {
+    version: u32,
+    devices: BTreeMap<PublicKey, Contact>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum FileError {
+    #[error("it is damaged: {0}")]
+    Damaged(#[from] serde_json::Error),
+    #[error(transparent)]
+    Interrupted(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    State(#[from] StateError),
+    #[error("it has format {0}, and this release reads format {VERSION}")]
+    Version(u32),
+}
+
+impl Contacts {
+    /// Returns the peer of one of this host's devices.
+    pub(super) fn peer(&self, known: &KnownDevice) -> Option<Arc<Peer>> {
+        self.peer_table.find_peer(&PeerKind::Device(known.device.public_key)).filter(|_| known.is_here)
+    }
+
+    pub(super) fn is_connected(&self, known: &KnownDevice) -> bool {
+        self.observe(known).is_some_and(|contact| contact.age_at(unix_ms()) < SESSION_LIFETIME)
+    }
+
+    /// Returns the last contact, which may be one of an earlier run.
+    pub(super) fn last(&self, known: &KnownDevice) -> Option<Contact> {
+        let earlier = || self.book.lock().latest.get(&PublicKey(known.device.public_key)).copied();
+        self.observe(known).or_else(earlier).filter(|_| known.is_here)
+    }
+
+    pub(super) fn load(&self) {
+        match self.read_file() {
+            Ok(saved) => *self.book.lock() = ContactBook { latest: saved.clone(), saved, has_failed_to_save: false },
+            Err(error) => {
+                let message = format!("{DEVICE_CONTACTS} is not used, so devices reconnect by themselves: {error}");
+                self.events.warn("devices-not-restored", None, message);
+            }
+        }
+    }
+
+    /// Starts a handshake with each device that may still use a session which this host has lost.
+    pub(super) fn call_back(&self) {
+        for known in self.gossip_view.view.load().devices.by_name.values() {
+            let Some((peer, contact)) = self.peer(known).zip(self.last(known)) else { continue };
+            if contact.age_at(unix_ms()) > SAVE_INTERVAL + SESSION_LIFETIME {
+                continue;
+            }
+
+            // The handshake thread waits for this lock. If its queue is full, the next round tries again.
+            let mut state = peer.state.lock();
+            let is_lost = state.tunnel.is_some() && state.path.is_none();
+            if is_lost && self.packet_path.shared.handshakes.try_send(HandshakeMessage::Wanted(peer.index)).is_ok() {
+                Peer::learn_path(&mut state, contact.endpoint, contact.source);
+            }
+        }
+    }
+
+    /// Writes the file if a device has come, gone or moved, or a saved time lags by more than `tolerance`.
+    pub(super) async fn save(&self, tolerance: Duration) {
+        let view = self.gossip_view.view.load_full();
+        let entry = |known: &KnownDevice| Some((PublicKey(known.device.public_key), self.last(known)?));
+        let devices: BTreeMap<_, _> = view.devices.by_name.values().filter_map(entry).collect();
+
+        self.book.lock().latest.clone_from(&devices);
+        if self.book.lock().is_saved(tolerance) {
+            return;
+        }
+
+        let file = ContactFile { version: VERSION, devices };
+        let outcome = self.write_file(&file).await;
+
+        let mut book = self.book.lock();
+        let had_failed = std::mem::replace(&mut book.has_failed_to_save, outcome.is_err());
+        match outcome {
+            Ok(()) => book.saved = file.devices,
+            Err(_) if had_failed => {}
+            Err(error) => {
+                let message = format!("{DEVICE_CONTACTS} cannot be saved, so a restart stalls devices: {error}");
+                self.events.warn("devices-not-saved", None, message);
+            }
+        }
+    }
+
+    /// Returns the last contact that the packet path knows.
+    fn observe(&self, known: &KnownDevice) -> Option<Contact> {
+        let peer = self.peer(known)?;
+        let state = peer.state.lock();
+        let path = state.path?;
+
+        let since_handshake = state.tunnel.as_ref().and_then(|tunnel| tunnel.last_handshake()).map(|at| at.elapsed());
+        let since_packet = self.packet_path.age_of(peer.counters.last_rx_ms.load(Relaxed), Instant::now());
+        let age = since_handshake.into_iter().chain(since_packet).min()?;
+
+        let seen = Timestamp::from_unix_ms(unix_ms().saturating_sub(age.as_millis() as u64));
+        Some(Contact { endpoint: path.to, source: path.source, seen })
+    }
+
+    fn read_file(&self) -> Result<BTreeMap<PublicKey, Contact>, FileError> {
+        let Some(bytes) = self.directory.read(DEVICE_CONTACTS, MAX_FILE_BYTES)? else { return Ok(BTreeMap::new()) };
+        let file: ContactFile = serde_json::from_slice(&bytes)?;
+        if file.version == VERSION { Ok(file.devices) } else { Err(FileError::Version(file.version)) }
+    }
+
+    async fn write_file(&self, file: &ContactFile) -> Result<(), FileError> {
+        let bytes = serde_json::to_vec(file)?;
+        let directory = Arc::clone(&self.directory);
+        Ok(tokio::task::spawn_blocking(move || directory.replace(DEVICE_CONTACTS, &bytes)).await??)
+    }
+}
+
+impl ContactBook {
+    fn is_saved(&self, tolerance: Duration) -> bool {
+        self.saved.keys().eq(self.latest.keys())
+            && self.saved.values().zip(self.latest.values()).all(|(saved, latest)| {
+                saved.endpoint == latest.endpoint
+                    && saved.source == latest.source
+                    && saved.age_at(latest.seen.unix_ms()) <= tolerance
+            })
+    }
+}
+
+impl Contact {
+    fn age_at(&self, now_ms: u64) -> Duration {
+        Duration::from_millis(now_ms.saturating_sub(self.seen.unix_ms()))
+    }
+}

@@ -1,0 +1,60 @@
+//! The plain form of a device, which has its host's name and a readable time.
+
+use overlay_config::PublicKey;
+use overlay_control::Timestamp;
+use overlay_control::api::DeviceDefinition;
+use overlay_routing::gossip::MemberView;
+use overlay_wire::HostId;
+use overlay_wire::device::Device;
+
+/// The hosts that a device can name.
+#[derive(Debug, Clone, Copy)]
+pub struct DeviceHosts<'a> {
+    /// This host.
+    pub own: HostId,
+    /// Its name.
+    pub own_name: &'a str,
+    /// The other members.
+    pub members: &'a [MemberView],
+}
+
+impl DeviceHosts<'_> {
+    /// Returns the plain form of a device.
+    #[must_use]
+    pub fn plain(&self, device: &Device) -> DeviceDefinition {
+        let time = |seconds: u64| Timestamp::from_unix_ms(seconds.saturating_mul(1000)).to_short_string();
+
+        DeviceDefinition {
+            host: self.name_or_id(device.host),
+            public_key: PublicKey(device.public_key),
+            addresses: device.addresses.clone(),
+            networks: device.networks.clone(),
+            expires: device.expires_unix.map(time),
+        }
+    }
+
+    pub(super) fn name_or_id(&self, host: HostId) -> String {
+        self.all().find(|(id, _)| *id == host).map_or_else(|| host.to_string(), |(_, name)| name.to_owned())
+    }
+
+    /// Finds a member by its name or id.
+    pub(super) fn find(&self, word: &str) -> Option<HostId> {
+        let wanted = word.parse::<HostId>().ok();
+        self.all().find(|(id, name)| wanted.map_or(*name == word, |wanted| wanted == *id)).map(|(id, _)| id)
+    }
+
+    fn all(&self) -> impl Iterator<Item = (HostId, &str)> {
+        let others = self.members.iter().map(|member| (member.host, member.name.as_str()));
+        std::iter::once((self.own, self.own_name)).chain(others)
+    }
+}
+
+/// Parses a time in UTC, or the start of a day, into seconds since 1970.
+pub(super) fn parse_expiry(text: &str) -> Option<u64> {
+    let full = match text.strip_suffix('Z') {
+        Some(time) if time.contains('.') => text.to_owned(),
+        Some(time) => format!("{time}.000Z"),
+        None => format!("{text}T00:00:00.000Z"),
+    };
+    full.parse().ok().map(|time: Timestamp| time.unix_ms() / 1000)
+}

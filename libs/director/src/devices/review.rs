@@ -1,0 +1,240 @@
+//! Checks changes of devices.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use overlay_control::api::DeviceDefinition;
+use overlay_control::{ApiError, Code, first_names};
+use overlay_forwarder::wireguard::{PublicKeyBytes, is_low_order};
+use overlay_routing::networks::Networks;
+use overlay_routing::ownership::Owner;
+use overlay_routing::rib::Rib;
+use overlay_wire::HostId;
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::device::Device;
+use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
+use overlay_wire::gossip::networks::DEFAULT_NETWORK;
+use overlay_wire::service::{SpecError, is_service_name};
+
+use super::may_assign;
+use super::plain::{DeviceHosts, parse_expiry};
+use crate::definitions::{Proposal, Review};
+use crate::stored::{StoredText as _, malformed};
+
+/// The most devices of a cluster. Each is a peer of its host, and a host is built for as many members.
+const MAX_DEVICES: usize = 1024;
+const UNCHANGED: &str = "nothing was changed";
+
+/// The facts beside the store that a review depends on.
+#[derive(Debug)]
+pub struct Surroundings<'a> {
+    /// The cluster's hosts.
+    pub hosts: DeviceHosts<'a>,
+    /// Those that are Kubernetes nodes.
+    pub nodes: Vec<HostId>,
+    /// The owners of addresses.
+    pub rib: &'a Rib,
+    /// The networks in force.
+    pub networks: &'a Networks,
+    /// This host's addresses that something other than a device has.
+    pub used_addresses: Vec<IpAddr>,
+    /// The WireGuard keys of this host and of its other peers.
+    pub used_keys: Vec<PublicKeyBytes>,
+}
+
+/// Reviews a proposal's changes of devices.
+#[must_use]
+pub fn review(proposal: &Proposal, surroundings: &Surroundings<'_>) -> Review {
+    let Proposal { current, now_ms, .. } = proposal;
+    let keys = current.of_kind(Kind::DEVICE).map(|entry| entry.key());
+    let devices = keys.filter_map(|key| Some((key, Device::in_force(current, key, *now_ms)?))).collect();
+    let mut reviewer = Reviewer { proposal, surroundings, devices, changed: Vec::new(), review: Review::default() };
+
+    for (key, text) in proposal.of_kind(Kind::DEVICE) {
+        let Some(text) = text else {
+            reviewer.devices.remove(key);
+            reviewer.review.edits.extend(proposal.edit(key, None));
+            continue;
+        };
+        if let Err(error) = reviewer.define(key, text) {
+            reviewer.review.refuse(key, Some(error.field), invalid(&error));
+        }
+    }
+
+    reviewer.check_together();
+    reviewer.note_older_hosts();
+    reviewer.review
+}
+
+/// Checks the name of a new device.
+///
+/// # Errors
+/// When it is no label of a host name.
+pub fn check_name(name: &str) -> Result<(), ApiError> {
+    if is_service_name(name) {
+        return Ok(());
+    }
+    Err(ApiError::new(Code::Invalid, UNCHANGED, SpecError::name(name), "choose another name"))
+}
+
+fn invalid(error: &SpecError) -> ApiError {
+    let next = match error.field {
+        "public_key" => "make a key pair on the device with `wg genkey` and `wg pubkey`",
+        "addresses" => "choose one that `overlayctl ipam list` on that host does not show, or use `overlayctl device add`",
+        _ => "correct the value and try again",
+    };
+    ApiError::new(Code::Invalid, UNCHANGED, error.to_string(), next)
+}
+
+struct Reviewer<'a> {
+    proposal: &'a Proposal,
+    surroundings: &'a Surroundings<'a>,
+    /// All devices, with the changes that have passed so far.
+    devices: BTreeMap<&'a Key, Device>,
+    /// The devices that are new, or have another host, key or address.
+    changed: Vec<&'a Key>,
+    review: Review,
+}
+
+impl<'a> Reviewer<'a> {
+    fn define(&mut self, key: &'a Key, text: &str) -> Result<(), SpecError> {
+        let Some(device) = self.read(key, text)? else { return Ok(()) };
+        let Proposal { current, now_ms, .. } = self.proposal;
+        let before = self.devices.get(key);
+
+        if before == Some(&device) {
+            // The stored text may have settings of a later release.
+            self.review.edits.extend(self.proposal.edit(key, current.text(key, *now_ms).map(str::to_owned)));
+            return Ok(());
+        }
+
+        let has_moved = before.is_some_and(|old| old.host != device.host || old.addresses != device.addresses);
+        if has_moved || before.is_none_or(|old| old.public_key != device.public_key) {
+            self.check_key(&device.public_key)?;
+            self.check_place(&device)?;
+            self.changed.push(key);
+        }
+
+        if has_moved {
+            let show = format!("`overlayctl device show {}` on its host has the new values", key.name);
+            self.review.notes.push(format!("the file of {key} no longer fits; {show}"));
+        }
+        if device.is_expired(*now_ms) {
+            self.review.notes.push(format!("{key} has expired, so it cannot connect"));
+        }
+        self.note_unknown_networks(key, &device);
+
+        self.review.edits.extend(self.proposal.edit(key, Some(device.to_text())));
+        self.devices.insert(key, device);
+        Ok(())
+    }
+
+    /// Converts a plain text. A device whose host is unknown only causes a note.
+    fn read(&mut self, key: &Key, text: &str) -> Result<Option<Device>, SpecError> {
+        check_name(&key.name).map_err(|error| SpecError { field: "definition", why: error.why })?;
+        let definition = serde_json::from_str(text).map_err(|error| malformed(&error))?;
+        let DeviceDefinition { host: host_name, public_key, mut addresses, networks, expires } = definition;
+        addresses.sort_unstable();
+
+        let no_time = || SpecError { field: "expires", why: "expected a time such as 2027-01-31T12:00:00Z".to_owned() };
+        let expires_unix = expires.map(|text| parse_expiry(&text).ok_or_else(no_time)).transpose()?;
+
+        let hosts = &self.surroundings.hosts;
+        let same_host = self.devices.get(key).map(|old| old.host).filter(|old| hosts.name_or_id(*old) == host_name);
+        let Some(host) = same_host.or_else(|| hosts.find(&host_name)) else {
+            let next = "apply the file again once it has joined";
+            self.review.notes.push(format!("{key} is skipped, because {host_name:.64} is no member; {next}"));
+            return Ok(None);
+        };
+
+        let device = Device { host, public_key: public_key.0, addresses, networks, expires_unix };
+        device.check(&key.name)?;
+        Ok(Some(device))
+    }
+
+    fn check_key(&self, public_key: &PublicKeyBytes) -> Result<(), SpecError> {
+        // X25519 never sets the last bit (RFC 7748, section 5).
+        let why = if is_low_order(public_key) || public_key[31] & 0x80 != 0 {
+            "no private key has this public key"
+        } else if self.surroundings.used_keys.contains(public_key) {
+            "this host or one of its peers has that key"
+        } else {
+            return Ok(());
+        };
+        Err(SpecError { field: "public_key", why: why.to_owned() })
+    }
+
+    fn check_place(&self, device: &Device) -> Result<(), SpecError> {
+        let Surroundings { hosts, nodes, rib, used_addresses, .. } = self.surroundings;
+        let host = hosts.name_or_id(device.host);
+
+        if nodes.contains(&device.host) {
+            return Err(SpecError { field: "host", why: format!("{host} is a Kubernetes node, and takes no devices") });
+        }
+        if hosts.members.iter().any(|member| member.host == device.host && member.lacks(FEATURE_DEFINITIONS)) {
+            return Err(SpecError { field: "host", why: format!("{host} needs release 0.4.0 or later for devices") });
+        }
+
+        let owner = if device.host == hosts.own { Owner::Local } else { Owner::Member(device.host) };
+        for address in &device.addresses {
+            let why = if !may_assign(rib, owner, *address) {
+                format!("{address} is not among the addresses that {host} gives out")
+            } else if used_addresses.contains(address) {
+                format!("{address} is in use on {host}")
+            } else {
+                continue;
+            };
+            return Err(SpecError { field: "addresses", why });
+        }
+        Ok(())
+    }
+
+    /// Checks the number of devices, and that none of the changed ones shares a key or an address.
+    fn check_together(&mut self) {
+        let count = self.devices.len();
+        if let Some(key) = self.changed.last().filter(|_| count > MAX_DEVICES) {
+            let why = format!("that would be {count} devices, and a cluster can have {MAX_DEVICES}");
+            let next = "remove those that `overlayctl device list` shows as expired or unused";
+            return self.review.refuse(key, None, ApiError::new(Code::Invalid, UNCHANGED, why, next));
+        }
+
+        for key in &self.changed {
+            let mut others = self.devices.iter().filter(|(other_key, _)| *other_key != key);
+            let device = &self.devices[key];
+            if let Some(error) = others.find_map(|(other_key, other)| collision(device, other_key, other)) {
+                self.review.refuse(key, Some(error.field), invalid(&error));
+            }
+        }
+    }
+
+    fn note_unknown_networks(&mut self, key: &Key, device: &Device) {
+        let exists = |name: &str| {
+            name == DEFAULT_NETWORK
+                || self.surroundings.networks.get(name).is_some()
+                || self.proposal.changes.get(&Key::new(Kind::NETWORK, name)).is_some_and(Option::is_some)
+        };
+
+        let unknown = first_names(device.networks.iter().filter(|name| !exists(name)));
+        if !unknown.is_empty() {
+            let note = format!("{key} names networks that do not exist yet: {unknown}; see `overlayctl network list`");
+            self.review.notes.push(note);
+        }
+    }
+
+    fn note_older_hosts(&mut self) {
+        let older = self.surroundings.hosts.members.iter().filter(|member| member.lacks(FEATURE_DEFINITIONS));
+        let older = first_names(older.map(|member| &member.name));
+        if !older.is_empty() && !self.changed.is_empty() {
+            let note = format!("these hosts do not know devices, and may refuse them until they are upgraded: {older}");
+            self.review.notes.push(note);
+        }
+    }
+}
+
+fn collision(device: &Device, other_key: &Key, other: &Device) -> Option<SpecError> {
+    if device.public_key == other.public_key {
+        return Some(SpecError { field: "public_key", why: format!("{other_key} has the same key") });
+    }
+    let shared = device.addresses.iter().find(|address| other.addresses.contains(address))?;
+    Some(SpecError { field: "addresses", why: format!("{other_key} has {shared} too") })
+}
