@@ -82,8 +82,19 @@ const CASES: &[(&str, &[&str], i32)] = &[
 ];
 
 /// Cases that bring the daemon's answer with them: name, arguments, exit code, and the answer's JSON.
-const CASES_WITH_ANSWER: &[(&str, &[&str], i32, &str)] =
-    &[("flow-kill", &["flow", "kill", "--peer", "h2"], 0, r#"{"killed":{"count":3}}"#)];
+const CASES_WITH_ANSWER: &[(&str, &[&str], i32, &str)] = &[
+    ("flow-kill", &["flow", "kill", "--peer", "h2"], 0, r#"{"killed":{"count":3}}"#),
+    ("device-list", &["device", "list"], 0, DEVICES),
+    ("device-show", &["device", "show", "phone"], 0, DEVICES),
+];
+
+const DEVICES: &str = r#"{"devices": {"unreadable": [], "devices": [
+    {"name": "laptop", "host": "h1", "public_key": "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=",
+     "addresses": ["10.42.1.9", "fd42:0:0:1::9"], "networks": ["front", "shop"], "local": true, "state": "connected",
+     "endpoint": "192.0.2.7:40000", "last_seen": "2026-11-20T14:31:01.001Z", "rx_bytes": 2048, "tx_bytes": 4096},
+    {"name": "phone", "host": "h2", "public_key": "AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=",
+     "addresses": ["10.42.2.9"], "expires": "2027-01-31T12:00:00Z", "local": false, "state": "remote"}
+]}}"#;
 
 /// Calls `check` with each case and a daemon that answers it.
 fn for_each_case(check: impl Fn(&Daemon, &str, &[&str], i32)) {

@@ -157,7 +157,7 @@ fn expiry_and_removal_cut_open_connections() -> Result<()> {
     on_site("dvx", |site| {
         let servers = [site.serve("h1", "shop")?, site.serve("h2", "shop")?];
         site.promote_h2()?;
-        let reasons = [POLICY_DROPS, &["unknown_receiver"]].concat();
+        let reasons = [POLICY_DROPS, &["wireguard_unknown_session"]].concat();
         let denial = Denial::new(&site.lab, &HOSTS, &reasons);
 
         let cuts = |act: &dyn Fn() -> Result<()>| {
