@@ -63,7 +63,7 @@ fn only_a_rule_that_names_the_device_opens_more() -> Result<()> {
         let h1 = site.lab.view("h1")?;
         let on_host = Echo::start(h1.namespace(), "10.42.0.1:7002".parse()?)?;
 
-        for rules in ["default members", "allow any from any to any\ndefault allow"] {
+        for rules in ["default members", "allow any from any to any\ndefault open"] {
             site.apply_policy(rules)?;
             for server in &servers {
                 site.denial().of_access(site.home(), server.v4())?;

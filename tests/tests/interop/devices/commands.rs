@@ -3,12 +3,12 @@
 use anyhow::Result;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use overlay_netns_harness::{Binaries, HostSpec, run_in};
-use overlay_tests::{Laptop, Overlay, can_make_namespaces, can_use, lab_name};
+use overlay_netns_harness::{Binaries, HostSpec, Nat, run_in};
+use overlay_tests::{Certified, Laptop, Overlay, can_make_namespaces, can_use, lab_name};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
-use super::{FILE, on_site, talk};
+use super::{FILE, Site, eventually, on_site, talk};
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
@@ -97,6 +97,35 @@ fn cluster_without_an_authority_is_pointed_to_foreign_peers() -> Result<()> {
     let error = overlay.lab.ctl_ok("h1", &["device", "add", "laptop"]).unwrap_err();
     assert!(format!("{error:#}").contains("overlayctl peer add"), "{error:#}");
     Ok(())
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn host_behind_nat_gives_its_public_address_once_a_member_has_seen_it() -> Result<()> {
+    if !Laptop::can_use("devices") {
+        return Ok(());
+    }
+    let hosts =
+        [HostSpec::named("h1"), HostSpec::named("h2").behind(Nat::Cloud), HostSpec::named("home").behind(Nat::Carrier)];
+    let cluster = Certified::standby_on(&lab_name("dvn"), Binaries::for_tests()?, &hosts)?;
+    cluster.init("h1")?;
+    cluster.join("h2", "h1")?;
+    cluster.init("home")?;
+    let site = Site { lab: cluster.lab };
+
+    let (_, alone) = site.shell("home", "overlayctl device add laptop")?;
+    assert!(alone.contains("172.31.3.2:51821 is a private address"), "{alone}");
+    site.ctl("home", "leave")?;
+
+    site.promote_h2()?;
+    site.ctl("h2", "device add early")?;
+    eventually("the public address", || Ok(site.device("h2", "early")?["tunnel"]["endpoint"] == "192.0.2.2:51821"))?;
+
+    let added = site.lab.ctl_json("h2", &["device", "add", "laptop", "--network", "default"])?;
+    assert!(added["notes"].to_string().contains("has to forward UDP port 51821"), "{}", added["notes"]);
+    let server = site.serve("h1", "default")?;
+    let _laptop = Laptop::up(site.home(), added["file"].as_str().unwrap())?;
+    talk(site.home(), server.v4()).map(drop)
 }
 
 #[test]
