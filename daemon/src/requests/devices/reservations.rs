@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_control::ApiError;
-use overlay_control::api::AddressHold;
+use overlay_control::api::{AddressHold, HeldAddress};
 use overlay_director::StoredText as _;
-use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::reservations::DEVICE_OWNER;
+use overlay_plumbing::{Plumber, PlumbingError, PlumbingHandle};
 use overlay_routing::definitions::{Definitions, Entry};
 use overlay_wire::Prefix;
 use overlay_wire::definition::{Key, Kind};
@@ -21,6 +21,9 @@ use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::process::clock::unix_ms;
 use crate::state::definitions::DefinitionState;
 use crate::state::host_facts::HostFacts;
+
+/// Corrections per turn of the plumbing. Each turn rebuilds the routes, and new containers wait while it writes its files.
+const BATCH_SIZE: usize = 128;
 
 #[derive(Debug)]
 pub(crate) struct Reservations {
@@ -35,65 +38,53 @@ pub(crate) struct Reservations {
 impl Reservations {
     /// Reserves a free address of each family. The caller holds `changing`.
     pub(super) async fn allocate(&self, name: &str) -> Result<Vec<IpAddr>, ApiError> {
-        let subnets = self.plumbing.read(|plumber| plumber.address_book().own).await?;
-        let (ipv4, ipv6): (Vec<_>, Vec<_>) = subnets.into_iter().partition(Prefix::is_ipv4);
-
-        let mut addresses = Vec::new();
-        for family in [ipv4, ipv6] {
-            let mut outcome = None;
-            for subnet in family {
-                if outcome.insert(self.reserve(name, subnet, None).await).is_ok() {
-                    break;
-                }
-            }
-            addresses.extend(outcome.transpose()?);
-        }
-
-        self.director.call(Change::Rebuild).await?;
-        Ok(addresses)
+        let name = name.to_owned();
+        self.change(move |plumber| {
+            let (ipv4, ipv6): (Vec<_>, Vec<_>) = plumber.address_book().own.into_iter().partition(Prefix::is_ipv4);
+            let addresses = [ipv4, ipv6].into_iter().filter_map(|subnets| reserve_in_any(plumber, &name, &subnets));
+            addresses.collect()
+        })
+        .await
     }
 
     /// Corrects the reservations, and returns the failures by device. The caller holds `changing`.
     pub(super) async fn correct(&self) -> Result<BTreeMap<String, ApiError>, ApiError> {
         let held = self.plumbing.read(|plumber| plumber.address_book().held).await?;
-        let current = self.definitions.current();
-        let mut missing = self.wanted(&current);
         let mut failures = BTreeMap::new();
-        let mut has_changed = false;
 
-        for reservation in held {
-            let Some(name) = device_of(&reservation.owner).map(str::to_owned) else { continue };
-            let address = reservation.address;
-            let stays = match missing.get(&address) {
-                Some(wanted_by) => *wanted_by == name,
-                None => may_return(&current, &name, address),
-            };
-            if stays {
-                missing.remove(&address);
-                continue;
-            }
-
-            match self
-                .plumbing
-                .change(async move |plumber| plumber.release_for_plugin(address, &reservation.owner))
-                .await
-            {
-                Ok(_) => has_changed = true,
-                Err(error) => _ = failures.insert(name, error.into()),
-            }
-        }
-
-        for (address, name) in missing {
-            match self.reserve(&name, Prefix::host(address), Some(address)).await {
-                Ok(_) => has_changed = true,
-                Err(error) => _ = failures.insert(name, error),
-            }
-        }
-
-        if has_changed {
-            self.director.call(Change::Rebuild).await?;
+        for batch in self.corrections(&held).chunks(BATCH_SIZE).map(<[Correction]>::to_vec) {
+            let failed = self.change(move |plumber| {
+                let attempt = |correction: Correction| {
+                    correction.apply(plumber).err().map(|error| (correction.name, error.into()))
+                };
+                Ok(Vec::from_iter(batch.into_iter().filter_map(attempt)))
+            });
+            failures.extend(failed.await?);
         }
         Ok(failures)
+    }
+
+    /// Compares the reservations with the definitions. Releases come first, because an address may change hands.
+    fn corrections(&self, held: &[HeldAddress]) -> Vec<Correction> {
+        let current = self.definitions.current();
+        let mut missing = self.wanted(&current);
+        let mut corrections = Vec::new();
+
+        for HeldAddress { address, owner, .. } in held {
+            let Some(name) = device_of(owner) else { continue };
+            match missing.get(address) {
+                Some(wanted_by) if wanted_by == name => _ = missing.remove(address),
+                None if may_return(&current, name, *address) => {}
+                _ => corrections.push(Correction { action: Action::Release, name: name.to_owned(), address: *address }),
+            }
+        }
+
+        corrections.extend(missing.into_iter().map(|(address, name)| Correction {
+            action: Action::Reserve,
+            name,
+            address,
+        }));
+        corrections
     }
 
     /// Returns the addresses of this host's devices. If two have the same, the first name gets it, as in the director.
@@ -108,18 +99,60 @@ impl Reservations {
         wanted
     }
 
-    async fn reserve(&self, name: &str, within: Prefix, address: Option<IpAddr>) -> Result<IpAddr, ApiError> {
-        let wanted =
-            AddressHold { owner: format!("{DEVICE_OWNER}/{name}"), within, address, network: None, part: None };
+    /// Changes reservations, and waits until the director has acted on them.
+    async fn change<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Plumber) -> Result<T, PlumbingError> + Send + 'static,
+    ) -> Result<T, ApiError> {
         let networks = self.plumbing.own_networks();
-        let held = self.plumbing.change(async move |plumber| plumber.reserve_for_plugin(&wanted)).await;
+        let outcome = self.plumbing.change(async move |plumber| work(plumber)).await;
 
-        // In a full subnet, the address is cut out of a network's block.
+        // In a full subnet, an address is cut out of a network's block.
         if !Arc::ptr_eq(&networks, &self.plumbing.own_networks()) {
             self.director.call(Change::Networks).await??;
         }
-        Ok(held?.address)
+        self.director.call(Change::Turn).await?;
+        Ok(outcome?)
     }
+}
+
+#[derive(Clone)]
+struct Correction {
+    action: Action,
+    name: String,
+    address: IpAddr,
+}
+
+#[derive(Clone, Copy)]
+enum Action {
+    Reserve,
+    Release,
+}
+
+impl Correction {
+    fn apply(&self, plumber: &mut Plumber) -> Result<(), PlumbingError> {
+        let wanted = AddressHold { address: Some(self.address), ..hold(&self.name, Prefix::host(self.address)) };
+        match self.action {
+            Action::Reserve => plumber.reserve_for_plugin(&wanted).map(drop),
+            Action::Release => plumber.release_for_plugin(self.address, &wanted.owner).map(drop),
+        }
+    }
+}
+
+/// Reserves an address in the first subnet that has room. Returns `None` if there is no subnet.
+fn reserve_in_any(plumber: &mut Plumber, name: &str, subnets: &[Prefix]) -> Option<Result<IpAddr, PlumbingError>> {
+    let mut failure = None;
+    for subnet in subnets {
+        match plumber.reserve_for_plugin(&hold(name, *subnet)) {
+            Ok(held) => return Some(Ok(held.address)),
+            Err(error) => failure = Some(error),
+        }
+    }
+    failure.map(Err)
+}
+
+fn hold(name: &str, within: Prefix) -> AddressHold {
+    AddressHold { owner: format!("{DEVICE_OWNER}/{name}"), within, address: None, network: None, part: None }
 }
 
 /// Returns the name of the device, if one is the owner of a reservation.
