@@ -49,12 +49,22 @@ impl DeviceHosts<'_> {
     }
 }
 
-/// Parses a time in UTC, or the start of a day, into seconds since 1970.
+/// Parses a time of RFC 3339, or the start of a day in UTC, into seconds since 1970.
 pub(super) fn parse_expiry(text: &str) -> Option<u64> {
-    let full = match text.strip_suffix('Z') {
-        Some(time) if time.contains('.') => text.to_owned(),
-        Some(time) => format!("{time}.000Z"),
-        None => format!("{text}T00:00:00.000Z"),
-    };
-    full.parse().ok().map(|time: Timestamp| time.unix_ms() / 1000)
+    let (date, time) = text.split_once(['T', ' ']).unwrap_or((text, "00:00:00Z"));
+    let (clock, zone) = time.split_at(time.find(['Z', '+', '-'])?);
+    let (clock, fraction) = clock.split_once('.').unwrap_or((clock, ""));
+    let local = seconds(date, clock).filter(|_| fraction.bytes().all(|byte| byte.is_ascii_digit()))?;
+
+    let offset = |hours_and_minutes: &str| seconds("1970-01-01", &format!("{hours_and_minutes}:00"));
+    match zone.split_at(1) {
+        ("Z", "") => Some(local),
+        ("+", ahead) => local.checked_sub(offset(ahead)?),
+        ("-", behind) => Some(local + offset(behind)?),
+        _ => None,
+    }
+}
+
+fn seconds(date: &str, clock: &str) -> Option<u64> {
+    format!("{date}T{clock}.000Z").parse().ok().map(|time: Timestamp| time.unix_ms() / 1000)
 }

@@ -279,6 +279,7 @@ impl Builder<'_> {
             DeValue::Table(table) => Content::Table(self.table(table, depth)),
             DeValue::Array(items) => Content::List(items.into_iter().map(|item| self.node(item, depth + 1)).collect()),
             DeValue::String(text) => string(text.into_owned(), self.text.get(span).unwrap_or_default(), line),
+            DeValue::Datetime(time) => Content::Scalar(time.to_string().into()),
             scalar => match Value::deserialize(Spanned::new(span, scalar).into_deserializer()) {
                 Ok(value) => Content::Scalar(value),
                 Err(error) => return self.refuse(line, error.message()),

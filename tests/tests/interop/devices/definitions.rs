@@ -65,12 +65,19 @@ fn mistakes_are_refused_and_unusable_devices_are_reported() -> Result<()> {
             (valid.clone() + &table("b", 2, "h1", "10.42.0.9"), "the device a has 10.42.0.9 too"),
             (valid.clone() + &table("b", 1, "h2", "10.42.1.9"), "the device a has the same key"),
             (valid.clone() + "expires = '2027-02-30'", "input:5: device.\"a\".expires"),
+            (valid.clone() + "expires = 2027-02-01T12:00:00", "expected a time such as"),
             (valid.clone() + "private_key = 'a'", "input:5:"),
             ("[device.a]".to_owned(), "it has 3 mistakes"),
             (crowd, "a cluster can have 1024"),
         ] {
             site.save(&text)?;
             site.refuses("h1", &apply, message)?;
+        }
+
+        for time in ["2020-02-02", "2020-02-02T05:30:00+05:30", "'2020-02-01 19:00:00.5-05:00'"] {
+            site.save(&format!("{valid}expires = {time}"))?;
+            site.ctl("h1", &apply)?;
+            assert_eq!(site.device("h1", "a")?["expires"], "2020-02-02T00:00:00Z", "{time}");
         }
 
         site.save(&(valid + "expires = '2020-02-01'\n" + &table("b", 2, "h9", "10.42.9.9")))?;
