@@ -13,7 +13,7 @@ use crate::identity::{IdentityKey, IdentityPublic};
 pub(crate) enum Scope {
     /// A valid certificate with the right `policy`, which covers every kind.
     Certified,
-    /// An entry in the configuration, which does not cover the policy and grants.
+    /// An entry in the configuration, which does not cover the policy, grants and devices.
     Configured,
 }
 
@@ -33,7 +33,7 @@ impl Signers {
     }
 
     pub(crate) fn may_sign(&self, host: HostId, kind: Kind) -> bool {
-        let needs_certificate = matches!(kind, Kind::POLICY | Kind::GRANT);
+        let needs_certificate = matches!(kind, Kind::POLICY | Kind::GRANT | Kind::DEVICE);
         self.0.get(&host).is_some_and(|signer| signer.scope == Scope::Certified || !needs_certificate)
     }
 
