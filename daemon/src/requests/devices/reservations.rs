@@ -1,0 +1,174 @@
+//! Keeps the addresses that the plumbing holds for `device/NAME` equal to those of this host's devices.
+//!
+//! The definitions decide. A reservation without one, as a crash leaves it, is released.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_control::ApiError;
+use overlay_control::api::{AddressHold, HeldAddress};
+use overlay_director::StoredText as _;
+use overlay_plumbing::reservations::DEVICE_OWNER;
+use overlay_plumbing::{Plumber, PlumbingError, PlumbingHandle};
+use overlay_routing::definitions::{Definitions, Entry};
+use overlay_wire::Prefix;
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::device::Device;
+use tokio::sync::Mutex;
+
+use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::process::clock::unix_ms;
+use crate::state::definitions::DefinitionState;
+use crate::state::host_facts::HostFacts;
+
+/// Corrections per turn of the plumbing. Each turn rebuilds the routes, and new containers wait while it writes its files.
+const BATCH_SIZE: usize = 128;
+
+#[derive(Debug)]
+pub(crate) struct Reservations {
+    pub(crate) definitions: Arc<DefinitionState>,
+    pub(crate) director: Arc<DirectorHandle>,
+    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) plumbing: PlumbingHandle,
+    /// Held during a correction, and from an allocation until its definition is stored.
+    pub(crate) changing: Mutex<()>,
+}
+
+impl Reservations {
+    /// Reserves a free address of each family. The caller holds `changing`.
+    pub(super) async fn allocate(&self, name: &str) -> Result<Vec<IpAddr>, ApiError> {
+        let name = name.to_owned();
+        self.change(move |plumber| {
+            let (ipv4, ipv6): (Vec<_>, Vec<_>) = plumber.address_book().own.into_iter().partition(Prefix::is_ipv4);
+            let addresses = [ipv4, ipv6].into_iter().filter_map(|subnets| reserve_in_any(plumber, &name, &subnets));
+            addresses.collect()
+        })
+        .await
+    }
+
+    /// Corrects the reservations, and returns the failures by device. The caller holds `changing`.
+    pub(super) async fn correct(&self) -> Result<BTreeMap<String, ApiError>, ApiError> {
+        let held = self.plumbing.read(|plumber| plumber.address_book().held).await?;
+        let mut failures = BTreeMap::new();
+
+        for batch in self.corrections(&held).chunks(BATCH_SIZE).map(<[Correction]>::to_vec) {
+            let failed = self.change(move |plumber| {
+                let attempt = |correction: Correction| {
+                    correction.apply(plumber).err().map(|error| (correction.name, error.into()))
+                };
+                Ok(Vec::from_iter(batch.into_iter().filter_map(attempt)))
+            });
+            failures.extend(failed.await?);
+        }
+        Ok(failures)
+    }
+
+    /// Compares the reservations with the definitions. Releases come first, because an address may change hands.
+    fn corrections(&self, held: &[HeldAddress]) -> Vec<Correction> {
+        let current = self.definitions.current();
+        let mut missing = self.wanted(&current);
+        let mut corrections = Vec::new();
+
+        for HeldAddress { address, owner, .. } in held {
+            let Some(name) = device_of(owner) else { continue };
+            match missing.get(address) {
+                Some(wanted_by) if wanted_by == name => _ = missing.remove(address),
+                None if may_return(&current, name, *address) => {}
+                _ => corrections.push(Correction { action: Action::Release, name: name.to_owned(), address: *address }),
+            }
+        }
+
+        corrections.extend(missing.into_iter().map(|(address, name)| Correction {
+            action: Action::Reserve,
+            name,
+            address,
+        }));
+        corrections
+    }
+
+    /// Returns the addresses of this host's devices. If two have the same, the first name gets it, as in the director.
+    fn wanted(&self, current: &Definitions) -> BTreeMap<IpAddr, String> {
+        let mut wanted = BTreeMap::new();
+        for key in current.of_kind(Kind::DEVICE).map(|entry| entry.key()) {
+            let device = Device::in_force(current, key, unix_ms()).filter(|device| device.host == self.host_facts.id);
+            for address in device.into_iter().flat_map(|device| device.addresses) {
+                wanted.entry(address).or_insert_with(|| key.name.clone());
+            }
+        }
+        wanted
+    }
+
+    /// Changes reservations, and waits until the director has acted on them.
+    async fn change<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Plumber) -> Result<T, PlumbingError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let networks = self.plumbing.own_networks();
+        let outcome = self.plumbing.change(async move |plumber| work(plumber)).await;
+
+        // In a full subnet, an address is cut out of a network's block.
+        if !Arc::ptr_eq(&networks, &self.plumbing.own_networks()) {
+            self.director.call(Change::Networks).await??;
+        }
+        self.director.call(Change::Turn).await?;
+        Ok(outcome?)
+    }
+}
+
+#[derive(Clone)]
+struct Correction {
+    action: Action,
+    name: String,
+    address: IpAddr,
+}
+
+#[derive(Clone, Copy)]
+enum Action {
+    Reserve,
+    Release,
+}
+
+impl Correction {
+    fn apply(&self, plumber: &mut Plumber) -> Result<(), PlumbingError> {
+        let wanted = AddressHold { address: Some(self.address), ..hold(&self.name, Prefix::host(self.address)) };
+        match self.action {
+            Action::Reserve => plumber.reserve_for_plugin(&wanted).map(drop),
+            Action::Release => plumber.release_for_plugin(self.address, &wanted.owner).map(drop),
+        }
+    }
+}
+
+/// Reserves an address in the first subnet that has room. Returns `None` if there is no subnet.
+fn reserve_in_any(plumber: &mut Plumber, name: &str, subnets: &[Prefix]) -> Option<Result<IpAddr, PlumbingError>> {
+    let mut failure = None;
+    for subnet in subnets {
+        match plumber.reserve_for_plugin(&hold(name, *subnet)) {
+            Ok(held) => return Some(Ok(held.address)),
+            Err(error) => failure = Some(error),
+        }
+    }
+    failure.map(Err)
+}
+
+fn hold(name: &str, within: Prefix) -> AddressHold {
+    AddressHold { owner: format!("{DEVICE_OWNER}/{name}"), within, address: None, network: None, part: None }
+}
+
+/// Returns the name of the device, if one is the owner of a reservation.
+pub(super) fn device_of(owner: &str) -> Option<&str> {
+    owner.strip_prefix(DEVICE_OWNER)?.strip_prefix('/')
+}
+
+/// Returns a definition's text in force, and the one to which its trial may go back.
+pub(super) fn possible_texts(entry: &Entry, now_ms: u64) -> impl Iterator<Item = &str> {
+    let before = entry.version().content.trial_at(now_ms).and_then(|trial| trial.before.as_deref());
+    entry.text_at(now_ms).into_iter().chain(before)
+}
+
+/// Whether a device may need an address again: after a trial, or under a release that can read its definition.
+fn may_return(current: &Definitions, name: &str, address: IpAddr) -> bool {
+    let key = Key::new(Kind::DEVICE, name);
+    let mut texts = current.current(&key).into_iter().flat_map(|entry| possible_texts(entry, unix_ms()));
+    texts.any(|text| Device::parse(&key, text).ok().is_none_or(|device| device.addresses.contains(&address)))
+}
