@@ -1,6 +1,6 @@
 //! The things that proxies need from the packet path: public addresses, names, and a way to the instances of their sites.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -26,6 +26,8 @@ pub struct ProxyFacts {
     pub names: BTreeMap<String, Vec<IpAddr>>,
     /// The hosts whose proxies take the connections of containers through the overlay.
     pub listeners: Vec<ProxyListener>,
+    /// The ports that serve sites, each with the fingerprints of the devices that its proxy confines.
+    pub confirmed_devices: BTreeMap<SocketAddr, BTreeSet<u64>>,
 }
 
 /// A proxy's ports on one of its hosts.

@@ -134,10 +134,12 @@ impl SitesSubscriber {
     }
 
     fn apply(&mut self, update: ProxyTables, origin: Origin) {
+        let devices = update.devices.iter().flat_map(|group| &group.fingerprints).copied().collect();
         let tables = self.compiler.compile(update, &self.shared.tables.load(), now_ms());
         let is_tapped = tables.is_tapped;
 
         self.shared.put_in_force(Arc::new(tables));
+        self.shared.board.change_state(|state| state.devices = devices);
         if is_tapped {
             self.shared.board.wake();
         }

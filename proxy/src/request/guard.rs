@@ -58,7 +58,9 @@ fn check_source(context: &RequestContext<'_>, route: &Route) -> Result<(), Reaso
     if is_hidden || !rule.admits(context.client.address) {
         return Err(Reason::SourceDenied);
     }
-    Ok(())
+
+    // A device cannot speak for another client, even from a trusted range.
+    context.shared.tables.load().devices.check(context.caller.ends.client.ip(), route.plan())
 }
 
 fn limit_rate(context: &RequestContext<'_>, route: &Route) -> Result<(), EarlyResponse> {

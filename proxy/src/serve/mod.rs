@@ -78,9 +78,11 @@ pub(crate) async fn accept(shared: &'static Shared, listener: TcpListener, kind:
 
 /// Serves a new connection in the background, or closes it if there is no room for it.
 pub(crate) fn admit(shared: &'static Shared, kind: ListenerKind, socket: Socket, ends: Ends) {
-    let settings = &shared.tables.load().settings;
+    let tables = shared.tables.load();
+    let settings = &tables.settings;
     let peer = ends.client.ip();
-    let expects_proxy_header = kind.may_have_load_balancer() && is_in(&settings.proxy_protocol, peer);
+    let expects_proxy_header =
+        kind.may_have_load_balancer() && is_in(&settings.proxy_protocol, peer) && !tables.devices.contains(peer);
     let is_client_unknown = kind == ListenerKind::Mesh || expects_proxy_header;
     shared.clients.supervision.call_once(|| drop(tokio::spawn(check_memory(shared))));
 

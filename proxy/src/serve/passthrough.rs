@@ -81,6 +81,9 @@ pub(super) async fn to_site(connection: RawConnection, compiled: Arc<CompiledSit
     if !rule.admits(ends.client.ip()) {
         return record.refuse(Reason::SourceDenied);
     }
+    if let Err(reason) = shared.tables.load().devices.check(ends.client.ip(), plan) {
+        return record.refuse(reason);
+    }
 
     let (upstream, instance) = match connect(backend, ends, &mut record).await {
         Ok(connected) => connected,

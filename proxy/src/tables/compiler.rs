@@ -11,6 +11,7 @@ use overlay_routes::ProxyDefinition;
 use overlay_routes::names::Names;
 
 use super::Tables;
+use super::devices::Devices;
 use super::site::CompiledSite;
 use crate::board::problem;
 use crate::upstream::{Instance, Member, Pool};
@@ -108,6 +109,7 @@ impl Compiler {
             host,
             domain,
             sites,
+            devices: Devices::new(snapshot.devices, &before.devices, now_ms),
             peers,
             certified_elsewhere,
             collector_hosts,

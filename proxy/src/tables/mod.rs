@@ -1,6 +1,7 @@
 //! The tables in force. They are immutable, and a request keeps the site with which it began.
 
 mod compiler;
+mod devices;
 mod failure_report;
 mod gateway;
 mod listeners;
@@ -19,6 +20,7 @@ use crate::observe::{Collector, Interest};
 use crate::upstream::Trust;
 
 pub(crate) use compiler::Compiler;
+pub(crate) use devices::Devices;
 pub(crate) use failure_report::FailureReport;
 pub(crate) use gateway::GatewayCompiler;
 pub(crate) use listeners::{GatewayListener, Listeners, PortKey};
@@ -34,6 +36,7 @@ pub(crate) struct Tables {
     pub(crate) host: String,
     pub(crate) domain: String,
     pub(crate) sites: Arc<Names<Arc<CompiledSite>>>,
+    pub(crate) devices: Devices,
     /// All hosts of the proxy, this one included.
     pub(crate) peers: Vec<ProxyPeer>,
     /// The sites for which another of them has a certificate file.

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_control::api::{
-    FormerInstance, GatewayUpdate, MeshRules, MeshService, MeshTables, PoolInstance, PoolShares, ProxyTables,
-    RequestLine, SiteText, TicketInfo, pool_key,
+    DeviceGroup, FormerInstance, GatewayUpdate, MeshRules, MeshService, MeshTables, PoolInstance, PoolShares,
+    ProxyTables, RequestLine, SiteText, TicketInfo, pool_key,
 };
 use overlay_routes::file::parse_table;
 use overlay_routes::mesh::ServiceRules;
@@ -48,6 +48,7 @@ pub(crate) struct Proxy {
     /// The shares by the pool's key, and the instances that have left the pools. A Gateway has neither.
     pub(crate) shares: BTreeMap<String, PoolShares>,
     pub(crate) former: Vec<FormerInstance>,
+    pub(crate) devices: Vec<DeviceGroup>,
     /// The definitions by name, in TOML. Call [`Self::apply`] after a change.
     pub(crate) definitions: BTreeMap<String, String>,
     /// The tickets that the daemon knows.
@@ -206,6 +207,7 @@ impl Proxy {
             pools: BTreeMap::new(),
             shares: BTreeMap::new(),
             former: Vec::new(),
+            devices: Vec::new(),
             definitions: BTreeMap::new(),
             tickets,
             settings: String::new(),
@@ -225,6 +227,7 @@ impl Proxy {
             shares: self.shares.clone(),
             former: self.former.clone(),
             is_tapped: true,
+            devices: self.devices.clone(),
             ..ProxyTables::default()
         };
 

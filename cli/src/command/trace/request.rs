@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use http::request::Parts;
 use overlay_control::api::{
-    ApiError, GATEWAY_CONTROLLER, GatewayWay, ProxyHost, ProxyInfo, ProxyRun, SiteDetail, Status, Trace, TraceOutcome,
-    call,
+    ApiError, GATEWAY_CONTROLLER, GatewayWay, ProxyHost, ProxyInfo, ProxyRun, RefusedDevice, SiteDetail, Status, Trace,
+    TraceOutcome, call,
 };
 use overlay_control::codes::Code;
 use overlay_routes::normalise::{self, Checked, Paths};
@@ -126,7 +126,7 @@ fn through_site(
     mut connection: Option<Connection>,
 ) -> Result<Trace, Failure> {
     let checked = normalise::for_site(&mut head);
-    let detail = match checked.as_ref().map(|it| context.call(call::site::Show { name: it.host().to_owned() })) {
+    let mut detail = match checked.as_ref().map(|it| context.call(call::site::Show { name: it.host().to_owned() })) {
         Ok(Err(Failure::Api(error))) if error.code == Code::NotFound.name() => None,
         found => found.ok().transpose()?,
     };
@@ -180,6 +180,9 @@ fn through_site(
     way.pass("proxy", cluster.describe(proxy));
     let settings = read_settings(context, proxy).unwrap_or_default();
     asked.paths = settings.normalise_paths;
+    if let Some(detail) = &mut detail {
+        detail.refused_devices.retain(|device| device.addresses.contains(&asked.client));
+    }
     if let Some(client) = receive_claims(&settings, &mut asked) {
         way.pass("client", format!("{} is trusted, and speaks for {client}", asked.client));
         asked.client = client;
@@ -287,6 +290,7 @@ fn follow(
     if detail.is_inner && !asked.is_inside && rule.sources.is_empty() {
         return way.deny(asked.client);
     }
+    confine(way, rule, &detail.refused_devices)?;
     let to = serve(way, (asked, &checked), (&site, rule))?;
     let show = format!("see `overlayctl service show {}`", to.service);
     let instance = way.instance(detail.pools.get(&to.to_string()), &detail.info.notes.join("; "), show)?;
@@ -297,6 +301,20 @@ fn follow(
         })?,
         instance,
     ))
+}
+
+/// Ends the way if the client is a device, and one of its `refusals` is about a service of the rule.
+fn confine(way: &mut Way, rule: &Rule, refusals: &[RefusedDevice]) -> Option<()> {
+    for (target, _) in &rule.to.0 {
+        let refusal = refusals.iter().find(|refusal| refusal.service == target.to_string());
+        let Some(RefusedDevice { name, instance, why, .. }) = refusal else { continue };
+
+        let cause = format!("device:{name} may not call {target} at {instance}: {why}");
+        let rule = format!("allow tcp/{} from device:{name} to service:{}", instance.port(), target.service);
+        let permit = format!("the rule `{rule}`, in front of any that refuses it (`overlayctl policy apply FILE`)");
+        return way.refuse("device", Reason::SourceDenied, &cause, Some(permit));
+    }
+    Some(())
 }
 
 fn certificate(way: &mut Way, scheme: Scheme, site: &Site, detail: &SiteDetail) -> Option<()> {

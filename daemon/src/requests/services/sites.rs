@@ -78,11 +78,7 @@ impl SiteRequests {
     pub(crate) async fn site(&self, request: SiteRequest) -> Result<Response, ApiError> {
         match request {
             SiteRequest::List => Ok(Response::Sites(self.sites.plan.load().list.clone())),
-            SiteRequest::Show { name } => {
-                let found =
-                    self.sites.plan.load().site(&name).ok_or_else(|| not_found("site", &name, "overlayctl site list"));
-                found.map(|site| Response::Site(Box::new(site)))
-            }
+            SiteRequest::Show { name } => self.show(&name),
             SiteRequest::Gateways { .. } => Ok(Response::GatewayWays(None)),
             SiteRequest::Read { only } => {
                 Ok(Response::SiteDefinitions(sites::in_force(&self.writer.current(), only.as_ref(), unix_ms())))
@@ -99,6 +95,18 @@ impl SiteRequests {
                 Ok(Response::Tapped(self.link.tap(from).await))
             }
         }
+    }
+
+    fn show(&self, name: &str) -> Result<Response, ApiError> {
+        let plan = self.sites.plan.load();
+        let mut site = plan.site(name).ok_or_else(|| not_found("site", name, "overlayctl site list"))?;
+
+        let serving = plan.list.proxies.iter().filter(|proxy| site.info.proxies.contains(&proxy.name));
+        let addresses: Vec<IpAddr> =
+            serving.flat_map(|proxy| &proxy.hosts).flat_map(|host| &host.addresses).copied().collect();
+        let snapshot = self.host_reader.packet_path.shared.snapshot.load();
+        site.refused_devices = sites::refused_devices(&snapshot.tables, &site.pools, &addresses);
+        Ok(Response::Site(Box::new(site)))
     }
 
     async fn write(&self, changes: Vec<SiteDefinition>, trial_ms: Option<u64>) -> Result<Response, ApiError> {

@@ -167,6 +167,7 @@ impl Sites {
     }
 
     pub(super) fn inputs(&self, host: &HostState) -> SiteInputs {
+        let has_devices = !host.snapshot.tables.policy.devices().is_empty();
         SiteInputs {
             own: host.id,
             config: Arc::clone(&host.config),
@@ -176,6 +177,7 @@ impl Sites {
             endpoint: host.residents.get(PROXY_NAME).map(|proxy| proxy.addresses.clone()).unwrap_or_default(),
             own_addresses: host.own_addresses.clone(),
             has_heard_members: self.has_heard_members,
+            device_filter: has_devices.then(|| Arc::clone(&host.snapshot)),
         }
     }
 
@@ -362,6 +364,11 @@ fn bounded(mut state: ProxyState) -> ProxyState {
         state.authority.take_if(|certificate| certificate.len() >= OVERSIZED_AUTHORITY_BYTES);
         state.key = state.key.chars().take(MAX_KEY_CHARS).collect();
         state.failures.truncate(state.failures.len() / 2);
+
+        // A sound proxy never has this many.
+        if state.certificates.is_empty() && state.further_files.is_empty() {
+            state.devices.clear();
+        }
 
         // The other proxies need the first list to share certificates, so it goes last.
         if state.further_files.is_empty() {

@@ -80,7 +80,9 @@ pub fn check_name(name: &str) -> Result<(), ApiError> {
 fn invalid(error: &SpecError) -> ApiError {
     let next = match error.field {
         "public_key" => "make a key pair on the device with `wg genkey` and `wg pubkey`",
-        "addresses" => "choose one that `overlayctl ipam list` on that host does not show, or use `overlayctl device add`",
+        "addresses" => {
+            "choose one that `overlayctl ipam list` on that host does not show, or use `overlayctl device add`"
+        }
         _ => "correct the value and try again",
     };
     ApiError::new(Code::Invalid, UNCHANGED, error.to_string(), next)

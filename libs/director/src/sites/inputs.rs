@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use overlay_config::Config;
 use overlay_control::api::ProxyState;
+use overlay_forwarder::snapshot::Snapshot;
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::{Gossip, Mirror};
 use overlay_services::Catalogue;
@@ -28,6 +29,8 @@ pub struct SiteInputs {
     /// This host's addresses outside the overlay.
     pub(crate) own_addresses: Vec<IpAddr>,
     pub(crate) has_heard_members: bool,
+    /// The packet path's tables, if the cluster has devices.
+    pub(crate) device_filter: Option<Arc<Snapshot>>,
 }
 
 /// The inputs that come from gossip.
@@ -73,6 +76,7 @@ impl SiteInputs {
             && self.endpoint == other.endpoint
             && self.own_addresses == other.own_addresses
             && self.has_heard_members == other.has_heard_members
+            && self.device_filter.as_ref().map(Arc::as_ptr) == other.device_filter.as_ref().map(Arc::as_ptr)
     }
 }
 

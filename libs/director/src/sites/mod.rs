@@ -6,6 +6,7 @@
 mod change;
 mod claims;
 mod definitions;
+mod devices;
 mod exposure;
 mod inputs;
 mod kinds;
@@ -35,6 +36,7 @@ use overlay_wire::gossip::sites::{EntryKey, Version};
 pub use self::change::{change_set, public_addresses, review, review_verdict};
 pub use self::claims::{Holders, has_claims};
 pub use self::definitions::{MeshDefinitions, ServiceOutline};
+pub use self::devices::refused_devices;
 pub use self::inputs::{SiteInputs, SiteNews};
 pub(crate) use self::kinds::has_same_sites;
 pub use self::kinds::{KINDS, in_force};

@@ -376,6 +376,7 @@ impl Plan {
             pools: detail.outline.targets.iter().filter_map(pool).collect(),
             certificates: detail.certificates.clone(),
             failures: self.failures.get(&info.name).cloned().unwrap_or_default(),
+            refused_devices: Vec::new(),
         })
     }
 

@@ -21,7 +21,7 @@ use super::presence::{Presence, Presences};
 use super::proxies::{self, Proxy};
 use super::recovery::{Dependencies, Recovery};
 use super::ways::{SavedWay, Ways};
-use super::{Surroundings, exposure, kinds, listeners};
+use super::{Surroundings, devices, exposure, kinds, listeners};
 use crate::ProxyFacts;
 use crate::former_instances::FormerInstances;
 
@@ -117,6 +117,10 @@ impl Planner {
         let mut plan = Plan::new((&mut self.definitions, &mut self.ways), &proxies, claims, &here);
         plan.facts.listeners =
             listeners::assemble(&proxies, &self.checkpoint.facts.listeners, &inputs.own_addresses, &here);
+        plan.facts.confirmed_devices = devices::confirmed(&proxies, &plan.facts.listeners);
+        if let Some(filter) = &inputs.device_filter {
+            plan.tables.devices = devices::groups(&filter.tables, &plan.tables.pools, here.endpoint);
+        }
         plan.problems.extend(exposure::problems(&self.definitions, &proxies, &here));
         plan.tables.former = self.former.update(&plan.tables.pools, here.catalogue, now_ms);
         plan.mesh = self.definitions.mesh.clone();

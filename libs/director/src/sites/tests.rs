@@ -108,6 +108,7 @@ impl Cluster {
             endpoint: Vec::new(),
             own_addresses: Vec::new(),
             has_heard_members: !self.is_listening,
+            device_filter: None,
         }
     }
 

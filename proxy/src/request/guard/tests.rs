@@ -2,6 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use overlay_control::api::DeviceGroup;
 
 use crate::testing::{CLIENT, Kind, OK, OTHER_CLIENT, in_every_mode, serve, sleep_secs};
 
@@ -152,4 +153,25 @@ async fn only_the_log_tells_an_unknown_user_from_a_wrong_password() {
 
     assert_eq!(known.body, unknown.body);
     assert_eq!(known.header("www-authenticate"), unknown.header("www-authenticate"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn device_needs_every_instance_of_a_rule_and_gains_nothing_by_its_removal() {
+    const DENIED: (u16, &str) = (403, "source_denied");
+    let (mut proxy, _backend) = serve(Kind::Site, "");
+    let instances = [proxy.pools["web"][0].address].into();
+    proxy.devices = vec![DeviceGroup { addresses: vec![CLIENT.parse().unwrap()], fingerprints: vec![1], instances }];
+    proxy.configure(&format!("trusted = ['{CLIENT}']\nproxy_protocol = ['{CLIENT}']"));
+    assert_eq!(proxy.request("GET web", &[]).await.verdict(), OK);
+
+    let _in_other_network = proxy.add_backend("web");
+    let claim = format!("X-Forwarded-For: {OTHER_CLIENT}");
+    assert_eq!(proxy.request("GET web", &[&claim]).await.verdict(), DENIED);
+    assert_eq!(proxy.connect_from(OTHER_CLIENT).request("GET web", &[]).await.verdict(), OK);
+
+    proxy.devices.clear();
+    proxy.configure("");
+    assert_eq!(proxy.request("GET web", &[]).await.verdict(), DENIED);
+    sleep_secs(60).await;
+    assert_eq!(proxy.request("GET web", &[]).await.verdict(), OK, "a container may have the address now");
 }

@@ -1,0 +1,140 @@
+//! The confinement of devices at proxies.
+//!
+//! Instances see a proxy's address, so the packet filter cannot keep a device from the sites of other networks. The proxy does: it gets
+//! the instances that each device may call directly, and reports which devices it knows. The filter lets only those reach it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use overlay_control::api::{DeviceGroup, PoolInstance, RefusedDevice};
+use overlay_dataplane::policy::{DecidedBy, Inspection, SITE_PORTS};
+use overlay_dataplane::trace::policy_words;
+use overlay_dataplane::{Tables, Tuple};
+use overlay_wire::packet::protocol;
+use overlay_wire::policy::{Action, RequestCheck};
+
+use super::proxies::Proxy;
+use crate::ProxyListener;
+
+/// The first dynamic port (RFC 6335), which stands for any client's.
+const CLIENT_PORT: u16 = 49_152;
+
+type Pools = BTreeMap<String, Vec<PoolInstance>>;
+
+/// Lists the devices that the proxy with these addresses keeps from some of a site's services.
+#[must_use]
+pub fn refused_devices(tables: &Tables, pools: &Pools, proxy: &[IpAddr]) -> Vec<RefusedDevice> {
+    let mut refused = Vec::new();
+    for (name, device) in by_name(tables) {
+        for (service, instances) in pools {
+            let mut serving = instances.iter().filter(|instance| instance.weight > 0).map(|instance| instance.address);
+            let found = serving.find_map(|instance| Some((instance, device.check(tables, instance, proxy).err()?)));
+            let Some((instance, refusal)) = found else { continue };
+
+            refused.push(RefusedDevice {
+                name: name.to_owned(),
+                addresses: device.addresses.clone(),
+                service: service.clone(),
+                instance,
+                why: refusal.describe(tables),
+            });
+        }
+    }
+    refused
+}
+
+/// Builds the table of the proxy with these addresses.
+pub(super) fn groups(tables: &Tables, pools: &Pools, proxy: &[IpAddr]) -> Vec<DeviceGroup> {
+    let instances: BTreeSet<SocketAddr> = pools.values().flatten().map(|instance| instance.address).collect();
+
+    let mut groups: BTreeMap<BTreeSet<SocketAddr>, DeviceGroup> = BTreeMap::new();
+    for device in by_name(tables).into_values() {
+        let allowed = instances.iter().copied().filter(|instance| device.check(tables, *instance, proxy).is_ok());
+        let group = groups.entry(allowed.collect()).or_default();
+        group.addresses.extend(device.addresses);
+        group.fingerprints.push(device.fingerprint);
+    }
+    groups.into_iter().map(|(instances, group)| DeviceGroup { instances, ..group }).collect()
+}
+
+/// Lists the overlay's ports that serve sites, each with the fingerprints that its proxy has reported.
+pub(super) fn confirmed(proxies: &[Proxy], listeners: &[ProxyListener]) -> BTreeMap<SocketAddr, BTreeSet<u64>> {
+    let mut confirmed = BTreeMap::new();
+    for host in proxies.iter().flat_map(|proxy| &proxy.hosts) {
+        let mut add = |addresses: &[IpAddr], ports: [u16; 2]| {
+            for address in addresses {
+                confirmed
+                    .extend(ports.map(|port| (SocketAddr::new(*address, port), host.presence.state.devices.clone())));
+            }
+        };
+
+        add(&host.presence.addresses, SITE_PORTS);
+        if let Some(listener) = listeners.iter().find(|listener| listener.host == host.name && listener.is_running) {
+            add(&listener.overlay, listener.ports);
+        }
+    }
+    confirmed
+}
+
+#[derive(Default)]
+struct Client {
+    addresses: Vec<IpAddr>,
+    fingerprint: u64,
+}
+
+enum Refusal {
+    Family,
+    Connection(Tuple, DecidedBy),
+    Requests,
+}
+
+fn by_name(tables: &Tables) -> BTreeMap<&str, Client> {
+    let mut clients: BTreeMap<&str, Client> = BTreeMap::new();
+    for (address, device) in tables.policy.devices() {
+        let client = clients.entry(&device.name).or_default();
+        client.addresses.push(*address);
+        client.fingerprint = device.fingerprint;
+    }
+    clients
+}
+
+impl Client {
+    fn check(&self, tables: &Tables, instance: SocketAddr, proxy: &[IpAddr]) -> Result<(), Refusal> {
+        let direct = call(&self.addresses, instance).ok_or(Refusal::Family)?;
+        let decision = tables.decide_again(&direct);
+        if !decision.allows() {
+            return Err(Refusal::Connection(direct, decision.by));
+        }
+
+        // The instance's host judges the requests as the proxy's.
+        if tables.inspection(&direct) == Inspection::Enforced {
+            let proxied = call(proxy, instance).ok_or(Refusal::Requests)?;
+            if limits(tables, &direct) != limits(tables, &proxied) {
+                return Err(Refusal::Requests);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Refusal {
+    fn describe(&self, tables: &Tables) -> String {
+        match self {
+            Self::Family => "the device has no address of that family".to_owned(),
+            Self::Connection(tuple, by) => policy_words(tables, tuple, *by),
+            Self::Requests => "rules limit the device's requests, and the proxy's differ".to_owned(),
+        }
+    }
+}
+
+fn call(from: &[IpAddr], to: SocketAddr) -> Option<Tuple> {
+    let src = *from.iter().find(|address| address.is_ipv4() == to.is_ipv4())?;
+    Some(Tuple { src, dst: to.ip(), protocol: protocol::TCP, src_port: CLIENT_PORT, dst_port: to.port() })
+}
+
+/// The checks of a connection's requests, without a last one that allows the rest.
+fn limits(tables: &Tables, tuple: &Tuple) -> Vec<RequestCheck> {
+    let mut checks = tables.request_checks(tuple);
+    checks.pop_if(|check| check.requests.is_none() && check.action == Action::Allow);
+    checks
+}
