@@ -9,7 +9,7 @@ use super::duration;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Trace {
-    /// Who sends: an address, a container by its name, id or DNS name, a host, or a pod or Service as NAMESPACE/NAME.
+    /// Who sends: an address, a container by its name, id or DNS name, a host, a device, or a pod or Service as NAMESPACE/NAME.
     pub(crate) from: String,
     /// The receiver, or the URL of a request to a site, a service or a container.
     pub(crate) to: String,

@@ -21,7 +21,7 @@ pub(crate) enum VerdictWord {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct FlowWatch {
-    /// A container, pod, service, host, address or prefix at either end. A name may end in `*`.
+    /// A container, pod, service, host, device, address or prefix at either end. A name may end in `*`.
     #[arg(value_name = "NAME")]
     pub(crate) names: Vec<String>,
     /// The same, as the source.

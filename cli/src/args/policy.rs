@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Subcommand;
+use overlay_wire::gossip::names::is_label;
 
 use super::lifetime;
 
@@ -52,10 +53,12 @@ pub(crate) enum Policy {
     },
     /// Say what would happen to a packet and which rule decides.
     Test {
-        /// The source address.
-        from: IpAddr,
-        /// The destination address.
-        to: IpAddr,
+        /// The source address, or a device.
+        #[arg(value_parser = tested_end)]
+        from: TestedEnd,
+        /// The destination address, or a device.
+        #[arg(value_parser = tested_end)]
+        to: TestedEnd,
         /// `tcp/443`, `udp/53`, `sctp/9000`, `icmp`, `icmpv6` or a protocol number.
         #[arg(default_value = "icmp")]
         protocol: String,
@@ -66,4 +69,19 @@ pub(crate) enum Policy {
         #[arg(long)]
         local: bool,
     },
+}
+
+/// One end of a tested packet.
+#[derive(Debug, Clone)]
+pub(crate) enum TestedEnd {
+    Address(IpAddr),
+    Device(String),
+}
+
+fn tested_end(word: &str) -> Result<TestedEnd, String> {
+    let name = word.strip_prefix("device:").unwrap_or(word);
+    if is_label(name) {
+        return Ok(TestedEnd::Device(name.to_owned()));
+    }
+    word.parse().map(TestedEnd::Address).map_err(|_| "expected an IP address, or the name of a device".to_owned())
 }

@@ -24,7 +24,7 @@ pub(super) struct Seen {
     pub(super) why: String,
     pub(super) count: u64,
     /// Of the source and the destination.
-    pub(super) names: [Option<(EndKind, String)>; 2],
+    pub(super) names: [Option<(Option<EndKind>, String)>; 2],
     pub(super) service: Option<(Arc<str>, u16)>,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct Record {
     pub(super) verdict: FlowVerdict,
     pub(super) why: Arc<str>,
     pub(super) count: u64,
-    pub(super) names: [Option<(EndKind, Arc<str>)>; 2],
+    pub(super) names: [Option<(Option<EndKind>, Arc<str>)>; 2],
     pub(super) service: Option<(Arc<str>, u16)>,
     pub(super) first_ms: u64,
     pub(super) last_ms: u64,
@@ -179,7 +179,7 @@ mod tests {
 
     fn seen(verdict: FlowVerdict, (src_port, dst_port): (u16, u16), client: Option<&str>) -> Seen {
         let (src, dst) = ([10, 42, 1, 4].into(), [10, 42, 2, 4].into());
-        let names = [client.map(|name| (EndKind::Container, name.to_owned())), None];
+        let names = [client.map(|name| (Some(EndKind::Container), name.to_owned())), None];
         let tuple = Tuple { src, dst, protocol: 6, src_port, dst_port };
         Seen { tuple, verdict, why: "rule 1".to_owned(), count: 1, names, service: None }
     }

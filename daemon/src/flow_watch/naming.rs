@@ -22,11 +22,17 @@ pub(super) struct Naming<'a> {
 }
 
 impl Naming<'_> {
-    pub(super) fn name(&self, address: IpAddr) -> Option<(EndKind, String)> {
+    /// A device has no kind, because a watcher of an older release could not read a new one.
+    pub(super) fn name(&self, address: IpAddr) -> Option<(Option<EndKind>, String)> {
+        if let Some(device) = self.shared.snapshot.load().tables.policy.device_name(address) {
+            return Some((None, format!("device:{device}")));
+        }
+
         let pod = self.identities.labels(address).and_then(|labels| pod_of(&labels));
         pod.map(|name| (EndKind::Pod, name))
             .or_else(|| Some((EndKind::Container, self.zone.container_at(address)?.to_owned())))
             .or_else(|| Some((EndKind::Host, self.zone.host_at(address)?.to_owned())))
+            .map(|(kind, name)| (Some(kind), name))
     }
 
     /// The service that a client of this host has called, with its port. A packet that no instance got still has its address.
@@ -43,9 +49,10 @@ impl Naming<'_> {
         &self,
         address: IpAddr,
         (protocol, port): (u8, u16),
-        name: Option<(EndKind, String)>,
+        name: Option<(Option<EndKind>, String)>,
     ) -> WatchedEnd {
         let (kind, name) = name.unzip();
+        let kind = kind.flatten();
         let network = (kind == Some(EndKind::Container)).then(|| self.zone.network_of(address).to_owned());
         WatchedEnd { address, port: has_ports(protocol).then_some(port), name, kind, network }
     }

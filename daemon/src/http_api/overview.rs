@@ -1,4 +1,4 @@
-//! The parts of the native API for an overview: containers, recent flows, other hosts' checks, and `trace`.
+//! The parts of the native API for an overview: containers, devices, recent flows, other hosts' checks, and `trace`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::get;
-use overlay_control::api::{NetworkRequest, Request, Response, TraceRequest, WatchCursor, WatchRequest};
+use overlay_control::api::{DeviceRequest, NetworkRequest, Request, Response, TraceRequest, WatchCursor, WatchRequest};
 use overlay_dataplane::Route;
 use overlay_wire::kubernetes::pod_of;
 use serde::Serialize;
@@ -28,6 +28,7 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
     Router::new()
         .route("/v1/overlay/containers", get(containers))
         .route("/v1/overlay/networks", get(networks))
+        .route("/v1/overlay/devices", get(devices))
         .route("/v1/overlay/flows/recent", get(recent_flows))
         .route("/v1/overlay/nodes/{name}/checks", get(failing_checks))
         .route("/v1/overlay/trace", get(trace))
@@ -74,6 +75,13 @@ async fn containers(State(http): State<Arc<HttpState>>, pairs: Pairs) -> Answer 
 async fn networks(State(http): State<Arc<HttpState>>) -> Answer {
     match http.ask(Request::Network(NetworkRequest::List)).await? {
         Response::Networks(networks) => Ok(answer(StatusCode::OK, &networks)),
+        _ => Err(unexpected().into()),
+    }
+}
+
+async fn devices(State(http): State<Arc<HttpState>>) -> Answer {
+    match http.ask(Request::Device(DeviceRequest::List)).await? {
+        Response::Devices(devices) => Ok(answer(StatusCode::OK, &devices)),
         _ => Err(unexpected().into()),
     }
 }

@@ -23,11 +23,18 @@ pub(super) struct Namer<'a> {
 }
 
 impl Namer<'_> {
-    /// A pod's namespace and workload. For another client it is its service, or else its container, or else its host.
+    /// A pod's namespace and workload, or a device's name. For another client it is its service, or else its container, or else its host.
     pub(super) fn client(&self, address: IpAddr) -> String {
         if let Some((namespace, pod)) = self.pod(address) {
             return format!("{namespace}/{}", workload(&pod));
         }
+        if let Some(device) = self.tables.policy.device_name(address) {
+            return format!("device:{device}");
+        }
+        if let Some(peer) = self.tables.spoke(address) {
+            return format!("host:{}", self.tables.peer_name(overlay_dataplane::Route::Peer(peer)));
+        }
+
         let is_host = self.tables.local.host.contains(&address);
         let service = self.catalogue.members_at(address).first().map(|(service, _)| service.name.to_string());
         let container = || {

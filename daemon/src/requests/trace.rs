@@ -10,6 +10,7 @@ mod own_server;
 mod receiver;
 mod selectors;
 mod service;
+mod spokes;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -114,7 +115,7 @@ impl Tracer {
             Some(arrival) => Some(arrival),
             None => self.in_kernel(&packet, &leases).await,
         };
-        // A service's address is translated on its client's host, and a foreign peer is none.
+        // A service's address is translated on its client's host, and a foreign peer has one only as a spoke.
         let is_translated = !matches!(self.owner(from), Some(Owner::Foreign(_)));
         let lead = self.lead(&packet).filter(|_| is_translated);
         let backend = lead.as_ref().and_then(|(_, backend)| *backend);
@@ -172,7 +173,8 @@ impl Tracer {
         });
         let outcome = steps.last().map_or(TraceOutcome::Pass, |step| step.outcome);
         let receiver = self.receiver(&last).filter(|_| outcome == TraceOutcome::Pass);
-        let missing = missing.or_else(|| self.rest_elsewhere(&last, receiver.as_ref()?));
+        let missing =
+            missing.or_else(|| self.rest_elsewhere(&last, receiver.as_ref()?)).or_else(|| self.beyond_spoke(&last));
         let sent = if request.send { self.send_traced(&packet) } else { None };
         let packet = format!("{tuple}, {size} bytes");
         let (source_port, port) = (src_port, dst_port);
@@ -210,9 +212,11 @@ impl Tracer {
         let sources = self.candidates(&request.from, End::Source, leases).await?;
         let destinations = self.candidates(&request.to, End::Destination, leases).await?;
         let pairs = sources.iter().flat_map(|from| destinations.iter().map(move |to| (*from, *to)));
-        let pair = self.containers.best_pair(pairs.filter(|(from, to)| {
+        let pairs = pairs.filter(|(from, to)| {
             from.is_ipv4() == to.is_ipv4() && (from != to || request.port != 0 && self.is_own(*to))
-        }));
+        });
+        let of_device = pairs.clone().find(|(from, to)| self.is_open_to_device(*from, *to, request.port));
+        let pair = of_device.or_else(|| self.containers.best_pair(pairs));
         pair.ok_or_else(|| {
             ApiError::new(
                 Code::Invalid,
@@ -223,7 +227,7 @@ impl Tracer {
         })
     }
 
-    /// The addresses that a word may mean. It names a container only if it names nothing else; those of this host come first.
+    /// The addresses that a word may mean. It names a container only if it names nothing else; those of this host come first, and devices last.
     async fn candidates(&self, word: &str, end: End, leases: &[Lease]) -> Result<Vec<IpAddr>, ApiError> {
         if let Some(addresses) = self.addresses(word, end, leases)? {
             return Ok(addresses);
@@ -236,6 +240,9 @@ impl Tracer {
         };
         if addresses.is_empty() || end == End::Destination {
             addresses.extend(self.containers.cluster_addresses(word));
+        }
+        if addresses.is_empty() {
+            addresses = self.device_addresses(word)?;
         }
         if addresses.is_empty() {
             return Err(not_found(
@@ -307,6 +314,11 @@ impl Tracer {
             return Ok((vec![step], None));
         }
         let (source, target) = (self.owner(packet.src), self.owner(packet.dst));
+        if let (Some(Owner::Member(host)), Some(Owner::Foreign(_))) = (source, target)
+            && let Some(step) = self.unrouted_step(&self.gossip_view.name_of(host, &self.peer_table), packet)
+        {
+            return Ok((vec![step], None));
+        }
         match (source, target) {
             (Some(Owner::Member(host)), Some(Owner::Local)) => {
                 let (mut path, missing) = self.ask_part(host, packet).await;
@@ -340,6 +352,9 @@ impl Tracer {
             )),
             (_, target) => {
                 let mut path = self.part(packet, Part::Source, leases);
+                if self.sender(packet.src) == kernel::Sender::Spoke {
+                    self.stop_stranger(packet, &mut path).await;
+                }
                 let mut missing = None;
                 if path.last().is_some_and(|step| step.outcome == TraceOutcome::Pass) {
                     match self.egress_gateway(packet).map(Owner::Member).or(target) {
@@ -360,8 +375,11 @@ impl Tracer {
         }
     }
 
-    /// The owner of an address.
+    /// The owner of an address. This host speaks for its spokes.
     pub(super) fn owner(&self, address: IpAddr) -> Option<Owner> {
+        if self.packet_path.shared.snapshot.load().tables.spoke(address).is_some() {
+            return Some(Owner::Local);
+        }
         let claimed = self.gossip_view.view.load().rib.why_ip(address).best.map(|claim| claim.owner);
         claimed.filter(|owner| {
             *owner == Owner::Local || !self.packet_path.shared.snapshot.load().tables.is_protected(address)
@@ -414,12 +432,13 @@ impl Tracer {
             path.extend(self.requests_step(&tuple, tables));
         }
         if path.last().is_some_and(|step| step.outcome == TraceOutcome::Pass) {
-            path.push(match goes_to {
-                Some(peer) => self.path_step(&peer, &step),
-                None if is_own(dst) => {
+            path.push(match (goes_to, tables.spoke(dst)) {
+                (Some(peer), _) => self.path_step(&peer, &step),
+                (None, Some(spoke)) => self.tunnel_step(tables, spoke, packet),
+                (None, None) if is_own(dst) => {
                     step("delivery", TraceOutcome::Pass, "to this host itself; what listens there answers".to_owned())
                 }
-                None => self.delivery_step(tuple.src, dst, tables, leases, &step),
+                (None, None) => self.delivery_step(tuple.src, dst, tables, leases, &step),
             });
         }
         path
@@ -456,6 +475,7 @@ impl Tracer {
         path.push(step("route", TraceOutcome::Pass, text));
         let target = tables.owner(dst);
         let is_inside = match target {
+            _ if tables.spoke(dst).is_some() => true,
             Some(Route::Local) => !tables.local.announced.iter().any(|prefix| prefix.contains(dst)),
             Some(Route::Peer(_)) => true,
             None => false,
@@ -557,6 +577,9 @@ impl Tracer {
         part: Part,
     ) -> Option<String> {
         let reason = outcome.reason()?;
+        if let Some(advice) = self.spoke_advice(tables, packet, reason, by) {
+            return Some(advice);
+        }
         let gossip::TracedPacket { src, dst, protocol, dst_port, .. } = *packet;
         Some(match (stage, reason) {
             (Stage::Policy, _) => {
@@ -636,6 +659,9 @@ impl Tracer {
             }
             match tokio::time::timeout(ANSWER, answer).await {
                 Ok(Ok(Some(answer))) if answer.steps.is_empty() => {
+                    if let Some(step) = self.unrouted_step(&name, packet) {
+                        return (vec![step], None);
+                    }
                     return (
                         Vec::new(),
                         Some(format!("{name} does not tell: by its records the packet is not this host's")),

@@ -12,7 +12,7 @@ use crate::policy::{LabelUse, Tuple};
 use crate::reason::DropReason;
 use crate::step::{Outcome, Step};
 use crate::tables::{Route, Tables};
-use crate::trace::{self, owner_words};
+use crate::trace::{self, end_words};
 use crate::verdict::Origin;
 
 /// Explains what happens here to the first packet of a flow; the last step decides. The packet is taken to come from the
@@ -72,7 +72,9 @@ pub fn direct(tables: &Tables, tuple: &Tuple, is_own: impl Fn(IpAddr) -> bool) -
     let end = |address: IpAddr| {
         if local.host.contains(&address) || is_own(address) {
             Some(End::Host)
-        } else if local.prefixes.iter().any(|prefix| prefix.contains(address)) {
+        } else if local.prefixes.iter().any(|prefix| prefix.contains(address))
+            && tables.policy.device_name(address).is_none()
+        {
             Some(End::Member)
         } else {
             None
@@ -90,12 +92,18 @@ fn way(tables: &Tables, tuple: &Tuple) -> (Outcome, String, Option<(End, End, La
         Some(Route::Peer(peer)) => Origin::Peer(peer),
         Some(Route::Local) | None => Origin::Tun,
     };
-    let owners =
-        format!("{} is {}, {} is {}", tuple.src, owner_words(tables, source), tuple.dst, owner_words(tables, target));
+    let owners = format!(
+        "{} is {}, {} is {}",
+        tuple.src,
+        end_words(tables, tuple.src, source),
+        tuple.dst,
+        end_words(tables, tuple.dst, target)
+    );
     match path::find(tables, origin, tuple.src, tuple.dst) {
         Ok(path) => {
             let way = match (origin, path.exit) {
                 (_, Exit::Peer(peer)) => format!("forwarded to {}", tables.peer_name(Route::Peer(peer))),
+                _ if tables.spoke(tuple.dst).is_some() => "goes into its tunnel".to_owned(),
                 (Origin::Peer(_), Exit::Tun) => "delivered here".to_owned(),
                 (Origin::Tun, Exit::Tun) => match path.to {
                     End::Outside => "leaves through this host".to_owned(),

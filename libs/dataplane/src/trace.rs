@@ -123,18 +123,20 @@ fn path_words(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, out
     let owners = format!(
         "{} is {}, {} is {}",
         tuple.src,
-        owner_words(tables, notes.source.flatten()),
+        end_words(tables, tuple.src, notes.source.flatten()),
         tuple.dst,
-        owner_words(tables, notes.target.flatten().filter(|_| tables.owner(tuple.dst).is_some())),
+        end_words(tables, tuple.dst, notes.target.flatten().filter(|_| tables.owner(tuple.dst).is_some())),
     );
     if let Some(reason) = outcome.reason() {
         return match origin {
+            Origin::Tun if tables.spoke(tuple.src).is_some() => format!("{owners}: refused from its tunnel ({reason})"),
             Origin::Tun => format!("{owners}: refused from a container or program of this host ({reason})"),
             Origin::Peer(peer) => format!("{owners}: refused from {} ({reason})", tables.peer_name(Route::Peer(peer))),
         };
     }
     let way = match (origin, notes.target.flatten(), notes.ends) {
         (_, Some(Route::Peer(peer)), _) => format!("goes to {}", tables.peer_name(Route::Peer(peer))),
+        _ if tables.spoke(tuple.dst).is_some() => "goes into its tunnel".to_owned(),
         (_, _, Some((_, End::Outside))) => "leaves through this host".to_owned(),
         (Origin::Peer(_), ..) => "is for this host".to_owned(),
         _ => "stays on this host".to_owned(),
@@ -207,8 +209,17 @@ fn rate_words(tables: &Tables, notes: &Notes, outcome: Outcome) -> Option<String
     }
 }
 
+/// Describes one end of a packet, whose owner is `route`.
+pub(crate) fn end_words(tables: &Tables, address: IpAddr, route: Option<Route>) -> String {
+    match (tables.policy.device_name(address).zip(route), tables.spoke(address)) {
+        (Some((name, host)), _) => format!("device:{name} at {}", tables.peer_name(host)),
+        (None, Some(peer)) => format!("behind this host's peer {}", tables.peer_name(Route::Peer(peer))),
+        (None, None) => owner_words(tables, route),
+    }
+}
+
 /// The owner of an address, in words.
-pub(crate) fn owner_words(tables: &Tables, route: Option<Route>) -> String {
+fn owner_words(tables: &Tables, route: Option<Route>) -> String {
     match route {
         Some(Route::Local) => "on this host".to_owned(),
         Some(route) => format!("owned by {}", tables.peer_name(route)),

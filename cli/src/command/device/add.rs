@@ -41,7 +41,9 @@ pub(super) fn run(context: &mut Context<'_>, words: &DeviceAdd) -> Outcome {
 
     added.notes.extend(notes(words, &tunnel));
     if private_key.is_some() && !restrict_standard_output() {
-        added.notes.push("other users can read the output file, which has the private key; run `chmod 600` on it".into());
+        added
+            .notes
+            .push("other users can read the output file, which has the private key; run `chmod 600` on it".into());
     }
 
     tunnel.ranges.extend(&words.routes);

@@ -631,7 +631,7 @@ function remember(status) {
 }
 
 async function refresh() {
-  const parts = ['status', 'services', 'nodes', 'flows', 'checks', 'containers', 'networks', 'recent'];
+  const parts = ['status', 'services', 'nodes', 'flows', 'checks', 'containers', 'networks', 'devices', 'recent'];
   const paths = { flows: flowsPath(), containers: containersPath(), recent: recentPath() };
   if (state.status?.mesh) parts.push('mesh');
   else state.mesh = null;
@@ -660,6 +660,7 @@ function draw() {
   drawHost(state.status);
   drawPeers(state.status);
   drawContainers();
+  drawDevices();
   drawTraffic();
   drawServices();
   drawSites(state.status);

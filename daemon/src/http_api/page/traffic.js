@@ -1,4 +1,4 @@
-// The status page's sections on containers, on who talks to whom, and on `trace`. It uses the state and the helpers of page.js.
+// The status page's sections on containers and devices, on who talks to whom, and on `trace`. It uses the state and the helpers of page.js.
 'use strict';
 
 /**
@@ -9,6 +9,7 @@
  */
 
 const MAX_CONTAINERS = 15;
+const MAX_DEVICES = 30;
 const MAX_LINKS = 40;
 const MAX_REFUSALS = 20;
 // The time that the map covers, and the lines that are kept for it.
@@ -48,6 +49,19 @@ function drawContainers() {
   const rest = found.matching - rows.length;
   return show('containers', table(['Name', 'Host', 'Network', 'Addresses'], rows),
     rest > 0 && make('p.quiet', null, `and ${count(rest)} more; use the filter`));
+}
+
+// -- Devices ------------------------------------------------------------------------------------------------------
+
+function drawDevices() {
+  const devices = state.devices?.devices ?? [];
+  byId('devices-section').hidden = !devices.length;
+  show('devices-sum', `${count(devices.length)} in the cluster`);
+  const rows = devices.slice(0, MAX_DEVICES).map(({ name, host, state: its, networks, addresses, expires }) => make('tr', { 'data-key': name },
+    [name, host, its, networks.join(', ') || 'none', addresses.join(', '), expires ?? 'never'].map((text) => make('td', null, text))));
+  const rest = devices.length - rows.length;
+  show('devices', table(['Name', 'Host', 'State', 'Networks', 'Addresses', 'Expires'], rows),
+    rest > 0 && make('p.quiet', null, prose(`and ${count(rest)} more; see \`overlayctl device list\``)));
 }
 
 // -- Who talks to whom --------------------------------------------------------------------------------------------

@@ -20,6 +20,8 @@ pub(super) enum Sender {
     Container,
     /// A machine in a network that it announces.
     Behind,
+    /// One of its devices, or a machine in a foreign peer's network that it announces.
+    Spoke,
     /// A member or a foreign peer.
     Peer,
     /// Any other machine.
@@ -31,6 +33,9 @@ impl Tracer {
         let tables = &self.packet_path.shared.snapshot.load().tables;
         match tables.owner(source) {
             _ if self.is_own(source) => Sender::Host,
+            Some(Route::Local) if tables.spoke(source).is_some() || tables.policy.device_name(source).is_some() => {
+                Sender::Spoke
+            }
             Some(Route::Local) if tables.local.prefixes.iter().any(|own| own.contains(source)) => Sender::Container,
             Some(Route::Local) => Sender::Behind,
             Some(Route::Peer(_)) => Sender::Peer,
@@ -63,7 +68,7 @@ impl Tracer {
         let snapshot = self.packet_path.shared.snapshot.load_full();
         let tables = &snapshot.tables;
         let sender = self.sender(packet.src);
-        if tables.is_node || sender == Sender::Peer {
+        if tables.is_node || matches!(sender, Sender::Peer | Sender::Spoke) {
             return None;
         }
         let is_to_host = self.is_own(packet.dst);
@@ -74,7 +79,15 @@ impl Tracer {
 
         if sender == Sender::Outside && is_inward && !self.may_enter(packet.src).await {
             let text = "this host drops packets from outside that are addressed to the overlay".to_owned();
-            let permit = Some("a published port or a public address, called at that address".to_owned());
+            let mut advice = "a published port or a public address, called at that address".to_owned();
+            if let Some(claim) = self.gossip_view.view.load().rib.why_ip(packet.src).refused.first() {
+                advice += &format!(
+                    "; or the refused route of {}: `overlayctl route why {}`",
+                    super::shown(&claim.name),
+                    claim.prefix
+                );
+            }
+            let permit = Some(advice);
             return Some(Arrival::of(TraceStep { permit, ..self.own_step("guard", TraceOutcome::Denied, text) }, None));
         }
         let is_internal = || leases.iter().any(|lease| lease.internal && lease.addresses.contains(&packet.src));
@@ -127,7 +140,7 @@ impl Tracer {
             _ if !is_local || packet.dst.is_loopback() => self.numbered(1, packet.dst)?,
             Sender::Container => self.numbered(2, packet.dst)?,
             Sender::Host => packet.dst,
-            Sender::Behind | Sender::Peer | Sender::Outside => packet.src,
+            Sender::Behind | Sender::Spoke | Sender::Peer | Sender::Outside => packet.src,
         };
         let text = format!("the port is published, and leads to {target}, which sees {src}");
         let step = self.own_step("published", TraceOutcome::Pass, text);

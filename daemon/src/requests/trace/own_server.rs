@@ -7,9 +7,10 @@ use overlay_plumbing::ports::table::NAMES_PORT;
 use overlay_wire::gossip::TracedPacket;
 
 use super::Tracer;
+use super::kernel::Sender;
 
 impl Tracer {
-    /// Ends the path of a peer's packet to one of those servers, which the kernel does not lead there.
+    /// Ends the path of a peer's packet to one of those servers. The kernel leads only the DNS queries of spokes there.
     pub(super) async fn stop_stranger(&self, packet: &TracedPacket, steps: &mut [TraceStep]) {
         let is_to_host = self.host_facts.addresses.contains(&packet.dst);
         let Some(last) = steps.last_mut().filter(|step| is_to_host && step.outcome == TraceOutcome::Pass) else {
@@ -27,7 +28,15 @@ impl Tracer {
                         .is_none()
             })
         });
-        if is_closed.await.unwrap_or_default() {
+        if !is_closed.await.unwrap_or_default() {
+            return;
+        }
+
+        let is_query = dst_port == NAMES_PORT;
+        if is_query && self.sender(packet.src) == Sender::Spoke {
+            last.text = "to this host's DNS server".to_owned();
+        } else {
+            last.permit = self.announcement_advice(packet.src).filter(|_| is_query);
             last.outcome = TraceOutcome::Dropped;
             last.text =
                 "nothing listens there: at this port the daemon answers only this host and its containers".to_owned();

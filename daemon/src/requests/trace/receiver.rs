@@ -62,7 +62,10 @@ impl Tracer {
         };
         let is_refused =
             scene.refusal_at_proxy(packet.protocol, (packet.src, packet.src_port).into(), frontend.vip).is_some();
-        if is_refused || self.sender(packet.src) != Sender::Container || self.is_for_own_proxy(packet) {
+        if is_refused
+            || !matches!(self.sender(packet.src), Sender::Container | Sender::Spoke)
+            || self.is_for_own_proxy(packet)
+        {
             return None;
         }
 
@@ -90,7 +93,7 @@ impl Tracer {
         let is_replaced = match self.sender(packet.src) {
             Sender::Host => is_outside,
             Sender::Container => is_outside && host != own && self.settings.config.load().plumbing.masquerade,
-            Sender::Behind | Sender::Peer | Sender::Outside => false,
+            Sender::Behind | Sender::Spoke | Sender::Peer | Sender::Outside => false,
         };
         let source = if is_replaced { self.source_towards(packet.dst)? } else { packet.src };
 
