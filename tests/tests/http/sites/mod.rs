@@ -2,6 +2,7 @@
 
 pub(crate) mod advice;
 mod certificates;
+mod devices;
 mod explaining;
 mod guards;
 mod hostile;
@@ -12,6 +13,9 @@ mod protocols;
 mod resilience;
 mod routing;
 
+use anyhow::{Context as _, Result};
+use overlay_netns_harness::timing::MAX_WAIT;
+use overlay_netns_harness::wait_for;
 use overlay_tests::sites::{Edge, ROWS};
 use overlay_tests::{SharedLab, can_use};
 use std::sync::MutexGuard;
@@ -34,6 +38,13 @@ fn edge() -> Option<MutexGuard<'static, Edge>> {
 fn own_edge(subject: &str) -> Option<Edge> {
     let start = || Edge::start(&overlay_tests::lab_name(subject), overlay_netns_harness::Binaries::for_tests()?, 2);
     can_use("sites", &TOOLS).then(|| start().unwrap())
+}
+
+/// Repeats an attempt until it succeeds. If it never does, the error has the last failure.
+pub(crate) fn await_success(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Result<()> {
+    let mut failure = String::new();
+    let waited = wait_for(what, MAX_WAIT, || attempt().map_err(|error| failure = format!("{error:#}")).ok());
+    waited.map(drop).context(failure)
 }
 
 overlay_tests::figure_tests! {

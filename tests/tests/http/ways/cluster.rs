@@ -9,7 +9,7 @@ use overlay_netns_harness::netns::View;
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, CONFIG_PATH, HostSpec, Lab, Proxy, Topology, run_in, wait_for, with_switches};
 use overlay_tests::sites::Backend;
-use overlay_tests::{Certified, Lan, Program, WireguardDevice, is_published, lab_name, make_key};
+use overlay_tests::{Certified, Lan, Laptop, Program, WireguardDevice, is_published, lab_name, make_key};
 
 use super::model::{Caller, Case, Guard, Way};
 
@@ -20,6 +20,10 @@ const SEGMENT: [&str; 2] = ["192.0.2.64/26", "2001:db8:0:1::/64"];
 const PROXY_ADDRESS: u8 = 80;
 const SERVICE_ADDRESSES: u8 = 81;
 const OUTSIDE_ADDRESS: u8 = 100;
+/// The callers with a tunnel, and the machines that they run on.
+const FOREIGN_PEERS: [(Caller, &str); 2] = [(Caller::Foreign, "h4"), (Caller::Announced, "h5")];
+const DEVICES: [(Caller, &str); 3] =
+    [(Caller::NearDevice, "h6"), (Caller::FarDevice, "h7"), (Caller::DeviceApart, "h8")];
 
 /// An IPv4 and an IPv6 address.
 type Pair = [IpAddr; 2];
@@ -28,18 +32,25 @@ pub(super) struct Cluster {
     pub(super) servers: Vec<Backend>,
     callers: BTreeMap<Caller, View>,
     targets: BTreeMap<(Guard, Way), [SocketAddr; 2]>,
-    foreign: WireguardDevice,
+    foreign: BTreeMap<Caller, WireguardDevice>,
+    laptops: Vec<Laptop>,
     proxies: Vec<Proxy>,
     certified: Certified,
 }
 
 impl Cluster {
     pub(super) fn start(subject: &str) -> Result<Self> {
-        let lab = Lab::create(&lab_name(subject), Topology::Routed, &HostSpec::numbered(4), Binaries::for_tests()?)?;
+        let lab = Lab::create(&lab_name(subject), Topology::Routed, &HostSpec::numbered(8), Binaries::for_tests()?)?;
         let outside = Lan::new(&lab)?.add_machine(&lab, "out", OUTSIDE_ADDRESS)?;
         let [v4, v6] = Lan::addresses(65);
         run_in(&outside, &["sh", "-ec", &format!("ip route add default via {v4}; ip route add default via {v6}")])?;
-        let foreign = add_foreign_peer(&lab)?;
+
+        let mut callers = BTreeMap::from([(Caller::Outside, outside)]);
+        let mut foreign = BTreeMap::new();
+        for (network, (caller, machine)) in (0..).zip(FOREIGN_PEERS) {
+            foreign.insert(caller, add_foreign_peer(&lab, machine, caller.host(), network)?);
+            callers.insert(caller, lab.view(machine)?);
+        }
 
         let certified = Certified { lab };
         for host in HOSTS {
@@ -50,15 +61,22 @@ impl Cluster {
                 certified.join(host, "h1")?
             };
         }
-        let callers = [(Caller::Outside, outside)].into();
-        let mut cluster =
-            Self { servers: Vec::new(), callers, targets: BTreeMap::new(), foreign, proxies: Vec::new(), certified };
+        let mut cluster = Self {
+            servers: Vec::new(),
+            callers,
+            targets: BTreeMap::new(),
+            foreign,
+            laptops: Vec::new(),
+            proxies: Vec::new(),
+            certified,
+        };
 
         cluster.ctl("h1", &format!("proxy add edge --hosts h1,h3 --public {}", list(Lan::addresses(PROXY_ADDRESS))))?;
         for host in ["h1", "h3"] {
             cluster.proxies.push(cluster.lab().start_proxy(host, &[])?);
         }
         cluster.add_callers()?;
+        cluster.add_spokes()?;
         cluster.ctl("h1", "network create back")?;
         let mut rules = Vec::new();
         for guard in Guard::ALL {
@@ -95,7 +113,10 @@ impl Cluster {
             Caller::OwnHost | Caller::OtherHost => case.caller.host().to_owned(),
             Caller::OwnProxy | Caller::OtherProxy => PROXY_NAME.to_owned(),
             Caller::Outside => Lan::addresses(OUTSIDE_ADDRESS)[family].to_string(),
-            Caller::Foreign => [self.foreign.inner_v4(), self.foreign.inner_v6()][family].clone(),
+            Caller::Foreign | Caller::Announced => {
+                let peer = &self.foreign[&case.caller];
+                [peer.inner_v4(), peer.inner_v6()][family].clone()
+            }
             // The link that is in the server's network is the one that a user would expect to be taken.
             Caller::TwoNetworks => "second-link".to_owned(),
             container => container.name(),
@@ -127,7 +148,7 @@ impl Cluster {
             let host = caller.host();
             let view = match caller {
                 Caller::Outside => continue,
-                Caller::Foreign => self.lab().view("h4")?,
+                _ if caller.is_foreign() || caller.is_device() => continue,
                 Caller::OwnHost | Caller::OtherHost => self.lab().view(host)?,
                 Caller::OwnProxy | Caller::OtherProxy => self.endpoint(host, PROXY_NAME)?.1,
                 _ => {
@@ -146,6 +167,24 @@ impl Cluster {
         let namespace = self.view(Caller::TwoNetworks).namespace();
         self.ctl("h2", &format!("endpoint add second-link --netns {namespace} --network back --interface eth1"))
             .map(drop)
+    }
+
+    fn add_spokes(&mut self) -> Result<()> {
+        self.ctl("h1", "node promote h2 --policy-only")?;
+        for prefix in ["10.99.1.0/24", "fd99:0:0:1::/64"] {
+            self.ctl("h1", &format!("route grant {prefix} h2"))?;
+            self.ctl("h2", &format!("route add {prefix}"))?;
+        }
+
+        for (caller, machine) in DEVICES {
+            let endpoint = self.lab().host(caller.host())?.underlay_v4();
+            let network = caller.network().unwrap_or_default();
+            let words = format!("device add {} --network {network} --endpoint {endpoint}", caller.name());
+            let laptop = Laptop::up(self.lab().view(machine)?.namespace(), &self.ctl(caller.host(), &words)?)?;
+            self.callers.insert(caller, laptop.view.clone());
+            self.laptops.push(laptop);
+        }
+        Ok(())
     }
 
     /// Starts the server of a guard with all ways to it, and returns the guard's rules.
@@ -215,6 +254,7 @@ impl Cluster {
 
     fn apply_policy(&self, mut rules: Vec<String>) -> Result<()> {
         rules.extend(SEGMENT.map(|range| format!("reject tcp from barred=true to {range}")));
+        rules.push(format!("allow tcp from device:{} to net:back", Caller::FarDevice.name()));
         rules.extend(["10.99.0.0/16", "fd99::/48"].map(|range| format!("allow any from {range} to any")));
         let file = tempfile::NamedTempFile::new()?;
         std::fs::write(&file, rules.join("\n"))?;
@@ -226,17 +266,17 @@ impl Cluster {
     }
 }
 
-/// Starts WireGuard on h4, and makes it a peer of h1 for the pool and the services.
-fn add_foreign_peer(lab: &Lab) -> Result<WireguardDevice> {
-    let h1 = lab.host("h1")?;
-    let device = WireguardDevice::start(lab, "h4", Program::WireguardGo, 0)?;
-    let key = make_key(lab, "h1", "/run/overlay/wireguard.key")?;
-    device.wg(&format!("set wg0 peer {key} allowed-ips 0.0.0.0/0,::/0 endpoint {}:51821", h1.underlay_v4()))?;
-    run_in(&lab.view("h4")?, &["sh", "-ec", "ip route add 10.0.0.0/8 dev wg0; ip route add fc00::/7 dev wg0"])?;
+/// Starts WireGuard on a machine, and makes it a peer of a host for the pool and the services.
+fn add_foreign_peer(lab: &Lab, machine: &str, host: &str, network: u8) -> Result<WireguardDevice> {
+    let member = lab.host(host)?;
+    let device = WireguardDevice::start(lab, machine, Program::WireguardGo, network)?;
+    let key = make_key(lab, host, "/run/overlay/wireguard.key")?;
+    device.wg(&format!("set wg0 peer {key} allowed-ips 0.0.0.0/0,::/0 endpoint {}:51821", member.underlay_v4()))?;
+    run_in(&lab.view(machine)?, &["sh", "-ec", "ip route add 10.0.0.0/8 dev wg0; ip route add fc00::/7 dev wg0"])?;
 
     let peer = device.section("laptop", &format!("endpoint = '{}:51820'\npersistent_keepalive = 5", device.underlay));
     let text = format!("[overlay]\nprivate_key_file = '/run/overlay/wireguard.key'\n\n{peer}");
-    std::fs::write(h1.path(CONFIG_PATH), with_switches(&text))?;
+    std::fs::write(member.path(CONFIG_PATH), with_switches(&text))?;
     Ok(device)
 }
 

@@ -19,6 +19,7 @@ use overlay_tests::sites::Helper;
 
 use self::cluster::{Cluster, HOSTS};
 use self::model::{Caller, Case, Guard, Way};
+use crate::sites::await_success;
 
 const TOOLS: [(&str, &str); 3] = [
     ("command -v dig", "bind9-dnsutils"),
@@ -79,6 +80,41 @@ fn tap_shows_the_mesh_on_a_host_that_also_serves_sites() -> Result<()> {
     Ok(())
 }
 
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn trace_names_the_commands_that_bring_a_foreign_network_in() -> Result<()> {
+    const ADD: &str = "route add 10.99.0.0/24";
+    const GRANT: &str = "route grant 10.99.0.0/24 h1";
+    if !can_use("ways", &TOOLS) {
+        return Ok(());
+    }
+    let cluster = Cluster::start("waf")?;
+    let await_trace = |words: &str, text: &str| {
+        await_success(&format!("`{text}` in the trace {words}"), || {
+            let words: Vec<&str> = ["trace"].into_iter().chain(words.split(' ')).collect();
+            let printed = String::from_utf8(cluster.lab().ctl("h1", &words)?.stdout)?;
+            ensure!(printed.contains(text), "{printed}");
+            Ok(())
+        })
+    };
+    let query = "10.99.0.1 h1 -p udp --dport 53";
+
+    for words in ["10.99.0.1 far", "far 10.99.0.1", "10.99.0.1 none-mesh --dport 80", query] {
+        await_trace(words, &format!("`overlayctl {ADD}` on h1, and `overlayctl {GRANT}`"))?;
+    }
+
+    cluster.ctl("h1", ADD)?;
+    await_trace("10.99.0.1 far", "refused source: by path on h2")?;
+    await_trace("far 10.99.0.1", GRANT)?;
+    await_trace(query, "to this host's DNS server")?;
+
+    cluster.ctl("h1", GRANT)?;
+    await_trace("10.99.0.1 far", "to the container far")?;
+    await_trace("far 10.99.0.1", "denied: by policy on h1")?;
+    await_trace("10.99.0.1 198.51.100.7", "(transit)")?;
+    await_ways(&cluster)
+}
+
 /// All cases, in the order that `OVERLAY_SEED` chooses.
 fn shuffled() -> Vec<Case> {
     let seed = std::env::var("OVERLAY_SEED").unwrap_or_default();
@@ -104,8 +140,18 @@ fn await_ways(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Waits for the grants, and until the proxy has the rights of the devices.
+fn await_spokes(cluster: &Cluster) -> Result<()> {
+    let is_awaited = |case: &Case| case.caller >= Caller::Announced && case.way == Way::SiteAtProxy && case.arrives();
+    for case in Case::all().into_iter().filter(is_awaited) {
+        await_success(&probe::describe(case), || probe::send(cluster, case, LONG_WAIT, ""))?;
+    }
+    Ok(())
+}
+
 fn compare(cluster: &Cluster, cases: &[Case]) -> Result<()> {
     await_ways(cluster)?;
+    await_spokes(cluster)?;
     let faults: BTreeSet<String> = std::thread::scope(|scope| {
         let fault = |case: &Case| Some(format!("{}: {:#}", probe::describe(*case), compare_one(cluster, *case).err()?));
         let shares = cases.chunks(cases.len().div_ceil(THREADS));

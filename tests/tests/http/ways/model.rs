@@ -41,6 +41,14 @@ rows! {
         Outside,
         /// A WireGuard peer of h1, which the last rule allows everything.
         Foreign,
+        /// The same at h2, which announces its network.
+        Announced,
+        /// A device of the network `default`.
+        NearDevice,
+        /// The same, and a rule allows it the network of [`Guard::Network`].
+        FarDevice,
+        /// A device of another network.
+        DeviceApart,
     }
 }
 
@@ -108,6 +116,7 @@ impl Caller {
             Self::Far | Self::FarApart | Self::FarInternal | Self::FarBarred | Self::TwoNetworks | Self::OtherHost => {
                 "h2"
             }
+            Self::Announced | Self::FarDevice => "h2",
             Self::OtherProxy => "h3",
             _ => "h1",
         }
@@ -122,12 +131,20 @@ impl Caller {
         matches!(self, Self::NearBarred | Self::FarBarred)
     }
 
-    /// The network from which it calls, if it is a container.
+    pub(super) fn is_foreign(self) -> bool {
+        matches!(self, Self::Foreign | Self::Announced)
+    }
+
+    pub(super) fn is_device(self) -> bool {
+        self >= Self::NearDevice
+    }
+
+    /// The network from which it calls, if it is a container or a device.
     pub(super) fn network(self) -> Option<&'static str> {
         match self {
-            Self::NearApart | Self::FarApart | Self::TwoNetworks => Some("apart"),
+            Self::NearApart | Self::FarApart | Self::TwoNetworks | Self::DeviceApart => Some("apart"),
             Self::NearInternal | Self::FarInternal => Some("closed"),
-            Self::OwnHost | Self::OtherHost | Self::Outside | Self::Foreign => None,
+            Self::OwnHost | Self::OtherHost | Self::Outside | Self::Foreign | Self::Announced => None,
             _ => Some("default"),
         }
     }
@@ -177,6 +194,7 @@ impl Case {
             // Beside its tunnel, a foreign peer is an outside machine. Neither has the overlay's DNS.
             Caller::Foreign => self.way.is_in_overlay() && self.way != Way::Name,
             Caller::Outside => self.way != Way::Name,
+            spoke if spoke >= Caller::Announced => self.way.is_in_overlay(),
             _ => true,
         };
         has_guard && has_way
@@ -195,6 +213,8 @@ impl Case {
         };
         match way {
             _ if caller == Caller::Outside => !way.is_in_overlay(),
+            Way::PublishedInOverlay | Way::SiteAtHostInOverlay if caller.is_device() => false,
+            _ if caller.is_device() => is_in(guard.network()) || caller == Caller::FarDevice,
             // The caller's own host translates it before any rule.
             Way::PublishedOnSegment if caller.host() == "h1" => true,
             _ if is_internal && (way.is_site() || !way.is_in_overlay()) => false,
@@ -230,7 +250,7 @@ impl Case {
             // No proxy could check the requests on this way.
             Guard::AllowedRequest => !(way == Way::PublishedInOverlay && comes_by_tunnel),
             Guard::Sources => !has_overlay_source,
-            Guard::DenySources => !has_overlay_source || caller == Caller::Foreign,
+            Guard::DenySources => !has_overlay_source || caller.is_foreign(),
         }
     }
 }

@@ -10,7 +10,7 @@ use overlay_netns_harness::{netns, run_in};
 use overlay_tests::sites::Wire;
 
 use super::cluster::Cluster;
-use super::model::{Caller, Case, Way};
+use super::model::{Case, Way};
 
 /// The header by which a server's log shows a request that should not have arrived.
 pub(super) const FORBIDDEN: &str = "x-forbidden";
@@ -62,7 +62,7 @@ pub(super) fn trace(cluster: &Cluster, case: Case) -> Result<Trace> {
         let last = trace.steps.last().context("no step")?;
         if last.step == "instance" {
             trace = ask(&last.host, PROXY_NAME, &std::net::SocketAddr::new(trace.to, trace.port).to_string())?;
-        } else if let Some(receiver) = trace.receiver.as_ref().filter(|_| case.caller != Caller::Foreign) {
+        } else if let Some(receiver) = trace.receiver.as_ref().filter(|_| !case.caller.is_foreign()) {
             trace = ask(&receiver.host, &receiver.source.to_string(), &authority)?;
         }
     }
