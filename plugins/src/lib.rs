@@ -21,6 +21,7 @@ pub mod docker_install;
 mod double;
 pub mod host_firewall;
 pub mod host_links;
+mod implied_service;
 mod lead;
 mod link;
 mod netlink;

@@ -68,9 +68,15 @@ pub(crate) fn split(key: &str) -> Option<(Option<u16>, &str)> {
     Some(numbered.map_or((None, word), |(number, rest)| (Some(number), rest)))
 }
 
-fn refusal(number: Option<u16>, why: &str) -> String {
+/// The key for a word of the service with this number.
+pub(crate) fn key_of(number: Option<u16>, word: &str) -> String {
     let number = number.map_or_else(String::new, |number| format!("{number}."));
-    format!("{PREFIX}{number}{why}")
+    format!("{PREFIX}{number}{word}")
+}
+
+/// `why` begins with the word that it is about.
+fn refusal(number: Option<u16>, why: &str) -> String {
+    key_of(number, why)
 }
 
 fn service(words: &BTreeMap<&str, &str>, address: IpAddr) -> Result<Registration, String> {

@@ -82,6 +82,7 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
         ports: config.mappings()?.into_iter().collect(),
         services: services::words(config)?,
         recovered: Vec::new(),
+        refused: Vec::new(),
     };
     let wanted = Wanted { request, claims, mac, names: names::of(config, environment), labels_left_out, limits };
     let AttachedLink { lease, host, inside, dns } = link::make(control, &wanted)?;

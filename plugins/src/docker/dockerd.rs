@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::DOCKER_SOCKET;
+use crate::implied_service::{Origin, ServiceDefaults, tcp_ports};
 
 /// Signals that images name, with their numbers.
 const SIGNAL_NAMES: [(&str, u8); 8] =
@@ -80,6 +81,7 @@ pub(super) struct Running {
     pub(super) stop_signal: Option<String>,
     /// Why it should get no new connections: it is paused, or its `HEALTHCHECK` fails.
     pub(super) fault: Option<&'static str>,
+    pub(super) defaults: ServiceDefaults,
 }
 
 impl Dockerd {
@@ -215,7 +217,16 @@ pub(super) fn read_running(answer: &[u8], endpoint: &str) -> io::Result<Option<R
         (true, _) => Some("paused"),
         (_, is_unhealthy) => is_unhealthy.then_some("unhealthy"),
     };
-    Ok(Some(Running { aliases, fault, stop_signal: body["Config"]["StopSignal"].as_str().and_then(signal_number) }))
+    let stop_signal = body["Config"]["StopSignal"].as_str().and_then(signal_number);
+    Ok(Some(Running { aliases, fault, stop_signal, defaults: service_defaults(&body) }))
+}
+
+fn service_defaults(container: &Value) -> ServiceDefaults {
+    let name = container["Name"].as_str().unwrap_or_default().trim_start_matches('/');
+    let origin = Origin::of(name, &pairs(&container["Config"]["Labels"]));
+    // Published ports are among these.
+    let exposed = container["Config"]["ExposedPorts"].as_object().into_iter().flat_map(|ports| ports.keys());
+    ServiceDefaults { origin, ports: tcp_ports(exposed), ..ServiceDefaults::default() }
 }
 
 /// Converts an image's name for a signal (`SIGQUIT`, `quit`, `3`, `SIGRTMIN+3`) to the number used in events.
@@ -272,7 +283,7 @@ mod tests {
         );
         let running = |aliases: &[&str]| {
             let aliases = aliases.iter().map(|&alias| alias.to_owned()).collect();
-            Some(Running { fault: None, aliases, stop_signal: Some("3".to_owned()) })
+            Some(Running { aliases, stop_signal: Some("3".to_owned()), ..Running::default() })
         };
         assert_eq!(read_running(&both, "e1").unwrap(), running(&["web", "c0ffee"]));
         assert_eq!(read_running(&both, "e2").unwrap(), running(&[]));

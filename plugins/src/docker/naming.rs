@@ -19,6 +19,7 @@ use super::state::{Endpoint, State};
 use crate::container_labels::{for_rules, unnameable};
 use crate::daemon::Daemon;
 use crate::dns_names::sort_out;
+use crate::implied_service::ServiceDefaults;
 use crate::service_words;
 
 /// The length of the short container id that serves as a name.
@@ -109,7 +110,7 @@ impl Driver {
         };
         wanted.extend(running.aliases);
         self.send_names(id, &wanted)?;
-        self.serve(id, &endpoint)?;
+        self.serve(id, &endpoint, &running.defaults)?;
         self.stale_fitness.lock().insert(id.to_owned());
         let stop_signal = running.stop_signal.unwrap_or_else(|| DEFAULT_STOP_SIGNAL.to_owned());
         self.state.lock().endpoints.change(id, |endpoint| {
@@ -162,7 +163,7 @@ impl Driver {
 
     /// Registers the services that a container's labels ask for, if this endpoint leads. Their ids are the same at every endpoint of
     /// the container, so they move here from another one.
-    fn serve(&self, id: &str, endpoint: &Endpoint) -> Result<(), Refusal> {
+    fn serve(&self, id: &str, endpoint: &Endpoint, defaults: &ServiceDefaults) -> Result<(), Refusal> {
         let address = endpoint.addresses.iter().min_by_key(|address| address.is_ipv6());
         let (Some(address), Some(container), Some(sandbox)) = (address, &endpoint.container, &endpoint.sandbox) else {
             return Ok(());
@@ -178,12 +179,14 @@ impl Driver {
             }
         }
         let short: String = container.chars().take(SHORT_ID).collect();
-        let asked = service_words::read(&endpoint.services, *address, &short);
+        let mut labels = endpoint.services.clone();
+        let incomplete = defaults.complete(&mut labels);
+        let asked = service_words::read(&labels, *address, &short);
         let services = EndpointServices {
             endpoint: endpoint_name(id),
             engine: EngineKind::Docker,
             instances: asked.instances,
-            refused: asked.refused,
+            refused: [incomplete, asked.refused].concat(),
         };
         self.daemon(&Deadline::for_attempt())?.serve(services)?;
         Ok(self.state.lock().endpoints.change(id, |endpoint| endpoint.serves = true)?)

@@ -72,6 +72,9 @@ pub(crate) struct Claims {
     /// Instances read back from the daemon, because their declarations were not recorded.
     #[serde(default)]
     pub(crate) recovered: Vec<Registration>,
+    /// The reasons why other services that were asked for are not in `services`.
+    #[serde(skip)]
+    pub(crate) refused: Vec<String>,
 }
 
 impl Claims {
@@ -86,6 +89,7 @@ impl Claims {
         let asked = address.map(|address| service_words::read(&self.services, *address, &self.container));
         let mut asked = asked.unwrap_or_default();
         asked.instances.extend(self.recovered.iter().cloned());
+        asked.refused.extend(self.refused.iter().cloned());
         asked
     }
 }
@@ -259,6 +263,7 @@ pub(super) mod tests {
             ports: ports.iter().map(mapping).collect(),
             services: [("overlay.service.name".to_owned(), service.to_owned())].into(),
             recovered: Vec::new(),
+            refused: Vec::new(),
         }
     }
 

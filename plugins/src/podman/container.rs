@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::caller::Caller;
 use super::message::or_default;
 use crate::container_labels::leave_out_image;
+use crate::implied_service::{Origin, ServiceDefaults, has_tcp, tcp_ports};
 use crate::link::{Cause, LinkError};
 
 /// Labels with this prefix belong to podman or podman-compose.
@@ -30,6 +31,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Makes `podman container inspect` print the fields of [`Container`] that labels depend on.
 const INSPECTED: &str = concat!(
     r#"--format={"labels":{{json .Config.Labels}},"image":{{json .Image}},"#,
+    // Naming `ExposedPorts` would fail with a podman that lacks the field.
+    r#""name":{{json .Name}},"config":{{json .Config}},"#,
     r#""containerCreateCommand":{{json .Config.CreateCommand}},"command":{{json .Config.Cmd}}}"#
 );
 
@@ -57,6 +60,32 @@ pub(super) struct Container {
     made_by: Vec<String>,
     #[serde(deserialize_with = "or_default")]
     command: Vec<String>,
+    name: String,
+    /// The protocols of each exposed port, during the start.
+    #[serde(deserialize_with = "or_default")]
+    expose: BTreeMap<u16, String>,
+    /// The published ports, during the start.
+    #[serde(deserialize_with = "or_default")]
+    portmappings: Vec<PublishedRange>,
+    /// Both kinds of ports, after the start.
+    #[serde(deserialize_with = "or_default")]
+    config: InspectedConfig,
+    #[serde(skip)]
+    pub(super) defaults: ServiceDefaults,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct PublishedRange {
+    container_port: u16,
+    range: u16,
+    protocol: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+struct InspectedConfig {
+    #[serde(default, rename = "ExposedPorts", deserialize_with = "or_default")]
+    exposed_ports: BTreeMap<String, IgnoredAny>,
 }
 
 /// The object to inspect for labels once the start is over, by its id.
@@ -109,6 +138,7 @@ impl Container {
                 }
                 Err(error) => return Err(unanswered(&error)),
             };
+        container.defaults = container.service_defaults();
         container.keep_own_labels(caller)?;
         // `podman pod create` copies all of a pod's labels to this container. Other ways of creating a pod copy none.
         if !container.pod.is_empty() && container.labels.keys().all(|key| key == UNIT) {
@@ -124,6 +154,7 @@ impl Container {
             LateSource::Pod(id) => ["pod", "inspect", r#"--format={"labels":{{json .Labels}}}"#, "--", id],
         };
         let mut container: Self = ask(caller, &words, START_TIMEOUT).map_err(|error| unanswered(&error))?;
+        container.defaults = container.service_defaults();
         container.keep_own_labels(caller)?;
         Ok(container)
     }
@@ -145,6 +176,17 @@ impl Container {
             word => word.strip_prefix("--dns="),
         });
         values.flat_map(|value| value.split(',')).map(str::parse).collect::<Result<_, _>>().unwrap_or_default()
+    }
+
+    /// Needs all labels, because an image that compose has built repeats those of its project.
+    fn service_defaults(&self) -> ServiceDefaults {
+        let mut ports = tcp_ports(self.config.exposed_ports.keys());
+        ports.extend(self.expose.iter().filter(|(_, protocols)| has_tcp(protocols)).map(|(port, _)| *port));
+        for published in self.portmappings.iter().filter(|published| has_tcp(&published.protocol)) {
+            let first = published.container_port;
+            ports.extend([first, first.saturating_add(published.range.saturating_sub(1))]);
+        }
+        ServiceDefaults { origin: Origin::of(&self.name, &self.labels), ports, ..ServiceDefaults::default() }
     }
 
     /// Leaves out podman's labels and the image's. One that the command line names counts even if the image has it too, or an image

@@ -3,7 +3,7 @@
 //! podman calls no plugin for a container that joins a pod. So the background process of the pod's link watches podman's
 //! run directory, which changes whenever a container is created.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
@@ -47,7 +47,7 @@ pub(super) fn follow(
                     && let Ok(member) = Container::after_start(caller, &LateSource::Container(id.to_owned()))
                 {
                     merged.push(id.to_owned());
-                    own.conflicts.extend(merge(&mut own.labels, member.labels));
+                    add_member(&mut own, member);
                 }
             }
             if before != (own.labels.len(), own.conflicts.len()) {
@@ -69,6 +69,19 @@ fn stamps(caller: &Caller, container: &str) -> Vec<SystemTime> {
         .collect()
 }
 
+/// Adds a container to its pod. The services that it brings have its own ports to choose from.
+fn add_member(pod: &mut Container, member: Container) {
+    let before = service_numbers(&pod.labels);
+    pod.conflicts.extend(merge(&mut pod.labels, member.labels));
+    for number in service_numbers(&pod.labels).difference(&before) {
+        pod.defaults.member_ports.insert(*number, member.defaults.ports.clone());
+    }
+}
+
+fn service_numbers(labels: &BTreeMap<String, String>) -> BTreeSet<Option<u16>> {
+    labels.keys().filter_map(|key| Some(crate::service_words::split(key)?.0)).collect()
+}
+
 /// Adds a container's labels to its pod's, and returns the keys that the pod has with another value. Its services get
 /// numbers that the pod does not use.
 fn merge(pod: &mut BTreeMap<String, String>, member: BTreeMap<String, String>) -> Vec<String> {
@@ -86,7 +99,7 @@ fn merge(pod: &mut BTreeMap<String, String>, member: BTreeMap<String, String>) -
         // `podman kube play` copies the pod's labels to its containers.
         let has =
             |number| words.iter().all(|(word, value)| pod.get(&format!("{}{word}", prefix(number))) == Some(value));
-        let used: Vec<Option<u16>> = pod.keys().filter_map(|key| Some(crate::service_words::split(key)?.0)).collect();
+        let used = service_numbers(pod);
         if used.iter().any(|number| has(*number)) {
             continue;
         }

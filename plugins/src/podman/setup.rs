@@ -144,6 +144,7 @@ fn wanted(netns: &str, call: &Call, options: &Options, container: &Container) ->
     let mut services = options.words.services.clone();
     services.extend(container.labels.clone().into_iter().filter(|(key, _)| key.starts_with(service_words::PREFIX)));
     services.extend(own.services);
+    let refused = container.defaults.complete(&mut services);
     let request = EndpointRequest {
         name: endpoint(call)?,
         interface: call.link.interface_name.clone(),
@@ -160,8 +161,14 @@ fn wanted(netns: &str, call: &Call, options: &Options, container: &Container) ->
     let short_id: String = call.container_id.chars().take(SHORT_ID).collect();
     // podman has the short id and the host name among the aliases.
     let names = [&call.container_name].into_iter().chain(&call.link.aliases).cloned().collect();
-    let claims =
-        Claims { netns: netns.to_owned(), container: short_id, ports: call.ports()?, services, recovered: Vec::new() };
+    let claims = Claims {
+        netns: netns.to_owned(),
+        container: short_id,
+        ports: call.ports()?,
+        services,
+        recovered: Vec::new(),
+        refused,
+    };
     let mac = Some(call.link.static_mac.as_str()).filter(|text| !text.is_empty()).map(naming::mac).transpose()?;
     Ok(Wanted { request, claims, mac, names, labels_left_out, limits: None })
 }

@@ -105,3 +105,63 @@ fn labels_claim_a_delegated_name_and_a_rolling_stop_fails_no_request() -> Result
     ["h1", "h2"].iter().for_each(|host| nothing_left(&overlay, host));
     Ok(())
 }
+
+const ONE_LABEL: &str = r#"
+services:
+  web:
+    image: box
+    command: httpd -f -p 8080 -h /
+    expose: ["8080", "53/udp"]
+    labels: { overlay.service.host: one.apps.test }
+networks:
+  default: { driver: overlayd, ipam: { driver: overlayd } }
+"#;
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn one_label_makes_a_site_of_replicas_and_status_asks_for_an_unclear_port() -> Result<()> {
+    let Some(overlay) = overlay() else { return Ok(()) };
+    let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
+    let docker = Docker::started(lab, "h1");
+    let file = lab.host("h1")?.directory().join("one-label.yml");
+    std::fs::write(&file, ONE_LABEL)?;
+    let compose = |words: &str| {
+        let mut command = docker.command(&["docker-compose", "-p", "blog", "-f", file.to_str().unwrap()]);
+        let output = command.args(words.split(' ')).output().unwrap();
+        assert!(output.status.success(), "{words}: {}", String::from_utf8_lossy(&output.stderr));
+    };
+    lab.ctl_ok("h1", &["proxy", "add", "edge", "--hosts", "h1"])?;
+    lab.ctl_ok("h1", &["site", "allow", "*.apps.test", "--hosts", "h1"])?;
+    let proxy = lab.start_proxy("h1", &[])?;
+
+    // The one-off comes first and listens, so it would be counted below.
+    compose("run -d --name once web");
+    compose("up -d --scale web=2");
+    let plain = "--network blog_default --label overlay.service.host=plain.apps.test";
+    docker.start("plain", &format!("{plain} -p 8099:81"), "httpd -f -p 81 -h /");
+    docker.start("unclear", &format!("{plain} --expose 81 --expose 82"), "httpd -f -p 81 -h /");
+    wait_for("the advice", LIMIT, || {
+        let status = format!("{:?}", lab.status("h1").ok()?);
+        status.contains("(81, 82), so add the label overlay.service.port=").then_some(())
+    })?;
+
+    let client = lab.host("h2")?.view();
+    let address = lab.host("h1")?.underlay_v4().to_string();
+    for (site, service, instances) in [("plain.apps.test", "plain-apps-test", 1), ("one.apps.test", "blog-web", 2)] {
+        let get = || connect(client, &address, 80)?.ask(&format!("GET {site}/page"), &[]);
+        wait_for(site, LIMIT, || get().ok().filter(|response| response.body == b"the page"))?;
+        wait_for("the instances", LIMIT, || {
+            let shown = lab.ctl_json("h1", &["site", "show", site]).ok()?;
+            (shown["site"]["to"][0] == service && shown["site"]["instances"] == instances).then_some(())
+        })?;
+    }
+
+    docker.run("rm -f once plain unclear");
+    compose("down -t 0");
+    lab.ctl_ok("h1", &["site", "disallow", "*.apps.test"])?;
+    lab.ctl_ok("h1", &["proxy", "rm", "edge"])?;
+    wait_for("the proxy to end", LIMIT, || proxy.pids().is_empty().then_some(()))?;
+    lab.ctl_ok("h1", &["endpoint", "rm", "overlay-proxy"])?;
+    nothing_left(&overlay, "h1");
+    Ok(())
+}

@@ -116,3 +116,36 @@ fn label_puts_a_service_into_the_mesh_and_systemd_starts_its_proxies() {
         host.until("systemctl is-active overlay-mesh && overlayctl mesh status | grep shop");
     }
 }
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn one_label_implies_the_service_and_its_port() {
+    let Some(hosts) = start("pmone", 1) else { return };
+    let h1 = &hosts.machines[0];
+    h1.sh("tar -C /tmp/box -c . | podman import -q -c 'CMD [\"serve\"]' -c 'EXPOSE 80' - exposing
+           echo open | podman secret create word -
+           podman pod create --infra=false --share= pod_blog
+           podman pod create --network front shared
+           podman run -d --pod shared --expose 5432 box sleep 600");
+    // The options of podman-compose 1.3.
+    let compose = "--network front --pod pod_blog --label com.docker.compose.project=blog \
+                   --label com.docker.compose.service=web --label com.docker.compose.container-number=1";
+    for (site, options, service) in [
+        ("image", "--network front --expose 53/udp exposing", "image-test"),
+        ("published", "--network front -p 8099:80 box", "published-test"),
+        ("late", "--network front --secret word,type=env exposing", "late-test"),
+        ("member", "--pod shared exposing", "member-test"),
+        ("blog", &format!("{compose} --name blog_web_1 --expose 80 box"), "blog-web"),
+    ] {
+        h1.sh(&format!("podman run -d --label overlay.service.host={site}.test {options}"));
+        h1.until(&format!("overlayctl instance list | grep {service} | grep ':80 '"));
+    }
+
+    let run = "podman run --rm --label overlay.service.host=blog.test";
+    h1.sh(&format!("{run} {compose} --name blog_web_tmp4711 box true"));
+    h1.refused(&format!("{run} --network front box true"), "no TCP port, so add the label overlay.service.port=");
+    h1.refused(&format!("{run} --network front --expose 443 exposing true"), "(80, 443)");
+    h1.sh("podman pod rm -af -t 0; podman rm -af -t 0");
+    h1.is_clean();
+    h1.until("! overlayctl status | grep -i claim");
+}
