@@ -123,10 +123,10 @@ fn one_label_makes_a_site_of_replicas_and_status_asks_for_an_unclear_port() -> R
     let Some(overlay) = overlay() else { return Ok(()) };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
     let docker = Docker::started(lab, "h1");
-    let file = lab.host("h1")?.directory().join("one-label.yml");
-    std::fs::write(&file, ONE_LABEL)?;
+    let file = "/run/one-label.yml";
+    std::fs::write(lab.host("h1")?.path(file), ONE_LABEL)?;
     let compose = |words: &str| {
-        let mut command = docker.command(&["docker-compose", "-p", "blog", "-f", file.to_str().unwrap()]);
+        let mut command = docker.command(&["docker-compose", "-p", "blog", "-f", file]);
         let output = command.args(words.split(' ')).output().unwrap();
         assert!(output.status.success(), "{words}: {}", String::from_utf8_lossy(&output.stderr));
     };
