@@ -38,6 +38,9 @@ impl Config {
     pub(crate) fn values(&self) -> Vec<(String, String)> {
         let mut out = Values(Vec::new());
         out.section(&self.node);
+        if let Some((_, shown)) = out.0.iter_mut().find(|(key, _)| key == "node.endpoints") {
+            *shown = show_list(&self.own_endpoints());
+        }
         out.section(&self.overlay);
         out.section(&self.plumbing);
         for member in &self.members {

@@ -172,6 +172,21 @@ mod tests {
     }
 
     #[test]
+    fn own_names_keep_their_place_count_for_a_reload_and_are_bounded() {
+        let parse = |list: &[&str]| Config::parse(&format!("[node]\nendpoints = {list:?}\n"), "file");
+        let mixed = parse(&["Home.example.net:1", "192.0.2.1:2"]).unwrap();
+        let fixed = parse(&["192.0.2.1:2"]).unwrap();
+        assert_eq!(mixed.own_endpoints(), ["home.example.net:1", "192.0.2.1:2"].map(|text| text.parse().unwrap()));
+        assert_eq!(mixed.node.endpoints, fixed.node.endpoints);
+        assert!(mixed.detects_endpoints() && !fixed.detects_endpoints());
+        assert_eq!(crate::diff(&fixed, &mixed)[0].key, "node.endpoints");
+
+        for wrong in [&["home.example.net"][..], &["192.0.2.300:1"], &["a:1", "b:1", "c:1", "d:1"]] {
+            assert_eq!(parse(wrong).unwrap_err().0.len(), 1, "{wrong:?}");
+        }
+    }
+
+    #[test]
     fn names_of_the_file_give_way_to_the_addresses_that_were_found() {
         let key = |byte: u8| crate::PublicKey([byte; 32]);
         let text = format!(

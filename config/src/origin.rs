@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::endpoint::Endpoint;
 use crate::problem::Location;
 
 /// Which layer a value came from.
@@ -45,9 +46,18 @@ impl fmt::Display for Origin {
 
 /// The place of every value that is not a default.
 #[derive(Debug, Clone, Default)]
-pub struct Origins(pub(crate) BTreeMap<String, (OriginLayer, Location)>);
+pub struct Origins(pub(crate) BTreeMap<String, (OriginLayer, Location)>, Vec<Endpoint>);
 
 impl Origins {
+    /// `node.endpoints` as it was written, with its names. A new field of `Node` would break code that constructs one.
+    pub(crate) fn written_endpoints(&self) -> &[Endpoint] {
+        &self.1
+    }
+
+    pub(crate) fn set_written_endpoints(&mut self, endpoints: Vec<Endpoint>) {
+        self.1 = endpoints;
+    }
+
     /// Records where a key was written. The places of a list's elements go under `KEY[INDEX]`, for the cross checks.
     pub(crate) fn insert_written(&mut self, key: &str, place: Location, elements: impl IntoIterator<Item = Location>) {
         self.0.insert(key.to_owned(), (OriginLayer::File, place));

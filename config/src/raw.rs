@@ -109,11 +109,14 @@ pub(crate) fn read_file(source: &mut Source<'_>) -> RawFile {
     let mut root = Section::root(source, &table);
     let (mut origins, mut required) = (Origins::default(), Vec::new());
     origins.insert_written("", Location { line: 0, ..root.place.clone() }, []);
+    let mut endpoints = Vec::new();
     let mut node = Node::read_with(source, &mut root, &mut origins, |source, section| {
+        endpoints = section.valid_elements("endpoints");
         section.refuse(source, "identity", INLINE_SECRET, "`identity_file`, the path of a file of mode 0600");
         required.extend(section.lacks("name", expect::NAME));
         required.extend(section.lacks("prefixes", "the prefixes of this host's containers, as in [\"10.42.1.0/24\"]"));
     });
+    origins.set_written_endpoints(endpoints);
     let overlay = Overlay::read_with(source, &mut root, &mut origins, |source, section| {
         section.refuse(source, "private_key", INLINE_SECRET, "`private_key_file`, the path of a file of mode 0600");
         required.extend(section.lacks("pool", "the prefixes all hosts share, as in [\"10.42.0.0/16\"]"));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -185,6 +185,12 @@ impl<'t> Section<'t> {
         Some(Located { value: list, place })
     }
 
+    /// Reads a list again, without reporting its bad elements a second time.
+    pub(crate) fn valid_elements<T: FromStr<Err: Display>>(&mut self, key: &'static str) -> Vec<T> {
+        let Some(array) = self.get(key).and_then(|value| value.get_ref().as_array()) else { return Vec::new() };
+        array.iter().filter_map(|element| text(element.get_ref()).ok()).collect()
+    }
+
     /// Opens a table inside this one; an absent table reads as an empty one.
     pub(crate) fn table(&mut self, source: &mut Source<'_>, key: &'static str) -> Section<'t> {
         let path = self.path_of(key);
@@ -311,7 +317,6 @@ impl<'t> Section<'t> {
 pub(crate) mod expect {
     pub(crate) const PREFIX: &str = "a prefix, as in \"10.42.1.0/24\" or \"fd42::/64\"";
     pub(crate) const NAME: &str = "1 to 63 lower-case letters, digits and hyphens, not at the ends";
-    pub(crate) const ENDPOINT: &str = "ADDRESS:PORT, as in \"192.0.2.2:51821\" or \"[2001:db8::2]:51821\"";
     pub(crate) const REACHED_AT: &str =
         "ADDRESS:PORT or NAME:PORT, as in \"192.0.2.2:51821\", \"[2001:db8::2]:51821\" or \"h2.example.org:51821\"";
     pub(crate) const ENCAPSULATION: &str = "\"wireguard\", \"gre\" or \"ipip\"";
@@ -338,21 +343,6 @@ impl FromStr for Name {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if is_name(text) { Ok(Self(text.to_owned())) } else { Err(format!("got {}", quote(text))) }
-    }
-}
-
-/// An underlay address and port that can be sent to.
-pub(crate) struct OwnEndpoint(pub(crate) SocketAddr);
-
-impl FromStr for OwnEndpoint {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let endpoint: SocketAddr = text.parse().map_err(|_| format!("got {}", quote(text)))?;
-        if endpoint.port() == 0 {
-            return Err(format!("port 0 in {}", quote(text)));
-        }
-        unicast(endpoint.ip()).map(|()| Self(endpoint))
     }
 }
 

@@ -89,7 +89,30 @@ impl Config {
         in_file.unwrap_or_else(|| self.certified.get(name).copied()).unwrap_or(self.overlay.encapsulation)
     }
 
-    /// Every endpoint that is written as a name.
+    /// The addresses and DNS names of `node.endpoints`, the preferred one first.
+    #[must_use]
+    pub fn own_endpoints(&self) -> Vec<Endpoint> {
+        match self.own_names().next() {
+            Some(_) => self.origins.written_endpoints().to_vec(),
+            None => self.node.endpoints.iter().copied().map(Endpoint::Address).collect(),
+        }
+    }
+
+    /// The DNS names of `node.endpoints`, the preferred one first.
+    pub fn own_names(&self) -> impl Iterator<Item = &HostName> {
+        self.origins.written_endpoints().iter().filter_map(|endpoint| match endpoint {
+            Endpoint::Name(name) => Some(name),
+            Endpoint::Address(_) => None,
+        })
+    }
+
+    /// Whether the daemon looks for this host's addresses itself. Only a list of fixed addresses turns that off.
+    #[must_use]
+    pub fn detects_endpoints(&self) -> bool {
+        self.node.endpoints.is_empty() || self.own_names().next().is_some()
+    }
+
+    /// Every endpoint of a member or peer that is written as a name.
     pub fn names(&self) -> impl Iterator<Item = (EndpointOwner, &HostName)> {
         let given = self.given.iter().filter_map(|(member, endpoint)| match endpoint {
             Endpoint::Name(name) => Some((EndpointOwner::Member(member.clone()), name)),

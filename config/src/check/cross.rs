@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay_wire::gossip::body::{MAX_ENDPOINTS, MAX_HOST_PREFIXES, MAX_ROUTES_PER_RECORD};
+use overlay_wire::gossip::endpoint_names::MAX_ENDPOINT_NAMES;
 use overlay_wire::{Encapsulation, Prefix};
 
 use super::{Checker, Parts};
@@ -25,10 +26,17 @@ impl Checker {
 
     /// Checks that what this host announces about itself fits in its gossip records.
     fn bounds(&mut self, parts: &Parts) {
+        let endpoints = self.origins.written_endpoints().len();
+        let names = endpoints.saturating_sub(parts.node.endpoints.len());
+        if names > MAX_ENDPOINT_NAMES {
+            let expected = format!("at most {MAX_ENDPOINT_NAMES} names");
+            self.problem("node.endpoints", format!("{names} names do not fit a gossip record"), &expected);
+        }
+
         for (key, count, most) in [
             ("node.prefixes", parts.node.prefixes.len(), MAX_HOST_PREFIXES),
             ("node.announce", parts.node.announce.len(), MAX_ROUTES_PER_RECORD),
-            ("node.endpoints", parts.node.endpoints.len(), MAX_ENDPOINTS),
+            ("node.endpoints", endpoints, MAX_ENDPOINTS),
         ] {
             if count > most {
                 self.problem(key, format!("{count} entries do not fit a gossip record"), &format!("at most {most}"));
@@ -216,7 +224,9 @@ impl Checker {
             any_plain |= !encapsulation.is_encrypted();
         }
         let endpoints = &parts.node.endpoints;
-        if any_plain && !trusted.is_empty() && !endpoints.is_empty() && !endpoints.iter().any(|e| is_trusted(e.ip())) {
+        // A name may resolve to a trusted address.
+        let are_fixed = !endpoints.is_empty() && endpoints.len() == self.origins.written_endpoints().len();
+        if any_plain && !trusted.is_empty() && are_fixed && !endpoints.iter().any(|e| is_trusted(e.ip())) {
             let what = "no own endpoint lies inside overlay.trusted_underlay".to_owned();
             self.problem("node.endpoints", what, "an own underlay address that is trusted, or no unencrypted peer");
         }

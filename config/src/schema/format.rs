@@ -10,6 +10,7 @@ use std::str::FromStr;
 
 use overlay_wire::Prefix;
 
+use crate::endpoint::Endpoint;
 use crate::problem::Location;
 use crate::reader::{Located, Section, Source, UnicastPrefix, expect, integer, kind, quote, show_list, string};
 
@@ -177,6 +178,30 @@ impl<P: FromStr<Err: Display>, T: Display> Format<Vec<T>> for List<P, T> {
     }
 
     fn show(&self, value: &Vec<T>) -> Option<String> {
+        Some(show_list(value))
+    }
+}
+
+/// A list of endpoints, of which the field takes the addresses and not the names.
+pub(super) struct OwnAddresses;
+
+impl Format<Vec<SocketAddr>> for OwnAddresses {
+    fn read(
+        &self,
+        source: &mut Source<'_>,
+        section: &mut Section<'_>,
+        name: &'static str,
+    ) -> Option<Written<Vec<SocketAddr>>> {
+        let list = section.list(source, name, expect::REACHED_AT)?;
+        let addresses = list.value.into_iter().filter_map(|element| match element.value {
+            Endpoint::Address(address) => Some((address, element.place)),
+            Endpoint::Name(_) => None,
+        });
+        let (value, elements) = addresses.unzip();
+        Some(Written { value, place: list.place, elements })
+    }
+
+    fn show(&self, value: &Vec<SocketAddr>) -> Option<String> {
         Some(show_list(value))
     }
 }

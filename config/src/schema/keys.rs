@@ -25,12 +25,12 @@ use overlay_wire::{Cipher, Encapsulation, Mtu, Prefix};
 use super::choices::{ContainerAccess, LogLevel};
 use super::format::{
     AbsolutePath, AutoOr, Boolean, EmptyOr, Format, Integer, InterfacePattern, LinkLocal, List, ListenAddress, Mark,
-    Optional, PREFIXES, Parsed, PrefixPerFamily, Text,
+    Optional, OwnAddresses, PREFIXES, Parsed, PrefixPerFamily, Text,
 };
 use super::section::{KeyReader, Keys, section};
 use super::{Applies, Key};
 use crate::proxy::Proxy;
-use crate::reader::{OwnEndpoint, expect, is_name};
+use crate::reader::{expect, is_name};
 
 const REQUIRED: &str = "required, unless set by `init` or `join`";
 const NAME: Text = Text(expect::NAME, is_name);
@@ -80,13 +80,14 @@ section! {
                 [grant](../guide/operations.md#a-network-behind-a-host), or an `allow` entry on the other members.",
         }
         /// Underlay addresses advertised to other members. If empty, they are taken from the routes to them.
+        /// [`Config::own_endpoints`](crate::Config::own_endpoints) has the entries that are DNS names too.
         endpoints: Vec<SocketAddr> {
-            format: List(expect::ENDPOINT, |endpoint: OwnEndpoint| endpoint.0),
+            format: OwnAddresses,
             default: Vec::new(), // found from the routes to the members
             default_text: "`[]`: automatic",
             applies: Live,
-            manual: "Where other hosts reach this one; at most 8, the preferred one first. Set it behind a port \
-                forwarding. Otherwise the daemon [finds them](#endpoints).",
+            manual: "Where other hosts reach this one, as `ADDRESS:PORT` or `NAME:PORT`; at most 8, the preferred one \
+                first. Set it behind a port forwarding. Otherwise the daemon [finds them](#endpoints).",
         }
     }
     and {

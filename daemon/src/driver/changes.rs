@@ -12,7 +12,7 @@ use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::shared::WorkerEvent;
 use tokio::sync::oneshot;
 
-use super::{Driver, announcements, endpoints, foreign_prefixes, own_endpoints, own_host, static_members};
+use super::{Driver, announcements, endpoints, foreign_prefixes, own_host, static_members};
 use crate::changes::asking::{MemberAnswer, Question};
 use crate::changes::director_handle::{Change, SiteNews};
 use crate::process::clock::unix_ms;
@@ -161,12 +161,7 @@ impl Driver {
         let refused = |error: overlay_routing::gossip::GossipError| {
             ApiError::new(Code::Config, "nothing was changed", error.to_string(), "shorten the list and try again")
         };
-        let endpoints = own_endpoints(
-            &next,
-            &self.parts.gossip_view.view.load().members,
-            self.io.underlay.found(),
-            &self.parts.kubernetes.underlay(),
-        );
+        let endpoints = self.io.underlay.endpoints_under(&next, &self.parts);
         let old = self.parts.settings.config.load_full();
         // Each step refuses or takes effect; earlier ones are taken back when a later one refuses.
         let steps = self

@@ -2,6 +2,7 @@
 //! kernel reports a change.
 
 mod lookup;
+mod names;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,6 +19,7 @@ use tokio::sync::Notify;
 use super::DriverParts;
 use crate::state::host_facts::plumbing_config;
 use lookup::Lookups;
+pub(crate) use names::publish_names;
 
 /// The limit on published local addresses. It leaves room for one externally observed address per family.
 const MAX_OWN: usize = MAX_ENDPOINTS - 2;
@@ -69,6 +71,16 @@ impl Underlay {
         self.found = found;
     }
 
+    /// This host's endpoints under a configuration that is about to be applied.
+    pub(super) fn endpoints_under(&self, config: &Config, parts: &DriverParts) -> Vec<SocketAddr> {
+        self.endpoints(config, parts, &ways(config, &parts.gossip_view.view.load().members))
+    }
+
+    fn endpoints(&self, config: &Config, parts: &DriverParts, ways: &BTreeMap<SocketAddr, IpAddr>) -> Vec<SocketAddr> {
+        let configured = names::configured(config, &self.lookups, &parts.gossip_view.own_endpoints.load());
+        combine(configured, endpoints_of(config, ways, &self.found, &parts.kubernetes.underlay()))
+    }
+
     /// The time of the scan after a notification.
     pub(super) fn next_scan(&self, now: Instant) -> Instant {
         self.last_scan.map_or(now + GATHER, |last| (now + GATHER).max(last + MIN_GAP))
@@ -76,7 +88,7 @@ impl Underlay {
 
     /// Scans the underlay again. Own addresses may have changed, and so may the sources that the kernel uses.
     pub(super) async fn scan(&mut self, parts: &DriverParts, gossip: &mut Gossip) {
-        self.lookups.resolve_names(parts, gossip, Instant::now());
+        names::refresh(&mut self.lookups, parts, gossip, Instant::now());
         self.lookups.point_to_members(parts, gossip, Instant::now());
         let config = parts.settings.config.load_full();
         let view = parts.gossip_view.view.load_full();
@@ -91,8 +103,8 @@ impl Underlay {
                 Ok(found) => self.found = found,
                 Err(error) => tracing::warn!(cause = %error, "own addresses could not be listed"),
             }
-            // Addresses are discovered only if neither endpoints nor a trusted underlay are configured.
-            let is_open = config.node.endpoints.is_empty() && config.overlay.trusted_underlay.is_empty();
+            // Addresses are discovered only if neither fixed endpoints nor a trusted underlay are configured.
+            let is_open = config.detects_endpoints() && config.overlay.trusted_underlay.is_empty();
             let private: BTreeSet<IpAddr> =
                 self.found.iter().copied().filter(|ip| is_open && is_private(*ip)).collect();
             if private.is_empty() {
@@ -102,10 +114,10 @@ impl Underlay {
             }
         }
         let now = Instant::now();
-        let reflexive = if config.node.endpoints.is_empty() { ReflexiveUse::Publish } else { ReflexiveUse::Ignore };
+        let reflexive = if config.detects_endpoints() { ReflexiveUse::Publish } else { ReflexiveUse::Ignore };
         let local = self.found.union(&sources).copied().collect();
         gossip.set_local_addresses(local, reflexive, now);
-        let endpoints = endpoints_of(&config, &ways, &self.found, &parts.kubernetes.underlay());
+        let endpoints = self.endpoints(&config, parts, &ways);
         let is_other = |(to, source): (&SocketAddr, &IpAddr)| self.ways.get(to).is_some_and(|before| before != source);
         let is_rerouted = ways.iter().any(is_other);
         self.ways = ways;
@@ -137,7 +149,7 @@ pub(super) fn set_own(gossip: &mut Gossip, config: &Config, mut own: OwnHost, no
     loop {
         match gossip.set_own_host(own.clone(), now) {
             Err(GossipError::OwnRecord(BodyError::TooLarge { .. }))
-                if config.node.endpoints.is_empty() && own.endpoints.len() > 1 =>
+                if config.detects_endpoints() && own.endpoints.len() > 1 =>
             {
                 own.endpoints.pop();
             }
@@ -169,28 +181,33 @@ fn ways(config: &Config, known: &[MemberView]) -> BTreeMap<SocketAddr, IpAddr> {
     towards.into_iter().filter_map(route).filter(|(_, source)| !source.is_loopback()).collect()
 }
 
-/// This host's endpoints: the configured ones, or else the discovered addresses and the kernel's sources towards members.
+/// This host's endpoints before the first scan. `earlier` are those of its last run, which stand in for its names.
+#[must_use]
+pub(crate) fn own_endpoints(config: &Config, earlier: &[SocketAddr], of_node: &[IpAddr]) -> Vec<SocketAddr> {
+    let configured = names::configured(config, &Lookups::default(), earlier);
+    combine(configured, endpoints_of(config, &ways(config, &[]), &BTreeSet::new(), of_node))
+}
+
+/// The configured endpoints, and then as many of the detected ones as there is room for.
+fn combine(mut configured: Vec<SocketAddr>, mut detected: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    detected.retain(|address| !configured.contains(address));
+    detected.truncate(MAX_OWN.saturating_sub(configured.len()));
+    configured.extend(detected);
+    configured
+}
+
+/// The detected endpoints: the discovered addresses and the kernel's sources towards members.
 /// Members return to the first one and stay there, so its choice must not depend on where they are currently reached.
 /// The trusted underlay is preferred, since it allows plain packets, then the addresses `of_node` in Kubernetes, then the usual route,
 /// then IPv4.
-#[must_use]
-pub(crate) fn own_endpoints(
-    config: &Config,
-    known: &[MemberView],
-    found: &BTreeSet<IpAddr>,
-    of_node: &[IpAddr],
-) -> Vec<SocketAddr> {
-    endpoints_of(config, &ways(config, known), found, of_node)
-}
-
 fn endpoints_of(
     config: &Config,
     ways: &BTreeMap<SocketAddr, IpAddr>,
     found: &BTreeSet<IpAddr>,
     of_node: &[IpAddr],
 ) -> Vec<SocketAddr> {
-    if !config.node.endpoints.is_empty() {
-        return config.node.endpoints.clone();
+    if !config.detects_endpoints() {
+        return Vec::new();
     }
     // The usual route is the default route, or the route to a member if the file lists the members.
     let is_usual = |to: &SocketAddr| config.role != Role::Certified || ANYWHERE.contains(to);

@@ -38,6 +38,7 @@ use super::custody;
 use super::messages::{IssuerRequest, IssuerView, RightsWork, Unrenewed, Work};
 use super::refusals::{clock_doubted, followed, left_to, not_issuer, private_only, refused, retired};
 use super::store::Store;
+use super::token_names;
 use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange};
 use crate::health::events::EventLog;
 use crate::health::problem_board::{ProblemBoard, Reporter};
@@ -499,6 +500,8 @@ impl IssuerTask {
         let (mut endpoints, mut helpers) = (self.endpoints(), self.gossip_view.join_helpers());
         helpers.truncate(MAX_ISSUER_ENDPOINTS.saturating_sub(endpoints.len()).max(1));
         endpoints.truncate(MAX_ISSUER_ENDPOINTS - helpers.len());
+        let mut names: Vec<_> = self.settings.config.load().own_names().cloned().collect();
+        names.extend(self.gossip_view.names_at(&helpers));
         endpoints.extend(helpers);
         if endpoints.is_empty() {
             return Err(ApiError::new(
@@ -540,13 +543,18 @@ impl IssuerTask {
             "no member answers: if this host was restored from a snapshot, it may give out a subnet that is in use"
                 .to_owned()
         });
+        let where_to_ask = if names.is_empty() {
+            private_only(&token.endpoints)
+        } else {
+            Some("a host with release 0.3.0 or older takes only the part of the token before `@`".to_owned())
+        };
         self.events.info("token-made", Some(&token.id.to_string()), format!("it admits {uses} hosts"));
         Ok(Response::Membership(MembershipResponse::Invitation(Invitation {
-            token: SecretText::new(token.to_text().to_string()),
+            token: SecretText::new(format!("{}{}", *token.to_text(), token_names::suffix(&names))),
             id: token.id.to_string(),
             expires: Timestamp::from_unix_ms(now.saturating_add(ttl).saturating_mul(1000)),
             uses,
-            notes: private_only(&token.endpoints).into_iter().chain(unheard).collect(),
+            notes: where_to_ask.into_iter().chain(unheard).collect(),
         })))
     }
 }

@@ -17,6 +17,7 @@ use tokio::net::UdpSocket;
 
 use super::join_calls::Calls;
 use super::saved::{Bytes, SavedMembership, SavedPeer, SavedStream};
+use super::token_names;
 use crate::process::errors::{internal, socket_error};
 use crate::state::streams::StreamEnd;
 use overlay_forwarder::underlay::route::are_private_elsewhere;
@@ -65,6 +66,10 @@ pub(crate) async fn join(
     config: &Config,
 ) -> Result<SavedMembership, ApiError> {
     let mut token = parse(text)?;
+    let mut named = token_names::resolve(text).await;
+    named.addresses.retain(|address| !token.endpoints.contains(address));
+    token.endpoints.splice(..0, named.addresses);
+
     let udp_port = token.endpoints.first().map_or(config.overlay.listen_port, SocketAddr::port);
     let (mut listeners, mut proxy) = (BTreeSet::new(), None);
     if let Some(OtherWays { at, proxy: given }) = other_ways {
@@ -89,10 +94,16 @@ pub(crate) async fn join(
             ..saved_membership(&admission)
         }),
         (JoinEvent::Refused(refusal), _) => Err(refused(refusal)),
-        (JoinEvent::NoAnswer, _) if are_private_elsewhere(&endpoints, config.plumbing.mark_socket) => {
-            Err(calls.explain(or_out_of_reach(no_answer(&endpoints))))
+        (JoinEvent::NoAnswer, _) => {
+            let mut error = no_answer(&endpoints);
+            if are_private_elsewhere(&endpoints, config.plumbing.mark_socket) {
+                error = or_out_of_reach(error);
+            }
+            for failure in named.failures {
+                error.why = format!("{}; {failure}", error.why);
+            }
+            Err(calls.explain(error))
         }
-        (JoinEvent::NoAnswer, _) => Err(calls.explain(no_answer(&endpoints))),
     }
 }
 

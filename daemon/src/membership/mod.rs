@@ -18,6 +18,7 @@ mod refusals;
 mod saved;
 mod state;
 mod store;
+mod token_names;
 
 pub(crate) use backup::decode_export;
 pub(crate) use found::{found, restore};

@@ -7,7 +7,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_config::{MembershipLayer, PublicKey};
 use overlay_routing::policy::SavedPolicy;
+use overlay_wire::HostId;
 use overlay_wire::gossip::Grant;
+use overlay_wire::gossip::codec::Reader;
+use overlay_wire::gossip::{HostBody, Record, RecordKind};
 use overlay_wire::membership::{ClusterSettings, SignedCertificate};
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, Prefix};
@@ -81,6 +84,13 @@ pub(crate) struct SavedStream {
 }
 
 impl SavedMembership {
+    /// The endpoints in a host's saved HOST record.
+    pub(crate) fn endpoints_of(&self, host: HostId) -> Option<Vec<SocketAddr>> {
+        let mut records = self.records.iter().filter_map(|bytes| Record::decode(&mut Reader::new(&bytes.0)).ok());
+        let record = records.find(|record| record.key.owner == host && record.key.kind == RecordKind::HOST)?;
+        Some(HostBody::decode(&record.body).ok()?.endpoints)
+    }
+
     /// The state of a host that has just received its certificate.
     pub(crate) fn new(
         settings: &ClusterSettings,

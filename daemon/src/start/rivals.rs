@@ -1,6 +1,5 @@
 //! Decides whether this daemon runs, when another machine has its identity too.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -32,7 +31,7 @@ pub(super) struct Rivals {
 impl Rivals {
     /// Refuses a start while another machine runs the identity.
     pub(super) async fn check_start(&mut self, config: &Config, store: &Store) -> Result<(), ApiError> {
-        let endpoints = own_endpoints(config, &[], &BTreeSet::new(), &[]);
+        let endpoints = own_endpoints(config, &[], &[]);
         self.check = CopyCheck::new(config, store.clone(), static_members(config), endpoints).map(Arc::new);
         self.has_given_way = false;
         let Some(check) = self.check.as_ref().filter(|check| check.is_new_boot()) else { return Ok(()) };

@@ -1,9 +1,11 @@
 //! The gossip state that the director publishes for the other tasks.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use overlay_config::HostName;
 use overlay_director::{PeerTable, View};
 use overlay_routing::gossip::{Bypass, MemberView, is_private};
 use overlay_wire::HostId;
@@ -18,6 +20,8 @@ pub struct GossipView {
     pub(crate) view: ArcSwap<View>,
     /// Where members reach this host.
     pub(crate) own_endpoints: ArcSwap<Vec<SocketAddr>>,
+    /// The DNS names in the members' `node.endpoints`.
+    pub(crate) endpoint_names: ArcSwap<BTreeMap<HostId, Vec<HostName>>>,
     pub(crate) streams: Arc<StreamBoard>,
 }
 
@@ -46,6 +50,14 @@ impl GossipView {
         let mut helpers: Vec<_> = view.members.iter().filter_map(helper).collect();
         helpers.sort_unstable();
         helpers.into_iter().map(|(.., at)| at).take(2).collect()
+    }
+
+    /// The preferred DNS name of each member that is reached at one of these addresses.
+    pub(crate) fn names_at(&self, addresses: &[SocketAddr]) -> Vec<HostName> {
+        let view = self.view.load();
+        let names = self.endpoint_names.load();
+        let members = view.members.iter().filter(|member| member.candidates.iter().any(|at| addresses.contains(at)));
+        members.filter_map(|member| names.get(&member.host)?.first().cloned()).collect()
     }
 
     /// The name of a host, as it was known last.

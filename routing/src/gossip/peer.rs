@@ -73,6 +73,8 @@ pub(super) struct Peer {
     /// Its addresses from when this host joined or last ran, newest first. They are used for first contact and tried
     /// last.
     hints: Vec<SocketAddr>,
+    /// The addresses of its DNS names, while it has no direct path.
+    pub(super) resolved: Vec<SocketAddr>,
     pub(super) validated_source: Option<SocketAddr>,
     pub(super) observed: Option<SocketAddr>,
     pub(super) last_heard: Option<Instant>,
@@ -245,6 +247,7 @@ impl Peer {
             source: None,
             published: Vec::new(),
             hints: Vec::new(),
+            resolved: Vec::new(),
             validated_source: None,
             observed: None,
             last_heard: None,
@@ -356,7 +359,8 @@ impl Peer {
 
     /// All of its known addresses.
     pub(super) fn endpoints(&self) -> impl Iterator<Item = SocketAddr> {
-        self.endpoint.iter().chain(&self.member.endpoints).chain(&self.published).chain(&self.hints).copied()
+        let known = self.endpoint.iter().chain(&self.member.endpoints).chain(&self.published);
+        known.chain(&self.resolved).chain(&self.hints).copied()
     }
 
     /// The index of the pending first contact with this tag.

@@ -2,6 +2,7 @@
 //!
 //! `OVL1-` and groups of eight characters of RFC 4648 base32 (letters and the digits 2 to 7; case and dashes do not
 //! matter) over: format, authority id, issuer identity, endpoints, token id, secret, and four bytes of checksum.
+//! DNS names may follow, each as `@NAME:PORT`. They only say where else to ask, so the checksum leaves them out.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -66,6 +67,9 @@ pub enum TokenError {
 }
 
 impl Token {
+    /// The character before each DNS name at the end of a token's text.
+    pub const NAME_SEPARATOR: char = '@';
+
     /// The string to hand to the new host. It is a secret: whoever has it can join.
     #[must_use]
     pub fn to_text(&self) -> Zeroizing<String> {
@@ -108,7 +112,7 @@ impl FromStr for Token {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let text = text.trim();
+        let text = text.trim().split(Self::NAME_SEPARATOR).next().unwrap_or_default();
         let head = text.get(..TOKEN_PREFIX.len()).ok_or(TokenError::Prefix)?;
         if !head.eq_ignore_ascii_case(TOKEN_PREFIX) {
             return Err(TokenError::Prefix);

@@ -6,6 +6,7 @@ pub mod body;
 pub mod definition;
 pub mod document;
 pub mod edge;
+pub mod endpoint_names;
 pub mod envelope;
 pub mod identities;
 pub mod label_message;

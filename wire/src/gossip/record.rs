@@ -66,6 +66,8 @@ impl RecordKind {
     pub const SITES: Self = Self(21);
     /// The names of containers that have dots, which a NAMES record cannot hold. They are only ever in a document.
     pub const DOTTED_NAMES: Self = Self(22);
+    /// The DNS names at which the host is reached: see [`super::endpoint_names`].
+    pub const ENDPOINT_NAMES: Self = Self(23);
 }
 
 /// Identifies a record. Versions with the same key replace each other.

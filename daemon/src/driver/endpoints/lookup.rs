@@ -1,9 +1,10 @@
 //! Resolves endpoints that are given as names: at the start, and again while nothing answers at the last address.
+//! This host's own names are resolved at a fixed interval.
 //!
 //! The resolver can take half a minute and cannot be cancelled, so each lookup has its own thread, a few at a
 //! time. A result triggers a scan of the underlay, which picks it up.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 use overlay_config::{Config, EndpointOwner, HostName};
 use overlay_director::PeerTable;
 use overlay_forwarder::peers::PeerKind;
-use overlay_routing::gossip::Gossip;
+use overlay_routing::gossip::{Gossip, is_reachable_from_elsewhere};
 use tokio::sync::{Notify, mpsc};
 
 use crate::driver::{DriverParts, static_members};
@@ -22,6 +23,10 @@ use crate::state::packet_path::PacketPath;
 const AT_ONCE: usize = 8;
 /// The initial and maximum delay between lookups of one name.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
+/// The longest delay for this host's own names: half of the usual lifetime of a dynamic DNS record.
+const OWN_PAUSE: Duration = Duration::from_secs(30);
+/// The most addresses of each family that count for a name in `node.endpoints`.
+const MAX_PER_FAMILY: usize = 2;
 /// The most addresses tried per name.
 const MAX_ADDRESSES: usize = 8;
 /// Silence after which a foreign peer may have moved. WireGuard sessions last three minutes.
@@ -32,11 +37,13 @@ type Found = (HostName, Result<Vec<SocketAddr>, String>);
 
 /// The state of the peers behind a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Standing {
+pub(super) enum Standing {
     /// They answer: nothing is looked up.
     Answers,
     /// They are quiet, perhaps for lack of traffic: the address is kept if the name still resolves to it.
     Idle,
+    /// The name is this host's own.
+    Own,
     /// They do not answer: another address that the name has is tried.
     Silent,
 }
@@ -51,10 +58,13 @@ pub(super) struct Lookups {
 struct Resolution {
     standing: Standing,
     address: Option<SocketAddr>,
+    /// The last addresses that other hosts could use, as [`select`] chooses them.
+    selected: Vec<SocketAddr>,
+    /// The reason why the last lookup gave no such address.
+    failure: Option<String>,
     is_asked: bool,
     next: Instant,
     pause: Duration,
-    problem: Option<String>,
 }
 
 impl Lookups {
@@ -63,11 +73,14 @@ impl Lookups {
         self.names.get(name)?.address
     }
 
-    /// Names without an address, and why.
-    #[cfg(test)]
-    fn problems(&self) -> BTreeMap<String, String> {
-        let lost = self.names.iter().filter(|(_, known)| known.address.is_none());
-        lost.filter_map(|(name, known)| Some((name.to_string(), known.problem.clone()?))).collect()
+    /// The last usable addresses of a name in `node.endpoints`.
+    pub(super) fn selected(&self, name: &HostName) -> &[SocketAddr] {
+        self.names.get(name).map_or(&[], |known| &known.selected)
+    }
+
+    /// The reason why the last lookup of a name gave no usable address.
+    pub(super) fn failure(&self, name: &HostName) -> Option<&str> {
+        self.names.get(name)?.failure.as_deref()
     }
 
     /// The names to look up now. Names not in `wanted` are forgotten.
@@ -80,7 +93,8 @@ impl Lookups {
                 is_asked: false,
                 next: now,
                 pause: PAUSE.0,
-                problem: None,
+                selected: Vec::new(),
+                failure: None,
             });
             known.standing = *standing;
             if *standing == Standing::Answers && known.address.is_some() {
@@ -91,12 +105,16 @@ impl Lookups {
         let is_due = |known: &Resolution| {
             !known.is_asked && known.next <= now && (known.standing != Standing::Answers || known.address.is_none())
         };
-        let due = self.names.iter_mut().filter(|(_, known)| is_due(known)).take(AT_ONCE.saturating_sub(under_way));
-        due.map(|(name, known)| {
-            known.is_asked = true;
-            name.clone()
-        })
-        .collect()
+        let mut due: Vec<_> = self.names.iter_mut().filter(|(_, known)| is_due(known)).collect();
+        // Members choose their names, and slow ones must not keep the others waiting for ever.
+        due.sort_by_key(|(_, known)| known.next);
+        due.truncate(AT_ONCE.saturating_sub(under_way));
+        due.into_iter()
+            .map(|(name, known)| {
+                known.is_asked = true;
+                name.clone()
+            })
+            .collect()
     }
 
     /// Stores a lookup result. `is_fit` says whether an address is usable as an endpoint.
@@ -105,16 +123,26 @@ impl Lookups {
         let Some(known) = self.names.get_mut(&name) else { return };
         known.is_asked = false;
         known.next = now + known.pause;
-        known.pause = (known.pause * 2).min(PAUSE.1);
+        let longest = if known.standing == Standing::Own { OWN_PAUSE } else { PAUSE.1 };
+        known.pause = (known.pause * 2).min(longest);
         let mut addresses = match found {
             Ok(addresses) => addresses,
             // A failed lookup keeps the last address.
             Err(why) => {
-                known.problem = Some(why);
+                known.failure = Some(why);
                 return;
             }
         };
         addresses.retain(|address| is_fit(*address));
+
+        let selected = select(addresses.iter().copied());
+        if selected.is_empty() {
+            known.failure = Some("it has no address outside the overlay that another host could reach".to_owned());
+        } else {
+            known.selected = selected;
+            known.failure = None;
+        }
+
         addresses.truncate(MAX_ADDRESSES);
         let at = addresses.iter().position(|address| Some(*address) == known.address);
         let next = match (at, known.standing) {
@@ -122,19 +150,27 @@ impl Lookups {
             (Some(at), _) => addresses.get(at),
             (None, _) => addresses.first(),
         };
-        match next {
-            Some(address) => (known.address, known.problem) = (Some(*address), None),
-            None => known.problem = Some("it has no address outside the overlay".to_owned()),
-        }
+        known.address = next.copied().or(known.address);
     }
 
-    /// Applies lookup results, and resolves the names of silent peers again.
-    pub(super) fn resolve_names(&mut self, parts: &DriverParts, gossip: &mut Gossip, now: Instant) {
+    /// Applies lookup results, and resolves the names of silent peers again. `published` are the wanted names of
+    /// `node.endpoints`, here and on members.
+    pub(super) fn resolve_names(
+        &mut self,
+        parts: &DriverParts,
+        gossip: &mut Gossip,
+        published: BTreeMap<HostName, Standing>,
+        now: Instant,
+    ) {
         let config = parts.settings.config.load_full();
         while let Some(found) = self.answers.as_mut().and_then(|(_, answers)| answers.try_recv().ok()) {
             self.take(found, |address| config.is_underlay(address.ip()), now);
         }
-        let wanted = standings(&parts.gossip_view, &parts.packet_path, &parts.peer_table, &config, now);
+        let mut wanted = standings(&parts.gossip_view, &parts.packet_path, &parts.peer_table, &config, now);
+        for (name, standing) in published {
+            let worst = wanted.entry(name).or_insert(standing);
+            *worst = standing.max(*worst);
+        }
         if wanted.is_empty() && self.names.is_empty() {
             return;
         }
@@ -163,6 +199,14 @@ impl Lookups {
         let given = view.members.iter().filter_map(|member| Some((member.host, given(&member.name)?))).collect();
         gossip.set_endpoints(&given, now);
     }
+}
+
+/// Chooses a few addresses that other hosts could use, IPv4 and IPv6 in turn. The result does not depend on the order of
+/// the answer, which many servers rotate.
+pub(super) fn select(addresses: impl IntoIterator<Item = SocketAddr>) -> Vec<SocketAddr> {
+    let usable = addresses.into_iter().filter(|address| is_reachable_from_elsewhere(address.ip().to_canonical()));
+    let (v4, v6): (BTreeSet<SocketAddr>, BTreeSet<SocketAddr>) = usable.partition(SocketAddr::is_ipv4);
+    (0..MAX_PER_FAMILY).flat_map(|rank| [v4.iter().nth(rank), v6.iter().nth(rank)]).flatten().copied().collect()
 }
 
 /// The state of the peers whose endpoints are names.
@@ -276,14 +320,31 @@ mod tests {
     }
 
     #[test]
-    fn resolver_that_fails_takes_no_address_away_and_is_named_where_there_is_none() {
+    fn resolver_that_fails_takes_no_address_away_and_is_named() {
         let mut bench = Bench::new();
         assert!(bench.resolve(0, Standing::Silent, Err("no such host")));
-        assert_eq!(bench.lookups.problems(), BTreeMap::from([("h2:51821".to_owned(), "no such host".to_owned())]));
+        assert_eq!(bench.lookups.failure(&name("h2")), Some("no such host"));
         assert!(bench.resolve(60, Standing::Silent, Ok(&[66])));
-        assert!(bench.lookups.problems()["h2:51821"].contains("outside the overlay"));
+        assert!(bench.lookups.failure(&name("h2")).unwrap().contains("outside the overlay"));
         assert!(bench.resolve(60, Standing::Silent, Ok(&[1])) && bench.resolve(60, Standing::Silent, Err("away")));
-        assert_eq!((bench.address(), bench.lookups.problems().len()), (Some(address(1)), 0));
+        assert_eq!(bench.address(), Some(address(1)));
+        assert_eq!(bench.lookups.selected(&name("h2")), [address(1)]);
+    }
+
+    #[test]
+    fn own_name_is_looked_up_twice_a_minute() {
+        let mut bench = Bench::new();
+        let asked = (0..3600).filter(|_| bench.resolve(1, Standing::Own, Ok(&[1]))).count();
+        assert!((120..125).contains(&asked), "{asked}");
+    }
+
+    #[test]
+    fn large_or_hostile_answer_gives_a_few_addresses_of_both_families_in_a_fixed_order() {
+        let v6: SocketAddr = "[2001:db8::1]:1".parse().unwrap();
+        let hostile = ["127.0.0.1:1", "169.254.0.1:1", "0.0.0.0:1", "[::1]:1", "[::ffff:127.0.0.1]:1", "[fe80::1]:1"];
+        let answer = (1..=200).map(address).chain(hostile.map(|text| text.parse().unwrap())).chain([v6]);
+        assert_eq!(select(answer.clone()), [address(1), v6, address(2)]);
+        assert_eq!(select(answer.clone().rev()), select(answer));
     }
 
     #[test]

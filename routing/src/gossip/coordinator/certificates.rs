@@ -175,6 +175,7 @@ impl Gossip {
             RecordKind::POLICY,
             RecordKind::ISSUER,
             RecordKind::REISSUED,
+            RecordKind::ENDPOINT_NAMES,
         ];
         // A host without UDP must know the listeners before it hears any member.
         let listens = |host| self.transport.peers.get(&host).is_some_and(|peer| peer.reach.stream_port != 0);

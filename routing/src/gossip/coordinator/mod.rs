@@ -7,6 +7,7 @@ mod containers;
 mod definitions;
 mod documents;
 mod edge;
+mod endpoint_names;
 mod in_memory;
 mod inbound;
 mod labels;

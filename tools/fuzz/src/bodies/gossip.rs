@@ -1,6 +1,7 @@
 //! Bodies over gossip formats: one encoding per value, so whatever decodes encodes back to the same bytes.
 
 use overlay_wire::gossip::codec::Reader;
+use overlay_wire::gossip::endpoint_names;
 use overlay_wire::gossip::envelope::{Content, Envelope, IntroduceAckContent, IntroduceContent};
 use overlay_wire::gossip::identities::{Identities, place};
 use overlay_wire::gossip::pods::{decode_occupant, encode_occupant};
@@ -72,6 +73,9 @@ pub fn record(bytes: &[u8]) {
     }
     if let Ok(occupant) = decode_occupant(bytes) {
         assert!(encode_occupant(&occupant).is_ok_and(|again| bytes.starts_with(&again)));
+    }
+    if let Ok(names) = endpoint_names::decode(bytes) {
+        assert!(bytes.starts_with(&endpoint_names::encode(&names)));
     }
     if let Some(body) = ReachBody::decode(bytes).ok().filter(|body| *body != ReachBody::default()) {
         assert_eq!(ReachBody::decode(&body.encode()), Ok(body));

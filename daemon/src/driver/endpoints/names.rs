@@ -1,0 +1,128 @@
+//! The DNS names in `node.endpoints`, by which a host is found again after its address has changed.
+//!
+//! A host publishes both its names and their addresses. The addresses serve older releases and members without a resolver.
+//! A member that has lost its direct path resolves the names itself, because the new addresses may have no way to reach it.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use overlay_config::{Config, Endpoint, HostName};
+use overlay_control::ProblemCode;
+use overlay_control::api::Problem;
+use overlay_routing::gossip::{Gossip, MemberView, is_private};
+use overlay_wire::HostId;
+use overlay_wire::gossip::body::MAX_ENDPOINTS;
+use overlay_wire::gossip::endpoint_names::EndpointName;
+
+use super::lookup::{Lookups, Standing, select};
+use crate::driver::DriverParts;
+use crate::health::problem_board::Reporter;
+
+/// The most names that `status` lists one by one.
+const MAX_REPORTED: usize = 8;
+
+/// Publishes this host's names.
+pub(crate) fn publish_names(gossip: &mut Gossip, config: &Config, now: Instant) {
+    let names: Vec<EndpointName> =
+        config.own_names().map(|name| EndpointName { host: name.host.clone(), port: name.port }).collect();
+    gossip.publish_endpoint_names(&names, now);
+}
+
+/// Starts the lookups that are due, passes the results to gossip, and reports the failures.
+pub(super) fn refresh(lookups: &mut Lookups, parts: &DriverParts, gossip: &mut Gossip, now: Instant) {
+    let config = parts.settings.config.load_full();
+    publish_names(gossip, &config, now);
+
+    let view = parts.gossip_view.view.load_full();
+    let of_members = names_of_members(gossip, &view.members);
+    let lost = view.members.iter().filter(|member| !member.state.is_reachable() || member.bypass.is_some());
+    let sought: Vec<(&MemberView, &Vec<HostName>)> =
+        lost.filter_map(|member| Some((member, of_members.get(&member.host)?))).collect();
+
+    let mut wanted = BTreeMap::new();
+    wanted.extend(sought.iter().flat_map(|(_, names)| *names).map(|name| (name.clone(), Standing::Idle)));
+    wanted.extend(config.own_names().map(|name| (name.clone(), Standing::Own)));
+    lookups.resolve_names(parts, gossip, wanted, now);
+
+    let resolved = sought.iter().map(|(member, names)| (member.host, addresses_of(names, lookups))).collect();
+    gossip.set_resolved_endpoints(&resolved, now);
+
+    let own = config.own_names().map(|name| ("this host", name));
+    let others = sought.iter().flat_map(|(member, names)| names.iter().map(|name| (member.name.as_str(), name)));
+    report(
+        parts,
+        own.chain(others).filter_map(|(host, name)| Some(unresolved(host, name, lookups.failure(name)?))).collect(),
+    );
+    parts.gossip_view.endpoint_names.store(Arc::new(of_members));
+}
+
+/// `node.endpoints` with addresses in place of its names. A name that has not resolved since the start stands for the
+/// public addresses with its port that were published `earlier`.
+pub(super) fn configured(config: &Config, lookups: &Lookups, earlier: &[SocketAddr]) -> Vec<SocketAddr> {
+    let mut room = MAX_ENDPOINTS.saturating_sub(config.node.endpoints.len());
+    let mut all = Vec::new();
+    for endpoint in config.own_endpoints() {
+        let name = match endpoint {
+            Endpoint::Name(name) => name,
+            Endpoint::Address(address) => {
+                all.push(address);
+                continue;
+            }
+        };
+
+        let mut addresses = lookups.selected(&name).to_vec();
+        if addresses.is_empty() {
+            let fits = |address: &SocketAddr| address.port() == name.port && !is_private(address.ip());
+            addresses = select(earlier.iter().copied().filter(fits));
+        }
+        addresses.retain(|address| !all.contains(address) && !config.node.endpoints.contains(address));
+        addresses.truncate(room);
+        room -= addresses.len();
+        all.extend(addresses);
+    }
+    all
+}
+
+/// The valid names of the members that have any.
+fn names_of_members(gossip: &Gossip, members: &[MemberView]) -> BTreeMap<HostId, Vec<HostName>> {
+    let mut all: BTreeMap<HostId, Vec<HostName>> = BTreeMap::new();
+    for member in members {
+        for EndpointName { host, port } in gossip.endpoint_names(member.host) {
+            if let Ok(Endpoint::Name(name)) = format!("{host}:{port}").parse() {
+                all.entry(member.host).or_default().push(name);
+            }
+        }
+    }
+    all
+}
+
+/// The first address of each name, then the second, and so on, because gossip tries only a few.
+fn addresses_of(names: &[HostName], lookups: &Lookups) -> Vec<SocketAddr> {
+    let mut ranked: Vec<_> = names.iter().flat_map(|name| lookups.selected(name).iter().enumerate()).collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, address)| *address).collect()
+}
+
+fn unresolved(host: &str, name: &HostName, why: &str) -> Problem {
+    Problem {
+        code: ProblemCode::EndpointUnresolved.into(),
+        what: format!("the endpoint {name} of {host} does not resolve, so the last known addresses are used"),
+        why: why.to_owned(),
+        next: format!("check its DNS record with `getent ahosts {}`, or correct node.endpoints on {host}", name.host),
+    }
+}
+
+fn report(parts: &DriverParts, mut problems: Vec<Problem>) {
+    let more = problems.len().saturating_sub(MAX_REPORTED);
+    problems.truncate(MAX_REPORTED);
+    if let Some(last) = problems.last_mut().filter(|_| more > 0) {
+        last.what = format!("{}; the same goes for {more} more", last.what);
+    }
+
+    let known = parts.problem_board.set(Reporter::EndpointNames, problems.clone());
+    if let Some(first) = problems.first().filter(|_| known.is_empty()) {
+        parts.events.warn("endpoint-unresolved", None, format!("{}: {}", first.what, first.why));
+    }
+}
