@@ -7,7 +7,7 @@
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 
 /// The chain that Docker never changes.
 const CHAIN: &str = "DOCKER-USER";
@@ -21,17 +21,21 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 /// The overlay's device, once the daemon has reported it.
 static DEVICE: Mutex<String> = Mutex::new(String::new());
+/// Wakes the periodic check, so that a new member does not wait for its rules.
+static DEVICE_SET: Condvar = Condvar::new();
 
 /// Remembers what the overlay's device is called.
 pub(super) fn set_device(name: &str) {
     *DEVICE.lock() = name.to_owned();
+    DEVICE_SET.notify_all();
 }
 
 /// Starts checking the rules periodically.
 pub(super) fn start_rule_checks() {
     loop {
+        let checked = DEVICE.lock().clone();
         admit();
-        std::thread::sleep(CHECK_INTERVAL);
+        DEVICE_SET.wait_while_for(&mut DEVICE.lock(), |device| *device == checked, CHECK_INTERVAL);
     }
 }
 

@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::dns::Server;
 use super::dockerd::{BACKGROUND_TIMEOUT, bad, pairs, read};
 use super::driver::{Deadline, Driver, endpoint_name};
+use super::firewall;
 use super::refusal::Refusal;
 use super::state::Network;
 use crate::container_labels::leave_out_image;
@@ -82,6 +83,7 @@ impl Driver {
         let settings = DockerDns { file: DAEMON_JSON.into() };
         let mut problems = Vec::from_iter(settings.problem(&dns));
         let book = daemon.addresses()?;
+        firewall::set_device(&book.interface);
         // Read first: an endpoint that is made after the answer is not in it.
         let running = self.running_endpoints();
         let attached = if running.is_empty() { Vec::new() } else { daemon.endpoints()? };
