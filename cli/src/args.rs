@@ -17,6 +17,7 @@ mod plugin;
 mod policy;
 mod route;
 mod service;
+mod setup;
 mod site;
 mod tree;
 
@@ -46,6 +47,7 @@ pub(crate) use network::{Ipam, Network};
 pub(crate) use policy::Policy;
 pub(crate) use route::Route;
 pub(crate) use service::{Check, Instance, InstanceWords, Lb, Service, ServiceWords};
+pub(crate) use setup::Setup;
 pub(crate) use site::{Proxy, ProxyWords, SettingWords, Site, SiteWords, Tap, Top, TrialWords};
 pub(crate) use tree::{parse, tree, usage_error};
 
@@ -85,6 +87,10 @@ pub(crate) enum Command {
         #[arg(long)]
         problems: bool,
     },
+    /// Set this host up: found or join a cluster, open the firewall, connect the container engines, and test it all.
+    ///
+    /// It shows its plan and asks before it changes anything. A second run does only what is still missing.
+    Setup(Box<Setup>),
     /// Found a cluster, with this host as its first member and issuer.
     Init(Init),
     /// Make a token that admits a host.

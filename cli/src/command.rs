@@ -36,6 +36,7 @@ mod retry;
 mod route;
 mod selftest;
 mod service;
+mod setup;
 mod site;
 mod status;
 mod tap;
@@ -141,6 +142,7 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
             let check = if check { status::Check::On } else { status::Check::Off };
             status::run(context, check, if problems { status::View::Problems } else { status::View::Full })
         }
+        Some(Command::Setup(words)) => setup::run(context, *words),
         Some(Command::Init(words)) => membership::init(context, words),
         Some(Command::Invite(words)) => membership::invite(context, words),
         Some(Command::Join(words)) => membership::join(context, words),

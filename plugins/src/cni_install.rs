@@ -126,20 +126,10 @@ impl CniInstall {
     /// use the first file by name.
     #[must_use]
     pub fn networks_before(&self) -> Vec<String> {
-        // As libcni lists them.
-        let is_read = |entry: &fs::DirEntry| {
-            let name = entry.file_name();
-            let is_known = |ending: &&str| name.as_encoded_bytes().ends_with(ending.as_bytes());
-            let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
-            [".conf", ".conflist", ".json"].iter().any(is_known) && !is_directory
-        };
-        let listed = fs::read_dir(&self.conf_dir).into_iter().flatten().flatten();
-        let mut files: Vec<PathBuf> = listed.filter(is_read).map(|entry| entry.path()).collect();
-        files.sort_unstable();
         // Any of our lists puts pods in the overlay.
-        let is_other = |file: &PathBuf| !read_if_there(file).ok().flatten().is_some_and(|text| is_ours(&text));
+        let is_other = |file: &PathBuf| !is_our_file(file);
         let ours = self.file();
-        let warnings = files.into_iter().take_while(is_other).map(|file| {
+        let warnings = self.network_files().into_iter().take_while(is_other).map(|file| {
             let [name, ours] = [&file, &ours].map(|path| path.file_name().unwrap_or_default().display());
             let later = self.conf_dir.join(format!("90-{name}"));
             format!(
@@ -150,6 +140,32 @@ impl CniInstall {
             )
         });
         warnings.collect()
+    }
+
+    /// Whether any network uses the plugin.
+    #[must_use]
+    pub fn is_installed(&self) -> bool {
+        self.network_files().iter().any(|file| is_our_file(file))
+    }
+
+    /// Whether [`Self::install`] would take the place of the network that containerd and CRI-O use now.
+    #[must_use]
+    pub fn displaces_default(&self) -> bool {
+        self.network_files().first().is_some_and(|first| *first > self.file())
+    }
+
+    fn network_files(&self) -> Vec<PathBuf> {
+        // As libcni lists them.
+        let is_read = |entry: &fs::DirEntry| {
+            let name = entry.file_name();
+            let is_known = |ending: &&str| name.as_encoded_bytes().ends_with(ending.as_bytes());
+            let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
+            [".conf", ".conflist", ".json"].iter().any(is_known) && !is_directory
+        };
+        let listed = fs::read_dir(&self.conf_dir).into_iter().flatten().flatten();
+        let mut files: Vec<PathBuf> = listed.filter(is_read).map(|entry| entry.path()).collect();
+        files.sort_unstable();
+        files
     }
 
     /// Removes what [`Self::install`] created and nothing else. Safe to repeat. Returns one line per change.
@@ -179,6 +195,10 @@ impl CniInstall {
         }
         Ok(changes)
     }
+}
+
+fn is_our_file(file: &Path) -> bool {
+    read_if_there(file).ok().flatten().is_some_and(|text| is_ours(&text))
 }
 
 /// Whether a network configuration begins with our plugin.

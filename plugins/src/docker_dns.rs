@@ -120,6 +120,8 @@ impl DockerDns {
         }
         let backup = serde_json::to_string_pretty(&backup).unwrap_or_default();
         replace(&self.backup(), &backup, BACKUP_MODE)?;
+        // Also before the change, so that an interruption cannot hide the need for a restart.
+        self.mark_changed();
         replace(&self.file, &text(&object), CONFIG_MODE)?;
         self.mark_changed();
         Ok(shown)
@@ -162,6 +164,21 @@ impl DockerDns {
         self.backup().exists()
     }
 
+    /// Whether the file names all of these DNS servers.
+    #[must_use]
+    pub fn lists(&self, servers: &[IpAddr]) -> bool {
+        let current = self.read().and_then(|text| self.parse(&text.unwrap_or_default())).unwrap_or_default();
+        let listed = current.get("dns").and_then(Value::as_array);
+        servers.iter().all(|server| listed.is_some_and(|listed| listed.contains(&json!(server))))
+    }
+
+    /// Whether dockerd was started before its DNS settings were last changed here.
+    #[must_use]
+    pub fn awaits_restart() -> bool {
+        let modified = |path| fs::metadata(path).and_then(|file| file.modified()).ok();
+        modified(CHANGED_FILE).zip(modified(PID_FILE)).is_some_and(|(changed, started)| changed > started)
+    }
+
     /// Compares the settings that were written here with this host's DNS server, and with the running dockerd.
     pub(crate) fn problem(&self, dns: &DnsStatus) -> Option<Problem> {
         let file = self.file.display();
@@ -171,7 +188,6 @@ impl DockerDns {
             current.get(key).and_then(Value::as_array).is_some_and(|list| list.contains(item))
         };
         let first_of = |key: &str| put.get(key)?.get(0).filter(|item| is_kept(key, item))?.as_str();
-        let modified = |path| fs::metadata(path).and_then(|file| file.modified()).ok();
         let next = "run `overlayctl plugin docker remove --no-units`, and restart Docker: overlay containers do not need the setting";
 
         let problem = if let Some(server) =
@@ -183,7 +199,7 @@ impl DockerDns {
                 why: format!("{file} names the DNS server {server}, where this host no longer answers"),
                 next: next.to_owned(),
             }
-        } else if modified(CHANGED_FILE).zip(modified(PID_FILE)).is_some_and(|(changed, started)| changed > started) {
+        } else if Self::awaits_restart() {
             Problem {
                 code: ProblemCode::DockerRestart.into(),
                 what: "dockerd still gives containers its earlier DNS settings".to_owned(),

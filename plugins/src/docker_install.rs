@@ -37,7 +37,7 @@ impl DockerInstall {
         if let Some(unit) = [SOCKET_UNIT, SERVICE_UNIT].into_iter().find(|unit| !has_unit(unit)) {
             return Err(missing(&format!("the unit {unit}"), "it is in none of systemd's directories"));
         }
-        if asks("is-enabled") && asks("is-active") {
+        if Self::is_installed() {
             return Ok(Vec::new());
         }
         systemctl(&["enable", "--now", SOCKET_UNIT])?;
@@ -45,6 +45,12 @@ impl DockerInstall {
             format!("{SOCKET_UNIT} is on: Docker has the driver `overlayd`"),
             "next: docker network create -d overlayd --ipam-driver overlayd NAME".to_owned(),
         ])
+    }
+
+    /// Whether the plugin is on, now and at every boot.
+    #[must_use]
+    pub fn is_installed() -> bool {
+        asks("is-enabled") && asks("is-active")
     }
 
     /// Disables the plugin. Networks that use it remain, but do not work until it is enabled again. Returns one line

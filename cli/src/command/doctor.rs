@@ -43,7 +43,7 @@ pub(super) fn print(output: &mut Output, schema: &str, findings: &[Finding], adv
     }
 }
 
-fn show(output: &mut Output, findings: &[Finding]) -> Result<(), Failure> {
+pub(super) fn show(output: &mut Output, findings: &[Finding]) -> Result<(), Failure> {
     let width = findings.iter().map(|finding| finding.check.chars().count()).max().unwrap_or(0);
     for finding in findings {
         let status = match finding.status {

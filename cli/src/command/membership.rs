@@ -16,6 +16,7 @@ use overlay_control::api::{
 };
 use overlay_control::codes::{Code, exit};
 
+pub(super) use self::engines::pool_warnings;
 use super::authority::read_export;
 use super::passphrase::{self, Use};
 use super::{Context, not_listed};
@@ -102,7 +103,7 @@ pub(super) fn join(context: &mut Context<'_>, words: Join) -> Outcome {
 }
 
 /// The addresses that a value of `--at` stands for. Their port is 0 unless it names one.
-fn addresses_of(text: &str) -> Result<Vec<SocketAddr>, ApiError> {
+pub(super) fn addresses_of(text: &str) -> Result<Vec<SocketAddr>, ApiError> {
     let found = text.to_socket_addrs().or_else(|_| (text.trim_matches(['[', ']']), 0).to_socket_addrs());
     found.map(|all| all.take(4).collect()).map_err(|error| {
         let next = "write --at 192.0.2.1, --at 192.0.2.1:51821, or a name that resolves";
@@ -215,7 +216,7 @@ fn label(text: &str) -> Result<(String, String), Failure> {
     }
 }
 
-fn read_token(text: &str) -> Result<SecretText, Failure> {
+pub(super) fn read_token(text: &str) -> Result<SecretText, Failure> {
     let mut token = Vec::new();
     let read = match (text, text.strip_prefix('@')) {
         ("-", _) => std::io::stdin().take(MAX_TOKEN_BYTES).read_to_end(&mut token),
@@ -246,7 +247,11 @@ fn tidy(bytes: &[u8]) -> String {
 }
 
 /// Makes this host a member. `is_named` says whether the user chose its name.
-fn joined(context: &mut Context<'_>, request: impl Call<Answer = Joined>, is_named: bool) -> Result<Joined, Failure> {
+pub(super) fn joined(
+    context: &mut Context<'_>,
+    request: impl Call<Answer = Joined>,
+    is_named: bool,
+) -> Result<Joined, Failure> {
     let joined = context.membership(request)?;
     if !is_named && joined.name == "localhost" {
         context.output.remark(
@@ -269,7 +274,7 @@ fn report(context: &mut Context<'_>, joined: &Joined, next: &str) -> Outcome {
 
 /// The condition to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Wait {
+pub(super) enum Wait {
     /// The host is ready.
     Ready,
     /// A packet came back from at least one member.
@@ -277,7 +282,7 @@ enum Wait {
 }
 
 /// Waits until this host carries packets, or else reports what is preventing it.
-fn await_member(context: &mut Context<'_>, limit: Duration, wait: Wait) -> Result<(), Failure> {
+pub(super) fn await_member(context: &mut Context<'_>, limit: Duration, wait: Wait) -> Result<(), Failure> {
     let end = Instant::now() + limit;
     let mut last: Option<Box<Status>> = None;
     loop {

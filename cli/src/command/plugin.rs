@@ -72,17 +72,17 @@ fn beside(name: &str, next: String) -> Result<PathBuf, ApiError> {
     Ok(here.with_file_name(name))
 }
 
-fn podman_plan(options: PodmanOptions) -> Result<PodmanInstall, ApiError> {
+pub(super) fn podman_plan(options: PodmanOptions) -> Result<PodmanInstall, ApiError> {
     let next = format!("link {} into podman's directory of plugins yourself, as `overlayd`", podman::PROGRAM);
     Ok(PodmanInstall::new(beside(podman::PROGRAM, next)?, options.plugin_dir))
 }
 
-fn docker_plan() -> Result<DockerInstall, ApiError> {
+pub(super) fn docker_plan() -> Result<DockerInstall, ApiError> {
     Ok(DockerInstall { program: beside(PROGRAM, format!("start {PROGRAM} yourself"))? })
 }
 
 /// Installs the Docker plugin. The file comes first, so that a conflict in it is found before anything has changed.
-fn docker_install(context: &mut Context<'_>, parts: DockerParts) -> Result<Vec<String>, Failure> {
+pub(super) fn docker_install(context: &mut Context<'_>, parts: DockerParts) -> Result<Vec<String>, Failure> {
     let mut changes = Vec::new();
     let file = DockerDns { file: parts.file };
     if !parts.no_dns {
@@ -140,13 +140,13 @@ fn names_for_docker(context: &mut Context<'_>) -> Result<(Names, Option<String>)
 }
 
 /// Whether the kernel lacks the nft tables with an owner, by which the plugin takes a container's queries.
-fn is_kernel_too_old() -> bool {
+pub(super) fn is_kernel_too_old() -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let version: Vec<u32> = release.split(['.', '-']).take(2).map_while(|number| number.parse().ok()).collect();
     version < vec![5, 12]
 }
 
-fn plan(context: &Context<'_>, options: CniOptions) -> Result<CniInstall, ApiError> {
+pub(super) fn plan(context: &Context<'_>, options: CniOptions) -> Result<CniInstall, ApiError> {
     let socket = (context.socket != Path::new(overlay_config::defaults::SOCKET)).then(|| context.socket.clone());
     let bin_dirs = match options.bin_dir {
         Some(directory) => vec![directory],

@@ -93,6 +93,13 @@ pub fn serve(paths: &Paths) -> io::Result<std::convert::Infallible> {
     runtime.block_on(server::run(listener, driver))
 }
 
+/// Reads a path of the API of this host's dockerd, if that runs and answers. It never starts dockerd.
+#[must_use]
+pub fn ask_dockerd(path: &str) -> Option<serde_json::Value> {
+    let answer = Dockerd::at(Path::new(DOCKER_SOCKET)).get(path, dockerd::BACKGROUND_TIMEOUT).ok()?;
+    dockerd::read(&answer).ok()?
+}
+
 fn at(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }

@@ -66,6 +66,25 @@ impl PodmanInstall {
         Ok(changes)
     }
 
+    /// Whether the link and all drop-ins exist.
+    #[must_use]
+    pub fn is_installed(&self) -> bool {
+        let is_linked = linked(&self.plugins.join(DRIVER)).is_ok_and(|program| program.as_ref() == Some(&self.program));
+        is_linked && self.drop_ins().iter().all(|file| file.exists())
+    }
+
+    /// The directory with the networks of root's podman.
+    #[must_use]
+    pub fn networks_directory() -> PathBuf {
+        settings::networks()
+    }
+
+    /// The values in containers.conf that hold ranges for podman's own networks, as TOML.
+    #[must_use]
+    pub fn subnet_settings() -> Vec<String> {
+        settings::subnets()
+    }
+
     /// Removes what [`Self::install`] created and nothing else. Safe to repeat. Returns one line per change.
     ///
     /// # Errors

@@ -19,6 +19,13 @@ pub(super) fn networks() -> PathBuf {
     path(last(&containers_conf(), "network", "network_config_dir"), "/etc/containers/networks")
 }
 
+/// The configured ranges for podman's own networks, as TOML.
+pub(super) fn subnets() -> Vec<String> {
+    let files = containers_conf();
+    let values = ["default_subnet", "default_subnet_pools"].map(|key| last(&files, "network", key));
+    values.iter().flatten().map(Value::to_string).collect()
+}
+
 /// The directory for the runtime files of root's containers.
 pub(super) fn run_root() -> PathBuf {
     let usual = ["/etc/containers/storage.conf", "/usr/share/containers/storage.conf"].map(PathBuf::from);

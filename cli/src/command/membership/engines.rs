@@ -35,7 +35,7 @@ const DEFAULT_RANGES: [DefaultRanges; 3] = [
 ];
 
 /// Warns of each engine that would give its own networks addresses of the pool.
-pub(super) fn pool_warnings(pool: &[Prefix]) -> Vec<String> {
+pub(crate) fn pool_warnings(pool: &[Prefix]) -> Vec<String> {
     let warning = |DefaultRanges { engine, ranges, setting }: &DefaultRanges| {
         let mut ranges = ranges.iter().filter_map(|range| range.parse::<Prefix>().ok());
         let shared = ranges.find_map(|range| pool.iter().find(|pool| pool.overlaps(&range)))?;

@@ -28,6 +28,14 @@ const PING_ROUNDS: usize = 3;
 const MAX_EXPLAINED: usize = 10;
 
 pub(super) fn run(context: &mut Context<'_>) -> Outcome {
+    let problems = context.call(call::Status)?.problems;
+    let mut findings = findings(context)?;
+    findings.extend(problems.into_iter().filter_map(docker_finding));
+    doctor::print(context.output, "selftest", &findings, "`overlayctl doctor` checks the host around the daemon")
+}
+
+/// Runs the checks that send packets.
+pub(super) fn findings(context: &mut Context<'_>) -> Result<Vec<Finding>, Failure> {
     let status = context.call(call::Status)?;
     // Names count in the whole cluster.
     let name = format!("selftest-{:.8}-{}", status.host.id.to_string(), std::process::id());
@@ -44,10 +52,22 @@ pub(super) fn run(context: &mut Context<'_>) -> Outcome {
     test.fast_path(connection)?;
     test.peers()?;
     test.policy()?;
-    test.docker();
     let Selftest { findings, client, .. } = test;
     drop((client, server));
-    doctor::print(context.output, "selftest", &findings, "`overlayctl doctor` checks the host around the daemon")
+    Ok(findings)
+}
+
+/// Reports a problem of Docker's side, which the test's own containers do not meet.
+fn docker_finding(problem: Problem) -> Option<Finding> {
+    use ProblemCode::{DockerDetached, DockerDns, DockerNetworkStale, DockerRestart, LabelsIgnored};
+    let code = ProblemCode::from_name(&problem.code)?;
+    matches!(code, DockerDetached | DockerDns | DockerNetworkStale | DockerRestart | LabelsIgnored).then(|| Finding {
+        check: "docker".to_owned(),
+        status: FindingStatus::Bad,
+        why: format!("{}: {}", problem.what, problem.why),
+        fix: Some(problem.next),
+        undo: None,
+    })
 }
 
 struct Selftest<'a, 'b> {
@@ -63,26 +83,6 @@ type Packet = (SocketAddr, u8, u16);
 impl Selftest<'_, '_> {
     fn note(&mut self, check: &str, status: FindingStatus, why: String) {
         self.findings.push(Finding { check: check.to_owned(), status, why, fix: None, undo: None });
-    }
-
-    /// Adds the problems of Docker's side, which the test's own containers do not meet.
-    fn docker(&mut self) {
-        use ProblemCode::{DockerDetached, DockerDns, DockerNetworkStale, DockerRestart, LabelsIgnored};
-        for problem in &self.status.problems {
-            if let Some(DockerDetached | DockerDns | DockerNetworkStale | DockerRestart | LabelsIgnored) =
-                ProblemCode::from_name(&problem.code)
-            {
-                let why = format!("{}: {}", problem.what, problem.why);
-                let fix = Some(problem.next.clone());
-                self.findings.push(Finding {
-                    check: "docker".to_owned(),
-                    status: FindingStatus::Bad,
-                    why,
-                    fix,
-                    undo: None,
-                });
-            }
-        }
     }
 
     /// The step at which the daemons would stop a packet.

@@ -1,0 +1,55 @@
+//! Arguments of `overlayctl setup`.
+
+use std::path::PathBuf;
+
+use overlay_wire::Prefix;
+
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct Setup {
+    /// Join a cluster with what `overlayctl invite` printed; `@FILE` reads it from a file, `-` from standard input.
+    #[arg(long, value_name = "TOKEN", conflicts_with_all = ["cluster", "pool", "domain"])]
+    pub(crate) join: Option<String>,
+    /// With --join: also ask at this address or name, with or without a port.
+    #[arg(long, value_name = "ADDRESS", requires = "join")]
+    pub(crate) at: Vec<String>,
+    /// The name of the new cluster; default: overlay.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) cluster: Option<String>,
+    /// This host's name; default: the machine's.
+    #[arg(long, value_name = "HOST")]
+    pub(crate) name: Option<String>,
+    /// The addresses of all containers: a prefix of IPv4, and one of IPv6 where wanted; default: a free range of IPv4.
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
+    pub(crate) pool: Vec<Prefix>,
+    /// Take the pool also where it overlaps a network of this host.
+    #[arg(long)]
+    pub(crate) force: bool,
+    /// Serve HTTPS for this domain and the names below it, which containers claim with a label. This agrees to the terms of the
+    /// certificate authority.
+    #[arg(long)]
+    pub(crate) domain: Option<String>,
+    /// The contact address for the certificate authority.
+    #[arg(long, value_name = "ADDRESS", requires = "domain", conflicts_with = "join")]
+    pub(crate) acme_email: Option<String>,
+    /// The directory of the certificate authority; default: OVERLAY_ACME_DIRECTORY, or Let's Encrypt.
+    #[arg(long, value_name = "URL", requires = "domain", conflicts_with = "join")]
+    pub(crate) acme_directory: Option<String>,
+    /// The certificates to trust for that directory, in PEM; default: OVERLAY_ACME_CA, or the system's.
+    #[arg(long, value_name = "FILE", requires = "domain", conflicts_with = "join")]
+    pub(crate) acme_ca: Option<PathBuf>,
+    /// Leave Docker, podman and containerd alone.
+    #[arg(long)]
+    pub(crate) no_engines: bool,
+    /// Leave ufw and firewalld alone.
+    #[arg(long)]
+    pub(crate) no_firewall: bool,
+    /// Do not restart Docker, even if it needs that.
+    #[arg(long)]
+    pub(crate) no_restart: bool,
+    /// Show the plan, and change nothing.
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Carry the plan out without asking.
+    #[arg(short, long)]
+    pub(crate) yes: bool,
+}

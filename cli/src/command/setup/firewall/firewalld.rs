@@ -1,0 +1,164 @@
+//! The rules for firewalld: ports in the zones of the uplinks, a zone for the overlay, and a policy for traffic into that zone.
+//!
+//! They are saved first and take effect at a reload, so both the saved and the running settings are compared.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use overlay_control::api::ApiError;
+
+use super::{Needs, Opening};
+use crate::command::setup::programs;
+
+/// The names that the daemon's advice uses too.
+const ZONE: &str = "overlayd";
+const POLICY: &str = "overlayd-in";
+
+#[derive(Debug)]
+pub(crate) struct Firewalld {
+    saved: Settings,
+    running: Settings,
+    /// The zones in which other hosts' packets arrive.
+    outer_zones: BTreeSet<String>,
+}
+
+/// The lines that are listed for each zone and policy. No zone may have the name of a policy.
+#[derive(Debug)]
+struct Settings(BTreeMap<String, Vec<String>>);
+
+impl Firewalld {
+    pub(super) fn survey() -> Result<Option<Self>, ApiError> {
+        if programs::run("firewall-cmd --state").is_err() {
+            return Ok(None);
+        }
+        let saved = Settings::read("firewall-cmd --permanent")?;
+        let running = Settings::read("firewall-cmd")?;
+
+        let default_zone = programs::run("firewall-cmd --get-default-zone")?;
+        let mut outer_zones = BTreeSet::from([default_zone.trim().to_owned()]);
+        for uplink in uplinks() {
+            outer_zones.extend(running.0.keys().find(|zone| running.has(zone, "interfaces", &uplink)).cloned());
+        }
+        Ok(Some(Self { saved, running, outer_zones }))
+    }
+
+    pub(super) fn open(&self, needs: &Needs, opening: &mut Opening) {
+        let unsaved = self.saved.missing(needs, &self.outer_zones);
+        let inactive = self.running.missing(needs, &self.outer_zones);
+        opening.notes.extend(unsaved.notes);
+        if unsaved.commands.is_empty() && inactive.commands.is_empty() {
+            return;
+        }
+
+        opening.commands.extend(unsaved.commands);
+        opening.commands.push("firewall-cmd --reload".to_owned());
+        opening.notes.push("the reload of firewalld drops any rules that were added without --permanent".to_owned());
+    }
+}
+
+impl Settings {
+    fn read(command: &str) -> Result<Self, ApiError> {
+        let zones = programs::run(&format!("{command} --list-all-zones"))?;
+        let policies = programs::run(&format!("{command} --list-all-policies"))?;
+        Ok(Self::parse(&format!("{zones}\n{policies}")))
+    }
+
+    fn parse(listing: &str) -> Self {
+        let mut sections = BTreeMap::<String, Vec<String>>::new();
+        let mut name = "";
+        for line in listing.lines() {
+            if line.starts_with(char::is_whitespace) {
+                sections.entry(name.to_owned()).or_default().push(line.trim().to_owned());
+            } else {
+                name = line.split(' ').next().unwrap_or_default();
+            }
+        }
+        Self(sections)
+    }
+
+    fn lines(&self, name: &str) -> &[String] {
+        self.0.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    fn has(&self, name: &str, key: &str, value: &str) -> bool {
+        let values = self.lines(name).iter().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'));
+        values.is_some_and(|values| values.split(' ').any(|word| word == value))
+    }
+
+    fn missing(&self, needs: &Needs, outer_zones: &BTreeSet<String>) -> Opening {
+        let mut opening = Opening::default();
+        let mut options = Vec::new();
+
+        for zone in outer_zones {
+            for port in needs.ports().into_iter().filter(|port| !self.has(zone, "ports", &port.to_string())) {
+                let in_rich_rule = format!(r#" port port="{}" protocol="{}""#, port.number, port.protocol);
+                match self.lines(zone).iter().find(|line| line.contains(&in_rich_rule)) {
+                    Some(rule) => opening.leave_alone(port, rule),
+                    None => options.push(format!("--zone={zone} --add-port={port}")),
+                }
+            }
+        }
+
+        for (kind, name) in [("zone", ZONE), ("policy", POLICY)] {
+            if !self.0.contains_key(name) {
+                options.push(format!("--new-{kind}={name}"));
+            }
+            if !self.has(name, "target", "ACCEPT") {
+                options.push(format!("--{kind}={name} --set-target=ACCEPT"));
+            }
+        }
+        if !self.has(ZONE, "interfaces", &needs.interface) {
+            options.push(format!("--zone={ZONE} --change-interface={}", needs.interface));
+        }
+        for (side, zone) in [("ingress", "ANY"), ("egress", ZONE)] {
+            if !self.has(POLICY, &format!("{side}-zones"), zone) {
+                options.push(format!("--policy={POLICY} --add-{side}-zone={zone}"));
+            }
+        }
+
+        opening.commands = options.iter().map(|words| format!("firewall-cmd --permanent {words}")).collect();
+        opening
+    }
+}
+
+/// The interfaces with a default route. A family may be turned off.
+fn uplinks() -> Vec<String> {
+    let routes =
+        ["-4", "-6"].map(|family| programs::run(&format!("ip {family} route show default")).unwrap_or_default());
+    let words: Vec<&str> = routes.iter().flat_map(|text| text.split_whitespace()).collect();
+    words.windows(2).filter(|pair| pair[0] == "dev").map(|pair| pair[1].to_owned()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::sample_needs;
+    use super::*;
+
+    const CLOSED: &str = "public (default, active)\n  target: default\n  ports: \n  source-ports: 80/tcp\n";
+    const OPEN: &str = "public (default)\n  ports: 51821/udp 80/tcp 443/tcp\n\n\
+                        overlayd (active)\n  target: ACCEPT\n  interfaces: overlay0\n\n\
+                        overlayd-in (active)\n  target: ACCEPT\n  ingress-zones: ANY\n  egress-zones: overlayd\n";
+
+    fn commands(saved: &str, running: &str) -> Vec<String> {
+        let outer_zones = BTreeSet::from(["public".to_owned()]);
+        let firewalld = Firewalld { saved: Settings::parse(saved), running: Settings::parse(running), outer_zones };
+
+        let mut opening = Opening::default();
+        firewalld.open(&sample_needs(), &mut opening);
+        opening.commands
+    }
+
+    #[test]
+    fn rules_must_be_both_saved_and_running() {
+        assert_eq!(commands(CLOSED, CLOSED).len(), 11);
+        assert_eq!(commands(CLOSED, OPEN).len(), 11);
+        assert_eq!(commands(OPEN, CLOSED), ["firewall-cmd --reload"]);
+        assert!(commands(OPEN, OPEN).is_empty());
+    }
+
+    #[test]
+    fn rich_rule_for_a_port_is_not_widened() {
+        let rule = r#"rule family="ipv4" source address="192.0.2.0/24" port port="51821" protocol="udp" accept"#;
+        let listing = format!("{CLOSED}  rich rules: \n\t{rule}\n");
+        assert!(!commands(&listing, &listing).concat().contains("51821"));
+    }
+}

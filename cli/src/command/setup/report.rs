@@ -1,0 +1,123 @@
+//! The plan with the state of each step, and its output.
+//!
+//! A closed pipe must not end a run halfway with the exit code 0, so the work goes on when printing fails.
+
+use std::io::ErrorKind;
+
+use overlay_control::api::{Finding, Problem};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::plan::{Plan, Step};
+use super::survey::Survey;
+use crate::output::{Failure, Output};
+use crate::terminal::Style;
+
+const DETAIL_MARGIN: &str = "       ";
+const NOTE_LABEL: &str = "note: ";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum State {
+    Planned,
+    Done,
+    Declined,
+    Failed,
+}
+
+#[derive(Default)]
+pub(super) struct Report {
+    pub(super) steps: Vec<(Step, State)>,
+    pub(super) notes: Vec<String>,
+    /// The names of the host and its cluster, once it is a member.
+    pub(super) host: Option<String>,
+    pub(super) cluster: Option<String>,
+    busy_web_ports: Vec<u16>,
+    pub(super) findings: Vec<Finding>,
+    pub(super) problems: Vec<Problem>,
+}
+
+impl Report {
+    pub(super) fn new(plan: Plan, survey: &Survey) -> Self {
+        Self {
+            steps: plan.steps.into_iter().map(|step| (step, State::Planned)).collect(),
+            notes: plan.notes,
+            host: survey.member.as_ref().map(|member| member.name.clone()),
+            cluster: survey.member.as_ref().map(|member| member.cluster.clone()),
+            busy_web_ports: survey.busy_web_ports.clone(),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn has(&self, wanted: State) -> bool {
+        self.steps.iter().any(|(_, state)| *state == wanted)
+    }
+
+    pub(super) fn planned(&self) -> impl Iterator<Item = &Step> {
+        self.steps.iter().filter(|(_, state)| *state == State::Planned).map(|(step, _)| step)
+    }
+
+    pub(super) fn decline_restart(&mut self) {
+        for (step, state) in &mut self.steps {
+            if matches!(step, Step::RestartDocker { .. }) {
+                *state = State::Declined;
+            }
+        }
+    }
+
+    pub(super) fn print_plan(&self, output: &mut Output) {
+        if output.json {
+            return;
+        }
+
+        print(output, |output| {
+            let heading =
+                if self.has(State::Planned) { "The plan for this host:" } else { "There is nothing to change." };
+            output.styled(&[(Style::Heading, heading)])?;
+
+            for (index, step) in self.planned().enumerate() {
+                output.line(&format!("  {}. {}", index + 1, step.title()))?;
+                for detail in step.details() {
+                    output.paragraph((Style::Plain, DETAIL_MARGIN), &detail, DETAIL_MARGIN.len())?;
+                }
+            }
+            for note in &self.notes {
+                output.paragraph((Style::Warning, NOTE_LABEL), note, NOTE_LABEL.len())?;
+            }
+            output.line("")
+        });
+    }
+
+    pub(super) fn print_json(&self, output: &mut Output) {
+        if !output.json {
+            return;
+        }
+
+        let describe = |(step, state): &(Step, State)| json!({ "kind": step.kind(), "what": step.title(), "details": step.details(), "state": state });
+        let object = json!({
+            "changed": self.has(State::Done),
+            "host": self.host,
+            "cluster": self.cluster,
+            "busy_web_ports": self.busy_web_ports,
+            "steps": self.steps.iter().map(describe).collect::<Value>(),
+            "notes": self.notes,
+            "findings": self.findings,
+            "problems": self.problems,
+        });
+        print(output, |output| output.object("setup", &object));
+    }
+}
+
+/// Prints a line of progress at once, unless quiet or JSON.
+pub(super) fn say(output: &mut Output, line: &str) {
+    print(output, |output| output.note(line));
+}
+
+/// Prints at once. After a failure, all further output is dropped.
+pub(super) fn print(output: &mut Output, write: impl FnOnce(&mut Output) -> Result<(), Failure>) {
+    let Err(Failure::Output(error)) = write(output).and_then(|()| output.flush()) else { return };
+    if error.kind() != ErrorKind::BrokenPipe {
+        output.warn(&format!("cannot write the output: {error}"));
+    }
+    output.discard();
+}

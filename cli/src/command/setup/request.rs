@@ -1,0 +1,104 @@
+//! The checked command line. Files and the token are read here, so that a mistake in them shows before anything has changed.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use overlay_control::api::{ApiError, SecretText};
+use overlay_control::codes::Code;
+use overlay_routes::file;
+use overlay_routes::site::Table;
+use overlay_routing::membership::{Token, TokenError};
+use overlay_wire::gossip::sites::Subject;
+use serde_json::json;
+
+use super::sites::Domain;
+use crate::args::Setup;
+use crate::command::{definition, membership};
+use crate::output::Failure;
+
+#[derive(Default)]
+pub(super) struct Request {
+    pub(super) words: Setup,
+    pub(super) invitation: Option<Invitation>,
+    pub(super) domain: Option<Domain>,
+}
+
+/// The way into an existing cluster.
+pub(super) struct Invitation {
+    pub(super) text: SecretText,
+    pub(super) token: Token,
+    /// Addresses to ask besides the token's.
+    pub(super) at: Vec<SocketAddr>,
+}
+
+impl Request {
+    pub(super) fn check(words: Setup) -> Result<Self, Failure> {
+        let invitation = words.join.as_deref().map(|source| invitation(source, &words.at)).transpose()?;
+        let domain = match &words.domain {
+            Some(name) => Some(Domain { name: domain_name(name)?, acme: acme_settings(&words)? }),
+            None => None,
+        };
+        Ok(Self { words, invitation, domain })
+    }
+}
+
+fn invitation(source: &str, at: &[String]) -> Result<Invitation, Failure> {
+    let text = membership::read_token(source)?;
+    let token = text.reveal().parse().map_err(|error: TokenError| {
+        let next = "copy all that `overlayctl invite` printed; nothing was changed";
+        ApiError::new(Code::Token, "this is not a token", error.to_string(), next)
+    })?;
+
+    let at = at.iter().map(|text| membership::addresses_of(text)).collect::<Result<Vec<_>, _>>()?.concat();
+    Ok(Invitation { text, token, at })
+}
+
+fn domain_name(text: &str) -> Result<String, ApiError> {
+    let refusal = |why: &str| {
+        let next = "write it as in --domain example.com, which includes all names below it";
+        ApiError::new(Code::Invalid, format!("`{text}` is not a domain"), why, next)
+    };
+
+    let name = file::name(Subject::Delegation, text).map_err(|fault| refusal(&fault.why))?;
+    if name.contains('*') || name.parse::<IpAddr>().is_ok() {
+        return Err(refusal("it is a wildcard or an address"));
+    }
+    Ok(name)
+}
+
+/// The keys below `acme` that the user has given.
+fn acme_settings(words: &Setup) -> Result<Table, ApiError> {
+    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+    let default_directory = variable("OVERLAY_ACME_DIRECTORY").map(|url| url.to_string_lossy().into_owned());
+    let directory = words.acme_directory.clone().or(default_directory);
+    let ca_file = words.acme_ca.clone().or(variable("OVERLAY_ACME_CA").map(PathBuf::from));
+    let ca = ca_file.as_deref().map(definition::read_text).transpose()?;
+
+    let given = [("email", words.acme_email.clone()), ("directory", directory), ("ca", ca)];
+    let settings: Table = given.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?.into()))).collect();
+
+    let sample = json!({ "hosts": ["sample"], "acme": settings }).to_string();
+    file::check(Subject::Proxy, "sample", &sample).map_err(|fault| definition::usage(Subject::Proxy, fault))?;
+    Ok(settings)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn domain_is_one_name_in_lower_case() {
+        assert_eq!(domain_name("Example.COM.").unwrap(), "example.com");
+        for text in ["", "*", "*.example.com", "https://example.com", "a b.com", "192.0.2.1", "a.com'; id"] {
+            assert!(domain_name(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn faulty_acme_settings_are_refused() {
+        let email = |text: &str| Setup { acme_email: Some(text.to_owned()), ..Setup::default() };
+        assert_eq!(acme_settings(&email("a@example.com")).unwrap()["email"], "a@example.com");
+        assert!(acme_settings(&email("nobody")).is_err());
+        assert!(acme_settings(&Setup { acme_directory: Some("http://ca.test".into()), ..Setup::default() }).is_err());
+    }
+}

@@ -1,0 +1,95 @@
+//! The proxy and the delegations that `setup --domain` makes, and their extension to the hosts that `node add` adds.
+//!
+//! Only a definition that is still as this host wrote it is ever changed. Any other belongs to the administrator.
+
+mod changes;
+mod record;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use overlay_control::api::{ApiError, Done, Status, call};
+use overlay_control::codes::Code;
+use overlay_routes::site::{self, Table};
+use overlay_wire::definition::{Key, Kind};
+
+use self::changes::Changes;
+pub(super) use self::changes::{Domain, Sites, WEB_PORTS};
+use self::record::Record;
+pub(crate) use self::record::SiteRole;
+use crate::command::{Context, definition};
+use crate::output::Failure;
+
+/// Adds a member to the definitions that `setup` has made, or will make. It prints nothing, and is safe to repeat.
+pub(crate) fn extend_sites(context: &mut Context<'_>, host: &str, role: SiteRole) -> Result<Done, Failure> {
+    let _lock = record::lock()?;
+    let status = context.call(call::Status)?;
+    let mut sites = Sites::read(context, &status)?;
+
+    let id = status.peers.iter().filter(|peer| peer.name == host).find_map(|peer| peer.id);
+    sites.record.added.extend(id.map(|id| (id.to_string(), role)));
+
+    let changes = sites.extend(host, role);
+    let remarks = write(context, sites, &changes)?;
+    Ok(Done { changed: !changes.edits.is_empty(), notes: [changes.summaries(), changes.notes, remarks].concat() })
+}
+
+/// Makes the definitions that a domain still lacks, and returns the daemon's notes.
+pub(super) fn serve(context: &mut Context<'_>, domain: &Domain) -> Result<Vec<String>, Failure> {
+    let _lock = record::lock()?;
+    let status = context.call(call::Status)?;
+    let sites = Sites::read(context, &status)?;
+
+    let changes = sites.serve(domain)?;
+    write(context, sites, &changes)
+}
+
+impl Sites {
+    pub(super) fn read(context: &mut Context<'_>, status: &Status) -> Result<Self, Failure> {
+        let members = status.peers.iter().filter_map(|peer| Some((peer.name.clone(), peer.id?.to_string())));
+        Ok(Self {
+            host: Some(status.host.name.clone()),
+            members: members.collect(),
+            definitions: read_definitions(context)?,
+            record: Record::load(&status.host.id.to_string())?,
+        })
+    }
+}
+
+fn read_definitions(context: &mut Context<'_>) -> Result<BTreeMap<Key, Table>, Failure> {
+    let mut definitions = BTreeMap::new();
+    for found in context.call(call::site::Read { only: None })? {
+        let Some(kind @ (Kind::PROXY | Kind::DELEGATION)) = Kind::of_subject(found.subject) else { continue };
+        let Some(text) = found.text else { continue };
+
+        let table = site::table(&text).map_err(|fault| definition::usage(found.subject, fault))?;
+        definitions.insert(Key::new(kind, found.name), table);
+    }
+    Ok(definitions)
+}
+
+/// Makes all changes or none. Meanwhile the record has both versions, so an interruption leaves either one recognisable.
+fn write(context: &mut Context<'_>, sites: Sites, changes: &Changes) -> Result<Vec<String>, Failure> {
+    let Sites { definitions, mut record, .. } = sites;
+    record.written.extend(changes.edits.iter().map(|edit| (edit.key.clone(), edit.table.clone())));
+    record.save()?;
+
+    let keys: Vec<Key> = changes.edits.iter().map(|edit| edit.key.clone()).collect();
+    let updated = definition::update(context, &keys, None, |_, current| {
+        for key in &keys {
+            if current.parse::<Table>(key)?.as_ref() != definitions.get(key) {
+                let why = "another command changed it meanwhile";
+                return Err(ApiError::new(Code::Stale, format!("{key} was left alone"), why, "try again").into());
+            }
+        }
+        Ok(changes.edits.iter().map(|edit| current.change(&edit.key, Some(site::text(edit.table.clone())))).collect())
+    })?;
+
+    record.written.retain(|(key, table)| match changes.edits.iter().find(|edit| edit.key == *key) {
+        Some(edit) => edit.table == *table,
+        None => definitions.get(key) == Some(table),
+    });
+    record.save()?;
+    Ok(updated.notes)
+}

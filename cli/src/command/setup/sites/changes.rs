@@ -1,0 +1,226 @@
+//! Decides the changes to proxies and delegations, without any I/O.
+
+use std::collections::BTreeMap;
+
+use overlay_control::api::ApiError;
+use overlay_control::codes::Code;
+use overlay_routes::site::Table;
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::edge::MAX_HOSTS;
+use serde_json::Value;
+
+use super::record::{Record, SiteRole};
+
+/// The default ports of a proxy.
+pub(crate) const WEB_PORTS: [u16; 2] = [80, 443];
+const PROXY_NAME: &str = "edge";
+
+/// A domain whose names containers may claim.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Domain {
+    pub(crate) name: String,
+    /// The keys below the proxy's `acme` that the user has given.
+    pub(crate) acme: Table,
+}
+
+/// The proxies and delegations in force, as this host sees them.
+#[derive(Debug, Default)]
+pub(crate) struct Sites {
+    /// This host's name, once it is a member.
+    pub(super) host: Option<String>,
+    /// The ids of the other members, by name.
+    pub(super) members: BTreeMap<String, String>,
+    pub(super) definitions: BTreeMap<Key, Table>,
+    pub(super) record: Record,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    pub(crate) edits: Vec<Edit>,
+    /// Whether this host begins to run a proxy.
+    pub(crate) adds_proxy: bool,
+    /// Notes about anything that is left alone.
+    pub(crate) notes: Vec<String>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Edit {
+    pub(super) key: Key,
+    pub(super) table: Table,
+    summary: String,
+}
+
+impl Changes {
+    pub(crate) fn summaries(&self) -> Vec<String> {
+        self.edits.iter().map(|edit| edit.summary.clone()).collect()
+    }
+}
+
+impl Sites {
+    /// The ports of the proxy that this host runs, if any.
+    pub(crate) fn own_ports(&self) -> Vec<u16> {
+        let Some((_, table)) = self.proxy_of(self.own_name()) else { return Vec::new() };
+        let ports = table.get("ports").and_then(|ports| serde_json::from_value(ports.clone()).ok());
+        ports.unwrap_or_else(|| WEB_PORTS.to_vec())
+    }
+
+    /// Returns the changes that serve a domain.
+    pub(crate) fn serve(&self, domain: &Domain) -> Result<Changes, ApiError> {
+        let mut changes = Changes::default();
+        match self.proxy_of(self.own_name()).or_else(|| self.all(Kind::PROXY).next()) {
+            Some((key, table)) => self.use_proxy(key, table, &domain.acme, &mut changes)?,
+            None => self.add_proxy(&domain.acme, &mut changes),
+        }
+
+        self.delegate(&domain.name, &mut changes);
+        self.delegate(&format!("*.{}", domain.name), &mut changes);
+        Ok(changes)
+    }
+
+    /// Returns the changes that give a new member its part.
+    pub(super) fn extend(&self, host: &str, role: SiteRole) -> Changes {
+        let mut changes = Changes::default();
+        let needs_proxy = role == SiteRole::Proxy && self.proxy_of(host).is_none();
+
+        for (key, table) in &self.definitions {
+            let is_proxy = key.kind == Kind::PROXY;
+            if includes(table, host) || is_proxy && !needs_proxy {
+                continue;
+            }
+
+            let hosts = [hosts_of(table), vec![host]].concat();
+            if is_proxy && hosts.len() > MAX_HOSTS {
+                changes.notes.push(format!("{key} does not run on {host}, because it has its {MAX_HOSTS} hosts"));
+            } else if self.record.has_written(key, table) {
+                changes.edits.push(with_hosts(key.clone(), table.clone(), &hosts));
+            } else {
+                changes.notes.push(advice_to_add(key, table, host));
+            }
+        }
+        changes
+    }
+
+    fn add_proxy(&self, acme: &Table, changes: &mut Changes) {
+        let mut hosts = self.hosts_with(&[SiteRole::Proxy]);
+        if hosts.len() > MAX_HOSTS {
+            let left_out = hosts.split_off(MAX_HOSTS).join(", ");
+            changes.notes.push(format!("a proxy has at most {MAX_HOSTS} hosts, so it does not run on {left_out}"));
+        }
+        if let [_, others @ ..] = hosts.as_slice()
+            && !others.is_empty()
+        {
+            changes
+                .notes
+                .push(format!("afterwards, `overlayctl setup` on {} opens the firewall there", others.join(", ")));
+        }
+
+        let table = Table::from_iter([("acme".to_owned(), acme.clone().into())]);
+        let mut edit = with_hosts(Key::new(Kind::PROXY, PROXY_NAME), table, &hosts);
+        edit.summary += &format!(" at ports 80 and 443, and {}", ordering(acme));
+        changes.edits.push(edit);
+        changes.adds_proxy = true;
+    }
+
+    fn use_proxy(&self, key: &Key, table: &Table, wanted: &Table, changes: &mut Changes) -> Result<(), ApiError> {
+        if !includes(table, self.own_name()) {
+            changes.notes.push(format!("requests arrive at {key}, which runs on {}", hosts_of(table).join(", ")));
+        }
+
+        let present = match table.get("acme") {
+            Some(Value::Object(settings)) => Some(settings.clone()),
+            Some(Value::Bool(true)) => Some(Table::new()),
+            _ => None,
+        };
+        let mut acme = present.clone().unwrap_or_default();
+        acme.extend(wanted.clone());
+        if present.as_ref() == Some(&acme) {
+            return Ok(());
+        }
+
+        if !self.record.has_written(key, table) {
+            let why = "it has other ACME settings or none, and setup changes only what it has written itself";
+            let next = format!(
+                "change it with `overlayctl proxy set {} --acme --set acme.KEY=VALUE`, or use `overlayctl site allow` instead of \
+                 --domain; nothing was changed",
+                key.name
+            );
+            return Err(ApiError::new(Code::Conflict, format!("--domain does not fit {key}"), why, next));
+        }
+
+        let summary = format!("{key} takes the new ACME settings, and {}", ordering(&acme));
+        let mut table = table.clone();
+        table.insert("acme".to_owned(), acme.into());
+        changes.edits.push(Edit { key: key.clone(), table, summary });
+        Ok(())
+    }
+
+    fn delegate(&self, name: &str, changes: &mut Changes) {
+        // A narrower delegation would take the names out of a wider one, and so away from its guards.
+        let covering = self.all(Kind::DELEGATION).filter(|(key, _)| covers(&key.name, name));
+        match covering.max_by_key(|(key, _)| (key.name == name, key.name.len())) {
+            Some((_, table)) if includes(table, self.own_name()) => {}
+            Some((key, table)) => changes.notes.push(advice_to_add(key, table, self.own_name())),
+            None => {
+                let hosts = self.hosts_with(&[SiteRole::Proxy, SiteRole::InstancesOnly]);
+                changes.edits.push(with_hosts(Key::new(Kind::DELEGATION, name), Table::new(), &hosts));
+            }
+        }
+        changes.notes.dedup();
+    }
+
+    /// This host, and the members that `node add` has given one of these roles.
+    fn hosts_with(&self, roles: &[SiteRole]) -> Vec<&str> {
+        let has_role = |id: &str| self.record.added.get(id).is_some_and(|role| roles.contains(role));
+        let added = self.members.iter().filter(|(_, id)| has_role(id)).map(|(name, _)| name.as_str());
+        std::iter::once(self.own_name()).chain(added).collect()
+    }
+
+    fn own_name(&self) -> &str {
+        self.host.as_deref().unwrap_or("this host")
+    }
+
+    fn proxy_of(&self, host: &str) -> Option<(&Key, &Table)> {
+        self.all(Kind::PROXY).find(|(_, table)| includes(table, host))
+    }
+
+    fn all(&self, kind: Kind) -> impl Iterator<Item = (&Key, &Table)> {
+        self.definitions.iter().filter(move |(key, _)| key.kind == kind)
+    }
+}
+
+fn hosts_of(table: &Table) -> Vec<&str> {
+    match table.get("hosts") {
+        Some(Value::Array(hosts)) => hosts.iter().filter_map(Value::as_str).collect(),
+        single => single.and_then(Value::as_str).into_iter().collect(),
+    }
+}
+
+fn includes(table: &Table, host: &str) -> bool {
+    hosts_of(table).into_iter().any(|listed| listed == host || listed == "all")
+}
+
+fn covers(pattern: &str, name: &str) -> bool {
+    pattern == name || pattern.strip_prefix('*').is_some_and(|suffix| name.ends_with(suffix))
+}
+
+fn with_hosts(key: Key, mut table: Table, hosts: &[&str]) -> Edit {
+    table.insert("hosts".to_owned(), hosts.into());
+
+    let hosts = hosts.join(", ");
+    let summary = match key.kind {
+        Kind::PROXY => format!("{key} runs on {hosts}"),
+        _ => format!("containers on {hosts} may claim {}", key.name),
+    };
+    Edit { key, table, summary }
+}
+
+fn ordering(acme: &Table) -> String {
+    let authority = acme.get("directory").and_then(Value::as_str).unwrap_or("Let's Encrypt");
+    format!("orders certificates from {authority}, whose terms you accept")
+}
+
+fn advice_to_add(key: &Key, table: &Table, host: &str) -> String {
+    let verb = if key.kind == Kind::PROXY { "proxy set" } else { "site allow" };
+    let command = format!("overlayctl {verb} '{}' --hosts {},{host}", key.name, hosts_of(table).join(","));
+    format!("{key} was written by hand or on another host, and is left alone; `{command}` adds {host}")
+}

@@ -1,0 +1,103 @@
+//! Which definitions are made, extended and left alone.
+
+use serde_json::{Value, json};
+
+use super::*;
+
+fn table(value: Value) -> Table {
+    serde_json::from_value(value).unwrap()
+}
+
+fn domain(name: &str, email: &str) -> Domain {
+    Domain { name: name.to_owned(), acme: table(json!({ "email": email })) }
+}
+
+fn founder() -> Sites {
+    Sites { host: Some("h1".to_owned()), ..Sites::default() }
+}
+
+/// Makes the changes, and returns the names of the changed definitions.
+fn apply(sites: &mut Sites, decide: impl Fn(&Sites) -> Changes) -> String {
+    let mut names = Vec::new();
+    for edit in decide(sites).edits {
+        names.push(edit.key.name.clone());
+        sites.record.written.push((edit.key.clone(), edit.table.clone()));
+        sites.definitions.insert(edit.key, edit.table);
+    }
+    names.sort();
+    names.join(" ")
+}
+
+fn example(sites: &Sites) -> Changes {
+    sites.serve(&domain("a.test", "me@a.test")).unwrap()
+}
+
+fn serving() -> Sites {
+    let mut sites = founder();
+    assert_eq!(apply(&mut sites, example), "*.a.test a.test edge");
+    sites
+}
+
+#[test]
+fn own_definitions_follow_added_hosts_once() {
+    let mut sites = serving();
+    assert_eq!(apply(&mut sites, |sites| sites.extend("h2", SiteRole::Proxy)), "*.a.test a.test edge");
+    assert_eq!(apply(&mut sites, |sites| sites.extend("h2", SiteRole::Proxy)), "");
+    assert_eq!(apply(&mut sites, |sites| sites.extend("h3", SiteRole::InstancesOnly)), "*.a.test a.test");
+    assert_eq!(apply(&mut sites, example), "");
+
+    let expected = json!({ "hosts": ["h1", "h2"], "acme": { "email": "me@a.test" } });
+    assert_eq!(sites.definitions[&Key::new(Kind::PROXY, "edge")], table(expected));
+}
+
+#[test]
+fn edited_or_foreign_definition_gets_advice_instead() {
+    let mut sites = serving();
+    sites.definitions.insert(Key::new(Kind::DELEGATION, "*.a.test"), table(json!({ "hosts": "h7" })));
+    sites.definitions.insert(Key::new(Kind::DELEGATION, "b.test"), table(json!({ "hosts": ["h1"] })));
+
+    let notes = sites.extend("h2", SiteRole::Proxy).notes;
+    assert!(notes[0].contains("`overlayctl site allow '*.a.test' --hosts h7,h2`") && notes.len() == 2, "{notes:?}");
+    assert_eq!(apply(&mut sites, |sites| sites.extend("h2", SiteRole::Proxy)), "a.test edge");
+}
+
+#[test]
+fn full_proxy_takes_no_more_hosts() {
+    let mut sites = serving();
+    for number in 2..=9 {
+        let changed = apply(&mut sites, |sites| sites.extend(&format!("h{number}"), SiteRole::Proxy));
+        assert_eq!(changed.contains("edge"), number <= 8);
+    }
+}
+
+#[test]
+fn names_under_a_wider_delegation_keep_its_guards() {
+    let mut sites = founder();
+    let guarded = table(json!({ "hosts": ["h2"], "sources": ["10.0.0.0/8"] }));
+    sites.definitions.insert(Key::new(Kind::DELEGATION, "*.test"), guarded);
+
+    assert_eq!(example(&sites).notes.len(), 1);
+    assert_eq!(apply(&mut sites, example), "edge");
+}
+
+#[test]
+fn acme_settings_change_only_in_an_own_proxy() {
+    let mut sites = serving();
+    let corrected = domain("a.test", "you@a.test");
+    assert_eq!(sites.serve(&corrected).unwrap().edits.len(), 1);
+
+    sites.record.written.clear();
+    assert!(sites.serve(&corrected).is_err());
+    assert_eq!(apply(&mut sites, example), "");
+}
+
+#[test]
+fn later_domain_includes_added_hosts_but_no_other_member() {
+    let mut sites = founder();
+    sites.members = ["h2", "h3", "h4"].map(|name| (name.to_owned(), format!("id-{name}"))).into();
+    sites.record.added = [("id-h2".to_owned(), SiteRole::Proxy), ("id-h3".to_owned(), SiteRole::InstancesOnly)].into();
+
+    let edits = example(&sites).edits;
+    assert_eq!(edits[0].table["hosts"], json!(["h1", "h2"]));
+    assert_eq!(edits[1].table["hosts"], json!(["h1", "h2", "h3"]));
+}

@@ -1,0 +1,146 @@
+//! Gathers the facts that a plan is made from. It changes nothing.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};
+use std::time::{Duration, Instant};
+
+use overlay_control::api::{ApiError, CertificateInfo, Status, call};
+use overlay_control::codes::Code;
+use overlay_wire::Prefix;
+
+use super::engines::{self, Engines};
+use super::firewall::{self, Firewall};
+use super::request::Request;
+use super::sites::{Sites, WEB_PORTS};
+use super::{pool, programs};
+use crate::command::Context;
+use crate::output::Failure;
+
+/// The wait for a daemon that was just installed.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_millis(100);
+/// The files that name the host's DNS servers. These may lie behind the default route.
+const RESOLVER_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
+
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    pub(super) member: Option<Member>,
+    pub(super) interface: String,
+    pub(super) listen_port: u16,
+    /// The ranges in use that a new pool could meet.
+    pub(super) used_ranges: Vec<Prefix>,
+    /// A path that shows the host to be a Kubernetes node.
+    pub(super) kubernetes: Option<&'static str>,
+    /// `None` if the engines are to be left alone.
+    pub(super) engines: Option<Engines>,
+    pub(super) firewalls: Vec<Firewall>,
+    pub(super) sites: Sites,
+    /// The ports of a proxy that another program has taken.
+    pub(super) busy_web_ports: Vec<u16>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Member {
+    pub(super) name: String,
+    pub(super) cluster: String,
+    pub(super) pool: Vec<Prefix>,
+    pub(super) addresses: Vec<IpAddr>,
+    pub(super) dns_servers: Vec<IpAddr>,
+    /// Empty in a cluster without an authority.
+    pub(super) certificates: Vec<CertificateInfo>,
+}
+
+impl Survey {
+    pub(super) fn take(context: &mut Context<'_>, request: &Request) -> Result<Self, Failure> {
+        let mut survey = match await_daemon(context)? {
+            Some(status) => Self::of_member(context, *status)?,
+            None => Self::of_standby(context, &request.words.pool)?,
+        };
+        survey.kubernetes = engines::sign_of_kubernetes();
+
+        if !request.words.no_engines && context.serves_engines() {
+            let dns_servers = survey.member.as_ref().map(|member| member.dns_servers.as_slice());
+            survey.engines = Some(Engines::survey(context, dns_servers)?);
+        }
+        if !request.words.no_firewall {
+            let with_way_out =
+                |error: ApiError| ApiError { next: format!("{}, or add --no-firewall", error.next), ..error };
+            survey.firewalls = firewall::survey().map_err(with_way_out)?;
+        }
+        if survey.sites.own_ports().is_empty() {
+            survey.busy_web_ports = WEB_PORTS.into_iter().filter(|port| is_taken(*port)).collect();
+        }
+        Ok(survey)
+    }
+
+    fn of_member(context: &mut Context<'_>, status: Status) -> Result<Self, Failure> {
+        let sites = Sites::read(context, &status)?;
+        let certificates = context.call(call::membership::CertList)?;
+
+        let host = status.host;
+        let member = Member {
+            name: host.name,
+            cluster: host.cluster,
+            pool: context.call(call::AddressList)?.pool,
+            addresses: host.addresses,
+            dns_servers: context.call(call::dns::Status)?.servers,
+            certificates,
+        };
+        Ok(Self {
+            member: Some(member),
+            interface: host.interface,
+            listen_port: host.listen_port,
+            sites,
+            ..Self::default()
+        })
+    }
+
+    fn of_standby(context: &mut Context<'_>, asked_pool: &[Prefix]) -> Result<Self, Failure> {
+        let mut survey = Self { used_ranges: used_ranges(asked_pool)?, ..Self::default() };
+        for setting in context.call(call::ConfigShow)? {
+            match setting.key.as_str() {
+                "overlay.interface" => survey.interface = setting.value,
+                "overlay.listen_port" => survey.listen_port = setting.value.parse().unwrap_or_default(),
+                "services.cidr[]" => survey.used_ranges.extend(pool::ranges_in(&setting.value)),
+                _ => {}
+            }
+        }
+        Ok(survey)
+    }
+}
+
+/// Returns the status of a member, or `None` in standby.
+fn await_daemon(context: &mut Context<'_>) -> Result<Option<Box<Status>>, Failure> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    loop {
+        let has_time = Instant::now() < deadline;
+        match context.call(call::Status) {
+            Ok(status) if !status.ready && has_time => {}
+            Err(Failure::Api(error)) if error.code == Code::NotRunning.name() && has_time => context.disconnect(),
+            Err(Failure::Api(error)) if error.code == Code::NotMember.name() => return Ok(None),
+            other => return other.map(Some),
+        }
+        std::thread::sleep(POLL);
+    }
+}
+
+fn used_ranges(asked_pool: &[Prefix]) -> Result<Vec<Prefix>, ApiError> {
+    let candidates = [&pool::spaces(), asked_pool].concat();
+    let matters = |range: &Prefix| candidates.iter().any(|candidate| candidate.overlaps(range));
+
+    let mut used = engines::ranges();
+    let mut take = |line: &str| used.extend(pool::ranges_in(line).filter(matters));
+    programs::read_lines("ip -4 route show table all", &mut take)?;
+    programs::read_lines("ip -4 address show", &mut take)?;
+    for file in RESOLVER_FILES {
+        let text = std::fs::read_to_string(file).unwrap_or_default();
+        text.lines().filter(|line| line.starts_with("nameserver")).for_each(&mut take);
+    }
+    Ok(used)
+}
+
+fn is_taken(port: u16) -> bool {
+    let any: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+    any.into_iter()
+        .any(|address| TcpListener::bind((address, port)).is_err_and(|error| error.kind() == ErrorKind::AddrInUse))
+}

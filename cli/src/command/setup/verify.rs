@@ -1,0 +1,118 @@
+//! The end of a run: waits until the changes have taken effect, runs the self-test, and says what comes next.
+
+use std::time::{Duration, Instant};
+
+use overlay_control::ProblemCode;
+use overlay_control::api::{Finding, FindingStatus, Problem, ProxyRun, Status, call};
+use overlay_control::codes::exit;
+
+use super::report::{self, Report, State};
+use super::request::Request;
+use crate::command::{Context, doctor, selftest};
+use crate::output::{Failure, Outcome, Output};
+use crate::terminal::Style;
+
+/// The wait for changes to take effect. The daemon notices one in `iptables-legacy` only after half a minute.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(40);
+/// The time after which the user is told about the wait.
+const SILENT_WAIT: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(200);
+
+pub(super) fn run(context: &mut Context<'_>, request: &Request, report: &mut Report) -> Outcome {
+    settle(context, report)?;
+    report.findings = selftest::findings(context)?;
+
+    let status = context.call(call::Status)?;
+    report.findings.extend(unfinished(&status, report));
+    report.problems.clone_from(&status.problems);
+    if report.has(State::Declined) {
+        let note = "Docker keeps its earlier DNS settings until you run `systemctl restart docker`";
+        context.output.remark(note);
+        report.notes.push(note.to_owned());
+    }
+
+    let has_failed = report.findings.iter().any(|finding| finding.status == FindingStatus::Bad);
+    if !context.output.json && (has_failed || !context.output.quiet) {
+        report::print(context.output, |output| {
+            if report.has(State::Done) {
+                output.line("")?;
+            }
+            doctor::show(output, &report.findings)?;
+            output.line("")?;
+
+            if has_failed {
+                return output.line("This host does not work yet. Fix what is bad, and repeat `overlayctl setup`.");
+            }
+            print_success(output, request, &status)
+        });
+    }
+    Ok(if has_failed { exit::FAILED } else { exit::OK })
+}
+
+fn settle(context: &mut Context<'_>, report: &Report) -> Result<(), Failure> {
+    let started = Instant::now();
+    let mut has_told_user = false;
+
+    while started.elapsed() < SETTLE_TIMEOUT {
+        let status = context.call(call::Status)?;
+        match unfinished(&status, report).first() {
+            None if status.ready => break,
+            Some(finding) if started.elapsed() > SILENT_WAIT && !has_told_user => {
+                context.output.remark(&format!("still waiting, because {}", finding.why));
+                has_told_user = true;
+            }
+            _ => {}
+        }
+        std::thread::sleep(POLL);
+    }
+    Ok(())
+}
+
+/// The conditions that a finished run should have ended.
+fn unfinished(status: &Status, report: &Report) -> Vec<Finding> {
+    let bad = |check: &str, why: String, fix: &str| Finding {
+        check: check.to_owned(),
+        status: FindingStatus::Bad,
+        why,
+        fix: Some(fix.to_owned()),
+        undo: None,
+    };
+
+    let mut findings = Vec::new();
+    for Problem { code, what, why, next } in &status.problems {
+        let check = match ProblemCode::from_name(code) {
+            Some(ProblemCode::ForwardDropped | ProblemCode::Firewall) => "firewall",
+            Some(ProblemCode::DockerDns) => "docker",
+            Some(ProblemCode::DockerRestart) if !report.has(State::Declined) => "docker",
+            _ => continue,
+        };
+        findings.push(bad(check, format!("{what}: {why}"), next));
+    }
+
+    let mut proxy_hosts = status.sites.iter().flat_map(|sites| &sites.proxies).flat_map(|proxy| &proxy.hosts);
+    if proxy_hosts.any(|host| host.name == status.host.name && host.state != ProxyRun::Running) {
+        findings.push(bad("proxy", "the proxy does not run".to_owned(), "see `journalctl -u 'overlay-proxy*'`"));
+    }
+    findings
+}
+
+fn print_success(output: &mut Output, request: &Request, status: &Status) -> Result<(), Failure> {
+    let host = &status.host;
+    output.styled(&[(Style::Good, &format!("{} is set up in the cluster {}.", host.name, host.cluster))])?;
+
+    let mut advice = Vec::new();
+    for problem in &status.problems {
+        advice.push(format!("see `overlayctl status`: {}", problem.what));
+    }
+    if status.peers.is_empty() {
+        advice.push("`overlayctl node add USER@HOST` adds a host".to_owned());
+    }
+    if let Some(name) = request.domain.as_ref().map(|domain| &domain.name) {
+        advice.push(format!(
+            "point *.{name} at the proxy's hosts in your DNS, and label a container `overlay.service.host=www.{name}`"
+        ));
+    }
+
+    let label = "next: ";
+    advice.iter().try_for_each(|line| output.paragraph((Style::Plain, label), line, label.len()))
+}
