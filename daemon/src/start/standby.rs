@@ -142,9 +142,9 @@ impl Standby {
         failure.or_else(|| not_admitted(&self.reported.lock())).unwrap_or_else(|| {
             ApiError::new(
                 Code::NotMember,
-                "not a member: run overlayctl init or join",
+                "not a member: run overlayctl setup",
                 "neither the configuration file nor a membership says which cluster this host is part of",
-                "`overlayctl init NAME --pool PREFIX` founds a cluster, `overlayctl join TOKEN` makes this host a member of one",
+                "`overlayctl setup` founds a cluster and prepares this host; with `--join TOKEN` it joins one instead",
             )
         })
     }

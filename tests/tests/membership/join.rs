@@ -51,7 +51,7 @@ fn one_string_makes_a_standby_host_a_member_and_leaving_makes_it_standby_again()
     for host in ["h1", "h2"] {
         let (code, text) = lab.refused(host, &["status"]).unwrap();
         assert_eq!(code, 8, "{text}");
-        assert!(text.contains("not a member: run overlayctl init or join"), "{text}");
+        assert!(text.contains("not a member: run overlayctl setup"), "{text}");
     }
     lab.init("h1").unwrap();
     lab.lab.add_container("h1", "c1").unwrap();

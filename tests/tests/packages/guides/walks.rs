@@ -92,7 +92,7 @@ macro_rules! walks {
 }
 
 walks! {
-    readme_works_as_written: "gr", walk(&[("README.md", &[]), (INSTALL, &["Hosts in a cloud"])]);
+    hosts_in_a_cloud_work_as_written: "gr", walk(&[CLUSTER, (INSTALL, &["Hosts in a cloud"])]);
     members_in_files_work_as_written: "gi", walk(&[(INSTALL, &["A cluster without an authority"])]);
     names_and_services_work_as_written: "gs",
         walk(&[FIRST_SERVICE, ("docs/guide/names.md", &[]), ("docs/guide/services.md", &[])]);

@@ -93,16 +93,12 @@ pub(crate) fn run(only: Option<&str>) -> Result<Vec<Figure>> {
     Ok(rows.into_iter().map(|row| measured(format!("{}: {}", row.name, row.claim), "s", || measure(row))).collect())
 }
 
-/// Runs the command with which README and the guide build the packages, and returns the files that it names.
+/// Runs the command with which the guide builds the packages, and returns the files that it names.
 fn build_as_documented() -> Result<Vec<PathBuf>> {
-    let [readme, guide] = ["README.md", "docs/guide/install.md"].map(|page| {
-        let text = fs::read_to_string(workspace().join(page))?;
-        let line = text.lines().find(|line| line.starts_with("cargo lab dist"));
-        line.map(str::to_owned).with_context(|| format!("{page} does not build the packages"))
-    });
-    let line = readme?;
-    ensure!(line == guide?, "README.md and the guide build the packages differently");
-    let printed = output(Command::new("sh").args(["-c", &line]).current_dir(workspace()))?;
+    let guide = fs::read_to_string(workspace().join("docs/guide/install.md"))?;
+    let line = guide.lines().find(|line| line.starts_with("cargo lab dist"));
+    let line = line.context("the guide does not build the packages")?;
+    let printed = output(Command::new("sh").args(["-c", line]).current_dir(workspace()))?;
     Ok(String::from_utf8(printed)?.lines().map(PathBuf::from).filter(|path| path.is_file()).collect())
 }
 

@@ -65,7 +65,8 @@ network | diff /tmp/before -
 documented install.md 'sudo /usr/local/lib/overlayd/install'
 is_removed
 
-documented README.md 'tar xzf'
+documented install.md 'tar xzf' >/tmp/said
+grep 'overlayctl setup' /tmp/said
 standby
 /usr/local/lib/overlayd/install --uninstall --purge
 hash -r
