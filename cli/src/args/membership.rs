@@ -149,6 +149,8 @@ pub(crate) enum Node {
         /// Its name or host id; default: this host.
         member: Option<String>,
     },
+    /// Install this release on another host over SSH, and make it a member; run it on an issuer.
+    Add(NodeAdd),
     /// Give a member the rights that sites, proxies, addresses and rules give to its name; run it on an issuer.
     Grant {
         /// The member's name or host id.
@@ -172,6 +174,53 @@ pub(crate) enum Node {
         /// The member's name or host id.
         member: String,
     },
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct NodeAdd {
+    /// The login: USER@HOST, USER@HOST:PORT, an ssh:// address, or an alias from your SSH configuration.
+    #[arg(value_parser = destination)]
+    pub(crate) destination: String,
+    /// The host's name in the cluster; default: the machine's.
+    #[arg(long)]
+    pub(crate) name: Option<String>,
+    /// This release's .deb, .rpm or .tar.gz for that host; default: the files that are installed here.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) package: Option<PathBuf>,
+    /// The private key to log in with, as for `ssh -i`.
+    #[arg(long, short = 'i', value_name = "FILE")]
+    pub(crate) ssh_key: Option<PathBuf>,
+    /// An option for `ssh -o`, such as ProxyJump=bastion.
+    #[arg(long = "ssh-option", short = 'o', value_name = "OPTION")]
+    pub(crate) ssh_options: Vec<String>,
+    /// An address or name at which the new host reaches this one, if this one is behind NAT.
+    #[arg(long, value_name = "ADDRESS")]
+    pub(crate) at: Vec<String>,
+    /// Keep the host out of the proxy and the domains that `setup --domain` made.
+    #[arg(long)]
+    pub(crate) no_sites: bool,
+    /// Leave the host's firewall as it is.
+    #[arg(long)]
+    pub(crate) no_firewall: bool,
+    /// Never restart Docker there.
+    #[arg(long)]
+    pub(crate) no_restart: bool,
+    /// Show the plan, and change nothing.
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Go ahead without asking.
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+}
+
+/// Refuses what `ssh` could take for an option, or pass to the shell of a `ProxyCommand`.
+fn destination(text: &str) -> Result<String, String> {
+    let is_plain = |c: char| c.is_alphanumeric() || "@.-_:/[]%+=".contains(c);
+    let mut parts = text.trim_start_matches("ssh://").split('@');
+    if !text.chars().all(is_plain) || parts.any(|part| part.is_empty() || part.starts_with('-')) {
+        return Err("expected USER@HOST, USER@HOST:PORT or an alias from your SSH configuration".to_owned());
+    }
+    Ok(text.to_owned())
 }
 
 #[derive(Debug, Subcommand)]

@@ -1,5 +1,14 @@
 //! `overlayctl node`: the members of the cluster, this host included.
 
+mod add;
+mod admission;
+mod interrupt;
+mod package;
+mod plan;
+mod shell;
+mod ssh;
+mod target;
+
 use overlay_config::PublicKey;
 use overlay_control::api::{ControlState, PeerKind, Promotion, call};
 use overlay_control::codes::exit;
@@ -37,6 +46,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Node) -> Outcome {
     match verb {
         Node::List => list(context),
         Node::Show { member } => show(context, member.as_deref()),
+        Node::Add(words) => add::run(context, &words),
         Node::Grant { member } => {
             let done = format!("{member} has the rights that go by its name");
             context.change_membership(call::membership::NodeGrant { member }, &done)

@@ -56,7 +56,8 @@ fn ask(purpose: Use) -> Result<Zeroizing<String>, Failure> {
     Ok(first)
 }
 
-fn prompt(question: &str) -> Result<Zeroizing<String>, Failure> {
+/// Asks on the terminal, with echo off.
+pub(super) fn prompt(question: &str) -> Result<Zeroizing<String>, Failure> {
     let no_terminal = |error: String| {
         let next = "run it on a terminal, or give --passphrase-file PATH";
         Failure::from(usage("there is no terminal to ask for the passphrase", &error, next))

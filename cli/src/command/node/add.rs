@@ -1,0 +1,253 @@
+//! `overlayctl node add`: installs this release on another host over SSH, and runs `setup` there.
+//!
+//! Every step follows from that host's present state, so a second run finishes one that was cut short.
+
+use std::io::{self, IsTerminal as _};
+use std::net::IpAddr;
+
+use overlay_control::api::{ApiError, Problem};
+use overlay_control::codes::{Code, exit};
+use serde::Serialize;
+
+use super::interrupt::Interrupt;
+use super::package::{self, Package, VERSION};
+use super::plan::{Plan, Roster, Source, Standing};
+use super::shell::{Messages, Shell};
+use super::target::{SetupReport, Survey, Target};
+use super::{admission, ssh};
+use crate::args::NodeAdd;
+use crate::command::Context;
+use crate::command::setup::{self, SiteRole, print, say};
+use crate::output::{Failure, Outcome, Output};
+use crate::terminal::Style;
+use crate::units;
+
+/// The result, as `--json` prints it.
+#[derive(Default, Serialize)]
+struct Summary {
+    name: String,
+    cluster: String,
+    changed: bool,
+    plan: Vec<String>,
+    notes: Vec<String>,
+    /// The problems in the new host's status.
+    problems: Vec<Problem>,
+}
+
+/// A run from the moment that it has a plan.
+struct Addition<'a> {
+    words: &'a NodeAdd,
+    interrupt: Interrupt,
+    target: Target,
+    plan: Plan,
+    summary: Summary,
+}
+
+pub(super) fn run(context: &mut Context<'_>, words: &NodeAdd) -> Outcome {
+    let given = words.package.as_deref().map(Package::open).transpose()?;
+    let source = match &given {
+        Some(package) => Source::Given(package.format),
+        None if package::is_from_deb() => Source::InstalledDeb,
+        None => Source::Installed,
+    };
+    check_caller(context.output, words)?;
+    let roster = admission::roster(context)?;
+
+    let interrupt = Interrupt::catch()?;
+    let messages = if context.output.json { Messages::InErrorsOnly } else { Messages::Shown };
+    let shell = Shell::open(&words.destination, messages, interrupt.clone(), |command| ssh::start(words, command))?;
+    let mut target = Target::prepare(shell, &words.destination)?;
+
+    let survey = target.survey()?;
+    let membership = target.membership()?;
+    let login_host = ssh::short_host(&words.destination);
+    let plan = Plan::decide(&survey, membership.as_ref(), &roster, source, words.name.as_deref(), login_host)?;
+
+    let summary = Summary { name: plan.name.clone(), cluster: roster.cluster.clone(), ..Summary::default() };
+    let mut addition = Addition { words, interrupt, target, plan, summary };
+    addition.show_plan(context.output, &survey, &roster);
+
+    if !words.dry_run {
+        if !addition.agrees("Go ahead?".to_owned())? {
+            say(context.output, "nothing was changed");
+            return Ok(exit::FAILED);
+        }
+        addition.install(context.output, given)?;
+        addition.join(context)?;
+        addition.complete(context)?;
+    }
+    if context.output.json {
+        context.output.object("node-add", &addition.summary)?;
+    }
+    Ok(exit::OK)
+}
+
+fn check_caller(output: &Output, words: &NodeAdd) -> Result<(), ApiError> {
+    if !words.yes && !words.dry_run && (output.json || !io::stdin().is_terminal()) {
+        let why = "node add asks before it changes a host, and can do so only on a terminal and without --json";
+        let next = "read the plan with --dry-run, and add --yes to carry it out";
+        return Err(ApiError::new(Code::Usage, "nothing was changed", why, next));
+    }
+    if !words.no_sites && !rustix::process::geteuid().is_root() {
+        let why = "only root can add a host to the sites that `setup` made";
+        let next = "run it with sudo, which still uses your own SSH keys, or add --no-sites";
+        return Err(ApiError::new(Code::Permission, "node add needs root", why, next));
+    }
+    Ok(())
+}
+
+impl Addition<'_> {
+    fn show_plan(&mut self, output: &mut Output, survey: &Survey, roster: &Roster) {
+        let words = self.words;
+        let mut steps = self.plan.steps(survey, &roster.cluster);
+        if !words.no_firewall {
+            steps.push("open its firewall for the overlay, if that is closed".to_owned());
+        }
+        steps.push("connect its container engines".to_owned());
+        if survey.has_docker && words.yes && !words.no_restart {
+            steps.push("restart Docker only if its DNS settings must change, which stops its containers".to_owned());
+        }
+        if roster.has_proxy && !words.no_sites {
+            steps.push("let it serve the domains from `setup`, on ports 80 and 443 if they are free".to_owned());
+        }
+        steps.push("run the self-test".to_owned());
+
+        if !output.json && (words.dry_run || !words.yes || !output.quiet) {
+            print(output, |output| {
+                output.styled(&[(
+                    Style::Heading,
+                    &format!("The plan for {} ({}):", self.plan.name, words.destination),
+                )])?;
+                for (index, step) in steps.iter().enumerate() {
+                    output.line(&format!("  {}. {step}", index + 1))?;
+                }
+                output.line("")
+            });
+        }
+        self.summary.plan = steps;
+
+        if let Some(version) = survey.version.as_ref().filter(|_| self.plan.install.is_none()) {
+            self.note(output, format!("it has overlayd {version} already, and keeps it"));
+        }
+    }
+
+    fn install(&mut self, output: &mut Output, given: Option<Package>) -> Result<(), ApiError> {
+        if let Some(format) = self.plan.install {
+            say(output, &format!("installing overlayd {VERSION}"));
+            let package = given.map_or_else(|| Package::of_this_host(format), Ok);
+            // Ctrl-C also ends the programs that pack.
+            self.interrupt.check()?;
+
+            self.target.install(package?)?;
+            self.summary.changed = true;
+        }
+        Ok(())
+    }
+
+    fn join(&mut self, context: &mut Context<'_>) -> Result<(), Failure> {
+        match self.plan.standing {
+            Standing::Member => return Ok(()),
+            Standing::Outside => {}
+            Standing::OldIdentity => self.target.retire_identity()?,
+            Standing::Removed => self.target.leave()?,
+        }
+        self.target.start_daemon()?;
+        say(context.output, "joining");
+
+        let name = self.plan.name.as_str();
+        let seen_as = self.target.client.filter(|address| self.words.at.is_empty() && is_public_v4(*address));
+        let addresses = self.words.at.iter().cloned().chain(seen_as.map(|address| address.to_string()));
+        let at_flags: Vec<String> = addresses.map(|address| format!("--at={address}")).collect();
+
+        let mut flags = self.setup_flags();
+        if self.words.no_restart || !self.words.yes {
+            flags.push("--no-restart");
+        }
+        flags.extend(["--name", name]);
+        flags.extend(at_flags.iter().map(String::as_str));
+
+        // A machine must not gain rights by the name that it reports.
+        let is_typed = self.words.name.is_some() || ssh::short_host(&self.words.destination) == name;
+        let report = admission::admit(context, &mut self.target, is_typed.then_some(name), &flags)?;
+        self.record(context.output, report);
+        Ok(())
+    }
+
+    /// The steps that need a member: the sites, and a restart of Docker.
+    fn complete(&mut self, context: &mut Context<'_>) -> Result<(), Failure> {
+        let name = self.plan.name.clone();
+        let unfinished =
+            |error: ApiError| ApiError { what: format!("{}; {}", error.what, admission::UNFINISHED), ..error };
+        let preview = self.target.complete(&["--dry-run"]).map_err(unfinished)?;
+
+        let may_restart = match preview.steps.iter().find(|step| step.restarts_docker()) {
+            Some(step) if !self.words.no_restart => {
+                let effect = crate::output::printable_lines(&step.details.join("; "));
+                self.agrees(format!("Restart Docker on {name} ({effect})?")).map_err(unfinished)?
+            }
+            _ => false,
+        };
+        if !self.words.no_sites {
+            self.extend_sites(context, &preview.busy_web_ports)?;
+        }
+
+        let mut flags = self.setup_flags();
+        if !may_restart {
+            flags.push("--no-restart");
+        }
+        let report = self.target.complete(&flags).map_err(unfinished)?;
+        self.record(context.output, report);
+
+        for problem in &self.summary.problems {
+            context.output.remark(&format!("see `overlayctl status` on {name}: {}", problem.what));
+        }
+        say(context.output, &format!("{name} is a member of {}, and has passed its self-test.", self.summary.cluster));
+        Ok(())
+    }
+
+    fn extend_sites(&mut self, context: &mut Context<'_>, busy_web_ports: &[u16]) -> Result<(), Failure> {
+        let role = if busy_web_ports.is_empty() { SiteRole::Proxy } else { SiteRole::InstancesOnly };
+        let done = setup::extend_sites(context, &self.plan.name, role)?;
+
+        self.summary.changed |= done.changed;
+        for note in done.notes {
+            self.note(context.output, note);
+        }
+        if done.changed && !busy_web_ports.is_empty() {
+            let ports = units::list(busy_web_ports);
+            self.note(context.output, format!("it runs no proxy, because another program listens on {ports}"));
+        }
+        Ok(())
+    }
+
+    fn setup_flags(&self) -> Vec<&'static str> {
+        if self.words.no_firewall { vec!["--yes", "--no-firewall"] } else { vec!["--yes"] }
+    }
+
+    fn agrees(&self, question: String) -> Result<bool, ApiError> {
+        if self.words.yes { Ok(true) } else { self.interrupt.ask(move || setup::ask(&question)) }
+    }
+
+    fn record(&mut self, output: &mut Output, report: SetupReport) {
+        for step in report.steps.iter().filter(|step| step.is_done()) {
+            say(output, &format!("done: {}", step.what));
+        }
+        for note in report.notes {
+            self.note(output, format!("on {}: {note}", self.plan.name));
+        }
+        self.summary.changed |= report.changed;
+        self.summary.problems = report.problems;
+    }
+
+    fn note(&mut self, output: &Output, note: String) {
+        if !self.summary.notes.contains(&note) {
+            output.remark(&note);
+            self.summary.notes.push(note);
+        }
+    }
+}
+
+/// A cloud's host does not know its public address, but the other end of its login does.
+fn is_public_v4(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V4(v4) if !v4.is_private() && !v4.is_loopback() && !v4.is_link_local())
+}

@@ -1,0 +1,252 @@
+//! Decides what `node add` does with a host, or why it refuses, before anything has changed.
+
+use overlay_control::api::{ApiError, CertificateInfo};
+use overlay_control::codes::Code;
+use overlay_wire::HostId;
+
+use super::package::{Format, VERSION};
+use super::target::{Membership, Survey};
+
+/// The longest name of a host, which is a DNS label.
+const MAX_NAME: usize = 63;
+
+/// The origin of the package.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Source {
+    /// The file of `--package`.
+    Given(Format),
+    /// This host's files, which dpkg has installed.
+    InstalledDeb,
+    /// This host's files, from anywhere else.
+    Installed,
+}
+
+/// This issuer's knowledge of hosts.
+#[derive(Default)]
+pub(super) struct Roster {
+    pub(super) cluster: String,
+    pub(super) has_proxy: bool,
+    pub(super) certificates: Vec<CertificateInfo>,
+    /// The hosts that its tokens have admitted, including forgotten ones.
+    pub(super) admitted: Vec<HostId>,
+}
+
+/// A host's relation to this cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Standing {
+    Member,
+    /// It is in no cluster, and has no identity or one that is in good standing here.
+    Outside,
+    /// It is in no cluster, and its identity may have been revoked.
+    OldIdentity,
+    /// It takes itself for a member, but was removed.
+    Removed,
+}
+
+#[derive(Debug)]
+pub(super) struct Plan {
+    pub(super) name: String,
+    pub(super) standing: Standing,
+    /// The package to install, unless the host has this release or a newer one.
+    pub(super) install: Option<Format>,
+}
+
+impl Plan {
+    pub(super) fn decide(
+        survey: &Survey,
+        membership: Option<&Membership>,
+        roster: &Roster,
+        source: Source,
+        asked_name: Option<&str>,
+        login_host: &str,
+    ) -> Result<Self, ApiError> {
+        if !survey.is_supported {
+            let next = "install and start overlayd there by hand, then use `overlayctl invite` and `overlayctl join`";
+            return Err(refusal(Code::Unsupported, "it does not run Linux with systemd", next));
+        }
+
+        let standing = standing(survey, membership, roster)?;
+        let name = match membership {
+            Some(member) if standing == Standing::Member => kept_name(member, asked_name)?,
+            _ => free_name(survey, roster, asked_name.or(better_name(survey, roster, login_host)))?,
+        };
+        Ok(Self { name, standing, install: package(survey, source)? })
+    }
+
+    /// The steps up to the membership, for the user to agree to.
+    pub(super) fn steps(&self, survey: &Survey, cluster: &str) -> Vec<String> {
+        let mut steps = Vec::new();
+        if let Some(format) = self.install {
+            if !survey.missing.is_empty() {
+                steps.push(format!("install {} from its distribution", survey.missing.join(" and ")));
+            }
+            steps.push(match &survey.version {
+                Some(old) => format!("upgrade overlayd from {old} to {VERSION} ({})", format.title()),
+                None => format!("install overlayd {VERSION} ({})", format.title()),
+            });
+        }
+
+        match self.standing {
+            Standing::Member => return steps,
+            Standing::Outside => {}
+            Standing::OldIdentity => steps.push("set its old identity key aside".to_owned()),
+            Standing::Removed => steps.push("end its old membership, which this cluster has revoked".to_owned()),
+        }
+        steps.push(format!("join the cluster {cluster} as {}", self.name));
+        steps
+    }
+}
+
+fn standing(survey: &Survey, membership: Option<&Membership>, roster: &Roster) -> Result<Standing, ApiError> {
+    let Some(member) = membership else {
+        if survey.has_saved_membership {
+            let why = "it has the state of a member, but no daemon there says of which cluster";
+            let next = "start overlayd there and see `overlayctl status`; `overlayctl leave` ends that membership";
+            return Err(refusal(Code::AlreadyMember, why, next));
+        }
+        let is_known = roster.certificates.iter().any(|known| !known.is_revoked() && holds(survey, known));
+        return Ok(if survey.identity.is_none() || is_known { Standing::Outside } else { Standing::OldIdentity });
+    };
+
+    // A host can take its identity along to another cluster, whose name may be the same.
+    let is_signed_here = roster.certificates.iter().any(|known| Some(&known.ca) == member.authority.as_ref());
+    let elsewhere = || {
+        let why = format!("it is the member {} of another cluster, named {}", member.name, member.cluster);
+        refusal(Code::AlreadyMember, &why, "to move it, run `overlayctl leave` there first")
+    };
+
+    match roster.certificates.iter().find(|known| known.id == member.id) {
+        _ if !is_signed_here => Err(elsewhere()),
+        Some(known) if known.own => {
+            let next = "name another host; on a copy, run `overlayctl leave` first";
+            Err(refusal(Code::AlreadyMember, "it is this host, or a copy of it", next))
+        }
+        Some(known) if known.is_revoked() => Ok(Standing::Removed),
+        Some(known) if known.name == member.name => Ok(Standing::Member),
+        None if roster.admitted.contains(&member.id) => Ok(Standing::Removed),
+        _ => Err(elsewhere()),
+    }
+}
+
+fn kept_name(member: &Membership, asked: Option<&str>) -> Result<String, ApiError> {
+    let name = &member.name;
+    if asked.is_some_and(|asked| asked != name) {
+        let next = format!("leave out --name, or run `overlayctl node forget {name}` first");
+        return Err(refusal(Code::Conflict, &format!("it is a member already, as {name}"), &next));
+    }
+    Ok(name.clone())
+}
+
+/// Machines from one image have one host name, so the name in the login may tell them apart better.
+fn better_name<'a>(survey: &Survey, roster: &Roster, login_host: &'a str) -> Option<&'a str> {
+    let machine = label(&survey.hostname);
+    let is_common =
+        machine == "localhost" || roster.certificates.iter().any(|known| known.own && known.name == machine);
+    (is_common && login_host.starts_with(|c: char| c.is_ascii_lowercase())).then_some(login_host)
+}
+
+fn free_name(survey: &Survey, roster: &Roster, asked: Option<&str>) -> Result<String, ApiError> {
+    let name = asked.map_or_else(|| label(&survey.hostname), str::to_owned);
+    if name.is_empty() || label(&name) != name {
+        let why = format!("`{name}` is not 1 to {MAX_NAME} lower-case letters, digits and inner hyphens");
+        return Err(refusal(Code::Invalid, &why, "choose a name with --name"));
+    }
+
+    let is_rival = |known: &&CertificateInfo| known.name == name && !known.is_revoked() && !holds(survey, known);
+    if let Some(rival) = roster.certificates.iter().find(is_rival) {
+        let mut next = "choose another with --name".to_owned();
+        if !rival.own {
+            next += &format!("; if it replaces that host, run `overlayctl node forget {name}` first");
+        }
+        return Err(refusal(Code::Conflict, &format!("another member has the name {name}"), &next));
+    }
+    Ok(name)
+}
+
+fn holds(survey: &Survey, certificate: &CertificateInfo) -> bool {
+    survey.identity == Some(certificate.identity.to_string())
+}
+
+/// The name that a daemon would choose on a machine with this host name.
+fn label(hostname: &str) -> String {
+    let first: String = hostname.chars().take_while(|c| *c != '.').take(MAX_NAME).collect();
+    first.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-").trim_matches('-').to_owned()
+}
+
+fn package(survey: &Survey, source: Source) -> Result<Option<Format>, ApiError> {
+    if survey.version.as_deref().is_some_and(|version| numbers(version) >= numbers(VERSION)) {
+        return Ok(None);
+    }
+
+    let own = std::env::consts::ARCH;
+    let format = match source {
+        Source::Given(format) => format,
+        _ if survey.architecture != own => {
+            let why = format!("its architecture is {}, and this host's programs are for {own}", survey.architecture);
+            let next = format!("name a package of overlayd {VERSION} for {} with --package", survey.architecture);
+            return Err(refusal(Code::Unsupported, &why, &next));
+        }
+        Source::InstalledDeb if survey.has_apt && survey.format != Some(Format::Tar) => Format::Deb,
+        Source::InstalledDeb | Source::Installed => Format::Tar,
+    };
+
+    if format == Format::Deb && !survey.has_apt {
+        let why = "it has no apt to install a Debian package";
+        return Err(refusal(Code::Unsupported, why, "name the tarball or the RPM package with --package"));
+    }
+    if let Some(present) = survey.format.filter(|present| *present != format) {
+        let why = format!("its overlayd came from the {}, which a {} cannot upgrade", present.title(), format.title());
+        let next = format!("name the {} of overlayd {VERSION} with --package", present.title());
+        return Err(refusal(Code::Conflict, &why, &next));
+    }
+    Ok(Some(format))
+}
+
+fn numbers(version: &str) -> Vec<u64> {
+    version.split(['.', '-', '+']).take(3).map_while(|number| number.parse().ok()).collect()
+}
+
+fn refusal(code: Code, why: &str, next: &str) -> ApiError {
+    ApiError::new(code, "cannot add the host; nothing was changed", why, next)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn debian(format: Option<Format>, version: Option<&str>) -> Survey {
+        Survey {
+            architecture: std::env::consts::ARCH.to_owned(),
+            has_apt: true,
+            format,
+            version: version.map(str::to_owned),
+            ..Survey::default()
+        }
+    }
+
+    #[test]
+    fn only_a_missing_or_older_release_is_replaced() {
+        let chosen = |version| package(&debian(Some(Format::Deb), version), Source::InstalledDeb).unwrap();
+        assert_eq!([None, Some("0.3.0"), Some("odd")].map(chosen), [Some(Format::Deb); 3]);
+        assert_eq!([Some(VERSION), Some("0.100.0"), Some("100.0.0-rc1")].map(chosen), [None; 3]);
+    }
+
+    #[test]
+    fn two_kinds_of_package_are_never_mixed() {
+        let chosen = |present, source| package(&debian(Some(present), Some("0.3.0")), source).ok().flatten();
+        assert_eq!(chosen(Format::Tar, Source::InstalledDeb), Some(Format::Tar));
+        assert_eq!(chosen(Format::Rpm, Source::Given(Format::Rpm)), Some(Format::Rpm));
+        assert_eq!(chosen(Format::Rpm, Source::Installed), None);
+        assert_eq!(chosen(Format::Deb, Source::Given(Format::Tar)), None);
+    }
+
+    #[test]
+    fn name_from_the_machine_is_tidied_and_a_given_one_is_checked() {
+        let survey = Survey { hostname: "Web_1.example.org".to_owned(), ..Survey::default() };
+        let roster = Roster::default();
+        assert_eq!(free_name(&survey, &roster, None).unwrap(), "web-1");
+        for bad in ["", "H2", "a.b", "-a", "a b", "é", "$(id)", &"x".repeat(64)] {
+            assert!(free_name(&survey, &roster, Some(bad)).is_err(), "{bad}");
+        }
+    }
+}
